@@ -11,6 +11,7 @@
 //! | [`api`] | the JetStream API: endpoints, errors, documents, publish headers, acks |
 //! | [`record`] | stored messages: the block that is log entry, wire and disk format at once |
 //! | [`command`] | what goes through a Raft log |
+//! | [`feature_level`] | which rules and formats a cluster uses, so that releases can be mixed |
 //! | [`mirror`] | what a stream asks another one for that it mirrors or sources, and what it gets |
 //! | [`archive`] | backups of streams, as nats-server writes and reads them |
 #![cfg_attr(test, allow(clippy::unwrap_used))]
@@ -18,6 +19,7 @@
 pub mod api;
 pub mod archive;
 pub mod command;
+pub mod feature_level;
 pub mod ids;
 pub mod mirror;
 pub mod record;

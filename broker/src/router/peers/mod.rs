@@ -48,6 +48,7 @@ use arc_swap::ArcSwap;
 use bytes::Bytes;
 use foldhash::HashMap;
 use futures::future::{BoxFuture, FutureExt, join_all};
+use levee_protocol::feature_level::{FeatureLevel, LevelRange};
 use levee_protocol::ids::NodeId;
 use levee_raft::AddressBook;
 use parking_lot::Mutex;
@@ -271,6 +272,8 @@ impl Peers {
             revision: 0,
             server_id: String::new(),
             known: Vec::new(),
+            min_level: LevelRange::SUPPORTED.min.0,
+            max_level: LevelRange::SUPPORTED.max.0,
         };
         let peers = Arc::new_cyclic(|weak| Self {
             weak: weak.clone(),
@@ -338,6 +341,14 @@ impl Peers {
     pub fn server_id(&self, node: NodeId) -> String {
         let state = self.state.lock();
         state.peers.get(&node).map(|peer| peer.identity.server_id.clone()).unwrap_or_default()
+    }
+
+    /// Whether the build that `node` runs understands the peer messages of `level`. A peer that is down is taken to run
+    /// the build that it ran last.
+    #[must_use]
+    pub fn supports(&self, node: NodeId, level: FeatureLevel) -> bool {
+        node == self.node
+            || self.state.lock().peers.get(&node).is_some_and(|peer| peer.identity.levels().max >= level)
     }
 
     /// Whether a peer is up.
@@ -693,6 +704,12 @@ impl AddressBook for Peers {
             badge.show(&mut metadata);
         }
         metadata
+    }
+}
+
+impl Identity {
+    fn levels(&self) -> LevelRange {
+        LevelRange::from_handshake(self.min_level, self.max_level)
     }
 }
 
