@@ -1,7 +1,8 @@
-//! The identity of a store directory: who holds it, and which release wrote it.
+//! The identity of a store directory: its layout, and the process that holds it.
 //!
 //! ```text
 //! <dir>/LEVEE    locked while in use; says by whom
+//! <dir>/format   the format version (version.rs)
 //! <dir>/synced   how far the disk was synced (mark.rs)
 //! <dir>/db/      RocksDB
 //! <dir>/values/  segments of the value log (values/segment.rs)
@@ -14,19 +15,10 @@ use std::io::{Read, Seek, Write};
 use std::os::unix::fs::{DirBuilderExt, FileExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use bytes::Bytes;
-
-use crate::engine::{Durability, Engine, WriteSet};
 use crate::error::Error;
-use crate::keys::Table;
 use crate::rocks::LOCK_PATIENCE;
-use crate::sealed::{Fields, seal, unseal};
 use crate::space::now;
 
-/// Version 2 has rows of streams that tell of many removed messages at once.
-pub(crate) const FORMAT_VERSION: u32 = 2;
-
-const FORMAT_KEY: &[u8] = b"\0format";
 const LOCK_FILE: &str = "LEVEE";
 /// What the file begins with while it is locked.
 const HOLDER: &str = "process";
@@ -87,6 +79,10 @@ impl DirectoryLock {
         Ok(Self { _file: file, dir: dir.to_path_buf() })
     }
 
+    pub(crate) fn dir(&self) -> &Path {
+        &self.dir
+    }
+
     /// The same file once more, without the lock.
     pub(crate) fn probe(&self) -> Result<Probe, Error> {
         let opened = File::options().write(true).open(self.dir.join(LOCK_FILE));
@@ -126,42 +122,9 @@ fn streams_of_nats_server(dir: &Path) -> usize {
     accounts.flat_map(|account| std::fs::read_dir(account.path().join("streams"))).flatten().count()
 }
 
-/// Writes the version into a new store, refuses one from a newer release.
-pub(crate) fn check_version(engine: &dyn Engine) -> Result<(), Error> {
-    let write = || {
-        let mut set = WriteSet::default();
-        set.put(Table::Node, FORMAT_KEY.to_vec(), encode(FORMAT_VERSION));
-        engine.write(set, Durability::Synced)
-    };
-    match engine.read(Table::Node, FORMAT_KEY)? {
-        None => write(),
-        Some(value) => match decode(&value) {
-            Some(FORMAT_VERSION) => Ok(()),
-            // This release reads it, and an earlier one would not read what this one writes.
-            Some(found) if found < FORMAT_VERSION => write(),
-            Some(found) => Err(Error::Format { found, known: FORMAT_VERSION }),
-            None => Err(Error::damaged(
-                levee_protocol::ids::GroupId(0),
-                Table::Node,
-                "the format version",
-                "its checksum does not match",
-            )),
-        },
-    }
-}
-
-fn encode(version: u32) -> Bytes {
-    seal(version.to_le_bytes().to_vec())
-}
-
-fn decode(value: &[u8]) -> Option<u32> {
-    unseal(value).and_then(|value| Fields(value).u32())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::memory::{MemEngine, MemoryDisk};
 
     #[test]
     fn asking_the_disk_leaves_the_file_as_it_was() {
@@ -188,20 +151,6 @@ mod tests {
         let _held = [&new, &open].map(|dir| DirectoryLock::acquire(dir).unwrap());
 
         assert_eq!((mode(&new), mode(&open), mode(parent.path())), (0o700, 0o700, 0o755));
-    }
-
-    #[test]
-    fn a_store_of_a_newer_release_is_refused() {
-        let disk = MemoryDisk::new();
-        let engine = MemEngine::open(&disk);
-        check_version(&engine).unwrap();
-        check_version(&engine).unwrap();
-
-        let mut set = WriteSet::default();
-        set.put(Table::Node, FORMAT_KEY.to_vec(), encode(FORMAT_VERSION + 1));
-        engine.write(set, Durability::Synced).unwrap();
-
-        assert!(matches!(check_version(&engine), Err(Error::Format { found: 3, known: 2 })));
     }
 
     #[test]

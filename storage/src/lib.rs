@@ -36,6 +36,7 @@ mod space;
 mod storage;
 mod vacancies;
 mod values;
+mod version;
 mod watchdog;
 mod writer;
 
@@ -54,4 +55,5 @@ pub use options::{Options, Payloads};
 pub use snapshot::{SnapshotReader, SnapshotWriter};
 pub use space::Room;
 pub use storage::{RowVisitor, Storage};
+pub use version::{FORMAT_INITIAL, FORMAT_NEWEST};
 pub use writer::Done;

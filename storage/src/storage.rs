@@ -20,7 +20,7 @@ use crate::engine::{DiskUsage, Durability, Engine, Scan, View, WriteSet};
 use crate::entry_log::EntryLog;
 use crate::error::Error;
 use crate::flusher::{Checkpoint, Flusher};
-use crate::format::{DirectoryLock, check_version};
+use crate::format::DirectoryLock;
 use crate::group::{Group, Known, Sync};
 use crate::keys::{self, HardItem, KeyRange, Space, Table};
 use crate::located::Located;
@@ -34,6 +34,7 @@ use crate::rocks::RocksEngine;
 use crate::sealed::{Fields, unseal};
 use crate::snapshot::{self, SnapshotReader, SnapshotWriter};
 use crate::space::{Room, SpaceGate};
+use crate::version::{self, FORMAT_NEWEST};
 use crate::watchdog::Watchdog;
 use crate::writer::{Done, Job, Queue, Work, Writer, closed};
 
@@ -57,9 +58,11 @@ pub struct Storage {
     exports: Arc<AtomicUsize>,
     written_bytes: Arc<AtomicU64>,
     opening: Mutex<()>,
+    /// The format version on disk. Locked while it is raised.
+    format: Mutex<u32>,
     // Last: the database closes before the directory is given up.
     engine: Arc<dyn Engine>,
-    _lock: Option<DirectoryLock>,
+    lock: Option<DirectoryLock>,
 }
 
 /// Who calls the writer.
@@ -75,6 +78,7 @@ impl Storage {
     /// and one that has lost what it had promised to keep.
     pub fn open(dir: &Path, options: Options) -> Result<Arc<Self>, Error> {
         let lock = DirectoryLock::acquire(dir)?;
+        version::check_file(dir)?;
         let memory = Arc::<BlockMemory>::default();
         let engine: Arc<dyn Engine> = Arc::new(RocksEngine::open(dir, &options, &memory)?);
         Self::start(engine, &options, memory, Some(lock), None)
@@ -100,7 +104,7 @@ impl Storage {
         lock: Option<DirectoryLock>,
         inline: Option<MemoryDisk>,
     ) -> Result<Arc<Self>, Error> {
-        check_version(engine.as_ref())?;
+        let format = version::establish(engine.as_ref(), lock.as_ref().map(DirectoryLock::dir))?;
         discard_imports(engine.as_ref())?;
         let reserve_bytes = options.reserve_bytes.max(RESERVE_BYTES_MIN);
         let queue = Arc::new(Queue::new(options.queue_bytes));
@@ -148,9 +152,35 @@ impl Storage {
             exports,
             written_bytes,
             opening: Mutex::new(()),
+            format: Mutex::new(format),
             engine,
-            _lock: lock,
+            lock,
         }))
+    }
+
+    /// The format version of the store.
+    #[must_use]
+    pub fn format(&self) -> u32 {
+        *self.format.lock()
+    }
+
+    /// Raises the format version to at least `version`, so that releases which do not know it refuse the store. Call it before
+    /// writing anything that they would misread. Blocks until the version is durable; does nothing if it already is.
+    pub fn require_format(&self, version: u32) -> Result<(), Error> {
+        if version > FORMAT_NEWEST {
+            return Err(Error::Format { found: version, known: FORMAT_NEWEST });
+        }
+        let mut format = self.format.lock();
+        if *format >= version {
+            return Ok(());
+        }
+        // The file first: a store must never be newer than its file says.
+        if let Some(lock) = &self.lock {
+            version::write_file(lock.dir(), version)?;
+        }
+        self.run(None, version::row(version), 0)?;
+        *format = version;
+        Ok(())
     }
 
     /// A row of the node itself.

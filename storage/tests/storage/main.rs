@@ -15,5 +15,6 @@ mod snapshots;
 mod stream;
 mod torn;
 mod values;
+mod version;
 mod volatile;
 mod writer;
