@@ -20,6 +20,12 @@ impl FeatureLevel {
     pub const V2: Self = Self(2);
     /// The level at which this build starts a new cluster.
     pub const LATEST: Self = Self::V2;
+
+    /// Whether this is the level that stored data leaves unrecorded, so that the first release can read it.
+    #[must_use]
+    pub fn is_v1(&self) -> bool {
+        *self == Self::V1
+    }
 }
 
 impl Default for FeatureLevel {

@@ -220,7 +220,7 @@ impl Model {
                 }
                 Ok(Expected::Anything)
             }
-            StreamCommand::PauseConsumer { .. } => Ok(Expected::Anything),
+            StreamCommand::PauseConsumer { .. } | StreamCommand::RaiseLevel { .. } => Ok(Expected::Anything),
             // No simulated client restores a stream.
             StreamCommand::RestoreBegin { .. }
             | StreamCommand::RestoreConsumer { .. }

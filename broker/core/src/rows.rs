@@ -4,6 +4,8 @@
 //! call; loading everything that was ever handed out, newest row per key, gives exactly the same machine.
 
 use levee_protocol::command::Undecodable;
+use levee_protocol::command::codec::supported;
+use levee_protocol::feature_level::FeatureLevel;
 
 /// What a row holds, and the first half of its key. Persisted: never renumber, add at the end.
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
@@ -39,11 +41,14 @@ pub enum RowKind {
     MetaStream = 17,
     /// Meta: one node's registration.
     MetaNode = 18,
+    /// Stream and meta: the feature level, absent at level 1. One row, empty key. It is a kind of its own so that the first
+    /// release refuses it, where it would ignore a new field.
+    Level = 32,
 }
 
 impl RowKind {
     /// Every kind, in order of their numbers.
-    pub const ALL: [Self; 14] = [
+    pub const ALL: [Self; 15] = [
         Self::State,
         Self::Subject,
         Self::Consumer,
@@ -58,6 +63,7 @@ impl RowKind {
         Self::Meta,
         Self::MetaStream,
         Self::MetaNode,
+        Self::Level,
     ];
 
     /// The kind with this number.
@@ -105,6 +111,16 @@ impl StateRow {
     pub fn deletes_kind(&self) -> bool {
         self.kind == RowKind::Subject && self.key.is_empty() && self.value.is_none()
     }
+}
+
+/// The row that records a group's feature level, if the level needs one.
+pub(crate) fn level_row(level: FeatureLevel) -> Option<StateRow> {
+    (!level.is_v1()).then(|| StateRow::put(RowKind::Level, &[], level.0.to_le_bytes().to_vec()))
+}
+
+/// The level in the value of a [`level_row`].
+pub(crate) fn level_of_row(value: &[u8]) -> Result<FeatureLevel, Undecodable> {
+    supported(FeatureLevel(u32::from_le_bytes(RowReader::new(RowKind::Level, value).bytes()?)))
 }
 
 /// Reads the fields of a row that was written by hand rather than by prost.
@@ -168,7 +184,7 @@ mod tests {
     fn row_kinds_are_pinned_and_unique() {
         let numbers: Vec<u8> = RowKind::ALL.into_iter().map(|kind| kind as u8).collect();
 
-        assert_eq!(numbers, [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 16, 17, 18]);
+        assert_eq!(numbers, [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 16, 17, 18, 32]);
         assert_eq!(numbers.iter().collect::<BTreeSet<_>>().len(), numbers.len());
         for kind in RowKind::ALL {
             assert_eq!(RowKind::from_number(kind as u8), Ok(kind));

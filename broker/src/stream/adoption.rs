@@ -1,4 +1,4 @@
-//! A stream's leader brings it in line with what meta assigned: its configuration through its own log, its voters through
+//! A stream's leader brings it in line with what meta assigned: its feature level and configuration through its own log, its voters through
 //! its group's membership. When it holds where meta wants it, it tells meta so.
 
 use std::collections::BTreeSet;
@@ -36,14 +36,15 @@ struct Arrival {
 pub(super) async fn run(jetstream: Arc<JetStream>, replica: Arc<Replica>, changed: Arc<Notify>) {
     loop {
         let assignment = replica.assignment();
-        let (revision, adopted) =
-            replica.read(|machine, _| (machine.revision(), machine.config() == Some(&assignment.config)));
+        let (revision, level, adopted) = replica.read(|machine, _| {
+            (machine.revision(), machine.level(), machine.config() == Some(&assignment.config))
+        });
         if revision > assignment.revision {
             // This node has not heard yet of what was decided last, and must not undo it.
             changed.notified().await;
             continue;
         }
-        let noted = revision == assignment.revision;
+        let noted = revision == assignment.revision && level >= assignment.level;
         // What is seldom done is boxed: this waits on every stream that is led here, mostly for nothing.
         let follows = (adopted && noted) || Box::pin(configure(&jetstream, &replica, &assignment)).await;
         // With a disk that is almost full, a stream may leave although its log takes no note of that.
@@ -83,7 +84,13 @@ pub(super) async fn run(jetstream: Arc<JetStream>, replica: Arc<Replica>, change
 
 /// False when it has to be tried again.
 async fn configure(jetstream: &JetStream, replica: &Replica, assignment: &StreamAssignment) -> bool {
-    let retention = replica.read(|machine, _| machine.config().map(|config| config.retention));
+    let (level, retention) =
+        replica.read(|machine, _| (machine.level(), machine.config().map(|config| config.retention)));
+    // First, because the configuration may use features of that level.
+    let raise = StreamCommand::RaiseLevel { level: assignment.level };
+    if level < assignment.level && replica.propose(&raise).await.is_err() {
+        return false;
+    }
     let begins = retention == Some(RetentionPolicy::Limits)
         && assignment.config.retention == RetentionPolicy::Interest;
     // What no consumer needs goes at once, also what streams that read this one have not copied yet.

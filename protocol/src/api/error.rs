@@ -278,6 +278,8 @@ api_errors! {
     10226 400 reconfiguration_in_progress() "stream reconfiguration already in progress";
     10227 400 stream_source_header_not_allowed() "message stream source header is not allowed";
     60001 400 consumer_extension_invalid(err) "{err}";
+    60010 400 feature_level_too_low(feature, needed, level) "{feature} needs feature level {needed} and the cluster is at level {level}; upgrade all servers, then run `levee upgrade finalize`";
+    60011 409 upgrade_not_finalized(reason) "the upgrade can not be finalized: {reason}";
 }
 
 #[cfg(test)]

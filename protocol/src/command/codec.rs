@@ -18,6 +18,7 @@ use crate::command::progress::{
     ConsumerProgress, DeadMessage, DeathCause, DeliveredRun, Progress, SettledRun, Settlement,
 };
 use crate::command::stream::StreamCommand;
+use crate::feature_level::FeatureLevel;
 use crate::ids::{ConsumerName, Seq};
 use crate::record::Block;
 use crate::time::Timestamp;
@@ -39,6 +40,7 @@ mod number {
     pub(super) const RESET_CONSUMER: u8 = 48;
     /// Progress with what earlier releases do not know, and must not pass over.
     pub(super) const EXTENDED_PROGRESS: u8 = 49;
+    pub(super) const RAISE_LEVEL: u8 = 64;
 }
 
 /// An encoded command, and how the log should keep it.
@@ -126,6 +128,7 @@ impl StreamCommand {
                 number::RESET_CONSUMER,
                 &ResetBody { now: now.0, name: name.as_str().to_owned(), seq: seq.0 },
             ),
+            Self::RaiseLevel { level } => framed(number::RAISE_LEVEL, &LevelBody { level: level.0 }),
         };
         Encoded::Inline(bytes)
     }
@@ -213,6 +216,10 @@ impl StreamCommand {
                 let ResetBody { now, name, seq } = message(body)?;
                 Ok(Self::ResetConsumer { now: Timestamp(now), name: consumer_name(&name)?, seq: Seq(seq) })
             }
+            number::RAISE_LEVEL => {
+                let LevelBody { level } = message(body)?;
+                Ok(Self::RaiseLevel { level: supported(FeatureLevel(level))? })
+            }
             unknown => Err(Undecodable(format!(
                 "unknown stream command {unknown}; it may come from a newer release"
             ))),
@@ -239,6 +246,9 @@ impl MetaCommand {
         if command.number() != first {
             return Err(Undecodable(format!("meta command {first} holds a command {}", command.number())));
         }
+        if let Self::RaiseLevel { level } = command {
+            supported(level)?;
+        }
         Ok(command)
     }
 
@@ -257,8 +267,17 @@ impl MetaCommand {
             Self::MoveStream { .. } => 20,
             Self::CancelMove { .. } => 21,
             Self::EndMove { .. } => 22,
+            Self::RaiseLevel { .. } => 32,
         }
     }
+}
+
+/// Refuses a recorded level whose rules this build does not have: applying by other rules would make replicas diverge.
+pub fn supported(level: FeatureLevel) -> Result<FeatureLevel, Undecodable> {
+    if level > FeatureLevel::LATEST {
+        return Err(Undecodable(format!("feature level {level} is that of a newer release")));
+    }
+    Ok(level)
 }
 
 fn framed(number: u8, body: &impl Message) -> Bytes {
@@ -402,6 +421,12 @@ struct DeleteMessageBody {
     now: i64,
     #[prost(uint64, tag = "2")]
     seq: u64,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct LevelBody {
+    #[prost(uint32, tag = "1")]
+    level: u32,
 }
 
 #[derive(Clone, PartialEq, Message)]

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use crate::api::{AccountLimits, Placement, StreamConfig};
+use crate::feature_level::FeatureLevel;
 use crate::ids::{AccountName, GroupId, NodeId, StreamName};
 use crate::time::Timestamp;
 
@@ -145,6 +146,11 @@ pub enum MetaCommand {
         /// Whether the stream stays.
         complete: bool,
     },
+    /// The cluster and all its streams go to this feature level, unless they are there or beyond already.
+    RaiseLevel {
+        /// The new level. The leader has checked that every node supports it.
+        level: FeatureLevel,
+    },
 }
 
 /// What the cluster knows of one node.
@@ -191,6 +197,9 @@ pub struct StreamAssignment {
     /// Whether it is being filled from an archive: until that has ended, only its leader knows of it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub restoring: bool,
+    /// The feature level that the stream's own log is to adopt, before it adopts this revision.
+    #[serde(default, skip_serializing_if = "FeatureLevel::is_v1")]
+    pub level: FeatureLevel,
 }
 
 impl StreamAssignment {
@@ -214,6 +223,7 @@ impl StreamAssignment {
             added: BTreeSet::new(),
             moving: None,
             restoring: false,
+            level: FeatureLevel::V1,
         }
     }
 }

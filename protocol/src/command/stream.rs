@@ -1,8 +1,9 @@
-//! Commands of a stream's group. Every one carries the leader's time; apply clamps it to be non-decreasing.
+//! Commands of a stream's group. All but `RaiseLevel` carry the leader's time; apply clamps it to be non-decreasing.
 
 use crate::api::{ConsumerConfig, ConsumerCreateAction, PurgeRequest, StreamConfig};
 use crate::archive::consumer::ArchivedConsumer;
 use crate::command::progress::Progress;
+use crate::feature_level::FeatureLevel;
 use crate::ids::{ConsumerName, Seq};
 use crate::record::Block;
 use crate::time::Timestamp;
@@ -12,7 +13,7 @@ use crate::time::Timestamp;
 pub enum StreamCommand {
     /// A batch of publishes. Time: the block's.
     Publish(Block),
-    /// Take on this configuration, which meta has decided. The first entry of every stream.
+    /// Take on this configuration, which meta has decided. A stream refuses everything but `RaiseLevel` before the first.
     Configure {
         /// The leader's time.
         now: Timestamp,
@@ -111,6 +112,11 @@ pub enum StreamCommand {
         /// The next message to look at; `Seq::NONE` is the one after the ack floor.
         seq: Seq,
     },
+    /// Apply later entries by the rules of this feature level, unless the stream is there or beyond already.
+    RaiseLevel {
+        /// The level that meta has decided.
+        level: FeatureLevel,
+    },
 }
 
 impl StreamCommand {
@@ -120,6 +126,7 @@ impl StreamCommand {
         match self {
             Self::Publish(block) | Self::Restore(block) => block.timestamp(),
             Self::Progress(progress) => progress.now,
+            Self::RaiseLevel { .. } => Timestamp::ZERO,
             Self::Configure { now, .. }
             | Self::Purge { now, .. }
             | Self::DeleteMessage { now, .. }

@@ -9,9 +9,11 @@
 //! | [`state`](self) | what is replicated, and its checkpoint rows |
 //! | `streams` | create, update, delete; subject overlap |
 //! | `nodes` | register |
+//! | `level` | the feature level of the cluster and its streams |
 //! | `moves` | replicas go to other nodes; nodes are emptied and removed |
 //! | [`placement`] | choose replicas and a preferred leader |
 
+mod level;
 mod moves;
 mod nodes;
 pub mod placement;
@@ -49,6 +51,8 @@ pub enum MetaReply {
     MoveEnded,
     /// Streams that lacked replicas have what can be had.
     FilledUp,
+    /// The cluster is at the requested feature level, or beyond.
+    LevelRaised,
     /// A new stream.
     Created(Box<StreamAssignment>),
     /// A stream with just this configuration exists; nothing changed.
@@ -118,6 +122,7 @@ impl MetaMachine {
                 self.advance_clock(*now);
                 self.end_restore(*group, *complete)
             }
+            MetaCommand::RaiseLevel { level } => Ok(self.raise_level(*level)),
         };
         answer.unwrap_or_else(MetaReply::Rejected)
     }

@@ -4,13 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use levee_protocol::command::Undecodable;
 use levee_protocol::command::meta::{NodeRegistration, StreamAssignment};
+use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{AccountName, GroupId, NodeId, StreamName};
 use levee_protocol::subject::Trie;
 use levee_protocol::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::placement::Load;
-use crate::rows::{RowKind, StateRow};
+use crate::rows::{RowKind, StateRow, level_of_row, level_row};
 
 /// First byte of every row's value. Persisted: a new layout gets a new number, and old ones stay readable.
 const VERSION: u8 = 1;
@@ -20,6 +21,7 @@ pub(super) type StreamKey = (AccountName, StreamName);
 /// The cluster's streams and nodes, as replicated.
 #[derive(Debug)]
 pub struct MetaMachine {
+    pub(super) level: FeatureLevel,
     pub(super) clock: Timestamp,
     pub(super) next_group: GroupId,
     pub(super) nodes: BTreeMap<NodeId, NodeRegistration>,
@@ -71,6 +73,7 @@ impl MetaMachine {
     #[must_use]
     pub fn new() -> Self {
         Self {
+            level: FeatureLevel::V1,
             clock: Timestamp::ZERO,
             next_group: GroupId::FIRST_STREAM,
             nodes: BTreeMap::new(),
@@ -252,6 +255,7 @@ impl MetaMachine {
         let nodes = std::mem::take(&mut self.dirty_nodes);
         if std::mem::take(&mut self.dirty_counters) || !streams.is_empty() || !nodes.is_empty() {
             rows.push(self.counters_row());
+            rows.extend(level_row(self.level));
         }
         rows.extend(streams.iter().map(|key| match self.stream(&key.0, &key.1) {
             Some(assignment) => stream_row(key, assignment),
@@ -268,6 +272,7 @@ impl MetaMachine {
     #[must_use]
     pub fn all_rows(&self) -> Vec<StateRow> {
         let mut rows = vec![self.counters_row()];
+        rows.extend(level_row(self.level));
         for (account, streams) in &self.streams {
             rows.extend(
                 streams.iter().map(|(name, stream)| stream_row(&(account.clone(), name.clone()), stream)),
@@ -289,6 +294,7 @@ impl MetaMachine {
                     machine.next_group = counters.next_group;
                     machine.removed = counters.removed;
                 }
+                RowKind::Level => machine.level = level_of_row(&value)?,
                 RowKind::MetaStream => {
                     let assignment: StreamAssignment = from_value(row.kind, &value)?;
                     let name = StreamName::parse(&assignment.config.name)

@@ -52,7 +52,7 @@ impl MetaMachine {
         let replicas = replicas.ok_or_else(|| no_suitable_peers(&candidates))?;
         let (group, created) = (self.take_group(), self.stamp(now));
         let founded = StreamAssignment::founded(account.clone(), group, config, created, replicas);
-        let assignment = StreamAssignment { restoring, ..founded };
+        let assignment = StreamAssignment { restoring, level: self.level, ..founded };
         self.put_stream(assignment.clone(), &name);
         Ok(MetaReply::Created(Box::new(assignment)))
     }

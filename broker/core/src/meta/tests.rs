@@ -5,6 +5,7 @@ use levee_protocol::api::{
 };
 use levee_protocol::command::MetaCommand;
 use levee_protocol::command::meta::{NodeRegistration, StreamAssignment};
+use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{AccountName, GroupId, NodeId, StreamName};
 use levee_protocol::time::Timestamp;
 use proptest::prelude::*;
@@ -878,4 +879,23 @@ fn an_account_is_promised_no_more_than_it_may_have() {
     assert_eq!(update(201, 3), Some(10047));
     assert_eq!(update(100, 3), None);
     assert_eq!(update(200, 3), None);
+}
+
+#[test]
+fn a_raised_level_reaches_old_and_new_streams_survives_a_checkpoint_and_never_falls() {
+    let mut meta = cluster(1);
+    create(&mut meta, &config("OLD", &["old"], 1), &[1]);
+    let stored = meta.dirty_rows().into_iter().filter_map(|row| row.value).collect::<Vec<_>>().concat();
+    assert!(!String::from_utf8_lossy(&stored).contains("\"level\""), "rows are those of the first release");
+    let refused = meta.require_level("a standby mirror", FeatureLevel::V2).unwrap_err();
+    assert!(refused.description.contains("`levee upgrade finalize`"), "{refused}");
+
+    meta.apply(9, &MetaCommand::RaiseLevel { level: FeatureLevel::V2 });
+    meta.apply(9, &MetaCommand::RaiseLevel { level: FeatureLevel::V1 });
+    create(&mut meta, &config("NEW", &["new"], 1), &[1]);
+
+    let loaded = MetaMachine::load(meta.dirty_rows().into_iter()).unwrap();
+    assert_eq!(loaded.require_level("a standby mirror", FeatureLevel::V2), Ok(()));
+    let levels: Vec<FeatureLevel> = loaded.all_streams().map(|stream| stream.level).collect();
+    assert_eq!(levels, [FeatureLevel::V2; 2]);
 }

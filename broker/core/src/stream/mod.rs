@@ -32,6 +32,7 @@ use std::sync::Arc;
 
 use levee_protocol::api::{ApiError, PublishIntent, PurgeRequest, RetentionPolicy, StreamConfig};
 use levee_protocol::command::{Progress, StreamCommand};
+use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{ConsumerName, Seq};
 use levee_protocol::time::{Nanos, Timestamp};
 
@@ -93,6 +94,8 @@ const TICK_INTERVAL: Nanos = Nanos::from_millis(250);
 /// One stream, as replicated.
 #[derive(Debug)]
 pub struct StreamMachine {
+    /// Selects the apply rules and row encodings.
+    level: FeatureLevel,
     /// `None` until the first `Configure`.
     settings: Option<Arc<Settings>>,
     created: Timestamp,
@@ -125,6 +128,7 @@ pub struct StreamMachine {
     restored_to: u64,
     /// The state row differs from what was written.
     dirty: bool,
+    dirty_level: bool,
     dirty_consumers: BTreeSet<ConsumerName>,
 }
 
@@ -146,6 +150,11 @@ impl StreamMachine {
         self.dirty = true;
         (self.messages.count_before, self.messages.bytes_before) = (self.messages.count, self.messages.bytes);
         let settings = match (command, &self.settings) {
+            (StreamCommand::RaiseLevel { level }, _) => {
+                self.level = self.level.max(*level);
+                self.dirty_level = true;
+                return Ok(Outcome::reply(Reply::None));
+            }
             // Whoever proposed it had not heard of what was decided since.
             (StreamCommand::Configure { revision, .. }, _) if *revision < self.revision => {
                 return Ok(Outcome::reply(Reply::None));
@@ -166,7 +175,9 @@ impl StreamMachine {
         }
         match command {
             StreamCommand::Publish(block) => self.publish(&settings, block, view),
-            StreamCommand::Configure { .. } => unreachable!("handled above"),
+            StreamCommand::Configure { .. } | StreamCommand::RaiseLevel { .. } => {
+                unreachable!("handled above")
+            }
             StreamCommand::Purge { request, .. } => self.purge(&settings, request, view),
             StreamCommand::DeleteMessage { seq, .. } => self.delete_message(&settings, *seq, view),
             StreamCommand::Tick { .. } => self.tick(&settings, view),
@@ -188,6 +199,12 @@ impl StreamMachine {
                 self.reset_consumer(&settings, name, (*seq, log_index), view)
             }
         }
+    }
+
+    /// The feature level that the log has recorded up to the last applied entry.
+    #[must_use]
+    pub fn level(&self) -> FeatureLevel {
+        self.level
     }
 
     /// The earliest time at which a `Tick` has something to do.

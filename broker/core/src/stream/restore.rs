@@ -61,8 +61,9 @@ impl StreamMachine {
             StreamCommand::RestoreEnd { last, last_time, .. } => {
                 self.restore_end(settings, (*last, *last_time), view)
             }
-            // A configuration is taken on before this is asked; everything else waits for the end.
+            // A configuration or a level is applied before this point; everything else waits for the end.
             StreamCommand::Configure { .. }
+            | StreamCommand::RaiseLevel { .. }
             | StreamCommand::Publish(_)
             | StreamCommand::Purge { .. }
             | StreamCommand::DeleteMessage { .. }

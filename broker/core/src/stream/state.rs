@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use levee_protocol::api::{StreamConfig, StreamSource};
 use levee_protocol::command::Undecodable;
+use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::ConsumerName;
 use levee_protocol::subject::{Filter, Filters};
 use levee_protocol::time::{Nanos, Timestamp};
@@ -20,7 +21,7 @@ use super::markers::OwedMarkers;
 use super::mirror::Sources;
 use super::schedules::Schedules;
 use crate::consumer::Ledger;
-use crate::rows::{RowKind, StateRow};
+use crate::rows::{RowKind, StateRow, level_of_row, level_row};
 
 /// Most subjects that memory is set aside for before they come: about a gigabyte.
 const EXPECTED_MAX: usize = 1 << 24;
@@ -138,6 +139,9 @@ impl StreamMachine {
         if std::mem::take(&mut self.dirty) {
             rows.extend(self.state_row());
         }
+        if std::mem::take(&mut self.dirty_level) {
+            rows.extend(level_row(self.level));
+        }
         self.messages.subjects.dirty_rows(&mut rows);
         for name in std::mem::take(&mut self.dirty_consumers) {
             rows.push(match self.consumers.get(&name) {
@@ -166,7 +170,7 @@ impl StreamMachine {
     /// Every row of the state, in order: equal states have equal rows.
     #[must_use]
     pub fn all_rows(&self) -> Vec<StateRow> {
-        let mut rows: Vec<StateRow> = self.state_row().into_iter().collect();
+        let mut rows: Vec<StateRow> = self.state_row().into_iter().chain(level_row(self.level)).collect();
         self.messages.subjects.all_rows(&mut rows);
         rows.extend(self.consumers.iter().map(|(name, ledger)| consumer_row(name, ledger)));
         self.window.all_rows(&mut rows);
@@ -284,6 +288,7 @@ impl Loading {
                 machine.messages.subjects.expect(subjects.min(EXPECTED_MAX));
                 self.state = Some(state);
             }
+            RowKind::Level => machine.level = level_of_row(value)?,
             RowKind::Subject => machine.messages.subjects.load_row(key, value)?,
             RowKind::SubjectPage => {
                 self.subjects.insert(key.to_vec(), value.to_vec());
@@ -328,6 +333,7 @@ impl Loading {
 impl Default for StreamMachine {
     fn default() -> Self {
         Self {
+            level: FeatureLevel::V1,
             settings: None,
             created: Timestamp::ZERO,
             revision: 0,
@@ -346,6 +352,7 @@ impl Default for StreamMachine {
             restoring: false,
             restored_to: 0,
             dirty: false,
+            dirty_level: false,
             dirty_consumers: BTreeSet::new(),
         }
     }
@@ -353,4 +360,49 @@ impl Default for StreamMachine {
 
 fn consumer_row(name: &ConsumerName, ledger: &Ledger) -> StateRow {
     StateRow::put(RowKind::Consumer, name.as_str().as_bytes(), ledger.encode())
+}
+
+#[cfg(test)]
+mod tests {
+    use levee_protocol::command::StreamCommand;
+
+    use super::*;
+    use crate::testing::MemoryView;
+
+    fn apply(machine: &mut StreamMachine, command: &StreamCommand) {
+        machine.apply(1, command, &MemoryView::default()).unwrap();
+    }
+
+    fn reloaded(rows: Vec<StateRow>) -> StreamMachine {
+        let mut loading = Loading::default();
+        for row in rows {
+            loading.take(row.kind, &row.key, &row.value.unwrap()).unwrap();
+        }
+        loading.finish().unwrap()
+    }
+
+    #[test]
+    fn the_level_survives_a_checkpoint_before_the_first_configuration_and_never_falls() {
+        let mut machine = StreamMachine::new();
+        apply(&mut machine, &StreamCommand::RaiseLevel { level: FeatureLevel::V2 });
+
+        let mut machine = reloaded(machine.dirty_rows());
+        apply(&mut machine, &StreamCommand::RaiseLevel { level: FeatureLevel::V1 });
+
+        assert_eq!(machine.level(), FeatureLevel::V2);
+        assert_eq!(reloaded(machine.all_rows()).level(), FeatureLevel::V2);
+    }
+
+    #[test]
+    fn a_stream_at_the_first_level_writes_no_level_row() {
+        let (mut machine, now) = (StreamMachine::new(), Timestamp(1));
+
+        apply(
+            &mut machine,
+            &StreamCommand::Configure { now, created: now, revision: 1, config: Box::default() },
+        );
+
+        let kinds: Vec<RowKind> = machine.dirty_rows().iter().map(|row| row.kind).collect();
+        assert_eq!(kinds, [RowKind::State]);
+    }
 }

@@ -261,6 +261,7 @@ fn bytes_of_stream_commands_are_pinned() {
     let request = PurgeRequest { filter: "a.>".to_owned(), seq: 300, keep: 1 };
 
     pinned(&StreamCommand::Tick { now }, "13090807060504030201");
+    pinned(&StreamCommand::RaiseLevel { level: FeatureLevel::V2 }, "400802");
     pinned(&StreamCommand::RestoreBegin { now, first: Seq(7) }, "200908070605040302011007");
     pinned(
         &StreamCommand::RestoreEnd { now, last: Seq(7), last_time: Timestamp(2) },
@@ -374,4 +375,21 @@ fn commands_of_a_newer_release_are_refused_with_a_hint() {
     assert!(error.to_string().contains("newer release"), "{error}");
     assert!(StreamCommand::decode(Bytes::new()).is_err());
     assert!(StreamCommand::decode(Bytes::from_static(&[2, 0, 0])).is_err());
+}
+
+#[test]
+fn the_meta_command_that_raises_the_level_is_pinned() {
+    let command = MetaCommand::RaiseLevel { level: FeatureLevel::V2 };
+    let bytes = command.encode().into_bytes();
+
+    assert_eq!(bytes, &b"\x20{\"RaiseLevel\":{\"level\":2}}"[..]);
+    assert_eq!(MetaCommand::decode(&bytes), Ok(command));
+}
+
+#[test]
+fn a_level_of_a_newer_release_does_not_decode() {
+    let level = FeatureLevel(FeatureLevel::LATEST.0 + 1);
+
+    assert!(StreamCommand::decode(StreamCommand::RaiseLevel { level }.encode().into_bytes()).is_err());
+    assert!(MetaCommand::decode(&MetaCommand::RaiseLevel { level }.encode().into_bytes()).is_err());
 }
