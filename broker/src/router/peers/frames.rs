@@ -15,8 +15,9 @@
 //! text     := varint(len) | bytes
 //! ```
 //!
-//! Numbers are little endian. Kinds are pinned: never renumber, add at the end, and raise [`FORMAT`] when an older
-//! node could not ignore the change. Raise it also when the rules decide otherwise than before: replicas would differ.
+//! Numbers are little endian. Kinds are pinned: never renumber, add at the end. [`FORMAT`] stays as it is, because the
+//! first release refuses any other. A new record goes only to peers that support its feature level, and a new apply rule
+//! depends on the level in the log.
 
 use levee_protocol::ids::AccountName;
 

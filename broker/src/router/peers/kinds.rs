@@ -53,4 +53,6 @@ pub enum Call {
     Arrived = 11,
     /// The leader of a new stream begins to listen for its archive, or the meta leader ends a restore.
     Restore = 16,
+    /// What the peer's `/healthz` would report of its streams. Feature level 2.
+    Health = 32,
 }

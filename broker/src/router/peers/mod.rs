@@ -9,6 +9,7 @@
 //! |---|---|
 //! | `frames` | the records on a stream |
 //! | [`kinds`] | what forwards and calls are about |
+//! | `levels` | which builds may join at the cluster's feature level |
 //! | `link` | the queue to one peer |
 //! | `dial` | opening links: configured routes and nodes heard of, with back-off |
 //! | `routes` | the configured routes, and how many nodes they speak of |
@@ -25,6 +26,7 @@ mod dial;
 pub(crate) mod frames;
 mod gate;
 pub mod kinds;
+mod levels;
 mod link;
 mod receive;
 mod routes;
@@ -216,6 +218,8 @@ struct State {
     members: Vec<(NodeId, String)>,
     dialed: HashSet<String>,
     answers: routes::Answers,
+    /// The cluster's feature level, as far as this node has applied the meta log.
+    level: FeatureLevel,
 }
 
 struct Peer {
@@ -341,14 +345,6 @@ impl Peers {
     pub fn server_id(&self, node: NodeId) -> String {
         let state = self.state.lock();
         state.peers.get(&node).map(|peer| peer.identity.server_id.clone()).unwrap_or_default()
-    }
-
-    /// Whether the build that `node` runs understands the peer messages of `level`. A peer that is down is taken to run
-    /// the build that it ran last.
-    #[must_use]
-    pub fn supports(&self, node: NodeId, level: FeatureLevel) -> bool {
-        node == self.node
-            || self.state.lock().peers.get(&node).is_some_and(|peer| peer.identity.levels().max >= level)
     }
 
     /// Whether a peer is up.
@@ -522,7 +518,7 @@ impl Peers {
     fn vet(&self, other: &Identity) -> Result<Option<NodeId>, String> {
         if other.format != frames::FORMAT {
             return Err(format!(
-                "server '{}' (version {}) speaks another format of the cluster protocol ({} instead of {}); run the same version on all servers",
+                "server '{}' (version {}) speaks another format of the cluster protocol ({} instead of {}); upgrade one release at a time",
                 other.server_name,
                 other.version,
                 other.format,
@@ -562,6 +558,7 @@ impl Peers {
             ));
         }
         let state = self.state.lock();
+        levels::check(other, state.level)?;
         // A node that restarts comes back with its name and from where it was, and takes the place of connections
         // whose end was not noticed yet. Anybody else with its id must not push it out.
         let same_node = state.peers.get(&NodeId(other.node)).filter(|peer| {
@@ -704,12 +701,6 @@ impl AddressBook for Peers {
             badge.show(&mut metadata);
         }
         metadata
-    }
-}
-
-impl Identity {
-    fn levels(&self) -> LevelRange {
-        LevelRange::from_handshake(self.min_level, self.max_level)
     }
 }
 
