@@ -23,3 +23,4 @@ pub mod session;
 pub mod sinks;
 pub mod stream;
 pub mod transfer;
+pub mod upgrade;

@@ -29,6 +29,11 @@ use crate::stream::{Replica, members};
 /// How long one request reads to say what is pending for consumers. Prometheus waits ten seconds.
 const READING_PATIENCE: Duration = Duration::from_secs(3);
 
+/// What `/healthz` without parameters reports of this server's JetStream.
+pub(crate) fn stream_problems(jetstream: &JetStream) -> Vec<String> {
+    health::problems(jetstream, &HealthQuestion::default()).into_iter().map(|problem| problem.error).collect()
+}
+
 /// The parts that know something.
 pub struct Monitor {
     /// The server's public nkey.

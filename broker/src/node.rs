@@ -52,6 +52,7 @@ use crate::sinks::StreamServices;
 use crate::stream::quota::{self, Quota};
 use crate::stream::{adoption, known, single};
 use crate::transfer::restore;
+use crate::upgrade;
 
 const NODE_ID_ROW: &str = "node_id";
 /// A node that stops hands its groups over and then waits this long at most for what is under way: entries of its groups,
@@ -431,6 +432,7 @@ async fn start_jetstream(
     answer_leave(&jetstream, leaving, stop);
     membership::hear_refusals(peers, jetstream.identity().name.clone());
     jetstream.tell_standing();
+    tasks.spawn("feature level", upgrade::follow_level(Arc::clone(&jetstream)));
     tasks.spawn("peers come and go", follow_peers(Arc::clone(&jetstream)));
     if config.cluster.is_some() {
         tasks.spawn("look for members", membership::seek(Arc::clone(&jetstream)));
@@ -534,6 +536,9 @@ fn answer_peers(jetstream: &Arc<JetStream>, bootstrap: &Arc<Bootstrap>) {
         Box::pin(adoption::answer_arrived(jetstream, frame))
     });
     answer_calls(jetstream, Call::Restore, |jetstream, frame| Box::pin(restore::answer(jetstream, frame)));
+    answer_calls(jetstream, Call::Health, |jetstream, frame| {
+        Box::pin(upgrade::answer_health(jetstream, frame))
+    });
     answer_calls(jetstream, Call::Settled, |jetstream, frame| {
         Box::pin(known::answer_settled(jetstream, frame))
     });

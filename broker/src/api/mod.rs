@@ -31,6 +31,7 @@ mod stream_purge;
 mod stream_restore;
 mod stream_snapshot;
 mod stream_update;
+mod upgrade;
 mod waiting_get;
 
 use std::collections::BTreeSet;
@@ -495,6 +496,8 @@ async fn handle(cx: &Context<'_>) -> Answer {
         Endpoint::ServerEvacuate => peers::evacuate_server(cx).await,
         Endpoint::AccountStreamMove => moves::begin(cx).await,
         Endpoint::StreamCancelMove | Endpoint::AccountStreamCancelMove => moves::cancel(cx).await,
+        Endpoint::UpgradeStatus => upgrade::status(cx).await,
+        Endpoint::UpgradeFinalize => upgrade::finalize(cx).await,
         Endpoint::MetaRescue => Err(not_supported_yet(cx.request.endpoint)),
     }
 }

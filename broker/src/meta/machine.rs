@@ -12,6 +12,7 @@ use levee_storage::{Batch, Error, Storage};
 use crate::meta::Meta;
 use crate::stream::aside;
 use crate::stream::machine::{read_rows, write_rows};
+use crate::upgrade::require_store_format;
 
 /// The replicated half of meta.
 pub struct Machine {
@@ -40,6 +41,9 @@ impl ReplicatedMachine for Machine {
     fn apply(&mut self, entry: CommittedEntry) -> Result<Reply, Error> {
         let command = MetaCommand::decode(&entry.payload)
             .map_err(|error| Error::Corrupt(format!("meta log entry {}: {error}", entry.index)))?;
+        if let MetaCommand::RaiseLevel { level } = command {
+            aside(|| require_store_format(&self.meta.storage, level))?;
+        }
         // These are compared with all that their account's streams capture.
         let may_take_long =
             matches!(command, MetaCommand::CreateStream { .. } | MetaCommand::UpdateStream { .. });
@@ -59,7 +63,9 @@ impl ReplicatedMachine for Machine {
     }
 
     fn reload(&mut self) -> Result<(), Error> {
-        *self.meta.machine.write() = load(&self.meta.storage)?;
+        let loaded = load(&self.meta.storage)?;
+        require_store_format(&self.meta.storage, loaded.level())?;
+        *self.meta.machine.write() = loaded;
         self.meta.changed.send_modify(|count| *count += 1);
         Ok(())
     }

@@ -20,6 +20,7 @@ use crate::meta::bootstrap::Standing;
 use crate::router::peers::Peers;
 use crate::router::peers::kinds::{Call, Forward};
 use crate::runtime::clock;
+use crate::upgrade;
 
 const ARRIVAL_PATIENCE: Duration = Duration::from_secs(2);
 const ARRIVAL_LOOK_INTERVAL: Duration = Duration::from_millis(20);
@@ -75,7 +76,7 @@ pub async fn run(jetstream: Arc<JetStream>, uid: String) {
             advisory::meta_leadership(&jetstream, group);
         }
         led = leads;
-        if leads {
+        if leads && upgrade::start_new_cluster(&jetstream).await {
             look_once(&jetstream, group, &uid, &mut refused).await;
             see_off(&jetstream, group, &uid).await;
             fill_up(&jetstream, &mut filled).await;

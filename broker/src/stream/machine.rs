@@ -18,6 +18,7 @@ use levee_storage::{Batch, Error, MessageStore, Storage};
 
 use crate::runtime::tasks;
 use crate::stream::{Replica, StoredMessages, aside};
+use crate::upgrade::require_store_format;
 
 /// So many messages are read over in less than a millisecond.
 const READ_SOON: u64 = 4096;
@@ -152,6 +153,9 @@ impl MessageView for Aside<'_> {
 
 /// Has the rules decide, and the message store follow.
 fn apply(replica: &Replica, log_index: u64, command: &StreamCommand) -> Result<Reply, Error> {
+    if let StreamCommand::RaiseLevel { level } = command {
+        require_store_format(&replica.storage, *level)?;
+    }
     let mut machine = replica.machine.write();
     let outcome = machine
         .apply(log_index, command, &Aside(&StoredMessages(&replica.messages)))
@@ -256,6 +260,7 @@ impl ReplicatedMachine for Machine {
         give_up_readings();
         // That takes seconds with millions of subjects. Meanwhile others see what was.
         let loaded = load(&replica.storage, replica.group_id)?;
+        require_store_format(&replica.storage, loaded.level())?;
         let mut machine = replica.machine.write();
         // Those that began since.
         give_up_readings();

@@ -172,6 +172,10 @@ endpoints! {
     AccountStreamMove "ACCOUNT.STREAM.MOVE" AccountAndStream Meta Json Owner "stream_update_response" "";
     /// Stop moving a stream of an account.
     AccountStreamCancelMove "ACCOUNT.STREAM.CANCEL_MOVE" AccountAndStream Meta Json Owner "stream_cancel_move_response" "";
+    /// Versions and feature level. Local, because the meta leader may run a release without this endpoint.
+    UpgradeStatus "LEVEE.UPGRADE.STATUS" Nothing Local Empty System "levee_upgrade_status_response" "";
+    /// Raise the feature level to the newest.
+    UpgradeFinalize "LEVEE.UPGRADE.FINALIZE" Nothing Meta Empty System "levee_upgrade_finalize_response" "";
 }
 
 impl Endpoint {

@@ -23,6 +23,7 @@
 //! | [`ack`] | ack payloads and ack subjects |
 //! | [`fast_batch`] | reply subjects of fast batches, and what is said on them |
 //! | [`advisory`] | events |
+//! | [`upgrade`] | the status and result of a rolling upgrade |
 
 pub mod account_info;
 pub mod ack;
@@ -50,6 +51,7 @@ pub mod stream_config;
 pub mod stream_info;
 pub mod stream_request;
 pub mod stream_source;
+pub mod upgrade;
 
 pub use account_info::{AccountInfo, AccountLimits, ApiStats};
 pub use ack::{AckKind, AckReply};
