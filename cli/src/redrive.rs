@@ -7,7 +7,6 @@
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -19,9 +18,10 @@ use async_nats::jetstream::context::{
 use async_nats::jetstream::message::StreamMessage;
 use async_nats::jetstream::stream::{LastRawMessageErrorKind, RetentionPolicy, Stream};
 use async_nats::jetstream::{self, Context, ErrorCode};
-use async_nats::{Client, ConnectOptions, ServerAddr};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::Instant;
+
+use crate::connection::Connection;
 
 /// Where the message was, in a letter's headers.
 const ORIGIN: &str = "Levee-Dead-Subject";
@@ -38,27 +38,8 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 pub(crate) struct Redrive {
     /// The stream that has the dead letters.
     stream: String,
-    /// Servers, separated by commas. A URL may have a user and a password in it, or a token.
-    #[arg(short, long, default_value = "nats://127.0.0.1:4222", env = "NATS_URL")]
-    server: String,
-    /// User to connect as.
-    #[arg(long, env = "NATS_USER", requires = "password")]
-    user: Option<String>,
-    /// Password of the user.
-    #[arg(long, env = "NATS_PASSWORD", hide_env_values = true)]
-    password: Option<String>,
-    /// Token to connect with.
-    #[arg(long, env = "NATS_TOKEN", hide_env_values = true, conflicts_with = "user")]
-    token: Option<String>,
-    /// Authorities that sign the certificates of the servers, instead of those of the system.
-    #[arg(long, env = "NATS_CA")]
-    tlsca: Option<PathBuf>,
-    /// Certificate to show to the servers.
-    #[arg(long, env = "NATS_CERT", requires = "tlskey")]
-    tlscert: Option<PathBuf>,
-    /// Private key of the certificate.
-    #[arg(long, env = "NATS_KEY", requires = "tlscert")]
-    tlskey: Option<PathBuf>,
+    #[command(flatten)]
+    connection: Connection,
     /// Only letters on subjects that match.
     #[arg(long, default_value = ">")]
     filter: String,
@@ -94,7 +75,7 @@ impl Redrive {
     async fn redrive(&self) -> anyhow::Result<()> {
         let mut interrupt = signal(SignalKind::interrupt())?;
         let mut terminate = signal(SignalKind::terminate())?;
-        let js = jetstream::new(self.connect().await?);
+        let js = jetstream::new(self.connection.connect("levee redrive").await?);
         let stream = js.get_stream(&self.stream).await.with_context(|| format!("stream {}", self.stream))?;
         let mut tally = Tally::default();
         let done = self.walk(&js, &stream, &mut tally, [&mut interrupt, &mut terminate]).await;
@@ -104,32 +85,6 @@ impl Redrive {
         }
         let Err(error) = done else { return Ok(()) };
         Err(error.context(format!("stopped behind sequence {}; the same command goes on there", tally.last)))
-    }
-
-    async fn connect(&self) -> anyhow::Result<Client> {
-        let servers = self.server.split(',').map(|server| server.trim().parse());
-        let servers: Vec<ServerAddr> =
-            servers.collect::<Result<_, _>>().context("the servers to connect to")?;
-        let mut options = match (&self.user, &self.password, &self.token) {
-            (Some(user), Some(password), _) => {
-                ConnectOptions::with_user_and_password(user.clone(), password.clone())
-            }
-            (_, _, Some(token)) => ConnectOptions::with_token(token.clone()),
-            _ => named_in(&servers),
-        };
-        if let Some(authorities) = &self.tlsca {
-            options = options.add_root_certificates(authorities.clone());
-        }
-        if let (Some(certificate), Some(key)) = (&self.tlscert, &self.tlskey) {
-            options = options.add_client_certificate(certificate.clone(), key.clone());
-        }
-        let shown: Vec<String> =
-            servers.iter().map(|server| format!("{}:{}", server.host(), server.port())).collect();
-        options
-            .name("levee redrive")
-            .connect(servers)
-            .await
-            .with_context(|| format!("connect to {}", shown.join(", ")))
     }
 
     async fn walk(
@@ -305,32 +260,6 @@ fn is_meant_for_another(error: &PublishError) -> bool {
     said.is_some_and(|said| said.error_code() == ErrorCode::STREAM_NOT_MATCH)
 }
 
-/// The user and the password in a server's URL, or a token, which has none.
-fn named_in(servers: &[ServerAddr]) -> ConnectOptions {
-    let Some((server, name)) = servers.iter().find_map(|server| Some((server, server.username()?))) else {
-        return ConnectOptions::new();
-    };
-    match server.password() {
-        Some(password) => ConnectOptions::with_user_and_password(unescaped(name), unescaped(password)),
-        None => ConnectOptions::with_token(unescaped(name)),
-    }
-}
-
-/// A part of a URL in which `%` and two digits stand for a byte.
-fn unescaped(text: &str) -> String {
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
-    while let Some((first, behind)) = rest.split_first() {
-        let digits =
-            behind.get(..2).filter(|digits| *first == b'%' && digits.iter().all(u8::is_ascii_hexdigit));
-        let text = digits.and_then(|digits| std::str::from_utf8(digits).ok());
-        let escaped = text.and_then(|text| u8::from_str_radix(text, 16).ok());
-        bytes.push(escaped.unwrap_or(*first));
-        rest = if escaped.is_some() { &behind[2..] } else { behind };
-    }
-    String::from_utf8_lossy(&bytes).into_owned()
-}
-
 /// The headers that the message had of its own.
 fn kept(letter: &HeaderMap) -> HeaderMap {
     let mut headers = HeaderMap::new();
@@ -347,20 +276,6 @@ fn kept(letter: &HeaderMap) -> HeaderMap {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn escapes_in_urls_are_bytes() {
-        for (text, expected) in [
-            ("plain", "plain"),
-            ("p%40ss%3Aw%25rd", "p@ss:w%rd"),
-            ("%c3%A9", "é"),
-            ("100%", "100%"),
-            ("%4", "%4"),
-            ("%zz", "%zz"),
-        ] {
-            assert_eq!(unescaped(text), expected);
-        }
-    }
 
     #[test]
     fn only_a_stream_that_is_not_the_right_one_makes_a_letter_stay() {
