@@ -1,13 +1,15 @@
-//! `levee`: the one binary. Serves a node, starts a small cluster for development, sends dead letters back, and, under
-//! the name `nats-server`, stands in for that server.
+//! `levee`: the one binary. Serves a node, starts a small cluster for development, sends dead letters back, guides
+//! rolling upgrades, and, under the name `nats-server`, stands in for that server.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+mod connection;
 mod dev;
 mod log_file;
 mod logging;
 mod redrive;
 mod serve;
 mod tuning;
+mod upgrade;
 
 use std::future::Future;
 use std::path::Path;
@@ -44,6 +46,9 @@ enum Command {
     Dev(dev::Dev),
     /// Publish dead letters back to the subjects they came from.
     Redrive(Box<redrive::Redrive>),
+    /// Upgrade a cluster one server at a time: show its status, or finalize it.
+    #[command(subcommand)]
+    Upgrade(Box<upgrade::Upgrade>),
 }
 
 /// Runs what a command does, on this thread, and says how it failed if it did.
@@ -89,6 +94,7 @@ fn main() -> ExitCode {
     match arguments.command {
         Some(Command::Dev(dev)) => dev.run(),
         Some(Command::Redrive(redrive)) => redrive.run(),
+        Some(Command::Upgrade(upgrade)) => upgrade.run(),
         Some(Command::Serve { flags }) => serve::run(serve::Name::Levee, &program, flags.into_iter()),
         None => ExitCode::SUCCESS,
     }

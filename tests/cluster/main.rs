@@ -21,4 +21,5 @@ mod reading;
 mod redrive;
 mod restoring;
 mod spreading;
+mod upgrade;
 mod waiting;

@@ -24,5 +24,6 @@ pub mod skip;
 pub mod spawn;
 pub mod tools;
 pub mod turns;
+pub mod upgrade;
 pub mod wait;
 pub mod workload;

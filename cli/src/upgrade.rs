@@ -1,0 +1,227 @@
+//! `levee upgrade`: shows where a rolling upgrade stands, and finalizes it.
+
+use std::collections::VecDeque;
+use std::fmt::Write as _;
+use std::io::{IsTerminal as _, Write as _};
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::{Context as _, anyhow, bail, ensure};
+use async_nats::{Client, RequestErrorKind, ServerAddr};
+use levee_protocol::api::duration_text::parse_duration;
+use levee_protocol::api::upgrade::{ServerBuild, UpgradeFinalized, UpgradeStatus};
+use levee_protocol::api::{ApiError, Endpoint};
+use serde::de::DeserializeOwned;
+use tokio::time::Instant;
+
+use crate::connection::Connection;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Upgrade a cluster one server at a time. With accounts configured, connect as a user of the system account.
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum Upgrade {
+    /// Show each server's version, the feature level, and whether the next server may be restarted.
+    Status(Status),
+    /// Raise the feature level once all servers are upgraded. After this, no server can be rolled back.
+    Finalize(Finalize),
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Status {
+    #[command(flatten)]
+    connection: Connection,
+    /// Wait at most this long (`90s`, `5m`) until the next server may be restarted, and fail if it may not.
+    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    wait: Option<Duration>,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Finalize {
+    #[command(flatten)]
+    connection: Connection,
+    /// Do not ask for confirmation on a terminal.
+    #[arg(short, long)]
+    yes: bool,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+impl Upgrade {
+    pub(crate) fn run(self) -> ExitCode {
+        match self {
+            Self::Status(status) => crate::run("upgrade status", status.run()),
+            Self::Finalize(finalize) => crate::run("upgrade finalize", finalize.run()),
+        }
+    }
+}
+
+impl Status {
+    async fn run(&self) -> anyhow::Result<()> {
+        let status = match self.wait {
+            Some(limit) => self.wait_for_restart(limit).await?,
+            None => fetch_status(&self.connection).await?.1,
+        };
+        if self.json {
+            println!("{}", serde_json::to_string_pretty(&status)?);
+        } else {
+            print!("{}", report(&status));
+        }
+        ensure!(status.may_restart || self.wait.is_none(), "the cluster was not ready for a restart in time");
+        Ok(())
+    }
+
+    /// Polls until a restart is safe or `limit` has passed. Errors are retried, because the server may be starting.
+    async fn wait_for_restart(&self, limit: Duration) -> anyhow::Result<UpgradeStatus> {
+        let (started, mut shown) = (Instant::now(), String::new());
+        loop {
+            let status = fetch_status(&self.connection).await.map(|(_, status)| status);
+            let reason = match &status {
+                Ok(status) => status.restart_blockers.first().cloned(),
+                Err(error) => Some(format!("{error:#}")),
+            };
+            let Some(reason) = reason.filter(|_| started.elapsed() < limit) else { return status };
+            if reason != shown {
+                eprintln!("waiting: {reason}");
+                shown = reason;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+}
+
+impl Finalize {
+    async fn run(&self) -> anyhow::Result<()> {
+        // Checked here first: a meta leader that runs the first release would not respond at all.
+        let (client, status) = fetch_status(&self.connection).await?;
+        ensure!(
+            status.finalize_blockers.is_empty(),
+            "nothing was changed: {}",
+            status.finalize_blockers.join("; ")
+        );
+        if status.level < status.latest_level && !self.yes && std::io::stdin().is_terminal() {
+            ensure!(confirm(&status)?, "nothing was changed");
+        }
+        let done: UpgradeFinalized =
+            request(&client, Endpoint::UpgradeFinalize).await?.context("the server was rolled back")?;
+        if self.json {
+            println!("{}", serde_json::to_string_pretty(&done)?);
+        } else if done.previous_level < done.level {
+            println!("Feature level raised from {} to {}.", done.previous_level, done.level);
+        } else {
+            println!("The cluster is already at feature level {}.", done.level);
+        }
+        Ok(())
+    }
+}
+
+fn confirm(status: &UpgradeStatus) -> std::io::Result<bool> {
+    eprint!(
+        "Raise the feature level from {} to {}? No server can be rolled back afterwards. [y/N] ",
+        status.level, status.latest_level
+    );
+    std::io::stderr().flush()?;
+    let mut line = String::new();
+    std::io::stdin().read_line(&mut line)?;
+    Ok(matches!(line.trim().to_ascii_lowercase().as_str(), "y" | "yes"))
+}
+
+/// The status from the first server that gives one, and a client of that server. The first release has no such endpoint, so the
+/// servers that it advertises are tried too.
+async fn fetch_status(connection: &Connection) -> anyhow::Result<(Client, UpgradeStatus)> {
+    let mut known = connection.servers()?;
+    let mut untried: VecDeque<ServerAddr> = known.iter().cloned().collect();
+    let (mut has_first_release, mut failure) = (false, None);
+    while let Some(server) = untried.pop_front() {
+        let asked = async {
+            let client = connection.connect_to(vec![server.clone()], "levee upgrade").await?;
+            let status = request(&client, Endpoint::UpgradeStatus).await?;
+            anyhow::Ok((client, status))
+        };
+        match asked.await {
+            Ok((client, Some(status))) => return Ok((client, status)),
+            Ok((client, None)) => {
+                has_first_release = true;
+                for url in client.server_info().connect_urls {
+                    let advertised = format!("{}://{url}", server.scheme()).parse();
+                    if let Some(advertised) = advertised.ok().filter(|server| !known.contains(server)) {
+                        untried.push_back(ServerAddr::clone(&advertised));
+                        known.push(advertised);
+                    }
+                }
+            }
+            Err(error) => failure = Some(error),
+        }
+    }
+    Err(match failure {
+        Some(error) if !has_first_release => error,
+        Some(error) => error.context("no upgraded server responds"),
+        None => anyhow!(
+            "no server supports this command yet: upgrade one server first, when /healthz is 200 on all of them"
+        ),
+    })
+}
+
+/// One API request. `None` if the server does not have the endpoint.
+async fn request<T: DeserializeOwned>(client: &Client, endpoint: Endpoint) -> anyhow::Result<Option<T>> {
+    let response = match client.request(format!("$JS.API.{}", endpoint.words()), "".into()).await {
+        Ok(response) => response,
+        Err(error) => match error.kind() {
+            RequestErrorKind::NoResponders => return Ok(None),
+            RequestErrorKind::TimedOut => {
+                bail!("no response; with accounts configured, connect as a user of the system account")
+            }
+            _ => return Err(error.into()),
+        },
+    };
+    let mut document: serde_json::Value =
+        serde_json::from_slice(&response.payload).context("the response")?;
+    if let Some(error) = document.get_mut("error") {
+        return Err(serde_json::from_value::<ApiError>(error.take()).context("the response")?.into());
+    }
+    serde_json::from_value(document).context("the response")
+}
+
+fn report(status: &UpgradeStatus) -> String {
+    let header = ["SERVER", "STATE", "VERSION", "LEVELS", "STREAMS DOWN WITH IT"].map(str::to_owned);
+    let rows: Vec<[String; 5]> = std::iter::once(header).chain(status.servers.iter().map(row)).collect();
+    let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
+    let mut text = String::new();
+    for row in &rows {
+        let cells = row.iter().enumerate().map(|(column, cell)| format!("{cell:0$}", width(column)));
+        let _ = writeln!(text, "{}", cells.collect::<Vec<_>>().join("  ").trim_end());
+    }
+    let _ = writeln!(text, "\nFeature level: {}", status.level);
+    let verdict = |blockers: &[String], otherwise: &str| match blockers {
+        [] => otherwise.to_owned(),
+        blockers => format!("not yet\n  {}", blockers.join("\n  ")),
+    };
+    let _ = writeln!(text, "Restart the next server: {}", verdict(&status.restart_blockers, "yes"));
+    let ready = if status.level < status.latest_level {
+        format!("ready; `levee upgrade finalize` raises the level to {}", status.latest_level)
+    } else {
+        "done".to_owned()
+    };
+    let _ = writeln!(text, "Finalize: {}", verdict(&status.finalize_blockers, &ready));
+    text
+}
+
+fn row(server: &ServerBuild) -> [String; 5] {
+    let unknown = || "unknown".to_owned();
+    [
+        server.name.escape_debug().to_string(),
+        if server.online { "online" } else { "offline" }.to_owned(),
+        server.version.as_ref().map_or_else(unknown, |version| version.escape_debug().to_string()),
+        server.levels.map_or_else(unknown, |levels| levels.to_string()),
+        server.unreplicated_streams.to_string(),
+    ]
+}
+
+fn duration(text: &str) -> Result<Duration, String> {
+    let nanos = parse_duration(text).and_then(|span| u64::try_from(span.0).ok());
+    nanos.map(Duration::from_nanos).ok_or_else(|| "expected a duration such as 90s or 5m".to_owned())
+}

@@ -1,0 +1,34 @@
+//! `levee upgrade`, run as an operator runs it.
+
+use anyhow::{Context as _, Result};
+use serde_json::Value;
+use tokio::process::Command;
+
+use crate::program::Program;
+use crate::tools::output;
+
+/// Runs `levee upgrade` with `arguments` against the server at `url`, and returns what it printed.
+///
+/// # Errors
+/// When the command fails, with what it printed.
+pub async fn run(url: &str, arguments: &[&str]) -> Result<String> {
+    let mut command = Command::new(Program::subject()?.path());
+    output(command.arg("upgrade").args(arguments).args(["--server", url])).await
+}
+
+/// The JSON form of `levee upgrade status`.
+///
+/// # Errors
+/// When the command fails.
+pub async fn status(url: &str) -> Result<Value> {
+    let printed = run(url, &["status", "--json"]).await?;
+    serde_json::from_str(&printed).with_context(|| format!("upgrade status printed {printed}"))
+}
+
+/// Waits until the next server may be restarted.
+///
+/// # Errors
+/// When that does not happen.
+pub async fn wait_until_restart_is_safe(url: &str) -> Result<()> {
+    run(url, &["status", "--wait", "60s"]).await.map(drop)
+}
