@@ -15,7 +15,7 @@ const QUIET: Duration = Duration::from_millis(300);
 
 async fn three() -> Result<&'static Cluster> {
     static THREE: OnceCell<Cluster> = OnceCell::const_new();
-    THREE.get_or_try_init(Cluster::three).await
+    THREE.get_or_try_init(async || Ok(Cluster::three().await?.without_turn())).await
 }
 
 /// A connection by hand, past its INFOs.

@@ -86,7 +86,7 @@ pub struct Cluster {
     nodes: Vec<Node>,
     dir: Dir,
     // Last, so that the next test begins when the processes of this one are gone.
-    _turn: Turn,
+    turn: Option<Turn>,
 }
 
 impl Cluster {
@@ -118,7 +118,7 @@ impl Cluster {
         for index in 0..setup.nodes {
             nodes.push(Node::new(index, &setup, dir.path())?);
         }
-        let mut cluster = Self { name: setup.name, program, nodes, dir, _turn: turn };
+        let mut cluster = Self { name: setup.name, program, nodes, dir, turn: Some(turn) };
         cluster.configure(&setup)?;
         for index in 0..setup.started.min(setup.nodes) {
             cluster.start(index)?;
@@ -127,6 +127,13 @@ impl Cluster {
             cluster.ready().await?;
         }
         Ok(cluster)
+    }
+
+    /// For a cluster that several tests share until the process ends: it must not keep exclusive tests waiting that long.
+    #[must_use]
+    pub fn without_turn(mut self) -> Self {
+        self.turn = None;
+        self
     }
 
     /// Writes the configuration of each node.
@@ -180,6 +187,14 @@ impl Cluster {
     pub fn start_with(&mut self, index: usize, variables: &[(&str, &str)]) -> Result<()> {
         let program = self.program.clone();
         self.nodes[index].start(&program, variables)
+    }
+
+    /// Starts a node from another server program than the cluster's, such as another release.
+    ///
+    /// # Errors
+    /// When the process can not be started.
+    pub fn start_as(&mut self, index: usize, program: &Program) -> Result<()> {
+        self.nodes[index].start(program, &[])
     }
 
     /// SIGKILL. Gives when it was sent.

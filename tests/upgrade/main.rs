@@ -1,0 +1,149 @@
+//! The rolling upgrade of `deploy/UPGRADING.md`, from a real build of the last release, under load.
+//!
+//! `deploy/test --upgrade` builds that release and names it in `LEVEE_RELEASE`.
+
+mod load;
+
+use std::path::Path;
+
+use anyhow::{Context as _, Result, ensure};
+use levee_tests::client::{api_ok, lead, read_all, read_replica, replicas_current};
+use levee_tests::cluster::{Cluster, Setup};
+use levee_tests::program::Program;
+use levee_tests::upgrade;
+use levee_tests::wait::{PATIENCE, wait_until};
+use levee_tests::workload::fill;
+use serde_json::json;
+
+use crate::load::Load;
+
+fn release() -> Result<Program> {
+    let path =
+        std::env::var_os("LEVEE_RELEASE").context("LEVEE_RELEASE is not set: run deploy/test --upgrade")?;
+    Program::at(Path::new(&path))
+}
+
+/// Stops a server in order and starts it from `program`, once the cluster is ready for that.
+async fn replace(cluster: &mut Cluster, index: usize, program: &Program) -> Result<()> {
+    ensure!(cluster.stop(index).await?.success(), "an orderly stop");
+    cluster.start_as(index, program)?;
+    upgrade::wait_until_restart_is_safe(&cluster.node(index).url()).await
+}
+
+/// Gives each server in turn the leadership of the meta group and of the loaded streams, and has it create a stream that the
+/// other two then copy.
+async fn exercise(cluster: &Cluster, load: &Load, stage: &str) -> Result<()> {
+    let client = cluster.any_client().await?;
+    for node in cluster.nodes() {
+        load.lead_on(&client, node.name()).await?;
+        let preferred = json!({ "placement": { "preferred": node.name() } });
+        wait_until("the meta leader moves", PATIENCE, async || {
+            if node.monitoring("/jsz").await?["meta_cluster"]["leader"] == node.name() {
+                return Ok(Some(()));
+            }
+            api_ok(&client, "META.LEADER.STEPDOWN", &preferred).await.map(|_| None)
+        })
+        .await?;
+
+        let name = format!("{stage}-{}", node.name());
+        for (verb, replicas) in [("CREATE", 1), ("UPDATE", 3)] {
+            let config = json!({ "name": name, "num_replicas": replicas });
+            let endpoint = format!("STREAM.{verb}.{name}");
+            wait_until(&endpoint, PATIENCE, async || api_ok(&client, &endpoint, &config).await.map(Some))
+                .await?;
+            fill(&client, &name, 10).await?;
+        }
+        replicas_current(&client, &name, 3).await?;
+        lead(&client, &name, node.name()).await?;
+        ensure!(read_all(&client, &name).await?.len() == 20, "{name}");
+    }
+    Ok(())
+}
+
+async fn level(cluster: &Cluster, index: usize) -> Result<u64> {
+    upgrade::status(&cluster.node(index).url()).await?["level"].as_u64().context("a level")
+}
+
+async fn finalize_is_refused(cluster: &Cluster, index: usize, reason: &str) -> Result<()> {
+    let refused = upgrade::run(&cluster.node(index).url(), &["finalize"]).await;
+    ensure!(refused.as_ref().is_err_and(|error| error.to_string().contains(reason)), "{refused:?}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn three_servers_are_upgraded_rolled_back_and_finalized_under_load() -> Result<()> {
+    let (old, new) = (release()?, Program::subject()?);
+    let mut cluster =
+        Cluster::with(Setup { nodes: 3, program: Some(old.clone()), ..Setup::default() }).await?;
+    let load = Load::start(&cluster).await?;
+    finalize_is_refused(&cluster, 0, "upgrade one server first").await?;
+
+    for index in 0..3 {
+        replace(&mut cluster, index, &new).await?;
+        exercise(&cluster, &load, &format!("upgraded{index}")).await?;
+        ensure!(level(&cluster, 2).await? == 1, "the level waits for the operator");
+    }
+
+    replace(&mut cluster, 1, &old).await?;
+    exercise(&cluster, &load, "rolled-back").await?;
+    finalize_is_refused(&cluster, 1, "server n2 still runs version 0.1.0").await?;
+
+    replace(&mut cluster, 1, &new).await?;
+    let printed = upgrade::run(&cluster.node(0).url(), &["finalize"]).await?;
+    ensure!(printed.contains("raised from 1 to 2"), "{printed}");
+    exercise(&cluster, &load, "finalized").await?;
+
+    cluster.stop(1).await?;
+    cluster.start_as(1, &old)?;
+    ensure!(!cluster.ended(1).await?.success(), "the release refuses a finalized store");
+    cluster.node(1).logs("the reason", PATIENCE, "format version").await?;
+    cluster.start_as(1, &new)?;
+    upgrade::wait_until_restart_is_safe(&cluster.node(1).url()).await?;
+    ensure!(level(&cluster, 1).await? == 2);
+
+    load.finish_and_verify(&cluster).await
+}
+
+#[tokio::test]
+async fn a_server_that_was_emptied_is_filled_by_the_other_release() -> Result<()> {
+    let (old, new) = (release()?, Program::subject()?);
+    for (others, joining) in [(&old, &new), (&new, &old)] {
+        let setup = Setup { nodes: 4, started: 3, program: Some(old.clone()), ..Setup::default() };
+        let mut cluster = Cluster::with(setup).await?;
+        let client = cluster.any_client().await?;
+        let config = json!({ "name": "BIG", "num_replicas": 3 });
+        wait_until("the stream", PATIENCE, async || {
+            api_ok(&client, "STREAM.CREATE.BIG", &config).await.map(Some)
+        })
+        .await?;
+        fill(&client, "BIG", 200).await?;
+        // An orderly restart writes a checkpoint, after which the log is purged and a new replica needs a snapshot.
+        for index in 0..3 {
+            cluster.stop(index).await?;
+            cluster.start_as(index, others)?;
+            cluster.answers(index).await?;
+            replicas_current(&client, "BIG", 3).await?;
+        }
+
+        cluster.start_as(3, joining)?;
+        let config = json!({ "name": "BIG", "num_replicas": 4 });
+        wait_until("a fourth replica", PATIENCE, async || {
+            api_ok(&client, "STREAM.UPDATE.BIG", &config).await.map(Some)
+        })
+        .await?;
+        replicas_current(&client, "BIG", 4).await?;
+
+        ensure!(read_replica(&client, "BIG", "n4").await?.len() == 200);
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_release_can_not_join_a_new_cluster() -> Result<()> {
+    let mut cluster = Cluster::with(Setup { nodes: 3, started: 2, ..Setup::default() }).await?;
+    upgrade::wait_until_restart_is_safe(&cluster.node(0).url()).await?;
+
+    cluster.start_as(2, &release()?)?;
+
+    cluster.node(2).logs("the refusal", PATIENCE, "the cluster is at level 2; upgrade that server").await
+}
