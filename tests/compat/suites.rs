@@ -34,21 +34,26 @@ const PROGRAMS: &[(&str, usize)] = &[
 
 /// Names or beginnings of names of tests that do not pass, and why.
 const NOT_CLAIMED: &[(&str, &str)] = &[
-    (
-        "client_tests client::connect_domain",
-        "connects to a server on the Internet; fails with nats-server here too",
-    ),
     ("client_tests client::custom_auth_callback_jwt", "JWT is not supported"),
     ("client_tests client::multiple_auth_methods", "JWT is not supported"),
-    ("tls_tests client::custom_tls_client", "connects to a server on the Internet"),
-    ("tls_tests client::tls_with_native_certs", "connects to a server on the Internet"),
+];
+
+/// Arguments of each test program. The skipped tests connect to a server on the Internet, not to the one under test.
+const ARGUMENTS: &[&str] = &[
+    "--test-threads",
+    THREADS,
+    "--exact",
+    "--skip=client::connect_domain",
+    "--skip=client::custom_tls_client",
+    "--skip=client::tls_with_native_certs",
 ];
 
 #[test]
 fn the_tests_of_async_nats_pass() -> Result<()> {
+    // Other tests go on during the build, which takes minutes the first time.
+    let programs = build()?;
     let _turn = Turn::alone()?;
     let dir = Dir::new("async-nats")?;
-    let programs = build()?;
     let names = name_server(&dir)?;
 
     let outputs = std::thread::scope(|scope| {
@@ -57,14 +62,8 @@ fn the_tests_of_async_nats_pass() -> Result<()> {
             .iter()
             .map(|(name, _)| {
                 let (program, names, dir) = (programs.get(*name), &names, &dir);
-                scope.spawn(move || {
-                    run(
-                        program.with_context(|| format!("no {name}"))?,
-                        &["--test-threads", THREADS],
-                        names,
-                        dir,
-                    )
-                })
+                scope
+                    .spawn(move || run(program.with_context(|| format!("no {name}"))?, ARGUMENTS, names, dir))
             })
             .collect();
         runs.into_iter().map(|run| run.join().expect("no panic")).collect::<Result<Vec<_>>>()
