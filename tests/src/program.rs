@@ -27,7 +27,7 @@ impl Program {
                 let tests = std::env::current_exe().context("where the tests are")?;
                 let built = tests.ancestors().nth(2).map(|profile| profile.join("levee"));
                 let built = built.context("the tests are not in a build directory")?;
-                Self::at(&built).context("build it first: cargo build --release -p levee-cli")
+                Self::at(&built).context("build it first, as deploy/test does")
             }
         }
     }
