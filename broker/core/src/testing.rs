@@ -24,6 +24,7 @@ use levee_protocol::subject::{Filter, Filters};
 use levee_protocol::time::Timestamp;
 
 use crate::rows::{RowKind, StateRow};
+use crate::stream::view::SCAN_BUDGET;
 use crate::stream::{
     Change, Loading, MessageView, Outcome, PublishReply, ReadFailed, Reply, StreamMachine, counter,
 };
@@ -36,6 +37,8 @@ pub struct MemoryView {
     pub keeps_removed: bool,
     /// How many were read.
     pub reads: Cell<u64>,
+    /// Replaces the default scan budget.
+    pub scan_budget: Option<u64>,
 }
 
 impl MemoryView {
@@ -84,6 +87,10 @@ impl MessageView for MemoryView {
             }
         }
         Ok(())
+    }
+
+    fn scan_budget(&self) -> u64 {
+        self.scan_budget.unwrap_or(SCAN_BUDGET)
     }
 }
 

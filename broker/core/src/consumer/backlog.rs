@@ -188,7 +188,7 @@ impl Backlog {
     /// What is to be read before a `sync` that failed because it was too much.
     pub(crate) fn survey(&mut self, filters: &Filters, stream: &StreamMachine) -> Survey {
         let from = self.counted_from;
-        let known = self.survey.take().filter(|survey| survey.is_of(filters, from));
+        let known = self.survey.take().and_then(|survey| survey.moved_to(filters, from, stream));
         known.unwrap_or_else(|| Survey::new(filters.clone(), from, stream))
     }
 
@@ -285,7 +285,8 @@ impl Backlog {
         let silence = self.silence.filter(|silence| silence.first <= from);
         let from = silence.map_or(from, |silence| from.max(silence.last.next()));
         self.counted_from = from;
-        match self.survey.as_ref().filter(|survey| survey.is_of(filters, from)) {
+        self.survey = self.survey.take().and_then(|survey| survey.moved_to(filters, from, stream));
+        match &self.survey {
             Some(survey) => survey.count(stream, view),
             None => stream.count_matching(filters, from, view),
         }

@@ -40,7 +40,7 @@ use crate::consumer::priority::{Priority, Standing};
 use crate::consumer::push::Push;
 use crate::consumer::settle::{Marks, Run};
 use crate::consumer::slots::Slots;
-use crate::consumer::survey::{READ_BEFORE, Survey};
+use crate::consumer::survey::Survey;
 use crate::consumer::waiting::{Waiter, Waiting};
 use crate::stream::{MessageView, ReadFailed, StreamMachine};
 
@@ -483,7 +483,7 @@ impl Dispatch {
         if self.filters.is_empty() {
             return Ok(None);
         }
-        let portion = view.portion(READ_BEFORE);
+        let portion = view.portion(0);
         let synced = self.sync(stream, &portion, now);
         if portion.goes_on_at().is_some() {
             return Ok(Some(self.backlog.survey(&self.filters, stream)));

@@ -21,10 +21,7 @@ pub(crate) fn starting_marks(
     let first_wanted = match config.deliver_policy {
         DeliverPolicy::All => Seq::NONE,
         DeliverPolicy::New => after_last,
-        DeliverPolicy::Last if filters.is_empty() && stream.messages() > 0 => newest(stream),
-        DeliverPolicy::Last => {
-            filters.iter().filter_map(|filter| stream.last_for(filter)).max().unwrap_or(after_last)
-        }
+        DeliverPolicy::Last => stream.last_matching(filters).unwrap_or(after_last),
         DeliverPolicy::ByStartSequence => Seq(config.opt_start_seq),
         DeliverPolicy::ByStartTime => match config.opt_start_time {
             Some(at) => stream.first_since(at, view)?,
@@ -51,16 +48,6 @@ fn has_only_newest(stream: &StreamMachine) -> bool {
     let state = stream.state();
     let keeps_one = stream.config().is_some_and(|config| config.max_msgs_per_subject == 1);
     keeps_one && state.messages == state.num_subjects
-}
-
-/// The newest live message, which the last sequence need not be.
-fn newest(stream: &StreamMachine) -> Seq {
-    let last = stream.last_seq();
-    if stream.is_live(last) {
-        return last;
-    }
-    let everything = Filter::everything();
-    stream.last_for(&everything).unwrap_or_else(|| last.next())
 }
 
 #[cfg(test)]
@@ -104,5 +91,25 @@ mod tests {
         let marks = world.machine.consumer(&world.name).unwrap().marks();
         assert_eq!(marks.chosen, Some(Chosen { seqs: [Seq(5)].into(), resume: Seq(6) }));
         assert_eq!(world.next(9), ["mine c1.1 1.5.1.0 4"]);
+    }
+
+    #[test]
+    fn no_subject_is_compared_with_each_of_thousands_of_wildcard_filters() {
+        let subjects: Vec<String> = (0..50_000).map(|number| format!("c1.{number}.k{number}")).collect();
+        let mut world = World::empty(StreamConfig::default());
+        world.publish_all(&subjects.iter().map(|subject| (subject.as_str(), "x")).collect::<Vec<_>>());
+        let filters: Vec<Filter> =
+            (100..40_100).map(|number| Filter::parse(&format!("c1.*.k{number}")).unwrap()).collect();
+        let start = |deliver_policy| {
+            let config = ConsumerConfig { deliver_policy, ..no_acks() };
+            starting_marks(&config, &filters, &world.machine, &world.view).unwrap()
+        };
+
+        // Comparing each with each would be two billion pairs per consumer.
+        let (last, per_subject) = (start(DeliverPolicy::Last), start(DeliverPolicy::LastPerSubject));
+
+        assert_eq!(last.delivered().stream, Seq(40_099));
+        let seqs = (101..=40_100).map(Seq).collect();
+        assert_eq!(per_subject.chosen, Some(Chosen { seqs, resume: Seq(50_000) }));
     }
 }

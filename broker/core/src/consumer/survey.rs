@@ -7,6 +7,9 @@
 //!
 //! Nothing comes in between messages, they only go. A portion knows how many there were when it was read: as long as they
 //! are there, it is not looked at again.
+//!
+//! A survey always makes progress. Once it is complete, [`Survey::count`] reads only the sequences behind its last portion,
+//! which fit into any scan budget. If new messages exceed the budget before the count, the survey continues from there.
 
 use std::ops::ControlFlow;
 
@@ -18,14 +21,12 @@ use crate::stream::{MessageView, ReadFailed, StreamMachine};
 
 /// Sequences that are looked at before others have their turn.
 const PORTION: u64 = if cfg!(test) { 4 } else { 4096 };
-/// So many messages count as read when it is asked whether a survey is needed. In tests, eight more are too many. What is
-/// left is more than a portion of a survey: while the last one is read, others come.
-pub(super) const READ_BEFORE: u64 = if cfg!(test) { 4096 - 8 } else { 0 };
 
 /// How many messages match from a sequence on, as far as they have to be read to know.
 #[derive(Debug)]
 pub struct Survey {
     filters: Filters,
+    /// The sequence to count from. It can move forward without discarding any portion.
     from: Seq,
     /// Whether the messages before `from` are read: of all that match, the others come later.
     is_before: bool,
@@ -74,15 +75,27 @@ impl Survey {
         }
     }
 
-    /// Whether it answers how many messages match from this sequence on.
-    pub(crate) fn is_of(&self, filters: &Filters, from: Seq) -> bool {
-        self.from == from && self.filters == *filters
+    /// Adapts the survey to a count from `from` on. A consumer's position can advance during its survey, and starting over
+    /// each time might never finish. `None` if it cannot answer that count, or if `from` has skipped more than half of the
+    /// remaining stream, where a new survey is shorter.
+    pub(crate) fn moved_to(self, filters: &Filters, from: Seq, stream: &StreamMachine) -> Option<Self> {
+        let skipped = from.0.checked_sub(self.from.0)?;
+        let is_useful = self.filters == *filters && skipped <= stream.last_seq().0.saturating_sub(from.0);
+        is_useful.then_some(Self { from, ..self })
     }
 
     /// Reads the next portion; the stream may have changed since the last one. Says whether that was all.
     pub fn look(&mut self, stream: &StreamMachine, view: &dyn MessageView) -> Result<bool, ReadFailed> {
-        let next = self.next;
-        let end = if self.is_before { self.from.previous() } else { stream.last_seq() };
+        if !self.is_before && self.next < self.from {
+            // The position has passed everything that was read.
+            self.portions.clear();
+            self.next = self.from;
+            self.silence = self.silence.filter(|silence| silence.first >= self.from);
+        }
+        let (next, end) = (self.next, self.end(stream));
+        if next > end {
+            return Ok(true);
+        }
         let portion = match self.silence.take_if(|silence| silence.first == next) {
             Some(run) => Counted { run, live: live(run, stream), matching: 0, bits: Vec::new() },
             None => {
@@ -92,21 +105,27 @@ impl Survey {
         };
         self.next = portion.run.last.next();
         self.portions.push(portion);
-        Ok(match self.is_before {
-            true => self.next >= self.from,
-            // What is left is read when it is counted.
-            false => self.silence.is_none() && stream.last_seq().0 < self.next.0 + PORTION,
-        })
+        // The remainder is read by `count`, which also reads the first outline behind it.
+        Ok(self.silence.is_none() && end.next().0 < self.next.0 + portion_len(view))
     }
 
     /// How many messages match from its sequence on, when it is complete. What came since is read.
     pub(crate) fn count(&self, stream: &StreamMachine, view: &dyn MessageView) -> Result<u64, ReadFailed> {
-        let read = matching(&self.portions, stream);
+        let first = if self.is_before { self.next } else { self.next.max(self.from) };
+        let rest = stream.count_read(&self.filters, (first, self.end(stream)), view)?;
         if self.is_before {
-            let all = stream.count_matching(&self.filters, stream.first_seq(), view)?;
-            return Ok(all.saturating_sub(read));
+            let before = matching(&self.portions, stream) + rest;
+            return Ok(stream.count_all_matching(&self.filters).saturating_sub(before));
         }
-        Ok(read + stream.count_matching(&self.filters, self.next, view)?)
+        let passed = self.portions.partition_point(|portion| portion.run.last < self.from);
+        let portions = &self.portions[passed..];
+        let before = portions.first().map_or(0, |portion| portion.recount(self.from.previous(), stream));
+        Ok(matching(portions, stream) - before + rest)
+    }
+
+    /// The last sequence that has to be read.
+    fn end(&self, stream: &StreamMachine) -> Seq {
+        if self.is_before { self.from.previous().min(stream.last_seq()) } else { stream.last_seq() }
     }
 
     /// Reads a portion of a run. It ends before the next message, however many sequences are missing there.
@@ -117,8 +136,9 @@ impl Survey {
         view: &dyn MessageView,
     ) -> Result<Counted, ReadFailed> {
         let (mut live, mut matching, mut bits): (u64, u64, Vec<u64>) = (0, 0, Vec::new());
+        let len = portion_len(view);
         view.outlines(run.first, &mut |seq, record| {
-            if seq > run.last || seq.0 - run.first.0 >= PORTION {
+            if seq > run.last || seq.0 - run.first.0 >= len {
                 run.last = run.last.min(seq.previous());
                 return ControlFlow::Break(());
             }
@@ -138,9 +158,9 @@ impl Survey {
 }
 
 impl Counted {
-    /// Looks at each message that matched.
-    fn recount(&self, stream: &StreamMachine) -> u64 {
-        let seqs = (self.run.first.0..=self.run.last.0).take(PORTION as usize).map(Seq);
+    /// Counts the matching messages up to `last` that are still live.
+    fn recount(&self, last: Seq, stream: &StreamMachine) -> u64 {
+        let seqs = (self.run.first.0..=last.0).take(PORTION as usize).map(Seq);
         let matched = seqs.filter(|seq| {
             let (word, bit) = place(self.run, *seq);
             self.bits.get(word).is_some_and(|bits| bits & bit != 0)
@@ -157,7 +177,7 @@ fn matching(portions: &[Counted], stream: &StreamMachine) -> u64 {
         return portions.iter().map(|portion| portion.matching).sum();
     }
     if let [portion] = portions {
-        return if portion.matching == 0 { 0 } else { portion.recount(stream) };
+        return if portion.matching == 0 { 0 } else { portion.recount(run.last, stream) };
     }
     let (one, other) = portions.split_at(portions.len() / 2);
     matching(one, stream) + matching(other, stream)
@@ -166,6 +186,11 @@ fn matching(portions: &[Counted], stream: &StreamMachine) -> u64 {
 /// How many messages of a run are there.
 pub(super) fn live(run: Run, stream: &StreamMachine) -> u64 {
     stream.messages_from(run.first) - stream.messages_from(run.last.next())
+}
+
+/// Sequences per portion.
+fn portion_len(view: &dyn MessageView) -> u64 {
+    PORTION.min(view.scan_budget())
 }
 
 const WORDS: usize = PORTION.div_ceil(64) as usize;

@@ -4,6 +4,7 @@
 //! as one line of text.
 
 mod acks;
+mod budgets;
 mod dead;
 mod exact;
 mod flow;

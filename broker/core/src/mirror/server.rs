@@ -142,7 +142,7 @@ fn pending(
         return count;
     }
     // As if they lay evenly among the others. Of all there are, nothing is read.
-    let wanted = machine.count_matching(filters, Seq::NONE, view)?;
+    let wanted = machine.count_all_matching(filters);
     let left = machine.count_matching(&Filters::default(), from, view)?;
     let all = machine.count_matching(&Filters::default(), Seq::NONE, view)?;
     let about = u128::from(wanted) * u128::from(left) / u128::from(all.max(1));

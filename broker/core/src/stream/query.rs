@@ -153,10 +153,15 @@ impl StreamMachine {
     /// The newest live message that matches.
     #[must_use]
     pub fn last_for(&self, filter: &Filter) -> Option<Seq> {
-        if self.covers(filter) {
+        self.last_matching(std::slice::from_ref(filter))
+    }
+
+    /// The newest live message that matches one of `filters`; no filters match everything.
+    pub(crate) fn last_matching(&self, filters: &[Filter]) -> Option<Seq> {
+        if self.wants_all(filters) {
             return self.messages.last_live().map(Seq);
         }
-        self.matching(std::slice::from_ref(filter)).into_iter().map(|entry| Seq(entry.last)).max()
+        self.messages.subjects.matching(filters).into_iter().map(|entry| Seq(entry.last)).max()
     }
 
     /// The newest live message of every subject that matches one of `filters`, ascending.
@@ -304,7 +309,7 @@ impl StreamMachine {
         }
         let messages_left = self.messages.last - from;
         if messages_left.saturating_mul(READ_COST) < self.messages.subjects.candidates(filters) as u64 {
-            return self.count_read(filters, from, view);
+            return self.count_read(filters, (Seq(from), self.last_seq()), view);
         }
         let matching = self.matching(filters);
         let mut count = 0;
@@ -322,7 +327,12 @@ impl StreamMachine {
         Ok(count + self.count_cut(&cut, from, view)?)
     }
 
-    /// The same, or what is to be read first, if that is too much at one time. `known` is what was read.
+    /// How many live messages match one of `filters`. Uses only the subject index, so it needs no scan budget.
+    pub(crate) fn count_all_matching(&self, filters: &[Filter]) -> u64 {
+        self.matching(filters).into_iter().map(|entry| entry.count).sum()
+    }
+
+    /// The same as [`count_matching`](Self::count_matching), or what is to be read first, if that is too much at one time. `known` is what was read.
     pub fn count_or_survey(
         &self,
         filters: &Filters,
@@ -341,11 +351,20 @@ impl StreamMachine {
         Ok(Err(Survey::new(filters.clone(), from, self)))
     }
 
-    /// Counts messages at or after `from` by reading them.
-    fn count_read(&self, filters: &Filters, from: u64, view: &dyn MessageView) -> Result<u64, ReadFailed> {
+    /// Counts the live messages from `first` to `last` that match one of `filters` by reading that range and nothing else.
+    pub(crate) fn count_read(
+        &self,
+        filters: &Filters,
+        (first, last): (Seq, Seq),
+        view: &dyn MessageView,
+    ) -> Result<u64, ReadFailed> {
+        let first = first.0.max(self.messages.first);
+        if first > last.0 {
+            return Ok(0);
+        }
         let mut count = 0;
-        Reads::stored_only(view).scan(from.max(self.messages.first), &mut |seq, record| {
-            if seq > self.messages.last {
+        Reads::stored_only(view).scan(first, &mut |seq, record| {
+            if seq > last.0 {
                 return ControlFlow::Break(());
             }
             count += u64::from(filters.matches(record.subject) && self.messages.is_live(seq));

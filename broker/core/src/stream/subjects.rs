@@ -11,7 +11,7 @@ use std::hash::BuildHasher;
 use foldhash::fast::RandomState;
 use hashbrown::HashTable;
 use hashbrown::hash_table::Entry as Slot;
-use levee_protocol::subject::Filter;
+use levee_protocol::subject::{Filter, Trie};
 
 use crate::stream::StreamMachine;
 use crate::stream::branches::Branches;
@@ -168,8 +168,21 @@ impl SubjectIndex {
             [] => self.iter().collect(),
             [filter] => self.positions(filter).map(|position| self.at(position)).collect(),
             _ => {
-                let mut positions: Vec<u32> =
-                    filters.iter().flat_map(|filter| self.positions(filter)).collect();
+                let takes_one_pass = self.wildcard_candidates(filters) == self.len();
+                let mut wildcards = Trie::new();
+                let mut positions = Vec::new();
+                for filter in filters {
+                    if takes_one_pass && !filter.is_literal() {
+                        wildcards.insert(filter.as_bytes(), ());
+                    } else {
+                        positions.extend(self.positions(filter));
+                    }
+                }
+                if !wildcards.is_empty() {
+                    let live = (0..).zip(&self.entries).filter(|(_, entry)| entry.count > 0);
+                    let matching = live.filter(|(_, entry)| wildcards.has_match(entry.subject()));
+                    positions.extend(matching.map(|(position, _)| position));
+                }
                 positions.sort_unstable();
                 positions.dedup();
                 positions.into_iter().map(|position| self.at(position)).collect()
@@ -188,10 +201,23 @@ impl SubjectIndex {
 
     /// How many subjects are looked at to find those that match one of the filters.
     pub(crate) fn candidates(&self, filters: &[Filter]) -> usize {
-        let of = |filter: &Filter| {
-            if filter.is_literal() { 1 } else { self.branches.candidates_len(filter) }
-        };
-        if filters.is_empty() { self.len() } else { filters.iter().map(of).sum() }
+        if filters.is_empty() {
+            return self.len();
+        }
+        filters.iter().filter(|filter| filter.is_literal()).count() + self.wildcard_candidates(filters)
+    }
+
+    /// How many subjects the wildcard filters are compared with. Filters often reach the same branches, so this is capped
+    /// at the number of subjects: from there on, one pass that looks each subject up in a trie of the filters is cheaper.
+    fn wildcard_candidates(&self, filters: &[Filter]) -> usize {
+        let mut candidates = 0;
+        for filter in filters.iter().filter(|filter| !filter.is_literal()) {
+            candidates += self.branches.candidates_len(filter);
+            if candidates >= self.len() {
+                return self.len();
+            }
+        }
+        candidates
     }
 
     fn positions<'a>(&'a self, filter: &'a Filter) -> impl Iterator<Item = u32> + 'a {

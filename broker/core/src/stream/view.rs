@@ -6,6 +6,9 @@ use levee_protocol::ids::Seq;
 use levee_protocol::record::outline::RecordOutline;
 use levee_protocol::record::{Record, RecordRef};
 
+/// Outlines per time slice: some milliseconds, if they are in memory.
+pub(crate) const SCAN_BUDGET: u64 = if cfg!(test) { 4096 } else { 32 << 10 };
+
 /// Stored messages. May still return messages that were removed: the machine knows which ones live.
 pub trait MessageView {
     /// The message with this sequence.
@@ -29,6 +32,11 @@ pub trait MessageView {
 
     /// A search reads so many messages around a question to the subject index, which costs as much: its turn lasts that long.
     fn allow(&self, _messages: u64) {}
+
+    /// How many outlines a budgeted scan may read before it releases the stream. At least one.
+    fn scan_budget(&self) -> u64 {
+        SCAN_BUDGET
+    }
 }
 
 /// The disk failed, or what it should hold is not there. Never a rejection: the group stops and says so.

@@ -31,6 +31,7 @@ fn matching_from(world: &mut World, seq: u64) -> u64 {
 
 /// Reads what has to be read, while something happens to the stream between any two portions. Says how many there were.
 fn read_up(world: &mut World, mut meanwhile: impl FnMut(&mut World, u64)) -> u64 {
+    world.view.scan_budget = Some(8);
     let mut portions = 0;
     loop {
         let World { machine, view, now, dispatch, .. } = &mut *world;

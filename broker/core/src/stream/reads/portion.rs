@@ -10,9 +10,6 @@ use levee_protocol::record::{Record, RecordRef};
 
 use crate::stream::{MessageView, ReadFailed};
 
-/// Messages that are looked at before others have their turn: some milliseconds, if their outlines are in memory.
-const PORTION: u64 = if cfg!(test) { 4096 } else { 32 << 10 };
-
 /// Shows so many outlines, in ascending order. To look at one more fails.
 pub struct Portion<'a> {
     view: &'a dyn MessageView,
@@ -31,7 +28,7 @@ impl dyn MessageView + '_ {
         Portion {
             view: self,
             looked_at: Cell::new(looked_at),
-            max: Cell::new(PORTION),
+            max: Cell::new(self.scan_budget()),
             next: Cell::new(Seq::NONE),
             is_over: Cell::new(false),
         }
@@ -92,6 +89,10 @@ impl MessageView for Portion<'_> {
     fn allow(&self, messages: u64) {
         self.max.update(|max| max.max(messages));
     }
+
+    fn scan_budget(&self) -> u64 {
+        self.view.scan_budget()
+    }
 }
 
 #[cfg(test)]
@@ -103,6 +104,7 @@ mod tests {
     use levee_protocol::time::Timestamp;
 
     use super::*;
+    use crate::stream::view::SCAN_BUDGET;
     use crate::testing::Bench;
 
     #[test]
@@ -112,13 +114,13 @@ mod tests {
         let config = Box::new(StreamConfig { subjects: vec!["s.>".into()], ..StreamConfig::default() });
         bench.apply(&StreamCommand::Configure { now, created: now, revision: 1, config });
         let mut block = BlockBuilder::default();
-        let others = std::iter::repeat_n("s.other", 3 * PORTION as usize);
+        let others = std::iter::repeat_n("s.other", 3 * SCAN_BUDGET as usize);
         let subjects = ["s.a.1", "s.a.2"].into_iter().chain(others).chain(["s.a.2", "s.a.1"]);
         subjects.for_each(|subject| block.push(subject.as_bytes(), b"", b"x"));
         bench.apply(&StreamCommand::Publish(block.finish(now)));
         let (machine, view): (_, &dyn MessageView) = (&bench.machine, &bench.view);
 
-        let last = 3 * PORTION + 4;
+        let last = 3 * SCAN_BUDGET + 4;
         let cases: [(&[&str], u64); 4] = [
             (&["s.a.1"], last),
             (&["s.a.2"], last - 1),
@@ -132,7 +134,11 @@ mod tests {
                 bench.view.reads.set(0);
                 let portion = view.portion(0);
                 let found = machine.next_match(&filters, from, &portion);
-                assert!(bench.view.reads.get() < PORTION + 10, "{} were looked at", bench.view.reads.get());
+                assert!(
+                    bench.view.reads.get() < SCAN_BUDGET + 10,
+                    "{} were looked at",
+                    bench.view.reads.get()
+                );
                 match portion.goes_on_at() {
                     Some(next) => (from, portions) = (next, portions + 1),
                     None => break found.unwrap(),
