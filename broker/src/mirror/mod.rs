@@ -5,6 +5,7 @@
 //! | `link` | the way to an origin, wherever it is led |
 //! | `attached` | the way through a consumer that the origin's owner made |
 //! | `receiver` | reads one origin and proposes what it got |
+//! | `backpressure` | waits for capacity in a full stream |
 //! | [`origin`] | answers readers, on the origin's leader |
 //! | [`orphans`] | removes consumers of readers that could not say that they left |
 //!
@@ -12,6 +13,7 @@
 //! what is stored.
 
 mod attached;
+mod backpressure;
 mod link;
 pub mod origin;
 pub mod orphans;

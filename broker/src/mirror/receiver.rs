@@ -9,6 +9,7 @@ use levee_broker_core::mirror::{Ask, Copied, Copier, Puller, readers};
 use levee_broker_core::stream::mirror::{Occupancy, Origin};
 use levee_broker_core::stream::{PublishReply, Reply};
 use levee_protocol::api::{ApiError, StreamSource, StreamSourceInfo};
+use levee_protocol::ids::Seq;
 use levee_protocol::mirror::{FetchAnswer, FetchRequest, Reader};
 use levee_protocol::record::Block;
 use levee_protocol::time::Timestamp;
@@ -17,10 +18,11 @@ use levee_storage::kind::BLOCK;
 use parking_lot::Mutex;
 
 use crate::jetstream::JetStream;
+use crate::mirror::backpressure::Backpressure;
 use crate::mirror::link::{self, Link};
 use crate::router::RouteBatch;
 use crate::runtime::chance::Chance;
-use crate::runtime::tasks;
+use crate::runtime::{clock, tasks};
 use crate::stream::Replica;
 use crate::stream::compose::republish;
 use crate::stream::ingest::for_a_while;
@@ -28,6 +30,9 @@ use crate::stream::quota;
 
 /// For how long an origin may wait for a message. Its answer also says that it is there.
 const WAIT_MS: u64 = 1000;
+/// How long a receiver keeps an answer that its stream has no capacity for. Then it fetches the rest again, so the origin learns
+/// of its progress and messages that the origin removed meanwhile are not copied.
+const HOLD_MAX: Duration = Duration::from_secs(1);
 /// How often, and how far apart, an origin is told that it is read no more. If nobody can be told, an origin that keeps
 /// messages for its readers has a consumer that its owner can delete.
 const LEAVE_ATTEMPTS: u32 = 20;
@@ -51,6 +56,21 @@ pub(super) struct Receiver {
 
 /// Why messages are not stored. Without an error it is nobody's fault, as when leadership goes.
 struct NotStored(Option<ApiError>);
+
+/// How much of an answer is stored.
+enum Stored {
+    All,
+    /// The stream had no capacity for the rest within [`HOLD_MAX`].
+    Part(ApiError),
+}
+
+/// What a receiver keeps from one proposal to the next.
+struct Proposer {
+    route: RouteBatch,
+    chance: Chance,
+    refused: Option<Refused>,
+    backpressure: Backpressure,
+}
 
 /// What the stream refused, and how full it was before and after. To propose it again would only make the log longer until
 /// that has changed.
@@ -128,12 +148,15 @@ impl Receiver {
     /// Reads until it is dropped.
     pub(super) async fn run(self: Arc<Self>) {
         let Some(jetstream) = self.jetstream.upgrade() else { return };
-        let mut route = jetstream.router().batch();
+        let mut proposer = Proposer {
+            route: jetstream.router().batch(),
+            chance: Chance::new(),
+            refused: None,
+            backpressure: Backpressure::new(),
+        };
         drop(jetstream);
-        let mut chance = Chance::new();
         let mut ahead = None;
         let mut is_attached = false;
-        let mut refused = None;
         loop {
             let answer = match ahead.take() {
                 Some(answer) => answer,
@@ -148,7 +171,7 @@ impl Receiver {
                 Err(NotStored(Some(error)))
             } else {
                 self.heard(&answer);
-                let store = self.store(&answer, is_attached, &mut refused, &mut route, &mut chance);
+                let store = self.store_with_backpressure(&answer, is_attached, &mut proposer);
                 let next = if answer.through < answer.last_seq { self.ask(Ask::AtOnce) } else { None };
                 match next {
                     Some(request) => {
@@ -160,9 +183,16 @@ impl Receiver {
                 }
             };
             match stored {
-                Ok(()) => {
+                Ok(Stored::All) => {
                     is_attached = true;
                     self.puller.lock().on_stored();
+                }
+                // No pause: it has already waited, and capacity may appear at any moment.
+                Ok(Stored::Part(error)) => {
+                    (ahead, is_attached) = (None, false);
+                    if self.failed(Some(error)).is_none() {
+                        return;
+                    }
                 }
                 Err(NotStored(error)) => {
                     (ahead, is_attached) = (None, false);
@@ -229,15 +259,38 @@ impl Receiver {
         Some(puller.on_failure(&has, error).to_std())
     }
 
+    /// Stores an answer. While the stream is full, stores more of it whenever there is capacity.
+    async fn store_with_backpressure(
+        &self,
+        answer: &FetchAnswer,
+        is_attached: bool,
+        proposer: &mut Proposer,
+    ) -> Result<Stored, NotStored> {
+        let replica = self.replica.upgrade().ok_or(NotStored(None))?;
+        let deadline = clock::monotonic() + HOLD_MAX;
+        loop {
+            let occupancy = replica.read(|machine, _| machine.occupancy());
+            let error = match self.store(answer, is_attached, proposer).await {
+                Err(NotStored(Some(error))) if proposer.backpressure.is_blocked_by(&error) => error,
+                stored => return stored.map(|()| Stored::All),
+            };
+            let has = has(&replica, &self.copier).seq;
+            let unstored = answer.seqs.len() - answer.seqs.partition_point(|seq| *seq <= has);
+            self.puller.lock().on_full(error.clone(), unstored as u64);
+            if !proposer.backpressure.wait(&replica, occupancy, deadline).await {
+                return Ok(Stored::Part(error));
+            }
+        }
+    }
+
     /// Stores what an answer brought that the stream does not have.
     async fn store(
         &self,
         answer: &FetchAnswer,
         is_attached: bool,
-        refused: &mut Option<Refused>,
-        route: &mut RouteBatch,
-        chance: &mut Chance,
+        proposer: &mut Proposer,
     ) -> Result<(), NotStored> {
+        let Proposer { route, chance, refused, backpressure } = proposer;
         let messages = answer.messages().map_err(|error| NotStored(Some(ApiError::stream_general(error))))?;
         let (Some(jetstream), Some(replica)) = (self.jetstream.upgrade(), self.replica.upgrade()) else {
             return Err(NotStored(None));
@@ -255,9 +308,9 @@ impl Receiver {
                 None
             };
             return match skipped {
-                Some(block) => {
-                    propose(&replica, &block, route, chance).await?.map_err(|error| NotStored(Some(error)))
-                }
+                Some(block) => propose(&replica, &block, route, chance)
+                    .await?
+                    .map_err(|(_, error)| NotStored(Some(error))),
                 None => Ok(()),
             };
         };
@@ -288,6 +341,8 @@ impl Receiver {
                 {
                     return Ok(Err(error));
                 }
+                let stored = self.copier.stored(machine, &copied);
+                let copied = copied.truncated(stored.saturating_add(backpressure.window()));
                 self.copier.block((machine, view), &copied, now, &mut || chance.draw())
             });
             // It never will be stored, and is not written to the log each time.
@@ -298,8 +353,10 @@ impl Receiver {
             }
             match next {
                 Ok(Ok(Some(block))) => match propose(&replica, &block, route, chance).await {
-                    Ok(Ok(())) => {}
-                    Ok(Err(error)) => {
+                    Ok(Ok(())) => backpressure.on_stored(messages_of(&block)),
+                    Ok(Err((position, error))) => {
+                        let record = block.record_owned(position, Seq::NONE);
+                        backpressure.on_refused(messages_of(&block), record, &error);
                         let is_as_before = replica.read(|machine, _| machine.occupancy()) == occupancy;
                         *refused = is_as_before.then(|| Refused { from, occupancy, error: error.clone() });
                         return Err(NotStored(Some(error)));
@@ -356,13 +413,18 @@ fn leads(replica: &Replica) -> bool {
     replica.leader().is_some()
 }
 
-/// Proposes messages. An error within is that with which the stream refused one.
+/// The records of a block without the claim in front.
+fn messages_of(block: &Block) -> usize {
+    block.count() as usize - 1
+}
+
+/// Proposes messages. The inner error has the position of the message that the stream refused, and the reason.
 async fn propose(
     replica: &Replica,
     block: &Block,
     route: &mut RouteBatch,
     chance: &mut Chance,
-) -> Result<Result<(), ApiError>, NotStored> {
+) -> Result<Result<(), (u32, ApiError)>, NotStored> {
     let proposed = replica.group().propose(BLOCK, block.as_bytes().clone()).await;
     let (_, reply) = proposed.map_err(|error| {
         NotStored(matches!(error, ProposeError::NoRoom).then(ApiError::insufficient_resources))
@@ -377,9 +439,9 @@ async fn propose(
             for_a_while(full).await;
         }
     }
-    for reply in replies.iter().skip(1) {
+    for (position, reply) in (0..).zip(&replies).skip(1) {
         match reply {
-            PublishReply::Rejected(error) => return Ok(Err(error.clone())),
+            PublishReply::Rejected(error) => return Ok(Err((position, error.clone()))),
             PublishReply::Outdated | PublishReply::Skipped => return Err(NotStored(None)),
             PublishReply::Stored { .. } | PublishReply::Duplicate { .. } => {}
         }
@@ -391,7 +453,7 @@ async fn propose(
 mod tests {
     use levee_protocol::api::{DiscardPolicy, StreamConfig};
     use levee_protocol::command::StreamCommand;
-    use levee_protocol::ids::{AccountName, Seq};
+    use levee_protocol::ids::AccountName;
     use levee_protocol::record::BlockBuilder;
 
     use super::*;
@@ -421,7 +483,7 @@ mod tests {
         wait_until("there is one", || last() == Seq(1)).await;
         let applied = full.group().applied_next();
 
-        // It is tried again after 100 ms, and after pauses that grow to 2 s.
+        // It fetches the refused message again every second.
         tokio::time::sleep(Duration::from_secs(2)).await;
 
         let written = full.group().applied_next() - applied;

@@ -51,6 +51,17 @@ pub struct Copied<'a> {
     pub through: u64,
 }
 
+impl Copied<'_> {
+    /// The first `count` of these messages.
+    #[must_use]
+    pub fn truncated(self, count: usize) -> Self {
+        match self.seqs.get(count) {
+            Some(next) => Self { seqs: &self.seqs[..count], through: next.saturating_sub(1), ..self },
+            None => self,
+        }
+    }
+}
+
 impl Copier {
     /// Of the stream that is mirrored.
     pub fn of_mirror(source: &StreamSource) -> Result<Self, InvalidTransform> {
@@ -104,6 +115,17 @@ impl Copier {
     pub fn check_gap(&self, machine: &StreamMachine, next: u64) -> Option<ApiError> {
         let is_beyond = self.mirrors() && next > machine.last_seq().0 && next > SEQ_MAX;
         is_beyond.then(|| ApiError::stream_general("mirror has given out all sequences that there are"))
+    }
+
+    /// How many of these messages the stream already has.
+    #[must_use]
+    pub fn stored(&self, machine: &StreamMachine, copied: &Copied<'_>) -> usize {
+        let after = if self.mirrors() {
+            machine.last_seq().0
+        } else {
+            machine.source(&self.key).seq_of(copied.identity, copied.restored_to)
+        };
+        copied.seqs.partition_point(|seq| *seq <= after)
     }
 
     /// What the stream is to store next of these, or `None` if it has all of them. A mirror may have to be asked again

@@ -32,6 +32,8 @@ pub struct Puller {
     /// In the last answer, and not stored yet.
     unstored: u64,
     error: Option<ApiError>,
+    /// The limit that keeps the rest of the last answer waiting. Unlike `error`, it is not a failure.
+    full: Option<ApiError>,
 }
 
 /// How a reader waits for messages when there are none.
@@ -81,6 +83,7 @@ impl Puller {
             lag: 0,
             unstored: 0,
             error: None,
+            full: None,
         };
         puller.go_on(has);
         puller
@@ -128,12 +131,20 @@ impl Puller {
         self.failures = 0;
         self.unstored = 0;
         self.error = None;
+        self.full = None;
+    }
+
+    /// The stream is full, and `unstored` messages of the last answer wait for capacity.
+    pub fn on_full(&mut self, error: ApiError, unstored: u64) {
+        self.full = Some(error);
+        self.unstored = unstored;
     }
 
     /// Something went wrong: the stream goes on from what it has, after a pause. Without an error nobody is to blame.
     pub fn on_failure(&mut self, has: &Origin, error: Option<ApiError>) -> Nanos {
         self.go_on(has);
         self.error = error;
+        self.full = None;
         // More may be missing than was counted.
         self.counted = None;
         let pause = RETRY_FIRST.0.saturating_mul(1 << self.failures.min(16));
@@ -153,7 +164,7 @@ impl Puller {
         Standing {
             lag: self.lag + self.unstored,
             silent_for: self.heard.map(|heard| now.since(heard).max(Nanos::ZERO)),
-            error: self.error.clone(),
+            error: self.full.clone().or_else(|| self.error.clone()),
         }
     }
 

@@ -23,6 +23,13 @@ pub(crate) struct Wanted<'a> {
     pub(crate) ahead: Option<&'a Ahead<'a>>,
 }
 
+/// A limit that one more message would exceed.
+struct Shortage {
+    reason: &'static str,
+    /// The subject whose oldest message it would evict. It fits after all if that one is at least as large.
+    replaces: Option<u32>,
+}
+
 /// The bounds of a stream as its configuration sets them.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) struct Limits {
@@ -73,11 +80,28 @@ impl Limits {
         wanted: &Wanted<'_>,
         reads: &Reads<'_>,
     ) -> Result<Option<ApiError>, ReadFailed> {
-        if self.discard == DiscardPolicy::Old {
+        let Some(Shortage { reason, replaces }) = self.shortage(messages, wanted) else { return Ok(None) };
+        if let Some(subject) = replaces
+            && u64::from(messages.oldest_of(subject, reads)?.bytes) >= wanted.bytes
+        {
             return Ok(None);
         }
+        Ok(Some(ApiError::stream_store_failed(reason)))
+    }
+
+    /// Predicts [`check_room`](Self::check_room) without reading the store; true if only the store could tell.
+    pub(crate) fn may_have_room(&self, messages: &Messages, wanted: &Wanted<'_>) -> bool {
+        let Some(Shortage { replaces, .. }) = self.shortage(messages, wanted) else { return true };
+        let oldest = replaces.map(|subject| messages.subjects.at(subject).oldest());
+        oldest.is_some_and(|oldest| oldest.is_none_or(|oldest| u64::from(oldest.bytes) >= wanted.bytes))
+    }
+
+    fn shortage(&self, messages: &Messages, wanted: &Wanted<'_>) -> Option<Shortage> {
+        if self.discard == DiscardPolicy::Old {
+            return None;
+        }
         let Wanted { record, bytes, rolls_up, ahead } = *wanted;
-        let full = |what| Ok(Some(ApiError::stream_store_failed(what)));
+        let full = |reason| Some(Shortage { reason, replaces: None });
         let (count, stored) = ahead.map_or((0, 0), |ahead| (ahead.count, ahead.bytes));
         let own = ahead.and_then(|ahead| ahead.subjects.get(record.subject)).copied().unwrap_or(0);
         if self.discard_new_per_subject && !rolls_up && self.per_subject.is_some_and(|limit| own >= limit) {
@@ -96,15 +120,10 @@ impl Limits {
         if self.max_bytes.is_some_and(|max| messages.bytes + stored + bytes > max) {
             // The oldest message of a subject makes room once: for the first of a batch that pushes one out.
             let is_first = |subject| self.per_subject == Some(messages.subjects.at(subject).count + own);
-            let freed = match at_limit.filter(|subject| own == 0 || is_first(*subject)) {
-                Some(subject) => u64::from(messages.oldest_of(subject, reads)?.bytes),
-                None => 0,
-            };
-            if freed < bytes {
-                return full("maximum bytes exceeded");
-            }
+            let replaces = at_limit.filter(|subject| own == 0 || is_first(*subject));
+            return Some(Shortage { reason: "maximum bytes exceeded", replaces });
         }
-        Ok(None)
+        None
     }
 
     /// A message was stored: the oldest ones of its subject give way.
@@ -200,5 +219,49 @@ impl Limits {
             _ => false,
         };
         messages.remove_run((messages.first, messages.last), &mut unwanted, reads, removals)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use levee_protocol::command::StreamCommand;
+    use levee_protocol::ids::Seq;
+    use levee_protocol::record::BlockBuilder;
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::testing::Bench;
+
+    proptest! {
+        #[test]
+        fn the_prediction_of_capacity_agrees_with_apply(
+            (max_msgs, max_bytes, max_msgs_per_subject) in (0_i64..6, 0_i64..400, 0_i64..4),
+            discard_new_per_subject in any::<bool>(),
+            steps in prop::collection::vec((0_u8..4, 0_usize..60, 1_u64..30), 1..40),
+        ) {
+            let (mut bench, now) = (Bench::default(), Timestamp(1));
+            let config = Box::new(StreamConfig {
+                subjects: vec!["s.*".into()],
+                discard: DiscardPolicy::New,
+                max_msgs,
+                max_bytes,
+                max_msgs_per_subject,
+                discard_new_per_subject,
+                ..StreamConfig::default()
+            });
+            bench.apply(&StreamCommand::Configure { now, created: now, revision: 1, config });
+
+            for (subject, bytes, deleted) in steps {
+                let mut block = BlockBuilder::default();
+                block.push(format!("s.{subject}").as_bytes(), b"", &vec![0; bytes]);
+                let block = block.finish(now);
+                let (predicted, last) = (bench.machine.may_have_room_for(&block.record(0)), bench.machine.last_seq());
+
+                bench.apply(&StreamCommand::Publish(block));
+
+                prop_assert_eq!(predicted, bench.machine.last_seq() > last);
+                bench.apply(&StreamCommand::DeleteMessage { now, seq: Seq(deleted) });
+            }
+        }
     }
 }

@@ -188,6 +188,16 @@ impl StreamMachine {
         self.settings.as_ref().map_or(Ok(()), |settings| check_copied_size(settings, record))
     }
 
+    /// False if the stream's limits would certainly refuse this copied message now.
+    #[must_use]
+    pub fn may_have_room_for(&self, record: &RecordRef<'_>) -> bool {
+        let Some(Settings { config, limits, .. }) = self.settings.as_deref() else { return false };
+        let intent = PublishIntent::parse(record.header).unwrap_or_default();
+        let rolls_up = intent.rollup.is_some() && config.allow_rollup_hdrs && !config.deny_purge;
+        let wanted = Wanted { record, bytes: record.stored_bytes(config.storage), rolls_up, ahead: None };
+        limits.may_have_room(&self.messages, &wanted)
+    }
+
     /// How full the stream is, and of what configuration.
     #[must_use]
     pub fn occupancy(&self) -> Occupancy {
