@@ -377,9 +377,10 @@ pub(crate) async fn a_fast_batch_is_acked_now_and_then_and_at_its_end(ground: &G
 
     let mut acked = Vec::new();
     let last = loop {
-        let answer = timeout(PATIENCE, answers.next()).await?.context("an answer")?;
-        let answer: Value = serde_json::from_slice(&answer.payload)?;
+        let message = timeout(PATIENCE, answers.next()).await?.context("an answer")?;
+        let answer: Value = serde_json::from_slice(&message.payload)?;
         if answer["type"] != "ack" {
+            assert_eq!(message.subject.as_str(), format!("{inbox}.b.100.fail.1001.3.$FI"), "{answer}");
             break answer;
         }
         assert_eq!(answer["msgs"], 100, "{answer}");

@@ -335,7 +335,9 @@ impl Composer {
                 let (open, max) =
                     (self.jetstream.open_fast_batches(), self.jetstream.limits().batches.fast_on_node_max);
                 let place = || Place::take(&open, max);
-                (fast.id, self.fast.offer(&fast, place, self.since.elapsed(), &mut said))
+                let ticket = self.fast.offer(&fast, place, self.since.elapsed(), &mut said);
+                self.fast.note_reply(fast.id, &reply);
+                (fast.id, ticket)
             }
             Err(error) => {
                 said.push(Said::Refused(error));
@@ -423,8 +425,7 @@ impl Composer {
         let mut text = Vec::with_capacity(128);
         let mut answers = Vec::new();
         let may_wait = composed.composition.republishes() || !self.held.is_empty();
-        let mut tell = |route: &mut RouteBatch, asker: &Asker, text: &[u8]| {
-            let (account, to) = (&asker.account, &asker.reply);
+        let mut tell = |route: &mut RouteBatch, account: &AccountName, to: &Bytes, text: &[u8]| {
             if may_wait {
                 answers.push(Answer { account: account.clone(), to: to.clone(), text: text.to_vec() });
             } else {
@@ -444,9 +445,12 @@ impl Composer {
                     continue;
                 }
                 let mut said = Vec::new();
-                self.fast.settle(ticket, reply, &mut said);
+                let final_reply = self.fast.settle(ticket, reply, &mut said);
+                self.fast.note_reply(ticket.id(), &asker.reply);
                 for said in said.iter().filter(|_| acks == Acks::Sent) {
-                    tell(route, asker, &stream.encode_fast(ticket.id(), said));
+                    let to = final_reply.as_ref().filter(|_| matches!(said, Said::Ended { .. }));
+                    let text = stream.encode_fast(ticket.id(), said);
+                    tell(route, &asker.account, to.unwrap_or(&asker.reply), &text);
                 }
                 continue;
             }
@@ -460,7 +464,7 @@ impl Composer {
             let count = if asker.batch.is_empty() { 0 } else { asker.pieces.len() as u64 };
             text.clear();
             stream.encode(reply, (&asker.sum, &asker.batch, count), &mut text);
-            tell(route, asker, &text);
+            tell(route, &asker.account, &asker.reply, &text);
         }
         let missed = self.missed(replica, composed, replies);
         let mut into = BTreeSet::new();

@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use bytes::Bytes;
 use levee_protocol::api::ApiError;
 use levee_protocol::api::fast_batch::{FastReply, Gap, Op};
 use levee_protocol::ids::Seq;
@@ -49,6 +50,8 @@ struct Fast<P> {
     again: BTreeMap<u64, Option<Ticket>>,
     /// No more messages are taken.
     committing: bool,
+    /// The reply subject of the message that ended the batch, while earlier messages are still in flight.
+    final_reply: Option<Bytes>,
     touched: Duration,
     _place: P,
 }
@@ -221,6 +224,7 @@ impl<P> FastBatches<P> {
             pending: 0,
             again: BTreeMap::new(),
             committing: false,
+            final_reply: None,
             touched: now,
             _place,
         };
@@ -262,10 +266,18 @@ impl<P> FastBatches<P> {
         }
     }
 
-    /// What became of a message is known.
-    pub fn settle(&mut self, ticket: &Ticket, reply: &PublishReply, said: &mut Vec<Said>) {
+    /// Records the reply subject of the message that was just offered or settled, if that message ended its batch. Clients
+    /// wait for the final ack on that subject, whichever message is settled last.
+    pub fn note_reply(&mut self, id: &str, reply: &Bytes) {
+        if let Some(batch) = self.open.get_mut(id).filter(|batch| batch.committing) {
+            batch.final_reply.get_or_insert_with(|| reply.clone());
+        }
+    }
+
+    /// What became of a message is known. Returns the subject for [`Said::Ended`] if another message ended the batch.
+    pub fn settle(&mut self, ticket: &Ticket, reply: &PublishReply, said: &mut Vec<Said>) -> Option<Bytes> {
         let open = self.open.len();
-        let Some(batch) = self.open.get_mut(&ticket.id) else { return };
+        let batch = self.open.get_mut(&ticket.id)?;
         batch.pending = batch.pending.saturating_sub(1);
         batch.again.remove(&ticket.seq);
         let ends_with_it = batch.gap == Gap::Fail && ticket.seq == 1;
@@ -285,7 +297,7 @@ impl<P> FastBatches<P> {
                 if ends_with_it && ticket.commits {
                     said.push(Said::Ended { seq: *seq, count: 1, duplicate: true });
                     self.open.remove(&ticket.id);
-                    return;
+                    return None;
                 }
             }
             // One before it was refused.
@@ -299,17 +311,18 @@ impl<P> FastBatches<P> {
                 if ends_with_it {
                     said.push(Said::Refused(error));
                     self.open.remove(&ticket.id);
-                    return;
+                    return None;
                 }
                 said.push(Said::Error { seq: ticket.seq, error });
                 batch.leave_out(ticket);
             }
         }
-        if !self.finish(&ticket.id, said)
-            && let Some(batch) = self.open.get_mut(&ticket.id)
-        {
-            batch.flow_ack(open, said);
+        let final_reply = batch.final_reply.clone();
+        if self.finish(&ticket.id, said) {
+            return final_reply;
         }
+        self.open.get_mut(&ticket.id)?.flow_ack(open, said);
+        None
     }
 
     /// Ends a batch that is to end and of which everything is known. Whether it did.
@@ -361,7 +374,10 @@ impl<P> Fast<P> {
     /// A message was not stored, which ends a batch that may have no hole, or that it was to commit.
     fn leave_out(&mut self, ticket: &Ticket) {
         if self.gap == Gap::Fail || ticket.commits {
-            self.last = self.last.min(ticket.seq - 1);
+            if ticket.seq <= self.last {
+                // This message ends the batch, even if a later one has already committed it.
+                (self.last, self.final_reply) = (ticket.seq - 1, None);
+            }
             self.committing = true;
         }
     }
@@ -454,6 +470,45 @@ mod tests {
         let (none, said) = bench.send("b", 9, "ok", 2, 3);
         assert!(none.is_none() && said.is_empty(), "the first is on its way");
         assert_eq!(bench.settle(first, stored(5)), "end 1 at 5");
+    }
+
+    #[test]
+    fn the_final_ack_goes_to_the_message_that_ended_the_batch() {
+        // All are offered before the first is settled. `!` marks a message that the stream refuses.
+        let cases: [(&[&str], &str); 6] = [
+            (&["1.0", "2.1", "3.2"], "3.2"),
+            (&["1.0", "2.1", "3.3"], "3.3"),
+            (&["1.0", "2.1", "4.1", "5.3"], "4.1"),
+            (&["1.0", "2.1", "9.4"], "9.4"),
+            (&["1.0", "2.1!", "3.3"], "2.1"),
+            (&["1.0", "2.1!", "3.1", "4.3"], "2.1"),
+        ];
+        for (messages, expected) in cases {
+            let mut batches = Bench::new(1).0;
+            let (mut said, mut in_flight) = (Vec::new(), Vec::new());
+            for message in messages {
+                let subject = Bytes::from(format!("i.b.9.fail.{}.$FI", message.trim_end_matches('!')));
+                let fast = FastReply::parse(&subject).unwrap();
+                let ticket = batches.offer(&fast, || Some(()), Duration::ZERO, &mut said);
+                batches.note_reply("b", &subject);
+                in_flight.extend(ticket.map(|ticket| (ticket, subject, message.ends_with('!'))));
+            }
+
+            let (mut to, mut is_cut) = (Bytes::new(), false);
+            for (ticket, subject, is_refused) in in_flight {
+                let reply = match (is_refused, is_cut) {
+                    (true, _) => refused(),
+                    (false, true) => PublishReply::Skipped,
+                    (false, false) => stored(1),
+                };
+                is_cut |= is_refused;
+                to = batches.settle(&ticket, &reply, &mut said).unwrap_or_else(|| subject.clone());
+                batches.note_reply("b", &subject);
+            }
+
+            assert!(matches!(said.last(), Some(Said::Ended { .. })), "{messages:?}: {said:?}");
+            assert_eq!(to, format!("i.b.9.fail.{expected}.$FI"), "{messages:?}");
+        }
     }
 
     #[test]
