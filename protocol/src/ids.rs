@@ -76,6 +76,10 @@ pub enum InvalidName {
     /// The name holds `/` or `\`, which the API reports apart from other characters.
     #[error("name can not contain path separators")]
     PathSeparator,
+    /// The name holds a Unicode space or a control character that nats-server accepts, so its error text would not
+    /// explain the refusal.
+    #[error("name can not contain spaces or control characters, found U+{:04X}", u32::from(*.0))]
+    Invisible(char),
 }
 
 fn check_name(text: &str) -> Result<(), InvalidName> {
@@ -88,10 +92,13 @@ fn check_name(text: &str) -> Result<(), InvalidName> {
     if text.contains(['/', '\\']) {
         return Err(InvalidName::PathSeparator);
     }
-    if text.contains(['.', '*', '>']) || text.chars().any(|c| c.is_whitespace() || c.is_control()) {
+    if text.contains(['.', '*', '>']) || text.contains(|c: char| c.is_ascii_whitespace()) {
         return Err(InvalidName::Character);
     }
-    Ok(())
+    match text.chars().find(|c| c.is_whitespace() || c.is_control()) {
+        Some(invisible) => Err(InvalidName::Invisible(invisible)),
+        None => Ok(()),
+    }
 }
 
 macro_rules! name_type {
@@ -179,6 +186,8 @@ mod tests {
         refused(&"x".repeat(256), InvalidName::TooLong);
         refused("a.b", InvalidName::Character);
         refused("a b", InvalidName::Character);
+        refused("a\u{a0}b", InvalidName::Invisible('\u{a0}'));
+        refused("a\u{1}b", InvalidName::Invisible('\u{1}'));
         refused("a>", InvalidName::Character);
         refused("*", InvalidName::Character);
         refused("a/b", InvalidName::PathSeparator);

@@ -43,7 +43,12 @@ pub(super) async fn handle(cx: &Context<'_>) -> Answer {
         led.replica.read(|machine, _| machine.config().cloned()).ok_or_else(ApiError::not_available)?;
     let adjust = Adjust::from_pedantic(request.pedantic);
     let inactive_threshold = config.inactive_threshold;
-    config.apply_defaults_and_validate(&stream, &cx.limits(), adjust)?;
+    let limits = cx.limits();
+    config.apply_defaults_and_validate(&stream, &limits, adjust)?;
+    led.replica.read(|machine, _| {
+        let existing = machine.consumer(&name).map(|ledger| ledger.config());
+        config.inherit_max_ack_pending(existing, &stream, &limits, adjust)
+    })?;
     // Its default depends on whether there is a durable consumer of this name, which apply knows.
     config.inactive_threshold = inactive_threshold;
     if let Some(feature) = config.unsupported_yet() {
@@ -79,7 +84,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> Answer {
         name: name.clone(),
         config: Box::new(config),
         action: request.action,
-        default_max: cx.limits().default_max_consumers,
+        default_max: limits.default_max_consumers,
     };
     let decided = led.replica.propose(&command).await;
     drop(claim);

@@ -29,6 +29,8 @@ pub const FLOW_CONTROL_HEARTBEAT: Nanos = Nanos::from_secs(1);
 /// How long a pinned client stays pinned unless configured.
 pub const PRIORITY_TIMEOUT_DEFAULT: Nanos = Nanos::from_secs(120);
 
+const MAX_ACK_PENDING_UNSET: &str = "max_ack_pending must be set if it's configured in stream limits";
+
 impl ConsumerCreateRequest {
     /// Makes the request agree with the subject it came on, and checks the name. `None`: a name is to be drawn.
     pub fn bind(&mut self, subject: &Request<'_>) -> Result<Option<ConsumerName>, ApiError> {
@@ -67,6 +69,9 @@ impl ConsumerCreateRequest {
             Err(InvalidName::Empty) => Ok(None),
             Err(InvalidName::TooLong) => Err(ApiError::consumer_name_too_long(255)),
             Err(InvalidName::PathSeparator) => Err(ApiError::consumer_name_path_separators()),
+            Err(error @ InvalidName::Invisible(_)) => {
+                Err(ApiError::stream_invalid_config(format_args!("consumer {error}")))
+            }
             Err(InvalidName::Character) => {
                 Err(ApiError::stream_invalid_config(r"consumer name can not contain '.', '*', '>', '\', '/'"))
             }
@@ -103,6 +108,30 @@ impl ConsumerConfig {
         self.check_priority()?;
         self.check_retention(stream)?;
         self.check_extensions(stream)
+    }
+
+    /// Gives a pull consumer without acks the stream's `consumer_limits.max_ack_pending`, as nats-server does. The value
+    /// has no effect on deliveries.
+    ///
+    /// Only the leader calls this, before it proposes: apply also runs the other defaults, and its result must not depend
+    /// on the server version. An `existing` consumer that was stored without the value stays so, which keeps creating it
+    /// again idempotent.
+    pub fn inherit_max_ack_pending(
+        &mut self,
+        existing: Option<&Self>,
+        stream: &StreamConfig,
+        limits: &ServerLimits,
+        adjust: Adjust,
+    ) -> Result<(), ApiError> {
+        let bound = stream.consumer_limits.max_ack_pending;
+        let is_unset = self.max_ack_pending == 0 && self.ack_policy == AckPolicy::None && !self.is_push();
+        if bound <= 0 || !is_unset || existing.is_some_and(|existing| existing.max_ack_pending == 0) {
+            return Ok(());
+        }
+        adjust.allow(MAX_ACK_PENDING_UNSET)?;
+        self.max_ack_pending =
+            if limits.max_ack_pending > 0 { bound.min(limits.max_ack_pending) } else { bound };
+        Ok(())
     }
 
     /// The first feature of the configuration that this server does not have yet.
@@ -160,7 +189,7 @@ impl ConsumerConfig {
         }
         if self.max_ack_pending == 0 && self.ack_policy != AckPolicy::None {
             if bounds.max_ack_pending > 0 {
-                adjust.allow("max_ack_pending must be set if it's configured in stream limits")?;
+                adjust.allow(MAX_ACK_PENDING_UNSET)?;
             }
             let lower =
                 [bounds.max_ack_pending, limits.max_ack_pending].into_iter().filter(|bound| *bound > 0);

@@ -150,6 +150,9 @@ fn check_texts(config: &StreamConfig) -> Result<(), ApiError> {
     match StreamName::parse(&config.name) {
         Ok(_) => {}
         Err(InvalidName::TooLong) => return refuse("stream name is too long, maximum allowed is 255"),
+        Err(error @ InvalidName::Invisible(_)) => {
+            return Err(ApiError::stream_invalid_config(format_args!("stream {error}")));
+        }
         Err(InvalidName::Empty | InvalidName::Character | InvalidName::PathSeparator) => {
             return Err(name_required());
         }

@@ -281,3 +281,24 @@ fn checking_again_changes_nothing() {
         assert_eq!(once, twice, "{config}");
     }
 }
+
+#[test]
+fn a_pull_consumer_without_acks_inherits_the_limit_of_its_stream() {
+    let stream = stream(r#"{"name":"S","consumer_limits":{"max_ack_pending":7000}}"#);
+    let pull = |max_ack_pending| ConsumerConfig { max_ack_pending, ..ConsumerConfig::default() };
+    let inherit = |mut config: ConsumerConfig, existing: Option<ConsumerConfig>, max_ack_pending, adjust| {
+        let limits = ServerLimits { max_ack_pending, ..ServerLimits::default() };
+        let inherited = config.inherit_max_ack_pending(existing.as_ref(), &stream, &limits, adjust);
+        inherited.map(|()| config.max_ack_pending).map_err(|error| error.err_code)
+    };
+    let push = ConsumerConfig { deliver_subject: "d".into(), ..pull(0) };
+    let pedantic = Adjust::from_pedantic(true);
+
+    assert_eq!(inherit(pull(0), None, 0, Adjust::Silently), Ok(7000));
+    assert_eq!(inherit(pull(0), Some(pull(3)), 0, Adjust::Silently), Ok(7000));
+    assert_eq!(inherit(pull(0), None, 50, Adjust::Silently), Ok(50));
+    assert_eq!(inherit(pull(-1), None, 0, Adjust::Silently), Ok(-1));
+    assert_eq!(inherit(push, None, 0, Adjust::Silently), Ok(0));
+    assert_eq!(inherit(pull(0), None, 0, pedantic), Err(10157));
+    assert_eq!(inherit(pull(0), Some(pull(0)), 0, pedantic), Ok(0), "it was stored without the limit");
+}
