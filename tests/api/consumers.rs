@@ -4,14 +4,15 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
-use async_nats::jetstream::consumer::pull;
+use async_nats::jetstream::consumer::{DeliverPolicy, pull};
 use async_nats::jetstream::stream::Config;
 use futures::TryStreamExt as _;
-use levee_tests::client::api;
+use levee_tests::client::{api, api_ok};
 use levee_tests::wait::{PATIENCE, wait_until};
 use serde_json::{Value, json};
 
-use crate::ground::{Ground, take};
+use crate::features::Bare;
+use crate::ground::{Ground, sequence, take};
 
 pub(crate) async fn consumers_are_created_listed_changed_and_deleted(ground: &Ground) -> Result<()> {
     let home = ground.stream(Config { name: "CON".into(), ..Default::default() }).await?;
@@ -122,4 +123,68 @@ pub(crate) async fn num_pending_is_exact_with_filters_deletes_and_deliveries(gro
         Ok(Some(()))
     })
     .await
+}
+
+pub(crate) async fn many_wildcard_filters_are_counted_over_a_long_stream(ground: &Ground) -> Result<()> {
+    let home = ground.stream(Config { name: "WILD".into(), ..Default::default() }).await?;
+    // More messages than one scan budget, each on a subject of its own.
+    for number in 0..40_000 {
+        let last = format!("{}.k{}", number / 10, number % 10);
+        if number % 1000 == 999 {
+            home.publish(&last, "x").await?;
+        } else {
+            home.client.publish(home.subject(&last), "x".into()).await?;
+        }
+    }
+    let config = pull::Config {
+        deliver_policy: DeliverPolicy::ByStartSequence { start_sequence: 1001 },
+        filter_subjects: (0..6).map(|kind| home.subject(&format!("*.k{kind}"))).collect(),
+        ..Default::default()
+    };
+
+    let consumer = home.pull(config).await?;
+
+    assert_eq!(consumer.cached_info().num_pending, 3900 * 6);
+    assert_eq!(sequence(take(&consumer, 1).await?.first().context("a message")?)?, 1001);
+    Ok(())
+}
+
+pub(crate) async fn a_pull_consumer_without_acks_inherits_max_ack_pending(ground: &Ground) -> Result<()> {
+    let stream = Bare::new(ground, "INHERIT", json!({})).await?;
+    let create = async |name: &str| -> Result<Value> {
+        let config = json!({"durable_name": name, "ack_policy": "none"});
+        let request = json!({"stream_name": stream.name, "action": "create", "config": config});
+        let endpoint = format!("CONSUMER.CREATE.{}.{name}", stream.name);
+        Ok(api_ok(&stream.client, &endpoint, &request).await?["config"]["max_ack_pending"].clone())
+    };
+    assert_eq!(create("older").await?, Value::Null);
+    let mut config = stream.api("STREAM.INFO", &json!({})).await?["config"].clone();
+    config["consumer_limits"] = json!({"max_ack_pending": 7});
+    api_ok(&stream.client, &format!("STREAM.UPDATE.{}", stream.name), &config).await?;
+
+    assert_eq!(create("newer").await?, 7);
+
+    assert_eq!(create("newer").await?, 7, "creating it again changes nothing");
+    if ground.cluster.program().is_levee() {
+        assert_eq!(create("older").await?, Value::Null, "nor for one that was stored without the limit");
+    }
+    Ok(())
+}
+
+pub(crate) async fn a_name_with_a_unicode_space_is_taken_or_refused_for_it(ground: &Ground) -> Result<()> {
+    let stream = Bare::new(ground, "NAMES", json!({})).await?;
+    for space in ['\u{a0}', '\u{3000}'] {
+        let name = ground.name(&format!("a{space}b"));
+        let consumer = json!({"stream_name": stream.name, "config": {"durable_name": name}});
+        for (endpoint, request) in [
+            (format!("STREAM.CREATE.{name}"), json!({"name": name})),
+            (format!("CONSUMER.CREATE.{}.{name}", stream.name), consumer),
+        ] {
+            let response = api(&stream.client, &endpoint, &request).await?;
+
+            let reason = response["error"]["description"].as_str();
+            assert!(reason.is_none_or(|reason| reason.contains("space")), "{response}");
+        }
+    }
+    Ok(())
 }

@@ -112,6 +112,7 @@ claims! {
         sources_come_and_go_and_none_is_gathered_twice,
         a_source_that_is_created_again_is_gathered_from_its_beginning,
         a_stream_that_is_full_gathers_on_when_there_is_room,
+        a_bounded_queue_is_refilled_as_its_worker_acks,
         an_origin_keeps_messages_until_its_readers_have_them,
         an_origin_keeps_what_its_reader_lacks_when_either_is_configured_otherwise,
         counters_are_gathered,
@@ -145,6 +146,9 @@ claims! {
         an_ephemeral_consumer_goes_away_when_it_is_not_used,
         an_ephemeral_consumer_that_rests_is_there_when_used_and_goes_when_it_is_not,
         num_pending_is_exact_with_filters_deletes_and_deliveries,
+        many_wildcard_filters_are_counted_over_a_long_stream,
+        a_pull_consumer_without_acks_inherits_max_ack_pending,
+        a_name_with_a_unicode_space_is_taken_or_refused_for_it,
     }
     pull {
         a_durable_consumer_goes_on_where_it_was,

@@ -10,7 +10,7 @@ use levee_tests::wait::{PATIENCE, wait_until};
 use serde_json::{Value, json};
 
 use crate::features::Bare;
-use crate::ground::{Ground, take};
+use crate::ground::{Ground, take, text};
 
 /// The configuration of a stream on all nodes with just these fields.
 fn config(ground: &Ground, name: &str, fields: &Value) -> Value {
@@ -346,6 +346,45 @@ pub(crate) async fn a_stream_that_is_full_gathers_on_when_there_is_room(ground: 
 
     reaches(&full, 3).await?;
     assert_eq!(bodies(&full).await?, ["3"]);
+    Ok(())
+}
+
+pub(crate) async fn a_bounded_queue_is_refilled_as_its_worker_acks(ground: &Ground) -> Result<()> {
+    // nats-server retries on a timer.
+    if !ground.cluster.program().is_levee() {
+        return Ok(());
+    }
+    let origin = Bare::new(ground, "BACKLOG", json!({})).await?;
+    let expected: Vec<String> = (1..=100).map(|number| number.to_string()).collect();
+    for body in &expected {
+        origin.publish("a", body, &[]).await?;
+    }
+    let deliver = ground.name("deliver");
+    flow_acked(&origin, "feeds", &deliver, json!({})).await?;
+    let attached = json!({"name": origin.name, "consumer": {"name": "feeds", "deliver_subject": deliver}});
+
+    for source in [json!({"name": origin.name}), attached] {
+        let fields = json!({"sources": [source], "retention": "workqueue", "max_msgs": 2, "discard": "new"});
+        let queue = stream(ground, &ground.name("BOUNDED"), fields).await?;
+        let config = consumer::pull::Config { durable_name: Some("worker".into()), ..Default::default() };
+        let worker =
+            jetstream::new(ground.client.clone()).create_consumer_on_stream(config, &queue.name).await?;
+
+        // Fifty refills: with a backoff before each, this would outlast any patience.
+        let mut received = Vec::new();
+        let work = async {
+            while received.len() < expected.len() {
+                for message in take(&worker, 1).await? {
+                    received.push(text(&message.payload));
+                    message.ack().await.map_err(anyhow::Error::msg)?;
+                }
+            }
+            anyhow::Ok(())
+        };
+        tokio::time::timeout(PATIENCE, work).await.context("the queue is not refilled")??;
+
+        assert_eq!(received, expected);
+    }
     Ok(())
 }
 
