@@ -11,7 +11,7 @@
 //! nats-server keeps its streams in the same place, and they stay there: `<dir>/<account>/streams/<stream>/`.
 
 use std::fs::{DirBuilder, File, TryLockError};
-use std::io::{Read, Seek, Write};
+use std::io::{self, Read, Seek, Write};
 use std::os::unix::fs::{DirBuilderExt, FileExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
@@ -30,31 +30,30 @@ const OTHERS: u32 = 0o077;
 /// Holds a directory. The lock belongs to the process and goes with it, however it ends.
 #[derive(Debug)]
 pub(crate) struct DirectoryLock {
-    _file: File,
+    file: File,
     dir: PathBuf,
 }
 
 impl DirectoryLock {
+    /// Creates the directory if it is missing, locks it and claims it.
     pub(crate) fn acquire(dir: &Path) -> Result<Self, Error> {
-        let broken =
-            |error: std::io::Error| Error::Open { dir: dir.to_path_buf(), reason: error.to_string() };
-        make_private(dir).map_err(broken)?;
-        if !dir.join("db").exists()
-            && let streams @ 1.. = streams_of_nats_server(dir)
-        {
-            tracing::warn!(
-                "{} holds streams of nats-server ({streams}), which are not read: back them up from nats-server and \
-                 restore them here (`nats account backup`, `nats account restore`)",
-                dir.display()
-            );
+        let broken = |error| unusable(dir, &error);
+        DirBuilder::new().recursive(true).mode(PRIVATE).create(dir).map_err(broken)?;
+        let file =
+            File::options().read(true).write(true).create(true).truncate(false).open(dir.join(LOCK_FILE));
+        Self::lock(dir, file.map_err(broken)?)?.claim()
+    }
+
+    /// Locks a directory without changing it. `None` if it has no lock file, so that no process holds it.
+    pub(crate) fn existing(dir: &Path) -> Result<Option<Self>, Error> {
+        match File::options().read(true).write(true).open(dir.join(LOCK_FILE)) {
+            Ok(file) => Self::lock(dir, file).map(Some),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(unusable(dir, &error)),
         }
-        let mut file = File::options()
-            .read(true)
-            .write(true)
-            .create(true)
-            .truncate(false)
-            .open(dir.join(LOCK_FILE))
-            .map_err(broken)?;
+    }
+
+    fn lock(dir: &Path, mut file: File) -> Result<Self, Error> {
         let started = now();
         loop {
             match file.try_lock() {
@@ -69,14 +68,20 @@ impl DirectoryLock {
                     let holder = if holder.trim().is_empty() { "another process".into() } else { holder };
                     return Err(Error::InUse { dir: dir.to_path_buf(), holder: holder.trim().to_owned() });
                 }
-                Err(TryLockError::Error(error)) => return Err(broken(error)),
+                Err(TryLockError::Error(error)) => return Err(unusable(dir, &error)),
             }
         }
-        // For whoever meets the lock; nothing depends on it.
-        let _ = file.set_len(0);
-        let _ = file.rewind();
-        let _ = writeln!(file, "{HOLDER} {}", std::process::id());
-        Ok(Self { _file: file, dir: dir.to_path_buf() })
+        Ok(Self { file, dir: dir.to_path_buf() })
+    }
+
+    /// Closes the directory to other users and names this process in the lock file.
+    pub(crate) fn claim(mut self) -> Result<Self, Error> {
+        make_private(&self.dir).map_err(|error| unusable(&self.dir, &error))?;
+        // Only for the error message of another process; nothing depends on it.
+        let _ = self.file.set_len(0);
+        let _ = self.file.rewind();
+        let _ = writeln!(self.file, "{HOLDER} {}", std::process::id());
+        Ok(self)
     }
 
     pub(crate) fn dir(&self) -> &Path {
@@ -86,7 +91,7 @@ impl DirectoryLock {
     /// The same file once more, without the lock.
     pub(crate) fn probe(&self) -> Result<Probe, Error> {
         let opened = File::options().write(true).open(self.dir.join(LOCK_FILE));
-        opened.map(Probe).map_err(|error| Error::Open { dir: self.dir.clone(), reason: error.to_string() })
+        opened.map(Probe).map_err(|error| unusable(&self.dir, &error))
     }
 }
 
@@ -100,10 +105,13 @@ impl Probe {
     }
 }
 
-/// Creates the directory if it is not there, and keeps other users out of it: files below it may have any mode. Of the
-/// directories above it, only those that were missing are made so, as nats-server does.
-fn make_private(dir: &Path) -> std::io::Result<()> {
-    DirBuilder::new().recursive(true).mode(PRIVATE).create(dir)?;
+fn unusable(dir: &Path, error: &io::Error) -> Error {
+    Error::Open { dir: dir.to_path_buf(), reason: error.to_string() }
+}
+
+/// Keeps other users out of the directory: files below it may have any mode. Directories above it stay as they are, as with
+/// nats-server.
+fn make_private(dir: &Path) -> io::Result<()> {
     let mut permissions = std::fs::metadata(dir)?.permissions();
     if permissions.mode() & OTHERS != 0 {
         permissions.set_mode(permissions.mode() & !OTHERS);
@@ -117,7 +125,9 @@ fn make_private(dir: &Path) -> std::io::Result<()> {
     Ok(())
 }
 
-fn streams_of_nats_server(dir: &Path) -> usize {
+/// Counts the streams that nats-server has stored in `dir`. Levee neither reads nor changes them.
+#[must_use]
+pub fn streams_of_nats_server(dir: &Path) -> usize {
     let accounts = std::fs::read_dir(dir).into_iter().flatten().flatten();
     accounts.flat_map(|account| std::fs::read_dir(account.path().join("streams"))).flatten().count()
 }

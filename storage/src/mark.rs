@@ -21,20 +21,26 @@ pub(crate) struct SyncMark {
 }
 
 impl SyncMark {
-    /// Opens the mark of a directory and says what it holds; 0 for a new one.
-    pub(crate) fn open(path: &Path) -> io::Result<(Self, u64)> {
-        let mut file = File::options().read(true).write(true).create(true).truncate(false).open(path)?;
+    /// Opens the mark for writing, and creates it if it is missing.
+    pub(crate) fn open(path: &Path) -> io::Result<Self> {
+        File::options().write(true).create(true).truncate(false).open(path).map(|file| Self { file })
+    }
+
+    /// The sequence number in the mark; 0 if there is none.
+    pub(crate) fn read(path: &Path) -> io::Result<u64> {
         let mut bytes = Vec::new();
-        file.by_ref().take(64).read_to_end(&mut bytes)?;
+        match File::open(path) {
+            Ok(file) => _ = file.take(64).read_to_end(&mut bytes)?,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) => return Err(error),
+        }
         // A file system that lost power may know the length of a file and none of its bytes.
-        let sequence = if bytes.iter().all(|byte| *byte == 0) {
-            0
-        } else {
-            unseal(&bytes).and_then(|value| Fields(value).u64()).ok_or_else(|| {
-                io::Error::new(io::ErrorKind::InvalidData, "the mark of the last sync is damaged")
-            })?
-        };
-        Ok((Self { file }, sequence))
+        if bytes.iter().all(|byte| *byte == 0) {
+            return Ok(0);
+        }
+        unseal(&bytes)
+            .and_then(|value| Fields(value).u64())
+            .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "the mark of the last sync is damaged"))
     }
 
     /// Everything up to `sequence` is on stable storage.

@@ -30,10 +30,10 @@ use crate::metrics;
 use crate::options::{Options, RESERVE_BYTES_MIN};
 use crate::read_ahead::ReadAhead;
 use crate::reclaim::{DeadRange, ExportGuard, Reclaimer};
-use crate::rocks::RocksEngine;
 use crate::sealed::{Fields, unseal};
 use crate::snapshot::{self, SnapshotReader, SnapshotWriter};
 use crate::space::{Room, SpaceGate};
+use crate::verified::VerifiedStore;
 use crate::version::{self, FORMAT_NEWEST};
 use crate::watchdog::Watchdog;
 use crate::writer::{Done, Job, Queue, Work, Writer, closed};
@@ -74,14 +74,9 @@ enum Pump {
 }
 
 impl Storage {
-    /// Opens or creates the store in `dir`. Refuses a directory that a running process holds, one of a newer release,
-    /// and one that has lost what it had promised to keep.
+    /// Opens or creates the store in `dir`. A store that [`VerifiedStore::verify`] refuses is left unchanged.
     pub fn open(dir: &Path, options: Options) -> Result<Arc<Self>, Error> {
-        let lock = DirectoryLock::acquire(dir)?;
-        version::check_file(dir)?;
-        let memory = Arc::<BlockMemory>::default();
-        let engine: Arc<dyn Engine> = Arc::new(RocksEngine::open(dir, &options, &memory)?);
-        Self::start(engine, &options, memory, Some(lock), None)
+        VerifiedStore::verify(dir, options, |_| Ok::<(), Error>(()))?.open()
     }
 
     /// Opens the store on a disk in memory. Writes happen on the calling thread before the call returns, unless the
@@ -97,7 +92,7 @@ impl Storage {
         Self::start(engine, &options, Arc::default(), None, Some(disk))
     }
 
-    fn start(
+    pub(crate) fn start(
         engine: Arc<dyn Engine>,
         options: &Options,
         block_memory: Arc<BlockMemory>,

@@ -6,6 +6,8 @@
 
 mod cursor;
 mod setup;
+mod verify;
+mod wal;
 
 use std::collections::BTreeSet;
 use std::io;
@@ -17,13 +19,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use levee_protocol::ids::GroupId;
 use parking_lot::{Mutex, RwLock};
-use rocksdb::{
-    Cache, ColumnFamily, ColumnFamilyDescriptor, DB, DEFAULT_COLUMN_FAMILY_NAME, LiveFile, Snapshot,
-    WriteBatch, WriteOptions,
-};
+use rocksdb::{ColumnFamily, DB, LiveFile, Snapshot, WriteBatch, WriteOptions};
 
 use self::cursor::{BlocksCursor, RocksCursor, ValueReader, read_options};
-use self::setup::{database_options, default_options, family_options, places_options};
+use self::setup::{database_options, families};
+pub(crate) use self::verify::{Verdict, close_gap, verify};
+pub(crate) use self::wal::Gap;
 use crate::block_memory::BlockMemory;
 use crate::engine::{Cursor, DiskUsage, Durability, Engine, Keep, Operation, Scan, Value, View, WriteSet};
 use crate::error::Error;
@@ -33,6 +34,9 @@ use crate::moments::{self, Moment};
 use crate::options::{Options, Payloads, RESERVE_BYTES_MIN};
 use crate::values::{Census, Place, ValueLog, Writes};
 
+const DATABASE_DIR: &str = "db";
+const VALUES_DIR: &str = "values";
+const MARK_FILE: &str = "synced";
 /// The column family of places in the value log, with the keys of `blocks`.
 const PLACES: &str = "places";
 /// Writes with less than this in synced values stay in RocksDB as a whole: the value log is a second file to sync.
@@ -74,36 +78,28 @@ pub(crate) struct RocksEngine {
     /// Held from appending values until their places are in the database.
     placing: Mutex<()>,
     dir: PathBuf,
-    mark: SyncMark,
+    /// `None` while the store is only verified.
+    mark: Option<SyncMark>,
 }
 
 impl RocksEngine {
-    /// Opens or creates the database in `dir`, which the caller has locked.
+    /// Opens or creates the database in `dir`, which the caller has locked and [verified](verify()).
     pub(crate) fn open(dir: &Path, options: &Options, memory: &Arc<BlockMemory>) -> Result<Self, Error> {
         let broken = |reason: String| Error::Open { dir: dir.to_path_buf(), reason };
-        let database = dir.join("db");
+        let database = dir.join(DATABASE_DIR);
         std::fs::create_dir_all(&database).map_err(|error| broken(error.to_string()))?;
-        let (mark, synced) =
-            SyncMark::open(&dir.join("synced")).map_err(|error| broken(format!("{error}; {RESTORE}")))?;
-        let cache = Cache::new_lru_cache(options.block_cache_bytes);
-        let mut families = Table::ALL
-            .map(|table| ColumnFamilyDescriptor::new(table.name(), family_options(table, options, &cache)))
-            .into_iter()
-            .collect::<Vec<_>>();
-        families.push(ColumnFamilyDescriptor::new(PLACES, places_options(options, &cache)));
-        families.push(ColumnFamilyDescriptor::new(DEFAULT_COLUMN_FAMILY_NAME, default_options(options)));
-        let db = DB::open_cf_descriptors(&database_options(&database, options), &database, families)
-            .map_err(|error| broken(format!("{error}; {RESTORE}")))?;
-        let recovered = db.latest_sequence_number();
-        if recovered < synced {
-            return Err(broken(format!(
-                "it was synced up to write {synced} and now ends at {recovered}: the write-ahead log is cut or \
-                 damaged; {RESTORE}"
-            )));
-        }
-        let values = ValueLog::open(&dir.join("values"), options.value_segment_bytes, Arc::clone(memory))
-            .map_err(|error| broken(format!("{error}; {RESTORE}")))?;
-        let engine = Self {
+        let mark = SyncMark::open(&dir.join(MARK_FILE)).map_err(|error| broken(error.to_string()))?;
+        let db = DB::open_cf_descriptors(&database_options(&database, options), &database, families(options))
+            .map_err(|error| refused(dir, error))?;
+        let values = ValueLog::open(&dir.join(VALUES_DIR), options.value_segment_bytes, Arc::clone(memory))
+            .map_err(|error| refused(dir, error))?;
+        let engine = Self::new(dir, options, db, values, Some(mark));
+        engine.prepare_logs(options.prepared_log_bytes).map_err(|error| broken(error.to_string()))?;
+        Ok(engine)
+    }
+
+    fn new(dir: &Path, options: &Options, db: DB, values: ValueLog, mark: Option<SyncMark>) -> Self {
+        Self {
             db,
             values,
             payloads: options.payloads,
@@ -113,10 +109,7 @@ impl RocksEngine {
             placing: Mutex::default(),
             dir: dir.to_path_buf(),
             mark,
-        };
-        engine.check_places().map_err(|error| broken(error.to_string()))?;
-        engine.prepare_logs(options.prepared_log_bytes).map_err(|error| broken(error.to_string()))?;
-        Ok(engine)
+        }
     }
 
     /// Fills two files that RocksDB will write its log over. Without them the first syncs of a process, and those
@@ -414,8 +407,8 @@ impl Engine for RocksEngine {
     }
 
     fn note_synced(&self) -> Result<(), Error> {
-        self.mark
-            .advance(self.db.latest_sequence_number())
+        let Some(mark) = &self.mark else { return Ok(()) };
+        mark.advance(self.db.latest_sequence_number())
             .map_err(|error| Error::Engine(format!("mark of the last sync: {error}")))
     }
 
@@ -517,7 +510,7 @@ impl Engine for RocksEngine {
         let failed = |error: io::Error| Error::Engine(error.to_string());
         let stat = rustix::fs::statvfs(&self.dir).map_err(|error| failed(error.into()))?;
         let mut used = self.values.bytes();
-        for file in std::fs::read_dir(self.dir.join("db")).map_err(failed)? {
+        for file in std::fs::read_dir(self.dir.join(DATABASE_DIR)).map_err(failed)? {
             // A file that compaction removed meanwhile counts as nothing.
             used += file.map_err(failed)?.metadata().map_or(0, |metadata| metadata.len());
         }
@@ -638,6 +631,10 @@ fn found(key: &[u8], place: Place, read: io::Result<Option<Bytes>>) -> Result<Op
         }
         Err(error) => Err(Error::Engine(format!("value segment {}: {error}", place.segment))),
     }
+}
+
+fn refused(dir: &Path, reason: impl std::fmt::Display) -> Error {
+    Error::Open { dir: dir.to_path_buf(), reason: format!("{reason}; {RESTORE}") }
 }
 
 fn value_log(error: io::Error) -> Error {

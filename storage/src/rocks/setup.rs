@@ -6,11 +6,12 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 
 use rocksdb::{
-    BlockBasedOptions, Cache, DBCompactionStyle, DBCompressionType, DBRecoveryMode, LogLevel,
-    Options as RocksOptions, UniversalCompactOptions,
+    BlockBasedOptions, Cache, ColumnFamilyDescriptor, DBCompactionStyle, DBCompressionType, DBRecoveryMode,
+    DEFAULT_COLUMN_FAMILY_NAME, LogLevel, Options as RocksOptions, UniversalCompactOptions,
 };
 use rustix::fs::OFlags;
 
+use super::PLACES;
 use crate::keys::Table;
 use crate::options::{Options, Payloads};
 use crate::space::now;
@@ -33,15 +34,26 @@ const RATE_FAIRNESS: i32 = 10;
 /// What is written to see how fast the disk is: some milliseconds' worth.
 const PROBE_WRITES: usize = 8;
 
-pub(super) fn database_options(dir: &Path, options: &Options) -> RocksOptions {
+/// The options that decide what recovery finds. Verification and the real open must agree on them.
+pub(super) fn read_only_options() -> RocksOptions {
     let mut db = RocksOptions::default();
+    // Replay up to the first record that does not check out: after a power cut the tail that was never synced may
+    // have holes, and refusing to start for it would lose a healthy node. That nothing *synced* is missing is checked
+    // against the mark (mark.rs), which this mode alone could not tell. `track_and_verify_wals` stays off because it
+    // misjudges recycled files; wal.rs finds the gaps instead.
+    db.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
+    db.set_paranoid_checks(true);
+    // Replays read files in order: let the kernel read ahead.
+    db.set_advise_random_on_open(false);
+    db.set_max_open_files(512);
+    db
+}
+
+pub(super) fn database_options(dir: &Path, options: &Options) -> RocksOptions {
+    let mut db = read_only_options();
     db.create_if_missing(true);
     db.create_missing_column_families(true);
     db.set_max_background_jobs(BACKGROUND_JOBS);
-    // Replay up to the first record that does not check out: after a power cut the tail that was never synced may
-    // have holes, and refusing to start for it would lose a healthy node. That nothing *synced* is missing is checked
-    // against the mark (mark.rs), which this mode alone could not tell.
-    db.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
     // Writing over a file that is there needs no new blocks and no new size, so a sync writes data alone: about half
     // the time and CPU of a sync that also commits the file system's journal.
     db.set_recycle_log_file_num(REUSED_LOGS);
@@ -50,7 +62,6 @@ pub(super) fn database_options(dir: &Path, options: &Options) -> RocksOptions {
     // table kept many files, and tables that filled alike ended files of a few kilobytes, which had to grow again.
     db.set_atomic_flush(true);
     db.set_db_write_buffer_size(options.write_buffer_bytes);
-    db.set_paranoid_checks(true);
     let probe = dir.join("disk-probe");
     let disk = open_direct(&probe);
     if disk.is_ok() {
@@ -60,9 +71,6 @@ pub(super) fn database_options(dir: &Path, options: &Options) -> RocksOptions {
     db.set_compaction_readahead_size(2 * MEBIBYTE);
     // Spreads write-back of table files, so that the sync of the log does not wait behind it.
     db.set_bytes_per_sync(MEBIBYTE as u64);
-    // Replays read files in order: let the kernel read ahead.
-    db.set_advise_random_on_open(false);
-    db.set_max_open_files(512);
     // A memtable that is flushed at the speed of the disk makes every sync meanwhile wait behind it, for 100 ms and more
     // on a disk of some 300 MB/s. So background writes begin at a twentieth of a limit, which is a tenth of what the disk
     // takes, in steps of 10 ms, and get 5 % more with every second in which they needed all they had; flushes come before
@@ -98,8 +106,19 @@ fn bytes_per_second(file: &File) -> io::Result<u64> {
     Ok(u64::try_from(bytes * 1_000_000_000 / nanos).unwrap_or(u64::MAX))
 }
 
+/// All column families, with one block cache.
+pub(super) fn families(options: &Options) -> Vec<ColumnFamilyDescriptor> {
+    let cache = Cache::new_lru_cache(options.block_cache_bytes);
+    let table =
+        |table: Table| ColumnFamilyDescriptor::new(table.name(), family_options(table, options, &cache));
+    let mut families = Vec::from(Table::ALL.map(table));
+    families.push(ColumnFamilyDescriptor::new(PLACES, places_options(options, &cache)));
+    families.push(ColumnFamilyDescriptor::new(DEFAULT_COLUMN_FAMILY_NAME, default_options(options)));
+    families
+}
+
 /// What all families have in common. The one that RocksDB insists on holds nothing and needs no more.
-pub(super) fn default_options(options: &Options) -> RocksOptions {
+fn default_options(options: &Options) -> RocksOptions {
     let mut family = RocksOptions::default();
     // When one memtable takes this much, all are flushed, too. RocksDB sets a tenth more aside on the disk for a new log.
     family.set_write_buffer_size(options.write_buffer_bytes / 3 * 2);
@@ -108,7 +127,7 @@ pub(super) fn default_options(options: &Options) -> RocksOptions {
     family
 }
 
-pub(super) fn family_options(table: Table, options: &Options, cache: &Cache) -> RocksOptions {
+fn family_options(table: Table, options: &Options, cache: &Cache) -> RocksOptions {
     let mut family = default_options(options);
     let mut blocks = table_options(cache);
     match table {
@@ -123,7 +142,7 @@ pub(super) fn family_options(table: Table, options: &Options, cache: &Cache) -> 
 }
 
 /// Where values of the value log lie: like log entries, small and in order.
-pub(super) fn places_options(options: &Options, cache: &Cache) -> RocksOptions {
+fn places_options(options: &Options, cache: &Cache) -> RocksOptions {
     let mut family = default_options(options);
     let mut blocks = table_options(cache);
     log_table(&mut family, &mut blocks);

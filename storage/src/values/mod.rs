@@ -100,25 +100,39 @@ impl ValueLog {
         if let Some(parent) = dir.parent() {
             File::open(parent)?.sync_all()?;
         }
+        let mut log = Self::open_read_only(dir, segment_bytes_max, memory)?;
+        let segments = log.segments();
+        let newest = segments.values().rfind(|segment| segment.writes == Writes::Synced);
+        if let Some(newest) = newest.filter(|newest| newest.bytes() < log.segment_bytes()) {
+            *log.active.get_mut() = Some(Appender::resume(Arc::clone(newest))?);
+        }
+        Ok(log)
+    }
+
+    /// Opens the segments in `dir` without writing anything. A missing directory has none.
+    pub(crate) fn open_read_only(
+        dir: &Path,
+        segment_bytes_max: u64,
+        memory: Arc<BlockMemory>,
+    ) -> io::Result<Self> {
+        let files = match std::fs::read_dir(dir) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+            files => Some(files?),
+        };
         let mut segments = BTreeMap::new();
-        for file in std::fs::read_dir(dir)? {
+        for file in files.into_iter().flatten() {
             let path = file?.path();
             let Some((number, writes)) = segment::named(&path) else { continue };
             segments.insert(number, Arc::new(Segment::open(&path, number, writes, &memory)?));
         }
         let next_segment = segments.last_key_value().map_or(1, |(newest, _)| newest + 1);
         let segment_bytes = fitting(&segments, segment_bytes_max);
-        let newest = segments.values().rfind(|segment| segment.writes == Writes::Synced);
-        let active = match newest.filter(|newest| newest.bytes() < segment_bytes) {
-            Some(newest) => Some(Appender::resume(Arc::clone(newest))?),
-            None => None,
-        };
         Ok(Self {
             dir: dir.to_path_buf(),
             segment_bytes_max,
             segment_bytes: AtomicU64::new(segment_bytes),
             segments: RwLock::new(Arc::new(segments)),
-            active: Mutex::new(active),
+            active: Mutex::new(None),
             volatile: Mutex::new(None),
             copies: Mutex::new(None),
             next_segment: AtomicU64::new(next_segment),
