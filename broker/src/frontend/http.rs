@@ -21,11 +21,12 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::body::Body;
+use axum::extract::connect_info::Connected;
 use axum::extract::{Query, State};
 use axum::http::{Request, StatusCode, header};
 use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::{MethodRouter, get};
-use axum::serve::Listener;
+use axum::serve::{IncomingStream, Listener};
 use levee_protocol::api::{PeerInfo, StorageType};
 use levee_protocol::ids::AccountName;
 use levee_protocol::time::Timestamp;
@@ -34,9 +35,10 @@ use serde_json::{Value, json};
 
 pub use self::healthz::{HealthProblem, HealthQuestion};
 use crate::config::{Config, Listen};
-use crate::frontend::http_port::HttpPort;
+use crate::frontend::http_port::{HttpPort, track_request};
 use crate::frontend::keyring::Keyring;
 use crate::jetstream::ApiCalls;
+use crate::runtime::admission::Slot;
 use crate::runtime::net::TcpListener;
 use crate::session::{Encryption, SubscriptionView, Totals};
 
@@ -416,13 +418,19 @@ pub async fn serve(
     }
 }
 
-async fn serve_on(
-    listener: impl Listener<Addr = SocketAddr>,
+async fn serve_on<L: Listener<Addr = SocketAddr>>(
+    listener: L,
     source: Arc<dyn MonitoringSource>,
     stop: impl Future<Output = ()> + Send + 'static,
-) -> std::io::Result<()> {
+) -> std::io::Result<()>
+where
+    Slot: for<'a> Connected<IncomingStream<'a, L>>,
+{
     let base_path = source.server().config.http_base_path.clone();
-    axum::serve(listener, router(source, &base_path)).with_graceful_shutdown(stop).await
+    let router = router(source, &base_path).layer(axum::middleware::from_fn(track_request));
+    axum::serve(listener, router.into_make_service_with_connect_info::<Slot>())
+        .with_graceful_shutdown(stop)
+        .await
 }
 
 async fn index(State(monitoring): State<Arc<Monitoring>>) -> Response {

@@ -1,24 +1,30 @@
-//! The port for monitoring. Connections come to the server when they have said something, and done their handshake where there
-//! is TLS: nobody waits for a slow one, and silent ones do not pile up until no more files can be opened.
+//! The monitoring port. TLS handshakes run in their own tasks, so a slow client delays no other. The number of connections is
+//! capped, and each has a deadline for its first request ([`admission`](crate::runtime::admission)).
 
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::extract::connect_info::Connected;
+use axum::extract::{ConnectInfo, Request};
+use axum::middleware::Next;
+use axum::response::Response;
+use axum::serve::IncomingStream;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc::{self, Receiver, Sender};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
 use crate::frontend::keyring::Keyring;
-use crate::runtime::net::{TcpListener, TcpStream};
+use crate::runtime::admission::{CappedListener, CappedStream, Slot};
+use crate::runtime::net::TcpListener;
 use crate::runtime::tasks;
 
-/// Connections that have said something and wait for the server; more wait in tasks of their own.
+/// Connections that wait for the server; more wait in tasks of their own.
 const READY_MAX: usize = 16;
-/// As in nats-server.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// From accepting a connection to the end of its first request's headers, TLS included. As in nats-server.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A port for HTTP, over TLS or not.
 pub struct HttpPort<S> {
@@ -27,46 +33,35 @@ pub struct HttpPort<S> {
     _tasks: tasks::Scope,
 }
 
-impl HttpPort<TcpStream> {
+impl HttpPort<CappedStream> {
     /// Takes the connections of a port, until dropped.
     pub fn plain(listener: TcpListener) -> io::Result<Self> {
-        Self::new(listener, |stream| async {
-            speaks(&stream).await?;
-            Ok(stream)
-        })
+        Self::new(listener, |stream| std::future::ready(Ok(stream)))
     }
 }
 
-impl HttpPort<TlsStream<TcpStream>> {
+impl HttpPort<TlsStream<CappedStream>> {
     /// As [`HttpPort::plain`], each connection with the certificates of its time.
     pub fn encrypted(listener: TcpListener, keyring: Arc<Keyring>) -> io::Result<Self> {
         Self::new(listener, move |stream| {
-            let acceptor = TlsAcceptor::from(Arc::clone(&keyring.current().monitoring));
-            async move {
-                let stream = acceptor.accept(stream).await?;
-                let (socket, tls) = stream.get_ref();
-                // A request may have come together with the end of the handshake.
-                if tls.wants_read() {
-                    speaks(socket).await?;
-                }
-                Ok(stream)
-            }
+            TlsAcceptor::from(Arc::clone(&keyring.current().monitoring)).accept(stream)
         })
     }
 }
 
 impl<S: Send + 'static> HttpPort<S> {
-    fn new<F>(listener: TcpListener, meet: impl Fn(TcpStream) -> F + Send + 'static) -> io::Result<Self>
+    fn new<F>(listener: TcpListener, meet: impl Fn(CappedStream) -> F + Send + 'static) -> io::Result<Self>
     where
         F: Future<Output = io::Result<S>> + Send + 'static,
     {
         let address = listener.local_addr()?;
+        let mut listener = CappedListener::new(listener);
         let (pass, ready) = mpsc::channel(READY_MAX);
         let tasks = tasks::Scope::default();
         tasks.spawn("monitoring port", async move {
             loop {
-                let (stream, remote) = listener.accept().await;
-                tasks::spawn("meet who asks for monitoring", admit(meet(stream), remote, pass.clone()));
+                let (stream, remote) = listener.accept(HANDSHAKE_TIMEOUT).await;
+                tasks::spawn("monitoring handshake", admit(meet(stream), remote, pass.clone()));
             }
         });
         Ok(Self { address, ready, _tasks: tasks })
@@ -78,17 +73,33 @@ async fn admit<S>(
     remote: SocketAddr,
     pass: Sender<(S, SocketAddr)>,
 ) {
-    match tokio::time::timeout(PATIENCE, met).await {
-        // If there is no server any more, there is nobody to tell.
-        Ok(Ok(stream)) => drop(pass.send((stream, remote)).await),
-        Ok(Err(error)) => tracing::debug!("{remote} - monitoring: {error}"),
-        Err(_) => tracing::debug!("{remote} - monitoring: nothing was asked for in time"),
+    match met.await {
+        // This fails only when the server has stopped.
+        Ok(stream) => drop(pass.send((stream, remote)).await),
+        Err(error) => tracing::debug!("{remote} - monitoring: {error}"),
     }
 }
 
-/// Waits until there is something to read. An end is that, too.
-async fn speaks(socket: &TcpStream) -> io::Result<()> {
-    socket.peek(&mut [0]).await.map(drop)
+/// Middleware that ends a connection's handshake and protects the connection from eviction while it is served.
+pub(super) async fn track_request(
+    ConnectInfo(slot): ConnectInfo<Slot>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let _in_flight = slot.begin_request();
+    next.run(request).await
+}
+
+impl Connected<IncomingStream<'_, HttpPort<CappedStream>>> for Slot {
+    fn connect_info(stream: IncomingStream<'_, HttpPort<CappedStream>>) -> Self {
+        stream.io().slot().clone()
+    }
+}
+
+impl Connected<IncomingStream<'_, HttpPort<TlsStream<CappedStream>>>> for Slot {
+    fn connect_info(stream: IncomingStream<'_, HttpPort<TlsStream<CappedStream>>>) -> Self {
+        stream.io().get_ref().0.slot().clone()
+    }
 }
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin + 'static> axum::serve::Listener for HttpPort<S> {
@@ -98,7 +109,7 @@ impl<S: AsyncRead + AsyncWrite + Send + Unpin + 'static> axum::serve::Listener f
     async fn accept(&mut self) -> (S, SocketAddr) {
         match self.ready.recv().await {
             Some(ready) => ready,
-            // Whoever accepts lives as long as this.
+            // The accepting task lives as long as this port.
             None => std::future::pending().await,
         }
     }
@@ -114,19 +125,16 @@ mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
     use super::*;
-    use crate::runtime::net;
+    use crate::runtime::net::{self, TcpStream};
 
     #[tokio::test(start_paused = true)]
-    async fn who_says_nothing_is_sent_away_and_holds_nobody_up() {
+    async fn an_incomplete_request_times_out() {
         let mut port = HttpPort::plain(net::listen(([127, 0, 0, 1], 0).into()).unwrap()).unwrap();
-        let address = port.local_addr().unwrap();
+        let mut client = TcpStream::connect(port.local_addr().unwrap()).await.unwrap();
+        client.write_all(b"G").await.unwrap();
 
-        let mut silent = TcpStream::connect(address).await.unwrap();
-        let mut speaker = TcpStream::connect(address).await.unwrap();
-        speaker.write_all(b"GET").await.unwrap();
+        let read = port.accept().await.0.read_to_end(&mut Vec::new()).await;
 
-        let (_, remote) = port.accept().await;
-        assert_eq!(remote, speaker.local_addr().unwrap());
-        assert_eq!(silent.read(&mut [0]).await.unwrap(), 0);
+        assert_eq!(read.unwrap_err().kind(), io::ErrorKind::TimedOut);
     }
 }

@@ -21,8 +21,6 @@ use crate::runtime::{clock, tasks};
 use crate::session::entrance::{Cookies, Visit};
 use crate::session::{Entrance, Sessions};
 
-/// Clients that are not let in yet, beside those for whom there is room: whoever is one too many is told so.
-const HANDSHAKES_MAX: usize = 512;
 /// Bytes of a request, cookies and all.
 const REQUEST_MAX: usize = 32 << 10;
 const HEADERS_MAX: usize = 100;
@@ -38,6 +36,8 @@ pub struct Upgrades {
     door: Door,
     /// Each client that is not let in yet has one of these.
     handshakes: Arc<()>,
+    /// Handshakes allowed beyond `max_connections`, so that a client that is one too many gets an error message.
+    handshakes_max: usize,
 }
 
 /// What a client gets that asks as it should.
@@ -71,6 +71,7 @@ impl Upgrades {
             encrypted,
             door,
             handshakes: Arc::default(),
+            handshakes_max: net::handshakes_max(),
         })
     }
 
@@ -82,7 +83,7 @@ impl Upgrades {
     /// Serves a connection that was just accepted. It does not wait for others that say nothing: these take places of clients.
     pub fn welcome(self: &Arc<Self>, sessions: &Arc<Sessions>, stream: TcpStream, remote: SocketAddr) {
         let others = Arc::strong_count(&self.handshakes) - 1;
-        if others >= HANDSHAKES_MAX && !sessions.has_room_beside(others - HANDSHAKES_MAX) {
+        if others >= self.handshakes_max && !sessions.has_room_beside(others - self.handshakes_max) {
             tracing::debug!("{remote} - websocket handshake error: {others} others are not done with theirs");
             return;
         }
@@ -459,7 +460,7 @@ mod tests {
         let limits = SessionLimits { max_connections: 2, ..SessionLimits::default() };
         let (server, door) = (Server::with(limits, AuthConfig::default()), Door::default());
         let upgrades = upgrades(&WebSocket::default(), door.clone());
-        let mut silent = vec![Arc::clone(&upgrades.handshakes); HANDSHAKES_MAX];
+        let mut silent = vec![Arc::clone(&upgrades.handshakes); upgrades.handshakes_max];
         let listener = net::listen("127.0.0.1:0".parse().unwrap()).unwrap();
         let address = listener.local_addr().unwrap();
         let tasks = tasks::Scope::default();

@@ -5,20 +5,28 @@
 
 use std::io::{self, IoSlice};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr, UdpSocket};
+use std::os::fd::AsRawFd as _;
 use std::time::Duration;
 
 use bytes::BytesMut;
+use parking_lot::Mutex;
+use rustix::process::{Resource, getrlimit};
 use socket2::{Domain, Protocol, SockRef, Socket, Type};
 use tokio::io::AsyncReadExt;
 pub use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
+use tokio::time::Instant;
 
-use crate::runtime::tls;
 use crate::runtime::websocket::{self, Compression};
+use crate::runtime::{clock, tls};
 
 /// How many connections the kernel completes before we accept them.
 const BACKLOG: i32 = 4096;
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
+/// A listener logs at most one rejected connection in this time.
+const REJECTION_LOG_INTERVAL: Duration = Duration::from_secs(10);
+/// The time for a handshake that has no configured timeout.
+pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// See [`ReadHalf::discard`].
 const DISCARD_MAX: Duration = Duration::from_millis(500);
 
@@ -46,23 +54,57 @@ fn open(address: SocketAddr) -> io::Result<TcpListener> {
     socket.set_reuse_address(true)?;
     socket.bind(&address.into())?;
     socket.listen(BACKLOG)?;
-    tokio::net::TcpListener::from_std(socket.into()).map(TcpListener)
+    let listener = tokio::net::TcpListener::from_std(socket.into())?;
+    let descriptors_end = open_files_max() - reserved_descriptors();
+    Ok(TcpListener { listener, descriptors_end, rejection_logged: Mutex::default() })
+}
+
+fn open_files_max() -> u64 {
+    getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
+}
+
+/// How many of the highest file descriptors no client may take.
+fn reserved_descriptors() -> u64 {
+    (open_files_max() / 8).min(512)
+}
+
+/// How many connections of one port may be in their handshake without counting as clients. Three ports and the store's 512 table
+/// files fit into the 1024 files that are not for clients.
+#[must_use]
+pub fn handshakes_max() -> usize {
+    (open_files_max() / 16).clamp(8, 128) as usize
 }
 
 /// A port that connections come to.
 #[derive(Debug)]
-pub struct TcpListener(tokio::net::TcpListener);
+pub struct TcpListener {
+    listener: tokio::net::TcpListener,
+    /// A connection with this descriptor or a higher one is closed at once. The kernel assigns the lowest free descriptor, so
+    /// the higher ones stay available to the store, however many sockets linger after their session or handshake has ended.
+    descriptors_end: u64,
+    rejection_logged: Mutex<Option<Instant>>,
+}
 
 impl TcpListener {
+    /// Lets this port use half of the reserved descriptors, so that it stays reachable when clients have taken all others.
+    #[must_use]
+    pub fn with_priority(self) -> Self {
+        Self { descriptors_end: open_files_max() - reserved_descriptors() / 2, ..self }
+    }
+
     /// The next connection, and where it comes from. What goes wrong before that is in the log. Cancel safe.
     pub async fn accept(&self) -> (TcpStream, SocketAddr) {
         loop {
-            match self.0.accept().await {
-                Ok((stream, remote)) => return (stream, canonical(remote)),
+            match self.listener.accept().await {
+                Ok((stream, remote))
+                    if u64::from(stream.as_raw_fd().unsigned_abs()) < self.descriptors_end =>
+                {
+                    return (stream, canonical(remote));
+                }
+                Ok(_) => self.log_rejection(),
                 Err(error) => {
                     // Mostly too many open files: others have to leave first.
-                    let port = self.0.local_addr().map_or(0, |address| address.port());
-                    tracing::error!("accepting a connection to port {port} failed: {error}");
+                    tracing::error!("accepting a connection to port {} failed: {error}", self.port());
                     tokio::time::sleep(ACCEPT_RETRY).await;
                 }
             }
@@ -71,7 +113,23 @@ impl TcpListener {
 
     /// Where it listens: on `::` for all addresses.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
-        self.0.local_addr()
+        self.listener.local_addr()
+    }
+
+    fn port(&self) -> u16 {
+        self.local_addr().map_or(0, |address| address.port())
+    }
+
+    fn log_rejection(&self) {
+        let (now, mut logged) = (clock::monotonic(), self.rejection_logged.lock());
+        if logged.is_none_or(|logged| now >= logged + REJECTION_LOG_INTERVAL) {
+            *logged = Some(now);
+            tracing::warn!(
+                "rejecting connections to port {}: nearly all {} files that this process may open are in use",
+                self.port(),
+                open_files_max()
+            );
+        }
     }
 }
 

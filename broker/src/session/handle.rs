@@ -67,6 +67,8 @@ pub(crate) struct Pulse {
     pub(crate) round_trip: AtomicU64,
     /// When CONNECT is overdue; 0 if it is not awaited.
     pub(crate) auth_due: AtomicU64,
+    /// The deadline for the first complete operation; 0 once it has arrived.
+    pub(crate) first_op_due: AtomicU64,
 }
 
 impl SessionHandle {

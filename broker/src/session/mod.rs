@@ -415,6 +415,9 @@ impl Session {
     fn flush(&mut self) -> Vec<BoxFuture<'static, ()>> {
         let mut full = std::mem::take(&mut self.told);
         self.flush_messages();
+        if self.at > 0 {
+            self.handle.pulse.first_op_due.store(0, Ordering::Relaxed);
+        }
         if self.stage.has_sinks() {
             let chunk = self.buf.split_to(self.at).freeze();
             self.parser.rebase(self.at);

@@ -191,6 +191,8 @@ impl Sessions {
         let now = clock::ticks();
         handle.pulse.accepted.store(now, Ordering::Relaxed);
         let entrance = self.entrance_of(&handle);
+        let timeout = entrance.auth_timeout.max(net::HANDSHAKE_TIMEOUT);
+        handle.pulse.first_op_due.store(now.saturating_add(nanos(timeout)), Ordering::Relaxed);
         entrance.await_credentials(&handle);
         handle.pulse.next_ping.store(now + until_first_ping(&entrance), Ordering::Relaxed);
         tasks::spawn("session read", Session::new(Arc::clone(self), handle, reader).run());
@@ -531,7 +533,9 @@ impl Sessions {
     fn look_at(&self, handle: &SessionHandle, now: u64) {
         let pulse = &handle.pulse;
         let auth_due = pulse.auth_due.load(Ordering::Relaxed);
-        if auth_due != 0 && auth_due <= now {
+        // A client that needs no credentials has a deadline, too: silent connections must not use up `max_connections`.
+        let first_op_due = pulse.first_op_due.load(Ordering::Relaxed);
+        if [auth_due, first_op_due].iter().any(|due| (1..=now).contains(due)) {
             close_with(handle, CloseReason::AuthenticationTimeout, "Authentication Timeout");
             return;
         }

@@ -12,10 +12,12 @@ use foldhash::HashMap;
 use levee_raft::RaftService;
 use tonic::Status;
 use tonic::metadata::{BinaryMetadataValue, MetadataMap};
+use tonic::server::NamedService as _;
 use tonic::service::Routes;
 use tonic::transport::server::TcpConnectInfo;
 
 use crate::config::{Login, Route};
+use crate::router::peers::gate::ClusterConnection;
 use crate::router::peers::proto::peer_server::PeerServer;
 use crate::router::peers::{FRAME_BYTES_MAX, PeerService, Peers};
 use crate::runtime::net;
@@ -190,14 +192,28 @@ impl Peers {
     }
 }
 
-async fn admit(State(peers): State<Arc<Peers>>, request: Request, next: Next) -> Response {
+async fn admit(State(peers): State<Arc<Peers>>, mut request: Request, next: Next) -> Response {
+    let connection = request.extensions().get::<ClusterConnection>().cloned();
+    if let Some(connection) = &connection {
+        // tonic's `remote_addr` looks for this type.
+        request.extensions_mut().insert(connection.tcp.clone());
+    }
     let metadata = MetadataMap::from_headers(request.headers().clone());
     let badge = metadata.get_bin(BADGE);
-    if peers.credentials.load_full().admit(badge).await {
-        return next.run(request).await;
+    if !peers.credentials.load_full().admit(badge).await {
+        peers.tell_of_violation(&request, badge.is_some());
+        return Status::unauthenticated(VIOLATION).into_http();
     }
-    peers.tell_of_violation(&request, badge.is_some());
-    Status::unauthenticated(VIOLATION).into_http()
+    let is_raft = request.uri().path().split('/').nth(1) == Some(RaftService::NAME);
+    let response = next.run(request).await;
+    // The Raft service refuses a hello with a status in the response headers. Links end their handshake themselves.
+    if let Some(connection) = connection
+        && is_raft
+        && !response.headers().contains_key(Status::GRPC_STATUS)
+    {
+        connection.slot.release();
+    }
+    response
 }
 
 const BADGE: &str = "levee-login-bin";

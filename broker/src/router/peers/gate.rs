@@ -1,5 +1,8 @@
 //! Keeps strangers off the cluster port, with a line in the log that says what they are. Nodes speak HTTP/2 there,
 //! which begins with a fixed text; everybody else is turned away before it reaches the server.
+//!
+//! The handshake ends when a node has authenticated and its hello is accepted. Until then a connection has a deadline and counts
+//! against a cap ([`admission`](crate::runtime::admission)).
 
 use std::io;
 use std::net::SocketAddr;
@@ -10,24 +13,43 @@ use futures::Stream;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
+use tonic::transport::server::{Connected, TcpConnectInfo};
 
 use crate::router::peers::Refusals;
-use crate::runtime::net::{TcpListener, TcpStream};
+use crate::runtime::admission::{CappedListener, CappedStream, Slot};
+use crate::runtime::net::{HANDSHAKE_TIMEOUT, TcpListener};
 use crate::runtime::tasks;
 
-/// Connections that may be nodes, for the server of the cluster port. Who says nothing is closed after `patience`. Ends when the
+/// The connection of a request to the cluster port, among the request's extensions.
+#[derive(Clone, Debug)]
+pub struct ClusterConnection {
+    pub(super) tcp: TcpConnectInfo,
+    pub(super) slot: Slot,
+}
+
+impl Connected for CappedStream {
+    type ConnectInfo = ClusterConnection;
+
+    fn connect_info(&self) -> ClusterConnection {
+        ClusterConnection { tcp: self.socket().connect_info(), slot: self.slot().clone() }
+    }
+}
+
+/// Connections that may be nodes, for the server of the cluster port. A silent one is closed after `patience`. Ends when the
 /// returned stream is dropped.
 pub fn incoming(
     listener: TcpListener,
     patience: impl Fn() -> Duration + Send + 'static,
-) -> impl Stream<Item = io::Result<TcpStream>> + Send + 'static {
+) -> impl Stream<Item = io::Result<CappedStream>> + Send + 'static {
     let (pass, passed) = mpsc::channel(64);
     let told = Arc::new(Refusals::default());
+    let mut listener = CappedListener::new(listener);
     tasks::spawn("cluster port", async move {
         loop {
-            // Cancel safe: both only wait.
+            let deadline = patience().max(HANDSHAKE_TIMEOUT);
+            // Accepting is cancelled only when the server has stopped.
             let (stream, remote) = tokio::select! {
-                accepted = listener.accept() => accepted,
+                accepted = listener.accept(deadline) => accepted,
                 () = pass.closed() => return,
             };
             let (pass, told, patience) = (pass.clone(), Arc::clone(&told), patience());
@@ -42,11 +64,11 @@ pub fn incoming(
 }
 
 async fn look(
-    stream: TcpStream,
+    mut stream: CappedStream,
     remote: SocketAddr,
     patience: Duration,
     told: &Refusals,
-) -> Option<TcpStream> {
+) -> Option<CappedStream> {
     let mut head = [0; 24];
     let peek = async {
         loop {
@@ -75,7 +97,7 @@ async fn look(
     };
     let head = &head[..count];
     if head.starts_with(PREFACE) {
-        let _ = stream.set_nodelay(true);
+        let _ = stream.socket().set_nodelay(true);
         return Some(stream);
     }
     if head.is_empty() {
@@ -99,7 +121,7 @@ async fn look(
     None
 }
 
-async fn refuse(mut stream: TcpStream) {
+async fn refuse(mut stream: CappedStream) {
     // NATS clients show this to their users; for others it does not matter.
     let _ = stream.write_all(b"-ERR 'attempted to connect to route port'\r\n").await;
     let _ = stream.shutdown().await;

@@ -12,6 +12,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
+use crate::router::peers::gate::ClusterConnection;
 use crate::router::peers::proto::{Frame, Welcome, frame, peer_server};
 use crate::router::peers::{Peers, receive};
 use crate::runtime::net;
@@ -33,7 +34,8 @@ impl peer_server::Peer for PeerService {
 
     async fn link(&self, request: Request<Streaming<Frame>>) -> Result<Response<Self::LinkStream>, Status> {
         let peers = Arc::clone(&self.peers);
-        let remote = request.remote_addr().map(net::canonical);
+        let socket = request.extensions().get::<ClusterConnection>().cloned();
+        let remote = socket.as_ref().and_then(|socket| socket.tcp.remote_addr()).map(net::canonical);
         let mut frames = request.into_inner();
         let first = tokio::time::timeout(HELLO_TIMEOUT, frames.message())
             .await
@@ -61,6 +63,9 @@ impl peer_server::Peer for PeerService {
                 return Ok(Response::new(Box::pin(ReceiverStream::new(says))));
             }
         };
+        if let Some(socket) = socket {
+            socket.slot.release();
+        }
         let connection = peers.next_connection.fetch_add(1, Ordering::Relaxed);
         let mut known: Vec<_> =
             hello.known.iter().map(|known| (NodeId(known.node), known.cluster_address.clone())).collect();
