@@ -542,9 +542,7 @@ impl<'p, 's> Parser<'p, 's> {
         let start = self.at;
         loop {
             let line = self.at;
-            while !matches!(self.peek(), None | Some(b'\n')) {
-                self.advance();
-            }
+            self.skip_line();
             if line != start && self.text[line..self.at].trim_ascii() == b")" {
                 return self.slice(start, line, opened).map(Value::Text);
             }
@@ -605,9 +603,7 @@ impl<'p, 's> Parser<'p, 's> {
             self.skip_whitespace();
             let Some(b) = self.peek() else { return Ok(()) };
             if self.at_comment() {
-                while !matches!(self.peek(), None | Some(b'\n')) {
-                    self.advance();
-                }
+                self.skip_line();
             } else if b == b'/' {
                 return Err(self.problem("a comment starts with '#' or '//'"));
             } else if b < b' ' || b == 0x7f {
@@ -645,6 +641,18 @@ impl<'p, 's> Parser<'p, 's> {
         }
     }
 
+    /// Advances to the last byte of the line ending.
+    fn skip_line(&mut self) {
+        while self.peek().is_some() && !self.at_line_end() {
+            self.advance();
+        }
+    }
+
+    /// Whether the next line starts after this byte. Lines end with LF, CRLF or CR.
+    fn at_line_end(&self) -> bool {
+        self.at_newline() && !self.text[self.at..].starts_with(b"\r\n")
+    }
+
     fn at_comment(&self) -> bool {
         self.peek() == Some(b'#') || self.text[self.at..].starts_with(b"//")
     }
@@ -658,7 +666,7 @@ impl<'p, 's> Parser<'p, 's> {
     }
 
     fn advance(&mut self) {
-        if self.peek() == Some(b'\n') {
+        if self.at_line_end() {
             self.line += 1;
             self.line_start = self.at;
         }

@@ -17,6 +17,7 @@ mod digest;
 mod duration;
 pub mod flags;
 pub mod grammar;
+mod leafnodes;
 mod options;
 mod permissions;
 mod reload;

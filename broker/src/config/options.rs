@@ -13,7 +13,7 @@ use levee_protocol::time::Nanos;
 use super::grammar::{Block, Element, Entry, Problem, Value};
 use super::{
     Authorization, Config, Draft, JetStream, Listen, Login, SyncInterval, accounts, format_duration,
-    parse_duration, permissions, routes, tls, websocket,
+    leafnodes, parse_duration, permissions, routes, tls, websocket,
 };
 use crate::limits::BatchLimits;
 
@@ -36,19 +36,13 @@ const UNSUPPORTED: &[&str] = &[
     "default_js_domain",
     "default_sentinel",
     "gateway",
-    "leaf",
-    "leafnodes",
     "mappings",
     "maps",
     "mqtt",
-    "no_sys_acc",
-    "no_system",
-    "no_system_account",
     "ocsp",
     "ocsp_cache",
     "operator",
     "operators",
-    "prof_port",
     "proxies",
     "proxy_protocol",
     "remote_syslog",
@@ -127,6 +121,7 @@ fn top(draft: &mut Draft, entry: &Entry, key: &str) -> Result<(), Vec<Problem>> 
         "jetstream" => return jetstream(draft, entry),
         "authorization" => return authorization(draft, entry),
         "accounts" => return accounts::read(&mut draft.config, entry),
+        "leafnodes" | "leaf" => return leafnodes::read(&mut draft.config, entry),
         "websocket" | "ws" => return websocket::read(draft, entry),
         "tls" => {
             draft.config.tls = Some(tls::read(&mut draft.config, entry)?);
@@ -234,6 +229,22 @@ fn top_value(draft: &mut Draft, entry: &Entry, key: &str) -> Read<()> {
             let name: Option<String> = optional(entry)?;
             let name = name.map(|name| accounts::account_name(&name)).transpose();
             config.system_account = name.map_err(|message| entry.problem(message))?;
+        }
+        // nats-server only omits its implicit `$SYS` for this, and not with JetStream or a configured system account.
+        "no_system_account" | "no_system" | "no_sys_acc" => {
+            if !asks_for_nothing(key, &entry.value) && boolean(entry)? {
+                note_no_effect(
+                    config,
+                    entry,
+                    key,
+                    "the system account exists, and only its own users reach it",
+                );
+            }
+        }
+        "prof_port" => {
+            if !asks_for_nothing(key, &entry.value) && port(entry)?.is_some() {
+                note_no_effect(config, entry, key, "there is no profiling port");
+            }
         }
         "no_auth_user" => config.no_auth_user = optional(entry)?,
         "store_dir" | "storedir" => draft.store_in(&text(entry)?),
@@ -466,7 +477,7 @@ pub(super) fn other(
     block: &str,
 ) -> Read<()> {
     if let Some((_, reason)) = no_effect.iter().find(|(known, _)| *known == key) {
-        config.notes.push(format!("{}: {block}{key} changes nothing here: {reason}", entry.at));
+        note_no_effect(config, entry, &format!("{block}{key}"), reason);
         return Ok(());
     }
     if unsupported.contains(&key) && asks_for_nothing(key, &entry.value) {
@@ -479,6 +490,10 @@ pub(super) fn other(
         return Ok(());
     }
     Err(entry.problem(format!("unknown field \"{}\"", entry.key)))
+}
+
+fn note_no_effect(config: &mut Config, entry: &Entry, option: &str, reason: &str) {
+    config.notes.push(format!("{}: {option} changes nothing here: {reason}", entry.at));
 }
 
 /// Whether an option says no more than that it is not used.

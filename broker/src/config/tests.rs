@@ -118,7 +118,7 @@ fn a_key_that_is_only_a_variable_is_not_unknown() {
 #[test]
 fn known_options_that_are_missing_here_are_refused_with_a_sentence() {
     refuses("tls { ocsp_peer: true }", "c.conf:1:6: \"tls.ocsp_peer\" is not supported yet");
-    refuses("LeafNodes: {}", "c.conf:1:0: \"leafnodes\" is not supported yet");
+    refuses("Gateway: {}", "c.conf:1:0: \"gateway\" is not supported yet");
     refuses(
         "authorization { auth_callout: {} }",
         "c.conf:1:16: \"authorization.auth_callout\" is not supported yet",
@@ -146,13 +146,53 @@ fn options_have_all_the_names_that_nats_server_has_for_them() {
     assert!(config.notes[0].contains("no_sublist_cache changes nothing here"), "{:?}", config.notes);
     assert_eq!(load("jetstream { enable: false }", &[]).unwrap().jetstream, None);
     assert_eq!(load("storedir: /s", &["-js"]).unwrap().jetstream.unwrap().store_dir, Some("/s".into()));
-    for key in ["account_resolver", "accounts_resolver", "no_system", "no_sys_acc"] {
+    for key in ["account_resolver", "accounts_resolver"] {
         refuses(&format!("{key}: true"), &format!("c.conf:1:0: \"{key}\" is not supported yet"));
     }
     refuses(
         "accounts { A { trace_dest: traces } }",
         "c.conf:1:15: \"accounts.trace_dest\" is not supported yet",
     );
+}
+
+#[test]
+fn options_that_charts_and_test_harnesses_set_are_accepted_with_a_note() {
+    for (text, note) in [
+        ("prof_port: 65432", "prof_port changes nothing here"),
+        ("no_sys_acc: true", "no_sys_acc changes nothing here"),
+        ("no_system: true", "no_system changes nothing here"),
+        ("no_system_account: true", "no_system_account changes nothing here"),
+        ("LeafNodes {}", "leafnodes is ignored"),
+        (
+            "leaf { port: 7422, no_advertise: true, tls { cert_file: c }, remotes: [] }",
+            "leafnodes is ignored",
+        ),
+    ] {
+        let config = load(text, &[]).unwrap();
+
+        assert!(config.warnings.is_empty(), "{text}: `-t` must pass");
+        assert!(matches!(&config.notes[..], [only] if only.contains(note)), "{text}: {:?}", config.notes);
+    }
+}
+
+#[test]
+fn leafnodes_with_remotes_or_unknown_keys_are_refused() {
+    refuses(
+        "leafnodes { remotes: [{ url: \"nats://hub\" }] }",
+        "c.conf:1:12: \"leafnodes.remotes\" is not supported yet",
+    );
+    refuses("leafnodes { remote: [] }", "c.conf:1:12: unknown field \"remote\"");
+}
+
+#[test]
+fn lines_may_end_with_lf_crlf_or_cr() {
+    for end in ["\n", "\r\n", "\r"] {
+        let text = "# comment\nport: 4333 // comment\nNOTE: (\ntext\n)\nserver_metadata { note: $NOTE }\n"
+            .replace('\n', end);
+
+        assert_eq!(load(&text, &[]).unwrap().listen.port, 4333, "{end:?}");
+        refuses(&format!("{text}prot: 1"), "c.conf:7:1: unknown field \"prot\"");
+    }
 }
 
 #[test]
