@@ -438,6 +438,25 @@ mod tests {
     use super::*;
     use crate::meta::testing;
 
+    /// The texts are those of the first release and must not change.
+    #[test]
+    fn stored_and_sent_names_are_pinned() {
+        for row in [
+            r#""Fresh""#,
+            r#"{"Asking":{"uid":"u"}}"#,
+            r#"{"Member":{"uid":"u","origin":{"Founded":{"founders":[1,2]}}}}"#,
+            r#"{"Member":{"uid":"u","origin":"Promised"}}"#,
+            r#"{"Member":{"uid":"u","origin":"Invited"}}"#,
+        ] {
+            assert_eq!(
+                serde_json::to_string(&serde_json::from_str::<Membership>(row).unwrap()).unwrap(),
+                row
+            );
+        }
+        let standing = r#"{"uid":"u","tags":["az:1"],"unique_tag":"az:"}"#;
+        assert_eq!(Standing::decode(standing.as_bytes()).unwrap().encode(), standing);
+    }
+
     #[tokio::test(start_paused = true)]
     async fn a_node_that_knows_of_no_other_gives_a_cluster_time_to_find_it() {
         let peers = testing::peers(NodeId(1), "", Vec::new());

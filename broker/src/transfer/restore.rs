@@ -701,4 +701,14 @@ mod tests {
             assert!(check_subject(1, subject).is_err(), "{subject:?}");
         }
     }
+
+    /// The texts are those that the first release sends and must not change.
+    #[test]
+    fn sent_names_are_pinned() {
+        for call in
+            [r#"{"Begin":{"group":16,"client":{"acc":"A"}}}"#, r#"{"End":{"group":16,"complete":true}}"#]
+        {
+            assert_eq!(serde_json::to_string(&serde_json::from_str::<Call>(call).unwrap()).unwrap(), call);
+        }
+    }
 }

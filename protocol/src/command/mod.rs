@@ -4,6 +4,8 @@ pub mod codec;
 pub mod meta;
 pub mod origin;
 pub mod progress;
+#[cfg(test)]
+mod stored_names;
 pub mod stream;
 
 pub use codec::{Encoded, Undecodable};
