@@ -139,3 +139,19 @@ async fn note(jetstream: &JetStream, Arrival { group, replicas }: Arrival) -> bo
     let command = MetaCommand::EndMove { now: jetstream.clock().now(), group, replicas };
     matches!(jetstream.meta().propose(&command).await, Ok(MetaReply::MoveEnded))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The text is what the first release sends and must not change.
+    #[test]
+    fn sent_names_are_pinned() {
+        let arrival = r#"{"group":16,"replicas":[1,2]}"#;
+
+        assert_eq!(
+            serde_json::to_string(&serde_json::from_str::<Arrival>(arrival).unwrap()).unwrap(),
+            arrival
+        );
+    }
+}

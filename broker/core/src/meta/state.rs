@@ -389,3 +389,16 @@ fn from_value<'a, T: Deserialize<'a>>(kind: RowKind, bytes: &'a [u8]) -> Result<
         None => Err(Undecodable(format!("{kind:?} row is empty"))),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The row is one of the first release and must not change.
+    #[test]
+    fn stored_names_are_pinned() {
+        let row = [&[VERSION], &br#"{"clock":1,"next_group":17,"removed":[2]}"#[..]].concat();
+
+        assert_eq!(to_value(&from_value::<Counters>(RowKind::Meta, &row).unwrap()), row);
+    }
+}
