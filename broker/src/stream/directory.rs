@@ -1,8 +1,8 @@
 //! Which streams exist, which subjects they capture, and which node leads them, as this node believes.
 //!
 //! Streams come from the meta state. Leaders come from this node's own groups and from what leaders announce to
-//! everybody; the highest Raft term wins. A belief may be stale: whoever gets a message for a stream that it does not
-//! lead does not forward it again.
+//! everybody. The highest leader id wins, which is the pair of term and node: one term can have two leaders. A belief may
+//! be stale, so a node that receives a message for a stream that it does not lead does not forward it again.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -47,9 +47,27 @@ struct AccountStreams {
 #[derive(Clone, Copy)]
 struct Belief {
     raft_term: u64,
-    leader: Option<NodeId>,
-    /// The leader has said so itself. Others may know of it before it can do anything.
-    is_ready: bool,
+    /// The highest node that is known to have led in this term. Kept when it stops leading, so that a late announcement
+    /// of the leader it replaced is still ignored.
+    node: Option<NodeId>,
+    state: LeaderState,
+}
+
+/// How far a leader is. For one leader id, a later variant replaces an earlier one.
+#[derive(Clone, Copy, Eq, Ord, PartialEq, PartialOrd)]
+enum LeaderState {
+    /// The node no longer leads, or can't be reached.
+    Absent,
+    /// A local replica has seen the election. The leader may not serve yet.
+    Elected,
+    /// The leader has announced itself.
+    Ready,
+}
+
+impl Belief {
+    fn leader(&self) -> Option<NodeId> {
+        self.node.filter(|_| self.state != LeaderState::Absent)
+    }
 }
 
 impl Default for Directory {
@@ -127,65 +145,62 @@ impl Directory {
     /// Who leads a group, as far as this node knows.
     #[must_use]
     pub fn leader(&self, group: GroupId) -> Option<NodeId> {
-        self.leaders.read().get(&group).and_then(|belief| belief.leader)
+        self.leaders.read().get(&group).and_then(Belief::leader)
     }
 
     /// Who said that it leads a group.
     #[must_use]
     pub fn ready_leader(&self, group: GroupId) -> Option<NodeId> {
-        self.leaders.read().get(&group).filter(|belief| belief.is_ready).and_then(|belief| belief.leader)
+        self.leaders.read().get(&group).filter(|belief| belief.state == LeaderState::Ready)?.node
     }
 
     /// A node says that it leads a group. True if that is news.
     pub fn leads(&self, group: GroupId, raft_term: u64, leader: NodeId) -> bool {
-        self.believe(group, Belief { raft_term, leader: Some(leader), is_ready: true })
+        self.believe(group, Belief { raft_term, node: Some(leader), state: LeaderState::Ready })
     }
 
     /// A group has elected a leader, which will be ready soon.
     pub fn elected(&self, group: GroupId, raft_term: u64, leader: NodeId) {
-        self.believe(group, Belief { raft_term, leader: Some(leader), is_ready: false });
+        self.believe(group, Belief { raft_term, node: Some(leader), state: LeaderState::Elected });
     }
 
     /// As this `node` sees it, a group has no leader that is ready. Another one that said in the same term that it is knows
     /// better: a replica that is being filled hears of the term before it hears who may lead.
     pub fn leaderless(&self, group: GroupId, raft_term: u64, node: NodeId) {
-        self.believe_unless(group, Belief { raft_term, leader: None, is_ready: false }, |known| {
-            known.is_ready && known.raft_term == raft_term && known.leader != Some(node)
+        self.update(group, |known| {
+            let known = known?;
+            if raft_term > known.raft_term {
+                return Some(Belief { raft_term, node: None, state: LeaderState::Absent });
+            }
+            let is_led_elsewhere = known.state == LeaderState::Ready && known.node != Some(node);
+            let ends = raft_term == known.raft_term && known.leader().is_some() && !is_led_elsewhere;
+            ends.then_some(Belief { state: LeaderState::Absent, ..known })
         });
     }
 
     fn believe(&self, group: GroupId, belief: Belief) -> bool {
-        self.believe_unless(group, belief, |_| false)
+        let rank = |belief: Belief| (belief.raft_term, belief.node, belief.state);
+        self.update(group, |known| known.is_none_or(|known| rank(belief) > rank(known)).then_some(belief))
     }
 
-    fn believe_unless(&self, group: GroupId, belief: Belief, is_sure: impl Fn(&Belief) -> bool) -> bool {
+    /// Replaces the belief about a group if `replacement` returns one. True if it did.
+    fn update(&self, group: GroupId, replacement: impl FnOnce(Option<Belief>) -> Option<Belief>) -> bool {
         // Replicas of a deleted stream close after it was forgotten, and may say who led it until then.
         if self.streams.read().is_deleted(group) {
             return false;
         }
         let mut leaders = self.leaders.write();
-        let newer = match leaders.get(&group) {
-            None => belief.leader.is_some(),
-            Some(known) => {
-                belief.raft_term > known.raft_term
-                    || (belief.raft_term == known.raft_term
-                        && (belief.leader != known.leader || (belief.is_ready && !known.is_ready))
-                        && !is_sure(known))
-            }
-        };
-        if newer {
-            leaders.insert(group, belief);
-            drop(leaders);
-            self.moved();
-        }
-        newer
+        let Some(belief) = replacement(leaders.get(&group).copied()) else { return false };
+        leaders.insert(group, belief);
+        drop(leaders);
+        self.moved();
+        true
     }
 
     /// A node is gone: what it led has no leader until somebody says otherwise.
     pub fn node_down(&self, node: NodeId) {
-        for belief in self.leaders.write().values_mut().filter(|belief| belief.leader == Some(node)) {
-            belief.leader = None;
-            belief.is_ready = false;
+        for belief in self.leaders.write().values_mut().filter(|belief| belief.node == Some(node)) {
+            belief.state = LeaderState::Absent;
         }
         self.moved();
     }
@@ -328,6 +343,21 @@ mod tests {
         assert_eq!(directory.leader(GroupId(20)), Some(NodeId(2)));
         directory.leads(GroupId(20), 5, NodeId(3));
         assert_eq!(directory.leader(GroupId(20)), Some(NodeId(3)));
+    }
+
+    #[test]
+    fn of_two_leaders_in_one_term_the_higher_node_wins_whichever_is_announced_last() {
+        let (directory, lower, higher) = (Directory::new(), NodeId(2), NodeId(3));
+        assert!(directory.leads(GroupId(20), 4, lower));
+        assert!(directory.leads(GroupId(20), 4, higher));
+
+        assert!(!directory.leads(GroupId(20), 4, lower));
+        directory.elected(GroupId(20), 4, lower);
+        assert_eq!(directory.ready_leader(GroupId(20)), Some(higher));
+
+        directory.node_down(higher);
+        assert!(!directory.leads(GroupId(20), 4, lower), "it was deposed for good");
+        assert!(directory.leads(GroupId(20), 5, lower));
     }
 
     #[test]
