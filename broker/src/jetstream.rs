@@ -10,7 +10,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use arc_swap::{ArcSwap, Guard};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use futures::future::{OptionFuture, join, join_all};
-use levee_protocol::api::{ApiError, Endpoint, PubAck, ServerLimits};
+use levee_protocol::api::{Endpoint, ServerLimits};
 use levee_protocol::command::meta::NodeRegistration;
 use levee_protocol::ids::{AccountName, GroupId, NodeId};
 use levee_raft::{Group, Groups, Leadership};
@@ -30,10 +30,11 @@ use crate::router::peers::kinds::Forward;
 use crate::router::{Arrival, Inbound, InboundItem, Router};
 use crate::runtime::clock::Clock;
 use crate::sinks;
+use crate::sinks::forwarder::Forwarder;
 use crate::stream::directory::Directory;
 use crate::stream::quota::{self, Quota};
 use crate::stream::told::{self, Questions};
-use crate::stream::{Led, Replica, forward, unanswered};
+use crate::stream::{Led, Replica, forward, ingest, unanswered};
 use crate::transfer::{self, Transfers};
 
 /// So many readers of a node wait at origins for something to come; others look once a second. Each is a call that is
@@ -80,7 +81,8 @@ pub struct JetStream {
     peers: Arc<Peers>,
     meta: Arc<Meta>,
     bootstrap: Arc<Bootstrap>,
-    directory: Directory,
+    directory: Arc<Directory>,
+    forwarder: Arc<Forwarder>,
     pulls: Pulls,
     /// What came in at other nodes and may have to wait for its stream.
     lanes: Lanes,
@@ -124,8 +126,16 @@ impl JetStream {
         quota: Quota,
         limits: Limits,
     ) -> Arc<Self> {
-        let jetstream = Arc::new(Self {
-            directory: Directory::new(),
+        let directory = Arc::new(Directory::new());
+        let jetstream = Arc::new_cyclic(|weak| Self {
+            forwarder: Forwarder::new(
+                identity.node,
+                Arc::clone(&router),
+                Arc::clone(&peers),
+                Arc::clone(&directory),
+                weak.clone(),
+            ),
+            directory,
             pulls: Pulls::new(Arc::clone(&router)),
             lanes: Lanes::default(),
             identity,
@@ -282,6 +292,12 @@ impl JetStream {
     #[must_use]
     pub fn directory(&self) -> &Directory {
         &self.directory
+    }
+
+    /// The publishes of this node's clients, until a leader has answered them.
+    #[must_use]
+    pub fn forwarder(&self) -> &Arc<Forwarder> {
+        &self.forwarder
     }
 
     /// Whose pull requests came in at this node.
@@ -533,6 +549,7 @@ impl JetStream {
     /// A peer went away, or only the link to it broke. Whether its process ended, the groups see for themselves.
     pub fn farewell(&self, node: NodeId) {
         self.directory.node_down(node);
+        self.forwarder.link_changed();
     }
 
     fn listen_to_peers(self: &Arc<Self>) {
@@ -547,9 +564,15 @@ impl JetStream {
                 }),
             );
         };
-        on(Forward::Publish, |jetstream, node, frame| match forward::decode(frame) {
-            Ok((account, group, batch)) => jetstream.take_forwarded(&account, group, batch),
-            Err(error) => tracing::error!("from server {}: {error}", jetstream.node_name(node)),
+        on(Forward::Publish, |jetstream, node, frame| {
+            if let Err(error) = ingest::take_forwarded(jetstream, frame) {
+                tracing::error!("from server {}: {error}", jetstream.node_name(node));
+            }
+        });
+        on(Forward::TrackedPublish, |jetstream, node, frame| {
+            if let Err(error) = ingest::take_tracked(jetstream, node, frame) {
+                tracing::error!("from server {}: {error}", jetstream.node_name(node));
+            }
         });
         on(Forward::Ack, |jetstream, node, frame| match forward::decode(frame) {
             Ok((account, group, batch)) => jetstream.take_acks(node, &account, group, &batch),
@@ -637,24 +660,6 @@ impl JetStream {
         let work = move || take(&jetstream, &asker, &copy);
         if !self.lanes.push((from, group), batch.chunk.len(), work) {
             unanswered::nobody_takes(self, account, batch, &batch.items);
-        }
-    }
-
-    fn take_forwarded(&self, account: &AccountName, group: GroupId, batch: Inbound) {
-        // Not leading any more, or not yet.
-        let Some(Led { replica, leader }) = self.led(group) else {
-            return unanswered::not_stored(self, account, group, &batch);
-        };
-        // The peer's link can't be stopped for one stream: what goes over the bound is refused.
-        if let Err(refused) = leader.ingest.accept_bounded(account, batch) {
-            metrics::counter!(crate::metrics::FORWARDS_REFUSED).increment(refused.items.len() as u64);
-            let mut text = Vec::new();
-            let name = &replica.assignment().config.name;
-            PubAck::encode_rejection(name, &ApiError::too_many_requests(), &mut text);
-            let mut route = self.router.batch();
-            for to in refused.items.iter().map(|item| refused.reply(item)).filter(|to| !to.is_empty()) {
-                route.answer(account, to, &text);
-            }
         }
     }
 }

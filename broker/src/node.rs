@@ -310,6 +310,7 @@ impl Node {
         if let Some(jetstream) = &self.jetstream {
             // Whoever takes too long finds its log again at the next start.
             let _ = tokio::time::timeout(STOP_PATIENCE, jetstream.hand_over()).await;
+            jetstream.forwarder().drain().await;
             // While there is a way to them.
             jetstream.stop_consumers();
         }

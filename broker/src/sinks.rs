@@ -1,12 +1,14 @@
 //! Hot path: where a client's publishes go besides subscribers: a stream's ingest, the consumers' acks, the API.
 //! One lookup per subject and connection (cached by the session), one handover per read chunk and sink.
 
+pub mod forwarder;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use levee_protocol::api::{AckKind, AckReply};
-use levee_protocol::ids::{AccountName, GroupId, NodeId};
+use levee_protocol::ids::{AccountName, NodeId};
 use levee_protocol::subject::has_empty_token;
 
 use crate::api::{self, Calls};
@@ -15,7 +17,7 @@ use crate::jetstream::JetStream;
 use crate::router::peers::kinds::Forward;
 use crate::router::sink::{ACK_SINK, API_SINK};
 use crate::router::{Arrival, ClientInfo, Inbound, InboundItem, Resolved, Services, Sink};
-use crate::stream::unanswered::{nobody_takes, not_stored};
+use crate::stream::unanswered::nobody_takes;
 use crate::stream::{Led, forward};
 use crate::transfer::{self, TransferSink};
 
@@ -71,47 +73,11 @@ impl Services for StreamServices {
         let Some(group) = captured.filter(|_| self.jetstream.accounts().may_have_streams(account)) else {
             return Resolved { sinks: Vec::new(), responders: false };
         };
-        let responders = self.jetstream.directory().leader(group).is_some();
-        Resolved {
-            sinks: vec![Arc::new(StreamSink { jetstream: Arc::clone(&self.jetstream), group })],
-            responders,
-        }
+        self.jetstream.forwarder().resolve(group)
     }
 
     fn generation(&self) -> u64 {
         self.jetstream.directory().generation()
-    }
-}
-
-/// Publishes into one stream.
-struct StreamSink {
-    jetstream: Arc<JetStream>,
-    group: GroupId,
-}
-
-impl Sink for StreamSink {
-    fn id(&self) -> u64 {
-        self.group.0
-    }
-
-    fn accept(&self, from: &Arc<ClientInfo>, batch: Inbound) -> Option<BoxFuture<'static, ()>> {
-        if let Some(Led { leader, .. }) = self.jetstream.led(self.group) {
-            return leader.ingest.accept(&from.account, batch, from.remote.is_none());
-        }
-        let Some(leader) = self.jetstream.directory().leader(self.group) else {
-            // It went after these were routed. What a client's session has answered does not come here.
-            not_stored(&self.jetstream, &from.account, self.group, &batch);
-            return None;
-        };
-        let frame = forward::encode(&from.account, self.group, &batch);
-        if self.jetstream.peers().forward(leader, Forward::Publish, frame).is_err() {
-            not_stored(&self.jetstream, &from.account, self.group, &batch);
-        }
-        self.jetstream.peers().relieved([leader])
-    }
-
-    fn stream(&self) -> Option<String> {
-        self.jetstream.directory().name(self.group)
     }
 }
 
@@ -228,6 +194,7 @@ impl Sink for ApiSink {
 mod tests {
     use bytes::Bytes;
     use levee_protocol::command::meta::StreamAssignment;
+    use levee_protocol::ids::GroupId;
     use levee_raft::LocalNetwork;
     use levee_storage::MemoryDisk;
 
@@ -239,11 +206,11 @@ mod tests {
     const NODE: NodeId = NodeId(1);
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn whoever_publishes_hears_when_the_leader_went_after_the_message_was_routed() {
+    async fn a_publish_is_refused_at_once_if_its_stream_went_after_it_was_routed() {
         let jetstream = lonely(NODE, &MemoryDisk::new(), &LocalNetwork::new(7));
         let (account, group) = (AccountName::global(), create(&jetstream, "ORDERS", NODE).group);
         let mut inbox = Inbox::subscribe(jetstream.router(), &account, b"publisher", 1 << 20);
-        let sink = StreamSink { jetstream: Arc::clone(&jetstream), group };
+        let sink = jetstream.forwarder().resolve(group).sinks.remove(0);
         let message = MessageRef { subject: b"ORDERS", reply: b"publisher", ..MessageRef::default() };
 
         let full = sink.accept(&Arc::new(ClientInfo::node(account)), Inbound::one(message));

@@ -8,6 +8,7 @@ mod advisories;
 mod copies;
 mod cut;
 mod failover;
+mod handover;
 mod health;
 mod joining;
 mod last_words;

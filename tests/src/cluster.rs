@@ -274,6 +274,14 @@ impl Cluster {
         wait_until(outcome, PATIENCE, async || Ok((said() > before).then_some(()))).await
     }
 
+    /// SIGUSR2: the node enters lame duck mode.
+    ///
+    /// # Errors
+    /// When the node does not run.
+    pub fn lame_duck(&self, index: usize) -> Result<()> {
+        self.nodes[index].signal(Signal::USR2)
+    }
+
     /// SIGTERM, and waits for the end.
     ///
     /// # Errors

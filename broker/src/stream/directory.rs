@@ -6,6 +6,7 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use foldhash::fast::RandomState;
 use levee_protocol::command::meta::StreamAssignment;
@@ -34,8 +35,17 @@ struct Streams {
 struct Known {
     revision: u64,
     account: AccountName,
-    name: String,
     subjects: Vec<String>,
+    settings: PublishSettings,
+}
+
+/// The settings of a stream that decide how its publishers are answered.
+#[derive(Clone, Debug)]
+pub(crate) struct PublishSettings {
+    pub(crate) name: String,
+    pub(crate) no_ack: bool,
+    pub(crate) duplicate_window: Duration,
+    pub(crate) is_replicated: bool,
 }
 
 #[derive(Default)]
@@ -120,7 +130,12 @@ impl Directory {
     /// The name of a group's stream.
     #[must_use]
     pub fn name(&self, group: GroupId) -> Option<String> {
-        self.streams.read().by_group.get(&group).map(|known| known.name.clone())
+        self.streams.read().by_group.get(&group).map(|known| known.settings.name.clone())
+    }
+
+    /// How the publishers of a stream are answered.
+    pub(crate) fn publish_settings(&self, group: GroupId) -> Option<PublishSettings> {
+        self.streams.read().by_group.get(&group).map(|known| known.settings.clone())
     }
 
     /// Who leads a stream, if this node has taken on at least that revision of it: publishes are brought there.
@@ -146,6 +161,12 @@ impl Directory {
     #[must_use]
     pub fn leader(&self, group: GroupId) -> Option<NodeId> {
         self.leaders.read().get(&group).and_then(Belief::leader)
+    }
+
+    /// The same, with the term in which it leads.
+    pub(crate) fn leader_id(&self, group: GroupId) -> Option<(u64, NodeId)> {
+        let belief = *self.leaders.read().get(&group)?;
+        Some((belief.raft_term, belief.leader()?))
     }
 
     /// Who said that it leads a group.
@@ -225,8 +246,8 @@ impl Streams {
         let Some(known) = self.by_group.remove(&group) else { return false };
         if let Some(account) = self.by_account.get_mut(&known.account) {
             // Its name may have gone to a newer stream already.
-            if account.by_name.get(&known.name) == Some(&group) {
-                account.by_name.remove(&known.name);
+            if account.by_name.get(&known.settings.name) == Some(&group) {
+                account.by_name.remove(&known.settings.name);
             }
             for subject in &known.subjects {
                 account.captures.remove(subject.as_bytes(), |captured| *captured == group);
@@ -247,8 +268,13 @@ impl Streams {
         let known = Known {
             revision: assignment.revision,
             account: assignment.account.clone(),
-            name: assignment.config.name.clone(),
             subjects: assignment.config.subjects.clone(),
+            settings: PublishSettings {
+                name: assignment.config.name.clone(),
+                no_ack: assignment.config.no_ack,
+                duplicate_window: assignment.config.duplicate_window.to_std(),
+                is_replicated: assignment.config.num_replicas > 1,
+            },
         };
         self.by_group.insert(assignment.group, known);
         self.newest = self.newest.max(Some(assignment.group));

@@ -6,6 +6,8 @@
 //! item    := subject_len u16 | reply_len u16 | header_len u32 | payload_len u32 | subject | reply | header | payload
 //! ```
 
+pub(crate) mod receipt;
+
 use bytes::{BufMut, Bytes, BytesMut};
 use levee_protocol::ids::{AccountName, GroupId};
 use levee_protocol::wire::Span;
@@ -17,6 +19,11 @@ const ITEM_HEAD_BYTES: usize = 12;
 /// Packs a batch for the node that leads `group`.
 #[must_use]
 pub fn encode(account: &AccountName, group: GroupId, batch: &Inbound) -> Bytes {
+    encode_after(&[], account, group, batch)
+}
+
+/// The same behind a prefix, which the receiver splits off before it calls [`decode`].
+pub(crate) fn encode_after(prefix: &[u8], account: &AccountName, group: GroupId, batch: &Inbound) -> Bytes {
     let account = account.as_str().as_bytes();
     let messages: usize = batch
         .items
@@ -25,7 +32,8 @@ pub fn encode(account: &AccountName, group: GroupId, batch: &Inbound) -> Bytes {
             ITEM_HEAD_BYTES + item.subject.len() + item.reply.len() + item.header.len() + item.payload.len()
         })
         .sum();
-    let mut out = BytesMut::with_capacity(9 + account.len() + messages);
+    let mut out = BytesMut::with_capacity(prefix.len() + 9 + account.len() + messages);
+    out.put_slice(prefix);
     out.put_u8(u8::try_from(account.len()).expect("account names are at most 255 bytes"));
     out.put_slice(account);
     out.put_u64_le(group.0);

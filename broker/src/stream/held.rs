@@ -34,6 +34,7 @@ pub(super) struct Held {
 struct Released {
     answers: Vec<Answer>,
     in_vain: bool,
+    then: Option<Box<dyn FnOnce() + Send>>,
 }
 
 impl Held {
@@ -57,17 +58,26 @@ impl Held {
         }
         self.blocks.push_back(Box::pin(async move {
             let in_vain = tokio::time::timeout_at(now + PATIENCE, join_all(waits)).await.is_err();
-            Released { answers, in_vain }
+            Released { answers, in_vain, then: None }
         }));
+    }
+
+    /// Calls `then` once the answers that wait now are sent. Drops it if they never are.
+    pub(super) fn after_all(&mut self, then: impl FnOnce() + Send + 'static) {
+        let released = Released { answers: Vec::new(), in_vain: false, then: Some(Box::new(then)) };
+        self.blocks.push_back(Box::pin(std::future::ready(released)));
     }
 
     /// Those whose turn it is next; never returns while nothing waits. Cancel safe.
     pub(super) async fn next(&mut self) -> Vec<Answer> {
-        let Some(Released { answers, in_vain }) = self.blocks.next().await else {
+        let Some(Released { answers, in_vain, then }) = self.blocks.next().await else {
             return std::future::pending().await;
         };
         if in_vain {
             self.impatient_until = Some(clock::monotonic() + IMPATIENCE);
+        }
+        if let Some(then) = then {
+            then();
         }
         answers
     }

@@ -7,6 +7,11 @@
 //! are in flight at a time, so that the leader's sync overlaps replication. A full queue stops the publisher's socket
 //! (decision 9); nothing is dropped. Nothing is proposed, either, while too much of what is stored waits to be answered, or a
 //! stream that gets copies of it is full: so the queue fills, and what follows from its messages has a bound, too.
+//!
+//! Every batch ends with a [receipt](crate::stream::forward::receipt) to the node that sent it.
+
+mod admission;
+mod release;
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -18,20 +23,22 @@ use futures::future::{BoxFuture, Fuse, FusedFuture, FutureExt};
 use levee_broker_core::stream::fast::Said;
 use levee_broker_core::stream::{Composition, PublishReply, Reply};
 use levee_protocol::api::{ApiError, PubAck, StreamConfig, fast_batch, stored_header};
-use levee_protocol::ids::AccountName;
+use levee_protocol::ids::{AccountName, GroupId};
 use levee_protocol::record::RECORD_ROOM_BYTES;
 use levee_raft::ProposeError;
 use levee_storage::kind::BLOCK;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, oneshot};
 
+pub(crate) use self::admission::{Admission, take_forwarded, take_tracked};
 use crate::jetstream::JetStream;
-use crate::router::{Arrival, Inbound, InboundItem, RouteBatch};
+use crate::router::{Inbound, InboundItem, RouteBatch};
 use crate::runtime::clock::monotonic;
 use crate::stream::compose::{Acks, Composed, Composer};
+use crate::stream::forward::receipt::Fate;
 use crate::stream::held::{self, Answer};
 use crate::stream::queue::{Arrived, Queue};
-use crate::stream::{Replica, quota, unanswered};
+use crate::stream::{Replica, quota};
 
 /// Read chunks in a block that are answered where it is applied. With more, writing to their clients would hold up
 /// what is applied next.
@@ -49,6 +56,8 @@ const ANSWERS_KEPT: Duration = Duration::from_secs(if cfg!(test) { 1 } else { 10
 /// The queue of publishes in front of a stream's log, on its leader.
 pub struct Ingest {
     stream: PubAckStream,
+    group: GroupId,
+    raft_term: u64,
     replica: Weak<Replica>,
     jetstream: Weak<JetStream>,
     queue: Mutex<Queue>,
@@ -59,6 +68,8 @@ pub struct Ingest {
     answering: Mutex<Answering>,
     /// Bytes of the blocks there whose outcome is known.
     unanswered: AtomicUsize,
+    /// Blocks whose acks wait for the streams that get copies.
+    deferred: AtomicUsize,
     /// It waits for streams that get copies. Those that publish into it may pass its full queue meanwhile: in a circle, all
     /// would stand still.
     is_waiting: AtomicBool,
@@ -75,7 +86,12 @@ enum Asked {
     /// Messages as they came: a record for each.
     Plain(Vec<Arrived>),
     /// What a composer made of them.
-    Composed(Box<Composed>),
+    Composed {
+        composed: Box<Composed>,
+        batches: Vec<Arrived>,
+        /// Some of their messages did not fit and were put back.
+        is_partial: bool,
+    },
 }
 
 impl Asked {
@@ -83,7 +99,7 @@ impl Asked {
     fn bytes(&self) -> usize {
         match self {
             Self::Plain(batches) => batches.iter().map(|arrived| arrived.batch.chunk.len()).sum(),
-            Self::Composed(composed) => {
+            Self::Composed { composed, .. } => {
                 composed.block.as_bytes().len() + composed.block.count() as usize * ASKER_BYTES
             }
         }
@@ -102,10 +118,9 @@ struct Answering {
 
 /// Why a publish can't be answered with a PubAck of its own.
 enum Refused {
-    /// Leadership went away or the group stopped, and it may be in the log all the same: silence, and the publisher
-    /// retries.
+    /// Leadership went away or the group stopped, and it may be in the log all the same.
     Silently,
-    /// This node does not lead any more, and it is in no log: its publisher is told, unless its stream composes blocks.
+    /// This node does not lead any more, and it is in no log.
     Untaken,
     /// The node can't take it now: every message of the block gets this error.
     With(ApiError),
@@ -123,11 +138,18 @@ impl From<ProposeError> for Refused {
 }
 
 impl Ingest {
-    /// An empty queue.
+    /// An empty queue, for the leader of this term.
     #[must_use]
-    pub fn new(stream: PubAckStream, replica: &Arc<Replica>, jetstream: &Arc<JetStream>) -> Arc<Self> {
+    pub fn new(
+        stream: PubAckStream,
+        raft_term: u64,
+        replica: &Arc<Replica>,
+        jetstream: &Arc<JetStream>,
+    ) -> Arc<Self> {
         Arc::new(Self {
             stream,
+            group: replica.group_id(),
+            raft_term,
             replica: Arc::downgrade(replica),
             jetstream: Arc::downgrade(jetstream),
             queue: Mutex::new(Queue::default()),
@@ -135,47 +157,9 @@ impl Ingest {
             room: Notify::new(),
             answering: Mutex::default(),
             unanswered: AtomicUsize::new(0),
+            deferred: AtomicUsize::new(0),
             is_waiting: AtomicBool::new(false),
         })
-    }
-
-    /// Queues a read chunk's publishes, in order. A future comes back when the queue is full: whoever reads the
-    /// publisher's socket waits for it before reading on. `by_node` says that the node itself publishes, for another stream.
-    pub fn accept(
-        self: &Arc<Self>,
-        account: &AccountName,
-        batch: Inbound,
-        by_node: bool,
-    ) -> Option<BoxFuture<'static, ()>> {
-        let batch = self.without_refused_batches(account, batch);
-        let mut queue = self.queue.lock();
-        if queue.is_closed() {
-            drop(queue);
-            self.turn_away(account, &batch);
-            return None;
-        }
-        queue.push(account, batch, Arrival::Client);
-        let full = queue.is_full();
-        self.propose_or_wake(queue);
-        full.then(|| self.wait_for_room(by_node))
-    }
-
-    /// Queues publishes that came from another node, whose link can not be made to wait, not for the stream either; gives them
-    /// back when too much from other nodes waits already.
-    pub fn accept_bounded(self: &Arc<Self>, account: &AccountName, batch: Inbound) -> Result<(), Inbound> {
-        let batch = self.without_refused_batches(account, batch);
-        let mut queue = self.queue.lock();
-        if queue.is_closed() {
-            drop(queue);
-            self.turn_away(account, &batch);
-            return Ok(());
-        }
-        if queue.is_full_of_forwarded() {
-            return Err(batch);
-        }
-        queue.push(account, batch, Arrival::Forwarded);
-        self.propose_or_wake(queue);
-        Ok(())
     }
 
     /// Takes messages of fast batches out of what comes to a stream that does not allow them, and says so.
@@ -211,21 +195,6 @@ impl Ingest {
     /// Comes when all publishes that are here now are answered, or can not be.
     pub fn told(&self) -> oneshot::Receiver<()> {
         self.queue.lock().ask()
-    }
-
-    /// Takes nothing any more, and lets everybody go who waits for room.
-    pub fn close(&self) {
-        let left = self.queue.lock().close();
-        self.room.notify_waiters();
-        for Arrived { account, batch, .. } in &left {
-            self.turn_away(account, batch);
-        }
-    }
-
-    fn turn_away(&self, account: &AccountName, batch: &Inbound) {
-        if let (Some(jetstream), Some(replica)) = (self.jetstream.upgrade(), self.replica.upgrade()) {
-            unanswered::not_stored(&jetstream, account, replica.group_id(), batch);
-        }
     }
 
     fn wait_for_room(self: &Arc<Self>, by_node: bool) -> BoxFuture<'static, ()> {
@@ -392,12 +361,12 @@ impl Ingest {
             Err(error) => return self.done(Asked::Plain(batches), Err(Refused::With(error))),
         };
         let now = replica.now(jetstream.clock());
-        let count = batches.len();
         let charged: usize = batches.iter().map(|arrived| stored_bytes(&arrived.batch)).sum();
-        let arrived = batches.into_iter().map(|arrived| (arrived.account, arrived.batch));
+        let arrived = batches.iter().map(|arrived| (arrived.account.clone(), arrived.batch.clone()));
         let (composed, mut at_once) = replica
             .read(|machine, view| composer.compose(&self.stream, composition, (machine, view), arrived, now));
         at_once.advise(&jetstream, &self.stream);
+        let is_partial = !at_once.left.is_empty();
         self.put_back(std::mem::take(&mut at_once.left));
         if !no_acks(replica) {
             let mut answering = self.answering.lock();
@@ -407,7 +376,7 @@ impl Ingest {
         match composed {
             Some(composed) => {
                 let block = composed.block.as_bytes().clone();
-                let asked = Asked::Composed(Box::new(composed));
+                let asked = Asked::Composed { composed: Box::new(composed), batches, is_partial };
                 // Messages of atomic batches that came before the last one, and were charged only until they waited.
                 let waited = block.len().saturating_sub(charged);
                 // Without room for them, nothing of the block is taken.
@@ -418,9 +387,10 @@ impl Ingest {
             }
             // Nothing of it goes to the log now.
             None => {
+                self.release(&batches, Fate::Answered);
                 let mut queue = self.queue.lock();
                 queue.landed();
-                queue.are_answered(count);
+                queue.are_answered(batches.len());
             }
         }
     }
@@ -443,6 +413,9 @@ impl Ingest {
 
     /// What became of a block is known, in the order of blocks.
     fn done(&self, asked: Asked, outcome: Outcome) {
+        if matches!(outcome, Err(Refused::Untaken | Refused::Silently)) {
+            self.give_back();
+        }
         let mut answering = self.answering.lock();
         let (left_to_task, answered) = match asked {
             Asked::Plain(batches) if batches.len() <= ANSWERED_AT_ONCE_MAX && answering.known.is_empty() => {
@@ -459,14 +432,17 @@ impl Ingest {
         let mut queue = self.queue.lock();
         queue.landed();
         queue.are_answered(answered);
-        if left_to_task || queue.may_propose() {
+        if queue.is_closed() {
+            drop(queue);
+            self.answer_without_task();
+        } else if left_to_task || queue.may_propose() {
             drop(queue);
             self.ready.notify_one();
         }
     }
 
     /// Answers the next block; false if there is none. If copies of it went where no room is left, `room` comes with that.
-    fn answer_next(&self, composer: &mut Composer, room: &mut RoomForCopies) -> bool {
+    fn answer_next(self: &Arc<Self>, composer: &mut Composer, room: &mut RoomForCopies) -> bool {
         let mut answering = self.answering.lock();
         let Some((asked, outcome)) = answering.known.pop_front() else { return false };
         self.unanswered.fetch_sub(asked.bytes(), Ordering::Relaxed);
@@ -476,16 +452,20 @@ impl Ingest {
                 drop(answering);
                 self.queue.lock().are_answered(batches.len());
             }
-            Asked::Composed(composed) => {
+            Asked::Composed { composed, batches, is_partial } => {
                 let (Some(replica), Some(jetstream)) = (self.replica.upgrade(), self.jetstream.upgrade())
                 else {
                     return false;
                 };
                 let acks = if no_acks(&replica) { Acks::None } else { Acks::Sent };
-                let Some(replies) = replies_or_error(outcome, composed.block.count()) else {
-                    composer.lost_count();
-                    self.queue.lock().are_answered(composed.batches);
-                    return true;
+                let replies = match replies_or_fate(outcome, composed.block.count()) {
+                    Ok(replies) => replies,
+                    Err(fate) => {
+                        composer.lost_count();
+                        self.release(&batches, if is_partial { Fate::Unknown } else { fate });
+                        self.queue.lock().are_answered(composed.batches);
+                        return true;
+                    }
                 };
                 let route = answering.route.get_or_insert_with(|| jetstream.router().batch());
                 let again = composer.answer(&replica, &self.stream, route, &composed, &replies, acks);
@@ -495,6 +475,7 @@ impl Ingest {
                     *room = for_a_while(full);
                 }
                 self.put_back(again);
+                self.release_after(&mut composer.held, batches);
                 self.queue.lock().are_answered(composed.batches);
             }
         }
@@ -522,28 +503,41 @@ impl Ingest {
     /// Puts back what has to be proposed again, in front of what came later.
     fn put_back(&self, again: VecDeque<(AccountName, Inbound)>) {
         let mut queue = self.queue.lock();
+        if queue.is_closed() {
+            drop(queue);
+            return self.abandon(&again);
+        }
         for (account, batch) in again.into_iter().rev() {
             queue.put_back(account, batch);
         }
     }
 
     fn answer(&self, answering: &mut Answering, batches: &[Arrived], outcome: Outcome) {
-        let (Some(replica), Some(jetstream)) = (self.replica.upgrade(), self.jetstream.upgrade()) else {
-            return;
+        let messages = batches.iter().map(|arrived| arrived.batch.items.len()).sum::<usize>();
+        let replies = match replies_or_fate(outcome, u32::try_from(messages).expect("a block is bounded")) {
+            Ok(replies) => replies,
+            Err(fate) => return self.release(batches, fate),
         };
-        // A publish that carries a bad expectation is not told either.
-        if no_acks(&replica) {
-            return;
+        // A crash may come between the acks and the receipt. Without the receipt a message is resent, which a publisher
+        // that was refused must not see happen; without the ack its publisher times out.
+        let has_rejections = replies.iter().any(|reply| matches!(reply, PublishReply::Rejected(_)));
+        if has_rejections {
+            self.release(batches, Fate::Answered);
         }
-        if let Err(Refused::Untaken) = outcome {
-            return batches.iter().for_each(|arrived| self.turn_away(&arrived.account, &arrived.batch));
+        // Without acks, a publish that carries a bad expectation is not told either.
+        if let (Some(replica), Some(jetstream)) = (self.replica.upgrade(), self.jetstream.upgrade())
+            && !no_acks(&replica)
+        {
+            let route = answering.route.get_or_insert_with(|| {
+                // The ingest's task sees to it that this is not kept for ever.
+                self.ready.notify_one();
+                jetstream.router().batch()
+            });
+            self.stream.answer(route, &mut answering.text, batches, replies);
         }
-        let route = answering.route.get_or_insert_with(|| {
-            // The ingest's task sees to it that this is not kept for ever.
-            self.ready.notify_one();
-            jetstream.router().batch()
-        });
-        self.stream.answer(route, &mut answering.text, batches, outcome);
+        if !has_rejections {
+            self.release(batches, Fate::Answered);
+        }
     }
 }
 
@@ -625,10 +619,13 @@ impl PubAckStream {
         text
     }
 
-    fn answer(&self, route: &mut RouteBatch, text: &mut Vec<u8>, batches: &[Arrived], outcome: Outcome) {
-        let messages = batches.iter().map(|arrived| arrived.batch.items.len()).sum::<usize>();
-        let messages = u32::try_from(messages).expect("a block is bounded");
-        let Some(replies) = replies_or_error(outcome, messages) else { return };
+    fn answer(
+        &self,
+        route: &mut RouteBatch,
+        text: &mut Vec<u8>,
+        batches: &[Arrived],
+        replies: Vec<PublishReply>,
+    ) {
         let mut replies = replies.into_iter();
         for Arrived { account, batch, .. } in batches {
             for item in &batch.items {
@@ -650,12 +647,13 @@ fn no_acks(replica: &Replica) -> bool {
     replica.read(|machine, _| machine.config().is_some_and(|config| config.no_ack))
 }
 
-/// A reply for each of `count` records, or `None` if nobody can say.
-fn replies_or_error(outcome: Outcome, count: u32) -> Option<Vec<PublishReply>> {
+/// A reply for each of `count` records, or why there are none.
+fn replies_or_fate(outcome: Outcome, count: u32) -> Result<Vec<PublishReply>, Fate> {
     match replies_of(outcome) {
-        Ok(replies) => Some(replies),
-        Err(Refused::Silently | Refused::Untaken) => None,
-        Err(Refused::With(error)) => Some(vec![PublishReply::Rejected(error); count as usize]),
+        Ok(replies) => Ok(replies),
+        Err(Refused::Silently) => Err(Fate::Unknown),
+        Err(Refused::Untaken) => Err(Fate::Returned),
+        Err(Refused::With(error)) => Ok(vec![PublishReply::Rejected(error); count as usize]),
     }
 }
 
@@ -677,12 +675,13 @@ mod tests {
 
     use super::*;
     use crate::meta::testing::{lead, serving};
-    use crate::router::MessageRef;
     use crate::router::inbox::Inbox;
     use crate::router::peers::kinds::Forward;
+    use crate::router::{Arrival, MessageRef};
     use crate::runtime::tasks;
     use crate::session::testing::wait_until;
     use crate::sinks::StreamServices;
+    use crate::stream::forward::receipt::Origin;
     use crate::stream::{Led, forward};
 
     async fn leading(jetstream: &JetStream, subject: &str, republish: Option<Republish>) -> Led {
@@ -701,7 +700,7 @@ mod tests {
         let jetstream = serving().await;
         let replica = leading(&jetstream, "s", None).await.replica;
         let stream = PubAckStream { name: "S".into(), domain: String::new() };
-        let ingest = Ingest::new(stream, &replica, &jetstream);
+        let ingest = Ingest::new(stream, 1, &replica, &jetstream);
         (jetstream, replica, ingest)
     }
 
@@ -714,7 +713,7 @@ mod tests {
         let batch = Inbound { chunk: vec![0_u8; 250_000].into(), items: vec![InboundItem::default()] };
         let mut queue = Queue::default();
         for _ in 0..=ANSWERED_AT_ONCE_MAX {
-            queue.push(&AccountName::global(), batch.clone(), Arrival::Client);
+            queue.push(&AccountName::global(), batch.clone(), Arrival::Client, Origin::Untracked);
         }
         queue.take().unwrap()
     }
@@ -727,7 +726,7 @@ mod tests {
             ingest.done(Asked::Plain(large_block()), Err(Refused::Silently));
         }
 
-        ingest.queue.lock().push(&AccountName::global(), message(b"s"), Arrival::Client);
+        ingest.queue.lock().push(&AccountName::global(), message(b"s"), Arrival::Client, Origin::Untracked);
         assert!(!ingest.propose_next(&mut composer));
 
         while ingest.answer_next(&mut composer, &mut room) {}
@@ -738,7 +737,7 @@ mod tests {
     async fn whom_a_stream_has_answered_it_forgets_when_it_is_quiet() {
         let jetstream = serving().await;
         let leader = leading(&jetstream, "s", None).await.leader;
-        assert!(leader.ingest.accept(&AccountName::global(), message(b"s"), false).is_none());
+        assert!(leader.ingest.accept_untracked(&AccountName::global(), message(b"s")).is_ok());
         leader.ingest.told().await.unwrap();
         let remembers = || leader.ingest.answering.lock().route.is_some();
         assert!(remembers());
@@ -793,15 +792,20 @@ mod tests {
             let mut chunk = b"copy".to_vec();
             chunk.resize(32 << 20, 0);
             let mut queue = copies.ingest.queue.lock();
-            queue.push(&account, Inbound { chunk: chunk.into(), ..message(b"copy") }, Arrival::Client);
+            queue.push(
+                &account,
+                Inbound { chunk: chunk.into(), ..message(b"copy") },
+                Arrival::Client,
+                Origin::Untracked,
+            );
             // Nothing of it is stored for now.
             queue.proposing = true;
             assert!(queue.is_full());
         }
 
-        assert!(source.ingest.accept(&account, message(b"s"), false).is_none());
+        assert!(source.ingest.accept_untracked(&account, message(b"s")).is_ok());
         wait_until("there is a copy", || subscriber.next().is_some()).await;
-        assert!(source.ingest.accept(&account, message(b"s"), false).is_none());
+        assert!(source.ingest.accept_untracked(&account, message(b"s")).is_ok());
         tokio::time::sleep(Duration::from_millis(50)).await;
         assert!(!source.ingest.queue.lock().is_empty(), "it waits");
 
@@ -814,7 +818,7 @@ mod tests {
     async fn nobody_waits_to_place_copies_in_a_stream_that_waits_to_place_its_own() {
         let (_jetstream, _replica, ingest) = idle().await;
         let batch = Inbound { chunk: vec![0; 32 << 20].into(), ..message(b"s") };
-        ingest.queue.lock().push(&AccountName::global(), batch, Arrival::Client);
+        ingest.queue.lock().push(&AccountName::global(), batch, Arrival::Client, Origin::Untracked);
         let (mut client, mut copier) = (ingest.wait_for_room(false), ingest.wait_for_room(true));
         assert!(futures::poll!(&mut client).is_pending() && futures::poll!(&mut copier).is_pending());
 

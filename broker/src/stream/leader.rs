@@ -165,7 +165,7 @@ impl Leader {
             doubt: Arc::clone(doubt),
             replica: Arc::downgrade(replica),
             jetstream: Arc::downgrade(jetstream),
-            ingest: Ingest::new(acks, replica, jetstream),
+            ingest: Ingest::new(acks, now.raft_term, replica, jetstream),
             progress: Arc::default(),
             drivers: RwLock::new(BTreeMap::new()),
             early: Mutex::default(),

@@ -1,11 +1,12 @@
 //! What waits in front of a stream's log, how much of it makes the next block, and who waits for it to be answered.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
-use levee_protocol::ids::AccountName;
+use levee_protocol::ids::{AccountName, NodeId};
 use tokio::sync::oneshot;
 
 use crate::router::{Arrival, Inbound};
+use crate::stream::forward::receipt::{Origin, Ticket};
 
 /// Proposals of one stream that may wait for their sync and majority at the same time: what waits together is synced
 /// and sent together. With four, three replicas took 500k to 700k messages of 128 B a second, with twelve 890k to 1.03M.
@@ -42,6 +43,10 @@ pub(super) struct Queue {
     pub(super) proposing: bool,
     /// The leader is gone.
     closed: bool,
+    /// Handovers in progress. During one, only what was put back is proposed.
+    pub(super) pauses: usize,
+    /// The token of the last batch that was accepted from each node.
+    last_tokens: BTreeMap<NodeId, u64>,
     /// Read chunks that came, and of those how many are answered.
     came: u64,
     answered: u64,
@@ -53,6 +58,7 @@ pub(super) struct Queue {
 pub(super) struct Arrived {
     pub(super) account: AccountName,
     pub(super) batch: Inbound,
+    pub(super) origin: Origin,
     arrival: Arrival,
 }
 
@@ -67,8 +73,26 @@ impl Queue {
         self.closed
     }
 
+    /// Removes all waiting batches because an earlier one missed the log: storing them would break their publishers'
+    /// order. Batches that are still in transit behind them fail [`Self::follows`].
+    pub(super) fn give_back(&mut self) -> VecDeque<Arrived> {
+        self.last_tokens.clear();
+        (self.messages, self.bytes, self.forwarded_messages, self.forwarded_bytes) = (0, 0, 0, 0);
+        self.are_answered(self.waiting.len());
+        std::mem::take(&mut self.waiting)
+    }
+
+    /// Whether a batch is the next one of its node. If so, it is the one that the next has to follow.
+    pub(super) fn follows(&mut self, node: NodeId, ticket: Ticket) -> bool {
+        let follows = ticket.previous.is_none_or(|token| self.last_tokens.get(&node) == Some(&token));
+        if follows {
+            self.last_tokens.insert(node, ticket.token);
+        }
+        follows
+    }
+
     /// A read chunk's publishes, behind what is here.
-    pub(super) fn push(&mut self, account: &AccountName, batch: Inbound, arrival: Arrival) {
+    pub(super) fn push(&mut self, account: &AccountName, batch: Inbound, arrival: Arrival, origin: Origin) {
         if self.closed || batch.items.is_empty() {
             return;
         }
@@ -79,7 +103,7 @@ impl Queue {
             self.forwarded_messages += batch.items.len();
             self.forwarded_bytes += batch.chunk.len();
         }
-        self.waiting.push_back(Arrived { account: account.clone(), batch, arrival });
+        self.waiting.push_back(Arrived { account: account.clone(), batch, origin, arrival });
     }
 
     /// In front, to be proposed again, and answered a second time: who asked for what was here waits for that, too.
@@ -93,7 +117,12 @@ impl Queue {
         }
         self.messages += batch.items.len();
         self.bytes += batch.chunk.len();
-        self.waiting.push_front(Arrived { account, batch, arrival: Arrival::Client });
+        self.waiting.push_front(Arrived {
+            account,
+            batch,
+            origin: Origin::PutBack,
+            arrival: Arrival::Client,
+        });
     }
 
     /// The next block's: everything that waits, up to the size of a block.
@@ -102,6 +131,7 @@ impl Queue {
         let mut taken = Vec::new();
         while messages < BLOCK_MESSAGES_MAX
             && bytes < BLOCK_BYTES_MAX
+            && self.has_next()
             && let Some(arrived) = self.waiting.pop_front()
         {
             messages += arrived.batch.items.len();
@@ -119,6 +149,17 @@ impl Queue {
         }
         self.in_flight.push_back((messages, bytes));
         Some(taken)
+    }
+
+    /// Whether the first waiting batch may be proposed. What was put back can't return to the node that sent it, so
+    /// this leader finishes it before a handover.
+    fn has_next(&self) -> bool {
+        self.waiting.front().is_some_and(|next| self.pauses == 0 || next.origin == Origin::PutBack)
+    }
+
+    /// Whether everything is answered, except the batches that a pause keeps out of the log.
+    pub(super) fn is_drained(&self) -> bool {
+        self.closed || (!self.has_next() && self.answered + self.waiting.len() as u64 >= self.came)
     }
 
     /// Nothing is in flight.
@@ -188,7 +229,7 @@ impl Queue {
             let under_way = self.in_flight.iter().map(|(_, bytes)| bytes).sum::<usize>();
             in_flight < IN_FLIGHT_MAX && under_way < IN_FLIGHT_BYTES_MAX
         };
-        !self.waiting.is_empty() && !self.proposing && has_room
+        self.has_next() && !self.proposing && has_room
     }
 }
 
@@ -205,7 +246,7 @@ mod tests {
     fn queue(chunks: usize) -> Queue {
         let mut queue = Queue::default();
         for (account, batch) in (0..chunks).map(|_| arrived()) {
-            queue.push(&account, batch, Arrival::Client);
+            queue.push(&account, batch, Arrival::Client, Origin::Untracked);
         }
         queue
     }
@@ -218,13 +259,13 @@ mod tests {
 
         for _ in 0..8 {
             assert!(!queue.is_full_of_forwarded());
-            queue.push(&account, batch.clone(), Arrival::Forwarded);
+            queue.push(&account, batch.clone(), Arrival::Forwarded, Origin::Untracked);
         }
         assert!(queue.is_full_of_forwarded() && !queue.is_full());
 
-        queue.push(&account, batch.clone(), Arrival::Client);
+        queue.push(&account, batch.clone(), Arrival::Client, Origin::Untracked);
         assert!(!queue.is_full());
-        queue.push(&account, batch.clone(), Arrival::Client);
+        queue.push(&account, batch.clone(), Arrival::Client, Origin::Untracked);
         assert!(queue.is_full());
 
         while queue.take().is_some() {}
@@ -232,10 +273,10 @@ mod tests {
         assert_eq!((queue.bytes, queue.forwarded_bytes), (0, 0));
 
         batch = Inbound { items: vec![InboundItem::default(); QUEUE_MESSAGES_MAX], ..Inbound::default() };
-        queue.push(&account, batch.clone(), Arrival::Client);
+        queue.push(&account, batch.clone(), Arrival::Client, Origin::Untracked);
         assert!(queue.is_full() && !queue.is_full_of_forwarded());
         while queue.take().is_some() {}
-        queue.push(&account, batch, Arrival::Forwarded);
+        queue.push(&account, batch, Arrival::Forwarded, Origin::Untracked);
         assert!(!queue.is_full() && queue.is_full_of_forwarded());
     }
 
@@ -244,7 +285,7 @@ mod tests {
         let mut queue = queue(2);
         let mut told = queue.ask();
         let (account, batch) = arrived();
-        queue.push(&account, batch, Arrival::Client);
+        queue.push(&account, batch, Arrival::Client, Origin::Untracked);
 
         queue.are_answered(1);
         assert!(told.try_recv().is_err());
@@ -274,15 +315,51 @@ mod tests {
     }
 
     #[test]
+    fn a_batch_is_refused_unless_the_one_before_it_was_accepted() {
+        let (mut queue, node) = (Queue::default(), NodeId(2));
+        let ticket = |token, previous| Ticket { token, previous, raft_term: 1 };
+
+        assert!(!queue.follows(node, ticket(2, Some(1))), "an earlier leader got the first");
+        assert!(!queue.follows(node, ticket(3, Some(2))));
+        assert!(queue.follows(node, ticket(4, None)) && queue.follows(node, ticket(5, Some(4))));
+        assert!(!queue.follows(NodeId(3), ticket(6, Some(5))));
+
+        queue.give_back();
+        assert!(!queue.follows(node, ticket(6, Some(5))));
+    }
+
+    #[test]
+    fn a_pause_finishes_what_was_begun_and_begins_nothing() {
+        let mut queue = queue(1);
+        assert!(queue.take().is_some());
+        let (account, batch) = arrived();
+        queue.push(&account, batch.clone(), Arrival::Client, Origin::Untracked);
+
+        queue.pauses += 1;
+        assert!(queue.take().is_none() && !queue.is_drained());
+        queue.put_back(account, batch);
+        queue.landed();
+        queue.are_answered(1);
+        assert!(!queue.is_drained());
+        assert_eq!(queue.take().unwrap().len(), 1, "only what was put back");
+        queue.landed();
+        queue.are_answered(1);
+
+        assert!(queue.is_drained() && !queue.may_propose());
+        queue.pauses -= 1;
+        assert!(queue.may_propose());
+    }
+
+    #[test]
     fn one_that_is_closed_takes_nothing() {
         let mut queue = queue(3);
         assert!(queue.take().is_some());
         let (account, batch) = arrived();
-        queue.push(&account, batch.clone(), Arrival::Client);
+        queue.push(&account, batch.clone(), Arrival::Client, Origin::Untracked);
 
         assert_eq!(queue.close().len(), 1, "what is in no proposal");
         assert!(queue.is_closed());
-        queue.push(&account, batch.clone(), Arrival::Client);
+        queue.push(&account, batch.clone(), Arrival::Client, Origin::Untracked);
         queue.put_back(account, batch);
 
         assert!(queue.is_empty() && queue.take().is_none());

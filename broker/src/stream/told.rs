@@ -28,6 +28,18 @@ pub struct Questions {
 
 /// Comes when the stream has dealt with what was published into it; never if its leader goes. `None` if nobody leads it.
 pub(crate) fn ask(jetstream: &Arc<JetStream>, group: GroupId) -> Option<BoxFuture<'static, ()>> {
+    // The request must not overtake publishes that are held for the next leader.
+    let Some(sent) = jetstream.forwarder().held_are_sent(group) else { return ask_leader(jetstream, group) };
+    let jetstream = Arc::downgrade(jetstream);
+    Some(Box::pin(async move {
+        sent.await;
+        if let Some(told) = jetstream.upgrade().and_then(|jetstream| ask_leader(&jetstream, group)) {
+            told.await;
+        }
+    }))
+}
+
+fn ask_leader(jetstream: &Arc<JetStream>, group: GroupId) -> Option<BoxFuture<'static, ()>> {
     if let Some(Led { leader, .. }) = jetstream.led(group) {
         let told = leader.ingest.told();
         // A leader that goes has dealt with it as far as it can.

@@ -1,21 +1,10 @@
 //! What clients are told whose messages nobody takes: they try again or give up at once, and need not wait.
 
-use levee_protocol::ids::{AccountName, GroupId};
+use levee_protocol::ids::AccountName;
 use levee_protocol::wire::headers::HeaderBuilder;
 
 use crate::jetstream::JetStream;
 use crate::router::{Inbound, InboundItem, MessageRef, RouteBatch};
-
-/// Tells publishers that their messages are in no log: they try again, and need not wait first. Where a stream acks nothing,
-/// somebody else may answer them.
-pub fn not_stored(jetstream: &JetStream, account: &AccountName, group: GroupId, batch: &Inbound) {
-    let acks = jetstream
-        .meta()
-        .read(|machine| machine.stream_of_group(group).is_some_and(|stream| !stream.config.no_ack));
-    if acks {
-        nobody_takes(jetstream, account, batch, &batch.items);
-    }
-}
 
 /// Nobody is there for these, and nothing becomes of them: whoever wants an answer need not wait for it.
 pub fn nobody_takes(jetstream: &JetStream, account: &AccountName, batch: &Inbound, items: &[InboundItem]) {

@@ -278,6 +278,7 @@ api_errors! {
     10226 400 reconfiguration_in_progress() "stream reconfiguration already in progress";
     10227 400 stream_source_header_not_allowed() "message stream source header is not allowed";
     60001 400 consumer_extension_invalid(err) "{err}";
+    60002 503 publish_outcome_unknown() "publish outcome unknown: the stream's leader was lost, and the message may or may not be stored";
     60010 400 feature_level_too_low(feature, needed, level) "{feature} needs feature level {needed} and the cluster is at level {level}; upgrade all servers, then run `levee upgrade finalize`";
     60011 409 upgrade_not_finalized(reason) "the upgrade can not be finalized: {reason}";
 }
@@ -289,7 +290,7 @@ mod tests {
     #[test]
     fn numbers_are_unique_and_ascending() {
         assert!(ERRORS.windows(2).all(|pair| pair[0].err_code < pair[1].err_code));
-        assert_eq!(ERRORS.len(), 227);
+        assert_eq!(ERRORS.len(), 228);
     }
 
     #[test]

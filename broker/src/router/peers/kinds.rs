@@ -5,7 +5,7 @@
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 #[repr(u8)]
 pub enum Forward {
-    /// Messages for a stream, on their way to its leader.
+    /// Messages for a stream, on their way to its leader, if either node is at feature level 1.
     Publish = 1,
     /// Acks and flow control answers, on their way to the consumer.
     Ack = 2,
@@ -25,6 +25,10 @@ pub enum Forward {
     Connected = 17,
     /// To a node that can't join because of its name: the node that has the name.
     NameTaken = 18,
+    /// Messages for a stream's leader, which answers with a `Receipt`. Feature level 2.
+    TrackedPublish = 19,
+    /// What a leader did with tracked publishes. Feature level 2.
+    Receipt = 20,
 }
 
 /// What is answered, by [`Peers::call`](super::Peers::call).
@@ -53,6 +57,8 @@ pub enum Call {
     Arrived = 11,
     /// The leader of a new stream begins to listen for its archive, or the meta leader ends a restore.
     Restore = 16,
+    /// The caller is about to stop. Answered when the peer has no publishes in flight to it. Feature level 2.
+    Stopping = 17,
     /// What the peer's `/healthz` would report of its streams. Feature level 2.
     Health = 32,
 }

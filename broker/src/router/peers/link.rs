@@ -124,6 +124,11 @@ impl Link {
         clock::since(self.connected_at.load(Ordering::Relaxed))
     }
 
+    /// The number of the connection that takes from the queue; 0 is none.
+    pub(super) fn connection(&self) -> u64 {
+        self.state.lock().connection
+    }
+
     /// Something came from the peer.
     pub(crate) fn hear(&self) {
         self.heard_at.store(clock::ticks(), Ordering::Relaxed);

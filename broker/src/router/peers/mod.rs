@@ -11,6 +11,7 @@
 //! | [`kinds`] | what forwards and calls are about |
 //! | `levels` | which builds may join at the cluster's feature level |
 //! | `link` | the queue to one peer |
+//! | `connection` | whether the streams to a peer are still the same |
 //! | `dial` | opening links: configured routes and nodes heard of, with back-off |
 //! | `routes` | the configured routes, and how many nodes they speak of |
 //! | `service` | links that others open to us |
@@ -21,6 +22,7 @@
 //! | `clocks` | whose clock is wrong |
 
 mod clocks;
+mod connection;
 mod credentials;
 mod dial;
 pub(crate) mod frames;
@@ -58,6 +60,7 @@ use prost::Message;
 use tokio::sync::{Notify, broadcast, oneshot};
 use tonic::metadata::MetadataMap;
 
+pub(crate) use connection::Connection;
 pub use credentials::Credentials;
 pub use gate::incoming;
 pub(crate) use link::FRAME_BYTES;

@@ -1,5 +1,8 @@
-//! Has another node lead a stream, so that nobody notices. Consumers whose deliveries nobody acks stand still until what they
-//! have delivered is in the log: the next leader goes on behind that.
+//! Planned changes of a stream's leader, which clients do not notice.
+//!
+//! The ingest is paused and drained first, so no proposal is in flight when leadership ends and every queued publish goes
+//! to the next leader (decision 48). Consumers without acks stand still until their deliveries are in the log, and the next
+//! leader continues from there.
 
 use std::collections::BTreeSet;
 use std::future::{Future, poll_fn};
@@ -32,9 +35,9 @@ impl Replica {
     /// would begin again if some came twice.
     pub(crate) async fn hand_over(&self, to: NodeId) -> Result<(), levee_raft::Error> {
         let leader = self.leader();
-        let still = match &leader {
-            Some(leader) => leader.stand_still(self).await,
-            None => None,
+        let (_paused, still) = match &leader {
+            Some(leader) => (Some(leader.ingest.pause().await), leader.stand_still(self).await),
+            None => (None, None),
         };
         self.group().transfer(to).await?;
         // Its consumers have ended, or are about to.
