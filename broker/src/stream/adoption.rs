@@ -59,7 +59,7 @@ pub(super) async fn run(jetstream: Arc<JetStream>, replica: Arc<Replica>, change
         let has_arrived = assignment.moving.is_some() && wanted.contains(&jetstream.node());
         if !replica.group().consists_of(&wanted) {
             tokio::select! {
-                change = Box::pin(replica.group().set_members(wanted)) => if let Err(error) = change {
+                change = Box::pin(replica.set_members(&jetstream, wanted)) => if let Err(error) = change {
                     tracing::warn!("replicas of stream '{name}' can't be changed yet: {error}");
                     tokio::time::sleep(RETRY).await;
                 },

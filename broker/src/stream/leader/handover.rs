@@ -11,11 +11,13 @@ use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::try_join_all;
 use levee_protocol::api::AckPolicy;
 use levee_protocol::ids::{ConsumerName, NodeId};
-use levee_raft::Haste;
+use levee_raft::{Group, Haste};
 use tokio::sync::watch;
 
+use crate::jetstream::JetStream;
 use crate::nuid;
 use crate::router::inbox::Inbox;
 use crate::stream::Replica;
@@ -25,6 +27,9 @@ use crate::stream::leader::Leader;
 const STEP_MAX: Duration = Duration::from_millis(5);
 /// A stream that is handed over is waited for so long while it is busy, and as long until what its consumers did is in the log.
 const REPORT_PATIENCE: Duration = Duration::from_millis(500);
+/// How long a leader that removed itself keeps its ingest paused while it waits to step down.
+const STEP_DOWN_TIMEOUT: Duration = Duration::from_secs(3);
+const MEMBERSHIP_RETRY: Duration = Duration::from_millis(20);
 /// As long as those of clients.
 const INBOX_CHARS: usize = 22;
 /// Far more than the one message that comes.
@@ -43,6 +48,40 @@ impl Replica {
         // Its consumers have ended, or are about to.
         std::mem::forget(still);
         Ok(())
+    }
+
+    /// Makes exactly these nodes the members. If that removes this leader, publishes go on until the new members have
+    /// caught up, and are then held as for any other handover.
+    pub(crate) async fn set_members(
+        &self,
+        jetstream: &JetStream,
+        members: BTreeSet<NodeId>,
+    ) -> Result<(), levee_raft::Error> {
+        let group = self.group();
+        let Some(leader) = self.leader().filter(|_| !members.contains(&jetstream.node())) else {
+            return group.set_members(members).await;
+        };
+        let voters = group.status().voters;
+        try_join_all(members.difference(&voters).map(|node| catch_up(group, *node))).await?;
+        // Without a quorum of the new members the change is refused, again and again, and must not stall publishers.
+        let connected = members.iter().filter(|node| jetstream.peers().is_connected(**node)).count();
+        let _paused = if 2 * connected > members.len() { Some(leader.ingest.pause().await) } else { None };
+        group.set_members(members).await?;
+        // A removed leader steps down a moment later.
+        let mut leadership = group.leadership();
+        let _ = tokio::time::timeout(STEP_DOWN_TIMEOUT, leadership.wait_for(|now| !now.leading)).await;
+        Ok(())
+    }
+}
+
+/// Adds a learner and waits until it has caught up. A group takes one membership change at a time, so this retries while
+/// another learner is being added.
+async fn catch_up(group: &Group, node: NodeId) -> Result<(), levee_raft::Error> {
+    loop {
+        match group.add_learner(node).await {
+            Err(levee_raft::Error::Membership { .. }) => tokio::time::sleep(MEMBERSHIP_RETRY).await,
+            result => return result,
+        }
     }
 }
 
