@@ -131,6 +131,7 @@ async fn step_down_under_load(cluster: &Cluster, leading: usize) -> Result<Clien
     }
 
     publishers.check(&client).await?;
+    ensure!(cluster.nodes().iter().all(|node| !node.log().contains("panicked")));
     Ok(client)
 }
 
@@ -143,9 +144,9 @@ async fn step_downs_fail_no_publish() -> Result<()> {
 
 #[tokio::test]
 async fn step_downs_lose_no_ack_and_no_copy_of_a_stream_that_republishes() -> Result<()> {
-    let republish = json!({ "src": "s.*", "dest": "copy.*" });
+    let republish = json!({ "src": "s.>", "dest": "copy.>" });
     let (cluster, leading) = with_stream(json!({ "num_replicas": 3, "republish": republish })).await?;
-    let copies = json!({ "name": "COPIES", "subjects": ["copy.*"] });
+    let copies = json!({ "name": "COPIES", "subjects": ["copy.>"] });
     api_ok(&cluster.client(0).await?, "STREAM.CREATE.COPIES", &copies).await?;
 
     let client = step_down_under_load(&cluster, leading).await?;

@@ -65,7 +65,8 @@ pub(super) struct Arrived {
 impl Queue {
     /// Takes nothing from now on. Gives back what waited and is in no proposal.
     pub(super) fn close(&mut self) -> VecDeque<Arrived> {
-        std::mem::replace(self, Self { closed: true, ..Self::default() }).waiting
+        let closed = Self { closed: true, pauses: self.pauses, ..Self::default() };
+        std::mem::replace(self, closed).waiting
     }
 
     /// Whether it takes nothing.
@@ -348,6 +349,15 @@ mod tests {
         assert!(queue.is_drained() && !queue.may_propose());
         queue.pauses -= 1;
         assert!(queue.may_propose());
+    }
+
+    #[test]
+    fn a_pause_outlasts_the_leader() {
+        let mut queue = Queue { pauses: 1, ..queue(1) };
+
+        queue.close();
+
+        assert!(queue.pauses == 1 && queue.is_drained());
     }
 
     #[test]
