@@ -25,6 +25,7 @@ use crate::jetstream::lanes::Lanes;
 use crate::limits::Limits;
 use crate::meta::Meta;
 use crate::meta::bootstrap::{Bootstrap, Membership, Standing};
+use crate::proxy::requests;
 use crate::router::peers::Peers;
 use crate::router::peers::kinds::Forward;
 use crate::router::{Arrival, Inbound, InboundItem, Router};
@@ -580,6 +581,15 @@ impl JetStream {
         });
         on(Forward::Request, |jetstream, node, frame| match forward::decode(frame) {
             Ok((account, group, batch)) => jetstream.take_requests(node, &account, group, &batch),
+            Err(error) => tracing::error!("from server {}: {error}", jetstream.node_name(node)),
+        });
+        on(Forward::Proxied, |jetstream, node, frame| match requests::decode(frame) {
+            Ok((client, group, batch)) => {
+                let account = client.account.clone();
+                jetstream.take_apart(node, &account, group, &batch, move |jetstream, _, batch| {
+                    requests::take(jetstream, &Arc::new(client), batch);
+                });
+            }
             Err(error) => tracing::error!("from server {}: {error}", jetstream.node_name(node)),
         });
         on(Forward::Transfer, |jetstream, node, frame| match forward::decode(frame) {

@@ -16,6 +16,7 @@ pub mod mirror;
 pub mod monitoring;
 pub mod node;
 pub mod nuid;
+mod proxy;
 mod readiness;
 pub mod router;
 pub mod runtime;

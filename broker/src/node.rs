@@ -19,7 +19,7 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use futures::StreamExt;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, OptionFuture};
 use levee_protocol::ids::{GroupId, NodeId};
 use levee_raft::{Birth, Groups, GrpcTransport};
 use levee_storage::Storage;
@@ -40,6 +40,7 @@ use crate::meta::membership::{self, Leaving};
 use crate::meta::{self, Meta, reconcile};
 use crate::mirror::{origin, orphans};
 use crate::monitoring::Monitor;
+use crate::proxy::{Proxy, catalog};
 use crate::readiness;
 use crate::router::Router;
 use crate::router::peers::kinds::Call;
@@ -103,6 +104,8 @@ pub struct Node {
     sessions: Arc<Sessions>,
     peers: Arc<Peers>,
     jetstream: Option<Arc<JetStream>>,
+    /// On a cluster node without JetStream.
+    proxy: Option<Arc<Proxy>>,
     door: Door,
     stop: tasks::Stop,
     leaving: Arc<Leaving>,
@@ -209,6 +212,8 @@ impl Node {
             ),
             None => None,
         };
+        let has_proxy = jetstream.is_none() && config.cluster.is_some();
+        let proxy = has_proxy.then(|| Proxy::start(node, &router, &peers, &tasks));
         peers.start();
         tasks.spawn("connect urls", frontend::gossip_connect_urls(Arc::clone(&peers), Arc::clone(&sessions)));
 
@@ -250,10 +255,7 @@ impl Node {
                 () = readiness::wait(jetstream) => {}
                 () = stop.stopped() => {}
             },
-            None if config.cluster.is_some() => tracing::warn!(
-                "JetStream is off on this server: its clients reach no streams, not those of the cluster's other servers either"
-            ),
-            None => {}
+            None => OptionFuture::from(proxy.as_deref().map(Proxy::ready)).await.unwrap_or(()),
         }
         let encrypted = keyring.map(|keyring| Encrypted::new(keyring, config.allow_non_tls));
         let manner = encrypted.map_or(Manner::Plain, Manner::Encrypted);
@@ -269,7 +271,19 @@ impl Node {
         }
         tracing::info!("Server is ready");
 
-        Ok(Self { addresses, sessions, peers, jetstream, door, stop, leaving, in_force, upgrades, tasks })
+        Ok(Self {
+            addresses,
+            sessions,
+            peers,
+            jetstream,
+            proxy,
+            door,
+            stop,
+            leaving,
+            in_force,
+            upgrades,
+            tasks,
+        })
     }
 
     /// Where it listens.
@@ -313,6 +327,9 @@ impl Node {
             jetstream.forwarder().drain().await;
             // While there is a way to them.
             jetstream.stop_consumers();
+        }
+        if let Some(proxy) = &self.proxy {
+            proxy.forwarder().drain().await;
         }
         self.stop.stop();
         let streams = async {
@@ -525,6 +542,7 @@ fn answer_peers(jetstream: &Arc<JetStream>, bootstrap: &Arc<Bootstrap>) {
         );
     }
     answer_calls(jetstream, Call::Api, |jetstream, frame| Box::pin(api::answer_peer(jetstream, frame)));
+    answer_calls(jetstream, Call::Catalog, |jetstream, frame| Box::pin(catalog::answer(jetstream, frame)));
     answer_calls(jetstream, Call::Origin, |jetstream, frame| Box::pin(origin::answer_peer(jetstream, frame)));
     answer_calls(jetstream, Call::Publish, |jetstream, frame| Box::pin(single::answer(jetstream, frame)));
     answer_calls(jetstream, Call::Reachable, |jetstream, frame| {

@@ -29,6 +29,8 @@ pub enum Forward {
     TrackedPublish = 19,
     /// What a leader did with tracked publishes. Feature level 2.
     Receipt = 20,
+    /// API requests of a client whose node has no JetStream. Feature level 2.
+    Proxied = 21,
 }
 
 /// What is answered, by [`Peers::call`](super::Peers::call).
@@ -59,6 +61,8 @@ pub enum Call {
     Restore = 16,
     /// The caller is about to stop. Answered when the peer has no publishes in flight to it. Feature level 2.
     Stopping = 17,
+    /// From a node without JetStream: which streams changed. Feature level 2.
+    Catalog = 18,
     /// What the peer's `/healthz` would report of its streams. Feature level 2.
     Health = 32,
 }

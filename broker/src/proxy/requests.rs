@@ -1,0 +1,64 @@
+//! Requests of a proxy's clients, which a JetStream node handles as if the clients were its own. The proxy has checked
+//! their permissions. Responses go to the reply subjects like any message.
+//!
+//! ```text
+//! Proxied := client_len u32 | client (JSON) | forward
+//! ```
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use bytes::{Buf, Bytes};
+use levee_protocol::ids::GroupId;
+use serde::{Deserialize, Serialize};
+
+use crate::jetstream::JetStream;
+use crate::router::{ClientInfo, Inbound};
+use crate::stream::forward::{self, Malformed};
+use crate::stream::unanswered::nobody_takes;
+
+/// What audit advisories say of a client. The names are part of the protocol between nodes.
+#[derive(Deserialize, Serialize)]
+struct Client {
+    cid: u64,
+    remote: Option<SocketAddr>,
+    is_websocket: bool,
+    user: String,
+    name: String,
+    lang: String,
+    version: String,
+}
+
+/// Packs requests about one stream; [`GroupId::META`] stands for none.
+pub(super) fn encode(from: &ClientInfo, group: GroupId, batch: &Inbound) -> Bytes {
+    let ClientInfo { account, cid, remote, is_websocket, user, name, lang, version } = from.clone();
+    let client = Client { cid, remote, is_websocket, user, name, lang, version };
+    let client = serde_json::to_vec(&client).expect("plain data encodes");
+    let length = u32::try_from(client.len()).expect("a client describes itself in one control line");
+    forward::encode_after(&[&length.to_le_bytes()[..], &client].concat(), &account, group, batch)
+}
+
+/// Unpacks such a frame.
+pub(crate) fn decode(mut frame: Bytes) -> Result<(ClientInfo, GroupId, Inbound), Malformed> {
+    let length = frame.try_get_u32_le().map_err(|_| Malformed)? as usize;
+    let client = serde_json::from_slice(frame.get(..length).ok_or(Malformed)?).map_err(|_| Malformed)?;
+    let Client { cid, remote, is_websocket, user, name, lang, version } = client;
+    let (account, group, batch) = forward::decode(frame.slice(length..))?;
+    Ok((ClientInfo { account, cid, remote, is_websocket, user, name, lang, version }, group, batch))
+}
+
+/// Hands the requests to this node's services. The client's socket is on another node, so their backpressure is ignored,
+/// and their own limits apply.
+pub(crate) fn take(jetstream: &JetStream, from: &Arc<ClientInfo>, batch: &Inbound) {
+    let Some(services) = jetstream.router().services() else { return };
+    for item in &batch.items {
+        let resolved = services.resolve(&from.account, batch.subject(item));
+        if !resolved.responders {
+            nobody_takes(jetstream, &from.account, batch, &[*item]);
+            continue;
+        }
+        for sink in &resolved.sinks {
+            drop(sink.accept(from, batch.only(item)));
+        }
+    }
+}
