@@ -17,6 +17,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use http::header::{self, HeaderMap, HeaderValue};
+use levee_protocol::feature_level::LevelRange;
 use levee_protocol::ids::{GroupId, NodeId};
 use levee_storage::BlockMemory;
 use parking_lot::{Mutex, RwLock};
@@ -321,7 +322,8 @@ impl Dialer {
         })?;
         let (outbound, batches) = mpsc::channel(4);
         let Shared { node, format, .. } = *self.shared;
-        let hello = Hello { format, cluster_uid, from: node, to: self.node, lane: self.lane };
+        let levels = LevelRange::SUPPORTED;
+        let hello = Hello { format, levels, cluster_uid, from: node, to: self.node, lane: self.lane };
         let credentials = self.shared.addresses.credentials(&address);
         let request =
             hello.request(credentials, Body::new(Outbound::new(batches, None))).map_err(DialError::Failed)?;
@@ -453,6 +455,7 @@ fn refused_by(error: &(dyn std::error::Error + 'static)) -> bool {
 struct Hello {
     /// 0 if the other side does not say it.
     format: u32,
+    levels: LevelRange,
     cluster_uid: String,
     from: NodeId,
     to: NodeId,
@@ -460,6 +463,9 @@ struct Hello {
 }
 
 const FORMAT: &str = "levee-format";
+/// The first release neither sends nor reads these two.
+const MIN_LEVEL: &str = "levee-min-level";
+const MAX_LEVEL: &str = "levee-max-level";
 const CLUSTER: &str = "levee-cluster";
 const FROM: &str = "levee-from";
 const TO: &str = "levee-to";
@@ -486,6 +492,8 @@ impl Hello {
         };
         let texts = [
             (FORMAT, self.format.to_string()),
+            (MIN_LEVEL, self.levels.min.to_string()),
+            (MAX_LEVEL, self.levels.max.to_string()),
             (CLUSTER, self.cluster_uid.clone()),
             (FROM, self.from.to_string()),
             (TO, self.to.to_string()),
@@ -508,14 +516,17 @@ impl Hello {
                 .map(NodeId)
                 .map_err(|_| format!("its {key} is not a node id"))
         };
-        let format: u32 =
-            metadata.get(FORMAT).and_then(|value| value.to_str().ok()?.parse().ok()).unwrap_or(0);
+        let number = |key: &str| -> u32 {
+            metadata.get(key).and_then(|value| value.to_str().ok()?.parse().ok()).unwrap_or(0)
+        };
+        let format = number(FORMAT);
+        let levels = LevelRange::from_handshake(number(MIN_LEVEL), number(MAX_LEVEL));
         let lane = match text(LANE)?.as_str() {
             "log" => Lane::Log,
             "bulk" => Lane::Bulk,
             other => return Err(format!("it asks for an unknown lane {other:?}")),
         };
-        Ok(Self { format, cluster_uid: text(CLUSTER)?, from: node(FROM)?, to: node(TO)?, lane })
+        Ok(Self { format, levels, cluster_uid: text(CLUSTER)?, from: node(FROM)?, to: node(TO)?, lane })
     }
 }
 
@@ -552,6 +563,13 @@ impl RaftService {
             return Err(format!(
                 "it speaks another format of the cluster protocol ({} instead of {}); run the same version on all servers",
                 hello.format, self.0.format
+            ));
+        }
+        if hello.levels.newest_shared(LevelRange::SUPPORTED).is_none() {
+            return Err(format!(
+                "it supports feature levels {} and this node {}, so they have none in common; upgrade one release at a time",
+                hello.levels,
+                LevelRange::SUPPORTED
             ));
         }
         let ours = self.0.cluster_uid.read();
@@ -653,6 +671,7 @@ mod tests {
     fn a_hello_reads_back_and_an_incomplete_one_is_refused() {
         let hello = Hello {
             format: 7,
+            levels: LevelRange::from_handshake(2, 5),
             cluster_uid: "c1".to_owned(),
             from: NodeId(1),
             to: NodeId(u64::MAX),
@@ -679,7 +698,9 @@ mod tests {
         let mut metadata = MetadataMap::new();
         let mut check = |format| {
             let cluster_uid = "c1".to_owned();
-            let hello = Hello { format, cluster_uid, from: NodeId(1), to: NodeId(2), lane: Lane::Log };
+            let levels = LevelRange::SUPPORTED;
+            let hello =
+                Hello { format, levels, cluster_uid, from: NodeId(1), to: NodeId(2), lane: Lane::Log };
             hello.write(&mut metadata).unwrap();
             service.check(&metadata).map(|hello| hello.format)
         };
@@ -688,6 +709,28 @@ mod tests {
         assert!(check(6).unwrap_err().contains("6 instead of 7"));
         metadata.remove(FORMAT);
         assert!(service.check(&metadata).unwrap_err().contains("0 instead of 7"));
+    }
+
+    #[test]
+    fn a_node_is_accepted_only_if_it_shares_a_feature_level() {
+        let book = Arc::new(Everywhere(String::new()));
+        let service = GrpcTransport::new(NodeId(2), 7, "c1".to_owned(), book, Arc::default()).service();
+        let metadata = |min, max| {
+            let (levels, cluster_uid) = (LevelRange::from_handshake(min, max), "c1".to_owned());
+            let hello =
+                Hello { format: 7, levels, cluster_uid, from: NodeId(1), to: NodeId(2), lane: Lane::Log };
+            let mut metadata = MetadataMap::new();
+            hello.write(&mut metadata).unwrap();
+            metadata
+        };
+        let newest = LevelRange::SUPPORTED.max.0;
+
+        assert!(service.check(&metadata(newest, newest + 1)).is_ok());
+        let mut too_new = metadata(newest + 1, newest + 2);
+        assert!(service.check(&too_new).unwrap_err().contains("none in common"));
+        too_new.remove(MIN_LEVEL);
+        too_new.remove(MAX_LEVEL);
+        assert_eq!(service.check(&too_new).unwrap().levels, LevelRange::default(), "the first release");
     }
 
     struct Everywhere(String);
