@@ -36,6 +36,7 @@ use crate::suspects::Suspects;
 use crate::transport::{Answer, Frame, Lane, Transport, TransportError};
 use crate::types::{
     AppendRequest, AppendResponse, LogId, SnapshotMeta, TypeConfig, Vote, VoteRequest, VoteResponse,
+    has_later_commit,
 };
 
 type RpcError = RPCError<TypeConfig>;
@@ -232,6 +233,9 @@ impl Link {
         let sent_from = self.network.sent_from.load(Ordering::Relaxed);
         let called = if request.entries.first().is_some_and(|entry| entry.log_id.index < sent_from) {
             Err("the log is cut; the follower needs a snapshot")
+        } else if has_later_commit(&request) {
+            // Followers of the first release do not check this.
+            Err("the request is of an earlier leadership")
         } else {
             self.network.is_voter(self.target).ok_or("the group is starting").map(|as_voter| {
                 let applied = &self.network.applied;
@@ -617,5 +621,20 @@ mod tests {
 
         assert!(refused[0] < Duration::from_secs(1), "{refused:?}");
         assert!(refused[9] - refused[8] >= ROOM_LOOK, "{refused:?}");
+    }
+
+    #[tokio::test]
+    async fn a_commit_position_of_a_later_leadership_is_not_sent_with_an_old_vote() {
+        let link = Link::new(&network(Arc::new(Refusing)), FOLLOWER);
+        let request = AppendRequest {
+            vote: Vote::new_committed(1, NodeId(1)),
+            prev_log_id: None,
+            leader_commit: Some(LogId::new(LeaderId { term: 3, node_id: NodeId(1) }, 9)),
+            entries: Vec::new(),
+        };
+
+        let error = link.append(request).await.unwrap_err();
+
+        assert!(error.to_string().contains("earlier leadership"), "{error}");
     }
 }

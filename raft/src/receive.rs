@@ -25,7 +25,8 @@ use crate::state_machine::{SnapshotData, watched};
 use crate::suspects::Suspects;
 use crate::transport::{Answering, Frame, PeerSign, Receiver};
 use crate::types::{
-    AppendRequest, AppendResponse, Entry, Raft, SnapshotMeta, TypeConfig, Vote, VoteResponse, log_id,
+    AppendRequest, AppendResponse, Entry, Raft, SnapshotMeta, TypeConfig, Vote, VoteResponse,
+    has_later_commit, log_id,
 };
 
 type Snapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotData>;
@@ -60,6 +61,8 @@ enum Refused {
     BelowFloor,
     #[error("this member lost its log; remove it from the group and add it again")]
     Lost,
+    #[error("the request carries the commit position of a later leader")]
+    LaterCommit,
     #[error("no such snapshot transfer")]
     NoTransfer,
     #[error("storage: {0}")]
@@ -147,6 +150,10 @@ fn refuse(group: GroupId, from: NodeId, kind: u8, refused: &Refused) -> Answerin
 
 fn append(group: &Arc<GroupCore>, from: NodeId, frame: Frame) -> Result<Answering, Refused> {
     let (request, leader) = codec::decode_append(&frame.head, frame.payloads)?;
+    // Leaders of the first release do not check this.
+    if has_later_commit(&request) {
+        return Err(Refused::LaterCommit);
+    }
     if group.unborn.load(Ordering::Acquire) {
         if leader.as_voter {
             tracing::error!(group = %group.id, leader = %from, "the leader counts this node as a voter, and its log is empty");
@@ -363,11 +370,25 @@ fn snapshot_end(group: &Arc<GroupCore>, head: &[u8]) -> Result<Answering, Refuse
     let snapshot =
         Snapshot { meta: transfer.meta, snapshot: SnapshotData::Incoming(Box::new(transfer.writer)) };
     Ok(awake(group, move |raft| async move {
-        match raft.install_full_snapshot(transfer.vote, snapshot).await {
-            Ok(response) => answer(id, Kind::SnapshotEnd, Bytes::from(codec::encode_vote(&response.vote))),
-            Err(fatal) => Failure::frame(id, &RaftError::<TypeConfig>::Fatal(fatal)),
+        match install(&raft, transfer.vote, snapshot).await {
+            Ok(vote) => answer(id, Kind::SnapshotEnd, Bytes::from(codec::encode_vote(&vote))),
+            Err(error) => Failure::frame(id, &error),
         }
     }))
+}
+
+/// Installs a snapshot and returns this replica's vote once everything that the snapshot covers is durable here.
+async fn install(raft: &Raft, leader: Vote, snapshot: Snapshot) -> Result<Vote, RaftError<TypeConfig>> {
+    let vote = raft.install_full_snapshot(leader, snapshot).await?.vote;
+    if vote == leader {
+        // openraft skips a snapshot of entries that are committed here and responds at once, although they may not be flushed
+        // yet. The leader counts the response as an acknowledgement. A heartbeat is answered only after the flush.
+        let heartbeat = AppendRequest { vote, prev_log_id: None, leader_commit: None, entries: Vec::new() };
+        if let AppendResponse::HigherVote(higher) = raft.append_entries(heartbeat).await? {
+            return Ok(higher);
+        }
+    }
+    Ok(vote)
 }
 
 fn transfer_position(head: &[u8]) -> Result<(u64, u64), Malformed> {
@@ -433,6 +454,7 @@ mod tests {
     use crate::groups::Birth;
     use crate::machine::{CommittedEntry, ReplicatedMachine, Reply};
     use crate::transport::LocalNetwork;
+    use crate::types::{LeaderId, LogId};
 
     /// Breaks at the first entry.
     struct Broken;
@@ -476,5 +498,71 @@ mod tests {
         drop(group.0.stopping.subscribe().wait_for(|now| *now == Stopping::Stopped).await.unwrap());
 
         assert_eq!(begun().await, NO_ROOM);
+    }
+
+    const GROUP: GroupId = GroupId(16);
+    const LEADER: LeaderId = LeaderId { term: 5, node_id: NodeId(1) };
+
+    /// Node 2 of three founders, which has accepted node 1 as its leader. The test plays that leader.
+    async fn follower(disk: &MemoryDisk) -> Arc<Groups> {
+        let (node, storage) = (NodeId(2), Storage::in_memory(disk.clone()));
+        let groups = Groups::new(node, storage, LocalNetwork::new(7).transport(node), Config::default());
+        let birth = Birth::Founding([1, 2, 3].map(NodeId).into());
+        groups.open(GROUP, Sync::Always, Box::new(Broken), birth).await.unwrap();
+        assert_eq!(Failure::of(&send_entries(&groups, 0, None).await), None);
+        groups
+    }
+
+    fn send(groups: &Groups, kind: Kind, head: Bytes, payloads: Vec<Bytes>) -> Answering {
+        groups.receive(LEADER.node_id, Frame { group: GROUP, kind: kind as u8, head, payloads })
+    }
+
+    /// Sends blank entries from index 1 to `last`.
+    fn send_entries(groups: &Groups, last: u64, leader_commit: Option<LogId>) -> Answering {
+        let blank = |index| Entry { log_id: LogId::new(LEADER, index), payload: EntryPayload::Blank };
+        let request = AppendRequest {
+            vote: Vote::new_committed(LEADER.term, LEADER.node_id),
+            prev_log_id: Some(LogId::new(LeaderId { term: 0, ..LEADER }, 0)),
+            leader_commit,
+            entries: (1..=last).map(blank).collect(),
+        };
+        let (head, payloads) =
+            codec::encode_append(request, codec::LeaderView { as_voter: true, applied_next: 1 });
+        send(groups, Kind::Append, head, payloads)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_old_vote_with_a_later_commit_position_commits_nothing() {
+        let groups = follower(&MemoryDisk::new()).await;
+        let later = LogId::new(LeaderId { term: LEADER.term + 2, ..LEADER }, 2);
+
+        let response = send_entries(&groups, 2, Some(later)).await;
+        // With the clock paused, this returns when the group has nothing left to do.
+        tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+
+        assert!(Failure::of(&response).is_some());
+        assert_eq!(groups.group(GROUP).unwrap().applied_next(), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_snapshot_of_committed_entries_is_acknowledged_only_when_they_are_flushed() {
+        let (disk, idle) = (MemoryDisk::new(), std::time::Duration::from_millis(10));
+        let groups = follower(&disk).await;
+        let last = Some(LogId::new(LEADER, 2));
+        disk.pause();
+        let _unflushed = send_entries(&groups, 2, last);
+        tokio::time::sleep(idle).await;
+        assert_eq!(groups.group(GROUP).unwrap().status().committed, Some(2));
+
+        let raft = groups.group(GROUP).unwrap().0.raft().await.unwrap();
+        let meta = SnapshotMeta { last_log_id: last, ..SnapshotMeta::default() };
+        let vote = Vote::new_committed(LEADER.term, LEADER.node_id);
+        let mut installed =
+            Box::pin(install(&raft, vote, Snapshot { meta, snapshot: SnapshotData::Described }));
+
+        assert!(tokio::time::timeout(idle, &mut installed).await.is_err());
+        disk.resume();
+        groups.storage.step();
+        assert_eq!(installed.await.unwrap(), vote);
     }
 }
