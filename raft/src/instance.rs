@@ -226,6 +226,7 @@ impl GroupCore {
         let machine = instance.machine.lock().clone().ok_or_else(|| stopped("it is closed".to_owned()))?;
         let store = LogStore::new(
             self.id,
+            Arc::clone(&self.storage),
             self.log.clone(),
             self.config.append_bytes,
             Arc::clone(&self.closing),

@@ -3,6 +3,9 @@
 //! Appends are readable when `append` returns and reported when the writer has synced them; the writer keeps the
 //! order of one group's appends, votes and truncations, so a vote can never overtake an append or the other way
 //! around. Reads come from the log's tail in memory unless a follower is far behind.
+//!
+//! Unsynced groups report an append once it is written, unless it changes the membership: a replica that forgot such a
+//! change would count votes and acknowledgements against a quorum that no longer exists.
 
 use std::fmt::Debug;
 use std::io;
@@ -14,7 +17,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::Stream;
 use levee_protocol::ids::GroupId;
-use levee_storage::{EntryLog, Error, LogEntry};
+use levee_storage::kind::MEMBERSHIP;
+use levee_storage::{Batch, Durability, EntryLog, Error, LogEntry, Storage, Sync};
 use openraft::OptionalSend;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use parking_lot::Mutex;
@@ -28,6 +32,7 @@ use crate::types::{Entry, LogId, TypeConfig, Vote, log_id, stored_log_id};
 #[derive(Clone)]
 pub(crate) struct LogStore {
     group: GroupId,
+    storage: Arc<Storage>,
     log: EntryLog,
     /// Bytes of entries that one read returns, give or take one entry.
     read_bytes: usize,
@@ -36,26 +41,62 @@ pub(crate) struct LogStore {
     taken_back: Arc<AtomicBool>,
 }
 
+/// Called with the result of an append.
+trait Written: FnOnce(Result<(), Error>) + Send + 'static {}
+
+impl<F: FnOnce(Result<(), Error>) + Send + 'static> Written for F {}
+
 /// How often a full disk is looked at again.
 const ROOM_RETRY: Duration = Duration::from_millis(200);
 
 impl LogStore {
     pub(crate) fn new(
         group: GroupId,
+        storage: Arc<Storage>,
         log: EntryLog,
         read_bytes: usize,
         closing: Arc<AtomicBool>,
         taken_back: Arc<AtomicBool>,
     ) -> Self {
-        Self { group, log, read_bytes, closing, taken_back }
+        Self { group, storage, log, read_bytes, closing, taken_back }
+    }
+
+    /// Appends, and waits first if the disk is full.
+    async fn append_when_room(
+        &self,
+        entries: Vec<LogEntry>,
+        callback: impl Written,
+    ) -> Result<(), io::Error> {
+        let Err(mut callback) = self.append_if_room(entries.clone(), callback) else { return Ok(()) };
+        // Proposals and appends from leaders are refused before it comes to this; what slips through waits. The group
+        // stands still meanwhile, and another node takes over the lead if it can.
+        tracing::warn!(group = %self.group, "the disk is full; the log waits for room");
+        while !self.closing.load(Ordering::Acquire) {
+            tokio::time::sleep(ROOM_RETRY).await;
+            match self.append_if_room(entries.clone(), callback) {
+                Ok(()) => return Ok(()),
+                Err(back) => callback = back,
+            }
+        }
+        Err(io::Error::other(format!(
+            "group {}: closed while its log waited for room on the disk",
+            self.group
+        )))
+    }
+
+    /// Makes everything durable that an unsynced log has written. Recovery ends such a log before its first lost block, so
+    /// the blocks must be durable too: an empty checkpoint syncs them, off the writer's thread.
+    async fn sync(&self) -> Result<(), Error> {
+        let (done, blocks_synced) = watched();
+        aside(|| self.storage.checkpoint(self.group, Batch::new(), done));
+        blocks_synced.await?;
+        let (done, entries_synced) = watched();
+        aside(|| self.storage.submit(Batch::new(), Durability::Synced, done));
+        entries_synced.await
     }
 
     /// Appends unless the disk is full; gives the callback back if it is.
-    fn append_if_room(
-        &self,
-        entries: Vec<LogEntry>,
-        callback: IOFlushed<TypeConfig>,
-    ) -> Result<(), IOFlushed<TypeConfig>> {
+    fn append_if_room<F: Written>(&self, entries: Vec<LogEntry>, callback: F) -> Result<(), F> {
         let refused = Arc::new(Mutex::new(None));
         let when_refused = Arc::clone(&refused);
         // A disk that is behind holds up this group, and not the others.
@@ -63,7 +104,7 @@ impl LogStore {
             entries,
             Box::new(move |result| match result {
                 Err(Error::DiskFull { .. }) => *when_refused.lock() = Some(callback),
-                result => callback.io_completed(result.map_err(io::Error::other)),
+                result => callback(result),
             }),
             &|wait| aside(wait),
         );
@@ -222,21 +263,22 @@ impl RaftLogStorage<TypeConfig> for LogStore {
                 LogEntry { id: stored_log_id(&entry.log_id), kind, payload }
             })
             .collect::<Vec<_>>();
-        let Err(mut callback) = self.append_if_room(entries.clone(), callback) else { return Ok(()) };
-        // Proposals and appends from leaders are refused before it comes to this; what slips through waits. The group
-        // stands still meanwhile, and another node takes over the lead if it can.
-        tracing::warn!(group = %self.group, "the disk is full; the log waits for room");
-        while !self.closing.load(Ordering::Acquire) {
-            tokio::time::sleep(ROOM_RETRY).await;
-            match self.append_if_room(entries.clone(), callback) {
-                Ok(()) => return Ok(()),
-                Err(back) => callback = back,
-            }
+        // The founders' entry is synced by the vote that follows it.
+        let changes_members = |entry: &LogEntry| entry.kind == MEMBERSHIP && entry.id.index > 0;
+        if self.log.sync() == Sync::Always || !entries.iter().any(changes_members) {
+            return self
+                .append_when_room(entries, move |written| {
+                    callback.io_completed(written.map_err(io::Error::other))
+                })
+                .await;
         }
-        Err(io::Error::other(format!(
-            "group {}: closed while its log waited for room on the disk",
-            self.group
-        )))
+        // openraft takes a reported append to cover all earlier ones, so no later one may start before this is durable.
+        let (done, written) = watched();
+        self.append_when_room(entries, done).await?;
+        written.await.map_err(io::Error::other)?;
+        self.sync().await.map_err(io::Error::other)?;
+        callback.io_completed(Ok(()));
+        Ok(())
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> Result<(), io::Error> {
@@ -257,7 +299,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 mod tests {
     use levee_protocol::ids::NodeId;
     use levee_storage::kind::INLINE;
-    use levee_storage::{MemoryDisk, Options, Storage, Sync};
+    use levee_storage::{MemoryDisk, Options};
     use openraft::EntryPayload;
 
     use super::*;
@@ -276,7 +318,8 @@ mod tests {
     async fn who_reads_for_a_follower_while_the_log_is_cut_finds_nothing_and_does_not_fail() {
         let storage = Storage::in_memory(MemoryDisk::new());
         let log = storage.entry_log(GROUP, Sync::Always).unwrap();
-        let mut store = LogStore::new(GROUP, log, 1 << 20, Arc::default(), Arc::default());
+        let mut store =
+            LogStore::new(GROUP, Arc::clone(&storage), log, 1 << 20, Arc::default(), Arc::default());
         store.append((0..10).map(|index| entry(index, b"x")), IOFlushed::noop()).await.unwrap();
 
         store.purge(entry(5, b"x").log_id).await.unwrap();
@@ -291,7 +334,8 @@ mod tests {
         let options = Options { queue_bytes: 1000, ..Options::default() };
         let storage = Storage::open_memory(disk.clone(), options).unwrap();
         let log = storage.entry_log(GROUP, Sync::Always).unwrap();
-        let mut store = LogStore::new(GROUP, log.clone(), 1 << 20, Arc::default(), Arc::default());
+        let mut store =
+            LogStore::new(GROUP, Arc::clone(&storage), log.clone(), 1 << 20, Arc::default(), Arc::default());
         let (first, second) = (entry(0, &[0; 1000]), entry(1, &[0; 1000]));
         disk.pause();
         store.append([first], IOFlushed::noop()).await.unwrap();

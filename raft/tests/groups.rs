@@ -947,3 +947,28 @@ async fn a_replica_that_started_over_does_not_vote_for_a_log_that_ends_before_th
     put_somewhere(&cluster, GROUP, "after").await;
     assert_eq!(cluster.converged(GROUP, 3).await, ["synced", "kept", "after"].map(payload));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_founder_in_memory_that_loses_power_still_knows_the_voters_it_added() {
+    let mut cluster =
+        Cluster::volatile(3, levee_raft::Config { checkpoint_after: Duration::from_secs(3600), ..quick() });
+    let founder = found_alone(&mut cluster).await;
+    // Large enough for the value log, which a sync of the write-ahead log does not cover.
+    let mut block = BlockBuilder::default();
+    block.push(b"a", b"", &[0; 4096]);
+    founder.propose(BLOCK, block.finish(Timestamp(1)).as_bytes().clone()).await.unwrap();
+    for number in 2..=3 {
+        cluster.nodes.get_mut(&number).unwrap().open(GROUP, Birth::Joining).await;
+    }
+    founder.change_voters(ids([1, 2, 3])).await.unwrap();
+
+    let disk = cluster.kill(1);
+    put_somewhere(&cluster, GROUP, "without the founder").await;
+    cluster.start(1, disk);
+    cluster.network.isolate(NodeId(1));
+    let founder = cluster.nodes.get_mut(&1).unwrap().open(GROUP, Birth::Existing).await;
+
+    until("it knows three voters", || (founder.status().voters == ids([1, 2, 3])).then_some(())).await;
+    cluster.network.heal();
+    assert_eq!(cluster.converged(GROUP, 2).await.last(), Some(&payload("without the founder")));
+}

@@ -383,6 +383,55 @@ async fn a_replica_in_memory_that_has_what_the_others_lost_gives_it_up_and_takes
     Ok(())
 }
 
+/// The only replica of a stream in memory gets two more, and loses power during or right after the change. If it forgot the
+/// change, it would elect itself alone and empty the other two.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stream_in_memory_that_was_scaled_up_survives_a_power_cut_of_its_first_node() -> Result<()> {
+    const NAME: &str = "a_stream_in_memory_that_was_scaled_up_survives_a_power_cut_of_its_first_node";
+    let Some(mut site) = in_memory(NAME, 3).await? else { return Ok(()) };
+    for round in 1..=cuts(2)? {
+        let client = site.cluster.any_client().await?;
+        let js = patient(client.clone());
+        js.delete_stream("MEMORY").await?;
+        let replicas = |count| Config { storage: StorageType::Memory, ..config("MEMORY", count) };
+        js.create_stream(replicas(1)).await?;
+        js.publish("MEMORY.before", body("before", LARGE).into()).await?.await?;
+        let first = site.cluster.index_of(&leader(&client, "MEMORY").await?)?;
+        let client = site.cluster.client(site.cluster.other_than(first)?).await?;
+        let mut kept = BTreeSet::new();
+
+        patient(client.clone()).update_stream(replicas(3)).await?;
+        let is_complete = round % 2 == 1;
+        if is_complete {
+            replicas_current(&client, "MEMORY", 3).await?;
+        } else {
+            tokio::time::sleep(Duration::from_millis(site.chance.random_range(0..30))).await;
+        }
+        site.disks[first].cut(Loss::Everything, &mut site.chance)?;
+        site.cluster.kill_together(&[first], || site.disks[first].release())?;
+        if is_complete {
+            publish_after(&client, "without the first", &mut kept).await?;
+        }
+        site.disks[first].restore()?;
+        site.cluster.start(first)?;
+        site.cluster.ready().await?;
+
+        replicas_current(&client, "MEMORY", 3).await?;
+        publish_after(&client, "with it", &mut kept).await?;
+        for node in site.cluster.nodes() {
+            let read = read_replica(&client, "MEMORY", node.name()).await?;
+            let there: BTreeSet<String> = read.into_iter().map(|stored| stored.body).collect();
+            ensure!(
+                kept.is_subset(&there),
+                "round {round}: {} lost {:?}",
+                node.name(),
+                kept.difference(&there)
+            );
+        }
+    }
+    Ok(())
+}
+
 /// Publishes some messages and adds them to those that are to be kept.
 async fn publish_after(client: &Client, what: &str, kept: &mut BTreeSet<String>) -> Result<()> {
     let js = patient(client.clone());
