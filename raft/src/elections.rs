@@ -10,6 +10,8 @@
 //! win: nobody's term grows because of a node that only thinks it is alone. Voters refuse whoever wants to replace a
 //! leader that they themselves hear.
 
+mod fitness;
+
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,7 +20,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use levee_protocol::ids::{GroupId, NodeId};
-use levee_storage::Room;
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::raft::TransferLeaderRequest;
@@ -26,6 +27,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::config::Config;
+use crate::elections::fitness::{CAMPAIGN_DEFERRAL, Impairments};
 use crate::group::{GroupCore, Stopping};
 use crate::groups::Groups;
 use crate::instance::Server;
@@ -58,6 +60,7 @@ pub(crate) const TAKES_NONE: u8 = 2;
 struct Vacancy {
     raft_term: u64,
     tries: u32,
+    since: Instant,
     due: Instant,
     /// This voter does not refuse others for the last leader's sake.
     let_go: bool,
@@ -70,6 +73,7 @@ pub(crate) struct Restless {
     /// What each of them said of it last.
     full: Mutex<BTreeMap<NodeId, u8>>,
     is_any_full: AtomicBool,
+    pub(crate) impairments: Impairments,
 }
 
 impl Restless {
@@ -88,12 +92,19 @@ impl Restless {
 
     /// Whether the node has so little free space, or less.
     pub(crate) fn is_full(&self, node: NodeId, shortage: u8) -> bool {
-        self.full.lock().get(&node).is_some_and(|said| *said >= shortage)
+        self.shortage(node) >= shortage
+    }
+
+    /// The shortage that the node reported last; 0 for none.
+    pub(crate) fn shortage(&self, node: NodeId) -> u8 {
+        self.full.lock().get(&node).copied().unwrap_or(0)
     }
 
     /// The node has answered a beat.
     fn answered(&self, node: NodeId, answer: &Frame) {
-        let shortage = answer.head.first().copied().filter(|_| answer.kind == Kind::Beat as u8);
+        let report = if answer.kind == Kind::Beat as u8 { &answer.head[..] } else { &[] };
+        self.impairments.record(node, report);
+        let shortage = report.first().copied().filter(|shortage| *shortage > 0);
         if shortage.is_none() && !self.is_any_full() {
             return;
         }
@@ -109,6 +120,7 @@ impl Restless {
 /// Shows that this node lives, and stands for election where it must, until the node's groups are dropped.
 pub(crate) async fn run(groups: Weak<Groups>) {
     let mut vacancies = HashMap::new();
+    let mut step_downs = BTreeMap::new();
     let mut members = BTreeSet::new();
     let mut stopped = Vec::new();
     let mut round = 0u32;
@@ -128,7 +140,7 @@ pub(crate) async fn run(groups: Weak<Groups>) {
         let turned = node.peers.look();
         let restless = node.restless.take();
         is_stale |= !restless.is_empty();
-        let is_alarmed = died || !turned.silent.is_empty();
+        let is_alarmed = node.restless.impairments.take_resigned() || died || !turned.silent.is_empty();
         if is_alarmed || (is_stale && round.is_multiple_of(ALL_EVERY)) {
             members = node.members();
             stopped = node.stopped();
@@ -137,6 +149,9 @@ pub(crate) async fn run(groups: Weak<Groups>) {
         if now >= next_beat {
             next_beat = now + node.config.heartbeat;
             node.send_beats(&members, &stopped);
+            if !members.is_empty() {
+                node.step_down_impaired(&mut step_downs);
+            }
         }
         for peer in turned.heard {
             tracing::info!(%peer, "a silent node is heard again");
@@ -229,18 +244,7 @@ impl Groups {
         for group in stopped.into_iter().filter_map(|id| self.group(id)) {
             group.0.doubt(from);
         }
-        beat(self.shortage())
-    }
-
-    /// What this node says of its free space: nothing while there is enough.
-    fn shortage(&self) -> Bytes {
-        if self.storage.has_room(Room::Messages) {
-            Bytes::new()
-        } else if self.storage.has_room(Room::ProposedMessages) {
-            Bytes::from_static(&[PROPOSES_NONE])
-        } else {
-            Bytes::from_static(&[TAKES_NONE])
-        }
+        beat(self.restless.impairments.report(&self.storage))
     }
 
     /// Tells a node that came back which groups this one leads.
@@ -312,11 +316,12 @@ impl Groups {
                 }
                 None => {
                     let due = now + self.wait_for_turn(core, gone);
-                    Vacancy { raft_term, tries: 0, due, let_go: false }
+                    Vacancy { raft_term, tries: 0, since: now, due, let_go: false }
                 }
             };
             vacancy.let_go |= gone.lets_go() && core.let_go();
-            if now >= vacancy.due && core.promised(&self.suspects).is_none() {
+            let defers = || now - vacancy.since < CAMPAIGN_DEFERRAL && !group.is_fit_to_lead(core.node);
+            if now >= vacancy.due && core.promised(&self.suspects).is_none() && !defers() {
                 let leader = core.leadership.borrow().leader;
                 let died = leader.is_some_and(|leader| self.suspects.contains(leader));
                 // Who reaches no majority may be the one that was cut off, and would depose a leader that lives.

@@ -50,6 +50,14 @@ pub enum Error {
         /// openraft's reason.
         reason: String,
     },
+    /// The node would pass the leadership on at once.
+    #[error("group {group}: node {node} cannot lead: its disk is full or its data is unreadable")]
+    Impaired {
+        /// The group.
+        group: GroupId,
+        /// The node that was to lead.
+        node: NodeId,
+    },
     /// The stored applied row does not decode.
     #[error("group {0}: the applied row does not decode; the data directory may be from a newer version")]
     AppliedRow(GroupId),

@@ -343,7 +343,9 @@ impl Group {
     /// It is another one in each group, so that all of them together get what one node led.
     #[must_use]
     pub fn successor(&self, is_reachable: impl Fn(NodeId) -> bool) -> Option<NodeId> {
-        self.status().successor(self.0.id, is_reachable)
+        let status = self.status();
+        let fit = status.successor(self.0.id, |node| is_reachable(node) && self.is_fit_to_lead(node));
+        fit.or_else(|| status.successor(self.0.id, is_reachable))
     }
 
     /// Hands leadership to another voter, and returns when it is seen to lead.
@@ -353,6 +355,9 @@ impl Group {
             return Ok(());
         }
         self.must_lead()?;
+        if !self.is_fit_to_lead(to) {
+            return Err(Error::Impaired { group: self.0.id, node: to });
+        }
         let raft = self.0.raft().await?;
         raft.trigger().transfer_leader(to).await.map_err(|fatal| self.stopped(&fatal))?;
         let seen = leadership.wait_for(|now| now.leader == Some(to));

@@ -7,7 +7,7 @@
 //! a quiet group, [`resting`](crate::resting) does.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use openraft::ServerState;
@@ -48,6 +48,8 @@ pub(crate) struct Instance {
     following: Mutex<Option<JoinHandle<()>>>,
     /// As what leader the group was woken last, and when.
     woken: Mutex<Option<(Vote, Instant)>>,
+    /// The term in which this node stopped leading, whatever openraft says; 0 for none.
+    pub(crate) resigned: AtomicU64,
     pub(crate) network: Arc<Network>,
     configs: Arc<Configs>,
     /// Rings when one was opened or closed.
@@ -112,6 +114,7 @@ impl Instance {
             machine: Mutex::new(Some(Arc::new(tokio::sync::Mutex::new(machine)))),
             following: Mutex::new(None),
             woken: Mutex::new(None),
+            resigned: AtomicU64::new(0),
             network: Arc::new(network),
             configs: Arc::clone(configs),
             turned: Notify::new(),

@@ -43,12 +43,13 @@ pub(crate) fn follow(core: &Arc<GroupCore>, raft: &Raft) -> JoinHandle<()> {
     let core = Arc::downgrade(core);
     spawn("leadership", async move {
         loop {
-            let now = leadership(
+            let mut now = leadership(
                 &server.borrow_and_update(),
                 own.borrow_and_update().as_ref(),
                 *majority.borrow_and_update(),
             );
             let Some(group) = core.upgrade() else { return };
+            now.leading &= group.instance.resigned.load(Ordering::Acquire) != now.raft_term;
             group.set_leadership(now);
             drop(group);
             tokio::select! {

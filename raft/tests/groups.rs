@@ -972,3 +972,95 @@ async fn a_founder_in_memory_that_loses_power_still_knows_the_voters_it_added() 
     cluster.network.heal();
     assert_eq!(cluster.converged(GROUP, 2).await.last(), Some(&payload("without the founder")));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_whose_disk_is_full_steps_down_and_leads_again_only_with_space() {
+    let cluster = settled(3).await;
+    let full = cluster.leader(GROUP).await;
+    put_somewhere(&cluster, GROUP, "before").await;
+
+    set_free(&cluster, &[full], Some(200 << 20));
+    let begun = tokio::time::Instant::now();
+    let next = until("another leads", || (1..=3).find(|node| *node != full && leads(&cluster, *node))).await;
+
+    assert!(begun.elapsed() < Duration::from_secs(3), "in virtual time: {:?}", begun.elapsed());
+    let group = cluster.nodes[&next].group(GROUP);
+    assert!(matches!(group.transfer(NodeId(full)).await, Err(Error::Impaired { .. })));
+    assert_eq!(group.successor(|_| true), Some(NodeId(6 - full - next)));
+    set_free(&cluster, &[full], None);
+    until("its space is reported", || group.is_fit_to_lead(NodeId(full)).then_some(())).await;
+    group.transfer(NodeId(full)).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_whose_log_is_blocked_on_a_full_disk_is_replaced() {
+    let cluster = settled(3).await;
+    let full = cluster.leader(GROUP).await;
+    put_somewhere(&cluster, GROUP, "before").await;
+    cluster.converged(GROUP, 1).await;
+
+    // The proposal is accepted while there is space, and reaches the log when there is none.
+    let blocked = cluster.nodes[&full].group(GROUP).propose(INLINE, payload("blocked"));
+    set_free(&cluster, &[full], Some(0));
+    let begun = tokio::time::Instant::now();
+    until("another leads", || (1..=3).find(|node| *node != full && leads(&cluster, *node))).await;
+
+    assert!(begun.elapsed() < Duration::from_secs(3), "in virtual time: {:?}", begun.elapsed());
+    assert!(!leads(&cluster, full));
+    assert!(matches!(blocked.await, Err(ProposeError::Unknown { .. })));
+    put_somewhere(&cluster, GROUP, "after").await;
+    set_free(&cluster, &[full], None);
+    assert_eq!(cluster.converged(GROUP, 2).await, ["before", "after"].map(payload));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_group_whose_replicas_are_all_impaired_keeps_its_leader() {
+    for count in [1, 3] {
+        let cluster = settled(count).await;
+        let group = cluster.nodes[&cluster.leader(GROUP).await].group(GROUP);
+        let before = *group.leadership().borrow();
+
+        set_free(&cluster, &Vec::from_iter(1..=count), Some(200 << 20));
+        for node in cluster.nodes.values() {
+            node.group(GROUP).set_unreadable(true);
+        }
+        tokio::time::sleep(Duration::from_secs(10)).await;
+
+        assert_eq!(*group.leadership().borrow(), before);
+        put(&group, "purge").await.unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_replica_that_cannot_read_leaves_an_election_to_one_that_can() {
+    for skipped in 0..2 {
+        let mut cluster = settled(3).await;
+        let old = cluster.leader(GROUP).await;
+        put_somewhere(&cluster, GROUP, "before").await;
+        cluster.converged(GROUP, 1).await;
+        let damaged = (1..=3).filter(|node| *node != old).nth(skipped).unwrap();
+        cluster.nodes[&damaged].group(GROUP).set_unreadable(true);
+
+        cluster.kill(old);
+
+        assert_ne!(cluster.leader(GROUP).await, damaged);
+    }
+}
+
+/// A group on nodes that exchange heartbeats, which they begin within a second.
+async fn settled(count: u64) -> Cluster {
+    let mut cluster = Cluster::new(count, quick());
+    cluster.found(GROUP).await;
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    cluster
+}
+
+/// Sets the free space of some disks, and blocks until their stores have measured it: they do so by the real clock.
+fn set_free(cluster: &Cluster, numbers: &[u64], free: Option<u64>) {
+    for node in numbers.iter().map(|number| &cluster.nodes[number]) {
+        node.disk.set_free(free);
+        while node.storage.has_room(levee_storage::Room::Messages) != free.is_none() {
+            std::thread::sleep(Duration::from_millis(5));
+        }
+    }
+}

@@ -2,7 +2,7 @@
 //! somebody else gives it back, and when messages are purged.
 
 use anyhow::{Context as _, Result, ensure};
-use levee_tests::client::read_all;
+use levee_tests::client::{api_ok, lead, leader, read_all, replicas_current};
 use levee_tests::cluster::{Cluster, Setup};
 use levee_tests::disk::SmallDisk;
 use levee_tests::program::Program;
@@ -104,6 +104,52 @@ async fn small_messages_are_refused_while_there_is_room_to_merge_them() -> Resul
     let Some((_disk, _cluster, mut raw)) = start(test).await? else { return Ok(()) };
     // As much as they take is left free beside the reserve.
     fill_and_purge(&mut raw, 15 * 1024, (512 - 256) / 2 * MIB).await
+}
+
+#[tokio::test]
+async fn a_leader_whose_disk_is_full_steps_down_and_is_reported_unhealthy() -> Result<()> {
+    let test = "a_leader_whose_disk_is_full_steps_down_and_is_reported_unhealthy";
+    if !Program::subject()?.is_levee() {
+        skip::not_claimed(
+            test,
+            "nats-server disables JetStream when its disk is full, until it is restarted",
+        );
+        return Ok(());
+    }
+    let disk = match SmallDisk::mount(512) {
+        Ok(disk) => disk,
+        Err(error) => return skip::missing(test, &format!("{error:#}")),
+    };
+    let stores = vec![disk.path().join("store")];
+    let cluster = Cluster::with(Setup { nodes: 3, stores, ..Setup::default() }).await?;
+    let (full, client) = (cluster.node(0), cluster.client(0).await?);
+    let config = json!({ "name": "FULL", "subjects": ["full.>"], "num_replicas": 3 });
+    api_ok(&client, "STREAM.CREATE.FULL", &config).await?;
+    lead(&client, "FULL", full.name()).await?;
+
+    let filler = disk.fill(1024 * 1024)?;
+
+    wait_until("another server leads", PATIENCE, async || {
+        Ok((leader(&client, "FULL").await? != full.name()).then_some(()))
+    })
+    .await?;
+    wait_until("a publish is acknowledged", PATIENCE, async || {
+        let ack: Value = serde_json::from_slice(&client.request("full.a", "x".into()).await?.payload)?;
+        ensure!(ack.get("error").is_none(), "{ack}");
+        Ok(Some(()))
+    })
+    .await?;
+    let health = full.monitoring("/healthz").await?;
+    ensure!(health["error"].as_str().is_some_and(|error| error.contains("disk is nearly full")), "{health}");
+    assert_eq!(full.monitoring("/healthz?js-enabled-only=true").await?["status"], "ok");
+
+    std::fs::remove_file(&filler)?;
+    replicas_current(&client, "FULL", 3).await?;
+    wait_until("it is healthy again", PATIENCE, async || {
+        Ok((full.monitoring("/healthz").await?["status"] == "ok").then_some(()))
+    })
+    .await?;
+    lead(&client, "FULL", full.name()).await
 }
 
 /// Publishes until that is refused, which has to be below so many bytes, and again when all of it was purged.

@@ -85,11 +85,8 @@ fn successor(cx: &Context<'_>, group: &Group, placement: Placement) -> Result<No
         None => candidates
             .into_iter()
             .max_by_key(|node| {
-                status
-                    .replicas
-                    .iter()
-                    .find(|replica| replica.node == *node)
-                    .and_then(|replica| replica.matched)
+                let replica = status.replicas.iter().find(|replica| replica.node == *node);
+                (group.is_fit_to_lead(*node), replica.and_then(|replica| replica.matched))
             })
             .ok_or_else(|| ApiError::no_suitable_peers("no replacement peer connected")),
     }

@@ -4,6 +4,7 @@ use levee_broker_core::meta::MetaMachine;
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::ids::{AccountName, ConsumerName, GroupId, NodeId, StreamName};
 use levee_raft::Group;
+use levee_storage::Room;
 
 use crate::frontend::http::{HealthProblem, HealthQuestion};
 use crate::jetstream::JetStream;
@@ -28,6 +29,10 @@ pub(super) fn problems(jetstream: &JetStream, question: &HealthQuestion) -> Vec<
     if question.only_enabled {
         return Vec::new();
     }
+    // First, because a full disk also keeps replicas from catching up.
+    if !question.only_meta && !jetstream.storage().has_room(Room::Messages) {
+        return of_jetstream("the disk is nearly full: this server stores no new messages");
+    }
     let meta = jetstream.meta().group().and_then(|group| Some((group, group.leader_seen()?)));
     let Some((meta, leader)) = meta else {
         return of_jetstream("JetStream has not established contact with a meta leader");
@@ -50,6 +55,9 @@ pub(super) fn problems(jetstream: &JetStream, question: &HealthQuestion) -> Vec<
 
 /// Why the others can't count on this node's replica of a group yet.
 fn shortcoming(jetstream: &JetStream, group: &Group, leader: NodeId) -> Option<&'static str> {
+    if group.is_unreadable() {
+        return Some("this replica cannot read its messages");
+    }
     if !group.is_current() || !group.keeps_up() {
         return Some("this replica is catching up");
     }
