@@ -275,6 +275,9 @@ impl Groups {
     fn check_majorities(&self) -> bool {
         let mut is_lost = false;
         self.for_each(|group| {
+            if group.0.closing.load(Ordering::Acquire) {
+                return;
+            }
             group.0.wake_if_alone();
             is_lost |= group.0.check_majority();
             if group.0.is_stuck() {
@@ -488,6 +491,9 @@ impl GroupCore {
 
     /// A heartbeat to all followers, if this node leads and has any.
     pub(crate) fn ask_followers(self: &Arc<Self>) {
+        if self.closing.load(Ordering::Acquire) {
+            return;
+        }
         let Some(raft) = self.instance.running() else { return self.call_followers() };
         let leads = {
             let server = raft.server_metrics();

@@ -305,10 +305,11 @@ impl Groups {
 
     /// Stops all groups and the transport.
     pub async fn shutdown(&self) {
+        // First, because openraft logs an error for each request or response that reaches an instance while it shuts down.
+        self.transport.stop();
         let open: Vec<_> = self.open.read().values().filter_map(Slot::group).collect();
         futures::future::join_all(open.iter().map(Group::stop)).await;
         self.open.write().clear();
-        self.transport.stop();
     }
 
     /// The process of `node` was seen to end: a connection of the transport broke, and its address refuses new ones. Groups
@@ -317,7 +318,8 @@ impl Groups {
     /// Voters skip the dead leader's lease only if they saw it die themselves. That something else can't reach it any
     /// more says too little.
     pub(crate) fn peer_down(&self, node: NodeId) {
-        tracing::warn!(peer = %node, "a peer died; groups that it led elect");
+        // It may have stopped in order. The broker knows that, and warns if it has not.
+        tracing::info!(peer = %node, "a peer's process ended; groups that it still led elect");
         self.suspects.add(node);
     }
 

@@ -121,6 +121,9 @@ impl Groups {
     }
 
     fn try_take(&self, group: &Arc<GroupCore>, from: NodeId, frame: Frame) -> Result<Answering, Refused> {
+        if group.closing.load(Ordering::Acquire) {
+            return Err(Refused::NotOpen);
+        }
         let kind = Kind::parse(frame.kind).ok_or(Refused::UnknownKind(frame.kind))?;
         match kind {
             Kind::Append => append(group, from, frame),

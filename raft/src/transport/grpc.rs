@@ -586,6 +586,10 @@ impl RaftService {
     }
 
     fn exchange(&self, request: Request<Body>) -> Result<http::Response<Body>, Status> {
+        if *self.0.stopped.borrow() {
+            // A stream that is accepted and ends at once would be dialed again without a pause.
+            return Err(Status::unavailable("this node is stopping"));
+        }
         if self.0.cluster_uid.read().is_empty() {
             // A matter of milliseconds while a cluster is founded: the peer tries again at once.
             return Err(Status::unavailable("this node does not know its cluster yet"));
