@@ -7,6 +7,7 @@ pub mod adoption;
 mod announce;
 mod batches;
 pub(crate) mod compose;
+mod damage;
 pub mod directory;
 pub mod forward;
 mod held;
@@ -206,7 +207,7 @@ impl Replica {
     /// Looks at the machine and the stored messages in one consistent moment.
     pub fn read<T>(&self, look: impl FnOnce(&StreamMachine, &dyn MessageView) -> T) -> T {
         let machine = self.machine.try_read_for(SHORT_WAIT).unwrap_or_else(|| aside(|| self.machine.read()));
-        look(&machine, &StoredMessages(&self.messages))
+        look(&machine, &damage::MonitoredMessages(self))
     }
 }
 
