@@ -9,7 +9,7 @@ use async_nats::jetstream::consumer::pull;
 use async_nats::jetstream::stream::Config;
 use futures::{StreamExt as _, TryStreamExt as _};
 use levee_tests::checker::{Stored, check};
-use levee_tests::client::{read_replica, replicas_current, take_within};
+use levee_tests::client::{api_ok, leader, read_replica, replicas_current, take_within};
 use levee_tests::cluster::{Cluster, Setup};
 use levee_tests::program::Program;
 use levee_tests::skip;
@@ -249,4 +249,41 @@ async fn a_message_id_is_known_after_a_crash() -> Result<()> {
     let again = send().await?;
     assert_eq!((first.sequence, again.sequence, again.duplicate), (1, 1, true));
     Ok(())
+}
+
+/// `LEVEE_STOP_STREAMS` says how many streams there are.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_kill_is_logged_as_a_warning_and_an_orderly_stop_is_not() -> Result<()> {
+    let mut cluster = Cluster::three().await?;
+    if !cluster.program().is_levee() {
+        skip::not_claimed(
+            "a_kill_is_logged_as_a_warning_and_an_orderly_stop_is_not",
+            "about Levee's own log",
+        );
+        return Ok(());
+    }
+    let count: usize = std::env::var("LEVEE_STOP_STREAMS").map_or(Ok(200), |count| count.parse())?;
+    let client = cluster.client(1).await?;
+    let names: Vec<String> = (0..count).map(|number| format!("S{number}")).collect();
+    for name in &names {
+        let config = serde_json::json!({ "name": name, "num_replicas": 3 });
+        api_ok(&client, &format!("STREAM.CREATE.{name}"), &config).await?;
+    }
+    let logged: Vec<usize> = cluster.nodes().iter().map(|node| node.log().len()).collect();
+
+    cluster.stop(0).await?;
+
+    for peer in &cluster.nodes()[1..] {
+        peer.logs("the stop is noticed", PATIENCE, "'n1' .* is disconnected").await?;
+    }
+    for name in &names {
+        leader(&client, name).await?;
+    }
+    for (node, before) in cluster.nodes().iter().zip(logged) {
+        let log = node.log();
+        let alarm = log[before..].lines().find(|line| line.contains("[ERR]") || line.contains("[WRN]"));
+        assert_eq!(alarm, None, "{}", node.name());
+    }
+    cluster.kill(2)?;
+    cluster.node(1).logs("the kill is noticed", PATIENCE, r"\[WRN\] server 'n3' .* is disconnected").await
 }

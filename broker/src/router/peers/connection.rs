@@ -23,4 +23,11 @@ impl Peers {
         let level = peer.identity.levels().max;
         Some(Connection { incoming: peer.incoming, outgoing: peer.link.connection(), level })
     }
+
+    /// The connection to a peer is about to end because one side stops in order, which is not worth a warning.
+    pub(crate) fn expect_disconnect(&self, node: NodeId) {
+        if let Some(peer) = self.state.lock().peers.get_mut(&node) {
+            peer.expects_disconnect = true;
+        }
+    }
 }

@@ -232,6 +232,8 @@ struct Peer {
     /// The connection that brings its records; 0 is none.
     incoming: u64,
     is_up: bool,
+    /// It or this node is stopping in order, so the end of the connection is no fault.
+    expects_disconnect: bool,
     is_configured: bool,
     subscriptions: usize,
     /// The user and password that it took.
@@ -616,6 +618,7 @@ impl Peers {
             link: Link::new(node),
             incoming: 0,
             is_up: false,
+            expects_disconnect: false,
             is_configured: false,
             subscriptions: 0,
             badge: None,
@@ -661,6 +664,7 @@ impl Peers {
             return;
         }
         peer.is_up = is_up;
+        let is_expected = std::mem::take(&mut peer.expects_disconnect);
         let name = peer.identity.server_name.clone();
         // Sent under the lock, so that events have the order of what happened; who listens wakes up later.
         let event = if is_up { PeerEvent::Up(node) } else { PeerEvent::Down(node) };
@@ -671,7 +675,11 @@ impl Peers {
             // Gossip: all nodes find all nodes from any one route.
             self.introduce(|other| other != node);
         } else {
-            tracing::warn!("server '{name}' ({node}) is disconnected");
+            if is_expected {
+                tracing::info!("server '{name}' ({node}) is disconnected by an orderly stop");
+            } else {
+                tracing::warn!("server '{name}' ({node}) is disconnected");
+            }
             // Others dial a node for as long as somebody has it.
             self.introduce(|other| other != node);
             let lost: Vec<Call> = {

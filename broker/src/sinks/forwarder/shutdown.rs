@@ -23,8 +23,10 @@ impl Forwarder {
     /// Called after leadership is handed over.
     pub async fn drain(&self) {
         self.is_stopping.store(true, Ordering::SeqCst);
-        let peers = self.peers.peers().into_iter().map(|peer| peer.node);
+        let peers: Vec<NodeId> = self.peers.peers().into_iter().map(|peer| peer.node).collect();
+        peers.iter().for_each(|node| self.peers.expect_disconnect(*node));
         let calls = peers
+            .into_iter()
             .filter(|node| self.peers.supports(*node, FeatureLevel::V2))
             .map(|node| self.peers.call(node, Call::Stopping, Bytes::new(), DRAIN_TIMEOUT));
         join(join_all(calls), self.wait_until_all(Pending::is_empty)).await;
@@ -32,6 +34,7 @@ impl Forwarder {
 
     /// Answers a peer's [`Call::Stopping`]. From now on publishes for streams that it still leads are held.
     pub(super) async fn peer_stops(self: Arc<Self>, node: NodeId) -> Bytes {
+        self.peers.expect_disconnect(node);
         if let Some(connection) = self.peers.connection(node) {
             self.stopping_peers.rcu(|known| {
                 let is_open = |(node, known): &(NodeId, _)| self.peers.connection(*node) == Some(*known);
