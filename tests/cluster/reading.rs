@@ -1,15 +1,19 @@
-//! Direct gets: while their stream goes from leader to leader, and of more than a client may have waiting.
+//! Gets: while their stream goes from leader to leader, from a deposed leader, and of more than a client may have waiting.
 
 use std::cell::Cell;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use async_nats::jetstream;
+use async_nats::{RequestErrorKind, jetstream};
+use futures::StreamExt as _;
 use futures::future::{try_join, try_join_all};
-use levee_tests::client::{api_ok, lead};
+use levee_tests::client::{api_ok, lead, replicas_current};
 use levee_tests::cluster::{Cluster, Setup};
 use levee_tests::raw::Raw;
-use levee_tests::wait::PATIENCE;
+use levee_tests::skip;
+use levee_tests::wait::{PATIENCE, wait_until};
 use serde_json::json;
+use tokio::time::timeout;
 
 const GET: &str = "$JS.API.DIRECT.GET.KEYS.key.a";
 
@@ -45,6 +49,118 @@ async fn direct_gets_are_answered_while_the_leader_changes() -> Result<()> {
     };
 
     try_join(changes, try_join_all(readers)).await?;
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_leader_that_was_paused_and_deposed_serves_no_stale_read() -> Result<()> {
+    let cluster = Cluster::three().await?;
+    if !cluster.program().is_levee() {
+        skip::not_claimed("linearizable gets", "nats-server lets any replica answer");
+        return Ok(());
+    }
+    let client = cluster.client(1).await?;
+    let stream = json!({ "name": "KEYS", "subjects": ["key.*"], "num_replicas": 3, "allow_direct": true });
+    api_ok(&client, "STREAM.CREATE.KEYS", &stream).await?;
+    let js = jetstream::new(client.clone());
+    js.publish("key.a", "old".into()).await?.await?;
+    replicas_current(&client, "KEYS", 3).await?;
+    lead(&client, "KEYS", cluster.node(0).name()).await?;
+    let gets = [
+        (GET, ""),
+        ("$JS.API.DIRECT.GET.KEYS", r#"{"multi_last":["key.*"]}"#),
+        ("$JS.API.DIRECT.GET.KEYS", r#"{"seq":2,"next_by_subj":"key.a","batch":1}"#),
+        ("$JS.API.STREAM.MSG.GET.KEYS", r#"{"last_by_subj":"key.a"}"#),
+    ];
+    // A connection for each, so that all requests are there when the node resumes.
+    let mut readers = Vec::new();
+    for number in 0..gets.len() {
+        let mut raw = Raw::connect(cluster.node(0).address()).await?;
+        raw.hello(&json!({})).await?;
+        raw.send(format!("SUB reader.{number} 1\r\n").as_bytes()).await?;
+        raw.until_pong().await?;
+        readers.push(raw);
+    }
+
+    cluster.pause(0)?;
+    wait_until("another leader stores a new value", PATIENCE, async || {
+        let publish = async { anyhow::Ok(js.publish("key.a", "new".into()).await?.await?) };
+        Ok(Some(timeout(Duration::from_millis(500), publish).await??))
+    })
+    .await?;
+    for (number, (raw, (subject, request))) in readers.iter_mut().zip(gets).enumerate() {
+        raw.publish(subject, &format!("reader.{number}"), "", request).await?;
+    }
+    cluster.resume(0)?;
+
+    for (raw, (subject, request)) in readers.iter_mut().zip(gets) {
+        let answer = raw.next_message(PATIENCE).await?;
+        let is_new = answer.payload == "new" || answer.payload.contains(r#""data":"bmV3""#);
+        // A busy machine may take longer to find the new leader than a request waits.
+        let is_retryable = answer.status() == "503" || answer.payload.contains(r#""code":503"#);
+        ensure!(is_new || is_retryable, "{subject} {request}: {answer:?}");
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_leader_reads_with_either_follower_and_refuses_without_a_quorum() -> Result<()> {
+    let cluster = Cluster::three().await?;
+    if !cluster.program().is_levee() {
+        skip::not_claimed("linearizable gets", "nats-server lets any replica answer");
+        return Ok(());
+    }
+    let client = cluster.client(0).await?;
+    let stream = json!({ "name": "KEYS", "subjects": ["key.*"], "num_replicas": 3, "allow_direct": true });
+    api_ok(&client, "STREAM.CREATE.KEYS", &stream).await?;
+    jetstream::new(client.clone()).publish("key.a", "value".into()).await?.await?;
+    replicas_current(&client, "KEYS", 3).await?;
+    lead(&client, "KEYS", cluster.node(0).name()).await?;
+
+    for follower in [1, 2] {
+        cluster.pause(follower)?;
+        for _ in 0..3 {
+            assert_eq!(client.request(GET, "".into()).await?.payload, "value");
+        }
+        cluster.resume(follower)?;
+    }
+
+    cluster.pause(1)?;
+    cluster.pause(2)?;
+    let answer = client.request(GET, "".into()).await;
+    ensure!(answer.as_ref().is_err_and(|error| error.kind() == RequestErrorKind::NoResponders), "{answer:?}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn pipelined_gets_are_all_answered_in_order() -> Result<()> {
+    // Enough for the leader to apply backpressure.
+    const GETS: u64 = 5000;
+    let cluster = Cluster::three().await?;
+    let client = cluster.client(0).await?;
+    let stream = json!({ "name": "KEYS", "subjects": ["key.*"], "num_replicas": 3, "allow_direct": true });
+    api_ok(&client, "STREAM.CREATE.KEYS", &stream).await?;
+    let js = jetstream::new(client.clone());
+    for value in 0..7 {
+        js.publish("key.a", value.to_string().into()).await?.await?;
+    }
+    replicas_current(&client, "KEYS", 3).await?;
+    lead(&client, "KEYS", cluster.node(0).name()).await?;
+    if !cluster.program().is_levee() {
+        skip::not_claimed("gets in order", "nats-server spreads them over the replicas");
+        return Ok(());
+    }
+
+    let mut answers = client.subscribe("reader").await?;
+    for number in 0..GETS {
+        let request = json!({ "seq": number % 7 + 1 }).to_string();
+        client.publish_with_reply("$JS.API.DIRECT.GET.KEYS", "reader", request.into()).await?;
+    }
+
+    for number in 0..GETS {
+        let answer = timeout(PATIENCE, answers.next()).await?.context("the subscription ended")?;
+        assert_eq!(answer.payload, (number % 7).to_string(), "get {number}");
+    }
     Ok(())
 }
 

@@ -248,6 +248,11 @@ fn the_oracle_notices_a_read_that_is_behind() {
     must_notice(Breakage::ReadWithoutBarrier, &["a read returned before"]);
 }
 
+#[test]
+fn the_oracle_notices_a_get_that_a_deposed_leader_answers() {
+    must_notice_in(4, Breakage::LeaderReadsAlone, &["a direct get returned"]);
+}
+
 /// Of a few seeds at least one must fail, and every one that fails must say one of `words`.
 fn must_notice(breakage: Breakage, words: &[&str]) {
     must_notice_in(8, breakage, words);

@@ -32,6 +32,8 @@ pub(crate) enum Breakage {
     DiskForgetsBlocks,
     /// Readers do not ask who leads before they look.
     ReadWithoutBarrier,
+    /// The leader of the served stream answers gets without a quorum round.
+    LeaderReadsAlone,
     /// Leaders confirm acks and do nothing else about them.
     AcksAreForgotten,
     /// Leaders do not send some of what they mark as delivered.
@@ -68,13 +70,14 @@ pub(crate) enum Breakage {
 
 impl Breakage {
     /// All of them.
-    pub(crate) const ALL: [Self; 22] = [
+    pub(crate) const ALL: [Self; 23] = [
         Self::None,
         Self::AckBeforeSync,
         Self::RetryWithoutId,
         Self::OneReplicaDiffers,
         Self::DiskForgetsBlocks,
         Self::ReadWithoutBarrier,
+        Self::LeaderReadsAlone,
         Self::AcksAreForgotten,
         Self::DeliveriesAreSkipped,
         Self::LettersAreLost,
@@ -102,6 +105,7 @@ impl Breakage {
             Self::OneReplicaDiffers => "one-replica-differs",
             Self::DiskForgetsBlocks => "disk-forgets-blocks",
             Self::ReadWithoutBarrier => "read-without-barrier",
+            Self::LeaderReadsAlone => "leader-reads-alone",
             Self::AcksAreForgotten => "acks-are-forgotten",
             Self::DeliveriesAreSkipped => "deliveries-are-skipped",
             Self::LettersAreLost => "letters-are-lost",
@@ -178,7 +182,7 @@ impl Plan {
         let mut chance = Chance::new(seed, "plan");
         // Snapshots and disks that hold writes back exclude each other: an import waits for its writes on the one
         // thread that could also let the disk go on.
-        let snapshots = chance.percent(50);
+        let snapshots = chance.percent(50) || breakage == Breakage::LeaderReadsAlone;
         let kinds = if snapshots { FaultKind::with_snapshots() } else { FaultKind::with_slow_disks() };
         // Few kinds often, or many: a run of nothing but power cuts finds other things than one of everything.
         let mut faults: Vec<FaultKind> = (0..chance.between(2, 20)).map(|_| chance.pick(&kinds)).collect();
@@ -189,6 +193,9 @@ impl Plan {
         }
         if breakage == Breakage::AckBeforeSync {
             faults.extend([FaultKind::PowerCutOfAll; 20]);
+        }
+        if breakage == Breakage::LeaderReadsAlone {
+            faults.extend([FaultKind::Isolate; 20]);
         }
         let quick = chance.percent(50);
         let millis = Duration::from_millis;
@@ -265,6 +272,7 @@ impl Plan {
         }
         // The product works on other threads, too, and waits on this one for some writes.
         self.serves = chance.percent(70) && !self.repeats_exactly && self.breakage == Breakage::None;
+        self.serves |= self.breakage == Breakage::LeaderReadsAlone;
         self
     }
 
@@ -420,6 +428,7 @@ pub(crate) fn served() -> StreamConfig {
         subjects: vec!["served.>".to_owned()],
         num_replicas: 3,
         duplicate_window: WINDOW_BEYOND_RETRIES,
+        allow_direct: true,
         ..unlimited()
     }
 }

@@ -73,6 +73,7 @@ async fn stages(world: &Arc<World>) -> Result<String, String> {
     if world.plan.serves {
         for number in 0..2 {
             working.spawn(served::publisher(Arc::clone(world), number));
+            working.spawn(served::reader(Arc::clone(world), number));
         }
     }
     working.spawn(clients::operator(Arc::clone(world)));

@@ -1,27 +1,29 @@
 //! The stream that the product serves whole, from a publish at the router to the answer: what its publishers are told must
-//! be so.
+//! be so, and its direct gets must be linearizable.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
+use levee_broker::api;
 use levee_broker::jetstream::JetStream;
-use levee_broker::router::MessageRef;
 use levee_broker::router::inbox::Inbox;
+use levee_broker::router::{Inbound, MessageRef};
 use levee_broker_core::meta::MetaReply;
 use levee_broker_core::stream::{MessageView, StreamMachine};
 use levee_protocol::api::AccountLimits;
 use levee_protocol::command::{MetaCommand, StreamCommand};
 use levee_protocol::ids::{AccountName, GroupId, NodeId, Seq};
 use levee_protocol::time::Timestamp;
+use levee_protocol::wire::headers::HeaderBlock;
 use levee_raft::Group;
 use parking_lot::Mutex;
 use serde_json::Value;
 
 use crate::chance::Chance;
 use crate::oracle::rows;
-use crate::plan;
+use crate::plan::{self, Breakage};
 use crate::world::{Process, World};
 
 /// What meta gives to the first stream. The simulation's own streams begin at 20: meta must not come that far, or the
@@ -30,6 +32,9 @@ const STREAM: GroupId = GroupId::FIRST_STREAM;
 
 /// How long to wait for an answer of the meta group.
 const META_PATIENCE: Duration = Duration::from_secs(5);
+
+/// How long a reader waits before it sends its next get. Short, so that it meets a deposed leader several times.
+const GET_PATIENCE: Duration = Duration::from_millis(300);
 
 /// Where publishers were told that their messages are, by their words.
 #[derive(Default)]
@@ -153,6 +158,59 @@ async fn publish(world: &World, chance: &mut Chance, word: &str) -> Answer {
         Some(seq) => Answer::Stored { seq: Seq(seq), is_duplicate: ack["duplicate"] == true },
         None => Answer::NotStored,
     }
+}
+
+/// Gets the last message from any node that believes it leads. The result must include every message that was acknowledged
+/// before the get was sent.
+pub(crate) async fn reader(world: Arc<World>, number: u64) {
+    let mut chance = Chance::new(world.seed, &format!("reader of what is served {number}"));
+    while !world.is_closing() {
+        tokio::time::sleep(chance.millis(5, 150)).await;
+        let acknowledged = world.acks.0.lock().values().max().copied().unwrap_or(Seq::NONE);
+        if let Some((node, last)) = get_last(&world, &mut chance).await
+            && last < acknowledged
+        {
+            world.oracle.violated(format!(
+                "{node}: a direct get returned {last} as the last message after {acknowledged} was acknowledged"
+            ));
+        }
+    }
+}
+
+/// The node that was asked and the sequence that it returned. `None` if the get was refused or not answered in time.
+async fn get_last(world: &World, chance: &mut Chance) -> Option<(NodeId, Seq)> {
+    let leads = |process: &Process| process.jetstream().is_some_and(|node| node.led(STREAM).is_some());
+    // The process is not kept while the get waits; see `publish`.
+    let (node, mut inbox) = {
+        let (host, process) = world.target_where(leads, chance)?;
+        let jetstream = process.jetstream()?;
+        if world.plan.breakage == Breakage::LeaderReadsAlone {
+            return Some((host.id, jetstream.led(STREAM)?.replica.read(|machine, _| machine.last_seq())));
+        }
+        let (account, reply) = (AccountName::global(), format!("_INBOX.get.{}", chance.draw()));
+        let inbox = Inbox::subscribe(jetstream.router(), &account, reply.as_bytes(), 1 << 20);
+        let get = MessageRef {
+            subject: b"$JS.API.DIRECT.GET.SERVED",
+            reply: reply.as_bytes(),
+            header: b"",
+            payload: br#"{"last_by_subj":"served.>"}"#,
+        };
+        api::stream_requests(jetstream, &account, &Inbound::one(get), None);
+        (host.id, inbox)
+    };
+    let answer = async {
+        loop {
+            match inbox.next() {
+                Some(answer) => return answer,
+                None => inbox.arrival().await,
+            }
+        }
+    };
+    let answer = tokio::time::timeout(GET_PATIENCE, answer).await.ok()?;
+    if answer.header.starts_with(b"NATS/1.0 404") {
+        return Some((node, Seq::NONE));
+    }
+    Some((node, Seq(HeaderBlock(&answer.header).get_str("Nats-Sequence")?.parse().ok()?)))
 }
 
 /// Has a leader apply something: what is committed is known everywhere only when something follows it.

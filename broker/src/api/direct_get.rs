@@ -1,7 +1,7 @@
 //! `$JS.API.DIRECT.GET.*`: raw messages with their origin in headers, for streams that allow it.
 //!
-//! Answered by the stream's leader, so that a client reads what it has written; nats-server lets any replica
-//! answer. Mirrors that may answer for it do so only when nobody can lead it, or when it is gone.
+//! Answered by the stream's leader once a quorum has confirmed it ([`read_queue`]), so gets are linearizable; nats-server lets
+//! any replica answer. Mirrors that may answer for a stream do so only when it has no quorum, or is deleted.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use levee_broker_core::consumer::Survey;
 use levee_broker_core::meta::MetaMachine;
 use levee_broker_core::stream::{MessageView, ReadFailed, StreamMachine};
 use levee_protocol::api::message::{DirectGet, DirectStatus, UpTo};
-use levee_protocol::api::{GetRequest, MessageSelector, Request};
+use levee_protocol::api::{GetRequest, MessageSelector};
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::ids::{AccountName, GroupId, Seq, StreamName};
 use levee_protocol::record::Record;
@@ -19,12 +19,14 @@ use levee_protocol::time::Nanos;
 use levee_protocol::wire::headers::HeaderBuilder;
 use tokio::sync::Semaphore;
 
+use crate::api::read_queue::{self, Full, Load};
+use crate::api::{no_responders, parse};
 use crate::jetstream::JetStream;
 use crate::router::{Inbound, InboundItem, MessageRef, RouteBatch};
 use crate::runtime::tasks;
 use crate::stream::members::has_majority;
 use crate::stream::reads::{LookupFailed, filters, find};
-use crate::stream::{Replica, aside};
+use crate::stream::{Led, Replica, aside};
 
 /// The most subjects a multi-last request may match.
 const MULTI_LAST_MAX: usize = 1024;
@@ -89,30 +91,47 @@ pub(super) fn known_mirrors<'a>(
     machine.mirrors_of(account, origin).filter(|mirror| !mirror.restoring)
 }
 
-pub(super) fn take(
+/// Takes a get on the node that leads its stream. The answer follows at once, or after the next quorum round.
+pub(super) fn take(jetstream: &Arc<JetStream>, led: &Led, batch: &Inbound, item: &InboundItem) -> Load {
+    let (subject, reply, payload) = (batch.subject(item), batch.reply(item), batch.payload(item));
+    if reply.is_empty() {
+        return Load::Low;
+    }
+    if read_queue::may_bypass(led) {
+        serve(jetstream, &led.replica, &mut jetstream.router().batch(), batch, item);
+        return Load::Low;
+    }
+    // Copied, because the chunk that it arrived in may be much larger.
+    let get = Inbound::one(MessageRef { subject, reply, payload, ..MessageRef::default() });
+    read_queue::push_get(jetstream, led, get).unwrap_or_else(|Full| {
+        no_responders(jetstream, &led.replica.assignment().account, reply, subject);
+        Load::High
+    })
+}
+
+/// Answers a get from this replica's state. The caller has passed the read barrier.
+pub(super) fn serve(
     jetstream: &Arc<JetStream>,
-    account: &AccountName,
     replica: &Arc<Replica>,
-    request: &Request<'_>,
+    route: &mut RouteBatch,
     batch: &Inbound,
     item: &InboundItem,
 ) {
+    let Some(request) = parse(jetstream, batch.subject(item)) else { return };
     let to = batch.reply(item);
-    if to.is_empty() {
-        return;
-    }
     let wanted = GetRequest::parse(batch.payload(item), request.rest);
     if wanted.as_ref().is_ok_and(may_take_long)
         && let Ok(turn) = LOOKING_BACK.try_acquire()
     {
-        let (jetstream, account, replica) = (Arc::clone(jetstream), account.clone(), Arc::clone(replica));
-        let to = to.to_vec();
+        let (jetstream, replica, to) = (Arc::clone(jetstream), Arc::clone(replica), to.to_vec());
+        // Responses to earlier gets are not to be overtaken.
+        route.flush();
         tasks::spawn_blocking("answer a long direct get", move || {
-            answer(&jetstream, &account, &replica, wanted, &to);
+            answer(&jetstream, &replica, &mut jetstream.router().batch(), wanted, &to);
             drop(turn);
         });
     } else {
-        answer(jetstream, account, replica, wanted, to);
+        answer(jetstream, replica, route, wanted, to);
     }
 }
 
@@ -124,16 +143,16 @@ fn may_take_long(wanted: &GetRequest) -> bool {
 
 fn answer(
     jetstream: &JetStream,
-    account: &AccountName,
     replica: &Replica,
+    route: &mut RouteBatch,
     wanted: Result<GetRequest, DirectStatus>,
     to: &[u8],
 ) {
     let assignment = replica.assignment();
-    let stream = &assignment.config.name;
+    let (account, stream) = (&assignment.account, &assignment.config.name);
     // Something else may wait for the client, too.
     let sent_bytes_max = SENT_BYTES_MAX.min(jetstream.limits().pending_bytes_max() / 2);
-    let mut answer = Answer { route: jetstream.router().batch(), account, to, stream, sent_bytes_max };
+    let mut answer = Answer { route, account, to, stream, sent_bytes_max };
     let outcome = wanted.map_err(Refused::Status).and_then(|wanted| {
         let resolved = wanted.resolve()?;
         answer.send(replica, &resolved, wanted.no_hdr)
@@ -182,7 +201,7 @@ impl From<LookupFailed> for Refused {
 }
 
 struct Answer<'a> {
-    route: RouteBatch,
+    route: &'a mut RouteBatch,
     account: &'a AccountName,
     to: &'a [u8],
     stream: &'a str,

@@ -9,12 +9,16 @@ use levee_protocol::ids::Seq;
 
 use crate::api::context::{Answer, Context, removal_failed};
 use crate::api::direct_get::look_up;
+use crate::api::read_queue;
 use crate::stream::reads::LookupFailed;
 
-pub(super) fn get(cx: &Context<'_>) -> Answer {
+pub(super) async fn get(cx: &Context<'_>) -> Answer {
     let request: GetRequest = envelope::parse_request(cx.body, Strictness::Strict)?;
     let selector = request.selector()?;
     let led = cx.led()?;
+    if !read_queue::barrier(cx.jetstream, &led).await {
+        return Err(ApiError::not_available());
+    }
     let record = look_up(&led.replica, &selector)
         .map_err(|error| match error {
             // No subject is like that.

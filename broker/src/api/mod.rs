@@ -22,6 +22,7 @@ mod direct_get;
 mod message;
 mod moves;
 mod peers;
+mod read_queue;
 mod step_down;
 mod stream_create;
 mod stream_delete;
@@ -50,15 +51,17 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 pub use calls::Calls;
+pub(crate) use read_queue::ReadQueue;
 
 use crate::advisory;
 use crate::api::context::{Answer, Context, not_again};
+use crate::api::read_queue::Load;
 use crate::jetstream::JetStream;
 use crate::router::peers::CallError;
 use crate::router::peers::kinds::{Call, Forward};
 use crate::router::{self, Inbound, InboundItem, MessageRef};
 use crate::runtime::{clock, tasks};
-use crate::stream::{Led, forward, unanswered};
+use crate::stream::{Leader, forward, unanswered};
 
 /// How long a call waits for a leader before it says that there is none. Clients wait five seconds.
 const LEADER_PATIENCE: Duration = Duration::from_secs(4);
@@ -141,10 +144,16 @@ pub fn accept(
     if dropped > 0 {
         advisory::api_limit_reached(jetstream, dropped);
     }
-    let take = |item| stream_request(jetstream, &from.account, &messages, item, None);
-    let passed_on: BTreeSet<NodeId> = messages.items.iter().filter_map(take).collect();
+    let (mut passed_on, mut congested) = (BTreeSet::new(), None);
+    for item in &messages.items {
+        match stream_request(jetstream, &from.account, &messages, item, None) {
+            Routed::Done => {}
+            Routed::PassedOn(node) => drop(passed_on.insert(node)),
+            Routed::Congested(leader) => congested = Some(leader),
+        }
+    }
     let relieved = if has_calls { calls.relieved() } else { None };
-    relieved.or_else(|| jetstream.peers().relieved(passed_on))
+    relieved.or_else(|| congested.map(read_queue::relieved)).or_else(|| jetstream.peers().relieved(passed_on))
 }
 
 /// Tells of a call, unless it has read a single message: those are as many as messages.
@@ -436,7 +445,7 @@ async fn call(
 pub async fn answer_peer(jetstream: Arc<JetStream>, frame: Bytes) -> Bytes {
     let Some((hops, account, client, subject, body)) = decode_call(frame) else { return Bytes::new() };
     if parse(&jetstream, &subject).is_some_and(|request| request.endpoint == Endpoint::DirectGet) {
-        return waiting_get::take_from_peer(&jetstream, body);
+        return waiting_get::take_from_peer(&jetstream, body).await;
     }
     let caller = Caller { account: &account, client: &client };
     match try_once(&jetstream, caller, &subject, &body, hops, None).await {
@@ -474,7 +483,7 @@ async fn handle(cx: &Context<'_>) -> Answer {
         Endpoint::StreamPurge => stream_purge::handle(cx).await,
         Endpoint::StreamSnapshot => stream_snapshot::handle(cx),
         Endpoint::StreamRestore => stream_restore::handle(cx).await,
-        Endpoint::MessageGet => message::get(cx),
+        Endpoint::MessageGet => message::get(cx).await,
         Endpoint::MessageDelete => message::delete(cx).await,
         Endpoint::StreamStepDown => step_down::stream(cx).await,
         Endpoint::ConsumerStepDown => step_down::consumer(cx).await,
@@ -521,22 +530,30 @@ pub fn stream_requests(
     }
 }
 
-/// One of them. Returns the node that it was passed on to, if it was.
+/// Where a pull request or a direct get went, as far as backpressure on its client is concerned.
+enum Routed {
+    Done,
+    PassedOn(NodeId),
+    /// Into a read queue that is long.
+    Congested(Arc<Leader>),
+}
+
+/// One of them.
 fn stream_request(
     jetstream: &Arc<JetStream>,
     account: &AccountName,
     batch: &Inbound,
     item: &InboundItem,
     asked: Option<GroupId>,
-) -> Option<NodeId> {
+) -> Routed {
     let is_from_client = asked.is_none();
-    let request = parse(jetstream, batch.subject(item))?;
+    let Some(request) = parse(jetstream, batch.subject(item)) else { return Routed::Done };
     if required_level(batch.header(item)).is_err() {
         let to = batch.reply(item);
         let header = b"NATS/1.0 412 Required Api Level\r\n\r\n";
         let message = MessageRef { subject: to, header, ..MessageRef::default() };
         jetstream.router().batch().send(account, to, message);
-        return None;
+        return Routed::Done;
     }
     let found = match (request.endpoint, asked) {
         // A mirror that is led here may lack what the client has just written.
@@ -546,30 +563,30 @@ fn stream_request(
     };
     let Some(group) = found else {
         no_responders(jetstream, account, batch.reply(item), batch.subject(item));
-        return None;
+        return Routed::Done;
     };
     let is_pull = request.endpoint == Endpoint::ConsumerNext;
     if is_pull && is_from_client {
         jetstream.pulls().remember(account, group, batch.reply(item));
     }
     let take = || take_here(jetstream, account, group, &request, batch, item);
-    if take() {
-        return None;
+    if let Some(routed) = take() {
+        return routed;
     }
     if is_from_client && let Some(leader) = pass_on(jetstream, account, group, batch, item) {
-        return Some(leader);
+        return Routed::PassedOn(leader);
     }
     if is_pull {
         // Whoever leads next has its client ask again. This node may have begun to meanwhile.
         jetstream.pulls().remember(account, group, batch.reply(item));
         take();
     } else {
-        waiting_get::wait(jetstream, account, batch, item);
+        waiting_get::wait(jetstream, account, batch, item, clock::monotonic());
     }
-    None
+    Routed::Done
 }
 
-/// Answers a pull request or a direct get if this node leads its stream.
+/// Takes a pull request or a direct get if this node leads its stream.
 fn take_here(
     jetstream: &Arc<JetStream>,
     account: &AccountName,
@@ -577,14 +594,14 @@ fn take_here(
     request: &Request<'_>,
     batch: &Inbound,
     item: &InboundItem,
-) -> bool {
-    let Some(Led { replica, leader }) = jetstream.led(group) else { return false };
+) -> Option<Routed> {
+    let led = jetstream.led(group)?;
     if request.endpoint == Endpoint::ConsumerNext {
-        consumer_next::take(jetstream, account, &leader, request, batch, item);
-    } else {
-        direct_get::take(jetstream, account, &replica, request, batch, item);
+        consumer_next::take(jetstream, account, &led.leader, request, batch, item);
+    } else if direct_get::take(jetstream, &led, batch, item) == Load::High {
+        return Some(Routed::Congested(led.leader));
     }
-    true
+    Some(Routed::Done)
 }
 
 /// Sends a pull request or a direct get to the node that leads its stream. `None` if there is none that can be reached.

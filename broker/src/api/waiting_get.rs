@@ -1,5 +1,5 @@
-//! Direct gets that nobody could take when they came: their stream has no leader now, or the node where they came in
-//! believed in the one before.
+//! Direct gets that nobody could take when they came: their stream has no leader now, the node where they came in
+//! believed in the one before, or no quorum confirmed the leader that had queued them.
 //!
 //! Clients give a refused get to the application as an error. So it waits as long as a call does, and is refused after
 //! that. It has been forwarded once at most, and is not forwarded any more: the node where it waits calls the leader, and
@@ -9,15 +9,16 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use levee_protocol::api::advisory::ClientInfo;
-use levee_protocol::ids::AccountName;
+use levee_protocol::ids::{AccountName, GroupId};
 use tokio::sync::Semaphore;
+use tokio::time::Instant;
 
 use crate::api::{
-    Caller, LEADER_LOOK_INTERVAL, LEADER_PATIENCE, call, direct_get, no_responders, parse, take_here,
+    Caller, LEADER_LOOK_INTERVAL, LEADER_PATIENCE, call, direct_get, no_responders, parse, read_queue,
 };
 use crate::jetstream::JetStream;
 use crate::router::{Inbound, InboundItem, MessageRef};
-use crate::runtime::{clock, tasks};
+use crate::runtime::tasks;
 use crate::stream::forward;
 
 /// Gets that wait. What comes beyond is refused at once.
@@ -25,8 +26,14 @@ static PLACES: Semaphore = Semaphore::const_new(2048);
 /// Those that are on their way to a leader: a node takes a bounded number of calls from another.
 static TURNS: Semaphore = Semaphore::const_new(128);
 
-/// Has a get answered as soon as somebody can.
-pub(super) fn wait(jetstream: &Arc<JetStream>, account: &AccountName, batch: &Inbound, item: &InboundItem) {
+/// Has a get answered as soon as a leader can. It arrived at `since`.
+pub(super) fn wait(
+    jetstream: &Arc<JetStream>,
+    account: &AccountName,
+    batch: &Inbound,
+    item: &InboundItem,
+    since: Instant,
+) {
     let (subject, reply, payload) = (batch.subject(item), batch.reply(item), batch.payload(item));
     if reply.is_empty() {
         return;
@@ -37,7 +44,7 @@ pub(super) fn wait(jetstream: &Arc<JetStream>, account: &AccountName, batch: &In
     let get = Inbound::one(MessageRef { subject, reply, payload, ..MessageRef::default() });
     let (jetstream, account) = (Arc::clone(jetstream), account.clone());
     tasks::spawn("direct get that waits for a leader", async move {
-        if !until_taken(|| bring(&jetstream, &account, &get)).await {
+        if !until_taken(since, || bring(&jetstream, &account, &get)).await {
             let item = &get.items[0];
             no_responders(&jetstream, &account, get.reply(item), get.subject(item));
         }
@@ -46,8 +53,7 @@ pub(super) fn wait(jetstream: &Arc<JetStream>, account: &AccountName, batch: &In
 }
 
 /// Tries again and again. False if nobody took it for as long as a client waits.
-async fn until_taken<F: Future<Output = bool>>(attempt: impl Fn() -> F) -> bool {
-    let begun = clock::monotonic();
+async fn until_taken<F: Future<Output = bool>>(begun: Instant, attempt: impl Fn() -> F) -> bool {
     while !attempt().await {
         if begun.elapsed() >= LEADER_PATIENCE {
             return false;
@@ -62,10 +68,11 @@ async fn bring(jetstream: &Arc<JetStream>, account: &AccountName, get: &Inbound)
     let item = &get.items[0];
     let Some(request) = parse(jetstream, get.subject(item)) else { return false };
     let Some(group) = direct_get::read_from(jetstream, account, request.stream) else { return false };
-    if take_here(jetstream, account, group, &request, get, item) {
+    if serve_here(jetstream, group, get).await {
         return true;
     }
-    let Some(leader) = jetstream.directory().leader(group) else { return false };
+    let leader = jetstream.directory().leader(group).filter(|leader| *leader != jetstream.node());
+    let Some(leader) = leader else { return false };
     let _turn = TURNS.acquire().await;
     let caller = Caller { account, client: &ClientInfo::default() };
     let frame = forward::encode(account, group, get);
@@ -73,15 +80,23 @@ async fn bring(jetstream: &Arc<JetStream>, account: &AccountName, get: &Inbound)
     answer.is_ok_and(|taken| !taken.is_empty())
 }
 
+/// Answers a get if this node leads the group and a quorum confirms that.
+async fn serve_here(jetstream: &Arc<JetStream>, group: GroupId, get: &Inbound) -> bool {
+    let Some(led) = jetstream.led(group) else { return false };
+    let is_confirmed = read_queue::barrier(jetstream, &led).await;
+    if is_confirmed {
+        direct_get::serve(jetstream, &led.replica, &mut jetstream.router().batch(), get, &get.items[0]);
+    }
+    is_confirmed
+}
+
 /// Takes a get that waits at a peer. The answer is empty if it can't be taken now.
-pub(super) fn take_from_peer(jetstream: &Arc<JetStream>, frame: Bytes) -> Bytes {
+pub(super) async fn take_from_peer(jetstream: &Arc<JetStream>, frame: Bytes) -> Bytes {
     let Ok((account, group, get)) = forward::decode(frame) else { return Bytes::new() };
-    let is_taken = get.items.first().is_some_and(|item| {
-        // By way of another node it may be here before the subscription that waits for the answer.
-        jetstream.router().has_interest(&account, get.reply(item))
-            && parse(jetstream, get.subject(item))
-                .is_some_and(|request| take_here(jetstream, &account, group, &request, &get, item))
-    });
+    // By way of another node it may be here before the subscription that waits for the answer.
+    let has_reader =
+        get.items.first().is_some_and(|item| jetstream.router().has_interest(&account, get.reply(item)));
+    let is_taken = has_reader && serve_here(jetstream, group, &get).await;
     if is_taken { Bytes::from_static(b"taken") } else { Bytes::new() }
 }
 
@@ -91,6 +106,7 @@ mod tests {
     use std::future::ready;
 
     use super::*;
+    use crate::runtime::clock;
 
     #[tokio::test(start_paused = true)]
     async fn a_get_is_tried_until_somebody_takes_it_and_refused_when_its_client_gives_up() {
@@ -101,12 +117,12 @@ mod tests {
             ready(tried.get() == 3)
         };
 
-        assert!(until_taken(third).await);
+        assert!(until_taken(begun, third).await);
         assert_eq!(tried.get(), 3);
         assert!(begun.elapsed() < LEADER_PATIENCE);
 
         let begun = clock::monotonic();
-        assert!(!until_taken(|| ready(false)).await);
+        assert!(!until_taken(begun, || ready(false)).await);
         assert!(begun.elapsed() >= LEADER_PATIENCE);
     }
 }

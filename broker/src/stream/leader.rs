@@ -22,6 +22,7 @@ use tokio::sync::futures::Notified;
 use tokio::sync::{Notify, watch};
 
 use crate::advisory;
+use crate::api::ReadQueue;
 use crate::consumer::alarms::Alarms;
 use crate::consumer::counting;
 use crate::consumer::driver::{Beginning, Built, Driver, Ended, Request, RequestKind};
@@ -59,6 +60,8 @@ pub struct Leader {
     pub ingest: Arc<Ingest>,
     /// Where consumers' deliveries and acks are folded.
     pub progress: Arc<Collector>,
+    /// Gets that wait for a quorum to confirm this leader.
+    pub(crate) reads: ReadQueue,
     drivers: RwLock<BTreeMap<ConsumerName, Arc<Driver>>>,
     /// What came for those that are not built yet.
     early: Mutex<Early>,
@@ -167,6 +170,7 @@ impl Leader {
             jetstream: Arc::downgrade(jetstream),
             ingest: Ingest::new(acks, now.raft_term, replica, jetstream),
             progress: Arc::default(),
+            reads: ReadQueue::default(),
             drivers: RwLock::new(BTreeMap::new()),
             early: Mutex::default(),
             claimed: Mutex::default(),
