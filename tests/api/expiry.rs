@@ -5,6 +5,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result};
 use async_nats::jetstream::kv;
 use futures::StreamExt as _;
+use futures::future::{try_join_all, try_join3};
+use levee_tests::client::api_ok;
+use levee_tests::skip;
 use levee_tests::wait::{PATIENCE, wait_until};
 use serde_json::json;
 use tokio::time::timeout;
@@ -101,5 +104,60 @@ pub(crate) async fn a_key_with_a_time_to_live_expires_and_a_watcher_sees_it(grou
     wait_until("the key is gone", PATIENCE, async || Ok(bucket.get("color").await?.is_none().then_some(())))
         .await?;
     bucket.create("color", "blue".into()).await.context("a key that expired may be created")?;
+    Ok(())
+}
+
+pub(crate) async fn no_read_returns_a_message_after_its_time_to_live(ground: &Ground) -> Result<()> {
+    if !ground.cluster.program().is_levee() {
+        skip::not_claimed("exact expiry", "nats-server removes messages some milliseconds late");
+        return Ok(());
+    }
+    let stream = Bare::new(ground, "EXACT", json!({"allow_msg_ttl": true, "allow_direct": true})).await?;
+    let (client, name) = (&stream.client, &stream.name);
+    let consumer = |consumer: &str| {
+        let config = json!({"durable_name": consumer, "ack_policy": "explicit"});
+        json!({"stream_name": name, "config": config})
+    };
+    api_ok(client, &format!("CONSUMER.CREATE.{name}.early"), &consumer("early")).await?;
+    stream.publish("a", "stays", &[]).await?;
+    stream.publish("a", "leaves", &[("Nats-TTL", "1s")]).await?;
+    stream.publish("b", "leaves", &[("Nats-TTL", "1s")]).await?;
+    // Both were stamped before they were acknowledged, so both have expired after this.
+    tokio::time::sleep(Duration::from_secs(1)).await;
+
+    // All at once: the tick that removes the two is at most 250 ms away.
+    let (direct, a) = (format!("DIRECT.GET.{name}"), format!("{name}.a"));
+    let pull = format!("CONSUMER.MSG.NEXT.{name}.early");
+    let reads = [
+        (&direct, json!({"seq": 2}), vec![]),
+        (&direct, json!({"last_by_subj": a}), vec!["stays"]),
+        (&direct, json!({"last_by_subj": format!("{name}.*")}), vec!["stays"]),
+        (&direct, json!({"seq": 2, "next_by_subj": format!("{name}.*")}), vec![]),
+        (&direct, json!({"seq": 1, "next_by_subj": format!("{name}.*"), "batch": 3}), vec!["stays"]),
+        (&direct, json!({"multi_last": [format!("{name}.*")]}), vec!["stays"]),
+        (&pull, json!({"batch": 3, "no_wait": true}), vec!["stays"]),
+    ];
+    let reads = reads.iter().map(async |(endpoint, request, expected)| {
+        let inbox = client.new_inbox();
+        let mut answers = client.subscribe(inbox.clone()).await?;
+        client.publish_with_reply(format!("$JS.API.{endpoint}"), inbox, request.to_string().into()).await?;
+        let is_batch = request.get("batch").or_else(|| request.get("multi_last")).is_some();
+        let mut found = Vec::new();
+        while is_batch || found.is_empty() {
+            let answer = timeout(PATIENCE, answers.next()).await?.context("the subscription ended")?;
+            if answer.status.is_some() {
+                break;
+            }
+            found.push(text(&answer.payload));
+        }
+        assert_eq!(&found, expected, "{endpoint} {request}");
+        anyhow::Ok(())
+    });
+    let (create, late) = (format!("CONSUMER.CREATE.{name}.late"), consumer("late"));
+    let (_, last, created) =
+        try_join3(try_join_all(reads), stream.last("b"), api_ok(client, &create, &late)).await?;
+
+    assert_eq!(last, None);
+    assert_eq!(created["num_pending"], 1, "a watcher waits for as many messages");
     Ok(())
 }

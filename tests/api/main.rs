@@ -82,6 +82,7 @@ claims! {
         a_message_that_never_expires_outlives_the_age_of_the_stream,
         a_marker_stands_for_a_subject_whose_last_message_expired,
         a_key_with_a_time_to_live_expires_and_a_watcher_sees_it,
+        no_read_returns_a_message_after_its_time_to_live,
     }
     features {
         a_counter_adds_up,

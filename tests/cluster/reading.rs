@@ -189,3 +189,38 @@ async fn a_batch_ends_before_its_client_has_too_much_waiting() -> Result<()> {
     ensure!((1..=32).contains(&messages), "{messages} messages of {MESSAGE_BYTES} bytes");
     Ok(())
 }
+
+#[tokio::test]
+async fn messages_that_expired_while_the_server_was_down_are_not_served_after_the_start() -> Result<()> {
+    const MAX_AGE: Duration = Duration::from_secs(2);
+    let mut cluster = Cluster::one().await?;
+    let client = cluster.client(0).await?;
+    let stream =
+        json!({ "name": "KEYS", "subjects": ["key.*"], "allow_direct": true, "max_age": MAX_AGE.as_nanos() });
+    api_ok(&client, "STREAM.CREATE.KEYS", &stream).await?;
+    let consumer =
+        json!({ "stream_name": "KEYS", "config": { "durable_name": "C", "ack_policy": "explicit" } });
+    api_ok(&client, "CONSUMER.CREATE.KEYS.C", &consumer).await?;
+    jetstream::new(client).publish("key.a", "value".into()).await?.await?;
+    cluster.stop(0).await?;
+    tokio::time::sleep(MAX_AGE).await;
+
+    cluster.start(0)?;
+    let mut raw = loop {
+        // Polls quickly, to read before the first tick.
+        match Raw::connect(cluster.node(0).address()).await {
+            Ok(raw) => break raw,
+            Err(error) if cluster.is_over(0) => return Err(error),
+            Err(_) => tokio::time::sleep(Duration::from_millis(1)).await,
+        }
+    };
+    raw.hello(&json!({})).await?;
+
+    let get = raw.request_json("$JS.API.STREAM.MSG.GET.KEYS", r#"{"last_by_subj":"key.a"}"#).await?;
+    assert_eq!(get["error"]["code"], 404, "{get}");
+    assert_eq!(raw.request(GET, "", "").await?.payload, "");
+    let pull = raw.request("$JS.API.CONSUMER.MSG.NEXT.KEYS.C", "", r#"{"batch":1,"no_wait":true}"#).await?;
+    assert_eq!(pull.payload, "");
+    assert_eq!(raw.request_json("$JS.API.STREAM.INFO.KEYS", "").await?["state"]["messages"], 0);
+    Ok(())
+}

@@ -2,7 +2,8 @@
 //!
 //! | promise | is checked |
 //! |---|---|
-//! | every message is delivered at least once | when the delivered mark moves past one, and at the end |
+//! | every message is delivered at least once, unless it has expired | when the delivered mark moves past one, and at the end |
+//! | none after it has expired | at every sending that does not wait for the log |
 //! | none after its confirmed ack | at every sending by a leader of that term or a later one |
 //! | never more often than `max_deliver` | at every sending: attempts go on from what the log has |
 //! | the marks only rise | at every entry |
@@ -26,14 +27,17 @@ use std::sync::Arc;
 
 use levee_broker_core::consumer::{Delivery, Ledger};
 use levee_broker_core::stream::StreamMachine;
+use levee_protocol::api::duration_text::parse_duration;
 use levee_protocol::api::{AckKind, AckPolicy, ConsumerConfig};
 use levee_protocol::command::progress::{DeathCause, Settlement};
 use levee_protocol::command::{ConsumerProgress, Progress, StreamCommand};
 use levee_protocol::ids::{ConsumerName, Seq};
 use levee_protocol::subject::Filter;
+use levee_protocol::time::{Nanos, Timestamp};
+use levee_protocol::wire::headers::HeaderBlock;
 use parking_lot::Mutex;
 
-use crate::model::Model;
+use crate::model::{Message, Model};
 
 /// How often each dead letter was stored, by consumer, incarnation and sequence.
 pub(crate) type Letters = Arc<Mutex<BTreeMap<(String, u64, u64), u64>>>;
@@ -52,8 +56,33 @@ pub(crate) struct Deliveries {
     working: BTreeMap<u64, Working>,
     letters: Letters,
     copied: Copied,
+    /// As of the latest time that any leader's clock has shown.
+    expiry: Expiry,
     sent: u64,
     repeated: u64,
+}
+
+/// Decides which messages have expired at a time, whether or not a tick has removed them.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Expiry {
+    /// The time.
+    pub(crate) now: Timestamp,
+    /// The stream's; zero is none.
+    pub(crate) max_age: Nanos,
+}
+
+impl Expiry {
+    /// Whether the message has expired.
+    pub(crate) fn covers(self, message: &Message) -> bool {
+        let ttl = HeaderBlock(&message.header).get_str("Nats-TTL").and_then(parse_duration);
+        let max_age = Some(self.max_age).filter(|age| *age > Nanos::ZERO);
+        ttl.into_iter().chain(max_age).any(|span| message.at.plus(span) <= self.now)
+    }
+
+    /// The message, if it lives and has not expired.
+    fn deliverable(self, model: &Model, seq: Seq) -> Option<&Message> {
+        model.live().get(&seq.0).filter(|message| !self.covers(message))
+    }
 }
 
 /// A consumer, and the incarnation that this life of it began with.
@@ -190,6 +219,11 @@ impl Deliveries {
         number
     }
 
+    /// A leader is about to deliver by this time.
+    pub(crate) fn polls(&mut self, expiry: Expiry) {
+        self.expiry = Expiry { now: self.expiry.now.max(expiry.now), ..expiry };
+    }
+
     /// A leader has heard of another configuration.
     pub(crate) fn configured(&mut self, number: u64, config: &ConsumerConfig) {
         let Some(working) = self.working.get_mut(&number) else { return };
@@ -240,7 +274,8 @@ impl Deliveries {
         if book.is_keyed() {
             let subject = &delivery.record.subject;
             let earlier = model.live().range(book.start.0.min(seq.0)..seq.0);
-            let earlier = earlier.filter(|(_, message)| message.subject == *subject);
+            let earlier =
+                earlier.filter(|(_, message)| message.subject == *subject && !self.expiry.covers(message));
             if let Some((open, _)) =
                 earlier.map(|(seq, it)| (Seq(*seq), it)).find(|(seq, _)| !book.log.is_done(*seq))
             {
@@ -350,7 +385,7 @@ impl Deliveries {
             let Some(book) = self.books.get_mut(&(row.name.clone(), row.incarnation)) else { continue };
             let said = self.said.entry(row.name.clone()).or_default();
             let copied = self.copied.lock().get(row.name.as_str()).copied().map_or(Seq::NONE, Seq);
-            book.follows(row, model, said, (&letters, copied))
+            book.follows(row, (model, self.expiry), said, (&letters, copied))
                 .map_err(|what| format!("{}: {what}", row.name))?;
         }
         // One entry may have several rows of a consumer.
@@ -409,7 +444,7 @@ impl Deliveries {
         let Some(ledger) = machine.consumer(name) else {
             return Err(format!("{name} is gone, and nobody deleted it"));
         };
-        book.compare(ledger, model).map_err(|what| format!("{name}: {what}"))
+        book.compare(ledger, model, self.expiry).map_err(|what| format!("{name}: {what}"))
     }
 
     /// Everything is delivered and settled, and every dead letter is there once.
@@ -423,7 +458,9 @@ impl Deliveries {
         for (name, incarnation) in &self.living {
             let Some(book) = self.book(name) else { continue };
             let concerns = model.live().range(book.start.0..);
-            for (seq, message) in concerns.filter(|(_, it)| book.wants(&it.subject)) {
+            for (seq, message) in
+                concerns.filter(|(_, it)| book.wants(&it.subject) && !self.expiry.covers(it))
+            {
                 let seq = Seq(*seq);
                 // A leader that died between mark and sending has used an attempt up (decision 23).
                 let used_up = book.is_keyed() && book.log.is_done(seq) && !book.log.is_settled(seq);
@@ -464,7 +501,7 @@ impl Book {
     fn follows(
         &mut self,
         row: &ConsumerProgress,
-        model: &Model,
+        (model, expiry): (&Model, Expiry),
         said: &Said,
         (letters, copied): (&BTreeMap<(String, u64, u64), u64>, Seq),
     ) -> Result<(), String> {
@@ -512,7 +549,7 @@ impl Book {
                         letters.contains_key(&key) || !model.live().contains_key(&seq.0)
                     }
                     Settlement::Terminated => {
-                        said.terminated.contains(&seq) || !model.live().contains_key(&seq.0)
+                        said.terminated.contains(&seq) || expiry.deliverable(model, seq).is_none()
                     }
                     Settlement::Exhausted => max == log.attempts.get(&seq).copied(),
                 };
@@ -547,7 +584,7 @@ impl Book {
     }
 
     /// Holds the ledger against what the log said so far.
-    fn compare(&mut self, ledger: &Ledger, model: &Model) -> Result<(), String> {
+    fn compare(&mut self, ledger: &Ledger, model: &Model, expiry: Expiry) -> Result<(), String> {
         let marks = ledger.marks();
         let delivered = (marks.delivered().consumer, marks.delivered().stream);
         let floor = (marks.floor().consumer, marks.floor().stream);
@@ -560,7 +597,7 @@ impl Book {
             return Err(format!("the ack floor fell from {floor_before:?} to {floor:?}"));
         }
         let skipped = (before.1.next().0..=delivered.1.0).map(Seq).find(|seq| {
-            let wanted = model.live().get(&seq.0).is_some_and(|message| self.wants(&message.subject));
+            let wanted = expiry.deliverable(model, *seq).is_some_and(|message| self.wants(&message.subject));
             let known = if self.is_keyed() {
                 self.log.attempts.contains_key(seq) || self.log.passed.contains(seq)
             } else {

@@ -21,8 +21,10 @@ use levee_protocol::wire::headers::HeaderBlock;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+use crate::deliveries::Expiry;
 use crate::leading::Leader;
 use crate::letters;
+use crate::model::Message;
 use crate::plan::Breakage;
 use crate::post::Parcel;
 use crate::progress::Confirmation;
@@ -326,10 +328,16 @@ impl Driver {
         }
         let interest = |subject: &[u8]| world.post.listens(subject);
         let paused = self.paused.lock().filter(|until| *until > now);
+        let expiry = Expiry { now, max_age: world.plan.stream.max_age };
+        world.oracle.polls(expiry);
         let turn = stream.replica.read(|machine, view| {
             for _ in 0..STEPS_PER_FLUSH {
                 match dispatch.poll(machine, view, &interest, now)? {
                     Step::Deliver(delivery) => {
+                        if expiry.covers(&Message::of(&delivery.record.borrowed())) {
+                            let (name, seq) = (&self.name, delivery.record.seq);
+                            world.oracle.violated(format!("{name} sends {seq}, which has expired"));
+                        }
                         if let Some(until) = paused {
                             let (name, seq) = (&self.name, delivery.record.seq);
                             world.oracle.violated(format!("{name} sends {seq} and is paused until {until}"));

@@ -16,7 +16,7 @@ use levee_protocol::wire::headers::HeaderBlock;
 use levee_raft::CommittedEntry;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 
-use crate::deliveries::{Copied, Deliveries, Letters};
+use crate::deliveries::{Copied, Deliveries, Expiry, Letters};
 use crate::model::{Expected, Model, Totals, Verdict};
 use crate::streams::Which;
 use crate::trace::Trace;
@@ -158,6 +158,11 @@ impl Oracle {
     /// A leader has heard of another configuration.
     pub(crate) fn configured(&self, number: u64, config: &ConsumerConfig) {
         self.deliveries.lock().configured(number, config);
+    }
+
+    /// A leader is about to deliver by this time.
+    pub(crate) fn polls(&self, expiry: Expiry) {
+        self.deliveries.lock().polls(expiry);
     }
 
     /// A leader sends a message to a client.

@@ -3,7 +3,8 @@
 //! Answered by the stream's leader once a quorum has confirmed it ([`read_queue`]), so gets are linearizable; nats-server lets
 //! any replica answer. Mirrors that may answer for a stream do so only when it has no quorum, or is deleted.
 
-use std::ops::ControlFlow;
+use std::cell::Cell;
+use std::ops::{ControlFlow, RangeInclusive};
 use std::sync::Arc;
 
 use levee_broker_core::consumer::Survey;
@@ -15,7 +16,7 @@ use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::ids::{AccountName, GroupId, Seq, StreamName};
 use levee_protocol::record::Record;
 use levee_protocol::subject::{Filter, Filters, InvalidSubject};
-use levee_protocol::time::Nanos;
+use levee_protocol::time::{Nanos, Timestamp};
 use levee_protocol::wire::headers::HeaderBuilder;
 use tokio::sync::Semaphore;
 
@@ -25,7 +26,7 @@ use crate::jetstream::JetStream;
 use crate::router::{Inbound, InboundItem, MessageRef, RouteBatch};
 use crate::runtime::tasks;
 use crate::stream::members::has_majority;
-use crate::stream::reads::{LookupFailed, filters, find};
+use crate::stream::reads::{Lookup, LookupFailed, filters, find, replace_expired};
 use crate::stream::{Led, Replica, aside};
 
 /// The most subjects a multi-last request may match.
@@ -152,7 +153,8 @@ fn answer(
     let (account, stream) = (&assignment.account, &assignment.config.name);
     // Something else may wait for the client, too.
     let sent_bytes_max = SENT_BYTES_MAX.min(jetstream.limits().pending_bytes_max() / 2);
-    let mut answer = Answer { route, account, to, stream, sent_bytes_max };
+    let now = replica.now(jetstream.clock());
+    let mut answer = Answer { route, account, to, stream, now, sent_bytes_max };
     let outcome = wanted.map_err(Refused::Status).and_then(|wanted| {
         let resolved = wanted.resolve()?;
         answer.send(replica, &resolved, wanted.no_hdr)
@@ -205,6 +207,8 @@ struct Answer<'a> {
     account: &'a AccountName,
     to: &'a [u8],
     stream: &'a str,
+    /// Messages that have expired at this time are not sent.
+    now: Timestamp,
     /// A batch ends when it has sent so much: whoever has more waiting than `max_pending` is disconnected.
     sent_bytes_max: usize,
 }
@@ -213,7 +217,7 @@ impl Answer<'_> {
     fn send(&mut self, replica: &Replica, wanted: &DirectGet<'_>, no_header: bool) -> Result<(), Refused> {
         match wanted {
             DirectGet::One(selector) => {
-                let record = look_up(replica, selector)?.ok_or(DirectStatus::NotFound)?;
+                let record = look_up(replica, selector, self.now)?.ok_or(DirectStatus::NotFound)?;
                 if no_header {
                     self.deliver(&[], &record.payload);
                 } else {
@@ -224,10 +228,9 @@ impl Answer<'_> {
             DirectGet::Batch { from, batch, max_bytes } => {
                 let filters = Filters::from_iter(filters(from)?);
                 let bounds = Bounds::new(*batch, *max_bytes, self.sent_bytes_max);
-                let first = look_up(replica, from)?.ok_or(DirectStatus::NotFound)?.seq;
+                let first = look_up(replica, from, self.now)?.ok_or(DirectStatus::NotFound)?.seq;
                 let (pending, last) = count(replica, &filters, first)?;
-                let next = Some(first);
-                let batch = Batch { filters: &filters, bounds, next, last, messages: 0, bytes: 0 };
+                let batch = Batch::new(&filters, bounds, first..=last, self.now);
                 self.run(replica, batch, pending, no_header)
             }
             DirectGet::MultiLast { filters, from, up_to, batch, max_bytes } => {
@@ -247,7 +250,9 @@ impl Answer<'_> {
     ) -> Result<(), Refused> {
         let mut last = Seq::NONE;
         while batch.next.is_some() {
-            for record in batch.read(replica)? {
+            let records = batch.read(replica)?;
+            pending = pending.saturating_sub(std::mem::take(&mut batch.expired));
+            for record in records {
                 let is_heard = if no_header {
                     // As nats-server: what does not say how many are pending is not counted off.
                     self.deliver(&[], &record.payload)
@@ -266,7 +271,8 @@ impl Answer<'_> {
     }
 
     /// The stream is let go between any two reads, so that it goes on meanwhile. If that removed a message, its subject has a
-    /// newer one, and all are read again at one time: a key that is written must not seem to be gone.
+    /// newer one, and all are read again at one time: a key that is written must not seem to be gone. The same is done when
+    /// a message has expired, because an older one may take its place.
     fn multi_last(
         &mut self,
         replica: &Replica,
@@ -292,14 +298,27 @@ impl Answer<'_> {
             return Err(DirectStatus::NoResults.into());
         }
         seqs.retain(|seq| *seq >= from);
-        let read = |seq| replica.read(|machine, view| find(machine, view, &MessageSelector::Seq(seq)));
+        let (now, needs_second_read) = (self.now, Cell::new(false));
+        let read = |seq| {
+            replica.read(|machine, view| {
+                let record = find(machine, view, &MessageSelector::Seq(seq))?;
+                let is_expired = |record: &Record| machine.is_expired(seq, &record.borrowed(), now);
+                needs_second_read.update(|needs| needs || record.as_ref().map_or(is_now, is_expired));
+                Ok(record)
+            })
+        };
         let mut records = bounds.read(&seqs, read)?;
-        if is_now && records.iter().any(Option::is_none) {
-            (up_to, seqs, records) = replica.read(|machine, view| -> Result<_, Refused> {
-                let mut seqs = machine.last_per_subject(filters);
+        if needs_second_read.get() {
+            records = replica.read(|machine, view| -> Result<_, Refused> {
+                if is_now {
+                    (up_to, seqs) = (machine.last_seq(), machine.last_per_subject(filters));
+                }
+                seqs = replace_expired(machine, view, &seqs, now)?;
+                if seqs.is_empty() {
+                    return Err(DirectStatus::NoResults.into());
+                }
                 seqs.retain(|seq| *seq >= from);
-                let records = bounds.read(&seqs, |seq| find(machine, view, &MessageSelector::Seq(seq)))?;
-                Ok((machine.last_seq(), seqs, records))
+                Ok(bounds.read(&seqs, |seq| find(machine, view, &MessageSelector::Seq(seq)))?)
             })?;
         }
         let mut pending = seqs.len() as u64;
@@ -353,24 +372,16 @@ impl Answer<'_> {
     }
 }
 
-/// Finds a message. While much has to be looked at for it, the stream goes on.
+/// Finds a message that has not expired at `now`. While much has to be looked at for it, the stream goes on.
 pub(super) fn look_up(
     replica: &Replica,
     selector: &MessageSelector<'_>,
+    now: Timestamp,
 ) -> Result<Option<Record>, LookupFailed> {
-    let mut selector = *selector;
-    in_portions(|| {
-        replica.read(|machine, view| {
-            let portion = view.portion(0);
-            let found = find(machine, &portion, &selector);
-            match (portion.goes_on_at(), selector) {
-                (Some(next), MessageSelector::NextFrom(_, filter) | MessageSelector::NextAt(_, filter)) => {
-                    selector = MessageSelector::NextFrom(next, filter);
-                    ControlFlow::Continue(())
-                }
-                _ => ControlFlow::Break(found),
-            }
-        })
+    let mut lookup = Lookup::new(*selector, now);
+    in_portions(|| match replica.read(|machine, view| lookup.step(machine, view)) {
+        Ok(step) => step.map_break(Ok),
+        Err(error) => ControlFlow::Break(Err(error)),
     })
 }
 
@@ -426,9 +437,17 @@ struct Batch<'a> {
     /// Messages and bytes that were read.
     messages: usize,
     bytes: usize,
+    now: Timestamp,
+    /// Messages that were skipped because they had expired at `now`, and that still count as pending.
+    expired: u64,
 }
 
-impl Batch<'_> {
+impl<'a> Batch<'a> {
+    fn new(filters: &'a Filters, bounds: Bounds, seqs: RangeInclusive<Seq>, now: Timestamp) -> Self {
+        let (first, last) = seqs.into_inner();
+        Self { filters, bounds, next: Some(first), last, messages: 0, bytes: 0, now, expired: 0 }
+    }
+
     /// The next messages. None are left if there are none.
     fn read(&mut self, replica: &Replica) -> Result<Vec<Record>, ReadFailed> {
         in_portions(|| match replica.read(|machine, view| self.look(machine, view)) {
@@ -440,8 +459,8 @@ impl Batch<'_> {
     /// Those that can be read without holding the stream up.
     fn look(&mut self, machine: &StreamMachine, view: &dyn MessageView) -> Result<Vec<Record>, ReadFailed> {
         let (portion, bytes_max) = (view.portion(0), self.bytes + READ_BYTES_MAX);
-        let mut records = Vec::new();
-        while records.len() < READ_MAX
+        let (mut records, mut skipped) = (Vec::new(), 0);
+        while records.len() + skipped < READ_MAX
             && self.bytes < bytes_max
             && let Some(from) = self.next.take()
         {
@@ -451,6 +470,12 @@ impl Batch<'_> {
                 break;
             }
             let Some(record) = found?.filter(|record| record.seq <= self.last) else { break };
+            if machine.is_expired(record.seq, &record.borrowed(), self.now) {
+                skipped += 1;
+                self.expired += 1;
+                self.next = Some(record.seq.next());
+                continue;
+            }
             self.messages += 1;
             self.bytes += size(&record);
             let is_over = self.bounds.are_reached(self.messages, self.bytes);
@@ -517,7 +542,6 @@ mod tests {
     use levee_protocol::command::{MetaCommand, StreamCommand};
     use levee_protocol::ids::NodeId;
     use levee_protocol::record::BlockBuilder;
-    use levee_protocol::time::Timestamp;
 
     use super::*;
     use crate::stream::testing::Logged;
@@ -613,13 +637,12 @@ mod tests {
         publish(b"a", 2);
         let (replica, filters) = (&stream.replica, Filters::from_iter(Filter::parse("a")));
 
-        let found = look_up(replica, &MessageSelector::NextFrom(Seq(2), "a")).unwrap();
+        let found = look_up(replica, &MessageSelector::NextFrom(Seq(2), "a"), Timestamp(2)).unwrap();
         assert_eq!(found.map(|record| record.seq), Some(Seq(70_002)));
         assert_eq!(count(replica, &filters, Seq(35_000)), Ok((2, Seq(70_003))));
 
         let bounds = Bounds::new(10, 0, SENT_BYTES_MAX);
-        let (next, last) = (Some(Seq(1)), Seq(70_002));
-        let mut batch = Batch { filters: &filters, bounds, next, last, messages: 0, bytes: 0 };
+        let mut batch = Batch::new(&filters, bounds, Seq(1)..=Seq(70_002), Timestamp(2));
         let mut seqs = Vec::new();
         while batch.next.is_some() {
             seqs.extend(batch.read(replica).unwrap().iter().map(|record| record.seq.0));

@@ -19,7 +19,7 @@ pub(super) async fn get(cx: &Context<'_>) -> Answer {
     if !read_queue::barrier(cx.jetstream, &led).await {
         return Err(ApiError::not_available());
     }
-    let record = look_up(&led.replica, &selector)
+    let record = look_up(&led.replica, &selector, led.replica.now(cx.jetstream.clock()))
         .map_err(|error| match error {
             // No subject is like that.
             LookupFailed::Filter(_) => ApiError::no_message_found(),

@@ -9,6 +9,7 @@
 mod account_info;
 mod account_purge;
 mod calls;
+mod catch_up;
 mod consumer_create;
 mod consumer_delete;
 pub(crate) mod consumer_info;
@@ -471,6 +472,7 @@ async fn handle(cx: &Context<'_>) -> Answer {
     if cx.request.endpoint.needs_cluster() && !cx.jetstream.identity().has_cluster_name() {
         return Err(ApiError::cluster_required());
     }
+    catch_up::before(cx).await;
     match cx.request.endpoint {
         Endpoint::AccountInfo => account_info::handle(cx).await,
         Endpoint::AccountPurge => account_purge::handle(cx).await,

@@ -49,7 +49,8 @@ pub(super) async fn answer(jetstream: &Arc<JetStream>, mut request: FetchRequest
         tokio::pin!(moved);
         // Before the look, so that nothing is missed in between.
         moved.as_mut().enable();
-        let mut answer = match replica.read(|machine, view| server::answer(machine, view, &request)) {
+        let now = replica.now(jetstream.clock());
+        let mut answer = match replica.read(|machine, view| server::answer_at(machine, view, &request, now)) {
             Ok(answer) => answer,
             Err(error) => {
                 tracing::error!("stream '{}' can't be read: {error}", request.stream);

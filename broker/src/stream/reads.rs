@@ -1,10 +1,13 @@
 //! Looking up single messages: message get and direct get share this.
 
+use std::ops::ControlFlow;
+
 use levee_broker_core::stream::{MessageView, ReadFailed, StreamMachine};
 use levee_protocol::api::MessageSelector;
 use levee_protocol::ids::Seq;
 use levee_protocol::record::Record;
 use levee_protocol::subject::{Filter, Filters, InvalidSubject};
+use levee_protocol::time::Timestamp;
 
 /// Why a lookup has no answer at all.
 #[derive(Debug, thiserror::Error)]
@@ -29,7 +32,93 @@ pub fn filters(selector: &MessageSelector<'_>) -> Result<Option<Filter>, Invalid
     }
 }
 
-/// Finds the message, if it lives.
+/// A lookup of one message that skips expired ones. It takes short steps, between which the stream may change.
+pub(crate) struct Lookup<'a> {
+    selector: MessageSelector<'a>,
+    now: Timestamp,
+    /// The last message that matches has expired, and the search continues below this sequence.
+    before: Option<Seq>,
+}
+
+impl<'a> Lookup<'a> {
+    pub(crate) fn new(selector: MessageSelector<'a>, now: Timestamp) -> Self {
+        Self { selector, now, before: None }
+    }
+
+    /// Takes the next step. Breaks with the result.
+    pub(crate) fn step(
+        &mut self,
+        machine: &StreamMachine,
+        view: &dyn MessageView,
+    ) -> Result<ControlFlow<Option<Record>>, LookupFailed> {
+        if let (Some(before), MessageSelector::Last(filter)) = (self.before, self.selector) {
+            let step = machine.last_unexpired_before(&Filter::parse(filter)?, before, self.now, view)?;
+            return Ok(step.map_continue(|before| self.before = Some(before)));
+        }
+        let portion = view.portion(0);
+        let found = find(machine, &portion, &self.selector);
+        if let Some(next) = portion.goes_on_at()
+            && self.continue_from(next)
+        {
+            return Ok(ControlFlow::Continue(()));
+        }
+        let expired = match found? {
+            Some(record) if machine.is_expired(record.seq, &record.borrowed(), self.now) => record.seq,
+            found => return Ok(ControlFlow::Break(found)),
+        };
+        if let MessageSelector::Last(_) = self.selector {
+            // Within this step: a write in between could remove the message before the expired one.
+            self.before = Some(expired);
+            return self.step(machine, view);
+        }
+        Ok(if self.continue_from(expired.next()) {
+            ControlFlow::Continue(())
+        } else {
+            ControlFlow::Break(None)
+        })
+    }
+
+    /// Moves a forward search on. False if this is no forward search.
+    fn continue_from(&mut self, next: Seq) -> bool {
+        let (MessageSelector::NextFrom(_, filter) | MessageSelector::NextAt(_, filter)) = self.selector
+        else {
+            return false;
+        };
+        self.selector = MessageSelector::NextFrom(next, filter);
+        true
+    }
+}
+
+/// Replaces each expired message among the last ones of their subjects by the subject's newest unexpired message, if there is
+/// one. The result is ascending.
+pub(crate) fn replace_expired(
+    machine: &StreamMachine,
+    view: &dyn MessageView,
+    last_of_subjects: &[Seq],
+    now: Timestamp,
+) -> Result<Vec<Seq>, LookupFailed> {
+    let mut unexpired = Vec::with_capacity(last_of_subjects.len());
+    for seq in last_of_subjects.iter().copied() {
+        let Some(record) = find(machine, view, &MessageSelector::Seq(seq))? else { continue };
+        if !machine.is_expired(seq, &record.borrowed(), now) {
+            unexpired.push(seq);
+            continue;
+        }
+        let Ok(subject) = Filter::parse(&record.subject) else { continue };
+        let mut before = seq;
+        let older = loop {
+            match machine.last_unexpired_before(&subject, before, now, view)? {
+                ControlFlow::Break(older) => break older,
+                ControlFlow::Continue(next) => before = next,
+            }
+        };
+        unexpired.extend(older.map(|record| record.seq));
+    }
+    unexpired.sort_unstable();
+    Ok(unexpired)
+}
+
+/// Finds the message, if it lives. It may have expired.
 pub fn find(
     machine: &StreamMachine,
     view: &dyn MessageView,

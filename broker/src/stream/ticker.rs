@@ -44,6 +44,8 @@ pub async fn run(jetstream: Arc<JetStream>, replica: Arc<Replica>, clock: Clock,
     let mut route = jetstream.router().batch();
     let mut chance = Chance::new();
     let mut has_more = false;
+    // First, so that no schedule fires that expired while the stream had no leader.
+    remove_overdue(&replica, &clock).await;
     loop {
         // Before the first sleep, too: the leader before may have left some. And publishes make messages expire, so
         // markers may be owed without a tick.
@@ -65,6 +67,30 @@ pub async fn run(jetstream: Arc<JetStream>, replica: Arc<Replica>, clock: Clock,
             && replica.propose(&StreamCommand::Tick { now: replica.now(&clock) }).await.is_ok()
             && replica.read(|machine, _| machine.left_some_due());
     }
+}
+
+/// Proposes ticks at once, without the usual spacing, until the expired messages are removed that a tick can remove now.
+/// Gives up when a tick is refused.
+pub(crate) async fn remove_overdue(replica: &Replica, clock: &Clock) {
+    let now = replica.now(clock);
+    while replica.read(|machine, _| machine.has_overdue(now))
+        && replica.propose(&StreamCommand::Tick { now: replica.now(clock) }).await.is_ok()
+        && replica.read(|machine, _| machine.left_some_due())
+    {}
+}
+
+/// Removes every message that has expired by now. If a `Nats-TTL` has run out within the current expiry slot, this waits for
+/// the end of the slot, 250 ms at most.
+pub(crate) async fn remove_expired(replica: &Replica, clock: &Clock) {
+    let now = replica.now(clock);
+    // A read error is reported by the tick that meets it.
+    let due = replica.read(|machine, view| machine.expired_removable_at(now, view)).unwrap_or(now);
+    while let left = due.since(replica.now(clock))
+        && left > Nanos::ZERO
+    {
+        tokio::time::sleep(left.to_std()).await;
+    }
+    remove_overdue(replica, clock).await;
 }
 
 /// Until something may be due.

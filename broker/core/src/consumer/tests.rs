@@ -7,6 +7,7 @@ mod acks;
 mod budgets;
 mod dead;
 mod exact;
+mod expired;
 mod flow;
 mod keys;
 mod places;

@@ -23,11 +23,13 @@ const STEPPED_OVER_MAX: usize = 8192;
 const STEPPED_OVER_BYTES_MAX: usize = 8 << 20;
 
 /// What the stream has of what is wanted. `through` is behind `from` when there is nothing new at all, and before the
-/// last sequence when there may be more: a look that finds nothing of it ends early too.
-pub fn answer(
+/// last sequence when there may be more: a look that finds nothing of it ends early too. Messages that have expired at `now`
+/// are left out.
+pub fn answer_at(
     machine: &StreamMachine,
     view: &dyn MessageView,
     request: &FetchRequest,
+    now: Timestamp,
 ) -> Result<FetchAnswer, ReadFailed> {
     let filters: Filters = request.filters.iter().filter_map(|text| Filter::parse(text).ok()).collect();
     let identity = identity(machine);
@@ -44,12 +46,21 @@ pub fn answer(
         ..FetchAnswer::default()
     };
     if let Some(span) = machine.span_of(&filters, from, STEPPED_OVER_MAX) {
-        fill(&mut answer, machine, view, &filters, (span, request.bytes_max))?;
+        fill(&mut answer, machine, view, &filters, (span, request.bytes_max), now)?;
     }
     if request.count {
         answer.pending = Some(pending(machine, view, &filters, Seq(answer.through).next())?);
     }
     Ok(answer)
+}
+
+/// [`answer_at`] the time of the stream's last command.
+pub fn answer(
+    machine: &StreamMachine,
+    view: &dyn MessageView,
+    request: &FetchRequest,
+) -> Result<FetchAnswer, ReadFailed> {
+    answer_at(machine, view, request, machine.clock())
 }
 
 /// The consumer that a reader is to be attached to, if it may be. It is to be reset then.
@@ -155,6 +166,7 @@ fn fill(
     view: &dyn MessageView,
     filters: &Filters,
     ((first, last), bytes_max): ((Seq, Seq), u64),
+    now: Timestamp,
 ) -> Result<(), ReadFailed> {
     let mut block = BlockBuilder::timed(0);
     let (mut stepped_over, mut stepped_over_bytes) = (0, 0);
@@ -163,7 +175,7 @@ fn fill(
             return ControlFlow::Break(());
         }
         let is_wanted = filters.is_empty() || filters.matches(record.subject);
-        if is_wanted && machine.is_live(seq) {
+        if is_wanted && machine.is_live(seq) && !machine.is_expired(seq, &record, now) {
             answer.seqs.push(seq.0);
             block.push_timed(RecordFlags::COPIED, &record);
         } else {

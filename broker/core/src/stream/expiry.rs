@@ -5,7 +5,11 @@
 //! sequences are never given out twice, so its entry means nothing. When most entries are like that, all are looked at
 //! once and those go.
 //!
+//! Ticks remove messages some time after they expire. Until then readers skip them ([`unexpired`]).
+//!
 //! A slot is written in pages, so that a slot to which messages are added for hours is not written anew each time.
+
+mod unexpired;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +19,7 @@ use levee_protocol::time::{Nanos, Timestamp};
 use super::messages::Messages;
 use crate::rows::{RowKind, RowReader, StateRow};
 
-/// Messages leave up to this much later than they might.
+/// Messages are removed up to this much later than they expire.
 const SLOT: Nanos = Nanos::from_millis(250);
 /// Sequences in a row.
 const PAGE: usize = 512;
@@ -47,10 +51,15 @@ struct Slot {
 impl Expiries {
     /// The newest message leaves at `due`.
     pub(crate) fn add(&mut self, seq: u64, due: Timestamp) {
-        let number = due.0.div_euclid(SLOT.0) + i64::from(due.0.rem_euclid(SLOT.0) > 0);
+        let number = slot_of(due);
         self.slots.entry(number).or_default().seqs.push(seq);
         self.count += 1;
         self.dirty.insert(number);
+    }
+
+    /// The messages in the slot for this time, ascending. Some may be gone already.
+    fn listed(&self, due: Timestamp) -> &[u64] {
+        self.slots.get(&slot_of(due)).map_or(&[], |slot| &slot.seqs)
     }
 
     /// When the first of them are due.
@@ -158,6 +167,10 @@ impl Slot {
             )
         })
     }
+}
+
+fn slot_of(due: Timestamp) -> i64 {
+    due.0.div_euclid(SLOT.0) + i64::from(due.0.rem_euclid(SLOT.0) > 0)
 }
 
 fn due_of(number: i64) -> Timestamp {

@@ -463,9 +463,11 @@ impl StreamMachine {
         let next = pattern.ok().and_then(|pattern| pattern.next(due, now));
         let source = rare.schedule_source.and_then(|source| self.messages.subjects.get(source.as_bytes()));
         let content = match source {
-            Some(entry) => reads.record(entry.last)?,
-            None => schedule.clone(),
+            Some(entry) => Some(reads.record(entry.last)?),
+            None => None,
         };
+        let content = content.filter(|source| !self.is_expired(source.seq, &source.borrowed(), now));
+        let content = content.unwrap_or_else(|| schedule.clone());
         block.push_flagged(RecordFlags::CLAIM, subject, b"", &Claim { seq, due, next }.encode());
         let mut header = HeaderBuilder::from_block(&content.header);
         header.remove_prefix("Nats-Schedule").remove_prefix("Nats-Expected-");

@@ -120,17 +120,26 @@ impl Dispatch {
         let there = unacked.chain(passed).chain(exhausted).copied();
         let lost: Vec<Seq> = there.filter(|seq| !stream.is_live(*seq)).collect();
         for seq in lost {
-            if let Some(unacked) = self.marks.unacked.get(&seq) {
-                let reason = if seq < stream.first_seq() { DELETED_BY_LIMITS } else { DELETED_UNACKED };
-                self.outbox.push_back(Step::Advisory(Advisory::Terminated {
-                    consumer_seq: unacked.consumer_seq,
-                    stream_seq: seq,
-                    deliveries: unacked.attempt.into(),
-                    reason: reason.into(),
-                }));
-            }
-            self.settle_one(seq, Settlement::Terminated, now);
+            let reason = if seq < stream.first_seq() { DELETED_BY_LIMITS } else { DELETED_UNACKED };
+            self.drop_open(seq, reason, now);
         }
+    }
+
+    /// An open message has expired: it is treated as if the tick had removed it already.
+    pub(super) fn drop_expired(&mut self, seq: Seq, now: Timestamp) {
+        self.drop_open(seq, DELETED_BY_LIMITS, now);
+    }
+
+    fn drop_open(&mut self, seq: Seq, reason: &str, now: Timestamp) {
+        if let Some(unacked) = self.marks.unacked.get(&seq) {
+            self.outbox.push_back(Step::Advisory(Advisory::Terminated {
+                consumer_seq: unacked.consumer_seq,
+                stream_seq: seq,
+                deliveries: unacked.attempt.into(),
+                reason: reason.into(),
+            }));
+        }
+        self.settle_one(seq, Settlement::Terminated, now);
     }
 
     /// After taking over: whatever was removed while nobody watched.

@@ -2,6 +2,7 @@
 //!
 //! Redeliveries go first, in order of their sequences, and are not held back by `max_ack_pending`. Then come those that
 //! gave their place up and wait for one, then those that were passed over and whose key is done, then new ones.
+//! Expired messages are skipped, whether or not a tick has removed them yet.
 
 use bytes::Bytes;
 use levee_protocol::api::AckPolicy;
@@ -25,6 +26,8 @@ const REPLAY_PAUSE_MIN: Nanos = Nanos::from_millis(1);
 const HELD_MAX: usize = 2048;
 /// And their bytes; one message may exceed it.
 const HELD_BYTES_MAX: u64 = 4 << 20;
+/// Expired messages that are skipped before the stream is released, so that ticks can remove the rest.
+const EXPIRED_MAX: usize = 512;
 
 impl Dispatch {
     pub(super) fn next_delivery(
@@ -119,6 +122,10 @@ impl Dispatch {
             return Ok(None);
         }
         let record = view.record(seq)?.ok_or_else(|| ReadFailed::missing(seq))?;
+        if stream.is_expired(seq, &record.borrowed(), now) {
+            self.drop_expired(seq, now);
+            return Ok(None);
+        }
         let pending = self.undelivered().saturating_sub(u64::from(is_passed));
         let record = self.shown(record);
         let Some(to) = self.recipient(&record, attempt, pending, interest, now) else {
@@ -140,13 +147,26 @@ impl Dispatch {
         interest: &dyn Fn(&[u8]) -> bool,
         now: Timestamp,
     ) -> Result<Next, ReadFailed> {
-        let reading = Reading { stream, view, filters: &self.filters };
-        let Some(record) = self.backlog.peek(appetite, reading, &self.marks)?.cloned() else {
-            if let Some(last) = self.backlog.take_rest() {
-                self.marks.advance(last);
+        let mut skipped = 0;
+        let record = loop {
+            let reading = Reading { stream, view, filters: &self.filters };
+            let Some(record) = self.backlog.peek(appetite, reading, &self.marks)?.cloned() else {
+                if let Some(last) = self.backlog.take_rest() {
+                    self.marks.advance(last);
+                }
+                self.end_one_shots();
+                return Ok(Next::Nothing { look_again: None });
+            };
+            if !stream.is_expired(record.seq, &record.borrowed(), now) {
+                break record;
             }
-            self.end_one_shots();
-            return Ok(Next::Nothing { look_again: None });
+            self.backlog.take();
+            self.marks.advance(record.seq);
+            skipped += 1;
+            if skipped == EXPIRED_MAX {
+                self.searches_on = true;
+                return Ok(Next::Nothing { look_again: Some(now) });
+            }
         };
         let key = self.keyed.as_ref().and_then(|keyed| keyed.key(&record));
         if key.is_some_and(|key| self.is_taken(key)) {
