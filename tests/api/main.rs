@@ -18,6 +18,7 @@ mod kv;
 mod mirrors;
 mod objects;
 mod ordered;
+mod ordering;
 mod priority;
 mod publish;
 mod pull;
@@ -200,6 +201,10 @@ claims! {
         a_stream_may_keep_what_its_own_consumer_says,
         max_ack_pending_holds_deliveries_back,
         a_confirmed_ack_is_seen_in_the_next_info,
+    }
+    ordering {
+        consumer_requests_see_earlier_acks,
+        requests_to_a_work_queue_see_earlier_acks,
     }
     dead_letters {
         a_message_that_failed_for_the_last_time_is_stored_once_and_then_settled,

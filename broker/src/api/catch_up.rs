@@ -1,10 +1,11 @@
 //! Brings a stream's applied state up to date before its leader executes an API request on it (decision 49).
 //!
-//! Expired messages are removed by the next tick. A request that counts messages would otherwise include them.
+//! Two things reach that state late. Acks without a reply subject are batched, and a request must not overtake those that
+//! arrived before it. Expired messages are removed by the next tick, and a request that counts messages would include them.
 
 use std::time::Duration;
 
-use levee_protocol::api::Endpoint;
+use levee_protocol::api::{Endpoint, RetentionPolicy};
 
 use crate::api::context::Context;
 use crate::stream::{Led, ticker};
@@ -17,15 +18,60 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) async fn before(cx: &Context<'_>) {
     let group = cx.jetstream.directory().group(cx.account, cx.request.stream);
     if let Some(led) = group.and_then(|group| cx.jetstream.led(group)) {
-        let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, remove_expired(cx, &led)).await;
+        let caught_up = async {
+            wait_for_acks(cx, &led).await;
+            remove_expired(cx, &led).await;
+        };
+        let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, caught_up).await;
     }
+}
+
+/// Whether acks have arrived that may remove messages and are not applied yet.
+pub(super) fn has_pending_removals(led: &Led) -> bool {
+    acks_remove(led) && !led.leader.progress.is_idle()
+}
+
+/// Returns when gets may be served: messages that were acked before the call are removed, if the retention policy says so.
+pub(super) async fn before_gets(led: &Led) {
+    if has_pending_removals(led) {
+        let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, led.leader.progress.acks_applied()).await;
+    }
+}
+
+async fn wait_for_acks(cx: &Context<'_>, led: &Led) {
+    let must_be_applied = match cx.request.endpoint {
+        // These report the drivers' own state.
+        Endpoint::ConsumerInfo | Endpoint::ConsumerList => return led.leader.progress.acks_processed().await,
+        // These act on consumers' ledgers, or make another node take over from them.
+        Endpoint::ConsumerReset
+        | Endpoint::StreamSnapshot
+        | Endpoint::StreamStepDown
+        | Endpoint::ConsumerStepDown => true,
+        Endpoint::ConsumerCreate | Endpoint::ConsumerDurableCreate => {
+            acks_remove(led) || led.leader.driver_named(cx.request.consumer).is_some()
+        }
+        // These depend on which messages are left. Gets wait in the read queue.
+        Endpoint::StreamInfo | Endpoint::StreamPurge | Endpoint::MessageDelete | Endpoint::ConsumerDelete => {
+            acks_remove(led)
+        }
+        _ => false,
+    };
+    if must_be_applied {
+        led.leader.progress.acks_applied().await;
+    }
+}
+
+fn acks_remove(led: &Led) -> bool {
+    led.replica.assignment().config.retention != RetentionPolicy::Limits
 }
 
 async fn remove_expired(cx: &Context<'_>, led: &Led) {
     let (replica, clock) = (&led.replica, cx.jetstream.clock());
     match cx.request.endpoint {
         // A key-value watcher waits for as many messages as its new consumer reports pending, so that count must be exact.
-        Endpoint::ConsumerCreate | Endpoint::ConsumerDurableCreate => ticker::remove_expired(replica, clock).await,
+        Endpoint::ConsumerCreate | Endpoint::ConsumerDurableCreate => {
+            ticker::remove_expired(replica, clock).await
+        }
         Endpoint::StreamInfo | Endpoint::StreamSnapshot | Endpoint::ConsumerInfo | Endpoint::ConsumerList => {
             ticker::remove_overdue(replica, clock).await;
         }

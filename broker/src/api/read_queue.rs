@@ -14,7 +14,7 @@ use tokio::sync::{Notify, oneshot};
 use tokio::task::yield_now;
 use tokio::time::Instant;
 
-use crate::api::{direct_get, waiting_get};
+use crate::api::{catch_up, direct_get, waiting_get};
 use crate::jetstream::JetStream;
 use crate::router::Inbound;
 use crate::runtime::{clock, tasks};
@@ -62,9 +62,11 @@ enum Read {
     Waiter(oneshot::Sender<()>),
 }
 
-/// Whether a read may be served at once: it needs no quorum round, and it would overtake no queued read.
+/// Whether a read may be served at once: it needs no quorum round, and it would overtake no queued read and no ack.
 pub(super) fn may_bypass(led: &Led) -> bool {
-    !led.leader.reads.has_task.load(Ordering::Acquire) && led.replica.group().is_sole_leader()
+    !led.leader.reads.has_task.load(Ordering::Acquire)
+        && led.replica.group().is_sole_leader()
+        && !catch_up::has_pending_removals(led)
 }
 
 /// Returns when a read that has already arrived may be served from this replica. False if it may not: the node was deposed or
@@ -162,6 +164,7 @@ async fn run(jetstream: Arc<JetStream>, led: Led, mut index: ReadIndex) {
 }
 
 async fn confirm(led: &Led, index: &mut ReadIndex) -> bool {
+    catch_up::before_gets(led).await;
     index.confirm(led.replica.group()).await.is_ok()
 }
 

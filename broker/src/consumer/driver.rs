@@ -32,7 +32,7 @@ use self::clients::interest;
 use self::info::told;
 use crate::advisory;
 use crate::consumer::letters::{Letters, Outcome};
-use crate::consumer::progress::{Collector, haste};
+use crate::consumer::progress::{AckTicket, Collector, haste};
 use crate::jetstream::JetStream;
 use crate::nuid;
 use crate::router::{Inbound, InboundItem, InterestWatcher, MessageRef, RouteBatch};
@@ -123,6 +123,8 @@ struct Inbox {
     requests: Vec<Request>,
     /// How many of them are pull requests.
     pulls: usize,
+    /// Present while there are acks among them.
+    acks: Option<AckTicket>,
     stream_moved: bool,
     /// Something that may concern it was removed.
     removals: bool,
@@ -318,6 +320,8 @@ impl Driver {
                 return true;
             }
             inbox.pulls += 1;
+        } else if inbox.acks.is_none() {
+            inbox.acks = self.leader.upgrade().map(|leader| leader.progress.ticket());
         }
         inbox.requests.push(request);
         drop(inbox);
@@ -371,6 +375,7 @@ impl Driver {
         }
         let mut inbox = self.inbox.lock();
         inbox.ended = true;
+        inbox.acks = None;
         let requests = std::mem::take(&mut inbox.requests);
         drop(inbox);
         let now = self.clock.now();
@@ -618,6 +623,7 @@ impl Driver {
         let gathers = is_held_back && confirmations.is_empty();
         let report = if gathers { None } else { dispatch.take_progress() };
         progress.report(report, confirmations, haste);
+        drop(inbox.acks);
         // Whoever asks next hears that these are not pending any more: they have to be on their way before that.
         route.flush();
         drop(dispatch);

@@ -14,7 +14,7 @@ use levee_protocol::wire::encode;
 use crate::router::peers::Link;
 use crate::router::peers::frames::{self, Hop};
 use crate::router::route::{Route, Target, settle};
-use crate::router::sink::{ClientInfo, Inbound, InboundItem, Sink};
+use crate::router::sink::{API_SINK, ClientInfo, Inbound, InboundItem, Sink};
 use crate::router::table::{Admission, Subscription};
 use crate::router::{MessageRef, Router};
 use crate::runtime::chance::Chance;
@@ -468,12 +468,21 @@ impl Stage {
         full: &mut Vec<BoxFuture<'static, ()>>,
     ) {
         self.dirty_sinks = false;
-        for slot in &mut self.sinks {
-            if slot.items.is_empty() {
-                continue;
-            }
+        let mut flush = |slot: &mut SinkSlot| {
             let batch = Inbound { chunk: chunk.clone(), items: std::mem::take(&mut slot.items) };
             full.extend(slot.to.accept(from, batch.compacted()));
+        };
+        // The API comes last, so that a request does not overtake acks of the same chunk.
+        let mut api = None;
+        for slot in self.sinks.iter_mut().filter(|slot| !slot.items.is_empty()) {
+            if slot.to.id() == API_SINK {
+                api = Some(slot);
+            } else {
+                flush(slot);
+            }
+        }
+        if let Some(slot) = api {
+            flush(slot);
         }
     }
 

@@ -16,7 +16,7 @@ use serde_json::json;
 use crate::jetstream::JetStream;
 use crate::router::peers::kinds::Call;
 use crate::stream::members::{cluster_info, holders, is_here};
-use crate::stream::{Led, Replica};
+use crate::stream::{Led, Replica, ticker};
 
 /// How long a create or update waits for the stream's leader. Clients wait five seconds.
 const SETTLE_PATIENCE: Duration = Duration::from_millis(4500);
@@ -26,6 +26,8 @@ const ADOPTION_PATIENCE: Duration = Duration::from_millis(100);
 const ANSWER_PATIENCE: Duration = Duration::from_secs(1);
 /// How long a create or update waits for nodes that do not know of it yet.
 const REACHABLE_PATIENCE: Duration = Duration::from_secs(1);
+/// How long a list of infos waits for acks and expiry to be applied. Well within [`ANSWER_PATIENCE`].
+const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
 const LOOK_INTERVAL: Duration = Duration::from_millis(10);
 const REACHABLE_LOOK_INTERVAL: Duration = Duration::from_millis(2);
 /// In place of a revision: the stream is deleted.
@@ -279,6 +281,9 @@ async fn led_here(jetstream: &Arc<JetStream>, request: &SettledRequest) -> Vec<(
     let wanted = &request.wanted;
     // Adoption is milliseconds away at most; somebody else's leadership is not ours to wait for.
     let patience = Duration::from_millis(request.patience_ms.min(500));
+    if matches!(request.detail, Detail::All) {
+        let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, catch_up(jetstream, wanted)).await;
+    }
     let mut waited = Duration::ZERO;
     loop {
         let is_last = waited >= patience;
@@ -302,6 +307,18 @@ async fn led_here(jetstream: &Arc<JetStream>, request: &SettledRequest) -> Vec<(
         tokio::time::sleep(LOOK_INTERVAL).await;
         waited += LOOK_INTERVAL;
     }
+}
+
+/// Has earlier acks applied and overdue messages removed in the streams that this node leads, so that they are not counted.
+async fn catch_up(jetstream: &JetStream, wanted: &[(GroupId, u64)]) {
+    let streams = wanted.iter().filter_map(|(group, _)| jetstream.led(*group));
+    let streams = streams.map(|Led { replica, leader }| async move {
+        if replica.read(|machine, _| machine.acks_remove()) {
+            leader.progress.acks_applied().await;
+        }
+        ticker::remove_overdue(&replica, jetstream.clock()).await;
+    });
+    futures::future::join_all(streams).await;
 }
 
 #[cfg(test)]
