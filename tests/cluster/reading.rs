@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 use async_nats::{RequestErrorKind, jetstream};
 use futures::StreamExt as _;
 use futures::future::{try_join, try_join_all};
-use levee_tests::client::{api_ok, lead, replicas_current};
+use levee_tests::client::{api_ok, lead, leader, replicas_current};
 use levee_tests::cluster::{Cluster, Setup};
 use levee_tests::raw::Raw;
 use levee_tests::skip;
@@ -222,5 +222,49 @@ async fn messages_that_expired_while_the_server_was_down_are_not_served_after_th
     let pull = raw.request("$JS.API.CONSUMER.MSG.NEXT.KEYS.C", "", r#"{"batch":1,"no_wait":true}"#).await?;
     assert_eq!(pull.payload, "");
     assert_eq!(raw.request_json("$JS.API.STREAM.INFO.KEYS", "").await?["state"]["messages"], 0);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_message_of_max_payload_is_readable_in_every_way_from_every_node() -> Result<()> {
+    // In base64 it exceeds max_pending by more than socket buffers take.
+    const MESSAGE_BYTES: usize = 24 << 20;
+    let extra = format!("max_payload: {MESSAGE_BYTES}\nmax_pending: {MESSAGE_BYTES}");
+    let cluster = Cluster::with(Setup { nodes: 3, extra, ..Setup::default() }).await?;
+    if !cluster.program().is_levee() {
+        skip::not_claimed("large messages", "nats-server disconnects their readers");
+        return Ok(());
+    }
+    let client = cluster.client(0).await?;
+    api_ok(&client, "STREAM.CREATE.LARGE", &json!({ "name": "LARGE", "allow_direct": true })).await?;
+    let leader = cluster.index_of(&leader(&client, "LARGE").await?)?;
+    for _ in 0..2 {
+        client.request("LARGE", vec![b'x'; MESSAGE_BYTES].into()).await?;
+    }
+
+    for node in [leader, cluster.other_than(leader)?] {
+        let config = json!({ "stream_name": "LARGE", "config": { "durable_name": format!("C{node}") } });
+        api_ok(&client, &format!("CONSUMER.CREATE.LARGE.C{node}"), &config).await?;
+        let mut raw = Raw::connect(cluster.node(node).address()).await?;
+        raw.hello(&json!({})).await?;
+        raw.send(format!("SUB reader.{node} 1\r\n").as_bytes()).await?;
+        let pull = format!("CONSUMER.MSG.NEXT.LARGE.C{node}");
+        let reads = [
+            ("STREAM.MSG.GET.LARGE", r#"{"seq":1}"#, vec![MESSAGE_BYTES / 3 * 4]),
+            ("DIRECT.GET.LARGE", r#"{"seq":1}"#, vec![MESSAGE_BYTES]),
+            ("DIRECT.GET.LARGE", r#"{"seq":1,"next_by_subj":"LARGE","batch":2}"#, vec![MESSAGE_BYTES, 0]),
+            (&pull, r#"{"batch":2}"#, vec![MESSAGE_BYTES, MESSAGE_BYTES]),
+        ];
+        for (endpoint, request, sizes) in reads {
+            raw.publish(&format!("$JS.API.{endpoint}"), &format!("reader.{node}"), "", request).await?;
+            for size in sizes {
+                let answer =
+                    raw.next_message(PATIENCE).await.with_context(|| format!("{endpoint} {request}"))?;
+                let len = answer.payload.len();
+                ensure!((size..size + 256).contains(&len), "{endpoint} {request}: {len} bytes");
+            }
+        }
+        assert_eq!(raw.until_pong().await?, []);
+    }
     Ok(())
 }

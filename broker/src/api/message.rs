@@ -10,7 +10,11 @@ use levee_protocol::ids::Seq;
 use crate::api::context::{Answer, Context, removal_failed};
 use crate::api::direct_get::look_up;
 use crate::api::read_queue;
+use crate::stream::aside;
 use crate::stream::reads::LookupFailed;
+
+/// Encoding a larger payload takes long enough to delay the other tasks of the thread.
+const INLINE_BYTES_MAX: usize = 1 << 20;
 
 pub(super) async fn get(cx: &Context<'_>) -> Answer {
     let request: GetRequest = envelope::parse_request(cx.body, Strictness::Strict)?;
@@ -33,7 +37,9 @@ pub(super) async fn get(cx: &Context<'_>) -> Answer {
     if request.no_hdr {
         message.header.clear();
     }
-    Ok(cx.request.endpoint.success(&MessageFound { message }))
+    let is_large = message.payload.len() > INLINE_BYTES_MAX;
+    let encode = || cx.request.endpoint.success(&MessageFound { message });
+    Ok(if is_large { aside(encode) } else { encode() })
 }
 
 pub(super) async fn delete(cx: &Context<'_>) -> Answer {

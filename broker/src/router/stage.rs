@@ -58,7 +58,7 @@ impl Slot {
     /// message, and there may be any number of them.
     #[cold]
     fn cut_off_if_overrun(&mut self) -> bool {
-        if self.bytes.len() <= self.to.outbound.max_pending() {
+        if self.bytes.len() <= self.to.outbound.pending_limit() {
             return false;
         }
         self.to.outbound.end(CloseReason::SlowConsumerPendingBytes, &[]);
@@ -646,7 +646,11 @@ fn write(
         out.reserve(encode::message_len_max(&message));
         encode::message(out, &message);
     }
-    out.len() - before
+    let written = out.len() - before;
+    if written > MESSAGE_BYTES_USUAL {
+        slot.to.outbound.make_room_for(written);
+    }
+    written
 }
 
 /// Buffers that were handed over and came back empty.
@@ -676,6 +680,8 @@ impl Pool {
 const POOL_BYTES_MAX: usize = 2 << 20;
 /// Publishers flush before so much is staged for anybody, unless it is one message for many subscriptions.
 const SLOT_BYTES_USUAL: usize = 4 << 20;
+/// Messages up to this size are not compared with the client's `max_pending`: any socket buffer takes them.
+const MESSAGE_BYTES_USUAL: usize = 4 << 10;
 /// Destinations of answers, mostly, to clients that may be gone since.
 const STRAYS_MAX: usize = 256;
 /// For how long a producer that also serves clients of other nodes waits for one.

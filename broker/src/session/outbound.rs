@@ -13,7 +13,7 @@
 //! task to see whether that pays, and it goes on for as long as it does.
 //!
 //! The queue is bounded by `max_pending` bytes; over it the client is a slow consumer and its connection ends.
-//! Well before that, producers are asked to wait for a moment (see [`Outbound::relieved`]).
+//! A large message raises the bound by its own size (see [`Outbound::make_room_for`]). Well before that, producers are asked to wait for a moment (see [`Outbound::relieved`]).
 
 use std::collections::VecDeque;
 use std::io::{ErrorKind, IoSlice};
@@ -31,6 +31,8 @@ use crate::session::CloseReason;
 /// Bytes that wait for one client, and what to do about them.
 pub struct Outbound {
     max_pending: usize,
+    /// The largest message for this client that took more than a quarter of `max_pending`; 0 if there was none.
+    largest_message: AtomicUsize,
     soft_mark: usize,
     write_deadline: Duration,
     pending: AtomicUsize,
@@ -121,6 +123,7 @@ impl Outbound {
     pub fn new(socket: Option<WriteHalf>, max_pending: usize, write_deadline: Duration) -> Self {
         Self {
             max_pending,
+            largest_message: AtomicUsize::new(0),
             soft_mark: SOFT_MARK.min(max_pending / 4),
             write_deadline,
             pending: AtomicUsize::new(0),
@@ -187,7 +190,7 @@ impl Outbound {
         }
         let pending = self.pending.fetch_add(len, Ordering::SeqCst) + len;
         // Only what the socket does not take at once counts: a burst to a client that reads is not its fault.
-        if pending > self.max_pending && state.socket.is_none() {
+        if pending > self.pending_limit() && state.socket.is_none() {
             staged.clear();
             self.end_locked(&mut state, CloseReason::SlowConsumerPendingBytes, &[]);
             return Pressure::Gone;
@@ -325,8 +328,16 @@ impl Outbound {
     }
 
     /// How many bytes may wait.
-    pub(crate) fn max_pending(&self) -> usize {
-        self.max_pending
+    pub(crate) fn pending_limit(&self) -> usize {
+        self.max_pending.saturating_add(self.largest_message.load(Ordering::Relaxed))
+    }
+
+    /// Announces a message of this size on the wire. One message does not make a slow consumer, although it may exceed
+    /// `max_pending` with its headers, or in base64. Smaller ones fit above the mark at which producers stop.
+    pub(crate) fn make_room_for(&self, message_bytes: usize) {
+        if message_bytes > self.max_pending / 4 {
+            self.largest_message.fetch_max(message_bytes, Ordering::Relaxed);
+        }
     }
 
     /// Frees the buffers that wait to be used again, after the client was quiet.
@@ -393,7 +404,7 @@ impl Outbound {
         if failed {
             self.end_locked(&mut state, CloseReason::WriteError, &[]);
         }
-        if staged.len() - done > self.max_pending {
+        if staged.len() - done > self.pending_limit() {
             self.end_locked(&mut state, CloseReason::SlowConsumerPendingBytes, &[]);
         }
         if state.ended.is_some_and(CloseReason::is_abrupt) {
@@ -833,6 +844,22 @@ mod tests {
         assert_eq!(hand(&outbound, b"x"), Pressure::Gone);
         let mut rest = Vec::new();
         let _ = client.read_to_end(&mut rest).await;
+    }
+
+    #[tokio::test]
+    async fn one_large_message_may_wait_beside_max_pending_and_two_may_not() {
+        let outbound = Outbound::without_socket(1000);
+        let hand_large = || {
+            outbound.make_room_for(1500);
+            hand(&outbound, &[b'x'; 1500])
+        };
+
+        assert_eq!(hand(&outbound, &[b'x'; 900]), Pressure::Hard);
+        assert_eq!(hand_large(), Pressure::Hard);
+        assert_eq!(hand(&outbound, &[b'x'; 100]), Pressure::Hard);
+        outbound.taken();
+
+        assert_eq!([hand_large(), hand_large()], [Pressure::Hard, Pressure::Gone]);
     }
 
     #[tokio::test]
