@@ -11,6 +11,7 @@
 
 mod clients;
 mod reload;
+mod store;
 
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::sync::Arc;
@@ -25,6 +26,7 @@ use levee_raft::{Birth, Groups, GrpcTransport};
 use levee_storage::Storage;
 
 pub use self::reload::Reload;
+pub use self::store::unmigrated_streams;
 use crate::accounts::Accounts;
 use crate::api;
 use crate::config::{Addresses, Config, InForce, LEVEE_VERSION, Listen};
@@ -123,9 +125,8 @@ impl Node {
         let started = clock.now();
         let in_force = InForce { config: Arc::clone(&config), since: started };
         let in_force = Arc::new(ArcSwap::from_pointee(in_force));
-        let storage = open_storage(&config).await?;
+        let verified = store::verify(&config).await?;
         let max_storage = config.jetstream.as_ref().map_or(0, crate::config::JetStream::max_storage_bytes);
-        let node = node_id(storage.as_deref(), &config)?;
         let server_id = nkeys::KeyPair::new_server().public_key();
         let name = config.server_name.clone().unwrap_or_else(|| server_id.clone());
 
@@ -134,6 +135,9 @@ impl Node {
         let websocket_keyring = of_websocket.map(Keyring::open).transpose().map_err(StartError::Tls)?;
         let listeners = Listeners::open(&config)?;
         let addresses = listeners.addresses(&config);
+        // Last, because it writes: a start that is refused above leaves the store unchanged.
+        let storage = store::open(verified).await?;
+        let node = node_id(storage.as_deref(), &config)?;
 
         let router = Router::new();
         let cluster_name =
@@ -256,6 +260,9 @@ impl Node {
                 () = stop.stopped() => {}
             },
             None => OptionFuture::from(proxy.as_deref().map(Proxy::ready)).await.unwrap_or(()),
+        }
+        if let Some(jetstream) = &jetstream {
+            store::report_unmigrated_streams(&config, jetstream);
         }
         let encrypted = keyring.map(|keyring| Encrypted::new(keyring, config.allow_non_tls));
         let manner = encrypted.map_or(Manner::Plain, Manner::Encrypted);
@@ -609,18 +616,6 @@ async fn follow_peers(jetstream: Arc<JetStream>) {
             Err(_) => {}
         }
     }
-}
-
-/// Opens the store on a thread that may block.
-async fn open_storage(config: &Config) -> Result<Option<Arc<Storage>>, StartError> {
-    let Some(jetstream) = &config.jetstream else { return Ok(None) };
-    let dir = jetstream.data_dir();
-    let opened = tokio::task::spawn_blocking(move || Storage::open(&dir, levee_storage::Options::default()));
-    let storage = opened.await.map_err(|error| levee_storage::Error::Open {
-        dir: jetstream.data_dir(),
-        reason: error.to_string(),
-    })??;
-    Ok(Some(storage))
 }
 
 /// The id in the store, drawn at its first start; a node that stores nothing is somebody new at every start.

@@ -8,7 +8,7 @@ use anyhow::{Context as _, bail};
 use levee_broker::config::{
     Addresses, Config, ConfigError, Disk, Flags, LEVEE_VERSION, Listen, NATS_VERSION, Signal, SignalTarget,
 };
-use levee_broker::node::{Node, Stopped};
+use levee_broker::node::{Node, Stopped, unmigrated_streams};
 use rustix::process::{Pid, kill_process};
 use serde_json::json;
 use tokio::signal::unix::{self, SignalKind, signal};
@@ -105,6 +105,10 @@ fn serve(name: Name, program: &str, flags: &Flags) -> anyhow::Result<()> {
 
 /// `-t`. What is a warning at start is a mistake here, as in nats-server.
 fn check(program: &str, config: &Config) -> anyhow::Result<()> {
+    // Not a mistake in the file, so the exit status stays as it is.
+    if let Some(message) = unmigrated_streams(config) {
+        eprintln!("{program}: {message}");
+    }
     if !config.warnings.is_empty() {
         bail!("{}", config.warnings.join("\n"));
     }

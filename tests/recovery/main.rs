@@ -7,5 +7,6 @@ mod killed;
 mod load;
 mod moments;
 mod power_cut;
+mod refused_start;
 mod republished;
 mod site;
