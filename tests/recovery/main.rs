@@ -2,6 +2,7 @@
 
 mod damage;
 mod facts;
+mod file_limit;
 mod full_disk;
 mod killed;
 mod load;
