@@ -1,0 +1,119 @@
+//! A store that the first release (commit a8c9b3d) wrote before it was killed. Every later build must open it, give the answers
+//! that the first release gave, and continue to work on it. `old_store/make.py` wrote the store and recorded the answers.
+
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::{Context as _, Result, ensure};
+use levee_tests::cluster::{Cluster, Setup};
+use levee_tests::raw::Raw;
+use levee_tests::skip;
+use levee_tests::wait::{PATIENCE, wait_until};
+use serde_json::{Value, json};
+use tokio::io::AsyncReadExt as _;
+
+const ARCHIVE: &[u8] = include_bytes!("old_store/store.tar.gz");
+const ANSWERS: &str = include_str!("old_store/answers.json");
+const ACCOUNTS: &str = include_str!("old_store/accounts.conf");
+/// Longer strings are recorded as a length and a checksum.
+const TEXT_MAX: usize = 1024;
+
+#[tokio::test]
+async fn a_store_of_the_first_release_opens_whole_and_keeps_working() -> Result<()> {
+    let mut cluster = Cluster::with(Setup { started: 0, extra: ACCOUNTS.into(), ..Setup::default() }).await?;
+    if !cluster.program().is_levee() {
+        skip::not_claimed("a_store_of_the_first_release_opens_whole_and_keeps_working", "a store of Levee");
+        return Ok(());
+    }
+    unpack(cluster.node(0).store())?;
+    let steps: Vec<Value> = serde_json::from_str(ANSWERS)?;
+    let first_write = steps.iter().position(|step| step["repeat"] == false).context("no writes")?;
+
+    cluster.start(0)?;
+    cluster.answers(0).await?;
+    replay(&cluster, &steps[..first_write]).await?;
+    read_object(&cluster).await?;
+
+    // The same again, from checkpoints that this build wrote over the old ones.
+    cluster.stop(0).await?;
+    cluster.start(0)?;
+    cluster.answers(0).await?;
+    replay(&cluster, &steps).await?;
+
+    let version = std::fs::read_to_string(cluster.node(0).store().join("jetstream/format"))?;
+    assert_eq!(version, "levee store format 2\n", "the first release must still be able to open it");
+    Ok(())
+}
+
+fn unpack(store: &Path) -> Result<()> {
+    std::fs::create_dir_all(store)?;
+    std::fs::write(store.join("store.tar.gz"), ARCHIVE)?;
+    let status = Command::new("tar").args(["-xmzf", "store.tar.gz"]).current_dir(store).status()?;
+    ensure!(status.success(), "tar: {status}");
+    Ok(())
+}
+
+/// Sends the recorded requests. Reads are repeated until they match, because timers and mirrors run in the background.
+async fn replay(cluster: &Cluster, steps: &[Value]) -> Result<()> {
+    let (mut shop, mut bank) = (connect(cluster, "shop").await?, connect(cluster, "bank").await?);
+    for step in steps {
+        let client = if step["user"] == "shop" { &mut shop } else { &mut bank };
+        let what = format!("{} {} {}", step["user"], step["subject"], step["payload"]);
+        if step["repeat"] == true {
+            wait_until(&what, PATIENCE, async || check(client, step).await.map(Some)).await?;
+        } else {
+            check(client, step).await.context(what)?;
+        }
+    }
+    Ok(())
+}
+
+async fn connect(cluster: &Cluster, user: &str) -> Result<Raw> {
+    let mut raw = Raw::connect(cluster.node(0).address()).await?;
+    raw.hello(&json!({ "user": user, "pass": user })).await?;
+    Ok(raw)
+}
+
+async fn check(client: &mut Raw, step: &Value) -> Result<()> {
+    let text = |field: &str| step[field].as_str().unwrap_or_default();
+    let message = client.request(text("subject"), text("header"), text("payload")).await?;
+    let is_json = message.payload.starts_with('{');
+    let body = if is_json { serde_json::from_str(&message.payload)? } else { Value::from(message.payload) };
+    let answer = json!({ "reply": message.reply, "header": message.header, "body": body });
+    ensure!(contains(&answer, &step["answer"]), "expected {}\n     got {answer}", step["answer"]);
+    Ok(())
+}
+
+/// Whether `actual` has everything that was recorded. Objects may have more fields.
+fn contains(actual: &Value, recorded: &Value) -> bool {
+    match (actual, recorded) {
+        (Value::Object(actual), Value::Object(recorded)) => recorded
+            .iter()
+            .all(|(key, recorded)| actual.get(key).is_some_and(|actual| contains(actual, recorded))),
+        (Value::Array(actual), Value::Array(recorded)) => {
+            actual.len() == recorded.len() && actual.iter().zip(recorded).all(|(a, r)| contains(a, r))
+        }
+        (Value::String(actual), Value::String(recorded)) if actual.len() > TEXT_MAX => {
+            *recorded == format!("{} bytes, adler32 {}", actual.len(), adler32(actual.as_bytes()))
+        }
+        _ => actual == recorded,
+    }
+}
+
+fn adler32(bytes: &[u8]) -> u32 {
+    const MODULUS: u32 = 65_521;
+    let (low, high) = bytes.iter().fold((1, 0), |(low, high), byte| {
+        let low = (low + u32::from(*byte)) % MODULUS;
+        (low, (high + low) % MODULUS)
+    });
+    high << 16 | low
+}
+
+/// The client checks the object's SHA-256 digest.
+async fn read_object(cluster: &Cluster) -> Result<()> {
+    let bucket = async_nats::jetstream::new(cluster.client(0).await?).get_object_store("files").await?;
+    let mut content = Vec::new();
+    bucket.get("report").await?.read_to_end(&mut content).await?;
+    assert_eq!(content.len(), 300_000);
+    Ok(())
+}
