@@ -12,7 +12,7 @@ use levee_broker::router::inbox::Inbox;
 use levee_broker::router::{Inbound, MessageRef};
 use levee_broker_core::meta::MetaReply;
 use levee_broker_core::stream::{MessageView, StreamMachine};
-use levee_protocol::api::AccountLimits;
+use levee_protocol::api::{AccountLimits, ApiError};
 use levee_protocol::command::{MetaCommand, StreamCommand};
 use levee_protocol::ids::{AccountName, GroupId, NodeId, Seq};
 use levee_protocol::time::Timestamp;
@@ -36,17 +36,22 @@ const META_PATIENCE: Duration = Duration::from_secs(5);
 /// How long a reader waits before it sends its next get. Short, so that it meets a deposed leader several times.
 const GET_PATIENCE: Duration = Duration::from_millis(300);
 
-/// Where publishers were told that their messages are, by their words.
+/// What publishers were told.
 #[derive(Default)]
-pub(crate) struct Acks(Mutex<BTreeMap<String, Seq>>);
+pub(crate) struct Acks {
+    /// Where messages are, by their words.
+    stored: Mutex<BTreeMap<String, Seq>>,
+    /// The header blocks of attempts that were answered as not stored. Each attempt has its own.
+    refused: Mutex<BTreeSet<Vec<u8>>>,
+}
 
 /// What a publisher knows of its message.
 enum Answer {
     /// It is in the stream.
-    Stored { seq: Seq, is_duplicate: bool },
+    Stored { seq: Seq },
     /// It is not, and will not be.
     NotStored,
-    /// Nobody said anything.
+    /// There was no answer, or it said that the outcome is unknown.
     Silence,
 }
 
@@ -93,21 +98,19 @@ pub(crate) async fn publisher(world: Arc<World>, number: u64) {
             return;
         }
         let word = format!("v{number}-{next}");
-        let mut may_be_stored = false;
-        while world.oracle.violation().is_none() {
-            match publish(&world, &mut chance, &word).await {
-                Answer::Stored { seq, is_duplicate } => {
+        for attempt in (1..).take_while(|_| world.oracle.violation().is_none()) {
+            // The node resends what may be stored, so an ack that says "duplicate" proves nothing about earlier attempts.
+            let header = format!("NATS/1.0\r\nNats-Msg-Id: {word}\r\nAttempt: {attempt}\r\n\r\n");
+            match publish(&world, &mut chance, &word, &header).await {
+                Answer::Stored { seq } => {
                     world.trace.note(format_args!("{word} is acknowledged as {seq}"));
-                    if is_duplicate && !may_be_stored {
-                        world.oracle.violated(format!(
-                            "{word} is stored as {seq}, and its publisher was told that it is not"
-                        ));
-                    }
-                    world.acks.0.lock().insert(word, seq);
+                    world.acks.stored.lock().insert(word, seq);
                     break;
                 }
-                Answer::NotStored => {}
-                Answer::Silence => may_be_stored = true,
+                Answer::NotStored => {
+                    world.acks.refused.lock().insert(header.into_bytes());
+                }
+                Answer::Silence => {}
             }
             tokio::time::sleep(chance.millis(5, 150)).await;
         }
@@ -115,7 +118,7 @@ pub(crate) async fn publisher(world: Arc<World>, number: u64) {
 }
 
 /// Publishes a message once, as a client that is connected to some node. Only one that leads can take it.
-async fn publish(world: &World, chance: &mut Chance, word: &str) -> Answer {
+async fn publish(world: &World, chance: &mut Chance, word: &str, header: &str) -> Answer {
     let leads = |process: &Process| process.jetstream().is_some_and(|node| node.led(STREAM).is_some());
     let Some((host, process)) = world.target_where(leads, chance) else { return Answer::NotStored };
     let Some(router) = process.jetstream().map(|node| Arc::clone(node.router())) else {
@@ -127,7 +130,6 @@ async fn publish(world: &World, chance: &mut Chance, word: &str) -> Answer {
     let account = AccountName::global();
     let reply = format!("_INBOX.{word}.{}", chance.draw());
     let subject = format!("served.{}", chance.below(12));
-    let header = format!("NATS/1.0\r\nNats-Msg-Id: {word}\r\n\r\n");
     let mut inbox = Inbox::subscribe(&router, &account, reply.as_bytes(), 1 << 20);
     let message = MessageRef {
         subject: subject.as_bytes(),
@@ -155,7 +157,8 @@ async fn publish(world: &World, chance: &mut Chance, word: &str) -> Answer {
     // That nobody responds is said without a body.
     let Ok(ack) = serde_json::from_slice::<Value>(&answer.payload) else { return Answer::NotStored };
     match ack["seq"].as_u64().filter(|seq| *seq > 0) {
-        Some(seq) => Answer::Stored { seq: Seq(seq), is_duplicate: ack["duplicate"] == true },
+        Some(seq) => Answer::Stored { seq: Seq(seq) },
+        None if ack["error"]["err_code"] == ApiError::publish_outcome_unknown().err_code => Answer::Silence,
         None => Answer::NotStored,
     }
 }
@@ -166,7 +169,7 @@ pub(crate) async fn reader(world: Arc<World>, number: u64) {
     let mut chance = Chance::new(world.seed, &format!("reader of what is served {number}"));
     while !world.is_closing() {
         tokio::time::sleep(chance.millis(5, 150)).await;
-        let acknowledged = world.acks.0.lock().values().max().copied().unwrap_or(Seq::NONE);
+        let acknowledged = world.acks.stored.lock().values().max().copied().unwrap_or(Seq::NONE);
         if let Some((node, last)) = get_last(&world, &mut chance).await
             && last < acknowledged
         {
@@ -240,15 +243,16 @@ pub(crate) fn is_at_rest(world: &World) -> bool {
 
 /// Every replica has the same, every message once, and each that was acknowledged where its publisher was told.
 pub(crate) fn inspect(world: &World) -> Result<(), String> {
-    let acks = world.acks.0.lock();
+    let acks = world.acks.stored.lock();
     if acks.is_empty() {
         return Err("nothing was acknowledged".to_owned());
     }
+    let refused = world.acks.refused.lock();
     let mut state = None;
     for node in nodes(world) {
         let of = node.node();
         let Some(replica) = node.replica(STREAM) else { return Err(format!("{of} has no replica")) };
-        let (digest, words) = replica.read(|machine, view| (rows(machine), words(machine, view)));
+        let (digest, words) = replica.read(|machine, view| (rows(machine), words(machine, view, &refused)));
         if *state.get_or_insert(digest) != digest {
             return Err(format!("{of} holds another state than node 1"));
         }
@@ -261,22 +265,29 @@ pub(crate) fn inspect(world: &World) -> Result<(), String> {
     Ok(())
 }
 
-/// Where each message is, by its word.
-fn words(machine: &StreamMachine, messages: &dyn MessageView) -> Result<BTreeMap<String, Seq>, String> {
-    let (mut words, mut twice) = (BTreeMap::new(), None);
+/// Where each message is, by its word. Fails if one is stored twice, or by an attempt that was refused.
+fn words(
+    machine: &StreamMachine,
+    messages: &dyn MessageView,
+    refused: &BTreeSet<Vec<u8>>,
+) -> Result<BTreeMap<String, Seq>, String> {
+    let (mut words, mut wrong) = (BTreeMap::new(), None);
     let scanned = messages.scan(Seq(1), &mut |seq, record| {
         let word = String::from_utf8_lossy(record.payload).into_owned();
+        if refused.contains(record.header) {
+            wrong = Some(format!("{word} is stored as {seq}, and its publisher was told that it is not"));
+        }
         if machine.is_live(seq)
             && let Some(before) = words.insert(word.clone(), seq)
         {
-            twice = Some(format!("{word} is stored as {before} and as {seq}"));
+            wrong = Some(format!("{word} is stored as {before} and as {seq}"));
         }
         ControlFlow::Continue(())
     });
     scanned.map_err(|error| error.to_string())?;
     let stored = machine.state().messages;
-    match twice {
-        Some(twice) => Err(twice),
+    match wrong {
+        Some(wrong) => Err(wrong),
         None if words.len() as u64 != stored => {
             Err(format!("{} of {stored} messages are there", words.len()))
         }
