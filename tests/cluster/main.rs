@@ -18,6 +18,7 @@ mod moving_at_random;
 mod passwords;
 mod permissions;
 mod placement;
+mod proxy;
 mod reading;
 mod redrive;
 mod restoring;

@@ -9,6 +9,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use futures::stream::{FuturesUnordered, StreamExt};
 use levee_protocol::api::{ApiError, StreamInfo, StreamState};
 use levee_protocol::command::meta::StreamAssignment;
+use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{GroupId, NodeId};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -226,6 +227,7 @@ pub async fn reachable(jetstream: &Arc<JetStream>, group: GroupId, revision: u64
     let frame = frame.freeze();
     let others = told_by_meta(jetstream)
         .into_iter()
+        .chain(proxies(jetstream))
         .map(|node| jetstream.peers().call(node, Call::Reachable, frame.clone(), REACHABLE_PATIENCE));
     futures::join!(reachable_here(jetstream, group, revision), futures::future::join_all(others));
 }
@@ -238,6 +240,13 @@ fn told_by_meta(jetstream: &JetStream) -> Vec<NodeId> {
     });
     nodes.retain(|node| *node != jetstream.node());
     nodes
+}
+
+/// Connected nodes without JetStream that keep a copy of the stream directory.
+fn proxies(jetstream: &JetStream) -> Vec<NodeId> {
+    let peers = jetstream.peers();
+    let without_jetstream = peers.peers().into_iter().filter(|peer| !peer.jetstream).map(|peer| peer.node);
+    without_jetstream.filter(|node| peers.supports(*node, FeatureLevel::V2)).collect()
 }
 
 async fn reachable_here(jetstream: &JetStream, group: GroupId, revision: u64) {

@@ -1,0 +1,90 @@
+//! Clients of a cluster node that has JetStream disabled use the streams of the other nodes.
+
+use anyhow::{Context as _, Result, ensure};
+use async_nats::RequestErrorKind;
+use async_nats::jetstream::{self, consumer, kv, stream};
+use levee_tests::client::{api_ok, lead, leader, replicas_current, take_within};
+use levee_tests::cluster::{Cluster, Setup};
+use levee_tests::raw::Raw;
+use levee_tests::wait::{PATIENCE, wait_until};
+use serde_json::{Value, json};
+
+use crate::handover::Publishers;
+
+/// The node without JetStream.
+const PLAIN: usize = 3;
+
+/// Three nodes with JetStream and stream S, and one without.
+async fn mixed_cluster() -> Result<Cluster> {
+    let mut cluster = Cluster::with(Setup { nodes: 4, started: 0, ..Setup::default() }).await?;
+    cluster.reword(PLAIN, &[("jetstream {", "jetstream {\n  enabled: false")])?;
+    for node in 0..4 {
+        cluster.start(node)?;
+    }
+    for node in 0..4 {
+        cluster.answers(node).await?;
+    }
+    let client = cluster.client(0).await?;
+    let config = json!({ "name": "S", "subjects": ["s.*"], "num_replicas": 3 });
+    wait_until("the stream is created", PATIENCE, async || {
+        api_ok(&client, "STREAM.CREATE.S", &config).await.map(Some)
+    })
+    .await?;
+    Ok(cluster)
+}
+
+#[tokio::test]
+async fn a_node_without_jetstream_passes_on_requests_publishes_pulls_acks_and_gets() -> Result<()> {
+    let cluster = mixed_cluster().await?;
+    let client = cluster.client(PLAIN).await?;
+    let js = jetstream::new(client.clone());
+
+    ensure!(js.publish("s.a", "one".into()).await?.await?.sequence == 1, "a stream created on another node");
+    let config = consumer::pull::Config { durable_name: Some("c".into()), ..Default::default() };
+    let mut consumer = js.get_stream("S").await?.create_consumer(config).await?;
+    let message = take_within(&consumer, 1, PATIENCE).await?.pop().context("a message")?;
+    message.double_ack().await.map_err(anyhow::Error::from_boxed)?;
+    ensure!(consumer.info().await?.ack_floor.stream_sequence == 1);
+
+    let bucket = js.create_key_value(kv::Config { bucket: "B".into(), ..Default::default() }).await?;
+    bucket.put("key", "value".into()).await?;
+    let direct = client.request("$JS.API.DIRECT.GET.KV_B.$KV.B.key", "".into()).await?;
+    ensure!(direct.payload == "value", "{direct:?}");
+
+    js.update_stream(stream::Config {
+        name: "S".into(),
+        subjects: vec!["t".into()],
+        num_replicas: 3,
+        ..Default::default()
+    })
+    .await?;
+    ensure!(js.publish("t", "two".into()).await?.await?.sequence == 2);
+    js.delete_key_value("B").await?;
+    for subject in ["s.a", "$KV.B.key", "$JS.API.DIRECT.GET.S", "$JS.API.CONSUMER.MSG.NEXT.KV_B.c"] {
+        let answer = client.request(subject, "".into()).await.map_err(|error| error.kind());
+        ensure!(matches!(answer, Err(RequestErrorKind::NoResponders)), "{subject}: {answer:?}");
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_node_without_jetstream_follows_a_stream_to_its_next_leader() -> Result<()> {
+    let mut cluster = mixed_cluster().await?;
+    let client = cluster.client(PLAIN).await?;
+    replicas_current(&client, "S", 3).await?;
+    let config = json!({ "durable_name": "c", "ack_policy": "explicit", "filter_subject": "s.never" });
+    api_ok(&client, "CONSUMER.CREATE.S.c", &json!({ "stream_name": "S", "config": config })).await?;
+    let mut waiting = Raw::connect(cluster.node(PLAIN).address()).await?;
+    waiting.hello(&json!({})).await?;
+    waiting.send(b"SUB waiting 1\r\n").await?;
+    waiting.publish("$JS.API.CONSUMER.MSG.NEXT.S.c", "waiting", "", "1").await?;
+    let publishers = Publishers::start(&cluster, [PLAIN]).await?;
+
+    let next = (cluster.index_of(&leader(&client, "S").await?)? + 1) % 3;
+    lead(&client, "S", cluster.node(next).name()).await?;
+    ensure!(waiting.next_message(PATIENCE).await?.status() == "409 Leadership Change");
+    cluster.stop(next).await?;
+
+    publishers.check(&client).await?;
+    api_ok(&client, "STREAM.NAMES", &Value::Null).await.map(drop)
+}
