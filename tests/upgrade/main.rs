@@ -17,6 +17,9 @@ use serde_json::json;
 
 use crate::load::Load;
 
+/// Enough log entries for the first ones to be purged, so that a new replica needs a snapshot.
+const PURGED_LOG_ENTRIES: u64 = 2500;
+
 fn release() -> Result<Program> {
     let path =
         std::env::var_os("LEVEE_RELEASE").context("LEVEE_RELEASE is not set: run deploy/test --upgrade")?;
@@ -105,7 +108,7 @@ async fn three_servers_are_upgraded_rolled_back_and_finalized_under_load() -> Re
 }
 
 #[tokio::test]
-async fn a_server_that_was_emptied_is_filled_by_the_other_release() -> Result<()> {
+async fn a_new_replica_installs_a_snapshot_of_the_other_release() -> Result<()> {
     let (old, new) = (release()?, Program::subject()?);
     for (others, joining) in [(&old, &new), (&new, &old)] {
         let setup = Setup { nodes: 4, started: 3, program: Some(old.clone()), ..Setup::default() };
@@ -116,8 +119,7 @@ async fn a_server_that_was_emptied_is_filled_by_the_other_release() -> Result<()
             api_ok(&client, "STREAM.CREATE.BIG", &config).await.map(Some)
         })
         .await?;
-        fill(&client, "BIG", 200).await?;
-        // An orderly restart writes a checkpoint, after which the log is purged and a new replica needs a snapshot.
+        fill(&client, "BIG", PURGED_LOG_ENTRIES).await?;
         for index in 0..3 {
             cluster.stop(index).await?;
             cluster.start_as(index, others)?;
@@ -133,7 +135,8 @@ async fn a_server_that_was_emptied_is_filled_by_the_other_release() -> Result<()
         .await?;
         replicas_current(&client, "BIG", 4).await?;
 
-        ensure!(read_replica(&client, "BIG", "n4").await?.len() == 200);
+        ensure!(cluster.node(3).log().contains("a snapshot replaced the state"));
+        ensure!(read_replica(&client, "BIG", "n4").await?.len() as u64 == PURGED_LOG_ENTRIES);
     }
     Ok(())
 }
