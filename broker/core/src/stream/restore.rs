@@ -300,7 +300,7 @@ mod tests {
                 push(&mut block, *time, "", "", b"");
             }
             push(&mut block, *time, subject, header, b"x");
-            next = seq + 1;
+            next = seq.wrapping_add(1);
         }
         bench.apply(&StreamCommand::Restore(block.finish(NOW))).reply
     }
