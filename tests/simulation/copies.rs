@@ -15,6 +15,7 @@ use levee_storage::kind::BLOCK;
 
 use crate::attached::Attached;
 use crate::chance::Chance;
+use crate::deliveries::Expiry;
 use crate::leading::Leader;
 use crate::model::{Message, Model, identity};
 use crate::plan::Breakage;
@@ -184,13 +185,17 @@ async fn fetch(world: &Arc<World>, origin: Which, request: FetchRequest) -> Fetc
 }
 
 async fn answer(world: &Arc<World>, origin: Which, mut request: FetchRequest) -> Option<FetchAnswer> {
-    let (_, process) = world.leading(origin)?;
+    let (host, process) = world.leading(origin)?;
     let replica = &process.stream(origin).replica;
     let until = tokio::time::Instant::now() + Duration::from_millis(request.wait_ms);
     let mut began = None;
     loop {
         replica.leader()?;
-        let mut answer = replica.read(|machine, view| server::answer(machine, view, &request)).ok()?;
+        let max_age = replica.read(|machine, _| machine.config().map(|config| config.max_age));
+        let now = world.now(&host);
+        world.oracles[&origin].polls(Expiry { now, max_age: max_age.unwrap_or_default() });
+        let mut answer =
+            replica.read(|machine, view| server::answer_at(machine, view, &request, now)).ok()?;
         answer.from = *began.get_or_insert(answer.from);
         if !answer.seqs.is_empty() || tokio::time::Instant::now() >= until {
             if world.plan.breakage == Breakage::OriginForgets && answer.seqs.len() > 1 {
@@ -222,7 +227,7 @@ pub(crate) fn has_caught_up(world: &World, which: Which) -> bool {
     which.origins(world).into_iter().all(|origin| {
         let source = world.plan.source(which, origin);
         let key = if which == Which::Mirror { String::new() } else { source.key() };
-        let last = world.oracles[&origin].model().live().keys().next_back().copied().unwrap_or(0);
+        let last = world.oracles[&origin].unexpired().last().copied().unwrap_or(0);
         replica.read(|machine, _| machine.source(&key)).seq >= last
     })
 }
@@ -245,8 +250,8 @@ pub(crate) fn inspect(world: &World, stream: &Stream) -> Result<(), String> {
     for origin in stream.which.origins(world) {
         let consumer = world.plan.source(stream.which, origin).consumer;
         let acked = consumer.map(|it| world.oracles[&origin].acked_by_flow(&it.name)).unwrap_or_default();
+        let wanted: BTreeSet<u64> = world.oracles[&origin].unexpired().into_iter().chain(acked).collect();
         let model = world.oracles[&origin].model();
-        let wanted: BTreeSet<u64> = model.live().keys().copied().chain(acked).collect();
         if stream.which == Which::Mirror {
             inspect_mirror(&held, &model, &wanted)?;
         } else {

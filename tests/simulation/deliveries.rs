@@ -224,6 +224,11 @@ impl Deliveries {
         self.expiry = Expiry { now: self.expiry.now.max(expiry.now), ..expiry };
     }
 
+    /// Which messages a leader may have skipped.
+    pub(crate) fn expiry(&self) -> Expiry {
+        self.expiry
+    }
+
     /// A leader has heard of another configuration.
     pub(crate) fn configured(&mut self, number: u64, config: &ConsumerConfig) {
         let Some(working) = self.working.get_mut(&number) else { return };
@@ -265,7 +270,9 @@ impl Deliveries {
             working.delayed.remove(&seq);
             let takes_a_place = working.hands.insert(seq);
             if takes_a_place && working.hands.len() > max {
-                working.hands.retain(|seq| has(*seq));
+                let is_expired =
+                    |seq: &Seq| model.live().get(&seq.0).is_some_and(|it| self.expiry.covers(it));
+                working.hands.retain(|seq| has(*seq) && !is_expired(seq));
             }
             if takes_a_place && working.hands.len() > max {
                 return wrong(format!("{} are in clients' hands, {max} may be", working.hands.len()));

@@ -165,6 +165,19 @@ impl Oracle {
         self.deliveries.lock().polls(expiry);
     }
 
+    /// The live messages that no leader has seen as expired, ascending.
+    pub(crate) fn unexpired(&self) -> Vec<u64> {
+        let expiry = self.deliveries.lock().expiry();
+        let state = self.state.lock();
+        state
+            .model
+            .live()
+            .iter()
+            .filter(|(_, message)| !expiry.covers(message))
+            .map(|(seq, _)| *seq)
+            .collect()
+    }
+
     /// A leader sends a message to a client.
     pub(crate) fn sends(&self, number: u64, delivery: &Delivery, machine: &StreamMachine) {
         let has = |seq| machine.is_live(seq);
