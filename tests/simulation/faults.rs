@@ -8,6 +8,7 @@ use levee_storage::Table;
 
 use crate::chance::Chance;
 use crate::network::Odds;
+use crate::served;
 use crate::streams::Which;
 use crate::world::{Host, Loss, World};
 
@@ -28,6 +29,8 @@ pub(crate) enum FaultKind {
     LongAbsence,
     /// A node talks to nobody.
     Isolate,
+    /// The leader of the served stream talks to nobody, for long enough to be replaced.
+    IsolateServedLeader,
     /// Two nodes do not talk to each other.
     Partition,
     /// One node is not heard by another, and hears it.
@@ -137,6 +140,11 @@ impl Fault {
             FaultKind::Isolate => {
                 world.network.isolate(host.id);
                 self.pause(100, 4000).await;
+                world.network.heal();
+            }
+            FaultKind::IsolateServedLeader => {
+                world.network.isolate(served::leader(&world).unwrap_or(host.id));
+                self.pause(2000, 2500).await;
                 world.network.heal();
             }
             FaultKind::Partition => {

@@ -250,7 +250,7 @@ fn the_oracle_notices_a_read_that_is_behind() {
 
 #[test]
 fn the_oracle_notices_a_get_that_a_deposed_leader_answers() {
-    must_notice_in(4, Breakage::LeaderReadsAlone, &["a direct get returned"]);
+    must_notice(Breakage::LeaderReadsAlone, &["a direct get returned"]);
 }
 
 /// Of a few seeds at least one must fail, and every one that fails must say one of `words`.

@@ -194,9 +194,6 @@ impl Plan {
         if breakage == Breakage::AckBeforeSync {
             faults.extend([FaultKind::PowerCutOfAll; 20]);
         }
-        if breakage == Breakage::LeaderReadsAlone {
-            faults.extend([FaultKind::Isolate; 20]);
-        }
         let quick = chance.percent(50);
         let millis = Duration::from_millis;
         let delay = chance.pick(&[(0, 2), (1, 5), (5, 40)]);
@@ -272,7 +269,13 @@ impl Plan {
         }
         // The product works on other threads, too, and waits on this one for some writes.
         self.serves = chance.percent(70) && !self.repeats_exactly && self.breakage == Breakage::None;
-        self.serves |= self.breakage == Breakage::LeaderReadsAlone;
+        if self.breakage == Breakage::LeaderReadsAlone {
+            // Far apart, because the end of one partition heals all.
+            (self.serves, self.faults, self.fault_pause_ms) = (true, Vec::new(), 5000);
+        }
+        if self.serves {
+            self.faults.push(FaultKind::IsolateServedLeader);
+        }
         self
     }
 

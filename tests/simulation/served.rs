@@ -230,6 +230,11 @@ pub(crate) async fn nudge(world: &World) {
     }
 }
 
+/// A node that believes it leads the stream.
+pub(crate) fn leader(world: &World) -> Option<NodeId> {
+    nodes(world).iter().find(|node| node.led(STREAM).is_some()).map(|node| node.node())
+}
+
 /// Whether one node leads the stream, all have applied the same, and all know what meta has decided.
 pub(crate) fn is_at_rest(world: &World) -> bool {
     let nodes = nodes(world);
