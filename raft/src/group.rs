@@ -12,8 +12,8 @@ use levee_storage::kind::BLOCK;
 use levee_storage::{EntryLog, LogEntry, Room, Storage};
 use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver as _;
-use openraft::errors::{ClientWriteError, LinearizableReadError, RaftError};
-use openraft::{ChangeMembers, EmptyNode, RaftMetrics, ReadPolicy, ServerState};
+use openraft::errors::{ClientWriteError, RaftError};
+use openraft::{ChangeMembers, EmptyNode, RaftMetrics, ServerState};
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 
@@ -24,6 +24,7 @@ use crate::instance::{Instance, Server};
 use crate::leadership::Leadership;
 use crate::peers::Peers;
 use crate::proposals::{Proposal, Then, Waiting};
+use crate::read_index::ReadIndex;
 use crate::receive::Transfer;
 use crate::starting_over::Overruled;
 use crate::state_machine::{Applied, Floors};
@@ -228,22 +229,10 @@ impl Group {
         Ok(())
     }
 
-    /// Returns when this node has applied everything that was committed anywhere before the call, and was still the
-    /// leader after it.
+    /// Returns when this node has applied every write that was acknowledged anywhere before the call, and was still the
+    /// leader after it. This is one round of a [`ReadIndex`].
     pub async fn read_barrier(&self) -> Result<(), Error> {
-        let limit = self.0.config.majority_lost_after;
-        let raft = self.0.raft().await?;
-        let barrier = raft.ensure_linearizable(ReadPolicy::ReadIndex);
-        match tokio::time::timeout(limit, barrier).await {
-            Ok(Ok(_)) => Ok(()),
-            Ok(Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(to)))) => {
-                Err(Error::NotLeader { group: self.0.id, leader: to.leader_id })
-            }
-            Ok(Err(RaftError::Fatal(fatal))) => Err(self.stopped(&fatal)),
-            Ok(Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_)))) | Err(_) => {
-                Err(Error::NoMajority { group: self.0.id, attempted: "a read barrier" })
-            }
-        }
+        ReadIndex::default().confirm(self).await
     }
 
     /// Who leads, now and from now on. It also moves when a follower has heard how far its leader is, so that

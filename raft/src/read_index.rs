@@ -101,6 +101,15 @@ impl Group {
 }
 
 impl GroupCore {
+    /// Whether a request is a probe of the leader that this replica voted for last. The stored vote answers it, so a read
+    /// does not wait behind the follower's appends and their fsync.
+    pub(crate) fn confirms_probe(&self, request: &AppendRequest) -> bool {
+        request.entries.is_empty()
+            && request.prev_log_id.is_none()
+            && request.leader_commit.is_none()
+            && self.has_stored(&request.vote)
+    }
+
     fn has_stored(&self, vote: &Vote) -> bool {
         stored_vote(self.id, &self.log).is_ok_and(|stored| stored == Some(*vote))
     }

@@ -173,8 +173,9 @@ fn append(group: &Arc<GroupCore>, from: NodeId, frame: Frame) -> Result<Answerin
         group.storage.room(Room::ProposedMessages)?;
     }
     group.leader_heard(&request, leader.applied_next);
-    if group.agrees_at_rest(&request) {
-        if leader.applied_next == AT_REST {
+    let agrees_at_rest = group.agrees_at_rest(&request);
+    if agrees_at_rest || group.confirms_probe(&request) {
+        if agrees_at_rest && leader.applied_next == AT_REST {
             group.cut_log_at_rest();
         }
         let agreed = codec::encode_append_response(&AppendResponse::Success);
