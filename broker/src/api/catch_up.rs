@@ -20,7 +20,9 @@ pub(super) async fn before(cx: &Context<'_>) {
     if let Some(led) = group.and_then(|group| cx.jetstream.led(group)) {
         let caught_up = async {
             wait_for_acks(cx, &led).await;
-            remove_expired(cx, &led).await;
+            if counts_messages(cx.request.endpoint) {
+                ticker::remove_expired(&led.replica, cx.jetstream.clock()).await;
+            }
         };
         let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, caught_up).await;
     }
@@ -65,16 +67,16 @@ fn acks_remove(led: &Led) -> bool {
     led.replica.assignment().config.retention != RetentionPolicy::Limits
 }
 
-async fn remove_expired(cx: &Context<'_>, led: &Led) {
-    let (replica, clock) = (&led.replica, cx.jetstream.clock());
-    match cx.request.endpoint {
-        // A key-value watcher waits for as many messages as its new consumer reports pending, so that count must be exact.
-        Endpoint::ConsumerCreate | Endpoint::ConsumerDurableCreate => {
-            ticker::remove_expired(replica, clock).await
-        }
-        Endpoint::StreamInfo | Endpoint::StreamSnapshot | Endpoint::ConsumerInfo | Endpoint::ConsumerList => {
-            ticker::remove_overdue(replica, clock).await;
-        }
-        _ => {}
-    }
+/// Whether the response counts messages. It must not count one that a get no longer finds: a key-value watcher, for one, waits
+/// for as many messages as its consumer reports pending.
+fn counts_messages(endpoint: Endpoint) -> bool {
+    matches!(
+        endpoint,
+        Endpoint::StreamInfo
+            | Endpoint::StreamSnapshot
+            | Endpoint::ConsumerCreate
+            | Endpoint::ConsumerDurableCreate
+            | Endpoint::ConsumerInfo
+            | Endpoint::ConsumerList
+    )
 }

@@ -318,14 +318,14 @@ async fn led_here(jetstream: &Arc<JetStream>, request: &SettledRequest) -> Vec<(
     }
 }
 
-/// Has earlier acks applied and overdue messages removed in the streams that this node leads, so that they are not counted.
+/// Has earlier acks applied and expired messages removed in the streams that this node leads, so that they are not counted.
 async fn catch_up(jetstream: &JetStream, wanted: &[(GroupId, u64)]) {
     let streams = wanted.iter().filter_map(|(group, _)| jetstream.led(*group));
     let streams = streams.map(|Led { replica, leader }| async move {
         if replica.read(|machine, _| machine.acks_remove()) {
             leader.progress.acks_applied().await;
         }
-        ticker::remove_overdue(&replica, jetstream.clock()).await;
+        ticker::remove_expired(&replica, jetstream.clock()).await;
     });
     futures::future::join_all(streams).await;
 }

@@ -71,7 +71,7 @@ pub async fn run(jetstream: Arc<JetStream>, replica: Arc<Replica>, clock: Clock,
 
 /// Proposes ticks at once, without the usual spacing, until the expired messages are removed that a tick can remove now.
 /// Gives up when a tick is refused.
-pub(crate) async fn remove_overdue(replica: &Replica, clock: &Clock) {
+async fn remove_overdue(replica: &Replica, clock: &Clock) {
     let now = replica.now(clock);
     while replica.read(|machine, _| machine.has_overdue(now))
         && replica.propose(&StreamCommand::Tick { now: replica.now(clock) }).await.is_ok()
