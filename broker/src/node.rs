@@ -562,6 +562,9 @@ fn answer_peers(jetstream: &Arc<JetStream>, bootstrap: &Arc<Bootstrap>) {
         Box::pin(adoption::answer_arrived(jetstream, frame))
     });
     answer_calls(jetstream, Call::Restore, |jetstream, frame| Box::pin(restore::answer(jetstream, frame)));
+    answer_calls(jetstream, Call::LevelApplied, |jetstream, frame| {
+        Box::pin(upgrade::answer_level_applied(jetstream, frame))
+    });
     answer_calls(jetstream, Call::Health, |jetstream, frame| {
         Box::pin(upgrade::answer_health(jetstream, frame))
     });

@@ -94,6 +94,12 @@ async fn three_servers_are_upgraded_rolled_back_and_finalized_under_load() -> Re
     replace(&mut cluster, 1, &new).await?;
     let printed = upgrade::run(&cluster.node(0).url(), &["finalize"]).await?;
     ensure!(printed.contains("raised from 1 to 2"), "{printed}");
+    for index in 0..3 {
+        ensure!(
+            level(&cluster, index).await? == 2,
+            "every server has the new level when the command returns"
+        );
+    }
     exercise(&cluster, &load, "finalized").await?;
 
     cluster.stop(1).await?;

@@ -7,20 +7,27 @@ mod restart;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
+use bytes::Bytes;
+use futures::future::join_all;
 use levee_protocol::api::ApiError;
 use levee_protocol::api::upgrade::{ServerBuild, UpgradeFinalized, UpgradeStatus};
 use levee_protocol::command::MetaCommand;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::NodeId;
 use levee_storage::Storage;
+use prost::Message as _;
 
 pub use self::restart::answer_health;
 use crate::config::LEVEE_VERSION;
 use crate::jetstream::JetStream;
+use crate::router::peers::kinds::Call;
 
 /// The smallest number of replicas that keeps a quorum while one server is down.
 const REDUNDANT_REPLICAS: usize = 3;
+/// How long finalizing waits for the other servers to apply the new level. It has taken effect either way.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Marks the store as unreadable for releases without `level`. Called before state of that level is checkpointed.
 pub(crate) fn require_store_format(
@@ -91,8 +98,23 @@ pub(crate) async fn finalize(jetstream: &JetStream) -> Result<UpgradeFinalized, 
         let raised = jetstream.meta().propose(&MetaCommand::RaiseLevel { level }).await;
         raised.map_err(|_| ApiError::not_available())?;
         tracing::info!("upgrade finalized: the feature level rises from {previous_level} to {level}");
+        // Followers apply the entry a moment later, and the operator's next request may go to one of them.
+        let request = Bytes::from(level.0.encode_to_vec());
+        let wait = |node| jetstream.peers().call(node, Call::LevelApplied, request.clone(), APPLY_TIMEOUT);
+        join_all(jetstream.alive_nodes().into_iter().map(wait)).await;
     }
     Ok(UpgradeFinalized { previous_level, level })
+}
+
+/// Responds to a peer's [`Call::LevelApplied`] when this server has applied that level, or after the timeout.
+pub async fn answer_level_applied(jetstream: Arc<JetStream>, request: Bytes) -> Bytes {
+    let level = FeatureLevel(u32::decode(request).unwrap_or_default());
+    let mut changes = jetstream.meta().changes();
+    let applied = async {
+        while jetstream.meta().read(|machine| machine.level()) < level && changes.changed().await.is_ok() {}
+    };
+    let _ = tokio::time::timeout(APPLY_TIMEOUT, applied).await;
+    Bytes::new()
 }
 
 /// The members of the cluster, and the connected servers that are none: those without JetStream, joining or removed.
@@ -128,5 +150,7 @@ fn finalize_blockers(servers: &BTreeMap<NodeId, ServerBuild>) -> Vec<String> {
             .then(|| format!("server {} still runs version {version}", server.name)),
         _ => Some(format!("server {} is offline; start it, or remove it from the cluster", server.name)),
     };
-    servers.values().filter_map(blocker).collect()
+    let mut blockers: Vec<String> = servers.values().filter_map(blocker).collect();
+    blockers.sort();
+    blockers
 }

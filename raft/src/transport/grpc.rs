@@ -561,7 +561,7 @@ impl RaftService {
         let hello = Hello::read(metadata)?;
         if hello.format != self.0.format {
             return Err(format!(
-                "it speaks another format of the cluster protocol ({} instead of {}); run the same version on all servers",
+                "it speaks another format of the cluster protocol ({} instead of {}); upgrade one release at a time",
                 hello.format, self.0.format
             ));
         }

@@ -65,4 +65,6 @@ pub enum Call {
     Catalog = 18,
     /// What the peer's `/healthz` would report of its streams. Feature level 2.
     Health = 32,
+    /// Answered when the peer has applied the feature level in the request. Feature level 2.
+    LevelApplied = 33,
 }
