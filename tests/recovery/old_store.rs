@@ -7,8 +7,8 @@ use std::process::Command;
 use anyhow::{Context as _, Result, ensure};
 use levee_tests::cluster::{Cluster, Setup};
 use levee_tests::raw::Raw;
-use levee_tests::skip;
 use levee_tests::wait::{PATIENCE, wait_until};
+use levee_tests::{skip, upgrade};
 use serde_json::{Value, json};
 use tokio::io::AsyncReadExt as _;
 
@@ -20,17 +20,12 @@ const TEXT_MAX: usize = 1024;
 
 #[tokio::test]
 async fn a_store_of_the_first_release_opens_whole_and_keeps_working() -> Result<()> {
-    let mut cluster = Cluster::with(Setup { started: 0, extra: ACCOUNTS.into(), ..Setup::default() }).await?;
-    if !cluster.program().is_levee() {
-        skip::not_claimed("a_store_of_the_first_release_opens_whole_and_keeps_working", "a store of Levee");
+    let Some(mut cluster) = start_on_old_store("a_store_of_the_first_release_opens_whole").await? else {
         return Ok(());
-    }
-    unpack(cluster.node(0).store())?;
+    };
     let steps: Vec<Value> = serde_json::from_str(ANSWERS)?;
     let first_write = steps.iter().position(|step| step["repeat"] == false).context("no writes")?;
 
-    cluster.start(0)?;
-    cluster.answers(0).await?;
     replay(&cluster, &steps[..first_write]).await?;
     read_object(&cluster).await?;
 
@@ -40,9 +35,50 @@ async fn a_store_of_the_first_release_opens_whole_and_keeps_working() -> Result<
     cluster.answers(0).await?;
     replay(&cluster, &steps).await?;
 
-    let version = std::fs::read_to_string(cluster.node(0).store().join("jetstream/format"))?;
-    assert_eq!(version, "levee store format 2\n", "the first release must still be able to open it");
+    assert_eq!(
+        store_format(&cluster)?,
+        "levee store format 2\n",
+        "the first release must still be able to open it"
+    );
     Ok(())
+}
+
+#[tokio::test]
+async fn a_store_of_the_first_release_keeps_its_level_until_the_upgrade_is_finalized() -> Result<()> {
+    let Some(mut cluster) = start_on_old_store("a_store_of_the_first_release_keeps_its_level").await? else {
+        return Ok(());
+    };
+    let url = format!("nats://operator:operator@{}", cluster.node(0).address());
+    ensure!(upgrade::status(&url).await?["level"] == 1);
+
+    let printed = upgrade::run(&url, &["finalize"]).await?;
+
+    ensure!(printed.contains("raised from 1 to 2"), "{printed}");
+    assert_eq!(store_format(&cluster)?, "levee store format 3\n");
+    cluster.kill(0)?;
+    cluster.start(0)?;
+    cluster.answers(0).await?;
+    ensure!(upgrade::status(&url).await?["level"] == 2);
+    replay(&cluster, &serde_json::from_str::<Vec<Value>>(ANSWERS)?).await
+}
+
+/// A server that runs on a copy of the store. `None` if the server under test is not Levee.
+async fn start_on_old_store(test: &str) -> Result<Option<Cluster>> {
+    let operator = "accounts {\n  OPS { users: [{ user: operator, password: operator }] }";
+    let extra = ACCOUNTS.replace("accounts {", operator) + "system_account: OPS\n";
+    let mut cluster = Cluster::with(Setup { started: 0, extra, ..Setup::default() }).await?;
+    if !cluster.program().is_levee() {
+        skip::not_claimed(test, "a store of Levee");
+        return Ok(None);
+    }
+    unpack(cluster.node(0).store())?;
+    cluster.start(0)?;
+    cluster.answers(0).await?;
+    Ok(Some(cluster))
+}
+
+fn store_format(cluster: &Cluster) -> Result<String> {
+    Ok(std::fs::read_to_string(cluster.node(0).store().join("jetstream/format"))?)
 }
 
 fn unpack(store: &Path) -> Result<()> {
