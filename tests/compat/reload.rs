@@ -61,7 +61,12 @@ const MOMENT: Duration = Duration::from_millis(500);
 /// What a client hears until nothing more comes, in an order that does not depend on that of its subscriptions.
 async fn heard(raw: &mut Raw) -> Result<Vec<String>> {
     let frames = raw.until_quiet(MOMENT).await?;
-    let frames = frames.iter().filter(|frame| !matches!(frame, Frame::Info(_)));
+    let frames = frames.iter().filter(|frame| match frame {
+        Frame::Info(_) => false,
+        // nats-server's event about another client races with its removal of the subscription to `>`.
+        Frame::Message(message) => message.subject != "$SYS.ACCOUNT.CLIENT.AUTH.ERR",
+        _ => true,
+    });
     let mut frames: Vec<String> = frames.map(|frame| format!("{frame:?}")).collect();
     frames.sort();
     Ok(frames)
