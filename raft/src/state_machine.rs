@@ -573,8 +573,9 @@ mod tests {
 
     /// Applies entries up to and with `last`, one by one as single batches.
     async fn apply_to(machine: &mut StateMachine, last: u64) {
-        for index in machine.applied.as_ref().map_or(1, |id| id.index + 1)..=last {
-            let log_id = LogId::new(LeaderId { term: 1, node_id: NodeId(1) }, index);
+        let id = |index| LogId::new(LeaderId { term: 1, node_id: NodeId(1) }, index);
+        // Entry 0 of a log is its first membership.
+        for log_id in (machine.applied.get_or_insert_with(|| id(0)).index + 1..=last).map(id) {
             let payload =
                 EntryPayload::Normal(Proposed { kind: 0, payload: bytes::Bytes::from_static(b"x") });
             machine.apply_one((Entry { log_id, payload }, None)).unwrap();
