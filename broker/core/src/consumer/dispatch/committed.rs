@@ -7,7 +7,6 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use levee_protocol::ids::Seq;
-use levee_protocol::record::Record;
 use levee_protocol::time::{Nanos, Timestamp};
 
 use super::{Delivery, Dispatch, Step};
@@ -156,10 +155,9 @@ impl Dispatch {
             else {
                 continue;
             };
-            // Gone or expired: that it is settled follows when the stream's report comes.
+            // Gone: that it is settled follows when the stream's report comes.
             let record = if stream.is_live(seq) { view.record(seq) } else { Ok(None) };
-            let is_unexpired = |record: &Record| !stream.is_expired(seq, &record.borrowed(), now);
-            match record.map(|record| record.filter(is_unexpired)) {
+            match record {
                 Err(error) => {
                     self.dead_letters.failed(seq, now);
                     // Those before it are on their way.
