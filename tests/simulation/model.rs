@@ -20,6 +20,7 @@ use levee_protocol::time::{Nanos, Timestamp};
 use levee_protocol::wire::headers::HeaderBlock;
 
 use crate::counters;
+use crate::deliveries::Expiry;
 use crate::schedules::Timetable;
 
 /// One message as it must be read back.
@@ -536,6 +537,30 @@ impl Model {
             self.empty_first = below;
         }
         gone.len() as u64
+    }
+
+    /// Takes the stream's word for whether an expired message is still stored. Consumers skip it without settling it, so
+    /// retention may remove it at another ack than the model expects, or leave it to the tick.
+    pub(crate) fn follow_expired(&mut self, seq: u64, is_stored: bool) {
+        if !is_stored {
+            self.remove(seq);
+        } else if self.live.insert(seq, self.ever[&seq].clone()).is_none() {
+            self.bytes += self.ever[&seq].bytes;
+        }
+    }
+
+    /// The expired messages whose removal `command` may decide through the consumers' retention.
+    pub(crate) fn expired_at_stake(&self, command: &StreamCommand, expiry: Expiry) -> Vec<u64> {
+        let settles = matches!(
+            command,
+            StreamCommand::Progress(_)
+                | StreamCommand::DeleteConsumer { .. }
+                | StreamCommand::ResetConsumer { .. }
+        );
+        if !settles || self.retention() == RetentionPolicy::Limits {
+            return Vec::new();
+        }
+        self.live.iter().filter(|(_, message)| expiry.covers(message)).map(|(seq, _)| *seq).collect()
     }
 
     fn remove(&mut self, seq: u64) -> bool {

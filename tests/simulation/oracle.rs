@@ -276,7 +276,8 @@ impl Oracle {
             totals.first,
             totals.last
         ));
-        let applied = self.state.lock().applied(seen, payload, outcome, machine, totals);
+        let expiry = self.deliveries.lock().expiry();
+        let applied = self.state.lock().applied(seen, payload, outcome, (machine, expiry), totals);
         if let (Ok(Place::First), Some(Attached { consumer, key, copied })) = (&applied, &self.attached) {
             copied.lock().insert(consumer.clone(), machine.source(key).seq);
         }
@@ -386,7 +387,7 @@ impl State {
         seen: &Seen<'_>,
         payload: u64,
         outcome: &Outcome,
-        machine: &StreamMachine,
+        (machine, expiry): (&StreamMachine, Expiry),
         totals: Totals,
     ) -> Result<Place, String> {
         let index = seen.entry.index;
@@ -402,7 +403,7 @@ impl State {
         let changes = format!("{:?}", outcome.changes);
         match self.entries.get(&index) {
             None => {
-                self.first(seen, payload, outcome, changes, machine, totals)?;
+                self.first(seen, payload, outcome, changes, (machine, expiry), totals)?;
                 place = Place::First;
             }
             Some(known) if known.payload != payload || known.raft_term != seen.entry.raft_term => {
@@ -436,7 +437,7 @@ impl State {
         payload: u64,
         outcome: &Outcome,
         changes: String,
-        machine: &StreamMachine,
+        (machine, expiry): (&StreamMachine, Expiry),
         totals: Totals,
     ) -> Result<(), String> {
         let index = seen.entry.index;
@@ -451,7 +452,12 @@ impl State {
         let expected = if self.is_copy {
             Ok(Expected::Anything)
         } else {
-            self.model.apply(index, seen.command, machine.clock())
+            let expired = self.model.expired_at_stake(seen.command, expiry);
+            let expected = self.model.apply(index, seen.command, machine.clock());
+            for seq in expired {
+                self.model.follow_expired(seq, machine.is_live(Seq(seq)));
+            }
+            expected
         };
         let reply = outcome.reply.clone();
         let entry = Entry { raft_term: seen.entry.raft_term, payload, reply, changes, totals };
