@@ -9,7 +9,7 @@ use std::process::{Child, ExitStatus};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use serde_json::{Value, json};
 
 use crate::client;
@@ -236,7 +236,13 @@ impl Cluster {
     /// # Errors
     /// When the node does not run.
     pub fn pause(&self, index: usize) -> Result<()> {
-        self.nodes[index].signal(Signal::STOP)
+        let node = &self.nodes[index];
+        node.signal(Signal::STOP)?;
+        // The signal is delivered asynchronously, and the node can still answer its peers until all its threads have stopped.
+        let pid = Pid::from_child(node.child.as_ref().context("the node does not run")?);
+        let stopped = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
+        waitid(WaitId::Pid(pid), stopped).context("wait until the node has stopped")?;
+        Ok(())
     }
 
     /// SIGCONT.
