@@ -270,12 +270,14 @@ impl Deliveries {
             working.delayed.remove(&seq);
             let takes_a_place = working.hands.insert(seq);
             if takes_a_place && working.hands.len() > max {
+                working.hands.retain(|seq| has(*seq));
+                // An expired message gives its slot up when it is due again, or else when a tick removes it.
                 let is_expired =
-                    |seq: &Seq| model.live().get(&seq.0).is_some_and(|it| self.expiry.covers(it));
-                working.hands.retain(|seq| has(*seq) && !is_expired(seq));
-            }
-            if takes_a_place && working.hands.len() > max {
-                return wrong(format!("{} are in clients' hands, {max} may be", working.hands.len()));
+                    |seq: &&Seq| model.live().get(&seq.0).is_some_and(|it| self.expiry.covers(it));
+                let unexpired = working.hands.iter().filter(|seq| !is_expired(seq)).count();
+                if unexpired > max {
+                    return wrong(format!("{unexpired} are in clients' hands, {max} may be"));
+                }
             }
         }
         if book.is_keyed() {
