@@ -182,7 +182,7 @@ impl Forwarder {
         let stream = self.find(group).unwrap_or_else(|| self.activate(group));
         let mut pending = stream.pending.lock();
         let was_holding = pending.is_holding();
-        // Under the lock, so that nothing is sent to a peer after it was told that nothing is in flight.
+        // Under the lock, so that no batch follows the report to a stopping peer that none is in flight.
         let (destination, route) = self.route(group).unzip();
         let refused =
             if route.is_none() && self.directory.is_gone(group) { Err(batch) } else { pending.push(batch) };

@@ -339,6 +339,18 @@ mod tests {
     use crate::meta::testing::{create, lonely};
     use crate::runtime::clock;
 
+    /// The text is what the first release sends and must not change.
+    #[test]
+    fn sent_names_are_pinned() {
+        for detail in ["All", "Size"] {
+            let text = format!(r#"{{"wanted":[[16,1]],"patience_ms":2,"held":true,"detail":"{detail}"}}"#);
+
+            let request: SettledRequest = serde_json::from_str(&text).unwrap();
+
+            assert_eq!(serde_json::to_string(&request).unwrap(), text);
+        }
+    }
+
     #[test]
     fn nodes_tell_each_other_no_more_than_sizes_for_the_sums_of_an_account() {
         let state = StreamState { bytes: 7, consumer_count: 3, ..StreamState::default() };
