@@ -267,9 +267,9 @@ mod tests {
     }
 
     fn frame(request: u64, payloads: &[usize]) -> pb::Frame {
-        let payload = |(number, len): (usize, &usize)| Bytes::from(vec![(number + 1) as u8; *len]);
+        let payload = |(number, len): (usize, &usize)| Bytes::from(vec![number as u8 + 1; *len]);
         pb::Frame {
-            group: 0x0102_0304_0506_0708 + request,
+            group: request.wrapping_add(0x0102_0304_0506_0708),
             kind: 200,
             request,
             head: Bytes::from_static(b"head"),
