@@ -363,10 +363,12 @@ mod tests {
         let standing = Standing { uid: Some("uid".to_owned()), ..Standing::default() };
         jetstream.peers().meet_silent(back, "n2", standing.encode());
         see_off(&jetstream, group, "uid").await;
-        assert_eq!(members(), expected);
+        // The status follows a membership change a moment after the change returns.
+        wait_until("the node that came back is a learner", || members() == expected).await;
 
         group.add_learner(gone).await.unwrap();
+        wait_until("both are learners", || members().1.contains(&gone)).await;
         see_off(&jetstream, group, "uid").await;
-        assert_eq!(members(), expected, "who is not there leaves, and no other with it");
+        wait_until("the absent node leaves, and no other with it", || members() == expected).await;
     }
 }
