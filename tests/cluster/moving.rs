@@ -108,6 +108,13 @@ async fn replicas_move_under_load_and_nothing_of_them_stays() -> Result<()> {
         })
         .await?;
         holds(&cluster, cluster.index_of(&goes)?, 0).await?;
+        let mut after_move = None;
+        wait_until("publishers go on", PATIENCE, async || {
+            let info = api_ok(&client, "STREAM.INFO.MOVES", &Value::Null).await?;
+            let last = info["state"]["last_seq"].as_u64().context("last sequence")?;
+            Ok((last > *after_move.get_or_insert(last) + 50).then_some(()))
+        })
+        .await?;
     }
 
     let acknowledged = publishers.finish().await?;
