@@ -1,78 +1,223 @@
-//! The connection flags of commands that are NATS clients. Their names and variables are those of the `nats` CLI.
+//! The connection flags of commands that are NATS clients. Their names, variables and precedence are those of the `nats` CLI:
+//! a flag wins over its variable, and both win over the context.
+
+mod context;
 
 use std::path::PathBuf;
+use std::time::Duration;
 
-use anyhow::Context as _;
-use async_nats::{Client, ConnectOptions, ServerAddr};
+use anyhow::{Context as _, bail, ensure};
+use async_nats::{Client, ConnectOptions, ServerAddr, jetstream};
+use levee_protocol::api::duration_text::parse_duration;
+
+use self::context::Context;
+
+const HEADING: &str = "Connection";
+const DEFAULT_SERVER: &str = "nats://127.0.0.1:4222";
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Where and how to connect.
-#[derive(Debug, clap::Args)]
+#[derive(Clone, Debug, Default, clap::Args)]
 pub(crate) struct Connection {
-    /// Servers, separated by commas. A URL may have a user and a password in it, or a token.
-    #[arg(short, long, default_value = "nats://127.0.0.1:4222", env = "NATS_URL")]
-    server: String,
-    /// User to connect as.
-    #[arg(long, env = "NATS_USER", requires = "password")]
-    user: Option<String>,
+    /// Servers, separated by commas. A URL may have a user and a password in it, or a token. [default: nats://127.0.0.1:4222]
+    #[arg(short, long, value_name = "URL", env = "NATS_URL", hide_env_values = true, help_heading = HEADING)]
+    pub(crate) server: Option<String>,
+    /// User to connect as. Without a password, a token.
+    #[arg(long, env = "NATS_USER", hide_env_values = true, help_heading = HEADING)]
+    pub(crate) user: Option<String>,
     /// Password of the user.
-    #[arg(long, env = "NATS_PASSWORD", hide_env_values = true)]
-    password: Option<String>,
+    #[arg(long, env = "NATS_PASSWORD", hide_env_values = true, help_heading = HEADING)]
+    pub(crate) password: Option<String>,
     /// Token to connect with.
-    #[arg(long, env = "NATS_TOKEN", hide_env_values = true, conflicts_with = "user")]
-    token: Option<String>,
+    #[arg(long, env = "NATS_TOKEN", hide_env_values = true, conflicts_with = "user", help_heading = HEADING)]
+    pub(crate) token: Option<String>,
+    /// Credentials file with a user JWT and its seed.
+    #[arg(long, value_name = "FILE", env = "NATS_CREDS", help_heading = HEADING)]
+    pub(crate) creds: Option<String>,
+    /// File with the seed of a user NKey.
+    #[arg(long, value_name = "FILE", env = "NATS_NKEY", help_heading = HEADING)]
+    pub(crate) nkey: Option<String>,
     /// Authorities that sign the certificates of the servers, instead of those of the system.
-    #[arg(long, env = "NATS_CA")]
-    tlsca: Option<PathBuf>,
+    #[arg(long, value_name = "FILE", env = "NATS_CA", help_heading = HEADING)]
+    pub(crate) tlsca: Option<String>,
     /// Certificate to show to the servers.
-    #[arg(long, env = "NATS_CERT", requires = "tlskey")]
-    tlscert: Option<PathBuf>,
+    #[arg(long, value_name = "FILE", env = "NATS_CERT", help_heading = HEADING)]
+    pub(crate) tlscert: Option<String>,
     /// Private key of the certificate.
-    #[arg(long, env = "NATS_KEY", requires = "tlscert")]
-    tlskey: Option<PathBuf>,
+    #[arg(long, value_name = "FILE", env = "NATS_KEY", help_heading = HEADING)]
+    pub(crate) tlskey: Option<String>,
+    /// Start with the TLS handshake, before the server's INFO.
+    #[arg(long, help_heading = HEADING)]
+    pub(crate) tlsfirst: bool,
+    /// Time to wait for a response. [default: 10s]
+    #[arg(long, value_name = "DURATION", env = "NATS_TIMEOUT", value_parser = duration, help_heading = HEADING)]
+    pub(crate) timeout: Option<Duration>,
+    /// JetStream domain to send API requests to.
+    #[arg(long, value_name = "DOMAIN", help_heading = HEADING)]
+    pub(crate) js_domain: Option<String>,
+    /// Prefix of the JetStream API, if it is imported from another account.
+    #[arg(long, value_name = "PREFIX", conflicts_with = "js_domain", help_heading = HEADING)]
+    pub(crate) js_api_prefix: Option<String>,
+    /// Prefix of reply subjects, instead of _INBOX.
+    #[arg(long, value_name = "PREFIX", help_heading = HEADING)]
+    pub(crate) inbox_prefix: Option<String>,
+    /// Context of the `nats` CLI to take the other settings from: a name or a .json file.
+    #[arg(long, value_name = "NAME", env = "NATS_CONTEXT", help_heading = HEADING)]
+    pub(crate) context: Option<String>,
+    /// Ignore the context that `nats context select` chose.
+    #[arg(long, help_heading = HEADING)]
+    pub(crate) no_context: bool,
 }
 
 impl Connection {
+    /// The same flags for a command that uses a context only if `--context` names one.
+    pub(crate) fn without_selected_context(&self) -> Self {
+        Self { no_context: true, ..self.clone() }
+    }
+
     /// Connects to any of the servers. `name` is the client name that monitoring shows.
     pub(crate) async fn connect(&self, name: &str) -> anyhow::Result<Client> {
         self.connect_to(self.servers()?, name).await
     }
 
-    /// The servers that the flags name.
+    /// The servers that the flags or the context name.
     pub(crate) fn servers(&self) -> anyhow::Result<Vec<ServerAddr>> {
-        let servers = self.server.split(',').map(|server| server.trim().parse());
+        let urls = given(self.server.as_ref()).or(given(Some(&self.load_context()?.url)));
+        let servers = urls.as_deref().unwrap_or(DEFAULT_SERVER).split(',').map(|url| url.trim().parse());
         servers.collect::<Result<_, _>>().context("the servers to connect to")
     }
 
-    /// Connects to any of `servers`, with the credentials in the flags.
+    /// Connects to any of `servers`, with the credentials in the flags or the context.
     pub(crate) async fn connect_to(&self, servers: Vec<ServerAddr>, name: &str) -> anyhow::Result<Client> {
-        let mut options = match (&self.user, &self.password, &self.token) {
-            (Some(user), Some(password), _) => {
-                ConnectOptions::with_user_and_password(user.clone(), password.clone())
-            }
-            (_, _, Some(token)) => ConnectOptions::with_token(token.clone()),
-            _ => named_in(&self.servers()?),
-        };
-        if let Some(authorities) = &self.tlsca {
-            options = options.add_root_certificates(authorities.clone());
-        }
-        if let (Some(certificate), Some(key)) = (&self.tlscert, &self.tlskey) {
-            options = options.add_client_certificate(certificate.clone(), key.clone());
-        }
         let shown: Vec<String> =
             servers.iter().map(|server| format!("{}:{}", server.host(), server.port())).collect();
-        options.name(name).connect(servers).await.with_context(|| format!("connect to {}", shown.join(", ")))
+        let options = self.options().await?.name(name);
+        options.connect(servers).await.with_context(|| format!("connect to {}", shown.join(", ")))
+    }
+
+    /// What the subjects of JetStream API requests start with, without the final dot: `$JS.API` by default.
+    pub(crate) fn api_prefix(&self) -> anyhow::Result<String> {
+        let context = self.load_context()?;
+        let of = |domain: Option<&String>, prefix: Option<&String>| {
+            given(domain).map(|domain| format!("$JS.{domain}.API")).or_else(|| given(prefix))
+        };
+        let prefix = of(self.js_domain.as_ref(), self.js_api_prefix.as_ref())
+            .or_else(|| of(Some(&context.jetstream_domain), Some(&context.jetstream_api_prefix)));
+        Ok(prefix.as_deref().unwrap_or("$JS.API").trim_end_matches('.').to_owned())
+    }
+
+    /// The JetStream API behind `client`, with the prefix of [`Self::api_prefix`].
+    pub(crate) fn jetstream(&self, client: Client) -> anyhow::Result<jetstream::Context> {
+        Ok(jetstream::with_prefix(client, &self.api_prefix()?))
+    }
+
+    /// How long to wait for a response.
+    pub(crate) fn timeout(&self) -> Duration {
+        self.timeout.unwrap_or(DEFAULT_TIMEOUT)
+    }
+
+    fn load_context(&self) -> anyhow::Result<Context> {
+        match given(self.context.as_ref()) {
+            Some(name) => Context::named(&name),
+            None if self.no_context => Ok(Context::default()),
+            None => Context::selected(),
+        }
+    }
+
+    async fn options(&self) -> anyhow::Result<ConnectOptions> {
+        let context = self.load_context()?;
+        let mut options = self.credentials(&context).await?.request_timeout(Some(self.timeout()));
+        if let Some(authorities) = file(self.tlsca.as_ref(), &context.ca) {
+            options = options.add_root_certificates(authorities);
+        }
+        match (file(self.tlscert.as_ref(), &context.cert), file(self.tlskey.as_ref(), &context.key)) {
+            (Some(certificate), Some(key)) => options = options.add_client_certificate(certificate, key),
+            (None, None) => {}
+            _ => bail!("a client certificate and its private key must be given together"),
+        }
+        if self.tlsfirst || context.tls_first {
+            options = options.tls_first();
+        }
+        if let Some(prefix) = given(self.inbox_prefix.as_ref()).or_else(|| given(Some(&context.inbox_prefix)))
+        {
+            options = options.custom_inbox_prefix(prefix);
+        }
+        Ok(options)
+    }
+
+    /// A user and a password come before a credentials file, and that before an NKey. A token is sent beside any of them.
+    async fn credentials(&self, context: &Context) -> anyhow::Result<ConnectOptions> {
+        let mut login = Login::new(given(self.user.as_ref()), given(self.password.as_ref()));
+        login.token = login.token.or_else(|| given(self.token.as_ref()));
+        if login.user.is_none() && login.token.is_none() {
+            let in_url = Login::named_in(&self.servers()?);
+            login = in_url.unwrap_or(login);
+        }
+        let mut options = ConnectOptions::new();
+        if let Some(token) = login.token.or_else(|| given(Some(&context.token))) {
+            options = options.token(token);
+        }
+        if let Some(user) = login.user.or_else(|| given(Some(&context.user))) {
+            return Ok(
+                options.user_and_password(user, login.password.unwrap_or_else(|| context.password.clone()))
+            );
+        }
+        if let Some(path) = file(self.creds.as_ref(), &context.creds) {
+            let read = options.credentials_file(&path).await;
+            return read.with_context(|| format!("credentials file {}", path.display()));
+        }
+        if let Some(path) = file(self.nkey.as_ref(), &context.nkey) {
+            let text =
+                std::fs::read_to_string(&path).with_context(|| format!("NKey file {}", path.display()))?;
+            let seed = text.lines().map(str::trim).find(|line| line.starts_with("SU"));
+            let seed = seed.with_context(|| format!("NKey file {} has no user seed", path.display()))?;
+            return Ok(options.nkey(seed.to_owned()));
+        }
+        ensure!(
+            context.nsc.is_empty(),
+            "the context takes its credentials from nsc, which is not supported: give a credentials file"
+        );
+        Ok(options)
     }
 }
 
-/// The user and the password in a server's URL, or a token, which has none.
-fn named_in(servers: &[ServerAddr]) -> ConnectOptions {
-    let Some((server, name)) = servers.iter().find_map(|server| Some((server, server.username()?))) else {
-        return ConnectOptions::new();
-    };
-    match server.password() {
-        Some(password) => ConnectOptions::with_user_and_password(unescaped(name), unescaped(password)),
-        None => ConnectOptions::with_token(unescaped(name)),
+/// A user and a password, or a token.
+struct Login {
+    user: Option<String>,
+    password: Option<String>,
+    token: Option<String>,
+}
+
+impl Login {
+    /// A name without a password is a token.
+    fn new(name: Option<String>, password: Option<String>) -> Self {
+        match password {
+            Some(_) => Self { user: name, password, token: None },
+            None => Self { user: None, password, token: name },
+        }
     }
+
+    fn named_in(servers: &[ServerAddr]) -> Option<Self> {
+        let (server, name) = servers.iter().find_map(|server| Some((server, server.username()?)))?;
+        Some(Self::new(Some(unescaped(name)), server.password().map(unescaped)))
+    }
+}
+
+/// Parses the value of a flag that is a duration.
+pub(crate) fn duration(text: &str) -> Result<Duration, String> {
+    let nanos = parse_duration(text).and_then(|span| u64::try_from(span.0).ok());
+    nanos.map(Duration::from_nanos).ok_or_else(|| "expected a duration such as 90s or 5m".to_owned())
+}
+
+/// An empty value counts as not given, in variables and in context files.
+fn given(value: Option<&String>) -> Option<String> {
+    value.filter(|value| !value.is_empty()).cloned()
+}
+
+fn file(flag: Option<&String>, in_context: &str) -> Option<PathBuf> {
+    given(flag)
+        .map(PathBuf::from)
+        .or_else(|| (!in_context.is_empty()).then(|| context::expand_path(in_context)))
 }
 
 /// A part of a URL in which `%` and two digits stand for a byte.
@@ -93,6 +238,27 @@ fn unescaped(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn flags_win_over_the_context() {
+        let path = std::env::temp_dir().join(format!("levee-context-{}.json", std::process::id()));
+        std::fs::write(&path, r#"{"url": "nats://a:1,nats://b:2", "jetstream_domain": "hub", "token": ""}"#)
+            .unwrap();
+        let plain = Connection { context: Some(path.display().to_string()), ..Connection::default() };
+        let flagged = Connection {
+            server: Some("c:3".into()),
+            js_api_prefix: Some("IMPORTED.".into()),
+            ..plain.clone()
+        };
+
+        let seen = [&plain, &flagged].map(|connection| {
+            let ports: Vec<u16> = connection.servers().unwrap().iter().map(ServerAddr::port).collect();
+            (ports, connection.api_prefix().unwrap())
+        });
+        std::fs::remove_file(&path).unwrap();
+
+        assert_eq!(seen, [(vec![1, 2], "$JS.hub.API".to_owned()), (vec![3], "IMPORTED".to_owned())]);
+    }
 
     #[test]
     fn escapes_in_urls_are_bytes() {

@@ -6,6 +6,8 @@ mod connection;
 mod dev;
 mod log_file;
 mod logging;
+#[allow(dead_code, reason = "the commands with long transfers follow")]
+mod progress;
 mod redrive;
 mod serve;
 mod tuning;

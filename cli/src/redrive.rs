@@ -75,7 +75,8 @@ impl Redrive {
     async fn redrive(&self) -> anyhow::Result<()> {
         let mut interrupt = signal(SignalKind::interrupt())?;
         let mut terminate = signal(SignalKind::terminate())?;
-        let js = jetstream::new(self.connection.connect("levee redrive").await?);
+        let connection = self.connection.without_selected_context();
+        let js = connection.jetstream(connection.connect("levee redrive").await?)?;
         let stream = js.get_stream(&self.stream).await.with_context(|| format!("stream {}", self.stream))?;
         let mut tally = Tally::default();
         let done = self.walk(&js, &stream, &mut tally, [&mut interrupt, &mut terminate]).await;

@@ -2,19 +2,19 @@
 
 use std::collections::VecDeque;
 use std::fmt::Write as _;
-use std::io::{IsTerminal as _, Write as _};
+use std::io::IsTerminal as _;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
 use async_nats::{Client, RequestErrorKind, ServerAddr};
-use levee_protocol::api::duration_text::parse_duration;
 use levee_protocol::api::upgrade::{ServerBuild, UpgradeFinalized, UpgradeStatus};
 use levee_protocol::api::{ApiError, Endpoint};
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
-use crate::connection::Connection;
+use crate::connection::{Connection, duration};
+use crate::progress::ask;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -106,8 +106,10 @@ impl Finalize {
         if status.level < status.latest_level && !self.yes && std::io::stdin().is_terminal() {
             ensure!(confirm(&status)?, "nothing was changed");
         }
-        let done: UpgradeFinalized =
-            request(&client, Endpoint::UpgradeFinalize).await?.context("the server was rolled back")?;
+        let prefix = self.connection.without_selected_context().api_prefix()?;
+        let done: UpgradeFinalized = request(&client, &prefix, Endpoint::UpgradeFinalize)
+            .await?
+            .context("the server was rolled back")?;
         if self.json {
             println!("{}", serde_json::to_string_pretty(&done)?);
         } else if done.previous_level < done.level {
@@ -120,26 +122,24 @@ impl Finalize {
 }
 
 fn confirm(status: &UpgradeStatus) -> std::io::Result<bool> {
-    eprint!(
-        "Raise the feature level from {} to {}? No server can be rolled back afterwards. [y/N] ",
+    ask(&format!(
+        "Raise the feature level from {} to {}? No server can be rolled back afterwards.",
         status.level, status.latest_level
-    );
-    std::io::stderr().flush()?;
-    let mut line = String::new();
-    std::io::stdin().read_line(&mut line)?;
-    Ok(matches!(line.trim().to_ascii_lowercase().as_str(), "y" | "yes"))
+    ))
 }
 
 /// The status from the first server that gives one, and a client of that server. The first release has no such endpoint, so the
 /// servers that it advertises are tried too.
 async fn fetch_status(connection: &Connection) -> anyhow::Result<(Client, UpgradeStatus)> {
+    let connection = connection.without_selected_context();
+    let prefix = connection.api_prefix()?;
     let mut known = connection.servers()?;
     let mut untried: VecDeque<ServerAddr> = known.iter().cloned().collect();
     let (mut has_first_release, mut failure) = (false, None);
     while let Some(server) = untried.pop_front() {
         let asked = async {
             let client = connection.connect_to(vec![server.clone()], "levee upgrade").await?;
-            let status = request(&client, Endpoint::UpgradeStatus).await?;
+            let status = request(&client, &prefix, Endpoint::UpgradeStatus).await?;
             anyhow::Ok((client, status))
         };
         match asked.await {
@@ -167,8 +167,12 @@ async fn fetch_status(connection: &Connection) -> anyhow::Result<(Client, Upgrad
 }
 
 /// One API request. `None` if the server does not have the endpoint.
-async fn request<T: DeserializeOwned>(client: &Client, endpoint: Endpoint) -> anyhow::Result<Option<T>> {
-    let response = match client.request(format!("$JS.API.{}", endpoint.words()), "".into()).await {
+async fn request<T: DeserializeOwned>(
+    client: &Client,
+    prefix: &str,
+    endpoint: Endpoint,
+) -> anyhow::Result<Option<T>> {
+    let response = match client.request(format!("{prefix}.{}", endpoint.words()), "".into()).await {
         Ok(response) => response,
         Err(error) => match error.kind() {
             RequestErrorKind::NoResponders => return Ok(None),
@@ -219,9 +223,4 @@ fn row(server: &ServerBuild) -> [String; 5] {
         server.levels.map_or_else(unknown, |levels| levels.to_string()),
         server.unreplicated_streams.to_string(),
     ]
-}
-
-fn duration(text: &str) -> Result<Duration, String> {
-    let nanos = parse_duration(text).and_then(|span| u64::try_from(span.0).ok());
-    nanos.map(Duration::from_nanos).ok_or_else(|| "expected a duration such as 90s or 5m".to_owned())
 }
