@@ -18,6 +18,7 @@ mod duration;
 pub mod flags;
 pub mod grammar;
 mod leafnodes;
+pub mod levee;
 mod options;
 mod permissions;
 mod reload;
@@ -38,6 +39,7 @@ pub use self::duration::{InvalidDuration, format_duration, parse_duration};
 pub use self::flags::{Flags, Signal, SignalTarget};
 use self::grammar::Position;
 pub use self::grammar::{Problem, Source};
+use self::levee::Levee;
 pub use self::reload::InForce;
 pub use self::resources::{disk_free, memory_total};
 pub use self::routes::Route;
@@ -126,6 +128,8 @@ pub struct Config {
     pub cluster: Option<Cluster>,
     /// Streams. Default: none for nats-server's name, on in `./levee-data` for `levee serve`.
     pub jetstream: Option<JetStream>,
+    /// Options that nats-server does not have.
+    pub levee: Levee,
     /// What is logged and where to.
     pub log: Log,
     /// File for the process id. Default: none.
@@ -392,6 +396,7 @@ impl Default for Config {
             lame_duck_grace_period: Duration::from_secs(10),
             cluster: None,
             jetstream: None,
+            levee: Levee::default(),
             log: Log::default(),
             pid_file: None,
             ports_file_dir: None,
@@ -569,6 +574,9 @@ impl Config {
                 None => ConfigError::Invalid(message),
             })?;
         }
+        if let Some(links) = &config.levee.links {
+            links.check_files(source).map_err(ConfigError::Invalid)?;
+        }
         Ok(config)
     }
 
@@ -622,6 +630,9 @@ impl Config {
     pub fn validate(&self) -> Result<(), ConfigError> {
         let refuse = |message: String| Err(ConfigError::Invalid(message));
         accounts::validate(self)?;
+        if let Some(links) = &self.levee.links {
+            links.validate(self).map_err(ConfigError::Invalid)?;
+        }
         if self.lame_duck_grace_period >= self.lame_duck_duration {
             return refuse(format!(
                 "lame duck grace period ({}) should be strictly lower than lame duck duration ({})",

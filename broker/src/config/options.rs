@@ -13,7 +13,7 @@ use levee_protocol::time::Nanos;
 use super::grammar::{Block, Element, Entry, Problem, Value};
 use super::{
     Authorization, Config, Draft, JetStream, Listen, Login, SyncInterval, accounts, format_duration,
-    leafnodes, parse_duration, permissions, routes, tls, websocket,
+    leafnodes, levee, parse_duration, permissions, routes, tls, websocket,
 };
 use crate::limits::BatchLimits;
 
@@ -122,6 +122,7 @@ fn top(draft: &mut Draft, entry: &Entry, key: &str) -> Result<(), Vec<Problem>> 
         "authorization" => return authorization(draft, entry),
         "accounts" => return accounts::read(&mut draft.config, entry),
         "leafnodes" | "leaf" => return leafnodes::read(&mut draft.config, entry),
+        "levee" => return levee::read(&mut draft.config, entry),
         "websocket" | "ws" => return websocket::read(draft, entry),
         "tls" => {
             draft.config.tls = Some(tls::read(&mut draft.config, entry)?);

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use levee_protocol::time::Timestamp;
 
+use super::levee::Links;
 use super::{
     Authorization, Cluster, Config, ConfigError, JetStream, Listen, Log, WebSocket, format_duration,
 };
@@ -55,6 +56,7 @@ impl Config {
             lame_duck_grace_period: _,
             cluster,
             jetstream,
+            levee,
             log: _,
             pid_file,
             ports_file_dir,
@@ -76,6 +78,7 @@ impl Config {
         same("SystemAccount", text(system_account), text(&new.system_account))?;
         cluster_may_become(cluster.as_ref(), new.cluster.as_ref())?;
         jetstream_may_become(jetstream.as_ref(), new.jetstream.as_ref())?;
+        links_may_become(levee.links.as_ref(), new.levee.links.as_ref())?;
         same("PidFile", path(pid_file), path(&new.pid_file))?;
         same("PortsFileDir", path(ports_file_dir), path(&new.ports_file_dir))
     }
@@ -101,6 +104,7 @@ impl Config {
                 ("write_deadline", format_duration(config.write_deadline)),
                 ("lame_duck_duration", format_duration(config.lame_duck_duration)),
                 ("lame_duck_grace_period", format_duration(config.lame_duck_grace_period)),
+                ("levee.balance_leaders", config.levee.balance_leaders.to_string()),
             ]
         };
         let changed = values(self).into_iter().zip(values(new)).filter(|(old, new)| old != new);
@@ -114,6 +118,7 @@ impl Config {
             ),
             ("accounts", self.accounts != new.accounts),
             ("cluster", self.cluster != new.cluster),
+            ("levee.links", self.levee.links != new.levee.links),
         ];
         changes.extend(blocks.iter().filter(|(_, is)| *is).map(|(name, _)| (*name).to_owned()));
         changes
@@ -154,6 +159,14 @@ fn jetstream_may_become(old: Option<&JetStream>, new: Option<&JetStream>) -> Res
     same("JetStreamUniqueTag", text(unique_tag), text(&new.unique_tag))?;
     alike("JetStreamLimits", limits, &new.limits)?;
     alike("JetStreamLimits", batches, &new.batches)
+}
+
+fn links_may_become(old: Option<&Links>, new: Option<&Links>) -> Result<(), ConfigError> {
+    same("levee.links", old.is_some(), new.is_some())?;
+    let Some((old, new)) = old.zip(new) else { return Ok(()) };
+    let Links { listen, tls, remotes: _ } = old;
+    same("levee.links.listen", text(listen), text(&new.listen))?;
+    alike("levee.links.tls", &(&tls.pairs, &tls.ca_file), &(&new.tls.pairs, &new.tls.ca_file))
 }
 
 /// What is fixed of the port: who may come there is not.

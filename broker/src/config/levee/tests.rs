@@ -1,0 +1,93 @@
+use std::collections::HashMap;
+
+use levee_protocol::ids::AccountName;
+
+use crate::config::tests::Memory;
+use crate::config::{Config, Flags};
+
+const TLS: &str = "tls { cert_file: cert.pem, key_file: key.pem, ca_file: cert.pem }";
+
+fn load(text: &str) -> Result<Config, String> {
+    let own = rcgen::generate_simple_self_signed(["east".to_owned()]).unwrap();
+    let source = Memory(HashMap::from([
+        ("c.conf", text.to_owned()),
+        ("cert.pem", own.cert.pem()),
+        ("key.pem", own.signing_key.serialize_pem()),
+    ]));
+    let flags = Flags::parse(vec!["-c".to_owned(), "c.conf".to_owned()]).unwrap();
+    Config::load(Config::default(), &flags, &source).map_err(|error| error.to_string())
+}
+
+fn with_links(links: &str) -> Result<Config, String> {
+    load(&format!("jetstream {{ domain: east }}\naccounts {{ SHOP {{}} }}\nlevee {{ links {{ {links} }} }}"))
+}
+
+fn with_remotes(remotes: &str) -> Result<Config, String> {
+    with_links(&format!("{TLS}, remotes: [{remotes}]"))
+}
+
+#[track_caller]
+fn check_refused(loaded: Result<Config, String>, expected: &str) {
+    let error = loaded.unwrap_err();
+    assert!(error.contains(expected), "{error}");
+}
+
+#[test]
+fn leaders_are_balanced_unless_that_is_turned_off() {
+    let (on, off) = (load("levee {}").unwrap(), load("levee { balance_leaders: false }").unwrap());
+
+    assert!(on.levee.balance_leaders && !off.levee.balance_leaders);
+    assert_eq!(on.may_become(&off), Ok(()));
+    assert_eq!(on.changes(&off), ["levee.balance_leaders = false"]);
+}
+
+#[test]
+fn remotes_are_read_with_their_defaults() {
+    let config = with_remotes(
+        r#"{ site: west, urls: ["quic://w1:1", "quic://[::1]", "quic://w1:1/"], accounts: [SHOP], max_bandwidth: 100MB }
+           { site: north, tls_name: "N.example.com" }"#,
+    );
+
+    let links = config.unwrap().levee.links.unwrap();
+    let [west, north] = links.remotes.as_slice() else { panic!("{links:?}") };
+    assert_eq!(links.listen, None);
+    assert_eq!(west.urls.iter().map(ToString::to_string).collect::<Vec<_>>(), ["w1:1", "[::1]:7722"]);
+    assert_eq!((west.tls_name.as_str(), west.max_bandwidth), ("west", Some(100 << 20)));
+    assert_eq!(west.accounts, [AccountName::parse("SHOP").unwrap()].into());
+    assert_eq!((north.tls_name.as_str(), north.max_bandwidth), ("n.example.com", None));
+    assert_eq!(north.accounts, [AccountName::global()].into());
+}
+
+#[test]
+fn mistakes_are_refused_with_their_cause() {
+    check_refused(load("levee { link {} }"), "unknown field \"link\"");
+    check_refused(load(&format!("levee {{ links {{ {TLS} }} }}")), "needs JetStream with a domain");
+    check_refused(with_links("listen: 7722"), "levee.links needs `tls");
+    check_refused(with_links("tls { cert_file: cert.pem, key_file: key.pem }"), "missing 'ca_file'");
+    check_refused(with_links(&TLS.replace("key.pem", "gone.pem")), "key_file can not be read: open gone.pem");
+    check_refused(with_remotes("{ urls: [] }"), "a remote needs `site`");
+    check_refused(with_remotes("{ site: west, uri: x }"), "unknown field \"uri\"");
+    check_refused(with_remotes("{ site: east }"), "\"east\" is this site");
+    check_refused(with_remotes("{ site: west }, { site: west }"), "site \"west\" is listed twice");
+    check_refused(with_remotes("{ site: west }, { site: b, tls_name: west }"), "the same certificate name");
+    check_refused(with_remotes("{ site: \"a.b\" }"), "invalid site name");
+    check_refused(with_remotes("{ site: \"a/b\" }"), "set `tls_name`");
+    check_refused(with_remotes("{ site: west, accounts: [BANK] }"), "the account \"BANK\", which is not in");
+    check_refused(with_remotes("{ site: west, max_bandwidth: 100 }"), "bytes per second");
+    for url in
+        ["w1:7722", "nats://w1", "quic://", "quic://w1:0", "quic://w1:70000", "quic://u@w1", "quic://w1/x"]
+    {
+        check_refused(with_remotes(&format!("{{ site: west, urls: [{url:?}] }}")), "invalid link URL");
+    }
+}
+
+#[test]
+fn remotes_can_be_reloaded_and_the_listener_can_not() {
+    let old = with_remotes("").unwrap();
+    let (more, listening) = (with_remotes("{ site: west }"), with_links(&format!("{TLS}, listen: 7722")));
+
+    assert_eq!(old.may_become(more.as_ref().unwrap()), Ok(()));
+    assert_eq!(old.changes(&more.unwrap()), ["levee.links"]);
+    let refusal = old.may_become(&listening.unwrap()).unwrap_err().to_string();
+    assert_eq!(refusal, "config reload not supported for levee.links.listen: old=, new=0.0.0.0:7722");
+}
