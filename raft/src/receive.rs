@@ -63,6 +63,8 @@ enum Refused {
     Lost,
     #[error("the request carries the commit position of a later leader")]
     LaterCommit,
+    #[error("the request carries the vote of node {0}, which is not its sender")]
+    ForeignVote(NodeId),
     #[error("no such snapshot transfer")]
     NoTransfer,
     #[error("storage: {0}")]
@@ -127,9 +129,9 @@ impl Groups {
         let kind = Kind::parse(frame.kind).ok_or(Refused::UnknownKind(frame.kind))?;
         match kind {
             Kind::Append => append(group, from, frame),
-            Kind::Vote => vote(group, &frame.head, &self.suspects),
-            Kind::PreVote => pre_vote(group, &frame.head, &self.suspects),
-            Kind::Transfer => transfer(group, &frame.head),
+            Kind::Vote => vote(group, from, &frame.head, &self.suspects),
+            Kind::PreVote => pre_vote(group, from, &frame.head, &self.suspects),
+            Kind::Transfer => transfer(group, from, &frame.head),
             Kind::SnapshotBegin => {
                 let number = {
                     let mut last = self.transfers.lock();
@@ -137,10 +139,10 @@ impl Groups {
                     *last
                 };
                 self.drop_abandoned_transfers();
-                snapshot_begin(group, &frame.head, number)
+                snapshot_begin(group, from, &frame.head, number)
             }
-            Kind::SnapshotChunk => snapshot_chunk(group, frame),
-            Kind::SnapshotEnd => snapshot_end(group, &frame.head),
+            Kind::SnapshotChunk => snapshot_chunk(group, from, frame),
+            Kind::SnapshotEnd => snapshot_end(group, from, &frame.head),
             Kind::Beat | Kind::Failed => Err(Refused::UnknownKind(frame.kind)),
         }
     }
@@ -151,8 +153,15 @@ fn refuse(group: GroupId, from: NodeId, kind: u8, refused: &Refused) -> Answerin
     ready(Failure::frame(group, refused))
 }
 
+/// The transport has authenticated `from`, so a request may lead or campaign only in that node's name.
+fn check_sender(vote: &Vote, from: NodeId) -> Result<(), Refused> {
+    let named = vote.leader_id().node_id;
+    if named == from { Ok(()) } else { Err(Refused::ForeignVote(named)) }
+}
+
 fn append(group: &Arc<GroupCore>, from: NodeId, frame: Frame) -> Result<Answering, Refused> {
     let (request, leader) = codec::decode_append(&frame.head, frame.payloads)?;
+    check_sender(&request.vote, from)?;
     // Leaders of the first release do not check this.
     if has_later_commit(&request) {
         return Err(Refused::LaterCommit);
@@ -201,8 +210,14 @@ fn frame_holds_blocks(request: &AppendRequest) -> bool {
     request.entries.iter().any(is_block)
 }
 
-fn vote(group: &Arc<GroupCore>, head: &[u8], suspects: &Arc<Suspects>) -> Result<Answering, Refused> {
+fn vote(
+    group: &Arc<GroupCore>,
+    from: NodeId,
+    head: &[u8],
+    suspects: &Arc<Suspects>,
+) -> Result<Answering, Refused> {
     let (mut request, suspected) = codec::decode_vote_request(head)?;
+    check_sender(&request.vote, from)?;
     if group.unborn.load(Ordering::Acquire) {
         return Err(Refused::Unborn);
     }
@@ -248,8 +263,14 @@ fn refuse_rivals(group: &GroupCore, candidate: NodeId, suspects: &Suspects) -> R
     rival.map_or(Ok(()), |rival| Err(Refused::Promised(rival)))
 }
 
-fn pre_vote(group: &Arc<GroupCore>, head: &[u8], suspects: &Suspects) -> Result<Answering, Refused> {
+fn pre_vote(
+    group: &Arc<GroupCore>,
+    from: NodeId,
+    head: &[u8],
+    suspects: &Suspects,
+) -> Result<Answering, Refused> {
     let (request, _) = codec::decode_vote_request(head)?;
+    check_sender(&request.vote, from)?;
     if group.unborn.load(Ordering::Acquire) {
         return Err(Refused::Unborn);
     }
@@ -281,10 +302,11 @@ fn pre_vote(group: &Arc<GroupCore>, head: &[u8], suspects: &Suspects) -> Result<
     }))
 }
 
-fn transfer(group: &Arc<GroupCore>, head: &[u8]) -> Result<Answering, Refused> {
+fn transfer(group: &Arc<GroupCore>, from: NodeId, head: &[u8]) -> Result<Answering, Refused> {
     let mut reader = Reader::new(head);
     let request = TransferLeaderRequest::new(reader.vote()?, reader.node()?, reader.log_id_option()?);
     reader.end()?;
+    check_sender(request.from_leader(), from)?;
     if !group.may_stand() {
         return Err(Refused::BelowFloor);
     }
@@ -298,9 +320,15 @@ fn transfer(group: &Arc<GroupCore>, head: &[u8]) -> Result<Answering, Refused> {
     }))
 }
 
-fn snapshot_begin(group: &Arc<GroupCore>, head: &[u8], number: u64) -> Result<Answering, Refused> {
+fn snapshot_begin(
+    group: &Arc<GroupCore>,
+    from: NodeId,
+    head: &[u8],
+    number: u64,
+) -> Result<Answering, Refused> {
     let mut reader = Reader::new(head);
     let vote = reader.vote()?;
+    check_sender(&vote, from)?;
     let bytes = reader.number()?;
     let meta = reader.rest_as_meta()?;
     if group.unborn.load(Ordering::Acquire) {
@@ -338,11 +366,12 @@ fn snapshot_begin(group: &Arc<GroupCore>, head: &[u8], number: u64) -> Result<An
     Ok(answered(begun))
 }
 
-fn snapshot_chunk(group: &Arc<GroupCore>, frame: Frame) -> Result<Answering, Refused> {
+fn snapshot_chunk(group: &Arc<GroupCore>, from: NodeId, frame: Frame) -> Result<Answering, Refused> {
     let (number, chunk) = transfer_position(&frame.head)?;
     let mut current = group.transfer.lock();
     let transfer =
         current.as_mut().filter(|transfer| transfer.number == number).ok_or(Refused::NoTransfer)?;
+    check_sender(&transfer.vote, from)?;
     let [payload] = <[Bytes; 1]>::try_from(frame.payloads).map_err(|_| Malformed("snapshot chunk"))?;
     if transfer.next_chunk != chunk {
         *current = None;
@@ -365,10 +394,13 @@ fn snapshot_chunk(group: &Arc<GroupCore>, frame: Frame) -> Result<Answering, Ref
     }))
 }
 
-fn snapshot_end(group: &Arc<GroupCore>, head: &[u8]) -> Result<Answering, Refused> {
+fn snapshot_end(group: &Arc<GroupCore>, from: NodeId, head: &[u8]) -> Result<Answering, Refused> {
     let (number, count) = transfer_position(head)?;
-    let transfer =
-        group.transfer.lock().take_if(|transfer| transfer.number == number && transfer.next_chunk == count);
+    let transfer = group.transfer.lock().take_if(|transfer| {
+        transfer.number == number
+            && transfer.next_chunk == count
+            && check_sender(&transfer.vote, from).is_ok()
+    });
     let transfer = transfer.ok_or(Refused::NoTransfer)?;
     let id = group.id;
     let snapshot =
@@ -533,6 +565,23 @@ mod tests {
         let (head, payloads) =
             codec::encode_append(request, codec::LeaderView { as_voter: true, applied_next: 1 });
         send(groups, Kind::Append, head, payloads)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_request_with_the_vote_of_another_node_is_refused() {
+        let groups = follower(&MemoryDisk::new()).await;
+        let vote = Vote::new_committed(LEADER.term + 1, NodeId(3));
+        let request = AppendRequest { vote, prev_log_id: None, leader_commit: None, entries: Vec::new() };
+        let (head, payloads) =
+            codec::encode_append(request, codec::LeaderView { as_voter: true, applied_next: 1 });
+
+        let response = send(&groups, Kind::Append, head, payloads).await;
+
+        assert!(format!("{:?}", Failure::of(&response)).contains("not its sender"));
+        assert_eq!(
+            groups.group(GROUP).unwrap().leadership().borrow().leader.filter(|node| node.0 == 3),
+            None
+        );
     }
 
     #[tokio::test(start_paused = true)]
