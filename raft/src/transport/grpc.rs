@@ -15,6 +15,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures::StreamExt as _;
+use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use http::header::{self, HeaderMap, HeaderValue};
 use levee_protocol::feature_level::LevelRange;
@@ -43,7 +44,16 @@ pub trait AddressBook: Send + Sync + 'static {
     fn credentials(&self, _address: &str) -> MetadataMap {
         MetadataMap::new()
     }
+
+    /// Opens the connection to `node` at `address`, with the settings of `endpoint`. The default is plain TCP. An
+    /// implementation that authenticates the other side fails unless it is `node`.
+    fn connect<'a>(&'a self, _node: NodeId, _address: &'a str, endpoint: Endpoint) -> Connecting<'a> {
+        Box::pin(async move { Ok(endpoint.connect().await?) })
+    }
 }
+
+/// A connection attempt. A closed port must show as an [`io::Error`] among the error's sources: that is how a dead peer is detected.
+pub type Connecting<'a> = BoxFuture<'a, Result<Channel, Box<dyn std::error::Error + Send + Sync>>>;
 
 /// What peers ask for: the one method of the service in `raft.proto`.
 const EXCHANGE: &str = "/levee.raft.v1.Raft/Exchange";
@@ -316,7 +326,8 @@ impl Dialer {
             .http2_keep_alive_interval(KEEP_ALIVE)
             .keep_alive_timeout(KEEP_ALIVE)
             .keep_alive_while_idle(true);
-        let mut channel: Channel = endpoint.connect().await.map_err(|error| match refused_by(&error) {
+        let connecting = self.shared.addresses.connect(self.node, &address, endpoint);
+        let mut channel = connecting.await.map_err(|error| match refused_by(&*error) {
             true => DialError::Refused,
             false => DialError::Failed(format!("{address}: {error}")),
         })?;
@@ -557,6 +568,14 @@ impl Service<http::Request<Body>> for RaftService {
 }
 
 impl RaftService {
+    /// The node to which this service would attribute all frames of a request, for a server that authenticates its peers.
+    ///
+    /// # Errors
+    /// When the request has no complete hello.
+    pub fn sender(metadata: &MetadataMap) -> Result<NodeId, String> {
+        Hello::read(metadata).map(|hello| hello.from)
+    }
+
     fn check(&self, metadata: &MetadataMap) -> Result<Hello, String> {
         let hello = Hello::read(metadata)?;
         if hello.format != self.0.format {

@@ -15,7 +15,7 @@ mod grpc;
 mod local;
 mod wire;
 
-pub use grpc::{AddressBook, GrpcTransport, RaftService};
+pub use grpc::{AddressBook, Connecting, GrpcTransport, RaftService};
 pub use local::{LocalNetwork, LocalTransport};
 
 /// The largest entry that a peer takes. What else is in a message with it takes less than the rest.
