@@ -240,6 +240,15 @@ pub async fn read_left(client: &Client, stream: &str) -> Result<(Vec<Stored>, u6
 /// # Errors
 /// When there is none.
 pub async fn http_json(address: &str, path: &str) -> Result<Value> {
+    let body = http_text(address, path).await?;
+    serde_json::from_str(&body).with_context(|| format!("GET {path}: {body}"))
+}
+
+/// The body of the response to an HTTP GET.
+///
+/// # Errors
+/// When there is no response.
+pub async fn http_text(address: &str, path: &str) -> Result<String> {
     let mut stream = tokio::net::TcpStream::connect(address).await.context("connect")?;
     let request = format!("GET {path} HTTP/1.0\r\nHost: {address}\r\n\r\n");
     stream.write_all(request.as_bytes()).await?;
@@ -247,5 +256,5 @@ pub async fn http_json(address: &str, path: &str) -> Result<Value> {
     stream.read_to_end(&mut answer).await?;
     let answer = String::from_utf8_lossy(&answer);
     let (_, body) = answer.split_once("\r\n\r\n").context("no body")?;
-    serde_json::from_str(body).with_context(|| format!("GET {path}: {answer}"))
+    Ok(body.to_owned())
 }

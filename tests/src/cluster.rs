@@ -593,6 +593,14 @@ impl Node {
         client::http_json(&self.http, path).await
     }
 
+    /// The text of `/metrics`.
+    ///
+    /// # Errors
+    /// When the node does not respond.
+    pub async fn metrics(&self) -> Result<String> {
+        client::http_text(&self.http, "/metrics").await
+    }
+
     /// What monitoring shows of a client.
     ///
     /// # Errors

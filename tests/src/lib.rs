@@ -20,6 +20,7 @@ pub mod power;
 pub mod program;
 pub mod raw;
 pub mod secured;
+pub mod sites;
 pub mod skip;
 pub mod spawn;
 pub mod tools;

@@ -1,0 +1,5 @@
+//! Linked sites: the links between clusters, replication across them, and failover.
+//!
+//! nats-server has no links, so these tests run against Levee only.
+
+mod proxy;
