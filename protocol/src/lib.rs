@@ -13,6 +13,7 @@
 //! | [`command`] | what goes through a Raft log |
 //! | [`feature_level`] | which rules and formats a cluster uses, so that releases can be mixed |
 //! | [`mirror`] | what a stream asks another one for that it mirrors or sources, and what it gets |
+//! | [`feed`] | how an origin streams to a mirror in another site |
 //! | [`archive`] | backups of streams, as nats-server writes and reads them |
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -20,6 +21,7 @@ pub mod api;
 pub mod archive;
 pub mod command;
 pub mod feature_level;
+pub mod feed;
 pub mod ids;
 pub mod mirror;
 pub mod record;

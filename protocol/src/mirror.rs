@@ -52,6 +52,9 @@ pub struct FetchRequest {
     /// No messages are wanted, but this consumer of the origin reset to its ack floor, to deliver them; empty is none.
     #[prost(string, tag = "12")]
     pub consumer: String,
+    /// The last sequence that is wanted; 0 is no bound.
+    #[prost(uint64, tag = "13")]
+    pub until: u64,
 }
 
 /// The stream that asks, as a consumer of an origin that has work-queue or interest retention.
@@ -78,6 +81,9 @@ pub struct Reader {
     /// The number of the stream's group, which tells it from one that had its name before.
     #[prost(uint64, tag = "7")]
     pub group: u64,
+    /// The site of the stream, if it is another one than the origin's. The origin sets it from the link's certificate.
+    #[prost(string, tag = "8")]
+    pub site: String,
 }
 
 /// What an origin has.

@@ -232,6 +232,7 @@ impl Receiver {
             leaves: false,
             identity: has.identity,
             group: replica.group_id().0,
+            site: String::new(),
         }
     }
 

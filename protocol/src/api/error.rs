@@ -281,6 +281,13 @@ api_errors! {
     60002 503 publish_outcome_unknown() "publish outcome unknown: the stream's leader was lost, and the message may or may not be stored";
     60010 400 feature_level_too_low(feature, needed, level) "{feature} needs feature level {needed} and the cluster is at level {level}; upgrade all servers, then run `levee upgrade finalize`";
     60011 409 upgrade_not_finalized(reason) "the upgrade can not be finalized: {reason}";
+    60030 503 sync_site_unreachable(site) "zero-loss mode: the standby in site {site} is unreachable; the message was not stored, retry";
+    60031 503 sync_site_unconfirmed(site) "zero-loss mode: the standby in site {site} has not confirmed the message; retry with the same message id";
+    60032 409 stream_fenced(site, epoch) "the stream is fenced: its origin is now in site {site} (epoch {epoch})";
+    60033 409 stream_is_standby(site) "the stream is a standby; its messages and consumers belong to the origin in site {site}";
+    60034 409 replication_refused(reason) "{reason}";
+    60035 409 mirror_loop(path) "mirror loop: {path}";
+    60036 503 origin_unreachable(reason) "{reason}";
 }
 
 #[cfg(test)]
@@ -290,7 +297,7 @@ mod tests {
     #[test]
     fn numbers_are_unique_and_ascending() {
         assert!(ERRORS.windows(2).all(|pair| pair[0].err_code < pair[1].err_code));
-        assert_eq!(ERRORS.len(), 230);
+        assert_eq!(ERRORS.len(), 237);
     }
 
     #[test]

@@ -23,6 +23,7 @@
 //! | [`ack`] | ack payloads and ack subjects |
 //! | [`fast_batch`] | reply subjects of fast batches, and what is said on them |
 //! | [`advisory`] | events |
+//! | [`site`] | standbys, promotion and rejoin between sites |
 //! | [`upgrade`] | the status and result of a rolling upgrade |
 
 pub mod account_info;
@@ -46,6 +47,7 @@ pub mod publish;
 pub mod pull;
 pub mod response;
 pub mod schedule;
+pub mod site;
 pub mod stream_check;
 pub mod stream_config;
 pub mod stream_info;

@@ -1,0 +1,274 @@
+//! Requests and responses of `$JS.API.LEVEE.SITE.*`, which `levee site` and `levee migrate` use.
+//!
+//! Like every API subject, these reach a linked site as `$JS.<site>.API.LEVEE.SITE.*`. Each may be sent again after a
+//! timeout.
+//!
+//! | subject | request | response |
+//! |---|---|---|
+//! | `STATUS` | [`StatusRequest`] | [`SiteStatus`] |
+//! | `INFO.<stream>` | [`InfoRequest`] | [`Replication`], also for a stream that is not replicated |
+//! | `PROTECT` | [`ProtectRule`] | the same |
+//! | `FENCE.<stream>` | [`FenceRequest`] | [`Replication`] |
+//! | `PROMOTE.<stream>` | [`PromoteRequest`] | [`Promoted`] |
+//! | `REJOIN.<stream>` | [`RejoinRequest`] | [`Rejoined`] |
+//! | `REFRESH.<stream>` | nothing | nothing; a standby's leader sends it to follow the origin's configuration |
+//! | `IMPORT.<stream>` | [`ImportPart`](crate::feed::ImportPart), protobuf | [`ImportResponse`] |
+//!
+//! The commands, run in west with `--from east`, are these sequences:
+//!
+//! - **protect:** list east's streams; for each that [`may_protect`] allows, create [`standby_config`] here with
+//!   `STREAM.CREATE`. With `--all`, send `PROTECT` too, for streams that east creates later.
+//! - **promote:** `PROMOTE` each standby of east. The promoted stream fences the old origin by itself.
+//! - **switchover:** `FENCE` in east with `planned`; poll `INFO` here until [`Replication::is_drained`]; `PROMOTE` here with
+//!   `planned`; `REJOIN` in east. A stream that is already an origin here only needs the last step. To call a switchover off,
+//!   promote the fenced stream in east.
+//! - **rejoin:** `REJOIN` each stream; poll `INFO` until it is no longer `seeding` and has caught up. Protect the streams that
+//!   only the other site has.
+
+mod config;
+
+use serde::{Deserialize, Serialize};
+
+pub use self::config::{
+    DIVERGED_FROM_KEY, IMPORT_SITE, STANDBY_KEY, SYNC_SITE_KEY, check_replication, diverged_config,
+    may_protect, promoted_config, refreshed_config, standby_config,
+};
+use crate::api::StreamConfig;
+use crate::feed::Lineage;
+use crate::time::Nanos;
+
+/// Streams in one [`SiteStatus`].
+pub const STATUS_PAGE: usize = 256;
+
+/// Which page of the status is wanted.
+#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
+#[serde(default)]
+pub struct StatusRequest {
+    /// How many of the account's streams to skip, in the order of their names.
+    pub offset: usize,
+}
+
+/// The links of a site, and a page of the account's streams.
+#[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
+#[serde(default)]
+pub struct SiteStatus {
+    /// This site: its JetStream domain.
+    pub site: String,
+    /// How many servers can hold replicas here.
+    pub servers: usize,
+    /// One for each configured remote.
+    pub links: Vec<LinkStatus>,
+    /// Sites whose new streams get a standby here.
+    pub protects: Vec<ProtectRule>,
+    /// How many streams the account has.
+    pub total: usize,
+    /// Up to [`STATUS_PAGE`] of them, replicated or not.
+    pub streams: Vec<Replication>,
+}
+
+/// The link to one remote site.
+#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
+#[serde(default)]
+pub struct LinkStatus {
+    /// The remote site.
+    pub site: String,
+    /// Whether there is a connection.
+    pub connected: bool,
+    /// How many.
+    pub connections: u64,
+    /// The smoothed round-trip time.
+    pub rtt: Nanos,
+    /// Bytes sent since the start.
+    pub sent_bytes: u64,
+    /// Bytes received since the start.
+    pub received_bytes: u64,
+    /// Bytes sent per second lately.
+    pub send_rate: u64,
+    /// Bytes received per second lately.
+    pub receive_rate: u64,
+    /// The last failure, while there is no connection.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub error: String,
+}
+
+/// What a stream is to other sites.
+#[derive(Clone, Copy, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Role {
+    /// It accepts writes.
+    #[default]
+    Origin,
+    /// It is a mirror that can take over from its origin.
+    Standby,
+    /// It was an origin, and refuses writes because another site has taken over or is about to.
+    Fenced,
+    /// It is an ordinary mirror, of a stream in this site or another.
+    Mirror,
+}
+
+/// Parameters of `INFO`.
+#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
+#[serde(default)]
+pub struct InfoRequest {
+    /// Count the messages after this sequence, in [`Replication::messages_after`].
+    pub after_seq: u64,
+    /// Include [`Replication::origin_config`].
+    pub config: bool,
+}
+
+/// The replication state of one stream.
+#[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
+#[serde(default)]
+pub struct Replication {
+    /// The stream's name.
+    pub stream: String,
+    /// Its role.
+    pub role: Role,
+    /// The site that a standby or mirror follows, or that a fenced stream has yielded to. Otherwise empty.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub site: String,
+    /// 1 at first; each promotion raises it.
+    pub epoch: u64,
+    /// Which stream this is a copy of, and its promotions. Absent on a standby that has never reached its origin.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lineage: Option<Lineage>,
+    /// The last sequence.
+    pub last_seq: u64,
+    /// How many messages it has.
+    pub messages: u64,
+    /// How many of them come after [`InfoRequest::after_seq`].
+    pub messages_after: u64,
+    /// Durable consumers that a promotion brings along.
+    pub consumers: usize,
+    /// The site whose standby must confirm each publish, in zero-loss mode. Otherwise empty.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub sync_site: String,
+    /// The streams of other sites that it mirrors or sources, and how far it is behind each.
+    pub origins: Vec<Lag>,
+    /// Its standbys in other sites, and how far each is behind.
+    pub standbys: Vec<Lag>,
+    /// A standby whose origin is fenced and has sent everything: promoting it loses nothing.
+    pub is_drained: bool,
+    /// A rejoined standby that still copies its own former messages locally.
+    pub seeding: bool,
+    /// The site of a former origin that has not confirmed yet that it is fenced. Otherwise empty.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub unfenced_site: String,
+    /// The configuration of the origin, if it was requested.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub origin_config: Option<Box<StreamConfig>>,
+    /// In a status: why the stream's leader did not report. Only the name, role and site are known then.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub error: String,
+}
+
+/// How far a copy is behind its origin, as of their last contact.
+#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
+#[serde(default)]
+pub struct Lag {
+    /// The site of the other stream.
+    pub site: String,
+    /// Its name.
+    pub stream: String,
+    /// Whether the two are connected now.
+    pub connected: bool,
+    /// Messages that the copy lacks.
+    pub messages: u64,
+    /// Their size, estimated from the origin's average.
+    pub bytes: u64,
+    /// The time between the newest message of the origin and that of the copy.
+    pub time: Nanos,
+    /// The time since the last contact. Absent if there was none since this stream's leader was elected; the lag is then
+    /// unknown.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub last_contact: Option<Nanos>,
+    /// Why replication has stopped.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub error: String,
+}
+
+/// Gives every stream of a site a standby here, now and whenever one is created.
+#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
+#[serde(default)]
+pub struct ProtectRule {
+    /// The site with the origins.
+    pub from: String,
+    /// Replicas of each standby. 0 is as many as its origin has, or as this site has servers if that is fewer.
+    pub replicas: i32,
+    /// Remove the rule. Existing standbys stay.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub remove: bool,
+}
+
+/// Stops writes at an origin. It has no effect on a standby, or on another stream of the same name.
+#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
+#[serde(default)]
+pub struct FenceRequest {
+    /// The site that takes over.
+    pub site: String,
+    /// [`Lineage::identity`] of the stream there.
+    pub identity: String,
+    /// Its epoch. The origin is fenced only if its own is lower, or if `planned` is set.
+    pub epoch: u64,
+    /// The other site has not been promoted yet.
+    pub planned: bool,
+}
+
+/// Makes a standby, or a fenced origin, accept writes.
+#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
+#[serde(default)]
+pub struct PromoteRequest {
+    /// The site that the stream must be following, or fenced by.
+    pub from: String,
+    /// Refuse unless the standby is drained. Zero-loss mode then stays on, towards the old origin.
+    pub planned: bool,
+}
+
+/// The result of a promotion.
+#[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
+#[serde(default)]
+pub struct Promoted {
+    /// False if the stream already accepted writes.
+    pub changed: bool,
+    /// The origin was in zero-loss mode and the promoted stream is not, because it has no standby yet.
+    pub left_zero_loss_mode: bool,
+    /// Its state now.
+    pub replication: Replication,
+}
+
+/// Makes a former origin, or a standby of it, a standby of the promoted stream.
+#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
+#[serde(default)]
+pub struct RejoinRequest {
+    /// The site of the promoted stream.
+    pub from: String,
+    /// Report what would happen, and change nothing.
+    pub dry_run: bool,
+}
+
+/// The result of a rejoin.
+#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
+#[serde(default)]
+pub struct Rejoined {
+    /// False if the stream already was a standby of that site.
+    pub changed: bool,
+    /// The last sequence that both streams have in common.
+    pub common_seq: u64,
+    /// Messages that were stored here and never reached the other site.
+    pub diverged_messages: u64,
+    /// The stream that keeps them. Empty if there are none.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub diverged_stream: String,
+}
+
+/// The state of a standby after a part of an imported update.
+#[derive(Clone, Copy, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
+#[serde(default)]
+pub struct ImportResponse {
+    /// Its first sequence.
+    pub first_seq: u64,
+    /// Its last sequence.
+    pub last_seq: u64,
+    /// How many messages it has.
+    pub messages: u64,
+}

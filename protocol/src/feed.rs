@@ -1,0 +1,231 @@
+//! The feed: how an origin streams its messages to a mirror in another site.
+//!
+//! ```text
+//! reader                          origin
+//!   Subscribe    ------------->
+//!                <-------------   Update 0, 1, 2, ...   as messages are committed; a heartbeat when there are none
+//!   Progress     ------------->                         what is stored, and credit for more
+//! ```
+//!
+//! The origin keeps only soft state. After any error or gap the reader subscribes again from what its log has, and the
+//! claim in front of each block keeps a message from being stored twice. A standby also gets [`Changes`].
+//!
+//! Tags travel between sites of different releases, and some are in logs: never renumber, never reuse.
+
+mod lineage;
+mod runs;
+
+use bytes::Bytes;
+use prost::Message;
+
+pub use self::lineage::{Lineage, Promotion};
+pub use self::runs::Runs;
+use crate::api::{ApiError, StreamConfig};
+use crate::archive::consumer::ArchivedConsumer;
+use crate::mirror::{FetchAnswer, FetchRequest};
+
+/// The first frame of a feed.
+#[derive(Clone, PartialEq, Message)]
+pub struct Subscribe {
+    /// Which stream, from where, with which filters.
+    #[prost(message, required, tag = "1")]
+    pub request: FetchRequest,
+    /// Bytes of updates that may be in flight.
+    #[prost(uint64, tag = "2")]
+    pub window_bytes: u64,
+    /// Set if the reader is a standby.
+    #[prost(message, optional, tag = "3")]
+    pub standby: Option<StandbyPosition>,
+}
+
+/// What a standby has when it subscribes.
+#[derive(Clone, PartialEq, Message)]
+pub struct StandbyPosition {
+    /// Absent if it is empty and has never reached an origin.
+    #[prost(message, optional, tag = "1")]
+    pub lineage: Option<Lineage>,
+    /// Its last sequence.
+    #[prost(uint64, tag = "2")]
+    pub last_seq: u64,
+    /// How many messages it has. If the origin has as many up to `last_seq`, no removal was missed.
+    #[prost(uint64, tag = "3")]
+    pub messages: u64,
+    /// Later messages that it can copy locally after a rejoin. The origin lists those instead of sending them.
+    #[prost(message, required, tag = "4")]
+    pub seeded: Runs,
+}
+
+/// Every later frame of the reader.
+#[derive(Clone, PartialEq, Message)]
+pub struct Progress {
+    /// Bytes of all updates that it has taken.
+    #[prost(uint64, tag = "1")]
+    pub consumed_bytes: u64,
+    /// Bytes that may be in flight beyond those.
+    #[prost(uint64, tag = "2")]
+    pub window_bytes: u64,
+    /// Everything up to this sequence of the origin is committed.
+    #[prost(uint64, tag = "3")]
+    pub stored_seq: u64,
+    /// The incarnation of the origin that `stored_seq` refers to.
+    #[prost(string, tag = "4")]
+    pub identity: String,
+}
+
+/// One frame of the origin.
+#[derive(Clone, PartialEq, Message)]
+pub struct Update {
+    /// Counts the updates of a feed from 0.
+    #[prost(uint64, tag = "1")]
+    pub number: u64,
+    /// The messages of `from..=through`, or a refusal, which ends the feed. A standby takes a sequence in that range that
+    /// has no message for one that the origin has removed.
+    #[prost(message, required, tag = "2")]
+    pub answer: FetchAnswer,
+    /// With `answer.elsewhere`: the server that leads the stream, if it is known.
+    #[prost(string, tag = "3")]
+    pub leader: String,
+    /// The average size of the origin's messages.
+    #[prost(uint64, tag = "4")]
+    pub average_bytes: u64,
+    /// When the origin stored its last message, in nanoseconds since the epoch.
+    #[prost(sint64, tag = "5")]
+    pub last_time: i64,
+    /// The origin mirrors or sources other streams, so the reader must check for a loop.
+    #[prost(bool, tag = "6")]
+    pub has_origins: bool,
+    /// For a standby: ids in the duplicate window whose messages were in `from..=through` and are removed.
+    #[prost(message, repeated, tag = "7")]
+    pub removed_ids: Vec<RemovedId>,
+    /// For a standby: messages of `from..=through` that it is to copy locally.
+    #[prost(message, required, tag = "8")]
+    pub seeded: Runs,
+    /// For a standby: applied before the messages.
+    #[prost(message, optional, tag = "9")]
+    pub changes: Option<Changes>,
+}
+
+impl Update {
+    /// The last update of a feed that fails.
+    #[must_use]
+    pub fn refused(error: &ApiError) -> Self {
+        Self { answer: FetchAnswer::refused(error), ..Self::default() }
+    }
+}
+
+/// An entry of the duplicate window.
+#[derive(Clone, Copy, Eq, PartialEq, Message)]
+pub struct RemovedId {
+    /// The sequence that the message had.
+    #[prost(uint64, tag = "1")]
+    pub seq: u64,
+    /// When it was stored, in nanoseconds since the epoch.
+    #[prost(sfixed64, tag = "2")]
+    pub at: i64,
+    /// The upper half of the id's hash.
+    #[prost(fixed64, tag = "3")]
+    pub hash_high: u64,
+    /// The lower half.
+    #[prost(fixed64, tag = "4")]
+    pub hash_low: u64,
+}
+
+/// What changed at the origin besides new messages. Applying it twice does no harm.
+#[derive(Clone, PartialEq, Message)]
+pub struct Changes {
+    /// In the first update, and whenever it changes.
+    #[prost(message, optional, tag = "1")]
+    pub origin: Option<OriginState>,
+    /// Messages that the origin no longer has.
+    #[prost(message, optional, tag = "2")]
+    pub removals: Option<Removals>,
+    /// Durable consumers that are new or have changed.
+    #[prost(message, repeated, tag = "3")]
+    pub consumers: Vec<ConsumerState>,
+    /// If set, consumers that are not listed were deleted.
+    #[prost(message, optional, tag = "4")]
+    pub consumer_names: Option<ConsumerNames>,
+}
+
+/// What a standby knows of its origin as a whole.
+#[derive(Clone, PartialEq, Message)]
+pub struct OriginState {
+    /// Which stream it is. A standby refuses another one than it already follows.
+    #[prost(message, required, tag = "1")]
+    pub lineage: Lineage,
+    /// Its [`StreamConfig`], as JSON.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub config: Bytes,
+    /// Its last sequence, once it is fenced and all its changes are sent.
+    #[prost(uint64, optional, tag = "3")]
+    pub drained_seq: Option<u64>,
+}
+
+impl OriginState {
+    /// The state of an origin that accepts writes.
+    #[must_use]
+    pub fn new(lineage: Lineage, config: &StreamConfig) -> Self {
+        let config = serde_json::to_vec(config).expect("a configuration is plain JSON").into();
+        Self { lineage, config, drained_seq: None }
+    }
+}
+
+/// Removed messages. Sequences that a standby does not have are ignored.
+#[derive(Clone, PartialEq, Message)]
+pub struct Removals {
+    /// Everything below this sequence.
+    #[prost(uint64, tag = "1")]
+    pub below: u64,
+    /// Single messages and runs of them.
+    #[prost(message, required, tag = "2")]
+    pub runs: Runs,
+}
+
+/// One durable consumer.
+#[derive(Clone, PartialEq, Message)]
+pub struct ConsumerState {
+    /// Its name.
+    #[prost(string, tag = "1")]
+    pub name: String,
+    /// Its [`ArchivedConsumer`], as JSON.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub document: Bytes,
+}
+
+impl ConsumerState {
+    /// The state of the consumer `name`.
+    #[must_use]
+    pub fn new(name: &str, consumer: &ArchivedConsumer) -> Self {
+        let document = serde_json::to_vec(consumer).expect("a consumer is plain JSON").into();
+        Self { name: name.to_owned(), document }
+    }
+}
+
+/// The names of all durable consumers.
+#[derive(Clone, PartialEq, Message)]
+pub struct ConsumerNames {
+    /// In any order.
+    #[prost(string, repeated, tag = "1")]
+    pub names: Vec<String>,
+}
+
+/// A part of an encoded [`Update`] that a client sends to a standby of [`IMPORT_SITE`](crate::api::site::IMPORT_SITE).
+///
+/// A stream takes one update at a time. Its parts are sent in order, each after the response to the one before; a part at
+/// offset 0 starts over. The response to the last part comes when the update is committed. The first update of a stream
+/// must carry [`Changes::origin`], and `answer.from` must not be beyond the stream's last sequence plus one.
+#[derive(Clone, PartialEq, Message)]
+pub struct ImportPart {
+    /// Where the part begins in the update.
+    #[prost(uint64, tag = "1")]
+    pub offset: u64,
+    /// The size of the whole update.
+    #[prost(uint64, tag = "2")]
+    pub total_bytes: u64,
+    /// The part.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub data: Bytes,
+}
+
+/// The largest encoded [`Update`]: a message of the largest `max_payload`, and what travels with it.
+pub const UPDATE_BYTES_MAX: usize = 66 << 20;

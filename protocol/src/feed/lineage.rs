@@ -1,0 +1,92 @@
+//! What copies of a stream in different sites have in common, and where they part.
+
+use prost::Message;
+use serde::{Deserialize, Serialize};
+
+use crate::api::stream_source::short_hash;
+use crate::time::Timestamp;
+
+/// A stream's identity across sites, and its promotions. A standby adopts its origin's.
+#[derive(Clone, Deserialize, Eq, PartialEq, Message, Serialize)]
+pub struct Lineage {
+    /// Tells the stream from others of the same name.
+    #[prost(string, tag = "1")]
+    pub identity: String,
+    /// When it was first created, in nanoseconds since the epoch.
+    #[prost(sint64, tag = "2")]
+    pub born: i64,
+    /// Oldest first.
+    #[prost(message, repeated, tag = "3")]
+    pub promotions: Vec<Promotion>,
+}
+
+/// The start of an epoch.
+#[derive(Clone, Copy, Deserialize, Eq, PartialEq, Message, Serialize)]
+pub struct Promotion {
+    /// The new epoch.
+    #[prost(uint64, tag = "1")]
+    pub epoch: u64,
+    /// The last sequence of the epochs before.
+    #[prost(uint64, tag = "2")]
+    pub after_seq: u64,
+    /// How many messages the stream had then.
+    #[prost(uint64, tag = "3")]
+    pub messages: u64,
+    /// When, in nanoseconds since the epoch. Tells promotions in different sites apart.
+    #[prost(sint64, tag = "4")]
+    pub at: i64,
+}
+
+impl Lineage {
+    /// The lineage of a stream that was created under this name at this time.
+    #[must_use]
+    pub fn new(name: &str, created: Timestamp) -> Self {
+        let identity = short_hash(&format!("{name} {}", created.0));
+        Self { identity, born: created.0, promotions: Vec::new() }
+    }
+
+    /// The current epoch; 1 before the first promotion.
+    #[must_use]
+    pub fn epoch(&self) -> u64 {
+        self.promotions.last().map_or(1, |promotion| promotion.epoch)
+    }
+
+    /// The promotion after which two copies of one stream may hold different messages under the same sequences. `None` if
+    /// they have seen the same promotions.
+    #[must_use]
+    pub fn divergence(&self, other: &Self) -> Option<Promotion> {
+        let pairs = self.promotions.iter().zip(&other.promotions);
+        let common = pairs.take_while(|(own, other)| own == other).count();
+        // Not the first of them: a standby that lags far enough is promoted below the promotion before.
+        let unshared = self.promotions[common..].iter().chain(&other.promotions[common..]);
+        unshared.min_by_key(|promotion| promotion.after_seq).copied()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn lineage(promotions: &[(u64, u64)]) -> Lineage {
+        let promotion =
+            |&(epoch, after_seq): &(u64, u64)| Promotion { epoch, after_seq, ..Promotion::default() };
+        Lineage { promotions: promotions.iter().map(promotion).collect(), ..Lineage::default() }
+    }
+
+    fn check(one: &[(u64, u64)], other: &[(u64, u64)], expected: Option<u64>) {
+        for (one, other) in [(one, other), (other, one)] {
+            let divergence = lineage(one).divergence(&lineage(other));
+            assert_eq!(divergence.map(|promotion| promotion.after_seq), expected);
+        }
+    }
+
+    #[test]
+    fn copies_part_at_the_lowest_promotion_that_they_do_not_share() {
+        check(&[], &[], None);
+        check(&[(2, 10)], &[(2, 10)], None);
+        check(&[], &[(2, 10)], Some(10));
+        check(&[(2, 10)], &[(2, 10), (3, 50)], Some(50));
+        check(&[], &[(2, 10), (3, 4)], Some(4));
+        check(&[(2, 10)], &[(3, 12)], Some(10));
+    }
+}
