@@ -2,12 +2,16 @@
 //! say, before anybody asks here.
 
 mod name;
+mod site;
 
 use levee_protocol::time::Timestamp;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject as _;
 use sha2::{Digest, Sha256};
 use x509_parser::extensions::GeneralName;
 
 pub use self::name::DistinguishedName;
+pub use self::site::{SiteName, server_uri};
 
 /// The names and digests of a certificate.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -29,6 +33,12 @@ pub struct Certificate {
 }
 
 impl Certificate {
+    /// Reads the first certificate of a PEM file.
+    #[must_use]
+    pub fn read_pem(pem: &[u8]) -> Option<Self> {
+        Self::read(&CertificateDer::from_pem_slice(pem).ok()?)
+    }
+
     /// Reads DER. `None` if it is no certificate, or has names in an encoding that nobody uses any more.
     #[must_use]
     pub fn read(der: &[u8]) -> Option<Self> {

@@ -10,6 +10,7 @@
 //! are told is in [`clients`].
 
 mod clients;
+mod cluster_port;
 mod reload;
 mod store;
 
@@ -133,6 +134,7 @@ impl Node {
         let keyring = config.tls.as_ref().map(Keyring::open).transpose().map_err(StartError::Tls)?;
         let of_websocket = config.websocket.as_ref().and_then(|websocket| websocket.tls.as_ref());
         let websocket_keyring = of_websocket.map(Keyring::open).transpose().map_err(StartError::Tls)?;
+        let route_tls = cluster_port::open_tls(&in_force)?;
         let listeners = Listeners::open(&config)?;
         let addresses = listeners.addresses(&config);
         // Last, because it writes: a start that is refused above leaves the store unchanged.
@@ -184,18 +186,7 @@ impl Node {
         let transport =
             GrpcTransport::new(node, peers::frames::FORMAT, String::new(), addresses_of_peers, memory);
         if let Some(listener) = listeners.cluster {
-            let in_force = Arc::clone(&in_force);
-            let patience = move || {
-                in_force.load().config.cluster.as_ref().map_or(Duration::MAX, |cluster| cluster.auth_timeout)
-            };
-            let server = GrpcTransport::server()
-                .add_routes(peers.services(transport.service()))
-                .serve_with_incoming(peers::incoming(listener, patience));
-            tasks.spawn("cluster port", async move {
-                if let Err(error) = server.await {
-                    tracing::error!("the cluster port stopped: {error}");
-                }
-            });
+            cluster_port::serve(listener, route_tls, &in_force, &peers, &transport, &tasks);
         }
 
         let jetstream = match storage {
@@ -761,6 +752,7 @@ mod tests {
             auth_timeout: Duration::from_secs(2),
             advertise: None,
             no_advertise: false,
+            tls: None,
         };
         let config = Config {
             listen: local(),

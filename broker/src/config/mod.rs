@@ -43,7 +43,7 @@ use self::levee::Levee;
 pub use self::reload::InForce;
 pub use self::resources::{disk_free, memory_total};
 pub use self::routes::Route;
-use self::tls::Tls;
+use self::tls::{ClusterTls, Tls};
 pub use self::websocket::{Origin, WebSocket};
 
 /// The version that clients are told and gate on: the nats-server whose behavior this node has.
@@ -224,6 +224,8 @@ pub struct Cluster {
     pub advertise: Option<String>,
     /// Whether to keep this node's client addresses out of what clients are told. Default: no.
     pub no_advertise: bool,
+    /// Mutual TLS between the servers. Default: none. All servers have it, or none.
+    pub tls: Option<Box<ClusterTls>>,
 }
 
 /// Streams.
@@ -465,6 +467,8 @@ struct DraftCluster {
     auth_timeout: Option<Duration>,
     advertise: Option<String>,
     no_advertise: bool,
+    tls: Option<Box<ClusterTls>>,
+    tls_at: Option<Position>,
 }
 
 impl DraftCluster {
@@ -491,6 +495,7 @@ impl DraftCluster {
             auth_timeout: self.auth_timeout.unwrap_or_else(|| Config::default().auth_timeout),
             advertise: self.advertise,
             no_advertise: self.no_advertise,
+            tls: self.tls,
         }))
     }
 }
@@ -506,6 +511,8 @@ impl Draft {
             auth_timeout: Some(cluster.auth_timeout),
             advertise: cluster.advertise,
             no_advertise: cluster.no_advertise,
+            tls: cluster.tls,
+            tls_at: None,
         });
         let store_dir = config.jetstream.as_ref().and_then(|jetstream| jetstream.store_dir.clone());
         Self {
@@ -563,10 +570,11 @@ impl Config {
             draft.config.file = Some(ConfigFile { path: path.clone(), digest: digest::digest(&block) });
         }
         flags::apply(&mut draft, flags)?;
-        let places = [draft.tls_at.take(), draft.websocket_tls_at.take()];
+        let places = [draft.tls_at.take(), draft.websocket_tls_at.take(), draft.cluster.tls_at.take()];
         let config = draft.finish()?;
         let of_websocket = config.websocket.as_ref().and_then(|websocket| websocket.tls.as_ref());
-        for (tls, at) in [config.tls.as_ref(), of_websocket].into_iter().zip(places) {
+        let of_cluster = config.cluster.as_ref().and_then(|cluster| Some(&cluster.tls.as_ref()?.common));
+        for (tls, at) in [config.tls.as_ref(), of_websocket, of_cluster].into_iter().zip(places) {
             let Some(tls) = tls else { continue };
             // So that they are found to be wrong before anything starts, and with `-t`.
             tls.read(source).and_then(|files| tls.keys(&files)).map_err(|message| match at {

@@ -71,7 +71,7 @@ const CLUSTER_NO_EFFECT: &[(&str, &str)] = &[
     ("write_timeout", "links between nodes check themselves"),
 ];
 
-const CLUSTER_UNSUPPORTED: &[&str] = &["accounts", "permissions", "tls"];
+const CLUSTER_UNSUPPORTED: &[&str] = &["accounts", "permissions"];
 
 /// Accepted inside `jetstream` without effect.
 const JETSTREAM_NO_EFFECT: &[(&str, &str)] = &[
@@ -270,6 +270,11 @@ fn cluster(draft: &mut Draft, entry: &Entry) -> Result<(), Vec<Problem>> {
         let cluster = &mut draft.cluster;
         let done = match key {
             "authorization" => return routes::authorization(&mut draft.config, cluster, entry),
+            "tls" => {
+                cluster.tls = Some(Box::new(tls::cluster::read(&mut draft.config, entry)?));
+                cluster.tls_at = Some(entry.at.clone());
+                Ok(())
+            }
             "name" => name(entry, "cluster name").map(|name| cluster.name = name),
             "listen" => listen(entry, "0.0.0.0").map(|listen| cluster.listen(listen)),
             "host" | "net" => host(entry).map(|host| cluster.host = Some(host)),

@@ -132,9 +132,18 @@ fn cluster_may_become(old: Option<&Cluster>, new: Option<&Cluster>) -> Result<()
     same("cluster host", host(listen(old)), host(listen(new)))?;
     same("cluster port", port(listen(old)), port(listen(new)))?;
     let Some((old, new)) = old.zip(new) else { return Ok(()) };
-    let Cluster { name, listen: _, routes: _, authorization: _, auth_timeout: _, advertise, no_advertise } =
-        old;
+    let Cluster {
+        name,
+        listen: _,
+        routes: _,
+        authorization: _,
+        auth_timeout: _,
+        advertise,
+        no_advertise,
+        tls,
+    } = old;
     same("cluster name", text(name), text(&new.name))?;
+    alike("cluster TLSConfig", tls, &new.tls)?;
     same("cluster advertise", text(advertise), text(&new.advertise))?;
     same("cluster no_advertise", no_advertise, new.no_advertise)
 }

@@ -62,7 +62,8 @@ pub(super) fn read(entry: &Entry) -> Read<Vec<Route>> {
     routes.map(|(element, text)| route(text).map_err(|message| element.problem(message))).collect()
 }
 
-/// `nats://host:port`, `nats-route://host:port`, or `host:port`, each with `user:password@` before the host or without.
+/// `nats://host:port`, `nats-route://host:port`, `tls://host:port` or `host:port`, each with `user:password@` before the host or
+/// without. As in nats-server, the scheme does not decide on TLS; `cluster { tls }` does.
 pub(super) fn route(text: &str) -> Result<Route, String> {
     let refused = |why: &str| {
         // Whoever reads the log must not read the password.
@@ -70,10 +71,13 @@ pub(super) fn route(text: &str) -> Result<Route, String> {
         format!("error parsing route url [\"{}\"]{why}", shown.as_deref().unwrap_or(text))
     };
     let url = text.trim();
-    let rest = url.strip_prefix("nats-route://").or_else(|| url.strip_prefix("nats://")).unwrap_or(url);
+    let rest = ["nats-route://", "nats://", "tls://"]
+        .iter()
+        .find_map(|scheme| url.strip_prefix(scheme))
+        .unwrap_or(url);
     let rest = rest.strip_suffix('/').unwrap_or(rest);
     if rest.contains("://") {
-        return Err(refused(": only nats:// and nats-route:// are known"));
+        return Err(refused(": only nats://, nats-route:// and tls:// are known"));
     }
     let (login, rest) =
         login(rest).ok_or_else(|| refused(": in user and password, % begins a code like %40"))?;

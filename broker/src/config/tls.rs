@@ -3,6 +3,8 @@
 //! Reading the block gives [`Tls`]. Reading the files that it names gives [`Keys`], again and again: certificates are renewed while
 //! a node runs.
 
+mod authorities;
+pub(super) mod cluster;
 mod keys;
 
 use std::collections::BTreeSet;
@@ -11,6 +13,8 @@ use std::time::Duration;
 use rustls::crypto::SupportedKxGroup;
 use rustls::crypto::ring::{ALL_CIPHER_SUITES, kx_group};
 
+pub use self::authorities::Authorities;
+pub use self::cluster::ClusterTls;
 pub use self::keys::{Files, Keys};
 use super::grammar::{Element, Entry, Problem, Value};
 use super::options::{self, Read, all_or_problems, block_of, boolean, each, integer, mismatch, text, texts};
@@ -137,10 +141,22 @@ fn curve(name: &str) -> Option<&'static dyn SupportedKxGroup> {
 
 /// Reads the block. Its files are not looked at.
 pub(super) fn read(config: &mut Config, entry: &Entry) -> Result<Tls, Vec<Problem>> {
+    read_with(config, entry, |_, _| None)
+}
+
+/// The same for a block with keys of its own, which `special` reads. It returns `None` for all others.
+fn read_with(
+    config: &mut Config,
+    entry: &Entry,
+    mut special: impl FnMut(&Entry, &str) -> Option<Read<()>>,
+) -> Result<Tls, Vec<Problem>> {
     let mut tls = Tls::default();
     let (mut cert_file, mut key_file) = (None, None);
     let (mut insecure, mut allows_insecure) = (Vec::new(), false);
     all_or_problems(each(block_of(entry, "tls")?, |entry, key| {
+        if let Some(done) = special(entry, key) {
+            return done.map_err(|problem| vec![problem]);
+        }
         let done = match key {
             "cert_file" => file(entry).map(|file| cert_file = Some(file)),
             "key_file" => file(entry).map(|file| key_file = Some(file)),

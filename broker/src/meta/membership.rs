@@ -56,6 +56,10 @@ pub async fn seek(jetstream: Arc<JetStream>) {
     loop {
         let address = |node: &NodeRegistration| (node.id, node.cluster_address.clone());
         jetstream.peers().seek(jetstream.meta().read(|machine| machine.nodes().map(address).collect()));
+        let name = |node: &NodeRegistration| (node.id, node.name.clone());
+        jetstream
+            .peers()
+            .set_member_names(jetstream.meta().read(|machine| machine.nodes().map(name).collect()));
         tokio::time::sleep(SEEK_INTERVAL).await;
     }
 }

@@ -14,11 +14,9 @@ use rustls::server::{
 };
 use rustls::sign::CertifiedKey;
 use rustls::version::TLS13;
-use rustls::{
-    DEFAULT_VERSIONS, Error, InconsistentKeys, RootCertStore, ServerConfig, SupportedProtocolVersion,
-};
+use rustls::{DEFAULT_VERSIONS, Error, InconsistentKeys, ServerConfig, SupportedProtocolVersion};
 
-use super::{Pair, Tls, curve};
+use super::{Authorities, Pair, Tls, curve};
 use crate::certificate::Certificate;
 use crate::config::Source;
 use crate::runtime::tls::cipher_suite_name;
@@ -47,6 +45,10 @@ pub struct Keys {
     pub clients: Arc<ServerConfig>,
     /// For monitoring, which asks nobody for a certificate.
     pub monitoring: Arc<ServerConfig>,
+    /// The own certificates with their keys, for connections that this server opens.
+    pub certified: Vec<Arc<CertifiedKey>>,
+    /// The contents of `ca_file`, if peers are verified.
+    pub authorities: Option<Arc<Authorities>>,
     /// When the first certificate expires.
     pub not_after: Option<Timestamp>,
     /// What they were made of.
@@ -82,7 +84,7 @@ impl Tls {
         };
         let not_after = first.cert.first().and_then(|der| Certificate::read(der)).map(|own| own.not_after);
 
-        let resolver = Arc::new(Certificates(certified));
+        let resolver = Arc::new(Certificates(certified.clone()));
         let versions = if self.is_at_least_1_3 { ONLY_1_3 } else { DEFAULT_VERSIONS };
         let config = |verifier: Arc<dyn ClientCertVerifier>| {
             let builder = ServerConfig::builder_with_provider(Arc::clone(&provider));
@@ -94,9 +96,13 @@ impl Tls {
             config.send_tls13_tickets = 0;
             Ok::<_, String>(Arc::new(config))
         };
-        let clients = config(self.verifier(files, &provider)?)?;
+        let authorities = self.verify.then(|| self.authorities(files, &provider)).transpose()?;
+        let clients = match &authorities {
+            Some(authorities) => config(Arc::<Authorities>::clone(authorities))?,
+            None => config(WebPkiClientVerifier::no_client_auth())?,
+        };
         let monitoring = config(WebPkiClientVerifier::no_client_auth())?;
-        Ok(Keys { clients, monitoring, not_after, files: files.clone() })
+        Ok(Keys { clients, monitoring, certified, authorities, not_after, files: files.clone() })
     }
 
     /// What is offered. TLS 1.3 has no suites to choose from, here as on nats-server.
@@ -113,24 +119,12 @@ impl Tls {
         provider
     }
 
-    fn verifier(
-        &self,
-        files: &Files,
-        provider: &Arc<CryptoProvider>,
-    ) -> Result<Arc<dyn ClientCertVerifier>, String> {
-        if !self.verify {
-            return Ok(WebPkiClientVerifier::no_client_auth());
-        }
+    fn authorities(&self, files: &Files, provider: &Arc<CryptoProvider>) -> Result<Arc<Authorities>, String> {
         let Some((path, pem)) = self.ca_file.as_ref().zip(files.authorities.as_ref()) else {
             return Err("`verify` needs `ca_file`: name whoever signs the certificates of clients".to_owned());
         };
-        let mut roots = RootCertStore::empty();
-        for authority in certificates("ca_file", path, pem)? {
-            roots.add(authority).map_err(|error| format!("ca_file {path} can not be used: {error}"))?;
-        }
-        WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::clone(provider))
-            .build()
-            .map_err(|error| format!("ca_file {path} can not be used: {error}"))
+        let authorities = Authorities::new(certificates("ca_file", path, pem)?, provider);
+        authorities.map(Arc::new).map_err(|error| format!("ca_file {path} can not be used: {error}"))
     }
 }
 

@@ -126,6 +126,11 @@ fn cluster(server: &ServerFacts) -> Value {
     }
     out.insert("addr".to_owned(), json!(listen.host));
     out.insert("cluster_port".to_owned(), json!(listen.port));
+    if let Some(tls) = &cluster.tls {
+        out.insert("tls_timeout".to_owned(), json!(tls.common.timeout.as_secs_f64()));
+        out.insert("tls_required".to_owned(), json!(true));
+        out.insert("tls_verify".to_owned(), json!(true));
+    }
     let urls: Vec<String> = cluster.routes.iter().map(ToString::to_string).collect();
     if !urls.is_empty() {
         out.insert("urls".to_owned(), json!(urls));

@@ -10,11 +10,11 @@ use axum::middleware::{self, Next};
 use axum::response::Response;
 use foldhash::HashMap;
 use levee_raft::RaftService;
-use tonic::Status;
 use tonic::metadata::{BinaryMetadataValue, MetadataMap};
 use tonic::server::NamedService as _;
 use tonic::service::Routes;
 use tonic::transport::server::TcpConnectInfo;
+use tonic::{Code, Status};
 
 use crate::config::{Login, Route};
 use crate::router::peers::gate::ClusterConnection;
@@ -180,14 +180,18 @@ impl Peers {
     }
 
     fn tell_of_violation(&self, request: &Request, has_badge: bool) {
+        let what = if has_badge { "another user or password" } else { "no user and password" };
+        let reason =
+            format!("{VIOLATION}: it has {what}; all servers need the same `cluster {{ authorization }}`");
+        self.log_refusal(request, &reason);
+    }
+
+    fn log_refusal(&self, request: &Request, reason: &str) {
         let remote = request.extensions().get::<TcpConnectInfo>().and_then(TcpConnectInfo::remote_addr);
         let remote = remote.map(net::canonical);
-        let what = if has_badge { "another user or password" } else { "no user and password" };
-        if self.refusals.is_news(&format!("{:?} {what}", remote.map(|remote| remote.ip()))) {
+        if self.refusals.is_news(&format!("{:?} {reason}", remote.map(|remote| remote.ip()))) {
             let at = remote.map_or_else(|| "an unknown address".to_owned(), |remote| remote.to_string());
-            tracing::error!(
-                "cluster port: refused a server at {at}: {VIOLATION}: it has {what}; all servers need the same `cluster {{ authorization }}`"
-            );
+            tracing::error!("cluster port: refused a server at {at}: {reason}");
         }
     }
 }
@@ -199,12 +203,19 @@ async fn admit(State(peers): State<Arc<Peers>>, mut request: Request, next: Next
         request.extensions_mut().insert(connection.tcp.clone());
     }
     let metadata = MetadataMap::from_headers(request.headers().clone());
+    let is_raft = request.uri().path().split('/').nth(1) == Some(RaftService::NAME);
+    if let Err(status) = peers.authorize_request(connection.as_ref(), is_raft.then_some(&metadata)) {
+        if status.code() == Code::PermissionDenied {
+            peers.log_refusal(&request, status.message());
+        }
+        return status.into_http();
+    }
     let badge = metadata.get_bin(BADGE);
-    if !peers.credentials.load_full().admit(badge).await {
+    let is_mapped = peers.tls.get().is_some_and(|tls| tls.maps_user());
+    if !is_mapped && !peers.credentials.load_full().admit(badge).await {
         peers.tell_of_violation(&request, badge.is_some());
         return Status::unauthenticated(VIOLATION).into_http();
     }
-    let is_raft = request.uri().path().split('/').nth(1) == Some(RaftService::NAME);
     let response = next.run(request).await;
     // The Raft service refuses a hello with a status in the response headers. Links end their handshake themselves.
     if let Some(connection) = connection

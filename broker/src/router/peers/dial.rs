@@ -16,6 +16,7 @@ use tonic::{Code, Request};
 
 use crate::router::peers::link::{Link, Outgoing};
 use crate::router::peers::proto::peer_client::PeerClient;
+use crate::router::peers::tls::TlsError;
 use crate::router::peers::{FRAME_BYTES_MAX, PeerEvent, Peers, frames, reachable};
 use crate::runtime::chance::Chance;
 use crate::runtime::{clock, net};
@@ -171,9 +172,12 @@ async fn connect(peers: &Arc<Peers>, address: &str) -> Ended {
             .keep_alive_while_idle(true),
         Err(error) => return Ended::Refused(format!("not an address to dial: {error}")),
     };
-    let channel = match endpoint.connect().await {
-        Ok(channel) => channel,
-        Err(error) => return failed(&error),
+    let (channel, certificate) = match peers.open_channel(address, endpoint).await {
+        Ok(opened) => opened,
+        Err(error) if matches!(error.downcast_ref(), Some(TlsError::Mismatch(_) | TlsError::Timeout(_))) => {
+            return Ended::Refused(error.to_string());
+        }
+        Err(error) => return failed(&*error),
     };
     let mut client = PeerClient::new(channel)
         .max_decoding_message_size(FRAME_BYTES_MAX)
@@ -208,11 +212,14 @@ async fn connect(peers: &Arc<Peers>, address: &str) -> Ended {
                 status.message()
             ));
         }
+        Ok(Err(status)) if status.code() == Code::PermissionDenied => {
+            return Ended::Refused(status.message().to_owned());
+        }
         Ok(Err(status)) => return failed(&status),
         Err(_) => return Ended::Failed("no welcome in time".into()),
     };
     let Some(identity) = welcome.identity else { return Ended::Failed("a welcome without a name".into()) };
-    let vetted = peers.vet(&identity);
+    let vetted = peers.vet_certified(&identity, certificate.as_ref());
     peers.answered(address, matches!(vetted, Ok(None)));
     let node = match vetted {
         Ok(None) => return Ended::Ourselves,

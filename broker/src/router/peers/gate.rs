@@ -1,8 +1,11 @@
 //! Keeps strangers off the cluster port, with a line in the log that says what they are. Nodes speak HTTP/2 there,
-//! which begins with a fixed text; everybody else is turned away before it reaches the server.
+//! which begins with a fixed text; everybody else is turned away before it reaches the server. With TLS, that text follows
+//! the handshake. HTTP/2 without TLS is then passed on without a certificate, only to be refused with a reason that the dialer logs.
 //!
 //! The handshake ends when a node has authenticated and its hello is accepted. Until then a connection has a deadline and counts
 //! against a cap ([`admission`](crate::runtime::admission)).
+
+mod stream;
 
 use std::io;
 use std::net::SocketAddr;
@@ -10,51 +13,42 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::Stream;
-use tokio::io::AsyncWriteExt;
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::transport::server::{Connected, TcpConnectInfo};
 
+pub(super) use self::stream::ClusterConnection;
+use self::stream::ClusterStream;
 use crate::router::peers::Refusals;
-use crate::runtime::admission::{CappedListener, CappedStream, Slot};
+use crate::router::peers::tls::{RouteTls, TlsError};
+use crate::runtime::admission::{CappedListener, CappedStream};
 use crate::runtime::net::{HANDSHAKE_TIMEOUT, TcpListener};
 use crate::runtime::tasks;
-
-/// The connection of a request to the cluster port, among the request's extensions.
-#[derive(Clone, Debug)]
-pub struct ClusterConnection {
-    pub(super) tcp: TcpConnectInfo,
-    pub(super) slot: Slot,
-}
-
-impl Connected for CappedStream {
-    type ConnectInfo = ClusterConnection;
-
-    fn connect_info(&self) -> ClusterConnection {
-        ClusterConnection { tcp: self.socket().connect_info(), slot: self.slot().clone() }
-    }
-}
+use crate::runtime::tls::FIRST_BYTE;
 
 /// Connections that may be nodes, for the server of the cluster port. A silent one is closed after `patience`. Ends when the
 /// returned stream is dropped.
-pub fn incoming(
+pub fn accept(
     listener: TcpListener,
+    tls: Option<Arc<RouteTls>>,
     patience: impl Fn() -> Duration + Send + 'static,
-) -> impl Stream<Item = io::Result<CappedStream>> + Send + 'static {
+) -> impl Stream<Item = io::Result<ClusterStream>> + Send + 'static {
     let (pass, passed) = mpsc::channel(64);
     let told = Arc::new(Refusals::default());
     let mut listener = CappedListener::new(listener);
     tasks::spawn("cluster port", async move {
         loop {
-            let deadline = patience().max(HANDSHAKE_TIMEOUT);
+            let tls_timeout = tls.as_ref().map_or(Duration::ZERO, |tls| tls.timeout());
+            let deadline = patience().saturating_add(tls_timeout).max(HANDSHAKE_TIMEOUT);
             // Accepting is cancelled only when the server has stopped.
             let (stream, remote) = tokio::select! {
                 accepted = listener.accept(deadline) => accepted,
                 () = pass.closed() => return,
             };
-            let (pass, told, patience) = (pass.clone(), Arc::clone(&told), patience());
+            let (pass, told, tls) = (pass.clone(), Arc::clone(&told), tls.clone());
+            let patience = patience().max(tls_timeout);
             tasks::spawn("look at a connection to the cluster port", async move {
-                if let Some(stream) = look(stream, remote, patience, &told).await {
+                if let Some(stream) = look(stream, remote, tls.as_deref(), patience, &told).await {
                     let _ = pass.send(Ok(stream)).await;
                 }
             });
@@ -63,12 +57,22 @@ pub fn incoming(
     ReceiverStream::new(passed)
 }
 
+/// [`accept`] without TLS.
+#[cfg(test)]
+pub(crate) fn incoming(
+    listener: TcpListener,
+    patience: impl Fn() -> Duration + Send + 'static,
+) -> impl Stream<Item = io::Result<ClusterStream>> + Send + 'static {
+    accept(listener, None, patience)
+}
+
 async fn look(
     mut stream: CappedStream,
     remote: SocketAddr,
+    tls: Option<&RouteTls>,
     patience: Duration,
     told: &Refusals,
-) -> Option<CappedStream> {
+) -> Option<ClusterStream> {
     let mut head = [0; 24];
     let peek = async {
         loop {
@@ -96,9 +100,12 @@ async fn look(
         }
     };
     let head = &head[..count];
+    let _ = stream.socket().set_nodelay(true);
     if head.starts_with(PREFACE) {
-        let _ = stream.socket().set_nodelay(true);
-        return Some(stream);
+        return Some(ClusterStream::new(ClusterConnection::of(&stream), stream));
+    }
+    if let Some(tls) = tls.filter(|_| head.first() == Some(&FIRST_BYTE)) {
+        return shake_hands(tls, stream, remote, told).await;
     }
     if head.is_empty() {
         tracing::debug!("cluster port: {remote} connected and left");
@@ -111,13 +118,44 @@ async fn look(
             "a NATS client or a nats-server route; clients connect to the client port, and only Levee nodes form clusters with us"
         }
         _ if head.starts_with(b"INFO") => "a nats-server route; only Levee nodes form clusters with us",
-        [0x16, 0x03, ..] => "a TLS client; this port speaks without TLS",
+        [0x16, 0x03, ..] => {
+            "a TLS client; this port speaks without TLS, and either all servers have `cluster { tls }` or none"
+        }
         _ => "not a Levee node",
     };
     if told.is_news(&format!("{} is {what}", remote.ip())) {
         tracing::warn!("cluster port: {remote} is {what} (it sent \"{}\"). Closed", head.escape_ascii());
     }
     refuse(stream).await;
+    None
+}
+
+/// The handshake runs on the capped socket, so it holds a slot and ends at the slot's deadline or eviction.
+async fn shake_hands(
+    tls: &RouteTls,
+    stream: CappedStream,
+    remote: SocketAddr,
+    told: &Refusals,
+) -> Option<ClusterStream> {
+    let mut connection = ClusterConnection::of(&stream);
+    let reason = match tls.accept(stream).await {
+        Ok((mut stream, certificate)) => {
+            let head = stream.fill_buf().await.ok().filter(|head| !head.is_empty())?;
+            if head.starts_with(PREFACE) || PREFACE.starts_with(head) {
+                connection.certificate = Some(Arc::new(certificate));
+                return Some(ClusterStream::new(connection, stream));
+            }
+            "it has a valid certificate but is not a Levee server".to_owned()
+        }
+        Err(TlsError::Io(error)) => {
+            tracing::debug!("cluster port: {remote} left during the TLS handshake: {error}");
+            return None;
+        }
+        Err(error) => error.to_string(),
+    };
+    if told.is_news(&format!("{} {reason}", remote.ip())) {
+        tracing::error!("cluster port: closed the connection from {remote}: {reason}");
+    }
     None
 }
 

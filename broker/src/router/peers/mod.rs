@@ -19,9 +19,14 @@
 //! | `receive` | what a peer's records do |
 //! | `gate` | keeps strangers off the cluster port |
 //! | `credentials` | user and password between nodes |
+//! | `tls` | mutual TLS between nodes, and which certificates belong to this cluster |
+//! | `binding` | which node the holder of a certificate may act as |
+//! | `connect` | opens connections for links and Raft |
 //! | `clocks` | whose clock is wrong |
 
+mod binding;
 mod clocks;
+mod connect;
 mod connection;
 mod credentials;
 mod dial;
@@ -35,6 +40,7 @@ mod routes;
 mod service;
 #[cfg(test)]
 mod tests;
+mod tls;
 mod urls;
 
 #[allow(missing_docs, unreachable_pub, unused_qualifications, clippy::all, reason = "generated")]
@@ -45,7 +51,7 @@ pub(crate) mod proto {
 use std::collections::{BTreeMap, HashSet};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
@@ -54,19 +60,20 @@ use foldhash::HashMap;
 use futures::future::{BoxFuture, FutureExt, join_all};
 use levee_protocol::feature_level::{FeatureLevel, LevelRange};
 use levee_protocol::ids::NodeId;
-use levee_raft::AddressBook;
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::{Notify, broadcast, oneshot};
-use tonic::metadata::MetadataMap;
 
 pub(crate) use connection::Connection;
 pub use credentials::Credentials;
-pub use gate::incoming;
+pub use gate::accept;
+#[cfg(test)]
+pub(crate) use gate::incoming;
 pub(crate) use link::FRAME_BYTES;
 pub use link::{Link, PeerGone};
 pub use routes::Routes;
 pub use service::PeerService;
+pub use tls::RouteTls;
 
 use crate::router::Router;
 use crate::runtime::chance::Chance;
@@ -191,6 +198,7 @@ pub struct Peers {
     clocks: Clocks,
     configured: ArcSwap<Vec<String>>,
     credentials: ArcSwap<Credentials>,
+    tls: OnceLock<Arc<RouteTls>>,
     /// A node has opened a link to this one, and can be dialed, too.
     arrived: Notify,
     tasks: tasks::Scope,
@@ -301,6 +309,7 @@ impl Peers {
             clocks: Clocks::default(),
             configured: ArcSwap::from_pointee(config.routes.clone()),
             credentials: ArcSwap::default(),
+            tls: OnceLock::new(),
             arrived: Notify::new(),
             tasks: tasks::Scope::default(),
             stop: tasks::Stop::new(),
@@ -692,26 +701,6 @@ impl Peers {
                 let _ = call.answer.send(Err(CallError::Lost));
             }
         }
-    }
-}
-
-/// Raft finds other nodes where their streams came from.
-impl AddressBook for Peers {
-    fn address(&self, node: NodeId) -> Option<String> {
-        self.state
-            .lock()
-            .peers
-            .get(&node)
-            .map(|peer| peer.address.clone())
-            .filter(|address| !address.is_empty())
-    }
-
-    fn credentials(&self, address: &str) -> MetadataMap {
-        let mut metadata = MetadataMap::new();
-        if let Some(badge) = self.badge(address) {
-            badge.show(&mut metadata);
-        }
-        metadata
     }
 }
 

@@ -16,7 +16,7 @@ use tonic::Streaming;
 use crate::router::interest::RemoteBook;
 use crate::router::peers::frames::{self, Hop, Malformed};
 use crate::router::peers::proto::{Frame, Identity, frame};
-use crate::router::peers::{CallError, Link, PeerEvent, Peers};
+use crate::router::peers::{CallError, Link, Peer, PeerEvent, Peers};
 use crate::router::route::{AccountRoutes, RoutesByAccount, Viewpoint, settle_uncounted};
 use crate::router::stage::{Stage, Staged};
 use crate::router::table::{AccountTable, Interest};
@@ -312,7 +312,11 @@ impl Receiver {
 
     fn identity(&mut self, body: &[u8]) -> Result<(), Malformed> {
         let identity = Identity::decode(body).map_err(|_| Malformed)?;
-        if identity.node != self.node.0 {
+        // The hello fixed the id and the name, and a certificate may have vouched for them.
+        let is_renamed = |peer: &Peer| peer.identity.server_name != identity.server_name;
+        if identity.node != self.node.0
+            || self.peers.state.lock().peers.get(&self.node).is_some_and(is_renamed)
+        {
             return Err(Malformed);
         }
         self.peers.agree_on_cluster_name(&identity);

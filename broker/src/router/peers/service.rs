@@ -46,7 +46,12 @@ impl peer_server::Peer for PeerService {
         };
         let (say, says) = mpsc::channel(1);
         let answer = |refusal: String| Ok(Welcome { identity: Some(peers.identity()), refusal });
-        let node = match peers.vet(&hello) {
+        let certificate = socket.as_ref().and_then(|socket| socket.certificate.as_deref());
+        let vetted = peers.vet_certified(&hello, certificate).and_then(|node| match (node, &socket) {
+            (Some(node), Some(socket)) => socket.bind(node).map(|()| Some(node)),
+            _ => Ok(node),
+        });
+        let node = match vetted {
             Ok(Some(node)) => node,
             Ok(None) => {
                 // Ourselves: our own dialer finds that out from the identity.
