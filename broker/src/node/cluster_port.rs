@@ -1,5 +1,6 @@
-//! Serves the cluster port.
+//! Serves the cluster port, and warns if it is open to strangers.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -7,7 +8,7 @@ use arc_swap::ArcSwap;
 use levee_raft::GrpcTransport;
 
 use super::StartError;
-use crate::config::InForce;
+use crate::config::{Cluster, InForce};
 use crate::frontend::keyring;
 use crate::router::peers::{self, Peers, RouteTls};
 use crate::runtime::{net, tasks};
@@ -30,6 +31,9 @@ pub(super) fn serve(
     tasks: &tasks::Scope,
 ) {
     let config = Arc::clone(&in_force.load().config);
+    if let (Some(cluster), Ok(address)) = (&config.cluster, listener.local_addr()) {
+        warn_of_exposure(cluster, address);
+    }
     if let Some(tls) = &tls {
         tracing::info!("TLS required for route connections");
         if let Err(reason) = tls.check_own_name(config.server_name.as_deref().unwrap_or_default()) {
@@ -51,4 +55,65 @@ pub(super) fn serve(
             tracing::error!("the cluster port stopped: {error}");
         }
     });
+}
+
+fn warn_of_exposure(cluster: &Cluster, address: SocketAddr) {
+    if cluster.tls.as_ref().is_some_and(|tls| tls.insecure) {
+        // nats-server's words.
+        tracing::warn!(
+            "TLS certificate chain and hostname of solicited routes will not be verified. DO NOT USE IN PRODUCTION!"
+        );
+    }
+    if !is_exposed(cluster, address) {
+        return;
+    }
+    let (rule, host, port) = ("*".repeat(100), &cluster.listen.host, address.port());
+    tracing::warn!("{rule}");
+    tracing::warn!("SECURITY: the cluster port {port} on {host} has neither TLS nor a password.");
+    tracing::warn!(
+        "Any host that reaches it can join the cluster and read, change or delete the messages of all accounts."
+    );
+    tracing::warn!(
+        "To fix this, run `levee certs` and give every server the `cluster {{ tls }}` block that it prints,"
+    );
+    tracing::warn!("or set `cluster {{ authorization {{ user, password }} }}`, or listen on 127.0.0.1 only.");
+    tracing::warn!("{rule}");
+}
+
+fn is_exposed(cluster: &Cluster, address: SocketAddr) -> bool {
+    let has_password = cluster.authorization.as_ref().is_some_and(|login| !login.password.is_empty());
+    cluster.tls.is_none() && !has_password && !address.ip().to_canonical().is_loopback()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::tls::{ClusterTls, Tls};
+    use crate::config::{Listen, Login};
+
+    #[test]
+    fn a_port_beyond_loopback_is_exposed_unless_it_has_tls_or_a_password() {
+        let open = Cluster {
+            name: None,
+            listen: Listen { host: String::new(), port: 0 },
+            routes: Vec::new(),
+            authorization: None,
+            auth_timeout: Duration::ZERO,
+            advertise: None,
+            no_advertise: false,
+            tls: None,
+        };
+        let with_password = |password: &str| Cluster {
+            authorization: Some(Login::unrestricted("node".to_owned(), password.to_owned())),
+            ..open.clone()
+        };
+        let tls = ClusterTls { common: Tls::default(), insecure: false, checks_known_urls: false };
+        let check = |cluster: &Cluster, address: &str| is_exposed(cluster, address.parse().unwrap());
+
+        assert!(check(&open, "[::]:6222") && check(&open, "10.0.0.1:6222"));
+        assert!(check(&with_password(""), "[::]:6222"));
+        assert!(!check(&open, "127.0.0.2:6222") && !check(&open, "[::1]:6222"));
+        assert!(!check(&with_password("secret"), "[::]:6222"));
+        assert!(!check(&Cluster { tls: Some(Box::new(tls)), ..open }, "[::]:6222"));
+    }
 }
