@@ -10,11 +10,13 @@
 //! | [`stream`] | the stream machine: publish, limits, retention, purge, duplicate window |
 //! | [`consumer`] | a consumer's replicated ledger, and the leader's dispatch |
 //! | [`meta`] | which streams and nodes there are, and where replicas go |
+//! | [`balance`] | which leaders and replicas move to even out the servers |
 //! | [`mirror`] | reading another stream, to mirror or to source it |
 //! | [`permission`] | what a user may publish and subscribe to |
 //! | [`rows`] | checkpoint rows: how machines lie on disk |
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+pub mod balance;
 pub mod consumer;
 pub mod meta;
 pub mod mirror;

@@ -15,6 +15,7 @@ use crate::api::error::ApiError;
 use crate::api::json_syntax::describe_syntax_error;
 use crate::api::message::{GetRequest, MessageDeleteRequest};
 use crate::api::pull::PullRequest;
+use crate::api::rebalance::ReplicaMove;
 use crate::api::stream_config::StreamConfig;
 use crate::api::stream_request::{
     MoveRequest, NamesRequest, PeerRequest, PurgeRequest, RestoreRequest, ServerPeerRequest, SnapshotRequest,
@@ -181,6 +182,7 @@ plain_bodies!(
     PeerRequest,
     PullRequest,
     PurgeRequest,
+    ReplicaMove,
     RestoreRequest,
     ServerPeerRequest,
     SnapshotRequest,

@@ -24,6 +24,8 @@
 //! | [`fast_batch`] | reply subjects of fast batches, and what is said on them |
 //! | [`advisory`] | events |
 //! | [`site`] | standbys, promotion and rejoin between sites |
+//! | [`leader_tags`] | a stream's preference for the servers that lead it |
+//! | [`rebalance`] | plans and moves that even out the servers' replicas |
 //! | [`upgrade`] | the status and result of a rolling upgrade |
 
 pub mod account_info;
@@ -41,10 +43,12 @@ pub mod envelope;
 pub mod error;
 pub mod fast_batch;
 mod json_syntax;
+pub mod leader_tags;
 pub mod level;
 pub mod message;
 pub mod publish;
 pub mod pull;
+pub mod rebalance;
 pub mod response;
 pub mod schedule;
 pub mod site;

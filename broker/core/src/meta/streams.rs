@@ -244,7 +244,7 @@ impl MetaMachine {
     }
 
     /// Nodes that a stream may be placed on.
-    pub(super) fn candidates(&self, placement: Option<&Placement>, alive: &[NodeId]) -> Candidates {
+    pub(crate) fn candidates(&self, placement: Option<&Placement>, alive: &[NodeId]) -> Candidates {
         let tags = placement.map_or(&[][..], |placement| &placement.tags);
         let mut candidates = Candidates::default();
         for node in alive.iter().filter_map(|id| self.nodes.get(id)) {
