@@ -20,6 +20,7 @@ use tokio::sync::Semaphore;
 
 use crate::accounts::Accounts;
 use crate::api;
+use crate::balance::{self, Balancer};
 use crate::consumer::pulls::Pulls;
 use crate::jetstream::lanes::Lanes;
 use crate::limits::Limits;
@@ -99,6 +100,7 @@ pub struct JetStream {
     waiting_readers: Arc<Semaphore>,
     open_fast_batches: Arc<AtomicUsize>,
     questions: Questions,
+    balancer: Balancer,
     api_calls: Mutex<BTreeMap<AccountName, ApiCalls>>,
 }
 
@@ -155,6 +157,7 @@ impl JetStream {
             waiting_readers: Arc::new(Semaphore::new(WAITING_READERS_MAX)),
             open_fast_batches: Arc::default(),
             questions: Questions::default(),
+            balancer: Balancer::default(),
             replicas: RwLock::new(BTreeMap::new()),
             is_settled: AtomicBool::new(false),
             api_calls: Mutex::default(),
@@ -257,6 +260,11 @@ impl JetStream {
     #[must_use]
     pub(crate) fn questions(&self) -> &Questions {
         &self.questions
+    }
+
+    /// The state of leader placement.
+    pub(crate) fn balancer(&self) -> &Balancer {
+        &self.balancer
     }
 
     /// Places for readers of other streams that wait at an origin.
@@ -485,8 +493,10 @@ impl JetStream {
 
     /// Hands every group this node leads to another voter, if there is one. For a stop without a pause.
     pub async fn hand_over(&self) {
+        balance::stop(self).await;
         let streams = self.replicas().into_iter().filter_map(|replica| {
             let to = self.successor(replica.group())?;
+            let to = balance::successor_by_tags(self, &replica).unwrap_or(to);
             Some(async move { replica.hand_over(to).await })
         });
         let meta = self.meta.group().and_then(|group| Some(group.transfer(self.successor(group)?)));
@@ -597,6 +607,7 @@ impl JetStream {
             Err(error) => tracing::error!("from server {}: {error}", jetstream.node_name(node)),
         });
         on(Forward::Usage, |jetstream, _, frame| jetstream.quota.take_report(frame));
+        on(Forward::LeaderPinned, balance::on_pinned);
         on(Forward::Asked, told::on_asked);
         on(Forward::Told, |jetstream, _, frame| told::on_told(jetstream, frame));
         on(Forward::Leads, |jetstream, node, mut frame| {

@@ -4,6 +4,7 @@
 pub mod accounts;
 pub mod advisory;
 pub mod api;
+mod balance;
 pub mod certificate;
 pub mod config;
 pub mod consumer;

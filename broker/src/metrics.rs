@@ -50,6 +50,17 @@ pub const FORWARDS_REFUSED: &str = "levee_forwarded_publishes_refused_total";
 /// Messages that consumers gave up and that were stored as dead letters.
 pub const DEAD_LETTERS: &str = "levee_dead_letters_total";
 
+/// Streams that this server leads.
+const STREAM_LEADERS: &str = "levee_stream_leaders";
+/// Those of them whose leader tags prefer another replica.
+const LEADERS_MISPLACED: &str = "levee_stream_leaders_misplaced";
+/// Leaderships that this server transferred by itself, by reason.
+const LEADER_TRANSFERS: &str = "levee_leader_transfers_total";
+/// The reason of a transfer that follows `levee.leader_tags`.
+pub(crate) const REASON_TAGS: &str = "leader_tags";
+/// The reason of a transfer that evens out leader counts.
+pub(crate) const REASON_BALANCE: &str = "balance";
+
 /// What the store refused for space. It counts that itself.
 const DISK_FULL: &str = "levee_storage_disk_full_refusals_total";
 /// Whether the store failed. It says so itself.
@@ -84,13 +95,30 @@ pub fn install() {
             "Publishes of other nodes' clients refused because a stream's queue was full"
         );
         describe_counter!(DEAD_LETTERS, "Messages that consumers gave up, stored as dead letters");
+        describe_gauge!(STREAM_LEADERS, "Streams that this server leads");
+        describe_gauge!(LEADERS_MISPLACED, "Streams led here whose leader tags prefer another replica");
+        describe_counter!(LEADER_TRANSFERS, "Leaderships that this server transferred by itself");
         // Shown from the start: Prometheus sees an increase only where there was a value before.
         for rare in [FORWARDS_REFUSED, DEAD_LETTERS, DISK_FULL] {
             counter!(rare).increment(0);
         }
+        for reason in [REASON_TAGS, REASON_BALANCE] {
+            counter!(LEADER_TRANSFERS, "reason" => reason).increment(0);
+        }
         gauge!(STORAGE_FAILED).set(0.0);
         Some(handle)
     });
+}
+
+/// Records how many streams this server leads, and how many of them against their leader tags.
+pub(crate) fn observe_leaders(leaders: u64, misplaced: usize) {
+    gauge!(STREAM_LEADERS).set(leaders as f64);
+    gauge!(LEADERS_MISPLACED).set(misplaced as f64);
+}
+
+/// Counts a leadership that this server transferred by itself.
+pub(crate) fn count_leader_transfer(reason: &'static str) {
+    counter!(LEADER_TRANSFERS, "reason" => reason).increment(1);
 }
 
 /// Brings the metrics of the message path up to date, before [`render`]. `peers` are all since the start, of which so many

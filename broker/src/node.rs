@@ -30,6 +30,7 @@ pub use self::reload::Reload;
 pub use self::store::unmigrated_streams;
 use crate::accounts::Accounts;
 use crate::api;
+use crate::balance;
 use crate::config::{Addresses, Config, InForce, LEVEE_VERSION, Listen};
 use crate::frontend::encrypted::Encrypted;
 use crate::frontend::keyring::{self, Keyring};
@@ -451,6 +452,8 @@ async fn start_jetstream(
     tasks.spawn("feature level", upgrade::follow_level(Arc::clone(&jetstream)));
     tasks.spawn("peers come and go", follow_peers(Arc::clone(&jetstream)));
     if config.cluster.is_some() {
+        jetstream.balancer().configure(config);
+        tasks.spawn("leader placement", balance::run(Arc::clone(&jetstream)));
         tasks.spawn("look for members", membership::seek(Arc::clone(&jetstream)));
     }
     if config.cluster.is_none() && matches!(bootstrap.membership(), Membership::Fresh) {
@@ -558,6 +561,12 @@ fn answer_peers(jetstream: &Arc<JetStream>, bootstrap: &Arc<Bootstrap>) {
     });
     answer_calls(jetstream, Call::Health, |jetstream, frame| {
         Box::pin(upgrade::answer_health(jetstream, frame))
+    });
+    answer_calls(jetstream, Call::OfferLeaders, |jetstream, frame| {
+        Box::pin(balance::answer_offer(jetstream, frame))
+    });
+    answer_calls(jetstream, Call::Capacity, |jetstream, frame| {
+        Box::pin(balance::replicas::answer_capacity(jetstream, frame))
     });
     answer_calls(jetstream, Call::Settled, |jetstream, frame| {
         Box::pin(known::answer_settled(jetstream, frame))

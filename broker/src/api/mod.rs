@@ -24,6 +24,7 @@ mod message;
 mod moves;
 mod peers;
 mod read_queue;
+mod rebalance;
 mod step_down;
 mod stream_create;
 mod stream_delete;
@@ -509,6 +510,9 @@ async fn handle(cx: &Context<'_>) -> Answer {
         Endpoint::StreamCancelMove | Endpoint::AccountStreamCancelMove => moves::cancel(cx).await,
         Endpoint::UpgradeStatus => upgrade::status(cx).await,
         Endpoint::UpgradeFinalize => upgrade::finalize(cx).await,
+        Endpoint::RebalancePlan => rebalance::plan(cx).await,
+        Endpoint::RebalanceMove => rebalance::start_move(cx).await,
+        Endpoint::RebalanceStatus => rebalance::status(cx),
         Endpoint::MetaRescue => Err(not_supported_yet(cx.request.endpoint)),
     }
 }

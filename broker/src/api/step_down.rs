@@ -1,6 +1,7 @@
 //! Leaders that are asked to hand over: of a stream, of a consumer (which is its stream's), of meta.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use levee_protocol::api::envelope::{self, Strictness};
 use levee_protocol::api::response::Done;
@@ -9,7 +10,13 @@ use levee_protocol::ids::NodeId;
 use levee_raft::Group;
 
 use crate::api::context::{Answer, Context};
+use crate::balance;
+use crate::runtime::clock;
 use crate::stream::Led;
+
+/// How long a step-down waits for its preferred server to catch up. Well within the five seconds that clients wait.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 pub(super) async fn stream(cx: &Context<'_>) -> Answer {
     let led = cx.led()?;
@@ -34,7 +41,7 @@ pub(super) async fn consumer(cx: &Context<'_>) -> Answer {
 
 pub(super) async fn meta(cx: &Context<'_>) -> Answer {
     let group = cx.jetstream.meta().group().ok_or_else(ApiError::not_available)?;
-    let to = successor(cx, group, placement(cx)?)?;
+    let to = successor(cx, group, &placement(cx)?, None).await?;
     group.transfer(to).await.map_err(ApiError::raft_general)?;
     Ok(cx.request.endpoint.success(&Done::OK))
 }
@@ -53,41 +60,65 @@ async fn hand_over_stream(cx: &Context<'_>, led: &Led, placement: Placement) -> 
     if !is_moving && group.status().voters == BTreeSet::from([cx.jetstream.node()]) {
         return Ok(cx.request.endpoint.success(&Done::OK));
     }
-    let to = successor(cx, group, placement)?;
+    let by_tags = balance::successor_by_tags(cx.jetstream, &led.replica);
+    let to = successor(cx, group, &placement, by_tags).await?;
+    balance::pin(cx.jetstream, group.id(), to);
     led.replica.hand_over(to).await.map_err(ApiError::raft_general)?;
     Ok(cx.request.endpoint.success(&Done::OK))
 }
 
-/// Who is to lead.
-fn successor(cx: &Context<'_>, group: &Group, placement: Placement) -> Result<NodeId, ApiError> {
-    let status = group.status();
-    let here = cx.jetstream.node();
-    let mut candidates: Vec<NodeId> = status
-        .voters
-        .iter()
-        .copied()
-        .filter(|node| *node != here && cx.jetstream.peers().is_connected(*node))
-        .collect();
-    let Placement { cluster, tags, preferred } = placement;
-    let is_elsewhere = !cluster.is_empty() && cluster != cx.jetstream.identity().cluster;
-    candidates
-        .retain(|node| !is_elsewhere && cx.jetstream.meta().read(|machine| machine.has_tags(*node, &tags)));
-    let preferred = Some(preferred).filter(|name| !name.is_empty());
-    match preferred {
-        Some(name) if name == cx.jetstream.identity().name => {
-            Err(ApiError::no_suitable_peers(format!("preferred server {name:?} is already leader")))
+/// The next leader. As in nats-server, a preferred server overrides the rest of the placement, and another replica takes
+/// over if the preferred one can't. `by_tags` is the choice of the stream's leader tags.
+async fn successor(
+    cx: &Context<'_>,
+    group: &Group,
+    Placement { cluster, tags, preferred }: &Placement,
+    by_tags: Option<NodeId>,
+) -> Result<NodeId, ApiError> {
+    if !preferred.is_empty() {
+        let node = preferred_voter(cx, group, preferred)?;
+        if catches_up(cx, group, node).await? {
+            return Ok(node);
         }
-        Some(name) => candidates
-            .into_iter()
-            .find(|node| cx.jetstream.node_name(*node) == name)
-            .ok_or_else(|| ApiError::no_suitable_peers(format!("preferred server {name:?} not known"))),
-        // Whoever has most of the log takes over fastest.
-        None => candidates
-            .into_iter()
-            .max_by_key(|node| {
-                let replica = status.replicas.iter().find(|replica| replica.node == *node);
-                (group.is_fit_to_lead(*node), replica.and_then(|replica| replica.matched))
-            })
-            .ok_or_else(|| ApiError::no_suitable_peers("no replacement peer connected")),
     }
+    let is_placed = |node: NodeId| {
+        (cluster.is_empty() || *cluster == cx.jetstream.identity().cluster)
+            && cx.jetstream.meta().read(|machine| machine.has_tags(node, tags))
+    };
+    let status = group.status();
+    let followers = status.voters.iter().copied().filter(|node| *node != cx.jetstream.node());
+    followers
+        .filter(|node| {
+            cx.jetstream.peers().is_connected(*node) && (!preferred.is_empty() || is_placed(*node))
+        })
+        // The follower with most of the log takes over fastest.
+        .max_by_key(|node| {
+            let replica = status.replicas.iter().find(|replica| replica.node == *node);
+            (group.is_fit_to_lead(*node), by_tags == Some(*node), replica.and_then(|replica| replica.matched))
+        })
+        .ok_or_else(|| ApiError::no_suitable_peers("no replacement peer connected"))
+}
+
+fn preferred_voter(cx: &Context<'_>, group: &Group, name: &str) -> Result<NodeId, ApiError> {
+    if name == cx.jetstream.identity().name {
+        return Err(ApiError::no_suitable_peers(format!("preferred server {name:?} is already leader")));
+    }
+    let named = group.status().voters.into_iter().find(|node| cx.jetstream.node_name(*node) == name);
+    named.ok_or_else(|| ApiError::no_suitable_peers(format!("preferred server {name:?} not known")))
+}
+
+/// Whether a follower is connected and has nearly all of the log, or gets there soon. A transfer to one that is far behind
+/// would time out and leave the group without a leader meanwhile.
+async fn catches_up(cx: &Context<'_>, group: &Group, node: NodeId) -> Result<bool, ApiError> {
+    let deadline = clock::monotonic() + CATCH_UP_TIMEOUT;
+    while cx.jetstream.peers().is_connected(node) && clock::monotonic() < deadline {
+        if !group.leadership().borrow().leading {
+            return Err(ApiError::not_available());
+        }
+        if balance::is_current(&group.status(), node) {
+            return Ok(true);
+        }
+        tokio::time::sleep(CATCH_UP_POLL_INTERVAL).await;
+    }
+    Ok(false)
 }

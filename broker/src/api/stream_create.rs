@@ -3,6 +3,7 @@
 use levee_broker_core::meta::MetaReply;
 use levee_protocol::api::advisory::Action;
 use levee_protocol::api::envelope::{self, Strictness};
+use levee_protocol::api::leader_tags::LeaderTags;
 use levee_protocol::api::response::StreamCreated;
 use levee_protocol::api::{
     Adjust, ApiError, Endpoint, StreamConfig, StreamConfigRequest, StreamSource, stream_check,
@@ -50,6 +51,10 @@ pub(super) fn checked_config(
         // A sealed stream is never created as such, but it may have been when it was archived.
         Endpoint::StreamRestore => stream_check::validate_restored(&mut config, &limits)?,
         _ => stream_check::validate_create(&mut config, &limits, adjust)?,
+    }
+    // An archive can not be corrected before it is restored.
+    if cx.request.endpoint != Endpoint::StreamRestore {
+        LeaderTags::check(&config)?;
     }
     cx.account_limits().check_stream(&config)?;
     cx.jetstream.meta().read(|machine| machine.check_wildcards(cx.account, &config))?;

@@ -33,6 +33,7 @@ impl Reload<'_> {
         if let Some(jetstream) = &node.jetstream {
             jetstream.change_accounts(Accounts::of(&config));
             jetstream.limits().change(&config);
+            jetstream.balancer().configure(&config);
         }
         let entrance = clients::websocket_entrance(&config, &node.addresses);
         if let Some((upgrades, entrance)) = node.upgrades.as_ref().zip(entrance) {

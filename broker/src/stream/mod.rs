@@ -121,6 +121,11 @@ impl Replica {
         self.assignment.load_full()
     }
 
+    /// The bytes of its messages as of the last command, without waiting for the stream.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.bytes.load(Ordering::Acquire)
+    }
+
     /// Meta changed its mind.
     pub fn assign(&self, assignment: StreamAssignment) {
         self.assignment.store(Arc::new(assignment));

@@ -194,6 +194,17 @@ impl Quota {
         }
     }
 
+    /// The node's bound for streams of this kind, in bytes.
+    pub(crate) fn max(&self, storage: StorageType) -> Option<u64> {
+        self.bound(storage).max
+    }
+
+    /// Whether the node's bound lets streams of this kind store more.
+    pub(crate) fn has_room(&self, storage: StorageType) -> bool {
+        let bound = self.bound(storage);
+        !bound.is_off() && !bound.is_reached()
+    }
+
     /// What takes nothing more by the node's bounds.
     fn full(&self) -> Full {
         Full { file: self.file.is_reached(), memory: self.memory.is_reached() }

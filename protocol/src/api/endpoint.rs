@@ -176,6 +176,12 @@ endpoints! {
     UpgradeStatus "LEVEE.UPGRADE.STATUS" Nothing Local Empty System "levee_upgrade_status_response" "";
     /// Raise the feature level to the newest.
     UpgradeFinalize "LEVEE.UPGRADE.FINALIZE" Nothing Meta Empty System "levee_upgrade_finalize_response" "";
+    /// Plan replica moves that even out the servers.
+    RebalancePlan "LEVEE.REBALANCE.PLAN" Nothing Meta Empty System "levee_rebalance_plan_response" "";
+    /// Start one such move.
+    RebalanceMove "LEVEE.REBALANCE.MOVE" Nothing Meta Json System "levee_rebalance_move_response" "";
+    /// List the streams that are moving.
+    RebalanceStatus "LEVEE.REBALANCE.STATUS" Nothing Meta Empty System "levee_rebalance_status_response" "";
 }
 
 impl Endpoint {
@@ -236,6 +242,9 @@ impl Endpoint {
                 | Self::ServerEvacuate
                 | Self::AccountStreamMove
                 | Self::AccountStreamCancelMove
+                | Self::RebalancePlan
+                | Self::RebalanceMove
+                | Self::RebalanceStatus
         )
     }
 

@@ -291,6 +291,8 @@ api_errors! {
     60034 409 replication_refused(reason) "{reason}";
     60035 409 mirror_loop(path) "mirror loop: {path}";
     60036 503 origin_unreachable(reason) "{reason}";
+    60050 409 replica_move_refused(reason) "the replica can not be moved: {reason}";
+    60051 409 rebalance_needs_upgrade(server) "server {server} runs an earlier release, whose publishes fail during moves; upgrade it first";
 }
 
 #[cfg(test)]
@@ -300,7 +302,7 @@ mod tests {
     #[test]
     fn numbers_are_unique_and_ascending() {
         assert!(ERRORS.windows(2).all(|pair| pair[0].err_code < pair[1].err_code));
-        assert_eq!(ERRORS.len(), 240);
+        assert_eq!(ERRORS.len(), 242);
     }
 
     #[test]
