@@ -8,6 +8,7 @@ mod log_file;
 mod logging;
 #[allow(dead_code, reason = "the commands with long transfers follow")]
 mod progress;
+mod rebalance;
 mod redrive;
 mod serve;
 mod tuning;
@@ -46,6 +47,8 @@ enum Command {
     },
     /// Run three nodes on this machine, their logs side by side, until Ctrl-C.
     Dev(dev::Dev),
+    /// Move replicas onto new or emptier servers.
+    Rebalance(Box<rebalance::Rebalance>),
     /// Publish dead letters back to the subjects they came from.
     Redrive(Box<redrive::Redrive>),
     /// Upgrade a cluster one server at a time: show its status, or finalize it.
@@ -95,6 +98,7 @@ fn main() -> ExitCode {
     }
     match arguments.command {
         Some(Command::Dev(dev)) => dev.run(),
+        Some(Command::Rebalance(rebalance)) => rebalance.run(),
         Some(Command::Redrive(redrive)) => redrive.run(),
         Some(Command::Upgrade(upgrade)) => upgrade.run(),
         Some(Command::Serve { flags }) => serve::run(serve::Name::Levee, &program, flags.into_iter()),
