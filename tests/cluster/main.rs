@@ -5,6 +5,7 @@
 
 mod accounts;
 mod advisories;
+mod balancing;
 mod copies;
 mod cut;
 mod failover;
