@@ -33,6 +33,7 @@ use crate::router::{Arrival, Inbound, InboundItem, Router};
 use crate::runtime::clock::Clock;
 use crate::sinks;
 use crate::sinks::forwarder::Forwarder;
+use crate::site::Links;
 use crate::stream::directory::Directory;
 use crate::stream::quota::{self, Quota};
 use crate::stream::told::{self, Questions};
@@ -81,6 +82,7 @@ pub struct JetStream {
     groups: OnceLock<Arc<Groups>>,
     router: Arc<Router>,
     peers: Arc<Peers>,
+    links: Arc<Links>,
     meta: Arc<Meta>,
     bootstrap: Arc<Bootstrap>,
     directory: Arc<Directory>,
@@ -141,6 +143,7 @@ impl JetStream {
             directory,
             pulls: Pulls::new(Arc::clone(&router)),
             lanes: Lanes::default(),
+            links: Links::new(&identity.domain, &identity.name, &peers),
             identity,
             clock,
             storage,
@@ -289,6 +292,12 @@ impl JetStream {
     #[must_use]
     pub fn peers(&self) -> &Arc<Peers> {
         &self.peers
+    }
+
+    /// The links to other sites.
+    #[must_use]
+    pub fn links(&self) -> &Arc<Links> {
+        &self.links
     }
 
     /// The meta state.

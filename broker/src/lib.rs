@@ -23,6 +23,7 @@ pub mod router;
 pub mod runtime;
 pub mod session;
 pub mod sinks;
+pub mod site;
 pub mod stream;
 pub mod transfer;
 pub mod upgrade;

@@ -11,6 +11,7 @@
 
 mod clients;
 mod cluster_port;
+mod links;
 mod reload;
 mod store;
 
@@ -137,6 +138,7 @@ impl Node {
         let websocket_keyring = of_websocket.map(Keyring::open).transpose().map_err(StartError::Tls)?;
         let route_tls = cluster_port::open_tls(&in_force)?;
         let listeners = Listeners::open(&config)?;
+        let site_transport = links::open(&config)?;
         let addresses = listeners.addresses(&config);
         // Last, because it writes: a start that is refused above leaves the store unchanged.
         let storage = store::open(verified).await?;
@@ -208,6 +210,7 @@ impl Node {
             ),
             None => None,
         };
+        links::start(&config, site_transport, jetstream.as_deref(), &tasks);
         let has_proxy = jetstream.is_none() && config.cluster.is_some();
         let proxy = has_proxy.then(|| Proxy::start(node, &router, &peers, &tasks));
         peers.start();
@@ -333,6 +336,7 @@ impl Node {
         self.stop.stop();
         let streams = async {
             if let Some(jetstream) = &self.jetstream {
+                jetstream.links().close().await;
                 let _ = tokio::time::timeout(STOP_PATIENCE, jetstream.shutdown()).await;
             }
         };

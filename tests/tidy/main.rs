@@ -49,6 +49,7 @@ const PACKAGES: &[(&str, &[&str])] = &[
     ("tonic*", &["levee-raft", "levee-broker"]),
     ("metrics-exporter-prometheus", &["levee-broker"]),
     ("axum", &["levee-broker"]),
+    ("quinn", &["levee-broker"]),
     ("rustls", &["levee-broker"]),
     ("tokio-rustls", &["levee-broker"]),
     ("clap", &["levee-cli", "levee-benches"]),
@@ -65,6 +66,7 @@ const NAMES: &[(&str, &[&str])] = &[
     ("rocksdb", &["storage/src/"]),
     ("openraft", &["raft/src/"]),
     ("tonic", &["raft/src/transport/", "broker/src/router/peers/", "broker/src/node.rs"]),
+    ("quinn", &["broker/src/site/"]),
     ("tokio::net", &["broker/src/runtime/", "cli/src/dev.rs"]),
     // Only answers and advisories differ.
     (

@@ -33,6 +33,9 @@ impl Reload<'_> {
         if let Some(jetstream) = &node.jetstream {
             jetstream.change_accounts(Accounts::of(&config));
             jetstream.limits().change(&config);
+            if let Some(links) = &config.levee.links {
+                jetstream.links().reload(links);
+            }
             jetstream.balancer().configure(&config);
         }
         let entrance = clients::websocket_entrance(&config, &node.addresses);

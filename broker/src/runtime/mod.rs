@@ -9,4 +9,5 @@ pub mod tasks;
 #[cfg(test)]
 mod testing;
 pub mod tls;
+pub mod udp;
 pub mod websocket;

@@ -31,6 +31,8 @@ pub enum Forward {
     Receipt = 20,
     /// API requests of a client whose node has no JetStream. Feature level 2.
     Proxied = 21,
+    /// Adverts of connections to other sites, and the channels relayed over them. Feature level 2.
+    SiteRelay = 40,
     /// An operator's step-down hands a group to the receiver, which is to keep it. Feature level 2.
     LeaderPinned = 50,
 }
@@ -69,6 +71,8 @@ pub enum Call {
     Health = 32,
     /// Answered when the peer has applied the feature level in the request. Feature level 2.
     LevelApplied = 33,
+    /// The state of the peer's links to other sites. Feature level 2.
+    LinkStatus = 40,
     /// Leaderships that the caller would transfer. Answered with those that the peer takes. Feature level 2.
     OfferLeaders = 50,
     /// How much the peer can store, and the size of its replicas. Feature level 2.

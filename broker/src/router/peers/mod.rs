@@ -74,6 +74,7 @@ pub use link::{Link, PeerGone};
 pub use routes::Routes;
 pub use service::PeerService;
 pub use tls::RouteTls;
+pub(crate) use tls::client_config_by_name;
 
 use crate::router::Router;
 use crate::runtime::chance::Chance;

@@ -28,6 +28,7 @@ pub(super) use self::cause::TlsError;
 pub(super) use self::policy::PeerCertificate;
 use self::policy::Policy;
 use self::verifier::Expected;
+pub(crate) use self::verifier::client_config_by_name;
 use crate::certificate::Certificate;
 use crate::config::InForce;
 use crate::config::tls::{ClusterTls, Keys};

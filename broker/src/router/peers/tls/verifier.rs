@@ -41,6 +41,14 @@ pub(super) fn client_config(keys: &Keys, expected: Option<Expected>) -> Result<C
     Ok(config)
 }
 
+/// The configuration for a connection to a server whose certificate must have the dialed name, as on links between sites.
+pub(crate) fn client_config_by_name(keys: &Keys) -> Result<ClientConfig, String> {
+    client_config(
+        keys,
+        Some(Expected { route_hosts: Vec::new(), known_keys: Vec::new(), is_configured: true }),
+    )
+}
+
 #[derive(Debug)]
 struct Verifier {
     authorities: Arc<Authorities>,
