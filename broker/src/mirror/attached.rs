@@ -121,7 +121,7 @@ impl Attached {
             if attachment.is_full() {
                 return Some(());
             }
-            let Some(Received { subject, reply, header, payload }) = inbox.next() else { break };
+            let Some(Received { subject, reply, header, payload, .. }) = inbox.next() else { break };
             let delivered =
                 Delivered { subject: &subject, reply: &reply, header: &header, payload: &payload };
             attachment.on_delivered(delivered, now).ok()?;

@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::{Buf, Bytes};
-use levee_protocol::ids::GroupId;
+use levee_protocol::ids::{AccountName, GroupId};
 use serde::{Deserialize, Serialize};
 
 use crate::jetstream::JetStream;
@@ -17,7 +17,7 @@ use crate::router::{ClientInfo, Inbound};
 use crate::stream::forward::{self, Malformed};
 use crate::stream::unanswered::nobody_takes;
 
-/// What audit advisories say of a client. The names are part of the protocol between nodes.
+/// What audit advisories say of a client. The names are part of the protocol between nodes, and between sites.
 #[derive(Deserialize, Serialize)]
 struct Client {
     cid: u64,
@@ -29,22 +29,33 @@ struct Client {
     version: String,
 }
 
+/// Describes a client to the server that handles its requests.
+pub(crate) fn encode_client(from: &ClientInfo) -> Vec<u8> {
+    let ClientInfo { account: _, cid, remote, is_websocket, user, name, lang, version } = from.clone();
+    serde_json::to_vec(&Client { cid, remote, is_websocket, user, name, lang, version })
+        .expect("plain data encodes")
+}
+
+/// Reads such a description.
+pub(crate) fn decode_client(json: &[u8], account: AccountName) -> Option<ClientInfo> {
+    let Client { cid, remote, is_websocket, user, name, lang, version } =
+        serde_json::from_slice(json).ok()?;
+    Some(ClientInfo { account, cid, remote, is_websocket, user, name, lang, version })
+}
+
 /// Packs requests about one stream; [`GroupId::META`] stands for none.
 pub(super) fn encode(from: &ClientInfo, group: GroupId, batch: &Inbound) -> Bytes {
-    let ClientInfo { account, cid, remote, is_websocket, user, name, lang, version } = from.clone();
-    let client = Client { cid, remote, is_websocket, user, name, lang, version };
-    let client = serde_json::to_vec(&client).expect("plain data encodes");
+    let client = encode_client(from);
     let length = u32::try_from(client.len()).expect("a client describes itself in one control line");
-    forward::encode_after(&[&length.to_le_bytes()[..], &client].concat(), &account, group, batch)
+    forward::encode_after(&[&length.to_le_bytes()[..], &client].concat(), &from.account, group, batch)
 }
 
 /// Unpacks such a frame.
 pub(crate) fn decode(mut frame: Bytes) -> Result<(ClientInfo, GroupId, Inbound), Malformed> {
     let length = frame.try_get_u32_le().map_err(|_| Malformed)? as usize;
-    let client = serde_json::from_slice(frame.get(..length).ok_or(Malformed)?).map_err(|_| Malformed)?;
-    let Client { cid, remote, is_websocket, user, name, lang, version } = client;
+    let client = frame.get(..length).ok_or(Malformed)?;
     let (account, group, batch) = forward::decode(frame.slice(length..))?;
-    Ok((ClientInfo { account, cid, remote, is_websocket, user, name, lang, version }, group, batch))
+    Ok((decode_client(client, account).ok_or(Malformed)?, group, batch))
 }
 
 /// Hands the requests to this node's services. The client's socket is on another node, so their backpressure is ignored,

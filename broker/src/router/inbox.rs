@@ -17,13 +17,10 @@ use crate::session::outbound::Outbound;
 /// Numbers of sessions without a socket, far from those of connections.
 static NEXT: AtomicU64 = AtomicU64::new(1 << 62);
 
-/// The name of the one subscription.
-const SID: &[u8] = b"1";
-
-/// One subscription and what came for it. It ends when it is dropped.
+/// Subscriptions and the messages that arrived for them. Its own subscription ends when it is dropped.
 pub struct Inbox {
-    router: Arc<Router>,
-    subscription: Arc<Subscription>,
+    subscriber: Subscriber,
+    _subscription: Option<InboxSubscription>,
     outbound: Arc<Outbound>,
     ready: VecDeque<Received>,
 }
@@ -39,6 +36,8 @@ pub struct Received {
     pub header: Bytes,
     /// The body.
     pub payload: Bytes,
+    /// The id of the subscription that it arrived for, in decimal.
+    pub sid: Bytes,
 }
 
 impl Inbox {
@@ -49,14 +48,24 @@ impl Inbox {
         subject: &[u8],
         max_pending: usize,
     ) -> Self {
+        let inbox = Self::without_subscription(router, max_pending);
+        Self { _subscription: Some(inbox.subscriber.subscribe(account, subject, b"", 1)), ..inbox }
+    }
+
+    /// An inbox for the subscriptions that are made through [`Self::subscriber`].
+    pub(crate) fn without_subscription(router: &Arc<Router>, max_pending: usize) -> Self {
         let outbound = Arc::new(Outbound::without_socket(max_pending));
         let cid = NEXT.fetch_add(1, Ordering::Relaxed);
         let nowhere = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0));
         let owner = SessionHandle::new(cid, Arc::clone(&outbound), nowhere, Timestamp::ZERO);
         owner.headers.store(true, Ordering::Relaxed);
-        let subscription = Subscription::new(&router.account(account), subject, b"", SID, owner, None);
-        router.subscribe(&subscription);
-        Self { router: Arc::clone(router), subscription, outbound, ready: VecDeque::new() }
+        let subscriber = Subscriber { router: Arc::clone(router), owner };
+        Self { subscriber, _subscription: None, outbound, ready: VecDeque::new() }
+    }
+
+    /// A handle that adds subscriptions to this inbox.
+    pub(crate) fn subscriber(&self) -> Subscriber {
+        self.subscriber.clone()
     }
 
     /// Returns when something may have come. Cancel safe.
@@ -84,7 +93,36 @@ impl Iterator for Inbox {
     }
 }
 
-impl Drop for Inbox {
+/// Adds subscriptions to an inbox.
+#[derive(Clone)]
+pub(crate) struct Subscriber {
+    router: Arc<Router>,
+    owner: Arc<SessionHandle>,
+}
+
+impl Subscriber {
+    /// `queue` may be empty. Messages carry `id` as their `sid`.
+    pub(crate) fn subscribe(
+        &self,
+        account: &AccountName,
+        subject: &[u8],
+        queue: &[u8],
+        id: u64,
+    ) -> InboxSubscription {
+        let (table, sid, owner) = (self.router.account(account), id.to_string(), Arc::clone(&self.owner));
+        let subscription = Subscription::new(&table, subject, queue, sid.as_bytes(), owner, None);
+        self.router.subscribe(&subscription);
+        InboxSubscription { router: Arc::clone(&self.router), subscription }
+    }
+}
+
+/// A subscription of an inbox. It ends when it is dropped.
+pub(crate) struct InboxSubscription {
+    router: Arc<Router>,
+    subscription: Arc<Subscription>,
+}
+
+impl Drop for InboxSubscription {
     fn drop(&mut self) {
         self.router.unsubscribe(&self.subscription);
     }
@@ -122,6 +160,7 @@ fn read(buffer: &Bytes, at: usize) -> Option<(Received, usize)> {
         reply: buffer.slice_ref(reply),
         header: span(body, body + header_bytes),
         payload: span(body + header_bytes, end),
+        sid: buffer.slice_ref(tokens.get(2)?),
     };
     Some((received, end + 2))
 }
@@ -132,7 +171,7 @@ mod tests {
     use crate::router::MessageRef;
 
     fn text(received: Option<Received>) -> String {
-        let Some(Received { subject, reply, header, payload }) = received else {
+        let Some(Received { subject, reply, header, payload, .. }) = received else {
             return "nothing".to_owned();
         };
         let parts = [subject, reply, header, payload];

@@ -49,6 +49,7 @@ pub trait Sink: Send + Sync {
 pub(crate) const API_SINK: u64 = 2;
 pub(crate) const ACK_SINK: u64 = 3;
 pub(crate) const TRANSFER_SINK: u64 = 4;
+pub(crate) const REMOTE_API_SINK: u64 = 5;
 
 /// How a batch came to this node.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -81,23 +82,26 @@ pub struct InboundItem {
     pub payload: Span,
 }
 
-impl Inbound {
-    /// A batch of one message, copied.
-    #[must_use]
-    pub fn one(message: MessageRef<'_>) -> Self {
+impl InboundItem {
+    /// Copies a message to the end of `chunk`.
+    pub(crate) fn append(chunk: &mut Vec<u8>, message: MessageRef<'_>) -> Self {
         let MessageRef { subject, reply, header, payload } = message;
-        let mut chunk = Vec::with_capacity(subject.len() + reply.len() + header.len() + payload.len());
+        chunk.reserve(subject.len() + reply.len() + header.len() + payload.len());
         let mut put = |part: &[u8]| {
             let start = chunk.len() as u32;
             chunk.extend_from_slice(part);
             Span { start, end: chunk.len() as u32 }
         };
-        let item = InboundItem {
-            subject: put(subject),
-            reply: put(reply),
-            header: put(header),
-            payload: put(payload),
-        };
+        Self { subject: put(subject), reply: put(reply), header: put(header), payload: put(payload) }
+    }
+}
+
+impl Inbound {
+    /// A batch of one message, copied.
+    #[must_use]
+    pub fn one(message: MessageRef<'_>) -> Self {
+        let mut chunk = Vec::new();
+        let item = InboundItem::append(&mut chunk, message);
         Self { chunk: chunk.into(), items: vec![item] }
     }
 
