@@ -19,6 +19,7 @@ pub mod node;
 pub mod nuid;
 mod proxy;
 mod readiness;
+pub mod remote_api;
 pub mod router;
 pub mod runtime;
 pub mod session;

@@ -14,6 +14,7 @@ use levee_protocol::subject::has_empty_token;
 use crate::api::{self, Calls};
 use crate::consumer::driver::{Request, RequestKind};
 use crate::jetstream::JetStream;
+use crate::remote_api::{self, RemoteApi};
 use crate::router::peers::kinds::Forward;
 use crate::router::sink::{ACK_SINK, API_SINK};
 use crate::router::{Arrival, ClientInfo, Inbound, InboundItem, Resolved, Services, Sink};
@@ -31,6 +32,7 @@ pub struct StreamServices {
     api: Arc<dyn Sink>,
     acks: Arc<dyn Sink>,
     transfers: Arc<dyn Sink>,
+    remote: Arc<RemoteApi>,
     domain_prefix: Option<Vec<u8>>,
 }
 
@@ -38,11 +40,13 @@ impl StreamServices {
     /// Services of this node.
     #[must_use]
     pub fn new(jetstream: Arc<JetStream>) -> Arc<Self> {
+        remote_api::serve(&jetstream);
         let domain = jetstream.domain();
         Arc::new(Self {
             api: Arc::new(ApiSink { jetstream: Arc::clone(&jetstream), calls: Calls::default() }),
             acks: Arc::new(AckSink { jetstream: Arc::clone(&jetstream) }),
             transfers: Arc::new(TransferSink::new(Arc::clone(&jetstream))),
+            remote: RemoteApi::new(&jetstream),
             domain_prefix: (!domain.is_empty()).then(|| format!("$JS.{domain}.API.").into_bytes()),
             jetstream,
         })
@@ -55,6 +59,9 @@ impl Services for StreamServices {
             // No permission speaks of such a subject, so it must not pass for another one.
             if has_empty_token(subject) {
                 return Resolved { sinks: Vec::new(), responders: false };
+            }
+            if let Some(resolved) = self.remote.resolve(subject) {
+                return resolved;
             }
             if subject.starts_with(ACK_PREFIX) || subject.starts_with(FLOW_PREFIX) {
                 return Resolved { sinks: vec![Arc::clone(&self.acks)], responders: true };

@@ -35,6 +35,8 @@ impl Reload<'_> {
             jetstream.limits().change(&config);
             if let Some(links) = &config.levee.links {
                 jetstream.links().reload(links);
+                // Sessions cache whether a subject names a remote site.
+                jetstream.router().moved();
             }
             jetstream.balancer().configure(&config);
         }
