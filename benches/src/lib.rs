@@ -14,6 +14,7 @@
 //! | [`load`] | how each kind of load is made |
 //! | [`rows`] | the rows of the comparison, with their targets |
 //! | [`sweeps`] | the rows of the charts |
+//! | [`sites`] | replication between two sites, for the `sites` binary |
 //! | [`results`] | runs as lines of JSON |
 //! | [`micro`] | single parts of the product, for timing and for counting instructions |
 //! | [`report`] | medians, ratios, tables, charts, the page |
@@ -31,4 +32,5 @@ pub mod results;
 pub mod rows;
 pub mod servers;
 pub mod setup;
+pub mod sites;
 pub mod sweeps;

@@ -56,6 +56,15 @@ pub struct Binaries {
 }
 
 impl Binaries {
+    /// The given binaries. Levee's default is built now; nats-server's is `LEVEE_NATS_SERVER`, then the PATH.
+    pub fn find(levee: Option<PathBuf>, nats: Option<PathBuf>) -> anyhow::Result<Self> {
+        let nats = nats.or_else(|| std::env::var_os("LEVEE_NATS_SERVER").map(PathBuf::from));
+        Ok(Self {
+            levee: levee.map_or_else(build_levee, Ok)?,
+            nats: nats.unwrap_or_else(|| PathBuf::from("nats-server")),
+        })
+    }
+
     /// What a side's binary says its version is.
     pub fn version(&self, side: Side) -> anyhow::Result<String> {
         let binary = self.of(side);
@@ -74,6 +83,20 @@ impl Binaries {
     }
 }
 
+/// What is measured is what the sources say: builds the binary that lies beside this program.
+fn build_levee() -> anyhow::Result<PathBuf> {
+    if let Some(cargo) = std::env::var_os("CARGO") {
+        let built = Command::new(cargo)
+            .args(["build", "--release", "--locked", "--package", "levee-cli"])
+            .status()
+            .context("can not run cargo")?;
+        ensure!(built.success(), "levee was not built");
+    }
+    let beside = std::env::current_exe()?.with_file_name("levee");
+    ensure!(beside.exists(), "{} does not exist: name a binary with --levee", beside.display());
+    Ok(beside)
+}
+
 /// How a process ends.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Stop {
@@ -81,6 +104,15 @@ pub enum Stop {
     Gracefully,
     /// SIGKILL.
     Killed,
+}
+
+/// What makes servers one of several sites.
+#[derive(Clone, Copy)]
+pub struct Site<'a> {
+    /// The JetStream domain and cluster name, and the prefix of the server names.
+    pub name: &'a str,
+    /// More configuration for each node.
+    pub options: &'a dyn Fn(usize) -> String,
 }
 
 /// One or three processes that serve clients.
@@ -96,6 +128,17 @@ pub struct Servers {
 impl Servers {
     /// Starts `nodes` servers and waits until streams can be created.
     pub fn start(binaries: &Binaries, side: Side, nodes: usize, scratch: &Path) -> anyhow::Result<Self> {
+        Self::start_site(binaries, side, nodes, scratch, None)
+    }
+
+    /// The same, optionally as one of several sites.
+    pub fn start_site(
+        binaries: &Binaries,
+        side: Side,
+        nodes: usize,
+        scratch: &Path,
+        site: Option<Site<'_>>,
+    ) -> anyhow::Result<Self> {
         std::fs::create_dir_all(scratch).with_context(|| format!("can not create {}", scratch.display()))?;
         let dir = tempfile::Builder::new().prefix("bench").tempdir_in(scratch)?;
         let ports = free_ports(nodes * 2)?;
@@ -109,7 +152,7 @@ impl Servers {
             _dir: dir,
         };
         for node in 0..nodes {
-            let config = configuration(side, node, clients, routes, &servers.root);
+            let config = configuration(side, node, clients, routes, &servers.root, site);
             std::fs::write(servers.config(node), config)?;
         }
         servers.spawn()?;
@@ -272,10 +315,20 @@ impl Drop for Servers {
     }
 }
 
-fn configuration(side: Side, node: usize, clients: &[u16], routes: &[u16], root: &Path) -> String {
+fn configuration(
+    side: Side,
+    node: usize,
+    clients: &[u16],
+    routes: &[u16],
+    root: &Path,
+    site: Option<Site<'_>>,
+) -> String {
     let sync = if side == Side::NatsSynced { ", sync_interval: always" } else { "" };
+    let (prefix, domain, options) = site.map_or_else(Default::default, |Site { name, options }| {
+        (format!("{name}-"), format!(", domain: {name}"), options(node))
+    });
     let mut text = format!(
-        "server_name: n{node}\nlisten: \"127.0.0.1:{}\"\njetstream {{ store_dir: \"{}/n{node}\"{sync} }}\n",
+        "server_name: {prefix}n{node}\nlisten: \"127.0.0.1:{}\"\njetstream {{ store_dir: \"{}/n{node}\"{sync}{domain} }}\n{options}\n",
         clients[node],
         root.display(),
     );
@@ -283,7 +336,8 @@ fn configuration(side: Side, node: usize, clients: &[u16], routes: &[u16], root:
         let routes_to: Vec<String> =
             routes.iter().map(|port| format!("\"nats://127.0.0.1:{port}\"")).collect();
         text.push_str(&format!(
-            "cluster {{ name: bench, listen: \"127.0.0.1:{}\", routes: [{}] }}\n",
+            "cluster {{ name: {}, listen: \"127.0.0.1:{}\", routes: [{}] }}\n",
+            site.map_or("bench", |site| site.name),
             routes[node],
             routes_to.join(", ")
         ));

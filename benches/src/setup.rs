@@ -126,7 +126,7 @@ pub fn leader<'a>(servers: &'a Servers, stream: &str) -> anyhow::Result<&'a str>
 pub fn leading_node(servers: &Servers, stream: &str) -> anyhow::Result<usize> {
     let info = stream_info(servers, stream)?;
     let name = info["cluster"]["leader"].as_str().context("the stream has no leader")?;
-    name.trim_start_matches('n').parse().context("servers are named n0, n1, n2")
+    name.rsplit('n').next().unwrap_or_default().parse().context("server names end in n0, n1, n2")
 }
 
 /// Fails unless the stream has stored at least so many messages in its life.

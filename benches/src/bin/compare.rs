@@ -2,7 +2,6 @@
 
 use std::io::Write;
 use std::path::PathBuf;
-use std::process::Command;
 use std::time::Instant;
 
 use anyhow::{Context, ensure};
@@ -114,7 +113,7 @@ fn print_line(text: &str) {
 }
 
 fn measure(options: &Options, rows: &[Row], results: &mut Results) -> anyhow::Result<()> {
-    let binaries = options.binaries()?;
+    let binaries = Binaries::find(options.levee.clone(), options.nats_server.clone())?;
     results.add_setting(options.setting(&binaries)?)?;
     let wanted: Vec<&Row> = rows.iter().filter(|row| options.wants(row)).collect();
     ensure!(!wanted.is_empty(), "no row is called that; --list names them");
@@ -161,20 +160,6 @@ fn brief(outcome: &anyhow::Result<Outcome>) -> String {
     }
 }
 
-/// What is measured is what the sources say: builds the binary that lies beside this program.
-fn build_levee() -> anyhow::Result<PathBuf> {
-    if let Some(cargo) = std::env::var_os("CARGO") {
-        let built = Command::new(cargo)
-            .args(["build", "--release", "--locked", "--package", "levee-cli"])
-            .status()
-            .context("can not run cargo")?;
-        ensure!(built.success(), "levee was not built");
-    }
-    let beside = std::env::current_exe()?.with_file_name("levee");
-    ensure!(beside.exists(), "{} does not exist: name a binary with --levee", beside.display());
-    Ok(beside)
-}
-
 impl Options {
     fn wants(&self, row: &Row) -> bool {
         if self.only.is_empty() {
@@ -192,21 +177,6 @@ impl Options {
             (_, true) => Effort::TINY,
             _ => Effort::FULL,
         }
-    }
-
-    fn binaries(&self) -> anyhow::Result<Binaries> {
-        let levee = match &self.levee {
-            Some(levee) => levee.clone(),
-            None => build_levee()?,
-        };
-        Ok(Binaries {
-            levee,
-            nats: self
-                .nats_server
-                .clone()
-                .or_else(|| std::env::var_os("LEVEE_NATS_SERVER").map(PathBuf::from))
-                .unwrap_or_else(|| PathBuf::from("nats-server")),
-        })
     }
 
     fn setting(&self, binaries: &Binaries) -> anyhow::Result<Setting> {
