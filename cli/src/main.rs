@@ -2,6 +2,7 @@
 //! rolling upgrades, and, under the name `nats-server`, stands in for that server.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+mod certs;
 mod connection;
 mod dev;
 mod log_file;
@@ -45,7 +46,9 @@ enum Command {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true, hide = true)]
         flags: Vec<String>,
     },
-    /// Run three nodes on this machine, their logs side by side, until Ctrl-C.
+    /// Write a certificate authority and server certificates for cluster routes and links.
+    Certs(Box<certs::Certs>),
+    /// Run three nodes, or two linked sites, on this machine, their logs side by side, until Ctrl-C.
     Dev(dev::Dev),
     /// Move replicas onto new or emptier servers.
     Rebalance(Box<rebalance::Rebalance>),
@@ -97,6 +100,7 @@ fn main() -> ExitCode {
         return ExitCode::SUCCESS;
     }
     match arguments.command {
+        Some(Command::Certs(certs)) => certs.run(),
         Some(Command::Dev(dev)) => dev.run(),
         Some(Command::Rebalance(rebalance)) => rebalance.run(),
         Some(Command::Redrive(redrive)) => redrive.run(),
