@@ -1,13 +1,16 @@
-//! `levee dev`: three nodes on this machine, as three processes, with their logs side by side.
+//! `levee dev`: a three-node cluster or two linked sites on this machine, one process per node, with their logs side by side.
 //!
-//! The nodes are what `levee serve` starts, told so by flags: nothing here is known to the broker. A node that is
-//! killed is said to be gone, the others go on without it, and it is started again a little later, so that a failover
-//! and a return can be watched. One that was removed from the cluster stays away: it would be told to end again. One that
-//! ends before the cluster was ready ends the whole.
+//! The nodes are what `levee serve` starts: nothing here is known to the broker. In a single cluster, a node that ends is started
+//! again a little later, so that a failover and a return can be watched. With two sites it stays down until `levee dev start`,
+//! because a site that returns by itself would disturb a failover between sites. A node that was removed from the cluster stays
+//! down. A node that ends before all are ready ends the whole.
 
-use std::collections::VecDeque;
+mod control;
+mod layout;
+mod ports;
+mod welcome;
+
 use std::io::IsTerminal as _;
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{ExitCode, Stdio};
 use std::time::Duration;
@@ -20,7 +23,11 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
+use self::control::{Control, NodeStatus, Request};
+use self::layout::NodeSpec;
 use crate::serve::END_WITH_PARENT;
+
+const DEFAULT_DIR: &str = "levee-data/dev";
 
 /// How long the cluster may take to elect before something must be wrong.
 const READY_WITHIN: Duration = Duration::from_secs(60);
@@ -32,38 +39,54 @@ const RETURNS_AFTER: Duration = Duration::from_secs(10);
 /// What a node says before it ends because it was removed. Its status is that of any orderly stop.
 const REMOVED: &str = "this server was removed from the cluster and stops";
 
-/// Run three nodes on this machine until Ctrl-C.
+/// Run three nodes, or two linked sites, on this machine until Ctrl-C.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Dev {
     /// Where the nodes keep their data. A second start goes on with what is there.
-    #[arg(long, default_value = "levee-data/dev")]
+    #[arg(long, default_value = DEFAULT_DIR, global = true)]
     dir: PathBuf,
     /// First port for clients; the next nodes take the next ones. A port that is taken is replaced by a free one.
     #[arg(long, default_value_t = 4222)]
     port: u16,
+    /// 2 runs the linked sites `east` and `west`, of three nodes each, with generated certificates.
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=2))]
+    sites: u8,
     /// Log what the nodes do in detail.
     #[arg(short = 'D', long)]
     debug: bool,
+    #[command(subcommand)]
+    request: Option<Request>,
 }
 
 struct Member {
-    name: String,
-    ports: Ports,
+    spec: NodeSpec,
+    /// Has no id once it was waited for.
     process: Child,
     was_removed: bool,
+    returns_at: Option<Instant>,
 }
 
-/// What a node said, or that it says nothing any more.
+/// What a node said, or that the process with this id says nothing any more.
 enum Said {
     Line(usize, String),
-    Silent(usize),
+    Silent(usize, Option<u32>),
+}
+
+/// Starts node processes.
+struct Launcher {
+    program: PathBuf,
+    debug: bool,
+    said: mpsc::Sender<Said>,
 }
 
 impl Dev {
     /// Runs until Ctrl-C, or until a node fails.
-    pub(crate) fn run(self) -> ExitCode {
-        // One thread, this one: the nodes are bound to the thread that started them.
-        crate::run("dev", self.live())
+    pub(crate) fn run(mut self) -> ExitCode {
+        match self.request.take() {
+            Some(request) => crate::run("dev", request.perform(&self.dir)),
+            // One thread, this one: the nodes are bound to the thread that started them.
+            None => crate::run("dev", self.live()),
+        }
     }
 
     async fn live(self) -> anyhow::Result<()> {
@@ -72,49 +95,158 @@ impl Dev {
         let (said, mut heard) = mpsc::channel(1024);
         // Asked once: it can be built anew while the nodes run.
         let program = std::env::current_exe().context("can not find this program")?;
-        let mut members = self.start(&program, &said)?;
+        let launcher = Launcher { program, debug: self.debug, said };
+        let control = Control::listen(&self.dir).await?;
+        let layout = if self.has_sites() { layout::two_sites } else { layout::one_cluster };
+        let mut members = Vec::new();
+        for (at, spec) in layout(&self.dir, self.port)?.into_iter().enumerate() {
+            let process = launcher.spawn(at, &spec)?;
+            members.push(Member { spec, process, was_removed: false, returns_at: None });
+        }
         let result = tokio::select! {
-            result = self.watch(&program, &mut members, &mut heard, &said) => result,
+            result = self.watch(&launcher, &control, &mut members, &mut heard) => result,
             _ = interrupt.recv() => Ok(()),
             _ = terminate.recv() => Ok(()),
         };
-        drop(said);
+        drop(launcher);
         eprintln!("\nlevee dev: stopping");
         stop(&mut members, &mut heard).await;
         result
     }
 
-    fn start(&self, program: &Path, said: &mpsc::Sender<Said>) -> anyhow::Result<Vec<Member>> {
-        let ports = Ports::choose(self.port, 3)?;
-        let mut members = Vec::new();
-        for at in 0..ports.len() {
-            let process = self.spawn(program, at, &ports, said)?;
-            members.push(Member { name: name(at), ports: ports[at], process, was_removed: false });
-        }
-        Ok(members)
+    fn has_sites(&self) -> bool {
+        self.sites > 1
     }
 
-    fn spawn(
+    /// Shows logs, serves requests, and brings nodes back that ended by themselves. Comes back only with an error.
+    async fn watch(
         &self,
-        program: &Path,
-        at: usize,
-        ports: &[Ports],
-        said: &mpsc::Sender<Said>,
-    ) -> anyhow::Result<Child> {
-        let routes: Vec<String> =
-            ports.iter().map(|ports| format!("nats://127.0.0.1:{}", ports.cluster)).collect();
-        let own = &ports[at];
-        let dir = self.dir.join(name(at));
-        std::fs::create_dir_all(&dir).with_context(|| format!("can not create {}", dir.display()))?;
-        let mut command = Command::new(program);
+        launcher: &Launcher,
+        control: &Control,
+        members: &mut [Member],
+        heard: &mut mpsc::Receiver<Said>,
+    ) -> anyhow::Result<()> {
+        let https: Vec<u16> = members.iter().map(|member| member.spec.ports.http).collect();
+        let ready = timeout(READY_WITHIN, healthy(https));
+        tokio::pin!(ready);
+        let mut waiting = true;
+        loop {
+            let next_return =
+                members.iter().enumerate().filter_map(|(at, member)| Some((member.returns_at?, at))).min();
+            tokio::select! {
+                said = heard.recv() => match said {
+                    Some(Said::Line(at, line)) => {
+                        members[at].was_removed |= line.contains(REMOVED);
+                        show(at, &members[at].spec.name, &line);
+                    }
+                    // `levee dev kill` has dealt with that process.
+                    Some(Said::Silent(at, pid)) if members[at].process.id() != pid => {}
+                    Some(Said::Silent(at, _)) => {
+                        let status = members[at].end_status().await;
+                        if waiting {
+                            bail!("node {} ended by itself ({status}); its last lines are above", members[at].spec.name);
+                        }
+                        self.ended(&mut members[at], &status);
+                    }
+                    None => bail!("all nodes ended"),
+                },
+                () = sleep_until(next_return.map(|(due, _)| due)) => {
+                    if let Some((_, at)) = next_return {
+                        launcher.restart(at, &mut members[at])?;
+                    }
+                }
+                caller = control.accept(), if !waiting => {
+                    let mut caller = caller.context("the control socket failed")?;
+                    if let Some(request) = caller.request().await {
+                        let response = serve(&request, launcher, members).await;
+                        caller.respond(&response.map_err(|error| format!("{error:#}"))).await;
+                    }
+                }
+                done = &mut ready, if waiting => {
+                    waiting = false;
+                    if done.is_err() {
+                        bail!("the nodes were not ready after {} s", READY_WITHIN.as_secs());
+                    }
+                    let welcome: fn(&Path, &[NodeStatus]) = if self.has_sites() { welcome::two_sites } else { welcome::one_cluster };
+                    welcome(&self.dir, &statuses(members));
+                }
+            }
+        }
+    }
+
+    fn ended(&self, member: &mut Member, status: &str) {
+        let name = &member.spec.name;
+        if member.was_removed {
+            eprintln!("levee dev: node {name} has left the cluster ({status})");
+        } else if self.has_sites() {
+            eprintln!("levee dev: node {name} ended ({status}); `levee dev start {name}` starts it again");
+        } else {
+            eprintln!("levee dev: node {name} ended ({status}); it returns in {} s", RETURNS_AFTER.as_secs());
+            member.returns_at = Some(Instant::now() + RETURNS_AFTER);
+        }
+    }
+}
+
+/// Performs a request from another terminal. Killing a node that is down, or starting one that runs, changes nothing.
+async fn serve(
+    request: &Request,
+    launcher: &Launcher,
+    members: &mut [Member],
+) -> anyhow::Result<Vec<NodeStatus>> {
+    let nodes = statuses(members);
+    let (Request::Kill { targets } | Request::Start { targets }) = request else { return Ok(nodes) };
+    let is_known = |target: &&String| nodes.iter().any(|node| node.is_among(std::slice::from_ref(target)));
+    if let Some(unknown) = targets.iter().find(|target| !is_known(target)) {
+        let names: Vec<&str> = nodes.iter().map(|node| node.name.as_str()).collect();
+        bail!("there is no site or node {unknown:?}; the nodes are {}", names.join(", "));
+    }
+    let mut dying = Vec::new();
+    for (at, member) in members.iter_mut().enumerate().filter(|(at, _)| nodes[*at].is_among(targets)) {
+        member.returns_at = None;
+        match (request, member.process.id()) {
+            (Request::Start { .. }, None) => launcher.restart(at, member)?,
+            (Request::Kill { .. }, Some(_)) => {
+                member.process.start_kill()?;
+                dying.push(member);
+            }
+            _ => {}
+        }
+    }
+    // All are signalled before any is waited for, so that a site fails at once.
+    for member in dying {
+        let (status, name) = (member.end_status().await, &member.spec.name);
+        eprintln!("levee dev: node {name} was killed ({status}); `levee dev start {name}` starts it again");
+    }
+    Ok(statuses(members))
+}
+
+fn statuses(members: &[Member]) -> Vec<NodeStatus> {
+    let status = |Member { spec, process, .. }: &Member| NodeStatus {
+        name: spec.name.clone(),
+        cluster: spec.cluster.to_owned(),
+        ports: spec.ports,
+        pid: process.id(),
+    };
+    members.iter().map(status).collect()
+}
+
+impl Member {
+    /// Waits for the end of the process, and describes it.
+    async fn end_status(&mut self) -> String {
+        match timeout(STOP_WITHIN, self.process.wait()).await {
+            Ok(Ok(status)) => status.to_string(),
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => "closed its log".to_owned(),
+        }
+    }
+}
+
+impl Launcher {
+    fn spawn(&self, at: usize, spec: &NodeSpec) -> anyhow::Result<Child> {
+        let mut command = Command::new(&self.program);
         command
             .arg("serve")
-            .args(["--addr", "127.0.0.1", "--name", &name(at), "--cluster_name", "dev"])
-            .args(["--port", &own.client.to_string(), "--http_port", &own.http.to_string()])
-            .args(["--cluster_listen", &format!("nats://127.0.0.1:{}", own.cluster)])
-            .args(["--routes", &routes.join(",")])
-            .arg("--store_dir")
-            .arg(&dir)
+            .args(&spec.flags)
             .env(END_WITH_PARENT, "1")
             .stdin(Stdio::null())
             .stdout(Stdio::null())
@@ -125,91 +257,20 @@ impl Dev {
         if self.debug {
             command.arg("-D");
         }
-        let mut process = command.spawn().with_context(|| format!("can not start {}", program.display()))?;
+        let mut process =
+            command.spawn().with_context(|| format!("can not start {}", self.program.display()))?;
         let stderr = process.stderr.take().context("a node without a log")?;
-        listen(at, stderr, said.clone());
+        listen(at, process.id(), stderr, self.said.clone());
         Ok(process)
     }
 
-    /// Shows logs, and brings nodes back that ended by themselves. Comes back only with an error.
-    async fn watch(
-        &self,
-        program: &Path,
-        members: &mut [Member],
-        heard: &mut mpsc::Receiver<Said>,
-        said: &mpsc::Sender<Said>,
-    ) -> anyhow::Result<()> {
-        let ports: Vec<Ports> = members.iter().map(|member| member.ports).collect();
-        let https: Vec<u16> = ports.iter().map(|ports| ports.http).collect();
-        let mut gone: VecDeque<(Instant, usize)> = VecDeque::new();
-        let ready = timeout(READY_WITHIN, healthy(https));
-        tokio::pin!(ready);
-        let mut waiting = true;
-        loop {
-            tokio::select! {
-                said = heard.recv() => match said {
-                    Some(Said::Line(at, line)) => {
-                        members[at].was_removed |= line.contains(REMOVED);
-                        show(at, &line);
-                    }
-                    Some(Said::Silent(at)) => {
-                        let member = &mut members[at];
-                        let status = timeout(STOP_WITHIN, member.process.wait()).await;
-                        let status = status.map_or_else(|_| "closed its log".to_owned(), |status| {
-                            status.map_or_else(|error| error.to_string(), |status| status.to_string())
-                        });
-                        if waiting {
-                            bail!("node {} ended by itself ({status}); its last lines are above", member.name);
-                        }
-                        if member.was_removed {
-                            eprintln!("levee dev: node {} has left the cluster ({status})", member.name);
-                            continue;
-                        }
-                        let seconds = RETURNS_AFTER.as_secs();
-                        eprintln!("levee dev: node {} ended ({status}); it returns in {seconds} s", member.name);
-                        gone.push_back((Instant::now() + RETURNS_AFTER, at));
-                    }
-                    None => bail!("all nodes ended"),
-                },
-                () = sleep_until(gone.front().map(|(due, _)| *due)) => {
-                    if let Some((_, at)) = gone.pop_front() {
-                        members[at].process = self.spawn(program, at, &ports, said)?;
-                        let pid = members[at].process.id().unwrap_or_default();
-                        eprintln!("levee dev: node {} is started again, pid {pid}", members[at].name);
-                    }
-                }
-                done = &mut ready, if waiting => {
-                    waiting = false;
-                    if done.is_err() {
-                        bail!("the nodes were not ready after {} s", READY_WITHIN.as_secs());
-                    }
-                    self.welcome(members);
-                }
-            }
-        }
+    fn restart(&self, at: usize, member: &mut Member) -> anyhow::Result<()> {
+        member.returns_at = None;
+        member.process = self.spawn(at, &member.spec)?;
+        let pid = member.process.id().unwrap_or_default();
+        eprintln!("levee dev: node {} is started again, pid {pid}", member.spec.name);
+        Ok(())
     }
-
-    fn welcome(&self, members: &[Member]) {
-        println!("\nThree nodes are up, data in {}:\n", self.dir.display());
-        for member in members {
-            println!(
-                "  {}  nats://127.0.0.1:{}  monitoring http://127.0.0.1:{}  cluster port {}  pid {}",
-                member.name,
-                member.ports.client,
-                member.ports.http,
-                member.ports.cluster,
-                member.process.id().unwrap_or_default()
-            );
-        }
-        let port = members.first().map_or(4222, |member| member.ports.client);
-        let server = if port == 4222 { String::new() } else { format!("-s nats://127.0.0.1:{port} ") };
-        println!("\nTry: nats {server}stream add ORDERS --subjects 'orders.>' --replicas 3 --defaults");
-        println!("Stop: Ctrl-C\n");
-    }
-}
-
-fn name(at: usize) -> String {
-    format!("n{}", at + 1)
 }
 
 async fn sleep_until(due: Option<Instant>) {
@@ -220,8 +281,8 @@ async fn sleep_until(due: Option<Instant>) {
 }
 
 /// Reads a node's log line by line until its end.
-#[allow(clippy::disallowed_methods, reason = "the named tasks are the broker's; these three only copy lines")]
-fn listen(at: usize, stderr: tokio::process::ChildStderr, said: mpsc::Sender<Said>) {
+#[allow(clippy::disallowed_methods, reason = "the named tasks are the broker's; these only copy lines")]
+fn listen(at: usize, pid: Option<u32>, stderr: tokio::process::ChildStderr, said: mpsc::Sender<Said>) {
     tokio::spawn(async move {
         let mut reader = BufReader::new(stderr);
         let mut line = Vec::new();
@@ -231,16 +292,16 @@ fn listen(at: usize, stderr: tokio::process::ChildStderr, said: mpsc::Sender<Sai
             said.send(Said::Line(at, text)).await.ok();
             line.clear();
         }
-        said.send(Said::Silent(at)).await.ok();
+        said.send(Said::Silent(at, pid)).await.ok();
     });
 }
 
-fn show(at: usize, line: &str) {
-    const COLORS: [&str; 3] = ["36", "35", "33"];
+fn show(at: usize, name: &str, line: &str) {
+    const COLORS: [&str; 6] = ["36", "35", "33", "32", "34", "31"];
     if std::io::stderr().is_terminal() {
-        eprintln!("\x1b[{}mn{} |\x1b[0m {line}", COLORS[at % COLORS.len()], at + 1);
+        eprintln!("\x1b[{}m{name} |\x1b[0m {line}", COLORS[at % COLORS.len()]);
     } else {
-        eprintln!("n{} | {line}", at + 1);
+        eprintln!("{name} | {line}");
     }
 }
 
@@ -273,7 +334,7 @@ async fn stop(members: &mut [Member], heard: &mut mpsc::Receiver<Said>) {
         // Their logs end when they do.
         while let Some(said) = heard.recv().await {
             if let Said::Line(at, line) = said {
-                show(at, &line);
+                show(at, &members[at].spec.name, &line);
             }
         }
         for member in members.iter_mut() {
@@ -288,40 +349,6 @@ async fn stop(members: &mut [Member], heard: &mut mpsc::Receiver<Said>) {
     }
 }
 
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
-struct Ports {
-    client: u16,
-    http: u16,
-    cluster: u16,
-}
-
-impl Ports {
-    /// Consecutive ports from the usual ones, each replaced by a free one if it is taken. All are held until all
-    /// are chosen, so that none is chosen twice.
-    fn choose(first: u16, nodes: u16) -> anyhow::Result<Vec<Self>> {
-        let mut held = Vec::new();
-        let mut take = |wanted: Option<u16>| -> anyhow::Result<u16> {
-            let wanted = wanted.and_then(|port| TcpListener::bind(("127.0.0.1", port)).ok());
-            let listener = match wanted {
-                Some(listener) => listener,
-                None => TcpListener::bind(("127.0.0.1", 0)).context("no free port")?,
-            };
-            let port = listener.local_addr()?.port();
-            held.push(listener);
-            Ok(port)
-        };
-        (0..nodes)
-            .map(|at| {
-                Ok(Self {
-                    client: take(first.checked_add(at))?,
-                    http: take(first.checked_add(4000 + at))?,
-                    cluster: take(first.checked_add(2000 + at))?,
-                })
-            })
-            .collect()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -329,20 +356,5 @@ mod tests {
     #[test]
     fn a_node_that_was_removed_is_known_by_what_it_says() {
         assert!(include_str!("../../broker/src/node.rs").contains(REMOVED));
-    }
-
-    #[test]
-    fn a_port_that_is_taken_is_replaced_and_none_is_chosen_twice() {
-        let taken = TcpListener::bind("127.0.0.1:0").unwrap();
-        let first = taken.local_addr().unwrap().port();
-
-        let ports = Ports::choose(first, 3).unwrap();
-
-        let mut all: Vec<u16> =
-            ports.iter().flat_map(|ports| [ports.client, ports.http, ports.cluster]).collect();
-        assert!(!all.contains(&first));
-        all.sort_unstable();
-        all.dedup();
-        assert_eq!(all.len(), 9);
     }
 }

@@ -2,4 +2,5 @@
 //!
 //! nats-server has no links, so these tests run against Levee only.
 
+mod dev;
 mod proxy;

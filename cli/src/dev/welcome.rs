@@ -1,0 +1,56 @@
+//! What `levee dev` prints when all nodes are healthy.
+
+use std::path::Path;
+
+use super::DEFAULT_DIR;
+use super::control::NodeStatus;
+use super::layout::SITES;
+
+const ADD_STREAM: &str = "stream add ORDERS --subjects 'orders.>' --replicas 3 --defaults";
+
+pub(super) fn one_cluster(dir: &Path, nodes: &[NodeStatus]) {
+    println!("\nThree nodes are up, data in {}:\n", dir.display());
+    list(nodes);
+    let port = nodes.first().map_or(4222, |node| node.ports.client);
+    let server = if port == 4222 { String::new() } else { format!("-s nats://127.0.0.1:{port} ") };
+    println!("\nTry: nats {server}{ADD_STREAM}");
+    println!("Stop: Ctrl-C\n");
+}
+
+pub(super) fn two_sites(dir: &Path, nodes: &[NodeStatus]) {
+    let shown = dir.display();
+    println!(
+        "\nTwo linked sites are up, data in {shown} (each node has its levee.conf and levee.pid there):\n"
+    );
+    list(nodes);
+    let [east, west] = SITES.map(|site| {
+        let port = nodes.iter().find(|node| node.cluster == site).map_or(0, |node| node.ports.client);
+        format!("nats://127.0.0.1:{port}")
+    });
+    let dir_flag = match dir == Path::new(DEFAULT_DIR) {
+        true => String::new(),
+        false => format!(" --dir '{}'", shown.to_string().replace('\'', r"'\''")),
+    };
+    println!(
+        "
+Try, in a second terminal in this directory:
+
+  nats -s {east} {ADD_STREAM}
+  levee site protect --server {west} --from east --all
+  nats -s {east} pub orders.new hello
+  levee site status --server {west}
+  levee dev kill east{dir_flag}
+  levee site promote --server {west} --from east --all
+  levee dev start east{dir_flag}
+  levee site rejoin --server {east} --from west --all
+
+Stop: Ctrl-C
+"
+    );
+}
+
+fn list(nodes: &[NodeStatus]) {
+    for node in nodes {
+        println!("  {node}");
+    }
+}
