@@ -6,6 +6,7 @@
 mod accounts;
 mod advisories;
 mod balancing;
+mod certs;
 mod copies;
 mod cut;
 mod failover;
@@ -24,5 +25,6 @@ mod reading;
 mod redrive;
 mod restoring;
 mod spreading;
+mod tls;
 mod upgrade;
 mod waiting;
