@@ -3,4 +3,8 @@
 //! nats-server has no links, so these tests run against Levee only.
 
 mod dev;
+mod faults;
+mod mirrors;
 mod proxy;
+mod standby;
+mod stream;
