@@ -49,7 +49,11 @@ impl Api {
         let mut document: serde_json::Value =
             serde_json::from_slice(&response.payload).context("the response")?;
         if let Some(error) = document.get_mut("error") {
-            return Err(serde_json::from_value::<ApiError>(error.take()).context("the response")?.into());
+            let error: ApiError = serde_json::from_value(error.take()).context("the response")?;
+            if error == ApiError::not_available() {
+                return Err(error).context("the cluster has no meta leader, or that server needs an upgrade");
+            }
+            return Err(error.into());
         }
         serde_json::from_value(document).context("the response")
     }
