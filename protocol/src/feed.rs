@@ -36,6 +36,9 @@ pub struct Subscribe {
     /// Set if the reader is a standby.
     #[prost(message, optional, tag = "3")]
     pub standby: Option<StandbyPosition>,
+    /// The reader has no connection to the origin's leader, so a server that does not lead must carry the feed.
+    #[prost(bool, tag = "4")]
+    pub may_tunnel: bool,
 }
 
 /// What a standby has when it subscribes.

@@ -222,6 +222,7 @@ impl Model {
                 Ok(Expected::Anything)
             }
             StreamCommand::PauseConsumer { .. } | StreamCommand::RaiseLevel { .. } => Ok(Expected::Anything),
+            StreamCommand::Site { .. } => Err("a site command in a cluster without links".to_owned()),
             // No simulated client restores a stream.
             StreamCommand::RestoreBegin { .. }
             | StreamCommand::RestoreConsumer { .. }

@@ -12,12 +12,14 @@
 //! | [`meta`] | which streams and nodes there are, and where replicas go |
 //! | [`balance`] | which leaders and replicas move to even out the servers |
 //! | [`mirror`] | reading another stream, to mirror or to source it |
+//! | [`feed`] | streaming to a mirror or standby in another site |
 //! | [`permission`] | what a user may publish and subscribe to |
 //! | [`rows`] | checkpoint rows: how machines lie on disk |
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 pub mod balance;
 pub mod consumer;
+pub mod feed;
 pub mod meta;
 pub mod mirror;
 pub mod permission;

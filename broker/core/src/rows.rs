@@ -44,11 +44,15 @@ pub enum RowKind {
     /// Stream and meta: the feature level, absent at level 1. One row, empty key. It is a kind of its own so that the first
     /// release refuses it, where it would ignore a new field.
     Level = 32,
+    /// Stream: its lineage and role between sites. One row, empty key. Feature level 2.
+    Site = 33,
+    /// Stream: a durable consumer that a promotion brings back. Key: its name. Feature level 2.
+    ParkedConsumer = 34,
 }
 
 impl RowKind {
     /// Every kind, in order of their numbers.
-    pub const ALL: [Self; 15] = [
+    pub const ALL: [Self; 17] = [
         Self::State,
         Self::Subject,
         Self::Consumer,
@@ -64,6 +68,8 @@ impl RowKind {
         Self::MetaStream,
         Self::MetaNode,
         Self::Level,
+        Self::Site,
+        Self::ParkedConsumer,
     ];
 
     /// The kind with this number.

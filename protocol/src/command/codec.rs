@@ -17,6 +17,7 @@ use crate::command::meta::MetaCommand;
 use crate::command::progress::{
     ConsumerProgress, DeadMessage, DeathCause, DeliveredRun, Progress, SettledRun, Settlement,
 };
+use crate::command::site::SiteBody;
 use crate::command::stream::StreamCommand;
 use crate::feature_level::FeatureLevel;
 use crate::ids::{ConsumerName, Seq};
@@ -41,6 +42,7 @@ mod number {
     /// Progress with what earlier releases do not know, and must not pass over.
     pub(super) const EXTENDED_PROGRESS: u8 = 49;
     pub(super) const RAISE_LEVEL: u8 = 64;
+    pub(super) const SITE: u8 = 65;
 }
 
 /// An encoded command, and how the log should keep it.
@@ -129,6 +131,9 @@ impl StreamCommand {
                 &ResetBody { now: now.0, name: name.as_str().to_owned(), seq: seq.0 },
             ),
             Self::RaiseLevel { level } => framed(number::RAISE_LEVEL, &LevelBody { level: level.0 }),
+            Self::Site { now, command } => {
+                framed(number::SITE, &SiteBody { now: now.0, command: Some(command.clone()) })
+            }
         };
         Encoded::Inline(bytes)
     }
@@ -220,6 +225,11 @@ impl StreamCommand {
                 let LevelBody { level } = message(body)?;
                 Ok(Self::RaiseLevel { level: supported(FeatureLevel(level))? })
             }
+            number::SITE => {
+                let SiteBody { now, command } = message(body)?;
+                let unknown = || Undecodable("unknown site command; it may come from a newer release".into());
+                Ok(Self::Site { now: Timestamp(now), command: command.ok_or_else(unknown)? })
+            }
             unknown => Err(Undecodable(format!(
                 "unknown stream command {unknown}; it may come from a newer release"
             ))),
@@ -268,6 +278,8 @@ impl MetaCommand {
             Self::CancelMove { .. } => 21,
             Self::EndMove { .. } => 22,
             Self::RaiseLevel { .. } => 32,
+            Self::ChangeRole { .. } => 33,
+            Self::SetProtectRule { .. } => 34,
         }
     }
 }

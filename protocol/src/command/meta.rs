@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
+use crate::api::site::ProtectRule;
 use crate::api::{AccountLimits, Placement, StreamConfig};
 use crate::feature_level::FeatureLevel;
 use crate::ids::{AccountName, GroupId, NodeId, StreamName};
@@ -151,6 +152,54 @@ pub enum MetaCommand {
         /// The new level. The leader has checked that every node supports it.
         level: FeatureLevel,
     },
+    /// A stream is promoted, rejoins as a standby, or follows its origin's configuration. Feature level 2.
+    ChangeRole {
+        /// The leader's time.
+        now: Timestamp,
+        /// Owner.
+        account: AccountName,
+        /// The whole new configuration. Its storage, replicas and placement are the stream's.
+        config: Box<StreamConfig>,
+        /// The revision of the assignment that it was derived from.
+        revision: u64,
+        /// What the owner may use, as the leader is configured.
+        limits: AccountLimits,
+        /// What becomes of the stream's group.
+        change: RoleChange,
+    },
+    /// Adds, replaces or removes the rule for one site. Feature level 2.
+    SetProtectRule {
+        /// Owner.
+        account: AccountName,
+        /// The rule.
+        rule: ProtectRule,
+    },
+}
+
+/// What a [`MetaCommand::ChangeRole`] does with a stream's group.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub enum RoleChange {
+    /// It takes the new configuration.
+    InPlace {
+        /// Whether it goes on copying from its seed, if it has one.
+        keeps_seed: bool,
+    },
+    /// It is renamed, and becomes the seed of a new group on the same nodes.
+    Rebuild {
+        /// Its configuration from now on, with the new name.
+        diverged: Box<StreamConfig>,
+        /// The last sequence that it has in common with the new origin.
+        common_seq: u64,
+    },
+}
+
+/// The stream from which a rejoined standby copies its first messages.
+#[derive(Clone, Copy, Debug, Eq, PartialEq, Serialize, Deserialize)]
+pub struct Seed {
+    /// Its group.
+    pub group: GroupId,
+    /// The last sequence to copy.
+    pub through: u64,
 }
 
 /// What the cluster knows of one node.
@@ -200,6 +249,9 @@ pub struct StreamAssignment {
     /// The feature level that the stream's own log is to adopt, before it adopts this revision.
     #[serde(default, skip_serializing_if = "FeatureLevel::is_v1")]
     pub level: FeatureLevel,
+    /// Set on a rejoined standby until it has copied what it had before.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub seed: Option<Seed>,
 }
 
 impl StreamAssignment {
@@ -224,6 +276,7 @@ impl StreamAssignment {
             moving: None,
             restoring: false,
             level: FeatureLevel::V1,
+            seed: None,
         }
     }
 }

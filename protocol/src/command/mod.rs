@@ -4,6 +4,7 @@ pub mod codec;
 pub mod meta;
 pub mod origin;
 pub mod progress;
+pub mod site;
 #[cfg(test)]
 mod stored_names;
 pub mod stream;

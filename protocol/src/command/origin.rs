@@ -7,6 +7,7 @@
 use prost::Message;
 
 use super::Undecodable;
+use crate::feed::RemovedId;
 
 /// The claim in front of copied messages, all of the same origin.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
@@ -30,6 +31,8 @@ pub struct OriginClaim {
     /// Up to this sequence that incarnation was restored from an archive, and has what the one before it had; 0 if it
     /// was not.
     pub restored_to: u64,
+    /// Of a standby: ids of the origin's removed messages among these sequences, in order. Feature level 2.
+    pub removed_ids: Vec<RemovedId>,
 }
 
 /// Tags are persisted: never renumber, never reuse.
@@ -51,21 +54,25 @@ struct Body {
     born: i64,
     #[prost(uint64, tag = "8")]
     restored_to: u64,
+    #[prost(message, repeated, tag = "9")]
+    removed_ids: Vec<RemovedId>,
 }
 
 impl OriginClaim {
     /// The bytes of the claim.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let Self { source, identity, after, seqs, through, skipped_to, born, restored_to } = self.clone();
-        Body { source, identity, after, seqs, through, skipped_to, born, restored_to }.encode_to_vec()
+        let Self { source, identity, after, seqs, through, skipped_to, born, restored_to, removed_ids } =
+            self.clone();
+        Body { source, identity, after, seqs, through, skipped_to, born, restored_to, removed_ids }
+            .encode_to_vec()
     }
 
     /// Reads what `encode` wrote, in this or an older version.
     pub fn decode(bytes: &[u8]) -> Result<Self, Undecodable> {
-        let Body { source, identity, after, seqs, through, skipped_to, born, restored_to } =
+        let Body { source, identity, after, seqs, through, skipped_to, born, restored_to, removed_ids } =
             Body::decode(bytes).map_err(|error| Undecodable(format!("claim of an origin: {error}")))?;
-        Ok(Self { source, identity, after, seqs, through, born, skipped_to, restored_to })
+        Ok(Self { source, identity, after, seqs, through, born, skipped_to, restored_to, removed_ids })
     }
 }
 
@@ -86,6 +93,7 @@ mod tests {
             born: -2,
             skipped_to: 4,
             restored_to: 6,
+            removed_ids: Vec::new(),
         };
         let bytes = [
             &[0x0a, 5][..],

@@ -3,6 +3,7 @@
 use crate::api::{ConsumerConfig, ConsumerCreateAction, PurgeRequest, StreamConfig};
 use crate::archive::consumer::ArchivedConsumer;
 use crate::command::progress::Progress;
+use crate::command::site::SiteCommand;
 use crate::feature_level::FeatureLevel;
 use crate::ids::{ConsumerName, Seq};
 use crate::record::Block;
@@ -117,6 +118,13 @@ pub enum StreamCommand {
         /// The level that meta has decided.
         level: FeatureLevel,
     },
+    /// Concerns the stream's copies in other sites. Feature level 2.
+    Site {
+        /// The leader's time.
+        now: Timestamp,
+        /// What to do.
+        command: SiteCommand,
+    },
 }
 
 impl StreamCommand {
@@ -137,6 +145,7 @@ impl StreamCommand {
             | Self::RestoreBegin { now, .. }
             | Self::RestoreConsumer { now, .. }
             | Self::RestoreEnd { now, .. }
+            | Self::Site { now, .. }
             | Self::ResetConsumer { now, .. } => *now,
         }
     }

@@ -9,6 +9,7 @@
 //! | [`state`](self) | what is replicated, and its checkpoint rows |
 //! | `streams` | create, update, delete; subject overlap |
 //! | `nodes` | register |
+//! | `sites` | promotion and rejoin; sites whose new streams get standbys |
 //! | `level` | the feature level of the cluster and its streams |
 //! | `moves` | replicas go to other nodes; nodes are emptied and removed |
 //! | [`placement`] | choose replicas and a preferred leader |
@@ -17,6 +18,7 @@ mod level;
 mod moves;
 mod nodes;
 pub mod placement;
+mod sites;
 mod state;
 mod streams;
 
@@ -53,6 +55,8 @@ pub enum MetaReply {
     FilledUp,
     /// The cluster is at the requested feature level, or beyond.
     LevelRaised,
+    /// The rule for a site is as requested.
+    RuleSet,
     /// A new stream.
     Created(Box<StreamAssignment>),
     /// A stream with just this configuration exists; nothing changed.
@@ -123,6 +127,11 @@ impl MetaMachine {
                 self.end_restore(*group, *complete)
             }
             MetaCommand::RaiseLevel { level } => Ok(self.raise_level(*level)),
+            MetaCommand::ChangeRole { now, account, config, revision, limits, change } => {
+                let now = self.advance_clock(*now);
+                self.change_role(now, (account, limits), (config, *revision), change)
+            }
+            MetaCommand::SetProtectRule { account, rule } => Ok(self.set_protect_rule(account, rule)),
         };
         answer.unwrap_or_else(MetaReply::Rejected)
     }

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use levee_protocol::api::site::ProtectRule;
 use levee_protocol::command::Undecodable;
 use levee_protocol::command::meta::{NodeRegistration, StreamAssignment};
 use levee_protocol::feature_level::FeatureLevel;
@@ -27,6 +28,7 @@ pub struct MetaMachine {
     pub(super) nodes: BTreeMap<NodeId, NodeRegistration>,
     /// Nodes that were removed. They stay it.
     pub(super) removed: BTreeSet<NodeId>,
+    pub(super) protect_rules: Vec<(AccountName, ProtectRule)>,
     streams: BTreeMap<AccountName, BTreeMap<StreamName, StreamAssignment>>,
     /// Which stream captures a subject. Follows from `streams`.
     pub(super) captures: BTreeMap<AccountName, Trie<StreamName>>,
@@ -60,6 +62,8 @@ struct Counters {
     next_group: GroupId,
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     removed: BTreeSet<NodeId>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    protect_rules: Vec<(AccountName, ProtectRule)>,
 }
 
 impl Default for MetaMachine {
@@ -78,6 +82,7 @@ impl MetaMachine {
             next_group: GroupId::FIRST_STREAM,
             nodes: BTreeMap::new(),
             removed: BTreeSet::new(),
+            protect_rules: Vec::new(),
             streams: BTreeMap::new(),
             captures: BTreeMap::new(),
             groups: BTreeMap::new(),
@@ -293,6 +298,7 @@ impl MetaMachine {
                     machine.clock = Timestamp(counters.clock);
                     machine.next_group = counters.next_group;
                     machine.removed = counters.removed;
+                    machine.protect_rules = counters.protect_rules;
                 }
                 RowKind::Level => machine.level = level_of_row(&value)?,
                 RowKind::MetaStream => {
@@ -317,6 +323,8 @@ impl MetaMachine {
                 | RowKind::Marker
                 | RowKind::Schedule
                 | RowKind::Source
+                | RowKind::Site
+                | RowKind::ParkedConsumer
                 | RowKind::SubjectPage => {
                     return Err(Undecodable(format!("{:?} row in the meta group", row.kind)));
                 }
@@ -347,8 +355,12 @@ impl MetaMachine {
     }
 
     fn counters_row(&self) -> StateRow {
-        let counters =
-            Counters { clock: self.clock.0, next_group: self.next_group, removed: self.removed.clone() };
+        let counters = Counters {
+            clock: self.clock.0,
+            next_group: self.next_group,
+            removed: self.removed.clone(),
+            protect_rules: self.protect_rules.clone(),
+        };
         StateRow::put(RowKind::Meta, &[], to_value(&counters))
     }
 }

@@ -101,6 +101,7 @@ impl MetaMachine {
             let assignment = Box::new(assignment);
             return Ok(MetaReply::Updated { assignment, replicas_before });
         }
+        assignment.seed = assignment.seed.filter(|_| config.standby_of().is_some());
         assignment.config = config;
         Ok(self.changed(replicas_before, assignment))
     }
@@ -159,7 +160,7 @@ impl MetaMachine {
         Ok(())
     }
 
-    fn check_overlap(
+    pub(super) fn check_overlap(
         &self,
         account: &AccountName,
         name: &StreamName,
@@ -208,7 +209,7 @@ impl MetaMachine {
     }
 
     /// Whether what the account's streams of this kind are promised is within its limits.
-    fn check_reserved(
+    pub(super) fn check_reserved(
         &self,
         account: &AccountName,
         name: &StreamName,
@@ -323,11 +324,11 @@ fn sought(config: &StreamConfig) -> Trie<&str> {
 }
 
 /// Bytes that a stream's limit promises to it, replicas counted.
-fn promised(config: &StreamConfig) -> i64 {
+pub(super) fn promised(config: &StreamConfig) -> i64 {
     config.max_bytes.max(0).saturating_mul(config.num_replicas.max(1).into())
 }
 
-fn parse_name(config: &StreamConfig) -> Result<StreamName, ApiError> {
+pub(super) fn parse_name(config: &StreamConfig) -> Result<StreamName, ApiError> {
     StreamName::parse(&config.name).map_err(ApiError::stream_invalid_config)
 }
 

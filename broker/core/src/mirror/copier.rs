@@ -20,7 +20,7 @@ use crate::stream::{Composition, MessageView, ReadFailed, SEQ_MAX, StreamMachine
 /// gap that goes beyond that ends the block, and the next one leaps over it.
 const ABSENT_MAX: u64 = if cfg!(test) { 200 } else { 32 * 1024 };
 /// A longer gap costs more as records than a block of its own.
-const GAP_RECORDS_MAX: u64 = if cfg!(test) { 150 } else { 1024 };
+pub(crate) const GAP_RECORDS_MAX: u64 = if cfg!(test) { 150 } else { 1024 };
 /// Where counters are gathered, each record may carry totals of many sources: no more are added to a block of this size.
 const COUNTED_BYTES_MAX: usize = if cfg!(test) { 500 } else { 4 << 20 };
 
@@ -155,13 +155,7 @@ impl Copier {
         let skipped_to = copied.seqs.get(first)? - 1;
         let (identity, born) = (copied.identity.to_owned(), copied.born);
         let claim = OriginClaim { identity, born, after, skipped_to, ..OriginClaim::default() };
-        let mut absent = 0_u64;
-        let gaps = copied.seqs[first..].windows(2).map(|pair| pair[1] - pair[0] - 1);
-        let following = gaps.take_while(|gap| {
-            absent += *gap;
-            *gap <= GAP_RECORDS_MAX && absent <= ABSENT_MAX
-        });
-        let messages = 1 + following.count();
+        let messages = messages_in_one_block(&copied.seqs[first..]);
         let positions = (0..copied.block.count()).zip(copied.seqs).skip(first).take(messages);
         let bytes = positions.clone().map(|(position, _)| copied.block.record(position).framed_bytes()).sum();
         let mut block = mirroring(&claim, bytes);
@@ -242,6 +236,7 @@ impl Copier {
             born: copied.born,
             skipped_to: 0,
             restored_to: copied.restored_to,
+            removed_ids: Vec::new(),
         };
         let mut block = BlockBuilder::with_capacity(copied.block.as_bytes().len());
         block.push_flagged(ORIGIN_CLAIM, b"", b"", &claim.encode());
@@ -289,12 +284,23 @@ impl Copier {
     }
 }
 
+/// How many of the messages with these sequences a mirror stores in one block, with records for the gaps between them.
+pub(crate) fn messages_in_one_block(seqs: &[u64]) -> usize {
+    let mut absent = 0_u64;
+    let gaps = seqs.windows(2).map(|pair| pair[1] - pair[0] - 1);
+    let following = gaps.take_while(|gap| {
+        absent = absent.saturating_add(*gap);
+        *gap <= GAP_RECORDS_MAX && absent <= ABSENT_MAX
+    });
+    seqs.len().min(1 + following.count())
+}
+
 /// Stands for a sequence that the origin does not have.
-const ABSENT: RecordRef<'_> =
+pub(crate) const ABSENT: RecordRef<'_> =
     RecordRef { timestamp: Timestamp::ZERO, subject: b"", header: b"", payload: b"" };
 
 /// A block of a mirror that begins with its claim.
-fn mirroring(claim: &OriginClaim, bytes: usize) -> BlockBuilder {
+pub(crate) fn mirroring(claim: &OriginClaim, bytes: usize) -> BlockBuilder {
     let mut block = BlockBuilder::timed(bytes);
     block.push_timed(ORIGIN_CLAIM, &RecordRef { payload: &claim.encode(), ..ABSENT });
     block

@@ -8,7 +8,7 @@
 //! Where the owner made a consumer for it, an [`Attachment`] makes the answers of what that delivers.
 
 mod attachment;
-mod copier;
+pub(crate) mod copier;
 mod puller;
 pub mod readers;
 pub mod server;

@@ -24,12 +24,21 @@ use crate::stream::{MessageView, ReadFailed, StreamMachine};
 const MAX_ACK_PENDING: i64 = 1000;
 /// Where the consumer's metadata has the number of the group of the reader's stream.
 const GROUP: &str = "_levee.reader.group";
+/// Where it has the reader's site, if that is another one.
+const SITE: &str = "_levee.reader.site";
 
 /// The consumer that stands for a reader, by the reader's stream and what names the origin among its sources.
 #[must_use]
 pub fn consumer_name(stream: &str, key: &str) -> String {
     let kind = if key.is_empty() { "MIRROR" } else { "SRC" };
     format!("JS_{kind}_{}", short_hash(&format!("{stream} {key}")))
+}
+
+/// The same for a reader in another site, by the name that its consumer would have there.
+#[must_use]
+pub fn remote_consumer_name(site: &str, name: &str, mirrors: bool) -> String {
+    let kind = if mirrors { "MIRROR" } else { "SRC" };
+    format!("JS_{kind}_{}", short_hash(&format!("{site} {name}")))
 }
 
 /// What the origin has to note about a reader before it answers; `None` if nothing is new. Its effect may ask for more.
@@ -39,7 +48,8 @@ pub fn note(
     request: &FetchRequest,
     now: Timestamp,
 ) -> Result<Option<StreamCommand>, ReadFailed> {
-    let Some(reader) = &request.reader else { return Ok(None) };
+    // Nothing leaves a frozen stream because of its consumers.
+    let Some(reader) = request.reader.as_ref().filter(|_| !machine.is_frozen()) else { return Ok(None) };
     let Ok(name) = ConsumerName::parse(&reader.consumer) else { return Ok(None) };
     let known = machine.consumer(&name);
     if known.is_some_and(|known| !known.config().sourcing) {
@@ -207,6 +217,10 @@ pub fn is_orphan<'a>(
     origin: &str,
     find: impl FnOnce(&str) -> Option<&'a StreamConfig>,
 ) -> bool {
+    if consumer.metadata.contains_key(SITE) {
+        // A site that can not be reached may still want its messages.
+        return false;
+    }
     let metadata = ["_nats.mirror.stream", "_nats.src.stream"];
     let Some(reader) = metadata.iter().find_map(|key| consumer.metadata.get(*key)) else { return false };
     let Some(stream) = find(reader).filter(|_| consumer.sourcing) else { return consumer.sourcing };
@@ -225,6 +239,7 @@ fn config(request: &FetchRequest, reader: &Reader, start: Option<Seq>) -> Consum
         (format!("_nats.{kind}.stream"), reader.stream.clone()),
         (GROUP.to_owned(), reader.group.to_string()),
     ];
+    let site = (!reader.site.is_empty()).then(|| (SITE.to_owned(), reader.site.clone()));
     let (deliver_policy, opt_start_seq) = match start {
         Some(seq) => (DeliverPolicy::ByStartSequence, seq.0),
         None => (DeliverPolicy::All, 0),
@@ -249,7 +264,7 @@ fn config(request: &FetchRequest, reader: &Reader, start: Option<Seq>) -> Consum
         sourcing: true,
         filter_subject,
         filter_subjects,
-        metadata: metadata.into(),
+        metadata: metadata.into_iter().chain(site).collect(),
         ..ConsumerConfig::default()
     }
 }

@@ -2,7 +2,6 @@
 
 use std::ops::ControlFlow;
 
-use levee_protocol::api::stream_source::short_hash;
 use levee_protocol::api::{AckPolicy, ApiError};
 use levee_protocol::ids::{ConsumerName, Seq};
 use levee_protocol::mirror::{FetchAnswer, FetchRequest};
@@ -14,9 +13,9 @@ use super::attachment::stored_of;
 use crate::stream::{MessageView, ReadFailed, StreamMachine};
 
 /// Messages in one answer: what fits into a block of the reader.
-pub(super) const MESSAGES_MAX: usize = 2048;
+pub(crate) const MESSAGES_MAX: usize = 2048;
 /// An answer is closed when it holds about so many bytes: as much as a block of publishes.
-pub(super) const BYTES_MAX: u64 = 1 << 20;
+pub(crate) const BYTES_MAX: u64 = 1 << 20;
 /// So many messages that are not wanted are stepped over in one answer, and so many bytes of them: the stream's lock is
 /// held meanwhile.
 const STEPPED_OVER_MAX: usize = 8192;
@@ -32,26 +31,36 @@ pub fn answer_at(
     now: Timestamp,
 ) -> Result<FetchAnswer, ReadFailed> {
     let filters: Filters = request.filters.iter().filter_map(|text| Filter::parse(text).ok()).collect();
-    let identity = identity(machine);
-    let last_seq = machine.last_seq();
-    let from = first_wanted(machine, view, request, &identity)?;
-    let mut answer = FetchAnswer {
-        identity,
-        born: machine.created().0,
-        restored_to: machine.restored_to(),
-        first_seq: machine.first_seq().0,
-        last_seq: last_seq.0,
-        from: from.0,
-        through: last_seq.0,
-        ..FetchAnswer::default()
-    };
-    if let Some(span) = machine.span_of(&filters, from, STEPPED_OVER_MAX) {
+    let mut answer = empty_answer(machine, 0);
+    let from = first_wanted(machine, view, request, &answer.identity)?;
+    answer.from = from.0;
+    if request.until > 0 {
+        answer.through = answer.through.min(request.until);
+    }
+    let span = machine.span_of(&filters, from, STEPPED_OVER_MAX);
+    if let Some((first, last)) = span.filter(|(first, _)| first.0 <= answer.through) {
+        let span = (first, last.min(Seq(answer.through)));
         fill(&mut answer, machine, view, &filters, (span, request.bytes_max), now)?;
     }
     if request.count {
         answer.pending = Some(pending(machine, view, &filters, Seq(answer.through).next())?);
     }
     Ok(answer)
+}
+
+/// An answer that covers everything from `from` on, and has no messages yet.
+pub(crate) fn empty_answer(machine: &StreamMachine, from: u64) -> FetchAnswer {
+    let (lineage, last_seq) = (machine.lineage(), machine.last_seq().0);
+    FetchAnswer {
+        identity: lineage.identity,
+        born: lineage.born,
+        restored_to: machine.restored_to(),
+        first_seq: machine.first_seq().0,
+        last_seq,
+        from,
+        through: last_seq,
+        ..FetchAnswer::default()
+    }
 }
 
 /// [`answer_at`] the time of the stream's last command.
@@ -98,24 +107,17 @@ pub fn attached(
     let from = from.max(Seq(1));
     let filters = ledger.map(|ledger| ledger.filters.clone()).unwrap_or_default();
     Ok(FetchAnswer {
-        identity: identity(machine),
-        born: machine.created().0,
-        restored_to: machine.restored_to(),
-        first_seq: machine.first_seq().0,
-        last_seq: machine.last_seq().0,
-        from: from.0,
         through: from.0 - 1,
         pending: Some(pending(machine, view, &filters, from)?),
         attached: ledger.is_some(),
-        ..FetchAnswer::default()
+        ..empty_answer(machine, from.0)
     })
 }
 
-/// Says which incarnation of a stream this is.
+/// Says which incarnation of a stream this is. A standby has its origin's, so readers go on after a promotion.
 #[must_use]
 pub fn identity(machine: &StreamMachine) -> String {
-    let name = machine.config().map_or("", |config| config.name.as_str());
-    short_hash(&format!("{name} {}", machine.created().0))
+    machine.lineage().identity
 }
 
 /// Where the reader begins.

@@ -8,6 +8,7 @@ use std::collections::VecDeque;
 
 use hashbrown::HashTable;
 use levee_protocol::command::Undecodable;
+use levee_protocol::feed::RemovedId;
 use levee_protocol::ids::Seq;
 use levee_protocol::time::{Nanos, Timestamp};
 use siphasher::sip128::{Hasher128, SipHasher13};
@@ -85,6 +86,15 @@ impl DuplicateWindow {
     /// When the last id was remembered.
     pub(crate) fn newest(&self) -> Timestamp {
         self.seen.back().map_or(Timestamp::ZERO, |newest| newest.at)
+    }
+
+    /// The ids of messages from a sequence on. They were remembered in the order of their sequences.
+    pub(crate) fn entries_from(&self, seq: u64) -> impl Iterator<Item = RemovedId> {
+        let first = self.seen.partition_point(|seen| seen.seq.0 < seq);
+        (first..self.seen.len()).map(|index| {
+            let Seen { id, seq, at } = self.seen[index];
+            RemovedId { seq: seq.0, at: at.0, hash_high: table_hash(id >> 64), hash_low: table_hash(id) }
+        })
     }
 
     /// Ids in the window.
@@ -195,6 +205,12 @@ impl MsgId {
         let mut hasher = SipHasher13::new_with_keys(0x6c65_7665_655f_6964, 0x6475_706c_6963_6174);
         std::hash::Hasher::write(&mut hasher, text.as_bytes());
         Self(hasher.finish128().as_u128())
+    }
+}
+
+impl From<&RemovedId> for MsgId {
+    fn from(id: &RemovedId) -> Self {
+        Self(u128::from(id.hash_high) << 64 | u128::from(id.hash_low))
     }
 }
 

@@ -88,6 +88,11 @@ impl Sources {
         self.dirty.insert(String::new());
     }
 
+    /// Forgets every position.
+    pub(super) fn clear(&mut self) {
+        self.dirty.extend(std::mem::take(&mut self.origins).into_keys());
+    }
+
     fn mirrored_to(&self) -> u64 {
         self.origins.get("").map_or(0, |mirrored| mirrored.seq)
     }
@@ -268,7 +273,9 @@ impl StreamMachine {
         let mut replies = Vec::with_capacity(block.count() as usize);
         replies.push(PublishReply::Outdated);
         let mut reached = claim.through;
+        let mut removed_ids = &claim.removed_ids[..];
         for position in 1..block.count() {
+            self.remember_removed(settings, &mut removed_ids, self.messages.last + 1);
             let reply = self.copy_one(settings, block, position, &mut reads, &mut removals)?;
             let is_refused = matches!(reply, PublishReply::Rejected(_) | PublishReply::Outdated);
             replies.push(reply);
@@ -279,6 +286,7 @@ impl StreamMachine {
                 break;
             }
         }
+        self.remember_removed(settings, &mut removed_ids, self.messages.last + 1);
         if settings.config.mirror.is_none() {
             self.sources.has_reached(&claim, reached);
         } else {
@@ -299,7 +307,7 @@ impl StreamMachine {
 
     /// Whether this is what comes next of the origin.
     fn is_next(&self, settings: &Settings, claim: &OriginClaim, block: &Block) -> bool {
-        if settings.config.sealed {
+        if settings.config.sealed || self.fenced_by().is_some() {
             return false;
         }
         if settings.config.mirror.is_some() {
@@ -346,7 +354,12 @@ impl StreamMachine {
             Ok(admitted) => {
                 reads.accept(position);
                 let reply = self.store(settings, &record, admitted, reads, removals)?;
-                self.end_copied_schedule(settings, &intent, reads, removals)?;
+                if !settings.is_frozen {
+                    self.end_copied_schedule(settings, &intent, reads, removals)?;
+                } else if let Some(id) = intent.msg_id {
+                    // By the origin's time, so that the window ends when the origin's does.
+                    self.remember(settings, MsgId::of(id), self.messages.last, &record);
+                }
                 Ok(reply)
             }
             Err(reply) => Ok(reply),
@@ -368,7 +381,8 @@ impl StreamMachine {
             return Ok(Err(PublishReply::Rejected(error)));
         }
         let is_source = config.mirror.is_none();
-        let id = intent.msg_id.filter(|_| !config.duplicate_window.is_zero()).map(MsgId::of);
+        let has_own_window = !config.duplicate_window.is_zero() && !settings.is_frozen;
+        let id = intent.msg_id.filter(|_| has_own_window).map(MsgId::of);
         if is_source && let Some(seq) = id.and_then(|id| self.window.find(id)) {
             return Ok(Err(PublishReply::Duplicate { seq }));
         }
@@ -378,7 +392,9 @@ impl StreamMachine {
             return Ok(Err(reply));
         }
         let ttl = intent.ttl.filter(|ttl| config.allow_msg_ttl && *ttl != Ttl::Invalid);
-        let rollup = intent.rollup.filter(|_| config.allow_rollup_hdrs && !config.deny_purge);
+        // A standby removes only what its origin reports as removed.
+        let may_roll_up = config.allow_rollup_hdrs && !config.deny_purge && !settings.is_frozen;
+        let rollup = intent.rollup.filter(|_| may_roll_up);
         let bytes = record.stored_bytes(config.storage);
         let wanted = Wanted { record, bytes, rolls_up: rollup.is_some(), ahead: None };
         if let Some(error) = settings.limits.check_room(&mut self.messages, &wanted, reads)? {

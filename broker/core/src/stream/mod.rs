@@ -16,6 +16,7 @@
 //! | `batch`, [`counter`] | messages that are stored together; messages that add up |
 //! | `schedules` | messages that say when others are to be published |
 //! | [`mirror`] | messages of other streams |
+//! | `site` | its role between sites: origin, standby or fenced |
 //! | `compose` | what the leader changes about a message before it is proposed |
 //! | [`fast`] | what the leader knows about fast batches, and tells their publishers |
 //! | `limits`, `retention` | which messages give way, by bounds and by consumers being done |
@@ -45,6 +46,7 @@ use self::mirror::Sources;
 use self::purge::Purge;
 use self::reads::Reads;
 use self::schedules::Schedules;
+use self::site::Site;
 use self::state::Settings;
 use crate::consumer::CreateRequest;
 
@@ -71,6 +73,7 @@ mod reads;
 pub mod restore;
 mod retention;
 mod schedules;
+pub(crate) mod site;
 mod state;
 mod subject_rows;
 mod subjects;
@@ -117,6 +120,7 @@ pub struct StreamMachine {
     window: DuplicateWindow,
     /// How far the stream has got with its sources.
     sources: Sources,
+    site: Site,
     /// Message id of the last message, or empty.
     last_msg_id: String,
     /// There may be messages on subjects that the stream does not capture any more.
@@ -146,6 +150,17 @@ impl StreamMachine {
         command: &StreamCommand,
         view: &dyn MessageView,
     ) -> Result<Outcome, ReadFailed> {
+        let outcome = self.apply_rules(log_index, command, view)?;
+        self.record_in_journal(command, &outcome);
+        Ok(outcome)
+    }
+
+    fn apply_rules(
+        &mut self,
+        log_index: u64,
+        command: &StreamCommand,
+        view: &dyn MessageView,
+    ) -> Result<Outcome, ReadFailed> {
         self.clock = self.clock.max(command.now());
         self.dirty = true;
         (self.messages.count_before, self.messages.bytes_before) = (self.messages.count, self.messages.bytes);
@@ -153,6 +168,10 @@ impl StreamMachine {
             (StreamCommand::RaiseLevel { level }, _) => {
                 self.level = self.level.max(*level);
                 self.dirty_level = true;
+                if self.config().is_some_and(|config| config.standby_of().is_some()) {
+                    // Level 1 took the key for ordinary metadata.
+                    return self.reconfigure(log_index, view);
+                }
                 return Ok(Outcome::reply(Reply::None));
             }
             // Whoever proposed it had not heard of what was decided since.
@@ -161,7 +180,8 @@ impl StreamMachine {
             }
             (StreamCommand::Configure { created, revision, config, .. }, _) => {
                 self.revision = *revision;
-                return self.configure(*created, config, view);
+                self.change_role(config);
+                return self.configure(log_index, *created, config, view);
             }
             (_, Some(settings)) => Arc::clone(settings),
             (StreamCommand::Publish(block), None) => {
@@ -175,6 +195,15 @@ impl StreamMachine {
         }
         match command {
             StreamCommand::Publish(block) => self.publish(&settings, block, view),
+            StreamCommand::Site { command, .. } => self.apply_site(log_index, command, view),
+            StreamCommand::Purge { .. } | StreamCommand::DeleteMessage { .. } if settings.is_frozen => {
+                Ok(Outcome::reply(Reply::Rejected(self.frozen_error())))
+            }
+            StreamCommand::CreateConsumer { name, .. }
+                if settings.is_frozen && !self.may_consume_frozen(name) =>
+            {
+                Ok(Outcome::reply(Reply::Rejected(self.frozen_error())))
+            }
             StreamCommand::Configure { .. } | StreamCommand::RaiseLevel { .. } => {
                 unreachable!("handled above")
             }
@@ -207,6 +236,12 @@ impl StreamMachine {
         self.level
     }
 
+    /// When the last sequence was given out.
+    #[must_use]
+    pub fn last_time(&self) -> Timestamp {
+        self.messages.last_time
+    }
+
     /// The earliest time at which a `Tick` has something to do.
     #[must_use]
     pub fn next_tick(&self) -> Option<Timestamp> {
@@ -217,9 +252,9 @@ impl StreamMachine {
             if due <= self.ticked { due } else { due.max(self.ticked.plus(TICK_INTERVAL)) }
         });
         let shrinks = self.is_shrinking().then_some(Timestamp::ZERO);
-        let expired = self.expiries.next_due().filter(|_| !settings.config.sealed);
-        let scheduled = self.schedules.next_due().filter(|_| !settings.config.sealed);
-        let forgotten = self.window.empty_at(settings.config.duplicate_window);
+        let expired = self.expiries.next_due().filter(|_| !settings.ignores_time());
+        let scheduled = self.schedules.next_due().filter(|_| !settings.ignores_time());
+        let forgotten = self.window.empty_at(settings.duplicate_window);
         aged.into_iter().chain(shrinks).chain(expired).chain(scheduled).chain(forgotten).min()
     }
 
@@ -238,11 +273,12 @@ impl StreamMachine {
     /// Takes on a configuration that meta has decided. It is not checked again: meta and this log must not disagree.
     fn configure(
         &mut self,
+        log_index: u64,
         created: Timestamp,
         config: &StreamConfig,
         view: &dyn MessageView,
     ) -> Result<Outcome, ReadFailed> {
-        let settings = Arc::new(Settings::of(config));
+        let settings = Arc::new(self.settings_for(config));
         let before = self.settings.replace(Arc::clone(&settings));
         let reads = Reads::stored_only(view);
         let mut removals = Removals::default();
@@ -264,8 +300,10 @@ impl StreamMachine {
             self.messages.keep_history = false;
             self.messages.subjects.drop_history();
         }
+        let thaws = before.is_frozen && !settings.is_frozen;
+        let consumers = if thaws { self.unpark_consumers(&settings, log_index, view)? } else { Vec::new() };
         let interest = |settings: &Settings| settings.config.retention == RetentionPolicy::Interest;
-        if interest(&settings) && !interest(&before) {
+        if interest(&settings) && !interest(&before) && !settings.is_frozen {
             let store = (&mut self.messages, &reads, &mut removals);
             retention::interest_begins(&self.consumers, store)?;
         }
@@ -277,18 +315,20 @@ impl StreamMachine {
             self.messages.index_again(self.messages.count, &reads)?;
         }
         self.enforce(&settings, &reads, &mut removals)?;
-        self.window.expire(self.clock, config.duplicate_window);
+        self.window.expire(self.clock, settings.duplicate_window);
         if before.config.mirror.is_some() && config.mirror.is_none() && self.window.len() == 0 {
             self.remember_stored(&settings, view)?;
         }
         self.sources.prune(&settings);
-        Ok(Outcome::configured(removals))
+        let mut outcome = Outcome::configured(removals);
+        outcome.events.extend(consumers);
+        Ok(outcome)
     }
 
     /// Remembers the ids of recent messages, which did not count when they were stored: a mirror that goes on as a stream of
     /// its own is sent again what its origin did not acknowledge in time.
     fn remember_stored(&mut self, settings: &Settings, view: &dyn MessageView) -> Result<(), ReadFailed> {
-        let since = self.clock.plus(Nanos(-settings.config.duplicate_window.0));
+        let since = self.clock.plus(Nanos(-settings.duplicate_window.0));
         let from = self.first_since(since, view)?;
         view.scan(from, &mut |seq, record| {
             let id = PublishIntent::parse(record.header).ok().and_then(|intent| intent.msg_id);
@@ -335,10 +375,10 @@ impl StreamMachine {
 
     fn tick(&mut self, settings: &Settings, view: &dyn MessageView) -> Result<Outcome, ReadFailed> {
         self.ticked = self.clock;
-        self.window.expire(self.clock, settings.config.duplicate_window);
+        self.window.expire(self.clock, settings.duplicate_window);
         let reads = Reads::stored_only(view);
         let mut removals = Removals::default();
-        if !settings.config.sealed {
+        if !settings.ignores_time() {
             while !removals.is_portion()
                 && let Some(due) = self.expiries.due(self.clock)
             {

@@ -56,7 +56,7 @@ impl Outcome {
         outcome
     }
 
-    fn remove(&mut self, removals: Removals) {
+    pub(super) fn remove(&mut self, removals: Removals) {
         for (first, last) in removals.runs {
             let (first, last) = (Seq(first), Seq(last));
             self.changes.push(Change::Removed { first, last });

@@ -37,6 +37,10 @@ impl StreamMachine {
         if block.count() > 0 && block.flags(0) == ORIGIN_CLAIM {
             return self.copy(settings, block, view);
         }
+        if settings.is_frozen {
+            let refused = PublishReply::Rejected(self.frozen_error());
+            return Ok(Outcome::reply(Reply::Publish(vec![refused; block.count() as usize])));
+        }
         let first_seq = self.messages.last + 1;
         let (mut reads, mut removals) = self.begin_block(settings, block, view)?;
         let mut replies = Vec::with_capacity(block.count() as usize);
@@ -110,7 +114,7 @@ impl StreamMachine {
         block: &'a Block,
         view: &'a dyn MessageView,
     ) -> Result<(Reads<'a>, Removals), ReadFailed> {
-        self.window.expire(self.clock, settings.config.duplicate_window);
+        self.window.expire(self.clock, settings.duplicate_window);
         let reads = Reads::with_block(view, block, self.messages.last + 1);
         let mut removals = Removals::default();
         settings.limits.enforce(&mut self.messages, self.clock, &reads, &mut removals)?;
@@ -335,6 +339,7 @@ impl StreamMachine {
         let mut before = None;
         let retention = settings.config.retention;
         let seq = if retention != RetentionPolicy::Interest
+            || settings.is_frozen
             || retention::is_wanted(&self.consumers, Seq(self.messages.last + 1), record.subject)
         {
             // A mirror is as old as its origin.

@@ -87,8 +87,15 @@ impl StreamMachine {
         self.messages.count
     }
 
+    /// The average size of the messages.
+    #[must_use]
+    pub fn average_bytes(&self) -> u64 {
+        self.messages.bytes / self.messages.count.max(1)
+    }
+
     /// How many messages live from a sequence on.
-    pub(crate) fn messages_from(&self, seq: Seq) -> u64 {
+    #[must_use]
+    pub fn messages_from(&self, seq: Seq) -> u64 {
         self.messages.count_from(seq.0)
     }
 

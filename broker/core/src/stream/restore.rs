@@ -73,6 +73,7 @@ impl StreamMachine {
             | StreamCommand::Progress(_)
             | StreamCommand::PauseConsumer { .. }
             | StreamCommand::ResetConsumer { .. }
+            | StreamCommand::Site { .. }
             | StreamCommand::RestoreBegin { .. } => Ok(refused("the stream is being restored")),
         }
     }
@@ -240,11 +241,14 @@ impl StreamMachine {
 
     /// An id of a message that is still within the duplicate window.
     pub(super) fn remember(&mut self, settings: &Settings, id: MsgId, seq: u64, record: &RecordRef<'_>) {
-        let window = settings.config.duplicate_window;
-        if !window.is_zero() && self.clock.since(record.timestamp) < window && self.window.find(id).is_none()
-        {
-            let at = record.timestamp.min(self.clock);
-            self.window.remember(id, Seq(seq), self.window.newest().max(at));
+        self.remember_at(settings, id, Seq(seq), record.timestamp);
+    }
+
+    /// The same for a message that was stored `at` that time.
+    pub(super) fn remember_at(&mut self, settings: &Settings, id: MsgId, seq: Seq, at: Timestamp) {
+        let window = settings.duplicate_window;
+        if !window.is_zero() && self.clock.since(at) < window && self.window.find(id).is_none() {
+            self.window.remember(id, seq, self.window.newest().max(at.min(self.clock)));
         }
     }
 }

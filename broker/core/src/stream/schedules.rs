@@ -117,6 +117,11 @@ impl Schedules {
         self.remove_all(gone.map(|(subject, _)| subject.clone()).collect());
     }
 
+    /// No schedule is in force any more.
+    pub(crate) fn clear(&mut self) {
+        self.remove_all(self.subjects.keys().cloned().collect());
+    }
+
     fn remove_all(&mut self, subjects: Vec<Box<[u8]>>) {
         for subject in subjects {
             self.remove(&subject);
@@ -408,8 +413,8 @@ impl StreamMachine {
         day: Timestamp,
         view: &dyn MessageView,
     ) -> Result<Option<Block>, ReadFailed> {
-        let sealed = self.config().is_none_or(|config| config.sealed);
-        if sealed || self.schedules.next_due().is_none_or(|next| next > now) {
+        let is_suspended = self.settings.as_ref().is_none_or(|settings| settings.ignores_time());
+        if is_suspended || self.schedules.next_due().is_none_or(|next| next > now) {
             return Ok(None);
         }
         let reads = Reads::stored_only(view);

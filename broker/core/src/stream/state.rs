@@ -20,6 +20,7 @@ use super::limits::Limits;
 use super::markers::OwedMarkers;
 use super::mirror::Sources;
 use super::schedules::Schedules;
+use super::site::Site;
 use crate::consumer::Ledger;
 use crate::rows::{RowKind, StateRow, level_of_row, level_row};
 
@@ -36,6 +37,10 @@ pub(crate) struct Settings {
     pub(crate) sources: Vec<String>,
     /// What the leader does with publishes, if anything.
     pub(crate) composition: Option<Arc<Composition>>,
+    /// The configured one; for a standby, its origin's.
+    pub(crate) duplicate_window: Nanos,
+    /// The stream is a standby or fenced.
+    pub(crate) is_frozen: bool,
 }
 
 impl Settings {
@@ -44,15 +49,33 @@ impl Settings {
         let subjects = config.subjects.iter().filter_map(|subject| Filter::parse(subject).ok()).collect();
         let limits = Limits::of(config);
         let sources = config.sources.iter().map(StreamSource::key).collect();
-        let mut settings = Self { config: config.clone(), subjects, limits, sources, composition: None };
+        let mut settings = Self {
+            config: config.clone(),
+            subjects,
+            limits,
+            sources,
+            composition: None,
+            duplicate_window: config.duplicate_window,
+            is_frozen: false,
+        };
         let composition = Composition::of(config, settings.ttl_min(), limits);
         settings.composition = composition.map(Arc::new);
         settings
     }
 
+    /// The same for a standby or a fenced stream.
+    pub(crate) fn frozen(self, duplicate_window: Nanos) -> Self {
+        Self { limits: Limits::of(&StreamConfig::default()), duplicate_window, is_frozen: true, ..self }
+    }
+
+    /// Whether TTLs and schedules are suspended.
+    pub(crate) fn ignores_time(&self) -> bool {
+        self.config.sealed || self.is_frozen
+    }
+
     /// Whether a subject that expires is owed a marker.
     pub(crate) fn leaves_markers(&self) -> bool {
-        !self.config.subject_delete_marker_ttl.is_zero()
+        !self.config.subject_delete_marker_ttl.is_zero() && !self.is_frozen
     }
 
     /// The shortest time to live: a stream with markers keeps everything as long as those. With one message per
@@ -156,6 +179,7 @@ impl StreamMachine {
         self.owed.dirty_rows(&mut rows);
         self.schedules.dirty_rows(&mut rows);
         self.sources.dirty_rows(&mut rows);
+        self.site.dirty_rows(&mut rows);
         rows
     }
 
@@ -180,6 +204,7 @@ impl StreamMachine {
         self.owed.all_rows(&mut rows);
         self.schedules.all_rows(&mut rows);
         self.sources.all_rows(&mut rows);
+        self.site.all_rows(&mut rows);
         rows.sort_unstable();
         rows
     }
@@ -199,6 +224,7 @@ impl StreamMachine {
         self.has_foreign_subjects = state.has_foreign_subjects;
         self.restoring = state.restoring;
         self.restored_to = state.restored_to;
+        let settings = self.settings_for(&config);
         let messages = &mut self.messages;
         messages.first = state.first;
         messages.last = state.last;
@@ -209,7 +235,6 @@ impl StreamMachine {
         messages.storage = config.storage;
         messages.aged = state.aged;
         messages.aged_time = Timestamp(state.aged_time);
-        let settings = Settings::of(&config);
         messages.leaves_markers = settings.leaves_markers();
         messages.keep_history = settings.limits.keep_history();
         self.settings = Some(Arc::new(settings));
@@ -299,6 +324,8 @@ impl Loading {
             RowKind::Marker => machine.owed.load_row(key, value)?,
             RowKind::Schedule => machine.schedules.load_row(key, value)?,
             RowKind::Source => machine.sources.load_row(key, value)?,
+            RowKind::Site => machine.site.load_state(value)?,
+            RowKind::ParkedConsumer => machine.site.load_parked(key, value)?,
             RowKind::Dedup => {
                 self.window.insert(key.to_vec(), value.to_vec());
             }
@@ -346,6 +373,7 @@ impl Default for StreamMachine {
             schedules: Schedules::default(),
             window: DuplicateWindow::default(),
             sources: Sources::default(),
+            site: Site::default(),
             last_msg_id: String::new(),
             has_foreign_subjects: false,
             consumers: Consumers::default(),

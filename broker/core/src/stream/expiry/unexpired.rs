@@ -122,9 +122,11 @@ impl StreamMachine {
         self.settings.as_ref()?.limits.max_age
     }
 
-    /// Nothing expires in a sealed stream.
+    /// Nothing expires in a sealed or frozen stream.
     fn next_ttl_slot(&self) -> Option<Timestamp> {
-        self.expiries.next_due().filter(|_| self.config().is_some_and(|config| !config.sealed))
+        self.expiries
+            .next_due()
+            .filter(|_| self.settings.as_ref().is_some_and(|settings| !settings.ignores_time()))
     }
 }
 

@@ -1,0 +1,32 @@
+//! Both ends of the [feed](levee_protocol::feed) from an origin to a mirror in another site.
+//!
+//! | file | is |
+//! |---|---|
+//! | `sender` | the origin's end: what to send next, within the reader's credit |
+//! | `changes` | what the origin sends to a standby besides messages |
+//! | `reader` | the reader's end: order, credit, and merging small updates |
+//! | [`standby`] | what a standby subscribes with, and the blocks that it makes of an update |
+//! | [`seed`] | how a rejoined standby copies locally what it had before |
+//! | [`rejoin`] | whether a stream can rejoin in place |
+
+mod changes;
+mod reader;
+pub mod rejoin;
+pub mod seed;
+mod sender;
+pub mod standby;
+
+#[cfg(test)]
+mod tests;
+
+use levee_protocol::api::ApiError;
+
+pub use reader::{FeedReader, OutOfOrder};
+pub use sender::{FeedSender, Next};
+
+/// The origin is not the stream that the standby is a copy of.
+pub(crate) fn another_stream() -> ApiError {
+    ApiError::replication_refused(
+        "the origin is another stream than this standby has copied: it was deleted and created again. Promote or delete the standby",
+    )
+}

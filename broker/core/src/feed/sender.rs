@@ -1,0 +1,164 @@
+//! The origin's end of a feed.
+
+use levee_protocol::api::ApiError;
+use levee_protocol::feed::{Progress, Subscribe, Update};
+use levee_protocol::ids::Seq;
+use levee_protocol::mirror::{FetchAnswer, FetchRequest};
+use levee_protocol::time::{Nanos, Timestamp};
+use prost::Message;
+
+use super::changes::ChangeTracker;
+use super::seed::Seeded;
+use crate::mirror::server::{BYTES_MAX, answer_at};
+use crate::stream::{MessageView, ReadFailed, StreamMachine};
+
+/// An idle feed sends an empty update this often, and a busy one counts what is pending this often.
+const HEARTBEAT: Nanos = Nanos::from_secs(1);
+/// The largest window that a reader is granted.
+const WINDOW_BYTES_MAX: u64 = 64 << 20;
+/// Entries of the duplicate window that one update covers: 256 KiB, if all their messages are removed.
+const IDS_MAX: usize = if cfg!(test) { 16 } else { 8192 };
+
+/// Decides what an origin sends to one reader. It is valid for one leader of the origin.
+#[derive(Debug)]
+pub struct FeedSender {
+    /// `from` is the next sequence to look at.
+    request: FetchRequest,
+    /// Where the next update begins, if sequences were passed over since the last one.
+    passed_from: Option<u64>,
+    number: u64,
+    sent_bytes: u64,
+    consumed_bytes: u64,
+    window_bytes: u64,
+    sent_at: Timestamp,
+    counted_at: Timestamp,
+    standby: Option<(ChangeTracker, Seeded)>,
+}
+
+/// What the origin does next.
+#[derive(Debug)]
+pub enum Next {
+    /// Send this, and poll again.
+    Send(Box<Update>),
+    /// Poll again, after other tasks had their turn.
+    Continue,
+    /// Poll again when the stream has changed, the reader has reported progress, or this time has passed.
+    Wait(Nanos),
+}
+
+impl FeedSender {
+    /// Starts a feed. A standby must be [registered](StreamMachine::standbys) and be a copy of this stream.
+    pub fn new(machine: &StreamMachine, subscribe: Subscribe) -> Result<Self, ApiError> {
+        let Subscribe { mut request, window_bytes, standby, .. } = subscribe;
+        let site = request.reader.take().map(|reader| reader.site).unwrap_or_default();
+        request.until = 0;
+        let standby = match standby {
+            Some(position) => {
+                let tracker = ChangeTracker::new(machine, site, &position)?;
+                request = FetchRequest { from: position.last_seq + 1, ..FetchRequest::default() };
+                Some((tracker, Seeded::new(&position.seeded)))
+            }
+            None => None,
+        };
+        Ok(Self {
+            request,
+            passed_from: None,
+            number: 0,
+            sent_bytes: 0,
+            consumed_bytes: 0,
+            window_bytes: window_bytes.min(WINDOW_BYTES_MAX),
+            sent_at: Timestamp::ZERO,
+            counted_at: Timestamp::ZERO,
+            standby,
+        })
+    }
+
+    /// Takes the reader's credit.
+    pub fn on_progress(&mut self, progress: &Progress) {
+        self.consumed_bytes = progress.consumed_bytes.clamp(self.consumed_bytes, self.sent_bytes);
+        self.window_bytes = progress.window_bytes.min(WINDOW_BYTES_MAX);
+    }
+
+    /// Whether the reader's window has room for another update.
+    #[must_use]
+    pub fn has_credit(&self) -> bool {
+        self.sent_bytes - self.consumed_bytes < self.window_bytes.max(1)
+    }
+
+    /// The next step. An error ends the feed.
+    pub fn poll(
+        &mut self,
+        machine: &StreamMachine,
+        view: &dyn MessageView,
+        now: Timestamp,
+    ) -> Result<Next, ApiError> {
+        if !self.has_credit() {
+            return Ok(Next::Wait(HEARTBEAT));
+        }
+        self.request.count = self.counted_at.plus(HEARTBEAT) <= now;
+        self.request.bytes_max = self.window_bytes.clamp(1, BYTES_MAX);
+        let mut update = Update { number: self.number, ..Update::default() };
+        if let Some((tracker, _)) = &mut self.standby {
+            update.changes = tracker.next(machine, self.request.from, now)?;
+        }
+        self.read(&mut update, machine, view, now).map_err(ApiError::stream_general)?;
+        let answer = &mut update.answer;
+        self.request.from = (answer.through + 1).max(answer.from);
+        self.request.identity.clone_from(&answer.identity);
+        // A standby follows gaps too: zero-loss mode waits for the sequence of a message that a consumer has removed.
+        let has_news = if self.standby.is_some() {
+            answer.through >= answer.from || update.changes.is_some()
+        } else {
+            !answer.seqs.is_empty()
+        };
+        answer.from = *self.passed_from.get_or_insert(answer.from);
+        let heartbeat = self.sent_at.plus(HEARTBEAT);
+        if !has_news && now < heartbeat {
+            let is_at_end = answer.through >= answer.last_seq;
+            let changes = self.standby.as_ref().map_or(HEARTBEAT, |_| ChangeTracker::INTERVAL);
+            return Ok(if is_at_end {
+                Next::Wait(heartbeat.since(now).min(changes))
+            } else {
+                Next::Continue
+            });
+        }
+        describe_origin(&mut update, machine);
+        if self.request.count {
+            self.counted_at = now;
+        }
+        self.number += 1;
+        self.sent_bytes += update.encoded_len() as u64;
+        (self.passed_from, self.sent_at) = (None, now);
+        Ok(Next::Send(Box::new(update)))
+    }
+
+    fn read(
+        &mut self,
+        update: &mut Update,
+        machine: &StreamMachine,
+        view: &dyn MessageView,
+        now: Timestamp,
+    ) -> Result<(), ReadFailed> {
+        let Some((_, seeded)) = &mut self.standby else {
+            update.answer = answer_at(machine, view, &self.request, now)?;
+            return Ok(());
+        };
+        let from = self.request.from;
+        self.request.until = machine.ids_from(from).nth(IDS_MAX - 1).map_or(0, |id| id.seq);
+        seeded.read(update, machine, view, &self.request, now)?;
+        let FetchAnswer { seqs, through, .. } = &update.answer;
+        let is_sent = |seq: u64| {
+            seqs.binary_search(&seq).is_ok() || (seeded.contains(seq) && machine.is_live(Seq(seq)))
+        };
+        let ids = machine.ids_from(from).take_while(|id| id.seq <= *through);
+        update.removed_ids = ids.filter(|id| !is_sent(id.seq)).collect();
+        Ok(())
+    }
+}
+
+fn describe_origin(update: &mut Update, machine: &StreamMachine) {
+    update.average_bytes = machine.average_bytes();
+    update.last_time = machine.last_time().0;
+    update.has_origins =
+        machine.config().is_some_and(|config| config.mirror.is_some() || !config.sources.is_empty());
+}

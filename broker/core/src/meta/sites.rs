@@ -1,0 +1,75 @@
+//! What meta decides about other sites: a stream's change of role, and which sites' new streams get standbys.
+
+use levee_protocol::api::site::ProtectRule;
+use levee_protocol::api::{AccountLimits, ApiError, StreamConfig};
+use levee_protocol::command::meta::{RoleChange, Seed, StreamAssignment};
+use levee_protocol::ids::AccountName;
+use levee_protocol::time::Timestamp;
+
+use super::moves::check_settled;
+use super::streams::{parse_name, promised};
+use super::{MetaMachine, MetaReply};
+
+impl MetaMachine {
+    /// Every account's rules.
+    pub fn protect_rules(&self) -> impl Iterator<Item = &(AccountName, ProtectRule)> {
+        self.protect_rules.iter()
+    }
+
+    pub(super) fn set_protect_rule(&mut self, account: &AccountName, rule: &ProtectRule) -> MetaReply {
+        self.protect_rules.retain(|(owner, known)| owner != account || known.from != rule.from);
+        if !rule.remove {
+            self.protect_rules.push((account.clone(), rule.clone()));
+        }
+        self.dirty_counters = true;
+        MetaReply::RuleSet
+    }
+
+    /// Gives a stream a configuration that an ordinary update could not.
+    pub(super) fn change_role(
+        &mut self,
+        now: Timestamp,
+        (account, limits): (&AccountName, &AccountLimits),
+        (config, revision): (&StreamConfig, u64),
+        change: &RoleChange,
+    ) -> Result<MetaReply, ApiError> {
+        let name = parse_name(config)?;
+        let existing = self.whole_stream(account, &name)?.clone();
+        if existing.revision != revision {
+            // The configuration was derived from an older one. The request is retried.
+            return Err(ApiError::not_available());
+        }
+        self.check_cycle(account, config, "")?;
+        self.check_overlap(account, &name, config)?;
+        if promised(config) > promised(&existing.config) {
+            self.check_reserved(account, &name, config, limits)?;
+        }
+        let (diverged, common_seq) = match change {
+            RoleChange::InPlace { keeps_seed } => {
+                let seed = existing.seed.filter(|_| *keeps_seed);
+                let changed = StreamAssignment { config: config.clone(), seed, ..existing };
+                return Ok(self.changed(changed.replicas.clone(), changed));
+            }
+            RoleChange::Rebuild { diverged, common_seq } => (diverged, *common_seq),
+        };
+        check_settled(&existing)?;
+        let diverged_name = parse_name(diverged)?;
+        if self.stream(account, &diverged_name).is_some() {
+            return Err(ApiError::replication_refused(format_args!(
+                "the stream {diverged_name} of an earlier rejoin still exists; delete it first"
+            )));
+        }
+        limits.check_count(self.streams_of(account).count())?;
+        let (group, created) = (self.take_group(), self.stamp(now));
+        let replicas = existing.replicas.clone();
+        let founded = StreamAssignment::founded(account.clone(), group, config.clone(), created, replicas);
+        let seed = Some(Seed { group: existing.group, through: common_seq });
+        let standby = StreamAssignment { level: self.level, seed, ..founded };
+        // Replaces the old stream under its name.
+        self.put_stream(standby.clone(), &name);
+        let set_aside =
+            StreamAssignment { config: (**diverged).clone(), revision: revision + 1, seed: None, ..existing };
+        self.put_stream(set_aside, &diverged_name);
+        Ok(MetaReply::Created(Box::new(standby)))
+    }
+}

@@ -1,0 +1,281 @@
+//! A stream's role between sites: origin, standby, or fenced.
+//!
+//! ```text
+//!            promote (Configure)             Fence
+//!  standby  -------------------->  origin  -------->  fenced
+//!     ^                              ^     <--------    |
+//!     |                                     Reclaim     |
+//!     +------------------ rejoin (Configure) -----------+
+//! ```
+//!
+//! A standby and a fenced stream are *frozen*: they refuse writes, and no limit, age or TTL removes a message. So a standby
+//! holds everything that its origin has, and a fenced stream keeps what it never replicated. The origin's durable consumers
+//! are *parked* meanwhile: kept as documents, and made consumers again by a promotion.
+//!
+//! | file | is |
+//! |---|---|
+//! | `roles` | the transitions |
+//! | `follow` | how a standby applies its origin's changes |
+//! | `journal` | recent changes of an origin, for its feeds |
+
+mod follow;
+mod journal;
+mod roles;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use levee_protocol::api::site::{InfoRequest, Replication, Role};
+use levee_protocol::api::{ApiError, StreamConfig};
+use levee_protocol::archive::consumer::ArchivedConsumer;
+use levee_protocol::command::Undecodable;
+use levee_protocol::command::site::RemoteStream;
+use levee_protocol::feature_level::FeatureLevel;
+use levee_protocol::feed::{ConsumerState, Lineage, RemovedId};
+use levee_protocol::ids::ConsumerName;
+use serde::{Deserialize, Serialize};
+
+pub(crate) use self::journal::Journal;
+use super::StreamMachine;
+use super::state::Settings;
+use crate::rows::{RowKind, StateRow};
+
+/// Everything that a stream keeps because of other sites.
+#[derive(Debug, Default)]
+pub(crate) struct Site {
+    state: SiteState,
+    /// [`ArchivedConsumer`]s as JSON.
+    parked: BTreeMap<ConsumerName, ConsumerState>,
+    is_dirty: bool,
+    dirty_parked: BTreeSet<ConsumerName>,
+    journal: Journal,
+}
+
+/// The row of kind `Site`. Field names are persisted.
+#[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
+#[serde(default)]
+struct SiteState {
+    /// `None` while the stream has neither followed an origin nor been promoted.
+    lineage: Option<Lineage>,
+    /// Of a standby.
+    origin_config: Option<Box<StreamConfig>>,
+    /// Of a standby: the last sequence of an origin that is fenced and has sent all its changes.
+    drained_seq: Option<u64>,
+    fenced_by: Option<FencedBy>,
+    /// The former origin, until it confirms that it is fenced.
+    unfenced: Option<RemoteStream>,
+    standbys: BTreeSet<RemoteStream>,
+}
+
+#[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
+struct FencedBy {
+    site: String,
+    epoch: u64,
+}
+
+impl Site {
+    pub(super) fn dirty_rows(&mut self, rows: &mut Vec<StateRow>) {
+        if std::mem::take(&mut self.is_dirty) {
+            rows.push(self.state_row().unwrap_or_else(|| StateRow::delete(RowKind::Site, &[])));
+        }
+        for name in std::mem::take(&mut self.dirty_parked) {
+            let value = self.parked.get(&name).map(|parked| parked.document.to_vec());
+            rows.push(StateRow { kind: RowKind::ParkedConsumer, key: name.as_str().into(), value });
+        }
+    }
+
+    pub(super) fn all_rows(&self, rows: &mut Vec<StateRow>) {
+        rows.extend(self.state_row());
+        rows.extend(self.parked.values().map(|parked| {
+            StateRow::put(RowKind::ParkedConsumer, parked.name.as_bytes(), parked.document.to_vec())
+        }));
+    }
+
+    /// None for a stream that other sites do not concern, so that its rows stay those of feature level 1.
+    fn state_row(&self) -> Option<StateRow> {
+        let json = || serde_json::to_vec(&self.state).expect("the state is plain JSON");
+        (self.state != SiteState::default()).then(|| StateRow::put(RowKind::Site, &[], json()))
+    }
+
+    pub(super) fn load_state(&mut self, value: &[u8]) -> Result<(), Undecodable> {
+        self.state =
+            serde_json::from_slice(value).map_err(|error| Undecodable(format!("Site row: {error}")))?;
+        Ok(())
+    }
+
+    pub(super) fn load_parked(&mut self, key: &[u8], value: &[u8]) -> Result<(), Undecodable> {
+        let name = str::from_utf8(key).ok().and_then(|name| ConsumerName::parse(name).ok());
+        let name = name.ok_or_else(|| Undecodable("parked consumer row has an invalid name".into()))?;
+        let parked = ConsumerState { name: name.as_str().to_owned(), document: value.to_vec().into() };
+        self.parked.insert(name, parked);
+        Ok(())
+    }
+
+    /// The state, to be changed.
+    fn edit(&mut self) -> &mut SiteState {
+        self.is_dirty = true;
+        &mut self.state
+    }
+
+    fn park(&mut self, name: ConsumerName, consumer: ConsumerState) {
+        self.dirty_parked.insert(name.clone());
+        self.parked.insert(name, consumer);
+    }
+
+    fn take_parked(&mut self) -> BTreeMap<ConsumerName, ConsumerState> {
+        self.dirty_parked.extend(self.parked.keys().cloned());
+        std::mem::take(&mut self.parked)
+    }
+}
+
+impl StreamMachine {
+    /// The stream's role.
+    #[must_use]
+    pub fn role(&self) -> Role {
+        match &self.settings {
+            _ if self.site.state.fenced_by.is_some() => Role::Fenced,
+            Some(settings) if settings.is_frozen => Role::Standby,
+            Some(settings) if settings.config.mirror.is_some() => Role::Mirror,
+            Some(_) | None => Role::Origin,
+        }
+    }
+
+    /// Which stream this is, across sites. A standby has a lineage of its own only until it reaches its origin.
+    #[must_use]
+    pub fn lineage(&self) -> Lineage {
+        let own = || Lineage::new(self.config().map_or("", |config| config.name.as_str()), self.created);
+        self.site.state.lineage.clone().unwrap_or_else(own)
+    }
+
+    /// The lineage that a standby has adopted from its origin, if it has reached one.
+    #[must_use]
+    pub fn followed_lineage(&self) -> Option<Lineage> {
+        // An ordinary mirror that was made a standby knows only its origin's identity.
+        let mirrored = || {
+            let origin = self.source("");
+            let lineage = Lineage { identity: origin.identity, born: origin.born, promotions: Vec::new() };
+            (!lineage.identity.is_empty()).then_some(lineage)
+        };
+        self.site.state.lineage.clone().or_else(mirrored)
+    }
+
+    /// The configuration that a standby of this stream takes over with.
+    #[must_use]
+    pub fn origin_config(&self) -> Option<&StreamConfig> {
+        if self.role() == Role::Standby { self.site.state.origin_config.as_deref() } else { self.config() }
+    }
+
+    /// The former origin that has to be fenced.
+    #[must_use]
+    pub fn unfenced_origin(&self) -> Option<&RemoteStream> {
+        self.site.state.unfenced.as_ref()
+    }
+
+    /// The standbys that follow this stream, connected or not.
+    #[must_use]
+    pub fn standbys(&self) -> &BTreeSet<RemoteStream> {
+        &self.site.state.standbys
+    }
+
+    /// The site that has fenced the stream.
+    #[must_use]
+    pub fn fenced_by(&self) -> Option<&str> {
+        self.site.state.fenced_by.as_ref().map(|fence| fence.site.as_str())
+    }
+
+    /// What the replicated state says of the stream's role. Lags are known only to its leader.
+    #[must_use]
+    pub fn replication(&self, request: &InfoRequest) -> Replication {
+        let (role, state, config) = (self.role(), &self.site.state, self.config());
+        let lineage = if role == Role::Standby { self.followed_lineage() } else { Some(self.lineage()) };
+        let followed = config.and_then(|config| config.mirror.as_ref()?.site());
+        let origin_config = self.origin_config().filter(|_| request.config);
+        Replication {
+            stream: config.map(|config| config.name.clone()).unwrap_or_default(),
+            role,
+            site: self.fenced_by().or(followed).unwrap_or_default().to_owned(),
+            epoch: lineage.as_ref().map_or(1, Lineage::epoch),
+            lineage,
+            last_seq: self.messages.last,
+            messages: self.messages.count,
+            messages_after: self.messages.count_from(request.after_seq.saturating_add(1)),
+            consumers: self.replicated_consumers().count(),
+            sync_site: config.and_then(StreamConfig::sync_site).unwrap_or_default().to_owned(),
+            is_drained: role == Role::Standby && state.drained_seq == Some(self.messages.last),
+            unfenced_site: state.unfenced.as_ref().map(|origin| origin.site.clone()).unwrap_or_default(),
+            origin_config: origin_config.cloned().map(Box::new),
+            ..Replication::default()
+        }
+    }
+
+    /// The settings that `config` gives in the stream's present role.
+    pub(super) fn settings_for(&self, config: &StreamConfig) -> Settings {
+        let is_standby = self.level >= FeatureLevel::V2 && config.standby_of().is_some();
+        let settings = Settings::of(config);
+        if !is_standby && self.site.state.fenced_by.is_none() {
+            return settings;
+        }
+        let origin = self.site.state.origin_config.as_deref().filter(|_| is_standby);
+        settings.frozen(origin.unwrap_or(config).duplicate_window)
+    }
+
+    /// Why a frozen stream refuses a write.
+    pub(super) fn frozen_error(&self) -> ApiError {
+        match &self.site.state.fenced_by {
+            Some(FencedBy { site, epoch }) => ApiError::stream_fenced(site, epoch),
+            None => {
+                ApiError::stream_is_standby(self.config().and_then(StreamConfig::standby_of).unwrap_or(""))
+            }
+        }
+    }
+
+    /// Whether a frozen stream may get this consumer. A standby may have readers of its own, as long as they remove nothing
+    /// and a promotion would not replace them.
+    pub(super) fn may_consume_frozen(&self, name: &ConsumerName) -> bool {
+        self.role() == Role::Standby && !self.acks_remove() && !self.site.parked.contains_key(name)
+    }
+
+    /// The consumers that a standby of this stream gets.
+    pub(crate) fn replicated_consumers(&self) -> impl Iterator<Item = &ConsumerName> {
+        let is_frozen = self.is_frozen();
+        let own = self.consumers.iter().filter(move |(_, ledger)| !is_frozen && ledger.config().is_durable());
+        own.map(|(name, _)| name).chain(self.site.parked.keys())
+    }
+
+    /// The state of one of them.
+    pub(crate) fn replicated_consumer(&self, name: &ConsumerName) -> Option<ConsumerState> {
+        if self.is_frozen() {
+            return self.site.parked.get(name).cloned();
+        }
+        let ledger = self.consumers.get(name).filter(|ledger| ledger.config().is_durable())?;
+        let archived =
+            ArchivedConsumer { config: ledger.config().clone(), state: ledger.archived(self.last_seq()) };
+        Some(ConsumerState::new(name.as_str(), &archived))
+    }
+
+    /// Whether the stream is a standby or fenced.
+    #[must_use]
+    pub fn is_frozen(&self) -> bool {
+        self.settings.as_ref().is_some_and(|settings| settings.is_frozen)
+    }
+
+    pub(crate) fn journal(&self) -> &Journal {
+        &self.site.journal
+    }
+
+    /// The entries of the duplicate window from a sequence on, in order.
+    pub(crate) fn ids_from(&self, seq: u64) -> impl Iterator<Item = RemovedId> {
+        self.window.entries_from(seq)
+    }
+
+    /// The runs of live messages within `first..=last`, in order.
+    pub fn live_runs(&self, first: u64, last: u64) -> impl Iterator<Item = (u64, u64)> {
+        let messages = &self.messages;
+        let last = if messages.count == 0 { 0 } else { last.min(messages.last) };
+        messages.deleted.gaps(first.max(messages.first).max(1), last)
+    }
+
+    /// The runs of removed messages within `first..=last` that lie behind the first message, in order.
+    pub(crate) fn removed_runs(&self, first: u64, last: u64) -> impl Iterator<Item = (u64, u64)> {
+        self.messages.deleted.runs(first.max(self.messages.first), last.min(self.messages.last))
+    }
+}

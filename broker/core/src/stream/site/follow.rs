@@ -1,0 +1,118 @@
+//! How a standby applies what changed at its origin: configuration, removals, consumers, and ids of removed messages.
+
+use std::collections::BTreeSet;
+
+use levee_protocol::api::site::Role;
+use levee_protocol::api::{ApiError, StreamConfig};
+use levee_protocol::archive::consumer::ArchivedConsumer;
+use levee_protocol::feed::{Changes, OriginState, Removals as OriginRemovals, RemovedId};
+use levee_protocol::ids::{ConsumerName, Seq};
+use levee_protocol::time::Timestamp;
+
+use crate::consumer::restored_marks;
+use crate::stream::dedup::MsgId;
+use crate::stream::messages::Removals;
+use crate::stream::reads::Reads;
+use crate::stream::state::Settings;
+use crate::stream::{MessageView, Outcome, ReadFailed, Reply, StreamMachine};
+
+impl StreamMachine {
+    /// Why this stream can not apply `changes`. For changes that come from a client: applying them does not check their
+    /// consumers, and a promotion drops those that are malformed.
+    pub fn check_changes(&self, changes: &Changes) -> Result<(), ApiError> {
+        self.checked_origin(changes)?;
+        for consumer in &changes.consumers {
+            let refuse = |why: &dyn std::fmt::Display| {
+                ApiError::replication_refused(format_args!("consumer {:?}: {why}", consumer.name))
+            };
+            ConsumerName::parse(&consumer.name).map_err(|error| refuse(&error))?;
+            let archived: ArchivedConsumer =
+                serde_json::from_slice(&consumer.document).map_err(|error| refuse(&error))?;
+            restored_marks(&archived.config, &archived.state).map_err(|why| refuse(&why))?;
+        }
+        Ok(())
+    }
+
+    /// The origin's new configuration, if `changes` have one and are for this stream.
+    fn checked_origin(&self, changes: &Changes) -> Result<Option<StreamConfig>, ApiError> {
+        if self.role() != Role::Standby {
+            return Err(ApiError::replication_refused("the stream is not a standby"));
+        }
+        let Some(OriginState { lineage, config, .. }) = &changes.origin else { return Ok(None) };
+        if self.followed_lineage().is_some_and(|followed| followed.identity != lineage.identity) {
+            return Err(crate::feed::another_stream());
+        }
+        let config = serde_json::from_slice(config).map_err(|error| {
+            ApiError::replication_refused(format_args!("the origin's configuration: {error}"))
+        })?;
+        Ok(Some(config))
+    }
+
+    pub(super) fn follow(
+        &mut self,
+        log_index: u64,
+        changes: &Changes,
+        view: &dyn MessageView,
+    ) -> Result<Outcome, ReadFailed> {
+        let config = match self.checked_origin(changes) {
+            Ok(config) => config,
+            Err(error) => return Ok(Outcome::reply(Reply::Rejected(error))),
+        };
+        self.follow_consumers(changes);
+        let mut outcome = Outcome::reply(Reply::None);
+        if let Some((origin, config)) = changes.origin.as_ref().zip(config) {
+            let state = self.site.edit();
+            state.lineage = Some(origin.lineage.clone());
+            (state.origin_config, state.drained_seq) = (Some(Box::new(config)), origin.drained_seq);
+            outcome = self.reconfigure(log_index, view)?;
+        }
+        if let Some(removed) = &changes.removals {
+            outcome.remove(self.follow_removals(removed, view)?);
+        }
+        Ok(outcome)
+    }
+
+    fn follow_consumers(&mut self, changes: &Changes) {
+        let site = &mut self.site;
+        if let Some(kept) = &changes.consumer_names {
+            let kept: BTreeSet<&str> = kept.names.iter().map(String::as_str).collect();
+            let gone = site.parked.keys().filter(|name| !kept.contains(name.as_str()));
+            site.dirty_parked.extend(gone.cloned());
+            site.parked.retain(|name, _| kept.contains(name.as_str()));
+        }
+        for consumer in &changes.consumers {
+            if let Ok(name) = ConsumerName::parse(&consumer.name) {
+                site.park(name, consumer.clone());
+            }
+        }
+    }
+
+    fn follow_removals(
+        &mut self,
+        removed: &OriginRemovals,
+        view: &dyn MessageView,
+    ) -> Result<Removals, ReadFailed> {
+        let (reads, mut removals) = (Reads::stored_only(view), Removals::default());
+        let last = self.messages.last;
+        self.messages.remove_below(removed.below.min(last + 1), &reads, &mut removals)?;
+        for (first, end) in removed.runs.iter().take_while(|(first, _)| *first <= last) {
+            self.messages.remove_run((first, end.min(last)), &mut |_, _| true, &reads, &mut removals)?;
+        }
+        self.messages.settle(&reads)?;
+        self.expiries.sweep(&self.messages);
+        Ok(removals)
+    }
+
+    /// Takes the ids of removed messages below `seq` off the front of `ids`, into the duplicate window.
+    pub(in crate::stream) fn remember_removed(
+        &mut self,
+        settings: &Settings,
+        ids: &mut &[RemovedId],
+        seq: u64,
+    ) {
+        while let Some((id, rest)) = ids.split_first().filter(|(id, _)| id.seq < seq) {
+            self.remember_at(settings, MsgId::from(id), Seq(id.seq), Timestamp(id.at));
+            *ids = rest;
+        }
+    }
+}

@@ -1,0 +1,118 @@
+//! Recent changes of a stream that has standbys, so that a feed sends differences and not whole states.
+//!
+//! It is neither replicated nor stored, and no apply rule reads it. A feed that falls behind it compares states instead.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use levee_protocol::command::StreamCommand;
+use levee_protocol::command::site::SiteCommand;
+use levee_protocol::ids::ConsumerName;
+
+use crate::stream::{Change, Event, Outcome, StreamMachine};
+
+/// Runs of removed messages that are kept: 2 MiB.
+const RUNS_MAX: usize = if cfg!(test) { 8 } else { 128 * 1024 };
+
+#[derive(Debug, Default)]
+pub(crate) struct Journal {
+    /// Changes when the journal has a gap. Feeds end then.
+    pub(crate) generation: u64,
+    /// Counts changes. The next fields hold the count at their last one.
+    pub(crate) version: u64,
+    /// The configuration, lineage or role changed.
+    pub(crate) state_version: u64,
+    /// A durable consumer was deleted.
+    pub(crate) names_version: u64,
+    consumers: BTreeMap<ConsumerName, u64>,
+    /// Removals behind the first message, in the order of removal.
+    runs: VecDeque<(u64, u64)>,
+    /// How many runs were dropped from the front.
+    dropped: u64,
+}
+
+impl Journal {
+    pub(super) fn restart(&mut self) {
+        *self = Self { generation: self.generation + 1, ..Self::default() };
+    }
+
+    /// The position behind the last run.
+    pub(crate) fn runs_end(&self) -> u64 {
+        self.dropped + self.runs.len() as u64
+    }
+
+    /// The runs from a position on. `None` if some of them were dropped.
+    pub(crate) fn runs_from(&self, position: u64) -> Option<impl Iterator<Item = (u64, u64)>> {
+        let skipped = usize::try_from(position.checked_sub(self.dropped)?).ok()?;
+        Some(self.runs.iter().skip(skipped).copied())
+    }
+
+    /// Consumers that changed after `version`.
+    pub(crate) fn consumers_since(&self, version: u64) -> impl Iterator<Item = &ConsumerName> {
+        self.consumers.iter().filter(move |(_, changed)| **changed > version).map(|(name, _)| name)
+    }
+
+    fn push_run(&mut self, run: (u64, u64)) {
+        if self.runs.len() == RUNS_MAX {
+            self.runs.pop_front();
+            self.dropped += 1;
+        }
+        self.runs.push_back(run);
+    }
+}
+
+impl StreamMachine {
+    /// Records what a command did, if the stream has standbys.
+    #[inline]
+    pub(in crate::stream) fn record_in_journal(&mut self, command: &StreamCommand, outcome: &Outcome) {
+        if !self.site.state.standbys.is_empty() {
+            self.record(command, outcome);
+        }
+    }
+
+    fn record(&mut self, command: &StreamCommand, outcome: &Outcome) {
+        let journal = &mut self.site.journal;
+        journal.version += 1;
+        for change in &outcome.changes {
+            // The first sequence tells of the others.
+            if let Change::Removed { first, last } = change
+                && last.0 >= self.messages.first
+            {
+                journal.push_run((first.0, last.0));
+            }
+        }
+        for event in &outcome.events {
+            match event {
+                Event::Configured => self.site.journal.state_version = self.site.journal.version,
+                Event::ConsumerCreated { name }
+                | Event::ConsumerUpdated { name }
+                | Event::ConsumerDeleted { name, .. } => self.record_consumer(name),
+                Event::Appended { .. } | Event::Removed { .. } => {}
+            }
+            if matches!(event, Event::ConsumerDeleted { config, .. } if config.is_durable()) {
+                self.site.journal.names_version = self.site.journal.version;
+            }
+        }
+        if let StreamCommand::Progress(progress) = command {
+            progress.consumers.iter().for_each(|row| self.record_consumer(&row.name));
+        }
+        if let StreamCommand::Site { command: SiteCommand::Follow(changes), .. } = command {
+            let names = changes.consumers.iter().filter_map(|state| ConsumerName::parse(&state.name).ok());
+            names.for_each(|name| self.record_consumer(&name));
+            if changes.consumer_names.is_some() {
+                let site = &mut self.site;
+                site.journal.names_version = site.journal.version;
+                site.journal.consumers.retain(|name, _| site.parked.contains_key(name));
+            }
+        }
+    }
+
+    fn record_consumer(&mut self, name: &ConsumerName) {
+        let is_durable = self.consumers.get(name).is_some_and(|ledger| ledger.config().is_durable());
+        let journal = &mut self.site.journal;
+        if is_durable || self.site.parked.contains_key(name) {
+            journal.consumers.insert(name.clone(), journal.version);
+        } else {
+            journal.consumers.remove(name);
+        }
+    }
+}

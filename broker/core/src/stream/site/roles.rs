@@ -1,0 +1,202 @@
+//! How a stream changes its role: promotion, fencing, and rejoining as a standby.
+
+use levee_protocol::api::site::{IMPORT_SITE, Role};
+use levee_protocol::api::{DeliverPolicy, StreamConfig};
+use levee_protocol::archive::consumer::ArchivedConsumer;
+use levee_protocol::command::site::{Fence, RemoteStream, SiteCommand};
+use levee_protocol::feed::Promotion;
+use levee_protocol::ids::{ConsumerName, Seq};
+
+use super::{FencedBy, SiteState};
+use crate::stream::state::Settings;
+use crate::stream::{Event, MessageView, Outcome, ReadFailed, Reply, StreamMachine};
+
+impl StreamMachine {
+    pub(in crate::stream) fn apply_site(
+        &mut self,
+        log_index: u64,
+        command: &SiteCommand,
+        view: &dyn MessageView,
+    ) -> Result<Outcome, ReadFailed> {
+        match command {
+            SiteCommand::Follow(changes) => return self.follow(log_index, changes, view),
+            SiteCommand::Fence(fence) => return self.fence(log_index, fence, view),
+            SiteCommand::Reclaim(_) => return self.reclaim(log_index, view),
+            SiteCommand::FenceConfirmed(epoch) if *epoch == self.lineage().epoch() => {
+                self.site.edit().unfenced = None;
+            }
+            SiteCommand::FenceConfirmed(_) => {}
+            SiteCommand::AddStandby(standby) => drop(self.site.edit().standbys.insert(standby.clone())),
+            SiteCommand::RemoveStandby(standby) => {
+                self.site.edit().standbys.remove(standby);
+                self.site.journal.restart();
+            }
+        }
+        Ok(Outcome::reply(Reply::None))
+    }
+
+    fn fence(
+        &mut self,
+        log_index: u64,
+        fence: &Fence,
+        view: &dyn MessageView,
+    ) -> Result<Outcome, ReadFailed> {
+        let lineage = self.lineage();
+        let is_newer = fence.planned || fence.epoch > lineage.epoch();
+        let is_known = self.site.state.fenced_by.as_ref().is_some_and(|known| known.epoch >= fence.epoch);
+        if self.role() == Role::Standby || fence.identity != lineage.identity || !is_newer || is_known {
+            return Ok(Outcome::reply(Reply::None));
+        }
+        let mut deleted = Vec::new();
+        let names: Vec<ConsumerName> = self.consumers.keys().cloned().collect();
+        for name in names {
+            if let Some(state) = self.replicated_consumer(&name) {
+                self.site.park(name.clone(), state);
+            }
+            deleted.extend(self.drop_consumer(&name));
+        }
+        let state = self.site.edit();
+        state.fenced_by = Some(FencedBy { site: fence.site.clone(), epoch: fence.epoch });
+        let mut outcome = self.reconfigure(log_index, view)?;
+        outcome.events.extend(deleted);
+        Ok(outcome)
+    }
+
+    fn reclaim(&mut self, log_index: u64, view: &dyn MessageView) -> Result<Outcome, ReadFailed> {
+        let Some(FencedBy { site, epoch }) = self.site.edit().fenced_by.take() else {
+            return Ok(Outcome::reply(Reply::None));
+        };
+        let stream = self.config().map(|config| config.name.clone()).unwrap_or_default();
+        self.begin_epoch(epoch.max(self.lineage().epoch()).saturating_add(1));
+        self.site.edit().unfenced = Some(RemoteStream { site, stream });
+        self.reconfigure(log_index, view)
+    }
+
+    /// Puts the present configuration in force again, in the present role.
+    pub(in crate::stream) fn reconfigure(
+        &mut self,
+        log_index: u64,
+        view: &dyn MessageView,
+    ) -> Result<Outcome, ReadFailed> {
+        let config = self.config().cloned().unwrap_or_default();
+        self.configure(log_index, self.created, &config, view)
+    }
+
+    /// Changes the role as a new configuration implies, before that is in force.
+    pub(in crate::stream) fn change_role(&mut self, new: &StreamConfig) {
+        let Some(old) = self.config().cloned() else { return };
+        let becomes_standby = new.standby_of().is_some();
+        if old.name != new.name {
+            return self.set_aside();
+        }
+        match self.role() {
+            Role::Fenced if becomes_standby => {
+                let lineage = Some(self.lineage());
+                *self.site.edit() =
+                    SiteState { lineage, origin_config: Some(Box::new(old)), ..SiteState::default() };
+                self.site.journal.restart();
+                // A promotion finds the positions again in the messages, which the other site has added to.
+                self.sources.clear();
+                self.schedules.clear();
+            }
+            Role::Standby if !becomes_standby && old.mirror == new.mirror => self.forget_origin(),
+            Role::Standby if !becomes_standby => self.promote(&old),
+            Role::Origin | Role::Standby | Role::Fenced | Role::Mirror => {}
+        }
+    }
+
+    fn promote(&mut self, standby: &StreamConfig) {
+        if let Some(lineage) = self.followed_lineage() {
+            let site = standby.standby_of().filter(|site| *site != IMPORT_SITE);
+            let origin = site.zip(standby.mirror.as_ref());
+            let epoch = lineage.epoch().saturating_add(1);
+            let state = self.site.edit();
+            state.unfenced = origin
+                .map(|(site, mirror)| RemoteStream { site: site.to_owned(), stream: mirror.name.clone() });
+            (state.lineage, state.origin_config, state.drained_seq) = (Some(lineage), None, None);
+            self.begin_epoch(epoch);
+        }
+        // Searches by time rely on ascending timestamps, and the other site's clock may be ahead.
+        self.clock = self.clock.max(self.messages.last_time);
+    }
+
+    fn begin_epoch(&mut self, epoch: u64) {
+        let mut lineage = self.lineage();
+        let (after_seq, messages) = (self.messages.last, self.messages.count);
+        lineage.promotions.push(Promotion { epoch, after_seq, messages, at: self.clock.0 });
+        self.site.edit().lineage = Some(lineage);
+    }
+
+    /// A standby goes on as an ordinary mirror.
+    fn forget_origin(&mut self) {
+        *self.site.edit() = SiteState::default();
+        self.site.take_parked();
+        self.site.journal.restart();
+    }
+
+    /// A rejoin has renamed the stream: it is now an ordinary stream that only keeps its messages.
+    fn set_aside(&mut self) {
+        self.forget_origin();
+        self.schedules.clear();
+    }
+
+    /// Makes consumers of the parked ones, in place of local ones of the same names.
+    pub(in crate::stream) fn unpark_consumers(
+        &mut self,
+        settings: &Settings,
+        log_index: u64,
+        view: &dyn MessageView,
+    ) -> Result<Vec<Event>, ReadFailed> {
+        let mut events = Vec::new();
+        let parked = self.site.take_parked();
+        let has_queue_rules = self.acks_remove() && !parked.is_empty();
+        // In a work queue, any local consumer could overlap with one of the origin's.
+        let local = self.consumers.keys().filter(|name| has_queue_rules || parked.contains_key(*name));
+        let replaced: Vec<ConsumerName> = local.cloned().collect();
+        for name in &replaced {
+            events.extend(self.drop_consumer(name));
+        }
+        for (name, state) in parked {
+            let Ok(mut consumer) = serde_json::from_slice(&state.document) else { continue };
+            self.fit_to_messages(&mut consumer);
+            self.restore_consumer(settings, log_index, (&name, &consumer), view)?;
+            if self.consumers.contains_key(&name) {
+                events.push(Event::ConsumerCreated { name });
+            }
+        }
+        Ok(events)
+    }
+
+    /// The origin's consumers may be ahead of what was replicated. New messages will get those sequences, and must not be
+    /// taken for delivered.
+    fn fit_to_messages(&self, consumer: &mut ArchivedConsumer) {
+        let (state, last) = (&mut consumer.state, self.last_seq());
+        let waits_for_its_start = state.delivered.consumer_seq == 0
+            && consumer.config.deliver_policy == DeliverPolicy::ByStartSequence;
+        if waits_for_its_start {
+            return;
+        }
+        state.delivered.stream_seq = state.delivered.stream_seq.min(last);
+        state.ack_floor.stream_seq = state.ack_floor.stream_seq.min(last);
+        if let Some(redelivered) = &mut state.redelivered {
+            redelivered.retain(|seq, _| self.is_live(Seq(*seq)));
+        }
+        if let Some(pending) = &mut state.pending {
+            pending.retain(|seq, _| self.is_live(Seq(*seq)));
+            if pending.is_empty() {
+                state.ack_floor = state.delivered;
+            }
+        }
+        if let Some(chosen) = &mut state.chosen {
+            chosen.seqs.retain(|seq| *seq <= last);
+            chosen.resume = chosen.resume.min(last);
+        }
+    }
+
+    /// Removes a consumer without releasing the messages that it holds.
+    fn drop_consumer(&mut self, name: &ConsumerName) -> Option<Event> {
+        let ledger = self.consumers.remove(name)?;
+        self.dirty_consumers.insert(name.clone());
+        Some(Event::ConsumerDeleted { name: name.clone(), config: Box::new(ledger.config().clone()) })
+    }
+}

@@ -1,0 +1,66 @@
+//! Commands of a stream's group that concern its copies in other sites. Feature level 2.
+//!
+//! Tags are persisted: never renumber, never reuse.
+
+use prost::{Message, Oneof};
+
+use crate::feed::Changes;
+
+/// One of them.
+#[derive(Clone, PartialEq, Oneof)]
+pub enum SiteCommand {
+    /// A standby applies what changed at its origin.
+    #[prost(message, tag = "2")]
+    Follow(Changes),
+    /// An origin stops accepting writes.
+    #[prost(message, tag = "3")]
+    Fence(Fence),
+    /// A fenced origin accepts writes again, in a higher epoch than the one that fenced it.
+    #[prost(bool, tag = "4")]
+    Reclaim(bool),
+    /// The former origin has confirmed that it knows of this epoch.
+    #[prost(uint64, tag = "5")]
+    FenceConfirmed(u64),
+    /// A standby follows this stream.
+    #[prost(message, tag = "6")]
+    AddStandby(RemoteStream),
+    /// It no longer does.
+    #[prost(message, tag = "7")]
+    RemoveStandby(RemoteStream),
+}
+
+/// See [`FenceRequest`](crate::api::site::FenceRequest).
+#[derive(Clone, PartialEq, Message)]
+pub struct Fence {
+    /// The site that takes over.
+    #[prost(string, tag = "1")]
+    pub site: String,
+    /// The identity of the stream there.
+    #[prost(string, tag = "2")]
+    pub identity: String,
+    /// Its epoch.
+    #[prost(uint64, tag = "3")]
+    pub epoch: u64,
+    /// Fence even if that epoch is not higher.
+    #[prost(bool, tag = "4")]
+    pub planned: bool,
+}
+
+/// A stream of the same account in another site.
+#[derive(Clone, Eq, Ord, PartialEq, PartialOrd, Message, serde::Deserialize, serde::Serialize)]
+pub struct RemoteStream {
+    /// The site.
+    #[prost(string, tag = "1")]
+    pub site: String,
+    /// The stream's name.
+    #[prost(string, tag = "2")]
+    pub stream: String,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct SiteBody {
+    #[prost(sfixed64, tag = "1")]
+    pub(super) now: i64,
+    #[prost(oneof = "SiteCommand", tags = "2, 3, 4, 5, 6, 7")]
+    pub(super) command: Option<SiteCommand>,
+}
