@@ -27,6 +27,7 @@ use crate::limits::Limits;
 use crate::meta::Meta;
 use crate::meta::bootstrap::{Bootstrap, Membership, Standing};
 use crate::proxy::requests;
+use crate::replication;
 use crate::router::peers::Peers;
 use crate::router::peers::kinds::Forward;
 use crate::router::{Arrival, Inbound, InboundItem, Router};
@@ -97,6 +98,7 @@ pub struct JetStream {
     quota: Quota,
     limits: Limits,
     transfers: Transfers,
+    replication: replication::Shared,
     /// Atomic batches that are open in the streams that this node leads.
     open_batches: Arc<AtomicUsize>,
     waiting_readers: Arc<Semaphore>,
@@ -156,6 +158,7 @@ impl JetStream {
             quota,
             limits,
             transfers: Transfers::default(),
+            replication: replication::Shared::default(),
             open_batches: Arc::default(),
             waiting_readers: Arc::new(Semaphore::new(WAITING_READERS_MAX)),
             open_fast_batches: Arc::default(),
@@ -251,6 +254,11 @@ impl JetStream {
     #[must_use]
     pub fn transfers(&self) -> &Transfers {
         &self.transfers
+    }
+
+    /// What the streams that are replicated between sites share.
+    pub(crate) fn replication(&self) -> &replication::Shared {
+        &self.replication
     }
 
     /// How many atomic batches are open in the streams that this node leads.

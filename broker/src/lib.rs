@@ -20,6 +20,7 @@ pub mod nuid;
 mod proxy;
 mod readiness;
 pub mod remote_api;
+pub mod replication;
 pub mod router;
 pub mod runtime;
 pub mod session;

@@ -218,7 +218,11 @@ impl MonitoringSource for Monitor {
     fn metrics(&self) -> String {
         let connected = self.peers.peers().len();
         crate::metrics::observe(&self.sessions.totals(), connected, &self.peers.all_peers());
-        crate::metrics::render()
+        let mut text = crate::metrics::render();
+        if let Some(jetstream) = &self.jetstream {
+            crate::replication::metrics::render(jetstream, &mut text);
+        }
+        text
     }
 }
 

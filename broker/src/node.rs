@@ -47,6 +47,7 @@ use crate::mirror::{origin, orphans};
 use crate::monitoring::Monitor;
 use crate::proxy::{Proxy, catalog};
 use crate::readiness;
+use crate::replication;
 use crate::router::Router;
 use crate::router::peers::kinds::Call;
 use crate::router::peers::{self, Credentials, PeerEvent, Peers, PeersConfig};
@@ -549,6 +550,8 @@ fn answer_peers(jetstream: &Arc<JetStream>, bootstrap: &Arc<Bootstrap>) {
     answer_calls(jetstream, Call::Api, |jetstream, frame| Box::pin(api::answer_peer(jetstream, frame)));
     answer_calls(jetstream, Call::Catalog, |jetstream, frame| Box::pin(catalog::answer(jetstream, frame)));
     answer_calls(jetstream, Call::Origin, |jetstream, frame| Box::pin(origin::answer_peer(jetstream, frame)));
+    replication::start(jetstream);
+    answer_calls(jetstream, Call::FeedTunnel, replication::answer_tunnel);
     answer_calls(jetstream, Call::Publish, |jetstream, frame| Box::pin(single::answer(jetstream, frame)));
     answer_calls(jetstream, Call::Reachable, |jetstream, frame| {
         Box::pin(known::answer_reachable(jetstream, frame))

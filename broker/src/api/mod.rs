@@ -20,11 +20,14 @@ mod consumer_reset;
 mod consumer_unpin;
 pub mod context;
 mod direct_get;
+pub(crate) mod internal;
 mod message;
 mod moves;
+mod peer_call;
 mod peers;
 mod read_queue;
 mod rebalance;
+mod site;
 mod step_down;
 mod stream_create;
 mod stream_delete;
@@ -42,7 +45,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use futures::future::BoxFuture;
 use levee_protocol::api::advisory::ClientInfo;
 use levee_protocol::api::endpoint::{Endpoint, Request, Scope};
@@ -53,14 +56,16 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 pub use calls::Calls;
+pub use peer_call::answer_peer;
 pub(crate) use read_queue::ReadQueue;
 
 use crate::advisory;
 use crate::api::context::{Answer, Context, not_again};
+use crate::api::peer_call::call;
 use crate::api::read_queue::Load;
 use crate::jetstream::JetStream;
 use crate::router::peers::CallError;
-use crate::router::peers::kinds::{Call, Forward};
+use crate::router::peers::kinds::Forward;
 use crate::router::{self, Inbound, InboundItem, MessageRef};
 use crate::runtime::{clock, tasks};
 use crate::stream::{Leader, forward, unanswered};
@@ -70,7 +75,6 @@ const LEADER_PATIENCE: Duration = Duration::from_secs(4);
 const LEADER_LOOK_INTERVAL: Duration = Duration::from_millis(50);
 /// Places for calls that wait for a leader. What comes beyond is told at once that there is none.
 static WAITING: Semaphore = Semaphore::const_new(2048);
-const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often it is looked whether a node that does not answer is silent.
 const SILENCE_LOOK: Duration = Duration::from_millis(250);
 /// A node that is silent for so long has missed a sign of life: others get the turns of calls to it.
@@ -168,6 +172,10 @@ fn audit(
 ) {
     let subject = call.subject(item);
     let Some(request) = parse(jetstream, subject) else { return };
+    if request.endpoint == Endpoint::SiteImport {
+        // Its body is a batch of messages, and not text.
+        return;
+    }
     if request.endpoint != Endpoint::MessageGet || envelope::is_failure(answer) {
         advisory::api_audit(jetstream, account, client, subject, (call.payload(item), answer));
     }
@@ -417,58 +425,6 @@ fn meta_home(jetstream: &JetStream) -> Home {
     }
 }
 
-/// Calls that travel between nodes: `hops u8 | account_len u8 | account | client_len u16 | client (JSON)
-/// | subject_len u16 | subject | body`.
-async fn call(
-    jetstream: &JetStream,
-    node: NodeId,
-    caller: Caller<'_>,
-    subject: &[u8],
-    body: &[u8],
-    hops: u8,
-) -> Result<Bytes, CallError> {
-    let account = caller.account.as_str().as_bytes();
-    let client = serde_json::to_vec(caller.client).expect("plain data encodes");
-    let mut frame = BytesMut::with_capacity(6 + account.len() + client.len() + subject.len() + body.len());
-    frame.put_u8(hops);
-    frame.put_u8(u8::try_from(account.len()).expect("account names are at most 255 bytes"));
-    frame.put_slice(account);
-    // A client describes itself in one control line.
-    let client_len = u16::try_from(client.len()).unwrap_or(0);
-    frame.put_u16_le(client_len);
-    frame.put_slice(&client[..client_len.into()]);
-    frame.put_u16_le(u16::try_from(subject.len()).expect("bounded by max_control_line"));
-    frame.put_slice(subject);
-    frame.put_slice(body);
-    jetstream.peers().call(node, Call::Api, frame.freeze(), CALL_TIMEOUT).await
-}
-
-/// Answers a peer's call. Empty when it does not decode, or when nobody can answer it now: the peer tries again.
-pub async fn answer_peer(jetstream: Arc<JetStream>, frame: Bytes) -> Bytes {
-    let Some((hops, account, client, subject, body)) = decode_call(frame) else { return Bytes::new() };
-    if parse(&jetstream, &subject).is_some_and(|request| request.endpoint == Endpoint::DirectGet) {
-        return waiting_get::take_from_peer(&jetstream, body).await;
-    }
-    let caller = Caller { account: &account, client: &client };
-    match try_once(&jetstream, caller, &subject, &body, hops, None).await {
-        Some(Ok(answer)) => answer.into(),
-        Some(Err(_)) | None => Bytes::new(),
-    }
-}
-
-fn decode_call(mut frame: Bytes) -> Option<(u8, AccountName, ClientInfo, Bytes, Bytes)> {
-    let take = |frame: &mut Bytes, len: usize| (frame.len() >= len).then(|| frame.split_to(len));
-    let mut head = take(&mut frame, 2)?;
-    let (hops, account_len) = (head.get_u8().min(HOPS_MAX - 1), head.get_u8() as usize);
-    let account = take(&mut frame, account_len)?;
-    let account = AccountName::parse(std::str::from_utf8(&account).ok()?).ok()?;
-    let client_len = take(&mut frame, 2)?.get_u16_le() as usize;
-    let client = serde_json::from_slice(&take(&mut frame, client_len)?).unwrap_or_default();
-    let subject_len = take(&mut frame, 2)?.get_u16_le() as usize;
-    let subject = take(&mut frame, subject_len)?;
-    Some((hops, account, client, subject, frame))
-}
-
 async fn handle(cx: &Context<'_>) -> Answer {
     if cx.request.endpoint.needs_cluster() && !cx.jetstream.identity().has_cluster_name() {
         return Err(ApiError::cluster_required());
@@ -513,6 +469,16 @@ async fn handle(cx: &Context<'_>) -> Answer {
         Endpoint::RebalancePlan => rebalance::plan(cx).await,
         Endpoint::RebalanceMove => rebalance::start_move(cx).await,
         Endpoint::RebalanceStatus => rebalance::status(cx),
+        Endpoint::SiteStatus
+        | Endpoint::SiteProtect
+        | Endpoint::SiteInfo
+        | Endpoint::SiteFence
+        | Endpoint::SiteReclaim
+        | Endpoint::SiteLeader
+        | Endpoint::SitePromote
+        | Endpoint::SiteRejoin
+        | Endpoint::SiteRefresh
+        | Endpoint::SiteImport => Box::pin(site::handle(cx)).await,
         Endpoint::MetaRescue => Err(not_supported_yet(cx.request.endpoint)),
     }
 }
@@ -733,9 +699,9 @@ mod tests {
         };
         let (refused, after) = tokio::join!(waits, others);
 
-        assert!(after < CALL_TIMEOUT / 2, "they waited {after:?}");
+        assert!(after < peer_call::CALL_TIMEOUT / 2, "they waited {after:?}");
         assert!(refused.is_some_and(|answer| envelope::is_failure(&answer)), "the next one is not there");
-        assert!(begun.elapsed() < CALL_TIMEOUT);
+        assert!(begun.elapsed() < peer_call::CALL_TIMEOUT);
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

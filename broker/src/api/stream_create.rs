@@ -59,6 +59,7 @@ pub(super) fn checked_config(
     cx.account_limits().check_stream(&config)?;
     cx.jetstream.meta().read(|machine| machine.check_wildcards(cx.account, &config))?;
     check_origins(cx, &mut config)?;
+    super::site::check_config(cx, &mut config)?;
     check_replicas(cx, config.num_replicas)?;
     check_cluster(cx, &config)?;
     config.store_metadata();

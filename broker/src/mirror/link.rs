@@ -1,11 +1,12 @@
 //! The way to an origin. Within the cluster that is a call to the node that leads it, or a consumer that its owner made
-//! ([`Attached`]); a way to another cluster would be a sibling of these.
+//! ([`Attached`]); to another site it is a feed ([`Remote`]).
 
 use std::sync::Weak;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use levee_protocol::api::{ApiError, StreamSource};
+use levee_protocol::api::site::Lag;
+use levee_protocol::api::{ApiError, StreamSource, StreamSourceInfo};
 use levee_protocol::ids::AccountName;
 use levee_protocol::mirror::{FetchAnswer, FetchRequest};
 use prost::Message;
@@ -13,6 +14,7 @@ use prost::Message;
 use crate::jetstream::JetStream;
 use crate::mirror::attached::Attached;
 use crate::mirror::origin;
+use crate::mirror::remote::Remote;
 use crate::router::peers::kinds::Call;
 
 /// What a call may take beyond the time for which the origin waits.
@@ -22,12 +24,28 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) trait Link: Send + Sync {
     /// Asks once. Whatever goes wrong is in the answer.
     fn fetch(&self, request: FetchRequest) -> BoxFuture<'_, FetchAnswer>;
+
+    /// Whether a fetch that waits for messages occupies one of the calls that a peer accepts.
+    fn waits_in_a_call(&self) -> bool {
+        true
+    }
+
+    /// The lag of the reader that `info` describes, if the origin is in another site.
+    fn lag(&self, _info: &StreamSourceInfo) -> Option<Lag> {
+        None
+    }
 }
 
 /// The link to a source of a stream of this node.
 pub(super) fn to(jetstream: &JetStream, source: &StreamSource, cluster: Cluster) -> Box<dyn Link> {
     if !source.is_near(jetstream.domain()) {
-        return Box::new(Elsewhere);
+        return match (source.site(), &source.consumer) {
+            (Some(site), None) => Box::new(Remote::new(cluster.jetstream, site, &cluster.account, source)),
+            (Some(_), Some(_)) => {
+                Box::new(Unsupported("a stream of another site can not be read through a consumer"))
+            }
+            (None, _) => Box::new(Unsupported("streams of other accounts can not be read by Levee yet")),
+        };
     }
     match &source.consumer {
         Some(consumer) => Box::new(Attached::new(cluster, consumer.clone())),
@@ -76,13 +94,11 @@ pub(super) fn unreachable() -> FetchAnswer {
     FetchAnswer { elsewhere: true, ..FetchAnswer::default() }
 }
 
-/// Origins of other accounts and domains.
-struct Elsewhere;
+/// An origin that can not be read, with the reason.
+struct Unsupported(&'static str);
 
-impl Link for Elsewhere {
+impl Link for Unsupported {
     fn fetch(&self, _: FetchRequest) -> BoxFuture<'_, FetchAnswer> {
-        let error =
-            ApiError::stream_general("streams of other accounts and domains can not be read by Levee yet");
-        Box::pin(std::future::ready(FetchAnswer::refused(&error)))
+        Box::pin(std::future::ready(FetchAnswer::refused(&ApiError::stream_general(self.0))))
     }
 }

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `link` | the way to an origin, wherever it is led |
 //! | `attached` | the way through a consumer that the origin's owner made |
+//! | `remote` | the way to an origin in another site |
 //! | `receiver` | reads one origin and proposes what it got |
 //! | `backpressure` | waits for capacity in a full stream |
 //! | [`origin`] | answers readers, on the origin's leader |
@@ -18,10 +19,12 @@ mod link;
 pub mod origin;
 pub mod orphans;
 mod receiver;
+mod remote;
 
 use std::sync::Arc;
 
-use levee_broker_core::mirror::Copier;
+use levee_broker_core::mirror::{Copier, Standing};
+use levee_protocol::api::site::Lag;
 use levee_protocol::api::{StreamConfig, StreamInfo, StreamSource, StreamSourceInfo};
 use parking_lot::Mutex;
 
@@ -53,7 +56,9 @@ impl Receivers {
         let mut running = self.running.lock();
         let is_restoring = replica.assignment().restoring;
         let wanted = replica.read(|machine, _| {
-            machine.config().filter(|_| !is_restoring && !machine.is_restoring()).map(origins)
+            // A standby has a follower instead, and a fenced stream takes nothing.
+            let reads = !is_restoring && !machine.is_restoring() && !machine.is_frozen();
+            machine.config().filter(|_| reads).map(origins)
         });
         let wanted = wanted.unwrap_or_default();
         let keys: Vec<String> = wanted.iter().map(Wanted::key).collect();
@@ -108,10 +113,18 @@ impl Receivers {
         self.running.lock().clear();
     }
 
+    /// How far the stream is behind each origin in another site.
+    pub(crate) fn lags(&self) -> Vec<Lag> {
+        self.receivers().iter().filter_map(|receiver| receiver.lag()).collect()
+    }
+
+    fn receivers(&self) -> Vec<Arc<Receiver>> {
+        self.running.lock().iter().map(|running| Arc::clone(&running.receiver)).collect()
+    }
+
     /// Says of each origin how reading it is doing.
     pub fn describe(&self, info: &mut StreamInfo) {
-        let receivers: Vec<Arc<Receiver>> =
-            self.running.lock().iter().map(|running| Arc::clone(&running.receiver)).collect();
+        let receivers = self.receivers();
         let describe = |source: &StreamSource| {
             let reading = receivers.iter().find(|receiver| receiver.reads(source));
             match reading {
@@ -122,6 +135,17 @@ impl Receivers {
         };
         info.mirror = info.config.mirror.as_ref().map(describe);
         info.sources = info.config.sources.iter().map(describe).collect();
+    }
+}
+
+/// An origin as a stream's info shows it.
+pub(crate) fn with_standing(source: &StreamSource, standing: Standing) -> StreamSourceInfo {
+    StreamSourceInfo {
+        lag: standing.lag,
+        // 0 would be read as never.
+        active: standing.silent_for.map_or(-1, |span| span.0.max(1)),
+        error: standing.error,
+        ..described(source)
     }
 }
 

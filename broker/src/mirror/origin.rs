@@ -132,7 +132,7 @@ pub async fn note_readers_ahead(jetstream: &JetStream, replica: &Replica) -> boo
 }
 
 /// Has the stream's group note what is new about a reader, if anything is.
-async fn note_reader(
+pub(crate) async fn note_reader(
     jetstream: &JetStream,
     replica: &Replica,
     request: &FetchRequest,

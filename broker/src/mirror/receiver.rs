@@ -8,6 +8,7 @@ use std::time::Duration;
 use levee_broker_core::mirror::{Ask, Copied, Copier, Puller, readers};
 use levee_broker_core::stream::mirror::{Occupancy, Origin};
 use levee_broker_core::stream::{PublishReply, Reply};
+use levee_protocol::api::site::Lag;
 use levee_protocol::api::{ApiError, StreamSource, StreamSourceInfo};
 use levee_protocol::ids::Seq;
 use levee_protocol::mirror::{FetchAnswer, FetchRequest, Reader};
@@ -135,14 +136,13 @@ impl Receiver {
             return super::described(self.copier.source());
         };
         let standing = self.puller.lock().standing(jetstream.clock().now());
-        StreamSourceInfo {
-            lag: standing.lag,
-            seq: if self.mirrors() { 0 } else { has(&replica, &self.copier).seq },
-            // 0 would be read as never.
-            active: standing.silent_for.map_or(-1, |span| span.0.max(1)),
-            error: standing.error,
-            ..super::described(self.copier.source())
-        }
+        let seq = if self.mirrors() { 0 } else { has(&replica, &self.copier).seq };
+        StreamSourceInfo { seq, ..super::with_standing(self.copier.source(), standing) }
+    }
+
+    /// How far the stream is behind, if the origin is in another site.
+    pub(super) fn lag(&self) -> Option<Lag> {
+        self.link.lag(&self.describe())
     }
 
     /// Reads until it is dropped.
@@ -205,6 +205,9 @@ impl Receiver {
 
     /// The next answer that has something, or the news that there is nothing. `None` when the node stops.
     async fn next(&self, is_attached: bool) -> Option<FetchAnswer> {
+        if !self.link.waits_in_a_call() {
+            return Some(self.link.fetch(self.ask(Ask::Wait(WAIT_MS))?).await);
+        }
         let waiting = self.jetstream.upgrade()?.waiting_readers();
         let place = waiting.try_acquire();
         let how = if place.is_ok() { Ask::Wait(WAIT_MS) } else { Ask::AtOnce };

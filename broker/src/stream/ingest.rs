@@ -12,6 +12,7 @@
 
 mod admission;
 mod release;
+mod zero_loss;
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -31,14 +32,17 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, oneshot};
 
 pub(crate) use self::admission::{Admission, take_forwarded, take_tracked};
+use self::zero_loss::Unconfirmed;
 use crate::jetstream::JetStream;
+use crate::replication::Standbys;
 use crate::router::{Inbound, InboundItem, RouteBatch};
 use crate::runtime::clock::monotonic;
+use crate::stream::Replica;
 use crate::stream::compose::{Acks, Composed, Composer};
 use crate::stream::forward::receipt::Fate;
 use crate::stream::held::{self, Answer};
 use crate::stream::queue::{Arrived, Queue};
-use crate::stream::{Replica, quota};
+use crate::stream::quota::{self, Charge};
 
 /// Read chunks in a block that are answered where it is applied. With more, writing to their clients would hold up
 /// what is applied next.
@@ -73,6 +77,8 @@ pub struct Ingest {
     /// It waits for streams that get copies. Those that publish into it may pass its full queue meanwhile: in a circle, all
     /// would stand still.
     is_waiting: AtomicBool,
+    /// What the stream's standbys in other sites have committed.
+    pub(crate) standbys: Standbys,
 }
 
 /// Comes when the streams that get copies have room, or were waited for long enough; never while none was full.
@@ -111,6 +117,8 @@ impl Asked {
 struct Answering {
     /// Blocks whose outcome is known, in order.
     known: VecDeque<(Asked, Outcome)>,
+    /// Later blocks, which wait for a standby in zero-loss mode.
+    unconfirmed: VecDeque<Unconfirmed>,
     /// Made when it is needed: most streams of a large node are quiet.
     route: Option<RouteBatch>,
     text: Vec<u8>,
@@ -159,7 +167,13 @@ impl Ingest {
             unanswered: AtomicUsize::new(0),
             deferred: AtomicUsize::new(0),
             is_waiting: AtomicBool::new(false),
+            standbys: Standbys::default(),
         })
+    }
+
+    /// The stream's name when this leader started.
+    pub(crate) fn stream_name(&self) -> &str {
+        &self.stream.name
     }
 
     /// Takes messages of fast batches out of what comes to a stream that does not allow them, and says so.
@@ -226,6 +240,7 @@ impl Ingest {
         drop((jetstream, replica));
         let mut room = RoomForCopies::terminated();
         let mut kept: Fuse<BoxFuture<'static, ()>> = Fuse::terminated();
+        let mut unconfirmed_until = None;
         loop {
             if kept.is_terminated() && self.answering.lock().route.is_some() {
                 kept = tokio::time::sleep(ANSWERS_KEPT).boxed().fuse();
@@ -242,10 +257,12 @@ impl Ingest {
                     let Some(replica) = self.replica.upgrade() else { return };
                     composer.expire(&replica.assignment().account, &self.stream.name);
                 }
+                () = tokio::time::sleep_until(unconfirmed_until.unwrap_or_else(monotonic)), if unconfirmed_until.is_some() => {}
                 answers = composer.held.next() => self.send(answers),
                 () = &mut room => {}
                 () = &mut kept => self.forget_answered(),
             }
+            unconfirmed_until = self.release_confirmed(&mut self.answering.lock());
             // The next block first: its sync takes longer than answers do.
             loop {
                 while room.is_terminated() && self.propose_next(&mut composer) {}
@@ -328,10 +345,20 @@ impl Ingest {
         taken
     }
 
+    fn admit(
+        &self,
+        jetstream: &JetStream,
+        replica: &Replica,
+        batches: &[Arrived],
+    ) -> Result<Charge, ApiError> {
+        let assignment = replica.assignment();
+        self.check_sync_site(replica, assignment.config.sync_site())?;
+        quota::admit_messages(jetstream, &assignment, batches.iter().map(|arrived| &arrived.batch))
+    }
+
     fn propose(self: &Arc<Self>, replica: &Replica, batches: Vec<Arrived>) {
         let Some(jetstream) = self.jetstream.upgrade() else { return };
-        let inbound = batches.iter().map(|arrived| &arrived.batch);
-        let charge = match quota::admit_messages(&jetstream, &replica.assignment(), inbound) {
+        let charge = match self.admit(&jetstream, replica, &batches) {
             Ok(charge) => charge,
             Err(error) => return self.done(Asked::Plain(batches), Err(Refused::With(error))),
         };
@@ -355,8 +382,7 @@ impl Ingest {
         batches: Vec<Arrived>,
     ) {
         let Some(jetstream) = self.jetstream.upgrade() else { return };
-        let inbound = batches.iter().map(|arrived| &arrived.batch);
-        let charge = match quota::admit_messages(&jetstream, &replica.assignment(), inbound) {
+        let charge = match self.admit(&jetstream, replica, &batches) {
             Ok(charge) => charge,
             Err(error) => return self.done(Asked::Plain(batches), Err(Refused::With(error))),
         };
@@ -418,6 +444,11 @@ impl Ingest {
         }
         let mut answering = self.answering.lock();
         let (left_to_task, answered) = match asked {
+            asked if self.must_confirm(&answering) => {
+                self.unanswered.fetch_add(asked.bytes(), Ordering::Relaxed);
+                answering.unconfirmed.push_back(Unconfirmed::new(asked, outcome));
+                (true, 0)
+            }
             Asked::Plain(batches) if batches.len() <= ANSWERED_AT_ONCE_MAX && answering.known.is_empty() => {
                 self.answer(&mut answering, &batches, outcome);
                 (false, batches.len())
@@ -486,7 +517,7 @@ impl Ingest {
     fn forget_answered(&self) {
         let is_idle = self.queue.lock().is_idle();
         let mut answering = self.answering.lock();
-        if is_idle && answering.known.is_empty() {
+        if is_idle && answering.known.is_empty() && answering.unconfirmed.is_empty() {
             let before = std::mem::take(&mut *answering);
             drop(answering);
             drop(before);

@@ -53,6 +53,7 @@ pub fn of(jetstream: &JetStream, replica: &Replica) -> StreamInfo {
     };
     if let Some(leader) = replica.leader() {
         leader.receivers().describe(&mut info);
+        leader.duties().describe(jetstream, &mut info);
     }
     info
 }

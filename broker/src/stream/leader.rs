@@ -31,6 +31,7 @@ use crate::consumer::listeners::Listeners;
 use crate::consumer::progress::{self, Collector};
 use crate::jetstream::JetStream;
 use crate::mirror::Receivers;
+use crate::replication::Duties;
 use crate::runtime::clock::Clock;
 use crate::runtime::tasks;
 use crate::stream::ingest::{Ingest, PubAckStream};
@@ -77,6 +78,8 @@ pub struct Leader {
     alarms: Arc<Alarms>,
     /// Who reads the streams that this one mirrors or sources.
     receivers: Receivers,
+    /// What its role between sites needs.
+    duties: Duties,
     /// For those who read this one: something was stored, or this is over.
     moved: Notify,
     tick_changed: Arc<Notify>,
@@ -179,6 +182,7 @@ impl Leader {
             listeners: Listeners::default(),
             alarms: Arc::default(),
             receivers: Receivers::default(),
+            duties: Duties::default(),
             moved: Notify::new(),
             tick_changed: Arc::new(Notify::new()),
             assignment_changed: Arc::new(Notify::new()),
@@ -204,13 +208,14 @@ impl Leader {
             let abandoned = restore::look_for_abandoned(Arc::clone(jetstream), replica.group_id());
             leader.tasks.spawn("abandoned restore", abandoned);
         }
+        leader.duties.announce(jetstream, replica, &leader);
         replica.set_leader(Some(Arc::clone(&leader)));
         // From here on it is told when meta decides something.
         leader.tasks.spawn(
             "stream adoption",
             adoption::run(Arc::clone(jetstream), Arc::clone(replica), Arc::clone(&leader.assignment_changed)),
         );
-        leader.receivers.configure(jetstream, replica);
+        leader.configure_receivers();
         leader.start_drivers(replica);
     }
 
@@ -317,7 +322,13 @@ impl Leader {
     fn configure_receivers(&self) {
         if let (Some(jetstream), Some(replica)) = (self.jetstream.upgrade(), self.replica.upgrade()) {
             self.receivers.configure(&jetstream, &replica);
+            self.duties.configure(&jetstream, &replica, self);
         }
+    }
+
+    /// The tasks of the stream's role between sites.
+    pub(crate) fn duties(&self) -> &Duties {
+        &self.duties
     }
 
     /// Who reads the streams that this one mirrors or sources.
@@ -409,6 +420,10 @@ impl Leader {
     pub fn assignment_changed(self: &Arc<Self>) {
         self.assignment_changed.notify_one();
         if let Some(replica) = self.replica.upgrade() {
+            if replica.assignment().config.name != self.ingest.stream_name() {
+                // A rejoin has set the stream aside under another name.
+                self.build_again();
+            }
             self.start_drivers(&replica);
         }
         // A stream that was being restored begins to read its origins.
@@ -418,6 +433,7 @@ impl Leader {
     /// The stream is deleted: whoever waits for messages is told.
     pub fn stream_deleted(&self) {
         self.receivers.leave();
+        self.duties.leave();
         self.end(Ended::Deleted);
     }
 
@@ -446,6 +462,7 @@ impl Leader {
         self.end_drivers(self.take_drivers(why), why);
         self.ingest.close();
         self.receivers.stop();
+        self.duties.stop();
         self.moved.notify_waiters();
         self.tasks.stop();
     }

@@ -28,7 +28,7 @@ pub mod told;
 pub mod unanswered;
 
 use std::ops::ControlFlow;
-use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
@@ -63,6 +63,8 @@ pub struct Replica {
     bytes: AtomicU64,
     /// The newest time any command carried, likewise.
     clock: AtomicI64,
+    /// Whether it has standbys in other sites, likewise.
+    has_standbys: AtomicBool,
     messages: Arc<MessageStore>,
     storage: Arc<Storage>,
     /// What apply reported since the last flush; only a leader reads them.
@@ -88,6 +90,7 @@ impl Replica {
             assignment: ArcSwap::from_pointee(assignment),
             bytes: AtomicU64::new(loaded.bytes()),
             clock: AtomicI64::new(loaded.clock().0),
+            has_standbys: AtomicBool::new(!loaded.standbys().is_empty()),
             machine: RwLock::new(loaded),
             messages: storage.messages(group_id)?,
             storage: Arc::clone(storage),
@@ -162,6 +165,12 @@ impl Replica {
     fn note_known(&self, machine: &StreamMachine) {
         self.bytes.store(machine.bytes(), Ordering::Release);
         self.clock.store(machine.clock().0, Ordering::Release);
+        self.has_standbys.store(!machine.standbys().is_empty(), Ordering::Relaxed);
+    }
+
+    /// Whether standbys in other sites follow the stream. Never waits for it.
+    pub(crate) fn has_standbys(&self) -> bool {
+        self.has_standbys.load(Ordering::Relaxed)
     }
 
     /// Looks at what was removed lately.

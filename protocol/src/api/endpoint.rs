@@ -182,6 +182,26 @@ endpoints! {
     RebalanceMove "LEVEE.REBALANCE.MOVE" Nothing Meta Json System "levee_rebalance_move_response" "";
     /// List the streams that are moving.
     RebalanceStatus "LEVEE.REBALANCE.STATUS" Nothing Meta Empty System "levee_rebalance_status_response" "";
+    /// Links, and the replication state of the account's streams.
+    SiteStatus "LEVEE.SITE.STATUS" Nothing Meta Json Anyone "levee_site_status_response" "";
+    /// Give a standby to every stream that another site creates.
+    SiteProtect "LEVEE.SITE.PROTECT" Nothing Meta Json Anyone "levee_site_protect_response" "";
+    /// The replication state of one stream.
+    SiteInfo "LEVEE.SITE.INFO" Stream Stream Json Anyone "levee_site_info_response" "";
+    /// Stop writes at an origin.
+    SiteFence "LEVEE.SITE.FENCE" Stream Stream Json Anyone "levee_site_info_response" "";
+    /// Let a fenced origin accept writes again.
+    SiteReclaim "LEVEE.SITE.RECLAIM" Stream Stream Empty Anyone "levee_site_info_response" "";
+    /// Tell a standby which server leads its origin.
+    SiteLeader "LEVEE.SITE.LEADER" Stream Stream Json Anyone "levee_site_info_response" "";
+    /// Make a standby the origin.
+    SitePromote "LEVEE.SITE.PROMOTE" Stream Meta Json Anyone "levee_site_promote_response" "";
+    /// Make a former origin a standby.
+    SiteRejoin "LEVEE.SITE.REJOIN" Stream Meta Json Anyone "levee_site_rejoin_response" "";
+    /// Align a standby's configuration with its origin's.
+    SiteRefresh "LEVEE.SITE.REFRESH" Stream Meta Empty Anyone "levee_site_refresh_response" "";
+    /// Fill the target of a migration.
+    SiteImport "LEVEE.SITE.IMPORT" Stream Stream Special Anyone "levee_site_import_response" "";
 }
 
 impl Endpoint {

@@ -16,6 +16,9 @@ use crate::api::json_syntax::describe_syntax_error;
 use crate::api::message::{GetRequest, MessageDeleteRequest};
 use crate::api::pull::PullRequest;
 use crate::api::rebalance::ReplicaMove;
+use crate::api::site::{
+    FenceRequest, InfoRequest, LeaderNotice, PromoteRequest, ProtectRule, RejoinRequest, StatusRequest,
+};
 use crate::api::stream_config::StreamConfig;
 use crate::api::stream_request::{
     MoveRequest, NamesRequest, PeerRequest, PurgeRequest, RestoreRequest, ServerPeerRequest, SnapshotRequest,
@@ -171,6 +174,13 @@ macro_rules! plain_bodies {
     )*};
 }
 plain_bodies!(
+    FenceRequest,
+    InfoRequest,
+    LeaderNotice,
+    PromoteRequest,
+    ProtectRule,
+    RejoinRequest,
+    StatusRequest,
     ConsumerCreateRequest,
     ConsumerPauseRequest,
     ConsumerResetRequest,

@@ -11,8 +11,10 @@
 //! | `FENCE.<stream>` | [`FenceRequest`] | [`Replication`] |
 //! | `PROMOTE.<stream>` | [`PromoteRequest`] | [`Promoted`] |
 //! | `REJOIN.<stream>` | [`RejoinRequest`] | [`Rejoined`] |
-//! | `REFRESH.<stream>` | nothing | nothing; a standby's leader sends it to follow the origin's configuration |
 //! | `IMPORT.<stream>` | [`ImportPart`](crate::feed::ImportPart), protobuf | [`ImportResponse`] |
+//!
+//! Servers send `REFRESH.<stream>` to make a standby follow its origin's configuration, `RECLAIM.<stream>` to promote a fenced
+//! stream, and `LEADER.<stream>` with a [`LeaderNotice`].
 //!
 //! The commands, run in west with `--from east`, are these sequences:
 //!
@@ -212,6 +214,14 @@ pub struct FenceRequest {
     pub epoch: u64,
     /// The other site has not been promoted yet.
     pub planned: bool,
+}
+
+/// Tells a standby that its origin has a new leader, so that it need not wait for the old one's link to time out.
+#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
+#[serde(default)]
+pub struct LeaderNotice {
+    /// The leader's server name.
+    pub server: String,
 }
 
 /// Makes a standby, or a fenced origin, accept writes.

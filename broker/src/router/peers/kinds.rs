@@ -73,6 +73,8 @@ pub enum Call {
     LevelApplied = 33,
     /// The state of the peer's links to other sites. Feature level 2.
     LinkStatus = 40,
+    /// Opens, polls or reports to a feed of a stream that the peer leads. Feature level 2.
+    FeedTunnel = 47,
     /// Leaderships that the caller would transfer. Answered with those that the peer takes. Feature level 2.
     OfferLeaders = 50,
     /// How much the peer can store, and the size of its replicas. Feature level 2.

@@ -22,9 +22,9 @@ const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Keeps an ingest from proposing until it is dropped.
 #[must_use]
-pub(crate) struct Paused<'a>(&'a Ingest);
+pub(crate) struct Paused(Arc<Ingest>);
 
-impl Drop for Paused<'_> {
+impl Drop for Paused {
     fn drop(&mut self) {
         self.0.queue.lock().pauses -= 1;
         self.0.ready.notify_one();
@@ -54,14 +54,19 @@ impl Drop for Deferred {
 impl Ingest {
     /// Stops proposing, and returns when every proposal is answered. Batches keep queueing: they are returned to their
     /// senders when leadership ends, or proposed if the handover fails.
-    pub(crate) async fn pause(&self) -> Paused<'_> {
-        self.queue.lock().pauses += 1;
-        let paused = Paused(self);
+    pub(crate) async fn pause(self: &Arc<Self>) -> Paused {
+        let paused = self.pause_now();
         let deadline = monotonic() + DRAIN_TIMEOUT;
         while !self.is_drained() && monotonic() < deadline {
             tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
         }
         paused
+    }
+
+    /// Stops proposing, without waiting for the proposals in flight.
+    pub(crate) fn pause_now(self: &Arc<Self>) -> Paused {
+        self.queue.lock().pauses += 1;
+        Paused(Arc::clone(self))
     }
 
     fn is_drained(&self) -> bool {
@@ -87,6 +92,7 @@ impl Ingest {
     /// Answers the blocks that were left to the ingest's task, which ends with the leader.
     pub(super) fn answer_without_task(&self) {
         let mut answering = self.answering.lock();
+        self.abandon_unconfirmed(&mut answering);
         while let Some((asked, outcome)) = answering.known.pop_front() {
             self.unanswered.fetch_sub(asked.bytes(), Ordering::Relaxed);
             match (asked, outcome) {

@@ -1,0 +1,53 @@
+//! The site endpoints that a stream's leader answers.
+
+use levee_protocol::api::ApiError;
+use levee_protocol::api::site::{FenceRequest, InfoRequest, LeaderNotice};
+use levee_protocol::command::StreamCommand;
+use levee_protocol::command::site::SiteCommand;
+
+use crate::api::context::{Answer, Context};
+use crate::api::site::{body, require_link};
+use crate::replication::{self, fencing, import};
+use crate::stream::Led;
+
+pub(super) fn info(cx: &Context<'_>) -> Answer {
+    respond(cx, &cx.led()?, &body(cx)?)
+}
+
+pub(super) async fn fence(cx: &Context<'_>) -> Answer {
+    let (request, led) = (body::<FenceRequest>(cx)?, cx.led()?);
+    require_link(cx, &request.site)?;
+    fencing::accept(cx.jetstream, &led.replica, request).await?;
+    respond(cx, &led, &InfoRequest::default())
+}
+
+pub(super) async fn reclaim(cx: &Context<'_>) -> Answer {
+    let led = cx.led()?;
+    if led.replica.read(|machine, _| machine.fenced_by().is_some()) {
+        let (now, command) = (led.replica.now(cx.jetstream.clock()), SiteCommand::Reclaim(true));
+        led.replica
+            .propose(&StreamCommand::Site { now, command })
+            .await
+            .map_err(|_| ApiError::not_available())?;
+    }
+    respond(cx, &led, &InfoRequest::default())
+}
+
+pub(super) fn leader(cx: &Context<'_>) -> Answer {
+    let led = cx.led()?;
+    led.leader.duties().on_origin_leader(&body::<LeaderNotice>(cx)?.server);
+    respond(cx, &led, &InfoRequest::default())
+}
+
+pub(super) async fn import(cx: &Context<'_>) -> Answer {
+    Ok(cx.request.endpoint.success(&import::take(cx.jetstream, &cx.led()?.replica, cx.body).await?))
+}
+
+fn respond(cx: &Context<'_>, led: &Led, request: &InfoRequest) -> Answer {
+    let replication = replication::describe(cx.jetstream, led, request);
+    // A new stream has a leader a moment before it has a configuration.
+    if replication.stream.is_empty() {
+        return Err(ApiError::not_available());
+    }
+    Ok(cx.request.endpoint.success(&replication))
+}
