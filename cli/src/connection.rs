@@ -2,8 +2,9 @@
 //! a flag wins over its variable, and both win over the context.
 
 mod context;
+pub(crate) mod raw;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
@@ -126,59 +127,94 @@ impl Connection {
 
     async fn options(&self) -> anyhow::Result<ConnectOptions> {
         let context = self.load_context()?;
-        let mut options = self.credentials(&context).await?.request_timeout(Some(self.timeout()));
-        if let Some(authorities) = file(self.tlsca.as_ref(), &context.ca) {
+        let (token, identity) = self.credentials(&context)?;
+        let mut options = match identity {
+            Identity::Anonymous => ConnectOptions::new(),
+            Identity::Password { user, password } => ConnectOptions::with_user_and_password(user, password),
+            Identity::Credentials(path) => ConnectOptions::with_credentials_file(&path)
+                .await
+                .with_context(|| format!("credentials file {}", path.display()))?,
+            Identity::NKey(path) => ConnectOptions::with_nkey(seed_in(&path)?),
+        };
+        if let Some(token) = token {
+            options = options.token(token);
+        }
+        let tls = self.tls(&context)?;
+        if let Some(authorities) = tls.authorities {
             options = options.add_root_certificates(authorities);
         }
-        match (file(self.tlscert.as_ref(), &context.cert), file(self.tlskey.as_ref(), &context.key)) {
-            (Some(certificate), Some(key)) => options = options.add_client_certificate(certificate, key),
-            (None, None) => {}
-            _ => bail!("a client certificate and its private key must be given together"),
+        if let Some((certificate, key)) = tls.client {
+            options = options.add_client_certificate(certificate, key);
         }
-        if self.tlsfirst || context.tls_first {
+        if tls.first {
             options = options.tls_first();
         }
         if let Some(prefix) = given(self.inbox_prefix.as_ref()).or_else(|| given(Some(&context.inbox_prefix)))
         {
             options = options.custom_inbox_prefix(prefix);
         }
-        Ok(options)
+        Ok(options.request_timeout(Some(self.timeout())))
+    }
+
+    fn tls(&self, context: &Context) -> anyhow::Result<TlsFiles> {
+        let client =
+            match (file(self.tlscert.as_ref(), &context.cert), file(self.tlskey.as_ref(), &context.key)) {
+                (Some(certificate), Some(key)) => Some((certificate, key)),
+                (None, None) => None,
+                _ => bail!("a client certificate and its private key must be given together"),
+            };
+        let authorities = file(self.tlsca.as_ref(), &context.ca);
+        Ok(TlsFiles { authorities, client, first: self.tlsfirst || context.tls_first })
     }
 
     /// A user and a password come before a credentials file, and that before an NKey. A token is sent beside any of them.
-    async fn credentials(&self, context: &Context) -> anyhow::Result<ConnectOptions> {
+    fn credentials(&self, context: &Context) -> anyhow::Result<(Option<String>, Identity)> {
         let mut login = Login::new(given(self.user.as_ref()), given(self.password.as_ref()));
         login.token = login.token.or_else(|| given(self.token.as_ref()));
         if login.user.is_none() && login.token.is_none() {
             let in_url = Login::named_in(&self.servers()?);
             login = in_url.unwrap_or(login);
         }
-        let mut options = ConnectOptions::new();
-        if let Some(token) = login.token.or_else(|| given(Some(&context.token))) {
-            options = options.token(token);
-        }
-        if let Some(user) = login.user.or_else(|| given(Some(&context.user))) {
-            return Ok(
-                options.user_and_password(user, login.password.unwrap_or_else(|| context.password.clone()))
+        let identity = if let Some(user) = login.user.or_else(|| given(Some(&context.user))) {
+            Identity::Password { user, password: login.password.unwrap_or_else(|| context.password.clone()) }
+        } else if let Some(path) = file(self.creds.as_ref(), &context.creds) {
+            Identity::Credentials(path)
+        } else if let Some(path) = file(self.nkey.as_ref(), &context.nkey) {
+            Identity::NKey(path)
+        } else {
+            ensure!(
+                context.nsc.is_empty(),
+                "the context takes its credentials from nsc, which is not supported: give a credentials file"
             );
-        }
-        if let Some(path) = file(self.creds.as_ref(), &context.creds) {
-            let read = options.credentials_file(&path).await;
-            return read.with_context(|| format!("credentials file {}", path.display()));
-        }
-        if let Some(path) = file(self.nkey.as_ref(), &context.nkey) {
-            let text =
-                std::fs::read_to_string(&path).with_context(|| format!("NKey file {}", path.display()))?;
-            let seed = text.lines().map(str::trim).find(|line| line.starts_with("SU"));
-            let seed = seed.with_context(|| format!("NKey file {} has no user seed", path.display()))?;
-            return Ok(options.nkey(seed.to_owned()));
-        }
-        ensure!(
-            context.nsc.is_empty(),
-            "the context takes its credentials from nsc, which is not supported: give a credentials file"
-        );
-        Ok(options)
+            Identity::Anonymous
+        };
+        Ok((login.token.or_else(|| given(Some(&context.token))), identity))
     }
+}
+
+/// How a client authenticates, apart from a token.
+enum Identity {
+    Anonymous,
+    Password { user: String, password: String },
+    Credentials(PathBuf),
+    NKey(PathBuf),
+}
+
+struct TlsFiles {
+    authorities: Option<PathBuf>,
+    /// A certificate and its private key.
+    client: Option<(PathBuf, PathBuf)>,
+    first: bool,
+}
+
+/// The user seed in an NKey file or a credentials file.
+fn seed_in(path: &Path) -> anyhow::Result<String> {
+    line_in(path, "SU")?.with_context(|| format!("{} has no user seed", path.display()))
+}
+
+fn line_in(path: &Path, prefix: &str) -> anyhow::Result<Option<String>> {
+    let text = std::fs::read_to_string(path).with_context(|| format!("read {}", path.display()))?;
+    Ok(text.lines().map(str::trim).find(|line| line.starts_with(prefix)).map(str::to_owned))
 }
 
 /// A user and a password, or a token.

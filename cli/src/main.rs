@@ -7,7 +7,7 @@ mod connection;
 mod dev;
 mod log_file;
 mod logging;
-#[allow(dead_code, reason = "the commands with long transfers follow")]
+mod migrate;
 mod progress;
 mod rebalance;
 mod redrive;
@@ -52,6 +52,8 @@ enum Command {
     Dev(dev::Dev),
     /// Move replicas onto new or emptier servers.
     Rebalance(Box<rebalance::Rebalance>),
+    /// Copy an account from a running nats-server, follow it, and cut over.
+    Migrate(Box<migrate::Migrate>),
     /// Publish dead letters back to the subjects they came from.
     Redrive(Box<redrive::Redrive>),
     /// Upgrade a cluster one server at a time: show its status, or finalize it.
@@ -103,6 +105,7 @@ fn main() -> ExitCode {
         Some(Command::Certs(certs)) => certs.run(),
         Some(Command::Dev(dev)) => dev.run(),
         Some(Command::Rebalance(rebalance)) => rebalance.run(),
+        Some(Command::Migrate(migrate)) => migrate.run(),
         Some(Command::Redrive(redrive)) => redrive.run(),
         Some(Command::Upgrade(upgrade)) => upgrade.run(),
         Some(Command::Serve { flags }) => serve::run(serve::Name::Levee, &program, flags.into_iter()),

@@ -31,6 +31,7 @@ impl Visibility {
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Unit {
     /// Shown as KiB, MiB and so on.
+    #[allow(dead_code, reason = "for `levee site`")]
     Bytes,
     /// Things with this plural name, such as `messages`.
     Count(&'static str),
@@ -94,13 +95,13 @@ impl Progress {
         }
     }
 
-    /// Removes the bar.
+    /// Removes the bar and ends the plain lines. Notes are still printed.
     pub(crate) fn finish(&self) {
         self.bar.finish_and_clear();
     }
 
     fn print_line_if_due(&self) {
-        let Some(next_line) = &self.next_line else { return };
+        let Some(next_line) = self.next_line.as_ref().filter(|_| !self.bar.is_finished()) else { return };
         let mut due = next_line.lock().unwrap_or_else(PoisonError::into_inner);
         let elapsed = self.bar.elapsed();
         if elapsed >= *due {

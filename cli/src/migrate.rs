@@ -1,0 +1,218 @@
+//! `levee migrate`: copies the streams of an account from a running nats-server, follows it, and cuts over.
+//!
+//! Each stream is copied into a standby that this command feeds through the import endpoint, and the cut-over promotes the
+//! standbys. The command keeps no state of its own: a standby's last sequence and lineage say where a new run goes on.
+//!
+//! | file | job |
+//! |---|---|
+//! | [`plan`] | decides what happens to each stream, and finds conflicts before anything is changed |
+//! | [`migration`] | runs the copies in rounds, and decides when to cut over |
+//! | [`copy`] | brings one standby up to date |
+//! | [`observation`] | reads a stream's state on the source, and notices when clients change it |
+//! | [`reader`], [`pull`] | read messages from either side |
+//! | [`standby`] | sends updates to the target |
+//! | [`removals`], [`consumers`] | find out which messages the source has removed, and where its consumers are |
+//! | [`verify`] | compares both sides |
+
+mod api;
+mod consumers;
+mod copy;
+mod migration;
+mod observation;
+mod operator;
+mod plan;
+mod pull;
+mod reader;
+mod removals;
+mod report;
+mod standby;
+mod verify;
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use levee_protocol::ids::StreamName;
+
+use self::api::Api;
+use self::migration::Migration;
+use self::operator::Operator;
+use self::report::{Report, State};
+use crate::connection::{Connection, duration};
+use crate::progress::confirm;
+
+const SOURCE: &str = "Source";
+
+/// Copy an account from a running nats-server, follow it, and cut over.
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "Without --once or --cutover, the command follows the source until you type `cutover` or send it SIGUSR1.\n\
+                        It can be stopped at any time, and a new run goes on where it was."
+)]
+pub(crate) struct Migrate {
+    /// Migrate only this stream; may be repeated. Buckets are KV_<name> and OBJ_<name>.
+    #[arg(long = "stream", value_name = "NAME", value_parser = stream_name)]
+    streams: Vec<String>,
+    /// Migrate all streams, including those that are created meanwhile. This is the default.
+    #[arg(long, conflicts_with = "streams")]
+    all: bool,
+    /// Copy and verify what the source has now, then exit without a cut-over.
+    #[arg(long, conflicts_with = "cutover")]
+    once: bool,
+    /// Cut over as soon as the copy is verified and the source is idle.
+    #[arg(long)]
+    cutover: bool,
+    /// How long the source must have been without publishes, deliveries and acks before a cut-over.
+    #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = duration)]
+    idle: Duration,
+    /// How long a cut-over waits for the source to become idle, and --once or --cutover for a server that is unavailable.
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = duration)]
+    wait: Duration,
+    /// Replicas of each new stream, instead of as many as on the source.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(i32).range(1..=5))]
+    replicas: Option<i32>,
+    /// Ignore the placement tags of the source's streams.
+    #[arg(long)]
+    no_placement: bool,
+    /// Show what would be copied, and change nothing.
+    #[arg(long)]
+    dry_run: bool,
+    /// Do not ask before --cutover, and do not read from the terminal.
+    #[arg(short, long)]
+    yes: bool,
+    /// Print each report as one line of JSON.
+    #[arg(long)]
+    json: bool,
+    /// Do not show progress.
+    #[arg(short, long)]
+    quiet: bool,
+    #[command(flatten)]
+    source: Source,
+    #[command(flatten)]
+    target: Connection,
+}
+
+/// The connection flags of the source. The `NATS_*` variables and the selected context apply only to the target.
+#[derive(Debug, clap::Args)]
+struct Source {
+    /// Servers to copy from, separated by commas. A URL may have a user and a password in it, or a token.
+    #[arg(long, value_name = "URL", required_unless_present = "from_context", help_heading = SOURCE)]
+    #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    from: Option<String>,
+    /// Context of the `nats` CLI with the settings of the source.
+    #[arg(long, value_name = "NAME", help_heading = SOURCE)]
+    #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    from_context: Option<String>,
+    /// User to connect as.
+    #[arg(long, value_name = "USER", env = "LEVEE_FROM_USER", hide_env_values = true, help_heading = SOURCE)]
+    from_user: Option<String>,
+    /// Password of the user.
+    #[arg(long, value_name = "PASSWORD", env = "LEVEE_FROM_PASSWORD", hide_env_values = true, help_heading = SOURCE)]
+    from_password: Option<String>,
+    /// Token to connect with.
+    #[arg(long, value_name = "TOKEN", env = "LEVEE_FROM_TOKEN", hide_env_values = true, help_heading = SOURCE)]
+    from_token: Option<String>,
+    /// Credentials file with a user JWT and its seed.
+    #[arg(long, value_name = "FILE", help_heading = SOURCE)]
+    from_creds: Option<String>,
+    /// File with the seed of a user NKey.
+    #[arg(long, value_name = "FILE", help_heading = SOURCE)]
+    from_nkey: Option<String>,
+    /// Authorities that sign the certificates of the source.
+    #[arg(long, value_name = "FILE", help_heading = SOURCE)]
+    from_tlsca: Option<String>,
+    /// Certificate to show to the source.
+    #[arg(long, value_name = "FILE", help_heading = SOURCE)]
+    from_tlscert: Option<String>,
+    /// Private key of the certificate.
+    #[arg(long, value_name = "FILE", help_heading = SOURCE)]
+    from_tlskey: Option<String>,
+    /// Start with the TLS handshake, before the server's INFO.
+    #[arg(long, help_heading = SOURCE)]
+    from_tlsfirst: bool,
+    /// JetStream domain of the source.
+    #[arg(long, value_name = "DOMAIN", help_heading = SOURCE)]
+    from_js_domain: Option<String>,
+    /// Prefix of reply subjects, instead of _INBOX.
+    #[arg(long, value_name = "PREFIX", help_heading = SOURCE)]
+    from_inbox_prefix: Option<String>,
+}
+
+impl Source {
+    fn connection(&self, timeout: Option<Duration>) -> Connection {
+        Connection {
+            server: self.from.clone(),
+            user: self.from_user.clone(),
+            password: self.from_password.clone(),
+            token: self.from_token.clone(),
+            creds: self.from_creds.clone(),
+            nkey: self.from_nkey.clone(),
+            tlsca: self.from_tlsca.clone(),
+            tlscert: self.from_tlscert.clone(),
+            tlskey: self.from_tlskey.clone(),
+            tlsfirst: self.from_tlsfirst,
+            timeout,
+            js_domain: self.from_js_domain.clone(),
+            js_api_prefix: None,
+            inbox_prefix: self.from_inbox_prefix.clone(),
+            context: self.from_context.clone(),
+            no_context: true,
+        }
+    }
+}
+
+/// What all parts of a migration share.
+struct Sides {
+    source: Api,
+    target: Api,
+    options: Migrate,
+}
+
+impl Migrate {
+    /// Runs until the cut-over, the end of `--once`, or a signal.
+    pub(crate) fn run(self) -> ExitCode {
+        crate::run("migrate", self.migrate())
+    }
+
+    async fn migrate(self) -> anyhow::Result<()> {
+        let json = self.json;
+        let mut report = Report::default();
+        let result = self.migrate_into(&mut report).await;
+        if let Err(error) = &result {
+            report.error = Some(format!("{error:#}"));
+        }
+        report.print(json);
+        result
+    }
+
+    async fn migrate_into(self, report: &mut Report) -> anyhow::Result<()> {
+        let source = Api::connect("source", self.source.connection(self.target.timeout)).await?;
+        let target = Api::connect("target", self.target.clone()).await?;
+        let sides = Sides { source, target, options: self };
+        let options = &sides.options;
+        let names = plan::check(&sides, report).await?;
+        if options.dry_run {
+            report.state = State::Planned;
+            return Ok(());
+        }
+        if !options.quiet {
+            report.warnings.iter().for_each(|warning| eprintln!("Warning: {warning}"));
+        }
+        if options.cutover {
+            let question = format!(
+                "Copy {} streams and cut over when the source is idle? Later writes to the source are not copied.",
+                names.len()
+            );
+            confirm(&question, options.yes)?;
+        }
+        let operator = Operator::listen(!(options.yes || options.once || options.cutover))?;
+        Migration::new(&sides, &names).run(operator, report).await
+    }
+
+    fn selects(&self, stream: &str) -> bool {
+        self.streams.is_empty() || self.streams.iter().any(|name| name == stream)
+    }
+}
+
+fn stream_name(text: &str) -> Result<String, String> {
+    StreamName::parse(text).map(|_| text.to_owned()).map_err(|error| error.to_string())
+}

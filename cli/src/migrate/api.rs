@@ -1,0 +1,165 @@
+//! The JetStream API of one side of a migration.
+
+use anyhow::Context as _;
+use async_nats::{Client, RequestErrorKind};
+use bytes::Bytes;
+use levee_protocol::api::{ApiError, ConsumerInfo, StreamInfo};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+
+use crate::connection::Connection;
+
+pub(super) const CLIENT_NAME: &str = "levee migrate";
+pub(super) const STREAM_NOT_FOUND: u16 = 10059;
+/// Error codes that a leader election or a restart causes: no meta leader, stream offline, consumer offline.
+const UNAVAILABLE: [u16; 3] = [10008, 10118, 10119];
+
+/// A connection to the source or to the target.
+pub(super) struct Api {
+    /// `source` or `target`, for error messages.
+    pub(super) side: &'static str,
+    pub(super) connection: Connection,
+    pub(super) client: Client,
+    pub(super) prefix: String,
+}
+
+/// A failure that a retry can cure.
+#[derive(Debug)]
+pub(super) struct Transient(pub(super) String);
+
+impl std::fmt::Display for Transient {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str(&self.0)
+    }
+}
+
+impl std::error::Error for Transient {}
+
+pub(super) fn is_transient(error: &anyhow::Error) -> bool {
+    error.is::<Transient>() || error_code(error).is_some_and(|code| UNAVAILABLE.contains(&code))
+}
+
+/// The `err_code` of an error that a server responded with.
+pub(super) fn error_code(error: &anyhow::Error) -> Option<u16> {
+    error.downcast_ref::<ApiError>().map(|error| error.err_code)
+}
+
+impl Api {
+    pub(super) async fn connect(side: &'static str, connection: Connection) -> anyhow::Result<Self> {
+        let client = connection.connect(CLIENT_NAME).await.with_context(|| format!("the {side}"))?;
+        Ok(Self { side, prefix: connection.api_prefix()?, connection, client })
+    }
+
+    /// Sends a JSON request. `endpoint` is the subject behind the API prefix.
+    pub(super) async fn request<T: DeserializeOwned>(
+        &self,
+        endpoint: &str,
+        body: &Value,
+    ) -> anyhow::Result<T> {
+        let body = if body.is_null() { Bytes::new() } else { body.to_string().into() };
+        self.request_bytes(endpoint, body).await
+    }
+
+    pub(super) async fn request_bytes<T: DeserializeOwned>(
+        &self,
+        endpoint: &str,
+        body: Bytes,
+    ) -> anyhow::Result<T> {
+        #[derive(Deserialize)]
+        struct Envelope {
+            error: Option<ApiError>,
+        }
+        let context = || format!("{endpoint} on the {}", self.side);
+        let response = match self.client.request(format!("{}.{endpoint}", self.prefix), body).await {
+            Ok(response) => response.payload,
+            Err(error) => {
+                let cause = match error.kind() {
+                    RequestErrorKind::NoResponders => "no responders: JetStream is not available",
+                    RequestErrorKind::TimedOut => "no response in time",
+                    _ => return Err(error).with_context(context),
+                };
+                return Err(Transient(cause.to_owned())).with_context(context);
+            }
+        };
+        if let Some(error) = serde_json::from_slice::<Envelope>(&response).with_context(context)?.error {
+            return Err(error).with_context(context);
+        }
+        serde_json::from_slice(&response).with_context(context)
+    }
+
+    /// The names of all streams, or of those that store messages of `subject`.
+    pub(super) async fn stream_names(&self, subject: Option<&str>) -> anyhow::Result<Vec<String>> {
+        #[derive(Deserialize)]
+        struct Page {
+            total: usize,
+            streams: Option<Vec<String>>,
+        }
+        let mut names = Vec::new();
+        loop {
+            let request = json!({"offset": names.len(), "subject": subject.unwrap_or_default()});
+            let page: Page = self.request("STREAM.NAMES", &request).await?;
+            let streams = page.streams.unwrap_or_default();
+            let is_last = streams.is_empty() || names.len() + streams.len() >= page.total;
+            names.extend(streams);
+            if is_last {
+                return Ok(names);
+            }
+        }
+    }
+
+    /// `None` if there is no such stream.
+    pub(super) async fn stream_info(&self, stream: &str) -> anyhow::Result<Option<StreamInfo>> {
+        self.stream_info_with(stream, &Value::Null).await
+    }
+
+    pub(super) async fn stream_info_with(
+        &self,
+        stream: &str,
+        request: &Value,
+    ) -> anyhow::Result<Option<StreamInfo>> {
+        match self.request::<StreamInfo>(&format!("STREAM.INFO.{stream}"), request).await {
+            // Without a leader, a replica that may be behind responds.
+            Ok(info)
+                if info
+                    .cluster
+                    .as_ref()
+                    .is_some_and(|group| group.leader.is_empty() && !group.replicas.is_empty()) =>
+            {
+                Err(Transient(format!("the stream has no leader on the {}", self.side)).into())
+            }
+            Ok(info) => Ok(Some(info)),
+            Err(error) if error_code(&error) == Some(STREAM_NOT_FOUND) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// All consumers of a stream, sorted by name.
+    pub(super) async fn consumers(&self, stream: &str) -> anyhow::Result<Vec<ConsumerInfo>> {
+        #[derive(Deserialize)]
+        struct Page {
+            total: usize,
+            consumers: Option<Vec<ConsumerInfo>>,
+            missing: Option<Vec<String>>,
+        }
+        let mut all: Vec<ConsumerInfo> = Vec::new();
+        loop {
+            let page: Page =
+                self.request(&format!("CONSUMER.LIST.{stream}"), &json!({"offset": all.len()})).await?;
+            // An incomplete list would delete the copies of the other consumers.
+            if let Some(name) = page.missing.iter().flatten().next() {
+                return Err(
+                    Transient(format!("consumer {name:?} does not respond on the {}", self.side)).into()
+                );
+            }
+            let consumers = page.consumers.unwrap_or_default();
+            let is_last = consumers.is_empty() || all.len() + consumers.len() >= page.total;
+            all.extend(consumers);
+            if is_last {
+                all.sort_by(|one, other| one.name.cmp(&other.name));
+                all.dedup_by(|one, other| one.name == other.name);
+                return Ok(all);
+            }
+        }
+    }
+}

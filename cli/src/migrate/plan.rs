@@ -1,0 +1,202 @@
+//! Decides what a migration does with each stream, and finds conflicts before anything is changed.
+
+use std::collections::BTreeSet;
+
+use anyhow::{Context as _, bail, ensure};
+use futures::{StreamExt as _, TryStreamExt as _};
+use levee_protocol::api::site::{IMPORT_SITE, Replication, Role, SiteStatus, standby_config};
+use levee_protocol::api::{ConsumerInfo, Placement, StreamConfig, StreamInfo, StreamSource};
+use levee_protocol::feed::Lineage;
+use serde_json::{Value, json};
+
+use super::Sides;
+use super::api::{STREAM_NOT_FOUND, error_code, is_transient};
+use super::consumers::is_copied;
+use super::pull::NAME_PREFIX;
+use super::report::{Counts, Report, StreamReport, StreamState};
+
+/// Streams that are examined or copied at the same time.
+pub(super) const CONCURRENCY: usize = 8;
+
+/// What the target has under the name of a stream of the source.
+pub(super) enum Existing {
+    Nothing,
+    /// A copy that an earlier run started.
+    Standby(Replication),
+    /// A copy that was cut over.
+    Promoted(Replication),
+}
+
+impl Existing {
+    /// Fails if it is anything but a copy of this stream, which a migration must not touch.
+    pub(super) async fn find(sides: &Sides, source: &StreamInfo) -> anyhow::Result<Self> {
+        let name = &source.config.name;
+        let Some(found) = replication(sides, name).await? else { return Ok(Self::Nothing) };
+        let is_same = found.lineage.as_ref().map(|known| known.identity == lineage(source).identity);
+        if found.role == Role::Standby && found.site == IMPORT_SITE {
+            ensure!(
+                is_same != Some(false),
+                "the target has an unfinished copy of another stream with this name, from another source or from before the \
+                 stream was recreated; delete the copy with `nats stream rm {name}` on the target to start over"
+            );
+            return Ok(Self::Standby(found));
+        }
+        ensure!(
+            is_same == Some(true) && found.epoch > 1,
+            "the target already has a stream with this name; delete it there, or select the other streams with --stream"
+        );
+        Ok(Self::Promoted(found))
+    }
+}
+
+/// `None` if the target has no such stream.
+pub(super) async fn replication(sides: &Sides, stream: &str) -> anyhow::Result<Option<Replication>> {
+    match sides.target.request(&format!("LEVEE.SITE.INFO.{stream}"), &Value::Null).await {
+        Err(error) if error_code(&error) == Some(STREAM_NOT_FOUND) => Ok(None),
+        found => found.map(Some),
+    }
+}
+
+/// What ties a copy to its stream: the name and the time of creation.
+pub(super) fn lineage(source: &StreamInfo) -> Lineage {
+    Lineage::new(&source.config.name, source.created)
+}
+
+/// The configuration with which the standby is created. Its replicas and placement stay after the cut-over.
+pub(super) fn target_config(sides: &Sides, source: &StreamConfig) -> StreamConfig {
+    let replicas = sides.options.replicas.unwrap_or(source.num_replicas);
+    // The cluster and the preferred server in a placement are names of the source.
+    let tags = source.placement.as_ref().map(|placement| placement.tags.clone());
+    let tags = tags.filter(|tags| !tags.is_empty() && !sides.options.no_placement);
+    let mut config = standby_config(source, IMPORT_SITE, replicas);
+    config.placement = tags.map(|tags| Placement { tags, ..Placement::default() });
+    if replicas == 1 {
+        config.persist_mode = source.persist_mode;
+    }
+    config
+}
+
+/// Fails if another stream of the target has one of the subjects, which would make the promotion fail.
+pub(super) async fn check_subjects(sides: &Sides, source: &StreamConfig) -> anyhow::Result<()> {
+    for subject in &source.subjects {
+        let names = sides.target.stream_names(Some(subject)).await?;
+        if let Some(other) = names.iter().find(|name| **name != source.name) {
+            bail!("its subject {subject:?} overlaps with stream {other} on the target");
+        }
+    }
+    Ok(())
+}
+
+/// The streams that this one mirrors or sources.
+pub(super) fn origins(config: &StreamConfig) -> impl Iterator<Item = &StreamSource> {
+    config.mirror.iter().chain(&config.sources)
+}
+
+/// Examines both sides and fills the report. Returns the names of the streams to migrate.
+pub(super) async fn check(sides: &Sides, report: &mut Report) -> anyhow::Result<Vec<String>> {
+    let Sides { source, target, options } = sides;
+    let status: SiteStatus = target.request("LEVEE.SITE.STATUS", &json!({})).await.context(
+        "the target must be a Levee cluster of this release, and the user must be in an account with JetStream",
+    )?;
+    let on_source = source.stream_names(None).await?;
+    if let Some(unknown) = options.streams.iter().find(|name| !on_source.contains(name)) {
+        bail!("the source has no stream {unknown}");
+    }
+    ensure!(!on_source.is_empty(), "the source has no streams in this account");
+    let names: Vec<String> = on_source.iter().filter(|name| options.selects(name)).cloned().collect();
+    let on_target = target.stream_names(None).await?;
+    let available: BTreeSet<&String> = names.iter().chain(&on_target).collect();
+
+    let examined = futures::stream::iter(&names).map(|name| examine(sides, name, status.servers, &available));
+    let examined: Vec<_> = examined.buffered(CONCURRENCY).try_collect().await?;
+    for (stream, warnings) in examined.into_iter().flatten() {
+        report.warnings.extend(warnings.into_iter().map(|warning| format!("{}: {warning}", stream.name)));
+        report.streams.push(stream);
+    }
+    for name in on_target.iter().filter(|name| options.selects(name) && !on_source.contains(name)) {
+        if target.stream_info(name).await?.is_some_and(|info| info.config.standby_of() == Some(IMPORT_SITE)) {
+            report.warnings.push(format!(
+                "{name}: the target has an unfinished copy, but the source has no such stream; the copy is left as it is"
+            ));
+        }
+    }
+    let (source_max, target_max) = (source.client.max_payload(), target.client.max_payload());
+    if source_max > target_max {
+        report.warnings.push(format!(
+            "max_payload is {source_max} on the source and {target_max} on the target: larger messages are copied, but \
+             clients cannot publish new ones"
+        ));
+    }
+    let conflicts = report.streams.iter().filter(|stream| stream.state == StreamState::Conflict);
+    if let Some(first) = conflicts.clone().next() {
+        let (count, error) = (conflicts.count(), first.error.as_deref().unwrap_or_default());
+        let others = if count > 1 { format!(" (and {} more)", count - 1) } else { String::new() };
+        bail!("nothing was changed: stream {}: {error}{others}", first.name);
+    }
+    Ok(names)
+}
+
+/// One stream's row and warnings. `None` if it was just deleted.
+async fn examine(
+    sides: &Sides,
+    name: &str,
+    servers: usize,
+    available: &BTreeSet<&String>,
+) -> anyhow::Result<Option<(StreamReport, Vec<String>)>> {
+    let Some(info) = sides.source.stream_info(name).await? else { return Ok(None) };
+    let consumers =
+        if info.state.consumer_count > 0 { sides.source.consumers(name).await? } else { Vec::new() };
+    let mut stream = StreamReport::of(&info, consumers.iter().filter(|consumer| is_copied(consumer)).count());
+    let checked = async {
+        let existing = Existing::find(sides, &info).await?;
+        let replicas = target_config(sides, &info.config).replica_count();
+        ensure!(
+            replicas <= servers || !matches!(existing, Existing::Nothing),
+            "it needs {replicas} replicas and the target has {servers} servers; add servers or pass --replicas"
+        );
+        if !matches!(existing, Existing::Promoted(_)) {
+            check_subjects(sides, &info.config).await?;
+        }
+        Ok(existing)
+    };
+    let counts = |found: Replication| Counts {
+        messages: found.messages,
+        last_seq: found.last_seq,
+        consumers: found.consumers,
+    };
+    match checked.await {
+        Ok(Existing::Nothing) => {}
+        Ok(Existing::Standby(found)) => (stream.state, stream.target) = (StreamState::Copying, counts(found)),
+        Ok(Existing::Promoted(found)) => {
+            (stream.state, stream.target) = (StreamState::CutOver, counts(found))
+        }
+        Err(error) if is_transient(&error) => return Err(error),
+        Err(error) => (stream.state, stream.error) = (StreamState::Conflict, Some(format!("{error:#}"))),
+    }
+
+    let mut warnings = Vec::new();
+    let is_ephemeral = |consumer: &&ConsumerInfo| {
+        consumer.config.as_ref().is_some_and(|config| !config.is_durable())
+            && !consumer.name.starts_with(NAME_PREFIX)
+    };
+    match consumers.iter().filter(is_ephemeral).count() {
+        0 => {}
+        count => warnings.push(format!("consumers without a durable name are not copied ({count} now)")),
+    }
+    for origin in origins(&info.config) {
+        match &origin.external {
+            Some(external) => warnings.push(format!(
+                "it copies {} through {}, which the target must be able to reach after the cut-over",
+                origin.name, external.api
+            )),
+            None if !available.contains(&origin.name) => {
+                warnings.push(format!(
+                    "it copies {}, which is not on the target and not being migrated",
+                    origin.name
+                ));
+            }
+            None => {}
+        }
+    }
+    Ok(Some((stream, warnings)))
+}
