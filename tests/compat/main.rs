@@ -6,6 +6,7 @@ mod bad_input;
 mod benchmarks;
 mod commands;
 mod fast_batches;
+mod migrate;
 mod mirrors;
 mod monitoring;
 mod pair;
