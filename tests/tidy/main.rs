@@ -67,7 +67,7 @@ const NAMES: &[(&str, &[&str])] = &[
     ("openraft", &["raft/src/"]),
     ("tonic", &["raft/src/transport/", "broker/src/router/peers/", "broker/src/node.rs"]),
     ("quinn", &["broker/src/site/"]),
-    ("tokio::net", &["broker/src/runtime/", "cli/src/connection/raw.rs", "cli/src/dev.rs"]),
+    ("tokio::net", &["broker/src/runtime/", "cli/src/connection/raw.rs", "cli/src/dev"]),
     // Only answers and advisories differ.
     (
         "has_cluster_name",
