@@ -11,7 +11,7 @@
 //! | [`observation`] | reads a stream's state on the source, and notices when clients change it |
 //! | [`reader`], [`pull`] | read messages from either side |
 //! | [`standby`] | sends updates to the target |
-//! | [`removals`], [`consumers`] | find out which messages the source has removed, and where its consumers are |
+//! | [`removals`], [`consumers`], [`sources`] | find out what a stream has removed, and where its consumers and sources are |
 //! | [`verify`] | compares both sides |
 
 mod api;
@@ -25,6 +25,7 @@ mod pull;
 mod reader;
 mod removals;
 mod report;
+mod sources;
 mod standby;
 mod verify;
 

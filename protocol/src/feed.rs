@@ -148,6 +148,20 @@ pub struct Changes {
     /// If set, consumers that are not listed were deleted.
     #[prost(message, optional, tag = "4")]
     pub consumer_names: Option<ConsumerNames>,
+    /// Where the origin's sources go on after a promotion. For the others, the headers of the stored messages decide.
+    #[prost(message, repeated, tag = "5")]
+    pub sources: Vec<SourcePosition>,
+}
+
+/// How far an origin has got with one of the streams that it sources.
+#[derive(Clone, PartialEq, Message)]
+pub struct SourcePosition {
+    /// The [`key`](crate::api::StreamSource::key) of the source.
+    #[prost(string, tag = "1")]
+    pub key: String,
+    /// The origin has everything up to this sequence of that stream.
+    #[prost(uint64, tag = "2")]
+    pub seq: u64,
 }
 
 /// What a standby knows of its origin as a whole.

@@ -41,10 +41,7 @@ impl Imports {
         incomplete.retain(|_, (_, at)| at.elapsed() < PART_TIMEOUT);
         let mut update = incomplete.remove(&group).map(|(update, _)| update).unwrap_or_default();
         if part.offset > update.len() as u64 {
-            return refuse(format!(
-                "the update's parts before offset {} are missing; send it again",
-                part.offset
-            ));
+            return Err(ApiError::import_parts_missing(part.offset));
         }
         if part.offset == 0 && end == part.total_bytes {
             return Ok(Some(part.data));

@@ -37,7 +37,8 @@ impl std::fmt::Display for Transient {
 impl std::error::Error for Transient {}
 
 pub(super) fn is_transient(error: &anyhow::Error) -> bool {
-    error.is::<Transient>() || error_code(error).is_some_and(|code| UNAVAILABLE.contains(&code))
+    let is_busy = |error: &ApiError| error.code == 429 || UNAVAILABLE.contains(&error.err_code);
+    error.is::<Transient>() || error.downcast_ref().is_some_and(is_busy)
 }
 
 /// The `err_code` of an error that a server responded with.

@@ -19,6 +19,7 @@ use super::plan::{self, Existing};
 use super::reader::Reader;
 use super::removals::RemovalSync;
 use super::report::{Counts, StreamReport, StreamState};
+use super::sources;
 use super::standby::Standby;
 use super::verify::Verifier;
 use crate::progress::Progress;
@@ -377,11 +378,14 @@ impl<'a> StreamCopy<'a> {
 
     async fn prepare_promotion(&mut self, feed: &mut Feed<'_>, info: &StreamInfo) -> anyhow::Result<()> {
         plan::check_subjects(self.sides, &info.config).await?;
-        let _ = &feed;
+        let sources = sources::positions(&self.sides.source, info).await?;
+        if !sources.is_empty() {
+            feed.standby.change(info, Changes { sources, ..Changes::default() }).await?;
+        }
         let found =
             plan::replication(self.sides, &self.name).await?.context("the copy was deleted on the target")?;
         let (state, config) = (&info.state, &info.config);
-        // Each side expires messages by its own timer.
+        // The removals that were followed can be newer than `info`.
         let has_expired_more =
             found.messages < state.messages && (!config.max_age.is_zero() || config.allow_msg_ttl);
         if found.last_seq != state.last_seq.0 || (found.messages != state.messages && !has_expired_more) {

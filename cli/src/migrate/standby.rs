@@ -2,14 +2,14 @@
 
 use anyhow::ensure;
 use bytes::Bytes;
-use levee_protocol::api::StreamInfo;
 use levee_protocol::api::site::ImportResponse;
+use levee_protocol::api::{ApiError, StreamInfo};
 use levee_protocol::feed::{Changes, ImportPart, Lineage, Update};
 use levee_protocol::mirror::FetchAnswer;
 use levee_protocol::record::{BlockBuilder, RecordFlags};
 use prost::Message as _;
 
-use super::api::{Api, Transient};
+use super::api::{Api, Transient, error_code};
 use super::reader::Batch;
 
 /// The most that an [`ImportPart`] adds to its data.
@@ -85,7 +85,12 @@ impl<'a> Standby<'a> {
         for offset in (0..encoded.len()).step_by(part_bytes) {
             let data = encoded.slice(offset..encoded.len().min(offset + part_bytes));
             let part = ImportPart { offset: offset as u64, total_bytes: encoded.len() as u64, data };
-            response = self.target.request_bytes(&self.endpoint, part.encode_to_vec().into()).await?;
+            response = match self.target.request_bytes(&self.endpoint, part.encode_to_vec().into()).await {
+                Err(error) if error_code(&error) == Some(ApiError::import_parts_missing(offset).err_code) => {
+                    return Err(Transient("the copy's leader changed during an update".to_owned()).into());
+                }
+                response => response?,
+            };
         }
         self.state = response;
         Ok(())

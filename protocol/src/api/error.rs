@@ -293,6 +293,7 @@ api_errors! {
     60036 503 origin_unreachable(reason) "{reason}";
     60050 409 replica_move_refused(reason) "the replica can not be moved: {reason}";
     60051 409 rebalance_needs_upgrade(server) "server {server} runs an earlier release, whose publishes fail during moves; upgrade it first";
+    60060 409 import_parts_missing(offset) "the parts of the update before offset {offset} are missing; send it again";
 }
 
 #[cfg(test)]
@@ -302,7 +303,7 @@ mod tests {
     #[test]
     fn numbers_are_unique_and_ascending() {
         assert!(ERRORS.windows(2).all(|pair| pair[0].err_code < pair[1].err_code));
-        assert_eq!(ERRORS.len(), 242);
+        assert_eq!(ERRORS.len(), 243);
     }
 
     #[test]

@@ -88,6 +88,12 @@ impl Sources {
         self.dirty.insert(String::new());
     }
 
+    /// Sets the position of a source, for whichever incarnation of its origin answers first.
+    pub(super) fn set_position(&mut self, key: &str, seq: u64) {
+        self.origins.insert(key.to_owned(), Origin { seq: seq.min(SEQ_MAX), ..Origin::default() });
+        self.dirty.insert(key.to_owned());
+    }
+
     /// Forgets every position.
     pub(super) fn clear(&mut self) {
         self.dirty.extend(std::mem::take(&mut self.origins).into_keys());

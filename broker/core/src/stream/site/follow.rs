@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use levee_protocol::api::site::Role;
-use levee_protocol::api::{ApiError, StreamConfig};
+use levee_protocol::api::{ApiError, StreamConfig, StreamSource};
 use levee_protocol::archive::consumer::ArchivedConsumer;
-use levee_protocol::feed::{Changes, OriginState, Removals as OriginRemovals, RemovedId};
+use levee_protocol::feed::{Changes, OriginState, Removals as OriginRemovals, RemovedId, SourcePosition};
 use levee_protocol::ids::{ConsumerName, Seq};
 use levee_protocol::time::Timestamp;
 
@@ -66,6 +66,7 @@ impl StreamMachine {
             (state.origin_config, state.drained_seq) = (Some(Box::new(config)), origin.drained_seq);
             outcome = self.reconfigure(log_index, view)?;
         }
+        self.follow_sources(&changes.sources);
         if let Some(removed) = &changes.removals {
             outcome.remove(self.follow_removals(removed, view)?);
         }
@@ -84,6 +85,17 @@ impl StreamMachine {
             if let Ok(name) = ConsumerName::parse(&consumer.name) {
                 site.park(name, consumer.clone());
             }
+        }
+    }
+
+    /// Ignores positions of sources that the origin does not have, which bounds the state.
+    fn follow_sources(&mut self, positions: &[SourcePosition]) {
+        let Some(origin) = self.site.state.origin_config.as_ref().filter(|_| !positions.is_empty()) else {
+            return;
+        };
+        let keys: BTreeSet<String> = origin.sources.iter().map(StreamSource::key).collect();
+        for position in positions.iter().filter(|position| keys.contains(&position.key)) {
+            self.sources.set_position(&position.key, position.seq);
         }
     }
 

@@ -1,0 +1,42 @@
+//! How far a stream on the source has got with the streams that it sources.
+//!
+//! The `Nats-Stream-Source` headers of the copied messages cannot tell the target: the stream may have removed those messages, and
+//! the headers identify the origin as nats-server does.
+
+use levee_protocol::api::{StreamInfo, StreamSource, StreamSourceInfo, SubjectTransform};
+use levee_protocol::feed::SourcePosition;
+use levee_protocol::time::Nanos;
+
+use super::api::Api;
+
+/// An origin sends a heartbeat every second. After a longer silence, a lag of 0 may be out of date.
+const CONTACT_MAX: Nanos = Nanos::from_secs(3);
+
+/// The positions that are known. The source must be idle.
+pub(super) async fn positions(source: &Api, info: &StreamInfo) -> anyhow::Result<Vec<SourcePosition>> {
+    let mut positions = Vec::new();
+    for configured in &info.config.sources {
+        let Some(state) = info.sources.iter().find(|state| describes(state, configured)) else { continue };
+        let has_caught_up =
+            state.lag == 0 && state.error.is_none() && (0..=CONTACT_MAX.0).contains(&state.active);
+        // Only nats-server 2.15.1 and later report the sequence.
+        let seq = if state.seq == 0 && has_caught_up && configured.external.is_none() {
+            source.stream_info(&configured.name).await?.map_or(0, |origin| origin.state.last_seq.0)
+        } else {
+            state.seq
+        };
+        positions.extend((seq > 0).then(|| SourcePosition { key: configured.key(), seq }));
+    }
+    Ok(positions)
+}
+
+fn describes(state: &StreamSourceInfo, configured: &StreamSource) -> bool {
+    let filters = |transforms: &[SubjectTransform]| {
+        transforms.iter().map(|transform| transform.src.clone()).collect::<Vec<_>>()
+    };
+    state.name == configured.name
+        && state.external.as_ref().map(|external| &external.api)
+            == configured.external.as_ref().map(|external| &external.api)
+        && state.filter_subject == configured.filter_subject
+        && filters(&state.subject_transforms) == filters(&configured.subject_transforms)
+}
