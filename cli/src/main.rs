@@ -12,6 +12,7 @@ mod progress;
 mod rebalance;
 mod redrive;
 mod serve;
+mod site;
 mod tuning;
 mod upgrade;
 
@@ -56,6 +57,9 @@ enum Command {
     Migrate(Box<migrate::Migrate>),
     /// Publish dead letters back to the subjects they came from.
     Redrive(Box<redrive::Redrive>),
+    /// Replicate streams between sites and fail over: status, protect, switchover, promote, rejoin.
+    #[command(subcommand)]
+    Site(Box<site::Site>),
     /// Upgrade a cluster one server at a time: show its status, or finalize it.
     #[command(subcommand)]
     Upgrade(Box<upgrade::Upgrade>),
@@ -107,6 +111,7 @@ fn main() -> ExitCode {
         Some(Command::Rebalance(rebalance)) => rebalance.run(),
         Some(Command::Migrate(migrate)) => migrate.run(),
         Some(Command::Redrive(redrive)) => redrive.run(),
+        Some(Command::Site(site)) => site.run(),
         Some(Command::Upgrade(upgrade)) => upgrade.run(),
         Some(Command::Serve { flags }) => serve::run(serve::Name::Levee, &program, flags.into_iter()),
         None => ExitCode::SUCCESS,

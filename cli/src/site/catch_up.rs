@@ -1,0 +1,79 @@
+//! Waiting for standbys to catch up with their origins.
+
+use std::time::Duration;
+
+use anyhow::{Result, bail, ensure};
+use futures::StreamExt as _;
+use levee_protocol::api::site::{Replication, Role};
+use tokio::time::Instant;
+
+use crate::site::api::Api;
+use crate::site::report::{Outcome, Row};
+use crate::site::{CONCURRENCY, Options};
+
+/// The pause between two polls grows from the first to the longest.
+const POLL_PAUSE: Duration = Duration::from_millis(10);
+const POLL_PAUSE_MAX: Duration = Duration::from_millis(400);
+
+/// Waits until the standby of each row has reached a sequence, which is its origin's last when the command began. Live traffic
+/// therefore can not keep the command waiting. Failed and skipped rows are passed through.
+pub(super) async fn wait_for_all(api: &Api, rows: Vec<(Row, u64)>, options: &Options) -> Vec<Row> {
+    let is_awaited = |row: &Row| !matches!(row.result, Outcome::Failed | Outcome::Skipped);
+    let total =
+        rows.iter().filter(|(row, _)| is_awaited(row)).fold(0, |sum, (_, seq)| seq.saturating_add(sum));
+    let progress = options.progress("Catching up", "messages", total);
+    let wait = async |(row, target_seq): (Row, u64)| {
+        if !is_awaited(&row) {
+            return row;
+        }
+        let mut counted = 0;
+        let reached = poll(api, &row.stream, |state| {
+            let seq = state.last_seq.clamp(counted, target_seq);
+            progress.advance(seq - counted);
+            counted = seq;
+            has_reached(state, target_seq)
+        });
+        match reached.await {
+            Ok(state) => row.with_state(&state),
+            Err(error) => row.failed_later(&error),
+        }
+    };
+    let rows = futures::stream::iter(rows).map(wait).buffer_unordered(CONCURRENCY).collect().await;
+    progress.finish();
+    rows
+}
+
+/// Whether a standby follows its origin and has everything up to `seq`.
+pub(super) fn has_reached(standby: &Replication, seq: u64) -> bool {
+    let is_connected = standby.origins.first().is_some_and(|origin| origin.connected);
+    is_connected && !standby.seeding && standby.lineage.is_some() && standby.last_seq >= seq
+}
+
+/// Polls a standby until `is_ready`. Fails when it receives nothing for [`Api::stall_timeout`].
+pub(super) async fn poll(
+    api: &Api,
+    stream: &str,
+    mut is_ready: impl FnMut(&Replication) -> bool,
+) -> Result<Replication> {
+    let (mut last_seq, mut moved_at, mut pause) = (0, Instant::now(), POLL_PAUSE);
+    loop {
+        let state = api.info(stream).await?;
+        if is_ready(&state) {
+            return Ok(state);
+        }
+        ensure!(state.role == Role::Standby, "it is no longer a standby");
+        if state.last_seq != last_seq {
+            (last_seq, moved_at) = (state.last_seq, Instant::now());
+        }
+        if moved_at.elapsed() >= api.stall_timeout() {
+            let cause = state.origins.iter().find(|origin| !origin.error.is_empty());
+            let cause = cause.map(|origin| format!(": {}", origin.error)).unwrap_or_default();
+            bail!(
+                "the standby has been stuck at sequence {last_seq} for {} s{cause}",
+                moved_at.elapsed().as_secs()
+            );
+        }
+        tokio::time::sleep(pause).await;
+        pause = (pause * 3 / 2).min(POLL_PAUSE_MAX);
+    }
+}

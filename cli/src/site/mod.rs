@@ -1,0 +1,154 @@
+//! `levee site`: replication between sites, and failover.
+//!
+//! The commands keep no state. Each reads the state of the streams, plans one action for each, and sends the idempotent
+//! requests of [`levee_protocol::api::site`]. So an interrupted command continues when it is run again.
+
+mod api;
+mod catch_up;
+mod promote;
+mod protect;
+mod rejoin;
+mod report;
+mod status;
+mod switchover;
+mod table;
+
+use std::collections::BTreeSet;
+use std::process::ExitCode;
+
+use futures::StreamExt as _;
+use levee_protocol::api::site::Replication;
+use levee_protocol::ids::StreamName;
+use levee_protocol::subject::is_valid_literal;
+
+use crate::connection::Connection;
+use crate::progress::{self, Progress, Unit, Visibility};
+
+/// Streams that are worked on at a time.
+const CONCURRENCY: usize = 128;
+
+/// Each command acts on the site that it connects to, in the account of its user.
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum Site {
+    /// Show the links, and the role and lag of each replicated stream.
+    Status(status::Status),
+    /// Create standbys here for the streams, key-value buckets and object stores of another site.
+    Protect(protect::Protect),
+    /// Planned failover: stop writes at the origin, wait for the standbys here, and swap the roles. Loses nothing.
+    Switchover(Options),
+    /// Unplanned failover: make the standbys here writable. Messages that they have not received are missing from them.
+    Promote(Options),
+    /// Turn the former origins here into standbys of the site that was promoted.
+    Rejoin(rejoin::Rejoin),
+}
+
+impl Site {
+    pub(crate) fn run(self) -> ExitCode {
+        match self {
+            Self::Status(status) => crate::run("site status", status.run()),
+            Self::Protect(protect) => crate::run("site protect", protect.run()),
+            Self::Switchover(options) => crate::run("site switchover", switchover::run(&options)),
+            Self::Promote(options) => crate::run("site promote", promote::run(&options)),
+            Self::Rejoin(rejoin) => crate::run("site rejoin", rejoin.run()),
+        }
+    }
+}
+
+/// The flags of the commands that change something.
+#[derive(Debug, clap::Args)]
+#[command(group = clap::ArgGroup::new("selection").required(true))]
+pub(crate) struct Options {
+    /// The other site.
+    #[arg(long, value_name = "SITE", value_parser = site_name)]
+    from: String,
+    /// A stream to act on; may be repeated. A bucket is the stream KV_<bucket>, an object store OBJ_<store>.
+    #[arg(long = "stream", value_name = "NAME", value_parser = stream_name, group = "selection")]
+    streams: Vec<String>,
+    /// Act on all streams of the account that the command applies to.
+    #[arg(long, group = "selection")]
+    all: bool,
+    /// Show what would be done, and change nothing.
+    #[arg(long)]
+    dry_run: bool,
+    /// Do not ask for confirmation. Required without a terminal, except by protect.
+    #[arg(short, long)]
+    yes: bool,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    connection: Connection,
+}
+
+impl Options {
+    /// The names given with `--stream`, or with `--all` the names of `candidates`; sorted and distinct.
+    fn select<'a>(&'a self, candidates: impl Iterator<Item = &'a Replication>) -> BTreeSet<&'a str> {
+        if self.all {
+            candidates.map(|stream| stream.stream.as_str()).collect()
+        } else {
+            self.streams.iter().map(String::as_str).collect()
+        }
+    }
+
+    /// Shows the plan, and then asks the question unless this is a dry run.
+    fn confirm(&self, plan: &str, question: &str) -> anyhow::Result<()> {
+        if !self.json {
+            table::print(&format!("{plan}\n"));
+        } else if !self.yes && !self.dry_run {
+            eprintln!("{plan}");
+        }
+        progress::confirm(question, self.yes || self.dry_run)
+    }
+
+    fn progress(&self, label: &str, unit: &'static str, total: u64) -> Progress {
+        Progress::new(label, Unit::Count(unit), total, Visibility::silent_if(self.json))
+    }
+
+    /// Does the work for many streams at a time, with a progress bar. The results are in no particular order.
+    async fn for_each<T, R>(&self, label: &str, streams: Vec<T>, work: impl AsyncFn(T) -> R) -> Vec<R> {
+        let progress = self.progress(label, "streams", streams.len() as u64);
+        let results = futures::stream::iter(streams).map(|stream| work(stream)).buffer_unordered(CONCURRENCY);
+        let results = results.inspect(|_| progress.advance(1)).collect().await;
+        progress.finish();
+        results
+    }
+
+    /// The selection as it was typed, for commands that are suggested next.
+    fn selection(&self) -> String {
+        if self.all {
+            return "--all".to_owned();
+        }
+        self.streams.iter().map(|name| format!("--stream {name}")).collect::<Vec<_>>().join(" ")
+    }
+}
+
+fn site_name(text: &str) -> Result<String, String> {
+    let is_token = !text.contains('.') && is_valid_literal(text.as_bytes());
+    is_token.then(|| text.to_owned()).ok_or_else(|| "expected the JetStream domain of a site".to_owned())
+}
+
+fn stream_name(text: &str) -> Result<String, String> {
+    StreamName::parse(text).map(|name| name.as_str().to_owned()).map_err(|error| error.to_string())
+}
+
+/// Whether two streams are copies of one stream, and not just of the same name.
+fn is_same_stream(one: &Replication, other: &Replication) -> bool {
+    one.lineage
+        .as_ref()
+        .zip(other.lineage.as_ref())
+        .is_some_and(|(one, other)| one.identity == other.identity)
+}
+
+/// Streams in the given states, for the tests of the plans.
+#[cfg(test)]
+fn stream(role: levee_protocol::api::site::Role, site: &str, epoch: u64, identity: &str) -> Replication {
+    let lineage = levee_protocol::feed::Lineage { identity: identity.to_owned(), ..Default::default() };
+    Replication {
+        stream: "S".to_owned(),
+        role,
+        site: site.to_owned(),
+        epoch,
+        lineage: Some(lineage),
+        ..Default::default()
+    }
+}

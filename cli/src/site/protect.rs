@@ -1,0 +1,143 @@
+//! `levee site protect`: creates standbys here for the streams of another site.
+
+use anyhow::{Context as _, Result};
+use levee_protocol::api::site::{ProtectRule, Replication, Role, may_protect, standby_config};
+use levee_protocol::api::{ApiError, StreamInfo};
+use serde::de::IgnoredAny;
+
+use crate::site::api::Snapshot;
+use crate::site::report::{Outcome, Report, Row};
+use crate::site::{Options, catch_up, is_same_stream};
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Protect {
+    /// Replicas of each new standby. [default: as many as its origin has, at most one for each server here]
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(i32).range(1..=5))]
+    replicas: Option<i32>,
+    /// Do not wait until the standbys have caught up.
+    #[arg(long)]
+    no_wait: bool,
+    /// Undo --all for later streams: stop creating standbys for them. Existing standbys stay.
+    #[arg(long, group = "selection")]
+    stop: bool,
+    #[command(flatten)]
+    options: Options,
+}
+
+impl Protect {
+    pub(super) async fn run(&self) -> Result<()> {
+        let (options, from) = (&self.options, self.options.from.as_str());
+        let here = Snapshot::connect(&options.connection).await?;
+        let mut report = Report::new(here.name(), options);
+        if self.stop {
+            if here.status.protects.iter().all(|rule| rule.from != from) {
+                here.check_remote(from)?;
+            }
+            self.set_rule(&here).await?;
+            report.notes.push(format!("Streams that {from} creates from now on get no standby here."));
+            return report.finish(options);
+        }
+
+        let there = here.of_remote(from).await?;
+        let mut missing = Vec::new();
+        let mut standbys = Vec::new();
+        for name in options.select(there.streams.values()) {
+            let Some(origin) = there.streams.get(name) else {
+                report.streams.push(Row::new(name, Outcome::Failed, format!("{from} has no such stream")));
+                continue;
+            };
+            match here.streams.get(name).map(|local| existing(local, origin, options)) {
+                None => missing.push(origin),
+                Some(row) => standbys.push((row, origin.last_seq)),
+            }
+        }
+        let create = async |origin: &Replication| {
+            (
+                create_standby(&here, &there, &origin.stream, self.replicas, options.dry_run, options).await,
+                origin.last_seq,
+            )
+        };
+        standbys.extend(options.for_each("Creating standbys", missing, create).await);
+        // After the standbys, so that the servers do not race this command to create them.
+        if options.all {
+            self.set_rule(&here).await.context("protect the streams that are created later")?;
+            let verb = if options.dry_run { "would get" } else { "get" };
+            report.notes.push(format!("Streams that {from} creates later {verb} a standby here too."));
+        }
+
+        if self.no_wait || options.dry_run {
+            report.streams.extend(standbys.into_iter().map(|(row, _)| row));
+        } else {
+            report.streams.extend(catch_up::wait_for_all(&here.api, standbys, options).await);
+        }
+        report.finish(options)
+    }
+
+    async fn set_rule(&self, here: &Snapshot) -> Result<()> {
+        if !self.options.dry_run {
+            let from = self.options.from.clone();
+            let before = here.status.protects.iter().find(|rule| rule.from == from).map(|rule| rule.replicas);
+            let rule =
+                ProtectRule { from, replicas: self.replicas.or(before).unwrap_or(0), remove: self.stop };
+            here.api.request::<IgnoredAny>("LEVEE.SITE.PROTECT", &rule).await?;
+        }
+        Ok(())
+    }
+}
+
+/// The result for a stream whose name is taken here.
+fn existing(local: &Replication, origin: &Replication, options: &Options) -> Row {
+    let (name, from) = (&local.stream, &options.from);
+    match local.role {
+        _ if origin.role == Role::Standby => {
+            Row::not_applicable(name, format!("it is a standby in {from}"), options)
+        }
+        Role::Standby if local.site == *from => {
+            Row::new(name, Outcome::Unchanged, format!("standby of {from}"))
+        }
+        _ if !is_same_stream(local, origin) => {
+            Row::new(name, Outcome::Failed, "this site has a different stream of that name")
+        }
+        _ if local.epoch > origin.epoch => Row::not_applicable(name, "it was promoted here", options),
+        _ => Row::new(
+            name,
+            Outcome::Failed,
+            format!("it is here already; run `levee site rejoin --from {from}`"),
+        ),
+    }
+}
+
+/// Creates the standby of a stream that only the other site has. A dry run only checks that it may have one.
+pub(super) async fn create_standby(
+    here: &Snapshot,
+    there: &Snapshot,
+    name: &str,
+    replicas: Option<i32>,
+    dry_run: bool,
+    options: &Options,
+) -> Row {
+    let created = async {
+        let origin: StreamInfo =
+            there.api.request(&format!("STREAM.INFO.{name}"), &serde_json::json!({})).await?;
+        if let Err(reason) = may_protect(&origin.config, here.name()) {
+            return Ok(Row::not_applicable(name, reason, options));
+        }
+        let servers = i32::try_from(here.status.servers).unwrap_or(i32::MAX).max(1);
+        let replicas = replicas.unwrap_or_else(|| origin.config.num_replicas.clamp(1, servers));
+        let detail = format!("new standby of {} (R{replicas})", options.from);
+        if dry_run {
+            return Ok(Row::new(name, Outcome::Planned, detail));
+        }
+        let config = standby_config(&origin.config, &options.from, replicas);
+        if let Err(error) = here.api.request::<IgnoredAny>(&format!("STREAM.CREATE.{name}"), &config).await {
+            // The rule of an earlier `protect --all` may have created it meanwhile.
+            let is_taken = error.downcast_ref() == Some(&ApiError::stream_name_exists());
+            let is_standby = |local: Replication| local.role == Role::Standby && local.site == options.from;
+            if !(is_taken && here.api.info(name).await.is_ok_and(is_standby)) {
+                return Err(error);
+            }
+        }
+        Ok(Row::new(name, Outcome::Done, detail))
+    };
+    created.await.unwrap_or_else(|error| Row::failed(name, &error))
+}

@@ -1,0 +1,171 @@
+//! `levee site rejoin`: turns the former origins here into standbys of the site that took over.
+
+use anyhow::{Result, ensure};
+use levee_protocol::api::site::{RejoinRequest, Rejoined, Replication, Role};
+
+use crate::site::api::Snapshot;
+use crate::site::protect::create_standby;
+use crate::site::report::{Outcome, Report, Row};
+use crate::site::{Options, catch_up, is_same_stream, table};
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Rejoin {
+    /// Do not wait until the standbys have caught up.
+    #[arg(long)]
+    no_wait: bool,
+    #[command(flatten)]
+    options: Options,
+}
+
+/// What is left to do for a stream.
+#[derive(Clone, Debug, Eq, PartialEq)]
+enum Step {
+    Rejoin,
+    /// Only the other site has it.
+    Protect,
+    NotApplicable(String),
+    Impossible(String),
+}
+
+impl Rejoin {
+    pub(super) async fn run(&self) -> Result<()> {
+        let (options, from) = (&self.options, self.options.from.as_str());
+        let here = Snapshot::connect(&options.connection).await?;
+        let there = here.of_remote(from).await?;
+        let fenced =
+            here.streams.values().filter(|stream| stream.role == Role::Fenced && stream.site == from);
+        let origins = there.streams.values().filter(|stream| stream.role != Role::Standby);
+        let names = options.select(fenced.chain(origins));
+        ensure!(!names.is_empty(), "site {from} is the origin of no stream in this account");
+
+        let mut report = Report::new(here.name(), options);
+        let (mut work, mut standbys) = (Vec::new(), Vec::new());
+        for name in names {
+            match step(here.streams.get(name), there.streams.get(name), from) {
+                Step::NotApplicable(reason) => {
+                    report.streams.push(Row::not_applicable(name, reason, options))
+                }
+                Step::Impossible(reason) => report.streams.push(Row::new(name, Outcome::Failed, reason)),
+                step => work.push((name, step)),
+            }
+        }
+
+        let apply = async |(name, step): (&str, Step), dry_run| match step {
+            Step::Protect => create_standby(&here, &there, name, None, dry_run, options).await,
+            _ => rejoin(&here, name, from, dry_run).await,
+        };
+        let mut planned =
+            options.for_each("Comparing", work.clone(), async |stream| apply(stream, true).await).await;
+        standbys.extend(planned.extract_if(.., |row| row.result == Outcome::Unchanged));
+        report.notes.extend(standbys.iter().flat_map(|row| earlier_divergence(&here, &row.stream)));
+        report.streams.extend(planned.extract_if(.., |row| row.result != Outcome::Planned));
+        if options.dry_run {
+            standbys.extend(planned);
+        } else if !planned.is_empty() {
+            planned.sort_by(|one, other| one.stream.cmp(&other.stream));
+            let plan = planned.iter().map(|row| [row.stream.clone(), row.detail.clone()]);
+            let question =
+                format!("Make {} here follow {from}?", table::count(planned.len() as u64, "stream"));
+            options.confirm(&table::render(["STREAM", "PLAN"], plan), &question)?;
+            let plan_of = |name: &str| planned.binary_search_by(|row| row.stream.as_str().cmp(name)).ok();
+            work.retain(|(name, _)| plan_of(name).is_some());
+            let rows = options.for_each("Rejoining", work, async |stream| apply(stream, false).await).await;
+            // A request that was retried finds its work done, and no longer reports what diverged.
+            standbys.extend(rows.into_iter().map(|row| match plan_of(&row.stream) {
+                Some(index) if row.result == Outcome::Unchanged => planned[index].clone().carried_out(),
+                _ => row,
+            }));
+        }
+
+        if !self.no_wait && !options.dry_run {
+            let with_target = |row: Row| {
+                let target_seq = there.streams.get(&row.stream).map_or(0, |origin| origin.last_seq);
+                (row, target_seq)
+            };
+            standbys =
+                catch_up::wait_for_all(&here.api, standbys.into_iter().map(with_target).collect(), options)
+                    .await;
+        }
+        report.streams.extend(standbys);
+        report.note_divergence(here.name());
+        if report.has(Outcome::Done) {
+            if options.all && here.status.protects.iter().all(|rule| rule.from != from) {
+                report.notes.push(format!(
+                    "To protect streams that {from} creates later: levee site protect --from {from} --all"
+                ));
+            }
+            report.notes.push(format!(
+                "To move the origins here: levee site switchover --from {from} {}",
+                options.selection()
+            ));
+        }
+        report.finish(options)
+    }
+}
+
+fn step(local: Option<&Replication>, remote: Option<&Replication>, from: &str) -> Step {
+    let Some(remote) = remote else { return Step::Impossible(format!("{from} has no such stream")) };
+    match (local, remote.role) {
+        (_, Role::Standby) => Step::Impossible(format!("it has not been promoted in {from}")),
+        (_, Role::Fenced) => Step::NotApplicable(format!("{from} has yielded it to {}", remote.site)),
+        (None, _) => Step::Protect,
+        (Some(local), _) if local.role == Role::Standby && local.site == from => Step::Rejoin,
+        // The server decides about a stream whose leader did not report.
+        (Some(local), _) if !local.error.is_empty() || !remote.error.is_empty() => Step::Rejoin,
+        (Some(local), _) if !is_same_stream(local, remote) => {
+            Step::NotApplicable("this site has a different stream of that name".to_owned())
+        }
+        (Some(local), _) if local.epoch > remote.epoch => {
+            Step::NotApplicable(format!("this site has the later epoch; rejoin {from} instead"))
+        }
+        (Some(_), _) => Step::Rejoin,
+    }
+}
+
+/// A run that was interrupted may not have reported the streams that it set aside.
+fn earlier_divergence(here: &Snapshot, name: &str) -> Vec<String> {
+    let prefix = format!("{name}_DIVERGED_");
+    let diverged = here.streams.range(prefix.clone()..).take_while(|(other, _)| other.starts_with(&prefix));
+    diverged
+        .map(|(other, _)| format!("An earlier rejoin set messages of {name} aside in the stream {other}."))
+        .collect()
+}
+
+async fn rejoin(here: &Snapshot, name: &str, from: &str, dry_run: bool) -> Row {
+    let request = RejoinRequest { from: from.to_owned(), dry_run };
+    let rejoined: Rejoined = match here.api.request(&format!("LEVEE.SITE.REJOIN.{name}"), &request).await {
+        Ok(rejoined) => rejoined,
+        Err(error) => return Row::failed(name, &error),
+    };
+    if !rejoined.changed {
+        return Row::new(name, Outcome::Unchanged, format!("standby of {from}"));
+    }
+    let diverged = match rejoined.diverged_messages {
+        0 => "nothing diverged".to_owned(),
+        messages => {
+            format!("{} diverged after sequence {}", table::count(messages, "message"), rejoined.common_seq)
+        }
+    };
+    let outcome = if dry_run { Outcome::Planned } else { Outcome::Done };
+    Row::new(name, outcome, format!("standby of {from}; {diverged}")).with_divergence(&rejoined)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::site::stream;
+
+    #[test]
+    fn only_an_older_copy_of_the_promoted_stream_rejoins() {
+        let promoted = stream(Role::Origin, "", 2, "a");
+        let step_of = |local: Replication| step(Some(&local), Some(&promoted), "west");
+
+        assert_eq!(step_of(stream(Role::Fenced, "west", 1, "a")), Step::Rejoin);
+        assert_eq!(step_of(stream(Role::Origin, "", 1, "a")), Step::Rejoin);
+        assert_eq!(step_of(stream(Role::Standby, "north", 1, "a")), Step::Rejoin);
+        assert_eq!(step_of(stream(Role::Standby, "west", 2, "a")), Step::Rejoin);
+        assert_eq!(step(None, Some(&promoted), "west"), Step::Protect);
+        assert!(matches!(step_of(stream(Role::Origin, "", 1, "b")), Step::NotApplicable(_)));
+        assert!(matches!(step_of(stream(Role::Origin, "", 3, "a")), Step::NotApplicable(_)));
+    }
+}

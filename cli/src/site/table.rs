@@ -1,0 +1,95 @@
+//! Aligned tables, and the way that amounts are written in them.
+
+use std::fmt::Write as _;
+use std::io::Write as _;
+
+use indicatif::{HumanBytes, HumanCount};
+use levee_protocol::api::site::Lag;
+use levee_protocol::time::Nanos;
+
+/// The cell for a value that does not apply.
+pub(super) const NONE: &str = "-";
+
+/// Columns that are empty in all rows are left out.
+pub(super) fn render<const N: usize>(
+    header: [&str; N],
+    rows: impl IntoIterator<Item = [String; N]>,
+) -> String {
+    let rows: Vec<[String; N]> = rows.into_iter().map(|row| row.map(|cell| printable(&cell))).collect();
+    let widths: [Option<usize>; N] = std::array::from_fn(|column| {
+        let widest = rows.iter().map(|row| row[column].chars().count()).max().filter(|width| *width > 0)?;
+        Some(widest.max(header[column].len()))
+    });
+    let mut text = String::new();
+    for row in std::iter::once(&header.map(str::to_owned)).chain(&rows) {
+        let cells: Vec<String> =
+            row.iter().zip(widths).filter_map(|(cell, width)| Some(format!("{cell:0$}", width?))).collect();
+        let _ = writeln!(text, "{}", cells.join("  ").trim_end());
+    }
+    text
+}
+
+/// Names and errors come from servers and their clients, and must not control the terminal.
+pub(super) fn printable(text: &str) -> String {
+    text.chars().map(|char| if char.is_control() { char::REPLACEMENT_CHARACTER } else { char }).collect()
+}
+
+/// Writes to stdout. A closed pipe does not stop a failover halfway.
+pub(super) fn print(text: &str) {
+    let _ = std::io::stdout().write_all(text.as_bytes());
+}
+
+/// `1 stream`, `1,200 messages`.
+pub(super) fn count(number: u64, noun: &str) -> String {
+    format!("{} {noun}{}", HumanCount(number), if number == 1 { "" } else { "s" })
+}
+
+pub(super) fn duration(span: Nanos) -> String {
+    let span = span.to_std();
+    match span.as_secs() {
+        0 if span.as_millis() < 10 => format!("{:.1} ms", span.as_secs_f64() * 1000.0),
+        0 => format!("{} ms", span.as_millis()),
+        1..120 => format!("{:.1} s", span.as_secs_f64()),
+        seconds @ 120..7200 => format!("{} min", seconds / 60),
+        seconds => format!("{} h", seconds / 3600),
+    }
+}
+
+/// How far a copy was behind at the last contact.
+pub(super) fn lag(lag: Option<&Lag>) -> String {
+    match lag.filter(|lag| lag.last_contact.is_some()) {
+        None => "unknown".to_owned(),
+        Some(lag) if lag.messages == 0 => "0".to_owned(),
+        Some(lag) => {
+            format!("{}, {}, {}", count(lag.messages, "message"), HumanBytes(lag.bytes), duration(lag.time))
+        }
+    }
+}
+
+pub(super) fn last_contact(lag: Option<&Lag>) -> String {
+    lag.and_then(|lag| lag.last_contact)
+        .map_or_else(|| "unknown".to_owned(), |ago| format!("{} ago", duration(ago)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn columns_are_aligned_and_empty_ones_left_out() {
+        let rows = [["ORDERS", "", "1"], ["A\x1b", "", "22"]].map(|row| row.map(str::to_owned));
+
+        assert_eq!(render(["NAME", "ERROR", "N"], rows), "NAME    N\nORDERS  1\nA\u{fffd}      22\n");
+    }
+
+    #[test]
+    fn a_lag_without_contact_is_unknown_and_not_zero() {
+        let behind = Lag { messages: 1200, bytes: 2048, time: Nanos::from_millis(1500), ..Lag::default() };
+
+        assert_eq!(lag(Some(&Lag::default())), "unknown");
+        assert_eq!(
+            lag(Some(&Lag { last_contact: Some(Nanos::ZERO), ..behind })),
+            "1,200 messages, 2.00 KiB, 1.5 s"
+        );
+    }
+}
