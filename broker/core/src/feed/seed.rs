@@ -21,6 +21,8 @@ const RUNS_MAX: usize = 2 << 20;
 const LISTED_MAX: usize = if cfg!(test) { 32 } else { 32 * 1024 };
 /// So many consecutive messages that the seed lacks are read by a scan and not one by one.
 const SCANNED_MIN: u64 = if cfg!(test) { 4 } else { 256 };
+/// A standby also gets messages that have expired and are not removed yet: a longer `max_age` may still save them.
+const BEFORE_EXPIRY: Timestamp = Timestamp(0);
 
 /// The messages of a seed in `after + 1..=through`.
 #[must_use]
@@ -54,17 +56,16 @@ impl Seeded {
         machine: &StreamMachine,
         view: &dyn MessageView,
         request: &FetchRequest,
-        now: Timestamp,
     ) -> Result<(), ReadFailed> {
         let Some(next) = self.next_from(request.from) else {
             self.0 = Vec::new();
-            update.answer = answer_at(machine, view, request, now)?;
+            update.answer = answer_at(machine, view, request, BEFORE_EXPIRY)?;
             return Ok(());
         };
         let until = if request.until == 0 { u64::MAX } else { request.until };
         if next - request.from >= SCANNED_MIN {
             let request = FetchRequest { until: until.min(next - 1), ..request.clone() };
-            update.answer = answer_at(machine, view, &request, now)?;
+            update.answer = answer_at(machine, view, &request, BEFORE_EXPIRY)?;
             return Ok(());
         }
         let mut answer = empty_answer(machine, request.from);
@@ -84,7 +85,7 @@ impl Seeded {
             }
         }
         answer.pending = Some(machine.messages_from(Seq(answer.through + 1)));
-        update.answer = finished(answer, block, now);
+        update.answer = finished(answer, block, machine.clock());
         update.seeded = Runs::from_iter(listed);
         Ok(())
     }

@@ -145,7 +145,7 @@ impl FeedSender {
         };
         let from = self.request.from;
         self.request.until = machine.ids_from(from).nth(IDS_MAX - 1).map_or(0, |id| id.seq);
-        seeded.read(update, machine, view, &self.request, now)?;
+        seeded.read(update, machine, view, &self.request)?;
         let FetchAnswer { seqs, through, .. } = &update.answer;
         let is_sent = |seq: u64| {
             seqs.binary_search(&seq).is_ok() || (seeded.contains(seq) && machine.is_live(Seq(seq)))
