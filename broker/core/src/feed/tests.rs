@@ -1,1 +1,221 @@
+//! The bounds of a feed, which are small in this build, and the refusals. The simulation has the random histories.
 
+use levee_protocol::api::site::{InfoRequest, Role, promoted_config, standby_config};
+use levee_protocol::api::{ApiError, ConsumerConfig, ConsumerCreateAction, StreamConfig};
+use levee_protocol::command::StreamCommand;
+use levee_protocol::command::site::{Fence, RemoteStream, SiteCommand};
+use levee_protocol::feature_level::FeatureLevel;
+use levee_protocol::feed::{Runs, Subscribe, Update};
+use levee_protocol::ids::{ConsumerName, Seq};
+use levee_protocol::record::BlockBuilder;
+use levee_protocol::time::{Nanos, Timestamp};
+
+use super::{FeedSender, Next, seed, standby};
+use crate::stream::{PublishReply, Reply};
+use crate::testing::Bench;
+
+const NOW: Timestamp = Timestamp(1_000_000_000_000);
+
+fn config() -> StreamConfig {
+    let (subjects, duplicate_window) = (vec!["s".into()], Nanos::from_secs(3600));
+    StreamConfig { name: "S".into(), subjects, duplicate_window, ..StreamConfig::default() }
+}
+
+fn configure(stream: &mut Bench, config: StreamConfig, created: Timestamp) {
+    let (revision, config) = (stream.machine.revision() + 1, Box::new(config));
+    stream.apply(&StreamCommand::Configure { now: NOW, created, revision, config });
+}
+
+fn stream(config: StreamConfig, created: Timestamp) -> Bench {
+    let mut stream = Bench::default();
+    stream.apply(&StreamCommand::RaiseLevel { level: FeatureLevel::V2 });
+    configure(&mut stream, config, created);
+    stream
+}
+
+fn origin(messages: u64) -> Bench {
+    let mut origin = stream(config(), NOW);
+    site(&mut origin, SiteCommand::AddStandby(RemoteStream::default()));
+    (1..=messages).for_each(|id| drop(publish(&mut origin, id)));
+    origin
+}
+
+fn empty_standby() -> Bench {
+    stream(standby_config(&config(), "east", 1), NOW.plus(Nanos(1)))
+}
+
+fn site(stream: &mut Bench, command: SiteCommand) -> Reply {
+    stream.apply(&StreamCommand::Site { now: NOW, command }).reply
+}
+
+fn publish(stream: &mut Bench, id: u64) -> PublishReply {
+    let mut block = BlockBuilder::default();
+    block.push(b"s", format!("NATS/1.0\r\nNats-Msg-Id: {id}\r\n\r\n").as_bytes(), b"x");
+    let Reply::Publish(mut replies) = stream.apply(&StreamCommand::Publish(block.finish(NOW))).reply else {
+        panic!("a publish has replies")
+    };
+    replies.remove(0)
+}
+
+fn delete(stream: &mut Bench, seqs: impl Iterator<Item = u64>) {
+    seqs.for_each(|seq| drop(stream.apply(&StreamCommand::DeleteMessage { now: NOW, seq: Seq(seq) })));
+}
+
+fn create_consumer(stream: &mut Bench, name: &str) -> Reply {
+    let config = Box::new(ConsumerConfig { durable_name: name.into(), ..ConsumerConfig::default() });
+    let (name, action) = (ConsumerName::parse(name).unwrap(), ConsumerCreateAction::Create);
+    stream.apply(&StreamCommand::CreateConsumer { now: NOW, name, config, action, default_max: 0 }).reply
+}
+
+fn promote(standby: &mut Bench) {
+    let config = promoted_config(standby.machine.config().unwrap(), &config(), None);
+    configure(standby, config, NOW);
+}
+
+fn subscribe(origin: &Bench, standby: &Bench, seeded: Runs) -> Result<FeedSender, ApiError> {
+    let standby = Some(standby::position(&standby.machine, seeded));
+    FeedSender::new(&origin.machine, Subscribe { window_bytes: u64::MAX, standby, ..Subscribe::default() })
+}
+
+/// Moves everything that the origin has at `now`. Returns how many messages it sent.
+fn drain(
+    sender: &mut FeedSender,
+    origin: &Bench,
+    standby: &mut Bench,
+    seed: &Bench,
+    now: Timestamp,
+) -> usize {
+    let mut sent = 0;
+    while let Next::Send(mut update) = sender.poll(&origin.machine, &origin.view, now).unwrap() {
+        sent += update.answer.seqs.len();
+        update
+            .changes
+            .take()
+            .into_iter()
+            .for_each(|changes| drop(site(standby, SiteCommand::Follow(changes))));
+        while standby.machine.last_seq().0 < update.answer.through {
+            let (from, block) = (standby.machine.last_seq().0 + 1, update.answer.messages().unwrap());
+            let part: Update =
+                seed::resolve(&update, block.as_ref(), from, (&seed.machine, &seed.view)).unwrap();
+            let block = part.answer.messages().unwrap();
+            let next = standby::next_block(&standby.machine, &part, block.as_ref(), NOW).unwrap();
+            standby.apply(&StreamCommand::Publish(next.unwrap()));
+        }
+    }
+    sent
+}
+
+fn follow(origin: &Bench, standby: &mut Bench) -> FeedSender {
+    let mut sender = subscribe(origin, standby, Runs::default()).unwrap();
+    drain(&mut sender, origin, standby, &Bench::default(), NOW);
+    sender
+}
+
+fn live(stream: &Bench) -> (Vec<(u64, u64)>, Seq) {
+    (stream.machine.live_runs(0, u64::MAX).collect(), stream.machine.last_seq())
+}
+
+#[test]
+fn removals_arrive_when_the_journal_has_dropped_them_and_when_no_feed_was_open() {
+    let (mut origin, mut standby) = (origin(200), empty_standby());
+    let mut sender = follow(&origin, &mut standby);
+
+    delete(&mut origin, (2..200).step_by(4));
+    drain(&mut sender, &origin, &mut standby, &Bench::default(), NOW.plus(Nanos::from_secs(1)));
+    assert_eq!(live(&standby), live(&origin));
+
+    delete(&mut origin, (1..200).step_by(4));
+    follow(&origin, &mut standby);
+    assert_eq!(live(&standby), live(&origin));
+    assert_eq!(standby.machine.state().messages, 100);
+}
+
+#[test]
+fn ids_of_messages_that_were_never_sent_are_duplicates_after_a_promotion() {
+    let (mut origin, mut standby) = (origin(600), empty_standby());
+    delete(&mut origin, (1..=600).filter(|seq| seq % 250 != 0));
+
+    follow(&origin, &mut standby);
+    promote(&mut standby);
+
+    for id in 1..=600 {
+        assert_eq!(publish(&mut standby, id), PublishReply::Duplicate { seq: Seq(id) });
+    }
+    assert!(matches!(publish(&mut standby, 601), PublishReply::Stored { seq: Seq(601), .. }));
+}
+
+#[test]
+fn a_seeded_standby_is_sent_only_what_its_seed_lacks() {
+    let (mut seed, mut origin, mut standby) = (origin(150), origin(150), empty_standby());
+    delete(&mut seed, [1, 7, 90].into_iter().chain(40..60));
+    delete(&mut origin, [7, 8, 100].into_iter());
+
+    let mut sender = subscribe(&origin, &standby, seed::available(&seed.machine, 0, 120)).unwrap();
+    let sent = drain(&mut sender, &origin, &mut standby, &seed, NOW);
+
+    assert_eq!(sent, 2 + 20 + 30);
+    assert_eq!(live(&standby), live(&origin));
+}
+
+#[test]
+fn a_standby_keeps_its_origins_consumers_for_the_promotion() {
+    let (mut origin, mut standby) = (origin(3), empty_standby());
+    ["a", "b", "c"].into_iter().for_each(|name| drop(create_consumer(&mut origin, name)));
+    follow(&origin, &mut standby);
+
+    assert_eq!(create_consumer(&mut standby, "a"), Reply::Rejected(ApiError::stream_is_standby("east")));
+    assert!(matches!(create_consumer(&mut standby, "local"), Reply::Consumer(_)));
+    promote(&mut standby);
+
+    let names: Vec<_> = standby.machine.consumers().map(|(name, _)| name.as_str()).collect();
+    assert_eq!(names, ["a", "b", "c", "local"]);
+}
+
+#[test]
+fn an_origin_refuses_a_standby_that_is_not_a_prefix_of_it() {
+    let (mut first, mut second, mut third) = (origin(5), empty_standby(), empty_standby());
+    follow(&first, &mut second);
+    publish(&mut first, 6);
+    follow(&first, &mut third);
+    promote(&mut second);
+    let refusal = |origin: &Bench| subscribe(origin, &third, Runs::default()).unwrap_err().description;
+
+    assert!(refusal(&second).contains("diverged from its origin after sequence 5"));
+    assert!(refusal(&origin(4)).contains("has lost messages"));
+    assert!(refusal(&stream(config(), NOW.plus(Nanos(7)))).contains("deleted and created again"));
+}
+
+#[test]
+fn only_a_higher_epoch_of_the_same_stream_fences_and_a_reclaim_goes_beyond_it() {
+    let mut origin = origin(1);
+    create_consumer(&mut origin, "a");
+    let identity = origin.machine.lineage().identity;
+    let fence = |identity: &str, epoch| {
+        SiteCommand::Fence(Fence { site: "west".into(), identity: identity.into(), epoch, planned: false })
+    };
+
+    site(&mut origin, fence("other", 2));
+    site(&mut origin, fence(&identity, 1));
+    assert_eq!(origin.machine.role(), Role::Origin);
+
+    site(&mut origin, fence(&identity, 2));
+    assert_eq!(publish(&mut origin, 2), PublishReply::Rejected(ApiError::stream_fenced("west", 2)));
+    assert_eq!(origin.machine.consumers().count(), 0);
+
+    site(&mut origin, SiteCommand::Reclaim(true));
+    site(&mut origin, fence(&identity, 2));
+    let info = origin.machine.replication(&InfoRequest::default());
+    assert_eq!((info.role, info.epoch, info.unfenced_site.as_str()), (Role::Origin, 3, "west"));
+    assert_eq!(origin.machine.consumers().count(), 1);
+}
+
+#[test]
+fn level_1_takes_the_standby_key_for_ordinary_metadata() {
+    let mut stream = Bench::default();
+    configure(&mut stream, standby_config(&config(), "east", 1), NOW);
+    assert_eq!(stream.machine.role(), Role::Mirror);
+
+    stream.apply(&StreamCommand::RaiseLevel { level: FeatureLevel::V2 });
+
+    assert_eq!(stream.machine.role(), Role::Standby);
+}
