@@ -2,8 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use levee_protocol::api::ApiError;
-use levee_protocol::feed::{Changes, ConsumerNames, OriginState, Removals, Runs, StandbyPosition};
+use levee_protocol::api::{ApiError, StreamSource};
+use levee_protocol::feed::{
+    Changes, ConsumerNames, OriginState, Removals, Runs, SourcePosition, StandbyPosition,
+};
 use levee_protocol::ids::{ConsumerName, Seq};
 use levee_protocol::time::{Nanos, Timestamp};
 
@@ -79,13 +81,17 @@ impl ChangeTracker {
         let has_backlog =
             self.rescan.is_some() || self.runs_position < journal.runs_end() || !self.unsent.is_empty();
         self.due = if has_backlog { now } else { now.plus(Self::INTERVAL) };
-        let is_complete = !has_backlog && self.version == Some(journal.version);
+        let is_complete =
+            !has_backlog && self.version == Some(journal.version) && next_seq > machine.last_seq().0;
         let is_drained = is_complete && machine.fenced_by() == Some(&self.site);
         let drained_seq = is_drained.then_some(machine.last_seq().0);
         let state = Some((journal.state_version, drained_seq));
         if std::mem::replace(&mut self.state, state) != state {
             let config = machine.origin_config().ok_or_else(ApiError::stream_not_found)?;
             changes.origin = Some(OriginState { drained_seq, ..OriginState::new(machine.lineage(), config) });
+            // Only now do they match the messages that the standby has.
+            let keys = config.sources.iter().map(StreamSource::key).filter(|_| is_drained);
+            changes.sources = keys.map(|key| SourcePosition { seq: machine.source(&key).seq, key }).collect();
         }
         Ok((changes != Changes::default()).then_some(changes))
     }

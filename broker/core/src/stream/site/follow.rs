@@ -61,6 +61,10 @@ impl StreamMachine {
         self.follow_consumers(changes);
         let mut outcome = Outcome::reply(Reply::None);
         if let Some((origin, config)) = changes.origin.as_ref().zip(config) {
+            if self.site.state.drained_seq.is_some() && origin.drained_seq.is_none() {
+                // The switchover was called off, and the origin's sources move on.
+                self.sources.clear();
+            }
             let state = self.site.edit();
             state.lineage = Some(origin.lineage.clone());
             (state.origin_config, state.drained_seq) = (Some(Box::new(config)), origin.drained_seq);
