@@ -9,6 +9,8 @@
 
 mod cause;
 mod policy;
+#[cfg(test)]
+mod tests;
 mod verifier;
 
 use std::io;
