@@ -48,7 +48,7 @@ struct Status {
     leader: Option<String>,
     open_feeds: usize,
     average_bytes: u64,
-    /// How much newer the origin's last message is than the last one received.
+    /// How much newer the origin's last message is than the first of the update that is being stored.
     behind: Nanos,
 }
 
@@ -215,8 +215,7 @@ impl Feed {
         let mut status = self.status.lock();
         status.average_bytes = update.average_bytes;
         if let Some(block) = block {
-            let newest = block.record(block.count() - 1).timestamp;
-            status.behind = Timestamp(update.last_time).since(newest).max(Nanos::ZERO);
+            status.behind = Timestamp(update.last_time).since(block.record(0).timestamp).max(Nanos::ZERO);
         }
     }
 
