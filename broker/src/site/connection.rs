@@ -72,7 +72,10 @@ impl Connection {
     }
 
     pub(super) fn close(&self, reason: &str) {
-        self.quic.close(VarInt::from_u32(0), reason.as_bytes());
+        // Closing again would replace the reason that open channels report.
+        if self.quic.close_reason().is_none() {
+            self.quic.close(VarInt::from_u32(0), reason.as_bytes());
+        }
     }
 
     fn halves(self: &Arc<Self>, (send, recv): (SendStream, RecvStream)) -> (QuicWriter, FrameReader) {

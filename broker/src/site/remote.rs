@@ -175,7 +175,7 @@ impl Remote {
     pub(super) fn last_error(&self) -> String {
         let state = self.state.lock();
         let waiting = if state.dialers.is_empty() {
-            "it has no URLs and has not dialed this site"
+            "it has no URLs, and no connection from it is open"
         } else {
             "connecting"
         };
