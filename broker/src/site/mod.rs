@@ -11,6 +11,7 @@
 
 mod bandwidth;
 mod channel;
+mod congestion;
 mod connect;
 mod connection;
 mod error;

@@ -5,14 +5,13 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use quinn::congestion::BbrConfig;
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use quinn::{
     ClientConfig, Connecting, Endpoint, EndpointConfig, MtuDiscoveryConfig, ServerConfig, TokioRuntime,
     TransportConfig, VarInt,
 };
 
-use super::Service;
+use super::{Service, congestion};
 use crate::frontend::keyring::{self, Keyring};
 use crate::router::peers::client_config_by_name;
 use crate::runtime::udp;
@@ -137,7 +136,7 @@ fn transport_config() -> Arc<TransportConfig> {
         .keep_alive_interval(Some(KEEP_ALIVE_INTERVAL))
         .initial_rtt(INITIAL_RTT)
         .mtu_discovery_config(Some(mtu))
-        .congestion_controller_factory(Arc::new(BbrConfig::default()))
+        .congestion_controller_factory(Arc::new(congestion::Factory))
         .stream_receive_window(CHANNEL_WINDOW_BYTES.into())
         .receive_window(HELLO_WINDOW_BYTES.into())
         .max_concurrent_bidi_streams(VarInt::from_u32(1))
