@@ -4,6 +4,7 @@
 
 mod dev;
 mod faults;
+mod links;
 mod mirrors;
 mod proxy;
 mod standby;

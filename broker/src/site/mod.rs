@@ -253,3 +253,6 @@ impl Drop for CloseOnDrop {
         self.0.close_now();
     }
 }
+
+#[cfg(test)]
+mod tests;
