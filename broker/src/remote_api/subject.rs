@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `$JS.<site>.API.<request>` | `$JS.API.<request>` |
 //! | `$JS.<site>.API.$KV.<key>`, `$JS.<site>.API.$OBJ.<name>` | `$KV.<key>`, `$OBJ.<name>` |
-//! | `$JS.ACK.<site>._.<stream>.<consumer>.<five numbers>` | `$JS.ACK.<stream>.<consumer>.<five numbers>` |
+//! | `$JS.ACK.<site>._.<stream>.<consumer>.<five numbers>._` | `$JS.ACK.<stream>.<consumer>.<five numbers>` |
 //! | `$JS.FC.<site>._.<stream>.<consumer>.<token>` | `$JS.FC.<stream>.<consumer>.<token>` |
 //!
 //! The last two are the forms with a domain that nats-server defines and clients parse. They name the site, so any
@@ -17,8 +17,9 @@ use levee_protocol::wire::headers::HeaderBuilder;
 const API: &str = "$JS.API.";
 const ACK: &str = "$JS.ACK.";
 const FLOW: &str = "$JS.FC.";
-/// The prefixes of replies to deliveries, and the number of tokens that follow them at the serving site.
-const REPLIES: [(&str, usize); 2] = [(ACK, 7), (FLOW, 3)];
+/// Replies to deliveries: the prefix, the number of tokens that follow it at the serving site, and the suffix at the other.
+/// The `nats` CLI reads the metadata of an ack subject with a domain correctly only if it has twelve tokens.
+const REPLIES: [(&str, usize, &str); 2] = [(ACK, 7, "._"), (FLOW, 3, "")];
 
 /// A subject that is addressed to a site.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -31,10 +32,13 @@ pub(super) struct Remote<'a> {
 impl<'a> Remote<'a> {
     pub(super) fn parse(subject: &'a [u8]) -> Option<Self> {
         let subject = std::str::from_utf8(subject).ok()?;
-        for (prefix, tokens) in REPLIES {
+        for (prefix, tokens, suffix) in REPLIES {
             if let Some(rest) = subject.strip_prefix(prefix) {
                 let (site, rest) = rest.split_once('.')?;
-                let rest = rest.strip_prefix("_.").filter(|rest| rest.split('.').count() == tokens)?;
+                let rest = rest
+                    .strip_prefix("_.")?
+                    .strip_suffix(suffix)
+                    .filter(|rest| rest.split('.').count() == tokens)?;
                 return Some(Self { site, prefix, rest });
             }
         }
@@ -60,9 +64,9 @@ fn is_store(subject: &str) -> bool {
 /// subject leaves it empty.
 pub(super) fn write_reply(site: &str, reply: &[u8], out: &mut Vec<u8>) {
     out.clear();
-    for (prefix, _) in REPLIES {
+    for (prefix, _, suffix) in REPLIES {
         if let Some(rest) = reply.strip_prefix(prefix.as_bytes()) {
-            for part in [prefix.as_bytes(), site.as_bytes(), b"._.", rest] {
+            for part in [prefix.as_bytes(), site.as_bytes(), b"._.", rest, suffix.as_bytes()] {
                 out.extend_from_slice(part);
             }
         }
@@ -133,7 +137,7 @@ mod tests {
     fn a_subject_that_names_a_site_loses_the_name_there() {
         assert_eq!(served("$JS.west.API.STREAM.INFO.S").unwrap(), "west $JS.API.STREAM.INFO.S");
         assert_eq!(served("$JS.west.API.$KV.B.key").unwrap(), "west $KV.B.key");
-        assert_eq!(served("$JS.ACK.west._.S.C.1.2.3.4.5").unwrap(), "west $JS.ACK.S.C.1.2.3.4.5");
+        assert_eq!(served("$JS.ACK.west._.S.C.1.2.3.4.5._").unwrap(), "west $JS.ACK.S.C.1.2.3.4.5");
         assert_eq!(served("$JS.FC.west._.S.C.x").unwrap(), "west $JS.FC.S.C.x");
     }
 
@@ -161,7 +165,7 @@ mod tests {
             "orders.new",
             "$SYS.REQ.SERVER.PING",
             "$JS.north.API.INFO",
-            "$JS.ACK.north._.S.C.1.2.3.4.5",
+            "$JS.ACK.north._.S.C.1.2.3.4.5._",
             "$JS.FC.north._.S.C.x",
             "$KV.B..key",
             "$KV.B.a b",
