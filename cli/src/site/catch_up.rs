@@ -7,7 +7,7 @@ use futures::StreamExt as _;
 use levee_protocol::api::site::{Replication, Role};
 use tokio::time::Instant;
 
-use crate::site::api::Api;
+use crate::site::api::{Api, Snapshot};
 use crate::site::report::{Outcome, Row};
 use crate::site::{CONCURRENCY, Options};
 
@@ -15,23 +15,27 @@ use crate::site::{CONCURRENCY, Options};
 const POLL_PAUSE: Duration = Duration::from_millis(10);
 const POLL_PAUSE_MAX: Duration = Duration::from_millis(400);
 
-/// Waits until the standby of each row has reached a sequence, which is its origin's last when the command began. Live traffic
-/// therefore can not keep the command waiting. Failed and skipped rows are passed through.
-pub(super) async fn wait_for_all(api: &Api, rows: Vec<(Row, u64)>, options: &Options) -> Vec<Row> {
-    let is_awaited = |row: &Row| !matches!(row.result, Outcome::Failed | Outcome::Skipped);
-    let total =
-        rows.iter().filter(|(row, _)| is_awaited(row)).fold(0, |sum, (_, seq)| seq.saturating_add(sum));
+/// Waits until the standby of each row has reached the state that its origin had when the command began. Live traffic therefore
+/// can not keep the command waiting. Failed and skipped rows are passed through.
+pub(super) async fn wait_for_all(
+    api: &Api,
+    rows: Vec<Row>,
+    origins: &Snapshot,
+    options: &Options,
+) -> Vec<Row> {
+    let origin_of = |row: &Row| {
+        origins.streams.get(&row.stream).filter(|_| !matches!(row.result, Outcome::Failed | Outcome::Skipped))
+    };
+    let total = rows.iter().filter_map(origin_of).fold(0, |sum, origin| origin.last_seq.saturating_add(sum));
     let progress = options.progress("Catching up", "messages", total);
-    let wait = async |(row, target_seq): (Row, u64)| {
-        if !is_awaited(&row) {
-            return row;
-        }
+    let wait = async |row: Row| {
+        let Some(origin) = origin_of(&row) else { return row };
         let mut counted = 0;
         let reached = poll(api, &row.stream, |state| {
-            let seq = state.last_seq.clamp(counted, target_seq);
+            let seq = state.last_seq.clamp(counted, origin.last_seq);
             progress.advance(seq - counted);
             counted = seq;
-            has_reached(state, target_seq)
+            has_reached(state, origin)
         });
         match reached.await {
             Ok(state) => row.with_state(&state),
@@ -43,10 +47,14 @@ pub(super) async fn wait_for_all(api: &Api, rows: Vec<(Row, u64)>, options: &Opt
     rows
 }
 
-/// Whether a standby follows its origin and has everything up to `seq`.
-pub(super) fn has_reached(standby: &Replication, seq: u64) -> bool {
+/// Whether a standby follows its origin and has its epoch and its messages.
+pub(super) fn has_reached(standby: &Replication, origin: &Replication) -> bool {
     let is_connected = standby.origins.first().is_some_and(|origin| origin.connected);
-    is_connected && !standby.seeding && standby.lineage.is_some() && standby.last_seq >= seq
+    is_connected
+        && !standby.seeding
+        && standby.lineage.is_some()
+        && standby.epoch >= origin.epoch
+        && standby.last_seq >= origin.last_seq
 }
 
 /// Polls a standby until `is_ready`. Fails when it receives nothing for [`Api::stall_timeout`].

@@ -48,14 +48,11 @@ impl Protect {
             };
             match here.streams.get(name).map(|local| existing(local, origin, options)) {
                 None => missing.push(origin),
-                Some(row) => standbys.push((row, origin.last_seq)),
+                Some(row) => standbys.push(row),
             }
         }
         let create = async |origin: &Replication| {
-            (
-                create_standby(&here, &there, &origin.stream, self.replicas, options.dry_run, options).await,
-                origin.last_seq,
-            )
+            create_standby(&here, &there, &origin.stream, self.replicas, options.dry_run, options).await
         };
         standbys.extend(options.for_each("Creating standbys", missing, create).await);
         // After the standbys, so that the servers do not race this command to create them.
@@ -66,9 +63,9 @@ impl Protect {
         }
 
         if self.no_wait || options.dry_run {
-            report.streams.extend(standbys.into_iter().map(|(row, _)| row));
+            report.streams.extend(standbys);
         } else {
-            report.streams.extend(catch_up::wait_for_all(&here.api, standbys, options).await);
+            report.streams.extend(catch_up::wait_for_all(&here.api, standbys, &there, options).await);
         }
         report.finish(options)
     }

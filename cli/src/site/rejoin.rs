@@ -78,13 +78,7 @@ impl Rejoin {
         }
 
         if !self.no_wait && !options.dry_run {
-            let with_target = |row: Row| {
-                let target_seq = there.streams.get(&row.stream).map_or(0, |origin| origin.last_seq);
-                (row, target_seq)
-            };
-            standbys =
-                catch_up::wait_for_all(&here.api, standbys.into_iter().map(with_target).collect(), options)
-                    .await;
+            standbys = catch_up::wait_for_all(&here.api, standbys, &there, options).await;
         }
         report.streams.extend(standbys);
         report.note_divergence(here.name());

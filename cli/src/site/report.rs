@@ -86,7 +86,7 @@ impl Row {
 
     /// A later step failed. The row keeps what was done before it.
     pub(super) fn failed_later(self, error: &anyhow::Error) -> Self {
-        Self { result: Outcome::Failed, detail: format!("{}, but {error:#}", self.detail), ..self }
+        Self { result: Outcome::Failed, detail: format!("{}; {error:#}", self.detail), ..self }
     }
 }
 

@@ -103,8 +103,9 @@ fn link_row(link: &LinkStatus) -> [String; 6] {
 fn stream_rows(stream: &Replication) -> Vec<[String; 8]> {
     let origins = stream.origins.iter().map(|lag| Some(("from", lag)));
     let mut peers: Vec<_> = origins.chain(stream.standbys.iter().map(|lag| Some(("to", lag)))).collect();
-    if peers.is_empty() {
-        peers.push(None);
+    // The standby of a fenced stream has been promoted, or is about to be.
+    if peers.is_empty() || stream.role == Role::Fenced {
+        peers = vec![None];
     }
     let role = match stream.role {
         Role::Origin => "origin",

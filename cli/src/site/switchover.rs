@@ -126,11 +126,8 @@ async fn switch_all(
 ) -> Vec<Row> {
     let (standbys, promoted): (Vec<_>, Vec<_>) =
         work.into_iter().partition(|(_, step)| *step == Step::Everything);
-    let targets = standbys.iter().map(|(local, _)| {
-        let target_seq = there.streams.get(&local.stream).map_or(0, |origin| origin.last_seq);
-        (Row::new(&local.stream, Outcome::Done, "nothing was changed"), target_seq)
-    });
-    let caught_up = catch_up::wait_for_all(&here.api, targets.collect(), options).await;
+    let rows = standbys.iter().map(|(local, _)| Row::new(&local.stream, Outcome::Done, "not switched over"));
+    let caught_up = catch_up::wait_for_all(&here.api, rows.collect(), there, options).await;
     let (mut rows, ready): (Vec<Row>, Vec<Row>) =
         caught_up.into_iter().partition(|row| row.result == Outcome::Failed);
 
@@ -178,7 +175,7 @@ async fn rejoin_old_origin(here: &Snapshot, there: &Snapshot, promoted: &Replica
     let request = RejoinRequest { from: here.name().to_owned(), dry_run: false };
     let rejoined = async {
         let rejoined: Rejoined = there.api.request(&format!("LEVEE.SITE.REJOIN.{name}"), &request).await?;
-        catch_up::poll(&there.api, name, |state| catch_up::has_reached(state, promoted.last_seq)).await?;
+        catch_up::poll(&there.api, name, |state| catch_up::has_reached(state, promoted)).await?;
         anyhow::Ok(rejoined)
     };
     match rejoined.await.with_context(|| format!("{from} has not rejoined")) {
