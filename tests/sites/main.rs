@@ -2,6 +2,8 @@
 //!
 //! nats-server has no links, so these tests run against Levee only.
 
+mod api;
+mod commands;
 mod dev;
 mod faults;
 mod links;
