@@ -49,7 +49,7 @@ const PACKAGES: &[(&str, &[&str])] = &[
     ("tonic*", &["levee-raft", "levee-broker"]),
     ("metrics-exporter-prometheus", &["levee-broker"]),
     ("axum", &["levee-broker"]),
-    ("quinn", &["levee-broker"]),
+    ("quinn*", &["levee-broker", "levee-tests"]),
     ("rustls", &["levee-broker"]),
     ("tokio-rustls", &["levee-broker", "levee-cli"]),
     ("clap", &["levee-cli", "levee-benches"]),
