@@ -44,6 +44,7 @@ mod restores;
 mod run;
 mod schedules;
 mod served;
+mod sites;
 mod streams;
 mod subscribers;
 mod trace;

@@ -1,0 +1,175 @@
+//! A feed from an origin to its standby, over a link that reorders, duplicates and loses frames.
+
+use bytes::Bytes;
+use levee_broker_core::feed::{FeedReader, FeedSender, Next, seed, standby};
+use levee_broker_core::stream::Reply;
+use levee_protocol::api::ApiError;
+use levee_protocol::command::StreamCommand;
+use levee_protocol::command::site::{RemoteStream, SiteCommand};
+use levee_protocol::feed::{Progress, Runs, Subscribe, Update};
+use levee_protocol::mirror::{FetchRequest, Reader};
+use prost::Message;
+
+use super::Breakage;
+use super::site::Site;
+use crate::chance::Chance;
+
+/// Steps without an update after which the standby takes the link for dead.
+const SILENT_STEPS_MAX: u64 = 150;
+
+/// Frames in one direction, each with the step at which it arrives.
+#[derive(Default)]
+struct Wire(Vec<(u64, Bytes)>);
+
+/// How often, in percent, a frame is lost, and as often duplicated or delayed behind later ones.
+#[derive(Clone, Copy)]
+pub(super) struct Faults(pub(super) u64);
+
+impl Wire {
+    fn send(&mut self, frame: Vec<u8>, step: u64, Faults(share): Faults, chance: &mut Chance) {
+        let (frame, copies) = (Bytes::from(frame), 1 + u64::from(chance.percent(share)));
+        for _ in 0..copies {
+            let delay = if chance.percent(share) { chance.between(3, 12) } else { 2 };
+            if !chance.percent(share) {
+                self.0.push((step + delay, frame.clone()));
+            }
+        }
+    }
+
+    fn arrived(&mut self, step: u64) -> Vec<Bytes> {
+        self.0.extract_if(.., |(due, _)| *due <= step).map(|(_, frame)| frame).collect()
+    }
+}
+
+/// One subscription. Frames of earlier ones go with them, as those of a closed QUIC stream do.
+pub(super) struct Feed {
+    sender: FeedSender,
+    reader: FeedReader,
+    updates: Wire,
+    reports: Wire,
+    window_bytes: u64,
+    silent_steps: u64,
+    /// What the origin knows the standby to have committed.
+    pub(super) confirmed_seq: u64,
+    /// Messages that the origin has sent.
+    pub(super) transferred: u64,
+    breakage: Breakage,
+}
+
+impl Feed {
+    pub(super) fn subscribe(
+        origin: &mut Site,
+        copy: &Site,
+        window_bytes: u64,
+        breakage: Breakage,
+    ) -> Result<Self, ApiError> {
+        let last_seq = copy.machine().last_seq().0;
+        let seeded =
+            copy.seed.as_ref().map(|(stream, through)| seed::available(&stream.machine, last_seq, *through));
+        let position = standby::position(copy.machine(), seeded.unwrap_or_else(Runs::default));
+        standby::check_position(origin.machine(), &position)?;
+        let (site, stream) = (copy.name.to_owned(), copy.config().name);
+        origin.apply_site(SiteCommand::AddStandby(RemoteStream { site: site.clone(), stream }));
+        let request =
+            FetchRequest { reader: Some(Reader { site, ..Reader::default() }), ..FetchRequest::default() };
+        let subscribe = Subscribe { request, window_bytes, standby: Some(position), may_tunnel: false };
+        Ok(Self {
+            sender: FeedSender::new(origin.machine(), subscribe)?,
+            reader: FeedReader::default(),
+            updates: Wire::default(),
+            reports: Wire::default(),
+            window_bytes,
+            silent_steps: 0,
+            confirmed_seq: last_seq,
+            transferred: 0,
+            breakage,
+        })
+    }
+
+    /// Lets both ends work for one step. False when the feed is over.
+    pub(super) fn step(
+        &mut self,
+        (origin, copy): (&Site, &mut Site),
+        step: u64,
+        faults: Faults,
+        chance: &mut Chance,
+    ) -> bool {
+        for frame in self.reports.arrived(step) {
+            let progress = Progress::decode(frame).expect("a report decodes");
+            self.sender.on_progress(&progress);
+            self.confirmed_seq = self.confirmed_seq.max(progress.stored_seq);
+        }
+        // At times the origin is slow, so that consumers remove messages before they are sent.
+        for _ in 0..chance.below(3) {
+            match self.sender.poll(origin.machine(), &origin.stream.view, origin.now) {
+                Ok(Next::Send(mut update)) => {
+                    if self.breakage == Breakage::OmitsRemovedIds {
+                        update.removed_ids.clear();
+                    }
+                    self.transferred += update.answer.seqs.len() as u64;
+                    self.updates.send(update.encode_to_vec(), step, faults, chance);
+                }
+                Ok(Next::Continue | Next::Wait(_)) => {}
+                Err(_) => return false,
+            }
+        }
+        self.silent_steps += 1;
+        chance.percent(30)
+            || (self.receive(copy, step, faults, chance) && self.silent_steps < SILENT_STEPS_MAX)
+    }
+
+    fn receive(&mut self, copy: &mut Site, step: u64, faults: Faults, chance: &mut Chance) -> bool {
+        let mut updates = Vec::new();
+        let mut is_in_order = true;
+        for frame in self.updates.arrived(step) {
+            let update = Update::decode(frame.clone()).expect("an update decodes");
+            match self.reader.accept(&update, frame.len()) {
+                _ if self.breakage == Breakage::IgnoresOrder => updates.push(update),
+                Ok(true) if is_in_order => updates.push(update),
+                Ok(_) => {}
+                Err(_) => is_in_order = false,
+            }
+        }
+        while !updates.is_empty() {
+            self.silent_steps = 0;
+            let count = FeedReader::mergeable(&updates);
+            let stored =
+                FeedReader::merge(updates.drain(..count).collect()).map(|update| store(copy, update));
+            let confirmed = standby::confirmed_seq(copy.machine()).filter(|_| stored == Some(Ok(())));
+            let Some(confirmed) = confirmed else { return false };
+            let report = self.reader.progress(self.window_bytes, confirmed, String::new());
+            self.reports.send(report.encode_to_vec(), step, faults, chance);
+        }
+        is_in_order
+    }
+}
+
+fn store(copy: &mut Site, mut update: Update) -> Result<(), ApiError> {
+    if let Some(changes) = update.changes.take()
+        && let Reply::Rejected(error) = copy.apply_site(SiteCommand::Follow(changes))
+    {
+        return Err(error);
+    }
+    if update.seeded.is_empty() {
+        return store_messages(copy, &update);
+    }
+    let sent = update.answer.messages().map_err(ApiError::stream_general)?;
+    while copy.machine().last_seq().0 < update.answer.through {
+        let (stream, _) = copy.seed.as_ref().expect("only a standby with a seed is sent a list");
+        let from = update.answer.from.max(copy.machine().last_seq().0 + 1);
+        let part = seed::resolve(&update, sent.as_ref(), from, (&stream.machine, &stream.view));
+        store_messages(copy, &part.map_err(ApiError::stream_general)?)?;
+    }
+    Ok(())
+}
+
+fn store_messages(copy: &mut Site, update: &Update) -> Result<(), ApiError> {
+    let messages = update.answer.messages().map_err(ApiError::stream_general)?;
+    while let Some(block) = standby::next_block(copy.machine(), update, messages.as_ref(), copy.now)? {
+        // Twice, as when a new leader proposes what the old one had proposed.
+        for _ in 0..2 {
+            copy.apply(&StreamCommand::Publish(block.clone()));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,56 @@
+//! Two simulated sites that replicate one stream, with the real stream machine and both real ends of the feed.
+//!
+//! Each site is one log, because the cluster simulation covers Raft. The link between them reorders, duplicates and loses
+//! frames, and is cut at times. Clients publish, retry, delete, purge and consume; leaders restart from their checkpoints; an
+//! operator switches over, promotes during cuts, and rejoins. `LEVEE_SIM_SEED` and `LEVEE_SIM_SEEDS` select runs as elsewhere.
+
+mod feed;
+mod site;
+mod world;
+
+use self::world::World;
+use crate::process::number;
+
+/// A run takes some tens of milliseconds.
+const SEEDS: u64 = 200;
+
+/// A deliberate fault in the protocol, to show that the checks notice it.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+enum Breakage {
+    None,
+    /// The standby takes updates in the order of their arrival.
+    IgnoresOrder,
+    /// The origin sends no ids of removed messages.
+    OmitsRemovedIds,
+    /// Zero-loss mode acknowledges without the standby.
+    AcksEarly,
+}
+
+#[test]
+fn sites_converge_through_reordering_duplication_and_loss() {
+    let first = number("LEVEE_SIM_SEED").or_else(|| number("LEVEE_SIM_FIRST")).unwrap_or(1);
+    let count =
+        if number("LEVEE_SIM_SEED").is_some() { 1 } else { number("LEVEE_SIM_SEEDS").unwrap_or(SEEDS) };
+    let mut totals = world::Counts::default();
+
+    for seed in first..first + count {
+        match World::new(seed, Breakage::None).run() {
+            Ok(counts) => totals.add(&counts),
+            Err(why) => {
+                panic!("seed {seed}: {why}\n  repeat it: LEVEE_SIM_SEED={seed} cargo sim sites_converge")
+            }
+        }
+    }
+
+    println!("{totals:?}");
+    assert!(count < SEEDS || totals.covers_everything(), "the seeds leave a case out: {totals:?}");
+}
+
+#[test]
+fn the_checks_of_sites_notice_a_broken_protocol() {
+    for breakage in [Breakage::IgnoresOrder, Breakage::OmitsRemovedIds, Breakage::AcksEarly] {
+        let noticed = (1..=SEEDS).any(|seed| World::new(seed, breakage).run().is_err());
+
+        assert!(noticed, "{breakage:?} went unnoticed");
+    }
+}

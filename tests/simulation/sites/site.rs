@@ -1,0 +1,152 @@
+//! One site's copy of the stream, and the commands that its clients and its meta group give it.
+
+use std::collections::BTreeMap;
+
+use levee_broker_core::consumer::Ledger;
+use levee_broker_core::stream::{PublishReply, Reply, StreamMachine};
+use levee_broker_core::testing::Bench;
+use levee_protocol::api::site::{InfoRequest, Replication};
+use levee_protocol::api::{AckPolicy, ConsumerConfig, ConsumerCreateAction, StreamConfig};
+use levee_protocol::command::progress::{DeliveredRun, SettledRun, Settlement};
+use levee_protocol::command::site::SiteCommand;
+use levee_protocol::command::{ConsumerProgress, Progress, StreamCommand};
+use levee_protocol::feature_level::FeatureLevel;
+use levee_protocol::ids::{ConsumerName, Seq};
+use levee_protocol::record::{BlockBuilder, Record};
+use levee_protocol::time::Timestamp;
+
+pub(super) struct Site {
+    pub(super) name: &'static str,
+    pub(super) stream: Bench,
+    /// After a rejoin: the stream that was set aside, and the last sequence to copy from it.
+    pub(super) seed: Option<(Bench, u64)>,
+    /// This site's clock.
+    pub(super) now: Timestamp,
+    revision: u64,
+}
+
+impl Site {
+    pub(super) fn new(name: &'static str, config: StreamConfig, now: Timestamp) -> Self {
+        let mut site = Self { name, stream: Bench::default(), seed: None, now, revision: 0 };
+        site.create(config);
+        site
+    }
+
+    /// Replaces the stream with an empty one, and returns the old one.
+    pub(super) fn create(&mut self, config: StreamConfig) -> Bench {
+        let old = std::mem::take(&mut self.stream);
+        self.apply(&StreamCommand::RaiseLevel { level: FeatureLevel::V2 });
+        self.configure(config);
+        old
+    }
+
+    pub(super) fn machine(&self) -> &StreamMachine {
+        &self.stream.machine
+    }
+
+    pub(super) fn config(&self) -> StreamConfig {
+        self.machine().config().cloned().expect("the stream is configured")
+    }
+
+    pub(super) fn info(&self) -> Replication {
+        self.machine().replication(&InfoRequest { config: true, ..InfoRequest::default() })
+    }
+
+    /// Applies a command as the log would bring it: through its encoding.
+    pub(super) fn apply(&mut self, command: &StreamCommand) -> Reply {
+        let decoded = StreamCommand::decode(command.encode().into_bytes()).expect("a command decodes");
+        self.stream.apply(&decoded).reply
+    }
+
+    pub(super) fn apply_site(&mut self, command: SiteCommand) -> Reply {
+        self.apply(&StreamCommand::Site { now: self.now, command })
+    }
+
+    pub(super) fn configure(&mut self, config: StreamConfig) {
+        self.revision += 1;
+        let (now, revision, config) = (self.now, self.revision, Box::new(config));
+        self.apply(&StreamCommand::Configure { now, created: now, revision, config });
+    }
+
+    pub(super) fn publish(&mut self, subject: &str, id: u64) -> PublishReply {
+        let mut block = BlockBuilder::default();
+        let header = format!("NATS/1.0\r\nNats-Msg-Id: {id}\r\n\r\n");
+        block.push(subject.as_bytes(), header.as_bytes(), format!("{id} at {}", self.name).as_bytes());
+        match self.apply(&StreamCommand::Publish(block.finish(self.now))) {
+            Reply::Publish(mut replies) => replies.remove(0),
+            other => panic!("a publish got {other:?}"),
+        }
+    }
+
+    pub(super) fn create_consumer(&mut self, name: &ConsumerName, filter: &str) {
+        let config = Box::new(ConsumerConfig {
+            durable_name: name.as_str().to_owned(),
+            ack_policy: AckPolicy::Explicit,
+            filter_subject: filter.to_owned(),
+            ..ConsumerConfig::default()
+        });
+        let (now, name, action) = (self.now, name.clone(), ConsumerCreateAction::CreateOrUpdate);
+        self.apply(&StreamCommand::CreateConsumer { now, name, config, action, default_max: 0 });
+    }
+
+    /// Delivers a consumer's next message, and acknowledges it or leaves it pending.
+    pub(super) fn consume(&mut self, name: &ConsumerName, acks: bool) {
+        let Some(ledger) = self.machine().consumer(name) else { return };
+        let delivered = ledger.marks().delivered();
+        let is_next = |record: &Record| record.seq > delivered.stream && ledger.wants(&record.subject);
+        let Some(seq) = self.messages().into_values().find(is_next).map(|record| record.seq) else { return };
+        let run = DeliveredRun {
+            first_consumer_seq: delivered.consumer + 1,
+            first_seq: seq,
+            count: 1,
+            attempt: 1,
+            at: self.now,
+        };
+        let ack = SettledRun { first: seq, last: seq, how: Settlement::Acked };
+        let progress = ConsumerProgress {
+            name: name.clone(),
+            incarnation: ledger.incarnation(),
+            delivered: vec![run],
+            settled: acks.then_some(ack).into_iter().collect(),
+            passed: Vec::new(),
+            through: Seq::NONE,
+            waits: Vec::new(),
+            dead: Vec::new(),
+        };
+        self.apply(&StreamCommand::Progress(Progress { now: self.now, consumers: vec![progress] }));
+    }
+
+    /// Goes on from a checkpoint, as a new leader would, without anything that was only in memory.
+    pub(super) fn restart(&mut self) -> Result<(), String> {
+        self.stream.checkpoint();
+        let loaded = self.stream.loaded();
+        if loaded.all_rows() != self.machine().all_rows() || loaded.role() != self.machine().role() {
+            return Err(format!("the checkpoint of {} does not load as the same stream", self.name));
+        }
+        self.stream.machine = loaded;
+        Ok(())
+    }
+
+    pub(super) fn messages(&self) -> BTreeMap<u64, Record> {
+        messages_of(&self.stream)
+    }
+
+    /// Each consumer's last delivery and pending messages.
+    pub(super) fn consumers(&self) -> BTreeMap<ConsumerName, (Seq, Vec<Seq>)> {
+        let machine = self.machine();
+        let position = |(name, ledger): (&ConsumerName, &Ledger)| {
+            let state = ledger.archived(machine.last_seq());
+            let pending = state.pending.iter().flatten().map(|(seq, _)| Seq(*seq));
+            (
+                name.clone(),
+                (state.delivered.stream_seq, pending.filter(|seq| machine.is_live(*seq)).collect()),
+            )
+        };
+        machine.consumers().map(position).collect()
+    }
+}
+
+pub(super) fn messages_of(stream: &Bench) -> BTreeMap<u64, Record> {
+    let live = stream.view.records().filter(|record| stream.machine.is_live(record.seq));
+    live.map(|record| (record.seq.0, record.clone())).collect()
+}
