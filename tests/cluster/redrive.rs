@@ -134,8 +134,9 @@ async fn a_redrive_without_a_server_or_a_stream_says_so() -> Result<()> {
     let there = cluster.node(1).url();
     check_refused(&redrive(&["--server", &there], &[]).await?, &["stream dead", "not found"]);
     check_refused(&redrive(&["--server", "nats://a b"], &[]).await?, &["the servers to connect to"]);
-    let half = redrive(&["--server", &there, "--user", "someone"], &[]).await?;
-    assert_eq!(half.status.code(), Some(2), "{half:?}");
+    // As in the nats CLI, a user without a password is a token.
+    let with_token = redrive(&["--server", &there, "--user", "someone"], &[]).await?;
+    check_refused(&with_token, &["stream dead", "not found"]);
 
     // One of several servers is enough.
     let client = cluster.client(0).await?;
