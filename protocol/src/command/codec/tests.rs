@@ -1,6 +1,8 @@
 use proptest::prelude::*;
 
 use super::*;
+use crate::command::site::{Fence, RemoteStream, SiteCommand};
+use crate::feed::{Changes, Removals, Runs};
 use crate::api::{AccountLimits, ConsumerConfig, StreamConfig, StreamSource};
 use crate::archive::consumer::{ArchivedConsumer, ConsumerState};
 use crate::command::meta::NodeRegistration;
@@ -262,6 +264,20 @@ fn bytes_of_stream_commands_are_pinned() {
 
     pinned(&StreamCommand::Tick { now }, "13090807060504030201");
     pinned(&StreamCommand::RaiseLevel { level: FeatureLevel::V2 }, "400802");
+    let site = |command| StreamCommand::Site { now: Timestamp(1), command };
+    let fence = Fence { site: "w".into(), identity: "i".into(), epoch: 2, planned: true };
+    let standby = RemoteStream { site: "w".into(), stream: "S".into() };
+    let removals = Some(Removals { below: 3, runs: Runs::from_iter([(5, 6)]) });
+    for (command, body) in [
+        (SiteCommand::Follow(Changes { removals, ..Changes::default() }), "120a1208080312040a020501"),
+        (SiteCommand::Fence(fence), "1a0a0a017712016918022001"),
+        (SiteCommand::Reclaim(true), "2001"),
+        (SiteCommand::FenceConfirmed(2), "2802"),
+        (SiteCommand::AddStandby(standby.clone()), "32060a0177120153"),
+        (SiteCommand::RemoveStandby(standby), "3a060a0177120153"),
+    ] {
+        pinned(&site(command), &format!("41090100000000000000{body}"));
+    }
     pinned(&StreamCommand::RestoreBegin { now, first: Seq(7) }, "200908070605040302011007");
     pinned(
         &StreamCommand::RestoreEnd { now, last: Seq(7), last_time: Timestamp(2) },
