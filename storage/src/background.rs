@@ -1,4 +1,4 @@
-//! A thread of the storage that works off requests, and what ends it.
+//! A background thread with a bounded request queue. Dropping the handle stops and joins the thread.
 
 use std::sync::mpsc::{Receiver, SendError, SyncSender, sync_channel};
 use std::thread::JoinHandle;
@@ -11,7 +11,8 @@ pub(crate) struct Background<T> {
 }
 
 impl<T: Send + 'static> Background<T> {
-    /// Runs `work`, which is to return when its requests end. At most `requests_max` of them wait.
+    /// Spawns `work`, which must return once its channel is closed. At most `requests_max` requests are
+    /// queued.
     pub(crate) fn start(
         name: &str,
         requests_max: usize,
@@ -25,14 +26,14 @@ impl<T: Send + 'static> Background<T> {
         Ok(Self { requests: Some(requests), thread: Some(thread) })
     }
 
-    /// For requests that are hints: one that finds the queue full is left out.
+    /// Sends a best-effort request, which is dropped if the queue is full.
     pub(crate) fn request(&self, request: T) {
         if let Some(requests) = &self.requests {
             let _ = requests.try_send(request);
         }
     }
 
-    /// For requests that count: waits for room, and gives the request back if the thread is gone.
+    /// Sends a request, blocking while the queue is full. Returns the request if the thread has exited.
     pub(crate) fn hand_over(&self, request: T) -> Result<(), T> {
         match &self.requests {
             Some(requests) => requests.send(request).map_err(|SendError(request)| request),
@@ -40,7 +41,7 @@ impl<T: Send + 'static> Background<T> {
         }
     }
 
-    /// Lets it end by itself.
+    /// Stops the thread without joining it.
     pub(crate) fn detach(mut self) {
         self.thread = None;
     }
@@ -49,7 +50,7 @@ impl<T: Send + 'static> Background<T> {
 impl<T> Drop for Background<T> {
     fn drop(&mut self) {
         self.requests = None;
-        // It may hold what keeps the store open, and so be the one that closes it.
+        // The thread may hold the last reference to the store, and so be the one that runs this drop.
         if let Some(thread) = self.thread.take()
             && thread.thread().id() != std::thread::current().id()
         {

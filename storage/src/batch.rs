@@ -1,4 +1,4 @@
-//! A write set in the words of groups: what a checkpoint collects and writes at once.
+//! A write batch keyed by group: the rows that a checkpoint collects and writes atomically.
 
 use std::ops::Range;
 
@@ -12,15 +12,15 @@ use crate::sealed::checksum;
 /// Rows to be written together. Order within the batch is kept.
 #[derive(Default)]
 pub struct Batch {
-    /// The keys and values of all changes, one behind the other: a checkpoint has thousands, and none needs memory of its
-    /// own. Keys begin with room for the prefix of the space where they will lie.
+    /// The keys and values of all changes, concatenated, so that the thousands in a checkpoint need no
+    /// allocation each. Every key starts with a placeholder for its keyspace prefix.
     text: Vec<u8>,
     changes: Vec<Change>,
     written: Vec<Box<dyn FnOnce() + Send>>,
     made_from: Vec<Space>,
 }
 
-/// One change; where its parts are in the text.
+/// One change, with its key and value as ranges of `text`.
 struct Change {
     group: GroupId,
     table: Table,
@@ -54,7 +54,8 @@ impl Batch {
         self.push(group, Table::State, ChangeKind::Delete, &[&[kind], key], &[]);
     }
 
-    /// Deletes all rows of a kind that were put before, in this batch or an earlier one. Not for the highest kind.
+    /// Deletes all rows of a kind that were put before, in this batch or an earlier one. Not for the highest
+    /// kind.
     pub fn delete_state_rows(&mut self, group: GroupId, kind: u8) {
         self.delete_range(group, Table::State, &[kind], &[kind.saturating_add(1)]);
     }
@@ -65,7 +66,7 @@ impl Batch {
         self.changes.is_empty()
     }
 
-    /// About how many bytes this will write.
+    /// The approximate number of bytes this will write.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.text.len() + 16 * self.changes.len()
@@ -83,20 +84,21 @@ impl Batch {
         self.push(group, table, ChangeKind::DeleteRange, &[from], &[to]);
     }
 
-    /// Called on the writer's thread once the batch was written, before anything queued later; never if it failed.
+    /// Registers a callback that runs on the writer thread after the batch is written, before the callbacks
+    /// of later jobs. It does not run if the write fails.
     pub(crate) fn on_written(&mut self, call: impl FnOnce() + Send + 'static) {
         self.written.push(Box::new(call));
     }
 
-    /// The batch follows from what lies in this space, and must not land in another one: a snapshot may replace the
-    /// group's data between making the batch and writing it.
+    /// Records that the batch was derived from this keyspace and must not be written to another one. A
+    /// snapshot may replace the group's data between building the batch and writing it.
     pub(crate) fn made_from(&mut self, space: Space) {
         if self.made_from.last() != Some(&space) {
             self.made_from.push(space);
         }
     }
 
-    /// A group whose data was replaced since.
+    /// Returns a group whose data was replaced since the batch was built, if there is one.
     pub(crate) fn outdated(&self, now: impl Fn(GroupId) -> Option<Space>) -> Option<GroupId> {
         let replaced = |space: &&Space| now(space.group).is_some_and(|now| now != **space);
         self.made_from.iter().find(replaced).map(|space| space.group)
@@ -111,8 +113,8 @@ impl Batch {
         groups
     }
 
-    /// Adds the rows to `set`, each in the space its group has now, and hands back what to call after writing.
-    /// Rows of groups without a space (removed ones) are left out.
+    /// Adds the rows to `set`, each in its group's current keyspace, and returns the callbacks to run after
+    /// the write. Rows of removed groups, which have no keyspace, are skipped.
     pub(crate) fn resolve(
         mut self,
         set: &mut WriteSet,

@@ -1,7 +1,8 @@
-//! Recently stored and recently read blocks, parsed once, shared by all streams of a node; and their outlines.
+//! Cache of recently stored and recently read blocks, already parsed, and of their summaries. All streams of
+//! a node share it.
 //!
-//! Second chance: a block that was asked for since the hand last passed stays one more round, so that one replay of
-//! a large stream does not push out what many consumers read at the head.
+//! Eviction uses the second-chance (CLOCK) policy: a block that was accessed since the last sweep survives
+//! one more, so replaying a large stream does not evict the newest blocks, which many consumers read.
 //!
 //! Hot path: one short lock per block, none per message.
 
@@ -15,10 +16,10 @@ use parking_lot::Mutex;
 use crate::keys::Space;
 
 const SHARDS: usize = 8;
-/// What a cached block costs beside its bytes.
+/// The memory overhead of a cache entry.
 const OVERHEAD_BYTES: usize = 128;
 
-/// What is kept of a block. Cloning shares it.
+/// A value that is cached per block. Clones share the data.
 pub(crate) trait OfBlock: Clone {
     fn bytes(&self) -> usize;
 }
@@ -88,7 +89,7 @@ impl<T: OfBlock> BlockCache<T> {
         shard.make_room(self.bytes_max);
     }
 
-    /// Forgets one that is not true any more.
+    /// Removes a stale entry.
     pub(crate) fn remove(&self, space: Space, index: u64) {
         let mut shard = self.shard(space, index).lock();
         if let Some(cached) = shard.blocks.remove(&(space, index)) {
@@ -97,7 +98,7 @@ impl<T: OfBlock> BlockCache<T> {
         }
     }
 
-    /// Forgets a group that was removed.
+    /// Evicts all entries of a removed group.
     pub(crate) fn forget(&self, group: GroupId) {
         for shard in &self.shards {
             let shard = &mut *shard.lock();

@@ -1,8 +1,9 @@
-//! Which block holds which sequence, and which blocks are dead: the rows that changed since the last checkpoint and
-//! the newest ones in memory, the rest in `block_index`, found by one seek.
+//! The block index: which block holds which sequence, and which blocks are dead. The newest rows and those
+//! changed since the last checkpoint are in memory. The rest is in the `block_index` table, one seek away.
 //!
-//! The rows on disk are those of the last checkpoint. What a crash forgets is told again when the log behind the
-//! checkpoint is re-applied, so every change here is made durable only together with the state that caused it.
+//! The rows on disk are those of the last checkpoint. Changes lost in a crash are repeated when the log after
+//! the checkpoint is re-applied, so every change here becomes durable only together with the state that
+//! caused it.
 //!
 //! ```text
 //! block_index := 0 0          -> Meta                          written by checkpoints
@@ -12,8 +13,8 @@
 //!              | 3 first_seq  -> (empty)                       a block worth cleaning
 //! ```
 //!
-//! Never seeks from the start of a deleted range: scans start at `Meta::floor`, below which no row is left, and leave out
-//! what is known to be vacant.
+//! Seeks never begin at the start of a deleted range: scans start at `Meta::floor`, below which no row is
+//! left, and skip known gaps.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -43,40 +44,40 @@ pub(crate) const TAG_CANDIDATE: u8 = 3;
 const META: u64 = 0;
 pub(crate) const KEPT_BOUNDS: u64 = 1;
 
-/// So many rows are deleted one by one; a range tombstone costs every later read of the table a little.
+/// Up to this many rows are deleted by key, because a range tombstone slows every later read of the table.
 const KEYS_BEFORE_RANGE: usize = 64;
 
-/// Unchanged rows that stay in memory for readers at the head, per stream.
+/// The number of clean rows per stream that stay in memory for readers of the newest messages.
 const RECENT_ROWS: usize = 256;
 
-/// What is known about a stream's blocks.
+/// The index of one stream's blocks.
 pub(crate) struct Index {
     pub(crate) space: Space,
     pub(crate) meta: Meta,
     meta_dirty: bool,
     pub(crate) kept: KeptBounds,
     rows: BTreeMap<u64, Slot>,
-    /// Below `complete_from`. Readers add to it, too.
+    /// Known gaps below `complete_from`. Readers add to it too.
     vacant: Mutex<Vacancies>,
-    /// What readers looked up, and what changed some time ago. `rows` knows better.
+    /// Cache of rows that readers looked up or that changed a while ago. `rows` takes precedence.
     found: Mutex<FoundRows>,
     /// Every row that ends here or later is in `rows`.
     complete_from: u64,
     dirty: BTreeSet<u64>,
-    /// Rows that are gone since the last checkpoint, by the first of a range; what the table says there is old.
+    /// Ranges of rows deleted since the last checkpoint, by their start. The table is stale in these ranges.
     dropped: BTreeMap<u64, Dropped>,
     /// Blocks that died since the last checkpoint, by their first log index.
     died: BTreeMap<u64, Dead>,
-    /// Sequences that left `kept` since the last checkpoint.
+    /// Sequences removed from `kept` since the last checkpoint.
     kept_gone: Vec<Range<u64>>,
     candidates_new: BTreeSet<u64>,
     candidates_gone: Vec<u64>,
-    /// Dropped and died as of checkpoints that are queued and not written yet.
+    /// The changes of checkpoints that are queued but not yet written.
     in_flight: Vec<InFlight>,
     epoch: u64,
-    /// Dead as of a written checkpoint: may be dropped once the log is purged.
+    /// Blocks that are dead as of a written checkpoint. They may be dropped once the log is purged.
     pub(crate) droppable: BTreeMap<u64, Dead>,
-    /// Mostly dead: worth cleaning.
+    /// Mostly dead blocks, which are worth cleaning.
     pub(crate) candidates: BTreeSet<u64>,
 }
 
@@ -87,13 +88,13 @@ struct Slot {
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum SlotState {
-    /// As in the table.
+    /// Equal to the row in the table.
     Clean,
     /// Newer than the table.
     Dirty,
     /// In a checkpoint that is queued.
     Writing,
-    /// Its live records are being moved to `kept`; it is gone as soon as that is written.
+    /// Its live records are being relocated to `kept`. The row is removed once that write completes.
     Moving,
 }
 
@@ -104,14 +105,14 @@ struct InFlight {
     died: BTreeMap<u64, Dead>,
 }
 
-/// Rows that went since the last checkpoint: every one up to `end`. A few are deleted by key, many by range.
+/// A range of rows, up to `end`, deleted since the last checkpoint. A few are deleted by key, many by range.
 #[derive(Debug)]
 struct Dropped {
     end: u64,
     keys: Option<Vec<u64>>,
 }
 
-/// Blocks without a live record: log indexes, and the sequences that were in them.
+/// A run of blocks without a live record: their log indexes and the sequences they held.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) struct Dead {
     pub(crate) from_index: u64,
@@ -120,10 +121,10 @@ pub(crate) struct Dead {
     pub(crate) next_seq: u64,
 }
 
-/// What is known without looking at rows.
+/// The bounds of the index, available without reading any block row.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) struct Meta {
-    /// No row starts below.
+    /// No row starts below this sequence.
     pub(crate) floor: u64,
     /// The newest sequence that was stored.
     pub(crate) last_seq: u64,
@@ -131,13 +132,13 @@ pub(crate) struct Meta {
     pub(crate) next_index: u64,
 }
 
-/// Where kept records can be. Cleaning changes it outside of checkpoints, so it is a row of its own: `Meta` must never
-/// be newer than the checkpoint it belongs to.
+/// The sequence range in which relocated records can be. Cleaning changes it outside of checkpoints, so it
+/// has its own row: `Meta` must never be newer than the checkpoint it belongs to.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub(crate) struct KeptBounds {
-    /// No kept record lies below.
+    /// No relocated record has a lower sequence.
     pub(crate) floor: u64,
-    /// No kept record lies above; 0 when there is none.
+    /// No relocated record has a higher sequence. 0 if there is none.
     pub(crate) last: u64,
 }
 
@@ -146,7 +147,8 @@ fn damaged(space: Space, what: &str) -> Error {
 }
 
 impl Index {
-    /// The index as of the last checkpoint. `found_rows` counts what all indexes of the store remember.
+    /// Loads the index as of the last checkpoint. `found_rows` counts the cached bytes of all indexes of the
+    /// store.
     pub(crate) fn load(view: &dyn View, space: Space, found_rows: &Arc<AtomicUsize>) -> Result<Self, Error> {
         let damaged = |what| damaged(space, what);
         let meta = Meta::load(view, space)?;
@@ -187,7 +189,8 @@ impl Index {
         })
     }
 
-    /// Notes an applied block. Blocks that were noted before, or are part of the loaded checkpoint, are ignored.
+    /// Records an applied block. Blocks that were recorded before, or are part of the loaded checkpoint, are
+    /// ignored.
     pub(crate) fn stored(&mut self, log_index: u64, block: &Block, first_seq: u64, holes: &[u32]) {
         if log_index < self.meta.next_index {
             return;
@@ -219,7 +222,8 @@ impl Index {
         }
     }
 
-    /// Notes an applied block without an accepted record, which is dead from the beginning. Ignores what `stored` ignores.
+    /// Records an applied block without an accepted record, which is dead from the start. Idempotent like
+    /// `stored`.
     pub(crate) fn refused(&mut self, log_index: u64) {
         if log_index < self.meta.next_index {
             return;
@@ -230,7 +234,7 @@ impl Index {
         self.died(Dead { from_index: log_index, to_index: log_index, first_seq: next_seq, next_seq });
     }
 
-    /// Notes that these sequences are gone. Those that are unknown, or gone already, are ignored.
+    /// Marks these sequences as removed. Unknown or already removed ones are ignored.
     pub(crate) fn removed(&mut self, view: &dyn View, first: u64, last: u64) -> Result<(), Error> {
         let mut at = first;
         if let Some(row) = self.containing(view, first)? {
@@ -290,13 +294,15 @@ impl Index {
         Ok(None)
     }
 
-    /// The table has no row of this range, which begins in no block: it is vacant up to the first row in memory.
+    /// Records a gap from `start` up to the first row in memory. The table must have no row in the range, and
+    /// `start` must be in no block.
     fn nothing_from(&self, start: u64, end: u64) {
         let known = self.rows.range(start..end).next().map_or(end, |(first_seq, _)| *first_seq);
         self.vacant.lock().add(start..known);
     }
 
-    /// The table has no row of this range, which is below `complete_from`: it is vacant behind the last row in memory.
+    /// Records a gap from the last row in memory up to `end`. The table must have no row in the range, which
+    /// must be below `complete_from`.
     fn nothing_between(&self, start: u64, end: u64) {
         let known = self.rows.range(..end).next_back().map_or(0, |(_, slot)| slot.row.next_seq());
         self.vacant.lock().add(start.max(known)..end);
@@ -347,7 +353,7 @@ impl Index {
         Ok(found)
     }
 
-    /// Adds what changed to a checkpoint. Returns what to hand to `written` once it is.
+    /// Adds the changes to a checkpoint. Returns the epoch to pass to `written` once the batch is written.
     pub(crate) fn checkpoint(&mut self, batch: &mut Batch) -> u64 {
         self.epoch += 1;
         batch.made_from(self.space);
@@ -397,7 +403,7 @@ impl Index {
         self.epoch
     }
 
-    /// A checkpoint is written: what died by then may be dropped, and rows need not stay in memory.
+    /// Completes a checkpoint: blocks that died before it may now be dropped, and its rows may be evicted.
     pub(crate) fn written(&mut self, epoch: u64) {
         let (done, waiting) =
             std::mem::take(&mut self.in_flight).into_iter().partition(|part| part.epoch <= epoch);
@@ -417,8 +423,8 @@ impl Index {
         self.forget_old_rows();
     }
 
-    /// A row that may be cleaned: unchanged since the last checkpoint, so that what would be re-applied after a crash
-    /// still finds every record it may ask for.
+    /// Returns the row if it may be cleaned. It must be unchanged since the last checkpoint, so that entries
+    /// re-applied after a crash still find every record they read.
     pub(crate) fn cleanable(&self, view: &dyn View, first_seq: u64) -> Result<Option<Arc<BlockRow>>, Error> {
         if let Some(slot) = self.rows.get(&first_seq) {
             return Ok((slot.state == SlotState::Clean).then(|| Arc::clone(&slot.row)));
@@ -426,7 +432,7 @@ impl Index {
         Ok(self.containing(view, first_seq)?.filter(|row| row.first_seq == first_seq))
     }
 
-    /// The row's live records are on their way to `kept`, in `batch`.
+    /// Marks the row's live records as being relocated to `kept` by `batch`.
     pub(crate) fn moving(&mut self, row: &Arc<BlockRow>, batch: &mut Batch) {
         self.found.get_mut().remove(row.first_seq);
         self.candidates.remove(&row.first_seq);
@@ -440,7 +446,7 @@ impl Index {
         batch.put(self.space.group, Table::BlockIndex, &suffix(TAG_META, KEPT_BOUNDS), &self.kept.encode());
     }
 
-    /// They are there.
+    /// Removes the row after its relocation was written.
     pub(crate) fn moved(&mut self, first_seq: u64) {
         if self.rows.get(&first_seq).is_some_and(|slot| slot.state == SlotState::Moving)
             && let Some(slot) = self.rows.remove(&first_seq)
@@ -453,7 +459,8 @@ impl Index {
         self.vacant.get_mut().add(range.start..range.end.min(self.complete_from));
     }
 
-    /// Moves the floors up to what is really left. Costs a seek over what died since it was last called.
+    /// Raises the floors to the first remaining row and relocated record. Costs a seek over the tombstones
+    /// written since the last call.
     pub(crate) fn raise_floors(&mut self, view: &dyn View) -> Result<(), Error> {
         let floor = match self.rows_from(view, self.meta.floor, 1)?.first() {
             Some(row) => row.first_seq,
@@ -513,14 +520,14 @@ impl Index {
         }
     }
 
-    /// The block is gone, or can't be cleaned.
+    /// Removes a block that is gone or cannot be cleaned from the candidates.
     pub(crate) fn remove_candidate(&mut self, first_seq: u64) {
         if self.candidates.remove(&first_seq) && !self.candidates_new.remove(&first_seq) {
             self.candidates_gone.push(first_seq);
         }
     }
 
-    /// Every row that starts in `from..to` is gone as a whole.
+    /// Deletes every row that starts in `from..to`.
     fn drop_rows(&mut self, view: &dyn View, from: u64, to: u64) -> Result<(), Error> {
         if from >= to || self.vacant.lock().around(from).is_some_and(|vacant| to <= vacant.end) {
             return Ok(());
@@ -573,7 +580,7 @@ impl Index {
         Ok(None)
     }
 
-    /// Notes that every row that starts in the range is gone; `only` if that is a single one.
+    /// Records that every row that starts in the range is deleted. `only` is its key if there is just one.
     fn dropped_rows(&mut self, range: Range<u64>, only: Option<u64>) {
         let gone: Vec<u64> = self.candidates.range(range.clone()).copied().collect();
         for first_seq in gone {
@@ -591,7 +598,7 @@ impl Index {
         {
             start = *before;
         }
-        // Ranges stay apart from each other, so that one look finds whether a row is gone.
+        // Keep the ranges disjoint, so that one lookup tells whether a row is deleted.
         while let Some(touching) =
             self.dropped.range(start..).next().map(|(from, _)| *from).filter(|from| *from <= all.end)
             && let Some(dropped) = self.dropped.remove(&touching)
@@ -606,7 +613,8 @@ impl Index {
         self.dropped.insert(start, all);
     }
 
-    /// Neighbors become one: a purge or a head that moves on is one range delete, however many blocks it was.
+    /// Records dead blocks and merges adjacent runs, so that a purge or the removal of the oldest messages is
+    /// one range delete however many blocks it covers.
     fn died(&mut self, mut dead: Dead) {
         if dead.first_seq <= self.meta.floor && dead.next_seq > self.meta.floor {
             self.meta.floor = dead.next_seq;
@@ -647,7 +655,7 @@ impl Index {
         let found = self.found.get_mut();
         self.rows.retain(|first_seq, slot| {
             let stays = *first_seq >= oldest_recent || slot.state != SlotState::Clean;
-            // Where some messages of a block were removed, others will be.
+            // A block that has lost some messages is likely to lose more.
             if !stays && slot.row.dead.total() > 0 {
                 found.insert(Arc::clone(&slot.row));
             }
@@ -668,7 +676,7 @@ impl Index {
     }
 }
 
-/// A row as it lies in the table.
+/// Decodes a row of the table.
 pub(crate) fn decode_row(space: Space, key: &[u8], value: &[u8]) -> Result<BlockRow, Error> {
     let first_seq = keys::trailing_number(key).unwrap_or(0);
     BlockRow::decode(first_seq, value).ok_or_else(|| {
@@ -687,7 +695,7 @@ pub(crate) fn suffix(tag: u8, number: u64) -> [u8; 9] {
     suffix
 }
 
-/// Sees a row: its number and its value.
+/// Visitor that receives a row's number and value.
 type EachRow<'a> = dyn FnMut(u64, &[u8]) -> Result<(), Error> + 'a;
 
 fn each(view: &dyn View, space: Space, tag: u8, from: u64, visit: &mut EachRow<'_>) -> Result<(), Error> {
@@ -731,7 +739,7 @@ impl Default for Meta {
 }
 
 impl Meta {
-    /// As of the last checkpoint.
+    /// Loads the value as of the last checkpoint.
     pub(crate) fn load(view: &dyn View, space: Space) -> Result<Self, Error> {
         match view.read(Table::BlockIndex, &space.tagged(TAG_META, META))? {
             Some(value) => Self::decode(&value).ok_or_else(|| damaged(space, "the block index")),
@@ -790,7 +798,7 @@ mod tests {
     const RECORDS: u64 = 4;
     const BLOCKS: u64 = 3 * RECENT_ROWS as u64;
 
-    /// Counts how often somebody looks into a table.
+    /// A view that counts table scans.
     struct Counting<'a>(&'a dyn View, AtomicUsize);
 
     impl View for Counting<'_> {
@@ -820,7 +828,7 @@ mod tests {
         write(storage, index);
     }
 
-    /// All blocks but the first and the last have lost their messages, and that is on disk.
+    /// Builds a checkpointed index in which only the first and the last block still have messages.
     fn hollow(storage: &Arc<Storage>) -> Index {
         drop(storage.messages(SPACE.group).unwrap());
         let mut index = Index::load(storage.engine(), SPACE, &Arc::default()).unwrap();
@@ -834,7 +842,7 @@ mod tests {
     fn nobody_looks_twice_for_blocks_where_there_are_none() {
         let storage = Storage::in_memory(MemoryDisk::new());
         let mut index = hollow(&storage);
-        // As if the messages there had been moved before their blocks went.
+        // As if these messages had been relocated before their blocks were dropped.
         index.kept = KeptBounds { floor: 1 + RECORDS, last: (BLOCKS - 1) * RECORDS };
         let view = Counting(storage.engine(), AtomicUsize::new(0));
 
@@ -872,7 +880,7 @@ mod tests {
 
         index.removed(&view, 2, 2).unwrap();
         assert!(row(&index, 1).unwrap().is_dead(2));
-        // What changed leaves memory once it is written and others are newer.
+        // A changed row is evicted once it is written and no longer among the newest.
         store(&storage, &mut index, BLOCKS..2 * BLOCKS);
         assert!(!index.rows.contains_key(&1));
         assert!((1..=RECORDS).all(|seq| row(&index, seq).unwrap().is_dead(2)));
@@ -911,7 +919,7 @@ mod tests {
             assert_eq!(index.rows_from(&view, seq, 1).unwrap().len(), 1);
         }
 
-        // The one that finds the last row is there for each.
+        // Each iteration still needs the scan that finds the last row.
         let looks = view.1.load(Ordering::Relaxed) as u64;
         assert!(looks <= 2 * BLOCKS * RECORDS + 8, "{looks} looks into the table");
     }

@@ -1,8 +1,8 @@
-//! Memory of large blocks, to be used again.
+//! Buffer pool for large blocks.
 //!
-//! Memory that is new to the process costs a page fault for every 4 KiB, and the allocator gives back what is as large as a
-//! block. So the ingest of a busy stream writes its next block where one was that nobody needs any more, and a follower
-//! puts there what it receives; a reader, what it reads from the disk.
+//! Fresh memory costs a page fault per 4 KiB, and the allocator returns block-sized allocations to the OS. So
+//! the buffers of dropped blocks are reused: by the ingest of a busy stream for its next block, by a follower
+//! for the blocks it receives, and by readers for disk reads.
 
 use std::sync::Arc;
 
@@ -11,18 +11,18 @@ use levee_protocol::record::{Block, BlockBuilder};
 use levee_protocol::time::Timestamp;
 use parking_lot::Mutex;
 
-/// Smaller blocks are left to the allocator, which is good at them.
+/// Smaller blocks are left to the allocator, which handles them well.
 const BYTES_MIN: usize = 128 << 10;
-/// What is kept while no block is made, all sizes together.
+/// The maximum total capacity of idle buffers.
 const FREE_BYTES_MAX: usize = 16 << 20;
-/// Sizes of blocks to be built are multiples of it, so that blocks of about the same size take each other's memory.
+/// Buffers for building blocks are multiples of this size, so that blocks of similar size can share them.
 const STEP: usize = 256 << 10;
-/// The same for what is read or received, whose size is known.
+/// The size granularity of buffers for read or received data, whose length is known.
 const FILLED_STEP: usize = 32 << 10;
-/// What is received and larger is not needed at that size again soon.
+/// Larger received data is not pooled, because a buffer of that size is unlikely to be needed again soon.
 const FILLED_BYTES_MAX: usize = 4 << 20;
 
-/// Memory that a node's blocks share.
+/// The buffer pool that all blocks of a node share.
 #[derive(Debug, Default)]
 pub struct BlockMemory {
     free: Mutex<Free>,
@@ -30,13 +30,13 @@ pub struct BlockMemory {
 
 #[derive(Debug, Default)]
 struct Free {
-    /// The one that was used last comes last: it is the nearest to the CPU.
+    /// Ordered by last use. The last is the most likely to be in the CPU cache.
     memories: Vec<Vec<u8>>,
     bytes: usize,
 }
 
 impl BlockMemory {
-    /// A builder with room for about `bytes` of messages.
+    /// Returns a builder with capacity for about `bytes` of messages.
     #[must_use]
     pub fn builder(&self, bytes: usize) -> BlockBuilder {
         if bytes < BYTES_MIN {
@@ -46,7 +46,7 @@ impl BlockMemory {
         BlockBuilder::in_memory(self.take(size, 2 * size).unwrap_or_else(|| Vec::with_capacity(size)))
     }
 
-    /// Seals a block. Its memory comes back when the last one lets go of it.
+    /// Finishes a block. Its buffer returns to the pool when the last reference is dropped.
     #[must_use]
     pub fn finish(self: &Arc<Self>, builder: BlockBuilder, now: Timestamp) -> Block {
         builder.finish_with(now, |memory| {
@@ -57,7 +57,7 @@ impl BlockMemory {
         })
     }
 
-    /// Room for `len` bytes that come piece by piece.
+    /// Returns a buffer for `len` bytes that arrive in pieces.
     #[must_use]
     pub fn room(self: &Arc<Self>, len: usize) -> Filling {
         if !(BYTES_MIN..=FILLED_BYTES_MAX).contains(&len) {
@@ -68,7 +68,7 @@ impl BlockMemory {
         Filling { memory, home: Some(Arc::clone(self)) }
     }
 
-    /// As many bytes as wanted, which `fill` puts there. It finds anything in them.
+    /// Returns `len` bytes written by `fill`. The slice that `fill` receives may hold stale data.
     pub(crate) fn filled<E>(
         self: &Arc<Self>,
         len: usize,
@@ -85,7 +85,7 @@ impl BlockMemory {
         Ok(self.lend(memory))
     }
 
-    /// Memory for `len` bytes. Has what was there, if it was used before.
+    /// Returns a buffer with capacity for `len` bytes. A reused buffer keeps its old content.
     fn fitting(&self, len: usize) -> Vec<u8> {
         let size = len.next_multiple_of(FILLED_STEP);
         self.take(size, size + size / 4).unwrap_or_else(|| Vec::with_capacity(size))
@@ -113,21 +113,21 @@ impl BlockMemory {
     }
 }
 
-/// Bytes that are not complete yet.
+/// A buffer that is still being filled.
 #[derive(Debug)]
 pub struct Filling {
     memory: Vec<u8>,
-    /// Where the memory goes afterwards, unless it is the allocator's.
+    /// The pool that the buffer returns to, if it is pooled.
     home: Option<Arc<BlockMemory>>,
 }
 
 impl Filling {
-    /// What comes next.
+    /// Appends the next piece.
     pub fn extend(&mut self, piece: &[u8]) {
         self.memory.extend_from_slice(piece);
     }
 
-    /// The bytes. Their memory is used again when the last one lets go of it.
+    /// Returns the bytes. A pooled buffer is reused when the last reference is dropped.
     #[must_use]
     pub fn finish(self) -> Bytes {
         match self.home {

@@ -1,11 +1,13 @@
-//! One row of `block_index`: where the sequences of a block are, and which of them are gone.
+//! One row of `block_index`: where the sequences of a block are, and which of them were removed.
 //!
 //! ```text
 //! row := version u8 | log_index u64 | count u32 | size u32 | outline_size u32 | checksum u32 | unused i64 | holes | dead
 //!        | crc32c u32
 //! ```
 //!
-//! Version 1 has no outline size: its blocks have no outline. [`Runs`] and [`Numbers`] write holes and dead. Holes count positions in the block, dead ones sequences from the row's first one.
+//! Version 1 has no `outline_size`, because its blocks have no summary. [`Runs`] encodes `holes` and
+//! [`Numbers`] encodes `dead`. Holes are positions in the block; dead numbers are offsets from the row's
+//! first sequence.
 
 use bytes::Bytes;
 use levee_protocol::record::{Block, RecordFlags};
@@ -24,7 +26,7 @@ pub(crate) struct BlockRow {
     /// Records in the block, accepted or not.
     pub(crate) count: u32,
     pub(crate) size: u32,
-    /// How much of it is the outline of its records; 0 if it has none.
+    /// The bytes of the block that its summary takes; 0 if it has none.
     pub(crate) outline_size: u32,
     pub(crate) checksum: u32,
     /// Positions whose record was not accepted.
@@ -47,12 +49,12 @@ impl BlockRow {
         self.next_seq() - 1
     }
 
-    /// The first sequence behind this block.
+    /// The first sequence after this block.
     pub(crate) fn next_seq(&self) -> u64 {
         self.first_seq + u64::from(self.accepted())
     }
 
-    /// About what it takes in memory.
+    /// The approximate memory footprint.
     pub(crate) fn memory_bytes(&self) -> usize {
         size_of::<Self>() + self.holes.encoded_bytes() + self.dead.encoded_bytes()
     }
@@ -61,7 +63,7 @@ impl BlockRow {
         self.first_seq <= seq && seq < self.next_seq()
     }
 
-    /// Where in the block a covered sequence is.
+    /// The position in the block of a covered sequence.
     pub(crate) fn position(&self, seq: u64) -> u32 {
         let mut position = self.rank(seq);
         for (start, len) in self.holes.iter() {
@@ -78,7 +80,7 @@ impl BlockRow {
         self.dead.contains(self.rank(seq))
     }
 
-    /// Marks covered sequences as removed; those that are already stay so.
+    /// Marks covered sequences as removed. Idempotent.
     pub(crate) fn remove(&mut self, first: u64, last: u64) {
         let start = self.rank(first);
         self.dead.insert(start, self.rank(last) - start + 1);
@@ -98,22 +100,23 @@ impl BlockRow {
         })
     }
 
-    /// Dead from the front only, as the oldest block of a stream with limits is: it will be gone soon anyway.
+    /// Whether only a prefix is dead, as in the oldest block of a stream with limits, which will soon die
+    /// entirely.
     pub(crate) fn is_dying_in_order(&self) -> bool {
         self.dead.begin_with_all()
     }
 
-    /// Whether half of it or more is dead weight.
+    /// Whether at least half of the accepted records are dead.
     pub(crate) fn is_mostly_dead(&self) -> bool {
         self.live() * 2 <= self.accepted()
     }
 
-    /// Whether these are the bytes the row was written for.
+    /// Whether this is the block that the row was written for.
     pub(crate) fn describes(&self, block: &Block) -> bool {
         block.checksum() == self.checksum && block.count() == self.count
     }
 
-    /// Where in the block its outline begins: before the records' offsets and the checksum.
+    /// The offset of the summary in the block. It precedes the record offsets and the checksum.
     pub(crate) fn outline_at(&self) -> Option<usize> {
         (self.size as usize).checked_sub(self.outline_size as usize + (self.count as usize + 1) * 4)
     }
@@ -165,9 +168,9 @@ impl BlockRow {
     }
 }
 
-/// Whether most of a new block is records that were not accepted, so much that emptying it gives back far more than it writes:
-/// where two publishers send the same, one half is refused. Claims do not count: every block of copies or of scheduled messages
-/// has some.
+/// Whether rejected records make up so much of a new block that cleaning it reclaims far more than it writes.
+/// Half is not enough: that much is rejected when two publishers send the same messages. Claims do not count,
+/// because every block of copied or scheduled messages has some.
 pub(crate) fn is_mostly_refused(block: &Block, holes: &[u32]) -> bool {
     let refused = holes.iter().filter(|hole| !block.flags(**hole).contains(RecordFlags::CLAIM));
     let bytes: usize = refused.map(|hole| block.record(*hole).framed_bytes()).sum();

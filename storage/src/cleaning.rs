@@ -1,9 +1,9 @@
-//! Gives back the disk space of removed messages: drops blocks without a live record, and empties mostly dead ones
-//! into `kept`.
+//! Reclaims the disk space of removed messages: drops blocks without a live record, and relocates the live
+//! records of mostly dead blocks to `kept`.
 //!
-//! Two rules keep it safe. Only what a *written* checkpoint knows to be dead goes, because re-applying the log behind
-//! that checkpoint may read everything that was alive then. And only blocks at or below the purge floor go, because
-//! the log above it may still have to be sent to a follower.
+//! Two rules keep this safe. Only data that is dead as of a *written* checkpoint is deleted, because
+//! re-applying the log after that checkpoint may read everything that was live then. And only blocks at or
+//! below the purge floor are deleted, because the log above it may still have to be sent to a follower.
 
 use std::sync::Arc;
 
@@ -20,30 +20,31 @@ use crate::moments::{self, Moment};
 use crate::reclaim::DeadRange;
 use crate::space::Room;
 
-/// Bytes of blocks that one call reads and empties, so that cleaning never holds up a stream for long.
+/// The bytes of blocks that one call may read and relocate, so that cleaning never stalls a stream for long.
 const BYTES_PER_CALL: u64 = 8 << 20;
-/// Blocks that one call looks at.
+/// The number of blocks that one call examines.
 const CANDIDATES_PER_CALL: usize = 256;
 
-/// What a call to `MessageStore::clean` did.
+/// The result of a call to `MessageStore::clean`.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct CleanReport {
     /// Runs of log indexes whose blocks were dropped because no record in them was live.
     pub dropped_runs: u64,
-    /// Mostly dead blocks that were emptied and dropped.
+    /// Mostly dead blocks that were dropped after their live records were relocated.
     pub cleaned_blocks: u64,
-    /// Records that were moved to `kept`.
+    /// Records that were relocated to `kept`.
     pub kept_records: u64,
     /// There is more to do: call again soon.
     pub more: bool,
 }
 
 impl MessageStore {
-    /// Drops dead blocks at or below the purge floor and empties some of the mostly dead ones. Call it after a
-    /// checkpoint and a purge; each call does a bounded amount of work. Changes nothing a reader can see.
+    /// Drops dead blocks at or below the purge floor and relocates the records of some mostly dead ones. Call
+    /// it after a checkpoint and a purge. Each call does a bounded amount of work and changes nothing a
+    /// reader can see.
     ///
-    /// Returns once the changes are queued, in order before any later checkpoint; once they are written if blocks were
-    /// emptied, so that whoever calls again and again reads no faster than the disk writes.
+    /// Returns once the changes are queued, ahead of any later checkpoint. If records were relocated, it
+    /// waits until they are written, so that a caller in a loop reads no faster than the disk writes.
     pub fn clean(self: &Arc<Self>, purged_index: u64) -> Result<CleanReport, Error> {
         let mut report = CleanReport::default();
         {
@@ -73,7 +74,7 @@ impl MessageStore {
             for dead in &dead {
                 index.droppable.remove(&dead.from_index);
             }
-            // Of several that go on behind what is purged, the longest has the others in it.
+            // Of the runs that extend past the purge floor, the longest contains the others.
             let longest = dead.iter().max_by_key(|dead| dead.to_index);
             let rest = longest
                 .filter(|dead| dead.to_index > purged_index)
@@ -127,9 +128,9 @@ impl MessageStore {
                 break;
             }
             match self.empty(*first_seq, purged_index, report) {
-                // What lives is written before its block gives anything back. The next checkpoint tries again.
+                // Relocation needs space before it frees any. It is retried after the next checkpoint.
                 Err(Error::DiskFull { .. }) => break,
-                // The others are emptied all the same. This one is tried again when more of it is removed.
+                // Continue with the other blocks. This one is retried when more of its messages are removed.
                 Err(error @ (Error::Damaged { .. } | Error::Engine(_))) => {
                     tracing::error!(
                         group = self.group.id.0,
@@ -140,12 +141,12 @@ impl MessageStore {
                 emptied => bytes += emptied?,
             }
         }
-        // Candidates that may not be emptied yet are looked at again when more is purged, not at once.
+        // Candidates that cannot be cleaned yet are retried after the next purge, not immediately.
         report.more |= candidates.len() == CANDIDATES_PER_CALL && report.cleaned_blocks > before;
         Ok(())
     }
 
-    /// Empties one block if it may be; returns the bytes that took.
+    /// Relocates the live records of one block and drops it, if that is allowed. Returns the bytes read.
     fn empty(
         self: &Arc<Self>,
         first_seq: u64,
@@ -164,12 +165,13 @@ impl MessageStore {
         let Some(row) = row else { return Ok(0) };
         let bytes = u64::from(row.size);
         self.storage.admit(Room::Messages, bytes)?;
-        // Others may be emptied as well: together they fill the queue as far as appends do.
+        // Other streams may be cleaning too. Apply the same backpressure as to appends.
         self.storage.queue().reserve(0);
-        // Read without the lock, which the stream needs to go on. Nobody else drops blocks of this stream.
+        // Read without the index lock, which would block the stream. No other thread drops this stream's
+        // blocks.
         let block = self.block(space, &row)?;
         let mut index = self.index.write();
-        // Less may be live by now, and what is kept must be what is live.
+        // Messages may have been removed meanwhile, and only live records may be relocated.
         let row = index.cleanable(engine, first_seq)?.filter(|_| index.space == space);
         let Some(row) = row.filter(|row| may_go(row, index.meta.floor)) else { return Ok(bytes) };
         let Some(block) = block else {
@@ -196,7 +198,7 @@ impl MessageStore {
                 store.index.write().moved(first_seq);
             }
         });
-        // Queued under the lock: a checkpoint that follows must follow in the log as well.
+        // Queued under the lock, so that a later checkpoint also comes later in the write-ahead log.
         self.storage.enqueue(batch, Durability::Ordered)?;
         drop(index);
         self.storage.kick();
@@ -211,13 +213,13 @@ fn drop_row(batch: &mut Batch, space: Space, row: &BlockRow) {
     batch.delete(space.group, Table::Blocks, &row.log_index.to_be_bytes());
 }
 
-/// Runs of log indexes without a live block between them: dead blocks whose sequences follow each other.
+/// Merges dead blocks with consecutive sequences into runs of log indexes that contain no live block.
 fn join_neighbors(dead: &[Dead], purged_index: u64) -> Vec<Dead> {
     let mut runs: Vec<Dead> = Vec::new();
     for dead in dead {
         let to_index = dead.to_index.min(purged_index);
         match runs.last_mut() {
-            // It died first, and then what lay around it.
+            // An earlier run that a later, larger one already covers.
             Some(run) if to_index <= run.to_index => {}
             Some(run) if run.next_seq == dead.first_seq => {
                 run.to_index = to_index;

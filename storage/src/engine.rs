@@ -1,7 +1,7 @@
-//! What a disk must do: ordered tables, atomic batches, views that do not change underneath a reader.
+//! The storage engine interface: ordered tables, atomic batches and consistent read views.
 //!
-//! Two implementations: `rocks/` in production, `memory.rs` in tests and simulation. Everything above this
-//! trait is the same code for both.
+//! There are two implementations: `rocks/` in production, and `memory.rs` in tests and simulation. All code
+//! above this trait is shared.
 
 use std::io;
 use std::sync::Arc;
@@ -12,47 +12,48 @@ use crate::error::Error;
 use crate::keys::{KeyRange, Space, Table};
 use crate::values::{Place, Segment};
 
-/// Reading. The engine itself shows the newest state, a snapshot the state at its creation.
+/// Read access. The engine itself shows the newest state, a snapshot the state at its creation.
 pub(crate) trait View: Send + Sync {
     fn read(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Error>;
 
-    /// The same, to be read in parts.
+    /// Opens a value for partial reads.
     fn open_value(&self, table: Table, key: &[u8]) -> Result<Option<Value>, Error> {
         Ok(self.read(table, key)?.map(Value::Whole))
     }
 
-    /// Rows of the range in order. A cursor shows the state at its creation, whatever is written later.
+    /// Iterates over the rows of the range in order. A cursor shows the state at its creation.
     fn scan<'a>(&'a self, table: Table, range: &KeyRange, how: Scan) -> Box<dyn Cursor + 'a>;
 
-    /// Says that from here on blocks of this space alone are read, so that a snapshot need not hold what others remove.
+    /// Declares that only blocks of this keyspace will be read from now on, so that a snapshot need not pin
+    /// data that other groups delete.
     fn narrow_to(&self, _space: Space) -> Result<(), Error> {
         Ok(())
     }
 }
 
-/// A disk.
+/// A storage engine.
 pub(crate) trait Engine: View + 'static {
-    /// All or nothing, after everything written before. `Synced` returns once it and all earlier writes are on
-    /// stable storage. After an error, what is on the disk is unknown.
+    /// Writes atomically, after all earlier writes. With `Synced`, returns once this and all earlier writes
+    /// are on stable storage. After an error, the state of the disk is unknown.
     fn write(&self, set: WriteSet, durability: Durability) -> Result<(), Error>;
 
-    /// Notes how far the store is synced, if it does. Called by whoever wrote, after a synced write and when nobody waits
-    /// for it any more.
+    /// Records how far the store is synced, if the engine tracks that. The writer calls it after a synced
+    /// write, once the callbacks have run.
     fn note_synced(&self) -> Result<(), Error> {
         Ok(())
     }
 
-    /// Calls back with a view that stays as it is for the duration of the call.
+    /// Calls `read` with a view that does not change during the call.
     fn with_snapshot(&self, read: &mut dyn FnMut(&dyn View));
 
-    /// Gives back the space of all deleted rows of a table; may take long, and space while it lasts.
+    /// Reclaims the space of all deleted rows of a table. May be slow and need temporary disk space.
     fn compact(&self, table: Table);
 
-    /// About how many bytes of files the ranges take, and the whole table.
+    /// Estimates the file bytes of the ranges and of the whole table.
     fn file_bytes(&self, table: Table, ranges: &[KeyRange]) -> (u64, u64);
 
-    /// Drops files that hold nothing but the range, which is dead for good. Cheap, and it needs no free space. Calls
-    /// `write` with what must be written before that.
+    /// Deletes the files that hold only keys of the range, which must be permanently dead. This is cheap and
+    /// needs no free space. Calls `write` with the changes that must be written first.
     fn drop_files(
         &self,
         table: Table,
@@ -60,12 +61,13 @@ pub(crate) trait Engine: View + 'static {
         write: &mut dyn FnMut(WriteSet) -> Result<(), Error>,
     ) -> Result<(), Error>;
 
-    /// Gives back the space of ranges of small rows that were deleted, where that is much: less when the store is quiet.
-    /// May take long.
+    /// Compacts deleted ranges of small rows that take much space. The threshold is lower when the store is
+    /// idle. May be slow.
     fn clean_rows(&self, _is_quiet: bool) {}
 
-    /// Gives back the space of removed values that lie beside the tables, if there are any: little of it only when the
-    /// store is quiet. Calls `write` with what must be written for that, in a write of its own.
+    /// Reclaims the space of removed values in the value log, if there is one. Small amounts are reclaimed
+    /// only when the store is idle. Calls `write` with the necessary changes, which need a write of their
+    /// own.
     fn clean_values(
         &self,
         _is_quiet: bool,
@@ -74,27 +76,27 @@ pub(crate) trait Engine: View + 'static {
         Ok(())
     }
 
-    /// Frees a little of the space that removed values took, which may keep others from the disk for some milliseconds.
-    /// Says whether there is more to free.
+    /// Frees a little of the space of removed values, which may stall other I/O for some milliseconds.
+    /// Returns whether there is more to free.
     fn free_some(&self) -> Result<bool, Error> {
         Ok(false)
     }
 
-    /// Returns once every volatile value that was written before is on stable storage. May take long; nobody else waits
-    /// meanwhile.
+    /// Returns once every volatile value written so far is on stable storage. May be slow, but blocks no
+    /// other caller.
     fn sync_values(&self) -> Result<(), Error>;
 
-    /// Bytes left on the file system. Asked often, so it must be cheap.
+    /// The free bytes on the file system. Called often, so it must be cheap.
     fn disk_free(&self) -> Result<u64, Error>;
 
     fn disk_usage(&self) -> Result<DiskUsage, Error>;
 }
 
-/// A value of which only parts may be wanted.
+/// A value that can be read in parts.
 pub(crate) enum Value {
-    /// All of it is here.
+    /// The whole value, in memory.
     Whole(Bytes),
-    /// It lies in a segment, which stays readable.
+    /// A value in a segment, which stays readable while this is held.
     Placed(Arc<Segment>, Place),
 }
 
@@ -106,7 +108,7 @@ impl Value {
         }
     }
 
-    /// Some bytes of it; `None` if it does not reach so far.
+    /// Reads a part of the value. Returns `None` if the range is out of bounds.
     pub(crate) fn part(&self, from: usize, len: usize) -> Result<Option<Bytes>, Error> {
         match self {
             Self::Whole(value) => {
@@ -116,7 +118,7 @@ impl Value {
             Self::Placed(segment, place) => match place.part(from, len) {
                 Some(part) => match segment.read(part) {
                     Ok(bytes) => Ok(Some(bytes)),
-                    // The file is cut: as if the value ended there.
+                    // The file is truncated: treat the value as ending there.
                     Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(None),
                     Err(error) => Err(Error::Engine(format!("value segment {}: {error}", place.segment))),
                 },
@@ -146,22 +148,22 @@ pub(crate) trait Cursor {
     fn next(&mut self) -> Result<Option<Row<'_>>, Error>;
 }
 
-/// When a write may be reported as done.
+/// The point at which a write is reported as complete.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub enum Durability {
-    /// Once it is ordered behind every earlier write. A crash of the machine may lose it, together with everything
-    /// after it and with nothing before it.
+    /// Once it is ordered after every earlier write. A machine crash may lose it and all later writes, but
+    /// the surviving writes are always a prefix.
     Ordered,
     /// Once it is on stable storage, together with everything before it.
     Synced,
 }
 
-/// Space taken and left.
+/// Used and free disk space.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct DiskUsage {
     /// Bytes of the store's files.
     pub used: u64,
-    /// Bytes that are free on its file system for us.
+    /// Bytes on its file system that are available to this process.
     pub free: u64,
     /// Size of its file system.
     pub total: u64,
@@ -190,8 +192,8 @@ pub(crate) enum Operation {
         table: Table,
         range: KeyRange,
     },
-    /// A value of `blocks` lies elsewhere now, unless it was removed since it was copied. Looks at what is written
-    /// already, so it must not be in one set with what removes values.
+    /// Repoints a value of `blocks` to its copy, unless it was removed since it was copied. This reads the
+    /// written state, so it must not share a set with operations that remove values.
     Move {
         key: Vec<u8>,
         from: Place,
@@ -199,18 +201,18 @@ pub(crate) enum Operation {
     },
 }
 
-/// What a crash of the machine may take of a value.
+/// How a value survives a machine crash.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Keep {
-    /// Nothing, when its write is not lost as a whole.
+    /// The value survives if its write does.
     WithItsWrite,
-    /// The value, while its row is there, until `Engine::sync_values`. Reading it is an error then. For log entries of
-    /// groups whose appends nobody waits for.
+    /// Until `Engine::sync_values`, the value may be lost while its row survives. Reading it is then an
+    /// error. Used for the log entries of unsynced groups.
     Volatile,
 }
 
 impl WriteSet {
-    /// Adds what another set has, behind what is here.
+    /// Appends the operations of another set.
     pub(crate) fn extend(&mut self, other: Self) {
         self.bytes += other.bytes;
         self.operations.extend(other.operations);
@@ -237,8 +239,8 @@ impl WriteSet {
         self.operations.push(Operation::DeleteRange { table, range });
     }
 
-    /// Deletes numbered keys from `from` up to and without `to`. A range tombstone costs every later read of the
-    /// table a little, so a handful of keys are deleted one by one.
+    /// Deletes the numbered keys in `from..to`. A range tombstone slows every later read of the table, so a
+    /// few keys are deleted individually.
     pub(crate) fn delete_numbered(&mut self, table: Table, from: u64, to: u64, key: impl Fn(u64) -> Vec<u8>) {
         if to.saturating_sub(from) <= 32 {
             for number in from..to {

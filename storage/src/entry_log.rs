@@ -1,7 +1,8 @@
 //! A group's Raft log: append, read, truncate, purge, vote.
 //!
-//! An appended entry is readable at once, from the tail in memory, and durable when its callback runs; so
-//! replication overlaps with the sync. The payload of a block is stored once, in `blocks`, and outlives the entry.
+//! An appended entry is readable immediately, from the in-memory tail, and durable when its callback runs, so
+//! replication overlaps with the fsync. The payload of a block is stored once, in `blocks`, and outlives the
+//! entry.
 //!
 //! Hot path: one lock per append, no copy of payloads, one pass over a block for its checksum.
 
@@ -17,8 +18,8 @@ use crate::space::Room;
 use crate::storage::Storage;
 use crate::writer::{Done, Job, Work};
 
-/// Handle to the log of one group. Clones are the same log. Appends, truncations and purges come from one caller at
-/// a time, as Raft does it; reads may come from anywhere.
+/// Handle to the log of one group. Clones refer to the same log. Appends, truncations and purges must come
+/// from one caller at a time, as they do in Raft. Reads may be concurrent.
 #[derive(Clone)]
 pub struct EntryLog {
     storage: Arc<Storage>,
@@ -41,20 +42,22 @@ impl EntryLog {
         Ok(Self { storage: Arc::clone(storage), group })
     }
 
-    /// Adds entries behind the last one. They can be read when this returns; `done` is called once they are on
-    /// stable storage (or merely written, with `Sync::Never`), after the `done` of every earlier append.
+    /// Appends entries, which are readable when this returns. `done` is called once they are on stable
+    /// storage (or merely written, with `Sync::Never`), after the `done` of every earlier append. It may be
+    /// called before this returns.
     ///
-    /// When the writer's queue is full, this blocks the calling thread until there is room: the disk is behind, and
-    /// memory is not where a backlog belongs. `done` may be called before this returns.
+    /// When the writer's queue is full, this blocks the calling thread, so that a slow disk causes
+    /// backpressure instead of a backlog in memory.
     ///
-    /// `done` gets an error, and the log is as it was before, if the entries do not continue the log
-    /// (`OutOfOrder`), a block is damaged (`Damaged`), or the disk is nearly full (`DiskFull`; ask
-    /// `Storage::room` before proposing, a Raft log store may not refuse).
+    /// `done` gets an error, and the log is unchanged, if the entries do not continue the log (`OutOfOrder`),
+    /// a block is corrupt (`Damaged`), or the disk is nearly full (`DiskFull`). Check `Storage::room` before
+    /// proposing, because a Raft log store must not reject an append.
     pub fn append(&self, entries: Vec<LogEntry>, done: Done) {
         self.append_aside(entries, done, &|wait| wait());
     }
 
-    /// The same for a thread that others need: if there is no room, `aside` is called with what blocks until there is.
+    /// Like `append`, for a thread that must not block. If the queue is full, `aside` is called with a
+    /// closure that blocks until there is capacity.
     pub fn append_aside(&self, entries: Vec<LogEntry>, done: Done, aside: &dyn Fn(&dyn Fn())) {
         let bytes: usize = entries.iter().map(LogEntry::memory_bytes).sum();
         if let Err(error) = self.admit(&entries, bytes) {
@@ -75,20 +78,20 @@ impl EntryLog {
         let mark = if entries.is_empty() { None } else { log.first_mark.take() };
         let committed = log.take_committed();
         let work = Work::Append { entries, epoch: log.epoch, committed, mark };
-        // Still under the lock: the queue must have appends of a group in the order of its tail.
+        // Still under the lock, so that a group's appends are queued in the order of its tail.
         self.storage.queue().push(self.job(work, bytes, Some(done)));
         drop(log);
         self.storage.kick();
     }
 
-    /// Whether so much waits for the writer that whoever queues more may be blocked.
+    /// Whether the writer's backlog is so large that an append may block.
     #[must_use]
     pub fn is_writer_behind(&self) -> bool {
         self.storage.queue().is_behind()
     }
 
-    /// Entries from `from` up to and without `to_exclusive` or the end, at least one if there is any and no more than
-    /// about `bytes_max`. `Purged` if the first is no longer there.
+    /// Reads the entries in `from..to_exclusive`, up to the end of the log and about `bytes_max`, but at
+    /// least one if there is any. Fails with `Purged` if the first was purged.
     pub fn read(&self, from: u64, to_exclusive: u64, bytes_max: usize) -> Result<Vec<LogEntry>, Error> {
         let mut found = Vec::new();
         let mut budget = Budget { left: bytes_max };
@@ -112,9 +115,10 @@ impl EntryLog {
                 }
                 end.min(log.tail_first())
             };
-            // What is not in the tail is written; what leaves the tail while we read is found in the next round.
+            // Entries before the tail are on disk. Those evicted during this read are found in the next
+            // iteration.
             if let Err(error) = self.read_stored(next, end, &mut budget, &mut found) {
-                // Purged while we were reading: that is what happened, not damage.
+                // Report a concurrent purge as such, not as corruption.
                 self.check_not_purged(self.purged(), next)?;
                 return Err(error);
             }
@@ -131,7 +135,8 @@ impl EntryLog {
         Ok(self.read(index, index.saturating_add(1), 0)?.first().map(|entry| entry.id))
     }
 
-    /// The newest entry, the purge floor when there is none behind it, or `None` in a log that never had one.
+    /// The id of the newest entry, the purge floor if no entry follows it, or `None` if the log never had
+    /// one.
     #[must_use]
     pub fn last(&self) -> Option<LogId> {
         self.group.log.read().last
@@ -143,9 +148,10 @@ impl EntryLog {
         self.group.log.read().purged
     }
 
-    /// Drops every entry above `index`, all with `None`. What is known to be committed is not dropped: that is refused
-    /// (`Committed`), and a majority that asks for it has lost its logs. Later appends continue there. Ordered with
-    /// appends; not synced by itself, because an append that replaces the entries is.
+    /// Deletes every entry above `index`, or all with `None`. Later appends continue from there. Fails with
+    /// `Committed` if an entry known to be committed would be deleted, which only happens when a quorum has
+    /// lost its logs. The truncation is ordered with appends but not synced: the append that replaces the
+    /// entries syncs it.
     pub fn truncate_after(&self, index: Option<u64>) -> Result<(), Error> {
         self.check_usable()?;
         {
@@ -154,14 +160,14 @@ impl EntryLog {
             if index.is_some_and(|index| index >= last.index) {
                 return Ok(());
             }
-            // Applied, then, and answered: this replica would go on with state that no other has.
+            // The entry may be applied and acknowledged, so this replica would keep state that no other has.
             if let Some(committed) =
                 log.settled().filter(|settled| index.is_none_or(|index| index < settled.index))
             {
                 return Err(Error::Committed { group: self.group.id, index: committed.index });
             }
         }
-        // This takes the lock again, which must not be held then: a writer that waits in between would wait for ever.
+        // `log_id` takes the read lock again. Holding it here would deadlock with a waiting writer.
         let keep = match index {
             Some(index) => self.log_id(index)?,
             None => None,
@@ -177,8 +183,8 @@ impl EntryLog {
         Ok(())
     }
 
-    /// Forgets the entries up to and with `id`, which the newest checkpoint covers. Blocks of messages stay. `id` may
-    /// lie behind the last entry: a snapshot stands for what was never here.
+    /// Purges the entries up to and including `id`, which the newest checkpoint must cover. Message blocks
+    /// stay. `id` may be past the last entry, when a snapshot covers entries that this log never had.
     pub fn purge_to(&self, id: LogId) -> Result<(), Error> {
         self.check_usable()?;
         let mut log = self.group.log.write();
@@ -204,8 +210,8 @@ impl EntryLog {
         Ok(())
     }
 
-    /// Stores the vote. `done` is called once it is on stable storage, in order with appends, whatever the group's
-    /// `Sync`: a forgotten vote is a second vote.
+    /// Stores the vote. `done` is called once it is on stable storage, in order with appends. Votes are
+    /// synced regardless of the group's `Sync`, because a node that loses its vote could vote twice.
     pub fn save_vote(&self, vote: Vec<u8>, done: Done) {
         if let Err(error) = self.check_usable() {
             return done(Err(error));
@@ -230,28 +236,28 @@ impl EntryLog {
         self.group.log.read().vote.clone()
     }
 
-    /// Stores a row of the node in the same write as the next append, vote or installed snapshot of this log: who
-    /// remembers by it that there is a log here finds both after a crash, or neither.
+    /// Stores a node row atomically with the next append, vote or snapshot install of this log. A caller that
+    /// uses the row to record that the log exists finds both or neither after a crash.
     pub fn mark_with_first_write(&self, key: &str, value: &[u8]) {
         self.group.log.write().first_mark = Some((key.as_bytes().to_vec(), value.to_vec()));
     }
 
-    /// Notes how far the log is committed. It reaches the disk with the next append or checkpoint of the group.
+    /// Records the last committed entry. It is persisted with the group's next append or checkpoint.
     pub fn save_committed(&self, committed: Option<LogId>) {
         let mut log = self.group.log.write();
         log.committed_dirty |= log.committed != committed;
         log.committed = committed;
     }
 
-    /// How far the log was known to be committed. May be old after a crash.
+    /// The last entry known to be committed. May be stale after a crash.
     #[must_use]
     pub fn committed(&self) -> Option<LogId> {
         self.group.log.read().committed
     }
 
-    /// Whether a log with these entries, of which the terms do not fall, is another one than this up to where this one is
-    /// committed: then a majority lost what it had agreed on. Sees that in the entry at that very place, and before it in
-    /// entries of later terms.
+    /// Whether a log with these entries, whose terms must not decrease, conflicts with the committed prefix
+    /// of this log. That means a quorum has lost committed entries. A conflict is a different entry at the
+    /// commit index, or an entry of a later term before it.
     #[must_use]
     pub fn is_contradicted_by(&self, ids: impl IntoIterator<Item = LogId>) -> bool {
         let Some(committed) = self.group.log.read().settled() else { return false };
@@ -261,7 +267,7 @@ impl EntryLog {
         })
     }
 
-    /// What the tail holds in memory.
+    /// The bytes that the tail holds in memory.
     #[must_use]
     pub fn tail_bytes(&self) -> usize {
         self.group.log.read().tail_bytes
@@ -355,7 +361,7 @@ impl EntryLog {
     }
 }
 
-/// Whether the entries go where the log ends.
+/// Checks that the entries continue the log.
 fn continues(group: &Group, last: Option<LogId>, next: u64, entries: &[LogEntry]) -> Result<(), Error> {
     let mut term = last.map_or(0, |last| last.raft_term);
     for (expected, entry) in (next..).zip(entries) {
@@ -371,7 +377,7 @@ fn continues(group: &Group, last: Option<LogId>, next: u64, entries: &[LogEntry]
     Ok(())
 }
 
-/// Bytes that may still be read. The first entry always fits, so that a reader gets on.
+/// The bytes that may still be read. The first entry always fits, so that a reader makes progress.
 struct Budget {
     left: usize,
 }

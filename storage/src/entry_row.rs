@@ -4,8 +4,8 @@
 //! row := version u8 | kind u8 | raft_term u64 | node u64 | size u32 | checksum u32 | inline payload | crc32c u32
 //! ```
 //!
-//! For a block, size and checksum describe the bytes in `blocks`, where the payload lies once and for all; for
-//! everything else the payload is inline. The checksum of a block is the one it carries at its own end.
+//! For a block, size and checksum describe the payload, which is stored only in `blocks`. All other payloads
+//! are inline. The checksum of a block is the one at its own end.
 
 use bytes::Bytes;
 use levee_protocol::ids::{GroupId, NodeId};
@@ -15,15 +15,15 @@ use crate::group::{LogEntry, LogId};
 use crate::keys::Table;
 use crate::sealed::{Fields, seal, unseal};
 
-/// What the payload of an entry is. Persisted: never renumber, add at the end.
+/// Payload kinds of log entries. Persisted: never renumber, add at the end.
 pub mod kind {
-    /// Nothing; a new leader's first entry.
+    /// No payload; a new leader's first entry.
     pub const BLANK: u8 = 0;
     /// A membership of the Raft group.
     pub const MEMBERSHIP: u8 = 1;
     /// A command that is stored in the log itself.
     pub const INLINE: u8 = 2;
-    /// A block of messages, stored apart because it outlives the log.
+    /// A block of messages, stored separately because it outlives the log entry.
     pub const BLOCK: u8 = 3;
 }
 
@@ -40,7 +40,7 @@ pub(crate) struct EntryRow<'a> {
 }
 
 impl<'a> EntryRow<'a> {
-    /// The row of an entry whose block was checked.
+    /// Encodes the row of an entry. Its block, if any, must have been verified.
     pub(crate) fn encode(entry: &LogEntry) -> Bytes {
         let (size, checksum, inline) = if entry.kind == kind::BLOCK {
             (entry.payload.len(), block_checksum(&entry.payload).unwrap_or(0), &[][..])
@@ -83,7 +83,7 @@ impl<'a> EntryRow<'a> {
         LogEntry { id: self.id, kind: self.kind, payload: Bytes::copy_from_slice(self.inline) }
     }
 
-    /// Whether `block` is the one this row stands for, undamaged.
+    /// Checks that `block` is intact and is the one this row describes.
     pub(crate) fn check_block(&self, group: GroupId, block: &[u8]) -> Result<(), Error> {
         let damaged = |reason: &str| {
             Err(Error::damaged(group, Table::Blocks, format!("block {}", self.id.index), reason))

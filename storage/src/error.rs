@@ -1,4 +1,4 @@
-//! What can go wrong below a group. A variant per thing a caller would do differently.
+//! Storage errors, with one variant for each way a caller would react.
 
 use std::path::PathBuf;
 
@@ -6,15 +6,15 @@ use levee_protocol::ids::GroupId;
 
 use crate::keys::Table;
 
-/// A failure of the disk, of what lies on it, or of how it was used.
+/// An I/O failure, corrupt data, or an invalid call.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum Error {
-    /// Another process holds the directory. Nothing was touched.
+    /// Another process has locked the directory. Nothing was changed.
     #[error("store directory {dir} is in use by {holder}; stop that process or choose another directory")]
     InUse {
         /// The directory.
         dir: PathBuf,
-        /// What the lock file says about the holder.
+        /// The holder, as recorded in the lock file.
         holder: String,
     },
     /// The directory cannot be opened at all.
@@ -22,10 +22,10 @@ pub enum Error {
     Open {
         /// The directory.
         dir: PathBuf,
-        /// What the system or RocksDB said.
+        /// The error from the OS or RocksDB.
         reason: String,
     },
-    /// The directory was written by a release that this one does not know.
+    /// The directory was written by a newer release.
     #[error("store has format version {found}, this release knows up to {known}; use a newer release")]
     Format {
         /// The version in the directory.
@@ -33,13 +33,13 @@ pub enum Error {
         /// The newest version this release reads.
         known: u32,
     },
-    /// A write or a sync failed earlier. What is on the disk is unknown, so nothing is written anymore.
+    /// An earlier write or fsync failed. The state of the disk is unknown, so nothing more is written.
     #[error("storage stopped after a failed write: {0}")]
     Failed(String),
-    /// Too little space is left for messages. Nothing was changed; the same call works once space returned.
+    /// Too little disk space is left. Nothing was changed, and the call can be retried once space is freed.
     #[error("disk is nearly full: {free} bytes free, {reserve} bytes are kept in reserve")]
     DiskFull {
-        /// Free bytes when last looked.
+        /// Free bytes at the last check.
         free: u64,
         /// Free bytes below which this kind of entry is refused.
         reserve: u64,
@@ -52,29 +52,29 @@ pub enum Error {
         /// The first missing index.
         index: u64,
     },
-    /// Something stored does not match its checksum or its description. It is never served.
+    /// Stored data does not match its checksum or its metadata. It is never served.
     #[error(
         "group {group}: {what} in table {table:?} is damaged: {reason}; restore this replica from the others"
     )]
     Damaged {
-        /// The group, 0 for rows of the node.
+        /// The group, or 0 for node rows.
         group: GroupId,
-        /// Where it lies.
+        /// The table.
         table: Table,
-        /// Which row.
+        /// The affected row.
         what: String,
-        /// What is wrong with it.
+        /// The kind of corruption.
         reason: String,
     },
     /// A row that a caller stored does not decode, although its checksum matches.
     #[error("{0}; the store may be from a newer release")]
     Corrupt(String),
-    /// The wanted entry was purged; a follower that asks for it needs a snapshot.
+    /// The requested entry was purged. A follower that needs it requires a snapshot.
     #[error("group {group}: log entry {index} was purged, the log starts after {purged}")]
     Purged {
         /// The group.
         group: GroupId,
-        /// The wanted index.
+        /// The requested index.
         index: u64,
         /// The purge floor.
         purged: u64,
@@ -87,7 +87,8 @@ pub enum Error {
         /// The refused call.
         what: String,
     },
-    /// What is committed here would be taken back. Nothing was changed. A majority that asks for it has lost its logs.
+    /// The call would truncate committed entries, which means that a quorum has lost its logs. Nothing was
+    /// changed.
     #[error("group {group}: entry {index}, which is committed, would be taken back: the others lost it")]
     Committed {
         /// The group.
@@ -95,13 +96,14 @@ pub enum Error {
         /// The last committed index.
         index: u64,
     },
-    /// The group was closed, and somebody still reads or cleans its messages. The same call works when they are done.
+    /// The group was closed, but a reader or cleaning still holds its message store. Retry when they are
+    /// done.
     #[error("group {0}: its messages are still held from before it was closed")]
     Held(GroupId),
     /// The group was removed from this node.
     #[error("group {0} was removed")]
     GroupRemoved(GroupId),
-    /// A snapshot that is cut short, damaged, or not for this release. The group is as it was before.
+    /// A snapshot is truncated, corrupt, or from an incompatible release. The group is unchanged.
     #[error("snapshot refused: {0}")]
     Snapshot(String),
     /// The engine could not read.

@@ -1,5 +1,5 @@
-//! Checkpoints of groups whose logs are not synced, in the background: what they cover is brought to stable storage, then
-//! they are written. Nothing else waits for it.
+//! Writes the checkpoints of unsynced groups in the background, after syncing the values that they cover. No
+//! other write waits for that fsync.
 
 use std::sync::Arc;
 
@@ -9,10 +9,10 @@ use crate::engine::{Durability, Engine};
 use crate::error::Error;
 use crate::writer::{Done, Queue, Work, closed};
 
-/// More than wait at once, unless thousands of groups are written to: there is one of a group at a time.
+/// Each group has at most one checkpoint pending, so this is reached only with thousands of active groups.
 const REQUESTS_MAX: usize = 1024;
 
-/// A checkpoint that waits.
+/// A pending checkpoint.
 pub(crate) struct Checkpoint {
     pub(crate) batch: Batch,
     pub(crate) done: Done,
@@ -37,20 +37,20 @@ impl Flusher {
         Ok(Self(thread))
     }
 
-    /// Waits only when very many do.
+    /// Queues a checkpoint. Blocks only if the queue is full.
     pub(crate) fn request(&self, checkpoint: Checkpoint) {
         if let Err(Checkpoint { done, .. }) = self.0.hand_over(checkpoint) {
             done(Err(closed()));
         }
     }
 
-    /// Lets it end by itself.
+    /// Stops the thread without joining it.
     pub(crate) fn detach(self) {
         self.0.detach();
     }
 }
 
-/// Everything that was queued before is written, and its values are on stable storage.
+/// Waits until everything queued so far is written, then syncs its values.
 fn flush(engine: &dyn Engine, queue: &Queue) -> Result<(), Error> {
     queue.push_watched(None, Work::Nothing, 0)()?;
     let synced = queue.flushing.during(|| engine.sync_values());

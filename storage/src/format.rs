@@ -1,14 +1,15 @@
-//! The identity of a store directory: its layout, and the process that holds it.
+//! The layout of a store directory, and the lock that gives one process exclusive access.
 //!
 //! ```text
-//! <dir>/LEVEE    locked while in use; says by whom
+//! <dir>/LEVEE    locked while in use; names the holder
 //! <dir>/format   the format version (version.rs)
 //! <dir>/synced   how far the disk was synced (mark.rs)
 //! <dir>/db/      RocksDB
 //! <dir>/values/  segments of the value log (values/segment.rs)
 //! ```
 //!
-//! nats-server keeps its streams in the same place, and they stay there: `<dir>/<account>/streams/<stream>/`.
+//! nats-server keeps its streams in the same directory, under `<dir>/<account>/streams/<stream>/`. They are
+//! left untouched.
 
 use std::fs::{DirBuilder, File, TryLockError};
 use std::io::{self, Read, Seek, Write};
@@ -20,14 +21,14 @@ use crate::rocks::LOCK_PATIENCE;
 use crate::space::now;
 
 const LOCK_FILE: &str = "LEVEE";
-/// What the file begins with while it is locked.
+/// The prefix of the lock file's content while it is locked.
 const HOLDER: &str = "process";
-/// The mode of a directory that only its user may enter.
+/// The mode of a directory that only its owner may enter.
 const PRIVATE: u32 = 0o700;
-/// What the mode of a directory lets others do.
+/// The permission bits for group and others.
 const OTHERS: u32 = 0o077;
 
-/// Holds a directory. The lock belongs to the process and goes with it, however it ends.
+/// An exclusive lock on a directory. The OS releases it when the process exits, even by a crash.
 #[derive(Debug)]
 pub(crate) struct DirectoryLock {
     file: File,
@@ -88,18 +89,19 @@ impl DirectoryLock {
         &self.dir
     }
 
-    /// The same file once more, without the lock.
+    /// Opens a second handle to the lock file, without the lock.
     pub(crate) fn probe(&self) -> Result<Probe, Error> {
         let opened = File::options().write(true).open(self.dir.join(LOCK_FILE));
         opened.map(Probe).map_err(|error| unusable(&self.dir, &error))
     }
 }
 
-/// Shows whether the disk of a store answers.
+/// Checks whether the disk of a store responds.
 pub(crate) struct Probe(File);
 
 impl Probe {
-    /// Writes what is there already and syncs it. Returns when that is done or refused: both are answers.
+    /// Rewrites existing bytes and syncs them. Returns on success or failure: either shows that the disk
+    /// responds.
     pub(crate) fn ask(&self) {
         let _ = self.0.write_all_at(HOLDER.as_bytes(), 0).and_then(|()| self.0.sync_data());
     }
@@ -109,8 +111,8 @@ fn unusable(dir: &Path, error: &io::Error) -> Error {
     Error::Open { dir: dir.to_path_buf(), reason: error.to_string() }
 }
 
-/// Keeps other users out of the directory: files below it may have any mode. Directories above it stay as they are, as with
-/// nats-server.
+/// Denies other users access to the directory, so that the files below it may have any mode. Parent
+/// directories are left unchanged, as with nats-server.
 fn make_private(dir: &Path) -> io::Result<()> {
     let mut permissions = std::fs::metadata(dir)?.permissions();
     if permissions.mode() & OTHERS != 0 {

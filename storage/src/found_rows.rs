@@ -1,5 +1,4 @@
-//! Rows of a block index that are the same in the table and stay in memory: a look-up there costs more than reading a
-//! message.
+//! Cache of block index rows that match the table. A table lookup costs more than reading a message.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -8,12 +7,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use crate::block_row::BlockRow;
 
-/// So much a stream may keep in any case: some thousand rows.
+/// The bytes that a stream may always cache: a few thousand rows.
 const BYTES_MIN: usize = 512 << 10;
-/// It keeps more as long as all streams together have no more than this.
+/// A stream may cache more while the total of all streams is below this.
 const BYTES_MAX: usize = 16 << 20;
 
-/// The rows of one stream.
+/// The cached rows of one stream.
 pub(crate) struct FoundRows {
     rows: BTreeMap<u64, Arc<BlockRow>>,
     bytes: usize,
@@ -32,7 +31,7 @@ impl FoundRows {
         row.contains(seq).then_some(row)
     }
 
-    /// Keeps a row. Without room for it, the stream begins anew.
+    /// Caches a row. If the cache is full, this stream's rows are evicted first.
     pub(crate) fn insert(&mut self, row: Arc<BlockRow>) {
         if self.bytes >= BYTES_MIN && self.total.load(Ordering::Relaxed) >= BYTES_MAX {
             self.clear();
@@ -52,7 +51,7 @@ impl FoundRows {
         }
     }
 
-    /// Removes all whose blocks begin in the range.
+    /// Removes the rows whose first sequence is in the range.
     pub(crate) fn remove_range(&mut self, first_seqs: Range<u64>) {
         while let Some((&first_seq, _)) = self.rows.range(first_seqs.clone()).next() {
             self.remove(first_seq);

@@ -1,4 +1,4 @@
-//! What a group's log looks like right now, shared by its writer and its readers.
+//! The in-memory state of a group's log, shared by the writer and readers.
 //!
 //! Hot path: one lock per append and per read, no copy of payloads.
 
@@ -32,16 +32,16 @@ pub struct LogId {
 /// One entry of a group's log.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct LogEntry {
-    /// Where it is.
+    /// The entry's term, leader and index.
     pub id: LogId,
-    /// What the payload is: one of `kind`.
+    /// The payload kind: a constant from `kind`.
     pub kind: u8,
     /// The command, or the encoded block of messages.
     pub payload: Bytes,
 }
 
 impl LogEntry {
-    /// What it takes in memory, about.
+    /// The approximate memory footprint.
     pub(crate) fn memory_bytes(&self) -> usize {
         self.payload.len() + size_of::<Self>() + 32
     }
@@ -52,25 +52,24 @@ impl LogEntry {
 pub enum Sync {
     /// Every append is on stable storage when it is reported. The default.
     Always,
-    /// Appends are reported once written; a power cut may lose the newest, and the log ends before the first that is
-    /// lost. For streams in memory. Votes are synced all the same.
+    /// Appends are reported once written. A power failure may lose the newest, and the log then ends before
+    /// the first lost entry. Used for memory streams. Votes are still synced.
     Never,
 }
 
-/// Entries that a power cut took from the end of a log that is not synced, and what is known to be committed without
-/// them.
+/// The suffix of an unsynced log that a power failure lost, and the last committed entry that remains.
 pub(crate) struct LostEnd {
     pub(crate) from: u64,
-    /// The last one that has a row.
+    /// The last index that has a row.
     pub(crate) to: u64,
     pub(crate) committed: Option<LogId>,
 }
 
-/// What the storage knows of a group that was opened since it was.
+/// The state of a group that was opened since the store was opened.
 pub(crate) enum Known {
-    /// It is there, or is just being removed.
+    /// The group exists, or is being removed.
     Opened(Arc<Group>),
-    /// It was removed. What comes back under its number lies behind this generation.
+    /// The group was removed. If its id is reused, the new group gets a later generation than this.
     Removed { generation: u32 },
 }
 
@@ -91,22 +90,22 @@ impl Known {
     }
 }
 
-/// One per group that was opened since the storage was.
+/// The shared state of one opened group.
 pub(crate) struct Group {
     pub(crate) id: GroupId,
     generation: AtomicU32,
-    /// The newest generation that anybody was given to write to. What lies in those that were given up goes in the
-    /// background, whole files at once: nothing new may lie there.
+    /// The newest generation that was allocated. Abandoned generations are deleted in the background, whole
+    /// files at a time, so they must never be reused.
     newest_generation: AtomicU32,
     unsynced: AtomicBool,
     removed: AtomicBool,
-    /// Somebody fills a new generation.
+    /// Whether an import is filling a new generation.
     importing: AtomicBool,
     pub(crate) log: RwLock<LogState>,
     pub(crate) messages: Mutex<Weak<MessageStore>>,
 }
 
-/// Bounds, hard state and tail of the log. Changes here first; the writer follows in the same order.
+/// Bounds, hard state and tail of the log. Changes are made here first; the writer persists them in order.
 #[derive(Debug, Default)]
 pub(crate) struct LogState {
     pub(crate) recovered: bool,
@@ -114,20 +113,21 @@ pub(crate) struct LogState {
     pub(crate) last: Option<LogId>,
     pub(crate) vote: Option<Vec<u8>>,
     pub(crate) committed: Option<LogId>,
-    /// `committed` is newer than its row. It goes along with the next write of this group.
+    /// `committed` is newer than its row, and is persisted with the group's next write.
     pub(crate) committed_dirty: bool,
-    /// A row of the node, key and value, that goes along with the first write that makes this log more than nothing.
+    /// The key and value of a node row to store with the first write that makes this log non-empty.
     pub(crate) first_mark: Option<(Vec<u8>, Vec<u8>)>,
-    /// The newest entries without a gap up to `last`. Everything that is not written yet is in here.
+    /// The newest entries, contiguous up to `last`. Includes every entry that is not written yet.
     pub(crate) tail: VecDeque<LogEntry>,
     pub(crate) tail_bytes: usize,
-    /// Every entry up to here is written, in the log as truncated `epoch` times.
+    /// Every entry up to this index is written. `epoch` counts truncations and identifies the log this refers
+    /// to.
     pub(crate) written: Option<u64>,
     pub(crate) epoch: u64,
 }
 
 impl Group {
-    /// Reads the group's rows in `hard_state`; discards what a crashed snapshot import left.
+    /// Reads the group's rows in `hard_state`.
     pub(crate) fn load(engine: &dyn Engine, id: GroupId) -> Result<Self, Error> {
         let item = |item| -> Result<Option<Bytes>, Error> {
             let Some(value) = engine.read(Table::HardState, &keys::hard_state(id, item))? else {
@@ -176,11 +176,11 @@ impl Group {
         })
     }
 
-    /// Walks the whole log once: no gap, terms in order, every checksum right. A group that fails this must not
-    /// serve: what it lacks may have been acknowledged.
+    /// Scans the whole log once and checks for gaps, decreasing terms and bad checksums. A group that fails
+    /// this must not serve, because the missing entries may have been acknowledged.
     ///
-    /// Of a log that is not synced a power cut may have taken any block that no checkpoint covers, and the log ends before
-    /// the first of them: then this says what must leave the disk.
+    /// In an unsynced log, a power failure may have lost any block that no checkpoint covers. The log then
+    /// ends before the first such block, and the suffix to delete from disk is returned.
     pub(crate) fn recover_log(&self, engine: &dyn Engine) -> Result<Option<LostEnd>, Error> {
         let mut log = self.log.write();
         if log.recovered {
@@ -239,7 +239,8 @@ impl Group {
             }
             None => None,
         };
-        // The row is written behind the entries it names, so an end before it is an end that was cut off.
+        // The commit row is written after the entries it covers, so a log that ends before it has lost
+        // entries.
         if let Some(committed) = log.committed
             && last.is_none_or(|last| last.index < committed.index)
         {
@@ -264,7 +265,7 @@ impl Group {
         self.newest_generation.load(Ordering::Acquire)
     }
 
-    /// A generation that nobody has written to since the store was opened.
+    /// Allocates a generation that has not been written to since the store was opened.
     pub(crate) fn new_generation(&self) -> u32 {
         self.newest_generation.fetch_add(1, Ordering::AcqRel) + 1
     }
@@ -281,7 +282,7 @@ impl Group {
         self.removed.load(Ordering::Acquire)
     }
 
-    /// Says that somebody fills a new generation. False if somebody does already.
+    /// Marks an import as running. Returns false if one already is.
     pub(crate) fn begin_import(&self) -> bool {
         !self.importing.swap(true, Ordering::AcqRel)
     }
@@ -314,7 +315,7 @@ impl LogState {
         self.purged.map_or(0, |purged| purged.index + 1)
     }
 
-    /// The last entry that is known to be committed. What is purged was.
+    /// The last entry that is known to be committed. Purged entries count as committed.
     pub(crate) fn settled(&self) -> Option<LogId> {
         self.committed.into_iter().chain(self.purged).max_by_key(|id| id.index)
     }
@@ -335,9 +336,9 @@ impl LogState {
         self.tail.push_back(entry);
     }
 
-    /// What the next write of the group says about `committed`, if that is news. Taken when the write is queued, and
-    /// only for entries that are queued already: a row that names an entry which a crash then takes away would keep
-    /// the group from opening.
+    /// Takes the `committed` value to persist with the group's next write, if it changed. Called when the
+    /// write is queued, and returns only entries that are already queued: a row that names an entry lost in a
+    /// crash would keep the group from opening.
     pub(crate) fn take_committed(&mut self) -> Option<LogId> {
         let news = self
             .committed
@@ -370,8 +371,8 @@ impl LogState {
         self.shrink_tail();
     }
 
-    /// Gives room back that a long tail left behind. What stays is enough for twice as many entries, so that a busy log
-    /// seldom moves its tail.
+    /// Releases the excess capacity of a tail that was long. Keeps enough for twice the current entries, so
+    /// that a busy log rarely reallocates.
     pub(crate) fn shrink_tail(&mut self) {
         let needed = self.tail.len().max(TAIL_ROOM_MIN);
         if self.tail.capacity() > 4 * needed {
@@ -380,7 +381,7 @@ impl LogState {
     }
 }
 
-/// The last index that has a row, at or behind `from`, which has one.
+/// The last index that has a row. `from` must have one.
 fn end_of(engine: &dyn Engine, group: GroupId, from: u64) -> Result<u64, Error> {
     let rows = KeyRange { from: keys::entry(group, from), to: keys::group_range(group).to };
     let mut rows = engine.scan(Table::Entries, &rows, Scan::Backward);
@@ -402,7 +403,7 @@ fn decode_log_id(value: &[u8]) -> Option<LogId> {
     Some(id)
 }
 
-/// Entries that a tail keeps room for, however short it is.
+/// The minimum number of entries that a tail keeps capacity for.
 const TAIL_ROOM_MIN: usize = 64;
 
 #[cfg(test)]

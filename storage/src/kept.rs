@@ -1,4 +1,4 @@
-//! Records moved out of a mostly dead block, one row each.
+//! Records relocated out of a mostly dead block, one row each.
 //!
 //! ```text
 //! kept := version u8 | timestamp i64 | unused i64 | subject_len u16 | header_len u32 | subject | header | payload
@@ -33,7 +33,7 @@ pub(crate) fn encode(record: RecordRef<'_>) -> Bytes {
     seal(row)
 }
 
-/// The record, which shares the row's bytes.
+/// Decodes a record, which shares the row's bytes.
 pub(crate) fn decode(seq: Seq, row: &Bytes) -> Option<Record> {
     let mut fields = Fields(unseal(row)?);
     if fields.u8()? != VERSION {

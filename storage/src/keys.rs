@@ -1,25 +1,25 @@
-//! THE TABLE of keys: what lies where, in which order, written by whom.
+//! The key layout of all tables.
 //!
 //! | table | key | value | written by |
 //! |---|---|---|---|
 //! | `entries` | group, index | log id, kind, checksum; small payload inline | log append, truncate, purge |
 //! | `blocks` | group, generation, index | a publish batch as it was proposed | log append; truncate, cleaning |
 //! | `hard_state` | group, item | vote, committed, purge floor, generation | log store |
-//! | `block_index` | group, generation, tag, number | where sequences are, what is dead | checkpoint, cleaning |
-//! | `kept` | group, generation, sequence | one record moved out of a mostly dead block | cleaning, checkpoint |
+//! | `block_index` | group, generation, tag, number | sequence ranges of blocks, dead blocks | checkpoint, cleaning |
+//! | `kept` | group, generation, sequence | one record relocated from a mostly dead block | cleaning, checkpoint |
 //! | `state` | group, generation, kind, key | the state machine's rows, opaque | checkpoint |
 //! | `node` | text | identity and format of the directory | the node |
 //!
-//! Numbers in keys are big endian, so that the order of bytes is the order of numbers. Every table but `node`
-//! starts with the group: removing a group is one range per table.
+//! Numbers in keys are big endian, so that byte order equals numeric order. Keys of every table but `node`
+//! start with the group, so removing a group is one range delete per table.
 //!
-//! A group's **generation** makes a snapshot import atomic: the import fills a new generation beside the
-//! current one, and one synced batch switches. The log itself (`entries`, `hard_state`) has no generation, because
-//! a vote and the entries above a snapshot must survive its installation.
+//! A group's **generation** makes a snapshot import atomic: the import fills a new generation next to the
+//! current one, and one synced batch switches to it. The log itself (`entries`, `hard_state`) has no
+//! generation, because the vote and the entries after a snapshot must survive its installation.
 
 use levee_protocol::ids::GroupId;
 
-/// Persisted: never renumber, add at the end.
+/// A table of the store. Persisted: never renumber, add at the end.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 #[repr(u8)]
 pub enum Table {
@@ -29,7 +29,7 @@ pub enum Table {
     Blocks = 2,
     /// Votes and floors of the Raft log.
     HardState = 3,
-    /// Where sequences are. Written by checkpoints and cleaning only.
+    /// Maps sequences to blocks. Written by checkpoints and cleaning only.
     BlockIndex = 4,
     /// Records that outlived their block.
     Kept = 5,
@@ -44,7 +44,7 @@ impl Table {
     pub(crate) const ALL: [Self; 7] =
         [Self::Entries, Self::Blocks, Self::HardState, Self::BlockIndex, Self::Kept, Self::State, Self::Node];
 
-    /// What a group's data is keyed by, which decides how it is removed and whether a snapshot carries it.
+    /// The table's key prefix, which determines how its rows are removed and whether snapshots include them.
     pub(crate) const fn scope(self) -> Scope {
         match self {
             Self::Entries | Self::HardState => Scope::Log,
@@ -76,18 +76,18 @@ impl Table {
     }
 }
 
-/// What the key of a table starts with.
+/// The prefix of a table's keys.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Scope {
     /// The group: the Raft log, which a snapshot import leaves in place.
     Log,
-    /// The group and its generation: what a snapshot carries.
+    /// The group and its generation: the data that snapshots include.
     Data,
-    /// Nothing of a group.
+    /// No group.
     Node,
 }
 
-/// A group's data as of one snapshot import.
+/// The keyspace of a group's data in one generation. Each snapshot import creates a new one.
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub(crate) struct Space {
     pub(crate) group: GroupId,
@@ -95,7 +95,7 @@ pub(crate) struct Space {
 }
 
 impl Space {
-    /// Bytes that every key of this space starts with.
+    /// The length of the prefix that all keys of a keyspace share.
     pub(crate) const PREFIX_BYTES: usize = 12;
 
     pub(crate) fn prefix(self) -> [u8; Self::PREFIX_BYTES] {
@@ -123,13 +123,13 @@ impl Space {
         self.key(&suffix)
     }
 
-    /// All keys of this space.
+    /// All keys of this keyspace.
     pub(crate) fn range(self) -> KeyRange {
         KeyRange { from: self.key(&[]), to: after_prefix(&self.key(&[])) }
     }
 }
 
-/// Keys from `from` up to and without `to`.
+/// The keys in `from..to`.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) struct KeyRange {
     pub(crate) from: Vec<u8>,
@@ -137,7 +137,7 @@ pub(crate) struct KeyRange {
 }
 
 impl KeyRange {
-    /// All keys of a table, none of which is longer than 256 bytes of the highest value.
+    /// All keys of a table. No key sorts above 256 bytes of `0xFF`.
     pub(crate) fn all() -> Self {
         Self { from: Vec::new(), to: vec![u8::MAX; 256] }
     }
@@ -193,7 +193,7 @@ fn after_prefix(prefix: &[u8]) -> Vec<u8> {
             return end;
         }
     }
-    // Only for the largest group of the largest generation, which nobody gets: above every key that is not longer.
+    // Only for the largest group and generation, which are never allocated. Sorts above every shorter key.
     vec![u8::MAX; 256]
 }
 

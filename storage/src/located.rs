@@ -1,5 +1,5 @@
-//! Large blocks out of which single messages were read: where each lies and where its records begin, so that the next message
-//! is one short read.
+//! Cached locations and record offsets of large blocks that single messages were read from, so that the next
+//! message costs one short read.
 
 use std::sync::{Arc, Weak};
 
@@ -11,7 +11,7 @@ use crate::block_cache::OfBlock;
 use crate::engine::Value;
 use crate::values::{Place, Segment};
 
-/// A block in the value log. Cleaning may move it at any time, and its segment is gone then.
+/// A block in the value log. Cleaning may move it and delete its segment at any time.
 #[derive(Clone)]
 pub(crate) struct Located {
     segment: Weak<Segment>,
@@ -20,7 +20,7 @@ pub(crate) struct Located {
 }
 
 impl Located {
-    /// `None` for a value that lies elsewhere.
+    /// Returns `None` for a value that is not in the value log.
     pub(crate) fn new(value: &Value, offsets: Offsets) -> Option<Self> {
         match value {
             Value::Whole(_) => None,
@@ -30,7 +30,8 @@ impl Located {
         }
     }
 
-    /// `None` if it can't be read here any more. Why is told by whoever looks for the block anew.
+    /// Returns `None` if the record can no longer be read here. The caller then looks the block up again,
+    /// which reports any error.
     pub(crate) fn record(&self, position: u32, seq: Seq) -> Option<Record> {
         let value = Value::Placed(self.segment.upgrade()?, self.place);
         self.offsets.record(position, seq, &mut |from, len| value.part(from, len)).ok()?.ok()

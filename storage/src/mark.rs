@@ -1,13 +1,13 @@
-//! How far the disk was synced, noted beside the database.
+//! The sync mark: a file next to the database that records how far it was synced.
 //!
-//! RocksDB replays its write-ahead log up to the first record that does not check out. After a power cut that is
-//! right: what follows was never synced. But a log that was cut or damaged later looks the same, and acknowledged
-//! messages would be gone without a word. This file holds the engine's sequence number after the last synced write;
-//! a database that comes up behind it has lost something it had promised.
+//! RocksDB replays its write-ahead log up to the first invalid record. That is correct after a power failure,
+//! because what follows was never synced. But a log that was truncated or corrupted later looks the same, and
+//! acknowledged messages would be lost silently. This file holds the engine's sequence number after the last
+//! synced write. A database that recovers to a lower number has lost acknowledged writes.
 //!
-//! The file itself is not synced, and it is written after those who waited for the sync were told: after losing power, or
-//! a kill at that moment, it is old, which only makes the check weaker. A log that was cut or damaged since is what it is
-//! for.
+//! The file itself is not synced, and it is written after the callbacks of the write have run. After a power
+//! failure, or a kill at that point, it is stale, which only weakens the check. Its purpose is to detect
+//! later truncation or corruption.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -34,7 +34,7 @@ impl SyncMark {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(error),
         }
-        // A file system that lost power may know the length of a file and none of its bytes.
+        // After a power failure, a file may have its length but only zeros as content.
         if bytes.iter().all(|byte| *byte == 0) {
             return Ok(0);
         }
@@ -43,7 +43,7 @@ impl SyncMark {
             .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "the mark of the last sync is damaged"))
     }
 
-    /// Everything up to `sequence` is on stable storage.
+    /// Records that everything up to `sequence` is on stable storage.
     pub(crate) fn advance(&self, sequence: u64) -> io::Result<()> {
         self.file.write_all_at(&seal(sequence.to_le_bytes().to_vec()), 0)
     }

@@ -1,7 +1,7 @@
-//! A disk in memory, for tests and simulation: it forgets what was not synced, it fills up, it fails, it rots.
+//! An in-memory disk for tests and simulation. It can lose unsynced writes, fill up, fail and corrupt data.
 //!
-//! `MemoryDisk` is the disk and outlives the storage that uses it, as a real disk outlives a process: crash it, then
-//! open a new storage on it.
+//! `MemoryDisk` outlives the storage that uses it, as a real disk outlives a process: crash it, then open a
+//! new storage on it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -16,7 +16,7 @@ use crate::keys::{KeyRange, Table};
 
 type Rows = BTreeMap<Vec<u8>, Bytes>;
 
-/// A disk in memory with injected faults. Clones are the same disk.
+/// An in-memory disk with fault injection. Clones refer to the same disk.
 #[derive(Clone, Default)]
 pub struct MemoryDisk {
     state: Arc<Mutex<DiskState>>,
@@ -24,13 +24,13 @@ pub struct MemoryDisk {
 
 #[derive(Default)]
 struct DiskState {
-    /// What a reader sees. Shared with cursors, copied when written while one is open.
+    /// The state that readers see. Shared with cursors, and copied on write while one is open.
     now: Tables,
-    /// What survives losing power.
+    /// The state that survives a power failure.
     synced: Tables,
     /// Written and not synced, oldest first.
     unsynced: Vec<WriteSet>,
-    /// Keys of blocks that a crash takes, whatever becomes of their writes.
+    /// Keys of blocks that a crash loses even if their writes survive.
     volatile: BTreeSet<Vec<u8>>,
     /// Counts crashes: an engine from before a crash is dead.
     era: u64,
@@ -51,13 +51,13 @@ impl MemoryDisk {
         Self::default()
     }
 
-    /// Loses power: everything that was not synced is gone. Storages opened before are dead from here on.
+    /// Simulates a power failure, which loses all unsynced writes. Storages opened earlier fail from then on.
     pub fn crash(&self) {
         self.crash_keeping(0);
     }
 
-    /// Loses power after the oldest `kept` unsynced writes happened to reach the disk: writes are lost from the
-    /// newest backwards, never out of the middle. Volatile values that were not synced are lost all the same.
+    /// Simulates a power failure in which the oldest `kept` unsynced writes reached the disk, so the
+    /// surviving writes are a prefix. Unsynced volatile values are lost regardless.
     pub fn crash_keeping(&self, kept: usize) {
         let mut state = self.state.lock();
         let unsynced = std::mem::take(&mut state.unsynced);
@@ -85,22 +85,22 @@ impl MemoryDisk {
         self.state.lock().syncs
     }
 
-    /// After `writes` more, every write fails; `None` heals.
+    /// Makes every write fail after `writes` more. `None` clears the fault.
     pub fn fail_after(&self, writes: Option<u64>) {
         self.state.lock().writes_before_failure = writes;
     }
 
-    /// Pretends that this many bytes are free; `None` is plenty.
+    /// Reports this many bytes as free. `None` means plenty.
     pub fn set_free(&self, bytes: Option<u64>) {
         self.state.lock().free = bytes;
     }
 
-    /// Holds back everything queued from here on, until `resume` or until a storage is asked to step.
+    /// Holds back all writes queued from now on, until `resume` or `Storage::step`.
     pub fn pause(&self) {
         self.state.lock().paused = true;
     }
 
-    /// Ends `pause`. What was held back is written with the next thing that is queued.
+    /// Ends `pause`. Held writes are flushed when the next one is queued.
     pub fn resume(&self) {
         self.state.lock().paused = false;
     }
@@ -113,7 +113,7 @@ impl MemoryDisk {
         })
     }
 
-    /// Cuts one stored value short, chosen by `choice`. False when the table is empty.
+    /// Truncates one stored value, chosen by `choice`. False when the table is empty.
     pub fn cut_value(&self, table: Table, choice: u64) -> bool {
         self.damage(table, choice, |value| {
             value.pop();
@@ -182,7 +182,7 @@ impl Tables {
         for operation in &set.operations {
             match operation {
                 Operation::Put { table, key, value, .. } => {
-                    // A small value may be a part of all that was written with it, which would stay for as long.
+                    // A small value may be a slice of its whole batch, and would keep that allocation alive.
                     let value =
                         if *table == Table::Blocks { value.clone() } else { Bytes::copy_from_slice(value) };
                     Arc::make_mut(self.rows(*table)).insert(key.to_vec(), value);
@@ -190,7 +190,7 @@ impl Tables {
                 Operation::Delete { table, key } => {
                     Arc::make_mut(self.rows(*table)).remove(&key[..]);
                 }
-                // Nothing lies elsewhere.
+                // This engine has no value log.
                 Operation::Move { .. } => {}
                 Operation::DeleteRange { table, range } => {
                     let rows = Arc::make_mut(self.rows(*table));

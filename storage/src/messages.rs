@@ -1,12 +1,13 @@
-//! The messages of a stream, by sequence: what apply stored and removed, read back by consumers.
+//! The messages of a stream by sequence: stored and removed by apply, read by consumers.
 //!
-//! A message lies where the log put it, in its block; this is the index over the blocks, kept in memory for what
-//! changed and written by checkpoints. Removing is bookkeeping here; blocks are dropped, and mostly dead ones emptied
-//! into `kept`, by `cleaning.rs`. Whoever wants many messages finds them through `scan.rs`.
+//! A message stays in the block that the log wrote. This module wraps the index over the blocks, whose
+//! changes are kept in memory and written by checkpoints. Removal only updates the index; `cleaning.rs` drops
+//! dead blocks and relocates the records of mostly dead ones to `kept`. Range reads are in `scan.rs`.
 //!
-//! One caller changes it (the group's state machine), any number read.
+//! There is one writer (the group's state machine) and any number of readers.
 //!
-//! Hot path: `stored` costs one row per block; a scan costs two short locks per block and nothing per message.
+//! Hot path: `stored` costs one row per block; a scan costs two short locks per block and nothing per
+//! message.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,9 +30,9 @@ use crate::located::Located;
 use crate::moments::{self, Moment};
 use crate::storage::Storage;
 
-/// Smaller blocks are read whole and kept: their other records may be asked for next.
+/// Smaller blocks are read whole and cached, because their other records may be requested next.
 const SINGLE_BYTES_MIN: u32 = 32 << 10;
-/// How often a reader looks again when a block moved away underneath it.
+/// The number of attempts a reader makes when a block is moved or dropped concurrently.
 pub(crate) const LOOKS: usize = 8;
 pub(crate) const LOOK_PAUSE: Duration = Duration::from_millis(1);
 
@@ -54,8 +55,8 @@ impl MessageStore {
         }))
     }
 
-    /// The records of `block` at all positions but `holes` (sorted) became consecutive sequences from `first_seq`
-    /// on. Repeating what is part of the loaded checkpoint, or was said before, changes nothing.
+    /// Assigns consecutive sequences from `first_seq` to the records of `block`, except those at the
+    /// positions in `holes` (sorted). Idempotent, also for blocks that the loaded checkpoint covers.
     pub fn stored(&self, log_index: u64, block: &Block, first_seq: Seq, holes: &[u32]) {
         let space = {
             let mut index = self.index.write();
@@ -70,18 +71,19 @@ impl MessageStore {
         moments::reached(Moment::Applied);
     }
 
-    /// No record of the block at this log index was accepted: it goes when the log does. Repeating it changes nothing.
+    /// Records that no record of the block at this log index was accepted, so the block is dropped once the
+    /// log is purged. Idempotent.
     pub fn refused(&self, log_index: u64) {
         self.index.write().refused(log_index);
     }
 
-    /// Keeps a block in memory that was just stored and will be read soon.
+    /// Caches a block that was just stored and will be read soon.
     pub fn keep(&self, log_index: u64, block: &Block) {
         let space = self.index.read().space;
         self.storage.cache().keep(space, log_index, block);
     }
 
-    /// These sequences, inclusive, are gone. Repeating it changes nothing.
+    /// Marks the sequences in `first..=last` as removed. Idempotent.
     pub fn removed(&self, first: Seq, last: Seq) -> Result<(), Error> {
         if first > last {
             return Ok(());
@@ -89,7 +91,7 @@ impl MessageStore {
         self.index.write().removed(self.storage.engine(), first.0, last.0)
     }
 
-    /// The message with this sequence. May still return one that was removed: the state machine knows.
+    /// Reads the message with this sequence. May return a removed one; the state machine is authoritative.
     pub fn record(&self, seq: Seq) -> Result<Option<Record>, Error> {
         let mut lost = None;
         for _ in 0..LOOKS {
@@ -120,8 +122,9 @@ impl MessageStore {
         Err(self.lost(lost.as_deref()))
     }
 
-    /// Adds the index rows that changed since the last checkpoint. The batch must also hold the state that caused them,
-    /// and must be written or the storage be failed: what is added here is not added again.
+    /// Adds the index rows that changed since the last checkpoint. The batch must also hold the state that
+    /// caused them. It must be written, or else the storage must fail, because these rows are not added
+    /// again.
     pub fn checkpoint(self: &Arc<Self>, batch: &mut Batch) {
         let epoch = self.index.write().checkpoint(batch);
         let store = Arc::downgrade(self);
@@ -132,8 +135,8 @@ impl MessageStore {
         });
     }
 
-    /// Loads what an installed snapshot brought, once: by a second call messages may be on their way to `kept`, and only the
-    /// index in memory knows of those.
+    /// Loads the index of an installed snapshot. A second call does nothing: by then messages may be in
+    /// relocation to `kept`, which only the in-memory index tracks.
     pub fn reload(&self) -> Result<(), Error> {
         let mut index = self.index.write();
         let space = self.group.space();
@@ -143,8 +146,8 @@ impl MessageStore {
         Ok(())
     }
 
-    /// One record of a large block that is not in memory, without reading the rest of it. `None` where that is not the
-    /// way: the block is near, small, of an older version, or gone.
+    /// Reads one record of a large uncached block without reading the rest. Returns `None` if the block is
+    /// small, of an older version, or gone.
     fn single(&self, space: Space, row: &BlockRow, seq: Seq) -> Result<Option<Record>, Error> {
         if row.size < SINGLE_BYTES_MIN {
             return Ok(None);
@@ -179,7 +182,8 @@ impl MessageStore {
         Ok(Some(record))
     }
 
-    /// The outline of a block's records. `None` if it has none, or is in memory, or gone.
+    /// Reads a block's summary. Returns `None` if the block has none or is gone, or if only the whole block
+    /// is cached.
     pub(crate) fn outline(&self, space: Space, row: &BlockRow) -> Result<Option<Outline>, Error> {
         if row.outline_size == 0 {
             return Ok(None);
@@ -192,7 +196,7 @@ impl MessageStore {
         }
         let value = self.storage.engine().open_value(Table::Blocks, &space.numbered(row.log_index))?;
         let Some((value, at)) = value.zip(row.outline_at()) else { return Ok(None) };
-        // Damage is found again, and told, by whoever reads the whole block then.
+        // On corruption the caller falls back to reading the whole block, which reports it.
         let outline = value
             .part(at, row.outline_size as usize)?
             .and_then(|bytes| Outline::parse(bytes, row.count).ok());
@@ -202,7 +206,7 @@ impl MessageStore {
         Ok(outline)
     }
 
-    /// The block of a row: from the cache, from the log's tail if it is not written yet, from the disk.
+    /// Reads the block of a row from the cache, the log's tail (it may not be written yet), or the disk.
     pub(crate) fn block(&self, space: Space, row: &BlockRow) -> Result<Option<Block>, Error> {
         match self.near_block(space, row)? {
             Some(block) => Ok(Some(block)),
@@ -227,7 +231,7 @@ impl MessageStore {
         }
         let Some(bytes) = self.group.tail_block(row.log_index) else { return Ok(None) };
         let block = self.parse(row, bytes)?;
-        // A follower that looks up what it removes comes back for the next message.
+        // A follower that looks up the messages it removes will need this block again for the next one.
         self.storage.cache().keep(space, row.log_index, &block);
         Ok(Some(block))
     }

@@ -1,4 +1,4 @@
-//! What the storage counts: per batch and per pass, never per message.
+//! Storage metrics, recorded per batch or cleaning pass and never per message.
 
 use std::time::Instant;
 

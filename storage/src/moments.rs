@@ -1,8 +1,8 @@
-//! Moments between two steps of a write at which a test may end the process.
+//! Failpoints between the steps of a write, at which a test can kill the process.
 //!
-//! `LEVEE_CRASH_AT=<moment>` kills the process when the moment comes, `LEVEE_CRASH_AT=<moment>:<n>` when it comes for
-//! the nth time. Without the variable a moment costs one load per batch. Nobody sets it but tests that show what
-//! survives; a process that runs with it says so.
+//! `LEVEE_CRASH_AT=<name>` kills the process when it reaches the failpoint, and `LEVEE_CRASH_AT=<name>:<n>`
+//! when it does so for the nth time. Without the variable, a failpoint costs one load per batch. Only crash
+//! recovery tests set it, and a process that runs with it logs a warning.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,48 +11,49 @@ use rustix::process::{Signal, getpid, kill_process};
 
 const VARIABLE: &str = "LEVEE_CRASH_AT";
 
-/// In the order in which they come.
+/// The failpoints, in the order in which they are reached.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Moment {
-    /// A file of the value log is there, with nothing but its head.
+    /// A value log segment was created and holds only its header.
     SegmentBegun,
-    /// Large values are on the disk, or in its cache where nobody waits for them; their places are not.
+    /// Large values are on disk (volatile ones in the page cache), but their pointers are not.
     ValuesAppended,
-    /// A batch with entries is on the disk, nobody was told.
+    /// A batch with entries is on disk, and its callbacks have not run.
     AppendSynced,
-    /// A vote is on the disk, nobody was told.
+    /// A vote is on disk, and its callback has not run.
     VoteSynced,
-    /// Entries left the end of the log, unsynced.
+    /// A log truncation is written but not synced.
     Truncated,
-    /// Entries left the front of the log, unsynced.
+    /// A log purge is written but not synced.
     LogPurged,
-    /// An import of a snapshot began, or some of its rows are written, unsynced.
+    /// The start of a snapshot import, or some of its rows, is written but not synced.
     ImportWritten,
-    /// A snapshot is the group's data on the disk, and not in memory.
+    /// A snapshot is installed on disk but not yet in memory.
     Installed,
-    /// A group is gone from the disk, nobody was told.
+    /// A group is deleted from disk, and the callback has not run.
     GroupRemoved,
-    /// Values that nobody waited for are on the disk; the checkpoint that covers them is not.
+    /// Volatile values are synced, but the checkpoint that covers them is not written.
     ValuesSynced,
-    /// A checkpoint or what cleaning removes is written, unsynced.
+    /// A checkpoint or a cleaning batch is written but not synced.
     RowsWritten,
-    /// Live records of a mostly dead block are in `kept` and the block is gone, unsynced.
+    /// The live records of a mostly dead block are relocated to `kept` and the block is deleted, not yet
+    /// synced.
     BlockEmptied,
-    /// Who asked for the entries was told.
+    /// The callbacks of an append have run.
     AppendAnswered,
     /// A block was applied in memory.
     Applied,
-    /// The removal of all blocks in some table files is on the disk, the files are still there.
+    /// The deletion of all blocks in some table files is durable, but the files still exist.
     FilesDead,
-    /// Such files are gone.
+    /// Those table files are deleted.
     FilesDropped,
-    /// Live values of a mostly dead segment are copied, their places are the old ones.
+    /// The live values of a mostly dead segment are copied, but their pointers are not updated.
     ValuesCopied,
-    /// Places are the new ones, the old segment is still there.
+    /// The pointers are updated, but the old segment still exists.
     ValuesMoved,
-    /// The last places in a segment are gone, durably; the segment is not.
+    /// The last pointers into a segment are durably deleted, but the segment still exists.
     SegmentsEmpty,
-    /// Segments are gone.
+    /// The empty segments are deleted.
     SegmentsRemoved,
 }
 
@@ -106,7 +107,7 @@ impl Moment {
     }
 }
 
-/// The moments that come when a batch is written, whatever it has of them.
+/// The set of failpoints that writing a batch reaches, which depends on its content.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Moments(u32);
 
@@ -119,7 +120,7 @@ impl Moments {
         self.0 & (1 << moment as u32) != 0
     }
 
-    /// They all come now.
+    /// Triggers every failpoint in the set.
     pub(crate) fn reached(self) {
         if let Some(crash) = crash()
             && self.has(crash.at)
@@ -131,13 +132,13 @@ impl Moments {
 
 struct Crash {
     at: Moment,
-    /// How often the moment may still come.
+    /// The hits that remain until the kill.
     left: AtomicU64,
 }
 
 static CRASH: OnceLock<Option<Crash>> = OnceLock::new();
 
-/// Ends the process here if it was asked to. Nothing is flushed, closed or dropped, as with SIGKILL from outside.
+/// Kills the process with SIGKILL if this failpoint is armed. Nothing is flushed, closed or dropped.
 pub(crate) fn reached(moment: Moment) {
     let Some(crash) = crash() else { return };
     if crash.at == moment && crash.left.fetch_sub(1, Ordering::Relaxed) == 1 {
@@ -159,7 +160,7 @@ fn asked() -> Option<Crash> {
             Some(Crash { at, left: AtomicU64::new(times) })
         }
         _ => {
-            // Not joined: rustc 1.95 unrolls that, and then takes hours to see that nothing overflows.
+            // Not joined: rustc 1.95 unrolls the join and then takes hours to prove that nothing overflows.
             let known = Moment::ALL.map(Moment::name);
             tracing::error!("{VARIABLE}={text} is ignored: it must be a moment of {known:?}, and maybe :n");
             None

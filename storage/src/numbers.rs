@@ -7,9 +7,9 @@
 
 use crate::sealed::Fields;
 
-/// With more runs than this, a bit for each number is smaller, and quicker to change.
+/// With more runs than this, a bitmap is smaller and faster to change.
 const RUNS_MAX: usize = 32;
-/// Stands where the number of runs would: bits follow.
+/// Marker in place of the run count: a bitmap follows.
 const BITS: u32 = u32::MAX;
 
 /// A set of small numbers as sorted, separated runs of (start, length).
@@ -36,7 +36,7 @@ impl Runs {
 
     pub(crate) fn insert(&mut self, start: u32, len: u32) {
         let (mut from, mut to) = (start, start + len);
-        // Every run that touches the new one becomes part of it.
+        // Merge every run that overlaps or adjoins the new one.
         let first = self.0.partition_point(|(start, len)| start + len < from);
         let mut last = first;
         while let Some((start, len)) = self.0.get(last).filter(|(start, _)| *start <= to) {
@@ -92,7 +92,7 @@ impl Runs {
     }
 }
 
-/// The same for sets that may have many runs.
+/// A set of small numbers that switches from runs to a bitmap when it becomes fragmented.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) enum Numbers {
     Runs(Runs),
@@ -153,7 +153,7 @@ impl Numbers {
         }
     }
 
-    /// Whether it has the numbers below some number, and no others.
+    /// Whether the set is exactly `0..n` for some `n`.
     pub(crate) fn begin_with_all(&self) -> bool {
         match self {
             Self::Runs(runs) => matches!(runs.0.as_slice(), [(0, _)]),

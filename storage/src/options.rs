@@ -1,54 +1,57 @@
-//! How much memory and disk the storage of a node takes.
+//! Memory and disk limits of a node's storage.
 
-/// Memory and disk bounds of one node's storage. The defaults let three nodes run on one small machine: together
-/// about 200 MiB each under full load.
+/// Memory and disk bounds of one node's storage. The defaults let three nodes run on one small machine:
+/// together about 200 MiB each under full load.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Options {
     /// Cache of RocksDB's table blocks. Default 32 MiB.
     pub block_cache_bytes: usize,
-    /// Memtables of all tables together. Default 24 MiB, which takes about 16 MiB of the write-ahead log; more makes fewer and
-    /// larger flushes, and wants more in `prepared_log_bytes`.
+    /// Memtables of all tables together. Default 24 MiB, which takes about 16 MiB of the write-ahead log. A
+    /// larger value means fewer and larger flushes, and calls for a larger `prepared_log_bytes`.
     pub write_buffer_bytes: usize,
-    /// The newest log entries of all groups, kept readable for followers and for restarts of reading. Default 32 MiB.
+    /// The newest log entries of all groups, kept in memory for followers and for readers that restart.
+    /// Default 32 MiB.
     pub tail_bytes: usize,
-    /// Blocks of messages that were read recently, or stored where their stream is led, kept parsed for consumers. Default
-    /// 64 MiB.
+    /// Cache of parsed message blocks for consumers: those read recently, and those stored on their stream's
+    /// leader. Default 64 MiB.
     pub read_cache_bytes: usize,
-    /// Outlines of blocks that were stored or looked through lately. Default 16 MiB: enough for ten gigabytes of messages of a
-    /// kilobyte each on a few subjects, which then leave their streams without a read.
+    /// Cache of the summaries of recently stored or scanned blocks. Default 16 MiB, which covers ten
+    /// gigabytes of 1 KiB messages on a few subjects. These can then be removed from their streams without a
+    /// disk read.
     pub outline_cache_bytes: usize,
-    /// Where the messages of large blocks begin, kept for those that are read one by one: 4 bytes each. Default 16 MiB.
+    /// Cache of record offsets in large blocks, for single-message reads: 4 bytes per message. Default
+    /// 16 MiB.
     pub offset_cache_bytes: usize,
-    /// What may wait for the writer. Default 32 MiB. When full, an append blocks its thread until there is room.
+    /// Capacity of the writer's queue. Default 32 MiB. When it is full, an append blocks its thread.
     pub queue_bytes: usize,
-    /// What one write may hold. Default 8 MiB; larger delays the first callback, smaller syncs more often.
+    /// Maximum size of one write. Default 8 MiB; larger delays the first callback, smaller syncs more often.
     pub batch_bytes: usize,
-    /// Where blocks of messages live. Default [`Payloads::ValueLog`].
+    /// Where message blocks are stored. Default [`Payloads::ValueLog`].
     pub payloads: Payloads,
-    /// Size at which a file of the value log is full, when the log is large; else it is an eighth of the log, and an eighth of
-    /// this at least. Default 128 MiB: smaller gives space back sooner, larger needs fewer open files.
+    /// Maximum size of a value log segment. A segment is full at an eighth of the log's size, but at no less
+    /// than an eighth of this. Default 128 MiB; smaller reclaims space sooner, larger needs fewer open files.
     pub value_segment_bytes: u64,
-    /// Bytes of each of the two write-ahead log files that are filled when the store is opened, so that syncs overwrite
-    /// instead of growing a file. Default 16 MiB; 0 for none.
+    /// Size of each of the two write-ahead log files that are preallocated when the store is opened, so that
+    /// synced writes overwrite a file instead of growing it. Default 16 MiB; 0 disables this.
     pub prepared_log_bytes: usize,
-    /// Free disk space below which messages are refused. Default 256 MiB, never less than 64 MiB: what is queued,
-    /// buffered and being compacted must still fit, or the storage stops for good.
+    /// Free disk space below which messages are refused. Default 256 MiB, never less than 64 MiB: queued and
+    /// buffered writes and running compactions must still fit, or the storage fails until it is restarted.
     pub reserve_bytes: u64,
 }
 
-/// Where blocks of messages live. Stores can be opened with either, whatever they were written with.
+/// Where message blocks are stored. A store can be opened with any variant, whichever it was written with.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub enum Payloads {
     /// In RocksDB like everything else.
     Tables,
-    /// In RocksDB, which keeps large values apart in blob files of its own. To be measured against the others.
+    /// In RocksDB, with large values in its blob files. Exists for comparison in benchmarks.
     BlobFiles,
-    /// Large writes in files beside RocksDB, small ones in it.
+    /// Large writes in the value log, small ones in RocksDB.
     #[default]
     ValueLog,
 }
 
-/// The least that must stay free, whatever the configuration says.
+/// The minimum disk reserve, regardless of the configuration.
 pub(crate) const RESERVE_BYTES_MIN: u64 = 64 << 20;
 
 impl Default for Options {

@@ -1,8 +1,8 @@
-//! Reads the block that comes next, in the background: whoever replays a large stream then waits for the disk once, and
-//! not at the beginning of every block.
+//! Prefetches the next blocks in the background, so that a reader replaying a large stream waits for the disk
+//! once instead of at every block.
 //!
-//! What is read goes to the block cache. A reader that comes to a block which is just being read waits for that. An error
-//! is left to the reader, who gets there and sees it too.
+//! Prefetched blocks go to the block cache. A reader that reaches a block while it is being prefetched waits
+//! for that read. Errors are ignored here, because the reader gets the same error when it reaches the block.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use crate::error::Error;
 use crate::group::Group;
 use crate::keys::Space;
 
-/// Blocks that wait to be read.
+/// The maximum number of queued prefetch requests.
 const REQUESTS_MAX: usize = 16;
 
 pub(crate) struct ReadAhead {
@@ -29,7 +29,7 @@ struct UnderWay {
     done: Condvar,
 }
 
-/// Ends what is under way, also when reading panics: nobody waits for ever.
+/// Clears the in-flight block on drop, even after a panic, so that no reader waits forever.
 struct Done<'a>(&'a UnderWay);
 
 impl UnderWay {
@@ -70,7 +70,7 @@ impl ReadAhead {
         Ok(Self { under_way, thread })
     }
 
-    /// Returns when the block is not being read: it was, and is in the cache, or nobody does. True if it waited.
+    /// Waits while the block is being prefetched, after which it is in the cache. Returns whether it waited.
     pub(crate) fn wait_for(&self, space: Space, index: u64) -> bool {
         let mut block = self.under_way.block.lock();
         let mut waited = false;
@@ -85,7 +85,7 @@ impl ReadAhead {
         self.thread.request(Request { group: Arc::clone(group), space, row: Arc::clone(row) });
     }
 
-    /// Lets it end by itself.
+    /// Stops the thread without joining it.
     pub(crate) fn detach(self) {
         self.thread.detach();
     }

@@ -1,12 +1,12 @@
-//! Gives the space of dropped blocks back to the file system, in the background.
+//! Returns the space of dropped blocks to the file system, in the background.
 //!
-//! Dropping rows only notes that they are gone. Files that hold nothing else go at once, which needs no free space and
-//! so also works on a full disk. The rest goes when RocksDB merges files, which it does as long as it is written to;
-//! a table is compacted once half of it is dead, if there is room to write the other half again. Small rows lie in tables
-//! of which a part can be compacted.
+//! Deleting rows only writes tombstones. Files that hold nothing but deleted rows are dropped immediately,
+//! which needs no free space and so works on a full disk. The rest is reclaimed by RocksDB's compactions,
+//! which run as long as it is written to. A table is compacted manually once half of it is dead, if there is
+//! space to rewrite the other half. The tables of small rows can be compacted by range.
 //!
-//! What would cost a busy store more than it gives back is done when it is quiet: less of a table has to be dead, and values
-//! move out of segments that are half empty.
+//! Work that would cost a busy store more than it reclaims is done when the store is idle: the threshold for
+//! compaction is lower then, and values are moved out of half-empty segments.
 
 use std::cmp::Reverse;
 use std::ops::Range;
@@ -23,26 +23,26 @@ use crate::keys::{KeyRange, Space, Table};
 use crate::space::now;
 use crate::writer::{Queue, Work};
 
-/// What is left to RocksDB's own compaction.
+/// The garbage that is left to RocksDB's automatic compaction.
 const KEPT_GARBAGE: Garbage = Garbage { bytes: 64 << 20, part: 2 };
 const KEPT_GARBAGE_QUIET: Garbage = Garbage { bytes: 16 << 20, part: 4 };
-/// Ranges that are remembered to see whether they still take space. With more, the smaller half becomes a number of bytes.
+/// The maximum number of tracked dead ranges. Beyond it, the smaller half is replaced by a byte count.
 const RANGES_MAX: usize = 1024;
-/// Requests that wait. When there are more, they are left out: RocksDB gets to them, only later.
+/// The maximum number of queued requests. Further ones are dropped; RocksDB reclaims their space later.
 const REQUESTS_MAX: usize = 1024;
 
-/// How often it is looked whether there is something to do, at most.
+/// The minimum interval between checks for work.
 const INTERVAL: Duration = Duration::from_secs(2);
-/// Share of the time that cleaning of values may take, and that of small rows: one part of this many.
+/// Cleaning values, and cleaning small rows, may each take one part in this many of the time.
 const CLEANING_SHARE: u32 = 20;
-/// A store is quiet when less was written since it was last looked.
+/// A store is idle if less than this was written since the last check.
 const QUIET_BYTES_MAX: u64 = 1 << 20;
-/// With less in a range, no whole file is looked for in it: that is the size of one.
+/// The size of a table file. Smaller ranges are not searched for whole files to drop.
 const DROPPED_BYTES_MIN: u64 = 64 << 20;
-/// What others have of the disk between two steps of freeing space.
+/// The pause between two steps of freeing space, which leaves the disk to other I/O.
 const FREEING_PAUSE: Duration = Duration::from_millis(5);
 
-/// Two threads: merging a large table takes minutes, and the value log grows meanwhile.
+/// Uses two threads, because compacting a large table takes minutes and the value log grows meanwhile.
 pub(crate) struct Reclaimer {
     blocks: Background<Vec<DeadRange>>,
     values: Background<()>,
@@ -71,7 +71,8 @@ impl Reclaimer {
             loop {
                 match requests.recv_timeout(next_look.saturating_duration_since(now())) {
                     Ok(ranges) => {
-                        // Of thousands of deleted streams, it is not looked for each whether the table is worth compacting.
+                        // Batch the requests, so that deleting thousands of streams does not check for
+                        // compaction each time.
                         let waiting = std::iter::once(ranges).chain(requests.try_iter());
                         dead.reclaim(engine.as_ref(), waiting.flatten().collect());
                     }
@@ -85,7 +86,7 @@ impl Reclaimer {
                         dead.compact_quiet(engine.as_ref());
                     }
                     let started = now();
-                    // An export holds on to what is dead.
+                    // An export pins dead data.
                     if started >= next_rows && !dead.is_exporting() {
                         engine.clean_rows(is_quiet);
                         next_rows = now() + started.elapsed() * CLEANING_SHARE;
@@ -97,27 +98,27 @@ impl Reclaimer {
         Ok(Self { blocks, values })
     }
 
-    /// These ranges of `blocks` hold nothing anymore.
+    /// Reports ranges of `blocks` that were deleted.
     pub(crate) fn request(&self, ranges: Vec<DeadRange>) {
         if !ranges.is_empty() {
             self.blocks.request(ranges);
         }
     }
 
-    /// Lets it end by itself.
+    /// Stops the threads without joining them.
     pub(crate) fn detach(self) {
         self.blocks.detach();
         self.values.detach();
     }
 }
 
-/// Keys of `blocks` that hold nothing anymore.
+/// A deleted key range of `blocks`.
 #[derive(Debug)]
 pub(crate) struct DeadRange {
     space: Space,
-    /// The sequences that were in there.
+    /// The sequences that the range held.
     seqs: Range<u64>,
-    /// Log entries that they span.
+    /// The number of log entries that it spans.
     entries: u64,
     keys: KeyRange,
 }
@@ -129,7 +130,7 @@ impl DeadRange {
         Self { space, seqs: dead.first_seq..dead.next_seq, entries, keys }
     }
 
-    /// These keys are all that there was in the space.
+    /// A range that covers the whole keyspace.
     pub(crate) fn all_of(space: Space, keys: KeyRange) -> Self {
         Self { space, seqs: 0..u64::MAX, entries: u64::MAX, keys }
     }
@@ -139,7 +140,7 @@ impl DeadRange {
         self.entries == u64::MAX
     }
 
-    /// Whether the other one has what came next in the stream, so that nothing lives between the two.
+    /// Whether `other` continues this range's sequences, so that no live block is between them.
     fn goes_on_in(&self, other: &Self) -> bool {
         self.space == other.space && self.seqs.end == other.seqs.start
     }
@@ -148,32 +149,33 @@ impl DeadRange {
         self.keys.from <= other.keys.from && other.keys.to <= self.keys.to
     }
 
-    /// About what it takes of the table of blocks.
+    /// Estimates the range's bytes in the `blocks` table.
     fn bytes(&self, engine: &dyn Engine) -> u64 {
         engine.file_bytes(Table::Blocks, std::slice::from_ref(&self.keys)).0
     }
 }
 
-/// An amount of dead bytes that is not worth a compaction: fewer than `bytes`, or than one `part` of the table.
+/// The threshold below which garbage is not worth a compaction: less than `bytes`, or than `1 / part` of the
+/// table.
 #[derive(Clone, Copy)]
 struct Garbage {
     bytes: u64,
     part: u64,
 }
 
-/// What holds nothing anymore, and may still take space.
+/// Deleted ranges that may still take disk space.
 struct DeadRanges {
     queue: Arc<Queue>,
     /// How many exports are running.
     exports: Arc<AtomicUsize>,
-    /// What messages leave free. A compaction leaves a quarter of it.
+    /// The disk reserve. A compaction may use all but a quarter of it.
     reserve_bytes: u64,
     ranges: Vec<DeadRange>,
-    /// What ranges took that were forgotten since the last compaction. RocksDB may have merged some of it.
+    /// The bytes of ranges evicted since the last compaction. RocksDB may have reclaimed some of them.
     forgotten_bytes: u64,
-    /// Some came since a quiet store was last looked through.
+    /// Whether ranges were added since the last idle pass.
     is_new: bool,
-    /// Some came during an export, and their files are still there.
+    /// Whether ranges were added during an export, so that their files still exist.
     has_kept_files: bool,
 }
 
@@ -195,9 +197,9 @@ impl DeadRanges {
         self.compact(engine, KEPT_GARBAGE);
     }
 
-    /// Drops the files that hold nothing but what is in the range.
+    /// Drops the files that hold only keys of the range.
     fn drop_files(&self, engine: &dyn Engine, range: &DeadRange) {
-        // Dropping files ignores snapshots, and an export would miss what it still has to send.
+        // Dropping files ignores snapshots, so an export would miss data that it has yet to send.
         if self.is_exporting() {
             return;
         }
@@ -235,7 +237,7 @@ impl DeadRanges {
         self.is_new = true;
         self.has_kept_files |= self.is_exporting();
         for range in ranges {
-            // What died first, and then what lay around it: one is counted with the other.
+            // Remove earlier ranges that the new one contains, so that they are not counted twice.
             self.ranges.retain(|known| !range.holds(known));
             let at = self.ranges.iter().rposition(|before| before.goes_on_in(&range));
             match at.map(|at| &mut self.ranges[at]) {
@@ -246,7 +248,7 @@ impl DeadRanges {
                 }
                 None => self.ranges.push(range),
             }
-            // What died bit by bit fills whole files only together.
+            // Ranges that died incrementally cover whole files only once merged.
             self.drop_files(engine, &self.ranges[at.unwrap_or(self.ranges.len() - 1)]);
             if self.ranges.len() > RANGES_MAX {
                 self.forget_smaller_half(engine);
@@ -263,7 +265,8 @@ impl DeadRanges {
         self.ranges = ranges.into_iter().map(|(_, range)| range).collect();
     }
 
-    /// Once is enough until there are more. What died before it was in a file left one since.
+    /// Runs the idle pass, once until more ranges arrive. Blocks that died in a memtable may have been
+    /// flushed to a file since.
     fn compact_quiet(&mut self, engine: &dyn Engine) {
         if self.is_new && !self.is_exporting() {
             self.drop_large(engine);
@@ -271,7 +274,7 @@ impl DeadRanges {
         }
     }
 
-    /// Says whether there is nothing left to do.
+    /// Compacts the table if it holds enough garbage. Returns whether there is nothing left to do.
     fn compact(&mut self, engine: &dyn Engine, kept: Garbage) -> bool {
         let keys: Vec<KeyRange> = self.ranges.iter().map(|range| range.keys.clone()).collect();
         let (known, all) = engine.file_bytes(Table::Blocks, &keys);
@@ -279,9 +282,9 @@ impl DeadRanges {
         if garbage < kept.bytes || garbage * kept.part < all {
             return true;
         }
-        // An export holds on to what is dead. And what lives is written once more before anything comes back. That may go
-        // into the reserve: where messages are refused, this may be what ends it. What was forgotten may be gone already, and
-        // others in its place.
+        // An export pins dead data. A compaction also rewrites the live data before it frees anything. It may
+        // use the reserve, because it may be what lets the store accept messages again. Evicted ranges do not
+        // count as dead here: they may already be reclaimed and replaced by live data.
         let needed = all.saturating_sub(known) + self.reserve_bytes / 4;
         if self.is_exporting() || engine.disk_free().unwrap_or(0) < needed {
             return false;
@@ -296,10 +299,10 @@ impl DeadRanges {
     }
 }
 
-/// How much is written.
+/// Tracks the write rate.
 struct Pace {
     written_bytes: Arc<AtomicU64>,
-    /// Bytes when it was last looked.
+    /// The written bytes at the last check.
     looked: u64,
 }
 
@@ -310,7 +313,7 @@ impl Pace {
     }
 }
 
-/// Cleans the value log until nobody holds the other end.
+/// Cleans the value log until the channel is closed.
 fn reclaim_values(engine: &dyn Engine, queue: &Queue, mut pace: Pace, ends: &Receiver<()>) {
     let mut next_look = now() + INTERVAL;
     let mut is_freeing = false;
@@ -370,13 +373,13 @@ mod tests {
     const MIB: u64 = 1 << 20;
     const BLOCKS: u64 = 1000;
 
-    /// A table of blocks of a mebibyte, all of `SPACE`. Dead ones are in it until it is compacted.
+    /// A fake table of 1 MiB blocks, all in `SPACE`. Dead blocks take space until it is compacted.
     struct Files {
         memory: MemEngine,
         free: AtomicU64,
         blocks: u64,
         compactions: AtomicU64,
-        /// Tables of which files were dropped.
+        /// The tables whose files were dropped.
         dropped: Mutex<Vec<Table>>,
     }
 
@@ -569,7 +572,7 @@ mod tests {
         let mut known = nothing_dead();
         let small: Vec<DeadRange> = (0..=RANGES_MAX as u64).flat_map(|at| dead(at * 10, at * 10)).collect();
 
-        // Half of the table is dead, and only half of that is remembered range by range.
+        // Half of the table is dead, and only half of that is tracked as ranges.
         known.reclaim(&files, small);
 
         assert_eq!((files.compactions(), known.ranges.len(), known.forgotten_bytes), (1, 0, 0));

@@ -1,7 +1,7 @@
-//! Visiting the messages of a stream in order: whole ones, or what their blocks' outlines tell of them.
+//! Scans the messages of a stream in order: either whole messages or their metadata from block summaries.
 //!
-//! Blocks are in memory or are read one by one, the next ones ahead of the visitor. A block that moved away underneath it is
-//! looked for again.
+//! Blocks come from memory or are read one at a time, with the next ones prefetched. If a block is moved or
+//! dropped concurrently, the lookup is retried.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -20,23 +20,24 @@ use crate::messages::{LOOK_PAUSE, LOOKS, MessageStore};
 
 /// Rows that are fetched under one lock.
 const ROWS_PER_LOOK: usize = 64;
-/// The first look is a short one: many scans end in their first block.
+/// The first fetch is small, because many scans end in their first block.
 const ROWS_FIRST_LOOK: usize = 4;
-/// A reader that wanted this many messages at once, and found them on the disk, probably wants the next block soon.
+/// A reader that scanned this many messages at once from disk probably wants the next block soon.
 const READ_AHEAD_FROM: usize = 32;
-/// It gets about so much of what comes next.
+/// The approximate number of bytes to prefetch.
 const READ_AHEAD_BYTES: u32 = 2 << 20;
 /// A bulk cursor is cheaper than a seek until it has to step over this many log indexes.
 const STEPS_MAX: u64 = 64;
 
-/// Sees a message, and says whether to go on.
+/// Visitor that receives a message and returns whether to continue.
 type RecordVisitor<'a> = dyn FnMut(Seq, RecordRef<'_>) -> ControlFlow<()> + 'a;
-/// Sees all of a message but what it says, and says whether to go on.
+/// Visitor that receives a message's metadata, without its payload, and returns whether to continue.
 type OutlineVisitor<'a> = dyn FnMut(Seq, RecordOutline<'_>) -> ControlFlow<()> + 'a;
 
-/// What is read of each block.
+/// The part of a scan that reads each block and calls the visitor.
 trait Look {
-    /// Visits the live records of a block from a sequence on. `None` if the block is gone; `behind` are the next ones.
+    /// Visits the live records of a block from a sequence on. Returns `None` if the block is gone. `behind`
+    /// holds the rows that follow.
     fn block(
         &mut self,
         space: Space,
@@ -45,17 +46,18 @@ trait Look {
         behind: &[Arc<BlockRow>],
     ) -> Result<Option<ControlFlow<()>>, Error>;
 
-    /// Visits a record that was moved out of its block.
+    /// Visits a record that was relocated out of its block.
     fn kept(&mut self, seq: Seq, record: RecordRef<'_>) -> ControlFlow<()>;
 }
 
 impl MessageStore {
-    /// Visits messages from a sequence on, in order, until the visitor breaks. May still visit ones that were removed.
+    /// Visits messages from a sequence on, in order, until the visitor breaks. May still visit ones that were
+    /// removed.
     pub fn scan(&self, from: Seq, visit: &mut RecordVisitor<'_>) -> Result<(), Error> {
         self.look_through(from, &mut Records { blocks: BlockReader::new(self), visited: 0, visit })
     }
 
-    /// The same without what messages say, of which little is read from the disk.
+    /// Like `scan`, but visits only the metadata of messages, which reads little from disk.
     pub fn outlines(&self, from: Seq, visit: &mut OutlineVisitor<'_>) -> Result<(), Error> {
         self.look_through(from, &mut Outlines { blocks: BlockReader::new(self), visit })
     }
@@ -86,7 +88,7 @@ impl MessageStore {
                         at = row.next_seq();
                     }
                     None if looks_left == 0 => return Err(self.lost(Some(row))),
-                    // It was dropped or moved to `kept` meanwhile: look again.
+                    // The block was dropped or relocated to `kept` meanwhile: retry.
                     None => {
                         looks_left -= 1;
                         let kept = self.index.read().kept;
@@ -106,7 +108,7 @@ impl MessageStore {
         }
     }
 
-    /// Visits the kept records from the first sequence to before the second, and says how many there were.
+    /// Visits the relocated records in `from..to` and returns their count.
     fn look_at_kept(
         &self,
         space: Space,
@@ -148,7 +150,7 @@ impl MessageStore {
     }
 }
 
-/// Shows whole messages.
+/// Visits whole messages.
 struct Records<'a, 'v> {
     blocks: BlockReader<'a>,
     visited: usize,
@@ -183,7 +185,7 @@ impl Look for Records<'_, '_> {
     }
 }
 
-/// Shows outlines, from blocks that have them and from those that do not.
+/// Visits message metadata, from the block's summary if it has one and otherwise from the block.
 struct Outlines<'a, 'v> {
     blocks: BlockReader<'a>,
     visit: &'a mut OutlineVisitor<'v>,
@@ -223,7 +225,8 @@ impl Look for Outlines<'_, '_> {
     }
 }
 
-/// Reads blocks in ascending order: single ones by key, from the second miss on through a cursor that reads ahead.
+/// Reads blocks in ascending order: single ones by key, from the second miss on through a cursor that reads
+/// ahead.
 struct BlockReader<'a> {
     store: &'a MessageStore,
     misses: u32,

@@ -1,11 +1,11 @@
-//! Small values with their checksum behind them, and reading numbers out of bytes that may be damaged.
+//! Checksums appended to small values, and panic-free decoding of bytes that may be corrupt.
 //!
-//! RocksDB has checksums of its own. Ours travels with the value through caches, snapshots and engines that have
-//! none, so that a flipped bit anywhere between writing and reading is seen.
+//! RocksDB has its own checksums. Ours travels with the value through caches, snapshots and engines that have
+//! none, so a bit flip anywhere between writing and reading is detected.
 
 use bytes::Bytes;
 
-/// What sealing adds.
+/// The length of the appended checksum.
 pub(crate) const CHECKSUM_BYTES: usize = 4;
 
 /// Appends the checksum of everything in `value`.
@@ -15,7 +15,7 @@ pub(crate) fn seal(mut value: Vec<u8>) -> Bytes {
     value.into()
 }
 
-/// What sealing appends to a value.
+/// Computes the checksum that `seal` appends.
 pub(crate) fn checksum(value: &[u8]) -> [u8; CHECKSUM_BYTES] {
     crc32c::crc32c(value).to_le_bytes()
 }
@@ -50,7 +50,7 @@ impl<'a> Fields<'a> {
         self.array().map(i64::from_le_bytes)
     }
 
-    /// `Some` if everything was read: trailing bytes mean that this is not what it was taken for.
+    /// Returns `Some` if all bytes were consumed. Trailing bytes mean that the value has another format.
     pub(crate) fn end(self) -> Option<()> {
         self.0.is_empty().then_some(())
     }

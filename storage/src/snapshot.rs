@@ -1,5 +1,5 @@
-//! A group's data out of one node and into another: state rows, block index, kept records, and the blocks that hold
-//! live records.
+//! Snapshot export and import of a group's data: state rows, block index, relocated records, and the blocks
+//! that hold live records.
 //!
 //! ```text
 //! stream := row* end
@@ -8,10 +8,11 @@
 //! chunk  := number u32 | crc32c u32 | part of the stream, at most CHUNK_BYTES
 //! ```
 //!
-//! An export shows the last checkpoint, whatever is written while it runs. An import fills a new generation of the
-//! group beside the current one, if there is room for both; a crash in between leaves the group as it was and the rest
-//! marked for removal at the next start. `finish` switches in one synced batch. The log's vote and what the log has
-//! behind the snapshot survive, because a follower may have promised to hold them.
+//! An export shows the last checkpoint, regardless of concurrent writes. An import fills a new generation of
+//! the group next to the current one, if there is space for both. A crash in between leaves the group
+//! unchanged and the partial import marked for removal at the next start. `finish` switches generations in
+//! one synced batch. The vote and the log entries after the snapshot survive, because a follower may have
+//! acknowledged them.
 
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
@@ -36,9 +37,9 @@ const CHUNK_BYTES: usize = 512 << 10;
 const CHUNK_HEAD_BYTES: usize = 8;
 const ROW_HEAD_BYTES: usize = 9;
 const END: u8 = 0;
-/// Larger rows are nothing that was ever exported; refusing them bounds an importer's memory.
+/// No export produces larger rows. Rejecting them bounds an importer's memory.
 const ROW_BYTES_MAX: usize = 256 << 20;
-/// Chunks that wait for whoever reads them.
+/// The number of chunks buffered for the reader.
 const CHUNKS_AHEAD: usize = 2;
 
 /// The chunks of an export, in order. Dropping it ends the export.
@@ -79,7 +80,8 @@ impl SnapshotReader {
         Ok((Self { bytes, chunks, failed: false }, row))
     }
 
-    /// About how much an import of it takes on the disk. To be asked once; blocks while it is counted.
+    /// Estimates the disk space that importing this export takes. Call it once; it blocks until the count is
+    /// done.
     pub fn bytes(&self) -> Result<u64, Error> {
         self.bytes.recv().unwrap_or_else(|_| Err(Error::Engine("the export ended early".into())))
     }
@@ -103,7 +105,7 @@ pub struct SnapshotWriter {
     storage: Arc<Storage>,
     group: Arc<Group>,
     space: Space,
-    /// How far it may go into the reserve of the disk.
+    /// The admission class, which determines how much of the disk reserve the import may use.
     room: Room,
     /// Bytes that are still to come.
     expected: u64,
@@ -116,7 +118,7 @@ pub struct SnapshotWriter {
 
 impl SnapshotWriter {
     pub(crate) fn start(storage: &Arc<Storage>, group: Arc<Group>, bytes: u64) -> Result<Self, Error> {
-        // The store has one mark for what a crash interrupts.
+        // The store has only one crash marker per group for an unfinished import.
         if !group.begin_import() {
             return Err(Error::Snapshot("another one is still being installed".into()));
         }
@@ -137,7 +139,7 @@ impl SnapshotWriter {
             ended: false,
             finished: false,
         };
-        // What may be left of one that was dropped before the store was opened.
+        // Clear any remains of an import that was abandoned before the store was opened.
         writer.discard();
         let work =
             Work::HardRow { item: HardItem::Importing, value: space.generation.to_le_bytes().to_vec() };
@@ -145,11 +147,12 @@ impl SnapshotWriter {
         Ok(writer)
     }
 
-    /// Takes the next chunk. `done` is called when it is written (not synced), or at once if it is refused, as it is when
-    /// others have taken the room. After an error the import can only be dropped.
+    /// Imports the next chunk. `done` is called when it is written (not synced), or immediately if it is
+    /// rejected, for example because other writes have used up the disk space. After an error, the import can
+    /// only be dropped.
     pub fn push(&mut self, chunk: &[u8], done: Done) {
         let bytes = chunk.len() as u64;
-        // A chunk that is refused here does not count, so neither does any that follows.
+        // A rejected chunk does not advance the chunk number, so all later chunks are rejected too.
         match self.storage.admit(self.room, bytes).and_then(|()| self.rows(chunk)) {
             Ok(set) => {
                 self.arrived(bytes);
@@ -182,8 +185,9 @@ impl SnapshotWriter {
         Ok(set)
     }
 
-    /// Makes the import the group's data, in one synced write. `applied` is the last entry that the snapshot covers:
-    /// the log is purged up to it, and what it holds behind it stays if the log agrees about `applied` itself.
+    /// Installs the import as the group's data, in one synced write. `applied` is the last entry that the
+    /// snapshot covers. The log is purged up to it, and later entries stay if the log's entry at that index
+    /// matches.
     pub fn finish(mut self, applied: LogId, done: Done) {
         if !self.ended || !self.pending.is_empty() {
             return done(Err(Error::Snapshot(format!("it is cut short after {} chunks", self.chunks))));
@@ -203,7 +207,7 @@ impl SnapshotWriter {
         storage.begin(Some(group), work, 0, installed);
     }
 
-    /// So much of what is expected is there.
+    /// Releases the space reservation for bytes that have arrived.
     fn arrived(&mut self, bytes: u64) {
         let arrived = bytes.min(self.expected);
         self.expected -= arrived;
@@ -253,7 +257,7 @@ impl SnapshotWriter {
         Error::Snapshot(why.to_owned())
     }
 
-    /// Removes what was imported. If that fails, the storage is stopped, and the next start does it.
+    /// Deletes the imported rows. If that fails, the storage has stopped, and the next start deletes them.
     fn discard(&self) {
         let mut set = WriteSet::default();
         discard(&mut set, self.space);
@@ -266,7 +270,7 @@ impl Drop for SnapshotWriter {
         self.arrived(self.expected);
         if !self.finished {
             self.discard();
-            // With a removed group went all that it had.
+            // A removed group's data is already being reclaimed.
             if !self.group.is_removed() {
                 self.storage.reclaim(vec![DeadRange::all_of(self.space, self.space.range())]);
             }
@@ -283,18 +287,18 @@ pub(crate) fn discard(set: &mut WriteSet, space: Space) {
     set.delete(Table::HardState, keys::hard_state(space.group, HardItem::Importing));
 }
 
-/// What becomes of the log when a snapshot is installed.
+/// The entries that installing a snapshot removes from the log.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum LogCut {
-    /// It was purged further than the snapshot goes.
+    /// None: the log is already purged at least as far as the snapshot.
     Nothing,
-    /// It agrees with the snapshot: what lies behind stays.
+    /// Those that the snapshot covers: the log matches it, so later entries stay.
     UpToApplied,
-    /// It does not have the snapshot's last entry, or another one in its place.
+    /// All: the log lacks the snapshot's last entry, or has a different one at that index.
     Everything,
 }
 
-/// Adds the switch to another generation. Runs on the writer, with everything queued before already written.
+/// Adds the switch to another generation. Runs on the writer, after all earlier jobs are written.
 pub(crate) fn install(
     engine: &dyn Engine,
     set: &mut WriteSet,
@@ -316,7 +320,8 @@ pub(crate) fn install(
         LogCut::Everything => set.delete_range(Table::Entries, keys::group_range(group.id)),
     }
     if cut != LogCut::Everything {
-        // The log behind the snapshot keeps its blocks. A follower that needs a snapshot is behind, so there are few.
+        // Copy the blocks of the entries after the snapshot. A follower that needs a snapshot lags, so there
+        // are few.
         let behind = KeyRange { from: old.numbered(applied.index + 1), to: old.range().to };
         let mut cursor = engine.scan(Table::Blocks, &behind, Scan::Bulk);
         while let Some((key, block)) = cursor.next()? {
@@ -336,7 +341,7 @@ pub(crate) fn install(
     Ok(cut)
 }
 
-/// The switch is written: memory follows.
+/// Updates the in-memory state after the switch is written.
 pub(crate) fn installed(group: &Group, generation: u32, applied: LogId, cut: LogCut) {
     group.set_generation(generation);
     let mut log = group.log.write();
@@ -357,7 +362,7 @@ pub(crate) fn installed(group: &Group, generation: u32, applied: LogId, cut: Log
     if let Some(messages) = messages
         && let Err(error) = messages.reload()
     {
-        // The state machine reloads as well and meets the same error where somebody can act on it.
+        // The state machine reloads too, and gets the same error where it can be handled.
         tracing::error!(group = group.id.0, %error, "an installed snapshot cannot be read");
     }
 }
@@ -379,7 +384,7 @@ fn data_tables() -> impl Iterator<Item = Table> {
 }
 
 enum Stop {
-    /// Nobody reads anymore.
+    /// The reader was dropped.
     Unread,
     Failed(Error),
 }
@@ -390,7 +395,7 @@ impl From<Error> for Stop {
     }
 }
 
-/// About how many bytes that is: blocks as their rows say, other rows as their files do.
+/// Estimates the size of an export: blocks from their index rows, other rows from their file sizes.
 fn export_bytes(engine: &dyn Engine, view: &dyn View, space: Space) -> Result<u64, Error> {
     let others = [Table::BlockIndex, Table::Kept, Table::State];
     let mut bytes: u64 = others.map(|table| engine.file_bytes(table, &[space.range()]).0).iter().sum();
@@ -405,7 +410,7 @@ fn block_rows(space: Space) -> KeyRange {
     KeyRange { from: space.tagged(TAG_ROW, 0), to: space.tagged(TAG_ROW + 1, 0) }
 }
 
-/// Sends every row of the space. A new table is a new arm here.
+/// Sends every row of the keyspace. A new table needs a new arm here.
 fn export(view: &dyn View, space: Space, chunks: &mut ChunkWriter<'_>) -> Result<(), Stop> {
     view.narrow_to(space)?;
     for table in data_tables() {
@@ -445,7 +450,7 @@ fn export_rows(
     Ok(())
 }
 
-/// The blocks that the index refers to; dead ones and those of the log behind the checkpoint stay.
+/// Sends the blocks that the index refers to. Dead blocks and those after the checkpoint are skipped.
 fn export_blocks(view: &dyn View, space: Space, chunks: &mut ChunkWriter<'_>) -> Result<(), Stop> {
     let mut rows = view.scan(Table::BlockIndex, &block_rows(space), Scan::Bulk);
     while let Some((key, value)) = rows.next()? {

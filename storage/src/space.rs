@@ -1,22 +1,24 @@
-//! Refuses new messages while there is still room to refuse them in.
+//! Admission control by free disk space: refuses new messages before the disk is full.
 //!
-//! A write that hits the end of the disk leaves an unknown file behind and stops the storage for good. So free
-//! space is looked at before anything is proposed, and two reserves are kept. Below the first, blocks of messages are
-//! refused; small entries (acks, purges, deletes, configuration) still go through, because they are what frees space.
-//! Below three eighths of it, those are refused, too. Checkpoints and deletions are never refused.
+//! A write that hits a full disk leaves a file in an unknown state and stops the storage until a restart. So
+//! free space is checked before anything is proposed, against two thresholds. Below the reserve, message
+//! blocks are refused, while small entries (acks, purges, deletes, configuration) still pass, because they
+//! free space. Below three eighths of the reserve, those are refused too. Checkpoints and deletions are never
+//! refused.
 //!
-//! A Raft log has to store what was proposed, and its group stands still until it can. So an append may go further into
-//! the reserve than whoever asks before proposing, and a follower takes blocks of messages down to five eighths of it:
-//! where disks fill alike, the leader refuses first. Else a log could end in a block that no follower takes, and the purge
-//! behind it would never be committed. Where they do not, followers have the time to tell their leader that it is to propose
-//! none.
+//! A Raft log must store what was proposed, and its group stalls until it can. So an append may use more of
+//! the reserve than the check before proposing allows, and a follower accepts message blocks down to five
+//! eighths of it. If disks fill at the same rate, the leader thus refuses first. Otherwise a log could end in
+//! a block that no follower accepts, and a purge after it would never commit. If they fill at different
+//! rates, followers have time to signal their leader to stop proposing messages.
 //!
-//! RocksDB writes messages that came in small writes once more now and then, all of them, before their old files go. When that
-//! fills the disk, it stops all writes until there is room for it. So messages are refused while it would not fit, too.
+//! RocksDB occasionally rewrites all messages from small writes before it deletes their old files. If that
+//! fills the disk, it stalls all writes until there is space. So messages are also refused while such a
+//! compaction would not fit.
 //!
-//! An import of another node's data is written beside what it replaces, so it begins only where all of it fits.
+//! A snapshot import is written next to the data that it replaces, so it starts only if all of it fits.
 //!
-//! A refusal changes nothing, and the next call looks again: publishing resumes by itself when space returns.
+//! A refusal changes nothing, and the next call checks again, so publishing resumes once space is freed.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -28,26 +30,26 @@ use crate::engine::Engine;
 use crate::error::Error;
 use crate::keys::Table;
 
-/// How old a look at the file system may be. A `statvfs` costs about a microsecond; it is asked per append.
+/// The maximum age of a free space sample. A `statvfs` costs about a microsecond, and every append checks.
 const LOOK_INTERVAL: Duration = Duration::from_millis(100);
-/// A smaller import is taken where small entries are: it may tell of what was removed, and frees space then.
+/// Imports up to this size are admitted like small entries, because they may carry removals that free space.
 const SMALL_IMPORT_BYTES: u64 = 4 << 20;
-/// How often it is said that imports have no room.
+/// The minimum interval between warnings about imports that do not fit.
 const IMPORT_REFUSALS_SAID: Duration = Duration::from_secs(60);
 
-/// What somebody wants to append.
+/// The admission class of a write, which determines how much of the disk reserve it may use.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Room {
     /// A batch of messages that is to be proposed.
     Messages,
-    /// A batch of messages that another node has proposed: it had room.
+    /// A batch of messages that another node, which had enough space, has proposed.
     ProposedMessages,
-    /// Anything else a log carries.
+    /// Any other log entry.
     SmallEntries,
 }
 
 impl Room {
-    /// What an import of about so many bytes counts as.
+    /// The admission class of an import of about this size.
     pub(crate) fn of_import(bytes: u64) -> Self {
         if bytes <= SMALL_IMPORT_BYTES { Self::SmallEntries } else { Self::Messages }
     }
@@ -62,9 +64,9 @@ pub(crate) struct SpaceGate {
 
 #[derive(Default)]
 struct Imports {
-    /// Bytes that those under way still bring.
+    /// The bytes that running imports have yet to write.
     expected: u64,
-    /// When it was last said that one has no room.
+    /// The time of the last warning about an import that does not fit.
     said: Option<Instant>,
 }
 
@@ -72,9 +74,9 @@ struct Imports {
 struct Look {
     at: Option<Instant>,
     free: u64,
-    /// How much room a merge of all messages of small writes may take before their old files go.
+    /// The temporary space that a full compaction of the messages from small writes may need.
     merge: u64,
-    /// Bytes appended since, which have used up some of `free` already.
+    /// Bytes appended since the sample, which `free` does not reflect.
     appended: u64,
 }
 
@@ -110,7 +112,7 @@ impl SpaceGate {
         }
     }
 
-    /// `Ok` if something may be proposed, or taken from who proposed it.
+    /// Checks whether there is space to propose an entry, or to accept it from the leader.
     pub(crate) fn ask(&self, engine: &dyn Engine, room: Room) -> Result<(), Error> {
         let look = self.look(engine)?;
         let (free, merge) = (look.left(), if room == Room::Messages { look.merge } else { 0 });
@@ -123,7 +125,7 @@ impl SpaceGate {
         if admitted { Ok(()) } else { Err(Error::DiskFull { free, reserve }) }
     }
 
-    /// `Ok` if `bytes` more may be appended, which were proposed when there was room.
+    /// Checks whether `bytes` more may be appended. They were proposed when there was space.
     pub(crate) fn admit(&self, engine: &dyn Engine, room: Room, bytes: u64) -> Result<(), Error> {
         let reserve = match room {
             Room::Messages | Room::ProposedMessages => self.reserve / 2,
@@ -138,8 +140,8 @@ impl SpaceGate {
         Ok(())
     }
 
-    /// `Ok` if an import of about `bytes` fits, beside what others still bring. Then they are expected until they have
-    /// [arrived](Self::arrived).
+    /// Checks whether an import of about `bytes` fits in addition to the running ones. If so, the bytes are
+    /// reserved until they have [arrived](Self::arrived).
     pub(crate) fn admit_import(&self, engine: &dyn Engine, group: GroupId, bytes: u64) -> Result<(), Error> {
         let mut imports = self.imports.lock();
         let room = Room::of_import(bytes);
@@ -161,12 +163,12 @@ impl SpaceGate {
         Err(Error::DiskFull { free, reserve: needed })
     }
 
-    /// So much of what was expected is there, or does not come any more.
+    /// Releases reserved bytes that were written or will no longer arrive.
     pub(crate) fn arrived(&self, bytes: u64) {
         self.imports.lock().expected -= bytes;
     }
 
-    /// What has to be left free by who asks before anything is appended.
+    /// The free space that the check before an append requires.
     fn kept_from(&self, room: Room) -> u64 {
         match room {
             Room::Messages => self.reserve,
@@ -175,7 +177,7 @@ impl SpaceGate {
         }
     }
 
-    /// What there was at the last look, or at a new one if that is too old.
+    /// Returns the last free space sample, refreshing it if it is stale.
     fn look(&self, engine: &dyn Engine) -> Result<MutexGuard<'_, Look>, Error> {
         let mut look = self.looked.lock();
         let is_recent = look.at.is_some_and(|at| at.elapsed() < LOOK_INTERVAL);
@@ -187,7 +189,7 @@ impl SpaceGate {
     }
 }
 
-/// Only ages of looks depend on this, never anything that is stored or replicated.
+/// The clock for intervals and timeouts. Nothing that is stored or replicated depends on it.
 #[allow(clippy::disallowed_methods)]
 pub(crate) fn now() -> Instant {
     Instant::now()

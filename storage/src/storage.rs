@@ -1,4 +1,4 @@
-//! One node's store: opens it, hands out logs and message stores, and is the one door to the writer.
+//! One node's store: opens it, hands out logs and message stores, and is the only entry point to the writer.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -38,10 +38,10 @@ use crate::version::{self, FORMAT_NEWEST};
 use crate::watchdog::Watchdog;
 use crate::writer::{Done, Job, Queue, Work, Writer, closed};
 
-/// Sees a checkpointed row: kind, key, value.
+/// Visitor that receives a checkpointed row: kind, key, value.
 pub type RowVisitor<'a> = dyn FnMut(u8, &[u8], &[u8]) + 'a;
 
-/// The store of one node. Everything of every group on it.
+/// The store of one node, which holds the data of all its groups.
 pub struct Storage {
     queue: Arc<Queue>,
     pump: Pump,
@@ -60,16 +60,16 @@ pub struct Storage {
     opening: Mutex<()>,
     /// The format version on disk. Locked while it is raised.
     format: Mutex<u32>,
-    // Last: the database closes before the directory is given up.
+    // Declared last, so that the database closes before the directory is unlocked.
     engine: Arc<dyn Engine>,
     lock: Option<DirectoryLock>,
 }
 
-/// Who calls the writer.
+/// The thread that runs the writer.
 enum Pump {
-    /// A thread of its own.
+    /// A dedicated thread.
     Thread(Option<JoinHandle<()>>),
-    /// Whoever queues something, so that a simulation in one thread is deterministic.
+    /// The thread that queues a job, so that a single-threaded simulation is deterministic.
     Inline { writer: Mutex<Writer>, disk: MemoryDisk },
 }
 
@@ -79,14 +79,14 @@ impl Storage {
         VerifiedStore::verify(dir, options, |_| Ok::<(), Error>(()))?.open()
     }
 
-    /// Opens the store on a disk in memory. Writes happen on the calling thread before the call returns, unless the
-    /// disk is paused. Panics if the disk was damaged; `open_memory` says so instead.
+    /// Opens the store on an in-memory disk. Writes happen on the calling thread before the call returns,
+    /// unless the disk is paused. Panics if the disk is corrupt; `open_memory` returns an error instead.
     #[must_use]
     pub fn in_memory(disk: MemoryDisk) -> Arc<Self> {
         Self::open_memory(disk, Options::default()).expect("an undamaged disk in memory opens")
     }
 
-    /// Opens the store on a disk in memory that may be damaged.
+    /// Opens the store on an in-memory disk that may be corrupt.
     pub fn open_memory(disk: MemoryDisk, options: Options) -> Result<Arc<Self>, Error> {
         let engine: Arc<dyn Engine> = Arc::new(MemEngine::open(&disk));
         Self::start(engine, &options, Arc::default(), None, Some(disk))
@@ -159,8 +159,9 @@ impl Storage {
         *self.format.lock()
     }
 
-    /// Raises the format version to at least `version`, so that releases which do not know it refuse the store. Call it before
-    /// writing anything that they would misread. Blocks until the version is durable; does nothing if it already is.
+    /// Raises the format version to at least `version`, so that releases which do not know it refuse the
+    /// store. Call it before writing anything that they would misread. Blocks until the version is durable;
+    /// does nothing if it already is.
     pub fn require_format(&self, version: u32) -> Result<(), Error> {
         if version > FORMAT_NEWEST {
             return Err(Error::Format { found: version, known: FORMAT_NEWEST });
@@ -178,7 +179,7 @@ impl Storage {
         Ok(())
     }
 
-    /// A row of the node itself.
+    /// Reads a node row, which belongs to no group.
     pub fn node_row(&self, key: &str) -> Result<Option<Vec<u8>>, Error> {
         let Some(value) = self.engine.read(Table::Node, key.as_bytes())? else { return Ok(None) };
         match unseal(&value) {
@@ -187,19 +188,20 @@ impl Storage {
         }
     }
 
-    /// Stores a row of the node, synced. Blocks until it is.
+    /// Stores a node row and blocks until it is synced.
     pub fn put_node_row(&self, key: &str, value: &[u8]) -> Result<(), Error> {
         let work = Work::NodeRow { key: key.as_bytes().to_vec(), value: value.to_vec() };
         self.run(None, work, 0)
     }
 
-    /// The log of a group, created if there is none. Walks the stored log and refuses one with a gap or damage.
+    /// Opens or creates the log of a group. Scans the stored log and refuses one with a gap or corruption.
     pub fn entry_log(self: &Arc<Self>, group: GroupId, sync: Sync) -> Result<EntryLog, Error> {
         let group = self.group(group)?;
         EntryLog::open(self, group, sync)
     }
 
-    /// The messages of a group as of its last checkpoint, for the only one who holds them.
+    /// Opens the messages of a group as of its last checkpoint. Fails with `Held` while an earlier handle
+    /// exists.
     pub fn messages(self: &Arc<Self>, group: GroupId) -> Result<Arc<MessageStore>, Error> {
         let group = self.group(group)?;
         let mut known = group.messages.lock();
@@ -230,16 +232,16 @@ impl Storage {
         Ok(())
     }
 
-    /// Writes a batch behind everything queued before. Blocks until it is written, or synced if asked for.
+    /// Writes a batch after everything queued earlier. Blocks until it has the requested durability.
     pub fn write(&self, batch: Batch, durability: Durability) -> Result<(), Error> {
         let (sender, receiver) = sync_channel(1);
         self.submit(batch, durability, Box::new(move |result| drop(sender.send(result))));
         receiver.recv().unwrap_or_else(|_| Err(closed()))
     }
 
-    /// The same without blocking for the write; waits only if the queue is full.
+    /// Like `write`, but reports the result to `done`. Blocks only if the queue is full.
     pub fn submit(&self, batch: Batch, durability: Durability, done: Done) {
-        // So that every group of the batch is known to the writer.
+        // Open every group of the batch, so that the writer knows it.
         if let Err(error) = batch.groups().into_iter().try_for_each(|group| self.writable(group)) {
             return done(Err(error));
         }
@@ -247,9 +249,9 @@ impl Storage {
         self.kick();
     }
 
-    /// Writes a checkpoint of a group's state, unsynced and behind everything that it covers. For a group whose log is not
-    /// synced that is brought to stable storage first, in the background: a log may lose its end, and nothing before its
-    /// last checkpoint.
+    /// Writes a checkpoint of a group's state, unsynced and ordered after everything that it covers. For an
+    /// unsynced group, the covered entries are first synced in the background: a log may lose a suffix, but
+    /// nothing before its last checkpoint.
     pub fn checkpoint(&self, group: GroupId, batch: Batch, done: Done) {
         let is_synced = match self.group(group) {
             Ok(group) => group.sync() == Sync::Always,
@@ -276,20 +278,20 @@ impl Storage {
         Ok(groups.into_iter().collect())
     }
 
-    /// Removes everything of a group, synced. Handles that are still around get `GroupRemoved`.
+    /// Removes all data of a group in a synced write. Remaining handles get `GroupRemoved`.
     pub fn remove_group(&self, id: GroupId) -> Result<(), Error> {
         self.remove_by(id, Work::Remove { node_row: None })
     }
 
-    /// The same, and in the same write a row of the node that tells of the group.
+    /// Like `remove_group`, and atomically deletes a node row that refers to the group.
     pub fn remove_group_and_row(&self, id: GroupId, row: &str) -> Result<(), Error> {
         self.remove_by(id, Work::Remove { node_row: Some(row.as_bytes().to_vec()) })
     }
 
-    /// Removes everything of a group but its vote, which becomes `vote`, and stores a row of the node that tells of it: in
-    /// one write, synced. Handles that are still around get `GroupRemoved`.
+    /// Resets a group in one synced write: removes all its data, sets its vote to `vote`, and stores a node
+    /// row that refers to it. Remaining handles get `GroupRemoved`.
     pub fn start_group_over(&self, id: GroupId, vote: Vec<u8>, row: &str, value: &[u8]) -> Result<(), Error> {
-        // What is still to be given back of the old data's space lies apart from what is written from now on.
+        // A new generation keeps later writes apart from the old data, whose space is still being reclaimed.
         let generation = self.group(id)?.new_generation();
         let mark = (row.as_bytes().to_vec(), value.to_vec());
         self.remove_by(id, Work::StartOver { vote, generation, mark })
@@ -297,12 +299,12 @@ impl Storage {
 
     fn remove_by(&self, id: GroupId, work: Work) -> Result<(), Error> {
         let group = self.group(id)?;
-        // Nobody opens it again before it is gone.
+        // Keeps the group from being reopened before it is deleted.
         let _one_at_a_time = self.opening.lock();
         group.set_removed();
         self.run(Some(Arc::clone(&group)), work, 0)?;
-        // It stays known as removed, so that a late checkpoint does not bring half of it back. All else leaves the memory
-        // with those who still have a handle.
+        // Keep a tombstone, so that a late checkpoint does not resurrect part of the group. The rest of its
+        // memory is freed with the last handle.
         let generation = group.newest_generation();
         self.queue.groups.write().insert(id, Known::Removed { generation });
         let space = Space { group: id, generation };
@@ -314,30 +316,32 @@ impl Storage {
         Ok(())
     }
 
-    /// Why the store takes no further writes, if it does not. Only a restart changes that.
+    /// The reason why the store accepts no more writes, if it has failed. Only a restart clears it.
     #[must_use]
     pub fn failed(&self) -> Option<String> {
         self.queue.health.failed()
     }
 
-    /// Calls back when the store fails, perhaps more than once; at once if it has. On a thread of the store: hand over and return.
+    /// Registers a callback for when the store fails. It may run more than once, and runs immediately if the
+    /// store has already failed. It runs on a storage thread and must not block.
     pub fn on_failure(&self, watcher: Box<dyn Fn(&str) + Send>) {
         self.queue.health.watch(watcher);
     }
 
-    /// Whether there is room to append. Ask before proposing and before accepting entries from a leader: a Raft log
-    /// store that fails an append stops its group, a proposal that is refused is only an error to its client.
+    /// Checks whether there is disk space to append. Call it before proposing and before accepting entries
+    /// from a leader: a failed append stops the Raft group, while a refused proposal is only an error to its
+    /// client.
     pub fn room(&self, room: Room) -> Result<(), Error> {
         self.space.ask(self.engine.as_ref(), room).inspect_err(|_| metrics::disk_full())
     }
 
-    /// The same for who only wants to know.
+    /// Like `room`, but does not count a refusal in the metrics.
     #[must_use]
     pub fn has_room(&self, room: Room) -> bool {
         self.space.ask(self.engine.as_ref(), room).is_ok()
     }
 
-    /// Space taken and left.
+    /// Used and free disk space.
     pub fn disk_usage(&self) -> Result<DiskUsage, Error> {
         self.engine.disk_usage()
     }
@@ -353,7 +357,7 @@ impl Storage {
         Ok(SnapshotReader::start(self, self.group(group)?.space(), 0, &[])?.0)
     }
 
-    /// The same, with the state row that says what the snapshot covers, read from the same view.
+    /// Like `export`, and also reads from the same view the state row that records what the snapshot covers.
     pub fn export_with_row(
         self: &Arc<Self>,
         group: GroupId,
@@ -363,14 +367,15 @@ impl Storage {
         SnapshotReader::start(self, self.group(group)?.space(), kind, key)
     }
 
-    /// Begins to replace a group's data by an export of another node, which has about so many `bytes`. Refused (`DiskFull`)
-    /// if they do not fit beside what is there, what other imports still bring, and the reserve. One import per group at a
-    /// time, others are refused.
+    /// Starts replacing a group's data with another node's export of about `bytes`. Fails with `DiskFull` if
+    /// that does not fit in addition to the current data, running imports and the reserve. Also fails while
+    /// another import of the group is running.
     pub fn import(self: &Arc<Self>, group: GroupId, bytes: u64) -> Result<SnapshotWriter, Error> {
         SnapshotWriter::start(self, self.group(group)?, bytes)
     }
 
-    /// Writes one batch of what a paused disk in memory holds back. False when there was nothing.
+    /// Writes one batch of the jobs that a paused in-memory disk holds back. Returns false if there were
+    /// none.
     pub fn step(&self) -> bool {
         match &self.pump {
             Pump::Thread(_) => false,
@@ -386,7 +391,7 @@ impl Storage {
         &self.queue
     }
 
-    /// Memory for blocks of messages, which all that goes into this store may share.
+    /// The buffer pool for message blocks, which all producers for this store may share.
     #[must_use]
     pub fn block_memory(&self) -> &Arc<BlockMemory> {
         &self.block_memory
@@ -400,7 +405,7 @@ impl Storage {
         &self.outlines
     }
 
-    /// Bytes of the rows that all block indexes remember.
+    /// The total bytes of rows that the block indexes cache.
     pub(crate) fn found_rows(&self) -> &Arc<AtomicUsize> {
         &self.found_rows
     }
@@ -421,11 +426,12 @@ impl Storage {
         &self.space
     }
 
-    /// Lets what was pushed be written, if nobody else does. Never under a lock that the writer takes.
+    /// Runs the writer inline if it has no thread. Must not be called under a lock that the writer takes.
     pub(crate) fn kick(&self) {
         let Pump::Inline { writer, disk } = &self.pump else { return };
-        // Whoever is writing takes what was queued meanwhile; looking again closes the gap between its last look and
-        // its unlock. A callback that queues something ends up here while its own thread is writing.
+        // The thread that holds the writer also handles jobs queued meanwhile. The outer loop covers a job
+        // queued between its last check and its unlock. A callback that queues a job gets here while its own
+        // thread holds the writer.
         while !disk.is_paused()
             && !self.queue.is_empty()
             && let Some(mut writer) = writer.try_lock()
@@ -434,14 +440,15 @@ impl Storage {
         }
     }
 
-    /// Queues work without waiting for room, for callers that hold a lock the writer takes, and for the few bytes of
-    /// bookkeeping.
+    /// Queues work without backpressure: for callers that hold a lock the writer takes, and for small
+    /// bookkeeping writes.
     pub(crate) fn push(&self, group: Option<Arc<Group>>, work: Work) {
         self.queue.push(Job { group, work, bytes: 0, done: None });
         self.kick();
     }
 
-    /// Queues a batch without waiting for room; `kick` afterwards. Whoever queues more waits for `caught_up`.
+    /// Queues a batch without backpressure. Call `kick` afterwards, and wait for `caught_up` before queuing
+    /// more.
     pub(crate) fn enqueue(&self, batch: Batch, durability: Durability) -> Result<(), Error> {
         self.queue.health.check()?;
         let bytes = batch.bytes();
@@ -451,8 +458,9 @@ impl Storage {
         Ok(())
     }
 
-    /// Returns once everything that was queued before is written. Never under a lock that the writer takes. A disk in
-    /// memory has written it, or is paused, and whoever would wait here may be the one who ends that.
+    /// Returns once everything queued earlier is written. Must not be called under a lock that the writer
+    /// takes. An in-memory disk returns immediately: it has either written everything or is paused, and the
+    /// caller may be the one to resume it.
     pub(crate) fn caught_up(&self) -> Result<(), Error> {
         match self.pump {
             Pump::Thread(_) => self.run(None, Work::Nothing, 0),
@@ -460,7 +468,8 @@ impl Storage {
         }
     }
 
-    /// Queues work that tells when it is done. Does not wait for room either: whoever sends more waits for that.
+    /// Queues work with a completion callback, without backpressure. The caller waits for `done` before
+    /// sending more.
     pub(crate) fn begin(&self, group: Option<Arc<Group>>, work: Work, bytes: usize, done: Done) {
         self.queue.reserve_now(bytes);
         self.queue.push(Job { group, work, bytes, done: Some(done) });
@@ -475,19 +484,19 @@ impl Storage {
         written()
     }
 
-    /// Gives the space of deleted blocks back to the file system, in the background.
+    /// Reclaims the space of deleted blocks in the background.
     pub(crate) fn reclaim(&self, ranges: Vec<DeadRange>) {
         if let Some(reclaimer) = &self.reclaimer {
             reclaimer.request(ranges);
         }
     }
 
-    /// Files stay as long as the returned value lives.
+    /// Prevents table files from being dropped while the returned guard exists.
     pub(crate) fn export_started(&self) -> ExportGuard {
         ExportGuard::new(&self.exports)
     }
 
-    /// Whether the group may be written without being opened by whoever writes.
+    /// Opens the group for a write, but fails instead of recreating a removed one.
     fn writable(&self, id: GroupId) -> Result<(), Error> {
         if self.queue.groups.read().get(&id).is_some_and(|known| known.live().is_none()) {
             return Err(Error::GroupRemoved(id));
@@ -495,7 +504,7 @@ impl Storage {
         self.group(id).map(drop)
     }
 
-    /// The group, new if there is none or if it was removed.
+    /// Returns the group, creating it if it does not exist or was removed.
     fn group(&self, id: GroupId) -> Result<Arc<Group>, Error> {
         let known = || self.queue.groups.read().get(&id).and_then(Known::live).cloned();
         if let Some(group) = known() {
@@ -507,7 +516,8 @@ impl Storage {
         }
         let group = Arc::new(Group::load(self.engine.as_ref(), id)?);
         if let Some(removed) = self.queue.groups.read().get(&id) {
-            // What is still to be given back of its space lies apart from what is written from now on.
+            // A new generation keeps later writes apart from the old data, whose space is still being
+            // reclaimed.
             group.set_generation(group.space().generation.max(removed.newest_generation() + 1));
         }
         self.queue.groups.write().insert(id, Known::Opened(Arc::clone(&group)));
@@ -521,7 +531,7 @@ impl Storage {
 impl Drop for Storage {
     fn drop(&mut self) {
         self.queue.close();
-        // Threads that wait for a disk which hangs would hold up the end of the process, too.
+        // Joining threads that wait for a hung disk would block the process from exiting.
         let hangs = self.watchdog.take().is_some_and(Watchdog::end);
         if let Some(read_ahead) = self.read_ahead.take() {
             if hangs { read_ahead.detach() } else { drop(read_ahead) }
@@ -530,8 +540,8 @@ impl Drop for Storage {
             Pump::Thread(Some(thread)) => Some(thread.thread().id()),
             _ => None,
         };
-        // The last handle may be dropped by a callback, on the writer's own thread. The others may wait for the writer, which
-        // must not wait for them.
+        // A callback may drop the last handle on the writer's own thread. The other threads may be waiting
+        // for the writer, so joining them would deadlock.
         let waits_for_none = hangs || writer == Some(std::thread::current().id());
         if let Some(reclaimer) = self.reclaimer.take() {
             if waits_for_none { reclaimer.detach() } else { drop(reclaimer) }
@@ -570,7 +580,7 @@ pub(crate) fn read_state_row(
     Ok(Some(row.slice_ref(value)))
 }
 
-/// Removes what imports left that a crash interrupted.
+/// Removes the remains of imports that a crash interrupted.
 fn discard_imports(engine: &dyn Engine) -> Result<(), Error> {
     let all = KeyRange::all();
     let mut set = WriteSet::default();
@@ -596,8 +606,8 @@ fn discard_imports(engine: &dyn Engine) -> Result<(), Error> {
             spaces.push(space);
         }
     }
-    // At once, and before the marks go: the next import may need the room, and it comes to the same place, where no file may
-    // be dropped then.
+    // Drop the files now, before the markers are deleted: the next import may need the space, and it reuses
+    // the same keyspace, after which no file may be dropped there.
     for space in spaces {
         engine
             .drop_files(Table::Blocks, &space.range(), &mut |set| engine.write(set, Durability::Ordered))?;

@@ -1,23 +1,23 @@
-//! Sequences that are known to be in no block, so that nobody has to look for the block again.
+//! Cache of sequence ranges known to be in no block, which saves repeated lookups.
 //!
-//! Where messages are overwritten at random, all blocks of a region go in the end, and the few messages that stay are
-//! kept one by one. What the table has there is tombstones, and a seek steps over each of them. Sequences are never used
-//! again, so what was vacant once stays so.
+//! When messages are overwritten at random, all blocks of a region are eventually dropped, and the few
+//! remaining messages are relocated. The table then has only tombstones there, and a seek steps over each of
+//! them. Sequences are never reused, so a gap stays a gap.
 //!
-//! Only a cache: it holds a bounded number of ranges, and the narrow ones go first.
+//! The number of ranges is bounded, and the narrowest are evicted first.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-/// Ranges at most; beyond, the narrower half is forgotten. Two numbers each.
+/// The maximum number of ranges, two numbers each. Beyond it, the narrower half is evicted.
 const RANGES_MAX: usize = 4096;
 
-/// Disjoint ranges that do not touch each other, by their starts.
+/// Disjoint, non-adjacent ranges, keyed by their start.
 #[derive(Debug, Default)]
 pub(crate) struct Vacancies(BTreeMap<u64, u64>);
 
 impl Vacancies {
-    /// These sequences are in no block.
+    /// Records that these sequences are in no block.
     pub(crate) fn add(&mut self, range: Range<u64>) {
         if range.is_empty() {
             return;
@@ -43,13 +43,13 @@ impl Vacancies {
         }
     }
 
-    /// The vacant range around a sequence.
+    /// The gap that contains a sequence.
     pub(crate) fn around(&self, seq: u64) -> Option<Range<u64>> {
         let (from, to) = self.0.range(..=seq).next_back()?;
         (*to > seq).then_some(*from..*to)
     }
 
-    /// The end of the last vacant range below a sequence that is not vacant itself. No block reaches across it.
+    /// The end of the last gap below `seq`, which must not be in a gap itself. No block spans that point.
     pub(crate) fn end_below(&self, seq: u64) -> u64 {
         self.0.range(..=seq).next_back().map_or(0, |(_, to)| *to)
     }

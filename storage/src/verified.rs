@@ -12,7 +12,8 @@ use crate::rocks::{self, Gap, RocksEngine, Verdict};
 use crate::storage::Storage;
 use crate::version;
 
-/// A store directory that passed all checks and has not been written to. Other processes are locked out of it.
+/// A store directory that passed all checks and has not been written to. Other processes are locked out of
+/// it.
 #[derive(Debug)]
 pub struct VerifiedStore {
     dir: PathBuf,
@@ -23,11 +24,12 @@ pub struct VerifiedStore {
 }
 
 impl VerifiedStore {
-    /// Checks the store in `dir` without changing anything. Refuses a directory that a running process holds, one of a newer
-    /// release, and one that is corrupt or has lost synced writes.
+    /// Checks the store in `dir` without changing anything. Refuses a directory that a running process holds,
+    /// one of a newer release, and one that is corrupt or has lost synced writes.
     ///
-    /// `inspect` adds the caller's own checks, on a store that discards writes and must not be kept. It is not called for an
-    /// empty store, nor for one whose state is known only after a torn write-ahead log is truncated.
+    /// `inspect` adds the caller's own checks, on a store that discards writes and must not be kept. It is
+    /// not called for an empty store, nor for one whose state is known only after a torn write-ahead log is
+    /// truncated.
     pub fn verify<E: From<Error>>(
         dir: &Path,
         options: Options,
@@ -39,7 +41,7 @@ impl VerifiedStore {
             Verdict::Empty => None,
             Verdict::Torn(gap) => Some(gap),
             Verdict::Intact(engine) => {
-                // The disk in memory only selects the writer that needs no thread.
+                // The in-memory disk only selects the inline writer, which needs no thread.
                 let inline = Some(MemoryDisk::new());
                 inspect(&Storage::start(Arc::new(*engine), &options, Arc::default(), None, inline)?)?;
                 None

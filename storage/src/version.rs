@@ -1,7 +1,8 @@
 //! The format version of a store.
 //!
-//! A row in the database is authoritative, and is all that the first release reads. The file `<dir>/format` repeats it, so that
-//! a newer store is refused before RocksDB parses files that it may not understand. Stores of the first release lack the file.
+//! A row in the database is authoritative, and is all that the first release reads. The file `<dir>/format`
+//! repeats it, so that a newer store is refused before RocksDB parses files that it may not understand.
+//! Stores of the first release lack the file.
 //!
 //! | version | has |
 //! |---|---|
@@ -20,8 +21,8 @@ use crate::keys::Table;
 use crate::sealed::{Fields, seal, unseal};
 use crate::writer::Work;
 
-/// The format version of a new store. Only [`Storage::require_format`](crate::Storage::require_format) raises it, so a node
-/// can be rolled back until then.
+/// The format version of a new store. Only [`Storage::require_format`](crate::Storage::require_format) raises
+/// it, so a node can be rolled back until then.
 pub const FORMAT_INITIAL: u32 = 2;
 /// The newest format version that this release opens.
 pub const FORMAT_NEWEST: u32 = 3;
@@ -58,7 +59,8 @@ pub(crate) fn establish(engine: &dyn Engine, dir: Option<&Path>) -> Result<u32, 
             FORMAT_INITIAL
         }
     };
-    // The file is ahead of the row after a crash in the middle of raising the version. Nothing depends on that version yet.
+    // The file is ahead of the row after a crash in the middle of raising the version. Nothing depends on
+    // that version yet.
     if let Some(dir) = dir
         && read_file(dir)? != Some(version)
         && let Err(error) = write_file(dir, version)

@@ -1,11 +1,13 @@
-//! Notices a disk that neither answers nor fails.
+//! Detects a hung disk, which neither completes nor fails writes.
 //!
-//! A write that never returns is no error. Its node would go on leading streams whose publishers get no answer, while
-//! healthy replicas stand by. So whoever writes counts the rounds in which it does, and a thread of its own looks at them.
-//! While one lasts, that thread has a few bytes written beside the store. If they do not return either, the store has failed.
+//! A write that never returns raises no error. The node would keep leading streams whose publishers get no
+//! response, while healthy replicas stand by. So each writing thread counts its write rounds, and a watchdog
+//! thread polls the counters. While a round lasts, the watchdog issues a small probe write next to the store.
+//! If that does not return either, the store has failed.
 //!
-//! A long round alone means nothing: much is written, or RocksDB holds writes up until it has merged files. And it is looks
-//! that are counted, not time: where a process was stopped, or its machine slept, nobody looked.
+//! A long round alone proves nothing: the write may be large, or RocksDB may be stalling writes for a
+//! compaction. The watchdog counts polls, not time, so a stopped process or a suspended machine does not
+//! trigger it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -19,13 +21,13 @@ use crate::format::Probe;
 use crate::writer::Queue;
 
 const LOOK_INTERVAL: Duration = Duration::from_secs(5);
-/// For so many looks a small write may not return.
+/// The number of polls for which a probe write may be outstanding.
 const LOOKS_MAX: u32 = 5;
 
 const HANGS: &str = "the disk does not answer: for half a minute neither a write of the store has returned nor a small one \
                      beside it";
 
-/// The rounds of one thread that writes: an odd number while one lasts.
+/// Counts the write rounds of one thread. The value is odd while a round is in progress.
 #[derive(Default)]
 pub(crate) struct Rounds(AtomicU64);
 
@@ -57,7 +59,8 @@ impl Watchdog {
                 if watch.finds_hanging([queue.writing.count(), queue.flushing.count()]) {
                     found.store(true, Ordering::Release);
                     queue.health.fail(HANGS);
-                    // Whoever waits for room would do so for ever, and threads that others need are among them.
+                    // Otherwise threads waiting for queue capacity, including shared ones, would block
+                    // forever.
                     queue.close();
                     return;
                 }
@@ -66,21 +69,21 @@ impl Watchdog {
         Ok(Self { thread, hangs })
     }
 
-    /// Ends it. Says whether the disk hangs, and with it every thread that waits for it.
+    /// Stops the watchdog. Returns whether the disk is hung, and with it every thread that waits for it.
     pub(crate) fn end(self) -> bool {
         self.thread.detach();
         self.hangs.load(Ordering::Acquire)
     }
 }
 
-/// Writes a little, and returns when the disk has answered.
+/// Performs a probe write and returns when the disk has responded.
 type Ask = Arc<dyn Fn() + Send + Sync>;
 
 struct Watch {
     ask: Ask,
-    /// The rounds as they were last.
+    /// The round counters at the last poll.
     seen: [u64; 2],
-    /// A small write that was begun, and for how many looks it has not returned beside a round that lasts.
+    /// The outstanding probe write, and the number of polls it has been pending while a round was stuck.
     asked: Option<(JoinHandle<()>, u32)>,
 }
 
@@ -89,7 +92,7 @@ impl Watch {
         Self { ask, seen: [0; 2], asked: None }
     }
 
-    /// One look.
+    /// Polls once. Returns whether the disk is hung.
     fn finds_hanging(&mut self, rounds: [u64; 2]) -> bool {
         let seen = std::mem::replace(&mut self.seen, rounds);
         let lasts = seen.iter().zip(&rounds).any(|(before, now)| before == now && now % 2 == 1);
@@ -101,7 +104,7 @@ impl Watch {
             }
             _ if lasts => {
                 let ask = Arc::clone(&self.ask);
-                // Without a thread it is tried again.
+                // If the spawn fails, the next poll retries.
                 let answer = Builder::new().name("storage-probe".into()).spawn(move || ask());
                 self.asked = answer.ok().map(|answer| (answer, 0));
                 false
@@ -122,7 +125,7 @@ mod tests {
         let disk = Arc::new(Mutex::new(()));
         let asked = Arc::clone(&disk);
         let ask: Ask = Arc::new(move || drop(asked.lock()));
-        // Counts the looks until it is found to hang.
+        // Counts the polls until the hang is detected.
         let found = |answers: bool, rounds: &dyn Fn(u64) -> [u64; 2]| {
             let mut watch = Watch::new(Arc::clone(&ask));
             (0..100).position(|look| {
@@ -138,7 +141,7 @@ mod tests {
         let _hanging = disk.lock();
         assert_eq!(found(false, &|_| [8, 0]), None, "nobody writes");
         assert_eq!(found(false, &|look| [look / 4 * 2 + 1, 0]), None, "every round ends");
-        // After one look that sees the round begun, and one that asks.
+        // One poll sees the round start, and one starts the probe.
         let hangs = Some(LOOKS_MAX as usize + 1);
         assert_eq!(found(false, &|_| [7, 0]), hangs);
         assert_eq!(found(false, &|_| [8, 1]), hangs);

@@ -1,13 +1,15 @@
 //! Group commit: appends from many Raft groups become one synced write.
 //!
-//! Sits between `entry_log.rs` and the engine. Everything that changes the store goes through this one queue, so the
-//! write-ahead log has log entries, checkpoints and purges in the order in which they were meant, and nothing durable
-//! refers to something that is not. Callbacks run in queue order, after the write and, if any job of the batch asked
-//! for it, after the sync; never before.
+//! Sits between `entry_log.rs` and the engine. Every change to the store goes through this one queue, so the
+//! write-ahead log has log entries, checkpoints and purges in submission order, and nothing durable refers to
+//! something that is not. Callbacks run in queue order, after the write and, if any job of the batch
+//! requested it, after the fsync.
 //!
-//! It does not retry: a failed write or sync stops it for good, because what reached the disk is then unknown.
+//! It does not retry: a failed write or fsync stops it permanently, because the state of the disk is then
+//! unknown.
 //!
-//! Hot path: per batch one write, one sync, one lock per job; no copy of payloads but the one into the write batch.
+//! Hot path: per batch one write, one sync, one lock per job; no copy of payloads but the one into the write
+//! batch.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -29,11 +31,11 @@ use crate::sealed::seal;
 use crate::snapshot;
 use crate::watchdog::Rounds;
 
-/// Called once with the outcome. Runs on the writer's thread: it must not block and must not write to the storage
-/// synchronously.
+/// Called once with the outcome. Runs on the writer's thread: it must not block and must not write to the
+/// storage synchronously.
 pub type Done = Box<dyn FnOnce(Result<(), Error>) + Send>;
 
-/// One thing to write.
+/// One queued write.
 pub(crate) struct Job {
     pub(crate) group: Option<Arc<Group>>,
     pub(crate) work: Work,
@@ -52,14 +54,14 @@ pub(crate) enum Work {
         vote: Vec<u8>,
         mark: Option<Mark>,
     },
-    /// Entries from `from` up to and with `to` leave the end of the log.
+    /// Deletes the entries in `from..=to` from the end of the log.
     Truncate {
         from: u64,
         to: u64,
     },
-    /// Entries that a power cut took are no longer in the log.
+    /// Deletes the suffix of the log that a power failure lost.
     LoseEnd(LostEnd),
-    /// Entries from `from` up to the id leave the front of the log.
+    /// Deletes the entries from `from` through `id` from the front of the log.
     Purge {
         from: u64,
         id: LogId,
@@ -73,18 +75,18 @@ pub(crate) enum Work {
         key: Vec<u8>,
         value: Vec<u8>,
     },
-    /// A new group, an import that begins.
+    /// Writes a `hard_state` row for a new group or the start of an import.
     HardRow {
         item: HardItem,
         value: Vec<u8>,
     },
-    /// Raw rows of an import, and what discards one.
+    /// Writes the raw rows of an import, or discards them.
     Raw(WriteSet),
-    /// What cleaning writes: that values lie elsewhere now, or once more that a range is deleted.
+    /// Writes the changes of cleaning: updated value pointers, or a repeated range tombstone.
     Moves(WriteSet),
-    /// Nothing: it is done when what was queued before is written.
+    /// A barrier, which completes when all earlier jobs are written.
     Nothing,
-    /// Volatile values that were queued before come to stable storage. Where there is no thread for it.
+    /// Syncs the volatile values queued earlier. Used when there is no flusher thread.
     SyncValues,
     /// The import of `generation` becomes the group's data.
     Install {
@@ -92,11 +94,11 @@ pub(crate) enum Work {
         applied: LogId,
         mark: Option<Mark>,
     },
-    /// Everything of the group, and a row of the node that told of it.
+    /// Deletes all data of the group, and optionally a node row that refers to it.
     Remove {
         node_row: Option<Vec<u8>>,
     },
-    /// Everything of the group but its vote. A row of the node says so.
+    /// Deletes all data of the group but its vote, and records that in a node row.
     StartOver {
         vote: Vec<u8>,
         generation: u32,
@@ -104,17 +106,17 @@ pub(crate) enum Work {
     },
 }
 
-/// Key and value of a node row that must be written together with something.
+/// The key and value of a node row that must be written atomically with another change.
 pub(crate) type Mark = (Vec<u8>, Vec<u8>);
 
-/// What everybody who queues shares with whoever writes.
+/// The state shared between producers and the writer.
 pub(crate) struct Queue {
     state: Mutex<QueueState>,
     work: Condvar,
     room: Condvar,
     bytes_max: usize,
     pub(crate) health: Health,
-    /// What the writer's thread does, and what the flusher's does with the disk.
+    /// The write rounds of the writer and flusher threads, for the watchdog.
     pub(crate) writing: Rounds,
     pub(crate) flushing: Rounds,
     pub(crate) groups: RwLock<BTreeMap<GroupId, Known>>,
@@ -124,15 +126,15 @@ pub(crate) struct Queue {
 struct QueueState {
     jobs: VecDeque<Job>,
     bytes: usize,
-    /// How many have asked for room, and how many of them have got it: in that order.
+    /// Ticket counters for FIFO order: capacity requests made, and requests granted.
     asked: u64,
     served: u64,
     closed: bool,
 }
 
 impl QueueState {
-    /// Whether so many bytes fit. For a large job half the queue has to be free and no more: some take room without waiting
-    /// for it, so the queue may never be empty.
+    /// Whether `bytes` fit. A large job needs only half the queue to be free: some producers take capacity
+    /// without waiting, so the queue may never be empty.
     fn has_room(&self, bytes: usize, bytes_max: usize) -> bool {
         self.bytes + bytes.min(bytes_max / 2) <= bytes_max
     }
@@ -152,7 +154,8 @@ impl Queue {
         }
     }
 
-    /// Waits until `bytes` fit and takes the room. Nobody who asks later overtakes a large job. The room is given back when the job that is pushed with it was written.
+    /// Waits until `bytes` fit and reserves them. Requests are served in FIFO order, so a large job is not
+    /// starved. The capacity is released when the job pushed with it is written.
     pub(crate) fn reserve(&self, bytes: usize) {
         let mut state = self.state.lock();
         let turn = state.asked;
@@ -163,12 +166,12 @@ impl Queue {
         state.served += 1;
         state.bytes += bytes;
         if state.served < state.asked {
-            // There may be room for the next one as well.
+            // The next waiter may fit as well.
             self.room.notify_all();
         }
     }
 
-    /// Takes the room for `bytes` if that needs no waiting, for the room or behind others.
+    /// Reserves `bytes` if they fit and no other producer is waiting.
     pub(crate) fn try_reserve(&self, bytes: usize) -> bool {
         let mut state = self.state.lock();
         let is_there = state.closed || (state.served == state.asked && state.has_room(bytes, self.bytes_max));
@@ -178,24 +181,24 @@ impl Queue {
         is_there
     }
 
-    /// Whether whoever reserves room now may have to wait for it.
+    /// Whether a reservation may block now.
     pub(crate) fn is_behind(&self) -> bool {
         let state = self.state.lock();
         state.served < state.asked || !state.has_room(usize::MAX, self.bytes_max)
     }
 
-    /// Takes room without waiting for it.
+    /// Reserves capacity without waiting, even beyond the limit.
     pub(crate) fn reserve_now(&self, bytes: usize) {
         self.state.lock().bytes += bytes;
     }
 
-    /// Gives back room that was not used.
+    /// Releases reserved capacity.
     pub(crate) fn release(&self, bytes: usize) {
         self.state.lock().bytes -= bytes;
         self.room.notify_all();
     }
 
-    /// Queues a job whose room was reserved. Never blocks. After the storage was closed, the job fails.
+    /// Queues a job whose capacity was reserved. Never blocks. The job fails if the storage is closed.
     pub(crate) fn push(&self, job: Job) {
         let mut state = self.state.lock();
         if state.closed {
@@ -210,7 +213,7 @@ impl Queue {
         self.work.notify_one();
     }
 
-    /// Queues a job like [`push`](Self::push). What is returned blocks until it is done.
+    /// Queues a job like [`push`](Self::push), and returns a closure that blocks until it is done.
     pub(crate) fn push_watched(
         &self,
         group: Option<Arc<Group>>,
@@ -223,7 +226,7 @@ impl Queue {
         move || written.recv().unwrap_or_else(|_| Err(closed()))
     }
 
-    /// Queues rows, waiting for room.
+    /// Queues rows, waiting for capacity.
     pub(crate) fn push_rows(&self, batch: Batch, durability: Durability, done: Done) {
         let bytes = batch.bytes();
         self.reserve(bytes);
@@ -232,7 +235,7 @@ impl Queue {
         self.push(Job { group: None, work, bytes, done: Some(done) });
     }
 
-    /// How far the logs of a batch's groups are committed, as far as that is not stored yet.
+    /// Takes the commit positions of the batch's groups that are not persisted yet.
     fn committed_news(&self, batch: &Batch) -> Vec<(GroupId, LogId)> {
         let groups = self.groups.read();
         let known = batch.groups().into_iter().filter_map(|id| groups.get(&id).and_then(Known::live));
@@ -255,7 +258,7 @@ impl Queue {
         Self::take_from(&mut self.state.lock(), bytes_max)
     }
 
-    /// The same, waiting for one. `None` once the queue is closed and empty.
+    /// Like `take`, but waits for a job. Returns `None` once the queue is closed and empty.
     fn wait(&self, bytes_max: usize) -> Option<Vec<Job>> {
         let mut state = self.state.lock();
         while state.jobs.is_empty() {
@@ -280,10 +283,10 @@ impl Queue {
     }
 }
 
-/// Told once, why the store failed.
+/// Callback that receives the reason why the store failed.
 type Watcher = Box<dyn Fn(&str) + Send>;
 
-/// Whether the store can still be written, and who wants to know.
+/// The store's failure state, and the callbacks to notify of a failure.
 #[derive(Default)]
 pub(crate) struct Health {
     failed: RwLock<Option<String>>,
@@ -318,14 +321,14 @@ impl Health {
     }
 }
 
-/// The one that writes: a thread's state in production, called inline in simulation.
+/// The writer. It runs on its own thread in production, and inline in simulation.
 pub(crate) struct Writer {
     engine: Arc<dyn Engine>,
     queue: Arc<Queue>,
     batch_bytes: usize,
     tail_bytes_max: usize,
-    /// Appends that are in tails, oldest first over all groups; the oldest leave first when tails are over budget.
-    /// Entries that were truncated or purged meanwhile make a row here a no-op.
+    /// The appends held in tails, oldest first across all groups. The oldest are evicted when the tails
+    /// exceed their budget. Evicting entries that were truncated or purged meanwhile is a no-op.
     tails: VecDeque<(Arc<Group>, u64, usize)>,
     tail_bytes: usize,
     written_bytes: Arc<AtomicU64>,
@@ -369,7 +372,7 @@ impl Writer {
     fn write(&mut self, jobs: Vec<Job>) {
         let mut batch = Assembled::default();
         for job in jobs {
-            // These are about what lies before them, so that must be written first.
+            // These jobs depend on the effects of earlier ones, which must be written first.
             if let Work::Install { .. } | Work::Moves(_) | Work::SyncValues = job.work {
                 self.finish(std::mem::take(&mut batch));
                 self.assemble(&mut batch, job);
@@ -439,7 +442,7 @@ impl Writer {
             }
             (Work::LoseEnd(LostEnd { from, to, committed }), Some(group)) => {
                 truncate(set, group, from, to);
-                // What follows on these places is other than what the row says to be committed.
+                // These indexes will be reused for other entries, which the commit row must not cover.
                 match committed {
                     Some(_) => put_committed(set, group.id, committed),
                     None => set.delete(Table::HardState, keys::hard_state(group.id, HardItem::Committed)),
@@ -486,7 +489,7 @@ impl Writer {
             (Work::Nothing, _) => {}
             (Work::SyncValues, _) => self.engine.sync_values()?,
             (Work::Install { generation, applied, mark }, Some(group)) => {
-                // All or nothing: it reads, and that may fail.
+                // Built in a separate set, because it reads and may fail halfway.
                 let mut installed = WriteSet::default();
                 put_mark(&mut installed, mark);
                 let cut =
@@ -562,7 +565,7 @@ impl Writer {
         }
     }
 
-    /// Ends all writing, and says why.
+    /// Fails the store and returns the reason.
     fn failed(&self, error: Error) -> String {
         if let Error::Failed(reason) = error {
             return reason;
@@ -576,7 +579,7 @@ impl Writer {
         match (effect, group) {
             (Effect::Appended { last, epoch, bytes }, Some(group)) => {
                 let mut log = group.log.write();
-                // Truncated since it was queued: what is in the tail now is something else.
+                // After a truncation since the append was queued, the tail holds different entries.
                 if log.epoch == epoch {
                     log.written = log.written.max(Some(last));
                 }
@@ -616,7 +619,7 @@ fn delete_all(set: &mut WriteSet, group: GroupId) {
     }
 }
 
-/// How far the log is known to be committed is worth keeping and not worth a write of its own.
+/// Adds the commit position to another write. It is worth persisting, but not worth a write of its own.
 fn put_committed(set: &mut WriteSet, group: GroupId, committed: Option<LogId>) {
     if let Some(id) = committed {
         set.put(Table::HardState, keys::hard_state(group, HardItem::Committed), encode_log_id(id));
@@ -635,7 +638,7 @@ struct Assembled {
     sync: bool,
     /// Whether log entries are in the set.
     appends: bool,
-    /// What its being written is the moment of.
+    /// The failpoints that writing this batch reaches.
     moments: Moments,
     outcomes: Vec<Outcome>,
 }

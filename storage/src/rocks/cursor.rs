@@ -1,4 +1,4 @@
-//! Cursors over a table, and over blocks, which lie in two places.
+//! Cursors over a table, and over blocks, which are split between their table and the value log.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -35,7 +35,7 @@ impl<'a> RocksCursor<'a> {
         }
         self.started = true;
         if !self.iterator.valid() {
-            // An iterator stops at damage as it does at the end; only the status tells them apart.
+            // An iterator stops at corruption as it does at the end; only the status distinguishes them.
             self.iterator.status()?;
         }
         Ok(())
@@ -56,13 +56,13 @@ pub(super) fn read_options(range: &KeyRange, how: Scan) -> ReadOptions {
     options.set_iterate_upper_bound(range.to.as_slice());
     if how == Scan::Bulk {
         options.set_readahead_size(BULK_READAHEAD_BYTES);
-        // A replay of a large stream must not push everything else out of the cache.
+        // A replay of a large stream must not evict everything else from the cache.
         options.fill_cache(false);
     }
     options
 }
 
-/// Blocks in the order of their keys: those in the table, and those whose places the database holds.
+/// Merges, in key order, the blocks stored in the table and those stored in the value log.
 pub(super) struct BlocksCursor<'a> {
     inline: RocksCursor<'a>,
     places: RocksCursor<'a>,
@@ -71,7 +71,7 @@ pub(super) struct BlocksCursor<'a> {
     value: Bytes,
 }
 
-/// Which of the two the last row came from.
+/// The cursor that produced the last row.
 #[derive(Clone, Copy, Eq, PartialEq)]
 enum At {
     Start,
@@ -80,7 +80,7 @@ enum At {
 }
 
 impl<'a> BlocksCursor<'a> {
-    /// The segments must be from before the iterators were made.
+    /// `reader` must have been created before the iterators.
     pub(super) fn new(inline: RocksCursor<'a>, places: RocksCursor<'a>, reader: ValueReader<'a>) -> Self {
         Self { inline, places, reader, at: At::Start, value: Bytes::new() }
     }
@@ -118,7 +118,7 @@ impl Cursor for BlocksCursor<'_> {
 #[derive(Clone)]
 pub(super) struct ValueReader<'a> {
     values: &'a ValueLog,
-    /// From before the view, so that what cleaning removes stays readable.
+    /// Captured before the view, so that segments which cleaning removes stay readable.
     segments: Segments,
 }
 
@@ -127,7 +127,8 @@ impl<'a> ValueReader<'a> {
         Self { segments: values.segments(), values }
     }
 
-    /// Lets go of all segments but these, and takes those of them that were begun just before the view was made.
+    /// Releases all segments but the `needed` ones, and adds those of them that were created just before the
+    /// view.
     pub(super) fn keep_only(&mut self, needed: &BTreeSet<u64>) {
         let newest = self.values.segments();
         let segment = |number: &u64| self.segments.get(number).or_else(|| newest.get(number)).cloned();
@@ -139,7 +140,7 @@ impl<'a> ValueReader<'a> {
         let place = place_of(key, row)?;
         let value = match self.segments.get(&place.segment) {
             Some(segment) => segment.read(place).map(Some),
-            // Begun after the view's segments were looked up.
+            // The segment was created after the view's segments were captured.
             None => self.values.read(place),
         };
         super::found(key, place, value)?.ok_or_else(|| super::lost(key, place, "the file is missing"))

@@ -1,8 +1,8 @@
-//! The engine in production: one RocksDB per node, one write-ahead log, a column family per table, and the value log
-//! beside it for blocks that come in bulk.
+//! The production engine: one RocksDB per node with one write-ahead log and a column family per table, plus
+//! the value log for blocks from large writes.
 //!
-//! A block lies either in its table or, as a place, in the column family `places`; never in both. Small writes stay
-//! in RocksDB, where they cost one sync and not two.
+//! A block is either in its table or in the value log, with a pointer in the column family `places`, but
+//! never in both. Small writes stay in RocksDB, where they cost one fsync instead of two.
 
 mod cursor;
 mod setup;
@@ -37,33 +37,33 @@ use crate::values::{Census, Place, ValueLog, Writes};
 const DATABASE_DIR: &str = "db";
 const VALUES_DIR: &str = "values";
 const MARK_FILE: &str = "synced";
-/// The column family of places in the value log, with the keys of `blocks`.
+/// The column family of pointers into the value log, with the keys of `blocks`.
 const PLACES: &str = "places";
-/// Writes with less than this in synced values stay in RocksDB as a whole: the value log is a second file to sync.
+/// A write with fewer bytes of synced values stays entirely in RocksDB: the value log costs a second fsync.
 const BULK_BYTES_MIN: usize = 16 << 10;
-/// What cleaning copies between two writes.
+/// The bytes that cleaning copies between two writes.
 const COPY_BYTES: usize = 4 << 20;
-/// How many values that are at most: the place of each is looked up while nobody else writes.
+/// The maximum number of values per such write. Each pointer is looked up while other writes wait.
 const COPIES_MAX: usize = 1024;
-/// Files of the write-ahead log that are filled when a store is opened, one to be written over after the other.
+/// The number of write-ahead log files that are preallocated when a store is opened, to be recycled in turn.
 const PREPARED_LOGS: usize = 2;
-/// One write of filling: small, or the kernel keeps the file in large pieces of its cache and counts a whole piece as
-/// written for every small write over it.
+/// The size of one filler write. With large writes, the kernel caches the file in large folios and counts a
+/// whole folio as written for every small overwrite.
 const FILLER_BYTES: usize = 4000;
 /// The only row outside of any table.
 const FILLER_KEY: &[u8] = b"filler";
-/// Deleted rows in a range that are worth compacting it, which may write a few times as much. With less, that is left to
-/// RocksDB, which gets there only as it is written to.
+/// The deleted bytes that make a range worth compacting, which may write several times as much. Smaller
+/// ranges are left to RocksDB, which compacts only while it is written to.
 const DEAD_ROW_BYTES_MIN: u64 = 64 << 20;
 const DEAD_ROW_BYTES_MIN_QUIET: u64 = 4 << 20;
-/// Deleted ranges of small rows that are remembered.
+/// The maximum number of tracked deleted ranges of small rows.
 const DEAD_ROWS_MAX: usize = 4096;
-/// How often a reader follows a value that cleaning moves meanwhile.
+/// The number of attempts a reader makes when cleaning moves a value concurrently.
 const MOVES_MAX: usize = 8;
 
 const RESTORE: &str = "if this node has replicas elsewhere, move the directory away and let them restore it";
 
-/// Sees a key of `blocks` and where its value lies.
+/// Visitor that receives a key of `blocks` and its value pointer.
 type PlaceVisitor<'a> = dyn FnMut(&[u8], Place) -> Result<(), Error> + 'a;
 
 pub(crate) struct RocksEngine {
@@ -71,11 +71,11 @@ pub(crate) struct RocksEngine {
     values: ValueLog,
     payloads: Payloads,
     reserve_bytes: u64,
-    /// Whether a block was removed since cleaning looked.
+    /// Whether a block was removed since the last cleaning pass.
     removed: AtomicBool,
     /// Ranges of small rows that were deleted, and may still take space.
     dead_rows: Mutex<Vec<(Table, KeyRange)>>,
-    /// Held from appending values until their places are in the database.
+    /// Held from appending values until their pointers are in the database.
     placing: Mutex<()>,
     dir: PathBuf,
     /// `None` while the store is only verified.
@@ -112,31 +112,31 @@ impl RocksEngine {
         }
     }
 
-    /// Fills two files that RocksDB will write its log over. Without them the first syncs of a process, and those
-    /// after each switch to a new file, would cost about twice as much.
+    /// Preallocates two files that RocksDB will recycle as its log. Without them, the first fsyncs of a
+    /// process, and those after each switch to a new file, would cost about twice as much.
     fn prepare_logs(&self, bytes: usize) -> Result<(), Error> {
         let needed = self.reserve_bytes + (PREPARED_LOGS * bytes) as u64;
         if bytes == 0 || self.disk_free()? < needed {
-            // A full disk must not keep a node from starting: deleting is what frees it.
+            // A full disk must not keep a node from starting, because only a running node can delete data.
             return Ok(());
         }
         let filler = vec![0; FILLER_BYTES.min(bytes)];
         for _ in 0..PREPARED_LOGS {
             for _ in 0..bytes / filler.len() {
                 let mut batch = WriteBatch::default();
-                // In the log and nowhere else.
+                // Goes to the write-ahead log only.
                 batch.put_log_data(&filler);
                 self.db.write(batch)?;
             }
-            // A row and its flush make RocksDB begin another log and give this one up.
+            // Writing and flushing a row makes RocksDB start a new log file and release this one.
             self.db.put(FILLER_KEY, [])?;
             self.db.flush()?;
         }
         Ok(())
     }
 
-    /// Whether every value is where its place says, as far as files and their sizes tell. What a crash took of volatile
-    /// values is seen when the log that they belong to is opened.
+    /// Checks that every pointer refers to an existing segment of sufficient size. Volatile values lost in a
+    /// crash are detected when their Raft log is opened.
     fn check_places(&self) -> Result<(), Error> {
         let segments = self.values.segments();
         self.each_place(&mut |key, place| match segments.get(&place.segment) {
@@ -155,8 +155,8 @@ impl RocksEngine {
         self.db.cf_handle(table.name()).expect("every table was opened as a column family")
     }
 
-    /// Whether a file holds nothing but keys of the range, and can go as a whole: not one of the newest level, whose files
-    /// RocksDB does not drop.
+    /// Whether some file holds only keys of the range and can be dropped. RocksDB does not drop files of
+    /// level 0.
     fn has_file_within(&self, table: Table, range: &KeyRange) -> Result<bool, Error> {
         let is_within = |file: &LiveFile| {
             file.level > 0
@@ -171,7 +171,7 @@ impl RocksEngine {
         self.db.cf_handle(PLACES).expect("it was opened with the tables")
     }
 
-    /// Appends what is bulk to the value log.
+    /// Appends the large values of a set to the value log.
     fn append_bulk(&self, set: &WriteSet) -> Result<BulkPlaces, Error> {
         let append = |wanted: Keep| {
             let large = set.operations.iter().filter_map(large_value);
@@ -189,9 +189,9 @@ impl RocksEngine {
         Ok(BulkPlaces { kept: places(Keep::WithItsWrite)?, volatile: places(Keep::Volatile)? })
     }
 
-    /// The set for RocksDB, and what it removes.
+    /// Converts the set to a RocksDB batch, and reports what it deletes.
     fn rocks_batch(&self, set: &WriteSet, mut places: BulkPlaces) -> Result<(WriteBatch, Removed), Error> {
-        // Each is looked up by name, which costs as much as putting a row: once, and only those that are needed.
+        // Looking up a column family by name costs as much as a put, so do it lazily and once.
         let mut families = [None; Table::ALL.len()];
         let mut family = |table: Table| *families[table.slot()].get_or_insert_with(|| self.family(table));
         let mut removed = Removed::default();
@@ -256,7 +256,7 @@ impl RocksEngine {
         }
     }
 
-    /// Moves what lives in the given segments; what was removed meanwhile stays removed.
+    /// Moves the live values out of the given segments. Values removed meanwhile stay removed.
     fn move_survivors(
         &self,
         is_victim: impl Fn(u64) -> bool,
@@ -278,7 +278,8 @@ impl RocksEngine {
         self.move_values(survivors, write)
     }
 
-    /// Removes empty segments, and moves survivors out of a few of the emptiest. Says whether there may be more to do.
+    /// Removes empty segments, and moves the live values out of a few of the emptiest. Returns whether there
+    /// may be more to do.
     fn clean_some(
         &self,
         is_quiet: bool,
@@ -289,10 +290,10 @@ impl RocksEngine {
             self.values.leave_full();
         }
         let census = self.count_values()?;
-        // Then the log is smaller, and what is appended to may be full for its size.
+        // Removal shrinks the log and thus the segment size, so an active segment may now count as full.
         let removed = self.remove_dead(&census)?;
-        // Copies need room before they give any back. They may go into the reserve: where messages are refused, this is what
-        // ends it.
+        // Copying needs space before it frees any. It may use the reserve, because this is what lets the
+        // store accept messages again.
         let room = self.disk_free()?.saturating_sub(self.reserve_bytes / 4);
         let victims = self.values.victims(&census, room);
         if victims.is_empty() {
@@ -317,12 +318,12 @@ impl RocksEngine {
         Ok(census)
     }
 
-    /// Says whether there were any.
+    /// Removes the segments without a live value. Returns whether there were any.
     fn remove_dead(&self, census: &Census) -> Result<bool, Error> {
         if !self.values.has_dead(census) {
             return Ok(false);
         }
-        // The removal of their values may not be on the disk yet, and a place must never point to nothing.
+        // The deletion of their pointers may not be durable yet, and a pointer must never dangle.
         self.db.flush_wal(true)?;
         moments::reached(Moment::SegmentsEmpty);
         self.values.remove_dead(census).map_err(value_log)?;
@@ -374,7 +375,8 @@ impl View for RocksEngine {
         let cursor =
             |family| RocksCursor::new(self.db.raw_iterator_cf_opt(family, read_options(range, how)), how);
         if table == Table::Blocks {
-            // Two views, the second at most newer: both show what was written before the call.
+            // Two separate views, of which the second may be newer. Both show everything written before the
+            // call.
             let inline = cursor(self.family(table));
             return Box::new(BlocksCursor::new(inline, cursor(self.places()), reader));
         }
@@ -394,7 +396,7 @@ impl Engine for RocksEngine {
         let (batch, removed) = self.rocks_batch(&set, places)?;
         self.db.write_opt(batch, &how)?;
         drop(placing);
-        // After the write: whoever clears it must see what it stands for.
+        // Set after the write, so that the thread that clears the flag sees the deletion.
         if removed.blocks {
             self.removed.store(true, Ordering::Release);
         }
@@ -437,13 +439,14 @@ impl Engine for RocksEngine {
         if !self.has_file_within(table, range)? {
             return Ok(());
         }
-        // What says that the range is deleted may lie in files that go, while an older one with other keys, too, stays and
-        // has rows of it. So it is deleted once more: that lies in the log and the newest level, of which no file goes.
+        // The range tombstone may be in a dropped file, while an older file that also holds other keys
+        // survives with rows of the range. So write the tombstone again: it goes to the log and level 0,
+        // whose files are never dropped.
         let mut dead = WriteSet::default();
         dead.delete_range(table, range.clone());
         write(dead)?;
-        // The files go at once. That nobody needs them may not be on the disk yet, and who comes up with an older
-        // checkpoint, or with a log that is not purged so far, needs them.
+        // The files are deleted immediately, but the writes that made them obsolete may not be durable yet.
+        // Recovery with an older checkpoint or purge floor would need the files.
         self.db.flush_wal(true)?;
         moments::reached(Moment::FilesDead);
         self.db.delete_file_in_range_cf(self.family(table), &range.from, &range.to)?;
@@ -456,7 +459,7 @@ impl Engine for RocksEngine {
         let ranges = std::mem::take(&mut *self.dead_rows.lock());
         let mut later = Vec::new();
         for (table, range) in ranges {
-            // An import empties its place before it fills it.
+            // Skip ranges that hold rows again: an import clears its keyspace before filling it.
             if !matches!(self.scan(table, &range, Scan::Forward).next(), Ok(None)) {
                 continue;
             }
@@ -464,7 +467,7 @@ impl Engine for RocksEngine {
             if dead < DEAD_ROW_BYTES_MIN_QUIET {
                 continue;
             }
-            // At most all that lives in the table is written once more.
+            // At worst, all live data of the table is rewritten.
             let needed = all.saturating_sub(dead) + self.reserve_bytes / 4;
             if dead < worth || self.disk_free().unwrap_or(0) < needed {
                 later.push((table, range));
@@ -485,7 +488,7 @@ impl Engine for RocksEngine {
         }
         let cleaned = self.clean_some(is_quiet, write);
         if !matches!(cleaned, Ok(false)) {
-            // There is more, or it is tried again.
+            // There is more to do, or the pass failed and must be retried.
             self.removed.store(true, Ordering::Release);
         }
         cleaned.map(drop)
@@ -527,7 +530,7 @@ impl Drop for RocksEngine {
 
 struct RocksSnapshot<'db> {
     engine: &'db RocksEngine,
-    /// Holds the segments of everybody's values until it is known whose are read.
+    /// Pins the segments of all groups until `narrow_to` selects one.
     reader: RwLock<ValueReader<'db>>,
     snapshot: Snapshot<'db>,
 }
@@ -568,16 +571,17 @@ impl View for RocksSnapshot<'_> {
     }
 }
 
-/// What a write removes.
+/// The deletions of a write.
 #[derive(Default)]
 struct Removed {
-    /// Whether there are blocks among it.
+    /// Whether any block is deleted.
     blocks: bool,
     /// Ranges of small rows.
     rows: Vec<(Table, KeyRange)>,
 }
 
-/// Where the large values of a set lie, those of each kind in the order of the set; none of a kind that is not bulk.
+/// The pointers to the large values of a set, per kind and in set order. Empty for a kind that stays in
+/// RocksDB.
 struct BulkPlaces {
     kept: std::vec::IntoIter<Place>,
     volatile: std::vec::IntoIter<Place>,
@@ -596,11 +600,11 @@ impl BulkPlaces {
     }
 }
 
-/// Smaller values stay in RocksDB: a place is not worth it.
+/// Smaller values stay in RocksDB, because a pointer is not worth its cost.
 const fn value_bytes_min(keep: Keep) -> usize {
     match keep {
         Keep::WithItsWrite => 4 << 10,
-        // Nobody syncs them: whatever is longer than a few places is cheaper in the value log.
+        // These need no fsync, so anything larger than a few pointers is cheaper in the value log.
         Keep::Volatile => 512,
     }
 }
@@ -622,7 +626,7 @@ fn place_of(key: &[u8], row: &[u8]) -> Result<Place, Error> {
     Place::decode(row).ok_or_else(|| block_error(key, "its place does not decode".into()))
 }
 
-/// A value that was read, or the error that names it.
+/// Converts the error of a value read into one that names the block or segment.
 fn found(key: &[u8], place: Place, read: io::Result<Option<Bytes>>) -> Result<Option<Bytes>, Error> {
     match read {
         Ok(value) => Ok(value),
@@ -651,7 +655,7 @@ fn block_error(key: &[u8], reason: String) -> Error {
     Error::damaged(group, Table::Blocks, format!("block {index}"), reason)
 }
 
-/// How long opening may wait for a process that is just ending.
+/// How long opening waits for the lock of a process that is exiting.
 pub(crate) const LOCK_PATIENCE: Duration = Duration::from_millis(500);
 
 #[cfg(test)]

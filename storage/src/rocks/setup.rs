@@ -1,4 +1,4 @@
-//! How RocksDB is set up: one function per kind of table, each option with its reason.
+//! RocksDB configuration: one function per kind of table, each option with its reason.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -18,29 +18,31 @@ use crate::space::now;
 use crate::values::AlignedBuffer;
 
 const MEBIBYTE: usize = 1 << 20;
-/// Files of the write-ahead log that are kept for reuse. With eight, publishers waited no less, and a small store was
-/// mostly these files.
+/// The number of write-ahead log files kept for recycling. Eight did not lower publish latency, and made up
+/// most of a small store.
 const REUSED_LOGS: usize = 5;
-/// One of them flushes, one merges. When files pile up, the others merge those beside a merge of many gigabytes, which takes
-/// minutes: with as many files as RocksDB allows, every write would wait for its end.
+/// One job flushes and one compacts. The others compact files that pile up during a compaction of many
+/// gigabytes, which takes minutes. Otherwise RocksDB would reach its file limit and stall every write until
+/// that one ends.
 const BACKGROUND_JOBS: i32 = 4;
-/// The least and most that background writes are limited to: a disk that looks slow may have been busy, and none needs more.
+/// Bounds for the rate limit of background writes. A disk that measures slow may just have been busy, and
+/// none needs more than the maximum.
 const RATE_MIN: u64 = 640 << 20;
 const RATE_MAX: u64 = 16 << 30;
-/// How often background writes get their share.
+/// The refill period of the rate limiter.
 const RATE_PERIOD_US: i64 = 10_000;
-/// Compactions come first once in so many turns. RocksDB's default.
+/// Compactions get priority over flushes once in this many refills. RocksDB's default.
 const RATE_FAIRNESS: i32 = 10;
-/// What is written to see how fast the disk is: some milliseconds' worth.
+/// The number of 1 MiB writes that measure the disk's throughput, which takes some milliseconds.
 const PROBE_WRITES: usize = 8;
 
 /// The options that decide what recovery finds. Verification and the real open must agree on them.
 pub(super) fn read_only_options() -> RocksOptions {
     let mut db = RocksOptions::default();
-    // Replay up to the first record that does not check out: after a power cut the tail that was never synced may
-    // have holes, and refusing to start for it would lose a healthy node. That nothing *synced* is missing is checked
-    // against the mark (mark.rs), which this mode alone could not tell. `track_and_verify_wals` stays off because it
-    // misjudges recycled files; wal.rs finds the gaps instead.
+    // Replay up to the first invalid record: after a power failure the unsynced tail may have holes, and
+    // refusing to start would lose a healthy node. This mode cannot detect the loss of *synced* writes, so
+    // the sync mark (mark.rs) checks that. `track_and_verify_wals` stays off because it misjudges recycled
+    // files; wal.rs finds the gaps instead.
     db.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
     db.set_paranoid_checks(true);
     // Replays read files in order: let the kernel read ahead.
@@ -54,32 +56,33 @@ pub(super) fn database_options(dir: &Path, options: &Options) -> RocksOptions {
     db.create_if_missing(true);
     db.create_missing_column_families(true);
     db.set_max_background_jobs(BACKGROUND_JOBS);
-    // Writing over a file that is there needs no new blocks and no new size, so a sync writes data alone: about half
-    // the time and CPU of a sync that also commits the file system's journal.
+    // Overwriting an existing file changes neither its extents nor its size, so an fsync writes only data.
+    // That takes about half the time and CPU of one that also commits the file system's journal.
     db.set_recycle_log_file_num(REUSED_LOGS);
-    // The tables share the log and are flushed together, when their memtables have taken this much. So a file of the log is
-    // free as soon as one flush is done, and is about as long as the next that is written over it. Flushed one by one, a quiet
-    // table kept many files, and tables that filled alike ended files of a few kilobytes, which had to grow again.
+    // The tables share the log and are flushed together when their memtables reach this size. So a log file
+    // is free after one flush, and is about as long as the next one that recycles it. With separate flushes,
+    // an idle table pinned many files, and tables that filled at the same rate produced files of a few
+    // kilobytes, which had to grow again.
     db.set_atomic_flush(true);
     db.set_db_write_buffer_size(options.write_buffer_bytes);
     let probe = dir.join("disk-probe");
     let disk = open_direct(&probe);
     if disk.is_ok() {
-        // Flushes and compactions of bulk data that nobody reads soon: the page cache is worth more to consumers.
+        // Flushes and compactions write bulk data that is not read soon. Leave the page cache to consumers.
         db.set_use_direct_io_for_flush_and_compaction(true);
     }
     db.set_compaction_readahead_size(2 * MEBIBYTE);
-    // Spreads write-back of table files, so that the sync of the log does not wait behind it.
+    // Spreads the write-back of table files, so that the log's fsync does not queue behind it.
     db.set_bytes_per_sync(MEBIBYTE as u64);
-    // A memtable that is flushed at the speed of the disk makes every sync meanwhile wait behind it, for 100 ms and more
-    // on a disk of some 300 MB/s. So background writes begin at a twentieth of a limit, which is a tenth of what the disk
-    // takes, in steps of 10 ms, and get 5 % more with every second in which they needed all they had; flushes come before
-    // compactions.
+    // A memtable flushed at full disk speed delays every concurrent fsync, by 100 ms or more on a disk of
+    // about 300 MB/s. So background writes are rate limited, in steps of 10 ms. They start at a twentieth of
+    // the limit, which is a tenth of the disk's throughput, and get 5 % more for every second in which they
+    // used their whole budget. Flushes have priority over compactions.
     let takes = disk.and_then(|disk| bytes_per_second(&disk)).unwrap_or(0);
     let limit = takes.saturating_mul(2).clamp(RATE_MIN, RATE_MAX);
     let _ = std::fs::remove_file(&probe);
     db.set_auto_tuned_ratelimiter(i64::try_from(limit).unwrap_or(i64::MAX), RATE_PERIOD_US, RATE_FAIRNESS);
-    // RocksDB's own log is for its developers; ours says what an operator must know.
+    // RocksDB's own log is for its developers; ours has what operators need.
     db.set_log_level(LogLevel::Warn);
     db.set_max_log_file_size(MEBIBYTE);
     db.set_keep_log_file_num(2);
@@ -87,13 +90,13 @@ pub(super) fn database_options(dir: &Path, options: &Options) -> RocksOptions {
     db
 }
 
-/// File systems in memory refuse direct I/O, and RocksDB would fail its first flush.
+/// Tests for direct I/O. In-memory file systems reject it, and RocksDB would fail its first flush.
 fn open_direct(path: &Path) -> io::Result<File> {
     let flags = i32::try_from((OFlags::DIRECT | OFlags::DSYNC).bits()).unwrap_or(0);
     OpenOptions::new().write(true).create(true).truncate(true).custom_flags(flags).open(path)
 }
 
-/// How much a disk takes, in writes that return when it has them.
+/// Measures the disk's throughput with synchronous writes.
 fn bytes_per_second(file: &File) -> io::Result<u64> {
     let mut buffer = AlignedBuffer::default();
     let piece = buffer.fill(&[&vec![0; MEBIBYTE]]);
@@ -117,12 +120,14 @@ pub(super) fn families(options: &Options) -> Vec<ColumnFamilyDescriptor> {
     families
 }
 
-/// What all families have in common. The one that RocksDB insists on holds nothing and needs no more.
+/// Options common to all column families. They suffice for RocksDB's mandatory default family, which holds no
+/// data.
 fn default_options(options: &Options) -> RocksOptions {
     let mut family = RocksOptions::default();
-    // When one memtable takes this much, all are flushed, too. RocksDB sets a tenth more aside on the disk for a new log.
+    // One memtable of this size also triggers a flush of all. RocksDB preallocates a tenth more for a new log
+    // file.
     family.set_write_buffer_size(options.write_buffer_bytes / 3 * 2);
-    // Publishers go on while so many are being flushed.
+    // Writes continue while the other memtables are being flushed.
     family.set_max_write_buffer_number(5);
     family
 }
@@ -141,7 +146,7 @@ fn family_options(table: Table, options: &Options, cache: &Cache) -> RocksOption
     family
 }
 
-/// Where values of the value log lie: like log entries, small and in order.
+/// Options for value pointers, which are small and sequential like log entries.
 fn places_options(options: &Options, cache: &Cache) -> RocksOptions {
     let mut family = default_options(options);
     let mut blocks = table_options(cache);
@@ -161,7 +166,7 @@ fn table_options(cache: &Cache) -> BlockBasedOptions {
     blocks
 }
 
-/// Large values, written in order per group, deleted by range: everything is about moving bytes rarely.
+/// Large values, written in order per group and deleted by range. Tuned for low write amplification.
 fn bulk_table(family: &mut RocksOptions, blocks: &mut BlockBasedOptions, options: &Options) {
     // Few large allocations for values of up to a MiB.
     family.set_arena_block_size((options.write_buffer_bytes / 16).clamp(MEBIBYTE, 8 * MEBIBYTE));
@@ -176,7 +181,7 @@ fn bulk_table(family: &mut RocksOptions, blocks: &mut BlockBasedOptions, options
     family.set_compression_type(DBCompressionType::None);
     // A value is usually larger than this, so that a table block is one value.
     blocks.set_block_size(16 * 1024);
-    // Point reads of a block look into every sorted run whose range covers the group; the filter leaves one.
+    // A point read checks every sorted run whose range covers the group; the filter narrows that to one.
     blocks.set_bloom_filter(10.0, false);
 }
 
@@ -189,7 +194,7 @@ fn log_table(family: &mut RocksOptions, blocks: &mut BlockBasedOptions) {
 
 /// Small rows that are replaced and deleted at random.
 fn row_table(family: &mut RocksOptions, blocks: &mut BlockBasedOptions) {
-    // Each flush brings a file of a few MiB: merged by twelve they cost no more than by four when flushes were larger.
+    // Each flush produces a file of a few MiB. Compacting twelve of them costs no more than four larger ones.
     family.set_level_zero_file_num_compaction_trigger(12);
     family.set_level_compaction_dynamic_level_bytes(true);
     family.set_compression_type(DBCompressionType::Lz4);
@@ -199,8 +204,8 @@ fn row_table(family: &mut RocksOptions, blocks: &mut BlockBasedOptions) {
     blocks.set_bloom_filter(10.0, false);
 }
 
-/// Universal compaction writes each byte a few times where levels write it ten to thirty times; the price is
-/// transient space, bounded by `amplification_percent`.
+/// Universal compaction writes each byte a few times, where leveled compaction writes it ten to thirty times.
+/// The price is temporary space, bounded by `amplification_percent`.
 fn universal(family: &mut RocksOptions, amplification_percent: i32) {
     family.set_compaction_style(DBCompactionStyle::Universal);
     let mut universal = UniversalCompactOptions::default();

@@ -1,7 +1,8 @@
 //! Checks a store without writing to it.
 //!
-//! A normal RocksDB open flushes what it could replay and deletes the write-ahead log, including intact records after a corrupt
-//! one. So every reason to refuse a store is checked here first, on a read-only instance.
+//! A normal RocksDB open flushes what it could replay and deletes the write-ahead log, including intact
+//! records after a corrupt one. So every reason to refuse a store is checked here first, on a read-only
+//! instance.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -19,7 +20,7 @@ use crate::mark::SyncMark;
 use crate::options::Options;
 use crate::values::ValueLog;
 
-/// A store that can be opened.
+/// The state of a store that can be opened.
 pub(crate) enum Verdict {
     /// It holds nothing: it is new, or its creation was interrupted.
     Empty,
@@ -80,7 +81,7 @@ fn holds_data(dir: &Path) -> bool {
     })
 }
 
-/// Reads the manifest alone, by opening no table and looking for the log in a directory that has none.
+/// Reads only the manifest, by opening no table and pointing RocksDB at a log directory without logs.
 fn manifest(dir: &Path) -> Result<Manifest, rocksdb::Error> {
     let mut options = read_only_options();
     options.set_wal_dir(dir);

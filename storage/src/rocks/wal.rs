@@ -1,11 +1,13 @@
 //! Finds gaps in RocksDB's write-ahead log.
 //!
-//! Recovery assumes that the store holds a prefix of what was written. RocksDB stops replaying at a corrupt record, but not
-//! where a file ends early at a record boundary, is missing, or has a block of zeros: it continues with the next records. A
-//! power cut can leave the unsynced end of the log like that, and a damaged disk any part of it.
+//! Recovery assumes that the store holds a prefix of what was written. RocksDB stops replaying at a corrupt
+//! record, but not where a file ends early at a record boundary, is missing, or has a block of zeros: it
+//! continues with the next records. A power cut can leave the unsynced end of the log like that, and a
+//! damaged disk any part of it.
 //!
-//! RocksDB's `track_and_verify_wals` cannot be used to detect this with recycled files (decision 51). Instead, this module
-//! checks that the sequence numbers of the write batches are consecutive. It reads only the recyclable record format:
+//! RocksDB's `track_and_verify_wals` cannot be used to detect this with recycled files (decision 51).
+//! Instead, this module checks that the sequence numbers of the write batches are consecutive. It reads only
+//! the recyclable record format:
 //!
 //! ```text
 //! file   := block of 32 KiB *      block := record *, padded with less than a header
@@ -30,7 +32,7 @@ const FIRST: u8 = 6;
 const MIDDLE: u8 = 7;
 const LAST: u8 = 8;
 
-/// What RocksDB's manifest says about the log.
+/// The manifest's view of the write-ahead log.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Manifest {
     /// Files with lower numbers are obsolete and only wait to be recycled.
@@ -55,7 +57,8 @@ pub(crate) struct Gap {
 }
 
 impl Gap {
-    /// Removes the writes after the gap, durably. The newest go first, so a crash leaves the same gap to be found again.
+    /// Removes the writes after the gap, durably. The newest go first, so a crash leaves the same gap to be
+    /// found again.
     pub(super) fn truncate(&self) -> io::Result<()> {
         for (path, length) in self.files.iter().rev() {
             let file = File::options().write(true).open(path)?;
@@ -70,7 +73,8 @@ impl Gap {
 pub(super) fn ordered_prefix(database: &Path, manifest: Manifest) -> io::Result<Prefix> {
     let logs = live_logs(database, manifest.first_log)?;
     let mut next = None;
-    // RocksDB starts a new file only after writing to the previous one, so the log begins at the start of its first file.
+    // RocksDB starts a new file only after writing to the previous one, so the log begins at the start of its
+    // first file.
     let mut has_start = None;
     for (position, (number, path)) in logs.iter().enumerate() {
         let batches = batches(path, *number)?;
@@ -150,7 +154,8 @@ fn batches(path: &Path, number: u64) -> io::Result<Vec<Batch>> {
     Ok(batches)
 }
 
-/// The type and fragment of the record at the start of `bytes`. `None` if it is corrupt or left from the file's previous use.
+/// The type and fragment of the record at the start of `bytes`. `None` if it is corrupt or left from the
+/// file's previous use.
 fn record(bytes: &[u8], number: u64) -> Option<(u8, &[u8])> {
     let mut fields = Fields(bytes);
     let (masked, length, kind, file) = (fields.u32()?, fields.u16()?, fields.u8()?, fields.u32()?);

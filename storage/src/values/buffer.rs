@@ -1,4 +1,4 @@
-//! Buffers that direct I/O accepts: they begin at, and are filled up to, a multiple of the block size.
+//! Buffers for direct I/O, whose address and length are multiples of the disk's block size.
 
 use std::fs::File;
 use std::io;
@@ -9,10 +9,10 @@ use bytes::Bytes;
 
 use crate::block_memory::BlockMemory;
 
-/// What offsets, lengths and addresses of direct I/O must be multiples of. 4 KiB fits every disk in use.
+/// The alignment of offsets, lengths and addresses in direct I/O. 4 KiB suits every disk in use.
 pub(crate) const ALIGNMENT: usize = 4096;
 
-/// Grows to the largest write, then stays, up to this many bytes.
+/// The buffer grows to the largest write and retains its capacity, up to this many bytes.
 const KEPT_BYTES_MAX: usize = 16 << 20;
 
 #[derive(Default)]
@@ -21,7 +21,7 @@ pub(crate) struct AlignedBuffer {
 }
 
 impl AlignedBuffer {
-    /// The values one after the other, padded with zeros.
+    /// Concatenates the values and pads them with zeros.
     pub(crate) fn fill(&mut self, values: &[&[u8]]) -> &[u8] {
         let bytes: usize = values.iter().map(|value| value.len()).sum();
         let padded = bytes.next_multiple_of(ALIGNMENT);

@@ -1,9 +1,10 @@
-//! Giving the space of removed values back.
+//! Garbage collection of the value log.
 //!
-//! Nobody counts while values are removed: now and then the places in the database are counted, and segments without
-//! one go. Only when more than half of the log would otherwise be garbage are the survivors of its emptiest segments
-//! copied to a new one. The database learns of a copy through the writer, which drops the move of a value that was
-//! removed meanwhile. A stream that forgets its oldest messages first empties whole segments and copies nothing.
+//! Nothing is counted when values are removed. Instead, a periodic pass counts the pointers in the database
+//! and deletes the segments that have none. Only when too much of the log (`GARBAGE_PERCENT_MAX`) would
+//! remain garbage are the live values of its emptiest segments copied to a new one. Pointers are updated
+//! through the writer, which skips values that were removed meanwhile. A stream that removes its oldest
+//! messages first empties whole segments and copies nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -15,18 +16,20 @@ use bytes::Bytes;
 use super::segment::Segment;
 use super::{Place, ValueLog, Writes};
 
-/// Garbage that is not worth copying for, in full segments.
+/// The garbage, in full segments, below which copying is not worthwhile.
 const GARBAGE_SEGMENTS_MIN: u64 = 2;
-/// The same while much is written, in segments of the largest size. Much of it may die by itself.
+/// The threshold under write load, in segments of the maximum size. Many values may still die without
+/// copying.
 const BUSY_GARBAGE_SEGMENTS_MIN: u64 = 4;
-/// Share of the log that may be garbage, in percent: beyond it, disk use would come near twice the live bytes.
+/// Share of the log that may be garbage, in percent: beyond it, disk use would come near twice the live
+/// bytes.
 const GARBAGE_PERCENT_MAX: u64 = 40;
 
-/// What is freed at a time. A file system that frees a whole segment at once keeps syncs waiting meanwhile: on ext4 with
-/// `discard` for 80 to 300 ms, where steps of this size cost them 8.
+/// The bytes freed per step. Freeing a whole segment at once stalls fsyncs: for 80 to 300 ms on ext4 with
+/// `discard`, against 8 ms with steps of this size.
 const FREED_BYTES: u64 = 8 << 20;
 
-/// Live bytes per segment that is not appended to anymore.
+/// Live bytes per sealed segment.
 pub(crate) struct Census {
     live: BTreeMap<u64, u64>,
 }
@@ -38,7 +41,7 @@ impl Census {
         }
     }
 
-    /// What lives in these segments.
+    /// The live bytes in these segments.
     pub(crate) fn live_in(&self, segments: &BTreeSet<u64>) -> u64 {
         segments.iter().filter_map(|number| self.live.get(number)).sum()
     }
@@ -49,7 +52,7 @@ impl Census {
     }
 }
 
-/// A segment that nothing is appended to, with what lives in it.
+/// A segment that is no longer appended to, with its live bytes.
 struct Sealed {
     number: u64,
     live: u64,
@@ -63,17 +66,17 @@ impl Sealed {
 }
 
 impl ValueLog {
-    /// Appends no more to segments that are full, so that they can be cleaned. Only for when the places of all appended
-    /// values are in the database.
+    /// Seals full segments, so that they can be cleaned. The pointers to all appended values must be in the
+    /// database.
     pub(crate) fn leave_full(&self) {
         for appender in [&self.active, &self.volatile, &self.copies] {
             self.leave_if_full(&mut appender.lock());
         }
     }
 
-    /// Begins a count. Values in segments that are sealed now can only become fewer.
+    /// Starts a count of live bytes. Segments that are sealed now can only lose values.
     pub(crate) fn census(&self) -> Census {
-        // Before the appenders are looked at: a segment that is begun in between must not be taken for a sealed one.
+        // Read before the appenders, so that a segment created in between is not mistaken for a sealed one.
         let segments = self.segments();
         let appended = [self.active.lock(), self.volatile.lock(), self.copies.lock()]
             .map(|appender| appender.as_ref().map(|appender| appender.segment().number));
@@ -86,13 +89,12 @@ impl ValueLog {
         census.live.values().any(|live| *live == 0)
     }
 
-    /// Removes the segments without a live value. That the database does not point into them must be on stable
-    /// storage.
+    /// Removes the segments without a live value. The deletion of all pointers into them must be durable.
     pub(crate) fn remove_dead(&self, census: &Census) -> io::Result<()> {
         census.live.iter().filter(|(_, live)| **live == 0).try_for_each(|(number, _)| self.remove(*number))
     }
 
-    /// Frees some of the space of removed segments that nobody reads anymore. Says whether there is more to free.
+    /// Frees some space of removed segments that have no readers left. Returns whether there is more to free.
     pub(crate) fn free_some(&self) -> io::Result<bool> {
         let mut removed = self.removed.lock();
         let is_unread = |(segment, _): &(Arc<Segment>, File)| Arc::strong_count(segment) == 1;
@@ -106,13 +108,13 @@ impl ValueLog {
         Ok(removed.iter().any(is_unread))
     }
 
-    /// Whether there is so much garbage that survivors should move even while others need the disk.
+    /// Whether there is so much garbage that live values should be moved even under write load.
     pub(crate) fn has_much_garbage(&self, census: &Census) -> bool {
         let garbage: u64 = self.sealed(census).map(|segment| segment.garbage()).sum();
         garbage >= BUSY_GARBAGE_SEGMENTS_MIN * self.segment_bytes_max
     }
 
-    /// The segments in a census that are still there.
+    /// The segments of a census that still exist.
     fn sealed(&self, census: &Census) -> impl Iterator<Item = Sealed> {
         let segments = self.segments();
         census.live.iter().filter_map(move |(number, live)| {
@@ -120,8 +122,9 @@ impl ValueLog {
         })
     }
 
-    /// The emptiest segments whose survivors should move, if there is too much garbage. At most about a segment of
-    /// survivors at a time, so that copying needs little room and ends soon; fewer if there is less room, but for the first.
+    /// Selects the emptiest segments for copying, if there is too much garbage. Their live values total about
+    /// one segment at most, so that copying is quick and needs little space. `room` lowers that limit, but
+    /// the first segment is always selected.
     pub(crate) fn victims(&self, census: &Census, room: u64) -> BTreeSet<u64> {
         let mut sealed: Vec<Sealed> = self.sealed(census).collect();
         let mut all: u64 = sealed.iter().map(|segment| segment.bytes).sum();
@@ -145,8 +148,8 @@ impl ValueLog {
         victims
     }
 
-    /// Copies values to a segment for survivors and returns where the copies lie, on stable storage. `None` stands for
-    /// a value that is gone, or that cannot be read: it stays where it is, and its segment with it.
+    /// Durably copies values to the segment for survivors and returns the new pointers. `None` stands for a
+    /// value that is gone or unreadable; an unreadable one stays where it is, and so does its segment.
     pub(crate) fn copy(&self, places: &[Place]) -> io::Result<Vec<Option<Place>>> {
         let read = |place: &Place| {
             self.read(*place).unwrap_or_else(|error| {

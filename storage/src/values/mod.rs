@@ -1,13 +1,13 @@
-//! The value log: files of large values beside the database, written once and with direct I/O.
+//! The value log: files of large values next to the database, written once and with direct I/O.
 //!
-//! Through RocksDB a large value is written three times: to the write-ahead log, when its memtable is flushed, and by
-//! compactions. Here it is written once, past the page cache, and the database holds its [`Place`]. The order keeps the
-//! database the only truth: a place is written to it after the bytes are on stable storage, so a place never points to
-//! nothing, and bytes that no place points to are garbage that nobody needs to find at a restart. Volatile values are the
-//! exception: nobody waits for them, and after a crash of the machine their places may point to nothing until they are
-//! synced (decision 35).
+//! RocksDB writes a large value three times: to the write-ahead log, when its memtable is flushed, and in
+//! compactions. Here it is written once, bypassing the page cache, and the database holds a pointer to it
+//! ([`Place`]). The write order keeps the database the source of truth. A pointer is written only after its
+//! value is on stable storage, so it never dangles, and unreferenced bytes are garbage that recovery need not
+//! find. Volatile values are the exception: writes do not wait for them, so a machine crash before they are
+//! synced may leave dangling pointers (decision 35).
 //!
-//! One thread appends, any number read. Decision 16 says why values live here, with the measurements.
+//! One thread appends, and any number read. Decision 16 has the rationale and measurements.
 
 mod buffer;
 mod cleaning;
@@ -32,10 +32,10 @@ pub(crate) use self::buffer::AlignedBuffer;
 pub(crate) use self::cleaning::Census;
 pub(crate) use self::segment::{Segment, Writes};
 
-/// Segments of a log that is not large, and the part of the largest segment that the smallest is.
+/// The target number of segments in a small log, and the ratio of the largest segment size to the smallest.
 const SEGMENTS_WANTED: u64 = 8;
 
-/// Where a value lies.
+/// A pointer to a value in the value log.
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub(crate) struct Place {
     pub(crate) segment: u64,
@@ -52,7 +52,7 @@ impl Place {
         seal(row)
     }
 
-    /// Where some bytes of the value lie, if it has them.
+    /// A pointer to a part of the value. `None` if the range is out of bounds.
     pub(crate) fn part(self, from: usize, len: usize) -> Option<Self> {
         from.checked_add(len).filter(|end| *end <= self.len as usize)?;
         let len = u32::try_from(len).ok()?;
@@ -67,29 +67,29 @@ impl Place {
     }
 }
 
-/// Segments by number, as a reader found them. Files in it stay readable however long it is held.
+/// A snapshot of the segments by number. Its files stay readable while it is held.
 pub(crate) type Segments = Arc<BTreeMap<u64, Arc<Segment>>>;
 
 pub(crate) struct ValueLog {
     dir: PathBuf,
-    /// Size at which a segment is full however large the log is.
+    /// The upper bound of `segment_bytes`.
     segment_bytes_max: u64,
     /// Size at which a segment is full now.
     segment_bytes: AtomicU64,
     segments: RwLock<Segments>,
-    /// The segment that is appended to; the writer's alone.
+    /// The active segment. Only the writer appends to it.
     active: Mutex<Option<Appender>>,
-    /// The same for volatile values.
+    /// The active segment for volatile values.
     volatile: Mutex<Option<Appender>>,
-    /// The segment that takes what cleaning copies. Left, like the other, at the start of a call, when the places of
-    /// all earlier copies are in the database.
+    /// The active segment for copies made by cleaning. Like the others, it is sealed only at the start of a
+    /// call, when the pointers to all earlier copies are in the database.
     copies: Mutex<Option<Appender>>,
     next_segment: AtomicU64,
-    /// Segments without a name, whose space is still to be freed.
+    /// Unlinked segments whose space is still to be freed.
     removed: Mutex<Vec<(Arc<Segment>, File)>>,
-    /// Where values are read to.
+    /// The buffer pool for reads.
     memory: Arc<BlockMemory>,
-    /// One sync at a time: who comes second finds little left to do.
+    /// Serializes syncs, so that a second caller finds little left to do.
     syncing: Mutex<()>,
 }
 
@@ -142,16 +142,16 @@ impl ValueLog {
         })
     }
 
-    /// Appends values and returns where they lie, once they are on stable storage.
+    /// Appends values and returns their pointers once they are on stable storage.
     ///
-    /// All values of a call lie in one segment, and a full segment is left at the start of a call only: by then the
-    /// places of every earlier call are in the database, so what cleaning finds unused in a segment that is not
-    /// appended to stays unused.
+    /// All values of a call go to one segment, and a full segment is sealed only at the start of a call. By
+    /// then the pointers of every earlier call are in the database, so a value that cleaning finds
+    /// unreferenced in a sealed segment stays unreferenced.
     pub(crate) fn append(&self, values: &[&[u8]]) -> io::Result<Vec<Place>> {
         self.append_to(&self.active, Writes::Synced, values)
     }
 
-    /// The same for volatile values, which are on stable storage after the next [`sync`](Self::sync).
+    /// Appends volatile values, which are on stable storage after the next [`sync`](Self::sync).
     pub(crate) fn append_volatile(&self, values: &[&[u8]]) -> io::Result<Vec<Place>> {
         self.append_to(&self.volatile, Writes::Volatile, values)
     }
@@ -183,23 +183,23 @@ impl ValueLog {
         }
     }
 
-    /// Size at which a segment is full: a part of the log, so that what is dead in the one that is appended to is little
-    /// beside what lives.
+    /// The size at which a segment is full. It is a fraction of the log, so that the garbage in the active
+    /// segment stays small relative to the live data.
     fn segment_bytes(&self) -> u64 {
         self.segment_bytes.load(Ordering::Relaxed)
     }
 
-    /// The segments there are now.
+    /// The current segments.
     pub(crate) fn segments(&self) -> Segments {
         Arc::clone(&self.segments.read())
     }
 
-    /// The segment of a place, or `None` if it is gone.
+    /// The segment that a pointer refers to, or `None` if it is gone.
     pub(crate) fn segment(&self, place: Place) -> Option<Arc<Segment>> {
         self.segments.read().get(&place.segment).cloned()
     }
 
-    /// The value at a place, or `None` if its segment is gone: the value was moved or removed meanwhile.
+    /// Reads a value. Returns `None` if its segment is gone because the value was moved or removed meanwhile.
     pub(crate) fn read(&self, place: Place) -> io::Result<Option<Bytes>> {
         self.segment(place).map(|segment| segment.read(place)).transpose()
     }
@@ -218,15 +218,15 @@ impl ValueLog {
         Ok(appender)
     }
 
-    /// Adds or removes a segment; what size is full changes with the log.
+    /// Adds or removes a segment, and recomputes the segment size.
     fn change_segments<T>(&self, change: impl FnOnce(&mut BTreeMap<u64, Arc<Segment>>) -> T) {
         let mut segments = self.segments.write();
         change(Arc::make_mut(&mut segments));
         self.segment_bytes.store(fitting(&segments, self.segment_bytes_max), Ordering::Relaxed);
     }
 
-    /// Forgets a segment and removes its file. Readers that hold the segment keep reading it;
-    /// [`free_some`](Self::free_some) gives its space back.
+    /// Removes a segment and unlinks its file. Readers that hold the segment can still read it;
+    /// [`free_some`](Self::free_some) reclaims its space.
     fn remove(&self, number: u64) -> io::Result<()> {
         let Some(segment) = self.segments().get(&number).cloned() else { return Ok(()) };
         let file = segment.delete()?;
@@ -240,7 +240,7 @@ fn bytes_of(segments: &BTreeMap<u64, Arc<Segment>>) -> u64 {
     segments.values().map(|segment| segment.bytes()).sum()
 }
 
-/// The size of a segment for a log of these.
+/// The segment size for a log with these segments.
 fn fitting(segments: &BTreeMap<u64, Arc<Segment>>, bytes_max: u64) -> u64 {
     (bytes_of(segments) / SEGMENTS_WANTED).clamp(bytes_max / SEGMENTS_WANTED, bytes_max)
 }

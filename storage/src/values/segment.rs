@@ -5,15 +5,15 @@
 //! head := "levee values" | version u8 | number u64 | crc32c u32
 //! ```
 //!
-//! Large values are read past the page cache, like they are written: filling it costs five times as much as the read.
-//! Whoever wants them again finds them in the block cache. Small parts are read through it.
+//! Large values are read and written with direct I/O, because filling the page cache costs five times as much
+//! as the read. The block cache serves repeated reads. Small parts are read through the page cache.
 //!
-//! Values carry checksums of their own, which whoever reads one compares. A file is appended to until it is full and
-//! is removed as a whole.
+//! Values carry their own checksums, which readers verify. A file is appended to until it is full, and is
+//! removed as a whole.
 //!
-//! A volatile segment has values that nobody waits for (decision 35). It is written and read through the page cache, which
-//! brings it to the disk when there is time or when it is synced; a crash of the machine may take any of what was not. Its
-//! head is on stable storage from the beginning, and a process continues none of an earlier one.
+//! A volatile segment holds values whose writes do not wait for the disk (decision 35). It is written and
+//! read through the page cache, and reaches the disk by write-back or an explicit sync. A machine crash may
+//! lose any unsynced part. Its header is durable from the start, and it is never appended to after a restart.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, IoSliceMut};
@@ -35,17 +35,17 @@ use crate::sealed::{Fields, seal, unseal};
 const MAGIC: &[u8; 12] = b"levee values";
 const VERSION: u8 = 1;
 const HEAD_BYTES: usize = 12 + 1 + 8 + 4;
-/// Values of this size are read past the page cache.
+/// Values of at least this size are read with direct I/O.
 const DIRECT_BYTES_MIN: u32 = 64 << 10;
-/// What is read from the disk at least, when a small part is wanted that is not in the page cache.
+/// The minimum read from disk when a small part misses the page cache.
 const AROUND_BYTES: u64 = 64 << 10;
 
-/// How a file is written, and what a crash of the machine leaves of it.
+/// How a file is written, which determines what survives a machine crash.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Writes {
     /// A write is on stable storage when it returns.
     Synced,
-    /// Only what was synced afterwards is.
+    /// A write is on stable storage only after a later sync.
     Volatile,
 }
 
@@ -66,12 +66,12 @@ pub(crate) struct Segment {
     pub(crate) writes: Writes,
     path: PathBuf,
     file: File,
-    /// The same for direct I/O, once it was needed; `None` where the file system has no such thing.
+    /// A second handle for direct I/O, opened on first use. `None` if the file system does not support it.
     direct: OnceLock<Option<File>>,
     bytes: AtomicU64,
-    /// How much of a volatile file is on stable storage at least. Nothing is known of what an earlier process wrote.
+    /// The prefix of a volatile file known to be on stable storage. 0 for a file from an earlier process.
     synced: AtomicU64,
-    /// Where values are read to.
+    /// The buffer pool for reads.
     memory: Arc<BlockMemory>,
 }
 
@@ -112,14 +112,14 @@ impl Segment {
         self.bytes.load(Ordering::Acquire)
     }
 
-    /// Whether all of a value can be in it.
+    /// Whether the pointer is within the file's bounds.
     pub(crate) fn holds(&self, place: Place) -> bool {
         place.offset >= ALIGNMENT as u64
             && place.offset.checked_add(u64::from(place.len)).is_some_and(|end| end <= self.bytes())
     }
 
     pub(crate) fn read(&self, place: Place) -> io::Result<Bytes> {
-        // What the page cache has and the disk does not would be written first.
+        // Not for volatile files: a direct read would first write back their dirty pages.
         if place.len >= DIRECT_BYTES_MIN
             && self.writes == Writes::Synced
             && let Some(direct) = self.direct.get_or_init(|| open_direct(&self.path).ok())
@@ -132,8 +132,8 @@ impl Segment {
         self.memory.filled(place.len as usize, |value| self.read_cached(value, place.offset))
     }
 
-    /// What the page cache does not have comes with what lies around it: whoever reads single messages at random waits for the
-    /// disk less often.
+    /// Reads through the page cache. A miss also prefetches the surrounding range, so that random reads of
+    /// single messages wait for the disk less often.
     fn read_cached(&self, value: &mut [u8], offset: u64) -> io::Result<()> {
         let wanted = value.len();
         let mut pieces = [IoSliceMut::new(value)];
@@ -150,7 +150,7 @@ impl Segment {
         self.file.read_exact_at(value, offset)
     }
 
-    /// Brings what was written to a volatile file to stable storage.
+    /// Syncs a volatile file.
     pub(crate) fn sync(&self) -> io::Result<()> {
         let bytes = self.bytes();
         if self.writes == Writes::Volatile && self.synced.load(Ordering::Acquire) < bytes {
@@ -160,7 +160,7 @@ impl Segment {
         Ok(())
     }
 
-    /// Removes the file's name. What is returned still has its space.
+    /// Unlinks the file. Its space stays allocated while the returned handle is open.
     pub(crate) fn delete(&self) -> io::Result<File> {
         let file = OpenOptions::new().write(true).open(&self.path)?;
         std::fs::remove_file(&self.path)?;
@@ -171,14 +171,13 @@ impl Segment {
 /// A file to append to.
 pub(crate) struct Appender {
     segment: Arc<Segment>,
-    /// Unless the segment is volatile, opened so that a write returns once it is on stable storage, and past the page cache
-    /// where that works.
+    /// Unless the segment is volatile, opened with `O_DSYNC` and, where supported, `O_DIRECT`.
     file: File,
     buffer: AlignedBuffer,
 }
 
 impl Appender {
-    /// Begins a file. It and its name are on stable storage when this returns.
+    /// Creates a file. It and its directory entry are on stable storage when this returns.
     pub(crate) fn create(
         dir: &Path,
         number: u64,
@@ -197,7 +196,7 @@ impl Appender {
         Ok(Self { segment, file, buffer })
     }
 
-    /// Continues a file that is not volatile, behind whatever a crash may have left at its end.
+    /// Continues a file that is not volatile, after any partial write that a crash left at its end.
     pub(crate) fn resume(segment: Arc<Segment>) -> io::Result<Self> {
         let mut buffer = AlignedBuffer::default();
         let file = open_synced(&segment.path, &mut buffer, segment.number)?;
@@ -237,15 +236,15 @@ impl Appender {
     }
 }
 
-/// What a file's name says, if it is one of ours.
+/// Parses the number and kind from a segment's file name. Returns `None` for other files.
 pub(crate) fn named(path: &Path) -> Option<(u64, Writes)> {
     let writes =
         Writes::ALL.into_iter().find(|writes| path.extension().is_some_and(|end| end == writes.ending()))?;
     Some((path.file_stem()?.to_str()?.parse().ok()?, writes))
 }
 
-/// Opens or creates a file and writes its head. Some file systems refuse direct I/O, when a file is opened or when it
-/// is written; there the page cache has to do.
+/// Opens or creates a file and writes its header. Falls back to the page cache on file systems that reject
+/// direct I/O, on open or on the first write.
 fn open_synced(path: &Path, buffer: &mut AlignedBuffer, number: u64) -> io::Result<File> {
     let head = head(number);
     let mut open = |flags: OFlags| -> io::Result<File> {

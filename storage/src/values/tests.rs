@@ -4,7 +4,7 @@ use std::os::unix::fs::FileExt;
 
 use super::*;
 
-/// The largest; logs as small as these have segments of an eighth of it.
+/// The maximum segment size. Logs as small as these use an eighth of it.
 const SEGMENT_BYTES: u64 = 512 << 10;
 
 fn value(number: u8, bytes: usize) -> Vec<u8> {
@@ -129,7 +129,7 @@ fn survivors_of_the_emptiest_segments_are_copied_when_most_of_the_log_is_garbage
         .collect();
     append(&log, 9, 1);
     let mut census = log.census();
-    // One value lives in the first segments, nine in the last.
+    // One value is live in each of the first segments, nine in each of the last.
     let live = |segment: usize| if segment < 4 { 1 } else { 9 };
     for (segment, places) in rows.iter().enumerate() {
         places.iter().take(live(segment)).for_each(|place| census.count(*place));
@@ -163,7 +163,7 @@ fn segments_of_a_small_log_are_small_and_of_a_large_one_large() {
     assert!((SEGMENT_BYTES / 8..SEGMENT_BYTES / 4).contains(&bytes_of(first)));
     assert!((SEGMENT_BYTES..SEGMENT_BYTES * 9 / 8).contains(&bytes_of(last)));
 
-    // The log is small again, and what is appended to is no small part of it.
+    // The log shrinks, so the active segment counts as full.
     let appended_to = append(&log, 2, 200_000);
     let mut census = log.census();
     log.remove_dead(&census).unwrap();

@@ -1,4 +1,4 @@
-//! Random work, a crash anywhere, and what must be true afterwards.
+//! Random operations with crashes at any point, and the invariants that must hold afterwards.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -31,10 +31,10 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// What a group must still have, and what it may have.
+/// The state that a group must and may have after a crash.
 #[derive(Default)]
 struct Promise {
-    /// The log as it was told to be.
+    /// The log as the test wrote it.
     wanted: Vec<LogEntry>,
     /// Everything below was acknowledged, and not truncated since.
     acknowledged: Arc<Mutex<usize>>,
@@ -43,7 +43,7 @@ struct Promise {
 }
 
 fn open(disk: &MemoryDisk, group: u64) -> (Arc<Storage>, Vec<EntryLog>) {
-    // A tail of nothing, so that reads come from the disk.
+    // No tail, so that reads come from the disk.
     let storage =
         Storage::open_memory(disk.clone(), Options { tail_bytes: 0, ..Options::default() }).unwrap();
     let logs =
@@ -87,7 +87,7 @@ proptest! {
                     }));
                 }
                 Step::Truncate { group, back } => {
-                    // Everything queued is written first: a truncation of unwritten entries may come back with a crash.
+                    // Write everything queued first: a crash may undo a truncation of unwritten entries.
                     while storage.step() {}
                     let promise = &mut promises[group as usize];
                     let keep = (promise.wanted.len() as u64).saturating_sub(back) as usize;
@@ -153,8 +153,8 @@ fn deed() -> impl Strategy<Value = Deed> {
     ]
 }
 
-/// A stream machine of the simplest kind: commands are blocks to store and ranges to remove, the state is which
-/// sequences are live, and its checkpoint is written together with the index.
+/// A minimal stream state machine. Commands are blocks to store and ranges to remove, the state is the set of
+/// live sequences, and its checkpoint is written together with the index.
 struct Replica {
     storage: Arc<Storage>,
     log: EntryLog,
@@ -162,7 +162,7 @@ struct Replica {
     live: BTreeMap<u64, String>,
     last_seq: u64,
     applied: Option<u64>,
-    /// What a written checkpoint covers, which is how far the log may be purged.
+    /// The last index that a written checkpoint covers. The log may be purged up to it.
     checkpointed: Arc<Mutex<Option<u64>>>,
 }
 
@@ -202,7 +202,7 @@ impl Replica {
     fn apply(&mut self, entry: &LogEntry) {
         if entry.kind == levee_storage::kind::BLOCK {
             let block = levee_protocol::record::Block::parse(entry.payload.clone()).unwrap();
-            // Every third position is a duplicate, and of five messages each is.
+            // Every third position is a duplicate, and so is every record in a block of five.
             let is_refused = block.count() == 5;
             let holes: Vec<u32> =
                 (0..block.count()).filter(|position| is_refused || position % 3 == 2).collect();
@@ -221,7 +221,7 @@ impl Replica {
             let number = |at: usize| u64::from_be_bytes(entry.payload[at..at + 8].try_into().unwrap());
             let (first, last) = (number(0), number(8));
             for seq in first..=last {
-                // As the rules do: what a removed message was is looked up while removing it.
+                // Like the real state machine, read each message while removing it.
                 let expected = self.live.remove(&seq).expect("only live ranges are removed");
                 let record = self.messages.record(Seq(seq)).unwrap().expect("a live message can be read");
                 assert_eq!(record.payload, expected);
@@ -321,7 +321,7 @@ proptest! {
             }
             replica.check();
         }
-        // Heal, and demand that dead blocks are really gone.
+        // Resume the disk, and check that dead blocks are really deleted.
         disk.resume();
         while replica.storage.step() {}
         replica.checkpoint();

@@ -1,4 +1,4 @@
-//! Bits that flip, files that are cut: an error that names the place, never other data.
+//! Bit flips and truncated files yield an error that names the location, never wrong data.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -21,7 +21,7 @@ fn filled(disk: &MemoryDisk) -> Vec<(u64, String)> {
     stream.scan(0)
 }
 
-/// Everything that can be read, or the error that reading it gave.
+/// Reads all messages, or returns the first error.
 fn read_all(disk: &MemoryDisk) -> Result<Vec<(u64, String)>, Error> {
     let storage = Storage::open_memory(disk.clone(), Options::default())?;
     let log = storage.entry_log(GROUP, Sync::Always)?;
@@ -78,7 +78,7 @@ proptest! {
         filled(&disk);
         prop_assert!(disk.lose_row(table, choice));
 
-        // The very last entry leaves no gap behind it, which is why the disk's sync mark exists.
+        // Losing the very last entry leaves no gap, which is why the sync mark exists.
         let storage = Storage::in_memory(disk.clone());
         if storage.entry_log(GROUP, Sync::Always).is_ok_and(|log| log.last().unwrap().index < 7) {
             return Ok(());
@@ -178,7 +178,7 @@ fn a_write_ahead_log_that_lost_acknowledged_writes_is_refused() {
     }
 }
 
-/// At least what is in the log; the file may be longer, it is one that is written over.
+/// A lower bound of the logged bytes. The file may be longer, because it is recycled.
 const LOGGED_BYTES: usize = 100 * 1000;
 
 fn cut(log: &mut Vec<u8>) {

@@ -1,10 +1,10 @@
-//! A full disk refuses messages, stays healthy, and takes them again when space returns.
+//! On a full disk the store refuses messages, stays healthy, and accepts them again when space is freed.
 
 use levee_storage::{Error, MemoryDisk, Room, Storage, Sync, Table};
 
 use crate::stream::{GROUP, Stream, append, block, block_entry, inline, vote, written};
 
-/// Waits until the store looks again.
+/// Waits until the store's free space sample expires.
 fn settle() {
     std::thread::sleep(std::time::Duration::from_millis(120));
 }
@@ -21,7 +21,7 @@ fn a_full_disk_refuses_messages_lets_small_entries_pass_and_recovers() {
     settle();
     assert!(storage.room(Room::Messages).is_err());
     assert!(storage.room(Room::ProposedMessages).is_ok());
-    // Proposed when there was room: a log that refuses it stands still.
+    // Proposed when there was space: a log that refused it would stall.
     append(&log, message(1)).unwrap();
 
     disk.set_free(Some(100 << 20));

@@ -1,4 +1,5 @@
-//! Processes that kill themselves at a moment of `moments.rs`: tests that are ignored and started by others.
+//! Helpers for worker processes that kill themselves at a failpoint of `moments.rs`. Workers are ignored
+//! tests that other tests start.
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
@@ -6,7 +7,7 @@ use std::process::{Command, Stdio};
 
 const DIR: &str = "LEVEE_TEST_DIR";
 
-/// Runs the test `worker` until it dies at the moment; returns what it said, line by line.
+/// Runs the test `worker` until it dies at the failpoint. Returns the lines of its stderr.
 pub(crate) fn die_at(worker: &str, moment: &str, dir: &Path) -> Vec<String> {
     let process = Command::new(std::env::current_exe().unwrap())
         .args(["--exact", worker, "--ignored", "--nocapture"])
@@ -22,17 +23,17 @@ pub(crate) fn die_at(worker: &str, moment: &str, dir: &Path) -> Vec<String> {
     said.lines().map(str::to_owned).collect()
 }
 
-/// Where the worker is to work.
+/// The worker's store directory.
 pub(crate) fn dir() -> PathBuf {
     std::env::var_os(DIR).unwrap().into()
 }
 
-/// To a pipe, which outlives the process.
+/// Writes a line to the stderr pipe, which outlives the process.
 pub(crate) fn say(line: &str) {
     std::io::stderr().write_all(format!("{line}\n").as_bytes()).unwrap();
 }
 
-/// Copies a directory of files and directories, also one that is in use: what a killed process would leave.
+/// Copies a directory recursively. For a store in use, the copy is what a killed process would leave.
 pub(crate) fn copy(from: &Path, to: &Path) {
     std::fs::create_dir_all(to).unwrap();
     for entry in std::fs::read_dir(from).unwrap() {

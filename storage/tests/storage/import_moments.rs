@@ -1,5 +1,5 @@
-//! A process that dies at a step of installing a snapshot, or of removing a group: the group is what it was or what it
-//! becomes, whole, and nothing of the other is left.
+//! Crashes while installing a snapshot or removing a group. The group is entirely in its old or its new
+//! state, with nothing left of the other.
 
 use std::path::Path;
 
@@ -15,7 +15,7 @@ fn options() -> Options {
     Options { value_segment_bytes: 1 << 20, tail_bytes: 0, read_cache_bytes: 0, ..Options::default() }
 }
 
-/// Every third message is large and alone in its block, so that it lies in the value log.
+/// Every third message is large and alone in its block, so that it goes to the value log.
 fn text(what: &str, number: u64) -> String {
     format!("{what} {number} ").repeat(if number.is_multiple_of(3) { 12_000 } else { 1 })
 }
@@ -56,7 +56,7 @@ fn imports_until_it_dies() {
     }
 }
 
-/// What is there after it died at the moment.
+/// Crashes a worker at the failpoint. Returns its output and the messages that survive.
 fn after(moment: &str) -> (Vec<String>, Option<Vec<(u64, String)>>) {
     let dir = tempfile::tempdir().unwrap();
     drop(fill(&dir.path().join("target"), "old", 20));
@@ -69,7 +69,7 @@ fn after(moment: &str) -> (Vec<String>, Option<Vec<(u64, String)>>) {
     let mut stream = Stream::open(&storage);
     assert_eq!(stream.log.vote().unwrap(), b"promised", "{moment}");
     let found = stream.scan(0);
-    // It goes on as what it is.
+    // The group keeps working in whichever state it has.
     if stream.log.purged().is_some() {
         assert_eq!((stream.log.last(), stream.last_seq), (Some(id(APPLIED)), APPLIED + 1), "{moment}");
     }

@@ -1,7 +1,7 @@
-//! A process that dies between appends, votes, truncations and purges of a log.
+//! Crashes between appends, votes, truncations and purges of a log.
 //!
-//! It says what it is about to do and what was confirmed. Whatever was confirmed must be there afterwards; a truncation
-//! may come undone as long as nothing was appended in its place.
+//! The worker prints each operation it starts and each that was confirmed. Everything confirmed must survive.
+//! A truncation may be undone as long as nothing was appended in its place.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +16,7 @@ const ENTRIES: u64 = 4;
 const KEPT: u64 = 20;
 
 fn options() -> Options {
-    // A tail of nothing, so that reads come from the disk.
+    // No tail, so that reads come from the disk.
     Options { tail_bytes: 0, value_segment_bytes: 1 << 20, ..Options::default() }
 }
 
@@ -67,12 +67,12 @@ fn writes_a_log_until_it_dies() {
     }
 }
 
-/// What a log may hold, as far as its process said.
+/// The possible contents of a log, according to the worker's output.
 #[derive(Default)]
 struct Told {
     /// Terms of the entries that must be there.
     sure: BTreeMap<u64, u64>,
-    /// Terms that an entry may have besides.
+    /// Other terms that an entry may have.
     possible: BTreeMap<u64, BTreeSet<u64>>,
     vote: u64,
 }
@@ -95,7 +95,7 @@ impl Told {
                 }
             }
             (Some("appended"), Some(first), Some(term)) => {
-                // What was truncated behind it went with the same write, or an earlier one.
+                // Entries truncated after this point were deleted by the same write or an earlier one.
                 self.possible.split_off(&first);
                 self.sure.extend((first..first + ENTRIES).map(|index| (index, term)));
             }
@@ -127,7 +127,7 @@ fn survives(moments: &[&str]) {
                 None => assert!(told.possible[&index].contains(&term), "{moment}: entry {index} of {term}"),
             }
             assert_eq!(found.payload, entry(index, term).payload, "{moment}: entry {index}");
-            // From here on it is what the log has.
+            // From now on the recovered entry must survive.
             told.sure.insert(index, term);
         }
         told.possible.clear();

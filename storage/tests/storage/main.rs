@@ -1,4 +1,4 @@
-//! What the layers above rely on, shown on the disk in memory and on RocksDB.
+//! Tests of the guarantees that higher layers rely on, on the in-memory disk and on RocksDB.
 #![allow(clippy::unwrap_used)]
 
 mod crash;

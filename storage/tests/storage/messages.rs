@@ -104,7 +104,8 @@ fn what_died_in_parts_goes_as_a_whole_however_the_log_is_purged() {
         }
         stream.remove(5, 8);
         stream.checkpoint();
-        // From here on only the disk knows what is left, and it dies as one range around the first.
+        // After reopening, the remaining rows are only on disk, and they die as one range that contains the
+        // first.
         drop(stream);
         let mut stream = Stream::open(&storage);
         stream.remove(1, 10);
@@ -171,7 +172,7 @@ fn placed_records_keep_their_own_times() {
         assert_eq!((record.timestamp, &record.payload[..]), (Timestamp(40), &b"10"[..]));
     };
     check();
-    // The same from `kept`: the block loses half of its records and is emptied.
+    // Repeat with `kept`: the block loses half of its records, and the rest is relocated.
     stream.remove(8, 9);
     stream.clean();
     check();
@@ -283,7 +284,8 @@ fn cleaning_goes_no_faster_than_the_disk_writes() {
     assert!(written >= 16 * 2 * 100_000, "{written} bytes were written when it returned");
 }
 
-/// Publishes blocks of four messages, removes the two in the middle of each, and purges the log. Returns how far.
+/// Publishes blocks of four messages, removes the middle two of each, and purges the log. Returns the purged
+/// index.
 fn half_dead(stream: &mut Stream, blocks: u64, message_bytes: usize) -> u64 {
     let text = "t".repeat(message_bytes);
     for _ in 0..blocks {

@@ -1,8 +1,8 @@
-//! A process that dies between any two steps of append, sync, apply, checkpoint and cleaning.
+//! Crashes between any two steps of append, sync, apply, checkpoint and cleaning.
 //!
-//! Each case is a process of its own that publishes, forgets what its stream may not keep, checkpoints, purges and
-//! cleans until it kills itself. Then the store is opened here, the log behind the last checkpoint is applied again,
-//! and the stream must be what its log says: everything acknowledged, and nothing that was removed.
+//! Each case is a separate process that publishes, removes messages beyond its stream's limits, checkpoints,
+//! purges and cleans until it kills itself. The test then opens the store and re-applies the log after the
+//! last checkpoint. The stream must match its log: everything acknowledged, and nothing that was removed.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -14,11 +14,11 @@ use levee_storage::{Batch, Durability, Options, Storage, kind};
 use crate::dying::{die_at, dir, say};
 use crate::stream::{GROUP, Stream, append, block, block_entry};
 
-/// What the stream keeps: its newest messages, and of those before them every eighth, so that segments neither stay
-/// full nor become empty by themselves.
+/// The stream keeps this many of its newest messages and every eighth older one, so that segments neither
+/// stay full nor become empty by themselves.
 const KEPT: u64 = 30;
 const SURVIVES: u64 = 8;
-/// Messages of every fourth block: most of them go before the block does, so that the rest is moved out of it.
+/// The messages in every fourth block. Most are removed before the block is, so the rest is relocated.
 const SOMETIMES: u64 = 12;
 
 fn options() -> Options {
@@ -45,7 +45,7 @@ struct Machine {
 }
 
 impl Machine {
-    /// Loads the last checkpoint and applies what the log has behind it.
+    /// Loads the last checkpoint and applies the log entries after it.
     fn open(dir: &Path) -> Self {
         let storage = Storage::open(dir, options()).unwrap();
         let log = storage.entry_log(GROUP, levee_storage::Sync::Always).unwrap();
@@ -104,7 +104,7 @@ impl Machine {
         while self.stream.messages.clean(last.index).unwrap().more {}
     }
 
-    /// Whether the stream is what its length says it must be.
+    /// Checks that the stream holds exactly the messages that its last sequence implies.
     fn check(&self) {
         let last = self.stream.last_seq;
         let expected: BTreeSet<u64> =
@@ -133,25 +133,25 @@ fn works_until_it_dies() {
     }
 }
 
-/// Runs a process until it dies at the moment; returns the last sequence it saw acknowledged, 0 for none.
+/// Runs a worker until it dies at the failpoint. Returns its last acknowledged sequence, or 0.
 fn last_acknowledged(moment: &str, dir: &Path) -> u64 {
     let said = die_at("moments::works_until_it_dies", moment, dir);
     said.iter().filter_map(|line| line.strip_prefix("acknowledged ")?.parse().ok()).next_back().unwrap_or(0)
 }
 
-/// Opens what a process left that saw `last` acknowledged.
+/// Checks the store of a crashed worker whose last acknowledged sequence was `last`.
 pub(crate) fn check_after_crash(dir: &Path, last: u64) {
     let mut machine = Machine::open(dir);
     assert!((last..=last + SOMETIMES).contains(&machine.stream.last_seq), "{last} was acknowledged");
     machine.check();
-    // It goes on behind whatever was torn.
+    // Appends continue after any torn write.
     for _ in 0..5 {
         machine.publish();
     }
     machine.check();
 }
 
-/// The same store dies again and again, each time later in its life.
+/// Crashes the same store repeatedly, at each failpoint in turn.
 fn survives(moments: &[&str]) {
     let dir = tempfile::tempdir().unwrap();
     let mut last = 0;

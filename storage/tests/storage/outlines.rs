@@ -1,4 +1,4 @@
-//! What is told of messages without reading what they say.
+//! Block summaries: reading message metadata without the payloads.
 
 use std::fs;
 use std::ops::ControlFlow;
@@ -16,12 +16,12 @@ use crate::stream::Stream;
 
 const MESSAGES: u64 = 300;
 
-/// Nothing stays in memory.
+/// Options with all caches disabled.
 fn forgetful() -> Options {
     Options { tail_bytes: 0, read_cache_bytes: 0, outline_cache_bytes: 0, ..Options::default() }
 }
 
-/// Large enough for an outline; every message differs from the one before it.
+/// A block large enough for a summary, in which every message differs from the previous one.
 fn large_block(first: u64, timed: bool) -> Block {
     let mut builder = if timed { BlockBuilder::timed(0) } else { BlockBuilder::default() };
     for number in first..first + MESSAGES {
@@ -68,7 +68,7 @@ fn scanned(stream: &Stream, from: u64) -> Vec<Told> {
     found
 }
 
-/// Flips a bit of what is stored, at some distance behind where `text` begins.
+/// Flips a stored bit `distance` bytes after the start of `text`.
 fn damage(dir: &Path, text: &[u8], distance: usize) {
     let files = fs::read_dir(dir.join("values")).unwrap().map(|file| file.unwrap().path());
     for path in files.filter(|path| path.extension().is_some_and(|end| end == "values")) {
@@ -92,7 +92,8 @@ fn outlines_tell_what_the_messages_tell_wherever_they_are() {
             stream.publish_block(&large_block(round * 1000, round % 2 == 1));
             stream.publish(&["small"], 5000);
         }
-        // Some at the front, some in the middle, most of a block: that one is emptied into single rows.
+        // Remove some at the front, some in the middle, and most of one block, whose records are then
+        // relocated.
         stream.remove(1, 20);
         stream.remove(500, 510);
         stream.remove(610, 880);
@@ -122,7 +123,7 @@ fn payloads_are_not_read_for_outlines() {
     assert!(stream.messages.record(Seq(70)).is_err(), "the payload is damaged");
     assert!(stream.messages.record(Seq(71)).is_ok());
 
-    // An outline that is damaged itself is no excuse for telling anything else.
+    // A corrupt summary must yield an error, not wrong data.
     damage(dir.path(), &block.outline().unwrap(), 20);
     let error = outlines(&stream, 0).unwrap_err().to_string();
     assert!(error.contains("checksum"), "{error}");

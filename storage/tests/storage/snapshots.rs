@@ -1,4 +1,4 @@
-//! A group out of one store and into another.
+//! Snapshot export from one store and import into another.
 
 use std::sync::mpsc::channel;
 
@@ -12,7 +12,8 @@ use crate::stream::{GROUP, Stream, append, block, block_entry, id, inline, vote,
 const TABLES: [Table; 6] =
     [Table::Entries, Table::Blocks, Table::HardState, Table::BlockIndex, Table::Kept, Table::State];
 
-/// A stream with all there can be: live blocks, partly dead ones, kept records, dead blocks that are not dropped yet.
+/// A stream with every kind of data: live blocks, partly dead ones, relocated records, and dead blocks that
+/// are not dropped yet.
 fn filled(disk: &MemoryDisk) -> Stream {
     let mut stream = Stream::open(&Storage::in_memory(disk.clone()));
     for number in 0..20 {
@@ -25,7 +26,7 @@ fn filled(disk: &MemoryDisk) -> Stream {
     stream.publish(&[&"large ".repeat(300_000)], 21);
     stream.remove(1, 4);
     stream.checkpoint();
-    // Behind the checkpoint: not part of the snapshot.
+    // After the checkpoint, so not part of the snapshot.
     stream.publish(&["late"], 22);
     stream
 }
@@ -225,7 +226,7 @@ proptest! {
         let storage = Storage::in_memory(MemoryDisk::new());
         let mut import = storage.import(GROUP, 0).unwrap();
         let _ = written(|done| import.push(&bytes, done));
-        // The same bytes with a head that checks out.
+        // The same bytes with a valid header.
         let mut chunk = vec![0; 4];
         chunk.extend_from_slice(&crc32c::crc32c(&bytes).to_le_bytes());
         chunk.extend_from_slice(&bytes);

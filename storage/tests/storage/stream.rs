@@ -1,4 +1,4 @@
-//! A stream without rules: every message of a block is stored, what is removed is what the test says.
+//! A stream without limits: every message of a block is stored, and only the test removes messages.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -37,7 +37,7 @@ pub(crate) fn append(log: &EntryLog, entries: Vec<LogEntry>) -> Result<(), Error
     written(|done| log.append(entries, done))
 }
 
-/// Waits for what is written in the background.
+/// Starts a background write and waits for its result.
 pub(crate) fn written(start: impl FnOnce(Done)) -> Result<(), Error> {
     let (sender, receiver) = channel();
     start(Box::new(move |result| sender.send(result).unwrap()));
@@ -127,7 +127,7 @@ impl Stream {
         let last = self.log.last().unwrap();
         self.log.purge_to(last).unwrap();
         while self.messages.clean(last.index).unwrap().more {}
-        // Behind the cleaning in the queue.
+        // Queued after the cleaning, so this waits for it.
         self.checkpoint();
     }
 

@@ -1,5 +1,5 @@
-//! The ends of files that a power cut left torn. What was synced is there; what was not may be there or not, and keeps
-//! nobody from starting. An end that was synced and is gone is refused.
+//! Files whose ends were torn by a power failure. Synced data survives. Unsynced data may or may not, and
+//! never prevents a start. A store that has lost synced data is refused.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
@@ -10,7 +10,7 @@ use levee_storage::{Batch, Durability, Options, Storage};
 use crate::dying::{copy, die_at};
 use crate::stream::{GROUP, Stream};
 
-/// The write-ahead log in a file that grows, so that its end is the end of the log.
+/// Disables preallocation, so that the end of the file is the end of the write-ahead log.
 fn options() -> Options {
     Options { prepared_log_bytes: 0, ..Options::default() }
 }
@@ -24,8 +24,8 @@ fn length(path: &Path) -> u64 {
     path.metadata().unwrap().len()
 }
 
-/// A store as a killed process left it: messages that are synced, then rows that are not. Also the length of its log
-/// with what is synced, and with everything.
+/// Creates a store as a killed process would leave it: synced messages, then unsynced rows. Returns the
+/// length of its log after the synced writes and after all.
 fn left(dir: &Path) -> (u64, u64) {
     let live = dir.join("live");
     let mut stream = Stream::open(&Storage::open(&live, options()).unwrap());
@@ -44,7 +44,7 @@ fn left(dir: &Path) -> (u64, u64) {
     (synced, all)
 }
 
-/// Opens a copy of what is left after `harm` was done to its log; what it has, or why it does not open.
+/// Opens a copy of that store after applying `harm` to its log. Returns the entry count or the error.
 fn open(dir: &Path, harm: impl Fn(&File)) -> Result<usize, String> {
     let torn = dir.join("torn");
     let _ = std::fs::remove_dir_all(&torn);
@@ -91,7 +91,7 @@ fn a_value_segment_whose_end_no_place_points_to_may_end_anyhow() {
     let said = die_at("moments::works_until_it_dies", "values-appended:20", &left);
     let last = said.iter().filter_map(|line| line.strip_prefix("acknowledged ")).next_back().unwrap();
     let segment = newest(&left.join("values"), "values");
-    // The value that was appended last takes 80 KiB and has no place.
+    // The last appended value takes 80 KiB and has no pointer.
     for harm in [1, 4095, 4096, 50_000, 80_000] {
         for is_cut in [true, false] {
             let torn = dir.path().join("torn");

@@ -1,4 +1,4 @@
-//! Blocks that lie beside RocksDB, in the value log.
+//! Blocks in the value log.
 
 use std::fs;
 use std::ops::ControlFlow;
@@ -60,7 +60,7 @@ fn table_bytes(dir: &Path) -> u64 {
     bytes(&tables)
 }
 
-/// Bounds a wait that ends by condition.
+/// Polls until the condition holds, with a timeout.
 #[allow(clippy::disallowed_methods)]
 fn wait_until(what: &str, condition: impl Fn() -> bool) {
     let started = Instant::now();
@@ -82,7 +82,7 @@ fn large_blocks_lie_beside_the_database_and_small_ones_in_it() {
     }
     assert!(segment_bytes(dir.path()) > 29 * (128 << 10));
 
-    // A tail and a cache of nothing, so that all is read from the disk.
+    // No tail and no cache, so that everything is read from the disk.
     let options = Options { tail_bytes: 0, read_cache_bytes: 0, ..options() };
     let stream = Stream::open(&Storage::open(dir.path(), options).unwrap());
 
@@ -143,7 +143,7 @@ fn survivors_are_moved_also_where_messages_are_refused() {
         stream.checkpoint();
         storage.disk_usage().unwrap().free
     };
-    // More than there is, but not twice as much.
+    // The reserve exceeds the free space, but by less than a factor of two.
     let storage = Storage::open(dir.path(), Options { reserve_bytes: free / 2 * 3, ..options() }).unwrap();
     assert!(storage.room(Room::Messages).is_err());
     let stream = Stream::open(&storage);
@@ -169,7 +169,7 @@ fn who_reads_one_message_after_another_finds_them_where_cleaning_has_moved_them(
             assert_eq!(stream.text(seq as u64), Some(text(seq as u64)));
         }
     };
-    // Where each lies is known from now on.
+    // Caches the location of every block.
     check_each(1);
     for seq in (1..=100).filter(|seq| seq % 10 != 0) {
         stream.remove(seq, seq);
@@ -186,7 +186,7 @@ fn who_reads_one_message_after_another_finds_them_where_cleaning_has_moved_them(
 #[test]
 fn small_blocks_go_to_tables_and_leave_them_when_they_are_removed() {
     const BLOCKS: usize = 6000;
-    /// What may be in the write-ahead log alone.
+    /// The bytes that may be only in the write-ahead log.
     const LOG_BYTES: u64 = 24 << 20;
     let dir = tempfile::tempdir().unwrap();
     let storage = Storage::open(dir.path(), Options::default()).unwrap();
@@ -200,7 +200,7 @@ fn small_blocks_go_to_tables_and_leave_them_when_they_are_removed() {
     let all = (BLOCKS * text.len()) as u64;
     wait_until("messages stayed in the log", || table_bytes(dir.path()) + LOG_BYTES >= all);
 
-    // Too little for a busy store to care.
+    // Below the compaction threshold of a busy store.
     stream.remove(1, BLOCKS as u64 / 2);
     stream.clean();
     wait_until("removed messages stayed in the table", || table_bytes(dir.path()) < all * 6 / 10);
@@ -222,7 +222,7 @@ fn a_removed_group_takes_no_space() {
 fn small_rows_leave_their_table_with_their_group_though_nothing_more_is_written() {
     let dir = tempfile::tempdir().unwrap();
     let storage = Storage::open(dir.path(), Options::default()).unwrap();
-    // Tables are compressed, and this does not get smaller.
+    // Tables are compressed, so use incompressible data.
     let mut noise = 1_u64;
     let mut row = || -> Vec<u8> {
         let mut byte = || {
@@ -306,7 +306,7 @@ fn a_flipped_bit_in_a_segment_is_an_error_and_never_other_data() {
     }
     let damaged = segments(dir.path()).remove(1);
     let mut bytes = fs::read(&damaged).unwrap();
-    // In the middle of the first value, behind the head and away from what pads values.
+    // In the middle of the first value, clear of the header and the padding.
     bytes[64 << 10] ^= 0x10;
     fs::write(&damaged, bytes).unwrap();
 

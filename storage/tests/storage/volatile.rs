@@ -1,5 +1,5 @@
-//! Groups whose logs are not synced, after a power cut: the log ends before the first block that is lost, and nothing is
-//! lost that a checkpoint covers.
+//! Unsynced groups after a power failure: the log ends before the first lost block, and everything that a
+//! checkpoint covers survives.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
@@ -21,13 +21,14 @@ fn open(storage: &Arc<Storage>) -> Stream {
     Stream::with(storage, GROUP, Sync::Never)
 }
 
-/// Without a tail and a cache, so that all is read from the disk.
+/// Opens the stream with no tail and no cache, so that everything is read from the disk.
 fn opened(dir: &Path) -> Stream {
     let options = Options { tail_bytes: 0, read_cache_bytes: 0, ..Options::default() };
     open(&Storage::open(dir, options).unwrap())
 }
 
-/// A stream with twenty messages, all of them known to be committed, the first `checkpointed` in a checkpoint.
+/// A stream with twenty messages, all of them known to be committed, the first `checkpointed` in a
+/// checkpoint.
 fn twenty(dir: &Path, checkpointed: u64) {
     let mut stream = opened(dir);
     vote(&stream.log, b"vote").unwrap();
@@ -45,7 +46,7 @@ fn volatile_file(dir: &Path) -> PathBuf {
     files.filter(|path| path.extension().is_some_and(|ending| ending == "volatile")).min().unwrap()
 }
 
-/// Where the block of a message begins in the file, behind its head: they are all as long.
+/// The file offset of a message's block. Blocks follow the header and all have the same length.
 fn offset(number: u64) -> u64 {
     4096 + (number - 1) * block(&[&text(number)], 1).as_bytes().len() as u64
 }
@@ -59,7 +60,7 @@ fn cut(dir: &Path, number: u64) {
     File::options().write(true).open(volatile_file(dir)).unwrap().set_len(offset(number) + 100).unwrap();
 }
 
-/// The log has these messages and no others, and it is a log like any other.
+/// Checks that the log has exactly `last` entries and accepts new appends.
 fn goes_on_behind(dir: &Path, last: u64) {
     let stream = opened(dir);
     assert_eq!(stream.log.last(), last.checked_sub(1).map(id));
@@ -67,7 +68,7 @@ fn goes_on_behind(dir: &Path, last: u64) {
     assert_eq!(stream.log.vote().as_deref(), Some(&b"vote"[..]));
     assert_eq!(stream.log.read(0, 100, usize::MAX).unwrap().len() as u64, last);
 
-    // Other entries of a later term, fewer than are lost.
+    // Append different entries of a later term, fewer than were lost.
     let other = block(&["other"], 1);
     let entry = LogEntry { id: LogId { raft_term: 2, ..id(last) }, ..block_entry(last, &other) };
     append(&stream.log, vec![entry.clone()]).unwrap();
@@ -181,7 +182,7 @@ proptest! {
         let disk = MemoryDisk::new();
         let without_tail = || Options { tail_bytes: 0, ..Options::default() };
         let mut stream = open(&Storage::open_memory(disk.clone(), without_tail()).unwrap());
-        // What was published, and how much of it a checkpoint covered when it was written.
+        // The entries that the test appended.
         let mut wanted: Vec<LogEntry> = Vec::new();
         let mut term = 1;
         for step in steps {
@@ -213,11 +214,11 @@ proptest! {
                     prop_assert_eq!(stream.log.last(), stored.last().map(|entry| entry.id));
                     let committed = stream.log.committed();
                     prop_assert!(committed.is_none_or(|id| stored.get(id.index as usize).is_some_and(|entry| entry.id == id)));
-                    // Whatever checkpoint is there, what it covers is there, too: as many messages as it says.
+                    // Every message that the surviving checkpoint covers must be present.
                     prop_assert_eq!(stream.scan(1).len() as u64, stream.last_seq);
                     wanted.truncate(stored.len());
                     term += 1;
-                    // Applies what is behind the checkpoint again.
+                    // Re-apply the entries after the checkpoint.
                     let mut seq = 1;
                     for entry in &stored {
                         if let Ok(block) = levee_protocol::record::Block::parse(entry.payload.clone()) {

@@ -81,7 +81,7 @@ fn a_checkpoint_never_reaches_the_disk_before_the_entries_it_stands_for() {
     let storage = Storage::in_memory(disk.clone());
     let log = storage.entry_log(GROUP, Sync::Always).unwrap();
     disk.pause();
-    // Committed by the others and applied here before our own disk has it.
+    // Committed by other replicas and applied here before the local disk has it.
     log.append(vec![inline(0, b"x")], Box::new(|_| {}));
     let mut batch = Batch::new();
     batch.put_state(GROUP, 1, b"applied", b"0");
@@ -164,7 +164,7 @@ fn how_far_the_log_is_committed_never_reaches_the_disk_before_the_entries_it_nam
         disk.pause();
         log.append(vec![inline(0, b"x")], Box::new(|_| {}));
         log.append(vec![inline(1, b"y")], Box::new(|_| {}));
-        // The others have it; our own disk does not yet.
+        // Other replicas have the entry; the local disk does not yet.
         log.save_committed(Some(id(1)));
         log.append(vec![inline(2, b"z")], Box::new(|_| {}));
         for _ in 0..written {
