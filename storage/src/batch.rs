@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_made_from_data_that_a_snapshot_replaced_is_not_written() {
+    fn a_batch_derived_from_data_that_a_snapshot_replaced_is_not_written() {
         let source = Storage::in_memory(MemoryDisk::new());
         let storage = Storage::in_memory(MemoryDisk::new());
         let old = Space { group: GROUP, generation: 0 };

@@ -147,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_cache_stays_within_its_bytes_and_keeps_what_was_asked_for() {
+    fn the_cache_stays_within_its_capacity_and_keeps_accessed_blocks() {
         let mut builder = BlockBuilder::default();
         builder.push(b"subject", b"", &[7; 1000]);
         let block = builder.finish(Timestamp(1));

@@ -839,7 +839,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_looks_twice_for_blocks_where_there_are_none() {
+    fn a_known_gap_is_not_searched_again() {
         let storage = Storage::in_memory(MemoryDisk::new());
         let mut index = hollow(&storage);
         // As if these messages had been relocated before their blocks were dropped.
@@ -892,7 +892,7 @@ mod tests {
     }
 
     #[test]
-    fn a_scan_leaves_out_what_it_has_found_vacant() {
+    fn a_scan_skips_known_gaps() {
         let storage = Storage::in_memory(MemoryDisk::new());
         let index = hollow(&storage);
         let view = Counting(storage.engine(), AtomicUsize::new(0));
@@ -907,7 +907,7 @@ mod tests {
     }
 
     #[test]
-    fn after_a_start_each_region_is_looked_at_once() {
+    fn after_a_restart_each_region_is_scanned_once() {
         let storage = Storage::in_memory(MemoryDisk::new());
         drop(hollow(&storage));
         let mut index = Index::load(storage.engine(), SPACE, &Arc::default()).unwrap();

@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn a_block_takes_the_memory_of_one_that_nobody_needs_any_more() {
+    fn a_block_reuses_the_buffer_of_a_dropped_one() {
         let memory = Arc::new(BlockMemory::default());
         let first = block(&memory, 1);
         let at = first.as_bytes().as_ptr();
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn what_comes_in_pieces_takes_memory_that_fits() {
+    fn data_received_in_pieces_reuses_a_buffer_of_similar_size() {
         let memory = Arc::new(BlockMemory::default());
         let gathered = |len: usize, byte: u8| {
             let mut filling = memory.room(len);
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_filled_takes_memory_that_fits_and_has_nothing_of_what_was_there() {
+    fn a_read_reuses_a_buffer_and_returns_no_stale_data() {
         let memory = Arc::new(BlockMemory::default());
         let read = |len: usize, byte: u8| {
             memory.filled(len, |bytes| {
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn no_more_than_a_bound_is_kept() {
+    fn the_pool_is_bounded() {
         let memory = Arc::new(BlockMemory::default());
         let blocks: Vec<_> = (0..40).map(|number| block(&memory, number)).collect();
 

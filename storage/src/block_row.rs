@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn a_row_of_before_outlines_is_read() {
+    fn a_row_from_before_block_summaries_decodes() {
         let mut bytes = vec![VERSION_WITHOUT_OUTLINE];
         bytes.extend_from_slice(&7_u64.to_le_bytes());
         for number in [4_u32, 1, 2] {

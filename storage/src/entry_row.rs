@@ -125,7 +125,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn an_inline_entry_comes_back(kind in 0_u8..3, payload in prop::collection::vec(any::<u8>(), 0..100)) {
+        fn an_inline_entry_round_trips(kind in 0_u8..3, payload in prop::collection::vec(any::<u8>(), 0..100)) {
             let entry = entry(kind, payload);
             let row = EntryRow::encode(&entry);
 

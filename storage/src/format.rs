@@ -139,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn asking_the_disk_leaves_the_file_as_it_was() {
+    fn probing_the_disk_leaves_the_lock_file_unchanged() {
         let dir = tempfile::tempdir().unwrap();
         let lock = DirectoryLock::acquire(dir.path()).unwrap();
         let holder = || std::fs::read_to_string(dir.path().join(LOCK_FILE)).unwrap();
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn a_store_is_closed_to_other_users_and_what_it_lies_in_stays_as_it_is() {
+    fn a_store_is_closed_to_other_users_and_its_parent_directory_is_unchanged() {
         let mode = |dir: &Path| std::fs::metadata(dir).unwrap().permissions().mode() & 0o777;
         let parent = tempfile::tempdir().unwrap();
         let [new, open] = ["new", "open"].map(|name| parent.path().join(name));

@@ -411,7 +411,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_tail_that_was_long_gives_its_room_back() {
+    fn a_tail_that_was_long_releases_its_capacity() {
         let mut log = LogState::default();
         for index in 0..10_000 {
             let id = LogId { raft_term: 1, node: NodeId(1), index };

@@ -60,7 +60,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_kept_record_comes_back(
+        fn a_relocated_record_round_trips(
             subject in prop::collection::vec(any::<u8>(), 0..40),
             header in prop::collection::vec(any::<u8>(), 0..40),
             payload in prop::collection::vec(any::<u8>(), 0..40),

@@ -397,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn a_crash_forgets_unsynced_writes_from_the_newest_backwards() {
+    fn a_crash_loses_unsynced_writes_from_the_newest_backwards() {
         let disk = MemoryDisk::new();
         let engine = MemEngine::open(&disk);
         engine.write(put("a"), Durability::Synced).unwrap();

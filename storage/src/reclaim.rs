@@ -466,7 +466,7 @@ mod tests {
     }
 
     #[test]
-    fn what_lives_between_dead_blocks_does_not_count_as_dead() {
+    fn live_blocks_between_dead_ones_do_not_count_as_garbage() {
         let files = Files::new(u64::MAX);
         let mut known = nothing_dead();
 
@@ -482,7 +482,7 @@ mod tests {
     }
 
     #[test]
-    fn a_compaction_waits_for_room_for_what_lives_and_for_exports() {
+    fn a_compaction_waits_for_exports_and_for_space_to_rewrite_live_data() {
         let files = Files::new(409 * MIB);
         let mut known = nothing_dead();
         known.reclaim(&files, dead(0, 599));
@@ -499,7 +499,7 @@ mod tests {
     }
 
     #[test]
-    fn files_of_what_was_removed_during_an_export_go_after_it() {
+    fn files_that_died_during_an_export_are_dropped_after_it() {
         let files = Files::new(0);
         let mut known = nothing_dead();
         let export = ExportGuard::new(&known.exports);
@@ -515,7 +515,7 @@ mod tests {
     }
 
     #[test]
-    fn where_messages_are_refused_a_compaction_goes_into_the_reserve() {
+    fn a_compaction_may_use_the_disk_reserve() {
         let files = Files::new(30 * MIB);
         let mut known = nothing_dead();
         assert!(files.free.load(Ordering::Relaxed) < known.reserve_bytes);
@@ -526,7 +526,7 @@ mod tests {
     }
 
     #[test]
-    fn a_removed_group_takes_files_of_all_its_tables_along_and_removed_messages_only_blocks() {
+    fn removing_a_group_drops_files_of_all_tables_and_removing_messages_only_those_of_blocks() {
         let files = Files::new(0);
         let mut known = nothing_dead();
 
@@ -539,7 +539,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_without_files_are_forgotten_before_small_ones() {
+    fn ranges_without_files_are_evicted_before_small_ones() {
         let files = Files::new(0);
         let mut known = nothing_dead();
         known.add(&files, dead(0, 99));
@@ -553,7 +553,7 @@ mod tests {
     }
 
     #[test]
-    fn the_smallest_ranges_are_forgotten_when_there_are_too_many() {
+    fn the_smallest_ranges_are_evicted_when_there_are_too_many() {
         let files = Files::new(0);
         let mut known = nothing_dead();
         known.add(&files, dead(0, 99));
@@ -567,7 +567,7 @@ mod tests {
     }
 
     #[test]
-    fn what_forgotten_ranges_take_is_garbage_until_a_compaction() {
+    fn evicted_ranges_count_as_garbage_until_a_compaction() {
         let files = Files { blocks: 2 * RANGES_MAX as u64, ..Files::new(u64::MAX) };
         let mut known = nothing_dead();
         let small: Vec<DeadRange> = (0..=RANGES_MAX as u64).flat_map(|at| dead(at * 10, at * 10)).collect();

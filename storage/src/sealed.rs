@@ -70,7 +70,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_sealed_value_comes_back_and_any_flipped_bit_is_seen(
+        fn a_checksummed_value_round_trips_and_any_flipped_bit_is_detected(
             value in prop::collection::vec(any::<u8>(), 0..100),
             flip in any::<usize>(),
         ) {

@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_proposed_when_there_was_room_is_stored() {
+    fn an_entry_proposed_when_there_was_space_is_stored() {
         let disk = MemoryDisk::new();
         let engine = MemEngine::open(&disk);
         for (room, least) in
@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn appends_between_two_looks_count_as_used() {
+    fn appends_between_two_samples_count_as_used() {
         let disk = MemoryDisk::new();
         disk.set_free(Some(750));
         let engine = MemEngine::open(&disk);

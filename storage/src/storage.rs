@@ -624,7 +624,7 @@ mod tests {
     use crate::group::{LogEntry, LogId};
 
     #[test]
-    fn of_a_removed_group_a_number_stays_and_late_entries_are_refused() {
+    fn a_removed_group_leaves_a_tombstone_and_late_entries_are_refused() {
         let storage = Storage::in_memory(MemoryDisk::new());
         let log = storage.entry_log(GroupId(16), Sync::Always).unwrap();
         let append = |index| {
@@ -646,7 +646,7 @@ mod tests {
     }
 
     #[test]
-    fn a_group_that_comes_back_lies_apart_from_what_is_still_given_back_of_it() {
+    fn a_recreated_group_gets_a_new_keyspace() {
         let disk = MemoryDisk::new();
         let storage = Storage::in_memory(disk.clone());
         let id = GroupId(16);
@@ -661,7 +661,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_more_is_written_where_an_import_was_given_up() {
+    fn the_generation_of_an_aborted_import_is_not_reused() {
         let storage = Storage::in_memory(MemoryDisk::new());
         let id = GroupId(16);
         drop(storage.import(id, 0).unwrap());

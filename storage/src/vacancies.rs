@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_narrow_ones_are_forgotten_when_there_are_too_many() {
+    fn the_narrowest_gaps_are_evicted_when_there_are_too_many() {
         let mut vacant = Vacancies::default();
         vacant.add(0..1000);
         for at in 1..=RANGES_MAX as u64 {
@@ -77,7 +77,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_was_added_is_vacant_and_nothing_else(ranges in prop::collection::vec((0_u64..60, 0_u64..9), 0..20)) {
+        fn gaps_are_exactly_the_added_ranges(ranges in prop::collection::vec((0_u64..60, 0_u64..9), 0..20)) {
             let mut vacant = Vacancies::default();
             let mut expected = BTreeSet::new();
             for (start, width) in ranges {

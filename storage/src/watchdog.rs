@@ -121,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_disk_hangs_when_neither_a_write_nor_a_small_one_beside_it_returns() {
+    fn a_disk_is_hung_when_neither_a_write_nor_a_probe_returns() {
         let disk = Arc::new(Mutex::new(()));
         let asked = Arc::clone(&disk);
         let ask: Ask = Arc::new(move || drop(asked.lock()));

@@ -691,7 +691,7 @@ mod tests {
     }
 
     #[test]
-    fn room_is_taken_at_once_only_if_nobody_waits_for_it() {
+    fn try_reserve_does_not_overtake_a_waiting_producer() {
         let queue = Queue::new(100);
         assert!(queue.try_reserve(60));
         assert!(!queue.try_reserve(50), "it is not there");

@@ -665,7 +665,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_export_holds_no_space_that_others_give_back() {
+    fn an_export_does_not_pin_segments_of_other_groups() {
         let dir = tempfile::tempdir().unwrap();
         let options = Options { prepared_log_bytes: 0, value_segment_bytes: 1 << 20, ..Options::default() };
         let engine = RocksEngine::open(dir.path(), &options, &Arc::default()).unwrap();
@@ -700,7 +700,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_is_deleted_once_more_before_its_files_go() {
+    fn a_range_is_deleted_again_before_its_files_are_dropped() {
         let dir = tempfile::tempdir().unwrap();
         let options = Options { prepared_log_bytes: 0, ..Options::default() };
         let engine = RocksEngine::open(dir.path(), &options, &Arc::default()).unwrap();

@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_lie_aligned_and_padded_whatever_was_there_before() {
+    fn values_are_aligned_and_padded_in_a_reused_buffer() {
         let mut buffer = AlignedBuffer::default();
         for sizes in [&[1][..], &[4096], &[100_000, 7], &[0, 3], &[5000, 5000, 5000]] {
             let values: Vec<Vec<u8>> = sizes.iter().map(|size| vec![7; *size]).collect();

@@ -40,7 +40,7 @@ fn values_are_read_back_also_after_the_log_was_opened_again() {
 }
 
 #[test]
-fn a_full_segment_is_left_and_one_that_is_not_full_is_continued() {
+fn a_full_segment_is_sealed_and_one_that_is_not_full_is_continued() {
     let dir = tempfile::tempdir().unwrap();
     let log = ValueLog::open(dir.path(), SEGMENT_BYTES, Arc::default()).unwrap();
     let first = append(&log, 1, 100_000);
@@ -55,7 +55,7 @@ fn a_full_segment_is_left_and_one_that_is_not_full_is_continued() {
 }
 
 #[test]
-fn what_a_crash_left_at_the_end_of_a_segment_harms_nothing() {
+fn a_partial_write_at_the_end_of_a_segment_is_harmless() {
     let dir = tempfile::tempdir().unwrap();
     let before = append(&ValueLog::open(dir.path(), SEGMENT_BYTES, Arc::default()).unwrap(), 1, 5000);
     let file = File::options().write(true).open(dir.path().join(format!("{:020}.values", 1))).unwrap();
@@ -69,7 +69,7 @@ fn what_a_crash_left_at_the_end_of_a_segment_harms_nothing() {
 }
 
 #[test]
-fn segments_without_a_live_value_go_and_what_is_appended_to_stays() {
+fn segments_without_a_live_value_are_removed_except_the_active_one() {
     let dir = tempfile::tempdir().unwrap();
     let log = ValueLog::open(dir.path(), SEGMENT_BYTES, Arc::default()).unwrap();
     let dead = append(&log, 1, 100_000);
@@ -90,7 +90,7 @@ fn segments_without_a_live_value_go_and_what_is_appended_to_stays() {
 }
 
 #[test]
-fn space_of_a_removed_segment_is_freed_in_steps_once_nobody_reads_it() {
+fn space_of_a_removed_segment_is_freed_in_steps_once_it_has_no_readers() {
     const STEPS: usize = 3;
     let dir = tempfile::tempdir().unwrap();
     let log = ValueLog::open(dir.path(), SEGMENT_BYTES, Arc::default()).unwrap();
@@ -201,7 +201,7 @@ fn a_file_that_is_no_segment_is_refused_by_name() {
 }
 
 #[test]
-fn volatile_values_lie_in_files_of_their_own_that_no_later_process_continues() {
+fn volatile_values_use_separate_segments_that_are_not_continued_after_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let log = ValueLog::open(dir.path(), SEGMENT_BYTES, Arc::default()).unwrap();
     let kept = append(&log, 1, 5000);

@@ -56,7 +56,7 @@ proptest! {
     }
 
     #[test]
-    fn a_value_cut_short_is_an_error_and_never_other_data(
+    fn a_truncated_value_is_an_error_and_never_other_data(
         table in prop::sample::select(vec![Table::Entries, Table::Blocks, Table::BlockIndex, Table::Kept, Table::State]),
         choice in any::<u64>(),
     ) {
@@ -89,7 +89,7 @@ proptest! {
 }
 
 #[test]
-fn blocks_behind_a_damaged_one_are_still_emptied() {
+fn blocks_after_a_corrupt_one_are_still_cleaned() {
     let disk = MemoryDisk::new();
     let mut stream = Stream::open(&Storage::in_memory(disk.clone()));
     for number in 0..3 {

@@ -43,7 +43,7 @@ fn a_full_disk_refuses_messages_lets_small_entries_pass_and_recovers() {
 }
 
 #[test]
-fn an_import_without_room_is_refused_at_once_or_where_others_took_it_and_leaves_nothing() {
+fn an_import_without_space_is_refused_at_the_start_or_midway_and_leaves_nothing() {
     let mut source = Stream::open(&Storage::in_memory(MemoryDisk::new()));
     for _ in 0..20 {
         source.publish(&[&"large ".repeat(50_000)], 1);
@@ -80,7 +80,7 @@ fn an_import_without_room_is_refused_at_once_or_where_others_took_it_and_leaves_
 }
 
 #[test]
-fn mostly_dead_blocks_are_emptied_only_where_what_lives_has_room() {
+fn mostly_dead_blocks_are_cleaned_only_if_their_live_records_fit() {
     let disk = MemoryDisk::new();
     let mut stream = Stream::open(&Storage::in_memory(disk.clone()));
     stream.publish(&["a", "b", "c", "d"], 1);

@@ -105,7 +105,7 @@ fn a_process_that_dies_after_a_group_is_removed_has_nothing_of_it() {
 }
 
 #[test]
-fn a_handle_of_a_removed_group_is_told() {
+fn a_handle_of_a_removed_group_returns_an_error() {
     let dir = tempfile::tempdir().unwrap();
     let stream = fill(dir.path(), "old", 20);
 

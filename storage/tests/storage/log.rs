@@ -13,7 +13,7 @@ fn rocks(dir: &Path) -> Arc<Storage> {
 }
 
 #[test]
-fn what_was_acknowledged_is_there_after_reopening() {
+fn acknowledged_writes_survive_reopening() {
     let dir = tempfile::tempdir().unwrap();
     let block = block(&["one", "two"], 5);
     {
@@ -110,7 +110,7 @@ fn a_gap_or_an_older_term_is_refused_and_changes_nothing() {
 }
 
 #[test]
-fn a_damaged_block_is_refused_before_it_is_stored() {
+fn a_corrupt_block_is_refused_before_it_is_stored() {
     let storage = Storage::in_memory(MemoryDisk::new());
     let log = storage.entry_log(GROUP, Sync::Always).unwrap();
     let mut entry = block_entry(0, &block(&["x"], 1));
@@ -124,7 +124,7 @@ fn a_damaged_block_is_refused_before_it_is_stored() {
 }
 
 #[test]
-fn truncated_entries_stay_gone_and_their_places_are_taken() {
+fn truncated_entries_stay_deleted_and_their_indexes_are_reused() {
     let dir = tempfile::tempdir().unwrap();
     let replacement = {
         let mut entry = block_entry(2, &block(&["new"], 2));
@@ -153,7 +153,7 @@ fn truncated_entries_stay_gone_and_their_places_are_taken() {
 }
 
 #[test]
-fn what_is_committed_is_not_truncated() {
+fn committed_entries_are_not_truncated() {
     let storage = Storage::in_memory(MemoryDisk::new());
     let log = storage.entry_log(GROUP, Sync::Never).unwrap();
     append(&log, (0..10).map(|index| inline(index, b"x")).collect()).unwrap();
@@ -169,7 +169,7 @@ fn what_is_committed_is_not_truncated() {
 }
 
 #[test]
-fn a_log_is_contradicted_by_others_up_to_where_it_is_committed() {
+fn only_entries_up_to_the_commit_index_can_contradict_a_log() {
     let storage = Storage::in_memory(MemoryDisk::new());
     let log = storage.entry_log(GROUP, Sync::Never).unwrap();
     append(&log, (0..10).map(|index| inline(index, b"x")).collect()).unwrap();
@@ -213,7 +213,7 @@ fn an_append_that_was_truncated_before_it_was_written_never_evicts_its_successor
 }
 
 #[test]
-fn a_purge_forgets_the_log_and_keeps_the_blocks_messages_need() {
+fn a_purge_deletes_entries_and_keeps_the_blocks_messages_need() {
     let dir = tempfile::tempdir().unwrap();
     {
         let mut stream = crate::stream::Stream::open(&rocks(dir.path()));

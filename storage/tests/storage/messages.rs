@@ -72,7 +72,7 @@ fn refused_messages_leave_the_disk_though_some_beside_them_were_stored() {
 }
 
 #[test]
-fn blocks_of_which_nothing_was_accepted_go_with_the_log() {
+fn blocks_without_an_accepted_record_are_dropped_after_a_purge() {
     let disk = MemoryDisk::new();
     let mut stream = Stream::open(&Storage::in_memory(disk.clone()));
     let refuse = |stream: &Stream| {
@@ -94,7 +94,7 @@ fn blocks_of_which_nothing_was_accepted_go_with_the_log() {
 }
 
 #[test]
-fn what_died_in_parts_goes_as_a_whole_however_the_log_is_purged() {
+fn overlapping_dead_ranges_are_dropped_entirely_however_the_log_is_purged() {
     for reopened in [false, true] {
         let disk = MemoryDisk::new();
         let storage = Storage::in_memory(disk.clone());
@@ -141,7 +141,7 @@ fn repeating_what_a_checkpoint_covers_changes_nothing() {
 }
 
 #[test]
-fn a_scan_ends_where_its_visitor_says() {
+fn a_scan_ends_when_its_visitor_breaks() {
     let storage = Storage::in_memory(MemoryDisk::new());
     let mut stream = Stream::open(&storage);
     for _ in 0..10 {
@@ -255,7 +255,7 @@ fn random_overwrites_keep_the_disk_within_twice_the_live_bytes() {
 }
 
 #[test]
-fn what_is_moved_out_of_blocks_is_written_in_pieces() {
+fn relocated_records_are_written_in_bounded_batches() {
     let disk = MemoryDisk::new();
     let options = Options { batch_bytes: 10_000, ..Options::default() };
     let mut stream = Stream::open(&Storage::open_memory(disk.clone(), options).unwrap());

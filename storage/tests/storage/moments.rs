@@ -198,7 +198,7 @@ fn a_process_that_dies_while_it_applies_or_checkpoints_applies_the_rest_again() 
 }
 
 #[test]
-fn a_process_that_dies_while_space_is_given_back_loses_nothing_and_revives_nothing() {
+fn a_process_that_dies_while_space_is_reclaimed_loses_nothing_and_revives_nothing() {
     survives(&["values-copied", "values-moved", "segments-empty", "segments-removed", "values-copied:2"]);
     survives(&["block-emptied", "block-emptied:7", "log-purged:3", "segment-begun:2", "block-emptied:30"]);
 }

@@ -83,7 +83,7 @@ fn damage(dir: &Path, text: &[u8], distance: usize) {
 }
 
 #[test]
-fn outlines_tell_what_the_messages_tell_wherever_they_are() {
+fn summaries_match_the_messages_wherever_they_are_stored() {
     let dir = tempfile::tempdir().unwrap();
     {
         let storage = Storage::open(dir.path(), Options::default()).unwrap();
@@ -111,7 +111,7 @@ fn outlines_tell_what_the_messages_tell_wherever_they_are() {
 }
 
 #[test]
-fn payloads_are_not_read_for_outlines() {
+fn payloads_are_not_read_for_summaries() {
     let dir = tempfile::tempdir().unwrap();
     let mut stream = Stream::open(&Storage::open(dir.path(), forgetful()).unwrap());
     let block = large_block(1, false);

@@ -73,7 +73,7 @@ fn an_imported_group_reads_as_the_exported_one_did_at_its_checkpoint() {
 }
 
 #[test]
-fn what_the_log_holds_behind_a_snapshot_stays_if_it_agrees_and_goes_if_it_does_not() {
+fn entries_after_a_snapshot_survive_only_if_the_log_matches_it() {
     let source = filled(&MemoryDisk::new());
     let chunks = chunks(&source);
     for (agrees, expected_last) in [(true, 24), (false, 21)] {
@@ -125,7 +125,7 @@ fn an_interrupted_import_leaves_the_group_as_it_was_and_nothing_behind() {
 }
 
 #[test]
-fn cut_repeated_reordered_and_damaged_chunks_are_refused() {
+fn truncated_repeated_reordered_and_corrupt_chunks_are_refused() {
     let source = filled(&MemoryDisk::new());
     let chunks = chunks(&source);
     let storage = Storage::in_memory(MemoryDisk::new());
@@ -152,7 +152,7 @@ fn cut_repeated_reordered_and_damaged_chunks_are_refused() {
 }
 
 #[test]
-fn an_export_tells_what_it_covers_and_is_not_moved_by_later_writes() {
+fn an_export_reports_what_it_covers_and_ignores_later_writes() {
     let source = filled(&MemoryDisk::new());
     let (reader, row) = source.storage.export_with_row(GROUP, 1, b"state").unwrap();
     source.remove(5, 81);
@@ -170,7 +170,7 @@ fn an_export_tells_what_it_covers_and_is_not_moved_by_later_writes() {
 }
 
 #[test]
-fn what_is_moved_out_of_a_block_while_a_snapshot_is_taken_on_stays_readable() {
+fn records_relocated_while_a_snapshot_is_loaded_stay_readable() {
     let mut source = Stream::open(&Storage::in_memory(MemoryDisk::new()));
     source.publish(&["a", "b", "c", "d"], 1);
     source.publish(&["e"], 2);

@@ -85,7 +85,7 @@ fn a_write_ahead_log_whose_synced_end_is_gone_is_refused() {
 }
 
 #[test]
-fn a_value_segment_whose_end_no_place_points_to_may_end_anyhow() {
+fn the_unreferenced_end_of_a_value_segment_may_be_torn() {
     let dir = tempfile::tempdir().unwrap();
     let left = dir.path().join("left");
     let said = die_at("moments::works_until_it_dies", "values-appended:20", &left);

@@ -71,7 +71,7 @@ fn wait_until(what: &str, condition: impl Fn() -> bool) {
 }
 
 #[test]
-fn large_blocks_lie_beside_the_database_and_small_ones_in_it() {
+fn large_blocks_go_to_the_value_log_and_small_ones_to_the_database() {
     let dir = tempfile::tempdir().unwrap();
     {
         let mut stream = Stream::open(&Storage::open(dir.path(), options()).unwrap());
@@ -93,7 +93,7 @@ fn large_blocks_lie_beside_the_database_and_small_ones_in_it() {
 }
 
 #[test]
-fn a_store_opens_with_either_home_of_payloads_whatever_it_was_written_with() {
+fn a_store_opens_with_any_payload_location_whichever_it_was_written_with() {
     let dir = tempfile::tempdir().unwrap();
     let with = |payloads| Options { payloads, tail_bytes: 0, read_cache_bytes: 0, ..options() };
     for (round, payloads) in [Payloads::Tables, Payloads::ValueLog, Payloads::Tables].into_iter().enumerate()
@@ -134,7 +134,7 @@ fn space_of_removed_messages_returns_and_survivors_stay_readable() {
 }
 
 #[test]
-fn survivors_are_moved_also_where_messages_are_refused() {
+fn survivors_are_moved_even_when_the_disk_is_nearly_full() {
     let dir = tempfile::tempdir().unwrap();
     let free = {
         let storage = Storage::open(dir.path(), options()).unwrap();
@@ -159,7 +159,7 @@ fn survivors_are_moved_also_where_messages_are_refused() {
 }
 
 #[test]
-fn who_reads_one_message_after_another_finds_them_where_cleaning_has_moved_them() {
+fn single_reads_find_messages_that_cleaning_has_moved() {
     let dir = tempfile::tempdir().unwrap();
     let options = Options { tail_bytes: 0, read_cache_bytes: 0, ..options() };
     let mut stream = Stream::open(&Storage::open(dir.path(), options).unwrap());
@@ -270,7 +270,7 @@ fn an_export_shows_what_is_removed_and_moved_while_it_runs() {
 }
 
 #[test]
-fn a_missing_or_cut_segment_is_refused_by_name() {
+fn a_missing_or_truncated_segment_is_refused_by_name() {
     for damage in [remove as fn(&Path), cut] {
         let dir = tempfile::tempdir().unwrap();
         {
@@ -317,7 +317,7 @@ fn a_flipped_bit_in_a_segment_is_an_error_and_never_other_data() {
 }
 
 #[test]
-fn several_who_read_on_in_pieces_get_everything_in_order_from_a_disk_that_is_read_ahead() {
+fn concurrent_batched_scans_with_read_ahead_get_everything_in_order() {
     const MESSAGES: u64 = 4000;
     let dir = tempfile::tempdir().unwrap();
     let options = || Options { read_cache_bytes: 4 << 20, tail_bytes: 1 << 20, ..options() };

@@ -134,7 +134,7 @@ fn a_log_without_a_checkpoint_may_be_lost_as_a_whole() {
 }
 
 #[test]
-fn what_a_checkpoint_covers_is_not_given_up() {
+fn a_lost_block_that_a_checkpoint_covers_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     twenty(dir.path(), 10);
 
@@ -178,7 +178,7 @@ fn step() -> impl Strategy<Value = Step> {
 
 proptest! {
     #[test]
-    fn a_power_cut_takes_an_end_and_no_checkpoint(steps in prop::collection::vec(step(), 1..60)) {
+    fn a_power_cut_loses_only_a_suffix_that_no_checkpoint_covers(steps in prop::collection::vec(step(), 1..60)) {
         let disk = MemoryDisk::new();
         let without_tail = || Options { tail_bytes: 0, ..Options::default() };
         let mut stream = open(&Storage::open_memory(disk.clone(), without_tail()).unwrap());

@@ -10,7 +10,7 @@ use levee_storage::{Batch, Durability, Error, MemoryDisk, Options, Storage, Sync
 use crate::stream::{GROUP, append, id, inline, vote};
 
 #[test]
-fn callbacks_of_a_group_run_in_append_order_whoever_else_writes() {
+fn callbacks_of_a_group_run_in_append_order_despite_concurrent_groups() {
     const GROUPS: u64 = 8;
     const APPENDS: u64 = 300;
     let dir = tempfile::tempdir().unwrap();
@@ -76,7 +76,7 @@ fn unsynced_groups_force_no_sync_but_their_votes_do() {
 }
 
 #[test]
-fn a_checkpoint_never_reaches_the_disk_before_the_entries_it_stands_for() {
+fn a_checkpoint_never_reaches_the_disk_before_the_entries_it_covers() {
     let disk = MemoryDisk::new();
     let storage = Storage::in_memory(disk.clone());
     let log = storage.entry_log(GROUP, Sync::Always).unwrap();
@@ -97,7 +97,7 @@ fn a_checkpoint_never_reaches_the_disk_before_the_entries_it_stands_for() {
 }
 
 #[test]
-fn a_failed_write_stops_the_store_for_good_and_says_so() {
+fn a_failed_write_stops_the_store_permanently_and_is_reported() {
     let disk = MemoryDisk::new();
     let storage = Storage::in_memory(disk.clone());
     let log = storage.entry_log(GROUP, Sync::Always).unwrap();
@@ -154,7 +154,7 @@ fn everything_queued_is_written_before_the_store_closes() {
 }
 
 #[test]
-fn how_far_the_log_is_committed_never_reaches_the_disk_before_the_entries_it_names() {
+fn the_commit_index_never_reaches_the_disk_before_the_entries_it_covers() {
     for written in 0..4 {
         let disk = MemoryDisk::new();
         // One job at a time.
@@ -212,7 +212,7 @@ fn a_mark_is_stored_with_the_first_write_of_its_log_and_never_without() {
 }
 
 #[test]
-fn a_row_that_tells_of_a_group_goes_together_with_it() {
+fn a_node_row_is_deleted_atomically_with_its_group() {
     let disk = MemoryDisk::new();
     let storage = Storage::in_memory(disk.clone());
     let log = storage.entry_log(GROUP, Sync::Always).unwrap();
@@ -228,7 +228,7 @@ fn a_row_that_tells_of_a_group_goes_together_with_it() {
 }
 
 #[test]
-fn a_group_that_starts_over_has_its_vote_and_nothing_else() {
+fn a_reset_group_has_its_vote_and_nothing_else() {
     let disk = MemoryDisk::new();
     let storage = Storage::in_memory(disk.clone());
     let log = storage.entry_log(GROUP, Sync::Never).unwrap();
