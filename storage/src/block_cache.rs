@@ -156,7 +156,7 @@ mod tests {
 
         for index in 0..400 {
             cache.keep(space, index, &block);
-            assert!(cache.find(space, 0).is_some(), "block 0 is asked for all the time");
+            assert!(cache.find(space, 0).is_some(), "block 0 is accessed constantly");
         }
 
         let held = (0..400).filter(|index| cache.find(space, *index).is_some()).count();

@@ -853,7 +853,7 @@ mod tests {
         }
 
         let looks = view.1.load(Ordering::Relaxed);
-        assert!(looks <= 4, "{looks} looks into the table");
+        assert!(looks <= 4, "{looks} table scans");
         let mut batch = Batch::new();
         index.checkpoint(&mut batch);
         let mut set = WriteSet::default();
@@ -876,7 +876,7 @@ mod tests {
         let row = |index: &Index, seq| index.containing(&view, seq).unwrap();
 
         assert!((1..=RECORDS).all(|seq| row(&index, seq).is_some_and(|row| !row.is_dead(seq))));
-        assert_eq!(view.1.load(Ordering::Relaxed), 1, "looks into the table");
+        assert_eq!(view.1.load(Ordering::Relaxed), 1, "table scans");
 
         index.removed(&view, 2, 2).unwrap();
         assert!(row(&index, 1).unwrap().is_dead(2));
@@ -903,7 +903,7 @@ mod tests {
         }
 
         let looks = view.1.load(Ordering::Relaxed);
-        assert!(looks <= 4, "{looks} looks into the table");
+        assert!(looks <= 4, "{looks} table scans");
     }
 
     #[test]
@@ -921,6 +921,6 @@ mod tests {
 
         // Each iteration still needs the scan that finds the last row.
         let looks = view.1.load(Ordering::Relaxed) as u64;
-        assert!(looks <= 2 * BLOCKS * RECORDS + 8, "{looks} looks into the table");
+        assert!(looks <= 2 * BLOCKS * RECORDS + 8, "{looks} table scans");
     }
 }

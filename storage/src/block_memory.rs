@@ -205,7 +205,7 @@ mod tests {
         assert_eq!(alike, vec![3; LARGE - 1000]);
         assert_eq!(gathered(5, 4), [4; 5][..]);
         drop(gathered(FILLED_BYTES_MAX + 1, 5));
-        assert_eq!(memory.free.lock().bytes, 0, "what is seldom is not kept");
+        assert_eq!(memory.free.lock().bytes, 0, "oversized buffers are not pooled");
     }
 
     #[test]

@@ -134,7 +134,7 @@ impl MessageStore {
                 Err(error @ (Error::Damaged { .. } | Error::Engine(_))) => {
                     tracing::error!(
                         group = self.group.id.0,
-                        "a block can't be read, and removed messages in it keep their space: {error}"
+                        "cannot read a block, so the space of its removed messages is not reclaimed: {error}"
                     );
                     self.index.write().remove_candidate(*first_seq);
                 }

@@ -35,7 +35,7 @@ impl EntryLog {
                 group = group.id.0,
                 from = lost.from,
                 entries,
-                "a power cut took the end of a log that is not synced"
+                "the end of an unsynced log was lost in a power failure"
             );
             storage.push(Some(Arc::clone(&group)), Work::LoseEnd(lost));
         }

@@ -54,7 +54,7 @@ pub enum Error {
     },
     /// Stored data does not match its checksum or its metadata. It is never served.
     #[error(
-        "group {group}: {what} in table {table:?} is damaged: {reason}; restore this replica from the others"
+        "group {group}: {what} in table {table:?} is corrupt: {reason}; restore this replica from the others"
     )]
     Damaged {
         /// The group, or 0 for node rows.
@@ -89,7 +89,7 @@ pub enum Error {
     },
     /// The call would truncate committed entries, which means that a quorum has lost its logs. Nothing was
     /// changed.
-    #[error("group {group}: entry {index}, which is committed, would be taken back: the others lost it")]
+    #[error("group {group}: cannot truncate committed entry {index}; the other replicas have lost it")]
     Committed {
         /// The group.
         group: GroupId,
@@ -98,7 +98,7 @@ pub enum Error {
     },
     /// The group was closed, but a reader or cleaning still holds its message store. Retry when they are
     /// done.
-    #[error("group {0}: its messages are still held from before it was closed")]
+    #[error("group {0}: its message store is still in use from before it was closed")]
     Held(GroupId),
     /// The group was removed from this node.
     #[error("group {0} was removed")]

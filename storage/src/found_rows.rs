@@ -102,7 +102,7 @@ mod tests {
         assert_eq!(total.load(Ordering::Relaxed), (all + some) * row_bytes);
 
         small.insert(row(some as u64));
-        assert!(small.containing(0).is_none(), "it began anew");
+        assert!(small.containing(0).is_none(), "its rows were evicted");
         small.insert(row(some as u64));
         drop(large);
         assert_eq!(total.load(Ordering::Relaxed), row_bytes);

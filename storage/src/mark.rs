@@ -40,7 +40,7 @@ impl SyncMark {
         }
         unseal(&bytes)
             .and_then(|value| Fields(value).u64())
-            .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "the mark of the last sync is damaged"))
+            .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "the sync mark is corrupt"))
     }
 
     /// Records that everything up to `sequence` is on stable storage.

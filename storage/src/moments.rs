@@ -162,7 +162,9 @@ fn asked() -> Option<Crash> {
         _ => {
             // Not joined: rustc 1.95 unrolls the join and then takes hours to prove that nothing overflows.
             let known = Moment::ALL.map(Moment::name);
-            tracing::error!("{VARIABLE}={text} is ignored: it must be a moment of {known:?}, and maybe :n");
+            tracing::error!(
+                "{VARIABLE}={text} is ignored: it must be one of {known:?}, optionally followed by :n"
+            );
             None
         }
     }

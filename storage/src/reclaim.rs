@@ -329,7 +329,7 @@ fn reclaim_values(engine: &dyn Engine, queue: &Queue, mut pace: Pace, ends: &Rec
             next_look = now() + INTERVAL.max(started.elapsed() * CLEANING_SHARE);
         }
         is_freeing = engine.free_some().unwrap_or_else(|error| {
-            tracing::warn!(%error, "freeing the space of removed messages failed; it is tried again");
+            tracing::warn!(%error, "failed to free the space of removed value segments; will retry");
             false
         });
     }
@@ -338,7 +338,7 @@ fn reclaim_values(engine: &dyn Engine, queue: &Queue, mut pace: Pace, ends: &Rec
 fn clean_values(engine: &dyn Engine, queue: &Queue, is_quiet: bool) {
     let mut write = |set: WriteSet| queue.push_watched(None, Work::Moves(set), 0)();
     if let Err(error) = engine.clean_values(is_quiet, &mut write) {
-        tracing::warn!(%error, "giving back the space of removed messages failed; it is tried again");
+        tracing::warn!(%error, "failed to reclaim the space of removed messages; will retry");
     }
 }
 

@@ -166,7 +166,7 @@ impl SnapshotWriter {
     fn rows(&mut self, chunk: &[u8]) -> Result<WriteSet, Error> {
         let refused = |why: &str| Error::Snapshot(format!("chunk {}: {why}", self.chunks));
         let mut head = Fields(chunk);
-        let (number, checksum) = head.u32().zip(head.u32()).ok_or_else(|| refused("it is cut short"))?;
+        let (number, checksum) = head.u32().zip(head.u32()).ok_or_else(|| refused("it is truncated"))?;
         if number != self.chunks {
             return Err(refused(&format!("it is number {number}")));
         }
@@ -190,7 +190,7 @@ impl SnapshotWriter {
     /// matches.
     pub fn finish(mut self, applied: LogId, done: Done) {
         if !self.ended || !self.pending.is_empty() {
-            return done(Err(Error::Snapshot(format!("it is cut short after {} chunks", self.chunks))));
+            return done(Err(Error::Snapshot(format!("it is truncated after {} chunks", self.chunks))));
         }
         let replaced = self.group.space();
         let mark = self.group.log.write().first_mark.take();
@@ -247,7 +247,7 @@ impl SnapshotWriter {
         // Copied, so that a small row does not keep a whole chunk alive.
         let value = Bytes::copy_from_slice(&self.pending.split_to(value_len));
         if !is_undamaged(table, &key, &value) {
-            return Err(self.refused(&format!("a row of table {table:?} is damaged")));
+            return Err(self.refused(&format!("a row of table {table:?} is corrupt")));
         }
         self.rows += 1;
         Ok(Some((table, key, value)))

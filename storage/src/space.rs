@@ -103,11 +103,11 @@ impl SpaceGate {
         }
         let reserve = self.reserve;
         if admitted {
-            tracing::info!("disk has room again: {free} bytes free; publishes are taken");
+            tracing::info!("disk has enough space again: {free} bytes free; accepting publishes");
         } else {
             tracing::error!(
-                "disk is nearly full: {free} bytes free, {reserve} bytes are kept in reserve, and {merge} bytes for merging \
-                 files of small messages; publishes are refused until there is more"
+                "disk is nearly full: {free} bytes free, {reserve} bytes are kept in reserve, and {merge} bytes for compacting \
+                 files of small messages; publishes are refused until space is freed"
             );
         }
     }
@@ -156,8 +156,8 @@ impl SpaceGate {
             imports.said = Some(now());
             tracing::warn!(
                 group = group.0,
-                "no room to fill a replica that is behind: {needed} bytes have to be free, {free} are; free some, or \
-                 move streams to other nodes, and it is filled by itself"
+                "not enough disk space to install a snapshot: {needed} bytes needed, {free} free; free space or \
+                 move streams to other servers, and the replica catches up automatically"
             );
         }
         Err(Error::DiskFull { free, reserve: needed })

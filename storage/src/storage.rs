@@ -83,7 +83,7 @@ impl Storage {
     /// unless the disk is paused. Panics if the disk is corrupt; `open_memory` returns an error instead.
     #[must_use]
     pub fn in_memory(disk: MemoryDisk) -> Arc<Self> {
-        Self::open_memory(disk, Options::default()).expect("an undamaged disk in memory opens")
+        Self::open_memory(disk, Options::default()).expect("an intact in-memory disk opens")
     }
 
     /// Opens the store on an in-memory disk that may be corrupt.
@@ -593,12 +593,7 @@ fn discard_imports(engine: &dyn Engine) -> Result<(), Error> {
             }
             let group = GroupId(keys::leading_number(key).unwrap_or(0));
             let generation = unseal(value).and_then(|value| Fields(value).u32()).ok_or_else(|| {
-                Error::damaged(
-                    group,
-                    Table::HardState,
-                    "the mark of an import",
-                    "its checksum does not match",
-                )
+                Error::damaged(group, Table::HardState, "the import marker", "its checksum does not match")
             })?;
             tracing::info!(group = group.0, "discarding a snapshot import that was interrupted");
             let space = Space { group, generation };

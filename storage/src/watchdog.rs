@@ -24,8 +24,8 @@ const LOOK_INTERVAL: Duration = Duration::from_secs(5);
 /// The number of polls for which a probe write may be outstanding.
 const LOOKS_MAX: u32 = 5;
 
-const HANGS: &str = "the disk does not answer: for half a minute neither a write of the store has returned nor a small one \
-                     beside it";
+const HANGS: &str =
+    "the disk is not responding: neither a store write nor a probe write has returned for 30 seconds";
 
 /// Counts the write rounds of one thread. The value is odd while a round is in progress.
 #[derive(Default)]
@@ -136,10 +136,10 @@ mod tests {
                 hangs
             })
         };
-        assert_eq!(found(true, &|_| [7, 0]), None, "a small write returns");
+        assert_eq!(found(true, &|_| [7, 0]), None, "the probe returns");
 
         let _hanging = disk.lock();
-        assert_eq!(found(false, &|_| [8, 0]), None, "nobody writes");
+        assert_eq!(found(false, &|_| [8, 0]), None, "no write is in progress");
         assert_eq!(found(false, &|look| [look / 4 * 2 + 1, 0]), None, "every round ends");
         // One poll sees the round start, and one starts the probe.
         let hangs = Some(LOOKS_MAX as usize + 1);

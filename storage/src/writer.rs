@@ -311,7 +311,7 @@ impl Health {
     }
 
     pub(crate) fn fail(&self, reason: &str) {
-        tracing::error!(reason, "writing to the store failed, it takes no further writes; restart the node");
+        tracing::error!(reason, "writing to the store failed; it accepts no more writes, restart the server");
         metrics::failed();
         let watchers = self.watchers.lock();
         self.failed.write().get_or_insert_with(|| reason.to_owned());
@@ -458,7 +458,7 @@ impl Writer {
                 let groups = self.queue.groups.read();
                 let live = |id| groups.get(&id).and_then(Known::live);
                 if let Some(stale) = rows.outdated(|id| live(id).map(|group| group.space())) {
-                    let what = "a snapshot replaced the data that these rows were made from".to_owned();
+                    let what = "a snapshot replaced the data that these rows were derived from".to_owned();
                     return Err(Error::OutOfOrder { group: stale, what });
                 }
                 for (id, committed) in committed {

@@ -61,7 +61,8 @@ const DEAD_ROWS_MAX: usize = 4096;
 /// The number of attempts a reader makes when cleaning moves a value concurrently.
 const MOVES_MAX: usize = 8;
 
-const RESTORE: &str = "if this node has replicas elsewhere, move the directory away and let them restore it";
+const RESTORE: &str =
+    "if this server's streams have replicas elsewhere, move the directory away and let them restore it";
 
 /// Visitor that receives a key of `blocks` and its value pointer.
 type PlaceVisitor<'a> = dyn FnMut(&[u8], Place) -> Result<(), Error> + 'a;
@@ -141,7 +142,7 @@ impl RocksEngine {
         let segments = self.values.segments();
         self.each_place(&mut |key, place| match segments.get(&place.segment) {
             Some(segment) if segment.writes == Writes::Volatile || segment.holds(place) => Ok(()),
-            Some(_) => Err(lost(key, place, "the file is cut")),
+            Some(_) => Err(lost(key, place, "the file is truncated")),
             None => Err(lost(key, place, "the file is missing")),
         })
     }
@@ -411,7 +412,7 @@ impl Engine for RocksEngine {
     fn note_synced(&self) -> Result<(), Error> {
         let Some(mark) = &self.mark else { return Ok(()) };
         mark.advance(self.db.latest_sequence_number())
-            .map_err(|error| Error::Engine(format!("mark of the last sync: {error}")))
+            .map_err(|error| Error::Engine(format!("sync mark: {error}")))
     }
 
     fn with_snapshot(&self, read: &mut dyn FnMut(&dyn View)) {
@@ -623,7 +624,7 @@ fn visit_places(mut places: RocksCursor<'_>, visit: &mut PlaceVisitor<'_>) -> Re
 }
 
 fn place_of(key: &[u8], row: &[u8]) -> Result<Place, Error> {
-    Place::decode(row).ok_or_else(|| block_error(key, "its place does not decode".into()))
+    Place::decode(row).ok_or_else(|| block_error(key, "its value pointer does not decode".into()))
 }
 
 /// Converts the error of a value read into one that names the block or segment.
@@ -631,7 +632,7 @@ fn found(key: &[u8], place: Place, read: io::Result<Option<Bytes>>) -> Result<Op
     match read {
         Ok(value) => Ok(value),
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
-            Err(lost(key, place, "the file is cut"))
+            Err(lost(key, place, "the file is truncated"))
         }
         Err(error) => Err(Error::Engine(format!("value segment {}: {error}", place.segment))),
     }
@@ -646,7 +647,7 @@ fn value_log(error: io::Error) -> Error {
 }
 
 fn lost(key: &[u8], place: Place, reason: &str) -> Error {
-    block_error(key, format!("it lies in value segment {}: {reason}", place.segment))
+    block_error(key, format!("it is stored in value segment {}: {reason}", place.segment))
 }
 
 fn block_error(key: &[u8], reason: String) -> Error {
@@ -690,7 +691,7 @@ mod tests {
                 set.delete(Table::Blocks, space.numbered(1));
             }
             engine.write(set, Durability::Ordered).unwrap();
-            engine.clean_values(true, &mut |_| panic!("nothing lives")).unwrap();
+            engine.clean_values(true, &mut |_| panic!("no value is live")).unwrap();
             while engine.free_some().unwrap() {}
 
             let [held, freed] = segments.each_ref().map(|file| file.metadata().unwrap().len());

@@ -279,12 +279,12 @@ fn head(number: u64) -> Bytes {
 
 fn check_head(head: &[u8], number: u64) -> io::Result<()> {
     let damaged = |reason: &str| Err(io::Error::new(io::ErrorKind::InvalidData, reason.to_owned()));
-    let Some(fields) = unseal(head) else { return damaged("its head does not match its checksum") };
+    let Some(fields) = unseal(head) else { return damaged("its header does not match its checksum") };
     let Some(rest) = fields.strip_prefix(MAGIC) else { return damaged("it is not a value segment") };
     let mut fields = Fields(rest);
     match (fields.u8(), fields.u64()) {
         (Some(VERSION), Some(found)) if found == number => Ok(()),
-        (Some(VERSION), _) => damaged("its head names another number"),
+        (Some(VERSION), _) => damaged("its header has a different segment number"),
         _ => damaged("its version is unknown; it may come from a newer release"),
     }
 }

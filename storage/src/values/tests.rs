@@ -85,7 +85,7 @@ fn segments_without_a_live_value_are_removed_except_the_active_one() {
     assert_eq!(read(&log, dead), None);
     assert_eq!(read(&log, live), Some(value(2, 100_000)));
     assert_eq!(read(&log, appended_to), Some(value(3, 10)));
-    assert_eq!(held[&dead.segment].read(dead).unwrap(), value(1, 100_000), "a reader keeps what it found");
+    assert_eq!(held[&dead.segment].read(dead).unwrap(), value(1, 100_000), "a held segment stays readable");
     assert!(!dir.path().join(format!("{:020}.values", dead.segment)).exists());
 }
 
@@ -104,7 +104,7 @@ fn space_of_a_removed_segment_is_freed_in_steps_once_it_has_no_readers() {
     assert_eq!(
         held[&dead.segment].read(dead).unwrap().len(),
         dead.len as usize,
-        "a reader keeps what it found"
+        "a held segment stays readable"
     );
     drop(held);
 
@@ -140,7 +140,7 @@ fn survivors_of_the_emptiest_segments_are_copied_when_most_of_the_log_is_garbage
 
     assert!(victims.is_subset(&BTreeSet::from([1, 2, 3, 4])) && victims.len() >= 2, "{victims:?}");
     assert_eq!(census.live_in(&victims), victims.len() as u64 * 8192);
-    assert_eq!(log.victims(&census, 10_000).len(), 1, "there is room for the survivor of one");
+    assert_eq!(log.victims(&census, 10_000).len(), 1, "only one segment's survivor fits");
     for (copy, number) in copies.iter().zip(0..) {
         let copy = copy.unwrap();
         assert!(copy.segment > rows[5][0].segment);

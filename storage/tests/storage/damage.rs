@@ -151,7 +151,7 @@ fn a_flipped_byte_in_a_table_file_is_an_error_and_never_other_data() {
             fs::write(table, &whole).unwrap();
         }
     }
-    assert!(errors > 0, "{} files damaged and nobody noticed", tables.len());
+    assert!(errors > 0, "{} files were corrupted without an error", tables.len());
 }
 
 #[test]

@@ -19,7 +19,7 @@ pub(crate) fn die_at(worker: &str, moment: &str, dir: &Path) -> Vec<String> {
         .unwrap();
     let ended = process.wait_with_output().unwrap();
     let said = String::from_utf8_lossy(&ended.stderr).into_owned();
-    assert_eq!(ended.status.code(), None, "{moment}: it must be killed, by itself; it said {said}");
+    assert_eq!(ended.status.code(), None, "{moment}: the worker must kill itself; its output: {said}");
     said.lines().map(str::to_owned).collect()
 }
 

@@ -184,10 +184,10 @@ fn only_entries_up_to_the_commit_index_can_contradict_a_log() {
     assert!(!contradicted(&[later(6)]));
     assert!(contradicted(&[later(4)]));
     assert!(contradicted(&[id(4), later(5)]));
-    assert!(contradicted(&[LogId { raft_term: 0, ..id(5) }]), "an earlier term's entry at the very place");
+    assert!(contradicted(&[LogId { raft_term: 0, ..id(5) }]), "an earlier term at the commit index");
 
     log.purge_to(id(7)).unwrap();
-    assert!(contradicted(&[later(7)]), "what is purged was committed");
+    assert!(contradicted(&[later(7)]), "purged entries are committed");
     assert!(!contradicted(&[id(7), later(8)]));
 }
 

@@ -161,7 +161,7 @@ fn survives(moments: &[&str]) {
         let machine = Machine::open(dir.path());
 
         assert!(machine.stream.last_seq >= last, "{moment}: {last} was acknowledged");
-        assert!(machine.stream.last_seq <= last + SOMETIMES, "{moment}: only one block was under way");
+        assert!(machine.stream.last_seq <= last + SOMETIMES, "{moment}: only one block was in flight");
         machine.check();
         last = machine.stream.last_seq;
     }

@@ -120,7 +120,7 @@ fn payloads_are_not_read_for_summaries() {
 
     damage(dir.path(), b"message 70 ", 0);
     assert_eq!(outlines(&stream, 0).unwrap().len() as u64, MESSAGES);
-    assert!(stream.messages.record(Seq(70)).is_err(), "the payload is damaged");
+    assert!(stream.messages.record(Seq(70)).is_err(), "the payload is corrupt");
     assert!(stream.messages.record(Seq(71)).is_ok());
 
     // A corrupt summary must yield an error, not wrong data.

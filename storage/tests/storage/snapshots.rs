@@ -217,7 +217,7 @@ fn an_import_is_refused_while_another_one_is_being_installed() {
     let all = stream.scan(0);
     assert_eq!(all.last().unwrap().0, 81);
     drop(target.import(GROUP, 0).unwrap());
-    assert_eq!(stream.scan(0), all, "one that is given up takes nothing along");
+    assert_eq!(stream.scan(0), all, "an aborted import deletes no live data");
 }
 
 proptest! {
