@@ -1,4 +1,5 @@
-//! Generates the messages of the replication transport. What carries them is written by hand in `src/transport`.
+//! Generates the message types of the replication transport. The gRPC client and server are in
+//! `src/transport`.
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let proto = std::env::var("CARGO_MANIFEST_DIR")? + "/../protocol/proto";

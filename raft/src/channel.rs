@@ -1,8 +1,8 @@
 //! Channels between openraft's tasks.
 //!
-//! A channel of tokio has room for 32 messages from its first moment on, and keeps up to three times that. openraft has four
-//! of them for every replica, of messages of a few hundred bytes, and most replicas of a large node are quiet. These begin
-//! empty, and give back what a burst took.
+//! A tokio channel allocates 32 slots up front and retains up to three times as many. openraft has four
+//! channels per replica, with messages of a few hundred bytes, and most replicas of a large node are idle.
+//! These channels start without an allocation and free their memory after a burst.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -13,29 +13,29 @@ use openraft::async_runtime::{Mpsc, MpscReceiver, MpscSender, MpscWeakSender, Se
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
 
-/// An empty channel keeps memory for so many messages.
+/// Maximum capacity that an empty channel retains, in messages.
 const KEPT_MESSAGES_MAX: usize = 4;
 
-/// What openraft makes its channels with.
+/// The channel factory for openraft.
 #[derive(Debug)]
 pub(crate) struct Channels;
 
 struct Channel<T> {
     messages: Mutex<VecDeque<T>>,
-    /// A permit for each message that still fits; closed when the receiver is gone.
+    /// One permit per free slot. Closed when the receiver is dropped.
     room: Semaphore,
-    /// Rings when a message came or the last sender went.
+    /// Notified when a message arrives or the last sender is dropped.
     news: Notify,
     senders: AtomicUsize,
 }
 
-/// Puts messages in. Clones are for the same channel.
+/// The sending half. Clones send to the same channel.
 pub(crate) struct Sender<T>(Arc<Channel<T>>);
 
 /// A sender that does not keep the channel open.
 pub(crate) struct WeakSender<T>(Arc<Channel<T>>);
 
-/// Takes messages out, in the order in which they were put in.
+/// The receiving half. Yields messages in the order in which they were sent.
 pub(crate) struct Receiver<T>(Arc<Channel<T>>);
 
 impl Mpsc for Channels {
@@ -59,7 +59,7 @@ impl<T: OptionalSend> MpscSender<Channels, T> for Sender<T> {
         let Ok(permit) = self.0.room.acquire().await else { return Err(SendError(message)) };
         {
             let mut messages = self.0.messages.lock();
-            // The receiver empties the channel when it goes: what comes later would stay.
+            // The receiver drains the channel when it is dropped, so a later message would never be freed.
             if self.0.room.is_closed() {
                 return Err(SendError(message));
             }
@@ -116,7 +116,7 @@ impl<T: OptionalSend> MpscReceiver<T> for Receiver<T> {
     }
 
     fn try_recv(&mut self) -> Result<T, TryRecvError> {
-        // Asked first: whatever the last sender sent is there when it is seen to be gone.
+        // Load this first: once the last sender is seen to be dropped, all its messages are in the queue.
         let are_senders_gone = self.0.senders.load(Ordering::Acquire) == 0;
         let mut messages = self.0.messages.lock();
         let Some(message) = messages.pop_front() else {
@@ -135,7 +135,7 @@ impl<T: OptionalSend> MpscReceiver<T> for Receiver<T> {
 impl<T> Drop for Receiver<T> {
     fn drop(&mut self) {
         self.0.room.close();
-        // Outside the lock: a message may hold a sender.
+        // Drop outside the lock, because a message may hold a sender.
         let left = std::mem::take(&mut *self.0.messages.lock());
         drop(left);
     }

@@ -1,5 +1,5 @@
-//! When checkpoints are written and logs are cut: about a second after a group's first unwritten change, which
-//! spreads groups by itself, and as soon as much was applied.
+//! Schedules checkpoints and log purges. A group is checkpointed about a second after its first unwritten
+//! change, which staggers the groups, or as soon as it has applied a lot of data.
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::sync::atomic::Ordering;
@@ -22,7 +22,7 @@ use crate::state_machine::Floors;
 #[derive(Debug, Default)]
 pub(crate) struct Dirty {
     queue: Mutex<Queue>,
-    /// There is one, where there was none.
+    /// Notified when the queue becomes non-empty.
     some: Notify,
 }
 
@@ -33,7 +33,7 @@ struct Queue {
 }
 
 impl Dirty {
-    /// The group has something to write. Cheap when it already said so.
+    /// Marks the group as having unwritten changes. Cheap if it is already marked.
     pub(crate) fn mark(&self, group: GroupId) {
         let mut queue = self.queue.lock();
         if !queue.members.insert(group) {
@@ -47,7 +47,7 @@ impl Dirty {
         }
     }
 
-    /// The group is about to write; what it applies from now on marks it again.
+    /// Clears the mark before a checkpoint. Entries applied from now on mark the group again.
     pub(crate) fn clean(&self, group: GroupId) {
         self.queue.lock().members.remove(&group);
     }
@@ -56,12 +56,12 @@ impl Dirty {
         self.queue.lock().members.contains(&group)
     }
 
-    /// Waits until a group may be due. A quiet node does not look again and again.
+    /// Waits until a group may be due, so that an idle node does not poll frequently.
     async fn wait(&self, age: Duration) {
         let oldest = self.queue.lock().order.front().map(|(since, _)| *since);
         match oldest {
             Some(since) => tokio::time::sleep_until((since + age).max(Instant::now() + ROUND)).await,
-            // Now and then, so that the loop ends with the node.
+            // The timeout lets the loop end when the node stops.
             None => drop(tokio::time::timeout(IDLE_LOOK, self.some.notified()).await),
         }
     }
@@ -74,7 +74,7 @@ impl Dirty {
                 break;
             }
             queue.order.pop_front();
-            // Written since then by itself: the mark is gone, or a newer one stands further back.
+            // If the group has checkpointed itself since, the mark is gone, or a newer one is further back.
             if queue.members.remove(&group) {
                 due.push(group);
             }
@@ -83,11 +83,12 @@ impl Dirty {
     }
 }
 
-/// Least time between two rounds.
+/// Minimum time between two rounds.
 const ROUND: Duration = Duration::from_millis(50);
 const IDLE_LOOK: Duration = Duration::from_secs(5);
 const AT_ONCE: usize = 8;
-/// A follower that has been silent for longer gets a snapshot when it comes back, if it must.
+/// The log is not retained for a follower that has been unresponsive for longer. It gets a snapshot if it
+/// needs one when it returns.
 const LIVE_WITHIN: Duration = Duration::from_secs(10);
 const SNAPSHOT_KNOWN_WITHIN: Duration = Duration::from_secs(2);
 
@@ -128,7 +129,7 @@ async fn purge(group: &Group, floors: Floors, dirty: &Dirty) {
         return;
     }
     let Some(raft) = group.0.instance.running() else { return };
-    // openraft only lets go of what it knows to be in a snapshot, so it is told of the checkpoint first.
+    // openraft only purges entries that it knows to be in a snapshot, so report the checkpoint first.
     let mut known = raft.data_metrics();
     if raft.trigger().snapshot().await.is_err() {
         return;
@@ -141,12 +142,13 @@ async fn purge(group: &Group, floors: Floors, dirty: &Dirty) {
         if upto > needed {
             group.0.instance.network.sent_from.fetch_max(upto + 1, Ordering::Relaxed);
         }
-        // So that the machine hears of it and gives up what it kept for the log's sake.
+        // The next round notifies the machine, which then frees the data that it kept only for the log.
         dirty.mark(group.id());
     }
 }
 
-/// The last index that may go: what followers still need stays, up to a bound. Also the last that all live ones have.
+/// Returns the last index that may be purged, and the last index that all live followers have. Entries that
+/// followers still need are retained, up to a bound.
 fn purge_to(group: &Group, floors: Floors, purged: u64) -> (u64, u64) {
     let ordinary = floors.ordinary.min(floors.checkpointed);
     let Some(raft) = group.0.instance.running() else { return (ordinary, u64::MAX) };
@@ -177,7 +179,7 @@ mod tests {
     use crate::machine::{CommittedEntry, ReplicatedMachine, Reply};
     use crate::transport::LocalNetwork;
 
-    /// Remembers nothing, so its snapshots are short.
+    /// A machine without state, so its snapshots are small.
     struct Forgetful;
 
     impl ReplicatedMachine for Forgetful {
@@ -217,7 +219,7 @@ mod tests {
         let (_second, follower) = open(NodeId(2), Birth::Joining).await;
         leader.add_learner(NodeId(2)).await.unwrap();
 
-        // It gets fifty entries a second, and twenty times as many are written.
+        // The follower receives fifty entries a second, while twenty times as many are written.
         network.set_delay(Duration::from_millis(10), Duration::from_millis(10));
         let written = async {
             while leader.status().purged < Some(2000) {

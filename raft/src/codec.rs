@@ -1,7 +1,7 @@
-//! The compact binary form of what replicas say to each other and of what a group stores about itself.
+//! The compact binary encoding of messages between replicas and of a group's stored metadata.
 //!
-//! Numbers are LEB128, node ids eight bytes. Payloads of entries are not in here: they travel beside the message, in
-//! order, so that they are not copied into it. Nothing that is read is trusted: every length is checked.
+//! Numbers are LEB128, node ids eight bytes. Entry payloads are not encoded here: they travel beside the
+//! message, in order, to avoid a copy. Input is untrusted, so every length is checked.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,12 +17,12 @@ use crate::types::{
     StoredMembership, Vote, VoteRequest, VoteResponse,
 };
 
-/// Bytes that are not a message of ours.
+/// A decoding error.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
 #[error("malformed {0}")]
 pub(crate) struct Malformed(pub(crate) &'static str);
 
-/// More configurations, members or entries than any message of ours holds.
+/// Upper bound on the configurations, members or entries in a valid message.
 const COUNT_MAX: u64 = 1 << 20;
 
 /// Reads from the front of a message.
@@ -106,7 +106,7 @@ impl<'a> Reader<'a> {
         Ok(StoredMembership::new(self.log_id_option()?, self.membership()?))
     }
 
-    /// The rest of the message is the head of a snapshot.
+    /// Decodes the rest of the message as snapshot metadata.
     pub(crate) fn rest_as_meta(self) -> Result<SnapshotMeta, Malformed> {
         decode_meta(self.0)
     }
@@ -115,7 +115,7 @@ impl<'a> Reader<'a> {
         self.0.is_empty()
     }
 
-    /// The message must be used up: what is left over was not written by us.
+    /// Fails if the message has trailing bytes.
     pub(crate) fn end(self) -> Result<(), Malformed> {
         if self.0.is_empty() { Ok(()) } else { Err(Malformed("message: bytes are left over")) }
     }
@@ -184,7 +184,7 @@ pub(crate) trait Writer: BufMut + Sized {
 
 impl<B: BufMut> Writer for B {}
 
-/// An entry's kind and payload as storage keeps them.
+/// Returns an entry's kind and payload in their stored form.
 pub(crate) fn stored_payload(payload: EntryPayload<Proposed, NodeId, EmptyNode>) -> (u8, Bytes) {
     match payload {
         EntryPayload::Blank => (BLANK, Bytes::new()),
@@ -197,7 +197,7 @@ pub(crate) fn stored_payload(payload: EntryPayload<Proposed, NodeId, EmptyNode>)
     }
 }
 
-/// The other way around.
+/// The inverse of [`stored_payload`].
 pub(crate) fn entry(id: LogId, kind: u8, payload: Bytes) -> Result<Entry, Malformed> {
     let payload = match kind {
         BLANK => EntryPayload::Blank,
@@ -226,21 +226,22 @@ pub(crate) fn decode_vote(bytes: &[u8]) -> Result<Vote, Malformed> {
     Ok(vote)
 }
 
-/// What a leader knows when an append leaves, which openraft does not say in it.
+/// Leader state at the time an append is sent, which openraft's request does not carry.
 #[derive(Clone, Copy)]
 pub(crate) struct LeaderView {
-    /// It takes the receiver for a voter.
+    /// Whether the leader counts the receiver as a voter.
     pub(crate) as_voter: bool,
-    /// The next index it applies. The request says how much was committed when openraft made it, and it may have
-    /// waited since, until the receiver was there again. [`AT_REST`] from a leader that rests.
+    /// The next index that the leader applies, or [`AT_REST`] if it is quiesced. The request's commit index
+    /// can be older: it dates from when openraft built the request, which may then have waited for the
+    /// receiver to return.
     pub(crate) applied_next: u64,
 }
 
-/// Instead of the next index to apply: the leader has applied what it says is committed, that is all there is, and every
-/// member has it. On the wire: never change.
+/// The `applied_next` of a quiesced leader: its whole log is committed and applied, and every member has it.
+/// On the wire: never change.
 pub(crate) const AT_REST: u64 = 0;
 
-/// An append request: the head, and the entries' payloads in order.
+/// Encodes an append request as a head and the entries' payloads in order.
 pub(crate) fn encode_append(request: AppendRequest, leader: LeaderView) -> (Bytes, Vec<Bytes>) {
     let mut head = BytesMut::with_capacity(64 + 20 * request.entries.len());
     head.put_flag(leader.as_voter);
@@ -316,7 +317,7 @@ pub(crate) fn decode_append_response(head: &[u8]) -> Result<AppendResponse, Malf
     Ok(response)
 }
 
-/// A vote request; `suspects` says that the candidate saw the process of the last leader end.
+/// Encodes a vote request. `suspects` means that the candidate saw the last leader's process end.
 pub(crate) fn encode_vote_request(request: &VoteRequest, suspects: bool) -> Bytes {
     let mut head = BytesMut::with_capacity(48);
     head.put_flag(suspects);
@@ -352,7 +353,8 @@ pub(crate) fn decode_vote_response(head: &[u8]) -> Result<VoteResponse, Malforme
     Ok(VoteResponse::new(vote, last_log_id, vote_granted))
 }
 
-/// The applied row of a checkpoint, and the head of a snapshot: how far the state goes, and who the members were.
+/// Encodes the last applied log id and the membership. This is both the applied row of a checkpoint and the
+/// head of a snapshot.
 pub(crate) fn encode_meta(meta: &SnapshotMeta) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(96);
     bytes.put_u8(META_VERSION);

@@ -1,12 +1,14 @@
-//! Requests to a follower, without those that only say that messages are committed.
+//! Piggybacks commit notifications on the next append to a follower.
 //!
-//! openraft tells followers of every commit at once, in a request of its own if nothing else is to be sent: with one
-//! publisher that waits for its acks, every second request. The next entries bring the same news. So a request without
-//! entries is held back for a moment and left out when entries come; its result is theirs, because openraft takes the
-//! greatest acknowledged position and a request answered later stands for those before it.
+//! openraft notifies followers of every commit at once, in a separate request if it has nothing else to send.
+//! With one publisher that waits for its acks, that is every second request. The next entries carry the same
+//! commit index, so a request without entries is delayed briefly and dropped if entries follow. Their
+//! response stands in for it, because openraft takes the highest acknowledged position and a later response
+//! covers earlier requests.
 //!
-//! Only after blocks of messages. Followers act on other entries, so those are committed everywhere at once; and what
-//! did not come behind entries on the same stream is a heartbeat or a probe, which somebody waits for.
+//! This applies only after message blocks. Followers act on other entries, so their commits are sent at once.
+//! An empty request that does not follow entries on the same stream is a heartbeat or a probe, whose sender
+//! is waiting.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -23,7 +25,7 @@ use crate::types::{AppendRequest, Entry};
 pub(crate) struct CommitsAlong<S> {
     input: Fuse<S>,
     delay: Duration,
-    /// The last request was of messages only.
+    /// Whether the last request with entries held only message blocks.
     after_blocks: bool,
     held: Option<AppendRequest>,
     until: Option<Pin<Box<Sleep>>>,
@@ -101,7 +103,7 @@ mod tests {
         LogId::new(LeaderId { term: 1, node_id: NodeId(1) }, index)
     }
 
-    /// A request that says `committed`, with one entry of a kind or none.
+    /// A request with commit index `committed`, and one entry of `kind` or none.
     fn request(committed: u64, kind: Option<u8>) -> AppendRequest {
         let entry = |kind| Entry {
             log_id: id(committed + 1),

@@ -7,66 +7,68 @@ use crate::instance::Opening;
 /// Settings shared by all groups of a node. The defaults suit nodes of one site; change the times together.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// How often nodes that share groups show each other that they live. Default 200 ms.
+    /// Interval of node heartbeats, which nodes that share groups send each other. Default 200 ms.
     pub heartbeat: Duration,
-    /// Shortest pause between two tries of a node to become the leader of a group. Default 600 ms.
+    /// Minimum pause between two campaigns of a node in one group. Default 600 ms.
     pub election_min: Duration,
-    /// Longest pause, and the silence after which a node is not believed to live: groups that it leads elect. At
-    /// least three heartbeats. Default 900 ms.
+    /// Maximum pause between two campaigns. Also the time after which an unresponsive node counts as down,
+    /// and the groups that it leads hold elections. At least three times `heartbeat`. Default 900 ms.
     pub election_max: Duration,
-    /// How often the leader of a group asks its followers whether they still follow. Every group costs this much, and
-    /// little depends on it: dead and silent nodes are noticed by `heartbeat`. A leader that is not heard in its group
-    /// for three times as long is replaced. Default 10 s.
+    /// Interval of a leader's heartbeats to its followers. Every group pays for these, and little depends on
+    /// them: `heartbeat` detects dead and unresponsive nodes. A leader that sends nothing in its group for
+    /// three intervals is replaced. Default 10 s.
     pub group_heartbeat: Duration,
-    /// A leader that heard from no majority for this long stops calling itself leading, so that clients are told
-    /// instead of left waiting. Default 1800 ms; at least two `election_max`. Where only the group does not answer, and its
-    /// nodes do, two `group_heartbeat` more.
+    /// A leader that has had no contact with a quorum for this long stops serving, so that clients get an
+    /// error instead of waiting. If the nodes respond and only the group does not, it waits two
+    /// `group_heartbeat` longer. At least twice `election_max`. Default 1800 ms.
     pub majority_lost_after: Duration,
-    /// How long nothing may happen in a group until its replicas rest: they keep a quarter of their memory or less, and
-    /// what comes next waits some milliseconds until they are awake. Default 20 s.
+    /// How long a group must be idle before its replicas quiesce. They then use a quarter of their memory or
+    /// less, and the next request waits a few milliseconds for them to resume. Default 20 s.
     pub rest_after: Duration,
-    /// How long an append may go unanswered before its connection is taken for stuck. Generous, because a slow
-    /// disk answers late and repeating the append makes it later. Default 15 s.
+    /// How long an append may wait for its response before its connection counts as stuck. Generous, because
+    /// a slow disk responds late and resending the append delays it further. Default 15 s.
     pub append_timeout: Duration,
-    /// How long the next candidate waits for the one before it, when a leader is gone. Default 120 ms.
+    /// Delay between successive candidates after a leader has failed. Default 120 ms.
     pub candidate_stagger: Duration,
-    /// How long followers may learn later than the leader that messages are committed, so that the news goes along
-    /// with what is appended next. Default 100 ms; zero tells them at once.
+    /// How long the leader may delay notifying followers that messages are committed, so that the commit
+    /// index is piggybacked on the next append. Zero notifies them at once. Default 100 ms.
     pub commit_delay: Duration,
-    /// Append requests under way to one follower of one group. Default 16.
+    /// Maximum append requests in flight to one follower of one group. Default 16.
     pub appends_in_flight: usize,
-    /// Entry bytes in one append request; a larger entry goes alone. Default 1 MiB.
+    /// Maximum entry bytes in one append request; a larger entry is sent alone. Default 1 MiB.
     pub append_bytes: usize,
-    /// Entries in one append request. Default 1024.
+    /// Maximum entries in one append request. Default 1024.
     pub append_entries: u64,
-    /// Proposals and messages that wait for a group's core; when full, proposals are refused and peers wait.
-    /// Default 4096.
+    /// Capacity of a group's queue of proposals and messages. When it is full, proposals are rejected and
+    /// peers wait. Default 4096.
     pub group_queue: usize,
     /// How long applied state stays in memory only. Default 1 s.
     pub checkpoint_after: Duration,
-    /// Applied bytes after which a checkpoint does not wait. Applying waits for the one that is being written. Default
-    /// 16 MiB.
+    /// Applied bytes that trigger an immediate checkpoint. Applying waits if the previous one is still being
+    /// written. Default 16 MiB.
     pub checkpoint_bytes: u64,
-    /// The same for groups whose logs are not synced. What their checkpoints cover has to come to the disk first, so they
-    /// are fewer, and applying goes on meanwhile. Default 32 MiB.
+    /// Applied bytes that trigger an immediate checkpoint in a group whose log is unsynced. The data that
+    /// such a checkpoint covers must be synced first, so checkpoints are rarer and applying continues
+    /// meanwhile. Default 32 MiB.
     pub volatile_checkpoint_bytes: u64,
-    /// Applied bytes after which applying does wait in such a group. Default 256 MiB.
+    /// Applied bytes after which an unsynced group does wait for the previous checkpoint. Default 256 MiB.
     pub volatile_lag_bytes: u64,
-    /// Changed rows after which a checkpoint does not wait, unless one is being written: the rows of one checkpoint are one
-    /// write, and appends wait behind it. Default 8192.
+    /// Changed rows that trigger an immediate checkpoint, unless one is being written. The rows of a
+    /// checkpoint are a single write, and appends queue behind it. Default 8192.
     pub checkpoint_rows: usize,
-    /// Applied entries kept in the log behind the last checkpoint, for followers that are a little late. Default
-    /// 1024.
+    /// Applied entries retained in the log before the last checkpoint, for slightly lagging followers.
+    /// Default 1024.
     pub keep_entries: u64,
-    /// Bytes of applied entries kept for the same reason, whichever is less. Default 32 MiB.
+    /// Bytes of applied entries retained for such followers. The smaller of this and `keep_entries` applies.
+    /// Default 32 MiB.
     pub keep_bytes: u64,
-    /// Bytes of applied entries a leader keeps for a live follower that has not got them yet. One that is further behind
-    /// gets a snapshot when four times as much is kept as when it was found to be, and the log is kept from there until it
-    /// has caught up. Default 256 MiB.
+    /// Bytes of applied entries that a leader retains for a live follower that lacks them. A follower that
+    /// lags further gets a snapshot once the retained log has grown fourfold since the lag was detected. The
+    /// log after the snapshot is then retained until the follower has caught up. Default 256 MiB.
     pub keep_lagging_bytes: u64,
-    /// Purging waits until this many entries can go at once, or until twice `keep_bytes` are there. Default 512.
+    /// A purge waits until it can remove this many entries, or the log holds twice `keep_bytes`. Default 512.
     pub purge_batch: u64,
-    /// Snapshot chunks under way. Default 4.
+    /// Maximum snapshot chunks in flight. Default 4.
     pub snapshot_chunks_in_flight: usize,
     /// How long a snapshot chunk or the installation of a snapshot may take. Default 120 s.
     pub snapshot_timeout: Duration,
@@ -104,8 +106,8 @@ impl Default for Config {
 }
 
 impl Config {
-    /// openraft's view of it. `volatile` groups may lose the end of their log in a power cut, so their leader must
-    /// accept a follower that went back.
+    /// Derives openraft's configuration. `volatile` groups may lose their log tail in a power failure, so
+    /// their leader must accept a follower whose log has shrunk.
     pub(crate) fn openraft(&self, volatile: bool, opening: Opening) -> openraft::Config {
         let millis = |span: Duration| u64::try_from(span.as_millis()).unwrap_or(u64::MAX);
         openraft::Config {
@@ -115,24 +117,25 @@ impl Config {
             election_timeout_max: millis(self.group_heartbeat * 4),
             install_snapshot_timeout: millis(self.snapshot_timeout),
             max_payload_entries: self.append_entries.max(1),
-            // Checkpoints and purges are ours; openraft's own policy would build one every few thousand entries.
+            // This crate schedules checkpoints and purges. openraft would snapshot every few thousand
+            // entries.
             snapshot_policy: openraft::SnapshotPolicy::Never,
             max_in_snapshot_log_to_keep: u64::MAX,
-            // How near a learner must be before it counts as caught up.
+            // Maximum lag at which a learner counts as caught up.
             replication_lag_threshold: 128,
             api_channel_size: Some(self.group_queue as u64),
             notification_channel_size: Some(self.group_queue as u64),
             state_machine_channel_size: Some(256),
-            // Statistics that nobody asks for, a ring of this size for each of six stages of each group.
+            // Unused statistics: each group has a ring of this size for each of six stages.
             log_stage_capacity: Some(16),
             api_batch_capacity: 256,
-            // Followers start receiving an append while the leader's own sync is under way.
+            // Followers start receiving an append while the leader's own fsync is in flight.
             broadcast_submitted_on_append: Some(true),
             enable_pre_vote: Some(true),
-            // `elections.rs` does what openraft's timers would.
+            // `elections.rs` replaces openraft's timers.
             enable_tick: false,
-            // A restarted leader goes through an election: its promise to lead died with its process, and so did
-            // what its followers were told about it. Neither is so when it only rested.
+            // A restarted leader must win a new election, because its leadership and its followers' knowledge
+            // of it ended with its process. Both survive when it was only quiesced.
             enable_leader_restore: Some(opening == Opening::Woken),
             allow_log_reversion: Some(volatile),
             backoff: "20ms 50ms 100ms ...500ms".to_owned(),

@@ -1,14 +1,13 @@
-//! When a replica stands for election, and when a quiet leader asks its followers. openraft has timers for both in every
-//! group; they are off, because what they would notice happens to nodes, and so to thousands of groups at once:
+//! Triggers elections and group heartbeats. openraft's per-group timers for both are disabled, because
+//! failures happen to nodes, and so to thousands of groups at once. An election starts when:
 //!
-//! - a node whose process was seen to end, or that is silent, leads nothing any more;
-//! - a node that started again leads nothing it led before;
-//! - a node says which of its groups stopped by themselves, and who asks for votes does not lead;
-//! - a group in which nobody leads, or whose leader is not heard in it for long, elects.
+//! - the leader's node is unresponsive, or its process was seen to end;
+//! - the leader's node has restarted;
+//! - the leader's node reports that the group has stopped there, or the leader itself requests votes;
+//! - the group has no leader, or its leader has sent nothing in it for a long time.
 //!
-//! Voters stand one after the other, in an order that differs from group to group, and ask first whether they would
-//! win: nobody's term grows because of a node that only thinks it is alone. Voters refuse whoever wants to replace a
-//! leader that they themselves hear.
+//! Voters campaign one after another, in an order that differs per group. They run a pre-vote first, so a
+//! partitioned node cannot raise the term. Voters reject candidates while they still receive from the leader.
 
 mod fitness;
 
@@ -38,39 +37,40 @@ use crate::tasks::{at_once, spawn};
 use crate::transport::{Frame, Lane};
 use crate::types::{Vote, is_majority};
 
-/// How often groups are looked at.
+/// Interval of the election loop.
 const ROUND: Duration = Duration::from_millis(50);
-/// Rounds that may be missed before this node counts as having slept.
+/// Rounds that may be missed before this node counts as having been paused.
 const LATE_ROUNDS: u32 = 3;
-/// Every how many rounds the node looks at all groups, not only at those in which something happened. Work for groups
-/// that rest is done then, many at a time: what wakes threads and fills packets is not the number of groups.
+/// Rounds between scans of all groups; the other rounds check only marked groups. Work for quiesced groups is
+/// batched into such rounds, so thread wakeups and packets do not grow with the number of groups.
 const ALL_EVERY: u32 = 20;
-/// A leader that was not heard in its group for this many of its heartbeats does not lead it.
+/// Missed group heartbeats after which a leader counts as failed.
 const HEARTBEATS_MISSED: u32 = 3;
-/// Every how many rounds leaders look whether a majority is there, while a node is silent.
+/// Rounds between leaders' quorum checks while a node is unresponsive.
 const MAJORITY_EVERY: u32 = 5;
-/// Beats belong to no group.
+/// The group id of node heartbeats, which belong to no group.
 const NO_GROUP: GroupId = GroupId(0);
-/// What a node with little free space says of it when it answers a beat: it proposes no messages. On the wire: never change.
+/// Disk shortage level in a node heartbeat response: the node proposes no messages. On the wire: never
+/// change.
 pub(crate) const PROPOSES_NONE: u8 = 1;
-/// The same: it does not take those of others either.
+/// The next shortage level: the node also rejects messages that other nodes proposed.
 pub(crate) const TAKES_NONE: u8 = 2;
 
-/// A group that nobody leads, as far as this node sees.
+/// A pending election in a group that has no leader, as far as this node knows.
 struct Vacancy {
     raft_term: u64,
     tries: u32,
     since: Instant,
     due: Instant,
-    /// This voter does not refuse others for the last leader's sake.
+    /// Whether this voter has released the last leader's lease and no longer rejects other candidates.
     let_go: bool,
 }
 
-/// What may call for an election: groups in which something happened, and other nodes that have little free space.
+/// Election triggers: groups whose state has changed, and other nodes that are short of disk space.
 #[derive(Debug, Default)]
 pub(crate) struct Restless {
     groups: Mutex<BTreeSet<GroupId>>,
-    /// What each of them said of it last.
+    /// The last shortage level that each such node reported.
     full: Mutex<BTreeMap<NodeId, u8>>,
     is_any_full: AtomicBool,
     pub(crate) impairments: Impairments,
@@ -85,12 +85,12 @@ impl Restless {
         std::mem::take(&mut self.groups.lock())
     }
 
-    /// Whether there is such a node. It is asked for every block of messages.
+    /// Whether any other node is short of disk space. Called for every message block.
     pub(crate) fn is_any_full(&self) -> bool {
         self.is_any_full.load(Ordering::Relaxed)
     }
 
-    /// Whether the node has so little free space, or less.
+    /// Whether the node's shortage level is at least `shortage`.
     pub(crate) fn is_full(&self, node: NodeId, shortage: u8) -> bool {
         self.shortage(node) >= shortage
     }
@@ -100,7 +100,7 @@ impl Restless {
         self.full.lock().get(&node).copied().unwrap_or(0)
     }
 
-    /// The node has answered a beat.
+    /// Records a node's response to a node heartbeat.
     fn answered(&self, node: NodeId, answer: &Frame) {
         let report = if answer.kind == Kind::Beat as u8 { &answer.head[..] } else { &[] };
         self.impairments.record(node, report);
@@ -117,7 +117,7 @@ impl Restless {
     }
 }
 
-/// Shows that this node lives, and stands for election where it must, until the node's groups are dropped.
+/// Sends heartbeats and starts elections until the node's groups are dropped.
 pub(crate) async fn run(groups: Weak<Groups>) {
     let mut vacancies = HashMap::new();
     let mut step_downs = BTreeMap::new();
@@ -128,7 +128,7 @@ pub(crate) async fn run(groups: Weak<Groups>) {
     let mut last_round = Instant::now();
     let mut died = false;
     let mut is_majority_lost = false;
-    // Whether something happened in a group since `members` and `stopped` were looked up.
+    // Whether any group has changed since `members` and `stopped` were computed.
     let mut is_stale = true;
     loop {
         let Some(node) = groups.upgrade() else { return };
@@ -162,7 +162,8 @@ pub(crate) async fn run(groups: Weak<Groups>) {
         let calm_every = calm_every(&node.config);
         let (all_every, majority_every) =
             if is_calm { (calm_every, calm_every) } else { (ALL_EVERY, MAJORITY_EVERY) };
-        // While all is calm, not in the same round as the other work for all groups.
+        // While the cluster is healthy, the offset keeps this out of the rounds that do other work for all
+        // groups.
         if round % majority_every == majority_every / 4 {
             is_majority_lost = node.check_majorities();
         }
@@ -177,8 +178,8 @@ pub(crate) async fn run(groups: Weak<Groups>) {
     }
 }
 
-/// Every how many rounds all groups are looked at while all nodes live and no group lost its majority. Only a single group
-/// that stands still is left to notice then, which takes some of its heartbeats anyway.
+/// Rounds between scans of all groups while all nodes are alive and no group has lost its quorum. The only
+/// failure left to detect is then a single stalled group, which takes several group heartbeats anyway.
 fn calm_every(config: &Config) -> u32 {
     rounds(config.group_heartbeat / 2).max(ALL_EVERY)
 }
@@ -199,7 +200,7 @@ impl Groups {
         members
     }
 
-    /// Groups that stopped on this node by themselves, or that it gave up to lead.
+    /// Groups that failed on this node, or whose leadership it has given up.
     fn stopped(&self) -> Vec<GroupId> {
         let mut stopped = Vec::new();
         self.for_each(|group| {
@@ -225,7 +226,7 @@ impl Groups {
         }
     }
 
-    /// A sign of life came.
+    /// Handles a node heartbeat and returns the response.
     pub(crate) fn beat_received(&self, from: NodeId, frame: &Frame) -> Frame {
         let (incarnation, stopped) = match decode_beat(&frame.head) {
             Ok(beat) => beat,
@@ -234,7 +235,7 @@ impl Groups {
         if let Some(last_heard) = self.peers.beat(from, incarnation) {
             tracing::info!(peer = %from, "a node started again");
             self.for_each(|group| {
-                // What the new process has won already is its own.
+                // Leaderships that the new process has already won remain valid.
                 if group.0.led_since.load(Ordering::Relaxed) <= last_heard {
                     group.0.doubt(from);
                 }
@@ -247,7 +248,7 @@ impl Groups {
         beat(self.restless.impairments.report(&self.storage))
     }
 
-    /// Tells a node that came back which groups this one leads.
+    /// Sends group heartbeats after a node has returned, so that it learns which groups this node leads.
     fn greet(&self, peer: NodeId) {
         self.for_each(|group| {
             let core = &group.0;
@@ -257,7 +258,7 @@ impl Groups {
         });
     }
 
-    /// The leaders of this node ask their followers, each group once in `group_heartbeat`.
+    /// Sends the heartbeats of the groups that this node leads, once per `group_heartbeat` for each.
     fn send_heartbeats(&self, round: u32) {
         let rounds = rounds(self.config.group_heartbeat);
         let every = ALL_EVERY.min(rounds).max(1);
@@ -271,7 +272,8 @@ impl Groups {
         }
     }
 
-    /// Whether a group of this node has a leader here and lost its majority. Leaders that can't go on make room for others.
+    /// Returns whether a group led by this node has lost its quorum. Leaders that cannot make progress step
+    /// down.
     fn check_majorities(&self) -> bool {
         let mut is_lost = false;
         self.for_each(|group| {
@@ -287,7 +289,8 @@ impl Groups {
                 );
                 group.0.give_up();
             }
-            // openraft asks one voter to take over from it, once. If that one can't, the others are not to wait for this node.
+            // A removed leader makes one attempt in openraft to transfer leadership to one voter. If that
+            // fails, the other voters must not wait for this node.
             if !group.0.gave_up() && group.leads_from_outside() {
                 group.0.give_up();
             }
@@ -295,8 +298,8 @@ impl Groups {
         is_lost
     }
 
-    /// Looks for groups without a leader among all groups, or among those in which something happened, and stands
-    /// where it is this node's turn.
+    /// Finds leaderless groups, among all groups or only the marked ones, and campaigns in those where it is
+    /// this node's turn.
     fn fill_vacancies(
         &self,
         vacancies: &mut HashMap<GroupId, Vacancy>,
@@ -313,7 +316,7 @@ impl Groups {
             let raft_term = core.leadership.borrow().raft_term;
             let mut vacancy = match vacancies.remove(&core.id) {
                 Some(known) if known.raft_term == raft_term => known,
-                // Somebody else stands, or stood: give it time.
+                // The term has changed, so another node is campaigning or just did. Give it time.
                 Some(known) => {
                     Vacancy { raft_term, due: now + self.pause(core, known.tries), let_go: false, ..known }
                 }
@@ -327,7 +330,8 @@ impl Groups {
             if now >= vacancy.due && core.promised(&self.suspects).is_none() && !defers() {
                 let leader = core.leadership.borrow().leader;
                 let died = leader.is_some_and(|leader| self.suspects.contains(leader));
-                // Who reaches no majority may be the one that was cut off, and would depose a leader that lives.
+                // A node that reaches no quorum may be the partitioned one. Without a pre-vote it would
+                // depose a healthy leader.
                 let is_certain = died && core.instance.server(|server| self.may_win(server)).unwrap_or(false);
                 if core.stand(if is_certain { Asking::Votes } else { Asking::First }) {
                     vacancy.tries = vacancy.tries.wrapping_add(1);
@@ -339,7 +343,7 @@ impl Groups {
         *vacancies = vacant;
     }
 
-    /// Whether nobody leads the group and this node has a vote in it.
+    /// Returns why the group has no leader, if it has none and this node may campaign in it.
     fn vacancy(&self, core: &GroupCore) -> Option<Gone> {
         let seen = *core.leadership.borrow();
         if seen.leading || !core.may_stand() || *core.stopping.borrow() != Stopping::No {
@@ -366,7 +370,7 @@ impl Groups {
         core.instance.server(may_stand).unwrap_or(false).then_some(gone)
     }
 
-    /// Whether a majority of the voters is there, this node among them.
+    /// Whether a quorum of the voters is reachable, counting this node.
     fn may_win(&self, server: &Server) -> bool {
         let is_there =
             |voter| voter == server.id || (self.peers.lives(voter) && !self.suspects.contains(voter));
@@ -374,15 +378,16 @@ impl Groups {
         configs.all(|voters| is_majority(voters, is_there))
     }
 
-    /// How long this node leaves it to others to stand first.
+    /// How long this node waits for other voters to campaign first.
     fn wait_for_turn(&self, core: &GroupCore, gone: Gone) -> Duration {
         let (dead, patience) = match gone {
             Gone::Known(leader) => (Some(leader), Duration::ZERO),
-            // This node's streams wait to hear from meta's leader, who answers whoever asks for its vote.
+            // This node's streams wait for contact with the meta leader, which a vote request prompts to send
+            // a heartbeat.
             Gone::Unheard(leader) if core.id == GroupId::META => (Some(leader), Duration::ZERO),
-            // It leads, most likely, and says so when it hears that this node is back.
+            // It most likely still leads, and sends a heartbeat once it notices that this node is back.
             Gone::Unheard(leader) => (Some(leader), self.config.election_max),
-            // Somebody may be about to say so.
+            // A leader may be about to announce itself.
             Gone::Unknown => (None, self.stagger(core)),
         };
         let mut voters = core.instance.server(voters).unwrap_or_default();
@@ -398,11 +403,11 @@ impl Groups {
         if core.is_new() { stagger / 4 } else { stagger }
     }
 
-    /// Time between two tries, different for each voter and try.
+    /// Time between two campaigns, different for each voter and attempt.
     fn pause(&self, core: &GroupCore, tries: u32) -> Duration {
         let mut hasher = DefaultHasher::new();
         (core.node.0, core.id.0, tries).hash(&mut hasher);
-        // A new group has no leader to be patient with: some of its members are not there yet.
+        // A new group has no leader to wait for, only members that have not opened it yet.
         let (shortest, longest) = if core.is_new() {
             (self.config.candidate_stagger, self.config.election_min)
         } else {
@@ -413,30 +418,30 @@ impl Groups {
     }
 }
 
-/// How a candidate begins.
+/// How a campaign starts.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Asking {
-    /// Whether the others would vote for it.
+    /// With a pre-vote.
     First,
-    /// For their votes: nobody leads for certain.
+    /// Directly with vote requests, because the group certainly has no leader.
     Votes,
 }
 
-/// Whom a voter was for, and when, in milliseconds of `peers`.
+/// The candidate that a voter voted for, and when, in milliseconds of the `peers` clock.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Promise {
     candidate: NodeId,
     at: u64,
 }
 
-/// Why nobody leads.
+/// Why a group has no leader.
 #[derive(Clone, Copy)]
 enum Gone {
-    /// The last leader leads no longer.
+    /// The last leader has failed or stepped down.
     Known(NodeId),
-    /// Nothing came from the leader since this node opened the group.
+    /// Nothing was received from the leader since this node opened the group.
     Unheard(NodeId),
-    /// Nobody is known to have led, or this node did before it started again.
+    /// No leader is known, or this node was the leader before it restarted.
     Unknown,
 }
 
@@ -446,7 +451,7 @@ impl Gone {
     }
 }
 
-/// How many voters stand before this one. Each is the first in some groups.
+/// The number of voters that campaign before this one. Each voter is first in some groups.
 pub(crate) fn turn(voters: &BTreeSet<NodeId>, group: GroupId, node: NodeId) -> u32 {
     let count = voters.len().max(1);
     let position = voters.iter().position(|voter| *voter == node).unwrap_or(0);
@@ -454,13 +459,13 @@ pub(crate) fn turn(voters: &BTreeSet<NodeId>, group: GroupId, node: NodeId) -> u
     u32::try_from((position + count - first) % count).unwrap_or(u32::MAX)
 }
 
-/// Whoever may stand: a voter of the newest configuration, or of the one that is known to be committed.
+/// The nodes that may campaign: the voters of the latest membership and of the committed one.
 fn voters(server: &Server) -> BTreeSet<NodeId> {
     server.membership_config.voter_ids().chain(server.committed_membership_config.voter_ids()).collect()
 }
 
 impl GroupCore {
-    /// The node does not lead this group any more. False if it did not, as far as this node knows.
+    /// Records that `leader` no longer leads this group. Returns false if it was not the known leader.
     pub(crate) fn doubt(&self, leader: NodeId) -> bool {
         let seen = *self.leadership.borrow();
         let did_lead = seen.leader == Some(leader) && leader != self.node;
@@ -471,25 +476,27 @@ impl GroupCore {
         did_lead
     }
 
-    /// A node asks for votes. If it is the leader, it leads no more, unless it asked before it led.
+    /// Handles a vote request from the current leader, which shows that it no longer leads, unless the
+    /// request predates its leadership.
     pub(crate) fn doubt_candidate(&self, vote: &Vote) -> bool {
         let candidate = vote.leader_id();
         candidate.term > self.leadership.borrow().raft_term && self.doubt(candidate.node_id)
     }
 
-    /// `None` if nothing came from it since the group was opened here.
+    /// Time since the leader's last request; `None` if none arrived since this node opened the group.
     fn leader_silent_for(&self) -> Option<Duration> {
         let heard = self.leader_heard.load(Ordering::Relaxed);
         (heard > 0).then(|| self.peers.since(heard))
     }
 
-    /// Whether the leader says itself that it leads; that its node lives says less.
+    /// Whether the leader has recently sent a request in this group. This is stronger than its node being
+    /// alive.
     pub(crate) fn hears_leader(&self) -> bool {
         let limit = self.config.group_heartbeat * HEARTBEATS_MISSED;
         self.leader_silent_for().is_some_and(|silence| silence <= limit)
     }
 
-    /// A heartbeat to all followers, if this node leads and has any.
+    /// Sends a heartbeat to all followers, if this node leads and has any.
     pub(crate) fn ask_followers(self: &Arc<Self>) {
         if self.closing.load(Ordering::Acquire) {
             return;
@@ -501,12 +508,13 @@ impl GroupCore {
             server.state == ServerState::Leader && server.membership_config.nodes().count() > 1
         };
         if leads {
-            // Left out when the group's queue is full: then the group has other things to tell.
+            // Skipped if the group's queue is full: the followers then get other requests anyway.
             let _ = at_once(raft.trigger().heartbeat());
         }
     }
 
-    /// This voter no longer refuses others for its leader's sake. False if it must be tried again.
+    /// Releases the leader's lease, so that this voter no longer rejects other candidates. Returns false if
+    /// the call must be retried.
     pub(crate) fn let_go(self: &Arc<Self>) -> bool {
         let Some(vote) = self.instance.server(|server| server.vote) else { return false };
         let Some(leader) = self.leadership.borrow().leader.filter(|leader| *leader != self.node) else {
@@ -515,13 +523,13 @@ impl GroupCore {
         if !vote.is_committed() {
             return true;
         }
-        // What openraft does with a request to hand leadership to somebody else is just this.
+        // This is all that openraft does with a request to transfer leadership to another node.
         let request = TransferLeaderRequest::new(vote, leader, None);
         self.ask_now(move |raft| at_once(raft.handle_transfer_leader(request)).is_some())
     }
 
-    /// This leader does not come further in this term: its log is stuck, or it tried to hand over and failed, and openraft
-    /// takes nothing from it any more.
+    /// Gives up leadership for this term: the log is stuck, or a leadership transfer failed and openraft
+    /// accepts no more proposals.
     pub(crate) fn give_up(&self) {
         self.given_up.store(self.leadership.borrow().raft_term, Ordering::Release);
         self.restless.mark(self.id);
@@ -532,7 +540,7 @@ impl GroupCore {
         seen.leader == Some(self.node) && self.given_up.load(Ordering::Acquire) == seen.raft_term
     }
 
-    /// Stands for election. False if it must be tried again.
+    /// Starts a campaign. Returns false if the call must be retried.
     pub(crate) fn stand(self: &Arc<Self>, asking: Asking) -> bool {
         let stands =
             self.ask_now(move |raft| at_once(raft.trigger().elect(asking == Asking::First)).is_some());
@@ -542,13 +550,13 @@ impl GroupCore {
         stands
     }
 
-    /// This voter is for a candidate, and leaves it time to say that it leads.
+    /// Records a vote for `candidate`, which then has a grace period to announce its leadership.
     pub(crate) fn promise_to(&self, candidate: NodeId) {
         *self.promise.lock() = Some(Promise { candidate, at: self.peers.millis() });
     }
 
-    /// The candidate that this voter leaves time. openraft orders candidates of one term too, so a late one would
-    /// replace a leader that was just elected, and whose first entries are acknowledged already.
+    /// The candidate whose grace period is running. openraft also orders candidates within a term, so without
+    /// it a late candidate would replace a newly elected leader whose first entries are already acknowledged.
     pub(crate) fn promised(&self, suspects: &Suspects) -> Option<NodeId> {
         let promise = self.promise.lock().as_ref().copied()?;
         let Promise { candidate, at } = promise;
@@ -557,7 +565,7 @@ impl GroupCore {
         (holds && lives).then_some(candidate)
     }
 
-    /// Nobody ever led it, as far as this node knows.
+    /// Whether the group has never had a leader, as far as this node knows.
     fn is_new(&self) -> bool {
         self.leadership.borrow().raft_term <= 1
     }

@@ -1,4 +1,4 @@
-//! What can go wrong in a group, by what a caller would do about it.
+//! Group errors, distinguished by how a caller handles them.
 
 use levee_protocol::ids::{GroupId, NodeId};
 
@@ -11,38 +11,38 @@ pub enum Error {
     /// The group is open already; two machines must not share one log.
     #[error("group {0} is open already")]
     AlreadyOpen(GroupId),
-    /// This node is not the leader. Ask the leader, if known.
+    /// This node is not the leader. Retry on the leader, if known.
     #[error("group {group}: this node does not lead it")]
     NotLeader {
         /// The group.
         group: GroupId,
-        /// Who leads, as far as this node knows.
+        /// The leader, if this node knows it.
         leader: Option<NodeId>,
     },
-    /// The group stopped on this node: closed, or broken (the log says why).
+    /// The group stopped on this node: it was closed, or it failed and the server log has the cause.
     #[error("group {group} stopped on this node: {reason}")]
     Stopped {
         /// The group.
         group: GroupId,
-        /// Why.
+        /// The cause.
         reason: String,
     },
-    /// The operation found no majority in time.
+    /// The operation did not reach a quorum in time.
     #[error("group {group}: {attempted} found no majority in time")]
     NoMajority {
         /// The group.
         group: GroupId,
-        /// What was attempted.
+        /// The operation.
         attempted: &'static str,
     },
-    /// The node remembers a group whose log is gone. It must not vote with an empty log; remove the group here and
-    /// add this node again as a learner.
+    /// The group existed in this store, but its log is gone. The node must not vote with an empty log; remove
+    /// the group here and add this node again as a learner.
     #[error(
         "group {0} existed in this store and its log is gone; it must not vote with an empty log: remove this \
          node from the group and add it again"
     )]
     Lost(GroupId),
-    /// The members do not allow the change.
+    /// The current membership does not allow the change.
     #[error("group {group}: members not changed: {reason}")]
     Membership {
         /// The group.
@@ -55,7 +55,7 @@ pub enum Error {
     Impaired {
         /// The group.
         group: GroupId,
-        /// The node that was to lead.
+        /// The intended leader.
         node: NodeId,
     },
     /// The stored applied row does not decode.
@@ -66,36 +66,36 @@ pub enum Error {
     Storage(#[from] levee_storage::Error),
 }
 
-/// Why a proposal has no reply.
+/// Why a proposal failed.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum ProposeError {
-    /// This node does not lead the group. The proposal was not taken.
+    /// This node does not lead the group. The proposal was not accepted.
     #[error("this node does not lead the group")]
     NotLeader {
-        /// Who leads, as far as this node knows.
+        /// The leader, if this node knows it.
         leader: Option<NodeId>,
     },
-    /// Leadership or the majority was lost after the proposal was taken. It may still be committed, by us or by
-    /// the next leader; only the applied log knows.
+    /// Leadership or the quorum was lost after the proposal was accepted. This leader or the next may still
+    /// commit it; only the applied log shows the outcome.
     #[error("leadership was lost; the outcome is unknown")]
     Unknown {
-        /// Who leads, as far as this node knows.
+        /// The leader, if this node knows it.
         leader: Option<NodeId>,
     },
-    /// More proposals wait than the group's queue holds. The proposal was not taken.
+    /// The group's queue is full. The proposal was not accepted.
     #[error("the group's proposal queue is full")]
     Full,
-    /// The disk is nearly full. The proposal was not taken; later ones are once space returned.
+    /// The disk is nearly full. The proposal was not accepted; later ones are, once space is free again.
     #[error("the disk is nearly full")]
     NoRoom,
-    /// The group stopped on this node. If the proposal was taken before, its outcome is unknown.
+    /// The group stopped on this node. If the proposal had been accepted, its outcome is unknown.
     #[error("the group stopped on this node")]
     Stopped,
 }
 
 impl ProposeError {
-    /// Whether the proposal may be in the log all the same, or come there. If not, it can be proposed again without
-    /// harm.
+    /// Whether the proposal may be in the log despite the error, or may still get there. If not, a retry is
+    /// safe.
     #[must_use]
     pub fn may_be_committed(&self) -> bool {
         match self {

@@ -1,4 +1,4 @@
-//! A group on this node: propose, read, watch the leadership, change the members.
+//! The handle to one group on this node: proposals, reads, leadership and membership changes.
 
 use std::collections::BTreeSet;
 use std::future::ready;
@@ -32,16 +32,17 @@ use crate::tasks::at_once;
 use crate::transport::ENTRY_BYTES_MAX;
 use crate::types::{Fatal, LeaderId, LogId, Membership, Proposed, Raft, TypeConfig, Vote, is_majority};
 
-/// Entries that a voter may lack and still count as one that has the log: a busy group is always a little ahead.
+/// Maximum lag, in entries, at which a voter counts as having the log. In a busy group there is always some
+/// lag.
 const CARRIER_LAG_MAX: u64 = 1024;
-/// Entries that a member may lack and have nearly everything.
+/// Maximum lag, in entries, at which a member counts as caught up.
 const NEAR: u64 = 128;
 
 /// A handle to one group of this node. Clones are the same group.
 #[derive(Clone)]
 pub struct Group(pub(crate) Arc<GroupCore>);
 
-/// How far a group is on its way out.
+/// A group's shutdown state.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Stopping {
     No,
@@ -60,40 +61,40 @@ pub(crate) struct GroupCore {
     pub(crate) applied: Arc<Applied>,
     pub(crate) leadership: watch::Sender<Leadership>,
     pub(crate) majority_lost: watch::Sender<bool>,
-    /// When that was last noticed and not over.
+    /// When the current loss of quorum was detected.
     pub(crate) majority_lost_since: Mutex<Option<tokio::time::Instant>>,
-    /// The term in which the leader that is known does not lead any more; 0 for none.
+    /// The term whose leader is known to no longer lead; 0 for none.
     pub(crate) doubted: AtomicU64,
-    /// When something came from the leader last, in milliseconds of `peers`; 0 if nothing did.
+    /// When the leader's last request arrived, in milliseconds of the `peers` clock; 0 if none has.
     pub(crate) leader_heard: AtomicU64,
-    /// The index that this replica applies next when it has come to where its leader was; 0 while that is not known.
+    /// The next index to apply at which this replica counts as caught up with its leader; 0 while unknown.
     pub(crate) current_from: AtomicU64,
-    /// When this node learned who leads, in milliseconds of `peers`.
+    /// When this node learned of the current leader, in milliseconds of the `peers` clock.
     pub(crate) led_since: AtomicU64,
-    /// Whom this voter was for last.
+    /// The candidate that this voter last voted for.
     pub(crate) promise: Mutex<Option<Promise>>,
-    /// The term in which this leader gave up; 0 for none.
+    /// The term in which this node gave up leadership; 0 for none.
     pub(crate) given_up: AtomicU64,
     pub(crate) restless: Arc<Restless>,
     pub(crate) peers: Arc<Peers>,
     pub(crate) stopping: watch::Sender<Stopping>,
-    /// Set while this node has not been told, by a leader that knows it as a learner, what the log holds: until
-    /// then its empty log must not be counted in an election.
+    /// Set until the first append or snapshot arrives from a leader that knows this node as a learner. Until
+    /// then its empty log must not count in an election.
     pub(crate) unborn: AtomicBool,
-    /// A power cut may take the end of its log.
+    /// Whether a power failure may lose the log tail.
     pub(crate) is_volatile: bool,
-    /// Set when a leader would have had committed entries truncated.
+    /// Set when a leader requested the truncation of committed entries.
     pub(crate) taken_back: Arc<AtomicBool>,
-    /// The vote of the leader by which this replica is overruled.
+    /// The vote of the leader from whose log this replica has diverged.
     pub(crate) overruled_by: Mutex<Option<Vote>>,
-    /// A replica that was started over, or added, does not vote for logs that end before this.
+    /// A replica that was reset or added does not vote for logs that end before this.
     pub(crate) vote_floor: Mutex<Option<LogId>>,
     pub(crate) overruled: Arc<Overruled>,
-    /// Ends a log append that waits for room on the disk.
+    /// Aborts a log append that is waiting for disk space.
     pub(crate) closing: Arc<AtomicBool>,
     /// The snapshot that is being received.
     pub(crate) transfer: Mutex<Option<Transfer>>,
-    /// Resolves when the machine is gone.
+    /// Resolves when the machine is dropped.
     pub(crate) gone: Mutex<Option<oneshot::Receiver<()>>>,
 }
 
@@ -112,17 +113,17 @@ pub struct GroupStatus {
     pub applied: Option<u64>,
     /// Last index that is in a checkpoint here.
     pub checkpointed: Option<u64>,
-    /// Last index that is gone from this node's log.
+    /// Last index purged from this node's log.
     pub purged: Option<u64>,
-    /// Members that vote, of all configurations in force.
+    /// Voters of all configurations in effect.
     pub voters: BTreeSet<NodeId>,
-    /// Members that only follow.
+    /// Members that replicate the log without a vote.
     pub learners: BTreeSet<NodeId>,
     /// The other members as the leader sees them; empty on others.
     pub replicas: Vec<ReplicaStatus>,
     /// Why the group stopped on this node, if it did.
     pub stopped: Option<String>,
-    /// Nothing happened for a while, and this replica keeps little of itself in memory until something does.
+    /// Whether this replica is quiesced: it is idle and holds little memory until the next request.
     pub resting: bool,
 }
 
@@ -145,30 +146,30 @@ pub struct ReplicaStatus {
     pub node: NodeId,
     /// Last index that the member is known to have, synced.
     pub matched: Option<u64>,
-    /// Entries of the leader's log it is not known to have.
+    /// Entries of the leader's log that the member is not known to have.
     pub lag: u64,
-    /// How long nothing came from it; `None` if it never answered in this group.
+    /// Time since the last contact with the member; `None` if it has never responded in this group.
     pub silent_for: Option<Duration>,
 }
 
 impl Group {
-    /// The group's number.
+    /// The group's id.
     #[must_use]
     pub fn id(&self) -> GroupId {
         self.0.id
     }
 
-    /// Proposes an entry. The order of calls is the order in the log; several may be under way.
+    /// Proposes an entry. The order of calls is the order in the log; several proposals may be in flight.
     ///
-    /// Never blocks: when the group's queue is full the proposal is refused.
+    /// Never blocks: the proposal is rejected if the group's queue is full.
     pub fn propose(&self, kind: u8, payload: Bytes) -> Proposal {
         let (then, proposal) = Proposal::new();
         self.propose_then(kind, payload, then);
         proposal
     }
 
-    /// Proposes an entry like [`propose`](Self::propose) that makes sense in one leadership of this node only: in any
-    /// later one it is refused, however early this node notices that it began.
+    /// Like [`propose`](Self::propose), for an entry that is valid only while this node leads in `raft_term`.
+    /// In any later term it is rejected, regardless of when this node notices the new term.
     pub fn propose_in(&self, raft_term: u64, kind: u8, payload: Bytes) -> Proposal {
         let (then, proposal) = Proposal::new();
         if let Err((then, error)) = self.try_propose(Some(raft_term), kind, payload, then) {
@@ -177,9 +178,9 @@ impl Group {
         proposal
     }
 
-    /// Proposes an entry like [`propose`](Self::propose); `then` is called once with what became of it, in the order
-    /// of the log for what was applied. It runs where the entry is applied, or within this call if the proposal is
-    /// refused: it must not block.
+    /// Like [`propose`](Self::propose), but calls `then` once with the outcome, in log order for applied
+    /// entries. `then` must not block: it runs on the apply task, or within this call if the proposal is
+    /// rejected.
     pub fn propose_then(&self, kind: u8, payload: Bytes, then: Then) {
         if let Err((then, error)) = self.try_propose(None, kind, payload, then) {
             then(Err(error));
@@ -204,7 +205,7 @@ impl Group {
         if core.storage.room(room).is_err() || (kind == BLOCK && core.is_majority_full(PROPOSES_NONE)) {
             return Err((then, ProposeError::NoRoom));
         }
-        // Peers close the connection on which more comes, and that is the one of all groups.
+        // A peer closes the connection on a larger entry, and all groups share that connection.
         if payload.len() > ENTRY_BYTES_MAX {
             tracing::warn!(
                 group = %core.id,
@@ -229,14 +230,14 @@ impl Group {
         Ok(())
     }
 
-    /// Returns when this node has applied every write that was acknowledged anywhere before the call, and was still the
-    /// leader after it. This is one round of a [`ReadIndex`].
+    /// Returns when this node has applied every write that was acknowledged anywhere before the call, and was
+    /// still the leader after it. This is one round of a [`ReadIndex`].
     pub async fn read_barrier(&self) -> Result<(), Error> {
         ReadIndex::default().confirm(self).await
     }
 
-    /// Who leads, now and from now on. It also moves when a follower has heard how far its leader is, so that
-    /// [`is_current`](Self::is_current) may say otherwise.
+    /// Watches the leadership. The watch also fires when a follower learns its leader's position, because
+    /// that may change [`is_current`](Self::is_current).
     #[must_use]
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
         self.0.leadership.subscribe()
@@ -309,9 +310,9 @@ impl Group {
         GroupStatus { replicas: core.resting_replicas(), ..status.unwrap_or_default() }
     }
 
-    /// Whether the node is in no configuration that is in force here, nor in one that could come back into force. No node has
-    /// left as long as none is known, as when the group was only just opened. What a follower says of itself proves nothing:
-    /// its log may end before the entry that made it a member.
+    /// Whether the node is in neither the effective membership nor one that could take effect again. False
+    /// while no membership is known, as in a group that was just opened. A follower's result for itself
+    /// proves nothing: its log may end before the entry that added it.
     #[must_use]
     pub fn has_left(&self, node: NodeId) -> bool {
         let has_left = |server: &Server| {
@@ -322,14 +323,14 @@ impl Group {
         self.0.instance.server(has_left).unwrap_or(false)
     }
 
-    /// Whether this node leads the group and was taken out of it.
+    /// Whether this node still leads the group although it was removed from it.
     pub(crate) fn leads_from_outside(&self) -> bool {
         let leads = |server: &Server| server.state == ServerState::Leader;
         self.0.instance.server(leads).unwrap_or(false) && self.has_left(self.0.node)
     }
 
-    /// Who is to take over from this leader when its node stops: a voter that can be reached and is near the end of the log.
-    /// It is another one in each group, so that all of them together get what one node led.
+    /// Chooses this leader's successor for when its node stops: a reachable voter that is nearly caught up.
+    /// The choice differs per group, so that one node's leaderships are spread over all other nodes.
     #[must_use]
     pub fn successor(&self, is_reachable: impl Fn(NodeId) -> bool) -> Option<NodeId> {
         let status = self.status();
@@ -337,7 +338,7 @@ impl Group {
         fit.or_else(|| status.successor(self.0.id, is_reachable))
     }
 
-    /// Hands leadership to another voter, and returns when it is seen to lead.
+    /// Transfers leadership to another voter, and returns once that voter is known to lead.
     pub async fn transfer(&self, to: NodeId) -> Result<(), Error> {
         let mut leadership = self.leadership();
         if leadership.borrow().leader == Some(to) {
@@ -360,34 +361,36 @@ impl Group {
         }
     }
 
-    /// Another node says that it leads the group since this term. A leader that was taken out of the group hears that from none
-    /// of its members, and would take itself for the leader for a heartbeat's time.
+    /// Handles another node's announcement that it leads the group as of `raft_term`. No member contacts a
+    /// leader that was removed from the group, so it would otherwise consider itself the leader for another
+    /// heartbeat interval.
     pub fn led_elsewhere(&self, raft_term: u64) {
         let is_older =
             |server: &Server| server.state == ServerState::Leader && server.vote.leader_id().term < raft_term;
         if self.0.instance.server(is_older).unwrap_or(false) {
-            // Whoever is still a member goes on. Left out when the group's queue is full: then it takes that time.
+            // A leader that is still a member is unaffected. Skipped if the group's queue is full, which
+            // costs that interval.
             self.0.ask(|raft| drop(at_once(raft.trigger().refresh_server_state(None, None))), drop);
         }
     }
 
-    /// Adds a member that follows without a vote, and returns when it has nearly caught up and its log says that it is one. A
-    /// node that is a member already stays what it is.
+    /// Adds a learner, and returns when it has nearly caught up and its log contains its own membership. An
+    /// existing member keeps its role.
     ///
-    /// The node must have the group open. The wait has no limit of its own; what was added stays when it is given up.
+    /// The node must have the group open. The wait has no timeout; if it is cancelled, the learner stays.
     pub async fn add_learner(&self, node: NodeId) -> Result<(), Error> {
         let raft = self.0.raft().await?;
-        // Adding it again would write an entry for nothing, and wait for that.
+        // Adding it again would write a redundant entry and wait for it.
         if is_filled(&raft.metrics().borrow_watched(), node) {
             return self.must_lead();
         }
         let added = raft.add_learner(node, EmptyNode::new(), true).await;
         let added = added.map_err(|error| self.change_refused(error))?.log_id.index;
-        // For openraft an empty log has nearly caught up with a short one. A voter whose log is empty lost it, and is
-        // refused; one that does not know yet that it is a member may take itself for one that has left. So nobody gets a
-        // vote before the entry that added it.
+        // openraft counts an empty log as nearly caught up with a short one. But a voter with an empty log is
+        // rejected as having lost it, and one that does not know of its membership may conclude that it was
+        // removed. So a node becomes a voter only after it has the entry that added it.
         let knows = |metrics: &RaftMetrics<TypeConfig>| match &metrics.replication {
-            // None for who was removed meanwhile.
+            // No entry if the node was removed meanwhile.
             Some(matched) => matched.get(&node).is_none_or(|at| at.is_some_and(|at| at.index >= added)),
             None => metrics.state != ServerState::Leader,
         };
@@ -398,20 +401,20 @@ impl Group {
         self.must_lead()
     }
 
-    /// Makes exactly these nodes the voters, in two steps through a joint majority. New ones are added as learners
-    /// first; voters that are left out leave the group. Refused if a majority of them could not carry the group now: it
-    /// would stand still, and no later change could undo that.
+    /// Makes exactly these nodes the voters, through joint consensus. New voters are added as learners first;
+    /// omitted voters leave the group. Fails unless a quorum of the new voters is alive and caught up,
+    /// because the group would stall and no later change could undo that.
     pub async fn change_voters(&self, voters: BTreeSet<NodeId>) -> Result<(), Error> {
         let now = self.status();
         let new: Vec<NodeId> = voters.difference(&now.voters).copied().collect();
-        // The others are filled while the first is waited for, which may not be there.
+        // Let the others catch up while waiting for the first, which may be down.
         for node in new.iter().skip(1) {
             if !now.learners.contains(node) {
                 let added = self.0.raft().await?.add_learner(*node, EmptyNode::new(), false).await;
                 added.map_err(|error| self.change_refused(error))?;
             }
         }
-        // A learner that an earlier leader added may not have begun.
+        // A learner that an earlier leader added may still have an empty log.
         for node in new {
             self.add_learner(node).await?;
         }
@@ -422,11 +425,11 @@ impl Group {
         }
     }
 
-    /// Returns when a majority of these nodes lives and has nearly all of the log.
+    /// Waits until a quorum of these nodes is alive and has nearly all of the log.
     async fn carried_by(&self, voters: &BTreeSet<NodeId>) -> Result<(), Error> {
         let core = &self.0;
         let is_so = |metrics: &RaftMetrics<TypeConfig>| {
-            // Who does not lead is told so when it changes something.
+            // On a non-leader, the membership change that follows returns the error.
             let Some(matched) = &metrics.replication else { return metrics.state != ServerState::Leader };
             let needed = metrics.last_log_index.unwrap_or(0).saturating_sub(CARRIER_LAG_MAX);
             let has_log =
@@ -439,8 +442,8 @@ impl Group {
         carried.map(drop).map_err(|_| Error::NoMajority { group: core.id, attempted: "a change of members" })
     }
 
-    /// Voters of the last configuration that was completed. Who is on the way in is not among them yet, and who is on the
-    /// way out still is: until then, a majority of these is needed, too.
+    /// Voters of the last completed configuration: without nodes that are being added, and with those that
+    /// are being removed. Until a change completes, a quorum of these is required too.
     #[must_use]
     pub fn settled_voters(&self) -> BTreeSet<NodeId> {
         let first = |server: &Server| {
@@ -449,7 +452,7 @@ impl Group {
         self.0.instance.server(first).flatten().unwrap_or_default()
     }
 
-    /// Whether exactly these nodes are members, all of them voters, and nothing of that is still to be committed.
+    /// Whether exactly these nodes are members, all of them voters, and that membership is committed.
     #[must_use]
     pub fn consists_of(&self, voters: &BTreeSet<NodeId>) -> bool {
         let is_so = |server: &Server| {
@@ -462,8 +465,8 @@ impl Group {
         self.0.instance.server(is_so).unwrap_or(false)
     }
 
-    /// Makes exactly these nodes the members, all of them voters: like [`change_voters`](Self::change_voters), and who
-    /// follows without a vote leaves, too.
+    /// Makes exactly these nodes the members, all of them voters. Like
+    /// [`change_voters`](Self::change_voters), but also removes other learners.
     pub async fn set_members(&self, voters: BTreeSet<NodeId>) -> Result<(), Error> {
         let strangers: BTreeSet<NodeId> = self.status().learners.difference(&voters).copied().collect();
         if !strangers.is_empty() {
@@ -472,7 +475,7 @@ impl Group {
         self.change_voters(voters).await
     }
 
-    /// Takes one node out of the group, whether it votes or only follows. The others stay what they are.
+    /// Removes one voter or learner from the group. The other members keep their roles.
     pub async fn remove_member(&self, node: NodeId) -> Result<(), Error> {
         let GroupStatus { mut voters, learners, .. } = self.status();
         if learners.contains(&node) {
@@ -490,13 +493,13 @@ impl Group {
 
     /// Writes a checkpoint of what is applied now. It is not synced by itself.
     pub async fn checkpoint(&self) -> Result<(), Error> {
-        // While a group rests, everything is in its last one.
+        // The last checkpoint of a quiesced group covers everything.
         let Some(raft) = self.0.instance.running() else { return Ok(()) };
         let done = raft.with_state_machine(|machine| Box::pin(machine.checkpoint())).await;
         Ok(done.map_err(|fatal| self.stopped(&fatal))??)
     }
 
-    /// Begins a checkpoint. Where the log may be cut behind the last one that is written.
+    /// Starts a checkpoint, and returns the purge bounds as of the last completed one.
     pub(crate) async fn checkpoint_behind(&self) -> Result<Option<Floors>, Error> {
         let Some(raft) = self.0.instance.running() else { return Ok(None) };
         let begun = raft.with_state_machine(|machine| Box::pin(ready(machine.checkpoint_behind()))).await;
@@ -528,13 +531,13 @@ impl Group {
         Error::Stopped { group: self.0.id, reason: fatal.to_string() }
     }
 
-    /// Says that the group is about to be removed from this node: it takes no more proposals, and writes no checkpoint when it
-    /// is stopped.
+    /// Prepares the group for removal from this node: it accepts no more proposals, and writes no checkpoint
+    /// when it stops.
     pub fn let_go(&self) {
         self.ask_to_stop();
     }
 
-    /// True for the first who asks.
+    /// Requests a stop. Returns true for the first request.
     fn ask_to_stop(&self) -> bool {
         self.0.stopping.send_if_modified(|stopping| {
             let first = *stopping == Stopping::No;
@@ -546,10 +549,10 @@ impl Group {
         })
     }
 
-    /// Stops the group and waits until nothing of it writes any more.
+    /// Stops the group and waits until all its writes have ended.
     pub(crate) async fn stop(&self) {
         if self.ask_to_stop() {
-            // What is not checkpointed is applied again when the group opens; this only makes that shorter.
+            // Optional: it only shortens the log replay when the group next opens.
             let _ = self.checkpoint().await;
         }
         self.0.close_instance().await;
@@ -575,7 +578,7 @@ impl GroupCore {
     pub(crate) fn set_leadership(&self, now: Leadership) {
         let mut lost = false;
         self.leadership.send_if_modified(|known| {
-            // Between two looks it may have lost the lead and won it again.
+            // The node may have lost and regained leadership between two updates.
             let other_term = known.raft_term != now.raft_term;
             lost = known.leading && (!now.leading || other_term);
             let began = now.leading && (!known.leading || other_term);
@@ -589,12 +592,12 @@ impl GroupCore {
         });
         self.restless.mark(self.id);
         if lost {
-            // openraft answers these when it learns what became of them, which can be never.
+            // openraft resolves these proposals only when it learns their outcome, which may be never.
             self.waiting.release_all(now.leader);
         }
     }
 
-    /// Notices when a leader's majority went silent, and when it came back. True while it is lost.
+    /// Detects when a leader loses and regains its quorum. Returns true while the quorum is lost.
     pub(crate) fn check_majority(self: &Arc<Self>) -> bool {
         let mut since = self.majority_lost_since.lock();
         let lost = self.is_majority_lost(*since);
@@ -612,9 +615,10 @@ impl GroupCore {
         lost
     }
 
-    /// Whether nodes that are a majority are silent, or do not answer in this group. Once it was lost, only answers
-    /// in this group bring it back: nodes that come back may have another leader by now. And it is not back before
-    /// everything is applied that was under way when it was lost: who leads again must not see that come as news.
+    /// Whether no quorum responds, either as nodes or in this group. Once the quorum is lost, only responses
+    /// in this group restore it, because returning nodes may have elected another leader. All entries that
+    /// were in flight must also be applied first, so that the resumed leadership does not see them arrive
+    /// unexpectedly.
     fn is_majority_lost(&self, since: Option<tokio::time::Instant>) -> bool {
         let Some(raft) = self.instance.running() else { return false };
         let metrics = raft.metrics();
@@ -630,7 +634,7 @@ impl GroupCore {
         let limit = since.map_or(limit + 2 * self.config.group_heartbeat, |since| since.elapsed());
         let is_unanswered = match &metrics.last_quorum_acked {
             Some(at) => at.elapsed() > limit,
-            // A woken instance does not know of earlier answers.
+            // A resumed instance has no record of earlier responses.
             None => since.is_some() || self.instance.woken_for(&metrics.vote).is_some_and(|at| at > limit),
         };
         let applied_next = self.applied.next.load(Ordering::Acquire);
@@ -638,7 +642,7 @@ impl GroupCore {
         is_silent || is_unanswered || (since.is_some() && is_behind())
     }
 
-    /// Whether nodes that are a majority of the voters were not heard for long.
+    /// Whether the voters whose nodes responded within `majority_lost_after` are too few for a quorum.
     pub(crate) fn is_majority_silent(&self, members: &Membership) -> bool {
         let limit = self.config.majority_lost_after;
         let is_heard = |voter| voter == self.node || self.peers.silent_for(voter) <= limit;
@@ -646,13 +650,14 @@ impl GroupCore {
         configs.any(|voters| !is_majority(voters, is_heard))
     }
 
-    /// Whether no majority is left without the followers that have so little free space. This node's own is not looked at.
+    /// Whether no quorum remains without the followers at this shortage level or worse. Ignores this node's
+    /// own disk space.
     fn is_majority_full(&self, shortage: u8) -> bool {
         if !self.restless.is_any_full() {
             return false;
         }
         let is_full = |voter| self.restless.is_full(voter, shortage);
-        // Who is only silent takes what is in the log when it is back.
+        // A follower that is merely unresponsive accepts the logged entries when it returns.
         let is_there = |voter| shortage == TAKES_NONE || self.peers.lives(voter);
         let takes = |voter| voter == self.node || (is_there(voter) && !is_full(voter));
         let lacks_room = |server: &Server| {
@@ -662,8 +667,9 @@ impl GroupCore {
         self.instance.server(lacks_room).unwrap_or(false)
     }
 
-    /// Whether this leader has proposed messages that its followers have no room for. Nothing behind them would be
-    /// committed, nor the purge that frees some. A leader whose log ends before them goes on.
+    /// Whether this leader has proposed messages for which its followers lack disk space. No later entry
+    /// could then commit, not even a purge that frees space. A leader whose log ends before those messages
+    /// can make progress.
     pub(crate) fn is_stuck(&self) -> bool {
         if *self.majority_lost.borrow() || !self.is_majority_full(TAKES_NONE) || self.gave_up() {
             return false;
@@ -675,7 +681,7 @@ impl GroupCore {
             let next = metrics.local_committed.as_ref().map_or(0, |id| id.index + 1);
             (metrics.state == ServerState::Leader, next)
         };
-        // What followers refuse is among what they are sent first.
+        // The rejected entries are in the first append that the followers are sent.
         let has_messages = |entries: Vec<LogEntry>| entries.iter().any(|entry| entry.kind == BLOCK);
         leads && self.log.read(next, u64::MAX, self.config.append_bytes).is_ok_and(has_messages)
     }
@@ -686,7 +692,7 @@ impl GroupCore {
     }
 }
 
-/// Whether a member has nearly everything, and the entry that made it one.
+/// Whether a member is nearly caught up and has the entry that added it.
 fn is_filled(metrics: &RaftMetrics<TypeConfig>, node: NodeId) -> bool {
     let members_since = metrics.membership_config.log_id().as_ref().map_or(0, |id| id.index);
     let matched = metrics.replication.as_ref().and_then(|matched| matched.get(&node)?.as_ref());
@@ -749,7 +755,7 @@ mod tests {
 
     const GROUP: GroupId = GroupId(16);
 
-    /// So many nodes, which have founded a group.
+    /// Starts `count` nodes that bootstrap a group.
     async fn founded(network: &Arc<LocalNetwork>, count: u64) -> Vec<Arc<Groups>> {
         let founders: BTreeSet<NodeId> = (1..=count).map(NodeId).collect();
         let mut nodes = Vec::new();
@@ -764,7 +770,8 @@ mod tests {
         nodes
     }
 
-    /// Waits until one of these nodes leads the group, which has to be long before a leader is missed by its heartbeats.
+    /// Waits until one of these nodes leads the group. The timeout is well below that for missed group
+    /// heartbeats.
     async fn led(nodes: &[Arc<Groups>]) -> Group {
         let leads = |group: &Group| group.leadership().borrow().leading;
         for _ in 0..1000 {
@@ -776,7 +783,7 @@ mod tests {
         panic!("nobody leads");
     }
 
-    /// Takes the leader out of the group. The nodes that are left in it.
+    /// Removes the leader from the group and returns the remaining nodes.
     async fn take_out(leader: &Group, nodes: &[Arc<Groups>]) -> Vec<Arc<Groups>> {
         let stays = |node: &&Arc<Groups>| node.node() != leader.0.node;
         let left: Vec<Arc<Groups>> = nodes.iter().filter(stays).cloned().collect();
@@ -817,7 +824,7 @@ mod tests {
         let old = led(&nodes).await;
 
         let mut left = take_out(&old, &nodes).await;
-        // Of those who have everything, the last one is asked.
+        // openraft transfers leadership to the last of the caught-up voters.
         let asked = left.pop().unwrap();
         network.isolate(asked.node());
 

@@ -32,19 +32,20 @@ use crate::tasks::{aside, spawn};
 use crate::transport::{Receiver, Transport};
 use crate::types::{Membership, log_id};
 
-/// How this node comes to hold a group. It matters only when the store knows nothing of the group: an empty log
-/// must not vote unless the group itself is new.
+/// How this node joins a group. It matters only when the store has no record of the group: an empty log must
+/// not vote unless the group itself is new.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum Birth {
-    /// The group is new, and these are its first voters, of whom this node is one. Every founder opens it with the
-    /// same ones; a group that has begun is left alone.
+    /// The group is new, and these are its initial voters, including this node. Every founder passes the same
+    /// set. An existing log is left unchanged.
     Founding(BTreeSet<NodeId>),
-    /// The group is new, and this node promised another to be one of its first voters; that one says who they are.
+    /// The group is new, and this node promised a founder to be an initial voter. The founder supplies the
+    /// membership.
     Promised,
-    /// The group exists; this node is added as a learner. Until its leader fills the log it takes no part in
-    /// elections.
+    /// The group exists, and this node is added as a learner. It takes no part in elections until the leader
+    /// has replicated to it.
     Joining,
-    /// The group was here before. If it is not, it was lost, and is refused.
+    /// The group existed on this node. If the store lacks it, it was lost, and opening fails.
     Existing,
 }
 
@@ -62,10 +63,10 @@ pub struct Groups {
     pub(crate) restless: Arc<Restless>,
     pub(crate) overruled: Arc<Overruled>,
     turns: Arc<Turns>,
-    /// Rings when a group was opened.
+    /// Notified when a group has been opened.
     opened: Notify,
     pub(crate) this: Weak<Self>,
-    /// Numbers for received snapshots.
+    /// The last id assigned to an incoming snapshot transfer.
     pub(crate) transfers: Mutex<u64>,
 }
 
@@ -75,7 +76,7 @@ enum Slot {
 }
 
 impl Groups {
-    /// The groups of `node`; none is open yet. Call within a tokio runtime.
+    /// Creates the groups of `node`, none of them open. Call within a tokio runtime.
     pub fn new(
         node: NodeId,
         storage: Arc<Storage>,
@@ -113,8 +114,8 @@ impl Groups {
         self.node
     }
 
-    /// Opens a group. The machine is as the caller loaded it from the last checkpoint; what the log holds behind it
-    /// is applied again before this returns, as far as it is known to be committed.
+    /// Opens a group. The caller has loaded `machine` from the last checkpoint. Later log entries that are
+    /// known to be committed are replayed before this returns.
     pub async fn open(
         &self,
         group: GroupId,
@@ -149,7 +150,7 @@ impl Groups {
         let unborn = self.check_birth(group, &log, &birth)?;
         let floor = read_floor(&self.storage, group)?;
         let founders = match birth {
-            // What was started over is empty and not new.
+            // A replica that was reset is empty, but its group is not new.
             Birth::Founding(founders)
                 if log.last().is_none() && log.purged().is_none() && floor.is_none() =>
             {
@@ -226,7 +227,7 @@ impl Groups {
         Ok(Group(core))
     }
 
-    /// Whether the group must keep out of elections for now.
+    /// Validates the stored state, and returns whether the replica must stay out of elections for now.
     fn check_birth(&self, group: GroupId, log: &EntryLog, birth: &Birth) -> Result<bool, Error> {
         let vote = stored_vote(group, log)?;
         let applied = state_machine::read_applied_row(&self.storage, group)?.and_then(|row| row.last_log_id);
@@ -239,19 +240,20 @@ impl Groups {
                     Err(Error::Lost(group))
                 }
                 (false, Birth::Founding(_) | Birth::Promised) => {
-                    // Nothing of the group was ever written here, so this member never voted. The mark goes along
-                    // with what is: a founder that dies before may found again.
+                    // Nothing of the group was ever written here, so this member never voted. The marker is
+                    // stored with the first write, so a founder that crashes before it may bootstrap again.
                     mark_born(log, group);
                     Ok(false)
                 }
                 (false, Birth::Joining) => Ok(true),
             };
         }
-        // Votes are written before the entries of their term, entries before the state that they lead to. A store
-        // that breaks either order lost something, and may have promised what it no longer knows.
+        // Votes are written before the entries of their term, and entries before the state derived from them.
+        // A store that violates either order has lost data, possibly including a vote or acknowledgement that
+        // it gave.
         let is_vote_lost = last.as_ref().is_some_and(|last| match &vote {
             Some(vote) => last.leader_id > *vote.leader_id(),
-            // The founders' members are written before anybody voted.
+            // The initial membership is written before any vote.
             None => last.leader_id.term > 0,
         });
         if is_vote_lost {
@@ -265,7 +267,7 @@ impl Groups {
         Ok(!born)
     }
 
-    /// A group that is open here.
+    /// Returns the group if it is open on this node.
     #[must_use]
     pub fn group(&self, id: GroupId) -> Option<Group> {
         match self.open.read().get(&id) {
@@ -274,8 +276,8 @@ impl Groups {
         }
     }
 
-    /// A group that is open here, or will be in a moment: of the founders of a group, the first to have it open asks
-    /// the others for their votes.
+    /// Returns the group, waiting briefly for it to open. The first founder to open a group requests votes
+    /// from the others, which may be just behind it.
     pub(crate) async fn group_soon(&self, id: GroupId) -> Option<Group> {
         let deadline = tokio::time::Instant::now() + OPENING_WAIT;
         loop {
@@ -292,7 +294,7 @@ impl Groups {
         let Some(group) = self.group(id) else { return };
         group.stop().await;
         self.open.write().remove(&id);
-        // Nodes that only this group had in common with this one give each other no signs of life any more.
+        // Stops node heartbeats to nodes that shared only this group with this one.
         self.restless.mark(id);
     }
 
@@ -305,25 +307,26 @@ impl Groups {
 
     /// Stops all groups and the transport.
     pub async fn shutdown(&self) {
-        // First, because openraft logs an error for each request or response that reaches an instance while it shuts down.
+        // First, because openraft logs an error for each request or response that reaches an instance while
+        // it shuts down.
         self.transport.stop();
         let open: Vec<_> = self.open.read().values().filter_map(Slot::group).collect();
         futures::future::join_all(open.iter().map(Group::stop)).await;
         self.open.write().clear();
     }
 
-    /// The process of `node` was seen to end: a connection of the transport broke, and its address refuses new ones. Groups
-    /// that it led elect at once, one candidate after the other.
+    /// Handles the end of `node`'s process: a transport connection broke, and its address refuses new ones.
+    /// The groups that it led hold elections at once, one candidate after another.
     ///
-    /// Voters skip the dead leader's lease only if they saw it die themselves. That something else can't reach it any
-    /// more says too little.
+    /// Voters skip the dead leader's lease only if they observed this themselves. That another component
+    /// cannot reach the node is not enough.
     pub(crate) fn peer_down(&self, node: NodeId) {
-        // It may have stopped in order. The broker knows that, and warns if it has not.
+        // It may have shut down cleanly. The broker knows, and warns if it has not.
         tracing::info!(peer = %node, "a peer's process ended; groups that it still led elect");
         self.suspects.add(node);
     }
 
-    /// The open groups whose number is wanted.
+    /// The open groups whose id satisfies `wanted`.
     pub(crate) fn groups_where(&self, wanted: impl Fn(GroupId) -> bool) -> Vec<Group> {
         let open = self.open.read();
         open.iter().filter(|(id, _)| wanted(**id)).filter_map(|(_, slot)| slot.group()).collect()
@@ -351,19 +354,19 @@ impl std::fmt::Debug for Groups {
     }
 }
 
-/// Node row that says a group's log was begun in this store, and whether it was started over since. Persisted: never
-/// change.
+/// Key of the node row that records that a group's log was created in this store, and whether it was reset
+/// since. Persisted: never change.
 pub(crate) fn birth_row(group: GroupId) -> String {
     format!("raft/born/{group}")
 }
 
-/// The log is begun here: with the first thing that is written to it, losing it is noticed.
+/// Records, along with the log's first write, that the log was created here, so that its loss is detected.
 pub(crate) fn mark_born(log: &EntryLog, group: GroupId) {
     log.mark_with_first_write(&birth_row(group), &[1]);
 }
 
-/// Begins the log of a new group with its first members. All founders write the same, so whoever of them is elected
-/// finds it in the others' logs. It is synced with whatever follows it.
+/// Starts the log of a new group with its initial membership. All founders write the same entry, so the
+/// elected one finds it in the others' logs. It is synced with the next write.
 fn found(log: &EntryLog, group: GroupId, node: NodeId, founders: &BTreeSet<NodeId>) -> Result<(), Error> {
     let Some(first) = founders.first().filter(|_| founders.contains(&node)) else {
         return Err(Error::Membership { group, reason: format!("{node} is not one of its founders") });
@@ -378,7 +381,7 @@ fn found(log: &EntryLog, group: GroupId, node: NodeId, founders: &BTreeSet<NodeI
             let _ = sender.send(result);
         }),
     );
-    // A refusal comes before the call returns.
+    // A rejection is reported before `append` returns.
     refused.try_recv().unwrap_or(Ok(())).map_err(Error::from)
 }
 
@@ -386,8 +389,8 @@ fn is_born(storage: &Storage, group: GroupId) -> Result<bool, levee_storage::Err
     Ok(storage.node_row(&birth_row(group))?.is_some_and(|row| !row.is_empty()))
 }
 
-/// How long a vote waits for its group to be opened here.
+/// How long a vote request waits for its group to open on this node.
 const OPENING_WAIT: Duration = Duration::from_millis(250);
 
-/// How long a voter waits to see for itself what a candidate says it saw.
+/// How long a voter waits to observe the leader's death itself, after a candidate has reported it.
 pub(crate) const SUSPICION_WAIT: Duration = Duration::from_millis(250);

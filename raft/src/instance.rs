@@ -1,10 +1,10 @@
-//! openraft's instance of a group, which is there only while something happens in the group.
+//! A group's openraft instance, which exists only while the group is active.
 //!
-//! Most streams of a large node are quiet, and an instance costs tasks, queues and statistics of a hundred kilobytes, of
-//! more than a megabyte once it was busy. So a replica in which nothing happened for a while rests: its instance is closed
-//! as if the process ended, and opened as if it started, by whoever wants something of it. The machine, the log and who
-//! leads stay what they were. Each replica does this for itself, and no other needs to know: what openraft would do for
-//! a quiet group, [`resting`](crate::resting) does.
+//! Most streams of a large node are idle, and an instance costs a hundred kilobytes in tasks, queues and
+//! statistics, or more than a megabyte once it has been busy. So an idle replica quiesces: its instance is
+//! shut down as if the process had ended, and the next request reopens it as if the process had started. The
+//! machine, the log and the leadership are kept. Each replica does this on its own, and the others need not
+//! know: [`resting`](crate::resting) does what openraft would do for an idle group.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -29,43 +29,44 @@ use crate::state_machine::{Lent, StateMachine};
 use crate::tasks::spawn;
 use crate::types::{Raft, TypeConfig, Vote};
 
-/// Who leads and who is a member, as openraft tells it.
+/// openraft's view of the leader and the membership.
 pub(crate) type Server = RaftServerMetrics<TypeConfig>;
 
-/// What is to be done with an instance when there is one; it gets none if none can be opened.
+/// An operation that waits for the instance. It receives `None` if no instance can be opened.
 type Errand = Box<dyn FnOnce(Option<&Arc<Raft>>) + Send>;
 
-/// How long a woken instance may take to say that it is where it was. When thousands are woken at once it takes seconds, and
-/// whoever waits in line would be refused before.
+/// How long a resumed instance may take to report its previous state. When thousands resume at once this
+/// takes seconds, and queued operations would be rejected if they ran earlier.
 const TAKEN_UP_WITHIN: Duration = Duration::from_secs(5);
 
-/// The place of an instance.
+/// The slot for a group's openraft instance.
 pub(crate) struct Instance {
     state: RwLock<State>,
-    /// Lent to openraft while there is an instance; gone when the group is stopped.
+    /// Lent to openraft while there is an instance; `None` once the group is stopped.
     machine: Mutex<Option<Arc<tokio::sync::Mutex<StateMachine>>>>,
-    /// Tells who leads, as long as there is an instance.
+    /// The task that publishes the leadership while there is an instance.
     following: Mutex<Option<JoinHandle<()>>>,
-    /// As what leader the group was woken last, and when.
+    /// The vote with which this node last resumed as leader, and when.
     woken: Mutex<Option<(Vote, Instant)>>,
-    /// The term in which this node stopped leading, whatever openraft says; 0 for none.
+    /// The term in which this node stopped leading, regardless of openraft's state; 0 for none.
     pub(crate) resigned: AtomicU64,
     pub(crate) network: Arc<Network>,
     configs: Arc<Configs>,
-    /// Rings when one was opened or closed.
+    /// Notified when an instance has been opened or closed.
     turned: Notify,
 }
 
 struct State {
     phase: Phase,
-    /// What the last instance knew.
+    /// The final state of the last instance.
     known: Option<Box<Server>>,
 }
 
 enum Phase {
-    /// Whoever works with it holds it, and it is closed only when nobody does.
+    /// Callers hold a clone while they use the instance, and it quiesces only when none does.
     Running(Arc<Raft>),
-    /// On its way from one to the other; errands wait in line. The lock of that is never taken, it makes the place `Sync`.
+    /// Quiescing or resuming; operations are queued. The mutex is never locked and only makes the slot
+    /// `Sync`.
     Turning(Mutex<Vec<Errand>>),
     Resting,
 }
@@ -73,9 +74,10 @@ enum Phase {
 /// Why an instance is opened.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Opening {
-    /// The process, or the group in it, begins.
+    /// The process starts, or opens the group.
     Started,
-    /// The group rested. Whoever led it still does: the process that promised so lives.
+    /// The group resumes after being quiesced. Its leader still leads, because the elected process is still
+    /// running.
     Woken,
 }
 
@@ -97,7 +99,7 @@ impl Configs {
 }
 
 impl Phase {
-    /// Whoever waits in line, who then waits no longer.
+    /// Takes all queued operations.
     fn take_line(&mut self) -> Vec<Errand> {
         match self {
             Self::Turning(line) => std::mem::take(line.get_mut()),
@@ -107,7 +109,7 @@ impl Phase {
 }
 
 impl Instance {
-    /// A place without an instance. Whoever asks for one waits until it is opened.
+    /// Creates an empty slot. Operations are queued until an instance is opened.
     pub(crate) fn new(machine: StateMachine, network: Network, configs: &Arc<Configs>) -> Self {
         Self {
             state: RwLock::new(State { phase: Phase::Turning(Mutex::default()), known: None }),
@@ -121,7 +123,7 @@ impl Instance {
         }
     }
 
-    /// The instance, if there is one. It is not closed as long as the caller keeps it.
+    /// The instance, if there is one. It does not quiesce while the caller holds it.
     pub(crate) fn running(&self) -> Option<Arc<Raft>> {
         match &self.state.read().phase {
             Phase::Running(raft) => Some(Arc::clone(raft)),
@@ -129,7 +131,7 @@ impl Instance {
         }
     }
 
-    /// Reads who leads and who is a member. `None` only before the first instance.
+    /// Reads the leader and the membership. `None` only before the first instance.
     pub(crate) fn server<T>(&self, look: impl FnOnce(&Server) -> T) -> Option<T> {
         let state = self.state.read();
         match &state.phase {
@@ -138,19 +140,19 @@ impl Instance {
         }
     }
 
-    /// The same while the group rests.
+    /// Reads the leader and the membership if the group is quiesced.
     pub(crate) fn resting<T>(&self, look: impl FnOnce(&Server) -> T) -> Option<T> {
         let state = self.state.read();
         state.known.as_deref().filter(|_| matches!(state.phase, Phase::Resting)).map(look)
     }
 
-    /// How long ago a leader was woken that leads by this vote; `None` if it was elected since.
+    /// Time since this node resumed as leader with this vote; `None` if it has been elected since.
     pub(crate) fn woken_for(&self, vote: &Vote) -> Option<Duration> {
         let woken = self.woken.lock();
         woken.as_ref().filter(|(as_leader, _)| as_leader == vote).map(|(_, at)| at.elapsed())
     }
 
-    /// Waits until it is neither opened nor closed. The instance, if there is one.
+    /// Waits until the instance is neither opening nor closing, and returns it if there is one.
     async fn settled(&self) -> Option<Arc<Raft>> {
         loop {
             let turned = self.turned.notified();
@@ -165,8 +167,8 @@ impl Instance {
 }
 
 impl GroupCore {
-    /// Does something with the instance: at once if there is one, else when the group is woken for it, in the order of
-    /// calls. `then` is told what came of it, or `None` if the group can't be woken.
+    /// Runs `errand` on the instance: at once if there is one, otherwise after resuming the group, in call
+    /// order. `then` receives the result, or `None` if the group cannot be resumed.
     pub(crate) fn ask<T>(
         self: &Arc<Self>,
         errand: impl FnOnce(&Arc<Raft>) -> T + Send + 'static,
@@ -178,8 +180,8 @@ impl GroupCore {
         }
     }
 
-    /// Does something with the instance that may fail for want of room there: false if it did. Who rests is woken, and does
-    /// it then.
+    /// Runs an operation that fails if the instance's queue is full, and returns false in that case. A
+    /// quiesced group is resumed and runs it afterwards.
     pub(crate) fn ask_now(
         self: &Arc<Self>,
         errand: impl FnOnce(&Arc<Raft>) -> bool + Send + 'static,
@@ -193,7 +195,8 @@ impl GroupCore {
         }
     }
 
-    /// The instance, for as long as the caller keeps it. Wakes a group that rests.
+    /// Returns the instance, resuming the group if it is quiesced. It does not quiesce while the caller holds
+    /// it.
     pub(crate) async fn raft(self: &Arc<Self>) -> Result<Arc<Raft>, Error> {
         if let Some(raft) = self.instance.running() {
             return Ok(raft);
@@ -222,7 +225,7 @@ impl GroupCore {
         }
     }
 
-    /// Opens an instance in the place that has none, and lets those have it who wait in line.
+    /// Opens an instance in the empty slot and runs the queued operations.
     pub(crate) async fn open(self: &Arc<Self>, opening: Opening) -> Result<(), Error> {
         let stopped = |reason| Error::Stopped { group: self.id, reason };
         let instance = &self.instance;
@@ -245,7 +248,7 @@ impl GroupCore {
         if opening == Opening::Woken {
             self.take_up(&raft).await;
         }
-        // Before the instance runs: it may rest right after, and this ends with it.
+        // Before the phase becomes `Running`: the group may quiesce right after, which must end this task.
         *instance.following.lock() = Some(leadership::follow(self, &raft));
         loop {
             let mut state = instance.state.write();
@@ -277,7 +280,7 @@ impl GroupCore {
         self.instance.turned.notify_waiters();
     }
 
-    /// Returns when the instance is where the last one was, or further.
+    /// Waits until the instance has reached the previous instance's state, or a later one.
     async fn take_up(&self, raft: &Raft) {
         let look = |known: &Server| {
             let is_alone = self.is_majority_silent(known.membership_config.membership());
@@ -285,18 +288,19 @@ impl GroupCore {
         };
         let Some((vote, state, is_alone, heartbeat)) = self.instance.server(look) else { return };
         if !vote.is_committed() {
-            // It was closed in the middle of an election, which goes on.
+            // It was closed during an election, which continues.
             return;
         }
         if state == ServerState::Leader {
             *self.instance.woken.lock() = Some((vote, Instant::now()));
         } else {
-            // The leader's last word again: for its sake other candidates are refused, as before.
+            // Replay the leader's last heartbeat to restore its lease, so that other candidates are still
+            // rejected.
             let _ = raft.append_entries(heartbeat).await;
         }
         let mut metrics = raft.metrics();
         let seen = metrics.wait_until(|now| {
-            // openraft takes no proposals before a majority answered its leader.
+            // openraft accepts no proposals until a quorum has responded to the leader.
             let is_heard = state != ServerState::Leader || now.last_quorum_acked.is_some() || is_alone;
             now.vote > vote || ((now.vote, now.state) == (vote, state) && is_heard)
         });
@@ -305,7 +309,7 @@ impl GroupCore {
         }
     }
 
-    /// Closes the instance if nobody works with it, and `is_quiet` still holds then.
+    /// Quiesces the group if no caller holds the instance and `is_quiet` still returns true.
     pub(crate) async fn rest(self: &Arc<Self>, is_quiet: impl FnOnce() -> bool) {
         let instance = &self.instance;
         let raft = {
@@ -325,19 +329,19 @@ impl GroupCore {
             let _ = following.await;
         }
         let _ = raft.shutdown().await;
-        // What it was in the middle of is in its last word.
+        // The final metrics include any change that was in progress.
         let known = raft.server_metrics().borrow_watched().clone();
         drop(raft);
         self.applied.running.store(false, Ordering::Release);
         let is_as_written = self.is_as_written(&known);
         let machine = instance.machine.lock().clone();
         if let Some(machine) = machine {
-            // Comes back when openraft's last task is gone.
+            // The lock is released when openraft's last task has ended.
             let mut machine = machine.lock().await;
             if known.state == ServerState::Leader {
                 machine.cut_log().await;
             } else {
-                // Another member may lack what is in the log here, and get it from this one if the leader dies.
+                // Keep the log: another member may lack entries, and need them from here if the leader dies.
                 let _ = machine.checkpoint().await;
             }
         }
@@ -355,28 +359,29 @@ impl GroupCore {
         instance.turned.notify_waiters();
     }
 
-    /// Cuts the log of a follower at rest whose leader rests, too, and so knows that every member has everything.
+    /// Purges the log of a quiesced follower whose leader is quiesced too, which implies that every member
+    /// has all entries.
     pub(crate) fn cut_log_at_rest(&self) {
         let last = self.log.last().map(|last| last.index);
         if last <= self.log.purged().map(|purged| purged.index + 1) {
             return;
         }
         let machine = self.instance.machine.lock().clone();
-        // If it is lent, the group has just been woken.
+        // If the machine is lent, the group has just been resumed.
         let Some(mut machine) = machine.and_then(|machine| machine.try_lock_owned().ok()) else { return };
         spawn("cutting the log of a resting follower", async move { machine.cut_log().await });
     }
 
-    /// Whether an instance that was closed left nothing to do, and what it said last is what the store has.
+    /// Whether a closed instance has applied its whole log, and its final vote is the stored one.
     fn is_as_written(&self, known: &Server) -> bool {
         let vote = stored_vote(self.id, &self.log).ok().flatten();
         let next = self.log.last().map_or(0, |last| last.index + 1);
         vote == Some(known.vote) && self.applied.next.load(Ordering::Acquire) == next
     }
 
-    /// Closes the instance for good and waits until nothing of it writes any more.
+    /// Closes the instance permanently and waits until all its writes have ended.
     pub(crate) async fn close_instance(&self) {
-        // First, so that nobody opens another meanwhile.
+        // First, so that no new instance can be opened meanwhile.
         let machine = self.instance.machine.lock().take();
         if let Some(raft) = self.instance.settled().await {
             let _ = raft.shutdown().await;

@@ -1,8 +1,9 @@
-//! Who leads a group, as a value that others watch.
+//! A group's leadership, as a watched value.
 //!
-//! `leading` is stricter than openraft's leader state on both ends: it begins when this leader has applied the first
-//! entry of its own term, and with it everything before; and it ends when a majority was silent for long, even if
-//! nobody told us of a successor. If the same leader goes on afterwards, it has applied everything that it had proposed.
+//! `leading` is stricter than openraft's leader state at both ends. It begins when this leader has applied
+//! the first entry of its own term, and so all earlier ones. It ends when the quorum has been unresponsive
+//! for too long, even if no successor is known. If the same leader continues afterwards, it has applied
+//! everything that it had proposed.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
@@ -19,22 +20,23 @@ use crate::starting_over::stored_vote;
 use crate::tasks::spawn;
 use crate::types::{Fatal, LeaderId, Raft};
 
-/// Who leads a group, seen from this node.
+/// A group's leadership, as seen from this node.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct Leadership {
     /// The leader, if this node knows one.
     pub leader: Option<NodeId>,
-    /// The leader's term. A term alone does not name a leader.
+    /// The leader's term. A term alone does not identify a leader.
     pub raft_term: u64,
-    /// This node leads, and its machine holds everything that was committed before it did.
+    /// This node leads, and its machine holds everything that was committed before its term.
     pub leading: bool,
-    /// This node leads a group whose majority it does not hear.
+    /// This node is the leader but has lost its quorum.
     pub majority_lost: bool,
-    /// Counts how often this node began to lead: two looks at a watch can miss that it stopped in between.
+    /// The number of times this node has become leader. A watcher can otherwise miss a gap between two
+    /// leaderships.
     pub epoch: u64,
 }
 
-/// Follows what an instance of openraft says, until the group stops or rests.
+/// Publishes the leadership from an openraft instance's metrics, until the group stops or quiesces.
 pub(crate) fn follow(core: &Arc<GroupCore>, raft: &Raft) -> JoinHandle<()> {
     let mut server = raft.server_metrics();
     let all = raft.metrics();
@@ -70,7 +72,7 @@ fn stopped(core: &Weak<GroupCore>, fatal: Option<Fatal>) {
     {
         tracing::error!(group = %group.id, "the group stopped on this node and serves nothing here: {fatal}");
     }
-    // What was committed was not known to be when the leader's entries came.
+    // The conflicting entries were not yet known to be committed when the leader's entries arrived.
     if group.is_volatile
         && group.taken_back.load(Ordering::Acquire)
         && let Ok(Some(vote)) = stored_vote(group.id, &group.log)
@@ -81,7 +83,7 @@ fn stopped(core: &Weak<GroupCore>, fatal: Option<Fatal>) {
 }
 
 impl GroupCore {
-    /// The group serves nothing here any more.
+    /// Marks the group as stopped on this node and fails its pending proposals.
     pub(crate) fn ended(&self) {
         self.stopping.send_replace(Stopping::Stopped);
         self.set_leadership(Leadership::default());

@@ -1,11 +1,11 @@
 //! openraft's log storage over [`EntryLog`].
 //!
-//! Appends are readable when `append` returns and reported when the writer has synced them; the writer keeps the
-//! order of one group's appends, votes and truncations, so a vote can never overtake an append or the other way
-//! around. Reads come from the log's tail in memory unless a follower is far behind.
+//! Appends are readable when `append` returns, and reported when the writer has synced them. The writer
+//! preserves the order of one group's appends, votes and truncations, so a vote never overtakes an append or
+//! vice versa. Reads are served from the log's in-memory tail unless a follower is far behind.
 //!
-//! Unsynced groups report an append once it is written, unless it changes the membership: a replica that forgot such a
-//! change would count votes and acknowledgements against a quorum that no longer exists.
+//! Unsynced groups report an append once it is written, unless it changes the membership: a replica that lost
+//! such a change would count votes and acknowledgements against a quorum that no longer exists.
 
 use std::fmt::Debug;
 use std::io;
@@ -37,7 +37,7 @@ pub(crate) struct LogStore {
     /// Bytes of entries that one read returns, give or take one entry.
     read_bytes: usize,
     closing: Arc<AtomicBool>,
-    /// Set when a leader asked to truncate what is committed.
+    /// Set when a leader requested the truncation of committed entries.
     taken_back: Arc<AtomicBool>,
 }
 
@@ -46,7 +46,7 @@ trait Written: FnOnce(Result<(), Error>) + Send + 'static {}
 
 impl<F: FnOnce(Result<(), Error>) + Send + 'static> Written for F {}
 
-/// How often a full disk is looked at again.
+/// Interval between retries of an append while the disk is full.
 const ROOM_RETRY: Duration = Duration::from_millis(200);
 
 impl LogStore {
@@ -68,8 +68,8 @@ impl LogStore {
         callback: impl Written,
     ) -> Result<(), io::Error> {
         let Err(mut callback) = self.append_if_room(entries.clone(), callback) else { return Ok(()) };
-        // Proposals and appends from leaders are refused before it comes to this; what slips through waits. The group
-        // stands still meanwhile, and another node takes over the lead if it can.
+        // Proposals and appends from leaders are normally rejected earlier; those that slip through wait
+        // here. The group stalls meanwhile, and another node takes over leadership if it can.
         tracing::warn!(group = %self.group, "the disk is full; the log waits for room");
         while !self.closing.load(Ordering::Acquire) {
             tokio::time::sleep(ROOM_RETRY).await;
@@ -84,8 +84,9 @@ impl LogStore {
         )))
     }
 
-    /// Makes everything durable that an unsynced log has written. Recovery ends such a log before its first lost block, so
-    /// the blocks must be durable too: an empty checkpoint syncs them, off the writer's thread.
+    /// Makes everything durable that an unsynced log has written. Recovery ends such a log before its first
+    /// lost block, so the blocks must be durable too: an empty checkpoint syncs them, off the writer's
+    /// thread.
     async fn sync(&self) -> Result<(), Error> {
         let (done, blocks_synced) = watched();
         aside(|| self.storage.checkpoint(self.group, Batch::new(), done));
@@ -95,11 +96,11 @@ impl LogStore {
         entries_synced.await
     }
 
-    /// Appends unless the disk is full; gives the callback back if it is.
+    /// Appends unless the disk is full, in which case it returns the callback.
     fn append_if_room<F: Written>(&self, entries: Vec<LogEntry>, callback: F) -> Result<(), F> {
         let refused = Arc::new(Mutex::new(None));
         let when_refused = Arc::clone(&refused);
-        // A disk that is behind holds up this group, and not the others.
+        // A slow disk must block only this group, not the others.
         self.log.append_aside(
             entries,
             Box::new(move |result| match result {
@@ -108,7 +109,7 @@ impl LogStore {
             }),
             &|wait| aside(wait),
         );
-        // A refusal for want of room comes before the call returns, and nothing was changed.
+        // A disk-full rejection is reported before the call returns, and changes nothing.
         refused.lock().take().map_or(Ok(()), Err)
     }
 
@@ -127,7 +128,7 @@ impl LogStore {
         })
     }
 
-    /// The range as `[from, to)`, cut at the end of the log.
+    /// The range as `[from, to)`, clamped to the log.
     fn bounds(&self, range: &impl RangeBounds<u64>) -> (u64, u64) {
         let from = match range.start_bound() {
             Bound::Included(from) => *from,
@@ -146,7 +147,7 @@ impl LogStore {
 }
 
 impl RaftLogReader<TypeConfig> for LogStore {
-    /// Entries in pieces, so that applying a long stretch does not hold all of it in memory.
+    /// Reads entries in chunks, so that applying a long range does not hold all of it in memory.
     async fn entries_stream<R>(
         &mut self,
         range: R,
@@ -179,8 +180,9 @@ impl RaftLogReader<TypeConfig> for LogStore {
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
         let read = self.read(start, end, self.read_bytes);
-        // openraft purges nothing that it is sending, and sends a snapshot to who needs what is purged. So whoever reads
-        // this was called off meanwhile, and notices next. An error would stop the group.
+        // openraft purges nothing that it is sending, and sends a snapshot to a follower that needs purged
+        // entries. So this reader's replication has been cancelled, which it notices next. An error would
+        // stop the group.
         if read.is_err() && self.log.purged().is_some_and(|purged| start <= purged.index) {
             return Ok(Vec::new());
         }
@@ -188,7 +190,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
     }
 }
 
-/// Reads a range piece by piece.
+/// Reads a range in chunks.
 struct Pieces {
     store: LogStore,
     next: u64,
@@ -263,7 +265,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
                 LogEntry { id: stored_log_id(&entry.log_id), kind, payload }
             })
             .collect::<Vec<_>>();
-        // The founders' entry is synced by the vote that follows it.
+        // The initial membership entry is synced by the vote that follows it.
         let changes_members = |entry: &LogEntry| entry.kind == MEMBERSHIP && entry.id.index > 0;
         if self.log.sync() == Sync::Always || !entries.iter().any(changes_members) {
             return self
@@ -272,7 +274,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
                 })
                 .await;
         }
-        // openraft takes a reported append to cover all earlier ones, so no later one may start before this is durable.
+        // openraft takes a reported append to cover all earlier ones, so no later one may start before this
+        // is durable.
         let (done, written) = watched();
         self.append_when_room(entries, done).await?;
         written.await.map_err(io::Error::other)?;

@@ -1,11 +1,11 @@
-//! What a group runs: the contract between a replicated log and the state it is applied to.
+//! The contract between a replicated log and the state machine that it is applied to.
 
 use std::any::Any;
 
 use bytes::Bytes;
 use levee_storage::{Batch, Error};
 
-/// A committed entry on its way into the machine. Blank and membership entries never get here.
+/// A committed entry to apply. Blank and membership entries never reach the machine.
 #[derive(Clone, Debug)]
 pub struct CommittedEntry {
     /// Position in the group's log.
@@ -18,36 +18,39 @@ pub struct CommittedEntry {
     pub payload: Bytes,
 }
 
-/// What applying an entry returns to the proposer; only the node it was proposed on ever sees it.
+/// The result of applying an entry. Only the proposing node ever sees it.
 pub type Reply = Box<dyn Any + Send + Sync>;
 
-/// A deterministic machine behind a log. Every replica gets the same entries in the same order.
+/// A deterministic state machine behind a log. Every replica gets the same entries in the same order.
 ///
-/// Calls come one at a time, from the group's apply task, and may block on the disk for short.
+/// Calls are made one at a time, from the group's apply task, and may block briefly on the disk.
 pub trait ReplicatedMachine: Send + 'static {
-    /// Applies one entry in memory. A rejection is a reply; an `Err` means that this replica is broken, and stops
-    /// the group.
+    /// Applies one entry in memory. A rejection is a reply; an `Err` means that this replica is broken, and
+    /// stops the group.
     fn apply(&mut self, entry: CommittedEntry) -> Result<Reply, Error>;
 
-    /// Called once after each batch of applies: wake whoever waits for news here, not per entry.
+    /// Called once after each batch of applies. Wake waiting tasks here, not per entry.
     fn flushed(&mut self) {}
 
-    /// About how many rows the next checkpoint would have. Asked after each batch of applies, so it must be cheap.
+    /// Approximate number of rows in the next checkpoint. Called after each batch of applies, so it must be
+    /// cheap.
     fn unwritten_rows(&self) -> usize {
         0
     }
 
-    /// Adds the rows that changed since the last checkpoint. The group adds its own applied row and writes all of
-    /// it in one atomic batch. Rows of kind [`APPLIED_ROW_KIND`](crate::APPLIED_ROW_KIND) belong to the group.
+    /// Adds the rows that changed since the last checkpoint. The group adds its own applied row and writes
+    /// all of it in one atomic batch. Rows of kind [`APPLIED_ROW_KIND`](crate::APPLIED_ROW_KIND) belong to
+    /// the group.
     fn checkpoint(&mut self, batch: &mut Batch) -> Result<(), Error>;
 
-    /// The stored state was replaced by a snapshot: forget what is in memory and load again.
+    /// Discards the in-memory state and loads it again, after a snapshot has replaced the stored state.
     fn reload(&mut self) -> Result<(), Error>;
 
-    /// The log no longer needs entries at or below `index`: blocks there live on for the machine's sake alone.
+    /// Reports that the log no longer needs entries at or below `index`. Their blocks are now kept only for
+    /// the machine.
     fn purged(&mut self, _index: u64) {}
 
-    /// About what a snapshot of it takes. For who would need a large one, more of the log is kept.
+    /// Approximate size of a snapshot. The larger it is, the more log is retained for lagging followers.
     fn bytes(&self) -> u64 {
         0
     }

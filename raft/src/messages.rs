@@ -1,36 +1,37 @@
-//! THE TABLE of message kinds between replicas, and how a request is refused.
+//! The table of message kinds between replicas, and the failure response.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use levee_protocol::ids::GroupId;
 
 use crate::transport::Frame;
 
-/// What a frame holds. On the wire: never renumber, add at the end.
+/// The content type of a frame. On the wire: never renumber, add at the end.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 #[repr(u8)]
 pub(crate) enum Kind {
     /// Entries, a heartbeat or a commit position.
     Append = 1,
-    /// A vote, counted.
+    /// A vote request.
     Vote = 2,
-    /// Would you vote for me?
+    /// A pre-vote request.
     PreVote = 3,
-    /// Leadership goes to another member.
+    /// A leadership transfer to another member.
     Transfer = 4,
-    /// A snapshot starts: the leader's vote, about how many bytes it has, and what it covers. Answer: a number for the
-    /// transfer, or [`NO_ROOM`].
+    /// Starts a snapshot transfer with the leader's vote, the approximate size and the snapshot metadata.
+    /// Response: a transfer id, or [`NO_ROOM`].
     SnapshotBegin = 5,
-    /// A piece of it, in the payload.
+    /// A snapshot chunk, in the payload.
     SnapshotChunk = 6,
-    /// It is complete: install. Answer: the receiver's vote.
+    /// Completes and installs the snapshot. Response: the receiver's vote.
     SnapshotEnd = 7,
-    /// A sign of life of the whole node. Answer: nothing, or how little space the node has left.
+    /// A node heartbeat. Response: empty, or the node's disk shortage level and unreadable groups.
     Beat = 8,
-    /// An answer: the request failed.
+    /// The response to a failed request.
     Failed = 255,
 }
 
-/// Instead of the number of a transfer: the snapshot does not fit on the receiver's disk now, or its group has stopped there.
+/// Sent instead of a transfer id: the snapshot does not fit on the receiver's disk now, or the group has
+/// stopped there.
 pub(crate) const NO_ROOM: u64 = 0;
 
 impl Kind {
@@ -51,7 +52,7 @@ impl Kind {
     }
 }
 
-/// Why a peer did not do what it was asked.
+/// The reason why a peer rejected a request.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 #[error("the peer refused: {0}")]
 pub(crate) struct Failure(pub(crate) String);

@@ -1,5 +1,5 @@
-//! openraft's network over a [`Transport`]: one [`Link`] per group and peer, all of them sharing the node's
-//! connections. Appends are pipelined: the next requests leave while earlier ones are on the way.
+//! openraft's network over a [`Transport`]: one [`Link`] per group and peer, all sharing the node's
+//! connections. Appends are pipelined: the next requests are sent while earlier ones are in flight.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -42,7 +42,7 @@ use crate::types::{
 type RpcError = RPCError<TypeConfig>;
 type Snapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotData>;
 
-/// What the links of one group share.
+/// State shared by the links of one group.
 pub(crate) struct Network {
     pub(crate) node: NodeId,
     pub(crate) group: GroupId,
@@ -51,25 +51,25 @@ pub(crate) struct Network {
     pub(crate) suspects: Arc<Suspects>,
     pub(crate) peers: Arc<Peers>,
     pub(crate) applied: Arc<Applied>,
-    /// The members as openraft sees them, from when it runs for the first time.
+    /// openraft's view of the membership; `None` until the first instance runs.
     pub(crate) members: RwLock<Option<Members>>,
     /// Followers that are far behind, or were sent a snapshot, and have not caught up since.
     pub(crate) filling: Mutex<BTreeMap<NodeId, Filling>>,
-    /// Entries before this are about to leave the log and are sent to nobody. Else openraft would keep them for as long as
-    /// a follower that needs them answers.
+    /// Entries before this index are about to be purged and are no longer sent. Otherwise openraft would
+    /// retain them for as long as a follower that needs them responds.
     pub(crate) sent_from: AtomicU64,
     pub(crate) turns: Arc<Turns>,
 }
 
-/// Whose turn it is to send a snapshot, among all groups of this node. A node that comes back empty needs one of each. Short
-/// ones, which are marked, have turns of their own.
+/// Limits concurrent snapshot transfers per target node, across all groups of this node: a node that returns
+/// empty needs a snapshot of each. Small snapshots, flagged in the key, have separate permits.
 #[derive(Debug, Default)]
 pub(crate) struct Turns(Mutex<BTreeMap<(NodeId, bool), Arc<Semaphore>>>);
 
 impl Turns {
     fn of(&self, group: GroupId, target: NodeId, bytes: u64) -> Arc<Semaphore> {
         if group == GroupId::META {
-            // It waits for no other: only this one tells the node what else it is to hold.
+            // The meta group never waits, because only it tells the node which other groups to hold.
             return Arc::new(Semaphore::new(1));
         }
         let mut turns = self.0.lock();
@@ -78,32 +78,32 @@ impl Turns {
     }
 }
 
-/// What is known of a follower that is far behind or gets a snapshot.
+/// The catch-up state of a follower that is far behind or receives a snapshot.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Filling {
-    /// Where the snapshot ends; 0 if it gets none.
+    /// Last index of the snapshot; 0 if none is sent.
     snapshot: u64,
-    /// Bytes of log that were kept when the snapshot had arrived, or when the follower was found to be far behind.
+    /// Bytes of log retained when the snapshot had arrived, or when the follower was found to be far behind.
     kept: Option<u64>,
 }
 
 type Members = openraft::alias::WatchReceiverOf<TypeConfig, Server>;
 
 impl Network {
-    /// From now on this tells who is a member.
+    /// Sets the source of the membership for a new instance.
     pub(crate) fn meet(&self, members: Members) {
         *self.members.write() = Some(members);
-        // It begins with the log as it is.
+        // The new instance starts from the log as it is now.
         self.sent_from.store(0, Ordering::Relaxed);
     }
 
-    /// The last index that followers who are far behind, or were sent a snapshot, do not need. They need what comes behind
-    /// it: without that, the next snapshot would be on its way when the first has arrived, and so on for as long as much is
-    /// written.
+    /// The last index that is not needed by followers that are far behind or were sent a snapshot. Later
+    /// entries must be retained. Otherwise a follower would need the next snapshot as soon as one has
+    /// arrived, for as long as the write load lasts.
     ///
-    /// `followers` are those that live, with what each is known to have. One that has all up to `floors.forced` is like any
-    /// other. One that falls ever further behind is not waited for: no log is kept for ever. Nor is one that needs what is
-    /// `purged`, until its snapshot begins.
+    /// `followers` maps the live followers to their matched index. One that has reached `floors.forced` needs
+    /// no special treatment. One that keeps falling behind is not waited for, which bounds the log. Nor is
+    /// one that needs `purged` entries, until its snapshot begins.
     pub(crate) fn filled_to(&self, floors: Floors, purged: u64, followers: &BTreeMap<NodeId, u64>) -> u64 {
         let (near, kept_now) = (floors.forced, floors.unpurged_bytes);
         let mut filling = self.filling.lock();
@@ -136,7 +136,7 @@ impl Network {
     }
 }
 
-/// Makes the links of a group.
+/// Creates the links of a group.
 pub(crate) struct Links(pub(crate) Arc<Network>);
 
 impl RaftNetworkFactory<TypeConfig> for Links {
@@ -147,28 +147,29 @@ impl RaftNetworkFactory<TypeConfig> for Links {
     }
 }
 
-/// One group's way to one peer.
+/// One group's link to one peer.
 pub(crate) struct Link {
     network: Arc<Network>,
     target: NodeId,
-    /// Its turn to send a snapshot has come, and a new one is being read.
+    /// A snapshot permit, held while openraft reads a fresh snapshot.
     turn: Option<OwnedSemaphorePermit>,
-    /// How long the peer was left alone when it refused a snapshot last.
+    /// The backoff after the peer last rejected a snapshot.
     pause: Duration,
     said: Arc<Mutex<Said>>,
 }
 
-/// What a follower said of its log, as long as the same node leads.
+/// A follower's responses about its log during one leadership.
 #[derive(Debug, Default)]
 struct Said {
     /// The last entry that it acknowledged.
     has: Option<LogId>,
-    /// The entry that it had acknowledged and said last that it lacks, and how often in a row it said so.
+    /// The acknowledged entry that it last reported missing, and how many times in a row it did.
     lost: Option<(LogId, u32)>,
 }
 
 impl Said {
-    /// Returns how often in a row the follower has said that it lacks this entry, which it had acknowledged.
+    /// Records a response. Returns how many times in a row the follower has reported this acknowledged entry
+    /// missing.
     fn hear(&mut self, result: &StreamAppendResult<TypeConfig>) -> u32 {
         match result {
             Ok(last) => {
@@ -181,7 +182,7 @@ impl Said {
                 self.lost = Some((*entry, times));
                 times
             }
-            // It may lack what was sent behind that as well.
+            // Not a reset of the count: the follower may lack the later pipelined entries as well.
             Err(StreamAppendError::Conflict(_) | StreamAppendError::HigherVote(_)) => 0,
         }
     }
@@ -193,7 +194,7 @@ impl Link {
         Self { network, target, turn: None, pause: Duration::ZERO, said }
     }
 
-    /// The same way, for requests that are under way at the same time.
+    /// Clones the link for a concurrent request.
     fn again(&self) -> Self {
         let (network, said) = (Arc::clone(&self.network), Arc::clone(&self.said));
         Self { network, target: self.target, turn: None, pause: Duration::ZERO, said }
@@ -204,7 +205,7 @@ impl Link {
         self.network.transport.call(self.target, lane, frame)
     }
 
-    /// Awaits an answer of the same kind.
+    /// Awaits the response to a call.
     async fn answer(&self, answer: Answer, action: RPCTypes, timeout: Duration) -> Result<Bytes, RpcError> {
         let frame = match tokio::time::timeout(timeout, answer).await {
             Ok(Ok(frame)) => frame,
@@ -222,7 +223,8 @@ impl Link {
         }
     }
 
-    /// Starts an append now, so that the order of calls is the order on the wire; resolves to its result.
+    /// Starts an append immediately, so that the order of calls is the order on the wire. Resolves to its
+    /// result.
     pub(crate) fn append(
         &self,
         request: AppendRequest,
@@ -239,7 +241,7 @@ impl Link {
         } else {
             self.network.is_voter(self.target).ok_or("the group is starting").map(|as_voter| {
                 let applied = &self.network.applied;
-                // Without an instance, only a leader at rest says anything.
+                // Without a running instance, only a quiesced leader sends appends.
                 let is_running = applied.running.load(Ordering::Acquire);
                 let applied_next = if is_running { applied.next.load(Ordering::Acquire) } else { AT_REST };
                 let (head, payloads) = codec::encode_append(request, LeaderView { as_voter, applied_next });
@@ -260,8 +262,9 @@ impl Link {
         }
     }
 
-    /// Holds the answer of a follower back that lacks what it had acknowledged. Where logs are not synced, openraft goes back
-    /// with it and asks for an earlier entry next. Elsewhere it sends the same again, at once and for ever.
+    /// Delays the response of a follower that lacks an entry that it had acknowledged. In unsynced groups
+    /// openraft backtracks and probes an earlier entry next. In synced groups it would resend the same
+    /// request in a tight loop.
     async fn hear(&self, result: &StreamAppendResult<TypeConfig>) {
         let times = self.said.lock().hear(result);
         if times < 2 {
@@ -278,7 +281,7 @@ impl Link {
         tokio::time::sleep(LOST_LOOK).await;
     }
 
-    /// Whether the node lives. Who was not heard lately is asked.
+    /// Whether the node is alive. Probes it if there was no recent contact.
     async fn is_there(&self) -> bool {
         if self.network.peers.lives(self.target) {
             return true;
@@ -296,7 +299,7 @@ impl Link {
         codec::decode_vote_response(&head).map_err(malformed)
     }
 
-    /// Announces a snapshot. Returns the number of its transfer, or [`NO_ROOM`].
+    /// Announces a snapshot. Returns the transfer id, or [`NO_ROOM`].
     async fn begin_snapshot(&self, vote: &Vote, meta: &SnapshotMeta, bytes: u64) -> Result<u64, RpcError> {
         let mut head = BytesMut::new();
         head.put_vote(vote);
@@ -344,7 +347,7 @@ impl Link {
     }
 }
 
-/// Reading a snapshot is disk work: it must not hold up this thread's other tasks.
+/// Reads a snapshot on the blocking pool, so that disk I/O does not stall this thread's other tasks.
 async fn read_aside<T: Send + 'static>(
     mut reader: Box<SnapshotReader>,
     read: impl FnOnce(&mut SnapshotReader) -> T + Send + 'static,
@@ -356,26 +359,29 @@ async fn read_aside<T: Send + 'static>(
     reading.await.map_err(|error| NetworkError::new(&error).into())
 }
 
-/// Snapshots that are on their way from this node to another one at the same time. Each has a few chunks under way. Those
-/// that come from all nodes must not fill the queue of the other's disk, in which its logs wait, too.
+/// Maximum concurrent snapshot transfers from this node to one other node. Each has a few chunks in flight.
+/// The chunks from all nodes must not fill the receiver's disk queue, which its log appends share.
 const SNAPSHOTS_AT_ONCE: usize = 2;
-/// Snapshots up to this size do not wait behind others that may take hours.
+/// Snapshots up to this size do not queue behind larger ones, which may take hours.
 const SHORT_BYTES: u64 = 64 << 20;
-/// A follower does not catch up if this many times as much log is kept as when it was found to be far behind, or when its
-/// snapshot had arrived. So who stays behind after a snapshot gets the next one after three times as long as that took.
+/// A follower counts as not catching up once the retained log has grown by this factor since it was found to
+/// be far behind, or since its snapshot arrived. So a follower that stays behind after a snapshot gets the
+/// next one after three times as long as that one took.
 const KEPT_GROWTH_MAX: u64 = 4;
-/// Nor is it sent a snapshot before the log takes this part of what that would: of a large stream, more is kept.
+/// A follower also gets no snapshot until the retained log reaches the snapshot size divided by this, so more
+/// log is retained for a large stream.
 const KEPT_PART: u64 = 4;
-/// How often a node that is away is asked whether it is back, when it needs a snapshot.
+/// Interval between probes of an unreachable node that needs a snapshot.
 const AWAY_LOOK: Duration = Duration::from_millis(500);
-/// How often a node that had no room for a snapshot is asked whether it has.
+/// Interval between snapshot offers to a node that lacked the disk space.
 const ROOM_LOOK: Duration = Duration::from_secs(5);
-/// When a node that refused a snapshot is asked again: its group may be about to open. Each time it takes twice as long, up to
+/// Initial backoff after a node rejected a snapshot; its group may be about to open. Doubles each time, up to
 /// [`ROOM_LOOK`].
 const REFUSED_LOOK: Duration = Duration::from_millis(50);
-/// How often a node is sent the same entries that does not have what it acknowledged before them.
+/// Interval between resends to a node that has lost entries that it acknowledged.
 const LOST_LOOK: Duration = Duration::from_secs(5);
-/// Each time the snapshot is read anew to see how large it is, which may take one part of this many of the time.
+/// Each offer reads the snapshot again to measure its size. The backoff is at least this multiple of the time
+/// that took.
 const ROOM_LOOK_SHARE: u32 = 20;
 
 fn malformed(error: Malformed) -> RpcError {
@@ -442,7 +448,8 @@ impl RaftNetworkV2<TypeConfig> for Link {
             let turn = self.turn.take();
             if !self.is_there().await {
                 drop(turn);
-                // While it is open, no file of the store is dropped. There will be a newer one when the node is back.
+                // An open snapshot keeps the store from deleting files. A newer one is taken when the node is
+                // back.
                 drop(snapshot);
                 while !self.is_there().await {
                     tokio::time::sleep(AWAY_LOOK).await;
@@ -459,12 +466,12 @@ impl RaftNetworkV2<TypeConfig> for Link {
             let (group, target) = (self.network.group, self.target);
             let turns = self.network.turns.of(group, target, bytes);
             let Some(turn) = turn.or_else(|| Arc::clone(&turns).try_acquire_owned().ok()) else {
-                // It would keep files and the log until its turn comes, and be old then.
+                // While waiting for a permit, the snapshot would pin files and the log, and become stale.
                 drop(reader);
                 self.network.filling.lock().remove(&target);
                 let since = Instant::now();
                 self.turn = turns.acquire_owned().await.ok();
-                // After a timeout openraft reads the next one without a pause.
+                // After a timeout openraft reads the next snapshot without a backoff.
                 let (id, action, timeout) = (self.network.node, RPCTypes::InstallSnapshot, since.elapsed());
                 return Err(RpcError::Timeout(Timeout { action, id, target, timeout }));
             };
@@ -482,7 +489,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
                     (self.pause, error)
                 }
             };
-            // Until it is taken, little is kept for it, and it is the turn of others.
+            // Until the node accepts a snapshot, retain little for it and release the permit to other groups.
             drop((turn, reader));
             self.network.filling.lock().remove(&target);
             tokio::time::sleep(pause.max(reading * ROOM_LOOK_SHARE)).await;
@@ -504,7 +511,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
         head.put_node(*request.to_node_id());
         head.put_log_id_option(request.last_log_id());
         let answer = self.call(Lane::Log, Kind::Transfer, head.freeze(), Vec::new());
-        // The target waits for its log to be flushed before it answers.
+        // The target waits for its log to be flushed before it responds.
         self.answer(answer, RPCTypes::TransferLeader, self.network.config.election_max * 2).await?;
         Ok(Ok(()))
     }
@@ -559,7 +566,7 @@ mod tests {
         assert_eq!(filled_to(80, 400, 401), 80, "a quarter of what a snapshot takes");
         assert_eq!(filled_to(90, 500, 402), u64::MAX, "it does not catch up");
 
-        // Then it gets a snapshot, and needs what comes behind that.
+        // It then gets a snapshot, and needs the entries after that.
         network.filling.lock().insert(FOLLOWER, Filling { snapshot: 600, kept: None });
         assert_eq!(filled_to(90, 800, 200), 600);
         assert_eq!(filled_to(600, 900, 300), 600);
@@ -587,7 +594,7 @@ mod tests {
         assert!(!waits(has(6)).await && !waits(lacks(3)).await);
     }
 
-    /// A way to nodes that refuse everything.
+    /// A transport whose peers reject every request.
     struct Refusing;
 
     impl Transport for Refusing {

@@ -1,12 +1,13 @@
-//! Folding: what many report becomes one entry every few milliseconds, and the entries come into the log in the order
-//! in which they were made.
+//! Batches reports from many sources into one entry every few milliseconds. The entries reach the log in the
+//! order in which they were created.
 //!
-//! An entry that the group did not take is proposed again, however often: a leader that hands over is refused until
-//! its successor leads, and the reports are right all the while. An entry of which nobody knows whether it is in the
-//! log, or one that another has overtaken, ends it all.
+//! An entry that the group rejected is retried indefinitely: a leader that transfers leadership rejects
+//! proposals until its successor leads, and the reports stay valid meanwhile. An entry whose outcome is
+//! unknown, or that a later one has overtaken, ends the outbox.
 //!
-//! Reports gather while the log takes nothing, as on a full disk. They are never refused, so whoever reports asks whether it
-//! [is full](Outbox::is_full), and begins nothing new until there is [room](Outbox::room).
+//! Reports accumulate while the log accepts nothing, as on a full disk. They are never rejected, so callers
+//! apply backpressure: while the outbox [is full](Outbox::is_full) they start no new work, and wait for
+//! [capacity](Outbox::room).
 
 use std::collections::VecDeque;
 use std::future::ready;
@@ -29,16 +30,17 @@ use crate::proposals::Outcome;
 
 mod order;
 
-/// How long reports wait for company. Under load entries are as far apart: two hundred a second are enough.
+/// How long a report waits to be batched with others. Under load this is also the interval between entries:
+/// two hundred a second are enough.
 const FOLD_INTERVAL: Duration = Duration::from_millis(5);
-/// How long an entry that was not taken waits before it is tried again.
+/// Delay before a rejected entry is retried.
 const RETRY: Duration = Duration::from_millis(50);
-/// Reports in one entry. All that may gather would make one that no log takes, ever.
+/// Maximum reports per entry. An entry with everything that can accumulate would be too large for any log.
 const ENTRY_REPORTS_MAX: usize = 1024;
-/// So many entries' worth of reports may wait before it is full.
+/// The outbox is full once this many full entries are pending.
 const FULL_ENTRIES_MAX: usize = 16;
 
-/// Reports on their way into one leadership's log, and what is to be confirmed when they are there.
+/// Reports queued for the log of one leadership, and the confirmations that are due once they are applied.
 pub struct Outbox<R, C> {
     pending: Mutex<Pending<R, C>>,
     wake: Notify,
@@ -47,16 +49,16 @@ pub struct Outbox<R, C> {
     emptied: Notify,
 }
 
-/// What is in no entry yet.
+/// Reports that are not in an entry yet.
 struct Pending<R, C> {
-    /// What fills an entry each, in order.
+    /// Complete batches, one per entry, in order.
     full: VecDeque<Contents<R, C>>,
-    /// What comes behind those.
+    /// The open batch that follows them.
     last: Contents<R, C>,
     haste: Haste,
 }
 
-/// What one entry is made of. Its confirmations depend on its reports and on those of the entries before it.
+/// The contents of one entry. Its confirmations depend on its reports and on those of earlier entries.
 struct Contents<R, C> {
     reports: Vec<R>,
     confirmations: Vec<C>,
@@ -68,9 +70,9 @@ pub enum Haste {
     /// A few milliseconds.
     #[default]
     None,
-    /// Not at all, unless an entry was made in the last few milliseconds.
+    /// No delay, unless an entry was created in the last few milliseconds.
     Soon,
-    /// Not at all: somebody waits for it.
+    /// No delay, because a caller is waiting.
     Now,
 }
 
@@ -92,8 +94,9 @@ impl<R, C> Default for Outbox<R, C> {
 }
 
 impl<R, C: Send + 'static> Outbox<R, C> {
-    /// Takes a report, and what to confirm with it. Confirmations leave at once; others wait a little as `haste` says, so that
-    /// a busy reporter costs two hundred entries a second.
+    /// Queues a report and the confirmations that depend on it. With confirmations it is proposed at once.
+    /// Otherwise it is delayed according to `haste`, so that a busy reporter costs two hundred entries a
+    /// second.
     pub fn report(&self, report: Option<R>, confirmations: Vec<C>, haste: Haste) {
         if report.is_none() && confirmations.is_empty() {
             return;
@@ -113,24 +116,25 @@ impl<R, C: Send + 'static> Outbox<R, C> {
         self.wake.notify_one();
     }
 
-    /// Whether the log is far behind what was reported: from when too much waits until all of it is on its way.
+    /// Whether the log is far behind the reports. True from when too many are pending until all of them are
+    /// proposed.
     #[must_use]
     pub fn is_full(&self) -> bool {
         self.is_full.load(Ordering::Acquire)
     }
 
-    /// Returns when it is not full, or was not for a moment. Cancel safe.
+    /// Waits until the outbox is not full, if only briefly. Cancel safe.
     pub async fn room(&self) {
-        // Before it is asked, so that no end of it is missed.
+        // Register before checking, so that no notification is missed.
         let emptied = self.emptied.notified();
         if self.is_full() {
             emptied.await;
         }
     }
 
-    /// Proposes what is reported, as entries that `encode` makes, and confirms what is applied, until an entry is in
-    /// doubt: then whoever believes that its reports are in the log has to begin again from the log. Nothing of it gets
-    /// into the log of a later leadership than that of `raft_term`.
+    /// Proposes the reports as entries built by `encode`, and confirms those that are applied. Returns when
+    /// an entry is in doubt; reporters must then rebuild their state from the log. No entry is appended in a
+    /// term later than `raft_term`.
     pub async fn run(
         &self,
         group: &Group,
@@ -143,7 +147,7 @@ impl<R, C: Send + 'static> Outbox<R, C> {
         let mut made: Option<Instant> = None;
         let mut due: Option<Instant> = None;
         loop {
-            // What was refused is not proposed again at once.
+            // A rejected entry is not retried immediately.
             let mut may_propose = false;
             tokio::select! {
                 biased;
@@ -155,7 +159,7 @@ impl<R, C: Send + 'static> Outbox<R, C> {
                     }
                 }
                 () = sleep(RETRY), if order.may_retry() => may_propose = true,
-                // Not while one is refused: reports would begin its wait again each time.
+                // Disabled while an entry is rejected, because each report would restart the retry delay.
                 () = self.wake.notified(), if order.has_room() => {
                     let now = Instant::now();
                     let at = match self.pending.lock().haste {
@@ -173,7 +177,7 @@ impl<R, C: Send + 'static> Outbox<R, C> {
                 && order.has_room()
             {
                 let (Contents { reports, confirmations }, is_more_left) = self.take();
-                // That has waited as long.
+                // The remaining reports have waited just as long.
                 due = is_more_left.then_some(now);
                 if !reports.is_empty() || !confirmations.is_empty() {
                     made = Some(now);
@@ -184,7 +188,7 @@ impl<R, C: Send + 'static> Outbox<R, C> {
             while may_propose && let Some(entry) = order.take() {
                 let mut proposal = group.propose_in(raft_term, INLINE, entry.entry.payload.clone());
                 match (&mut proposal).now_or_never() {
-                    // What comes behind it must not overtake it.
+                    // Later entries must not overtake it.
                     Some(Err(error)) if !error.may_be_committed() => {
                         order.put_back(entry);
                         break;
@@ -196,7 +200,7 @@ impl<R, C: Send + 'static> Outbox<R, C> {
         }
     }
 
-    /// What the next entry is made of, and whether there is more behind it.
+    /// Takes the contents of the next entry, and returns whether more is pending.
     fn take(&self) -> (Contents<R, C>, bool) {
         let mut pending = self.pending.lock();
         pending.haste = Haste::None;
@@ -238,7 +242,7 @@ mod tests {
     use crate::machine::{CommittedEntry, ReplicatedMachine};
     use crate::transport::LocalNetwork;
 
-    /// Remembers what was applied.
+    /// Records the applied payloads.
     #[derive(Clone, Default)]
     struct Applied(Arc<Mutex<Vec<Bytes>>>);
 

@@ -1,8 +1,8 @@
-//! Which other nodes live. Two nodes that share groups give each other a sign of life every few hundred milliseconds,
-//! for all their groups together; anything else that comes from a node counts as one.
+//! Node liveness. Nodes that share groups exchange one heartbeat every few hundred milliseconds for all their
+//! groups together. Any other frame from a node counts as a heartbeat too.
 //!
-//! A sign of life decides nothing: it only tells replicas when to stand for election without every group asking every
-//! other replica all the time. Who leads takes votes, and reads confirm it with a majority.
+//! Safety does not depend on node heartbeats. They only let replicas decide when to campaign without frequent
+//! heartbeats in every group. Leadership still requires votes, and reads confirm it with a quorum.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher as _, RandomState};
@@ -16,29 +16,29 @@ use tokio::time::Instant;
 
 use crate::codec::{Malformed, Reader, Writer as _};
 
-/// What is known of the other nodes' lives.
+/// The liveness of the other nodes.
 #[derive(Debug)]
 pub(crate) struct Peers {
     start: Instant,
-    /// Silence after which a node is not believed to live.
+    /// Time without contact after which a node counts as down.
     patience: Duration,
-    /// Differs from start to start of this node.
+    /// A random id that changes with each start of this node.
     incarnation: u64,
     known: RwLock<HashMap<NodeId, Peer>>,
 }
 
 #[derive(Debug)]
 struct Peer {
-    /// When something came last, in milliseconds after `start`.
+    /// Time of the last contact, in milliseconds after `start`.
     heard: AtomicU64,
-    /// Of its last sign of life; 0 before the first.
+    /// The incarnation in its last heartbeat; 0 before the first.
     incarnation: AtomicU64,
-    /// When that came.
+    /// When that heartbeat arrived.
     beat_at: AtomicU64,
     was_silent: AtomicBool,
 }
 
-/// What changed between two looks at the nodes.
+/// Liveness changes between two polls.
 #[derive(Debug, Default, Eq, PartialEq)]
 pub(crate) struct Turned {
     pub(crate) silent: Vec<NodeId>,
@@ -51,7 +51,7 @@ impl Peers {
         Self { start: Instant::now(), patience, incarnation, known: RwLock::default() }
     }
 
-    /// Something came from the node.
+    /// Records contact with the node.
     pub(crate) fn heard(&self, peer: NodeId) {
         let now = self.millis();
         if let Some(known) = self.known.read().get(&peer) {
@@ -67,17 +67,17 @@ impl Peers {
         self.known.write().insert(peer, fresh);
     }
 
-    /// How long nothing came from the node, at most since this one started.
+    /// Time since the last contact with the node, or since this node started if there was none.
     pub(crate) fn silent_for(&self, peer: NodeId) -> Duration {
         self.since(self.known.read().get(&peer).map_or(0, |known| known.heard.load(Ordering::Relaxed)))
     }
 
-    /// Whether the node gave a sign of life lately.
+    /// Whether there was recent contact with the node.
     pub(crate) fn lives(&self, peer: NodeId) -> bool {
         self.silent_for(peer) < self.patience
     }
 
-    /// This node itself did nothing for a while: what others sent meanwhile is not read yet.
+    /// Discounts a pause of this node: frames that peers sent meanwhile have not been read yet.
     pub(crate) fn slept(&self, span: Duration) {
         let span = u64::try_from(span.as_millis()).unwrap_or(u64::MAX);
         let now = self.millis();
@@ -87,7 +87,7 @@ impl Peers {
         }
     }
 
-    /// Nodes that fell silent since the last look, and nodes that were silent then and are heard again.
+    /// Returns the nodes that became unresponsive or responsive again since the last call.
     pub(crate) fn look(&self) -> Turned {
         let mut turned = Turned::default();
         for (peer, known) in self.known.read().iter() {
@@ -101,8 +101,8 @@ impl Peers {
         turned
     }
 
-    /// Takes what a sign of life says of the node's process. If it is another process than before, returns when the
-    /// former one gave its last, in milliseconds since this node started.
+    /// Records the incarnation in a node's heartbeat. If the node has restarted, returns the time of its
+    /// previous process's last heartbeat, in milliseconds since this node started.
     pub(crate) fn beat(&self, peer: NodeId, incarnation: u64) -> Option<u64> {
         let now = self.millis();
         let known = self.known.read();
@@ -112,7 +112,7 @@ impl Peers {
         (before != 0 && before != incarnation).then_some(last)
     }
 
-    /// What this node says of itself, with the groups that it leads no longer.
+    /// Encodes this node's heartbeat, with the groups that it no longer leads.
     pub(crate) fn own_beat(&self, stopped: &[GroupId]) -> Bytes {
         let mut head = BytesMut::with_capacity(8 + 5 * stopped.len());
         head.put_u64(self.incarnation);
@@ -122,7 +122,7 @@ impl Peers {
         head.freeze()
     }
 
-    /// What has passed since a moment, given in milliseconds since this node started.
+    /// Time elapsed since `moment`, which is in milliseconds since this node started.
     pub(crate) fn since(&self, moment: u64) -> Duration {
         Duration::from_millis(self.millis().saturating_sub(moment))
     }
@@ -133,7 +133,7 @@ impl Peers {
     }
 }
 
-/// A node's process, and the groups that stopped in it by themselves.
+/// Decodes a node heartbeat: the node's incarnation, and the groups that have stopped on it.
 pub(crate) fn decode_beat(head: &[u8]) -> Result<(u64, Vec<GroupId>), Malformed> {
     let (incarnation, rest) = head.split_first_chunk().ok_or(Malformed("beat"))?;
     let mut reader = Reader::new(rest);

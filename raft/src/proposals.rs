@@ -1,8 +1,8 @@
-//! Hot path: proposals on their way through the log. One lock of a few lines per proposal, which is a batch of
-//! messages; nothing per message.
+//! Hot path: in-flight proposals. One short critical section per proposal, which is a batch of messages;
+//! nothing per message.
 //!
-//! openraft answers a proposal when it is applied or discarded. A leader that is cut off does neither, so the
-//! waiting side is kept here, where it can be released at once with "outcome unknown".
+//! openraft resolves a proposal when it is applied or discarded. A partitioned leader does neither, so the
+//! callbacks are kept here, where they can be failed at once with "outcome unknown".
 
 use std::any::Any;
 use std::collections::HashMap;
@@ -23,18 +23,18 @@ use crate::error::ProposeError;
 use crate::machine::Reply;
 use crate::types::TypeConfig;
 
-/// What a proposal resolves to: its log index and what the machine replied.
+/// The outcome of a proposal: its log index and the machine's reply.
 pub type Outcome = Result<(u64, Reply), ProposeError>;
 
-/// Called once with what became of a proposal.
+/// A callback that is called once with a proposal's outcome.
 pub type Then = Box<dyn FnOnce(Outcome) + Send>;
 
-/// A proposal under way. Dropping it does not take it back.
+/// An in-flight proposal. Dropping it does not cancel it.
 #[derive(Debug)]
 pub struct Proposal(oneshot::Receiver<Outcome>);
 
 impl Proposal {
-    /// Both ends of one.
+    /// Creates a callback and the future that it resolves.
     pub(crate) fn new() -> (Then, Self) {
         let (sender, receiver) = oneshot::channel();
         let then = move |outcome| {
@@ -48,12 +48,12 @@ impl Future for Proposal {
     type Output = Outcome;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Outcome> {
-        // The sending side goes without a word only when the whole group goes.
+        // The sender is dropped without a result only when the whole group is dropped.
         Pin::new(&mut self.0).poll(context).map(|outcome| outcome.unwrap_or(Err(ProposeError::Stopped)))
     }
 }
 
-/// Who waits for which proposal of one group.
+/// The pending proposals of one group.
 #[derive(Default)]
 pub(crate) struct Waiting(Mutex<Tickets>);
 
@@ -68,19 +68,19 @@ struct Open {
     way: Way,
 }
 
-/// How far a proposal got.
+/// The progress of a proposal.
 #[derive(Clone, Copy, Eq, PartialEq)]
 enum Way {
-    /// The caller still tries to queue it.
+    /// The caller is still trying to queue it.
     Offered,
-    /// It was dropped meanwhile; the caller knows why.
+    /// It was dropped before being queued; the caller knows why.
     Dropped,
     /// openraft has it.
     Queued,
 }
 
 impl Waiting {
-    /// Registers one proposal: the half that openraft keeps, and its ticket.
+    /// Registers a proposal, and returns the responder for openraft and a ticket.
     pub(crate) fn register<T>(self: &Arc<Self>, then: Then) -> (Answer<T>, u64) {
         let mut tickets = self.0.lock();
         tickets.last += 1;
@@ -90,12 +90,12 @@ impl Waiting {
         (Answer { waiting: Some(Arc::clone(self)), ticket, result: PhantomData }, ticket)
     }
 
-    /// Whether nobody waits.
+    /// Whether no proposal is pending.
     pub(crate) fn is_empty(&self) -> bool {
         self.0.lock().open.is_empty()
     }
 
-    /// Releases everybody with "outcome unknown".
+    /// Fails all pending proposals with "outcome unknown".
     pub(crate) fn release_all(&self, leader: Option<NodeId>) {
         let open = std::mem::take(&mut self.0.lock().open);
         for Open { then, .. } in open.into_values() {
@@ -103,7 +103,7 @@ impl Waiting {
         }
     }
 
-    /// openraft took the proposal: from now on it is dropped only with the group.
+    /// Records that openraft accepted the proposal. From now on it is dropped only with the group.
     pub(crate) fn queued(&self, ticket: u64) {
         let mut tickets = self.0.lock();
         let Some(open) = tickets.open.get_mut(&ticket) else { return };
@@ -126,7 +126,7 @@ impl Waiting {
         self.answer(ticket, Err(ProposeError::Stopped));
     }
 
-    /// Answers a proposal that was not answered yet.
+    /// Resolves a proposal if it is still pending.
     pub(crate) fn answer(&self, ticket: u64, outcome: Outcome) {
         let open = self.0.lock().open.remove(&ticket);
         if let Some(Open { then, .. }) = open {
@@ -135,7 +135,7 @@ impl Waiting {
     }
 }
 
-/// openraft's half of a proposal.
+/// openraft's responder for a proposal.
 pub(crate) struct Answer<T> {
     waiting: Option<Arc<Waiting>>,
     ticket: u64,
@@ -145,7 +145,7 @@ pub(crate) struct Answer<T> {
 impl<T: Send + 'static> Responder<TypeConfig, T> for Answer<T> {
     fn on_complete(mut self, result: T) {
         let Some(waiting) = self.waiting.take() else { return };
-        // The trait is generic over the result, and client writes are the only results we ask for.
+        // The trait is generic over the result, but it is only used for client writes here.
         let mut result = Some(result);
         let Some(written) =
             (&mut result as &mut dyn Any).downcast_mut::<Option<ClientWriteResult<TypeConfig>>>()

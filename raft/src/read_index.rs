@@ -1,13 +1,15 @@
 //! Linearizable reads on the leader (read index).
 //!
-//! After a read has arrived, the leader has a quorum confirm that no member of it has voted for a later leader. No later
-//! leader can then have committed anything before the read arrived. No clock takes part, so pauses do no harm.
+//! After a read has arrived, the leader has a quorum confirm that no member of it has voted for a later
+//! leader. No later leader can then have committed anything before the read arrived. No clock is involved, so
+//! pauses do no harm.
 //!
-//! The leader does not wait for its commit index to be applied. Writes are acknowledged when the leader has applied them, and
-//! reads see only its applied state, so no client knows of an entry that is committed and not applied there.
+//! The leader does not wait for its commit index to be applied. Writes are acknowledged when the leader has
+//! applied them, and reads see only its applied state, so no client knows of an entry that is committed and
+//! not applied there.
 //!
-//! The probe is an append without entries or log position, which followers of every release answer. It does not go through
-//! the leader's openraft instance, and it leaves quiesced replicas quiesced.
+//! The probe is an append without entries or log position, to which followers of every release respond. It
+//! does not go through the leader's openraft instance, and it leaves quiesced replicas quiesced.
 
 use std::time::Duration;
 
@@ -38,12 +40,14 @@ pub struct ReadIndex {
 }
 
 impl ReadIndex {
-    /// Returns when this node's machine is known to hold every write that any leader acknowledged before the call. Fails if
-    /// this node does not lead, or no quorum confirms that within [`majority_lost_after`](crate::Config::majority_lost_after).
+    /// Returns when this node's machine is known to hold every write that any leader acknowledged before the
+    /// call. Fails if this node does not lead, or no quorum confirms that within
+    /// [`majority_lost_after`](crate::Config::majority_lost_after).
     pub async fn confirm(&mut self, group: &Group) -> Result<(), Error> {
         let core = &group.0;
         let leading = core.as_leader(|server| (server.vote, server.membership_config.clone()));
-        // openraft publishes its state after it has responded to a candidate; the stored vote changes before that.
+        // openraft publishes its state after it has responded to a candidate; the stored vote changes before
+        // that.
         let Some((vote, members)) = leading.filter(|(vote, _)| core.has_stored(vote)) else {
             return Err(Error::NotLeader { group: core.id, leader: core.leadership.borrow().leader });
         };
@@ -73,7 +77,8 @@ impl ReadIndex {
                     confirmed.push(voter);
                     continue;
                 }
-                // The follower has a higher vote. openraft steps down when a heartbeat of its own gets that response.
+                // The follower has a higher vote. openraft steps down when a heartbeat of its own gets that
+                // response.
                 Ok(Some((_, Ok(Err(_))))) => core.ask_followers(),
                 Ok(None) | Err(_) if spare.is_empty() => {
                     return Err(Error::NoMajority { group: core.id, attempted: "a read barrier" });
@@ -88,7 +93,8 @@ impl ReadIndex {
 }
 
 impl Group {
-    /// Whether this node leads as the only voter. No other node can be elected then, so reads need no quorum round.
+    /// Whether this node leads as the only voter. No other node can be elected then, so reads need no quorum
+    /// round.
     #[must_use]
     pub fn is_sole_leader(&self) -> bool {
         let is_sole = |server: &Server| {
@@ -101,8 +107,8 @@ impl Group {
 }
 
 impl GroupCore {
-    /// Whether a request is a probe of the leader that this replica voted for last. The stored vote answers it, so a read
-    /// does not wait behind the follower's appends and their fsync.
+    /// Whether a request is a probe of the leader that this replica voted for last. The stored vote answers
+    /// it, so a read does not wait behind the follower's appends and their fsync.
     pub(crate) fn confirms_probe(&self, request: &AppendRequest) -> bool {
         request.entries.is_empty()
             && request.prev_log_id.is_none()
@@ -114,7 +120,8 @@ impl GroupCore {
         stored_vote(self.id, &self.log).is_ok_and(|stored| stored == Some(*vote))
     }
 
-    /// Reads openraft's state if this node leads and has applied the first entry of its leadership, and so all earlier ones.
+    /// Reads openraft's state if this node leads and has applied the first entry of its leadership, and so
+    /// all earlier ones.
     fn as_leader<T>(&self, read: impl FnOnce(&Server) -> T) -> Option<T> {
         if *self.stopping.borrow() != Stopping::No {
             return None;

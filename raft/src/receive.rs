@@ -1,4 +1,4 @@
-//! Requests from other replicas, handed to openraft in the order in which they came.
+//! Handles requests from other replicas, and passes them to openraft in arrival order.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -31,18 +31,18 @@ use crate::types::{
 
 type Snapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotData>;
 
-/// A snapshot on its way in.
+/// An incoming snapshot transfer.
 pub(crate) struct Transfer {
     number: u64,
     vote: Vote,
     meta: SnapshotMeta,
     next_chunk: u64,
-    /// When it began or its last chunk came.
+    /// When the transfer began or its last chunk arrived.
     heard: Instant,
     writer: SnapshotWriter,
 }
 
-/// Why a request is refused.
+/// Why a request is rejected.
 #[derive(Debug, thiserror::Error)]
 enum Refused {
     #[error("the group is not open here")]
@@ -95,7 +95,8 @@ impl Receiver for Groups {
 }
 
 impl Groups {
-    /// A leader that died while it sent a snapshot does not say so, and the snapshot holds room on the disk.
+    /// Drops timed-out transfers. A leader that dies during a transfer never ends it, and the partial
+    /// snapshot takes disk space.
     fn drop_abandoned_transfers(&self) {
         for open in self.groups_where(|_| true) {
             let limit = self.config.snapshot_timeout;
@@ -109,7 +110,7 @@ impl Groups {
         self.try_take(group, from, frame).unwrap_or_else(|refused| refuse(group.id, from, kind, &refused))
     }
 
-    /// Takes a frame when its group is open, if that is soon.
+    /// Handles a frame after waiting briefly for its group to open.
     fn take_soon(&self, from: NodeId, frame: Frame) -> Answering {
         let (group, kind) = (frame.group, frame.kind);
         let this = self.this.clone();
@@ -177,7 +178,7 @@ fn append(group: &Arc<GroupCore>, from: NodeId, frame: Frame) -> Result<Answerin
     if group.is_overruled_by(&request.vote, request.prev_log_id.iter().chain(ids)) {
         return Err(Refused::Overruled);
     }
-    // The log may not refuse what openraft accepted, so a full disk refuses here.
+    // The log must not reject what openraft has accepted, so check for disk space here.
     if frame_holds_blocks(&request) {
         group.storage.room(Room::ProposedMessages)?;
     }
@@ -234,9 +235,9 @@ fn vote(
     }
     let group = Arc::clone(group);
     Ok(Box::pin(async move {
-        // openraft refuses votes while the last leader may be alive. It is not, if we saw its process end, and it does
-        // not lead if it asks itself: then the request is treated like one that the leader asked for. Another
-        // candidate's word alone is not enough.
+        // openraft rejects votes during the last leader's lease. The lease is void if this node saw the
+        // leader's process end, or if the leader itself is the candidate. The request is then treated as part
+        // of a leadership transfer. Another candidate's claim alone is not enough.
         if let Some(leader) = leader {
             let limit = if suspected { SUSPICION_WAIT } else { std::time::Duration::ZERO };
             request.leadership_transfer |= leader == candidate || suspects.wait_for(leader, limit).await;
@@ -257,7 +258,7 @@ fn vote(
     }))
 }
 
-/// A voter that is for another candidate gives that one time. That it stands itself keeps it from voting for nobody.
+/// Rejects a candidate during the grace period of another one. This voter's own campaign blocks no candidate.
 fn refuse_rivals(group: &GroupCore, candidate: NodeId, suspects: &Suspects) -> Result<(), Refused> {
     let rival = group.promised(suspects).filter(|to| ![candidate, group.node].contains(to));
     rival.map_or(Ok(()), |rival| Err(Refused::Promised(rival)))
@@ -284,13 +285,14 @@ fn pre_vote(
     refuse_rivals(group, candidate, suspects)?;
     if group.gave_up() {
         let last = group.log.last().map(log_id);
-        // openraft would refuse for the sake of this very leader, which was heard lately and takes nothing any more.
+        // openraft would reject this because of this node's own lease as leader, although it accepts no more
+        // proposals.
         if request.last_log_id >= last {
             let granted = VoteResponse::new(request.vote, last, true);
             return Ok(ready(answer(group.id, Kind::PreVote, codec::encode_vote_response(&granted))));
         }
     } else if group.leadership.borrow().leading {
-        // Who asks does not hear that this node leads.
+        // The candidate is evidently not receiving this leader's heartbeats.
         group.ask_followers();
     }
     let id = group.id;
@@ -332,7 +334,7 @@ fn snapshot_begin(
     let bytes = reader.number()?;
     let meta = reader.rest_as_meta()?;
     if group.unborn.load(Ordering::Acquire) {
-        // Who gets a snapshot because its log was lost is a voter in it; who joins is not.
+        // A node that lost its log is a voter in the snapshot's membership; a joining node is not.
         if meta.last_membership.voter_ids().any(|voter| voter == group.node) {
             return Err(Refused::Lost);
         }
@@ -346,12 +348,12 @@ fn snapshot_begin(
         head.put_number(begun);
         ready(answer(group.id, Kind::SnapshotBegin, head.freeze()))
     };
-    // It would come in full, and nobody would put it in place.
+    // The snapshot would be transferred in full and never installed.
     if *group.stopping.borrow() == Stopping::Stopped {
         return Ok(answered(NO_ROOM));
     }
     let mut transfer = group.transfer.lock();
-    // The old writer goes before the new one begins: there is one at a time.
+    // Drop the old writer first: there can be only one at a time.
     *transfer = None;
     let begun = match group.storage.import(group.id, bytes) {
         Ok(writer) => {
@@ -413,12 +415,14 @@ fn snapshot_end(group: &Arc<GroupCore>, from: NodeId, head: &[u8]) -> Result<Ans
     }))
 }
 
-/// Installs a snapshot and returns this replica's vote once everything that the snapshot covers is durable here.
+/// Installs a snapshot and returns this replica's vote once everything that the snapshot covers is durable
+/// here.
 async fn install(raft: &Raft, leader: Vote, snapshot: Snapshot) -> Result<Vote, RaftError<TypeConfig>> {
     let vote = raft.install_full_snapshot(leader, snapshot).await?.vote;
     if vote == leader {
-        // openraft skips a snapshot of entries that are committed here and responds at once, although they may not be flushed
-        // yet. The leader counts the response as an acknowledgement. A heartbeat is answered only after the flush.
+        // openraft skips a snapshot of entries that are committed here and responds at once, although they
+        // may not be flushed yet. The leader counts the response as an acknowledgement. The response to a
+        // heartbeat is sent only after the flush.
         let heartbeat = AppendRequest { vote, prev_log_id: None, leader_commit: None, entries: Vec::new() };
         if let AppendResponse::HigherVote(higher) = raft.append_entries(heartbeat).await? {
             return Ok(higher);
@@ -438,7 +442,7 @@ fn ready(frame: Frame) -> Answering {
     std::future::ready(frame).boxed()
 }
 
-/// Answers with what openraft says, after a group that rests was woken.
+/// Responds with openraft's result, resuming the group first if it is quiesced.
 fn awake<F>(group: &Arc<GroupCore>, asking: impl FnOnce(Arc<Raft>) -> F + Send + 'static) -> Answering
 where
     F: Future<Output = Frame> + Send + 'static,
@@ -452,9 +456,9 @@ where
     })
 }
 
-/// Polls the future once before it is handed on, or as soon as a group that rests is awake. openraft's calls put their
-/// message into the group's queue on the first poll, or wait in line for room there, so this is what keeps requests in
-/// order.
+/// Polls the future once before returning it, or as soon as a quiesced group has resumed. On their first
+/// poll, openraft's calls enqueue their message or start waiting for queue capacity, so this keeps requests
+/// in order.
 fn in_order<F>(group: &Arc<GroupCore>, asking: impl FnOnce(Arc<Raft>) -> F + Send + 'static) -> Answering
 where
     F: Future<Output = Frame> + Send + 'static,
@@ -492,7 +496,7 @@ mod tests {
     use crate::transport::LocalNetwork;
     use crate::types::{LeaderId, LogId};
 
-    /// Breaks at the first entry.
+    /// A machine that fails on the first entry.
     struct Broken;
 
     impl ReplicatedMachine for Broken {

@@ -1,8 +1,8 @@
-//! What a replica does while it rests, without an [instance](crate::instance) of openraft: its leader is heard, its
-//! followers agree. And when it begins to rest.
+//! Decides when a replica quiesces, and sends and handles heartbeats while it has no openraft
+//! [instance](crate::instance).
 //!
-//! A replica rests only if it would be at once where it was: everything is applied and in a checkpoint, and as far as a
-//! leader knows, every member has everything.
+//! A replica quiesces only if it can resume without recovery: everything is applied and checkpointed, and a
+//! leader also knows that every member has all entries.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -21,12 +21,12 @@ use crate::network::Link;
 use crate::tasks::spawn;
 use crate::types::{AppendRequest, log_id};
 
-/// Looks in the time after which a group rests.
+/// Idle checks per `rest_after` interval.
 const LOOKS: u32 = 4;
 
-/// Sends quiet groups to rest until the node's groups are dropped.
+/// Quiesces idle groups until the node's groups are dropped.
 pub(crate) async fn run(groups: Weak<Groups>) {
-    // Where the logs ended, and since when.
+    // Each log's last entry, and since when it has been the last.
     let mut seen: BTreeMap<GroupId, (Option<StoredLogId>, Instant)> = BTreeMap::new();
     loop {
         let Some(node) = groups.upgrade() else { return };
@@ -67,7 +67,7 @@ impl Group {
 }
 
 impl GroupCore {
-    /// Whether there is nothing to do in the group, as far as this replica knows.
+    /// Whether the group is idle, as far as this replica knows.
     fn may_rest(&self) -> bool {
         let (Some(raft), Some(last)) = (self.instance.running(), self.log.last()) else { return false };
         let metrics = raft.metrics();
@@ -108,7 +108,8 @@ impl GroupCore {
             && self.transfer.lock().is_none()
     }
 
-    /// What the leader of this group, which rests here, said last, or says now if this node leads it.
+    /// Reconstructs the leader's last heartbeat for a quiesced group. On the leader, this is also the
+    /// heartbeat to send.
     pub(crate) fn last_heartbeat(&self, known: &Server) -> AppendRequest {
         AppendRequest {
             vote: known.vote,
@@ -118,7 +119,7 @@ impl GroupCore {
         }
     }
 
-    /// Whether this replica rests and a leader's request is but a heartbeat that it agrees with.
+    /// Whether this replica is quiesced and the request is a heartbeat that matches its vote and log.
     pub(crate) fn agrees_at_rest(&self, request: &AppendRequest) -> bool {
         if !request.entries.is_empty() {
             return false;
@@ -132,7 +133,8 @@ impl GroupCore {
         self.instance.resting(is_same).unwrap_or(false)
     }
 
-    /// A leader that rests is heard by its followers. Who answers that it is otherwise wakes it.
+    /// Sends a quiesced leader's heartbeats. The leader resumes if a follower rejects one, or is alive and
+    /// fails to respond.
     pub(crate) fn call_followers(self: &Arc<Self>) {
         let call = |known: &Server| {
             let leads = known.state == ServerState::Leader;
@@ -146,7 +148,7 @@ impl GroupCore {
                 let why = match answer.await {
                     Ok(Ok(_)) => return,
                     Ok(Err(refused)) => format!("{refused:?}"),
-                    // Of a node that is gone, its silence tells.
+                    // Node heartbeats handle a node that is down.
                     Err(_) if !core.peers.lives(target) => return,
                     Err(unanswered) => unanswered.to_string(),
                 };
@@ -156,7 +158,7 @@ impl GroupCore {
         }
     }
 
-    /// Wakes a leader whose majority is silent: it has to notice.
+    /// Resumes a quiesced leader whose quorum is unresponsive, so that it detects the loss.
     pub(crate) fn wake_if_alone(self: &Arc<Self>) {
         let is_alone = |known: &Server| {
             known.state == ServerState::Leader
@@ -167,7 +169,7 @@ impl GroupCore {
         }
     }
 
-    /// The other members as a leader knows them that rests.
+    /// The other members as a quiesced leader sees them.
     pub(crate) fn resting_replicas(&self) -> Vec<ReplicaStatus> {
         let matched = self.log.last().map(|id| id.index);
         let status =

@@ -1,5 +1,5 @@
-//! The runtime that openraft runs on: tokio, with channels that take no room while they are empty, and without timers for
-//! times that are too short for them.
+//! The async runtime for openraft: tokio, with channels that hold no memory while empty, and without timers
+//! for very short sleeps.
 
 use std::future::Future;
 use std::time::Duration;
@@ -11,11 +11,12 @@ use openraft_rt_tokio::TokioRuntime;
 
 use crate::channel::Channels;
 
-/// A timer takes a millisecond at least. openraft waits for a microsecond when a second write is synced right after the
-/// first, to tell of both at once; all that were to be committed by them would wait that millisecond.
+/// Shorter sleeps return at once, because a timer takes at least a millisecond. openraft sleeps for a
+/// microsecond when a second write is synced right after the first, to report both together, and every entry
+/// that they commit would wait that millisecond.
 const TIMER_MIN: Duration = Duration::from_micros(10);
 
-/// Everything but the channels and the shortest times is tokio's.
+/// Delegates to tokio, except for channels and very short sleeps.
 #[derive(Debug)]
 pub(crate) struct Runtime(TokioRuntime);
 

@@ -1,4 +1,5 @@
-//! Whether a replica is where its leader is, for those who ask how a node does. It decides nothing in the group.
+//! Whether a replica is caught up with its leader, for health reporting. The group's own behavior does not
+//! depend on it.
 
 use std::sync::atomic::Ordering;
 
@@ -9,12 +10,14 @@ use openraft::async_runtime::WatchReceiver as _;
 use crate::group::{Group, GroupCore};
 use crate::types::{AppendRequest, TypeConfig};
 
-/// Committed entries that a replica may lack and still keep up: on a busy group's way there are always some.
+/// Committed entries that a replica may lack and still count as keeping up. A busy group always has some in
+/// flight.
 const UNDER_WAY_MAX: u64 = 1024;
 
 impl Group {
-    /// The leader, if it is seen to lead: this node with its majority, or one that was heard in the group lately.
-    /// [`Leadership::leader`](crate::Leadership::leader) may be who led when this node stopped last.
+    /// The leader, if there is recent evidence of it: this node with its quorum, or a node that recently sent
+    /// a request in the group. [`Leadership::leader`](crate::Leadership::leader) may still name the leader
+    /// from before this node's restart.
     #[must_use]
     pub fn leader_seen(&self) -> Option<NodeId> {
         let core = &self.0;
@@ -29,8 +32,8 @@ impl Group {
         })
     }
 
-    /// Whether this replica has applied what was committed when it heard from its leader first, since it was opened or
-    /// after a long silence. A leader has.
+    /// Whether this replica has applied everything that was committed at its first contact with the leader,
+    /// after it was opened or after a long gap. Always true on a serving leader.
     #[must_use]
     pub fn is_current(&self) -> bool {
         let core = &self.0;
@@ -39,11 +42,12 @@ impl Group {
             || (current_from > 0 && core.applied.next.load(Ordering::Acquire) >= current_from)
     }
 
-    /// Whether this replica has the log but for what is under way, as far as the leader has told. What it has still to
-    /// apply does not count: a checkpoint may hold that up for a while, and no ack waits for it.
+    /// Whether this replica's log has reached the leader's reported commit index, apart from entries in
+    /// flight. Apply lag does not count: a checkpoint may delay applying for a while, and no ack waits for
+    /// it.
     #[must_use]
     pub fn keeps_up(&self) -> bool {
-        // At rest it has everything.
+        // A quiesced replica has all entries.
         self.0.instance.running().is_none_or(|raft| lacks(&raft.metrics().borrow_watched()) <= UNDER_WAY_MAX)
     }
 }
@@ -55,7 +59,8 @@ fn lacks(metrics: &RaftMetrics<TypeConfig>) -> u64 {
 }
 
 impl GroupCore {
-    /// Something came from the group's leader, which had applied what is before `applied_next` when it left.
+    /// Records a request from the leader, which had applied all entries before `applied_next` when it sent
+    /// it.
     pub(crate) fn leader_heard(&self, request: &AppendRequest, applied_next: u64) {
         if !self.hears_leader() {
             self.current_from.store(0, Ordering::Release);
@@ -64,14 +69,14 @@ impl GroupCore {
         if self.current_from.load(Ordering::Relaxed) > 0 {
             return;
         }
-        // A leader that has committed nothing in its own term may not know yet how much is, and one that was replaced does
-        // not know what came after it.
+        // A leader that has committed nothing in its own term may not know the commit index yet, and a
+        // replaced leader does not know of later commits.
         let committed = request.leader_commit.as_ref();
         if let Some(id) = committed.filter(|id| id.leader_id == *request.vote.leader_id())
             && self.is_newest(&request.vote)
         {
             self.current_from.store(applied_next.max(id.index + 1), Ordering::Release);
-            // Whoever waits for this replica to be current looks again.
+            // Wakes tasks that wait for this replica to become current.
             self.leadership.send_modify(|_| ());
         }
     }

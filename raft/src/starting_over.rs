@@ -1,16 +1,17 @@
-//! What becomes of a replica that has committed what the others lost.
+//! Resets a replica that has committed entries which the other replicas lost.
 //!
-//! Groups in memory do not sync their logs. When a majority of one loses power, it may elect a leader whose log ends before
-//! what this replica has applied. Raft takes for granted that this cannot be, and openraft does not look: it takes whatever
-//! lies at a committed place for the leader's entry. So the replica is overruled: it takes no part any more, gives up what it
-//! has but its vote, and is filled by the leader like a new one.
+//! Memory groups do not sync their logs. If a quorum loses power, it may elect a leader whose log ends before
+//! entries that this replica has applied. Raft assumes that this cannot happen, and openraft does not check:
+//! it takes any entry at a committed index to match the leader's. Such a replica has diverged. It stops
+//! participating, discards everything but its vote, and catches up from the leader like a new member.
 //!
-//! What it acknowledged it knows no longer, so its vote has a floor: the beginning of the term of the leader that overruled
-//! it. Everything that was committed with its help is in that leader's log before the floor, and so in every log that
-//! reaches it. Until its own log does, it votes for such logs only, and does not stand.
+//! A reset replica no longer knows what it acknowledged, so it has a vote floor: the start of the term of the
+//! leader from which it diverged. Everything that was committed with its help is in that leader's log before
+//! the floor, and so in every log that reaches the floor. Until its own log does, it votes only for such logs
+//! and does not campaign.
 //!
-//! Who is added to a group has such a floor, too. It may have been a member before, and have forgotten what it acknowledged
-//! then: a node that was away since still counts on its vote.
+//! A node that is added to a group has a vote floor too. It may have been a member before and lost what it
+//! acknowledged then, while a node that has been down since still counts it as a voter.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -27,11 +28,11 @@ use crate::groups::{Groups, birth_row, mark_born};
 use crate::tasks::aside;
 use crate::types::{LogId, Vote, log_id, stored_log_id};
 
-/// Persisted: first byte of the birth row of a group that was started over, or that this node was added to, until its log
-/// reaches the floor of its vote, which follows.
+/// Persisted: first byte of the `birth_row` of a replica that was reset or added, until its log reaches the
+/// vote floor. The floor follows this byte.
 const STARTED_OVER: u8 = 2;
 
-/// Groups of this node that are overruled, for whoever starts them over.
+/// The diverged groups of this node, queued for the task that resets them.
 #[derive(Debug, Default)]
 pub(crate) struct Overruled {
     groups: Mutex<BTreeSet<GroupId>>,
@@ -56,15 +57,16 @@ impl Overruled {
 }
 
 impl Groups {
-    /// Waits until groups that are open here are overruled, and names each once. For one caller, who starts them over; it
-    /// may give up waiting.
+    /// Waits until open groups have diverged, and returns each of them once. For a single caller, which
+    /// resets them. Cancel safe.
     pub async fn overruled(&self) -> BTreeSet<GroupId> {
         self.overruled.take().await
     }
 
-    /// Stops a group that is overruled and gives up what this node has of it, except what keeps it from voting twice, and
-    /// from voting for a log that lacks what it helped to commit. The group is to be opened again then, with a machine
-    /// that was loaded after this. Other groups stay as they are.
+    /// Stops a diverged group and discards its data on this node. It keeps only the vote and a vote floor,
+    /// which prevent voting twice or for a log that lacks entries that this replica helped to commit. The
+    /// caller then reopens the group with a machine loaded after this call. Has no effect on a group that has
+    /// not diverged.
     pub async fn start_over(&self, id: GroupId) -> Result<(), Error> {
         let Some(group) = self.group(id) else { return Ok(()) };
         let Some(by) = *group.0.overruled_by.lock() else { return Ok(()) };
@@ -80,8 +82,8 @@ impl Groups {
 }
 
 impl Group {
-    /// The leader's log is another one than this replica's up to where this one is committed, which groups in memory can
-    /// come to. Nothing is taken from the leader until [`Groups::start_over`].
+    /// Whether the leader's log conflicts with entries that are committed here, which can happen in memory
+    /// groups. Nothing is accepted from the leader until [`Groups::start_over`].
     #[must_use]
     pub fn is_overruled(&self) -> bool {
         self.0.is_overruled()
@@ -93,7 +95,7 @@ impl GroupCore {
         self.overruled_by.lock().is_some()
     }
 
-    /// Whether this replica is overruled, by entries of this leader or before.
+    /// Whether this replica has diverged, as shown by these entries of the leader or by earlier ones.
     pub(crate) fn is_overruled_by<'a>(&self, vote: &Vote, ids: impl IntoIterator<Item = &'a LogId>) -> bool {
         if !self.is_volatile {
             return false;
@@ -104,7 +106,7 @@ impl GroupCore {
         if !self.log.is_contradicted_by(ids.into_iter().map(stored_log_id)) {
             return false;
         }
-        // Who was replaced since is not believed, and told so.
+        // A replaced leader's log proves nothing; the response notifies it of the newer vote.
         let is_newest = self.is_newest(vote);
         if is_newest {
             self.overrule(vote);
@@ -112,13 +114,13 @@ impl GroupCore {
         is_newest
     }
 
-    /// Whether this replica voted for nobody later than the leader of this vote.
+    /// Whether this replica has not voted for a later leader than that of `vote`.
     pub(crate) fn is_newest(&self, vote: &Vote) -> bool {
         let newest = stored_vote(self.id, &self.log).ok().flatten();
         newest.is_none_or(|newest| newest.leader_id() <= vote.leader_id())
     }
 
-    /// The leader of this vote lacks what is committed here.
+    /// Marks this replica as diverged: the leader of `vote` lacks entries that are committed here.
     pub(crate) fn overrule(&self, vote: &Vote) {
         if self.overruled_by.lock().replace(*vote).is_some() {
             return;
@@ -133,18 +135,20 @@ impl GroupCore {
         self.overruled.add(self.id);
     }
 
-    /// Whether this replica may vote for a log that ends there.
+    /// Whether this replica may vote for a candidate whose log ends at `last`.
     pub(crate) fn may_vote_for(&self, last: Option<&LogId>) -> bool {
         !self.is_overruled() && self.vote_floor.lock().as_ref().is_none_or(|floor| last >= Some(floor))
     }
 
-    /// Whether this replica may be a candidate: it has begun, and has what it helped to commit.
+    /// Whether this replica may campaign: its log is initialized and has every entry that it helped to
+    /// commit.
     pub(crate) fn may_stand(&self) -> bool {
         let last = self.log.last().map(log_id);
         !self.unborn.load(Ordering::Acquire) && self.may_vote_for(last.as_ref())
     }
 
-    /// The log is begun here by a leader that has committed this much. What is about to be written says so in the store.
+    /// Initializes a joining replica on first contact with a leader whose commit position is `committed`. The
+    /// vote floor is stored with the first write.
     pub(crate) fn bear(&self, leader: &Vote, committed: Option<LogId>) {
         let floor = vote_floor(leader, committed);
         self.log.mark_with_first_write(&birth_row(self.id), &encode_floor(&floor));
@@ -152,7 +156,7 @@ impl GroupCore {
         self.unborn.store(false, Ordering::Release);
     }
 
-    /// Takes the floor away once the log reaches it. The store is told with what is written next.
+    /// Removes the vote floor once the log reaches it. The change is stored with the next write.
     pub(crate) fn look_whether_filled(&self) {
         let last = self.log.last().map(log_id);
         let mut floor = self.vote_floor.lock();
@@ -166,13 +170,13 @@ impl GroupCore {
     }
 }
 
-/// The beginning of the leader's term, or what the log is known to reach if that is later.
+/// The start of the leader's term, or `reached` if that is later.
 fn vote_floor(leader: &Vote, reached: Option<LogId>) -> LogId {
     let begun = LogId::new(*leader.leader_id(), 0);
     reached.map_or(begun, |reached| reached.max(begun))
 }
 
-/// The floor below which the group's replica here must not vote; `None` if it votes like any other.
+/// Reads the vote floor of this node's replica; `None` if it has none.
 pub(crate) fn read_floor(storage: &Storage, group: GroupId) -> Result<Option<LogId>, Error> {
     let row = storage.node_row(&birth_row(group))?;
     let Some((&STARTED_OVER, floor)) = row.as_deref().and_then(<[u8]>::split_first) else { return Ok(None) };

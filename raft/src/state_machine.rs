@@ -1,12 +1,12 @@
-//! openraft's state machine over [`ReplicatedMachine`]: apply in memory, checkpoint behind.
+//! openraft's state machine over [`ReplicatedMachine`]: applies in memory and checkpoints in the background.
 //!
-//! A checkpoint is one atomic, unsynced batch: the machine's dirty rows and the applied row (log id and members).
-//! Checkpoint, log and purge share one write-ahead log in that order, so after a crash the rows are never newer than
-//! the log and the log always reaches back to the rows. openraft calls a checkpoint a snapshot; the bytes of one are
-//! only read when a follower needs them.
+//! A checkpoint is one atomic, unsynced batch: the machine's dirty rows and the applied row (log id and
+//! membership). Checkpoint, log and purge share one write-ahead log in that order, so after a crash the rows
+//! are never newer than the log and the log always reaches back to the rows. openraft calls a checkpoint a
+//! snapshot; its bytes are only read when a follower needs them.
 //!
-//! Applying goes on while a checkpoint is written: its rows were taken, and what changes meanwhile is for the next one.
-//! One at a time is under way, and nothing counts as checkpointed before it is written.
+//! Applying continues while a checkpoint is written: its rows are already captured, and later changes go into
+//! the next one. At most one is in flight, and nothing counts as checkpointed until it is written.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -36,19 +36,19 @@ use crate::types::{Answered, LeaderId, LogId, SnapshotMeta, StoredMembership, Ty
 /// Persisted: never change.
 pub const APPLIED_ROW_KIND: u8 = 0xff;
 
-/// The bytes behind a snapshot, on either side of its way.
+/// The contents of a snapshot, on the sending or receiving side.
 pub(crate) enum SnapshotData {
-    /// Only the position is of interest: openraft asked for a checkpoint.
+    /// No contents: openraft requested a checkpoint and needs only its position.
     Described,
-    /// On its way to a follower.
+    /// Being sent to a follower.
     Outgoing(Box<SnapshotReader>),
-    /// Received in full and checked, not yet in place.
+    /// Received in full and verified, but not yet installed.
     Incoming(Box<SnapshotWriter>),
 }
 
 type Snapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotData>;
 
-/// What the rest of the group may see of its state machine.
+/// State machine progress, shared with the rest of the group.
 #[derive(Debug)]
 pub(crate) struct Applied {
     /// Next index to apply; 0 when nothing was applied.
@@ -57,7 +57,7 @@ pub(crate) struct Applied {
     pub(crate) checkpointed_next: AtomicU64,
     /// The last leadership of this node whose first entry was applied here.
     pub(crate) own: watch::Sender<Option<LeaderId>>,
-    /// Set while the group runs and does not rest: before, openraft reads the stored state only.
+    /// Set while an openraft instance runs. While one is opening, openraft reads only the stored state.
     pub(crate) running: AtomicBool,
 }
 
@@ -72,40 +72,40 @@ impl Applied {
     }
 }
 
-/// Where the log may be cut, seen from the last checkpoint.
+/// The purge bounds as of the last checkpoint.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Floors {
     /// Last index that the checkpoint covers.
     pub(crate) checkpointed: u64,
-    /// Last index that may go when every follower has it.
+    /// Last index that may be purged if every follower has it.
     pub(crate) ordinary: u64,
-    /// Last index that goes even if a follower still needs it.
+    /// Last index that is purged even if a follower still needs it.
     pub(crate) forced: u64,
-    /// Bytes of entries that were applied and not purged, as far as that is known.
+    /// Bytes of entries that are applied and not purged, as far as known.
     pub(crate) unpurged_bytes: u64,
-    /// What a follower gets that needs more than there is.
+    /// Approximate size of the snapshot for a follower that needs purged entries.
     pub(crate) snapshot_bytes: u64,
 }
 
-/// One group's machine, its position, and what is not checkpointed yet.
+/// One group's machine, with its applied position and checkpoint state.
 pub(crate) struct StateMachine {
     group: GroupId,
     node: NodeId,
     storage: Arc<Storage>,
     log: EntryLog,
-    /// Never contended: openraft asks for `Sync`, and `get_mut` takes no lock.
+    /// Never contended: openraft requires `Sync`, and `get_mut` takes no lock.
     machine: Mutex<Box<dyn ReplicatedMachine>>,
     applied: Option<LogId>,
     membership: StoredMembership,
-    /// What the last written checkpoint covers.
+    /// The position and membership of the last written checkpoint.
     checkpointed: SnapshotMeta,
     /// The checkpoint that is being written.
     under_way: Option<UnderWay>,
-    /// Applied bytes after which a checkpoint does not wait.
+    /// Applied bytes that trigger an immediate checkpoint.
     checkpoint_bytes: u64,
-    /// Applied bytes after which applying waits for the checkpoint under way.
+    /// Applied bytes after which applying waits for the in-flight checkpoint.
     lag_bytes: u64,
-    /// Bytes applied since the group was opened, and where it stood at earlier checkpoints.
+    /// Bytes applied since the group was opened. The next fields hold its value at earlier checkpoints.
     bytes: u64,
     bytes_taken: u64,
     bytes_purged: u64,
@@ -118,7 +118,7 @@ pub(crate) struct StateMachine {
     gone: Arc<oneshot::Sender<()>>,
 }
 
-/// The machine, lent to openraft as long as that runs.
+/// The machine, lent to openraft while an instance runs.
 pub(crate) struct Lent(pub(crate) OwnedMutexGuard<StateMachine>);
 
 impl Deref for Lent {
@@ -135,7 +135,7 @@ impl DerefMut for Lent {
     }
 }
 
-/// A checkpoint on its way to the disk.
+/// A checkpoint that is being written.
 struct UnderWay {
     covers: SnapshotMeta,
     bytes: u64,
@@ -148,7 +148,7 @@ struct Mark {
     bytes: u64,
 }
 
-/// What a state machine is built from.
+/// The inputs for opening a state machine.
 pub(crate) struct Parts {
     pub(crate) group: GroupId,
     pub(crate) node: NodeId,
@@ -162,7 +162,7 @@ pub(crate) struct Parts {
 }
 
 impl StateMachine {
-    /// The machine as the caller loaded it, at the position of the stored applied row.
+    /// Wraps the machine that the caller loaded, at the position of the stored applied row.
     pub(crate) fn open(parts: Parts) -> Result<Self, Error> {
         let meta = read_applied_row(&parts.storage, parts.group)?.unwrap_or_default();
         let next = meta.last_log_id.as_ref().map_or(0, |id| id.index + 1);
@@ -197,15 +197,15 @@ impl StateMachine {
         })
     }
 
-    /// Writes what is not checkpointed yet and waits for it.
+    /// Checkpoints all applied entries and waits until that is written.
     pub(crate) async fn checkpoint(&mut self) -> Result<(), levee_storage::Error> {
         self.wait_until_written().await?;
         self.begin_checkpoint()?;
         self.wait_until_written().await
     }
 
-    /// Begins to write what is not checkpointed yet, unless a checkpoint is under way. Says where the log may be cut as of
-    /// the last one that is written; `None` before the first. The group is dirty again when this one is written.
+    /// Starts a checkpoint unless one is in flight. Returns the purge bounds as of the last written
+    /// checkpoint, or `None` before the first. The group is marked dirty again when the new one is written.
     pub(crate) fn checkpoint_behind(&mut self) -> Result<Option<Floors>, levee_storage::Error> {
         self.take_written()?;
         self.begin_checkpoint()?;
@@ -229,7 +229,7 @@ impl StateMachine {
         let (dirty, group, gone) = (Arc::clone(&self.dirty), self.group, Arc::clone(&self.gone));
         let done = move |result| {
             let _ = sender.send(result);
-            // The log may be cut now.
+            // The log may be purged now.
             dirty.mark(group);
             drop(gone);
         };
@@ -244,7 +244,7 @@ impl StateMachine {
         Ok(())
     }
 
-    /// Takes note of the checkpoint under way if it is written.
+    /// Completes the in-flight checkpoint if it has been written.
     fn take_written(&mut self) -> Result<(), levee_storage::Error> {
         match self.under_way.as_mut().map(|checkpoint| checkpoint.written.try_recv()) {
             None | Some(Err(oneshot::error::TryRecvError::Empty)) => Ok(()),
@@ -253,7 +253,7 @@ impl StateMachine {
         }
     }
 
-    /// Waits for the writer without holding up this thread, which other groups need.
+    /// Waits for the writer without blocking this thread, which other groups need.
     async fn wait_until_written(&mut self) -> Result<(), levee_storage::Error> {
         let Some(checkpoint) = &mut self.under_way else { return Ok(()) };
         let result = (&mut checkpoint.written).await.unwrap_or_else(|_| Err(writer_stopped()));
@@ -268,13 +268,13 @@ impl StateMachine {
             self.shared.checkpointed_next.store(last.index + 1, Ordering::Relaxed);
         }
         self.checkpointed = covers;
-        // What the machine may give up depends on what a written checkpoint knows to be dead.
+        // The machine may only free data that a written checkpoint records as dead, so notify it again.
         self.told_purged = None;
         self.tell_purged();
         Ok(())
     }
 
-    /// Tells the machine of the purge floor, when that or the checkpoint is a new one.
+    /// Notifies the machine of the purge floor, if the floor or the checkpoint has changed.
     fn tell_purged(&mut self) {
         let Some(purged) = self.log.purged().map(|id| id.index) else { return };
         if self.told_purged == Some(purged) {
@@ -288,11 +288,12 @@ impl StateMachine {
         self.machine.get_mut().purged(purged);
     }
 
-    /// All but the last entry leaves the log, which a checkpoint covers and every member has: a leader that wakes up sends
-    /// its followers what it has, to see what they have.
+    /// Checkpoints and purges all but the last entry. Every member must have them. A resumed leader probes
+    /// its followers by sending them the entries that it still has.
     pub(crate) async fn cut_log(&mut self) {
         let Some(before) = self.applied.as_ref().and_then(|last| last.index.checked_sub(1)) else { return };
-        // The group was written when it was to rest. openraft may have applied more before it ended.
+        // The group was checkpointed when it began to quiesce, but openraft may have applied more before it
+        // stopped.
         let cut = match self.checkpoint().await.and_then(|()| self.log.log_id(before)) {
             Ok(Some(id)) => self.log.purge_to(id),
             Ok(None) => Ok(()),
@@ -316,7 +317,7 @@ impl StateMachine {
         })
     }
 
-    /// The last checkpoint that lies at least `bytes` of entries back.
+    /// The index of the last checkpoint that is at least `bytes` of entries old.
     fn index_behind(&self, bytes: u64) -> u64 {
         let upto = self.bytes.saturating_sub(bytes);
         self.marks.iter().take_while(|mark| mark.bytes <= upto).last().map_or(0, |mark| mark.index)
@@ -373,8 +374,8 @@ impl StateMachine {
         self.checkpoint().await.map_err(|error| self.broken("a checkpoint", index, &error))
     }
 
-    /// Begins a checkpoint when much changed since the last one. Where much was applied it waits if that one is still being
-    /// written: what is in memory only stays bounded.
+    /// Starts a checkpoint if enough has changed since the last one. Beyond `lag_bytes` it first waits for
+    /// the in-flight checkpoint, which bounds the state that exists only in memory.
     async fn checkpoint_if_much_changed(&mut self) -> Result<(), io::Error> {
         let bytes = self.bytes - self.bytes_taken;
         let begun = if bytes >= self.lag_bytes {
@@ -411,13 +412,13 @@ impl RaftStateMachine<TypeConfig> for Lent {
         }
         self.machine.get_mut().flushed();
         self.checkpoint_if_much_changed().await?;
-        // Also right after a checkpoint: the purge that it allows is decided by the next round.
+        // Also right after a checkpoint, because the next round decides on the purge that it allows.
         self.dirty.mark(self.group);
         Ok(())
     }
 
     async fn try_create_snapshot_builder(&mut self, _force: bool) -> Option<Checkpointed> {
-        // Asked for when a log is to be cut behind the last checkpoint, and while opening: that one is recent enough.
+        // Called before a purge and while opening. The last checkpoint is recent enough for both.
         Some(Checkpointed(Ok(self.checkpointed.clone())))
     }
 
@@ -436,9 +437,9 @@ impl RaftStateMachine<TypeConfig> for Lent {
         };
         let covered = meta.last_log_id.as_ref().map(stored_log_id);
         let covered = covered.ok_or_else(|| io::Error::other("a snapshot that covers nothing"))?;
-        // Rows that were taken from what is replaced are on the disk before it, or refused.
+        // A checkpoint of the old state must complete or fail before the snapshot replaces that state.
         let _ = self.wait_until_written().await;
-        // Takes the stored state, and with it the log up to there, from the old to the new in one synced write.
+        // Replaces the stored state, and the log that the snapshot covers, in one synced write.
         let (done, installed) = watched();
         writer.finish(covered, done);
         installed.await.map_err(|error| self.broken("putting a snapshot in place", index, &error))?;
@@ -471,7 +472,7 @@ impl RaftStateMachine<TypeConfig> for Lent {
             return Ok(None);
         }
         self.checkpoint_or_stop().await?;
-        // The row comes from the same view as the chunks, so what is announced is what is sent.
+        // The row comes from the same view as the chunks, so the announced metadata matches the data sent.
         let (reader, row) =
             self.storage.export_with_row(self.group, APPLIED_ROW_KIND, &[]).map_err(io::Error::other)?;
         let Some(row) = row else { return Ok(None) };
@@ -480,7 +481,7 @@ impl RaftStateMachine<TypeConfig> for Lent {
     }
 }
 
-/// openraft's builder: the checkpoint is written by the time it exists.
+/// openraft's snapshot builder. The checkpoint is already written when it is created.
 pub(crate) struct Checkpointed(Result<SnapshotMeta, io::Error>);
 
 impl RaftSnapshotBuilder<TypeConfig> for Checkpointed {
@@ -498,7 +499,7 @@ fn writer_stopped() -> levee_storage::Error {
     levee_storage::Error::Failed("the writer stopped".to_owned())
 }
 
-/// For something that storage writes: what it calls when it is done, and what waits for that without holding up a thread.
+/// Returns a completion callback for a storage write, and a future that awaits it without blocking a thread.
 pub(crate) fn watched() -> (Done, impl Future<Output = Result<(), levee_storage::Error>> + Send) {
     let (sender, written) = oneshot::channel();
     let done = Box::new(move |result| drop(sender.send(result)));
@@ -525,7 +526,7 @@ mod tests {
 
     const GROUP: GroupId = GroupId(16);
 
-    /// Counts what it applied; a row tells how much that was.
+    /// Counts applied entries and stores the count in a row.
     #[derive(Default)]
     struct Counter {
         applied: u64,
@@ -549,7 +550,7 @@ mod tests {
             Ok(())
         }
 
-        /// Takes until another task has run.
+        /// Blocks until another task has run.
         fn reload(&mut self) -> Result<(), levee_storage::Error> {
             assert!(others_go_on());
             Ok(())
@@ -571,7 +572,7 @@ mod tests {
         .unwrap()
     }
 
-    /// Applies entries up to and with `last`, one by one as single batches.
+    /// Applies entries up to and including `last`, each as its own batch.
     async fn apply_to(machine: &mut StateMachine, last: u64) {
         let id = |index| LogId::new(LeaderId { term: 1, node_id: NodeId(1) }, index);
         // Entry 0 of a log is its first membership.

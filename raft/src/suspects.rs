@@ -1,4 +1,5 @@
-//! Which nodes were seen to die. Kept per node, because one dead process ends the leadership of many groups.
+//! Nodes whose process was seen to end. Tracked per node, because one dead process ends the leadership of
+//! many groups.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -8,21 +9,21 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// Nodes whose process this node itself saw end, until they are heard from again.
+/// Nodes whose process this node itself saw end, until they make contact again.
 ///
-/// A suspicion only lets elections skip the wait for a leader's lease. It never decides who leads: that takes a
-/// majority of votes, each given once per term, and reads confirm leadership with a majority.
+/// A suspicion only lets elections skip the wait for a leader's lease. It never decides who leads: that takes
+/// a quorum of votes, and reads confirm leadership with a quorum.
 #[derive(Debug, Default)]
 pub(crate) struct Suspects {
     nodes: Mutex<HashMap<NodeId, Instant>>,
     changed: Notify,
-    /// Kept for the one who stands for election, who may be busy.
+    /// Holds a permit for the election task, which may be busy.
     added: Notify,
 }
 
-/// How late something can come from a process that has ended.
+/// How long frames from a process may still arrive after it has ended.
 const LATE: Duration = Duration::from_millis(100);
-/// A suspicion older than this is of no use: elections have long happened by timeout.
+/// Suspicions expire after this long, because elections have happened by timeout by then.
 const FORGET_AFTER: Duration = Duration::from_secs(10);
 
 impl Suspects {
@@ -36,8 +37,8 @@ impl Suspects {
         self.nodes.lock().remove(&node);
     }
 
-    /// Something came from the node. What was on its way when its process ended comes a little later than the news of it
-    /// and does not count.
+    /// Records contact with the node. Frames that were in flight when its process ended arrive shortly after
+    /// the suspicion and do not clear it.
     pub(crate) fn heard(&self, node: NodeId) {
         let mut nodes = self.nodes.lock();
         if nodes.get(&node).is_some_and(|since| since.elapsed() > LATE) {
@@ -53,12 +54,12 @@ impl Suspects {
         self.nodes.lock().values().any(|since| since.elapsed() < FORGET_AFTER)
     }
 
-    /// Returns when another node was seen to die since the last call. For one caller.
+    /// Waits until a node has become suspect since the last call. For a single caller.
     pub(crate) async fn added(&self) {
         self.added.notified().await;
     }
 
-    /// Waits a little for this node to see what a peer says it has seen.
+    /// Waits up to `limit` for this node to confirm a peer's report that `node` has died.
     pub(crate) async fn wait_for(&self, node: NodeId, limit: Duration) -> bool {
         let deadline = Instant::now() + limit;
         loop {

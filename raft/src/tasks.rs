@@ -1,4 +1,4 @@
-//! The one place of this crate that starts tasks, and what is done without one.
+//! Task helpers. This is the only place in the crate that spawns tasks.
 
 use std::future::Future;
 
@@ -6,7 +6,7 @@ use futures::FutureExt as _;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::JoinHandle;
 
-/// Starts a task. It must end by itself when what it serves is gone; `name` is for the log.
+/// Spawns a task, which must end by itself when its owner is dropped. `name` is for the log.
 #[allow(clippy::disallowed_methods, reason = "this crate sits below the broker's task registry")]
 pub(crate) fn spawn<F>(name: &'static str, future: F) -> JoinHandle<()>
 where
@@ -18,14 +18,15 @@ where
     })
 }
 
-/// Polls once. openraft's calls put their message into the group's queue on the first poll if there is room, so this is
-/// what keeps the order of calls; `None` if there is none. Unconstrained, because tokio would otherwise let a task that
-/// did a lot wait on a queue that has room.
+/// Polls a future once. openraft's calls enqueue their message on the first poll if the group's queue has
+/// capacity, so this preserves call order. Returns `None` if the queue is full. Unconstrained, because
+/// tokio's cooperative budget would otherwise make a busy task yield although the queue has capacity.
 pub(crate) fn at_once<T>(sending: impl Future<Output = T>) -> Option<T> {
     tokio::task::unconstrained(sending).now_or_never()
 }
 
-/// Does what waits for the disk while the other tasks of this thread go on elsewhere, where there are other threads.
+/// Runs blocking disk work. On a multi-threaded runtime, this thread's other tasks move to another thread
+/// meanwhile.
 pub(crate) fn aside<T>(work: impl FnOnce() -> T) -> T {
     match Handle::current().runtime_flavor() {
         RuntimeFlavor::MultiThread => tokio::task::block_in_place(work),
@@ -33,7 +34,7 @@ pub(crate) fn aside<T>(work: impl FnOnce() -> T) -> T {
     }
 }
 
-/// Whether another task runs while the caller waits, perhaps on the only thread for tasks.
+/// Whether another task can run while the caller blocks, possibly on the only worker thread.
 #[cfg(test)]
 pub(crate) fn others_go_on() -> bool {
     let (ran, other) = std::sync::mpsc::sync_channel(1);

@@ -1,8 +1,9 @@
-//! The openraft type configuration, and how its log ids map to storage's.
+//! The openraft type configuration, and the mapping between its log ids and those of storage.
 //!
-//! Leader ids are `(term, node)` pairs and ordered, which is openraft's default mode: two candidates of one term
-//! do not block each other, because the vote for the higher node wins. A node therefore leads at most once per
-//! term, but a term can have had two leaders. Nothing here or above may take a bare term for a leader.
+//! Leader ids are ordered `(term, node)` pairs, which is openraft's default mode: two candidates of one term
+//! do not block each other, because the vote for the higher node wins. A node therefore leads at most once
+//! per term, but a term can have had two leaders. No code in or above this crate may identify a leader by its
+//! term alone.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -16,7 +17,7 @@ use openraft::impls::leader_id_adv;
 use crate::machine::Reply;
 use crate::proposals::Answer;
 
-/// What openraft is instantiated with.
+/// openraft's type parameters.
 #[derive(Clone, Copy, Debug, Default, Eq, Ord, PartialEq, PartialOrd)]
 pub(crate) struct TypeConfig;
 
@@ -56,7 +57,7 @@ pub(crate) type AppendResponse = openraft::raft::AppendEntriesResponse<TypeConfi
 pub(crate) type VoteRequest = openraft::raft::VoteRequest<TypeConfig>;
 pub(crate) type VoteResponse = openraft::raft::VoteResponse<TypeConfig>;
 
-/// What a proposal carries: opaque bytes and the kind the storage table is chosen by.
+/// A proposal's opaque payload, and the kind that selects its storage table.
 #[derive(Clone)]
 pub(crate) struct Proposed {
     pub(crate) kind: u8,
@@ -75,22 +76,23 @@ impl fmt::Display for Proposed {
     }
 }
 
-/// Whether more than half of the voters are so.
+/// Whether more than half of the voters satisfy `is_so`.
 pub(crate) fn is_majority(voters: &BTreeSet<NodeId>, is_so: impl Fn(NodeId) -> bool) -> bool {
     2 * voters.iter().filter(|voter| is_so(**voter)).count() > voters.len()
 }
 
 /// Whether a request carries the commit position of a later leader than its sender.
 ///
-/// openraft checks that a replication stream's leader still leads and only then reads the commit position, so a stream that
-/// is descheduled in between pairs its old vote with what the node committed after it was elected again (upstream #2245). A
-/// follower would then commit entries of the old term that the later leader has replaced. A leader advances the position
-/// only to entries of its own, so the leader id identifies every such request.
+/// openraft checks that a replication stream's leader still leads and only then reads the commit position, so
+/// a stream that is descheduled in between pairs its old vote with what the node committed after it was
+/// elected again (upstream #2245). A follower would then commit entries of the old term that the later leader
+/// has replaced. A leader advances the position only to entries of its own, so the leader id identifies every
+/// such request.
 pub(crate) fn has_later_commit(request: &AppendRequest) -> bool {
     request.leader_commit.as_ref().is_some_and(|committed| committed.leader_id > *request.vote.leader_id())
 }
 
-/// What applying an entry returned, on its way to the proposer.
+/// The result of applying an entry, for the proposer.
 pub(crate) struct Answered(pub(crate) Reply);
 
 impl fmt::Debug for Answered {

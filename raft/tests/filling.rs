@@ -1,5 +1,5 @@
-//! How new members get what the others have: all of them at the same time, a few snapshots after the other, and a vote only
-//! when they know that they are members.
+//! Catch-up of new members: all of them concurrently, a few snapshots at a time, and promotion to voter only
+//! once their log contains their membership.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
 mod support;
@@ -70,7 +70,7 @@ async fn a_new_member_gets_its_vote_when_its_log_says_that_it_is_one() {
     change.await.unwrap().unwrap();
 }
 
-/// A way into the network that sees how many groups have a piece of a snapshot under way.
+/// A transport that records how many groups have a snapshot request in flight.
 struct Watched {
     way: Arc<LocalTransport>,
     under_way: Arc<Mutex<Vec<GroupId>>>,

@@ -1,5 +1,5 @@
-//! Groups in one process: replication, failover, restarts, snapshots and members, on a local network and disks in
-//! memory.
+//! Groups in one process: replication, failover, restarts, snapshots and membership, on a local network and
+//! in-memory disks.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
 mod support;
@@ -88,7 +88,7 @@ async fn a_killed_leader_is_replaced_quickly_and_nothing_acknowledged_is_lost() 
         put(&cluster.nodes[&first].group(GROUP), format!("a{number:02}")).await.unwrap();
     }
 
-    // The machine may stand still for a moment, but not each time.
+    // The test machine may stall for a moment, but not in every round.
     let mut failovers = Vec::new();
     for round in 1..=3 {
         let leader = cluster.leader(GROUP).await;
@@ -187,7 +187,7 @@ async fn a_leader_whose_majority_comes_back_leads_when_it_has_applied_what_was_u
     for proposal in under_way {
         assert!(matches!(proposal.await, Err(ProposeError::Unknown { .. })));
     }
-    // So that the followers do not have all of it in one moment.
+    // The delay keeps the followers from receiving everything at once.
     cluster.network.set_delay(Duration::from_millis(5), Duration::from_millis(5));
     let mut leadership = group.leadership();
     let term = leadership.borrow_and_update().raft_term;
@@ -199,7 +199,8 @@ async fn a_leader_whose_majority_comes_back_leads_when_it_has_applied_what_was_u
     assert!(group.applied_next() > before + 50, "{} of {}", group.applied_next(), before + 50);
 }
 
-/// A cluster in which one follower can't be reached and needs a snapshot, that follower, and how much the others hold.
+/// Returns a cluster in which one follower is unreachable and needs a snapshot, that follower, and the number
+/// of entries that the others hold.
 async fn one_left_behind() -> (Cluster, u64, usize) {
     let config =
         levee_raft::Config { keep_entries: 10, keep_lagging_bytes: 1000, purge_batch: 20, ..quick() };
@@ -272,7 +273,7 @@ async fn messages_that_only_the_leader_has_room_for_are_refused_and_hold_up_noth
         followers.for_each(|(_, node)| node.disk.set_free(free));
     };
 
-    // It does not hear of their disks before it has proposed.
+    // The leader must propose before it learns of the followers' disk shortage.
     cluster.network.isolate(NodeId(first));
     followers_have(Some(100 << 20));
     let stuck = group.propose(BLOCK, block());
@@ -327,7 +328,8 @@ async fn a_follower_catches_up_behind_its_snapshot_while_much_is_written() {
     let reloads = Arc::clone(&cluster.nodes[&behind].reloads[&GROUP]);
     let before = reloads.load(Ordering::SeqCst);
 
-    // A snapshot takes half a second, in which thirty times as much is written as the log keeps for who is late.
+    // A snapshot takes half a second, during which thirty times as much is written as the log retains for
+    // lagging followers.
     cluster.network.set_delay(Duration::from_millis(80), Duration::from_millis(80));
     cluster.network.heal();
     for _ in 0..500 {
@@ -349,7 +351,7 @@ async fn a_few_large_entries_are_purged_too_and_the_machine_hears_of_it_though_n
     cluster.leader(GROUP).await;
     let group = cluster.nodes[&1].group(GROUP);
 
-    // A purge goes no further than to a checkpoint, of which there is one now and then.
+    // A purge goes no further than the last checkpoint, and checkpoints are periodic.
     for number in 0..200 {
         if group.status().purged.is_some_and(|purged| purged > 2) {
             break;
@@ -441,7 +443,7 @@ async fn found_alone(cluster: &mut Cluster) -> Group {
 async fn who_just_opened_a_group_has_not_left_it() {
     let mut cluster = Cluster::new(1, quick());
     let founder = cluster.nodes.get_mut(&1).unwrap().open(GROUP, Birth::Founding(ids([1]))).await;
-    // On the one thread nothing ran since that could say who its members are.
+    // The runtime has one thread, so no task has run yet that could publish the membership.
     assert!(!founder.has_left(NodeId(1)));
 }
 
@@ -450,7 +452,7 @@ async fn a_member_whose_group_opens_late_gets_its_vote_when_its_log_has_begun() 
     let mut cluster = Cluster::new(2, quick());
     let founder = found_alone(&mut cluster).await;
     put(&founder, "one").await.unwrap();
-    // A leader before may have added it, too, and not seen it begin.
+    // An earlier leader may also have added it without replicating anything to it.
     let early = tokio::time::timeout(Duration::from_secs(1), founder.add_learner(NodeId(2))).await;
     assert!(early.is_err(), "{early:?}");
 
@@ -504,7 +506,7 @@ async fn a_change_of_members_that_stopped_halfway_is_seen_and_finished() {
 async fn a_learner_that_is_not_wanted_any_more_leaves() {
     let mut cluster = Cluster::new(2, quick());
     let founder = found_alone(&mut cluster).await;
-    // It never comes.
+    // The learner never opens the group.
     let early = tokio::time::timeout(Duration::from_millis(300), founder.add_learner(NodeId(2))).await;
     assert!(early.is_err(), "{early:?}");
     assert!(!founder.consists_of(&ids([1])) && !founder.has_left(NodeId(2)));
@@ -570,7 +572,7 @@ async fn a_member_whose_log_is_gone_is_refused_and_does_not_vote() {
     assert!(matches!(refused, Err(Error::Lost(GROUP))), "{refused:?}");
     cluster.nodes.get_mut(&lost).unwrap().open(GROUP, Birth::Joining).await;
 
-    // With the leader gone, the other has one vote of three: the empty member must not help it.
+    // With the leader gone, the other follower has one vote of three. The empty member must not vote for it.
     cluster.kill(leader);
     tokio::time::sleep(Duration::from_secs(2)).await;
     assert!(!cluster.nodes[&other].group(GROUP).leadership().borrow().leading);
@@ -597,7 +599,7 @@ async fn a_member_that_was_taken_out_and_is_added_anew_does_not_vote_for_who_mis
     for number in 0..50 {
         put(&group, format!("acknowledged {number}")).await.unwrap();
     }
-    // One entry at a time, and each takes a while: it has begun when the leader dies, and is not filled.
+    // One slow entry at a time, so the new member has started but not caught up when the leader dies.
     cluster.network.set_delay(Duration::from_millis(100), Duration::from_millis(100));
     let added = cluster.nodes.get_mut(&anew).unwrap().open(GROUP, Birth::Joining).await;
     let adding = tokio::spawn(async move { group.add_learner(NodeId(anew)).await });
@@ -684,7 +686,7 @@ async fn a_leader_that_starts_again_unnoticed_is_believed_no_longer() {
     cluster.found(GROUP).await;
     let leader = cluster.leader(GROUP).await;
     put(&cluster.nodes[&leader].group(GROUP), "before").await.unwrap();
-    // Long enough for everybody to have heard of the first process.
+    // Long enough for all nodes to receive a heartbeat from the first process.
     tokio::time::sleep(quick().heartbeat * 2).await;
 
     let disk = cluster.kill(leader);
@@ -764,7 +766,7 @@ async fn a_founder_that_dies_between_any_two_writes_founds_again_or_goes_on() {
         disk.pause();
         cluster.nodes.get_mut(&1).unwrap().open(GROUP, Birth::Founding(ids([1]))).await;
         for _ in 0..written {
-            // Fewer writes than asked for: it was done before.
+            // The bootstrap may finish with fewer writes than `written`.
             for _ in 0..20 {
                 if cluster.nodes[&1].storage.step() {
                     break;
@@ -842,7 +844,7 @@ async fn what_is_meant_for_one_leadership_never_comes_into_a_later_one() {
     assert_eq!(cluster.converged(GROUP, 2).await, [payload("in time"), payload("after")]);
 }
 
-/// A group in memory on three nodes. Node 3 has applied what 1 and 2, which come back from a power cut, have lost.
+/// A memory group on three nodes. Node 3 has applied entries that nodes 1 and 2 lost in a power failure.
 async fn majority_loses_power(config: levee_raft::Config) -> Cluster {
     let mut cluster = Cluster::volatile(3, config);
     cluster.found(GROUP).await;
@@ -856,7 +858,7 @@ async fn majority_loses_power(config: levee_raft::Config) -> Cluster {
         put_somewhere(&cluster, GROUP, &format!("lost {number}")).await;
     }
     cluster.converged(GROUP, 21).await;
-    // Node 3 hears nothing of what happens next, until the two have a leader.
+    // Node 3 stays isolated until the other two have a leader.
     cluster.network.isolate(NodeId(3));
     for number in 1..=2 {
         let disk = cluster.kill(number);
@@ -875,7 +877,7 @@ fn leads(cluster: &Cluster, number: u64) -> bool {
     cluster.nodes[&number].group(GROUP).leadership().borrow().leading
 }
 
-/// What the node does with a replica that is overruled.
+/// Resets a diverged replica as the broker does.
 async fn start_over(cluster: &mut Cluster, number: u64) {
     let node = cluster.nodes.get_mut(&number).unwrap();
     let overruled = tokio::time::timeout(Duration::from_secs(20), node.groups.overruled()).await;
@@ -898,7 +900,7 @@ async fn a_replica_in_memory_that_has_what_the_majority_lost_starts_over_and_tak
     put(&group, "after").await.unwrap();
     let expected = ["synced", "while it was away", "after"].map(payload);
     assert_eq!(cluster.converged(GROUP, 3).await, expected);
-    // With the leader gone, it and the other are the majority.
+    // With the leader gone, the reset replica and the other follower are the quorum.
     cluster.kill(leader);
     put_somewhere(&cluster, GROUP, "without the leader").await;
     assert_eq!(cluster.converged(GROUP, 4).await[..3], expected);
@@ -933,7 +935,7 @@ async fn a_replica_that_started_over_does_not_vote_for_a_log_that_ends_before_th
     cluster.network.isolate(NodeId(3));
     start_over(&mut cluster, 3).await;
 
-    // Only the leader still has it, and it is gone. The other two are a majority.
+    // Only the leader still has the entry, and it is down. The other two are a quorum.
     let disk = cluster.kill(other);
     cluster.start(other, disk);
     cluster.nodes.get_mut(&other).unwrap().open(GROUP, Birth::Existing).await;
@@ -1055,7 +1057,8 @@ async fn settled(count: u64) -> Cluster {
     cluster
 }
 
-/// Sets the free space of some disks, and blocks until their stores have measured it: they do so by the real clock.
+/// Sets the free space of some disks, and blocks until their stores have measured it, which they do in real
+/// time.
 fn set_free(cluster: &Cluster, numbers: &[u64], free: Option<u64>) {
     for node in numbers.iter().map(|number| &cluster.nodes[number]) {
         node.disk.set_free(free);

@@ -1,4 +1,4 @@
-//! Quiet groups rest, and nobody notices but the memory.
+//! Idle groups quiesce, with no visible effect other than on memory use.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
 mod support;
@@ -28,7 +28,7 @@ fn seen(cluster: &Cluster) -> Vec<Leadership> {
     cluster.nodes.values().map(|node| *node.group(GROUP).leadership().borrow()).collect()
 }
 
-/// Three replicas with some entries that all rest, and their leader.
+/// Returns three quiesced replicas with some entries, and their leader.
 async fn resting_cluster(config: Config) -> (Cluster, u64) {
     put_to_rest(Cluster::new(3, config)).await
 }
@@ -43,7 +43,7 @@ async fn put_to_rest(mut cluster: Cluster) -> (Cluster, u64) {
     (cluster, leader)
 }
 
-/// Whoever leads takes one more entry, and all replicas have it and all before.
+/// Proposes one more entry on the current leader, and checks that all replicas have every entry.
 async fn goes_on(cluster: &Cluster) {
     put_somewhere(cluster, GROUP, "after").await;
     assert_eq!(cluster.converged(GROUP, 41).await.len(), 41);
@@ -73,7 +73,7 @@ async fn new_groups_come_to_rest_though_a_vote_is_asked_for_when_it_is_not_neede
     let mut cluster = Cluster::new(3, drowsy());
     let groups: Vec<_> = (100..400).map(GroupId).collect();
 
-    // Who is not open yet is asked again when it is. Its group may have a leader by then.
+    // A vote request waits for a replica that is not open yet. The group may have a leader by then.
     for group in &groups {
         cluster.found(*group).await;
     }
@@ -132,12 +132,12 @@ async fn a_follower_at_rest_keeps_what_another_one_lacks() {
     let late = (1..=3).find(|number| *number != leader).unwrap();
     let other = (1..=3).find(|number| ![leader, late].contains(number)).unwrap();
     let disk = cluster.kill(late);
-    // The last one would stay in any log.
+    // Several entries, because the last one is never purged.
     for number in 0..3 {
         put(&cluster.nodes[&leader].group(GROUP), format!("missed {number}")).await.unwrap();
     }
 
-    // Its node is back, and its replica is still to be opened when the leader dies.
+    // The node is back, but its replica is not open yet when the leader dies.
     cluster.start(late, disk);
     until("the other follower to rest", || cluster.nodes[&other].group(GROUP).status().resting.then_some(()))
         .await;
@@ -165,7 +165,7 @@ async fn followers_at_rest_cut_their_logs_when_they_hear_that_their_leader_rests
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_at_rest_is_believed_as_long_as_it_is_heard() {
-    // Followers that hear nothing in the group for three heartbeats elect.
+    // Followers hold an election after three missed group heartbeats.
     let config = Config { group_heartbeat: Duration::from_millis(300), ..drowsy() };
     let (cluster, leader) = resting_cluster(config).await;
     let before = seen(&cluster);
@@ -199,7 +199,7 @@ async fn a_leader_that_was_replaced_while_it_rested_does_not_lead_again_because_
     let leads = |number: &u64| cluster.nodes[number].group(GROUP).leadership().borrow().leading;
     let follower = (1..=3).find(|number| *number != leader && !leads(number)).unwrap();
 
-    // Its node lives, for all that the old leader sees. In the group nobody answers.
+    // The old leader sees the follower's node as alive, but gets no response in the group.
     cluster.network.unblock(NodeId(follower), NodeId(leader));
     let mut seen = cut_off.leadership();
     let again = tokio::time::timeout(Duration::from_secs(3), seen.wait_for(|now| now.leading)).await;
@@ -220,7 +220,7 @@ async fn a_leader_at_rest_notices_that_its_followers_live_and_do_not_answer() {
     let alone = cluster.nodes[&leader].group(GROUP);
     let followers: Vec<_> = (1..=3).filter(|number| *number != leader).map(NodeId).collect();
 
-    // It hears one of them, and that is all that anybody hears.
+    // The only open direction is from one follower to the leader.
     cluster.network.isolate(NodeId(leader));
     cluster.network.partition(followers[0], followers[1]);
     cluster.network.unblock(followers[0], NodeId(leader));
@@ -244,7 +244,7 @@ async fn a_group_that_is_used_now_and_then_loses_nothing_however_often_it_rests(
 
     for number in 0..300_u64 {
         put(&group, format!("{number:03}")).await.unwrap();
-        // Every pause from none to longer than it takes to rest.
+        // Pauses range from zero to longer than it takes to quiesce.
         tokio::time::sleep(Duration::from_micros(number * 7919 % 60_000)).await;
     }
 

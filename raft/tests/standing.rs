@@ -1,4 +1,4 @@
-//! What a replica says of itself: who is seen to lead, and whether it is where its leader is.
+//! A replica's health: whether it has contact with a leader, and whether it is caught up.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
 mod support;
@@ -81,7 +81,7 @@ async fn a_leader_that_was_replaced_makes_no_replica_current() {
     })
     .await;
 
-    // The third voted for the new leader, and hears only the old one when it starts again.
+    // The third node voted for the new leader, and reaches only the old one after its restart.
     let third = (1..=3).find(|number| ![old, new].contains(number)).unwrap();
     let disk = cluster.kill(third);
     cluster.network.partition(NodeId(new), NodeId(third));
@@ -109,7 +109,7 @@ async fn a_replica_that_opens_after_its_node_was_greeted_is_current_before_the_n
     let node = cluster.nodes.get_mut(&back).unwrap();
     let first = node.open(GROUP, Birth::Existing).await;
     until("the first group to be current", || first.is_current().then_some(())).await;
-    // Other nodes notice within a second that this is another process.
+    // Other nodes notice the restart within a second.
     tokio::time::sleep(Duration::from_secs(2)).await;
 
     let group = node.open(LATE, Birth::Existing).await;

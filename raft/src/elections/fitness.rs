@@ -1,7 +1,8 @@
 //! Moves leadership away from a replica whose disk is full or whose data is unreadable (decision 46).
 //!
-//! Nodes report both conditions in their responses to node heartbeats. An impaired replica yields only to a voter that would
-//! serve clients better, so a group in which every replica is impaired keeps its leader, and reads and purges go on.
+//! Nodes report both conditions in their responses to node heartbeats. An impaired replica yields only to a
+//! voter that would serve clients better, so a group in which every replica is impaired keeps its leader, and
+//! reads and purges go on.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -22,19 +23,20 @@ use crate::instance::Server;
 use crate::tasks::spawn;
 use crate::types::is_majority;
 
-/// The shortage of a node that proposes no entries of any kind. The first release reads it as [`TAKES_NONE`]. On the wire:
-/// never change.
+/// The shortage of a node that proposes no entries of any kind. The first release reads it as [`TAKES_NONE`].
+/// On the wire: never change.
 const WRITES_NONE: u8 = 3;
-/// Unreadable groups that a node reports at most.
+/// Maximum number of unreadable groups that a node reports.
 const REPORTED_MAX: usize = 4096;
-/// Node heartbeats for which a leader must have had a fitter successor before it steps down. Disks often fill together, and
-/// the reports of the other nodes lag by one heartbeat.
+/// Node heartbeats for which a leader must have had a fitter successor before it steps down. Disks often fill
+/// together, and the reports of the other nodes lag by one heartbeat.
 const CONFIRMATIONS: u32 = 3;
 /// How long a leader waits for a transfer before it leaves its followers to elect.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
-/// Entries that a successor may lack.
+/// Maximum lag of a successor, in entries.
 const SUCCESSOR_LAG_MAX: u64 = 128;
-/// How long an impaired voter leaves a vacancy to fitter ones. They may be unable to win, if its log is the longest.
+/// How long an impaired voter lets fitter ones campaign first. They may be unable to win, if its log is the
+/// longest.
 pub(crate) const CAMPAIGN_DEFERRAL: Duration = Duration::from_secs(5);
 
 /// The groups whose data is unreadable, on this node and on others.
@@ -42,13 +44,13 @@ pub(crate) const CAMPAIGN_DEFERRAL: Duration = Duration::from_secs(5);
 pub(crate) struct Impairments {
     own: Mutex<BTreeSet<GroupId>>,
     reported: Mutex<BTreeMap<NodeId, BTreeSet<GroupId>>>,
-    /// A leader resigned, and the next node heartbeat must say so.
+    /// Set when a leader has resigned, which the next node heartbeat must report.
     has_resigned: AtomicBool,
 }
 
 impl Impairments {
-    /// This node's response to a node heartbeat: empty if it is fit, else its shortage and then its unreadable groups. The
-    /// first release reads only the first byte.
+    /// This node's response to a node heartbeat: empty if it is fit, else its shortage and then its
+    /// unreadable groups. The first release reads only the first byte.
     pub(crate) fn report(&self, storage: &Storage) -> Bytes {
         let (shortage, own) = (shortage(storage), self.own.lock());
         if shortage == 0 && own.is_empty() {
@@ -80,14 +82,14 @@ fn shortage(storage: &Storage) -> u8 {
         .map_or(WRITES_NONE, |(_, shortage)| shortage)
 }
 
-/// What a replica could do as a leader.
+/// A replica's ability to serve as leader.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 struct Fitness {
     writes: Writes,
     is_unreadable: bool,
 }
 
-/// What a node has the disk space to propose, best first.
+/// The entries that a node has the disk space to propose, best first.
 #[derive(Clone, Copy, Debug, Default, Eq, Ord, PartialEq, PartialOrd)]
 enum Writes {
     #[default]
@@ -107,9 +109,11 @@ impl Writes {
     }
 }
 
-/// The voters that would lead better than a replica with fitness `own`. `others` are the other voters that are alive.
+/// The voters that would lead better than a replica with fitness `own`. `others` are the other voters that
+/// are alive.
 ///
-/// More disk space helps only if a quorum has it. Each move lowers `(writes, is_unreadable)`, so leadership cannot cycle.
+/// More disk space helps only if a quorum has it. Each move lowers `(writes, is_unreadable)`, so leadership
+/// cannot cycle.
 fn fitter_voters(
     own: Fitness,
     others: &BTreeMap<NodeId, Fitness>,
@@ -154,7 +158,8 @@ impl GroupCore {
         fitter_voters(fitness, &others.map(|voter| (voter, self.fitness(voter))).collect(), &configs)
     }
 
-    /// Ends this leadership without openraft, whose task may be blocked in an append that waits for disk space.
+    /// Ends this leadership without openraft, whose task may be blocked in an append that waits for disk
+    /// space.
     fn resign(&self, raft_term: u64) {
         if self.leadership.borrow().raft_term != raft_term {
             return;
@@ -168,8 +173,8 @@ impl GroupCore {
 }
 
 impl Group {
-    /// Records whether this replica fails to read its stored data. While it does, it leaves leadership to a replica that can.
-    /// Returns whether that changed.
+    /// Records whether this replica fails to read its stored data. While it does, it leaves leadership to a
+    /// replica that can. Returns whether that changed.
     pub fn set_unreadable(&self, is_unreadable: bool) -> bool {
         let mut own = self.0.restless.impairments.own.lock();
         if is_unreadable { own.insert(self.0.id) } else { own.remove(&self.0.id) }
@@ -181,7 +186,8 @@ impl Group {
         self.0.restless.impairments.own.lock().contains(&self.0.id)
     }
 
-    /// Whether `node` would keep the leadership, and not pass it on because its disk is full or its data unreadable.
+    /// Whether `node` would keep the leadership, and not pass it on because its disk is full or its data
+    /// unreadable.
     #[must_use]
     pub fn is_fit_to_lead(&self, node: NodeId) -> bool {
         self.0.fitter_than(node).is_empty()
@@ -222,7 +228,7 @@ impl Group {
 }
 
 impl Groups {
-    /// Makes impaired leaders step down. Called once per node heartbeat; `due` keeps when each of them does.
+    /// Makes impaired leaders step down. Called once per node heartbeat; `due` holds each group's deadline.
     pub(crate) fn step_down_impaired(&self, due: &mut BTreeMap<GroupId, Instant>) {
         let earlier = std::mem::take(due);
         let is_short = shortage(&self.storage) > 0;

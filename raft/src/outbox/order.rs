@@ -1,30 +1,30 @@
-//! Which entries are under way, which wait to be proposed again, and whether their order in the log is still sure.
+//! Tracks which entries are in flight, which await a retry, and whether their log order is still guaranteed.
 
 use std::collections::VecDeque;
 
 use crate::error::ProposeError;
 
-/// Entries on their way at one time.
+/// Maximum entries in flight.
 const IN_FLIGHT_MAX: usize = 4;
 
 /// The entries of one leadership that are not applied yet.
 #[derive(Debug)]
 pub(super) struct Order<T> {
-    /// In order.
+    /// Entries to propose, in order.
     waiting: VecDeque<Numbered<T>>,
     in_flight: usize,
     last: u64,
 }
 
-/// An entry and its place.
+/// An entry and its sequence number.
 #[derive(Debug, Eq, PartialEq)]
 pub(super) struct Numbered<T> {
     number: u64,
-    /// What it was made of.
+    /// The entry's contents.
     pub(super) entry: T,
 }
 
-/// The log may not hold what was reported.
+/// The log may not hold the reported entries.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) struct InDoubt;
 
@@ -35,37 +35,38 @@ impl<T> Default for Order<T> {
 }
 
 impl<T> Order<T> {
-    /// Whether a new entry may be made. While one is refused, and while many are on their way, reports gather.
+    /// Whether a new entry may be created. Reports accumulate while an entry is rejected or too many are in
+    /// flight.
     pub(super) fn has_room(&self) -> bool {
         self.waiting.is_empty() && self.in_flight < IN_FLIGHT_MAX
     }
 
-    /// Whether what was refused may be proposed again: not before it is known which of those behind it were too.
+    /// Whether rejected entries may be retried, which requires the outcomes of all later entries.
     pub(super) fn may_retry(&self) -> bool {
         !self.waiting.is_empty() && self.in_flight == 0
     }
 
-    /// A new entry, behind all others.
+    /// Queues a new entry behind all others.
     pub(super) fn add(&mut self, entry: T) {
         self.last += 1;
         self.waiting.push_back(Numbered { number: self.last, entry });
     }
 
-    /// The next entry to propose. What became of it is said with [`settle`](Self::settle).
+    /// Takes the next entry to propose. Report its outcome with [`settle`](Self::settle).
     pub(super) fn take(&mut self) -> Option<Numbered<T>> {
         let next = self.waiting.pop_front()?;
         self.in_flight += 1;
         Some(next)
     }
 
-    /// An entry was not taken: it is to be proposed again, in front of those that were made after it.
+    /// Requeues a rejected entry, ahead of those that were created after it.
     pub(super) fn put_back(&mut self, numbered: Numbered<T>) {
         self.in_flight -= 1;
         let place = self.waiting.partition_point(|other| other.number < numbered.number);
         self.waiting.insert(place, numbered);
     }
 
-    /// Takes note of what became of an entry, and returns it with its answer if it is in the log.
+    /// Records an entry's outcome, and returns the entry with its reply if it is in the log.
     pub(super) fn settle<A>(
         &mut self,
         numbered: Numbered<T>,

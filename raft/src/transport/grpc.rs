@@ -1,8 +1,9 @@
-//! The transport between processes: one bidirectional gRPC stream per peer and lane, dialed by the side that asks.
+//! The transport between processes: one bidirectional gRPC stream per peer and lane, dialed by the requesting
+//! side.
 //!
-//! A sender takes everything that is queued into one message, so heartbeats of a thousand groups cost one write.
-//! While a connection is being made calls are queued; when it fails, or breaks later, all of them fail at once and
-//! new ones fail until the next attempt.
+//! A sender batches everything that is queued into one message, so the heartbeats of a thousand groups cost
+//! one write. Calls are queued while a connection is being established. If it fails, or breaks later, all of
+//! them fail at once, and new calls fail until the next attempt.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -35,27 +36,28 @@ use super::{Answer, Frame, Lane, PeerSign, Receiver, Transport, TransportError};
 use crate::pb;
 use crate::tasks::spawn;
 
-/// Where nodes are reached.
+/// Resolves nodes to addresses and connects to them.
 pub trait AddressBook: Send + Sync + 'static {
     /// `host:port` of a node's cluster port, if known now.
     fn address(&self, node: NodeId) -> Option<String>;
 
-    /// What a connection to that address has to begin with, so that it is let in.
+    /// The credentials with which a connection to that address authenticates.
     fn credentials(&self, _address: &str) -> MetadataMap {
         MetadataMap::new()
     }
 
-    /// Opens the connection to `node` at `address`, with the settings of `endpoint`. The default is plain TCP. An
-    /// implementation that authenticates the other side fails unless it is `node`.
+    /// Opens the connection to `node` at `address`, with the settings of `endpoint`. The default is plain
+    /// TCP. An implementation that authenticates the other side fails unless it is `node`.
     fn connect<'a>(&'a self, _node: NodeId, _address: &'a str, endpoint: Endpoint) -> Connecting<'a> {
         Box::pin(async move { Ok(endpoint.connect().await?) })
     }
 }
 
-/// A connection attempt. A closed port must show as an [`io::Error`] among the error's sources: that is how a dead peer is detected.
+/// A connection attempt. A closed port must show as an [`io::Error`] among the error's sources: that is how a
+/// dead peer is detected.
 pub type Connecting<'a> = BoxFuture<'a, Result<Channel, Box<dyn std::error::Error + Send + Sync>>>;
 
-/// What peers ask for: the one method of the service in `raft.proto`.
+/// The path of the only method of the service in `raft.proto`.
 const EXCHANGE: &str = "/levee.raft.v1.Raft/Exchange";
 const CONTENT_TYPE: HeaderValue = HeaderValue::from_static("application/grpc");
 
@@ -73,7 +75,7 @@ struct Shared {
     stopped: watch::Sender<bool>,
 }
 
-/// Our dialed connection to one peer, for one lane.
+/// The outgoing connection to one peer, for one lane.
 struct Peer {
     queue: mpsc::Sender<Outgoing>,
     queued_bytes: AtomicUsize,
@@ -88,30 +90,30 @@ struct Outgoing {
     answer: oneshot::Sender<Result<Frame, TransportError>>,
 }
 
-/// Frames that wait for one peer; beyond it calls are refused.
+/// Maximum frames queued for one peer; further calls are rejected.
 const QUEUE_FRAMES: usize = 16_384;
-/// Bytes that wait for one peer, likewise.
+/// Maximum bytes queued for one peer; further calls are rejected.
 const QUEUE_BYTES: usize = 64 << 20;
 /// Bytes after which a message is full. A single frame may be larger.
 const BATCH_BYTES: usize = 1 << 20;
 const BATCH_FRAMES: usize = 1024;
-/// Requests of one connection whose answers are not ready; beyond it nothing more is read from it.
+/// Maximum requests of one connection whose responses are pending. At the limit the connection is not read.
 const ANSWERING_MAX: usize = 8192;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 const BACKOFF_FIRST: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
-/// A peer that says we are not one of its cluster is asked again this rarely.
+/// Backoff after a peer has rejected this node as not belonging to its cluster.
 const BACKOFF_REFUSED: Duration = Duration::from_secs(5);
 const KEEP_ALIVE: Duration = Duration::from_secs(3);
 const WINDOW_BYTES: u32 = 8 << 20;
-/// What goes into one frame of HTTP/2, which is a system call on either side.
+/// Maximum size of an HTTP/2 frame. Each frame costs a system call on both sides.
 const FRAME_BYTES: u32 = 256 << 10;
 
 impl GrpcTransport {
-    /// The transport of `node`. With an empty `cluster_uid` nobody is dialed or let in until
-    /// [`set_cluster_uid`](Self::set_cluster_uid), and never a node whose `format`, that of all that nodes say to each
-    /// other, is another one. Received payloads lie in `memory`.
+    /// Creates the transport of `node`. With an empty `cluster_uid`, no peer is dialed or accepted until
+    /// [`set_cluster_uid`](Self::set_cluster_uid). Peers with a different `format`, the version of the
+    /// cluster protocol, are always rejected. Received payloads are allocated from `memory`.
     #[must_use]
     pub fn new(
         node: NodeId,
@@ -132,12 +134,12 @@ impl GrpcTransport {
         })))
     }
 
-    /// The cluster this node belongs to, once it is known.
+    /// Sets the cluster that this node belongs to, once it is known.
     pub fn set_cluster_uid(&self, cluster_uid: String) {
         *self.0.cluster_uid.write() = cluster_uid;
     }
 
-    /// A server for the cluster port, set up for much data from few peers.
+    /// A server for the cluster port, tuned for high throughput from few peers.
     #[must_use]
     pub fn server() -> Server {
         Server::builder()
@@ -145,13 +147,13 @@ impl GrpcTransport {
             .initial_stream_window_size(WINDOW_BYTES)
             .initial_connection_window_size(WINDOW_BYTES)
             .max_frame_size(FRAME_BYTES)
-            // A peer that lost power does not say that it is gone.
+            // A peer that loses power does not close its connections.
             .http2_keepalive_interval(Some(KEEP_ALIVE))
             .http2_keepalive_timeout(Some(KEEP_ALIVE))
     }
 
-    /// The receiving side, to add to the node's server. Peers are refused until [`Groups`](crate::Groups) has started
-    /// the transport.
+    /// The receiving side, to add to the node's server. Peers are refused until [`Groups`](crate::Groups) has
+    /// started the transport.
     #[must_use]
     pub fn service(&self) -> RaftService {
         RaftService(Arc::clone(&self.0))
@@ -193,7 +195,7 @@ fn refused(error: TransportError) -> Answer {
 }
 
 impl Shared {
-    /// The connection to a peer; dialed from now on if it was not.
+    /// Returns the connection to a peer, and starts dialing if there is none.
     fn peer(self: &Arc<Self>, node: NodeId, lane: Lane) -> Arc<Peer> {
         let mut peers = self.peers.lock();
         let peer = peers.entry((node, lane)).or_insert_with(|| {
@@ -223,13 +225,13 @@ impl Shared {
     }
 }
 
-/// Keeps one connection to one peer.
+/// Maintains the connection to one peer.
 struct Dialer {
     shared: Arc<Shared>,
     peer: Arc<Peer>,
     node: NodeId,
     lane: Lane,
-    /// What leaves next, ahead of the queue.
+    /// The next frame to send, ahead of the queue.
     first: Option<Outgoing>,
     queued: mpsc::Receiver<Outgoing>,
 }
@@ -238,9 +240,9 @@ struct Dialer {
 enum DialError {
     /// The address is not known yet.
     NoAddress,
-    /// Something answered, and nothing listens there.
+    /// The host refused the connection: nothing listens on the port.
     Refused,
-    /// The peer does not want us.
+    /// The peer rejected the handshake.
     Stranger(Status),
     /// Anything else.
     Failed(String),
@@ -258,8 +260,8 @@ impl Dialer {
         self.fail_queued();
     }
 
-    /// Returns when somebody else is where the peer was and nobody calls it any more, as after it was removed from the
-    /// cluster. The next call begins anew.
+    /// Reconnects until the node at the peer's address rejects the handshake and there are no more calls, as
+    /// after the peer was removed from the cluster. The next call starts a new dialer.
     async fn keep_connected(&mut self) {
         let mut backoff = BACKOFF_FIRST;
         let mut was_up = false;
@@ -275,7 +277,7 @@ impl Dialer {
                     self.shared.sign(self.node, PeerSign::Up);
                     self.exchange(outbound, inbound).await;
                     tracing::debug!(peer = %self.node, lane = ?self.lane, "connection lost");
-                    // At once again: what the address answers now tells a dead process from a bad line.
+                    // Redial at once: the result distinguishes a dead process from a network fault.
                     self.fail_queued();
                     continue;
                 }
@@ -361,8 +363,8 @@ impl Dialer {
         }
     }
 
-    /// Runs until the connection breaks. Both directions are polled side by side: a full outbound window must not
-    /// keep answers from being read.
+    /// Runs until the connection breaks. Both directions are polled concurrently, because a full outbound
+    /// window must not keep responses from being read.
     async fn exchange(&mut self, outbound: mpsc::Sender<pb::Batch>, mut inbound: Inbound) {
         let under_way = Mutex::new(HashMap::new());
         let sending = async {
@@ -393,15 +395,15 @@ impl Dialer {
         }
     }
 
-    /// Waits for a frame and takes what is queued behind it.
+    /// Waits for a frame and batches it with those queued behind it.
     async fn next_batch(
         &mut self,
         next_request: &mut u64,
         under_way: &Mutex<HashMap<u64, oneshot::Sender<Result<Frame, TransportError>>>>,
     ) -> Option<pb::Batch> {
-        // Kept where a connection that breaks meanwhile finds it.
+        // Stored in `self`, so that `fail_queued` finds it if the connection breaks meanwhile.
         self.first = Some(self.queued.recv().await?);
-        // Other groups that are about to send have their turn first: a message costs more than a frame in it.
+        // Let other groups queue their frames first: a message costs more than an extra frame in it.
         tokio::task::yield_now().await;
         let mut next = self.first.take();
         let mut frames = Vec::new();
@@ -411,7 +413,7 @@ impl Dialer {
             let size = frame.size();
             self.peer.queued_bytes.fetch_sub(size, Ordering::Relaxed);
             bytes += size;
-            // Nobody waits any more; but what was sent before it may rely on its order, so only heads are dropped.
+            // Sent even if the caller has stopped waiting, because other frames may rely on the order.
             *next_request += 1;
             waiting.insert(*next_request, answer);
             frames.push(sent(frame, *next_request));
@@ -461,10 +463,10 @@ fn refused_by(error: &(dyn std::error::Error + 'static)) -> bool {
     false
 }
 
-/// Who connects to whom.
+/// The handshake, which identifies both ends of a connection.
 #[derive(Debug, Eq, PartialEq)]
 struct Hello {
-    /// 0 if the other side does not say it.
+    /// 0 if the peer does not send it.
     format: u32,
     levels: LevelRange,
     cluster_uid: String,
@@ -483,7 +485,7 @@ const TO: &str = "levee-to";
 const LANE: &str = "levee-lane";
 
 impl Hello {
-    /// The call that begins a connection with it.
+    /// Builds the request that opens a connection with this handshake.
     fn request(&self, mut metadata: MetadataMap, body: Body) -> Result<http::Request<Body>, String> {
         self.write(&mut metadata)?;
         let mut request = http::Request::new(body);
@@ -568,10 +570,11 @@ impl Service<http::Request<Body>> for RaftService {
 }
 
 impl RaftService {
-    /// The node to which this service would attribute all frames of a request, for a server that authenticates its peers.
+    /// The node to which this service would attribute all frames of a request, for a server that
+    /// authenticates its peers.
     ///
     /// # Errors
-    /// When the request has no complete hello.
+    /// When the request has no complete handshake.
     pub fn sender(metadata: &MetadataMap) -> Result<NodeId, String> {
         Hello::read(metadata).map(|hello| hello.from)
     }
@@ -610,7 +613,7 @@ impl RaftService {
             return Err(Status::unavailable("this node is stopping"));
         }
         if self.0.cluster_uid.read().is_empty() {
-            // A matter of milliseconds while a cluster is founded: the peer tries again at once.
+            // This lasts only milliseconds while a cluster bootstraps, and the peer retries at once.
             return Err(Status::unavailable("this node does not know its cluster yet"));
         }
         let hello = self.check(request.metadata()).map_err(|reason| {
@@ -621,7 +624,8 @@ impl RaftService {
             Status::permission_denied(reason)
         })?;
         let receiver = self.0.receiver().ok_or_else(|| Status::unavailable("this node is starting"))?;
-        // The way back: it is needed for this node's own requests, and it is what shows that the peer's process died.
+        // Dial back: this node needs the connection for its own requests, and to detect the end of the peer's
+        // process.
         self.0.peer(hello.from, Lane::Log);
         let (answers, batches) = mpsc::channel(4);
         let requests = wire::inbound(request.into_inner(), Arc::clone(&self.0.memory));
@@ -640,7 +644,8 @@ impl RaftService {
     }
 }
 
-/// Takes requests in order and sends answers as they get ready, as many as there are in one message.
+/// Dispatches requests in order, and sends responses as they become ready, batching those that are ready
+/// together.
 async fn serve(
     from: NodeId,
     receiver: Arc<dyn Receiver>,
@@ -770,7 +775,7 @@ mod tests {
             let book = Arc::new(Everywhere(address));
             GrpcTransport::new(NodeId(node), 1, "c1".to_owned(), book, Arc::default())
         };
-        // Node 3 is where node 2 was, or somebody else who does not even listen.
+        // Node 2's address now belongs to node 3, or to a server that rejects the credentials.
         let other = transport(3, String::new()).service();
         let deaf = InterceptedService::new(other.clone(), violation);
         for services in [Routes::new(other), Routes::new(deaf)] {

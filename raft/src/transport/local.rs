@@ -1,8 +1,8 @@
-//! A network within the process, for tests and simulation, with faults controlled from outside.
+//! An in-process network for tests and simulation, with fault injection.
 //!
-//! It behaves like connections: what is sent arrives in order, or the connection breaks and every call under way
-//! fails. A partition is silence: calls hang until it heals or the caller gives up. Delays and resets are drawn from
-//! a seed.
+//! It behaves like real connections: frames arrive in order, or the connection breaks and every in-flight
+//! call fails. A partition drops frames silently: calls hang until it heals or the caller gives up. Delays
+//! and resets are drawn from a seed.
 
 use std::collections::{HashMap, HashSet};
 use std::future::Future;
@@ -40,7 +40,7 @@ struct Way {
 }
 
 struct Connection {
-    /// Goes up when the connection breaks.
+    /// Incremented when the connection breaks.
     breaks: watch::Sender<u64>,
     queue: mpsc::Sender<Queued>,
     last_arrival: Mutex<Instant>,
@@ -52,7 +52,7 @@ struct Queued {
     answer: oneshot::Sender<Frame>,
 }
 
-/// Calls that wait for their delay, per way; more are refused.
+/// Maximum delayed calls per connection; further calls are rejected.
 const QUEUE: usize = 65_536;
 
 impl LocalNetwork {
@@ -62,30 +62,30 @@ impl LocalNetwork {
         Arc::new(Self { state: Mutex::new(State { chance: seed, ..State::default() }) })
     }
 
-    /// A node's way into it. A node that was killed comes back with a new one.
+    /// Creates a node's transport. A node that was killed restarts with a new one.
     #[must_use]
     pub fn transport(self: &Arc<Self>, node: NodeId) -> Arc<LocalTransport> {
         Arc::new(LocalTransport { network: Arc::clone(self), node, receiver: OnceLock::new() })
     }
 
-    /// Silence between two nodes, both ways.
+    /// Drops all frames between two nodes, in both directions.
     pub fn partition(&self, one: NodeId, other: NodeId) {
         let mut state = self.state.lock();
         state.blocked.insert((one, other));
         state.blocked.insert((other, one));
     }
 
-    /// What `from` sends to `to` is lost; the other way works.
+    /// Drops frames from `from` to `to`; the other direction works.
     pub fn block(&self, from: NodeId, to: NodeId) {
         self.state.lock().blocked.insert((from, to));
     }
 
-    /// Ends what [`block`](Self::block) began.
+    /// Undoes [`block`](Self::block).
     pub fn unblock(&self, from: NodeId, to: NodeId) {
         self.state.lock().blocked.remove(&(from, to));
     }
 
-    /// Silence between a node and all others.
+    /// Partitions a node from all others.
     pub fn isolate(&self, node: NodeId) {
         let others: Vec<_> =
             self.state.lock().receivers.keys().copied().filter(|other| *other != node).collect();
@@ -102,12 +102,12 @@ impl LocalNetwork {
             .break_ways(|way| blocked.contains(&(way.from, way.to)) || blocked.contains(&(way.to, way.from)));
     }
 
-    /// Every frame takes between `min` and `max` from now on. Order is kept.
+    /// Delays every frame by between `min` and `max` from now on. Order is preserved.
     pub fn set_delay(&self, min: Duration, max: Duration) {
         self.state.lock().delay = (max > Duration::ZERO).then_some((min, max.max(min)));
     }
 
-    /// Of a million frames, how many break their connection instead of arriving.
+    /// Sets how many frames per million break their connection instead of arriving.
     pub fn set_resets(&self, per_million: u32) {
         self.state.lock().resets_per_million = per_million;
     }
@@ -118,7 +118,8 @@ impl LocalNetwork {
         self.state.lock().break_ways(|way| pair.contains(&way.from) && pair.contains(&way.to));
     }
 
-    /// The process of a node ends: its connections break and the others see that its address refuses new ones.
+    /// Simulates the end of a node's process: its connections break, and the others see that its address
+    /// refuses new ones.
     pub fn kill(&self, node: NodeId) {
         let others: Vec<_> = {
             let mut state = self.state.lock();

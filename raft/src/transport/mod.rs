@@ -1,8 +1,9 @@
-//! How replicas reach each other: requests and answers of all groups, over whatever connects two nodes.
+//! The transport between replicas: requests and responses of all groups, over any connection between two
+//! nodes.
 //!
-//! A transport knows nodes, lanes and frames. It keeps the order of calls per peer and lane, answers every call
-//! (with an error as soon as the connection is gone), and tells when a peer's process was seen to end. It knows
-//! neither Raft nor what is in a frame.
+//! A transport deals with nodes, lanes and frames. It preserves the order of calls per peer and lane,
+//! resolves every call (with an error as soon as the connection is lost), and reports when a peer's process
+//! was seen to end. It knows neither Raft nor the contents of a frame.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -18,10 +19,10 @@ mod wire;
 pub use grpc::{AddressBook, Connecting, GrpcTransport, RaftService};
 pub use local::{LocalNetwork, LocalTransport};
 
-/// The largest entry that a peer takes. What else is in a message with it takes less than the rest.
+/// The largest entry that a peer accepts. The margin covers the rest of the message that carries it.
 pub(crate) const ENTRY_BYTES_MAX: usize = wire::MESSAGE_BYTES_MAX - (8 << 20);
 
-/// Connections apart, so that bulk does not delay what elections depend on.
+/// Separate connections, so that bulk data does not delay the traffic that elections depend on.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 pub enum Lane {
     /// Log, heartbeats and votes.
@@ -30,66 +31,66 @@ pub enum Lane {
     Bulk,
 }
 
-/// One request or one answer.
+/// One request or one response.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Frame {
     /// The group it is for.
     pub group: GroupId,
-    /// What `head` holds.
+    /// The message kind of `head`.
     pub kind: u8,
     /// The message in its compact form.
     pub head: Bytes,
-    /// Payloads beside it, which are not copied together.
+    /// Payloads, kept apart from `head` so that they are not copied into one buffer.
     pub payloads: Vec<Bytes>,
 }
 
 impl Frame {
-    /// About how many bytes it takes.
+    /// The approximate size in bytes.
     #[must_use]
     pub fn size(&self) -> usize {
         self.head.len() + self.payloads.iter().map(Bytes::len).sum::<usize>() + 24 + 8 * self.payloads.len()
     }
 }
 
-/// Why a call has no answer.
+/// Why a call has no response.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum TransportError {
-    /// There is no connection, or it broke before the answer came.
+    /// There is no connection, or it broke before the response arrived.
     #[error("not connected")]
     Disconnected,
-    /// More is queued for the peer than it takes.
+    /// The send queue for the peer is full.
     #[error("the queue to the peer is full")]
     Full,
 }
 
-/// The answer to a call, when it comes.
+/// The future response to a call.
 pub type Answer = Pin<Box<dyn Future<Output = Result<Frame, TransportError>> + Send>>;
 
-/// The answer to a received request, when it is ready.
+/// The future response to a received request.
 pub type Answering = Pin<Box<dyn Future<Output = Frame> + Send>>;
 
-/// What a transport notices about a peer.
+/// A connection event for a peer.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum PeerSign {
     /// Connected.
     Up,
-    /// A connection that stood broke, and the address refuses new ones: the process is gone.
+    /// An established connection broke, and the address refuses new ones: the process has ended.
     Died,
 }
 
-/// The side that requests come in on.
+/// The handler of incoming requests.
 pub trait Receiver: Send + Sync + 'static {
-    /// Takes a request. Calls for one peer and lane come in the order in which the peer made them, and what this
-    /// does before it returns is done in that order; the answers may be ready in any order.
+    /// Handles a request. Calls for one peer and lane are made in the order in which the peer sent them, so
+    /// work done before this returns is in that order too. Responses may become ready in any order.
     fn receive(&self, from: NodeId, frame: Frame) -> Answering;
 
-    /// Something was noticed about a peer.
+    /// Reports a connection event for a peer.
     fn sign(&self, peer: NodeId, sign: PeerSign);
 }
 
-/// A way to other nodes.
+/// Sends requests to other nodes.
 pub trait Transport: Send + Sync + 'static {
-    /// Where received requests go from now on.
+    /// Starts delivering received requests to `receiver`.
     fn start(&self, receiver: Weak<dyn Receiver>);
 
     /// Sends a request. The order of calls per peer and lane is the order of delivery; it never blocks.

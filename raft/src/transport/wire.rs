@@ -1,7 +1,8 @@
 //! Frames on a gRPC stream: the messages of `raft.proto`, without the copies that a general codec makes.
 //!
-//! Such a codec collects a message in one buffer on either side. Here large payloads leave from where they lie, and what
-//! comes in is put piece by piece into memory of its own, so that who keeps a payload does not keep the message around it.
+//! Such a codec assembles each message in one buffer on both sides. Here large payloads are sent from their
+//! own buffers, and each received payload is copied into its own allocation, so that holding a payload does
+//! not pin the whole message.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -22,14 +23,14 @@ use tonic::body::Body;
 use crate::codec::Malformed;
 use crate::pb;
 
-/// Largest message accepted: one entry of the largest payload a client may configure, and room.
+/// Largest message accepted: one entry with the largest configurable payload, plus a margin.
 pub(super) const MESSAGE_BYTES_MAX: usize = 160 << 20;
-/// Smaller payloads are copied together: a piece of its own costs a system call.
+/// Smaller payloads are copied into a shared buffer, because a separate buffer costs a system call.
 const OWN_PIECE_BYTES_MIN: usize = 16 << 10;
-/// gRPC's head of a message: a byte that says whether it is compressed, and its length.
+/// Size of gRPC's message prefix: a compression flag and the length.
 const HEAD_BYTES: usize = 5;
 
-/// Fields as they stand on the wire: number and type.
+/// Protobuf wire types and field tags (field number and wire type).
 mod field {
     pub(super) const VARINT: u64 = 0;
     pub(super) const FIXED64: u64 = 1;
@@ -43,16 +44,16 @@ mod field {
     pub(super) const PAYLOADS: u64 = 5 << 3 | LENGTH;
 }
 
-/// What one side of a connection says.
+/// The body that one side of a connection sends.
 pub(super) struct Outbound {
     batches: mpsc::Receiver<pb::Batch>,
     pieces: VecDeque<Bytes>,
-    /// What a server says at the end.
+    /// The trailers with which a server ends the body.
     trailers: Option<HeaderMap>,
 }
 
 impl Outbound {
-    /// Says what comes through `batches`.
+    /// Creates a body that sends the messages from `batches`.
     pub(super) fn new(batches: mpsc::Receiver<pb::Batch>, trailers: Option<HeaderMap>) -> Self {
         Self { batches, pieces: VecDeque::new(), trailers }
     }
@@ -78,14 +79,14 @@ impl http_body::Body for Outbound {
     }
 }
 
-/// A message as it goes out. Never empty.
+/// Encodes a message as a non-empty list of buffers.
 fn pieces(batch: pb::Batch) -> VecDeque<Bytes> {
     let is_own = |payload: &Bytes| payload.len() >= OWN_PIECE_BYTES_MIN;
     let payloads = batch.frames.iter().flat_map(|frame| &frame.payloads);
     let own: usize = payloads.filter(|payload| is_own(payload)).map(Bytes::len).sum();
     let len = batch.encoded_len();
     let mut pieces = VecDeque::new();
-    // Encoding fails only where there is no room, and this has it, and would grow.
+    // Encoding fails only without buffer capacity, and this buffer is large enough and can grow.
     let mut together = BytesMut::with_capacity(HEAD_BYTES + len - own);
     together.put_u8(0);
     together.put_u32(len as u32);
@@ -114,10 +115,10 @@ fn put_length(field: u64, len: usize, to: &mut BytesMut) {
     let _ = encode_length_delimiter(len, to);
 }
 
-/// What the other side says: the frames of one message after the other, until the connection ends.
+/// The received frames, one message at a time, until the connection ends.
 pub(super) type Inbound = BoxStream<'static, Vec<pb::Frame>>;
 
-/// Reads what comes in `body`. Payloads lie in `memory`.
+/// Decodes the messages in `body`. Payloads are allocated from `memory`.
 pub(super) fn inbound(body: Body, memory: Arc<BlockMemory>) -> Inbound {
     let reader = Reader { body, memory, chunk: Bytes::new(), left: 0 };
     Box::pin(stream::unfold(reader, |mut reader| async move {
@@ -134,7 +135,7 @@ pub(super) fn inbound(body: Body, memory: Arc<BlockMemory>) -> Inbound {
     }))
 }
 
-/// Why nothing more is read.
+/// Why reading has ended.
 #[derive(Debug, Eq, PartialEq)]
 enum Ended {
     /// The connection is closed or broke.
@@ -147,7 +148,7 @@ const BEYOND: Ended = Ended::Malformed(Malformed("message: a length leads beyond
 struct Reader {
     body: Body,
     memory: Arc<BlockMemory>,
-    /// What came and is not read yet.
+    /// Received bytes that are not read yet.
     chunk: Bytes,
     /// Bytes that are left of the message.
     left: usize,
@@ -182,7 +183,7 @@ impl Reader {
         while self.left > end {
             match self.number().await? {
                 field::GROUP => frame.group = self.fixed().await?,
-                // Kinds that do not fit are none that anybody knows.
+                // An out-of-range kind becomes an unknown kind.
                 field::KIND => frame.kind = u32::try_from(self.number().await?).unwrap_or(u32::MAX),
                 field::REQUEST => frame.request = self.number().await?,
                 field::HEAD => frame.head = self.bytes().await?,
@@ -193,7 +194,7 @@ impl Reader {
         if self.left == end { Ok(frame) } else { Err(BEYOND) }
     }
 
-    /// A later version may say more.
+    /// Skips an unknown field, which a later version may send.
     async fn skip(&mut self, unknown: u64) -> Result<(), Ended> {
         match unknown & 7 {
             field::VARINT => self.number().await.map(drop),
@@ -247,7 +248,7 @@ impl Reader {
         while self.chunk.is_empty() {
             let part = poll_fn(|context| Pin::new(&mut self.body).poll_frame(context)).await;
             let Some(Ok(part)) = part else { return Err(Ended::Closed) };
-            // Trailers come last, and say nothing that the end does not.
+            // Trailers come last and add nothing to the end of the stream.
             self.chunk = part.into_data().unwrap_or_default();
         }
         Ok(())
@@ -315,7 +316,7 @@ mod tests {
 
         assert_eq!(together(&pieces), message(&batch.encode_to_vec()));
         assert!(pieces.iter().any(|piece| piece.as_ptr() == large.as_ptr()));
-        // Three large payloads, what is before each, and the end.
+        // Three large payloads, the bytes before each, and the tail.
         assert_eq!(pieces.len(), 7);
     }
 

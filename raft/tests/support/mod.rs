@@ -1,4 +1,4 @@
-//! Clusters within one test process, and the machine they run: a list that remembers what was applied.
+//! Clusters within one test process, and their state machine: a list of the applied payloads.
 #![allow(dead_code, unreachable_pub, reason = "each test binary uses its part")]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,9 +31,9 @@ pub struct ListMachine {
     pub flushes: Arc<Mutex<u64>>,
     /// Set to break only this replica.
     broken: Arc<AtomicBool>,
-    /// The highest purge floor it was told.
+    /// The highest purge floor reported to it.
     told_purged: Floor,
-    /// How often its state was read anew.
+    /// The number of times its state was loaded.
     reloads: Floor,
 }
 
@@ -96,7 +96,7 @@ impl ReplicatedMachine for ListMachine {
     }
 }
 
-/// Quick checkpoints, so that tests are.
+/// A configuration with frequent checkpoints, to keep tests fast.
 pub fn quick() -> Config {
     Config { checkpoint_after: Duration::from_millis(100), ..Config::default() }
 }
@@ -119,7 +119,7 @@ pub struct Node {
     pub disk: MemoryDisk,
     pub storage: Arc<Storage>,
     pub groups: Arc<Groups>,
-    /// How its groups are opened.
+    /// The sync mode with which its groups are opened.
     pub sync: Sync,
     pub items: BTreeMap<GroupId, Items>,
     pub told_purged: BTreeMap<GroupId, Floor>,
@@ -181,7 +181,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Nodes whose groups do not sync their logs: who is killed loses power.
+    /// Nodes whose groups do not sync their logs, so that killing one simulates a power failure.
     pub fn volatile(count: u64, config: Config) -> Self {
         let mut cluster = Self { sync: Sync::Never, ..Self::new(count, config) };
         cluster.nodes.values_mut().for_each(|node| node.sync = Sync::Never);
@@ -198,7 +198,7 @@ impl Cluster {
         Self { network, nodes, config, sync: Sync::Always }
     }
 
-    /// Founds a group on all nodes.
+    /// Bootstraps a group on all nodes.
     pub async fn found(&mut self, group: GroupId) {
         let founders: BTreeSet<_> = self.nodes.keys().copied().map(NodeId).collect();
         for node in self.nodes.values_mut() {
@@ -219,14 +219,14 @@ impl Cluster {
         .await
     }
 
-    /// The process of a node ends: nothing of it is written any more, and its unsynced writes are gone.
+    /// Kills a node: it writes nothing more, and its unsynced writes are lost.
     pub fn kill(&mut self, number: u64) -> MemoryDisk {
         let node = self.nodes.remove(&number).expect("the node runs");
         self.network.kill(node.id);
         node.disk.crash();
         let disk = node.disk.clone();
         let groups = Arc::clone(&node.groups);
-        // What a real process would take with it.
+        // Stops the tasks that would end with a real process.
         tokio::spawn(async move { groups.shutdown().await });
         disk
     }
@@ -238,7 +238,7 @@ impl Cluster {
         self.nodes.insert(number, node);
     }
 
-    /// Waits until all running nodes hold the same, at least `count` entries.
+    /// Waits until all running nodes hold the same entries, at least `count` of them.
     pub async fn converged(&self, group: GroupId, count: usize) -> Vec<Bytes> {
         until("all nodes to hold the same", || {
             let mut lists = self.nodes.values().map(|node| node.payloads(group));
@@ -249,7 +249,7 @@ impl Cluster {
     }
 }
 
-/// Waits for a condition, and gives up loudly.
+/// Waits for a condition, and panics on timeout.
 pub async fn until<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> T {
     for _ in 0..2000 {
         if let Some(value) = condition() {
@@ -269,7 +269,7 @@ pub async fn put(group: &Group, text: impl Into<String>) -> Result<u64, levee_ra
     group.propose(INLINE, payload(text)).await.map(|(index, _)| index)
 }
 
-/// Proposes through whoever leads until it is acknowledged.
+/// Proposes on the current leader, retrying until the entry is acknowledged.
 pub async fn put_somewhere(cluster: &Cluster, group: GroupId, text: &str) -> u64 {
     for _ in 0..2000 {
         for node in cluster.nodes.values() {
