@@ -1,22 +1,23 @@
-//! Founding a cluster, once in its life.
+//! Bootstraps a cluster, once in its lifetime.
 //!
-//! Nodes know each other by `routes` only, start in any order, and must not found two clusters. The rules:
+//! Nodes know each other only by `routes`, start in any order, and must not form two clusters. The rules:
 //!
-//! 1. A store directory belongs to at most one cluster, named by a random uid that is written into it. A node
-//!    whose directory has a uid never founds anything again.
-//! 2. A node without a uid that meets a cluster waits to be invited by its meta leader.
-//! 3. Otherwise, when nodes without a uid make up a majority of those the configuration speaks of, the one with
-//!    the lowest name asks the others to adopt its uid. Adopting is a promise, written and synced before the
-//!    answer, and given to one uid only. Founders are exactly those who promised; a majority of the
-//!    configured nodes must be among them, and two majorities share a node, so only one uid can win.
-//! 4. While a node asks for promises it gives none: those it has got bind others to its uid. If it got one, or no answer, it
-//!    goes on asking, and gives none for a while. If everybody refused, it leaves founding to a lower name and promises whoever
-//!    asks. So of two that refuse each other one goes on.
-//! 5. The founder that asked keeps its uid in its own directory before it asks, so that a crash between asking
-//!    and founding resumes with the same uid.
-//! 6. A node whose routes name no other may be the one that all others dial, with a new disk. So it founds a cluster alone
-//!    only when nobody has come for a while, and never after it has met one.
-//! 7. A route that is not known to lead to this node counts as another one.
+//! 1. A store directory belongs to at most one cluster, identified by a random uid that is stored in it. A
+//!    node whose directory has a uid never bootstraps again.
+//! 2. A node without a uid that meets an existing cluster waits for an invitation from its meta leader.
+//! 3. Otherwise, once the nodes without a uid are a majority of the configured nodes, the one with the lowest
+//!    name requests that the others adopt its uid. Adopting is a promise: it is synced before the response,
+//!    and given to one uid only. The founders are exactly the nodes that promised. They must include a
+//!    majority of the configured nodes, and two majorities share a node, so only one uid can win.
+//! 4. A node gives no promise while it requests promises, because those that it has received bind other nodes
+//!    to its uid. If it received one, or a request went unanswered, it keeps requesting and gives none for a
+//!    while. If all nodes refused, it leaves the bootstrap to a lower name and promises to any requester. So
+//!    of two nodes that refuse each other, one proceeds.
+//! 5. The requesting node stores its uid before the first request, so that it resumes with the same uid after
+//!    a crash.
+//! 6. A node whose routes name no other node may be the seed that all others dial, with a new disk. So it
+//!    bootstraps alone only if no node has connected for a while, and never after it has met a cluster.
+//! 7. A route that is not known to lead to this node counts as another node.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -35,63 +36,63 @@ use crate::router::peers::kinds::Call;
 use crate::router::peers::{Peers, Routes};
 use crate::runtime::clock;
 
-/// How long a majority waits for the rest before it founds the cluster without them.
+/// How long a majority waits for the remaining nodes before it bootstraps without them.
 const PATIENCE: Duration = Duration::from_secs(2);
-/// How long a node that knows of no other waits for one before it founds a cluster alone. Who has a route to it dials at
-/// least every four seconds, and may have to look up its name anew first.
+/// How long a node that knows of no other waits for one before it bootstraps alone. A node with a route to it
+/// dials at least every four seconds, and may have to resolve its name again first.
 const LONELY_PATIENCE: Duration = Duration::from_secs(10);
 const ASK_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a node keeps to its uid because others may be bound to it. A promise on its way to a slow disk, or a node that gave
-/// one and is away, most likely shows by then.
+/// How long a node keeps its uid because others may be bound to it. By then a promise that was delayed by a
+/// slow disk, or a node that gave one and went down, has most likely shown up.
 const KEPT_FOR: Duration = Duration::from_secs(30);
 const LOOK_INTERVAL: Duration = Duration::from_millis(100);
 const COUNT_INTERVAL: Duration = Duration::from_secs(1);
 const ROW: &str = "membership";
 
-/// What a store directory knows of its cluster.
+/// The cluster membership recorded in a store directory.
 #[derive(Clone, Debug, Eq, PartialEq, Serialize, Deserialize)]
 pub enum Membership {
-    /// Nothing yet.
+    /// Not part of any cluster yet.
     Fresh,
-    /// This node asks others to found `uid` with it.
+    /// This node is requesting promises to bootstrap `uid`.
     Asking {
-        /// The cluster that would be founded.
+        /// The proposed cluster.
         uid: String,
     },
     /// Bound to a cluster.
     Member {
         /// The cluster.
         uid: String,
-        /// How it came to that.
+        /// How the node joined it.
         origin: Origin,
     },
 }
 
-/// How a node came to its cluster.
+/// How a node joined its cluster.
 #[derive(Clone, Debug, Eq, PartialEq, Serialize, Deserialize)]
 pub enum Origin {
-    /// It collected the promises and founded it.
+    /// It collected the promises and bootstrapped the cluster.
     Founded {
-        /// This node and those who promised.
+        /// This node and the nodes that promised.
         founders: BTreeSet<NodeId>,
     },
     /// It promised before there was a cluster, so it votes from the first entry on.
     Promised,
-    /// It was invited into one that existed, and votes when its leader says so.
+    /// It was invited into an existing cluster, and votes once the leader promotes it.
     Invited,
 }
 
-/// Who asks a node to belong to a cluster.
+/// The sender of a request to join a cluster.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Asker<'a> {
-    /// A node of this name that wants to found one.
+    /// A node with this name that wants to bootstrap a cluster.
     Founder(&'a str),
-    /// The meta leader of one that exists.
+    /// The meta leader of an existing cluster.
     Leader,
 }
 
 impl Membership {
-    /// Reads it from the directory.
+    /// Reads the membership from the store directory.
     pub fn load(storage: &Storage) -> Result<Self, levee_storage::Error> {
         match storage.node_row(ROW)? {
             None => Ok(Self::Fresh),
@@ -113,8 +114,8 @@ impl Membership {
     }
 }
 
-/// What a node's peers know of its membership: enough to decide who founds and who is to be invited, and how to register
-/// it. It travels with what a node tells about itself.
+/// The membership that a node advertises to its peers, as part of its identity. It is enough to decide which
+/// node bootstraps, which nodes to invite, and how to register them.
 #[derive(Clone, Debug, Default, Eq, PartialEq, Serialize, Deserialize)]
 pub struct Standing {
     /// The cluster the node is bound to.
@@ -123,19 +124,19 @@ pub struct Standing {
     /// The node's tags.
     #[serde(default)]
     pub tags: Vec<String>,
-    /// What tags begin with that are to differ between a stream's replicas.
+    /// The prefix of the tags that must differ between a stream's replicas.
     #[serde(default)]
     pub unique_tag: String,
 }
 
 impl Standing {
-    /// For peers.
+    /// Encodes the advertisement for peers.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         serde_json::to_vec(self).expect("plain data encodes").into()
     }
 
-    /// From a peer; `None` until it has told.
+    /// Decodes a peer's advertisement; `None` until the peer has sent one.
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         serde_json::from_slice(bytes).ok()
@@ -148,15 +149,15 @@ pub struct Bootstrap {
     name: String,
     storage: Arc<Storage>,
     current: watch::Sender<Membership>,
-    /// Held from looking at the membership to changing it.
+    /// Held from reading the membership until changing it.
     changing: Mutex<()>,
-    /// Set while others are asked for their promises.
+    /// Set while this node requests promises.
     is_asking: AtomicBool,
-    /// Until when this node adopts no other founder's uid, because somebody may have promised to adopt its own.
+    /// Until when this node adopts no other founder's uid, because a peer may have promised to adopt its own.
     kept_until: Mutex<Option<Instant>>,
 }
 
-/// For as long as it is there, this node asks others to found a cluster with it.
+/// A guard that is held while this node requests promises.
 struct Asking<'a> {
     uid: String,
     is_asking: &'a AtomicBool,
@@ -169,14 +170,14 @@ impl Drop for Asking<'_> {
 }
 
 impl Bootstrap {
-    /// Reads what the directory knows.
+    /// Loads the membership from the store directory.
     pub fn open(
         node: NodeId,
         name: String,
         storage: Arc<Storage>,
     ) -> Result<Arc<Self>, levee_storage::Error> {
         let membership = Membership::load(&storage)?;
-        // Whom it had asked is not known any more.
+        // After a restart it is unknown which peers received a request.
         let was_asking = matches!(membership, Membership::Asking { .. });
         Ok(Arc::new(Self {
             node,
@@ -189,30 +190,31 @@ impl Bootstrap {
         }))
     }
 
-    /// What holds now.
+    /// The current membership.
     #[must_use]
     pub fn membership(&self) -> Membership {
         self.current.borrow().clone()
     }
 
-    /// Moves when the membership does.
+    /// Watches the membership.
     #[must_use]
     pub fn changes(&self) -> watch::Receiver<Membership> {
         self.current.subscribe()
     }
 
-    /// Founds a cluster of this node alone.
+    /// Bootstraps a cluster of only this node.
     pub fn found_alone(&self, uid: String) -> Result<(), levee_storage::Error> {
         let founders = BTreeSet::from([self.node]);
         self.set(&mut self.changing.lock(), Membership::Member { uid, origin: Origin::Founded { founders } })
     }
 
-    /// Answers a peer that asks us to found `uid` with it, or to join it. Never changes its mind.
+    /// Handles a peer's request to bootstrap or join `uid`, and returns whether this node is bound to it. A
+    /// binding is permanent.
     pub fn adopt(&self, uid: &str, asker: Asker<'_>) -> Result<bool, levee_storage::Error> {
         let mut changing = self.changing.lock();
         let origin = match (self.membership(), asker) {
             (Membership::Member { uid: bound, .. }, _) => return Ok(bound == uid),
-            // Others would be bound to a cluster that nobody founds.
+            // Otherwise peers would be bound to a cluster that is never bootstrapped.
             (Membership::Asking { .. }, Asker::Founder(_))
                 if self.is_asking.load(Ordering::Acquire) || self.keeps_uid() =>
             {
@@ -228,7 +230,8 @@ impl Bootstrap {
         Ok(true)
     }
 
-    /// Takes the lock that makes looking and changing one step.
+    /// Stores a new membership. The first argument shows that the caller holds `changing`, which makes the
+    /// check and the change atomic.
     fn set(&self, (): &mut (), membership: Membership) -> Result<(), levee_storage::Error> {
         let row = serde_json::to_vec(&membership).expect("plain data encodes");
         self.storage.put_node_row(ROW, &row)?;
@@ -236,8 +239,8 @@ impl Bootstrap {
         Ok(())
     }
 
-    /// Waits until this node belongs to a cluster, founding one if that falls to it. `port` is the one that it listens on
-    /// for other nodes.
+    /// Waits until this node belongs to a cluster, bootstrapping one if the rules select this node. `port` is
+    /// its cluster port.
     pub async fn belong(
         &self,
         peers: &Peers,
@@ -245,7 +248,8 @@ impl Bootstrap {
         draw_uid: &(dyn Fn() -> String + Send + Sync),
     ) -> Result<Membership, levee_storage::Error> {
         let configured = AtomicUsize::new(0);
-        // Cancel safe: when the first one ends, which a member's does at once, there is nothing to count for.
+        // Cancel safe: the count is not needed once the first future ends, which it does at once for a
+        // member.
         tokio::select! {
             biased;
             membership = self.found_or_be_asked(peers, &configured, draw_uid) => membership,
@@ -253,7 +257,7 @@ impl Bootstrap {
         }
     }
 
-    /// `configured` is how many nodes the configuration speaks of, this one included; 0 until that is known.
+    /// `configured` is the number of configured nodes, including this one; 0 until it is known.
     async fn found_or_be_asked(
         &self,
         peers: &Peers,
@@ -273,7 +277,7 @@ impl Bootstrap {
             if together == 1 {
                 self.keep_uid_longer();
             }
-            // Who is not alone needs the promise of another one, whatever its routes name.
+            // A node with peers needs at least one other promise, regardless of its routes.
             let majority = (configured / 2 + 1).max(together.min(2));
             let ready = match (configured, together) {
                 (0, _) => false,
@@ -313,12 +317,13 @@ impl Bootstrap {
         }
     }
 
-    /// Somebody has promised to adopt this node's uid, or may have. Only the first time counts: nobody waits for ever.
+    /// Keeps this node's uid for a while, because a peer has or may have promised to adopt it. Only the first
+    /// call counts, which bounds the wait.
     fn keep_uid(&self) {
         self.kept_until.lock().get_or_insert_with(|| clock::monotonic() + KEPT_FOR);
     }
 
-    /// There was nobody to ask.
+    /// Restarts that period, while there is no peer to send a request to.
     fn keep_uid_longer(&self) {
         if let Some(until) = &mut *self.kept_until.lock() {
             *until = clock::monotonic() + KEPT_FOR;
@@ -336,9 +341,9 @@ impl Bootstrap {
         standings.filter_map(|standing| standing.uid).any(|bound| bound == uid)
     }
 
-    /// Peers that could found with us, or `None` if one of them already belongs to a cluster: then we wait to be
-    /// invited. In the order of their names: who keeps to a uid of its own is among the first, and is asked before another
-    /// one is bound.
+    /// Peers that could bootstrap with this node, or `None` if one already belongs to a cluster, in which
+    /// case this node waits for an invitation. Sorted by name: a peer that keeps its own uid is among the
+    /// first, so it gets the request before another peer is bound.
     fn fresh_peers(&self, peers: &Peers) -> Option<Vec<(NodeId, String)>> {
         let asking = match self.membership() {
             Membership::Asking { uid } => Some(uid),
@@ -347,7 +352,8 @@ impl Bootstrap {
         let mut fresh = Vec::new();
         for peer in peers.peers().into_iter().filter(|peer| peer.jetstream) {
             match Standing::decode(&peer.meta) {
-                // It promised and its answer was lost, or we died before we could use it: it will say yes again.
+                // It promised, but its response was lost or this node crashed before using it. It will accept
+                // again.
                 Some(Standing { uid: Some(uid), .. }) if Some(&uid) == asking.as_ref() => {
                     fresh.push((peer.node, peer.name));
                 }
@@ -360,7 +366,7 @@ impl Bootstrap {
         Some(fresh)
     }
 
-    /// Begins to ask for promises. `None` if somebody asked this node first.
+    /// Starts requesting promises. `None` if this node has already adopted another uid.
     fn ask(
         &self,
         draw_uid: &(dyn Fn() -> String + Send + Sync),
@@ -396,11 +402,11 @@ impl Bootstrap {
                     founders.insert(*node);
                 }
                 Ok(_) => {
-                    // It is asked again in a moment.
+                    // The request is retried shortly.
                     tracing::debug!(
                         "server {name} does not found a cluster with us: it belongs to one or founds one itself"
                     );
-                    // Whoever was asked next could be bound to a cluster that nobody founds.
+                    // The next peer could become bound to a cluster that is never bootstrapped.
                     break;
                 }
                 Err(error) => {
@@ -414,7 +420,7 @@ impl Bootstrap {
         }
         let mut changing = self.changing.lock();
         if self.membership() != (Membership::Asking { uid: uid.clone() }) {
-            // A cluster that exists invited us in the meantime, and that binds.
+            // An existing cluster has invited this node meanwhile, which is binding.
             return Ok(true);
         }
         tracing::info!("JetStream cluster founded by {} nodes, cluster id {uid}", founders.len());
@@ -423,7 +429,8 @@ impl Bootstrap {
     }
 }
 
-/// Names may be known later only, and so may be which routes lead to this node.
+/// Recounts the configured nodes periodically: names may resolve only later, and so may which routes lead to
+/// this node.
 async fn keep_counting(mut routes: Routes<'_>, nodes: &AtomicUsize) {
     loop {
         nodes.store(routes.count_nodes().await, Ordering::Relaxed);
@@ -513,7 +520,7 @@ mod tests {
         assert!(bootstrap.ask(&|| "own".to_owned()).unwrap().is_none());
     }
 
-    /// What a node tells that is bound to this uid, or to none.
+    /// The advertisement of a node that is bound to this uid, or to none.
     fn standing(uid: Option<&str>) -> Bytes {
         Standing { uid: uid.map(str::to_owned), ..Standing::default() }.encode()
     }

@@ -1,4 +1,4 @@
-//! The meta group, as `raft` drives it.
+//! Adapts the meta state machine to `raft`.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use crate::stream::aside;
 use crate::stream::machine::{read_rows, write_rows};
 use crate::upgrade::require_store_format;
 
-/// The replicated half of meta.
+/// The meta group's replicated machine.
 pub struct Machine {
     meta: Arc<Meta>,
 }
@@ -27,7 +27,7 @@ impl Machine {
     }
 }
 
-/// The machine as of the last checkpoint.
+/// Loads the machine as of the last checkpoint.
 pub fn load(storage: &Storage) -> Result<MetaMachine, Error> {
     let mut rows = Vec::new();
     read_rows(storage, GroupId::META, |kind, key, value| {
@@ -44,7 +44,7 @@ impl ReplicatedMachine for Machine {
         if let MetaCommand::RaiseLevel { level } = command {
             aside(|| require_store_format(&self.meta.storage, level))?;
         }
-        // These are compared with all that their account's streams capture.
+        // These commands compare subjects with those of all streams of the account.
         let may_take_long =
             matches!(command, MetaCommand::CreateStream { .. } | MetaCommand::UpdateStream { .. });
         let applying = || self.meta.machine.write().apply(entry.index, &command);

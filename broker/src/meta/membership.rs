@@ -1,6 +1,6 @@
-//! Taking nodes into the cluster, on the meta group's leader: invite the fresh, register the known, let them
-//! vote. And seeing those off that were removed, once they hold nothing any more. Runs on every node and acts only where
-//! the meta group is led, but for [`seek`]: each node looks for the others.
+//! Manages cluster membership on the meta leader. It invites new nodes, registers them and makes them voters,
+//! and decommissions removed nodes once they hold no data. It runs on every node but acts only on the leader,
+//! except for [`seek`], with which every node finds the others.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,21 +26,21 @@ const ARRIVAL_PATIENCE: Duration = Duration::from_secs(2);
 const ARRIVAL_LOOK_INTERVAL: Duration = Duration::from_millis(20);
 const JOIN_PATIENCE: Duration = Duration::from_secs(15);
 const LOOK_INTERVAL: Duration = Duration::from_millis(250);
-/// How often the meta state is asked whom to look for.
+/// Interval at which the nodes to dial are read from the meta state.
 const SEEK_INTERVAL: Duration = Duration::from_secs(5);
 const INVITE_TIMEOUT: Duration = Duration::from_secs(2);
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What a node that was removed hears by [`Call::Leave`]: whether it may go, or that it is to.
+/// The two [`Call::Leave`] requests to a removed node: whether it is ready to leave, and the order to leave.
 const MAY_GO: u8 = 1;
 const GO: u8 = 2;
 
-/// How often who can't join is told so.
+/// Interval between notifications to a node that cannot join.
 const REFUSAL_TOLD_AGAIN: Duration = Duration::from_secs(60);
-/// When nodes were last told.
+/// When each rejected node was last notified.
 type Refused = BTreeMap<NodeId, u64>;
 
-/// Says in this node's log why it does not take part, when the meta leader tells so.
+/// Logs the reason when the meta leader reports that this node cannot join.
 pub fn hear_refusals(peers: &Peers, name: String) {
     let hear = move |_, by: Bytes| {
         tracing::error!(
@@ -51,7 +51,7 @@ pub fn hear_refusals(peers: &Peers, name: String) {
     peers.on_forward(Forward::NameTaken, Arc::new(hear));
 }
 
-/// Looks for the nodes that the meta state knows, where it has them, for as long as this one runs.
+/// Keeps dialing the nodes in the meta state at their registered addresses, for as long as this node runs.
 pub async fn seek(jetstream: Arc<JetStream>) {
     loop {
         let address = |node: &NodeRegistration| (node.id, node.cluster_address.clone());
@@ -64,7 +64,7 @@ pub async fn seek(jetstream: Arc<JetStream>) {
     }
 }
 
-/// Looks after the membership for as long as the node runs.
+/// Manages the membership for as long as the node runs.
 pub async fn run(jetstream: Arc<JetStream>, uid: String) {
     let mut refused = Refused::new();
     let mut filled = (Vec::new(), 0);
@@ -85,25 +85,27 @@ pub async fn run(jetstream: Arc<JetStream>, uid: String) {
             see_off(&jetstream, group, &uid).await;
             fill_up(&jetstream, &mut filled).await;
         }
-        // A node that has just founded a cluster registers itself at once: nothing can be created before.
+        // A node that has just bootstrapped a cluster registers itself at once, because nothing can be
+        // created before that.
         if let Ok(Err(_)) = tokio::time::timeout(LOOK_INTERVAL, leadership.changed()).await {
             return;
         }
     }
 }
 
-/// Waits, on the meta leader, until `wanted` nodes can hold replicas, as long as connected nodes are still on their
-/// way into the meta state: a cluster that has just come up is not refused what it can do in a moment.
+/// Waits on the meta leader until `wanted` nodes can hold replicas, but only while connected nodes are still
+/// being registered. This keeps a cluster that has just started from rejecting a request that it could serve
+/// a moment later.
 pub async fn nodes_arrive(jetstream: &JetStream, wanted: usize) {
     let arrive = async {
         while jetstream.alive_nodes().len() < wanted {
             let on_their_way =
                 jetstream.peers().peers().into_iter().filter(|peer| peer.jetstream).any(|peer| {
-                    // Who belongs to no cluster is about to be invited.
+                    // A node without a cluster is about to be invited.
                     let comes = Standing::decode(&peer.meta).is_some_and(|standing| {
                         standing.uid.is_none() || standing.uid == jetstream.cluster_uid()
                     });
-                    // Who has the name of another node can't come before that one is removed.
+                    // A node with another node's name cannot join until that node is removed.
                     let is_missing = |machine: &MetaMachine| {
                         machine.nodes().all(|node| node.id != peer.node && node.name != peer.name)
                             && !machine.was_removed(peer.node)
@@ -117,7 +119,7 @@ pub async fn nodes_arrive(jetstream: &JetStream, wanted: usize) {
             tokio::time::sleep(ARRIVAL_LOOK_INTERVAL).await;
         }
     };
-    // Whoever is not here in time is not waited for: the rules say what is missing.
+    // After the timeout, the placement rules report what is missing.
     let _ = tokio::time::timeout(ARRIVAL_PATIENCE, arrive).await;
 }
 
@@ -143,14 +145,15 @@ async fn look_once(jetstream: &Arc<JetStream>, group: &Group, uid: &str, refused
         if !is_registered(jetstream, &node) && !register(jetstream, &node, refused).await {
             continue;
         }
-        // One whose way in was interrupted votes already, but until it is finished more must agree than need to.
+        // A node whose join was interrupted already votes, but the joint configuration needs a larger quorum
+        // until the change is completed.
         if group.settled_voters().contains(&node.id) {
             continue;
         }
         tracing::info!("server {} joins the JetStream meta group", node.name);
         let mut voters = group.status().voters;
         voters.insert(node.id);
-        // A node that dies on the way in is not waited for: others want in, and it can come again.
+        // Do not wait indefinitely for a node that dies while joining: others need to join, and it can retry.
         match tokio::time::timeout(JOIN_PATIENCE, group.change_voters(voters)).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {
@@ -161,9 +164,10 @@ async fn look_once(jetstream: &Arc<JetStream>, group: &Group, uid: &str, refused
     }
 }
 
-/// Nodes that were removed follow the meta group as long as they have something to hand over, because the meta state tells them
-/// whom to. Then they are told to go. One that comes back gets no vote: it may be gone for good at any moment, and others with
-/// it would be a majority. Who is not there just leaves the group.
+/// Decommissions removed nodes. They stay in the meta group while they still have data to transfer, because
+/// the meta state names the recipients, and are then ordered to leave. A removed node that returns is only a
+/// learner: it may disappear at any moment, and losing it along with others could cost the quorum. An
+/// unreachable node is simply removed from the group.
 async fn see_off(jetstream: &Arc<JetStream>, group: &Group, uid: &str) {
     let GroupStatus { voters, learners, .. } = group.status();
     let bound =
@@ -206,13 +210,13 @@ async fn see_off(jetstream: &Arc<JetStream>, group: &Group, uid: &str) {
             }
             Err(_) => tracing::warn!("node {node} was removed; the meta group takes long to change"),
         }
-        // The members are others now.
+        // The membership has changed, so `voters` and `learners` are stale.
         return;
     }
 }
 
-/// Streams that lack a replica because a node was removed get one where a node has come. With the same nodes and streams as
-/// in `last` there is nothing new to do.
+/// Assigns replicas on new nodes to streams that lost one to a node removal. Does nothing if the nodes and
+/// streams are unchanged since `last`.
 async fn fill_up(jetstream: &JetStream, last: &mut (Vec<NodeId>, u64)) {
     let now = (jetstream.reachable_nodes(), *jetstream.meta().changes().borrow());
     if *last == now {
@@ -246,15 +250,15 @@ async fn tell(jetstream: &JetStream, node: NodeId, what: u8, uid: &str) -> Optio
     jetstream.peers().call(node, Call::Leave, frame, LEAVE_TIMEOUT).await.ok()
 }
 
-/// What this node does when it is told that it was removed.
+/// This node's state in its own decommissioning, after it was removed.
 #[derive(Debug, Default)]
 pub struct Leaving {
     goes: AtomicBool,
 }
 
 impl Leaving {
-    /// Answers the meta leader: whether everything is handed over, or that this node goes. True the first time that it has
-    /// to go.
+    /// Handles a [`Call::Leave`] request from the meta leader. Returns the response, which is yes once all
+    /// data is transferred, and whether this is the first accepted order to leave.
     pub fn answer(&self, jetstream: &JetStream, frame: &[u8]) -> (&'static [u8], bool) {
         let Some((what, uid)) = frame.split_first() else { return (b"no", false) };
         if jetstream.cluster_uid().is_none_or(|own| own.as_bytes() != uid) || !jetstream.holds_nothing() {
@@ -264,7 +268,7 @@ impl Leaving {
         (b"yes", goes)
     }
 
-    /// Whether it was told to go.
+    /// Whether this node was ordered to leave.
     #[must_use]
     pub fn goes(&self) -> bool {
         self.goes.load(Ordering::Acquire)
@@ -291,7 +295,7 @@ async fn register(jetstream: &JetStream, node: &NodeRegistration, refused: &mut 
         Ok(MetaReply::NameTaken { by }) => {
             if refused.get(&node.id).is_none_or(|told| clock::since(*told) > REFUSAL_TOLD_AGAIN) {
                 refused.insert(node.id, clock::ticks());
-                // If it does not hear of it, it does the next time.
+                // A lost notification is repeated later.
                 let _ = jetstream.peers().forward(node.id, Forward::NameTaken, by.to_string().into());
                 tracing::error!(
                     "server {} ({}) can't join: the name belongs to node {by}; give it another server_name",
@@ -323,7 +327,7 @@ mod tests {
     async fn a_node_that_can_not_join_because_of_its_name_is_not_waited_for() {
         let [here, lost] = [1, 2].map(NodeId);
         let jetstream = lonely(here, &MemoryDisk::new(), &LocalNetwork::new(7));
-        // With these, meta knows the nodes.
+        // These also register the nodes in meta.
         create(&jetstream, "A", here);
         create(&jetstream, "B", lost);
         let fresh = Standing::default().encode();
@@ -349,7 +353,7 @@ mod tests {
         let group = jetstream.meta().group().unwrap();
         let mut others = Vec::new();
         for node in [back, gone] {
-            // Nobody else has what it holds.
+            // The node has the only replica of this stream.
             create(&jetstream, &format!("S{node}"), node);
             let remove = MetaCommand::RemoveNode { now: Timestamp(3), node, alive: vec![here] };
             jetstream.meta().machine.write().apply(3, &remove);

@@ -1,8 +1,8 @@
-//! The meta group on this node: which nodes there are, which streams there are, who holds them.
+//! The meta group on this node: the cluster's nodes, its streams, and their placement.
 //!
-//! [`machine`] applies what the group commits; [`bootstrap`] decides, once in a cluster's life, who founds it;
-//! [`membership`] runs on its leader and takes nodes in; [`reconcile`] runs on every node and opens and closes
-//! stream replicas until they are what meta says.
+//! [`machine`] applies committed commands. [`bootstrap`] forms the cluster, once in its lifetime.
+//! [`membership`] runs on the meta leader and adds nodes. [`reconcile`] runs on every node, and opens and
+//! closes stream replicas to match the meta state.
 
 pub mod bootstrap;
 pub mod machine;
@@ -29,7 +29,7 @@ pub struct Meta {
     storage: Arc<Storage>,
     /// Counts changes of the machine.
     changed: watch::Sender<u64>,
-    /// Whether this copy was current once since the process began.
+    /// Whether this copy has been current at least once since the process started.
     caught_up: watch::Sender<bool>,
 }
 
@@ -51,50 +51,51 @@ impl Meta {
         self.group.get()
     }
 
-    /// Ties the opened group to the state.
+    /// Attaches the opened group to the state.
     pub fn attach(&self, group: Group) {
         assert!(self.group.set(group).is_ok(), "the meta group opens once");
         self.changed.send_modify(|count| *count += 1);
     }
 
-    /// Looks at the state.
+    /// Reads the state.
     pub fn read<T>(&self, look: impl FnOnce(&MetaMachine) -> T) -> T {
         look(&self.machine.read())
     }
 
-    /// Streams that changed since this was last called, and the group of the one that is created next. For the one who follows
-    /// them.
+    /// Returns the streams that changed since the last call, and the next group id. Only the reconciler may
+    /// call this.
     fn take_touched(&self) -> (Touched, GroupId) {
         let mut machine = self.machine.write();
         (machine.take_touched(), machine.next_group())
     }
 
-    /// Moves whenever the state has changed.
+    /// Watches for changes of the state.
     #[must_use]
     pub fn changes(&self) -> watch::Receiver<u64> {
         self.changed.subscribe()
     }
 
-    /// Turns true, for good, when this copy has what was decided before the process began.
+    /// Becomes true, permanently, once this copy has applied everything that was committed before the process
+    /// started.
     #[must_use]
     pub fn caught_up(&self) -> watch::Receiver<bool> {
         self.caught_up.subscribe()
     }
 
-    /// Whether the stream of a group is known to be there, so that its leader may serve it. Before this copy has caught up,
-    /// a stream that it knows may have been deleted, and made anew on other nodes.
+    /// Whether the group's stream is known to exist, so that its leader may serve it. Until this copy has
+    /// caught up, a stream in it may have been deleted and recreated on other nodes.
     #[must_use]
     pub fn may_serve(&self, group: GroupId) -> bool {
         let caught_up = *self.caught_up.borrow();
         caught_up && self.read(|machine| machine.stream_of_group(group).is_some())
     }
 
-    /// Returns when this copy has caught up, and tells whoever waits for that.
+    /// Waits until this copy has caught up, and then notifies the watchers of `caught_up`.
     async fn catch_up(&self) {
         let Some(group) = self.group.get() else { return };
         let (mut changes, mut leadership) = (self.changes(), group.leadership());
         while !group.is_current() {
-            // Neither ends as long as this copy is there.
+            // Neither channel closes while this copy exists.
             tokio::select! {
                 _ = changes.changed() => {}
                 _ = leadership.changed() => {}
@@ -103,7 +104,7 @@ impl Meta {
         self.caught_up.send_replace(true);
     }
 
-    /// Has the group decide something. Fails on every node but the leader.
+    /// Proposes a command and returns its reply. Fails on every node but the leader.
     pub async fn propose(&self, command: &MetaCommand) -> Result<MetaReply, ProposeError> {
         let group = self.group.get().ok_or(ProposeError::NotLeader { leader: None })?;
         let (_, reply) = group.propose(INLINE, command.encode().into_bytes()).await?;

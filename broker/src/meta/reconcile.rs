@@ -1,10 +1,10 @@
-//! Makes this node hold the stream replicas that meta assigns to it: opens what is new, closes and deletes what
-//! is gone, hands changed assignments on. Runs on every node, driven by changes of the meta state. And starts replicas of
-//! streams in memory over that hold what their majority has lost.
+//! Reconciles this node's stream replicas with the meta state: opens new ones, closes and deletes obsolete
+//! ones, and passes on changed assignments. It also resets diverged replicas of memory streams. Runs on every
+//! node, driven by changes of the meta state.
 //!
-//! A replica that meta moved elsewhere votes until its group's leader has taken it out. Until then it is needed: it may be the
-//! only one that has the messages. So what an earlier run left of such a group is opened again, and is closed when the leader
-//! says that the others go on without it. What lies here of it goes when the leader says so once more.
+//! A replica that meta has moved elsewhere keeps voting until its group's leader removes it, and until then
+//! it may have the only copy of the messages. So such a replica is reopened after a restart. It is closed
+//! when the leader confirms the removal, and its data is deleted when the leader confirms it a second time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -28,28 +28,28 @@ use crate::stream::Replica;
 use crate::stream::leader::{self, Leader};
 use crate::stream::machine::Machine;
 
-/// A replica that could not be opened, or that the others may still need, is looked at again after this long.
+/// Retry interval for a replica that failed to open, or that its group may still need.
 const RETRY: Duration = Duration::from_secs(1);
-/// One that can't be opened time and again is tried ever more rarely, up to this.
+/// Maximum backoff for a replica that repeatedly fails to open.
 const RETRY_MAX: Duration = Duration::from_secs(300);
-/// Streams that are opened at once.
+/// Maximum number of streams that are opened concurrently.
 const OPENING_MAX: usize = 8;
-/// Places for removals of deleted streams.
+/// Limits concurrent removals of deleted streams.
 static REMOVING: Semaphore = Semaphore::const_new(4);
 const PARTED_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What is kept from one group to the next.
+/// The reconciler's state across groups and passes.
 struct Look {
     openings: Openings,
-    /// Of deleted streams. Nobody waits for them.
+    /// Background tasks that remove deleted streams.
     removals: Scope,
-    /// Groups that are not open and of which something lies here: an earlier run of this node left it, or the others do without
-    /// it.
+    /// Groups that are not open but have data here, either from an earlier run of this node or because the
+    /// replica was removed from its group.
     leftovers: BTreeSet<GroupId>,
-    /// From this group on, streams were created since the last look: neither this run of the node nor an earlier one has held
-    /// them. None until that is sure.
+    /// Streams with this group id or higher were created since the last pass, so no run of this node has ever
+    /// held them. `None` until that is certain.
     new_from: Option<GroupId>,
-    /// Nodes that did not answer this time. Others are not kept waiting for them again.
+    /// Nodes that did not respond in this pass. Other groups do not wait for them again.
     silent: BTreeSet<NodeId>,
 }
 
@@ -66,18 +66,19 @@ pub async fn run(jetstream: Arc<JetStream>) {
         new_from: None,
         silent: BTreeSet::new(),
     };
-    // Groups to be looked at although meta did not touch them: now, and when a while has passed.
+    // Groups to reconcile although meta did not change them: in the next pass, and after a delay.
     let (mut again, mut left) = (BTreeSet::new(), BTreeSet::new());
     loop {
         look.silent.clear();
-        // Asked first: then what an earlier run may have held is in the state that is looked at.
+        // Read first, so that the state in this pass includes every stream that an earlier run may have held.
         let is_current = *caught_up.borrow();
         let (touched, next_group) = jetstream.meta().take_touched();
         let touched = match touched {
             Touched::Groups(groups) => groups,
             Touched::All => all_groups(&jetstream).union(&look.leftovers).copied().collect(),
         };
-        // All that is known at once, before any stream is open: publishes go to whoever leads them.
+        // Update the directory for all groups before opening any, so that publishes are routed to their
+        // leaders.
         for group in &touched {
             look.openings.pauses.remove(group);
             let assignment = assignment_of(&jetstream, *group);
@@ -86,7 +87,7 @@ pub async fn run(jetstream: Arc<JetStream>) {
                 jetstream.pulls().forget(*group);
             }
         }
-        // What was left goes last, so that it does not keep others waiting.
+        // Retries come last, so that they do not delay other groups.
         for group in touched.iter().chain(std::mem::take(&mut again).difference(&touched)) {
             if !settle(&jetstream, *group, &mut look).await {
                 left.insert(*group);
@@ -100,41 +101,41 @@ pub async fn run(jetstream: Arc<JetStream>) {
                 Ok(()) => again.append(&mut left),
                 Err(_) => return,
             },
-            // What is created from then on is known to be new.
+            // Streams created from then on are known to be new.
             caught = caught_up.changed(), if !is_current => if caught.is_err() { return },
             overruled = jetstream.groups().overruled() => again.extend(overruled),
             Some((group, is_open)) = opened.recv() => {
                 look.openings.ended(group, is_open);
                 if !is_open {
-                    // What lies here of it is removed if meta gives it up.
+                    // Its data is removed if meta unassigns it.
                     look.leftovers.insert(group);
                 }
-                // Meta may want something else by now.
+                // The assignment may have changed meanwhile.
                 if is_open { &mut again } else { &mut left }.insert(group);
             }
         }
     }
 }
 
-/// Streams that are being opened, several at once: one that has gigabytes or millions of subjects to read keeps no other
-/// waiting.
+/// Streams that are being opened. Several open concurrently, so that one with gigabytes or millions of
+/// subjects to read does not delay the others.
 struct Openings {
     groups: BTreeSet<GroupId>,
-    /// Streams that could not be opened, until that succeeds or meta changes them.
+    /// Backoffs of streams that failed to open, until they open or meta changes them.
     pauses: BTreeMap<GroupId, Pause>,
     turns: Arc<Semaphore>,
     done: Sender<(GroupId, bool)>,
     tasks: Scope,
 }
 
-/// How long a stream that could not be opened is left alone.
+/// The backoff of a stream that failed to open.
 struct Pause {
     length: Duration,
     until: Instant,
 }
 
 impl Openings {
-    /// And who hears of each group whether it could be opened.
+    /// Also returns the channel that reports whether each group was opened.
     fn new() -> (Self, Receiver<(GroupId, bool)>) {
         let (done, opened) = mpsc::channel(OPENING_MAX);
         let turns = Arc::new(Semaphore::new(OPENING_MAX));
@@ -142,7 +143,7 @@ impl Openings {
         (Self { groups, pauses, turns, done, tasks: Scope::default() }, opened)
     }
 
-    /// False when it failed lately and is left to try again.
+    /// Starts opening a stream. Returns false if it is in backoff and must be retried later.
     fn start(&mut self, jetstream: &Arc<JetStream>, assignment: StreamAssignment) -> bool {
         let group = assignment.group;
         if self.is_paused(group) {
@@ -157,9 +158,9 @@ impl Openings {
             if let Err(error) = &opened {
                 tracing::error!("stream '{name}' can't be opened on this server: {error}");
             }
-            // Whoever hears of it may be waiting for another node.
+            // Release the permit before sending: the receiver may be waiting for another node.
             drop(turn);
-            // Nobody hears it when the node stops.
+            // The receiver is gone when the node stops.
             let _ = done.send((group, opened.is_ok())).await;
         });
         true
@@ -183,7 +184,7 @@ fn assignment_of(jetstream: &JetStream, group: GroupId) -> Option<StreamAssignme
     jetstream.meta().read(|machine| machine.stream_of_group(group).cloned())
 }
 
-/// Groups of which an earlier run of this node left something.
+/// Groups with data from an earlier run of this node.
 fn stored_groups(jetstream: &JetStream) -> BTreeSet<GroupId> {
     let stored = jetstream.storage().groups().unwrap_or_else(|error| {
         tracing::error!(
@@ -194,7 +195,7 @@ fn stored_groups(jetstream: &JetStream) -> BTreeSet<GroupId> {
     stored.into_iter().filter(|group| *group != GroupId::META).collect()
 }
 
-/// Groups of streams that exist, that were known, or that are open here.
+/// Groups of the streams that are in meta, in the directory, or open on this node.
 fn all_groups(jetstream: &JetStream) -> BTreeSet<GroupId> {
     let mut groups: BTreeSet<_> =
         jetstream.meta().read(|machine| machine.all_streams().map(|assignment| assignment.group).collect());
@@ -203,10 +204,10 @@ fn all_groups(jetstream: &JetStream) -> BTreeSet<GroupId> {
     groups
 }
 
-/// Makes this node what meta says of one group. False when something is left to try again.
+/// Reconciles one group with the meta state. Returns false if it must be retried.
 async fn settle(jetstream: &Arc<JetStream>, group: GroupId, look: &mut Look) -> bool {
     if look.openings.groups.contains(&group) {
-        // It is looked at again when it is open.
+        // It is reconciled again once it is open.
         return true;
     }
     if !part(jetstream, group, look).await {
@@ -231,7 +232,7 @@ async fn settle(jetstream: &Arc<JetStream>, group: GroupId, look: &mut Look) -> 
             settle_leftover(jetstream, group, elsewhere, look).await
         }
         (None, None) => true,
-        // Meta has moved it this moment.
+        // Meta has just moved it.
         (None, Some(_)) if elsewhere.is_some() => false,
         (None, Some(deleted)) => {
             close(jetstream, &deleted, &look.removals);
@@ -258,8 +259,9 @@ async fn settle(jetstream: &Arc<JetStream>, group: GroupId, look: &mut Look) -> 
     }
 }
 
-/// The stream as it was created, if this node was to hold it then. It may have been moved before this node looked, but those who
-/// take it over wait for somebody who has it: so it begins here all the same, and then goes where it is to be.
+/// The stream's original assignment, if this node was a founder. The stream may have been moved before this
+/// node saw it, but the new nodes wait for a member that has it. So it is still bootstrapped here, and then
+/// moves.
 fn as_founded(node: NodeId, assignment: &StreamAssignment) -> Option<StreamAssignment> {
     assignment.founders.contains(&node).then(|| StreamAssignment {
         replicas: assignment.founders.clone(),
@@ -269,19 +271,19 @@ fn as_founded(node: NodeId, assignment: &StreamAssignment) -> Option<StreamAssig
     })
 }
 
-/// Closes a replica that is assigned to other nodes now, when they go on without it. What it has stays. False while it is
-/// needed.
+/// Closes a replica that is now assigned to other nodes, once its group has removed it. Its data stays.
+/// Returns false while the replica is still needed.
 async fn part(jetstream: &Arc<JetStream>, group: GroupId, look: &mut Look) -> bool {
     let Some(replica) = jetstream.replica(group) else { return true };
     let is_elsewhere = |assignment: &StreamAssignment| !assignment.replicas.contains(&jetstream.node());
     let Some(elsewhere) = assignment_of(jetstream, group).filter(is_elsewhere) else { return true };
-    // If it leads, it brings what it has to the others.
+    // If it leads, it carries out the move to the other nodes.
     hand_on(&replica, elsewhere);
     if !is_parted(jetstream, group, Some(&replica), look).await {
         return false;
     }
-    // The answer may be an old one: this replica was taken back in since, and has acknowledged what hardly anybody else has.
-    // From here on it acknowledges nothing, so the next answer stays true.
+    // The response may be stale: this replica may have been added back since, and acknowledged entries that
+    // few others have. From here on it acknowledges nothing, so the next response stays true.
     jetstream.note_settled(false);
     take_out(jetstream, &replica, Leader::leadership_lost);
     jetstream.groups().close(group).await;
@@ -289,8 +291,8 @@ async fn part(jetstream: &Arc<JetStream>, group: GroupId, look: &mut Look) -> bo
     true
 }
 
-/// What lies here of a group that is assigned to other nodes now, or whose stream was deleted. False when something is left to
-/// try again.
+/// Reconciles the stored data of a group that is now assigned to other nodes, or whose stream was deleted.
+/// Returns false if it must be retried.
 async fn settle_leftover(
     jetstream: &Arc<JetStream>,
     group: GroupId,
@@ -298,7 +300,7 @@ async fn settle_leftover(
     look: &mut Look,
 ) -> bool {
     if !jetstream.meta().read(|machine| machine.was_given(group)) {
-        // The meta state as it is here does not know of the stream yet. It tells when it does.
+        // This node's meta state does not have the stream yet. Its arrival triggers another pass.
         return false;
     }
     let Some(assignment) = elsewhere else {
@@ -314,21 +316,21 @@ async fn settle_leftover(
         }
         return is_started;
     }
-    // Where this node starts from an older state of meta, it would found the stream again, empty and with a vote.
+    // Restarting from an older meta state, this node would bootstrap the stream again, empty and as a voter.
     if let Some(meta) = jetstream.meta().group()
         && let Err(error) = meta.checkpoint().await
     {
         tracing::warn!("stream '{name}' is on other servers now; its replica here stays for now: {error}");
         return false;
     }
-    // The stream may come back, so this is waited for.
+    // Awaited, because the stream may be assigned to this node again.
     remove(jetstream, group, &format!("stream '{name}', which is on other servers now,")).await;
     look.leftovers.remove(&group);
     true
 }
 
-/// Whether the group's other members go on without this node. Only their leader can tell: a log that is being filled may end
-/// before the entry that made this node a member, and the leader counts on what this node has acknowledged.
+/// Whether this node has been removed from the group. Only the leader knows: a log that is catching up may
+/// end before the entry that added this node, and the leader relies on this node's acknowledgements.
 async fn is_parted(
     jetstream: &JetStream,
     group: GroupId,
@@ -358,7 +360,7 @@ async fn is_parted(
     answer.is_ok_and(|answer| answer.as_ref() == b"yes")
 }
 
-/// Answers a node that asks whether the group, if it is led here, goes on without it.
+/// Handles a node's query whether it has been removed from a group that this node leads.
 pub async fn answer_parted(jetstream: Arc<JetStream>, mut frame: Bytes) -> Bytes {
     if frame.len() != 16 {
         return Bytes::new();
@@ -399,10 +401,11 @@ async fn open(jetstream: &Arc<JetStream>, assignment: StreamAssignment) -> Resul
     Ok(())
 }
 
-/// How this node comes to hold a stream of which it has nothing yet.
+/// How this node joins the group of a stream for which it has no data yet.
 fn birth(node: NodeId, assignment: &StreamAssignment) -> Birth {
     let is_founder = assignment.founders.contains(&node) && !assignment.added.contains(&node);
-    // A log in memory may be lost with all that tells of it. It must not found again what others have taken over.
+    // A memory stream's log may be lost along with every record of it. It must not bootstrap a group again
+    // that other nodes have taken over.
     let is_sure = assignment.config.storage == StorageType::File
         || (assignment.added.is_empty() && assignment.replicas.len() == assignment.founders.len());
     if is_founder && is_sure {
@@ -417,13 +420,13 @@ async fn start_over(
     replica: &Arc<Replica>,
     assignment: StreamAssignment,
 ) -> Result<(), OpenFailed> {
-    // Not found by anybody until it is open again.
+    // Unregistered until it is open again.
     take_out(jetstream, replica, Leader::leadership_lost);
     jetstream.groups().start_over(replica.group_id()).await?;
     open(jetstream, assignment).await
 }
 
-/// Nobody finds the replica any more, and it leads no longer.
+/// Unregisters the replica and ends its leadership.
 fn take_out(jetstream: &JetStream, replica: &Replica, end: fn(&Leader)) {
     jetstream.take_replica(replica.group_id());
     if let Some(leader) = replica.leader() {
@@ -439,7 +442,8 @@ fn close(jetstream: &Arc<JetStream>, replica: &Replica, removals: &Scope) {
     remove_deleted(jetstream, replica.group_id(), what, removals);
 }
 
-/// Removes what is here of a deleted stream while others are opened: no other is ever given the number of its group.
+/// Removes a deleted stream's data in the background. This is safe while other streams open, because group
+/// ids are never reused.
 fn remove_deleted(jetstream: &Arc<JetStream>, group: GroupId, what: String, removals: &Scope) {
     let jetstream = Arc::clone(jetstream);
     removals.spawn("remove a deleted stream", async move {

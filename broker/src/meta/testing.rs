@@ -1,4 +1,4 @@
-//! The stream side of a node for tests, on a disk in memory, without clients.
+//! A node's JetStream for tests, on an in-memory disk and without clients.
 
 use std::sync::Arc;
 
@@ -27,12 +27,12 @@ use crate::session::testing::wait_until;
 use crate::stream::Led;
 use crate::stream::quota::Quota;
 
-/// The way to other nodes of one that listens at this address and dials these.
+/// The peer connections of a node that listens at `address` and dials `routes`.
 pub(crate) fn peers(node: NodeId, address: &str, routes: Vec<String>) -> Arc<Peers> {
     peers_beside(Router::new(), node, address, routes)
 }
 
-/// The same beside clients that a router serves.
+/// Like [`peers`], with a given router for the node's clients.
 pub(crate) fn peers_beside(
     router: Arc<Router>,
     node: NodeId,
@@ -52,7 +52,7 @@ pub(crate) fn peers_beside(
     Peers::new(router, config)
 }
 
-/// A node with what is on the disk. Its groups are not open yet.
+/// A node loaded from `disk`. Its groups are not open yet.
 pub(crate) fn jetstream(
     node: NodeId,
     peers: Arc<Peers>,
@@ -88,12 +88,12 @@ pub(crate) fn jetstream(
     jetstream
 }
 
-/// A node that nobody reaches but through its groups.
+/// A node without peer connections, reachable only through its Raft groups.
 pub(crate) fn lonely(node: NodeId, disk: &MemoryDisk, network: &Arc<LocalNetwork>) -> Arc<JetStream> {
     jetstream(node, peers(node, "", Vec::new()), disk, network)
 }
 
-/// Opens the meta group there. These nodes have founded it.
+/// Opens the meta group on a node, with these founders.
 pub(crate) async fn open_meta(jetstream: &JetStream, founders: &[NodeId]) {
     let machine = Box::new(Machine::new(Arc::clone(jetstream.meta())));
     let birth = Birth::Founding(founders.iter().copied().collect());
@@ -101,7 +101,7 @@ pub(crate) async fn open_meta(jetstream: &JetStream, founders: &[NodeId]) {
     jetstream.meta().attach(group);
 }
 
-/// Three nodes that know who leads the meta group, and their disks.
+/// Three nodes whose meta group is current, and their disks.
 pub(crate) async fn three(network: &Arc<LocalNetwork>) -> Vec<(Arc<JetStream>, MemoryDisk)> {
     let founders = [1, 2, 3].map(NodeId);
     let mut nodes = Vec::new();
@@ -123,7 +123,7 @@ pub(crate) fn leads(node: &JetStream) -> bool {
     node.meta().group().is_some_and(|group| group.leadership().borrow().leading)
 }
 
-/// Has the meta state of a node, and no other, hold a new stream with one replica.
+/// Creates a stream with one replica, only in this node's meta state.
 pub(crate) fn create(jetstream: &JetStream, name: &str, on: NodeId) -> StreamAssignment {
     let now = Timestamp(1);
     let node = NodeRegistration {
@@ -155,19 +155,19 @@ pub(crate) fn create(jetstream: &JetStream, name: &str, on: NodeId) -> StreamAss
     }
 }
 
-/// A node that takes on the streams that it is given. It leads the meta group, and no other node is there.
+/// A single node that leads the meta group and reconciles the streams assigned to it.
 pub(crate) async fn serving() -> Arc<JetStream> {
     let node = NodeId(1);
     let jetstream = lonely(node, &MemoryDisk::new(), &LocalNetwork::new(7));
     open_meta(&jetstream, &[node]).await;
-    // With it, meta knows the node.
+    // This also registers the node in meta.
     create(&jetstream, "OTHER", node);
     wait_until("the meta group is led", || leads(&jetstream)).await;
     tasks::spawn("reconcile streams", reconcile::run(Arc::clone(&jetstream)));
     jetstream
 }
 
-/// Gives such a node a stream without a bound but that of `max_msgs`.
+/// Assigns a stream to a [`serving`] node, with no limit other than `max_msgs`.
 pub(crate) async fn assign(
     jetstream: &JetStream,
     account: &AccountName,
@@ -195,7 +195,7 @@ pub(crate) async fn assign(
     }
 }
 
-/// The same, and waits until the node leads it.
+/// Like [`assign`], and waits until the node leads the stream.
 pub(crate) async fn lead(jetstream: &JetStream, account: &AccountName, config: StreamConfig) -> Led {
     let group = assign(jetstream, account, config, false).await;
     let is_ready = || {

@@ -1,4 +1,5 @@
-//! The cluster's feature level. It only rises, and every stream's assignment carries it to the stream's own log.
+//! The cluster's feature level. It only rises, and every stream's assignment carries it to the stream's own
+//! log.
 
 use levee_protocol::api::ApiError;
 use levee_protocol::command::meta::StreamAssignment;
@@ -20,7 +21,8 @@ impl MetaMachine {
         self.nodes.is_empty() && self.removed.is_empty() && self.next_group == GroupId::FIRST_STREAM
     }
 
-    /// Refuses `feature` until the cluster is at the level that it needs, with an error that says how to get there.
+    /// Rejects `feature` until the cluster is at the level that it needs, with an error that explains how to
+    /// get there.
     pub fn require_level(&self, feature: &str, needed: FeatureLevel) -> Result<(), ApiError> {
         if self.level < needed {
             return Err(ApiError::feature_level_too_low(feature, needed, self.level));

@@ -1,18 +1,18 @@
-//! The meta machine: which nodes there are, which streams there are, and which nodes hold them.
+//! The meta state machine: the cluster's nodes, its streams, and the nodes that hold each stream.
 //!
-//! One group of all nodes decides it. A stream's own group adopts what is decided here and never asks: the
-//! assignment carries everything. Whether a node is alive is not replicated; the leader puts what it sees into the
-//! command.
+//! One Raft group of all nodes replicates it. A stream's own group adopts these decisions and never queries
+//! meta, because the assignment carries everything. Node liveness is not replicated; the leader puts its view
+//! into the command.
 //!
-//! | file | is |
+//! | file | contents |
 //! |---|---|
-//! | [`state`](self) | what is replicated, and its checkpoint rows |
+//! | [`state`](self) | the replicated state and its checkpoint rows |
 //! | `streams` | create, update, delete; subject overlap |
-//! | `nodes` | register |
+//! | `nodes` | node registration |
 //! | `sites` | promotion and rejoin; sites whose new streams get standbys |
 //! | `level` | the feature level of the cluster and its streams |
-//! | `moves` | replicas go to other nodes; nodes are emptied and removed |
-//! | [`placement`] | choose replicas and a preferred leader |
+//! | `moves` | replica moves; node evacuation and removal |
+//! | [`placement`] | the choice of replicas and a preferred leader |
 
 mod level;
 mod moves;
@@ -33,25 +33,25 @@ use levee_protocol::time::{Nanos, Timestamp};
 
 pub use state::{MetaMachine, Touched};
 
-/// The answer to a meta command.
+/// The reply to a meta command.
 #[derive(Clone, Debug, PartialEq)]
 pub enum MetaReply {
-    /// The node takes part, under this name and address.
+    /// The node is registered under this name and address.
     Registered,
     /// The name belongs to another node; nothing changed.
     NameTaken {
-        /// Whose name it is.
+        /// The node that owns the name.
         by: NodeId,
     },
     /// The node was removed from the cluster before; nothing changed.
     WasRemoved,
-    /// The node is forgotten, or was not known.
+    /// The node was removed, or was not known.
     Removed,
-    /// What could go from the node to others goes.
+    /// All replicas that could be moved off the node were reassigned.
     Evacuated,
-    /// The stream has arrived where it was to go, or is to go elsewhere by now.
+    /// The stream's move is complete, or its target has changed meanwhile.
     MoveEnded,
-    /// Streams that lacked replicas have what can be had.
+    /// Under-replicated streams were assigned the replicas that are available.
     FilledUp,
     /// The cluster is at the requested feature level, or beyond.
     LevelRaised,
@@ -59,18 +59,18 @@ pub enum MetaReply {
     RuleSet,
     /// A new stream.
     Created(Box<StreamAssignment>),
-    /// A stream with just this configuration exists; nothing changed.
+    /// A stream with exactly this configuration exists; nothing changed.
     Exists(Box<StreamAssignment>),
-    /// The stream has another configuration.
+    /// The stream's assignment was updated.
     Updated {
-        /// How it is now.
+        /// The new assignment.
         assignment: Box<StreamAssignment>,
         /// The nodes that held it before.
         replicas_before: Vec<NodeId>,
     },
-    /// The stream is gone.
+    /// The stream was deleted.
     Deleted(Box<StreamAssignment>),
-    /// Refused by a rule; nothing changed.
+    /// A rule rejected the command; nothing changed.
     Rejected(ApiError),
 }
 
@@ -136,17 +136,18 @@ impl MetaMachine {
         answer.unwrap_or_else(MetaReply::Rejected)
     }
 
-    /// When a stream is created, by the clock: no two at the same time, so that two of one name can be told apart.
+    /// Returns a stream's creation time. No two streams get the same time, so that streams of the same name
+    /// can be distinguished.
     fn stamp(&mut self, now: Timestamp) -> Timestamp {
         self.advance_clock(now.plus(Nanos(1)));
         now
     }
 
-    /// Time never runs backwards, whatever a new leader's clock says.
+    /// Advances the clock. It never runs backwards, even if a new leader's wall clock is behind.
     fn advance_clock(&mut self, now: Timestamp) -> Timestamp {
         if now > self.clock {
             self.clock = now;
-            // Also when nothing else changes: a replica that starts again must not be behind the others.
+            // Even if nothing else changes: a restarted replica's clock must not be behind the others.
             self.dirty_counters = true;
         }
         self.clock

@@ -1,8 +1,8 @@
-//! Replicas go from node to node: because somebody asks for it, because a node is removed, or because one came that can
-//! hold what is missing.
+//! Moves replicas between nodes: on request, when a node is removed, or when a new node can hold a missing
+//! replica.
 //!
-//! A stream moves only while a majority of the nodes that hold it are alive, or of those it is on its way to: they bring what
-//! it has to the new one. With fewer it stays where its messages are.
+//! A stream moves only while a quorum of its current or target nodes is alive, because they copy its data to
+//! the new node. Otherwise it stays on the nodes that have its messages.
 
 use levee_protocol::api::ApiError;
 use levee_protocol::command::meta::{Move, MoveOrigin, StreamAssignment};
@@ -29,7 +29,7 @@ impl MetaMachine {
         Ok(self.place(now, existing, replicas))
     }
 
-    /// One replica goes to another node, and comes back if that is cancelled before it is there.
+    /// Moves one replica to another node. The move can be cancelled until it completes.
     pub(super) fn move_stream(
         &mut self,
         now: Timestamp,
@@ -67,7 +67,7 @@ impl MetaMachine {
         let mut assignment = existing.clone();
         assignment.config.num_replicas = origin.num_replicas;
         assignment.config.placement = origin.placement;
-        // Who was removed meanwhile does not come back.
+        // Nodes that were removed meanwhile are not restored.
         assignment.replicas = origin.replicas;
         assignment.replicas.retain(|node| !self.removed.contains(node));
         if assignment.replicas.is_empty() {
@@ -94,8 +94,8 @@ impl MetaMachine {
         MetaReply::Evacuated
     }
 
-    /// A stream that finds no other node has one replica less, but never none: the last one stays assigned to the node
-    /// that is gone, since nobody else has what it holds.
+    /// Removes a node. A stream without a replacement node loses one replica, but never its last: that one
+    /// stays assigned to the removed node, which has the only copy of the data.
     pub(super) fn remove_node(&mut self, now: Timestamp, node: NodeId, alive: &[NodeId]) -> MetaReply {
         if !self.take_node(node) {
             return MetaReply::Removed;
@@ -159,7 +159,7 @@ impl MetaMachine {
         self.all_streams().filter(|assignment| assignment.replicas.contains(&node)).cloned().collect()
     }
 
-    /// A stream that clients know of.
+    /// Returns a stream that is visible to clients, that is, not being restored.
     pub(super) fn whole_stream(
         &self,
         account: &AccountName,
@@ -169,7 +169,7 @@ impl MetaMachine {
         existing.ok_or_else(ApiError::stream_not_found)
     }
 
-    /// The stream has to go there. What it was on its way to before does not count any more.
+    /// Assigns the stream to `replicas`, superseding any move in progress.
     fn place(
         &mut self,
         now: Timestamp,
@@ -181,7 +181,7 @@ impl MetaMachine {
         self.changed(replicas_before, assignment)
     }
 
-    /// Puts a stream in the place of itself, and notes who holds it now and did not before.
+    /// Stores an updated assignment with the next revision, and records the nodes that were added to it.
     pub(super) fn changed(
         &mut self,
         replicas_before: Vec<NodeId>,
@@ -195,7 +195,7 @@ impl MetaMachine {
     }
 }
 
-/// A move that somebody asks for: it can be cancelled, and the stream goes back to what it is now.
+/// A user-requested move. Cancelling it restores the current assignment.
 pub(super) fn asked_for(now: Timestamp, assignment: &StreamAssignment) -> Move {
     let origin = MoveOrigin {
         replicas: assignment.replicas.clone(),
@@ -205,8 +205,8 @@ pub(super) fn asked_for(now: Timestamp, assignment: &StreamAssignment) -> Move {
     Move { since: now, origin: Some(origin), held_by: holders(assignment).to_vec() }
 }
 
-/// Refuses to move a stream on that has not arrived where it was moved to, or has not grown or shrunk yet. One that lost a
-/// replica is not kept from what is asked of it.
+/// Rejects a move while a user-requested move or scaling is in progress. The replacement of a lost replica
+/// does not block requests.
 pub(super) fn check_settled(assignment: &StreamAssignment) -> Result<(), ApiError> {
     match assignment.moving.as_ref().and_then(|moving| moving.origin.as_ref()) {
         None => Ok(()),
@@ -217,15 +217,14 @@ pub(super) fn check_settled(assignment: &StreamAssignment) -> Result<(), ApiErro
     }
 }
 
-/// Whether enough of the nodes are alive that have the stream's messages: those where it is or, while it moves, those where
-/// it was.
+/// Whether a quorum is alive, either of the stream's assigned nodes or, during a move, of its previous nodes.
 pub(super) fn has_majority(assignment: &StreamAssignment, alive: &[NodeId]) -> bool {
     let is_carried =
         |nodes: &[NodeId]| 2 * nodes.iter().filter(|node| alive.contains(node)).count() > nodes.len();
     is_carried(&assignment.replicas) || is_carried(holders(assignment))
 }
 
-/// The nodes that are known to have what the stream holds.
+/// The nodes that are known to have the stream's data.
 fn holders(assignment: &StreamAssignment) -> &[NodeId] {
     assignment.moving.as_ref().map_or(&assignment.replicas, |moving| &moving.held_by)
 }

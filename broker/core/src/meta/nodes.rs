@@ -1,11 +1,12 @@
-//! Nodes come and tell a new address.
+//! Node registration and address changes.
 
 use levee_protocol::command::meta::NodeRegistration;
 
 use super::{MetaMachine, MetaReply};
 
 impl MetaMachine {
-    /// A name belongs to the first node that took it, until that node is removed. Who was removed does not come back.
+    /// Registers a node. A name belongs to the first node that registered it, until that node is removed. A
+    /// removed node cannot register again.
     pub(super) fn register(&mut self, node: &NodeRegistration) -> MetaReply {
         if self.removed.contains(&node.id) {
             return MetaReply::WasRemoved;

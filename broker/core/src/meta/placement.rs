@@ -1,13 +1,14 @@
-//! Which nodes hold a stream, and which of them should lead it.
+//! Chooses the nodes that hold a stream, and its preferred leader.
 //!
-//! Pure scoring over what is assigned already: nodes that hold fewest replicas first, and among the chosen the one
-//! that is preferred by fewest streams leads. Ties go to the smaller id, so that every replica decides alike.
+//! Pure scoring over the existing assignments: the nodes with the fewest replicas are chosen, and among them
+//! the one that the fewest streams prefer as leader leads. Ties go to the smaller id, so that the result is
+//! deterministic.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use levee_protocol::ids::NodeId;
 
-/// How much each node has to do.
+/// The number of replicas and preferred leaderships assigned to each node.
 #[derive(Clone, Debug, Default)]
 pub struct Load {
     replicas: BTreeMap<NodeId, u64>,
@@ -25,7 +26,7 @@ impl Load {
         }
     }
 
-    /// Takes back what [`add`](Self::add) did.
+    /// Undoes [`add`](Self::add).
     pub fn remove(&mut self, set: &[NodeId]) {
         let mut less = |counts: fn(&mut Self) -> &mut BTreeMap<NodeId, u64>, node| {
             if let Some(count) = counts(self).get_mut(node) {
@@ -48,14 +49,14 @@ impl Load {
 /// Nodes that a stream may be placed on.
 #[derive(Clone, Debug, Default)]
 pub struct Candidates {
-    /// Which.
+    /// The eligible nodes.
     pub nodes: BTreeSet<NodeId>,
-    /// What no two replicas may have in common, by node; those that are no candidates have it, too. Empty when replicas
-    /// may be anywhere.
+    /// Each node's zone, which no two replicas may share. Includes nodes that are not candidates. Empty if
+    /// replicas may be placed anywhere.
     pub zones: BTreeMap<NodeId, String>,
-    /// Tags that nodes lack which would be candidates otherwise.
+    /// Requested tags that ruled out otherwise eligible nodes.
     pub unmatched: BTreeSet<String>,
-    /// Whether there are nodes that are to get no replicas at all.
+    /// Whether some nodes are excluded from all placement.
     pub excluded: bool,
 }
 
@@ -67,8 +68,8 @@ pub fn choose(count: usize, candidates: &Candidates, load: &Load) -> Option<Vec<
     Some(chosen)
 }
 
-/// Changes the size of a replica set and keeps as much of it as possible, in its order. Of the nodes that may go,
-/// those that are not alive go first, and the leader last. `None` when there are not enough nodes.
+/// Resizes a replica set, keeping as much of it as possible, in order. When it shrinks, nodes that are not
+/// alive are dropped first, and the leader last. `None` when there are not enough nodes.
 #[must_use]
 pub fn resize(
     (current, leader): (&[NodeId], Option<NodeId>),
@@ -86,8 +87,8 @@ pub fn resize(
     enough(extend(kept, count, candidates, load), count)
 }
 
-/// Puts another node in the place of one that goes. It comes last: who has everything is to lead. `None` when there is
-/// no other.
+/// Replaces `goes` with another node. The new node is listed last, so that the preferred leader is one that
+/// has the data. `None` when there is no other node.
 #[must_use]
 pub fn replace(
     current: &[NodeId],

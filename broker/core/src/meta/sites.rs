@@ -1,4 +1,4 @@
-//! What meta decides about other sites: a stream's change of role, and which sites' new streams get standbys.
+//! Meta decisions about other sites: a stream's change of role, and which sites' new streams get standbys.
 
 use levee_protocol::api::site::ProtectRule;
 use levee_protocol::api::{AccountLimits, ApiError, StreamConfig};

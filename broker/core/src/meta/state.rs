@@ -1,4 +1,4 @@
-//! What the meta group replicates, what can be asked of it, and how it lies on disk.
+//! The meta group's replicated state, its queries and its stored format.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,19 +26,20 @@ pub struct MetaMachine {
     pub(super) clock: Timestamp,
     pub(super) next_group: GroupId,
     pub(super) nodes: BTreeMap<NodeId, NodeRegistration>,
-    /// Nodes that were removed. They stay it.
+    /// Removed nodes. Removal is permanent.
     pub(super) removed: BTreeSet<NodeId>,
     pub(super) protect_rules: Vec<(AccountName, ProtectRule)>,
     streams: BTreeMap<AccountName, BTreeMap<StreamName, StreamAssignment>>,
-    /// Which stream captures a subject. Follows from `streams`.
+    /// The stream that captures each subject. Derived from `streams`.
     pub(super) captures: BTreeMap<AccountName, Trie<StreamName>>,
-    /// Follows from `streams`.
+    /// Derived from `streams`.
     groups: BTreeMap<GroupId, StreamKey>,
-    /// By a stream, those of its account that mirror it. Follows from `streams`.
+    /// For each stream, its mirrors in the same account. Derived from `streams`.
     mirrors: BTreeMap<StreamKey, BTreeSet<StreamName>>,
-    /// Follows from `streams`.
+    /// Derived from `streams`.
     pub(super) load: Load,
-    /// Streams that have fewer replicas than they should, or one on a removed node. Follows from `streams` and `removed`.
+    /// Streams that have fewer replicas than configured, or one on a removed node. Derived from `streams` and
+    /// `removed`.
     pub(super) lacking: BTreeSet<GroupId>,
     touched: Touched,
     pub(super) dirty_counters: bool,
@@ -49,13 +50,13 @@ pub struct MetaMachine {
 /// Streams that changed.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum Touched {
-    /// Any of them, deleted ones included.
+    /// Any stream may have changed, including deleted ones.
     All,
     /// The streams of these groups were created, changed or deleted.
     Groups(BTreeSet<GroupId>),
 }
 
-/// What belongs to no single stream or node.
+/// State that belongs to no single stream or node.
 #[derive(Serialize, Deserialize)]
 struct Counters {
     clock: i64,
@@ -96,14 +97,14 @@ impl MetaMachine {
         }
     }
 
-    /// The streams of an account, in order of their names, without those that are being filled from an archive: of
-    /// them clients do not know yet.
+    /// The streams of an account in name order, without those that are being restored, which clients do not
+    /// see yet.
     pub fn streams(&self, account: &AccountName) -> impl Iterator<Item = &StreamAssignment> {
         let streams = self.streams.get(account).into_iter().flat_map(BTreeMap::values);
         streams.filter(|stream| !stream.restoring)
     }
 
-    /// The same with those that are being filled.
+    /// The streams of an account by name, including those that are being restored.
     pub(super) fn streams_of(
         &self,
         account: &AccountName,
@@ -111,7 +112,7 @@ impl MetaMachine {
         self.streams.get(account).into_iter().flatten()
     }
 
-    /// The streams of all accounts, and those that are being filled from an archive.
+    /// The streams of all accounts, including those that are being restored.
     pub fn all_streams(&self) -> impl Iterator<Item = &StreamAssignment> {
         self.streams.values().flat_map(BTreeMap::values)
     }
@@ -128,7 +129,7 @@ impl MetaMachine {
         account: &AccountName,
         origin: &StreamName,
     ) -> impl Iterator<Item = &StreamAssignment> {
-        // Without any it costs nothing.
+        // Avoids building the key if there are no mirrors.
         let key = (!self.mirrors.is_empty()).then(|| (account.clone(), origin.clone()));
         let names = key.and_then(|key| self.mirrors.get(&key)).into_iter().flatten();
         names.filter_map(|name| self.stream(account, name))
@@ -165,7 +166,7 @@ impl MetaMachine {
         self.removed.contains(&id)
     }
 
-    /// Whether a stream had this group once. If it has none now, it was deleted.
+    /// Whether this group id was ever allocated. If it has no stream now, that stream was deleted.
     #[must_use]
     pub fn was_given(&self, group: GroupId) -> bool {
         group < self.next_group
@@ -198,7 +199,7 @@ impl MetaMachine {
         self.dirty_streams.insert(key);
     }
 
-    /// Puts a stream that exists in the place of itself.
+    /// Replaces the assignment of an existing stream.
     pub(super) fn replace_stream(&mut self, assignment: StreamAssignment) {
         if let Some((_, name)) = self.groups.get(&assignment.group).cloned() {
             self.put_stream(assignment, &name);
@@ -234,7 +235,7 @@ impl MetaMachine {
         self.nodes.insert(node.id, node);
     }
 
-    /// Removes a node for good. False if it is not known.
+    /// Removes a node permanently. Returns false if it is not known.
     pub(super) fn take_node(&mut self, id: NodeId) -> bool {
         let known = self.nodes.remove(&id).is_some();
         if known {
@@ -245,7 +246,7 @@ impl MetaMachine {
         known
     }
 
-    /// The number of a new stream's group; never given out again.
+    /// Allocates the group id of a new stream. Ids are never reused.
     pub(super) fn take_group(&mut self) -> GroupId {
         let group = self.next_group;
         self.next_group = GroupId(group.0 + 1);
@@ -287,7 +288,7 @@ impl MetaMachine {
         rows
     }
 
-    /// The machine that the rows were written by.
+    /// Rebuilds the machine from its rows.
     pub fn load(rows: impl Iterator<Item = StateRow>) -> Result<Self, Undecodable> {
         let mut machine = Self::new();
         for row in rows {
@@ -375,7 +376,7 @@ fn stream_row(key: &StreamKey, assignment: &StreamAssignment) -> StateRow {
     StateRow::put(RowKind::MetaStream, &stream_row_key(key), to_value(assignment))
 }
 
-/// Names hold no control characters, so a zero byte keeps accounts apart.
+/// Names contain no control characters, so a zero byte separates the account from the stream name.
 fn stream_row_key((account, name): &StreamKey) -> Vec<u8> {
     [account.as_str().as_bytes(), b"\0", name.as_str().as_bytes()].concat()
 }

@@ -1,5 +1,5 @@
-//! Streams are created, changed and deleted; no two of an account capture the same subject, and none gets its own messages
-//! back from others.
+//! Creates, updates and deletes streams. No two streams of an account may capture the same subject, and no
+//! stream may source its own messages through a cycle.
 
 use std::collections::BTreeSet;
 
@@ -14,9 +14,9 @@ use super::placement::{self, Candidates};
 use super::{MetaMachine, MetaReply};
 use crate::stream::check_update;
 
-/// A node with this tag keeps the replicas that it has and gets no others, as on nats-server.
+/// A node with this tag keeps its replicas and gets no new ones, as on nats-server.
 const EXCLUDED: &str = "!jetstream";
-/// So many comparisons take some tenths of a second.
+/// Maximum subject comparisons per request. This many take a few tenths of a second.
 const COMPARISONS_MAX: usize = 1 << 26;
 
 impl MetaMachine {
@@ -32,7 +32,7 @@ impl MetaMachine {
         let mut config = config.clone();
         config.store_metadata();
         if let Some(existing) = self.stream(account, &name) {
-            // The same asked for again is answered again, in case the first answer was lost.
+            // An identical request succeeds, in case the first response was lost.
             return if existing.config == config && existing.restoring == restoring {
                 Ok(MetaReply::Exists(Box::new(existing.clone())))
             } else if restoring {
@@ -78,12 +78,12 @@ impl MetaMachine {
         let replicas_before = existing.replicas.clone();
         let mut assignment = existing.clone();
         let scaled = assignment.config.num_replicas != config.num_replicas;
-        // Who asks for nothing any more may stay.
+        // A stream whose placement constraint is removed may stay where it is.
         let moved = config.placement.is_some() && assignment.config.placement != config.placement;
         if scaled || moved {
             let count = config.replica_count();
             let candidates = self.candidates(config.placement.as_ref(), alive);
-            // Who does not fit any more goes, whether it is alive or not.
+            // Nodes that no longer match the tags are dropped, whether or not they are alive.
             let tags = config.placement.as_ref().map_or(&[][..], |placement| &placement.tags);
             let fits = |id: &NodeId| !self.nodes.contains_key(id) || self.has_tags(*id, tags);
             let stay: Vec<NodeId> = replicas_before.iter().copied().filter(fits).collect();
@@ -117,7 +117,7 @@ impl MetaMachine {
             .ok_or_else(ApiError::stream_not_found)
     }
 
-    /// A stream that was being filled from an archive is one like others from now on, or goes.
+    /// Ends a restore: the stream becomes visible if it is complete, and is deleted otherwise.
     pub(super) fn end_restore(&mut self, group: GroupId, complete: bool) -> Result<MetaReply, ApiError> {
         let assignment = self.stream_of_group(group).filter(|assignment| assignment.restoring);
         let mut assignment = assignment.ok_or_else(ApiError::stream_not_found)?.clone();
@@ -130,11 +130,11 @@ impl MetaMachine {
         Ok(self.changed(assignment.replicas.clone(), assignment))
     }
 
-    /// Refuses origins that lead back to the stream, if one on the way takes from its origin what it captures itself: that
-    /// would go round for ever. Each stream is looked at twice at the most.
+    /// Rejects origins that lead back to the stream, if a stream on the cycle takes from its origin subjects
+    /// that it captures itself: those messages would loop forever. Each stream is visited at most twice.
     ///
-    /// Origins may be called by the cluster's `domain`. When it is decided on a stream nobody knows that, for all nodes have to
-    /// decide alike, so it is to be asked before.
+    /// Origins may be addressed by the cluster's `domain`. The domain is not available when a command is
+    /// applied, which must be deterministic, so call this with it before proposing.
     pub fn check_cycle(
         &self,
         account: &AccountName,
@@ -145,7 +145,7 @@ impl MetaMachine {
         let mut visited = BTreeSet::new();
         while let Some((stream, goes_round)) = ahead.pop() {
             for (origin, takes_own) in origins(stream, domain) {
-                // Whatever a stream has of itself it gets again.
+                // A stream that sources itself gets all its messages again.
                 let goes_round = goes_round || takes_own || origin == stream.name;
                 if origin == config.name {
                     if goes_round {
@@ -171,8 +171,9 @@ impl MetaMachine {
         if is_taken { Err(ApiError::stream_subject_overlap()) } else { Ok(()) }
     }
 
-    /// Refuses subjects that can't be compared in a moment with what the account's streams capture and read, because too many
-    /// of either have wildcards. Every node does that when it is decided on a stream, so it is to be asked before.
+    /// Rejects subjects that would take too long to compare with those that the account's streams capture and
+    /// source, because too many on either side have wildcards. Every node runs those comparisons when it
+    /// applies the command, so call this before proposing.
     pub fn check_wildcards(&self, account: &AccountName, config: &StreamConfig) -> Result<(), ApiError> {
         let name = parse_name(config)?;
         let captures = self.captures.get(account);
@@ -185,15 +186,16 @@ impl MetaMachine {
         Err(ApiError::stream_invalid_config(why))
     }
 
-    /// How many steps the look for cycles takes because of wildcards. What each stream on the way captures is compared with
-    /// what it reads.
+    /// The number of comparisons that wildcards add to the cycle check, which compares each visited stream's
+    /// subjects with its source filters.
     fn comparisons_on_the_way(&self, account: &AccountName, config: &StreamConfig) -> usize {
         let (mut ahead, mut steps) = (vec![config], 0_usize);
         let mut visited = BTreeSet::from([config.name.as_str()]);
         while let Some(stream) = ahead.pop() {
             let subjects = stream.subjects.iter().map(String::as_bytes);
             steps = steps.saturating_add(sought(stream).comparisons_with(subjects));
-            // One that is elsewhere counts like the stream of its name here: that is seldom, and at most too much.
+            // An external origin counts as the local stream of the same name. That is rare and can only
+            // overestimate.
             let origins = stream.mirror.iter().chain(&stream.sources);
             for origin in origins.filter(|origin| visited.insert(origin.name.as_str())) {
                 let known = StreamName::parse(&origin.name).ok().and_then(|name| self.stream(account, &name));
@@ -203,12 +205,12 @@ impl MetaMachine {
         steps
     }
 
-    /// The account's streams but for the one of this name.
+    /// The account's streams except the one with this name.
     fn others(&self, account: &AccountName, name: &StreamName) -> impl Iterator<Item = &StreamAssignment> {
         self.streams_of(account).filter(move |(other, _)| *other != name).map(|(_, stream)| stream)
     }
 
-    /// Whether what the account's streams of this kind are promised is within its limits.
+    /// Checks that the bytes reserved by the account's streams of this storage type are within its limits.
     pub(super) fn check_reserved(
         &self,
         account: &AccountName,
@@ -218,12 +220,13 @@ impl MetaMachine {
     ) -> Result<(), ApiError> {
         let others = self.others(account, name).filter(|other| other.config.storage == config.storage);
         let others = others.map(|other| promised(&other.config));
-        // A stream without a promise takes something, too.
+        // A stream without a reservation uses some space too.
         let reserved = others.fold(promised(config).max(1), i64::saturating_add);
         limits.check_reserved(config.storage, reserved)
     }
 
-    /// Bytes that the streams of this kind on a node are promised with `max_bytes`, without the one of this name.
+    /// Bytes that the streams of this storage type reserve on a node with `max_bytes`, excluding the named
+    /// stream.
     #[must_use]
     pub fn promised_on(
         &self,
@@ -238,7 +241,7 @@ impl MetaMachine {
         others.map(|stream| u64::try_from(stream.config.max_bytes).unwrap_or(0)).fold(0, u64::saturating_add)
     }
 
-    /// Whether the node is what is asked for with these tags.
+    /// Whether the node matches these placement tags.
     #[must_use]
     pub fn has_tags(&self, node: NodeId, tags: &[String]) -> bool {
         tags.is_empty() || self.node(node).is_some_and(|node| unmatched(node, tags).is_none())
@@ -258,7 +261,8 @@ impl MetaMachine {
                 Some(tag) => drop(candidates.unmatched.insert(tag.to_owned())),
             }
         }
-        // All nodes are configured alike. A stream that asks for one of the values itself may have it more than once.
+        // All nodes have the same `unique_tag`. A stream that requests one of its values may have several
+        // replicas in that zone.
         let prefixes = self.nodes.values().map(|node| node.unique_tag.as_str());
         let prefix = prefixes.into_iter().find(|prefix| !prefix.is_empty());
         let is_named = |prefix: &&str| tags.iter().any(|tag| tag.to_lowercase().starts_with(prefix));
@@ -278,8 +282,8 @@ fn is_alone(node: &NodeRegistration) -> bool {
     node.cluster_address.is_empty()
 }
 
-/// The first of the tags that a stream asks for that the node lacks, or has and should not have. A node that runs alone
-/// is where every stream is.
+/// The first requested tag that the node lacks, or has although it is negated. A standalone node matches all
+/// tags.
 fn unmatched<'a>(node: &NodeRegistration, tags: &'a [String]) -> Option<&'a str> {
     let has = |tag: &str| node.tags.iter().any(|own| own.eq_ignore_ascii_case(tag));
     let is_unmatched = |tag: &&str| match tag.strip_prefix('!') {
@@ -289,7 +293,8 @@ fn unmatched<'a>(node: &NodeRegistration, tags: &'a [String]) -> Option<&'a str>
     tags.iter().map(String::as_str).find(is_unmatched).filter(|_| !is_alone(node))
 }
 
-/// The subjects of a configuration that the stream does not capture yet. The others collide with nobody's.
+/// The configured subjects that the stream does not capture yet. The others cannot collide with another
+/// stream.
 fn added<'a>(
     captures: &'a Trie<StreamName>,
     name: &'a StreamName,
@@ -299,11 +304,11 @@ fn added<'a>(
     subjects.filter(move |subject| !captures.get(subject).contains(name))
 }
 
-/// The streams of its account that a stream reads, and whether it takes from them what it captures itself. What becomes of
-/// subjects that are rewritten is not followed.
+/// The streams of the same account that a stream mirrors or sources, each with whether it takes from them
+/// subjects that it captures itself. Subject transforms are not followed.
 fn origins<'a>(config: &'a StreamConfig, domain: &str) -> Vec<(&'a str, bool)> {
     let mut own = BTreeSet::from(["", ">"]);
-    // The answer is no each time, so none is left out.
+    // Always returning false visits every collision.
     let _ = sought(config).has_collision_with(config.subjects.iter().map(String::as_bytes), |filter| {
         own.insert(*filter);
         false
@@ -323,7 +328,7 @@ fn sought(config: &StreamConfig) -> Trie<&str> {
     sought
 }
 
-/// Bytes that a stream's limit promises to it, replicas counted.
+/// Bytes that a stream reserves with `max_bytes`, across all replicas.
 pub(super) fn promised(config: &StreamConfig) -> i64 {
     config.max_bytes.max(0).saturating_mul(config.num_replicas.max(1).into())
 }

@@ -1,4 +1,4 @@
-//! The meta machine as its users see it.
+//! Tests of the meta machine through its public interface.
 
 use levee_protocol::api::{
     AccountLimits, ExternalStream, Placement, StorageType, StreamConfig, StreamSource,
@@ -184,7 +184,7 @@ fn numbered(name: &str, count: usize, ending: &str) -> StreamConfig {
 fn streams_with_very_many_subjects_are_soon_compared() {
     let mut meta = cluster(1);
 
-    // Each with each would be hundreds of millions of pairs, each time.
+    // Pairwise comparison would take hundreds of millions of steps each time.
     created(create(&mut meta, &numbered("A", 200_000, ""), &[1]));
     created(create(&mut meta, &numbered("B", 2000, ".*"), &[1]));
     let mut overlapping = numbered("C", 1999, ".*");
@@ -219,7 +219,7 @@ fn subjects_that_would_take_long_to_compare_are_refused_before() {
     assert_eq!(meta.check_wildcards(&AccountName::system(), &numbered("B", 2000, ".*")), Ok(()));
 }
 
-/// Subjects with wildcards, to all of which one subject may lead.
+/// Wildcard subjects whose prefixes can all match the same subject.
 fn branching() -> impl Iterator<Item = String> {
     let token = |number: i32, bit: i32| if (number >> bit) & 1 == 0 { "a." } else { "*." };
     let start = move |number: i32| (0..12).map(|bit| token(number, bit)).collect::<String>();
@@ -268,7 +268,7 @@ fn replicas_need_nodes() {
     assert_eq!(refusal(create(&mut meta, &tagged, &[1, 2, 3])), (10005, text.to_owned()));
 }
 
-/// Nodes in two zones each of which has a fast one.
+/// Four nodes in two zones, with one fast node in each.
 fn tagged_cluster(unique_tag: &str) -> MetaMachine {
     let mut meta = MetaMachine::new();
     let tags: [&[&str]; 4] = [&["az:a", "fast"], &["az:a"], &["az:b", "fast"], &["az:b"]];
@@ -523,13 +523,13 @@ fn scaling_and_placing_anew_can_be_taken_back_too_but_not_a_removal() {
     assert_eq!((after.replicas.clone(), &after.config), (before.replicas.clone(), &before.config));
     end_move(&mut meta, "A", &before.replicas);
 
-    // What is removed has to go. That keeps nobody from scaling the stream.
+    // A replica removal cannot be cancelled, and does not block scaling.
     move_replica(&mut meta, "A", before.replicas[0].0, &all);
     assert!(assignment(&meta, "A").moving.is_some());
     assert_eq!(refusal(cancel_move(&mut meta, "A")).0, 10129);
     assert!(matches!(update(&mut meta, &config("A", &["a"], 3), &all), MetaReply::Updated { .. }));
 
-    // Who was removed in the meantime does not come back.
+    // A node that was removed meanwhile is not restored.
     let held = assignment(&meta, "A").replicas;
     end_move(&mut meta, "A", &held);
     update(&mut meta, &config("A", &["a"], 1), &all);
@@ -756,7 +756,7 @@ fn the_mirrors_of_a_stream_are_known_while_they_mirror_it() {
     assert_eq!(names(&meta), [""; 0]);
 }
 
-/// A stream `A` captures `a.>`, and takes from others what matches.
+/// A stream that sources `origins` with their filters. One named `A` captures `a.>`.
 fn gathering(name: &str, origins: &[(&str, &str)]) -> StreamConfig {
     let sources = origins.iter().map(|(origin, filter)| StreamSource {
         name: (*origin).to_owned(),
@@ -784,7 +784,7 @@ fn no_stream_gets_its_own_messages_back_from_others() {
     assert_eq!(refusal(update(&mut meta, &gathering("C", &[("M", "x")]), &[1])), cycle);
 }
 
-/// The same, which calls its sources by a prefix.
+/// Makes the stream address its sources by an API prefix.
 fn calling(api: &str, mut config: StreamConfig) -> StreamConfig {
     for source in &mut config.sources {
         source.external = Some(ExternalStream { api: api.to_owned(), deliver: String::new() });
@@ -825,7 +825,7 @@ fn streams_may_exchange_what_each_of_them_captures() {
     created(create(&mut meta, &gathering("A", &[("B", "b.>"), ("C", "c.>")]), &[1]));
     created(create(&mut meta, &gathering("B", &[("A", "a.>"), ("A", "c.>")]), &[1]));
     created(create(&mut meta, &gathering("C", &[("A", "a.>"), ("A", "b.>")]), &[1]));
-    // It gets some of it twice, but nobody gets anything from it.
+    // D gets some messages twice, but no stream sources D.
     created(create(&mut meta, &gathering("D", &[("A", ""), ("B", ""), ("C", "")]), &[1]));
     assert!(matches!(update(&mut meta, &gathering("A", &[("B", "b.>")]), &[1]), MetaReply::Updated { .. }));
 }

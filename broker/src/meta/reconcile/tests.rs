@@ -1,4 +1,4 @@
-//! Streams come, go and move, as one node sees it.
+//! Stream creation, deletion and moves, as one node sees them.
 
 use futures::FutureExt as _;
 use levee_protocol::api::StreamConfig;
@@ -64,7 +64,7 @@ async fn a_stream_that_can_not_be_opened_is_tried_ever_more_rarely() {
     assert_eq!(pause_after(false).await, 1);
 }
 
-/// A node's way to others, with its port, and where that is.
+/// Starts a node's peer connections. Returns them, the listening address and the listener's scope.
 fn connected(node: u64, routes: Vec<String>) -> (Arc<Peers>, String, Scope) {
     let listener = net::listen("127.0.0.1:0".parse().unwrap()).unwrap();
     let address = listener.local_addr().unwrap().to_string();
@@ -89,8 +89,8 @@ fn delete(jetstream: &JetStream, stream: &str) {
     jetstream.meta().machine.write().apply(3, &delete);
 }
 
-/// Whether a replica that is to be elsewhere has its data, and whether it is opened again, after its leader has answered so,
-/// one question after the other, whether the group goes on without it.
+/// Reconciles a replica that is assigned elsewhere, while its leader gives these successive responses on
+/// whether it was removed. Returns whether it still has its data, and whether it is reopened.
 async fn left_after(answers: [&'static str; 2]) -> (bool, bool) {
     let (leader, address, _leader_port) = connected(1, Vec::new());
     let (peers, _, _port) = connected(2, vec![address]);
@@ -139,7 +139,7 @@ async fn a_stream_is_served_only_when_meta_is_known_to_have_it_still() {
         open(&jetstream, stream.clone()).await.unwrap();
     }
     wait_until("both are led", || leads(&kept) && leads(&deleted)).await;
-    // Longer than it takes to build what serves a stream.
+    // Longer than it takes to start a stream's leader tasks.
     tokio::time::sleep(Duration::from_millis(100)).await;
     assert!(!serves(&kept) && !serves(&deleted));
 
@@ -167,10 +167,10 @@ async fn other_streams_do_not_wait_until_a_deleted_one_is_removed() {
     wait_until("what was here of it is gone", is_removed).await;
 }
 
-/// Has the meta state of a node, and no other, hold a new stream that was created on node 1 and moved to node 2.
+/// Creates a stream on node 1 and moves it to node 2, only in this node's meta state.
 fn create_moved(jetstream: &JetStream) -> GroupId {
     let [from, to] = [1, 2].map(NodeId);
-    // With it, meta knows the node.
+    // This also registers the node in meta.
     create(jetstream, "THERE", to);
     let group = create(jetstream, "MOVED", from).group;
     let (account, name) = (AccountName::global(), StreamName::parse("MOVED").unwrap());
@@ -183,7 +183,7 @@ fn create_moved(jetstream: &JetStream) -> GroupId {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stream_that_was_created_and_moved_between_two_looks_gets_a_leader() {
     let (jetstream, account) = (serving().await, AccountName::global());
-    // When the first is led, meta has caught up. The second is looked at after that.
+    // Once the first stream has a leader, meta has caught up. The second is reconciled after that.
     for name in ["FIRST", "SECOND"] {
         let (name, subjects) = (name.to_owned(), vec![name.to_owned()]);
         let config = StreamConfig { name, subjects, max_msgs: -1, ..StreamConfig::default() };
