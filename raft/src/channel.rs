@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_waits_hears_of_a_message_and_of_the_end() {
+    async fn a_waiting_receiver_is_woken_by_a_message_and_by_the_last_sender_dropping() {
         let (sender, mut receiver) = channel(2);
         let waiting = async { (receiver.recv().await, receiver.recv().await) };
         let sending = async {
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn senders_hear_that_the_receiver_is_gone_and_what_it_left_is_dropped() {
+    async fn dropping_the_receiver_fails_senders_and_drops_queued_messages() {
         let (sender, receiver) = Channels::channel(1);
         let left = Arc::new(());
         sender.send(Arc::clone(&left)).await.unwrap();

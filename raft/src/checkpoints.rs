@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_log_does_not_grow_for_ever_because_a_slow_follower_answers() {
+    async fn a_slow_but_responsive_follower_does_not_make_the_log_grow_forever() {
         let config = Config {
             checkpoint_after: Duration::from_millis(100),
             append_entries: 1,

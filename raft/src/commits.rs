@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn news_of_a_commit_goes_along_with_the_next_entries() {
+    async fn a_commit_notification_is_piggybacked_on_the_next_entries() {
         let (mut sender, mut sent) = stream();
         sender.send(request(1, Some(BLOCK))).await.unwrap();
         assert_eq!(next(&mut sent), Some(1));
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn without_entries_the_newest_news_leaves_after_the_delay() {
+    async fn without_entries_the_latest_commit_is_sent_after_the_delay() {
         let (mut sender, mut sent) = stream();
         sender.send(request(1, Some(BLOCK))).await.unwrap();
         assert_eq!(next(&mut sent), Some(1));
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn heartbeats_and_commits_of_other_entries_leave_at_once() {
+    async fn heartbeats_and_commits_of_other_entries_are_sent_at_once() {
         let (mut sender, mut sent) = stream();
         sender.send(request(1, None)).await.unwrap();
         assert_eq!(next(&mut sent), Some(1));

@@ -792,7 +792,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn an_entry_that_no_other_node_would_take_is_refused() {
+    async fn an_entry_above_the_transport_limit_is_rejected() {
         let nodes = founded(&LocalNetwork::new(7), 1).await;
         let group = led(&nodes).await;
 
@@ -802,7 +802,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_leader_that_was_taken_out_leads_no_more_when_it_hears_who_does() {
+    async fn a_removed_leader_steps_down_when_it_learns_of_the_new_leader() {
         let nodes = founded(&LocalNetwork::new(7), 2).await;
         let old = led(&nodes).await;
         old.led_elsewhere(u64::MAX);
@@ -818,7 +818,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn who_can_not_take_over_from_a_leader_that_was_taken_out_keeps_no_other_from_it() {
+    async fn an_unreachable_successor_of_a_removed_leader_does_not_block_the_election() {
         let network = LocalNetwork::new(7);
         let nodes = founded(&network, 4).await;
         let old = led(&nodes).await;
@@ -832,7 +832,7 @@ mod tests {
     }
 
     #[test]
-    fn who_takes_over_is_near_the_end_of_the_log_and_another_one_in_each_group() {
+    fn the_successor_is_nearly_caught_up_and_differs_per_group() {
         let replica = |node, lag| ReplicaStatus { node: NodeId(node), matched: None, lag, silent_for: None };
         let status = GroupStatus {
             voters: [1, 2, 3, 4].map(NodeId).into(),

@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_reads_for_a_follower_while_the_log_is_cut_finds_nothing_and_does_not_fail() {
+    async fn a_replication_read_of_purged_entries_is_empty_and_does_not_fail() {
         let storage = Storage::in_memory(MemoryDisk::new());
         let log = storage.entry_log(GROUP, Sync::Always).unwrap();
         let mut store =
@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-    async fn other_tasks_go_on_while_a_log_waits_for_a_disk_that_is_behind() {
+    async fn other_tasks_run_while_an_append_waits_for_a_slow_disk() {
         let disk = MemoryDisk::new();
         let options = Options { queue_bytes: 1000, ..Options::default() };
         let storage = Storage::open_memory(disk.clone(), options).unwrap();

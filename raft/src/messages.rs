@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_tells_its_reason_on_the_other_side() {
+    fn a_failure_frame_carries_its_reason() {
         let frame = Failure::frame(GroupId(7), &"not open here");
 
         assert_eq!(Failure::of(&frame), Some(Failure("not open here".to_owned())));

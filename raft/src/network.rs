@@ -547,7 +547,7 @@ mod tests {
     }
 
     #[test]
-    fn the_log_is_kept_for_who_is_far_behind_until_four_times_as_much_has_come_together() {
+    fn the_log_is_retained_for_a_lagging_follower_until_it_has_grown_fourfold() {
         let network = network(LocalNetwork::new(7).transport(NodeId(1)));
         let filled_to = |position, forced, unpurged_bytes| {
             let floors = Floors {
@@ -575,7 +575,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_lacks_what_it_acknowledged_is_not_sent_the_same_again_and_again_at_once() {
+    async fn resends_to_a_follower_that_lost_acknowledged_entries_are_throttled() {
         let link = Link::new(&network(LocalNetwork::new(7).transport(NodeId(1))), FOLLOWER);
         let entry = |index| LogId::new(LeaderId { term: 1, node_id: NodeId(1) }, index);
         let has = |index| Ok(Some(entry(index)));
@@ -608,7 +608,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_refuses_snapshots_is_asked_again_soon_and_then_ever_more_rarely() {
+    async fn a_rejected_snapshot_is_retried_with_exponential_backoff() {
         let network = network(Arc::new(Refusing));
         let mut link = Link::new(&network, FOLLOWER);
         let storage = Storage::in_memory(MemoryDisk::new());

@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn what_gathers_while_the_disk_is_full_comes_in_order_and_in_entries_of_a_limited_size() {
+    async fn reports_queued_on_a_full_disk_are_applied_in_order_and_in_bounded_entries() {
         const REPORTS: u32 = 20_000;
         let (node, disk, applied) = (NodeId(1), MemoryDisk::new(), Applied::default());
         let storage = Storage::in_memory(disk.clone());

@@ -152,7 +152,7 @@ mod tests {
     const PATIENCE: Duration = Duration::from_millis(900);
 
     #[test]
-    fn a_beat_reads_back() {
+    fn a_node_heartbeat_round_trips() {
         let peers = Peers::new(PATIENCE);
         let stopped = [GroupId(3), GroupId(u64::MAX)];
 
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_node_lives_while_it_is_heard_and_returns_once() {
+    async fn a_node_is_alive_while_in_contact_and_each_change_is_reported_once() {
         let peers = Peers::new(PATIENCE);
         assert!(peers.lives(PEER), "a node that just started gives the others time");
         peers.heard(PEER);
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn own_sleep_does_not_count_as_silence_of_others() {
+    async fn a_local_pause_does_not_make_peers_unresponsive() {
         let peers = Peers::new(PATIENCE);
         peers.heard(PEER);
         tokio::time::advance(PATIENCE * 3).await;

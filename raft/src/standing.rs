@@ -88,7 +88,7 @@ mod tests {
     use crate::types::{LeaderId, LogId};
 
     #[test]
-    fn a_replica_lacks_what_is_committed_and_has_not_come() {
+    fn lag_counts_committed_entries_that_are_not_in_the_log() {
         let mut metrics = RaftMetrics::<TypeConfig>::new_initial(NodeId(1));
         assert_eq!(lacks(&metrics), 0);
 

@@ -609,7 +609,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-    async fn other_tasks_go_on_while_a_snapshot_is_loaded() {
+    async fn other_tasks_run_while_a_snapshot_is_loaded() {
         let source = Storage::in_memory(MemoryDisk::new());
         let mut sender = machine(&source, Config::default());
         apply_to(&mut sender, 3).await;
@@ -632,7 +632,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-    async fn other_tasks_go_on_while_a_checkpoint_waits_for_a_disk_that_is_behind() {
+    async fn other_tasks_run_while_a_checkpoint_waits_for_a_slow_disk() {
         let disk = MemoryDisk::new();
         let options = Options { queue_bytes: 1000, ..Options::default() };
         let storage = Storage::open_memory(disk.clone(), options).unwrap();
@@ -662,7 +662,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_was_applied_last_is_written_before_the_log_is_cut() {
+    async fn the_last_applied_entries_are_checkpointed_before_a_purge() {
         let storage = Storage::in_memory(MemoryDisk::new());
         let mut machine = machine(&storage, Config::default());
         apply_to(&mut machine, 2).await;

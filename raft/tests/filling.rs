@@ -29,7 +29,7 @@ async fn found_alone(node: &mut Node, group: GroupId) -> Group {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_new_member_that_is_not_there_does_not_keep_the_next_from_being_filled() {
+async fn an_absent_new_member_does_not_keep_the_next_from_catching_up() {
     let mut cluster = Cluster::new(3, quick());
     let founder = found_alone(cluster.nodes.get_mut(&1).unwrap(), GROUP).await;
     put(&founder, "one").await.unwrap();
@@ -49,7 +49,7 @@ async fn a_new_member_that_is_not_there_does_not_keep_the_next_from_being_filled
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_new_member_gets_its_vote_when_its_log_says_that_it_is_one() {
+async fn a_new_member_becomes_a_voter_once_its_log_contains_its_membership() {
     // One entry at a time, and each takes a while.
     let config = Config { append_entries: 1, append_bytes: 1, appends_in_flight: 1, ..quick() };
     let mut cluster = Cluster::new(2, config);

@@ -59,7 +59,7 @@ async fn leading_means_that_everything_before_is_applied() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn proposals_apply_in_the_order_of_the_calls_with_many_under_way() {
+async fn proposals_apply_in_call_order_with_many_in_flight() {
     let mut cluster = Cluster::new(3, quick());
     cluster.found(GROUP).await;
     let leader = cluster.leader(GROUP).await;
@@ -113,7 +113,7 @@ async fn a_killed_leader_is_replaced_quickly_and_nothing_acknowledged_is_lost() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_silent_leader_is_replaced_by_timeout_and_stops_calling_itself_leading() {
+async fn a_partitioned_leader_is_replaced_by_timeout_and_stops_serving() {
     let mut cluster = Cluster::new(3, quick());
     cluster.found(GROUP).await;
     let old = cluster.leader(GROUP).await;
@@ -147,7 +147,7 @@ async fn a_silent_leader_is_replaced_by_timeout_and_stops_calling_itself_leading
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_short_silence_of_everybody_does_not_depose_the_leader_for_good() {
+async fn a_short_partition_of_all_nodes_does_not_depose_the_leader_permanently() {
     let mut cluster = Cluster::new(3, quick());
     cluster.found(GROUP).await;
     let leader = cluster.leader(GROUP).await;
@@ -170,7 +170,7 @@ async fn a_short_silence_of_everybody_does_not_depose_the_leader_for_good() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_whose_majority_comes_back_leads_when_it_has_applied_what_was_under_way() {
+async fn a_leader_that_regains_its_quorum_serves_after_applying_in_flight_entries() {
     let config = levee_raft::Config { append_entries: 1, appends_in_flight: 1, ..quick() };
     let mut cluster = Cluster::new(3, config);
     cluster.found(GROUP).await;
@@ -241,7 +241,7 @@ async fn a_follower_behind_the_purge_floor_gets_a_snapshot() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_without_room_for_a_snapshot_stays_behind_and_healthy_until_there_is_some() {
+async fn a_follower_without_space_for_a_snapshot_stays_behind_and_healthy_until_it_has_some() {
     let (cluster, behind, count) = one_left_behind().await;
     let follower = &cluster.nodes[&behind];
     follower.disk.set_free(Some(10 << 20));
@@ -257,7 +257,7 @@ async fn a_follower_without_room_for_a_snapshot_stays_behind_and_healthy_until_t
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn messages_that_only_the_leader_has_room_for_are_refused_and_hold_up_nothing() {
+async fn messages_that_only_the_leader_has_space_for_are_rejected_and_block_nothing() {
     let block = || {
         let mut block = BlockBuilder::default();
         block.push(b"a", b"", b"message");
@@ -344,7 +344,7 @@ async fn a_follower_catches_up_behind_its_snapshot_while_much_is_written() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_few_large_entries_are_purged_too_and_the_machine_hears_of_it_though_nothing_follows() {
+async fn a_few_large_entries_are_purged_and_the_machine_is_notified_without_further_writes() {
     let config = levee_raft::Config { keep_bytes: 10_000, ..quick() };
     let mut cluster = Cluster::new(1, config);
     cluster.found(GROUP).await;
@@ -413,7 +413,7 @@ async fn a_member_is_replaced_and_the_removed_one_can_be_deleted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nodes_that_could_not_carry_the_group_do_not_become_its_voters() {
+async fn a_voter_set_without_a_live_quorum_is_rejected() {
     let mut cluster = Cluster::new(3, quick());
     cluster.found(GROUP).await;
     let leader = cluster.leader(GROUP).await;
@@ -440,7 +440,7 @@ async fn found_alone(cluster: &mut Cluster) -> Group {
 }
 
 #[tokio::test]
-async fn who_just_opened_a_group_has_not_left_it() {
+async fn a_node_that_just_opened_a_group_has_not_left_it() {
     let mut cluster = Cluster::new(1, quick());
     let founder = cluster.nodes.get_mut(&1).unwrap().open(GROUP, Birth::Founding(ids([1]))).await;
     // The runtime has one thread, so no task has run yet that could publish the membership.
@@ -518,7 +518,7 @@ async fn a_learner_that_is_not_wanted_any_more_leaves() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leadership_is_handed_over_on_request() {
+async fn leadership_is_transferred_on_request() {
     let mut cluster = Cluster::new(3, quick());
     cluster.found(GROUP).await;
     let old = cluster.leader(GROUP).await;
@@ -534,7 +534,7 @@ async fn leadership_is_handed_over_on_request() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_can_not_hand_over_to_a_silent_node_is_soon_replaced_by_another() {
+async fn a_leader_whose_transfer_target_is_unresponsive_is_soon_replaced() {
     let mut cluster = Cluster::new(3, quick());
     cluster.found(GROUP).await;
     let old = cluster.leader(GROUP).await;
@@ -580,7 +580,7 @@ async fn a_member_whose_log_is_gone_is_refused_and_does_not_vote() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_was_taken_out_and_is_added_anew_does_not_vote_for_who_missed_that() {
+async fn a_removed_and_readded_member_does_not_vote_for_a_node_that_missed_the_change() {
     let config = levee_raft::Config { append_entries: 1, append_bytes: 1, appends_in_flight: 1, ..quick() };
     let mut cluster = Cluster::new(3, config);
     cluster.found(GROUP).await;
@@ -645,7 +645,7 @@ async fn a_store_that_remembers_a_group_without_its_log_does_not_open_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_broken_machine_stops_its_group_and_answers_everybody() {
+async fn a_broken_machine_stops_its_group_and_fails_all_proposals() {
     let mut cluster = Cluster::new(1, quick());
     cluster.found(GROUP).await;
     cluster.leader(GROUP).await;
@@ -681,7 +681,7 @@ async fn a_leader_whose_group_stops_is_replaced_though_its_node_lives() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_starts_again_unnoticed_is_believed_no_longer() {
+async fn a_leader_that_restarts_unnoticed_loses_its_lease() {
     let mut cluster = Cluster::new(3, quick());
     cluster.found(GROUP).await;
     let leader = cluster.leader(GROUP).await;
@@ -759,7 +759,7 @@ async fn a_closed_group_opens_again_where_it_was() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_founder_that_dies_between_any_two_writes_founds_again_or_goes_on() {
+async fn a_founder_that_crashes_between_any_two_writes_bootstraps_again_or_continues() {
     for written in 0..5 {
         let mut cluster = Cluster::new(1, quick());
         let disk = cluster.nodes[&1].disk.clone();
@@ -804,7 +804,7 @@ async fn a_member_whose_vote_is_gone_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nothing_is_acknowledged_before_a_majority_has_it_on_disk() {
+async fn nothing_is_acknowledged_before_a_quorum_has_it_on_disk() {
     let mut cluster = Cluster::new(3, quick());
     cluster.found(GROUP).await;
     let leader = cluster.leader(GROUP).await;
@@ -825,7 +825,7 @@ async fn nothing_is_acknowledged_before_a_majority_has_it_on_disk() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_meant_for_one_leadership_never_comes_into_a_later_one() {
+async fn a_proposal_for_one_term_is_rejected_in_a_later_one() {
     let mut cluster = Cluster::new(3, quick());
     cluster.found(GROUP).await;
     let first = cluster.leader(GROUP).await;
@@ -888,7 +888,7 @@ async fn start_over(cluster: &mut Cluster, number: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_in_memory_that_has_what_the_majority_lost_starts_over_and_takes_part() {
+async fn a_diverged_memory_replica_is_reset_and_rejoins() {
     let mut cluster = majority_loses_power(quick()).await;
     let leader = until("one of the two leads", || (1..=2).find(|number| leads(&cluster, *number))).await;
     let group = cluster.nodes[&leader].group(GROUP);
@@ -907,7 +907,7 @@ async fn a_replica_in_memory_that_has_what_the_majority_lost_starts_over_and_tak
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_in_memory_that_purged_what_the_majority_lost_starts_over() {
+async fn a_memory_replica_that_purged_the_diverged_entries_is_reset() {
     let config = levee_raft::Config { keep_entries: 1, purge_batch: 1, ..quick() };
     let mut cluster = majority_loses_power(config).await;
     let leader = until("one of the two leads", || (1..=2).find(|number| leads(&cluster, *number))).await;
@@ -924,7 +924,7 @@ async fn a_replica_in_memory_that_purged_what_the_majority_lost_starts_over() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_that_started_over_does_not_vote_for_a_log_that_ends_before_that() {
+async fn a_reset_replica_does_not_vote_for_a_log_below_its_vote_floor() {
     let mut cluster = majority_loses_power(quick()).await;
     let leader = until("one of the two leads", || (1..=2).find(|number| leads(&cluster, *number))).await;
     let other = 3 - leader;

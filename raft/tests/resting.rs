@@ -50,7 +50,7 @@ async fn goes_on(cluster: &Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_quiet_group_rests_everywhere_and_goes_on_under_the_same_leader() {
+async fn an_idle_group_quiesces_everywhere_and_resumes_under_the_same_leader() {
     let (cluster, leader) = resting_cluster(drowsy()).await;
     let before = seen(&cluster);
     let status = cluster.nodes[&leader].group(GROUP).status();
@@ -69,7 +69,7 @@ async fn a_quiet_group_rests_everywhere_and_goes_on_under_the_same_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn new_groups_come_to_rest_though_a_vote_is_asked_for_when_it_is_not_needed_any_more() {
+async fn new_groups_quiesce_despite_late_vote_requests() {
     let mut cluster = Cluster::new(3, drowsy());
     let groups: Vec<_> = (100..400).map(GroupId).collect();
 
@@ -83,7 +83,7 @@ async fn new_groups_come_to_rest_though_a_vote_is_asked_for_when_it_is_not_neede
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_in_memory_that_loses_power_is_filled_by_a_leader_at_rest() {
+async fn a_memory_replica_that_loses_power_catches_up_from_a_quiesced_leader() {
     let (mut cluster, leader) = put_to_rest(Cluster::volatile(3, drowsy())).await;
     let follower = (1..=3).find(|number| *number != leader).unwrap();
 
@@ -96,7 +96,7 @@ async fn a_replica_in_memory_that_loses_power_is_filled_by_a_leader_at_rest() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn proposals_to_a_group_at_rest_keep_their_order() {
+async fn proposals_to_a_quiesced_group_keep_their_order() {
     let (cluster, leader) = resting_cluster(drowsy()).await;
     let group = cluster.nodes[&leader].group(GROUP);
 
@@ -112,7 +112,7 @@ async fn proposals_to_a_group_at_rest_keep_their_order() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn followers_at_rest_replace_a_leader_that_dies_at_rest() {
+async fn quiesced_followers_replace_a_quiesced_leader_that_dies() {
     let (mut cluster, leader) = resting_cluster(drowsy()).await;
 
     let died = Instant::now();
@@ -127,7 +127,7 @@ async fn followers_at_rest_replace_a_leader_that_dies_at_rest() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_at_rest_keeps_what_another_one_lacks() {
+async fn a_quiesced_follower_keeps_entries_that_another_one_lacks() {
     let (mut cluster, leader) = resting_cluster(drowsy()).await;
     let late = (1..=3).find(|number| *number != leader).unwrap();
     let other = (1..=3).find(|number| ![leader, late].contains(number)).unwrap();
@@ -150,7 +150,7 @@ async fn a_follower_at_rest_keeps_what_another_one_lacks() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn followers_at_rest_cut_their_logs_when_they_hear_that_their_leader_rests() {
+async fn quiesced_followers_purge_their_logs_once_their_leader_is_quiesced() {
     let config = Config { group_heartbeat: Duration::from_millis(300), ..drowsy() };
     let (cluster, _) = resting_cluster(config).await;
 
@@ -164,7 +164,7 @@ async fn followers_at_rest_cut_their_logs_when_they_hear_that_their_leader_rests
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_at_rest_is_believed_as_long_as_it_is_heard() {
+async fn a_quiesced_leader_stays_leader_while_its_heartbeats_arrive() {
     // Followers hold an election after three missed group heartbeats.
     let config = Config { group_heartbeat: Duration::from_millis(300), ..drowsy() };
     let (cluster, leader) = resting_cluster(config).await;
@@ -178,7 +178,7 @@ async fn a_leader_at_rest_is_believed_as_long_as_it_is_heard() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_at_rest_whose_majority_goes_says_that_it_leads_no_longer() {
+async fn a_quiesced_leader_that_loses_its_quorum_stops_serving() {
     let (cluster, leader) = resting_cluster(drowsy()).await;
     let cut_off = cluster.nodes[&leader].group(GROUP);
 
@@ -190,7 +190,7 @@ async fn a_leader_at_rest_whose_majority_goes_says_that_it_leads_no_longer() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_was_replaced_while_it_rested_does_not_lead_again_because_a_node_is_heard() {
+async fn a_node_heartbeat_does_not_restore_a_leader_that_was_replaced_while_quiesced() {
     let (cluster, leader) = resting_cluster(drowsy()).await;
     let cut_off = cluster.nodes[&leader].group(GROUP);
     cluster.network.isolate(NodeId(leader));
@@ -210,7 +210,7 @@ async fn a_leader_that_was_replaced_while_it_rested_does_not_lead_again_because_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_at_rest_notices_that_its_followers_live_and_do_not_answer() {
+async fn a_quiesced_leader_detects_followers_that_are_alive_but_do_not_respond() {
     let config = Config {
         group_heartbeat: Duration::from_millis(300),
         append_timeout: Duration::from_millis(300),
@@ -231,7 +231,7 @@ async fn a_leader_at_rest_notices_that_its_followers_live_and_do_not_answer() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_group_that_is_used_now_and_then_loses_nothing_however_often_it_rests() {
+async fn a_group_loses_nothing_however_often_it_quiesces() {
     let config = Config {
         rest_after: Duration::from_millis(20),
         checkpoint_after: Duration::from_millis(10),
@@ -254,7 +254,7 @@ async fn a_group_that_is_used_now_and_then_loses_nothing_however_often_it_rests(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_group_at_rest_can_be_closed_opened_and_moved() {
+async fn a_quiesced_group_can_be_closed_opened_and_moved() {
     let (mut cluster, leader) = resting_cluster(drowsy()).await;
     let follower = (1..=3).find(|number| *number != leader).unwrap();
 

@@ -14,7 +14,7 @@ use support::{Cluster, payload, put, quick, until};
 const GROUP: GroupId = GroupId(20);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_led_before_a_node_started_is_not_seen_to_lead() {
+async fn the_leader_from_before_a_restart_is_not_reported_as_seen() {
     let mut cluster = Cluster::new(3, quick());
     cluster.found(GROUP).await;
     let leader = cluster.leader(GROUP).await;
@@ -37,7 +37,7 @@ async fn who_led_before_a_node_started_is_not_seen_to_lead() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_is_current_when_it_has_what_was_committed_before_it_started_and_stays_so_at_rest() {
+async fn a_replica_is_current_once_it_has_applied_earlier_commits_and_stays_so_while_quiesced() {
     let config = Config { rest_after: Duration::from_millis(200), ..quick() };
     let mut cluster = Cluster::new(3, config);
     cluster.found(GROUP).await;
@@ -95,7 +95,7 @@ async fn a_leader_that_was_replaced_makes_no_replica_current() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_that_opens_after_its_node_was_greeted_is_current_before_the_next_heartbeat() {
+async fn a_replica_that_opens_after_its_node_reconnected_is_current_before_the_next_heartbeat() {
     const LATE: GroupId = GroupId(21);
     let mut cluster = Cluster::new(3, Config { group_heartbeat: Duration::from_secs(300), ..quick() });
     cluster.found(GROUP).await;

@@ -487,7 +487,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_node_that_learns_that_its_only_route_is_its_own_begins_without_others_after_a_while() {
+    async fn a_node_whose_only_route_is_its_own_bootstraps_alone_after_a_while() {
         let address = "192.0.2.1:6222";
         let peers = testing::peers(NodeId(1), "", vec![address.to_owned()]);
         let storage = Storage::in_memory(MemoryDisk::new());
@@ -507,7 +507,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_asks_for_promises_gives_none_until_it_has_its_answers() {
+    fn a_node_that_requests_promises_gives_none_until_it_has_the_responses() {
         let storage = Storage::in_memory(MemoryDisk::new());
         let bootstrap = Bootstrap::open(NodeId(2), "b".to_owned(), storage).unwrap();
         let adopt = |name| bootstrap.adopt("other", Asker::Founder(name)).unwrap();
@@ -526,7 +526,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_node_that_has_a_promise_goes_on_asking_though_one_with_a_lower_name_has_come() {
+    async fn a_node_with_a_promise_keeps_requesting_although_a_lower_name_has_connected() {
         let peers = testing::peers(NodeId(2), "", Vec::new());
         let storage = Storage::in_memory(MemoryDisk::new());
         let open = || Bootstrap::open(NodeId(2), "b".to_owned(), Arc::clone(&storage)).unwrap();
@@ -551,7 +551,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_node_whose_question_has_no_answer_gives_no_promise_for_a_while() {
+    async fn a_node_whose_request_has_no_response_gives_no_promise_for_a_while() {
         let peers = testing::peers(NodeId(2), "", Vec::new());
         let storage = Storage::in_memory(MemoryDisk::new());
         let bootstrap = Bootstrap::open(NodeId(2), "b".to_owned(), storage).unwrap();

@@ -122,7 +122,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_copy_has_caught_up_when_it_hears_the_leader_also_if_nothing_was_decided_meanwhile() {
+    async fn a_copy_catches_up_on_contact_with_the_leader_even_without_new_entries() {
         let network = LocalNetwork::new(7);
         let nodes = testing::three(&network).await;
         let (away, disk) = nodes.iter().find(|(node, _)| !testing::leads(node)).unwrap();

@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_replica_yields_to_any_voter_that_reads_and_has_as_much_space() {
+    fn an_unreadable_replica_yields_to_any_voter_that_reads_and_has_as_much_space() {
         assert_eq!(fitter(DAMAGED, &[Some(FIT), None]), [2]);
         assert_eq!(fitter(DAMAGED, &[Some(DAMAGED), Some(FIT)]), [3]);
 

@@ -111,7 +111,7 @@ mod tests {
     const UNKNOWN: Result<(), ProposeError> = Err(ProposeError::Unknown { leader: None });
 
     #[test]
-    fn what_is_applied_leaves() {
+    fn applied_entries_are_removed() {
         let (mut order, mut entries) = proposed(2);
 
         assert_eq!(order.settle(entries.pop_front().unwrap(), APPLIED), Ok(Some((1, ()))));
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn no_more_than_four_are_on_their_way() {
+    fn at_most_four_entries_are_in_flight() {
         let (mut order, mut entries) = proposed(4);
 
         assert!(!order.has_room());
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_not_taken_is_proposed_again_in_order_and_nothing_is_in_doubt() {
+    fn rejected_entries_are_retried_in_order_and_none_is_in_doubt() {
         let (mut order, mut entries) = proposed(3);
 
         assert_eq!(order.settle(entries.pop_front().unwrap(), APPLIED), Ok(Some((1, ()))));
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_that_was_overtaken_is_doubted() {
+    fn an_overtaken_entry_is_in_doubt() {
         let (mut order, mut entries) = proposed(2);
 
         order.settle(entries.pop_front().unwrap(), NOT_TAKEN).unwrap();
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_before_the_one_that_was_refused_is_not() {
+    fn an_entry_before_a_rejected_one_is_not_in_doubt() {
         let (mut order, mut entries) = proposed(2);
         let second = entries.pop_back().unwrap();
 
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn one_of_which_nobody_knows_is_doubted() {
+    fn an_entry_with_an_unknown_outcome_is_in_doubt() {
         let (mut order, mut entries) = proposed(1);
 
         assert_eq!(order.settle(entries.pop_front().unwrap(), UNKNOWN), Err(InDoubt));

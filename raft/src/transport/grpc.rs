@@ -720,7 +720,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_speaks_another_format_or_does_not_say_which_is_refused() {
+    fn a_node_with_a_different_or_missing_format_is_rejected() {
         let book = Arc::new(Everywhere(String::new()));
         let service = GrpcTransport::new(NodeId(2), 7, "c1".to_owned(), book, Arc::default()).service();
         let mut metadata = MetadataMap::new();

@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_taken_back_does_not_count() {
+    fn a_removed_replica_set_does_not_count_as_load() {
         let mut load = load(&[ids(&[1, 2]), ids(&[2, 3])]);
 
         load.remove(&ids(&[2, 3]));

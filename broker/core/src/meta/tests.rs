@@ -330,7 +330,7 @@ fn a_node_that_is_excluded_keeps_its_replicas_and_gets_no_others() {
 }
 
 #[test]
-fn a_node_promises_its_streams_what_they_may_hold() {
+fn a_node_reserves_the_max_bytes_of_its_streams() {
     let mut meta = cluster(2);
     let limited = |name, max_bytes| StreamConfig { max_bytes, ..config(name, &[name], 1) };
     for (name, max_bytes) in [("a", 100), ("b", 10), ("c", -1), ("d", 1)] {
@@ -346,7 +346,7 @@ fn a_node_promises_its_streams_what_they_may_hold() {
 }
 
 #[test]
-fn a_node_that_runs_alone_has_every_stream() {
+fn a_standalone_node_matches_every_placement() {
     let mut meta = MetaMachine::new();
     meta.apply(1, &register(1, "n1", ""));
 
@@ -443,7 +443,7 @@ fn replicas(meta: &MetaMachine, stream: &str) -> Vec<u64> {
 }
 
 #[test]
-fn a_replica_goes_to_another_node_if_there_is_one_and_who_holds_it_is_there() {
+fn a_replica_moves_only_with_a_target_node_and_a_live_quorum() {
     let mut meta = cluster(4);
     let made = created(create(&mut meta, &config("A", &["a"], 3), &[1, 2, 3]));
 
@@ -485,7 +485,7 @@ fn assignment(meta: &MetaMachine, stream: &str) -> StreamAssignment {
 }
 
 #[test]
-fn a_move_can_be_taken_back_until_the_stream_has_arrived() {
+fn a_move_can_be_cancelled_until_it_completes() {
     let mut meta = cluster(4);
     let all = [1, 2, 3, 4];
     let before = created(create(&mut meta, &config("A", &["a"], 3), &[1, 2, 3])).replicas;
@@ -511,7 +511,7 @@ fn a_move_can_be_taken_back_until_the_stream_has_arrived() {
 }
 
 #[test]
-fn scaling_and_placing_anew_can_be_taken_back_too_but_not_a_removal() {
+fn scaling_and_placement_changes_can_be_cancelled_but_not_a_removal() {
     let mut meta = cluster(4);
     let all = [1, 2, 3, 4];
     let before = created(create(&mut meta, &config("A", &["a"], 1), &all));
@@ -553,7 +553,7 @@ fn a_stream_is_not_moved_and_scaled_at_once() {
 }
 
 #[test]
-fn a_node_is_emptied_as_far_as_others_can_take_what_it_has_and_stays() {
+fn an_evacuation_moves_what_other_nodes_can_take_and_keeps_the_node() {
     let mut meta = cluster(4);
     created(create(&mut meta, &config("THREE", &["a"], 3), &[1, 2, 3]));
     created(create(&mut meta, &config("ALL", &["b"], 4), &[1, 2, 3, 4]));
@@ -569,7 +569,7 @@ fn a_node_is_emptied_as_far_as_others_can_take_what_it_has_and_stays() {
 }
 
 #[test]
-fn a_removed_node_leaves_its_replicas_to_others_and_what_is_missing_is_filled_up_later() {
+fn a_removed_node_has_its_replicas_reassigned_and_missing_ones_are_added_later() {
     let mut meta = cluster(3);
     created(create(&mut meta, &config("THREE", &["a"], 3), &[1, 2, 3]));
     created(create(&mut meta, &config("ONE", &["b"], 1), &[3]));
@@ -593,7 +593,7 @@ fn a_removed_node_leaves_its_replicas_to_others_and_what_is_missing_is_filled_up
 }
 
 #[test]
-fn a_stream_that_lost_its_majority_stays_where_it_is_when_a_node_is_removed() {
+fn a_stream_without_a_quorum_stays_where_it_is_when_a_node_is_removed() {
     let mut meta = cluster(4);
     created(create(&mut meta, &config("A", &["a"], 3), &[1, 2, 3]));
 
@@ -605,7 +605,7 @@ fn a_stream_that_lost_its_majority_stays_where_it_is_when_a_node_is_removed() {
 }
 
 #[test]
-fn a_stream_that_nobody_alive_holds_is_neither_scaled_nor_placed_anew() {
+fn a_stream_without_a_live_replica_is_neither_scaled_nor_moved() {
     let mut meta = cluster(3);
     created(create(&mut meta, &config("A", &["a"], 1), &[3]));
 
@@ -618,7 +618,7 @@ fn a_stream_that_nobody_alive_holds_is_neither_scaled_nor_placed_anew() {
 }
 
 #[test]
-fn a_replica_on_its_way_to_a_node_that_dies_goes_elsewhere() {
+fn a_move_whose_target_dies_gets_another_target() {
     let mut meta = cluster(3);
     created(create(&mut meta, &config("A", &["a"], 1), &[1]));
     move_replica(&mut meta, "A", 1, &[1, 2]);
@@ -689,7 +689,7 @@ fn keep(stored: &mut std::collections::BTreeMap<(RowKind, Vec<u8>), StateRow>, r
 }
 
 #[test]
-fn who_follows_the_streams_hears_of_each_that_changed() {
+fn every_changed_stream_is_reported_as_touched() {
     let mut meta = cluster(1);
     assert_eq!(meta.take_touched(), Touched::All, "whoever starts knows nothing");
     let touched = |meta: &mut MetaMachine| match meta.take_touched() {
@@ -831,7 +831,7 @@ fn streams_may_exchange_what_each_of_them_captures() {
 }
 
 #[test]
-fn an_account_is_promised_no_more_than_it_may_have() {
+fn an_account_reserves_no_more_than_its_limit() {
     let mut meta = cluster(3);
     let limits = AccountLimits { max_streams: 3, max_storage: 1000, ..AccountLimits::default() };
     let with = |name: &str, max_bytes, num_replicas| {

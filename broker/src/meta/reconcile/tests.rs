@@ -16,7 +16,7 @@ use crate::runtime::net;
 use crate::session::testing::wait_until;
 
 #[test]
-fn a_founder_that_comes_late_founds_unless_it_was_replaced_meanwhile() {
+fn a_late_founder_bootstraps_unless_it_was_replaced_meanwhile() {
     let nodes = |ids: &[u64]| ids.iter().copied().map(NodeId).collect::<Vec<_>>();
     let assigned = |storage, replicas: &[u64], added: &[u64]| {
         let config = StreamConfig { storage, ..StreamConfig::default() };
@@ -45,7 +45,7 @@ fn a_founder_that_comes_late_founds_unless_it_was_replaced_meanwhile() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stream_that_can_not_be_opened_is_tried_ever_more_rarely() {
+async fn a_stream_that_fails_to_open_is_retried_with_exponential_backoff() {
     let (mut openings, _opened) = Openings::new();
     let group = GroupId(16);
     let mut pause_after = async |is_open| {
@@ -119,7 +119,7 @@ async fn left_after(answers: [&'static str; 2]) -> (bool, bool) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_is_removed_when_the_others_do_without_it_also_after_it_was_closed() {
+async fn a_replica_is_deleted_only_if_its_removal_is_confirmed_again_after_closing() {
     assert_eq!(left_after(["yes", "yes"]).await, (false, false));
     assert_eq!(left_after(["yes", "no"]).await, (true, true), "it was taken back in meanwhile");
 }
@@ -181,7 +181,7 @@ fn create_moved(jetstream: &JetStream) -> GroupId {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stream_that_was_created_and_moved_between_two_looks_gets_a_leader() {
+async fn a_stream_that_was_created_and_moved_between_two_passes_gets_a_leader() {
     let (jetstream, account) = (serving().await, AccountName::global());
     // Once the first stream has a leader, meta has caught up. The second is reconciled after that.
     for name in ["FIRST", "SECOND"] {
@@ -197,7 +197,7 @@ async fn a_stream_that_was_created_and_moved_between_two_looks_gets_a_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stream_that_this_node_may_have_given_away_does_not_begin_here_again() {
+async fn a_stream_that_may_have_moved_off_this_node_is_not_bootstrapped_here_again() {
     let jetstream = lonely(NodeId(1), &MemoryDisk::new(), &LocalNetwork::new(7));
     let group = create_moved(&jetstream);
     let (openings, _opened) = Openings::new();
