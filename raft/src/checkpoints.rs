@@ -229,7 +229,7 @@ mod tests {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
-        tokio::time::timeout(Duration::from_secs(15), written).await.expect("the log is cut");
+        tokio::time::timeout(Duration::from_secs(15), written).await.expect("the log is purged");
 
         network.set_delay(Duration::ZERO, Duration::ZERO);
         let filled = async {

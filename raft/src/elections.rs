@@ -154,7 +154,7 @@ pub(crate) async fn run(groups: Weak<Groups>) {
             }
         }
         for peer in turned.heard {
-            tracing::info!(%peer, "a silent node is heard again");
+            tracing::info!(%peer, "server is reachable again");
             node.greet(peer);
         }
         node.send_heartbeats(round);
@@ -233,7 +233,7 @@ impl Groups {
             Err(malformed) => return Failure::frame(NO_GROUP, &malformed),
         };
         if let Some(last_heard) = self.peers.beat(from, incarnation) {
-            tracing::info!(peer = %from, "a node started again");
+            tracing::info!(peer = %from, "server restarted");
             self.for_each(|group| {
                 // Leaderships that the new process has already won remain valid.
                 if group.0.led_since.load(Ordering::Relaxed) <= last_heard {
@@ -285,7 +285,7 @@ impl Groups {
             if group.0.is_stuck() {
                 tracing::warn!(
                     group = %group.0.id,
-                    "most replicas have no room for messages that this leader has proposed; another one is to lead"
+                    "most replicas lack disk space for the proposed messages; stepping down as leader"
                 );
                 group.0.give_up();
             }

@@ -209,7 +209,7 @@ impl Group {
         if payload.len() > ENTRY_BYTES_MAX {
             tracing::warn!(
                 group = %core.id,
-                "an entry of {} bytes is refused: no other node would take it",
+                "rejected an entry of {} bytes: it exceeds the replication size limit",
                 payload.len()
             );
             return Err((then, ProposeError::NoRoom));
@@ -395,7 +395,7 @@ impl Group {
             None => metrics.state != ServerState::Leader,
         };
         raft.wait(None)
-            .metrics(knows, "a learner knows that it is a member")
+            .metrics(knows, "the learner has the entry that added it")
             .await
             .map_err(|_| self.stopped(&Fatal::Stopped))?;
         self.must_lead()
@@ -438,7 +438,7 @@ impl Group {
             is_majority(voters, carries)
         };
         let wait = core.raft().await?.wait(Some(core.config.majority_lost_after));
-        let carried = wait.metrics(is_so, "a majority of the new voters has the log").await;
+        let carried = wait.metrics(is_so, "a quorum of the new voters has the log").await;
         carried.map(drop).map_err(|_| Error::NoMajority { group: core.id, attempted: "a change of members" })
     }
 
@@ -603,7 +603,7 @@ impl GroupCore {
         let lost = self.is_majority_lost(*since);
         if lost && since.is_none() {
             *since = Some(tokio::time::Instant::now());
-            tracing::warn!(group = %self.id, "no majority answers; this leader stops serving until one does");
+            tracing::warn!(group = %self.id, "quorum lost; not serving until it returns");
         } else if !lost {
             *since = None;
         }
@@ -780,7 +780,7 @@ mod tests {
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        panic!("nobody leads");
+        panic!("no leader");
     }
 
     /// Removes the leader from the group and returns the remaining nodes.
@@ -845,7 +845,7 @@ mod tests {
 
         assert_eq!(successors(|_| true), [Some(2), Some(3), Some(2), Some(3)]);
         assert_eq!(successors(|node| node != NodeId(3)), [Some(2); 4]);
-        assert_eq!(successors(|node| node > NodeId(3)), [Some(4); 4], "better than nobody");
+        assert_eq!(successors(|node| node > NodeId(3)), [Some(4); 4], "better than no successor");
         assert_eq!(successors(|_| false), [None; 4]);
     }
 }

@@ -203,7 +203,7 @@ impl GroupCore {
         }
         let (sender, woken) = oneshot::channel();
         self.ask(Arc::clone, move |raft| drop(sender.send(raft)));
-        let reason = || "it can't be woken".to_owned();
+        let reason = || "it could not be resumed".to_owned();
         woken.await.ok().flatten().ok_or_else(|| Error::Stopped { group: self.id, reason: reason() })
     }
 
@@ -220,7 +220,7 @@ impl GroupCore {
                 state.phase = Phase::Turning(Mutex::new(vec![errand]));
                 drop(state);
                 let core = Arc::clone(self);
-                spawn("waking a group", async move { core.wake().await });
+                spawn("resuming a group", async move { core.wake().await });
             }
         }
     }
@@ -267,7 +267,7 @@ impl GroupCore {
     async fn wake(self: &Arc<Self>) {
         let Err(error) = self.open(Opening::Woken).await else { return };
         if *self.stopping.borrow() == Stopping::No {
-            tracing::error!(group = %self.id, "the group rested and can't be woken; it serves nothing here: {error}");
+            tracing::error!(group = %self.id, "failed to resume quiesced group; it is unavailable on this server: {error}");
         }
         self.ended();
         let line = {
@@ -305,7 +305,7 @@ impl GroupCore {
             now.vote > vote || ((now.vote, now.state) == (vote, state) && is_heard)
         });
         if tokio::time::timeout(TAKEN_UP_WITHIN, seen).await.is_err() {
-            tracing::info!(group = %self.id, "the group was woken and has not come to where it was when it began to rest");
+            tracing::info!(group = %self.id, "resumed group did not reach its previous state in time");
         }
     }
 
@@ -369,7 +369,7 @@ impl GroupCore {
         let machine = self.instance.machine.lock().clone();
         // If the machine is lent, the group has just been resumed.
         let Some(mut machine) = machine.and_then(|machine| machine.try_lock_owned().ok()) else { return };
-        spawn("cutting the log of a resting follower", async move { machine.cut_log().await });
+        spawn("purging the log of a quiesced follower", async move { machine.cut_log().await });
     }
 
     /// Whether a closed instance has applied its whole log, and its final vote is the stored one.

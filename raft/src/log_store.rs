@@ -70,7 +70,7 @@ impl LogStore {
         let Err(mut callback) = self.append_if_room(entries.clone(), callback) else { return Ok(()) };
         // Proposals and appends from leaders are normally rejected earlier; those that slip through wait
         // here. The group stalls meanwhile, and another node takes over leadership if it can.
-        tracing::warn!(group = %self.group, "the disk is full; the log waits for room");
+        tracing::warn!(group = %self.group, "the disk is full; log appends wait for space");
         while !self.closing.load(Ordering::Acquire) {
             tokio::time::sleep(ROOM_RETRY).await;
             match self.append_if_room(entries.clone(), callback) {
@@ -78,10 +78,7 @@ impl LogStore {
                 Err(back) => callback = back,
             }
         }
-        Err(io::Error::other(format!(
-            "group {}: closed while its log waited for room on the disk",
-            self.group
-        )))
+        Err(io::Error::other(format!("group {}: closed while its log waited for disk space", self.group)))
     }
 
     /// Makes everything durable that an unsynced log has written. Recovery ends such a log before its first
@@ -285,7 +282,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> Result<(), io::Error> {
-        tracing::debug!(group = %self.group, after = ?last.as_ref().map(|id| id.index), "conflicting log entries go");
+        tracing::debug!(group = %self.group, after = ?last.as_ref().map(|id| id.index), "truncating conflicting log entries");
         let truncated = self.log.truncate_after(last.map(|id| id.index));
         if matches!(truncated, Err(Error::Committed { .. })) {
             self.taken_back.store(true, Ordering::Release);

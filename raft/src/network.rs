@@ -234,7 +234,7 @@ impl Link {
         let last = request.entries.last().map(|entry| entry.log_id).or(previous);
         let sent_from = self.network.sent_from.load(Ordering::Relaxed);
         let called = if request.entries.first().is_some_and(|entry| entry.log_id.index < sent_from) {
-            Err("the log is cut; the follower needs a snapshot")
+            Err("the log is purged; the follower needs a snapshot")
         } else if has_later_commit(&request) {
             // Followers of the first release do not check this.
             Err("the request is of an earlier leadership")
@@ -454,7 +454,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
                 while !self.is_there().await {
                     tokio::time::sleep(AWAY_LOOK).await;
                 }
-                return Err(Unreachable::from_string("the node was away").into());
+                return Err(Unreachable::from_string("the server was unreachable").into());
             }
             let begun = Instant::now();
             let SnapshotData::Outgoing(reader) = snapshot.snapshot else {
@@ -477,7 +477,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
             };
             let (pause, error) = match self.begin_snapshot(&vote, &snapshot.meta, bytes).await {
                 Ok(NO_ROOM) => {
-                    let error = Unreachable::from_string("the node takes no snapshot now");
+                    let error = Unreachable::from_string("the server cannot accept a snapshot now");
                     (ROOM_LOOK, RpcError::Unreachable(error))
                 }
                 Ok(transfer) => {

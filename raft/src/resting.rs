@@ -144,7 +144,7 @@ impl GroupCore {
         for target in followers {
             let answer = Link::new(&self.instance.network, target).append(heartbeat.clone());
             let core = Arc::clone(self);
-            spawn("heartbeat of a resting group", async move {
+            spawn("heartbeat of a quiesced group", async move {
                 let why = match answer.await {
                     Ok(Ok(_)) => return,
                     Ok(Err(refused)) => format!("{refused:?}"),
@@ -152,7 +152,7 @@ impl GroupCore {
                     Err(_) if !core.peers.lives(target) => return,
                     Err(unanswered) => unanswered.to_string(),
                 };
-                tracing::info!(group = %core.id, follower = %target, "a follower wakes its leader: {why}");
+                tracing::info!(group = %core.id, follower = %target, "heartbeat to a follower failed; resuming the quiesced leader: {why}");
                 core.ask(|raft| drop(crate::tasks::at_once(raft.trigger().heartbeat())), drop);
             });
         }

@@ -129,8 +129,8 @@ impl GroupCore {
             group = %self.id,
             leader = %vote.leader_id().node_id,
             committed = ?self.log.committed().map(|id| id.index),
-            "a majority lost the end of this group in memory, and its new leader's log lacks what is committed here; \
-             this replica gives up what it has and is filled by the leader"
+            "a quorum lost the log tail of this memory group, and the new leader lacks entries committed here; \
+             resetting this replica and resyncing from the leader"
         );
         self.overruled.add(self.id);
     }
@@ -166,7 +166,7 @@ impl GroupCore {
         *floor = None;
         drop(floor);
         mark_born(&self.log, self.id);
-        tracing::info!(group = %self.id, "the leader has filled this replica; it votes like any other");
+        tracing::info!(group = %self.id, "replica has caught up with the leader and votes normally");
     }
 }
 
@@ -183,7 +183,7 @@ pub(crate) fn read_floor(storage: &Storage, group: GroupId) -> Result<Option<Log
     let mut reader = Reader::new(floor);
     let floor = reader.log_id().and_then(|floor| reader.end().map(|()| floor));
     let corrupt =
-        |_| levee_storage::Error::Corrupt(format!("group {group}: the row of its birth does not decode"));
+        |_| levee_storage::Error::Corrupt(format!("group {group}: the stored vote floor does not decode"));
     Ok(Some(floor.map_err(corrupt)?))
 }
 

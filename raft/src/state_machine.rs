@@ -300,7 +300,7 @@ impl StateMachine {
             Err(error) => Err(error),
         };
         if let Err(error) = cut {
-            tracing::warn!(group = %self.group, "the log of a resting group stays as it is: {error}");
+            tracing::warn!(group = %self.group, "failed to purge the log of a quiesced group: {error}");
         }
         self.tell_purged();
     }
@@ -442,14 +442,14 @@ impl RaftStateMachine<TypeConfig> for Lent {
         // Replaces the stored state, and the log that the snapshot covers, in one synced write.
         let (done, installed) = watched();
         writer.finish(covered, done);
-        installed.await.map_err(|error| self.broken("putting a snapshot in place", index, &error))?;
+        installed.await.map_err(|error| self.broken("installing a snapshot", index, &error))?;
         let stored = read_applied_row(&self.storage, self.group)
             .map_err(|error| self.broken("reading an installed snapshot", index, &error))?;
         if stored.as_ref().map(|stored| &stored.last_log_id) != Some(&meta.last_log_id) {
             return Err(self.broken(
                 "checking an installed snapshot",
                 index,
-                &"it ends elsewhere than announced",
+                &"its last log id is not the announced one",
             ));
         }
         aside(|| self.machine.get_mut().reload())
@@ -658,7 +658,7 @@ mod tests {
 
         apply_to(&mut machine, 3).await;
 
-        assert!(machine.dirty.is_marked(GROUP), "so that the log is cut behind it");
+        assert!(machine.dirty.is_marked(GROUP), "so that the log is purged up to it");
     }
 
     #[tokio::test]

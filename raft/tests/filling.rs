@@ -39,7 +39,7 @@ async fn an_absent_new_member_does_not_keep_the_next_from_catching_up() {
         let founder = founder.clone();
         async move { founder.change_voters(ids([1, 2, 3])).await }
     });
-    until("the third is filled", || (cluster.nodes[&3].payloads(GROUP).len() == 1).then_some(())).await;
+    until("the third has caught up", || (cluster.nodes[&3].payloads(GROUP).len() == 1).then_some(())).await;
     assert_eq!(founder.status().voters, ids([1]), "the second has no log yet");
     cluster.nodes.get_mut(&2).unwrap().open(GROUP, Birth::Joining).await;
     change.await.unwrap().unwrap();
@@ -66,7 +66,7 @@ async fn a_new_member_becomes_a_voter_once_its_log_contains_its_membership() {
     });
     until("it is to vote", || founder.status().voters.contains(&NodeId(2)).then_some(())).await;
 
-    assert!(!added.has_left(NodeId(2)), "it would take itself for one that is not needed");
+    assert!(!added.has_left(NodeId(2)), "it would conclude that it was removed");
     change.await.unwrap().unwrap();
 }
 
@@ -121,7 +121,7 @@ async fn a_node_gets_snapshots_of_a_few_groups_at_a_time_and_of_all_in_the_end()
     for number in 0..12 {
         groups.push(found_alone(&mut full, GroupId(GROUP.0 + number)).await);
     }
-    until("all logs are cut", || {
+    until("all logs are purged", || {
         for group in &groups {
             for number in 0..20 {
                 drop(group.propose(INLINE, payload(number.to_string())));

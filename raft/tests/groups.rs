@@ -165,7 +165,7 @@ async fn a_short_partition_of_all_nodes_does_not_depose_the_leader_permanently()
 
     put_somewhere(&cluster, GROUP, "two").await;
 
-    assert!(healed.elapsed() < quick().group_heartbeat, "a leader that lost its majority asks for it");
+    assert!(healed.elapsed() < quick().group_heartbeat, "a leader without a quorum sends heartbeats");
     assert_eq!(cluster.converged(GROUP, 2).await, [payload("one"), payload("two")]);
 }
 
@@ -195,7 +195,7 @@ async fn a_leader_that_regains_its_quorum_serves_after_applying_in_flight_entrie
 
     let now = *leadership.wait_for(|now| now.leading || now.raft_term > term).await.unwrap();
 
-    assert_eq!(now.raft_term, term, "nobody else stands so soon");
+    assert_eq!(now.raft_term, term, "no other node campaigns so soon");
     assert!(group.applied_next() > before + 50, "{} of {}", group.applied_next(), before + 50);
 }
 
@@ -295,7 +295,7 @@ async fn messages_that_only_the_leader_has_space_for_are_rejected_and_block_noth
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(10), taken).await.expect("there is room again");
+    tokio::time::timeout(Duration::from_secs(10), taken).await.expect("there is space again");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -361,7 +361,7 @@ async fn a_few_large_entries_are_purged_and_the_machine_is_notified_without_furt
     }
 
     let told = &cluster.nodes[&1].told_purged[&GROUP];
-    until("the machine to be told", || {
+    until("the machine to be notified", || {
         let purged = group.status().purged.filter(|purged| *purged > 2)?;
         (told.load(Ordering::SeqCst) >= purged).then_some(())
     })
@@ -607,7 +607,7 @@ async fn a_removed_and_readded_member_does_not_vote_for_a_node_that_missed_the_c
     let disk = cluster.kill(leader);
     adding.abort();
     cluster.network.set_delay(Duration::ZERO, Duration::ZERO);
-    assert!(added.status().last_index < Some(40), "it was filled too soon");
+    assert!(added.status().last_index < Some(40), "it caught up too soon");
     cluster.start(away, missed);
     cluster.nodes.get_mut(&away).unwrap().open(GROUP, Birth::Existing).await;
 
@@ -616,7 +616,7 @@ async fn a_removed_and_readded_member_does_not_vote_for_a_node_that_missed_the_c
 
     cluster.start(leader, disk);
     let group = cluster.nodes.get_mut(&leader).unwrap().open(GROUP, Birth::Existing).await;
-    until("who has everything leads", || leads(&cluster, leader).then_some(())).await;
+    until("the node with all entries leads", || leads(&cluster, leader).then_some(())).await;
     group.set_members(ids([leader, anew])).await.unwrap();
     until("the new one has everything", || (cluster.nodes[&anew].payloads(GROUP).len() == 51).then_some(()))
         .await;
@@ -676,7 +676,7 @@ async fn a_leader_whose_group_stops_is_replaced_though_its_node_lives() {
     assert!(put(&cluster.nodes[&old].group(GROUP), "breaks it").await.is_err());
     put_somewhere(&cluster, GROUP, "goes on").await;
 
-    assert!(lost.elapsed() < quick().group_heartbeat, "told by the node, not by the group's own timers");
+    assert!(lost.elapsed() < quick().group_heartbeat, "detected by node heartbeat, not group timeout");
     assert_ne!(cluster.leader(GROUP).await, old);
 }
 
@@ -695,7 +695,7 @@ async fn a_leader_that_restarts_unnoticed_loses_its_lease() {
     let lost = Instant::now();
     put_somewhere(&cluster, GROUP, "after").await;
 
-    assert!(lost.elapsed() < quick().group_heartbeat, "its node says so, or it asks for votes");
+    assert!(lost.elapsed() < quick().group_heartbeat, "its node reports it, or it requests votes");
     assert_eq!(cluster.converged(GROUP, 2).await, [payload("before"), payload("after")]);
 }
 
@@ -881,7 +881,7 @@ fn leads(cluster: &Cluster, number: u64) -> bool {
 async fn start_over(cluster: &mut Cluster, number: u64) {
     let node = cluster.nodes.get_mut(&number).unwrap();
     let overruled = tokio::time::timeout(Duration::from_secs(20), node.groups.overruled()).await;
-    assert!(overruled.expect("it is overruled").contains(&GROUP));
+    assert!(overruled.expect("it has diverged").contains(&GROUP));
     assert!(node.group(GROUP).is_overruled());
     node.groups.start_over(GROUP).await.unwrap();
     node.open(GROUP, Birth::Founding(ids([1, 2, 3]))).await;
@@ -911,7 +911,7 @@ async fn a_memory_replica_that_purged_the_diverged_entries_is_reset() {
     let config = levee_raft::Config { keep_entries: 1, purge_batch: 1, ..quick() };
     let mut cluster = majority_loses_power(config).await;
     let leader = until("one of the two leads", || (1..=2).find(|number| leads(&cluster, *number))).await;
-    until("the log is cut beyond what they have", || {
+    until("the log is purged beyond what they have", || {
         cluster.nodes[&3].group(GROUP).status().purged.filter(|purged| *purged > 10)
     })
     .await;
@@ -931,7 +931,7 @@ async fn a_reset_replica_does_not_vote_for_a_log_below_its_vote_floor() {
     put(&cluster.nodes[&leader].group(GROUP), "kept").await.unwrap();
     cluster.nodes[&leader].storage.put_node_row("now", b"synced").unwrap();
     cluster.network.heal();
-    until("node 3 is overruled", || cluster.nodes[&3].group(GROUP).is_overruled().then_some(())).await;
+    until("node 3 has diverged", || cluster.nodes[&3].group(GROUP).is_overruled().then_some(())).await;
     cluster.network.isolate(NodeId(3));
     start_over(&mut cluster, 3).await;
 

@@ -18,7 +18,7 @@ fn drowsy() -> Config {
 }
 
 async fn rests(cluster: &Cluster) {
-    until("all replicas to rest", || {
+    until("all replicas to quiesce", || {
         cluster.nodes.values().all(|node| node.group(GROUP).status().resting).then_some(())
     })
     .await;
@@ -60,12 +60,12 @@ async fn an_idle_group_quiesces_everywhere_and_resumes_under_the_same_leader() {
     for round in 0..3 {
         let woken = Instant::now();
         put(&cluster.nodes[&leader].group(GROUP), format!("after {round}")).await.unwrap();
-        println!("a proposal to a group at rest took {:?}", woken.elapsed());
+        println!("a proposal to a quiesced group took {:?}", woken.elapsed());
         assert_eq!(cluster.converged(GROUP, 41 + round).await.len(), 41 + round);
         rests(&cluster).await;
     }
 
-    assert_eq!(seen(&cluster), before, "nobody was elected, and no leadership began anew");
+    assert_eq!(seen(&cluster), before, "there was no election and no new leadership");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -79,7 +79,7 @@ async fn new_groups_quiesce_despite_late_vote_requests() {
     }
 
     let all_rest = |node: &Node| groups.iter().all(|group| node.group(*group).status().resting);
-    until("all groups to rest", || cluster.nodes.values().all(all_rest).then_some(())).await;
+    until("all groups to quiesce", || cluster.nodes.values().all(all_rest).then_some(())).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -118,7 +118,7 @@ async fn quiesced_followers_replace_a_quiesced_leader_that_dies() {
     let died = Instant::now();
     let disk = cluster.kill(leader);
     put_somewhere(&cluster, GROUP, "after").await;
-    println!("failover of a group at rest: {:?}", died.elapsed());
+    println!("failover of a quiesced group: {:?}", died.elapsed());
     cluster.start(leader, disk);
     cluster.nodes.get_mut(&leader).unwrap().open(GROUP, Birth::Existing).await;
 
@@ -139,8 +139,10 @@ async fn a_quiesced_follower_keeps_entries_that_another_one_lacks() {
 
     // The node is back, but its replica is not open yet when the leader dies.
     cluster.start(late, disk);
-    until("the other follower to rest", || cluster.nodes[&other].group(GROUP).status().resting.then_some(()))
-        .await;
+    until("the other follower to quiesce", || {
+        cluster.nodes[&other].group(GROUP).status().resting.then_some(())
+    })
+    .await;
     cluster.kill(leader);
     cluster.nodes.get_mut(&late).unwrap().open(GROUP, Birth::Existing).await;
 
@@ -158,7 +160,7 @@ async fn quiesced_followers_purge_their_logs_once_their_leader_is_quiesced() {
         let status = node.group(GROUP).status();
         status.purged.map(|purged| purged + 1) == status.last_index
     };
-    until("all logs to be cut", || cluster.nodes.values().all(is_cut).then_some(())).await;
+    until("all logs to be purged", || cluster.nodes.values().all(is_cut).then_some(())).await;
 
     goes_on(&cluster).await;
 }
@@ -173,7 +175,10 @@ async fn a_quiesced_leader_stays_leader_while_its_heartbeats_arrive() {
     tokio::time::sleep(Duration::from_secs(3)).await;
 
     assert_eq!(seen(&cluster), before);
-    assert!(cluster.nodes.values().all(|node| node.group(GROUP).status().resting), "heartbeats wake nobody");
+    assert!(
+        cluster.nodes.values().all(|node| node.group(GROUP).status().resting),
+        "heartbeats resume no replica"
+    );
     put(&cluster.nodes[&leader].group(GROUP), "after").await.unwrap();
 }
 

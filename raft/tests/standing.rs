@@ -55,7 +55,7 @@ async fn a_replica_is_current_once_it_has_applied_earlier_commits_and_stays_so_w
     until("the replica to be current", || group.is_current().then_some(())).await;
     assert_eq!(cluster.nodes[&late].payloads(GROUP).len(), 2000);
 
-    until("all replicas to rest", || {
+    until("all replicas to quiesce", || {
         cluster.nodes.values().all(|node| node.group(GROUP).status().resting).then_some(())
     })
     .await;
@@ -89,7 +89,8 @@ async fn a_leader_that_was_replaced_makes_no_replica_current() {
     cluster.network.unblock(NodeId(third), NodeId(old));
     cluster.start(third, disk);
     let group = cluster.nodes.get_mut(&third).unwrap().open(GROUP, Birth::Existing).await;
-    until("the old leader to be told", || (replaced.status().raft_term > term).then_some(())).await;
+    until("the old leader to learn the new term", || (replaced.status().raft_term > term).then_some(()))
+        .await;
 
     assert!(!group.is_current() || group.leadership().borrow().leading);
 }

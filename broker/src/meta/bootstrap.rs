@@ -221,7 +221,7 @@ impl Bootstrap {
                 return Ok(false);
             }
             (_, Asker::Founder(name)) => {
-                tracing::info!("server {name} is to found the JetStream cluster, with id {uid}");
+                tracing::info!("server {name} is bootstrapping the JetStream cluster with id {uid}");
                 Origin::Promised
             }
             (_, Asker::Leader) => Origin::Invited,
@@ -302,12 +302,12 @@ impl Bootstrap {
                     tracing::info!("JetStream waits to be invited to the cluster of the other servers");
                 } else if configured == 1 {
                     tracing::info!(
-                        "the routes name no other server; JetStream begins without one if none comes within {} s",
+                        "the routes name no other server; JetStream bootstraps alone if none connects within {} s",
                         LONELY_PATIENCE.as_secs()
                     );
                 } else {
                     tracing::info!(
-                        "JetStream cluster waits for peers: {together} of {configured} configured nodes are here, {majority} are needed to form it"
+                        "JetStream cluster waits for peers: {together} of {configured} configured servers are connected, {majority} are needed to form it"
                     );
                 }
             }
@@ -404,14 +404,14 @@ impl Bootstrap {
                 Ok(_) => {
                     // The request is retried shortly.
                     tracing::debug!(
-                        "server {name} does not found a cluster with us: it belongs to one or founds one itself"
+                        "server {name} declined to bootstrap a cluster: it belongs to one or is bootstrapping its own"
                     );
                     // The next peer could become bound to a cluster that is never bootstrapped.
                     break;
                 }
                 Err(error) => {
                     self.keep_uid();
-                    tracing::warn!("server {name} did not answer while founding the cluster: {error}");
+                    tracing::warn!("server {name} did not respond during cluster bootstrap: {error}");
                 }
             }
         }
@@ -423,7 +423,7 @@ impl Bootstrap {
             // An existing cluster has invited this node meanwhile, which is binding.
             return Ok(true);
         }
-        tracing::info!("JetStream cluster founded by {} nodes, cluster id {uid}", founders.len());
+        tracing::info!("JetStream cluster bootstrapped by {} servers, cluster id {uid}", founders.len());
         self.set(&mut changing, Membership::Member { uid, origin: Origin::Founded { founders } })?;
         Ok(true)
     }
@@ -483,7 +483,7 @@ mod tests {
         assert_eq!(member.unwrap().uid(), Some("theirs"));
 
         let alone = open().belong(&peers, 0, &draw_uid).await.unwrap();
-        assert_eq!(alone.uid(), Some("own"), "nobody has come");
+        assert_eq!(alone.uid(), Some("own"), "no other node has connected");
     }
 
     #[tokio::test(start_paused = true)]
@@ -516,7 +516,7 @@ mod tests {
         assert!(!adopt("a"), "others may be bound to its uid by now");
         drop(asking);
 
-        assert!(adopt("c"), "nobody is");
+        assert!(adopt("c"), "no node is bound to it");
         assert!(bootstrap.ask(&|| "own".to_owned()).unwrap().is_none());
     }
 
@@ -544,7 +544,7 @@ mod tests {
         };
 
         tokio::select! {
-            _ = restarted.found_or_be_asked(&peers, &configured, &draw_uid) => panic!("nobody answers"),
+            _ = restarted.found_or_be_asked(&peers, &configured, &draw_uid) => panic!("no peer responds"),
             () = asks => {}
             () = tokio::time::sleep(LONELY_PATIENCE) => panic!("all wait for each other"),
         }

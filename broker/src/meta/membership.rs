@@ -159,7 +159,7 @@ async fn look_once(jetstream: &Arc<JetStream>, group: &Group, uid: &str, refused
             Ok(Err(error)) => {
                 tracing::warn!("server {} could not join the meta group yet: {error}", node.name);
             }
-            Err(_) => tracing::warn!("server {} takes long to catch up with the meta group", node.name),
+            Err(_) => tracing::warn!("server {} is slow to catch up with the meta group", node.name),
         }
     }
 }
@@ -183,7 +183,7 @@ async fn see_off(jetstream: &Arc<JetStream>, group: &Group, uid: &str) {
             if let Some(to) = voters.iter().find(is_other)
                 && let Err(error) = group.transfer(*to).await
             {
-                tracing::warn!("this server was removed and can't hand the meta group over yet: {error}");
+                tracing::warn!("this server was removed and can't transfer meta leadership yet: {error}");
             }
             return;
         }
@@ -202,13 +202,19 @@ async fn see_off(jetstream: &Arc<JetStream>, group: &Group, uid: &str) {
         };
         match tokio::time::timeout(JOIN_PATIENCE, change).await {
             Ok(Ok(())) if !has_something => {
-                tracing::info!("node {node} was removed and has left the meta group")
+                tracing::info!("server {node} was removed and has left the meta group")
             }
-            Ok(Ok(())) => tracing::info!("node {node} was removed and hands over what it still holds"),
+            Ok(Ok(())) => {
+                tracing::info!("server {node} was removed and is transferring its remaining replicas")
+            }
             Ok(Err(error)) => {
-                tracing::warn!("node {node} was removed; the meta group can't change yet: {error}")
+                tracing::warn!(
+                    "server {node} was removed; can't change the meta group's membership yet: {error}"
+                )
             }
-            Err(_) => tracing::warn!("node {node} was removed; the meta group takes long to change"),
+            Err(_) => {
+                tracing::warn!("server {node} was removed; the meta group's membership change timed out")
+            }
         }
         // The membership has changed, so `voters` and `learners` are stale.
         return;
@@ -229,7 +235,7 @@ async fn fill_up(jetstream: &JetStream, last: &mut (Vec<NodeId>, u64)) {
     }
     let command = MetaCommand::FillUp { now: jetstream.clock().now(), alive };
     if let Err(error) = jetstream.meta().propose(&command).await {
-        tracing::debug!("streams that lack replicas get none yet: {error}");
+        tracing::debug!("can't add replicas to under-replicated streams yet: {error}");
     }
 }
 
@@ -281,7 +287,7 @@ async fn invite(jetstream: &Arc<JetStream>, node: NodeId, name: &str, uid: &str)
         Ok(_) => tracing::warn!(
             "server {name} belongs to another cluster; it must be started with an empty store_dir"
         ),
-        Err(error) => tracing::debug!("server {name} did not answer our invitation: {error}"),
+        Err(error) => tracing::debug!("server {name} did not respond to our invitation: {error}"),
     }
 }
 

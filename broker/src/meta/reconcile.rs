@@ -187,9 +187,7 @@ fn assignment_of(jetstream: &JetStream, group: GroupId) -> Option<StreamAssignme
 /// Groups with data from an earlier run of this node.
 fn stored_groups(jetstream: &JetStream) -> BTreeSet<GroupId> {
     let stored = jetstream.storage().groups().unwrap_or_else(|error| {
-        tracing::error!(
-            "can't look for what is left of streams that are not on this server any more: {error}"
-        );
+        tracing::error!("can't list leftover data of streams that are no longer on this server: {error}");
         Vec::new()
     });
     stored.into_iter().filter(|group| *group != GroupId::META).collect()
@@ -246,7 +244,7 @@ async fn settle(jetstream: &Arc<JetStream>, group: GroupId, look: &mut Look) -> 
                     "stream '{name}', in memory: this server's replica held what the majority lost and was emptied; its leader fills it"
                 ),
                 Err(error) => tracing::error!(
-                    "stream '{name}', in memory: this server's replica holds what the majority lost and can't be emptied yet: {error}"
+                    "stream '{name}', in memory: this server's replica diverged from the leader and can't be reset yet: {error}"
                 ),
             }
             started.is_ok()
@@ -312,7 +310,7 @@ async fn settle_leftover(
     if !is_parted(jetstream, group, None, look).await {
         let is_started = look.openings.start(jetstream, assignment);
         if is_started {
-            tracing::info!("stream '{name}' is to go to other servers, which have not taken it over yet");
+            tracing::info!("stream '{name}' is moving to other servers, which have not taken it over yet");
         }
         return is_started;
     }
@@ -339,11 +337,11 @@ async fn is_parted(
 ) -> bool {
     let node = jetstream.node();
     if replica.is_some_and(|replica| replica.group().leadership().borrow().leading) {
-        tracing::debug!(%group, "this server still leads a group that is to be on others");
+        tracing::debug!(%group, "this server still leads a group that is assigned to other servers");
         return false;
     }
     let Some(leader) = jetstream.directory().leader(group).filter(|leader| *leader != node) else {
-        tracing::debug!(%group, "who leads the group is not known; its replica here stays for now");
+        tracing::debug!(%group, "the group's leader is unknown; keeping the local replica for now");
         return false;
     };
     if look.silent.contains(&leader) {
@@ -353,7 +351,7 @@ async fn is_parted(
     frame.put_u64_le(group.0);
     frame.put_u64_le(node.0);
     let answer = jetstream.peers().call(leader, Call::Parted, frame.freeze(), PARTED_TIMEOUT).await;
-    tracing::debug!(%group, %leader, ?answer, "asked whether the group goes on without this server");
+    tracing::debug!(%group, %leader, ?answer, "queried whether this server was removed from the group");
     if answer.is_err() {
         look.silent.insert(leader);
     }
@@ -449,7 +447,7 @@ fn remove_deleted(jetstream: &Arc<JetStream>, group: GroupId, what: String, remo
     removals.spawn("remove a deleted stream", async move {
         let _place = REMOVING.acquire().await;
         remove(&jetstream, group, &what).await;
-        tracing::debug!(%group, "removed what was here of {what}");
+        tracing::debug!(%group, "removed the local data of {what}");
     });
 }
 

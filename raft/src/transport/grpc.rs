@@ -630,7 +630,7 @@ impl RaftService {
         let (answers, batches) = mpsc::channel(4);
         let requests = wire::inbound(request.into_inner(), Arc::clone(&self.0.memory));
         let mut stopped = self.0.stopped.subscribe();
-        spawn("raft answers", async move {
+        spawn("raft responses", async move {
             tokio::select! {
                 _ = stopped.wait_for(|stopped| *stopped) => {}
                 () = serve(hello.from, receiver, requests, answers) => {}

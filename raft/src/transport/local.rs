@@ -301,7 +301,7 @@ async fn deliver_late(network: Weak<LocalNetwork>, way: Way, mut queued: mpsc::R
         // Lost in a partition: the caller keeps waiting.
         let Some(receiver) = network.receiver(way) else { continue };
         let answering = receiver.receive(way.from, frame);
-        spawn("local answer", async move {
+        spawn("local response", async move {
             let frame = answering.await;
             tokio::time::sleep(network.draw_delay()).await;
             if !network.is_blocked(way.to, way.from) {

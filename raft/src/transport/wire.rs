@@ -126,9 +126,7 @@ pub(super) fn inbound(body: Body, memory: Arc<BlockMemory>) -> Inbound {
             Ok(frames) => Some((frames, reader)),
             Err(Ended::Closed) => None,
             Err(Ended::Malformed(malformed)) => {
-                tracing::warn!(
-                    "a Raft connection is closed, for what came on it is not of this protocol: {malformed}"
-                );
+                tracing::warn!("closing a Raft connection after a protocol error: {malformed}");
                 None
             }
         }

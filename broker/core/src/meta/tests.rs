@@ -82,7 +82,7 @@ fn a_stream_that_is_restored_holds_its_name_and_subjects_and_is_hidden_until_it_
     assert_eq!(meta.streams(&account).count(), 0);
     assert_eq!(refusal(create(&mut meta, &config, &[1])).0, 10058);
     match restore(&mut meta, &config, &[1]) {
-        MetaReply::Exists(again) => assert_eq!(*again, first, "whoever did not hear of it goes on"),
+        MetaReply::Exists(again) => assert_eq!(*again, first, "a retry continues the restore"),
         other => panic!("{other:?}"),
     }
     let other = StreamConfig { max_msgs: 5, ..config.clone() };
@@ -243,7 +243,7 @@ fn subjects_without_wildcards_may_take_long_to_compare_with_those_that_have_some
     assert_eq!(meta.check_wildcards(&account, &reading("B", 3000, "A")), Ok(()));
     created(create(&mut meta, &reading("B", 3000, "A"), &[1]));
     assert_eq!(meta.check_wildcards(&account, &reading("C", 3000, "A")), Ok(()));
-    assert!(meta.check_wildcards(&account, &reading("C", 3000, "B")).is_err(), "B is looked at again");
+    assert!(meta.check_wildcards(&account, &reading("C", 3000, "B")).is_err(), "B is compared again");
 
     created(create(
         &mut meta,
@@ -308,7 +308,7 @@ fn streams_are_where_their_tags_are_and_move_with_them() {
 
     update(&mut meta, &placed("FAST", 2, &["az:b"]), &all);
     assert_eq!(replicas(&meta, "FAST"), [3, 4], "what fits stays");
-    assert_eq!(refusal(move_replica(&mut meta, "FAST", 3, &all)).0, 10075, "nobody else fits");
+    assert_eq!(refusal(move_replica(&mut meta, "FAST", 3, &all)).0, 10075, "no other node fits");
 }
 
 #[test]
@@ -450,7 +450,7 @@ fn a_replica_moves_only_with_a_target_node_and_a_live_quorum() {
     assert_eq!(refusal(move_replica(&mut meta, "X", 1, &[1, 2, 3, 4])).0, 10059);
     assert_eq!(refusal(move_replica(&mut meta, "A", 4, &[1, 2, 3, 4])).0, 10040);
     assert_eq!(refusal(move_replica(&mut meta, "A", 3, &[1, 2, 3])).0, 10075, "4 is not alive");
-    assert_eq!(refusal(move_replica(&mut meta, "A", 3, &[1, 4])).0, 10075, "a majority is gone");
+    assert_eq!(refusal(move_replica(&mut meta, "A", 3, &[1, 4])).0, 10075, "the quorum is lost");
     let MetaReply::Updated { assignment, replicas_before } = move_replica(&mut meta, "A", 3, &[1, 2, 4])
     else {
         panic!("refused")
@@ -495,7 +495,7 @@ fn a_move_can_be_cancelled_until_it_completes() {
     assert_eq!(refusal(move_stream(&mut meta, "A", Some(1), &[1, 2, 3])).0, 10005, "4 is not alive");
 
     assert!(matches!(move_stream(&mut meta, "A", None, &all), MetaReply::Updated { .. }));
-    assert_eq!(assignment(&meta, "A").replicas[..2], before[..2], "who leads by preference stays");
+    assert_eq!(assignment(&meta, "A").replicas[..2], before[..2], "the preferred leader stays");
     assert_eq!(refusal(move_stream(&mut meta, "A", Some(4), &all)).0, 10124);
     assert_eq!(refusal(update(&mut meta, &config("A", &["a"], 1), &all)).0, 10124);
     update(&mut meta, &config("A", &["a", "b"], 3), &all);
@@ -562,7 +562,7 @@ fn an_evacuation_moves_what_other_nodes_can_take_and_keeps_the_node() {
     assert_eq!(evacuate(&mut meta, 3, &[1, 2, 3, 4]), MetaReply::Evacuated);
 
     assert_eq!(replicas(&meta, "THREE"), [1, 2, 4]);
-    assert_eq!(replicas(&meta, "ALL"), [1, 2, 3, 4], "nobody is left to take it");
+    assert_eq!(replicas(&meta, "ALL"), [1, 2, 3, 4], "no node is left to take it");
     assert_ne!(replicas(&meta, "ONE"), [3]);
     assert!(meta.node(NodeId(3)).is_some());
     assert!(!meta.can_fill_up(&alive(&[1, 2, 3, 4])));
@@ -576,14 +576,14 @@ fn a_removed_node_has_its_replicas_reassigned_and_missing_ones_are_added_later()
 
     remove(&mut meta, 3, &[1, 2]);
     assert_eq!(replicas(&meta, "THREE"), [1, 2], "one less");
-    assert_eq!(replicas(&meta, "ONE"), [3], "nobody else has what it holds");
+    assert_eq!(replicas(&meta, "ONE"), [3], "no other node has its data");
     assert!(!meta.can_fill_up(&alive(&[1, 2])));
 
     meta.apply(9, &register(4, "n3", "x:1"));
     assert!(meta.can_fill_up(&alive(&[1, 2, 4])));
     fill_up(&mut meta, &[1, 2, 4]);
     assert_eq!(replicas(&meta, "THREE"), [1, 2, 4]);
-    assert_eq!(replicas(&meta, "ONE"), [3], "it is not there to hand it over");
+    assert_eq!(replicas(&meta, "ONE"), [3], "node 3 is down and has the only copy");
     assert!(!meta.can_fill_up(&alive(&[1, 2, 4])));
 
     fill_up(&mut meta, &[1, 2, 3, 4]);
@@ -625,14 +625,14 @@ fn a_move_whose_target_dies_gets_another_target() {
     assert_eq!(replicas(&meta, "A"), [2]);
 
     evacuate(&mut meta, 2, &[3]);
-    assert_eq!(replicas(&meta, "A"), [2], "who has it is not alive either");
+    assert_eq!(replicas(&meta, "A"), [2], "the node that has it is down too");
     evacuate(&mut meta, 2, &[1, 3]);
     let [next] = replicas(&meta, "A")[..] else { panic!("one replica") };
     assert_ne!(next, 2);
 
     end_move(&mut meta, "A", &[NodeId(next)]);
     evacuate(&mut meta, next, &[4 - next, 2]);
-    assert_eq!(replicas(&meta, "A"), [next], "it has arrived, and nobody else has it");
+    assert_eq!(replicas(&meta, "A"), [next], "the move is complete, and no other node has it");
 }
 
 proptest! {
@@ -691,7 +691,7 @@ fn keep(stored: &mut std::collections::BTreeMap<(RowKind, Vec<u8>), StateRow>, r
 #[test]
 fn every_changed_stream_is_reported_as_touched() {
     let mut meta = cluster(1);
-    assert_eq!(meta.take_touched(), Touched::All, "whoever starts knows nothing");
+    assert_eq!(meta.take_touched(), Touched::All, "a new machine reports all streams");
     let touched = |meta: &mut MetaMachine| match meta.take_touched() {
         Touched::Groups(groups) => groups.into_iter().map(|group| group.0).collect::<Vec<_>>(),
         Touched::All => panic!("only some changed"),
@@ -850,7 +850,7 @@ fn an_account_reserves_no_more_than_its_limit() {
     };
 
     assert_eq!(create("A", with("a", 200, 3)), None);
-    assert_eq!(create("A", with("b", 401, 1)), Some(10047), "600 of 1000 are promised");
+    assert_eq!(create("A", with("b", 401, 1)), Some(10047), "600 of 1000 are reserved");
     assert_eq!(create("B", with("b", 401, 1)), None, "an account of its own");
     assert_eq!(create("A", with("b", 400, 1)), None);
     assert_eq!(create("A", with("c", -1, 1)), Some(10047), "a stream without a bound takes something, too");

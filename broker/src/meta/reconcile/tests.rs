@@ -121,7 +121,7 @@ async fn left_after(answers: [&'static str; 2]) -> (bool, bool) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replica_is_deleted_only_if_its_removal_is_confirmed_again_after_closing() {
     assert_eq!(left_after(["yes", "yes"]).await, (false, false));
-    assert_eq!(left_after(["yes", "no"]).await, (true, true), "it was taken back in meanwhile");
+    assert_eq!(left_after(["yes", "no"]).await, (true, true), "it was added back meanwhile");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -164,7 +164,7 @@ async fn other_streams_do_not_wait_until_a_deleted_one_is_removed() {
 
     assert_eq!(settled, Some(true));
     let is_removed = || !jetstream.storage().groups().unwrap().contains(&group);
-    wait_until("what was here of it is gone", is_removed).await;
+    wait_until("its local data is gone", is_removed).await;
 }
 
 /// Creates a stream on node 1 and moves it to node 2, only in this node's meta state.
@@ -193,7 +193,7 @@ async fn a_stream_that_was_created_and_moved_between_two_passes_gets_a_leader() 
     let group = create_moved(&jetstream);
     jetstream.meta().changed.send_modify(|count| *count += 1);
 
-    wait_until("it is led where it was founded", || jetstream.led(group).is_some()).await;
+    wait_until("it is led where it was created", || jetstream.led(group).is_some()).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
