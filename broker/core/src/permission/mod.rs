@@ -1,17 +1,17 @@
-//! What a user may publish and subscribe to.
+//! Publish and subscribe permissions of a user.
 //!
-//! | file | is |
+//! | file | contents |
 //! |---|---|
-//! | this one | [`Grant`], as a configuration writes it, and [`Permissions`], which answers |
-//! | [`replies`] | reply subjects that a client may answer to because it was asked |
+//! | this one | [`Grant`], the configured form, and [`Permissions`], which evaluates it |
+//! | [`replies`] | reply subjects that a client may publish to because it received a request |
 //!
-//! Three questions come up at three times. A publish is judged once per subject: its verdict does not change while
-//! the client stays who it is. A subscription is judged when it is made, by its filter as a whole. And where a filter
-//! is wider than something that is denied, each subject is judged once more before it is delivered
-//! ([`Permissions::narrows`], [`Permissions::denies_delivery`]).
+//! Authorization happens at three points. A publish is checked once per subject, because the result cannot
+//! change while the client's identity stays the same. A subscription is checked when it is created, against
+//! its filter as a whole. If the filter is wider than a deny entry, each subject is checked again before
+//! delivery ([`Permissions::narrows`], [`Permissions::denies_delivery`]).
 //!
-//! All answers are nats-server's but one: a subscription that could hear more than what is allowed is refused
-//! (`foo.>` where `foo.*` is allowed), which nats-server lets pass.
+//! The results match nats-server with one exception: a subscription that could receive more than is allowed
+//! (`foo.>` where `foo.*` is allowed) is rejected here, but accepted by nats-server.
 
 mod replies;
 #[cfg(test)]
@@ -24,51 +24,51 @@ use levee_protocol::time::Nanos;
 
 pub use replies::Replies;
 
-/// What a configuration grants a user. The default grants everything.
+/// The permissions configured for a user. The default allows everything.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Grant {
-    /// Subjects to publish on.
+    /// Publish permissions.
     pub publish: PublishGrant,
-    /// Subjects to hear of.
+    /// Subscribe permissions.
     pub subscribe: SubscribeGrant,
-    /// Whether requests may be answered wherever they want their answer. Then nothing else may be published on but
-    /// what `publish` allows by name. Default: no.
+    /// Allows publishing to the reply subject of any received request. If set, all other publishes are denied
+    /// unless `publish` allows them explicitly. Default: unset.
     pub responses: Option<Responses>,
 }
 
-/// Subjects to publish on.
+/// Publish permissions.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct PublishGrant {
-    /// Nothing else. Empty: everything, but see [`Grant::responses`].
+    /// The only subjects allowed. Empty allows everything, but see [`Grant::responses`].
     pub allow: Vec<Filter>,
-    /// Not even if allowed.
+    /// Denied subjects. Takes precedence over `allow`.
     pub deny: Vec<Filter>,
 }
 
-/// Subjects to hear of.
+/// Subscribe permissions.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct SubscribeGrant {
-    /// Nothing else. Empty: everything.
+    /// The only subjects allowed. Empty allows everything.
     pub allow: Vec<GroupFilter>,
-    /// Not even if allowed.
+    /// Denied subjects. Takes precedence over `allow`.
     pub deny: Vec<GroupFilter>,
 }
 
-/// A filter, for everybody or for members of some queue groups: `foo`, `foo workers`, `foo workers.*`.
+/// A subject filter, optionally restricted to queue groups: `foo`, `foo workers`, `foo workers.*`.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct GroupFilter {
     /// The subjects.
     pub filter: Filter,
-    /// The queue groups, if only those are meant.
+    /// The queue groups that the entry is restricted to, if any.
     pub queue: Option<Filter>,
 }
 
-/// How often and for how long a request may be answered.
+/// Limits on responses to one request.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Responses {
-    /// Messages to one reply subject; negative is any number. nats-server's default: 1.
+    /// Maximum messages per reply subject; negative means unlimited. nats-server's default: 1.
     pub max: i64,
-    /// How long after the request; negative is forever. nats-server's default: 2 min.
+    /// Time allowed after the request; negative means forever. nats-server's default: 2 min.
     pub expires: Nanos,
 }
 
@@ -79,7 +79,7 @@ impl Default for Responses {
 }
 
 impl GroupFilter {
-    /// Whether members of this group are meant by name; without a group, nobody is.
+    /// Whether the entry's queue filter matches `group`. False if there is no queue filter or no group.
     fn names(&self, group: &[u8]) -> bool {
         let queue = self.queue.as_ref().filter(|_| !group.is_empty());
         queue.is_some_and(|queue| subject::is_subset(group, queue.as_bytes()))
@@ -95,7 +95,7 @@ impl fmt::Display for GroupFilter {
     }
 }
 
-/// A [`Grant`], made ready to be asked.
+/// A [`Grant`] compiled for fast lookups.
 #[derive(Debug)]
 pub struct Permissions {
     grant: Grant,
@@ -107,7 +107,7 @@ pub struct Permissions {
 
 impl PartialEq for Permissions {
     fn eq(&self, other: &Self) -> bool {
-        // All the rest is made from it.
+        // All other fields are derived from the grant.
         self.grant == other.grant
     }
 }
@@ -115,7 +115,7 @@ impl PartialEq for Permissions {
 impl Eq for Permissions {}
 
 impl Permissions {
-    /// Of a grant.
+    /// Compiles a grant.
     #[must_use]
     pub fn new(grant: Grant) -> Self {
         let allows_some = !grant.publish.allow.is_empty() || grant.responses.is_some();
@@ -129,7 +129,7 @@ impl Permissions {
         }
     }
 
-    /// What was granted, as written.
+    /// The grant as configured.
     #[must_use]
     pub fn grant(&self) -> &Grant {
         &self.grant
@@ -142,16 +142,17 @@ impl Permissions {
             && !self.publish_deny.has_match(subject)
     }
 
-    /// Whether this may be subscribed to, as a member of `queue` or, if that is empty, for oneself.
+    /// Whether a subscription to `filter` is allowed in queue group `queue` (empty for a plain subscription).
     ///
-    /// Where groups are named for the filter, others may not join; for oneself takes an entry without group. A filter
-    /// that is wider than what is denied may pass, see [`Self::narrows`].
+    /// If any allow entry for the filter names queue groups, only those groups may be joined. A plain
+    /// subscription needs an entry without a group. A filter that is wider than a deny entry may pass; see
+    /// [`Self::narrows`].
     #[must_use]
     pub fn may_subscribe(&self, filter: &[u8], queue: &[u8]) -> bool {
         let allowed = self.subscribe_allow.as_ref().is_none_or(|allow| {
             let (mut plain, mut grouped, mut named) = (false, false, false);
             allow.for_each_match(filter, |entry| {
-                // The trie takes the filter for a subject, where `*` stands for `>` as for any token.
+                // The trie treats the filter as a subject, so `*` matches `>` like any other token.
                 if !subject::is_subset(filter, entry.filter.as_bytes()) {
                     return;
                 }
@@ -164,14 +165,15 @@ impl Permissions {
         allowed && !self.denies_delivery(filter, queue)
     }
 
-    /// Whether a subscription that may be made could hear what is denied, so that deliveries have to be looked at.
+    /// Whether an allowed subscription could receive denied subjects, so that each delivery must be checked.
     #[must_use]
     pub fn narrows(&self, filter: &[u8], queue: &[u8]) -> bool {
         (!queue.is_empty() || subject::has_wildcard(filter))
             && self.subscribe_deny.has_collision(filter, |_| true)
     }
 
-    /// Whether a message on `subject` is kept from a subscription of `queue`, or without one if that is empty.
+    /// Whether a message on `subject` is withheld from a subscription in `queue` (empty for a plain
+    /// subscription).
     #[must_use]
     pub fn denies_delivery(&self, subject: &[u8], queue: &[u8]) -> bool {
         let mut denied = false;

@@ -1,7 +1,7 @@
-//! Reply subjects that a client was given with requests, and may answer to although it may not publish there.
+//! Reply subjects that a client received with requests and may respond to, even without publish permission.
 //!
-//! Bounded by bytes: a client that is asked much and answers little loses the oldest ones first. They would have
-//! expired next anyway, as all of a client's have the same time to live.
+//! The set is bounded in bytes. If a client receives many requests and answers few, the oldest reply subjects
+//! are evicted first. They would expire next anyway, because all entries of a client have the same TTL.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -11,13 +11,13 @@ use foldhash::fast::RandomState;
 
 use super::Responses;
 
-/// Open reply subjects of one client. Times are since any one moment.
+/// The open reply subjects of one client. Times are durations since an arbitrary fixed instant.
 #[derive(Debug)]
 pub struct Replies {
     max: u64,
     expires: Option<Duration>,
     open: HashMap<Arc<[u8]>, Open, RandomState>,
-    /// By age, with the number that tells whether the entry is still the one that was meant.
+    /// Oldest first, each with a generation number that identifies stale entries.
     order: VecDeque<(u64, Arc<[u8]>)>,
     bytes: usize,
     noted: u64,
@@ -31,7 +31,7 @@ struct Open {
 }
 
 impl Replies {
-    /// None yet.
+    /// Creates an empty set.
     #[must_use]
     pub fn new(responses: Responses) -> Self {
         Self {
@@ -44,7 +44,7 @@ impl Replies {
         }
     }
 
-    /// A request came that wants its answer there. One that is already open begins anew.
+    /// Records the reply subject of a received request. If it is already open, its count and TTL are reset.
     pub fn note(&mut self, reply: &[u8], now: Duration) {
         self.noted += 1;
         let open = Open { number: self.noted, left: self.max, noted_at: now };
@@ -60,7 +60,7 @@ impl Replies {
         self.forget(now);
     }
 
-    /// Whether one more message may be published to it. If so, it counts.
+    /// Whether one more message may be published to `reply`. If so, the message counts against the limit.
     pub fn take(&mut self, reply: &[u8], now: Duration) -> bool {
         let expires = self.expires;
         let Some(open) = self.open.get_mut(reply) else { return false };
@@ -72,19 +72,19 @@ impl Replies {
         allowed
     }
 
-    /// How many are open.
+    /// The number of open reply subjects.
     #[must_use]
     pub fn len(&self) -> usize {
         self.open.len()
     }
 
-    /// Whether none is open.
+    /// Whether no reply subject is open.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.open.is_empty()
     }
 
-    /// Drops what expired, what was answered, and what is too much.
+    /// Evicts entries that have expired, were answered, or exceed the byte limit.
     fn forget(&mut self, now: Duration) {
         while let Some((number, reply)) = self.order.front() {
             match self.open.get(reply).filter(|open| open.number == *number) {
@@ -97,7 +97,7 @@ impl Replies {
             }
             self.order.pop_front();
         }
-        // Answered ones behind one that is never answered.
+        // Compacts answered entries that are stuck behind one that is never answered.
         if self.order.len() > 2 * self.open.len() + ORDER_SLACK {
             self.order
                 .retain(|(number, reply)| self.open.get(reply).is_some_and(|open| open.number == *number));
@@ -115,12 +115,12 @@ fn is_over(open: &Open, expires: Option<Duration>, now: Duration) -> bool {
     expires.is_some_and(|expires| now.saturating_sub(open.noted_at) > expires)
 }
 
-/// What an open reply costs: its text, and its places in table and queue.
+/// The memory cost of an open reply subject: its text plus its table and queue entries.
 fn cost(reply: &[u8]) -> usize {
     reply.len() + 128
 }
 
-/// Open replies of one client, some fifty thousand of usual length.
+/// Memory limit per client: about 50,000 reply subjects of typical length.
 const BYTES_MAX: usize = 8 << 20;
 const ORDER_SLACK: usize = 64;
 
@@ -200,7 +200,7 @@ mod tests {
     }
 
     proptest! {
-        /// Against a list that is searched from its end.
+        /// Compares with a model: a list that is searched from the end.
         #[test]
         fn it_is_what_a_list_would_say(
             max in 1_i64..4,

@@ -50,7 +50,7 @@ fn what_is_denied_is_denied_even_if_it_is_allowed() {
         ("bar.a", true),
         ("bar.a.no", false),
         ("bar.a.no.b", true),
-        // As published, wildcards are letters.
+        // Wildcards in a published subject are literal characters.
         ("foo.*", true),
         ("foo.>", true),
         ("foo..x", false),
@@ -89,7 +89,7 @@ fn a_subscription_is_judged_by_its_filter_as_a_whole() {
         ("bar.*.>", true),
         ("bar.x.*", false),
         ("bar.x.y", false),
-        // Wider than what is denied, but so written that nats-server takes it for the same.
+        // Wider than the deny entry, but nats-server treats it as matching that entry.
         ("bar.x.>", false),
         ("bar.*.y", true),
         ("bar", false),
@@ -161,7 +161,7 @@ fn any_queue() -> impl Strategy<Value = &'static str> {
     prop::sample::select(vec!["", "q", "r.x", "s"])
 }
 
-/// Everything of one to three tokens.
+/// All combinations of one to three tokens.
 fn up_to_three(tokens: &[&str], last: &[&str]) -> Vec<String> {
     let mut all: Vec<String> = Vec::new();
     let mut begun = vec![String::new()];
@@ -194,7 +194,7 @@ proptest! {
         prop_assert_eq!(some.may_publish(subject.as_bytes()), expected);
     }
 
-    /// Whatever is subscribed to, nothing is heard that is not allowed, and nothing that is denied.
+    /// For any subscription, every delivered subject is allowed and none is denied.
     #[test]
     fn nothing_is_heard_that_may_not_be_heard(
         allow in prop::collection::vec(any_entry(), 0..4),
