@@ -1,8 +1,8 @@
-//! Atomic batches: all of their messages are stored, or none.
+//! Atomic batches: either all messages are stored or none.
 //!
-//! The leader collects a batch and proposes it as consecutive records of one block. Here all are looked at before the
-//! first one is stored. An expectation speaks of the stream before the batch, so one about what the batch itself
-//! changes can not be met.
+//! The leader collects a batch and proposes it as consecutive records of one block. All records are validated
+//! before the first is stored. Expectations refer to the stream before the batch, so an expectation about
+//! something that the batch itself changes cannot be met.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,7 +19,7 @@ use super::reads::Reads;
 use super::state::Settings;
 use super::view::ReadFailed;
 
-/// What the messages of a batch, of those that were looked at already, will change.
+/// The pending effects of the messages of a batch that have been validated so far.
 #[derive(Debug, Default)]
 pub(crate) struct Ahead<'a> {
     pub(crate) count: u64,
@@ -30,7 +30,7 @@ pub(crate) struct Ahead<'a> {
 }
 
 impl<'a> Ahead<'a> {
-    /// Whether a message of the batch is stored under a subject that matches.
+    /// Whether the subject of an earlier message in the batch matches `filter`.
     pub(crate) fn touches(&self, filter: &[u8]) -> bool {
         if self.subjects.contains_key(filter) {
             return true;
@@ -40,7 +40,7 @@ impl<'a> Ahead<'a> {
         })
     }
 
-    /// What a message of a batch may not ask for, besides what no message may.
+    /// Checks the additional restrictions that apply to messages in a batch.
     pub(crate) fn check(&self, record: &RecordRef<'_>, intent: &PublishIntent<'_>) -> Result<(), ApiError> {
         let Some(rollup) = intent.rollup else { return Ok(()) };
         match rollup {
@@ -63,14 +63,14 @@ impl<'a> Ahead<'a> {
     }
 }
 
-/// Where the batch that begins at `first` ends.
+/// The position of the last record of the batch that begins at `first`.
 pub(super) fn end_of(block: &Block, first: u32) -> u32 {
     let ends = |position: &u32| block.flags(*position).contains(RecordFlags::ENDS_BATCH);
     (first..block.count()).find(ends).unwrap_or_else(|| block.count() - 1)
 }
 
 impl StreamMachine {
-    /// Stores the records from `first` to `last`, or none of them. One reply for each.
+    /// Stores all records from `first` to `last`, or none. Pushes one reply per record.
     pub(super) fn publish_batch(
         &mut self,
         settings: &Settings,

@@ -1,12 +1,12 @@
-//! Which subjects a filter with wildcards can mean, without looking at all of them.
+//! A partial trie that narrows a wildcard filter to candidate subjects without scanning all of them.
 //!
-//! Subjects are divided by their first tokens, as far as that pays: a token that many subjects share gets a branch of
-//! its own, and what is left stays where it is. Subjects whose next token is theirs alone, such as keys and order
-//! numbers, make no branches, so there is at most one branch for every few subjects, whatever clients publish. A filter
-//! leads to the branches that its tokens name, and gets everything there: whoever asks compares each subject with the
-//! filter.
+//! Subjects are partitioned by their leading tokens where that pays off: a token shared by many subjects gets
+//! its own branch, and the other subjects stay in the parent. Unique tokens, such as keys and order numbers,
+//! create no branches, so there is at most one branch for every few subjects, whatever clients publish. A
+//! lookup returns all subjects in the branches that the filter's tokens reach, and the caller matches each
+//! against the filter.
 //!
-//! The order of what is found differs between nodes.
+//! The order of results differs between nodes.
 
 use std::collections::{BTreeSet, HashMap};
 use std::hash::BuildHasher;
@@ -15,41 +15,43 @@ use foldhash::fast::RandomState;
 use hashbrown::HashTable;
 use levee_protocol::subject::{Filter, tokens};
 
-/// A token gets a branch when so many subjects share it, of those that are looked at.
+/// A token gets a branch when this many of the examined subjects share it.
 const BRANCH_MIN: u32 = 16;
-/// A branch with fewer subjects is not divided.
+/// A branch with fewer subjects is not split.
 const DIVIDE_MIN: usize = 256;
-/// Of more than these, the newest are looked at: a look holds the stream up for some milliseconds.
+/// A split examines at most this many of the newest subjects, because it blocks the stream for some
+/// milliseconds.
 const LOOK_MAX: usize = 1 << 16;
-/// While looks find nothing to divide, they come after twice as many new subjects each time, up to this.
+/// After each fruitless split attempt, the number of new subjects before the next attempt doubles, up to
+/// this.
 const WAIT_MAX: usize = 1 << 20;
-/// Tokens further behind make no branches: a subject may have thousands.
+/// Deeper tokens create no branches, because a subject may have thousands.
 const DEPTH_MAX: u32 = 16;
 
 const ROOT: u32 = 0;
 
-/// The subjects of a stream, by their first tokens. They go by numbers that the caller gives them, from 0 on.
+/// The subjects of a stream, partitioned by leading tokens. The caller identifies subjects by numbers from 0.
 #[derive(Debug)]
 pub(crate) struct Branches {
     branches: Vec<Branch>,
     vacant: Vec<u32>,
-    /// Where each subject is, by its number.
+    /// The location of each subject, indexed by its number.
     places: Vec<Place>,
     hasher: RandomState,
 }
 
 #[derive(Debug, Default)]
 struct Branch {
-    /// The token that leads here. Those before it are its parents'.
+    /// The token that leads to this branch. The preceding tokens belong to its ancestors.
     token: Box<[u8]>,
     parent: u32,
-    /// Tokens on the way here.
+    /// The number of tokens from the root.
     depth: u32,
     children: HashTable<u32>,
     members: Vec<u32>,
-    /// Members that came since it was last looked whether they divide.
+    /// Members added since the last split attempt.
     arrived: usize,
-    /// How many have to come before that is looked again.
+    /// The number of new members that triggers the next split attempt.
     wait: usize,
 }
 
@@ -67,12 +69,12 @@ impl Default for Branches {
 }
 
 impl Branches {
-    /// So many subjects are to come.
+    /// Reserves capacity for `count` more subjects.
     pub(crate) fn expect(&mut self, count: usize) {
         self.places.reserve(count);
     }
 
-    /// Adds a subject. `text` gives the text of every subject that is here, and of this one.
+    /// Adds a subject. `text` must resolve the number of every indexed subject, including this one.
     pub(crate) fn insert<'a>(&mut self, number: u32, text: impl Fn(u32) -> &'a [u8]) {
         let mut branch = ROOT;
         let mut rest = text(number);
@@ -85,7 +87,7 @@ impl Branches {
         self.divide(branch, &text);
     }
 
-    /// Takes a subject out.
+    /// Removes a subject.
     pub(crate) fn remove(&mut self, number: u32) {
         let Place { branch, at } = self.places[number as usize];
         let members = &mut self.branches[branch as usize].members;
@@ -100,19 +102,19 @@ impl Branches {
         self.prune(branch);
     }
 
-    /// At least all subjects that match the filter, each once, in no particular order.
+    /// A superset of the subjects that match the filter, without duplicates and in no particular order.
     pub(crate) fn candidates(&self, filter: &Filter) -> impl Iterator<Item = u32> {
         self.reached(filter)
             .into_iter()
             .flat_map(|branch| self.branches[branch as usize].members.iter().copied())
     }
 
-    /// How many those are.
+    /// The number of candidates for the filter.
     pub(crate) fn candidates_len(&self, filter: &Filter) -> usize {
         self.reached(filter).into_iter().map(|branch| self.branches[branch as usize].members.len()).sum()
     }
 
-    /// The branches that can hold what the filter matches.
+    /// The branches that can contain matches of the filter.
     fn reached(&self, filter: &Filter) -> Vec<u32> {
         let mut reached = Vec::new();
         let mut open = vec![(ROOT, filter.as_bytes())];
@@ -153,7 +155,7 @@ impl Branches {
         self.places[number as usize] = Place { branch, at };
     }
 
-    /// When enough have come: moves members with a token that many of them share to branches of their own.
+    /// Once enough members were added, moves those that share a frequent token into child branches.
     fn divide<'a>(&mut self, number: u32, text: &dyn Fn(u32) -> &'a [u8]) {
         let branch = &mut self.branches[number as usize];
         if branch.arrived < branch.wait || branch.members.len() < DIVIDE_MIN || branch.depth == DEPTH_MAX {
@@ -161,7 +163,7 @@ impl Branches {
         }
         let (depth, count) = (branch.depth, branch.members.len());
         let looked_at = branch.members.split_off(count.saturating_sub(LOOK_MAX));
-        // The last token of a subject makes no branch.
+        // The last token of a subject never creates a branch.
         let next_token = |member: u32| {
             let mut ahead = tokens(text(member)).skip(depth as usize);
             ahead.next().filter(|_| ahead.next().is_some())
@@ -216,7 +218,7 @@ impl Branches {
         number
     }
 
-    /// Takes a branch away that nothing is left in, and its parents likewise.
+    /// Removes the branch if it is empty, then any ancestors that became empty.
     fn prune(&mut self, mut branch: u32) {
         while branch != ROOT {
             let empty = &self.branches[branch as usize];
@@ -235,7 +237,7 @@ impl Branches {
     }
 }
 
-/// The first token and what is behind it, if there is more than one.
+/// Splits off the first token, if the subject has more than one.
 fn split(subject: &[u8]) -> Option<(&[u8], &[u8])> {
     let dot = subject.iter().position(|byte| *byte == b'.')?;
     Some((&subject[..dot], &subject[dot + 1..]))
@@ -249,7 +251,7 @@ mod tests {
 
     use super::*;
 
-    /// Subjects under test, with what a scan of all of them says.
+    /// The index under test, with a plain map of its subjects as the model.
     #[derive(Default)]
     struct Bench {
         branches: Branches,
@@ -268,7 +270,7 @@ mod tests {
             }
         }
 
-        /// Looks a filter up, compares with the scan, and gives how many candidates there were.
+        /// Compares a lookup with a full scan and returns the number of candidates.
         fn check(&self, filter: &str) -> usize {
             let filter = Filter::parse(filter).unwrap();
             let candidates: Vec<u32> = self.branches.candidates(&filter).collect();
@@ -289,7 +291,7 @@ mod tests {
             bench.insert(n, &format!("orders.{}.{}.{n}", n % 10, n % 100));
         }
 
-        // Some of the first may be where they were before there was a branch.
+        // Some early subjects may remain where they were placed before their branch existed.
         let few = 0..1000;
         assert!(few.contains(&(bench.check("orders.7.>") - 10_000)));
         assert!(few.contains(&(bench.check("orders.*.42.*") - 1000)));

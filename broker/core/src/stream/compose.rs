@@ -1,8 +1,9 @@
-//! What the leader makes of a publish before it is proposed, for streams that do not store messages as they come.
+//! Rewrites that the leader applies to a publish before proposing it, for streams that do not store messages
+//! verbatim.
 //!
-//! The bytes of a block are final: they are the log and the store. So whatever a stream changes about a message is
-//! changed here, on the leader, by the configuration that it knows; applying the block decides whether the message is
-//! stored. For most streams there is nothing to do, and no [`Composition`].
+//! The bytes of a block are final, because they serve as both log entry and stored data. Any change to a
+//! message is therefore made here, on the leader, using the configuration it knows. Applying the block then
+//! decides whether the message is stored. Most streams need no rewrites and have no [`Composition`].
 
 use std::borrow::Cow;
 
@@ -17,48 +18,48 @@ use super::limits::Limits;
 use super::mirror::SOURCE_HEADER;
 use super::{StreamMachine, counter, schedules};
 
-/// Longest subject that a transform may make, in bytes: about what a client can send in one line.
+/// The longest subject a transform may produce, in bytes: about what a client can send in one protocol line.
 const SUBJECT_BYTES_MAX: usize = 4096;
 
-/// What a stream changes about messages, and what else its leader does with them.
+/// A stream's message rewrites, and the other processing that its leader does on publishes.
 #[derive(Clone, Debug)]
 pub struct Composition {
     name: String,
     transform: Option<Transform>,
-    /// The shortest time to live.
+    /// The minimum TTL.
     ttl_min: Option<Nanos>,
     republish: Option<(Transform, Body)>,
     limits: Limits,
     schedules: bool,
-    /// Whether messages are increments of counters.
+    /// Whether messages are counter increments.
     pub counts: bool,
-    /// Whether messages may be parts of atomic batches.
+    /// Whether atomic batches are allowed.
     pub batches: bool,
-    /// Whether messages may be parts of fast batches.
+    /// Whether fast batches are allowed.
     pub fast_batches: bool,
 }
 
-/// What of a body is published again.
+/// Whether a republished message carries the payload or only its size.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum Body {
     Whole,
     Size,
 }
 
-/// A message to publish again.
+/// A message to republish.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Republished {
-    /// Where.
+    /// The destination subject.
     pub subject: Vec<u8>,
-    /// The message's headers, and where it was stored.
+    /// The original headers, plus headers that say where the message was stored.
     pub header: Vec<u8>,
-    /// Whether the body goes with it.
+    /// Whether the payload is included.
     pub with_body: bool,
 }
 
 impl Composition {
     pub(crate) fn of(config: &StreamConfig, ttl_min: Option<Nanos>, limits: Limits) -> Option<Self> {
-        // Transforms were checked before they were proposed. One that does not parse changes nothing.
+        // Transforms were validated before they were proposed. One that does not parse has no effect.
         let transform = config.subject_transform.as_ref().and_then(|SubjectTransform { src, dest }| {
             if dest.is_empty() { None } else { Transform::parse(src, dest).ok() }
         });
@@ -89,7 +90,7 @@ impl Composition {
         })
     }
 
-    /// The subject under which a message is stored: its own where a transform makes none that is valid.
+    /// The subject under which a message is stored: the original, unless a transform produces a valid one.
     pub fn subject<'a>(&self, subject: &'a [u8], draw: &mut dyn FnMut() -> u64) -> Cow<'a, [u8]> {
         let changed = self
             .transform
@@ -117,18 +118,19 @@ impl Composition {
         }
     }
 
-    /// What is wrong with the size of a message.
+    /// Checks a message against the size limits.
     pub fn check_size(&self, record: &RecordRef<'_>) -> Result<(), ApiError> {
         self.limits.check_size(record)
     }
 
-    /// Whether what is stored is published again.
+    /// Whether stored messages are republished.
     #[must_use]
     pub fn republishes(&self) -> bool {
         self.republish.is_some()
     }
 
-    /// A stored message as it is published again, if it is. Configurations by which it would come back are refused.
+    /// The republished form of a stored message, if any. Configurations that would form a loop are rejected
+    /// beforehand.
     pub fn republished(
         &self,
         record: &RecordRef<'_>,
@@ -139,7 +141,7 @@ impl Composition {
         let subject = transform.apply(record.subject, draw).filter(|subject| is_sound(subject))?;
         let mut header = HeaderBuilder::from_block(record.header);
         header
-            // What was meant for this stream. One that captures the copy would refuse it.
+            // These headers were meant for this stream. A stream that captures the copy would reject it.
             .remove_prefix("Nats-Expected-")
             .remove_prefix("Nats-Batch-")
             .remove_prefix("Nats-Schedule")
@@ -156,13 +158,13 @@ impl Composition {
     }
 }
 
-/// Whether a subject that was made may be used.
+/// Whether a generated subject is valid.
 pub(crate) fn is_sound(subject: &[u8]) -> bool {
     subject.len() <= SUBJECT_BYTES_MAX && Subject::parse(subject).is_ok()
 }
 
 impl StreamMachine {
-    /// What the leader makes of publishes; `None` if they are stored as they come.
+    /// The leader's rewrites of publishes; `None` if messages are stored verbatim.
     #[must_use]
     pub fn composition(&self) -> Option<&std::sync::Arc<Composition>> {
         self.settings.as_ref()?.composition.as_ref()

@@ -1,4 +1,4 @@
-//! Consumers as part of their stream: they are created, changed and deleted by commands of its log.
+//! Consumer lifecycle: consumers are created, updated and deleted by commands in their stream's log.
 
 use levee_protocol::api::{ApiError, ConsumerConfig, DeliverPolicy};
 use levee_protocol::ids::{ConsumerName, Seq};
@@ -89,7 +89,7 @@ impl StreamMachine {
         outcome
     }
 
-    /// The new start and the log index that tells reports of before from those of after.
+    /// Resets a consumer to `seq`. The log index separates progress reports before the reset from later ones.
     pub(super) fn reset_consumer(
         &mut self,
         settings: &Settings,
@@ -119,7 +119,7 @@ impl StreamMachine {
     }
 }
 
-/// Whether a consumer's deliver policy allows a reset to this sequence; in the words of NATS.
+/// Checks that the consumer's deliver policy allows a reset to `seq`. The error texts are nats-server's.
 fn may_start_at(
     config: &ConsumerConfig,
     seq: Seq,

@@ -1,8 +1,8 @@
-//! Counters: every message of a counter carries an increment and holds the sum of all of them.
+//! Counters: each message carries an increment and stores the running sum.
 //!
-//! What a message holds is in its block before it is decided upon. So the leader adds up and writes the sum, and
-//! whoever applies the block adds up again: a sum that does not follow from the message before it is not stored, and
-//! the leader writes it anew.
+//! A message's content is fixed in its block before the block is applied. The leader therefore computes and
+//! writes the sum, and each replica recomputes it on apply. A sum that does not follow from the previous
+//! message is not stored, and the leader rewrites the message.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -20,7 +20,7 @@ use super::view::{MessageView, ReadFailed};
 pub type PendingSums = BTreeMap<Box<[u8]>, String>;
 
 const INCREMENT_HEADER: &str = "Nats-Incr";
-/// What of a sum came from where, on messages of a counter that gathers those of others.
+/// Header with the contribution of each origin to the sum, on counters that aggregate other counters.
 pub(super) const SOURCES_HEADER: &str = "Nats-Counter-Sources";
 
 /// A message as it is stored.
@@ -29,7 +29,7 @@ type HeaderAndBody = (Vec<u8>, Vec<u8>);
 /// Totals by origin and subject.
 type Totals = BTreeMap<String, BTreeMap<String, String>>;
 
-/// Sums of counters that are gathered, by subject, as they will be once what was gathered so far is stored.
+/// Aggregated counters by subject, as they will be once all messages aggregated so far are stored.
 #[derive(Debug, Default)]
 pub struct GatheredSums(BTreeMap<Box<[u8]>, Gathered>);
 
@@ -39,14 +39,14 @@ struct Gathered {
     totals: Totals,
 }
 
-/// What a counter's message holds.
+/// The payload of a counter message.
 #[derive(Deserialize)]
 struct Sum {
     val: String,
 }
 
 impl StreamMachine {
-    /// The sum that a message with this increment holds: on top of `pending`, or of the last message of the subject.
+    /// Adds `increment` to the subject's sum in `pending`, or else to the sum in its last stored message.
     pub fn next_sum(
         &self,
         subject: &[u8],
@@ -78,8 +78,8 @@ impl StreamMachine {
 }
 
 impl StreamMachine {
-    /// A message of another counter, as this one stores it: with its origin's new total, and the increment that follows
-    /// from that. So nothing counts twice, however often an origin is read again.
+    /// Converts a message of another counter for storage in this one. It records the origin's new total and
+    /// derives the increment from it, so nothing is counted twice, however often an origin is reread.
     pub fn gather(
         &self,
         sums: &mut GatheredSums,
@@ -110,7 +110,7 @@ impl StreamMachine {
         Ok(Ok(stored))
     }
 
-    /// The totals that the last message of a subject carries, if it does: the next one carries them on.
+    /// The totals header of the subject's last message, if any. The next message must carry it forward.
     pub fn carried_totals(
         &self,
         subject: &[u8],
@@ -122,7 +122,7 @@ impl StreamMachine {
         Ok(totals.map(|totals| (SOURCES_HEADER, totals.to_vec())))
     }
 
-    /// What is stored of a subject; `None` if it is no counter.
+    /// The stored sum and totals of a subject; `None` if its last message is not a counter.
     fn gathered(&self, subject: &[u8], view: &dyn MessageView) -> Result<Option<Gathered>, ReadFailed> {
         let Some(entry) = self.messages.subjects.get(subject) else { return Ok(Some(Gathered::default())) };
         let last = Reads::stored_only(view).record(entry.last)?;
@@ -131,7 +131,8 @@ impl StreamMachine {
     }
 }
 
-/// Only the stream says what it gathered. A client's own totals would be subtracted from what comes.
+/// Strips the totals header, which only the stream may set. Totals supplied by a client would be subtracted
+/// from those that arrive from origins.
 pub(super) fn without_totals(header: Cow<'_, [u8]>) -> Cow<'_, [u8]> {
     if HeaderBlock(&header).get(SOURCES_HEADER).is_none() {
         return header;
@@ -141,13 +142,14 @@ pub(super) fn without_totals(header: Cow<'_, [u8]>) -> Cow<'_, [u8]> {
     Cow::Owned(without.finish())
 }
 
-/// The body of a counter's message.
+/// Encodes the payload of a counter message.
 #[must_use]
 pub fn body(sum: &str) -> Vec<u8> {
     format!("{{\"val\":\"{sum}\"}}").into_bytes()
 }
 
-/// The totals in a header. nats-server stores also what a client wrote there: what is no total counts as none.
+/// Parses the totals header. nats-server also stores what a client wrote there, so invalid totals are
+/// ignored.
 fn totals_of(text: &[u8]) -> Totals {
     type Read = BTreeMap<String, Option<BTreeMap<String, Option<String>>>>;
     let read: Option<Read> = serde_json::from_slice(text).unwrap_or_default();
@@ -163,7 +165,7 @@ fn sum_of(body: &[u8]) -> Option<Integer> {
     Integer::parse(&sum.val)
 }
 
-/// What is wrong with an increment, in nats-server's order. The body is the leader's if the record was counted.
+/// Validates an increment, in nats-server's order. If `is_counted`, the payload was written by the leader.
 pub(crate) fn check(
     record: &RecordRef<'_>,
     intent: &PublishIntent<'_>,
@@ -187,11 +189,11 @@ pub(crate) fn check(
     Ok(())
 }
 
-/// A whole number of any length.
+/// An arbitrary-precision integer.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 struct Integer {
     is_negative: bool,
-    /// Decimal digits, the lowest first, none of the highest being zero; empty is zero.
+    /// Decimal digits, least significant first, without leading zeros; empty means zero.
     digits: Vec<u8>,
 }
 

@@ -1,8 +1,8 @@
-//! The duplicate window: which message ids were stored lately, and under which sequence.
+//! The duplicate window: recently stored message ids and their sequences.
 //!
-//! Memory holds a 128-bit hash per id; the ids themselves are in the messages. The hash is the same on every node
-//! and in every release, because it is persisted. It is keyed, with a key that everybody can read: that stops
-//! accidents, and finding two ids with one hash on purpose takes about 2^64 tries.
+//! Memory holds a 128-bit hash per id; the ids themselves are in the messages. The hash is persisted, so it
+//! must be the same on every node and in every release. It is keyed, but the key is public: accidental
+//! collisions do not occur, and finding one deliberately takes about 2^64 attempts.
 
 use std::collections::VecDeque;
 
@@ -17,20 +17,20 @@ use crate::rows::{RowKind, RowReader, StateRow, number_of_key};
 
 /// Ids per row.
 const PAGE: u64 = 256;
-/// Room for so many ids is kept when they are gone.
+/// A capacity of up to this many ids is retained after they expire.
 const ROOM_MIN: usize = 4096;
 
 /// The ids of one stream, oldest first.
 #[derive(Debug, Default)]
 pub(crate) struct DuplicateWindow {
     seen: VecDeque<Seen>,
-    /// Ordinal of the oldest id. Ordinals count every id ever remembered.
+    /// Ordinal of the oldest id. Ordinals count every id ever inserted.
     head: u64,
     /// Ordinals by the hash of their id.
     table: HashTable<u64>,
-    /// The first ordinal that is not in a row.
+    /// The first ordinal that has not been written to a row.
     unwritten: u64,
-    /// Pages below this have no row any more.
+    /// The rows of pages below this have been deleted.
     rows_from: u64,
 }
 
@@ -48,7 +48,7 @@ impl DuplicateWindow {
         Some(self.at(*ordinal).seq)
     }
 
-    /// Remembers an id that is not in the window. Times do not go backwards.
+    /// Inserts an id that is not in the window. `at` must not decrease between calls.
     pub(crate) fn remember(&mut self, MsgId(id): MsgId, seq: Seq, at: Timestamp) {
         let ordinal = self.next();
         self.seen.push_back(Seen { id, seq, at });
@@ -57,7 +57,7 @@ impl DuplicateWindow {
             .insert_unique(table_hash(id), ordinal, |ordinal| table_hash(seen[index(*ordinal, head)].id));
     }
 
-    /// Forgets ids that are older than the window.
+    /// Evicts ids that are older than the window.
     pub(crate) fn expire(&mut self, now: Timestamp, window: Nanos) {
         while let Some(oldest) = self.seen.front()
             && now.since(oldest.at) >= window
@@ -77,18 +77,18 @@ impl DuplicateWindow {
         }
     }
 
-    /// When the last id leaves the window. While publishes come in they expire ids themselves; a tick is only needed
-    /// to give the memory back after the last one.
+    /// When the newest id expires. Publishes evict expired ids themselves, so a tick is only needed to
+    /// reclaim memory after the last publish.
     pub(crate) fn empty_at(&self, window: Nanos) -> Option<Timestamp> {
         self.seen.back().map(|newest| newest.at.plus(window))
     }
 
-    /// When the last id was remembered.
+    /// The timestamp of the newest id.
     pub(crate) fn newest(&self) -> Timestamp {
         self.seen.back().map_or(Timestamp::ZERO, |newest| newest.at)
     }
 
-    /// The ids of messages from a sequence on. They were remembered in the order of their sequences.
+    /// The ids of messages from `seq` on. Ids are inserted in sequence order.
     pub(crate) fn entries_from(&self, seq: u64) -> impl Iterator<Item = RemovedId> {
         let first = self.seen.partition_point(|seen| seen.seq.0 < seq);
         (first..self.seen.len()).map(|index| {
@@ -102,7 +102,7 @@ impl DuplicateWindow {
         self.seen.len()
     }
 
-    /// The ordinals in the window, first to one past the last; they are part of the state row.
+    /// The half-open range of ordinals in the window, which is stored in the state row.
     pub(crate) fn ordinals(&self) -> (u64, u64) {
         (self.head, self.next())
     }
@@ -150,12 +150,12 @@ impl DuplicateWindow {
         StateRow::put(RowKind::Dedup, &page.to_be_bytes(), value)
     }
 
-    /// A window that waits for its rows, which come in order of their keys.
+    /// An empty window, ready to load its rows in key order.
     pub(crate) fn loading(head: u64) -> Self {
         Self { head, unwritten: head, rows_from: head / PAGE, ..Self::default() }
     }
 
-    /// Takes one row. A row may hold ids that left the window after it was written.
+    /// Loads one row. It may contain ids that expired after it was written.
     pub(crate) fn load_row(&mut self, key: &[u8], value: &[u8]) -> Result<(), Undecodable> {
         number_of_key(RowKind::Dedup, key)?;
         let mut reader = RowReader::new(RowKind::Dedup, value);
@@ -175,7 +175,7 @@ impl DuplicateWindow {
         Ok(())
     }
 
-    /// All rows were taken.
+    /// Finishes loading after the last row.
     pub(crate) fn loaded(&mut self, next: u64) -> Result<(), Undecodable> {
         if self.next() != next {
             return Err(Undecodable(format!("duplicate window ends at {} instead of {next}", self.next())));
@@ -196,7 +196,7 @@ fn index(ordinal: u64, head: u64) -> usize {
     usize::try_from(ordinal - head).expect("the window is in memory")
 }
 
-/// A message id, as its hash.
+/// The hash of a message id.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) struct MsgId(u128);
 

@@ -1,10 +1,11 @@
-//! Which sequences between the first and the last are gone, and other large sets of sequences.
+//! A compressed set of sequences, used for those removed between a stream's first and last, and for other
+//! large sets.
 //!
-//! Never find the next live message by trying sequences one by one: after a million removals that is a million
-//! tries, and one look here. Sequences lie in pages of 4096, a bit each; a page without removals is not there. Pages
-//! that are wholly removed and follow each other are one run, however many they are: an old message that stays costs
-//! the same, whether a thousand or a billion came and went behind it. A page is also one checkpoint row, and so is a run,
-//! so that a million removals in random order are a few hundred rows.
+//! Never find the next live message by probing sequences one by one: after a million removals that takes a
+//! million probes, but only one lookup here. Sequences are stored in bitmap pages of 4096, and pages without
+//! removals are omitted. Consecutive full pages collapse into one run, so an old message that remains costs
+//! the same whether a thousand or a billion later ones were removed. Each page or run is one checkpoint row,
+//! so a million removals in random order take a few hundred rows.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,35 +17,36 @@ const PAGE: u64 = 4096;
 const PAGE_COUNT: u16 = 4096;
 const WORDS: usize = 64;
 
-/// There is no page from this one on, so that the sequence behind a page is always a number.
+/// Exclusive upper bound of page numbers, so that the sequence after a page never overflows.
 const PAGES_END: u64 = u64::MAX / PAGE;
 
-/// A row lists offsets while they are fewer than this, and has a bit map otherwise.
+/// A row lists up to this many offsets, and otherwise holds a bitmap.
 const LISTED_MAX: u16 = 200;
 
-/// A page that lacks no more than these lists them and has no bits, so that messages far apart take little memory.
+/// A page that lacks at most this many sequences lists them instead of keeping a bitmap, so that sparse
+/// messages use little memory.
 const LACKING_MAX: u16 = 6;
 
-/// Removed sequences, or others that are worth a page of bits.
+/// A set of removed sequences, or of others that are dense enough for bitmap pages.
 #[derive(Debug)]
 pub(crate) struct DeletedSet {
-    /// What its rows are.
+    /// The kind of its checkpoint rows.
     kind: RowKind,
-    /// Pages of which a part is in the set.
+    /// Partially filled pages.
     pages: BTreeMap<u64, Page>,
-    /// Pages that are in the set as a whole, by the first of each run. Between two runs is another page.
+    /// Runs of full pages, keyed by first page. Runs are never adjacent.
     runs: BTreeMap<u64, Run>,
     /// Pages and runs that differ from their rows.
     dirty: Vec<u64>,
-    /// Rows of pages and runs that are there no more, unless something came in their place.
+    /// Rows of dropped pages and runs, to be deleted unless their key is in use again.
     gone: BTreeSet<u64>,
 }
 
 #[derive(Debug, Default)]
 struct Page {
-    /// `None`: all are in the set, but for a few.
+    /// `None` if all offsets except those in `lacking` are in the set.
     bits: Option<Box<[u64; WORDS]>>,
-    /// Those few, in no order. As many count as the page lacks.
+    /// The missing offsets, unordered. Only the first `PAGE_COUNT - count` are valid.
     lacking: [u16; LACKING_MAX as usize],
     count: u16,
     is_dirty: bool,
@@ -53,7 +55,7 @@ struct Page {
 
 #[derive(Debug)]
 struct Run {
-    /// Its last page.
+    /// The last page of the run.
     last: u64,
     is_dirty: bool,
     has_row: bool,
@@ -76,7 +78,8 @@ impl DeletedSet {
         self.add_to_page(seq / PAGE, |page| page.set(seq % PAGE));
     }
 
-    /// Adds sequences that are not in the set, inclusive. However many they are, that takes three steps.
+    /// Adds an inclusive range of sequences that are not in the set. Takes at most three steps, regardless of
+    /// length.
     pub(crate) fn insert_run(&mut self, first: u64, last: u64) {
         let mut from = first;
         while from <= last {
@@ -111,8 +114,8 @@ impl DeletedSet {
         }
     }
 
-    /// Adds a run of pages that are not in the set. It becomes one with those before and behind it. The row is that of the
-    /// first page, so a run that grows at its end rewrites one.
+    /// Adds a run of pages that are not in the set, merging it with adjacent runs. A run's row is keyed by
+    /// its first page, so growing at the end rewrites only one row.
     fn add_whole(&mut self, first: u64, mut run: Run) {
         let next = run.last + 1;
         if let Some(behind) = self.runs.remove(&next) {
@@ -140,7 +143,7 @@ impl DeletedSet {
         self.runs.insert(first, run);
     }
 
-    /// Forgets the sequences of `from..to`; nothing below `from` is in the set.
+    /// Removes the sequences `from..to`. The set must contain nothing below `from`.
     pub(crate) fn forget(&mut self, from: u64, to: u64) {
         let number = to / PAGE;
         while self.runs.first_key_value().is_some_and(|(first, _)| first * PAGE < to)
@@ -191,7 +194,7 @@ impl DeletedSet {
             }
     }
 
-    /// The first and the last page of the run that has this one.
+    /// The first and last page of the run that contains page `number`.
     fn run_of(&self, number: u64) -> Option<(u64, u64)> {
         let (first, run) = self.runs.range(..=number).next_back()?;
         (run.last >= number).then_some((*first, run.last))
@@ -270,7 +273,7 @@ impl DeletedSet {
         in_pages.chain(in_runs).sum()
     }
 
-    /// The removed parts of `first..=last`, in order.
+    /// The ranges of `first..=last` that are in the set, ascending.
     pub(crate) fn runs(&self, first: u64, last: u64) -> impl Iterator<Item = (u64, u64)> {
         let mut from = first;
         std::iter::from_fn(move || {
@@ -280,7 +283,7 @@ impl DeletedSet {
         })
     }
 
-    /// The parts of `first..=last` that are not removed, in order.
+    /// The ranges of `first..=last` that are not in the set, ascending.
     pub(crate) fn gaps(&self, first: u64, last: u64) -> impl Iterator<Item = (u64, u64)> {
         let mut from = first;
         std::iter::from_fn(move || {
@@ -293,7 +296,7 @@ impl DeletedSet {
         })
     }
 
-    /// About as many as `dirty_rows` has.
+    /// The approximate number of rows that `dirty_rows` would produce.
     pub(crate) fn unwritten_rows(&self) -> usize {
         self.dirty.len() + self.gone.len()
     }
@@ -305,7 +308,7 @@ impl DeletedSet {
             }
         }
         for number in std::mem::take(&mut self.dirty) {
-            // What went and came back is listed twice.
+            // A page or run that was dropped and recreated is listed twice.
             if let Some(page) = self.pages.get_mut(&number)
                 && page.is_dirty
             {
@@ -325,8 +328,8 @@ impl DeletedSet {
         rows.extend(self.runs.iter().map(|(number, run)| run.row(self.kind, *number)));
     }
 
-    /// Takes one row, in any order. Earlier releases wrote one for each page that is wholly in the set: those become a run,
-    /// and the next checkpoint writes it in their place.
+    /// Loads one row, in any order. Earlier releases wrote one row per full page. These are merged into runs,
+    /// and the next checkpoint replaces their rows.
     pub(crate) fn load_row(&mut self, key: &[u8], value: &[u8]) -> Result<(), Undecodable> {
         let first = number_of_key(self.kind, key)?;
         let mut reader = RowReader::new(self.kind, value);
@@ -345,20 +348,20 @@ impl DeletedSet {
         Ok(())
     }
 
-    /// Whether a part of these pages is in the set.
+    /// Whether any sequence of these pages is in the set.
     fn has_any(&self, first: u64, last: u64) -> bool {
         self.pages.range(first..=last).next().is_some()
             || self.runs.range(..=last).next_back().is_some_and(|(_, run)| run.last >= first)
     }
 }
 
-/// Begins the row of a run of one page. Persisted, as is the next one.
+/// Row tag of a single-page run. Persisted, like `RUN_TAG`.
 const PAGE_TAG: u8 = 0;
-/// Begins the row of a longer run. The number of its last page follows, little endian.
+/// Row tag of a longer run, followed by the number of its last page in little endian.
 const RUN_TAG: u8 = 4;
 
 impl Run {
-    /// One that has no row yet.
+    /// A run that has no row yet.
     fn new(last: u64) -> Self {
         Self { last, is_dirty: true, has_row: false }
     }
@@ -378,7 +381,7 @@ impl Page {
         Self { bits: Some(Box::new([0; WORDS])), ..Self::default() }
     }
 
-    /// The few that are not in the set, if there are no bits.
+    /// The offsets that are not in the set. Valid only for a page without a bitmap.
     fn lacking(&self) -> impl Iterator<Item = u64> {
         let count = usize::from(PAGE_COUNT - self.count);
         self.lacking.iter().take(count).map(|offset| u64::from(*offset))
@@ -405,7 +408,7 @@ impl Page {
         self.count += 1;
     }
 
-    /// Lists what the page lacks in place of its bits, if that is little.
+    /// Replaces the bitmap with a list of missing offsets if there are few.
     fn list_lacking(&mut self) {
         if self.count >= PAGE_COUNT - LACKING_MAX && self.bits.is_some() {
             let mut lacking = [0; LACKING_MAX as usize];
@@ -414,7 +417,7 @@ impl Page {
         }
     }
 
-    /// Takes the offsets `from..to` out.
+    /// Removes the offsets `from..to`.
     fn clear(&mut self, from: u64, to: u64) {
         if from == to {
             return;
@@ -442,7 +445,7 @@ impl Page {
         }
     }
 
-    /// The first offset not below `from` that is in the set, or is not.
+    /// The first offset not below `from` whose membership equals `inside`.
     fn find(&self, from: u64, inside: bool) -> Option<u64> {
         let Some(bits) = &self.bits else {
             return match inside {
@@ -492,7 +495,7 @@ impl Page {
         count
     }
 
-    /// All that are in the set, or all that are not, ascending.
+    /// All offsets whose membership equals `inside`, ascending.
     fn offsets(&self, inside: bool) -> impl Iterator<Item = u16> {
         let mut from = 0;
         std::iter::from_fn(move || {
@@ -502,7 +505,8 @@ impl Page {
         })
     }
 
-    /// `1`: bit map; `2`: offsets that are in the set; `3`: offsets that are not. Little endian. Persisted.
+    /// Persisted format, little endian. Tag `1`: bitmap; `2`: offsets in the set; `3`: offsets not in the
+    /// set.
     fn row(&self, kind: RowKind, number: u64) -> StateRow {
         let mut value = Vec::new();
         let list = |value: &mut Vec<u8>, inside| {
@@ -530,7 +534,7 @@ impl Page {
         StateRow::put(kind, &number.to_be_bytes(), value)
     }
 
-    /// From what is behind the tag.
+    /// Decodes the part of a row that follows the tag.
     fn from_row(tag: u8, mut reader: RowReader<'_>) -> Result<Self, Undecodable> {
         let mut bits = Box::new([0; WORDS]);
         match tag {
@@ -586,7 +590,7 @@ mod tests {
         rows.into_iter().map(|row| (row.key, row.value.unwrap())).collect()
     }
 
-    /// Writes what changed, and says how many rows that were.
+    /// Writes the dirty rows and returns their number.
     fn checkpoint(set: &mut DeletedSet, stored: &mut Rows) -> usize {
         let mut rows = Vec::new();
         set.dirty_rows(&mut rows);
@@ -610,7 +614,7 @@ mod tests {
 
     #[derive(Clone, Debug)]
     enum Step {
-        /// Adds what is not there yet of so many sequences.
+        /// Adds those of `count` sequences that are not yet in the set.
         Add {
             first: u64,
             count: u64,
@@ -623,10 +627,10 @@ mod tests {
         Reload,
     }
 
-    /// The model has so many sequences.
+    /// The number of sequences in the model.
     const END: u64 = 9 * PAGE;
 
-    /// In the first six pages, often at a border.
+    /// A sequence in the first six pages, often at a page boundary.
     fn place_of_step() -> impl Strategy<Value = u64> {
         prop_oneof![1..6 * PAGE, (1..6_u64).prop_map(|page| page * PAGE)]
     }
@@ -699,7 +703,7 @@ mod tests {
         assert_eq!(set.count_within(0, u64::MAX), (5 + PAGES_END - 20) * PAGE + 1);
     }
 
-    /// Sequences around the borders of pages, where mistakes would be.
+    /// Sequences near page boundaries, where bugs are most likely.
     fn near_borders() -> impl Strategy<Value = u64> {
         (0_u64..3, 0_u64..140).prop_map(|(page, offset)| (page * PAGE + offset + PAGE - 70).max(1))
     }

@@ -1,13 +1,13 @@
-//! When messages with a time to live leave.
+//! Expiry of messages with a per-message TTL.
 //!
-//! Messages lie in slots of a quarter of a second, by the time at which they are due. A slot is a list of sequences, so
-//! a message costs eight bytes, and the next slot is the next tick. A message that leaves earlier stays listed:
-//! sequences are never given out twice, so its entry means nothing. When most entries are like that, all are looked at
-//! once and those go.
+//! Messages are grouped by due time into slots of a quarter second. A slot is a list of sequences, so a
+//! message costs eight bytes, and the earliest slot determines the next tick. A message that is removed
+//! earlier stays listed. Sequences are never reused, so the stale entry is harmless. When most entries are
+//! stale, a sweep drops them.
 //!
 //! Ticks remove messages some time after they expire. Until then readers skip them ([`unexpired`]).
 //!
-//! A slot is written in pages, so that a slot to which messages are added for hours is not written anew each time.
+//! A slot is checkpointed in pages, so that a slot that grows for hours is not rewritten in full each time.
 
 mod unexpired;
 
@@ -21,35 +21,35 @@ use crate::rows::{RowKind, RowReader, StateRow};
 
 /// Messages are removed up to this much later than they expire.
 const SLOT: Nanos = Nanos::from_millis(250);
-/// Sequences in a row.
+/// Sequences per checkpoint row.
 const PAGE: usize = 512;
-/// Fewer entries than this are not worth a look for those that mean nothing.
+/// The minimum number of entries for a sweep of stale ones.
 const SWEEP_MIN: u64 = 1024;
 
-/// Messages that leave at a time of their own.
+/// Messages with a per-message TTL, by due time.
 #[derive(Debug, Default)]
 pub(crate) struct Expiries {
     slots: BTreeMap<i64, Slot>,
     /// Entries in all slots.
     count: u64,
     dirty: BTreeSet<i64>,
-    /// Rows of slots that are gone or may have become shorter: slot and page.
+    /// Slot and page of rows that may be obsolete because their slot was removed or shrank.
     gone: BTreeSet<(i64, u32)>,
 }
 
-/// What is due at one time.
+/// The messages that are due at the same time.
 #[derive(Debug, Default)]
 struct Slot {
-    /// Ascending. One may be listed twice, by a row that was left behind when the slot became shorter.
+    /// Ascending. A sequence may appear twice, loaded from a row that was left behind when the slot shrank.
     seqs: Vec<u64>,
-    /// How many of them departed when they were due. They stay listed until all have.
+    /// The number of leading entries already expired. They stay listed until the whole slot has expired.
     departed: usize,
-    /// How many of them are in rows as they are.
+    /// The number of entries whose rows are up to date.
     written: usize,
 }
 
 impl Expiries {
-    /// The newest message leaves at `due`.
+    /// Registers the newest message to expire at `due`.
     pub(crate) fn add(&mut self, seq: u64, due: Timestamp) {
         let number = slot_of(due);
         self.slots.entry(number).or_default().seqs.push(seq);
@@ -57,24 +57,24 @@ impl Expiries {
         self.dirty.insert(number);
     }
 
-    /// The messages in the slot for this time, ascending. Some may be gone already.
+    /// The messages in the slot for this time, ascending. Some may have been removed already.
     fn listed(&self, due: Timestamp) -> &[u64] {
         self.slots.get(&slot_of(due)).map_or(&[], |slot| &slot.seqs)
     }
 
-    /// When the first of them are due.
+    /// When the earliest slot is due.
     pub(crate) fn next_due(&self) -> Option<Timestamp> {
         self.slots.first_key_value().map(|(number, _)| due_of(*number))
     }
 
-    /// Messages of the first slot, if they are due, ascending. Some may be gone already. [`departed`](Self::departed)
-    /// takes how many of them are done with.
+    /// The remaining messages of the earliest slot, ascending, if it is due. Some may have been removed
+    /// already. The caller reports how many it processed to [`departed`](Self::departed).
     pub(crate) fn due(&self, now: Timestamp) -> Option<&[u64]> {
         let (number, slot) = self.slots.first_key_value()?;
         (due_of(*number) <= now).then(|| &slot.seqs[slot.departed..])
     }
 
-    /// The next `count` messages of the first slot are gone.
+    /// Marks the next `count` messages of the earliest slot as removed.
     pub(crate) fn departed(&mut self, count: usize) {
         let Some(mut first) = self.slots.first_entry() else { return };
         let slot = first.get_mut();
@@ -88,7 +88,7 @@ impl Expiries {
         self.gone.extend((0..pages(slot.written)).map(|page| (number, page)));
     }
 
-    /// Forgets messages that left earlier, if there are more of them than others.
+    /// Drops stale entries once there are at least twice as many entries as live messages.
     pub(crate) fn sweep(&mut self, messages: &Messages) {
         if self.count < SWEEP_MIN || self.count / 2 < messages.count {
             return;
@@ -100,7 +100,7 @@ impl Expiries {
             slot.departed = 0;
             count += slot.seqs.len() as u64;
             if slot.seqs.len() < before {
-                // All of them: how short the slot is by the next checkpoint is not known yet.
+                // Lists all pages, because the slot's length at the next checkpoint is not known yet.
                 self.gone.extend((0..pages(slot.written)).map(|page| (*number, page)));
                 slot.written = 0;
                 self.dirty.insert(*number);
@@ -127,7 +127,7 @@ impl Expiries {
         rows.extend(self.slots.iter().flat_map(|(number, slot)| slot.rows(*number, 0)));
     }
 
-    /// Takes one row, in any order.
+    /// Loads one row, in any order.
     pub(crate) fn load_row(&mut self, key: &[u8], value: &[u8]) -> Result<(), Undecodable> {
         let mut reader = RowReader::new(RowKind::Expiry, key);
         let number = u64::from_be_bytes(reader.bytes()?).cast_signed();
@@ -142,7 +142,7 @@ impl Expiries {
         Ok(())
     }
 
-    /// All rows were taken.
+    /// Finishes loading after the last row.
     pub(crate) fn loaded(&mut self) {
         for slot in self.slots.values_mut() {
             slot.seqs.sort_unstable();
@@ -212,7 +212,7 @@ mod tests {
         }
     }
 
-    /// Takes all that is due, a slot at a time.
+    /// Drains all due entries, one slot at a time.
     fn take(expiries: &mut Expiries, now: i64) -> Vec<Vec<u64>> {
         let next = || {
             let due = expiries.due(Timestamp(now))?.to_vec();

@@ -1,9 +1,10 @@
-//! Fast batches that are open, on their stream's leader: how far each is, and what its publisher is told.
+//! The leader's state for open fast batches: the progress of each batch and the responses to its publisher.
 //!
-//! Messages of a fast batch are stored as they come, like others; here is only what is known about the batch. It is not
-//! replicated: after a change of the leader the publisher hears that the batch is unknown, and knows from the acks what
-//! was stored. Flow control and the cases in which a batch ends are nats-server's, but for that, and for a message that is
-//! refused where holes do not matter: it is acked like others. Without, whoever waits for that ack waits in vain.
+//! Messages of a fast batch are stored as they arrive, like any others; this module only tracks the batch.
+//! The state is not replicated. After a leader change the publisher gets an unknown-batch error and knows
+//! from the acks what was stored. Flow control and the conditions that end a batch otherwise match
+//! nats-server, with one more exception: if gaps are allowed, a rejected message is acked like any other,
+//! because the publisher might wait for that ack forever.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,12 +16,12 @@ use levee_protocol::ids::Seq;
 
 use super::PublishReply;
 
-/// Most messages between two acks of a lone publisher; several share it.
+/// The most messages between two acks for a single publisher. Concurrent publishers share this budget.
 const FLOW_MAX: u16 = 500;
 
-/// The open fast batches of one stream. Each has a place, whatever that counts for elsewhere, until it ends.
+/// The open fast batches of one stream. Each holds an opaque permit `P` until it ends.
 ///
-/// Times are spans since one moment, any that comes before them all.
+/// Times are durations since an arbitrary instant that precedes them all.
 #[derive(Debug)]
 pub struct FastBatches<P> {
     open: BTreeMap<String, Fast<P>>,
@@ -31,24 +32,24 @@ pub struct FastBatches<P> {
 #[derive(Debug)]
 struct Fast<P> {
     gap: Gap,
-    /// Most messages between two acks that the client allows.
+    /// The largest ack interval that the client allows, in messages.
     flow_max: u16,
-    /// Messages between two acks now.
+    /// The current ack interval, in messages.
     flow: u16,
-    /// The last message that counts.
+    /// The last batch sequence that counts toward the batch.
     last: u64,
-    /// Up to here, what became of messages is known.
+    /// The outcome of all messages up to this batch sequence is known.
     settled: u64,
-    /// The message of the last ack.
+    /// The batch sequence of the last ack.
     acked: u64,
-    /// The last sequence of the stream that one of its messages got.
+    /// The stream sequence of the batch's last stored message.
     stored: Seq,
-    /// Messages of which it is not known what became of them.
+    /// The number of messages whose outcome is unknown.
     pending: usize,
-    /// Those of them that have to be written anew; with their tickets until they come again. What is behind them is not
-    /// acked before they are stored.
+    /// Pending messages that must be rewritten, each with its ticket until it is offered again. Later
+    /// messages are not acked before these are stored.
     again: BTreeMap<u64, Option<Ticket>>,
-    /// No more messages are taken.
+    /// The batch accepts no more messages.
     committing: bool,
     /// The reply subject of the message that ended the batch, while earlier messages are still in flight.
     final_reply: Option<Bytes>,
@@ -56,70 +57,70 @@ struct Fast<P> {
     _place: P,
 }
 
-/// A message of a batch that is on its way through the log.
+/// Tracks a batch message that is in flight through the log.
 #[derive(Clone, Debug)]
 pub struct Ticket {
     id: String,
     seq: u64,
     commits: bool,
-    /// Whether it may be stored only if those before it were.
+    /// Whether the message may be stored only if all earlier ones were.
     pub is_chained: bool,
 }
 
 impl Ticket {
-    /// The batch.
+    /// The batch id.
     #[must_use]
     pub fn id(&self) -> &str {
         &self.id
     }
 }
 
-/// What a publisher is told.
+/// A response to the publisher of a fast batch.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum Said {
-    /// What became of messages up to this one is known: they are stored, unless something else was told about them.
+    /// A flow-control ack: all messages up to `seq` are stored, except those reported otherwise.
     Ack {
-        /// The message.
+        /// The batch sequence.
         seq: u64,
-        /// Another ack comes every so many messages.
+        /// The number of messages until the next ack.
         msgs: u16,
     },
-    /// Messages are missing, or came again.
+    /// Messages are missing or were repeated.
     Gap {
-        /// The message that was next.
+        /// The expected batch sequence.
         expected: u64,
-        /// The one that came.
+        /// The received batch sequence.
         seq: u64,
     },
-    /// A message is not stored.
+    /// A message was not stored.
     Error {
-        /// The message.
+        /// Its batch sequence.
         seq: u64,
-        /// Why.
+        /// The reason.
         error: ApiError,
     },
     /// The batch has ended.
     Ended {
-        /// The last sequence of the stream that one of its messages got.
+        /// The stream sequence of the batch's last stored message.
         seq: Seq,
-        /// The last message that counts.
+        /// The last batch sequence that counts toward the batch.
         count: u64,
-        /// Whether its only message was stored before.
+        /// Whether the batch's only message was a duplicate.
         duplicate: bool,
     },
-    /// There is no such batch, or none any more.
+    /// The batch was rejected, is unknown or no longer exists.
     Refused(ApiError),
 }
 
 impl<P> FastBatches<P> {
-    /// None open yet. Of a stream no more than `open_max` are at one time, and none that is idle for `idle_max`.
+    /// Creates an empty set that allows `open_max` open batches and expires those idle for `idle_max`.
     #[must_use]
     pub fn new(open_max: usize, idle_max: Duration) -> Self {
         Self { open: BTreeMap::new(), open_max, idle_max }
     }
 
-    /// Takes a message; the first one of a batch only if there is a place for that. A ticket comes back if it is to be
-    /// stored; whoever sent it is told what is said, in any case.
+    /// Accepts a message. The first message of a batch needs a permit from `place`. Returns a ticket if the
+    /// message is to be stored. In either case, the caller sends the responses in `said` to the publisher.
     pub fn offer(
         &mut self,
         fast: &FastReply<'_>,
@@ -143,7 +144,7 @@ impl<P> FastBatches<P> {
             if ticket.seq <= batch.last {
                 return Some(ticket);
             }
-            // One before it was refused meanwhile.
+            // An earlier message was rejected in the meantime.
             self.settle(&ticket, &PublishReply::Skipped, said);
             return None;
         }
@@ -153,7 +154,7 @@ impl<P> FastBatches<P> {
             self.leave_out_lost(fast.id, said);
             self.open.get_mut(fast.id)?
         };
-        // It ends because of an error, and the publisher will hear so.
+        // The batch is ending because of an error, which will be reported to the publisher.
         if batch.committing {
             return None;
         }
@@ -189,7 +190,8 @@ impl<P> FastBatches<P> {
         })
     }
 
-    /// What has to be written anew comes before all others. If others come, it was turned away.
+    /// Skips messages that await a rewrite. They are offered before all others, so if another message arrives
+    /// first, they were rejected.
     fn leave_out_lost(&mut self, id: &str, said: &mut Vec<Said>) {
         while let Some(batch) = self.open.get_mut(id)
             && let Some(ticket) = batch.again.values_mut().find_map(Option::take)
@@ -211,7 +213,7 @@ impl<P> FastBatches<P> {
             return Err(ApiError::batch_too_many_inflight());
         }
         let _place = place().ok_or_else(ApiError::batch_too_many_inflight)?;
-        // One that is alone gets what it asks for; several begin slowly.
+        // A single batch gets the ack interval it requests; concurrent batches use slow start.
         let flow = if self.open.is_empty() { fast.flow.min(FLOW_MAX) } else { 1 };
         let batch = Fast {
             gap: fast.gap,
@@ -257,8 +259,8 @@ impl<P> FastBatches<P> {
         }
     }
 
-    /// A message has to be written anew. It is offered again, in its place: whoever says so puts it in front of all that is
-    /// not offered yet.
+    /// Marks a message for rewriting. The caller must offer it again ahead of all messages that it has not
+    /// offered yet.
     pub fn put_back(&mut self, ticket: &Ticket, now: Duration) {
         if let Some(batch) = self.open.get_mut(&ticket.id) {
             batch.touched = now;
@@ -266,15 +268,16 @@ impl<P> FastBatches<P> {
         }
     }
 
-    /// Records the reply subject of the message that was just offered or settled, if that message ended its batch. Clients
-    /// wait for the final ack on that subject, whichever message is settled last.
+    /// Records the reply subject of the message that was just offered or settled, if that message ended its
+    /// batch. Clients wait for the final ack on that subject, whichever message is settled last.
     pub fn note_reply(&mut self, id: &str, reply: &Bytes) {
         if let Some(batch) = self.open.get_mut(id).filter(|batch| batch.committing) {
             batch.final_reply.get_or_insert_with(|| reply.clone());
         }
     }
 
-    /// What became of a message is known. Returns the subject for [`Said::Ended`] if another message ended the batch.
+    /// Records the outcome of a message. Returns the subject for [`Said::Ended`] if another message ended the
+    /// batch.
     pub fn settle(&mut self, ticket: &Ticket, reply: &PublishReply, said: &mut Vec<Said>) -> Option<Bytes> {
         let open = self.open.len();
         let batch = self.open.get_mut(&ticket.id)?;
@@ -289,7 +292,7 @@ impl<P> FastBatches<P> {
                 }
             }
             PublishReply::Duplicate { seq } => {
-                // It is acked even if the batch ends with it.
+                // A duplicate is acked even if it ends the batch.
                 if batch.pending == 0 {
                     batch.settled = batch.last;
                     batch.flow_ack(open, said);
@@ -300,12 +303,12 @@ impl<P> FastBatches<P> {
                     return None;
                 }
             }
-            // One before it was refused.
+            // An earlier message was rejected.
             PublishReply::Skipped => batch.leave_out(ticket),
             PublishReply::Rejected(_) | PublishReply::Outdated => {
                 let error = match reply {
                     PublishReply::Rejected(error) => error.clone(),
-                    // It would not be stored if it was written anew.
+                    // A rewrite would not be stored either.
                     _ => ApiError::not_available(),
                 };
                 if ends_with_it {
@@ -325,7 +328,7 @@ impl<P> FastBatches<P> {
         None
     }
 
-    /// Ends a batch that is to end and of which everything is known. Whether it did.
+    /// Ends a committing batch once all outcomes are known. Returns whether it ended.
     fn finish(&mut self, id: &str, said: &mut Vec<Said>) -> bool {
         let Some(batch) = self.open.get_mut(id) else { return false };
         if batch.pending == 0 {
@@ -339,25 +342,25 @@ impl<P> FastBatches<P> {
         true
     }
 
-    /// What becomes of the messages under way will not be told: all batches end without a word, and their publishers
-    /// begin again.
+    /// Drops all batches without a response, for when the outcomes of in-flight messages will not be
+    /// reported. Their publishers start over.
     pub fn abandon(&mut self) {
         self.open.clear();
     }
 
-    /// Whether messages are under way that may be stored only if others are: then one block is on its way at a time.
+    /// Whether chained messages are in flight. If so, only one block may be in flight at a time.
     #[must_use]
     pub fn is_chained(&self) -> bool {
         self.open.values().any(|batch| batch.gap == Gap::Fail && batch.under_way() > 0)
     }
 
-    /// Gives up batches that have been idle for too long. Nobody is told.
+    /// Drops batches that have been idle for too long, without notifying their publishers.
     pub fn expire(&mut self, now: Duration) {
         let idle_max = self.idle_max;
         self.open.retain(|_, batch| batch.under_way() > 0 || now.saturating_sub(batch.touched) < idle_max);
     }
 
-    /// When the next batch has been idle for too long, unless something is added to it.
+    /// When the next idle batch expires, unless it receives a message first.
     #[must_use]
     pub fn next_expiry(&self) -> Option<Duration> {
         let idle = self.open.values().filter(|batch| batch.under_way() == 0);
@@ -366,12 +369,13 @@ impl<P> FastBatches<P> {
 }
 
 impl<P> Fast<P> {
-    /// Messages that a block has.
+    /// The number of messages that are in a block in flight.
     fn under_way(&self) -> usize {
         self.pending.saturating_sub(self.again.values().flatten().count())
     }
 
-    /// A message was not stored, which ends a batch that may have no hole, or that it was to commit.
+    /// Handles a message that was not stored. This ends the batch if it forbids gaps or the message was its
+    /// commit.
     fn leave_out(&mut self, ticket: &Ticket) {
         if self.gap == Gap::Fail || ticket.commits {
             if ticket.seq <= self.last {
@@ -382,7 +386,7 @@ impl<P> Fast<P> {
         }
     }
 
-    /// Acks what is settled, if it is time for that. Whether it was.
+    /// Acks the settled messages if an ack is due. Returns whether it was.
     fn flow_ack(&mut self, open: usize, said: &mut Vec<Said>) -> bool {
         let flow = u64::from(self.flow);
         if self.settled < self.acked + flow {
@@ -414,7 +418,7 @@ mod tests {
             Self(FastBatches::new(open_max, IDLE_MAX))
         }
 
-        /// Sends a message: whether it is stored, and what is said.
+        /// Offers a message and returns its ticket, if any, and the responses.
         fn send(&mut self, id: &str, flow: u16, mode: &str, seq: u64, op: u8) -> (Option<Ticket>, String) {
             let reply = format!("i.{id}.{flow}.{mode}.{seq}.{op}.$FI");
             let fast = FastReply::parse(reply.as_bytes()).unwrap();
@@ -474,7 +478,7 @@ mod tests {
 
     #[test]
     fn the_final_ack_goes_to_the_message_that_ended_the_batch() {
-        // All are offered before the first is settled. `!` marks a message that the stream refuses.
+        // All are offered before the first is settled. `!` marks a message that the stream rejects.
         let cases: [(&[&str], &str); 6] = [
             (&["1.0", "2.1", "3.2"], "3.2"),
             (&["1.0", "2.1", "3.3"], "3.3"),

@@ -1,7 +1,8 @@
-//! The consumers of a stream, and which of them a message concerns.
+//! The consumers of a stream, indexed by the subjects they are interested in.
 //!
-//! Where messages stay for their consumers, it is asked of each one that comes or is settled who still needs it, on every
-//! replica. There may be thousands of consumers with thousands of filters: then those are found that the message matches.
+//! Under interest and work-queue retention, every replica must determine which consumers still need a message
+//! when it arrives or is settled. There may be thousands of consumers with thousands of filters, so a trie
+//! finds the ones that match.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;
@@ -13,23 +14,23 @@ use levee_protocol::subject::{Filters, Trie};
 
 use crate::consumer::Ledger;
 
-/// With so many filters in all, every consumer is asked: nothing is faster.
+/// Up to this many filters in total, a linear scan of the consumers is fastest.
 const FILTERS_FEW: usize = if cfg!(test) { 1 } else { 32 };
 
-/// The consumers of a stream by their names.
+/// The consumers of a stream by name.
 #[derive(Debug, Default)]
 pub(crate) struct Consumers {
     ledgers: BTreeMap<ConsumerName, Ledger>,
-    /// How many filters they have.
+    /// The total number of their filters.
     filters: usize,
-    /// Made when it is first asked who needs a message. Streams that keep messages anyway never do.
+    /// Built on the first interest lookup. Streams with limits retention never build it.
     by_filter: OnceLock<Box<ByFilter>>,
 }
 
 #[derive(Debug, Default)]
 struct ByFilter {
     filtered: Trie<ConsumerName>,
-    /// They want every message.
+    /// Consumers without filters, which match every message.
     unfiltered: BTreeSet<ConsumerName>,
 }
 
@@ -41,19 +42,19 @@ impl Consumers {
         self.ledgers.insert(name, ledger);
     }
 
-    /// Takes a consumer out.
+    /// Removes a consumer.
     pub(crate) fn remove(&mut self, name: &ConsumerName) -> Option<Ledger> {
         let ledger = self.ledgers.remove(name)?;
         self.unfile(name, &ledger.filters);
         Some(ledger)
     }
 
-    /// One consumer, to change its marks: filters only change by `update`.
+    /// A consumer whose ack state is to be changed. Filters must only change through `update`.
     pub(crate) fn get_mut(&mut self, name: &ConsumerName) -> Option<&mut Ledger> {
         self.ledgers.get_mut(name)
     }
 
-    /// Has a consumer take on another configuration. Returns how it was, if it has other filters now.
+    /// Updates a consumer's configuration. Returns the previous ledger if the filters changed.
     pub(crate) fn update(&mut self, name: &ConsumerName, config: ConsumerConfig) -> Option<Ledger> {
         let ledger = self.ledgers.get_mut(name)?;
         let before = ledger.clone();
@@ -67,7 +68,7 @@ impl Consumers {
         Some(before)
     }
 
-    /// Whether a consumer that counts needs a message: see [`Ledger::needs`].
+    /// Whether any consumer selected by `counts` needs the message; see [`Ledger::needs`].
     pub(crate) fn need(&self, seq: Seq, subject: &[u8], counts: impl Fn(&Ledger) -> bool) -> bool {
         if self.filters <= FILTERS_FEW {
             return self.ledgers.values().any(|ledger| counts(ledger) && ledger.needs(seq, subject));
@@ -166,7 +167,7 @@ mod tests {
         }
         assert_eq!(bench.machine.consumers().count(), 100);
 
-        // Each with each would be two billion pairs.
+        // Matching every message against every filter would take two billion comparisons.
         for _ in 0..10 {
             let mut block = BlockBuilder::default();
             let subjects = (99_000..101_000).map(|number| format!("s.{number}"));

@@ -1,4 +1,4 @@
-//! The bounds of a stream, and who gives way at them.
+//! Stream limits and the discard policy that enforces them.
 
 use levee_protocol::api::{ApiError, DiscardPolicy, StreamConfig};
 use levee_protocol::record::RecordRef;
@@ -11,26 +11,27 @@ use super::reads::Reads;
 use super::subjects::HISTORY_MAX;
 use super::view::ReadFailed;
 
-/// nats-server keeps the length of a header block in 16 bits, and clients know its error.
+/// nats-server stores the length of a header block in 16 bits, and clients know its error.
 const HEADER_BYTES_MAX: usize = 65_535;
 
-/// Room for one more message.
+/// The capacity that one more message requires.
 pub(crate) struct Wanted<'a> {
     pub(crate) record: &'a RecordRef<'a>,
     pub(crate) bytes: u64,
     pub(crate) rolls_up: bool,
-    /// What its batch takes before it.
+    /// The capacity taken by earlier messages of its atomic batch.
     pub(crate) ahead: Option<&'a Ahead<'a>>,
 }
 
 /// A limit that one more message would exceed.
 struct Shortage {
     reason: &'static str,
-    /// The subject whose oldest message it would evict. It fits after all if that one is at least as large.
+    /// The subject whose oldest message would be evicted. The new message still fits if that one is at least
+    /// as large.
     replaces: Option<u32>,
 }
 
-/// The bounds of a stream as its configuration sets them.
+/// The configured limits of a stream.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) struct Limits {
     max_msgs: Option<u64>,
@@ -56,12 +57,12 @@ impl Limits {
         }
     }
 
-    /// Whether subjects should remember every one of their messages.
+    /// Whether the subject index should track every message of each subject.
     pub(crate) fn keep_history(&self) -> bool {
         self.per_subject.is_some_and(|limit| (2..=HISTORY_MAX).contains(&limit))
     }
 
-    /// What is wrong with the size of a message, in nats-server's order.
+    /// Checks a message against the size limits, in nats-server's order.
     pub(crate) fn check_size(&self, record: &RecordRef<'_>) -> Result<(), ApiError> {
         if self.max_msg_size.is_some_and(|max| record.header.len() + record.payload.len() > max) {
             return Err(ApiError::message_exceeds_maximum());
@@ -72,8 +73,9 @@ impl Limits {
         Ok(())
     }
 
-    /// Why there is no room for one more message, when it is new messages that give way. A message that will push an
-    /// older one of its subject out takes that one's place, and one that rolls up takes the place of all.
+    /// Under discard policy `new`, returns the error for a message that does not fit. A message that evicts
+    /// an older one of its subject takes over that one's capacity, and a rollup takes over that of all of
+    /// them.
     pub(crate) fn check_room(
         &self,
         messages: &mut Messages,
@@ -89,7 +91,8 @@ impl Limits {
         Ok(Some(ApiError::stream_store_failed(reason)))
     }
 
-    /// Predicts [`check_room`](Self::check_room) without reading the store; true if only the store could tell.
+    /// Predicts [`check_room`](Self::check_room) without reading the store; true if the result depends on a
+    /// read.
     pub(crate) fn may_have_room(&self, messages: &Messages, wanted: &Wanted<'_>) -> bool {
         let Some(Shortage { replaces, .. }) = self.shortage(messages, wanted) else { return true };
         let oldest = replaces.map(|subject| messages.subjects.at(subject).oldest());
@@ -118,7 +121,8 @@ impl Limits {
             return full("maximum messages exceeded");
         }
         if self.max_bytes.is_some_and(|max| messages.bytes + stored + bytes > max) {
-            // The oldest message of a subject makes room once: for the first of a batch that pushes one out.
+            // A subject's oldest message frees capacity only once: for the first message of the batch that
+            // evicts one.
             let is_first = |subject| self.per_subject == Some(messages.subjects.at(subject).count + own);
             let replaces = at_limit.filter(|subject| own == 0 || is_first(*subject));
             return Some(Shortage { reason: "maximum bytes exceeded", replaces });
@@ -126,7 +130,7 @@ impl Limits {
         None
     }
 
-    /// A message was stored: the oldest ones of its subject give way.
+    /// Enforces the per-subject limit after an append by evicting the subject's oldest messages.
     pub(crate) fn enforce_subject(
         &self,
         messages: &mut Messages,
@@ -148,16 +152,15 @@ impl Limits {
         Ok(())
     }
 
-    /// Whether there is more than the bounds of the whole stream allow. So it is while a bound that became smaller is
-    /// enforced.
+    /// Whether the stream exceeds its stream-wide limits, as it does while a lowered limit is being enforced.
     pub(crate) fn are_exceeded(&self, messages: &Messages) -> bool {
         self.discard == DiscardPolicy::Old
             && (self.max_msgs.is_some_and(|max| messages.count > max)
                 || self.max_bytes.is_some_and(|max| messages.bytes > max))
     }
 
-    /// The oldest messages give way to the bounds of the whole stream, and to age. What a command adds is made up for by its
-    /// end; of what there was before, a portion leaves.
+    /// Evicts the oldest messages to enforce the stream-wide limits and `max_age`. Whatever a command adds is
+    /// offset by its end, but an existing excess is removed one chunk per command.
     pub(crate) fn enforce(
         &self,
         messages: &mut Messages,
@@ -178,7 +181,7 @@ impl Limits {
         let most_leave = messages.count_before > max_msgs && messages.count / 2 >= max_msgs;
         let kept_bytes = messages.bytes / messages.count.max(1) * max_msgs.min(PORTION_COUNT);
         if most_leave && max_msgs <= PORTION_COUNT && kept_bytes <= 16 * PORTION_BYTES {
-            // Only what stays is read.
+            // Reads only the messages that remain.
             remove_all_but_newest(messages, max_msgs, reads, removals)?;
         }
         let mut over = |messages: &Messages, removals: &Removals, first_time: Timestamp| {
@@ -191,7 +194,7 @@ impl Limits {
         messages.evict_while(&mut over, reads, removals)
     }
 
-    /// Every subject within its limit, after the limit became smaller.
+    /// Enforces a lowered per-subject limit on all subjects.
     pub(crate) fn enforce_all_subjects(
         &self,
         messages: &mut Messages,
@@ -199,7 +202,7 @@ impl Limits {
         removals: &mut Removals,
     ) -> Result<(), ReadFailed> {
         let Some(limit) = self.per_subject else { return Ok(()) };
-        // In order of subjects, so that all replicas remove in the same order.
+        // Sorted by subject, so that all replicas remove in the same order.
         let mut over: Vec<(Box<[u8]>, u64)> = messages
             .subjects
             .iter()

@@ -1,9 +1,9 @@
-//! Delete markers: what stands for a subject whose last message expired.
+//! Delete markers: messages that record that a subject's last message expired.
 //!
-//! A marker is a message, and what a message holds is in a block before it is decided upon. So the rule that removes
-//! the last message of a subject notes that the subject is owed a marker; the leader writes the markers that are owed;
-//! and whoever applies them stores those that still are. A message that comes first needs no marker before it. What
-//! is owed is replicated: if the leader dies, the next one writes them.
+//! A marker is a message, so its content must be in a block before it is applied. The rule that removes a
+//! subject's last message therefore only records a pending marker. The leader proposes pending markers, and
+//! each replica stores those that are still pending on apply. A new message on the subject cancels its
+//! pending marker. Pending markers are replicated, so the next leader writes them if this one fails.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,13 +16,13 @@ use levee_protocol::wire::headers::HeaderBuilder;
 use super::StreamMachine;
 use crate::rows::{RowKind, RowReader, StateRow};
 
-/// Markers in one block.
+/// The most markers in one block.
 const MARKERS_MAX: usize = 1024;
 
-/// Subjects that are owed a marker.
+/// Subjects with a pending delete marker.
 #[derive(Debug, Default)]
 pub(crate) struct OwedMarkers {
-    /// With the sequence of the message that left last.
+    /// The sequence of each subject's last removed message.
     subjects: BTreeMap<Box<[u8]>, u64>,
     dirty: BTreeSet<Box<[u8]>>,
 }
@@ -38,14 +38,15 @@ impl OwedMarkers {
         }
     }
 
-    /// The subject is owed nothing any more. If it was, gives the sequence of the message that left last.
+    /// Clears the subject's pending marker. If there was one, returns the sequence of the last removed
+    /// message.
     pub(crate) fn settle(&mut self, subject: &[u8]) -> Option<u64> {
         let (subject, last) = self.subjects.remove_entry(subject)?;
         self.dirty.insert(subject);
         Some(last)
     }
 
-    /// Nobody is owed anything any more.
+    /// Clears all pending markers.
     pub(crate) fn clear(&mut self) {
         self.dirty.extend(std::mem::take(&mut self.subjects).into_keys());
     }
@@ -64,7 +65,7 @@ impl OwedMarkers {
     }
 
     pub(crate) fn load_row(&mut self, key: &[u8], value: &[u8]) -> Result<(), Undecodable> {
-        // Older rows say nothing of the last message.
+        // Older rows do not record the sequence.
         let last = if value.is_empty() {
             0
         } else {
@@ -76,13 +77,13 @@ impl OwedMarkers {
 }
 
 impl StreamMachine {
-    /// Whether a subject is owed a marker.
+    /// Whether any delete marker is pending.
     #[must_use]
     pub fn owes_markers(&self) -> bool {
         !self.owed.is_empty()
     }
 
-    /// The markers that are owed, as the leader proposes them; not necessarily all. `None` when none are.
+    /// A block of pending markers for the leader to propose, not necessarily all. `None` if none are pending.
     #[must_use]
     pub fn owed_markers(&self, now: Timestamp) -> Option<Block> {
         let ttl = self.config()?.subject_delete_marker_ttl;

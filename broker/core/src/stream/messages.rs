@@ -1,7 +1,7 @@
-//! The messages of a stream as the rules see them: counters, which sequences live, and the subject index.
+//! The state machine's view of a stream's messages: counters, live sequences and the subject index.
 //!
-//! Every way a message can leave ends in [`Messages::forget`]; whoever calls it knows the subject and size, from the
-//! index when it can and from the store when it must. The store is asked once per run, not once per message.
+//! Every removal ends in [`Messages::forget`]. The caller supplies the subject and size, from the index if
+//! possible and otherwise from the store. The store is read once per run, not once per message.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -22,12 +22,12 @@ use super::view::ReadFailed;
 use crate::consumer::Departures;
 use crate::rows::RowKind;
 
-/// What lives, and how much it is.
+/// The live messages and their totals.
 #[derive(Debug)]
 pub(crate) struct Messages {
-    /// The first live sequence; without messages one more than `last`, or 0 in a stream that was never touched.
+    /// The first live sequence. Without messages it is `last + 1`, or 0 if the stream was never used.
     pub(crate) first: u64,
-    /// The last sequence that was given out.
+    /// The last assigned sequence.
     pub(crate) last: u64,
     pub(crate) count: u64,
     pub(crate) bytes: u64,
@@ -35,31 +35,31 @@ pub(crate) struct Messages {
     pub(crate) last_time: Timestamp,
     pub(crate) deleted: DeletedSet,
     pub(crate) subjects: SubjectIndex,
-    /// What searches have read over.
+    /// Bloom filters of the subjects in ranges that searches have scanned.
     pub(crate) spans: Spans,
-    /// Subjects of what left one by one.
+    /// The subjects of individually removed messages.
     pub(crate) departures: Departures,
-    /// How far purges have got that come in portions: no message is left below that matches the filter. Neither replicated
-    /// nor kept: without it, what is to go is only found later.
+    /// Progress of chunked purges: no message below the sequence matches the filter. This is only a hint that
+    /// shortens scans, and is neither replicated nor persisted.
     purged: BTreeMap<Filter, u64>,
     pub(crate) storage: StorageType,
-    /// Whether subjects remember every one of their messages.
+    /// Whether the subject index tracks every message of each subject.
     pub(crate) keep_history: bool,
-    /// Messages that no age removes; some may be gone.
+    /// Messages exempt from `max_age`. Some may have been removed already.
     pub(crate) exempt: DeletedSet,
-    /// Below this, all messages are exempt. Zero while none are.
+    /// All messages below this sequence are exempt. Zero while none are.
     pub(crate) aged: u64,
-    /// No message that is not exempt is older than this, while some are exempt.
+    /// While some messages are exempt, a lower bound for the timestamps of the others.
     pub(crate) aged_time: Timestamp,
-    /// Whether a subject that expires is owed a marker.
+    /// Whether a subject gets a delete marker when its last message expires.
     pub(crate) leaves_markers: bool,
-    /// How many messages there were when the command at hand began.
+    /// The message count at the start of the current command.
     pub(crate) count_before: u64,
-    /// And how many bytes.
+    /// The byte count at the start of the current command.
     pub(crate) bytes_before: u64,
-    /// The head moved within this command, and the time of the new first message was not read yet.
+    /// The head moved in this command, and the timestamp of the new first message has not been read yet.
     first_time_unknown: bool,
-    /// Subjects that lost their last message within this command.
+    /// Subjects whose newest message was removed in this command.
     last_unknown: Vec<u32>,
 }
 
@@ -91,12 +91,12 @@ impl Default for Messages {
     }
 }
 
-/// What is too old leaves in portions, and so does what is over a limit that became smaller: nothing else happens to the
-/// stream meanwhile, and small blocks are read whole for it. Twice the size up to which messages are gathered in a block, so
-/// that publishing does not outrun expiry, and no more, so that a publish never waits for much more than its own size to be
-/// read. A larger message leaves alone, as it came.
+/// The bytes that one command removes for expiry or a lowered limit. Removal is chunked because it blocks the
+/// stream and reads small blocks in full. The value is twice the target block size, so that publishing cannot
+/// outrun expiry, and no larger, so that a publish never waits for much more than its own size to be read. A
+/// larger message is removed on its own.
 pub(crate) const PORTION_BYTES: u64 = 2 << 20;
-/// The same for small messages.
+/// The messages that one command removes. Bounds a chunk of small messages.
 pub(crate) const PORTION_COUNT: u64 = 50_000;
 
 /// Sequences that a command removed, as runs in the order of removal.
@@ -104,14 +104,15 @@ pub(crate) const PORTION_COUNT: u64 = 50_000;
 pub(crate) struct Removals {
     pub(crate) runs: Vec<(u64, u64)>,
     pub(crate) count: u64,
-    /// Of those that left one by one.
+    /// The bytes of individually removed messages.
     pub(crate) bytes: u64,
-    /// Subjects whose last message was too old, or was due to leave, and that are owed a marker for it; with its sequence.
+    /// Subjects that need a delete marker because their last message expired by age or TTL, with its
+    /// sequence.
     pub(crate) expired: Vec<(Box<[u8]>, u64)>,
 }
 
 impl Removals {
-    /// Whether what else is to leave is left to the next command.
+    /// Whether a full chunk was removed, so that further removals are deferred to the next command.
     pub(crate) fn is_portion(&self) -> bool {
         self.count >= PORTION_COUNT || self.bytes >= PORTION_BYTES
     }
@@ -125,14 +126,14 @@ impl Removals {
     }
 }
 
-/// What a new message did to its subject.
+/// The effect of a new message on its subject.
 pub(crate) struct Appended {
     pub(crate) seq: u64,
-    /// Where the subject's entry is.
+    /// The position of the subject's index entry.
     pub(crate) subject: u32,
-    /// The subject's last message until now; 0 is none.
+    /// The subject's previous last sequence, or 0 if it had none.
     pub(crate) before: u64,
-    /// The subject's only message until now.
+    /// The subject's previous message, if it had exactly one.
     pub(crate) only_before: Option<Held>,
 }
 
@@ -163,7 +164,7 @@ impl Messages {
         self.last - from + 1 - self.deleted_from(from)
     }
 
-    /// How many sequences from `from` to the last are gone, counted on the shorter side of it.
+    /// The number of removed sequences from `from` to the last, counted on the shorter side of `from`.
     fn deleted_from(&self, from: u64) -> u64 {
         if self.last - from < from - self.first {
             return self.deleted.count_within(from, self.last);
@@ -172,9 +173,9 @@ impl Messages {
         all - self.deleted.count_within(self.first, from - 1)
     }
 
-    /// The first message will have this sequence; 0 leaves that open, and it will have 1.
+    /// Sets the sequence of the first message. Zero leaves it unset, and the first message gets 1.
     pub(crate) fn begin_at(&mut self, first: u64) {
-        // An archive may have lower ones than there have been.
+        // A restored archive may have lower sequences than were purged.
         self.purged.clear();
         if first > 0 {
             self.first = first;
@@ -182,12 +183,12 @@ impl Messages {
         }
     }
 
-    /// Gives the next sequence to a message.
+    /// Assigns the next sequence to a message.
     pub(crate) fn append(&mut self, record: &RecordRef<'_>, bytes: u64, now: Timestamp) -> Appended {
         let seq = self.last + 1;
         self.last = seq;
         self.last_time = now;
-        // A mirror that catches up gets messages that are older than what it has looked at.
+        // A mirror that is catching up receives messages older than those it has already checked for age.
         self.aged_time = self.aged_time.min(record.timestamp);
         if self.count == 0 {
             self.first = seq;
@@ -201,7 +202,7 @@ impl Messages {
         Appended { seq, subject, before, only_before }
     }
 
-    /// Sequences up to this one count as given out, without messages.
+    /// Marks all sequences up to `last` as assigned, without messages.
     pub(crate) fn skip_to(&mut self, last: u64) {
         if last <= self.last {
             return;
@@ -214,7 +215,7 @@ impl Messages {
         self.last = last;
     }
 
-    /// Gives the next sequence to a message that nobody wants and that is gone at once.
+    /// Assigns the next sequence to an unwanted message and removes it immediately.
     pub(crate) fn skip(&mut self, now: Timestamp, removals: &mut Removals) -> u64 {
         let seq = self.last + 1;
         self.last = seq;
@@ -240,14 +241,14 @@ impl Messages {
         Ok(())
     }
 
-    /// Removes a live message of a subject whose entry is known.
+    /// Removes a live message, given the position of its subject's entry.
     pub(crate) fn remove_held(&mut self, subject: u32, held: Held, removals: &mut Removals) {
         self.departures.note(held.seq, self.subjects.at(subject).subject());
         let after = self.subjects.removed_at(subject, held.seq);
         self.forget(held.seq, u64::from(held.bytes), after, removals);
     }
 
-    /// Removes the live messages of a run that `unwanted` picks by their subject.
+    /// Removes the live messages of a run that `unwanted` selects by sequence and subject.
     pub(crate) fn remove_run(
         &mut self,
         run: (u64, u64),
@@ -257,7 +258,7 @@ impl Messages {
     ) -> Result<(), ReadFailed> {
         let mut from = self.next_live(run.0);
         if run.0 == run.1 {
-            // The common case of acks one by one: a look-up instead of a scan.
+            // Individual acks are the common case: use a point lookup instead of a scan.
             if from == Some(run.0) {
                 let record = reads.record(run.0)?;
                 if unwanted(run.0, &record.subject) {
@@ -287,7 +288,7 @@ impl Messages {
         }
     }
 
-    /// Removes messages from the head while `over`, which is told the time of the first one, says so.
+    /// Evicts messages from the head while `over` returns true. It receives the first message's timestamp.
     pub(crate) fn evict_while(
         &mut self,
         over: &mut dyn FnMut(&Self, &Removals, Timestamp) -> bool,
@@ -319,7 +320,7 @@ impl Messages {
         if missing { Err(ReadFailed::missing(Seq(self.first))) } else { Ok(()) }
     }
 
-    /// No age removes this message.
+    /// Exempts a message from `max_age`.
     pub(crate) fn exempt_from_age(&mut self, seq: u64) {
         if self.exempt.is_empty() {
             (self.aged, self.aged_time) = (0, Timestamp::ZERO);
@@ -327,13 +328,14 @@ impl Messages {
         self.exempt.insert(seq);
     }
 
-    /// A time that no message is older than that an age could remove.
+    /// A lower bound for the timestamps of messages that are subject to `max_age`.
     pub(crate) fn oldest_aging(&self) -> Timestamp {
         if self.exempt.is_empty() { self.first_time } else { self.aged_time }
     }
 
-    /// Removes a portion of the messages that are older than `age`, from the head up to the first that is not; exempt
-    /// ones stay. Older messages of a subject may so outlive newer ones, which is why this settles at once.
+    /// Evicts one chunk of messages older than `age`, from the head up to the first younger one, skipping
+    /// exempt messages. Older messages of a subject may thus outlive newer ones, so this calls `settle`
+    /// immediately.
     pub(crate) fn evict_aged(
         &mut self,
         age: Nanos,
@@ -380,8 +382,8 @@ impl Messages {
         Some(seq)
     }
 
-    /// Removes those of these messages that still live, ascending, until that is a portion: it was time for them to
-    /// leave. Returns how many of them are done with.
+    /// Removes the live messages in `due`, which is ascending, up to one chunk. Returns the number of entries
+    /// processed.
     pub(crate) fn expire(
         &mut self,
         due: &[u64],
@@ -390,7 +392,7 @@ impl Messages {
     ) -> Result<usize, ReadFailed> {
         let mut done = self.skip_gone(due, 0);
         while let Some(first) = due.get(done).filter(|_| !removals.is_portion()) {
-            // One scan serves messages that lie close to each other.
+            // One scan covers messages that are close together.
             let mut wanted = Some(*first);
             reads.scan(*first, &mut |seq, record| {
                 match wanted {
@@ -412,7 +414,7 @@ impl Messages {
         Ok(done)
     }
 
-    /// Where the first live message is in the list, not before `from`.
+    /// The index of the first live message in `due`, starting at `from`.
     fn skip_gone(&self, due: &[u64], from: usize) -> usize {
         from + due[from..].iter().take_while(|seq| !self.is_live(**seq)).count()
     }
@@ -448,8 +450,8 @@ impl Messages {
         self.index_again(remaining, reads)
     }
 
-    /// Builds counters and subject index anew from the messages themselves: for a purge that removes more than it
-    /// leaves, and when the way subjects are indexed changes.
+    /// Rebuilds the counters and the subject index from the stored messages. Used when a purge removes more
+    /// than it keeps, and when the indexing mode changes.
     pub(crate) fn index_again(&mut self, count: u64, reads: &Reads<'_>) -> Result<(), ReadFailed> {
         self.subjects.clear();
         self.last_unknown.clear();
@@ -498,10 +500,11 @@ impl Messages {
         }
         let mut from = entry.first.max(self.first);
         let mut left = entry.count - u64::from(entry.last >= below);
-        // The last one there is mostly the newest of them: then nothing is read between that and those before it.
+        // The message just below `below` is usually the newest to remove. Reading it separately avoids
+        // scanning the range between it and the earlier ones.
         let newest = self.oldest_within(subject, (below - 1, below - 1), 1, reads)?;
         left -= newest.len() as u64;
-        // There may be millions before it.
+        // There may be millions of earlier messages.
         while left > 0 {
             let found = self.oldest_within(subject, (from, below - 2), left.min(FOUND_MAX), reads)?;
             let last = found.last().ok_or_else(|| ReadFailed::missing(Seq(from)))?;
@@ -517,7 +520,7 @@ impl Messages {
         Ok(())
     }
 
-    /// The oldest messages of a subject from the first to the last of these sequences, at most so many.
+    /// Up to `count` of a subject's oldest messages within the inclusive range `run`.
     fn oldest_within(
         &self,
         subject: u32,
@@ -537,7 +540,7 @@ impl Messages {
         Ok(found)
     }
 
-    /// Removes messages that match, below `below`, oldest first and leaving the newest `keep` of all that match.
+    /// Removes matching messages below `below`, oldest first, keeping the newest `keep` of all matches.
     pub(crate) fn remove_matching(
         &mut self,
         filter: &Filter,
@@ -606,11 +609,11 @@ impl Messages {
         Ok(held)
     }
 
-    /// Looks up what removals of this command left open: for each subject whose newest message is gone the one before it. All
-    /// are looked for at once, backwards and a portion at a time, because they are mostly near, and may have any number of
-    /// others behind them.
+    /// Resolves the index state that this command's removals left unknown: the new last message of each
+    /// subject that lost its newest. All subjects share one backward search in growing chunks, because the
+    /// messages are usually near but may be arbitrarily far back.
     pub(crate) fn settle(&mut self, reads: &Reads<'_>) -> Result<(), ReadFailed> {
-        // By subject: where its entry is, and the newest message in the portion at hand.
+        // Per subject: its entry's position, and its newest message in the current chunk.
         let mut wanted: HashMap<Box<[u8]>, (u32, Option<Held>)> = HashMap::default();
         for subject in std::mem::take(&mut self.last_unknown) {
             let entry = self.subjects.at(subject);
@@ -628,7 +631,7 @@ impl Messages {
             let mut from = to.saturating_sub(portion - 1);
             let mut sought = Vec::new();
             if portion > SPAN {
-                // What is not near may be where others have looked.
+                // Farther back, earlier searches may have left Bloom filters.
                 from -= from % SPAN;
                 sought = self.spans.hashes(wanted.keys().map(|subject| &**subject));
             }
@@ -654,7 +657,7 @@ impl Messages {
         self.read_first_time(reads)
     }
 
-    /// The last sequence up to `last` at which the newest message of a subject can be whose last one is gone.
+    /// An upper bound, at most `last`, for the newest remaining message of a subject that lost its last one.
     fn may_be_newest(&self, subject: u32, last: u64) -> u64 {
         let entry = self.subjects.at(subject);
         let is_only = entry.count == 1 && entry.first_is_exact();
@@ -698,7 +701,7 @@ impl Messages {
         }
     }
 
-    /// The head moves to the first live sequence not below `target`, which is at most one past the last.
+    /// Advances the head to the first live sequence not below `target`, which is at most one past the last.
     pub(crate) fn advance_to(&mut self, target: u64) {
         let before = self.first;
         self.spans.head_moved(before, target);
@@ -714,13 +717,13 @@ impl Messages {
     }
 }
 
-/// Reading over so many messages is cheaper than looking one up.
+/// Scanning past this many messages is cheaper than a point lookup.
 const SCANNED_GAP_MAX: u64 = 64;
-/// So many messages of a subject are looked for before they are removed.
+/// The most messages of a subject that are collected before they are removed.
 const FOUND_MAX: u64 = if cfg!(test) { 4 } else { 16 * 1024 };
-/// Of so many filters it is remembered how far their messages are purged.
+/// The most filters whose purge progress is cached.
 const PURGED_MAX: usize = 64;
-/// Who looks backwards looks at so many sequences first, then at twice as many each time.
+/// The first chunk of a backward search, in sequences. Each further chunk is twice as large.
 const LOOK_MIN: u64 = 8;
 const LOOK_MAX: u64 = 16 * 1024;
 

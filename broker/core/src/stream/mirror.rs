@@ -1,11 +1,12 @@
-//! Messages of other streams: a mirror keeps those of one, with their sequences and times; a stream with sources
-//! gathers those of several under sequences of its own.
+//! Applies messages copied from other streams. A mirror keeps the messages of one origin with their sequences
+//! and timestamps. A stream with sources merges several origins under its own sequences.
 //!
-//! The leader reads an origin and proposes what it got, behind a claim: up to which of the origin's sequences this
-//! stream must have everything. Whoever applies the block takes it only if that is so. A block that is proposed twice,
-//! or by a leader that is none any more, so changes nothing; and a new leader goes on where the log ends.
+//! The leader reads an origin and proposes the messages behind a claim, which states the origin sequence that
+//! this stream must have reached. Replicas apply the block only if the claim holds. A block that is proposed
+//! twice, or by a deposed leader, therefore has no effect, and a new leader resumes where the log ends.
 //!
-//! The first message that can not be stored ends the block: what follows must not overtake it. The leader tries again.
+//! The first message that cannot be stored ends the block, so that later messages do not overtake it. The
+//! leader then retries.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -30,35 +31,36 @@ use super::state::Settings;
 use super::view::{MessageView, ReadFailed};
 use crate::rows::{RowKind, RowReader, StateRow};
 
-/// In front of copied messages.
+/// The flags of the claim record that precedes copied messages.
 pub(crate) const ORIGIN_CLAIM: RecordFlags = RecordFlags::CLAIM.and(RecordFlags::COPIED);
 
-/// Says where a message is from that was sourced.
+/// The header that names the origin of a sourced message.
 pub(crate) const SOURCE_HEADER: &str = "Nats-Stream-Source";
 
-/// So many sources that are no longer configured are remembered, in case they come back.
+/// The most sources whose positions are retained after they are unconfigured, in case they are added again.
 const FORMER_MAX: usize = 256;
 
-/// How far a stream has got with its sources. What it mirrors is the one without a name, and its sequence is the
-/// stream's own. In a stream that mirrors nothing any more, that one says up to where it did.
+/// A stream's position in each of its sources. The mirrored origin has the empty key, and its position is the
+/// stream's own last sequence. After mirroring ends, that entry records the last mirrored sequence.
 #[derive(Debug, Default)]
 pub(crate) struct Sources {
     origins: BTreeMap<String, Origin>,
     dirty: BTreeSet<String>,
 }
 
-/// How far a stream has got with one source.
+/// A stream's position in one source.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Origin {
-    /// Which incarnation of the origin that is. Empty is any: an archive did not say.
+    /// The incarnation of the origin. Empty matches any, as when an archive did not record it.
     pub identity: String,
-    /// When that was created, in nanoseconds since the epoch.
+    /// The creation time of that incarnation, in nanoseconds since the epoch.
     pub born: i64,
-    /// Everything up to this sequence is there, or was refused for good.
+    /// All messages up to this origin sequence were stored or permanently rejected.
     pub seq: u64,
 }
 
-/// What decides, besides the message, whether a copied one is refused: while that is the same, it is refused again.
+/// The stream state that decides whether a copied message is rejected. While it is unchanged, a retry of the
+/// same message is rejected again.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Occupancy {
     revision: u64,
@@ -73,7 +75,7 @@ impl Sources {
         self.dirty.insert(claim.source.clone());
     }
 
-    /// What comes of the stream that is mirrored is of this incarnation from now on.
+    /// Records the incarnation of the mirrored origin.
     fn mirrors(&mut self, claim: &OriginClaim) {
         let is_known =
             self.origins.get(&claim.source).is_some_and(|origin| origin.identity == claim.identity);
@@ -82,7 +84,7 @@ impl Sources {
         }
     }
 
-    /// What there is up to `last` was mirrored, and no more will be.
+    /// Records that mirroring ended at `last`.
     fn ends_mirror(&mut self, last: u64) {
         self.origins.entry(String::new()).or_default().seq = last;
         self.dirty.insert(String::new());
@@ -94,7 +96,7 @@ impl Sources {
         self.dirty.insert(key.to_owned());
     }
 
-    /// Forgets every position.
+    /// Clears all positions.
     pub(super) fn clear(&mut self) {
         self.dirty.extend(std::mem::take(&mut self.origins).into_keys());
     }
@@ -103,13 +105,13 @@ impl Sources {
         self.origins.get("").map_or(0, |mirrored| mirrored.seq)
     }
 
-    /// Configured sources of which nothing is known.
+    /// Configured sources without a known position.
     fn unknown(&self, settings: &Settings) -> Vec<String> {
         settings.sources.iter().filter(|key| !self.origins.contains_key(*key)).cloned().collect()
     }
 
-    /// The header of a stored message says how far the stream had got with one of these sources. Messages come in order,
-    /// so the last one is right, also where an origin was created again.
+    /// Recovers the position of one of these sources from a stored message's header. Messages are visited in
+    /// order, so the last one is correct even if the origin was recreated.
     pub(super) fn put_back(&mut self, keys: &[String], header: &[u8]) {
         if keys.is_empty() || header.is_empty() {
             return;
@@ -124,7 +126,7 @@ impl Sources {
         }
     }
 
-    /// Forgets sources that are not configured any more, those that were created first, if they are many.
+    /// Evicts unconfigured sources beyond `FORMER_MAX`, oldest origin first.
     pub(crate) fn prune(&mut self, settings: &Settings) {
         let is_former = |source: &String| !source.is_empty() && !settings.sources.contains(source);
         let mut former: Vec<(i64, String)> = self
@@ -168,8 +170,8 @@ impl Sources {
 }
 
 impl Origin {
-    /// Up to which sequence everything is there of this incarnation of the origin, which has what the one before it had
-    /// as far as it was restored from an archive.
+    /// The position in the given incarnation of the origin. A new incarnation shares the previous one's
+    /// messages up to `restored_to`, the last sequence it restored from an archive.
     pub(crate) fn seq_of(&self, identity: &str, restored_to: u64) -> u64 {
         if self.is_of(identity) { self.seq } else { self.seq.min(restored_to) }
     }
@@ -184,7 +186,7 @@ impl Origin {
 }
 
 impl StreamMachine {
-    /// How far the stream has got with a source, or, without a key, with what it mirrors or once did.
+    /// The position in a source or, for an empty key, in the origin that is or was mirrored.
     #[must_use]
     pub fn source(&self, key: &str) -> Origin {
         let mut origin = self.sources.origins.get(key).cloned().unwrap_or_default();
@@ -194,12 +196,12 @@ impl StreamMachine {
         origin
     }
 
-    /// What is wrong with the size of a copied message, however much room there is.
+    /// Checks a copied message against the size limits, regardless of free capacity.
     pub fn check_size(&self, record: &RecordRef<'_>) -> Result<(), ApiError> {
         self.settings.as_ref().map_or(Ok(()), |settings| check_copied_size(settings, record))
     }
 
-    /// False if the stream's limits would certainly refuse this copied message now.
+    /// False if the stream's limits would certainly reject this copied message now.
     #[must_use]
     pub fn may_have_room_for(&self, record: &RecordRef<'_>) -> bool {
         let Some(Settings { config, limits, .. }) = self.settings.as_deref() else { return false };
@@ -209,15 +211,15 @@ impl StreamMachine {
         limits.may_have_room(&self.messages, &wanted)
     }
 
-    /// How full the stream is, and of what configuration.
+    /// The stream's current fill level and configuration revision.
     #[must_use]
     pub fn occupancy(&self) -> Occupancy {
         Occupancy { revision: self.revision, last: self.messages.last, count: self.messages.count }
     }
 
-    /// A new configuration may let count what copied messages say: how long they stay, which of them are schedules, and,
-    /// in what was mirrored, how far the origin had got with sources that are this stream's now. Then they are read for
-    /// it. Messages that came in another way are not: they were refused if they asked for what was not allowed.
+    /// Rescans copied messages when a new configuration gives effect to their headers: TTLs, schedules and,
+    /// in mirrored messages, the origin's positions in sources that now belong to this stream. Published
+    /// messages need no rescan, because they were rejected if they used a disabled feature.
     pub(super) fn heed_copied(
         &mut self,
         before: &Settings,
@@ -232,7 +234,7 @@ impl StreamMachine {
         let has_copies = !self.sources.origins.is_empty() || first <= self.restored_to;
         let expire = has_copies && new.allow_msg_ttl && !old.allow_msg_ttl;
         let schedule = has_copies && new.allow_msg_schedules && !old.allow_msg_schedules;
-        // Of what was sourced since, the state knows.
+        // The positions for messages sourced after this are already in the state.
         let unknown_to = self.restored_to.max(self.sources.mirrored_to());
         let sources = if first <= unknown_to { self.sources.unknown(settings) } else { Vec::new() };
         let last = if expire || schedule { self.messages.last } else { unknown_to };
@@ -258,7 +260,7 @@ impl StreamMachine {
         })
     }
 
-    /// Takes messages of another stream.
+    /// Applies a block of messages copied from another stream.
     pub(super) fn copy(
         &mut self,
         settings: &Settings,
@@ -286,7 +288,7 @@ impl StreamMachine {
             let is_refused = matches!(reply, PublishReply::Rejected(_) | PublishReply::Outdated);
             replies.push(reply);
             if is_refused {
-                // A refused message is the next one that is wanted.
+                // The next read from the origin starts at the rejected message.
                 reached = claim.seqs.get(position as usize - 1).map_or(reached, |seq| seq - 1);
                 replies.resize(block.count() as usize, PublishReply::Outdated);
                 break;
@@ -304,14 +306,15 @@ impl StreamMachine {
         let mut outcome =
             Outcome::stored(Seq(first_seq), block.count(), &accepted, removals, Reply::Publish(replies));
         if first_seq > before + 1 {
-            // Nothing leaves the store, but consumers take each sequence for a message until they hear that it is none.
+            // The store does not change, but consumers assume that every sequence is a message until notified
+            // otherwise.
             let skipped = Event::Removed { first: Seq(before + 1), last: Seq(first_seq - 1) };
             outcome.events.insert(0, skipped);
         }
         Ok(outcome)
     }
 
-    /// Whether this is what comes next of the origin.
+    /// Whether the claim continues exactly from the stream's position in the origin.
     fn is_next(&self, settings: &Settings, claim: &OriginClaim, block: &Block) -> bool {
         if settings.config.sealed || self.fenced_by().is_some() {
             return false;
@@ -331,7 +334,7 @@ impl StreamMachine {
             return false;
         }
         match self.sources.origins.get(&claim.source) {
-            // If it is not of the same incarnation it was created again, or restored.
+            // A different incarnation means that the origin was recreated or restored.
             Some(origin) => {
                 let is_current = origin.is_of(&claim.identity) || claim.born > origin.born;
                 is_current && claim.after == origin.seq_of(&claim.identity, claim.restored_to)
@@ -350,7 +353,7 @@ impl StreamMachine {
     ) -> Result<PublishReply, ReadFailed> {
         let record = block.record(position);
         if record.subject.is_empty() {
-            // The store has it as a record, which is gone at once.
+            // A placeholder: the store gets a record, which is removed immediately.
             reads.accept(position);
             let seq = Seq(self.messages.skip(self.messages.last_time, removals));
             return Ok(PublishReply::Duplicate { seq });
@@ -363,7 +366,7 @@ impl StreamMachine {
                 if !settings.is_frozen {
                     self.end_copied_schedule(settings, &intent, reads, removals)?;
                 } else if let Some(id) = intent.msg_id {
-                    // By the origin's time, so that the window ends when the origin's does.
+                    // Uses the origin's timestamp, so that the id expires when it does at the origin.
                     self.remember(settings, MsgId::of(id), self.messages.last, &record);
                 }
                 Ok(reply)
@@ -372,8 +375,8 @@ impl StreamMachine {
         }
     }
 
-    /// Decides whether a copied message is stored. What it asks for was asked of its origin: here it counts as far as
-    /// this stream allows it, and is no reason to refuse the message.
+    /// Decides whether a copied message is stored. Its headers were addressed to the origin. Here they take
+    /// effect only if this stream allows them, and never cause a rejection.
     fn admit_copy<'a>(
         &mut self,
         settings: &Settings,
@@ -406,12 +409,12 @@ impl StreamMachine {
         if let Some(error) = settings.limits.check_room(&mut self.messages, &wanted, reads)? {
             return Ok(Err(PublishReply::Rejected(error)));
         }
-        // A mirror has what its origin has, also what has the same id.
+        // A mirror stores everything that its origin has, even messages with duplicate ids.
         let id = id.filter(|id| self.window.find(*id).is_none());
         Ok(Ok(Admitted::copied(bytes, (intent.msg_id, id), ttl, rollup)))
     }
 
-    /// Whether a sum follows from the message before it. If not the leader has to write it anew.
+    /// Checks that a sum follows from the previous message. If not, the leader must rewrite it.
     fn check_copied_sum(
         &self,
         record: &RecordRef<'_>,
@@ -433,8 +436,8 @@ impl StreamMachine {
     }
 }
 
-/// What is wrong with the size of a copied message. The header that says where it is from does not count: what the origin
-/// took would be too large for a stream with the same limits, and nothing behind it would ever be copied.
+/// Checks the size of a copied message, excluding the source header. Otherwise a message that the origin
+/// accepted could be too large for a stream with the same limits, and would block all later messages.
 fn check_copied_size(settings: &Settings, record: &RecordRef<'_>) -> Result<(), ApiError> {
     let checked = settings.limits.check_size(record);
     if checked.is_ok() {

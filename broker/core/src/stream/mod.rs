@@ -1,31 +1,31 @@
-//! The stream machine: what a stream does with a command.
+//! The stream state machine.
 //!
-//! Every replica applies the same commands in the same order and reaches the same state. Time comes in with the
-//! command and never runs backwards. What a rule refuses is a [`Reply`]; an `Err` from [`StreamMachine::apply`] means
-//! that this node can not read what it stored.
+//! Every replica applies the same commands in the same order and reaches the same state. Time is supplied by
+//! the command and never runs backward. A rejection is a [`Reply`]; an `Err` from [`StreamMachine::apply`]
+//! means that this node cannot read its stored messages.
 //!
-//! | file | is |
+//! | file | contents |
 //! |---|---|
-//! | [`view`], `reads` | what rules may read beyond their own state |
+//! | [`view`], `reads` | read access to stored messages |
 //! | [`outcome`] | changes, replies, events |
-//! | `state` | what is replicated; checkpoint rows |
-//! | `messages` | counters, live sequences, and every way a message can leave |
+//! | `state` | replicated state and its checkpoint rows |
+//! | `messages` | counters, live sequences and all removal paths |
 //! | `subjects`, `deleted` | the subject index; removed sequences |
-//! | `branches`, `prefixes` | subjects by first tokens that many share; by all of their first tokens |
+//! | `branches`, `prefixes` | subject lookup by frequent leading tokens; by exact prefix |
 //! | `publish`, `dedup` | expectations, sequencing, rollup; the duplicate window |
-//! | `batch`, [`counter`] | messages that are stored together; messages that add up |
-//! | `schedules` | messages that say when others are to be published |
-//! | [`mirror`] | messages of other streams |
+//! | `batch`, [`counter`] | atomic batches; counters |
+//! | `schedules` | scheduled messages |
+//! | [`mirror`] | messages copied from mirrored and sourced streams |
 //! | `site` | its role between sites: origin, standby or fenced |
-//! | `compose` | what the leader changes about a message before it is proposed |
-//! | [`fast`] | what the leader knows about fast batches, and tells their publishers |
-//! | `limits`, `retention` | which messages give way, by bounds and by consumers being done |
-//! | `interest` | the consumers, and which of them a message concerns |
-//! | `expiry`, `markers` | messages that leave at their own time, and what then stands for their subject |
+//! | `compose` | the leader's rewrites of a message before it is proposed |
+//! | [`fast`] | the leader's state and responses for fast batches |
+//! | `limits`, `retention` | eviction by limits; removal by work-queue and interest retention |
+//! | `interest` | the consumers, indexed by filter |
+//! | `expiry`, `markers` | per-message TTLs; delete markers |
 //! | `purge` | removal on request |
-//! | [`restore`] | being filled from an archive |
+//! | [`restore`] | restore from an archive |
 //! | [`update`] | which configuration fields may change |
-//! | `query` | what can be asked |
+//! | `query` | read-only queries |
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -91,10 +91,10 @@ pub use state::Loading;
 pub use update::{check_consumer_limits, check_update};
 pub use view::{MessageView, ReadFailed};
 
-/// Expiry by age is asked for at most this often; publishes expire on their own in between.
+/// The minimum interval between ticks for `max_age`. In between, publishes expire messages themselves.
 const TICK_INTERVAL: Nanos = Nanos::from_millis(250);
 
-/// One stream, as replicated.
+/// The replicated state machine of one stream.
 #[derive(Debug)]
 pub struct StreamMachine {
     /// Selects the apply rules and row encodings.
@@ -102,33 +102,33 @@ pub struct StreamMachine {
     /// `None` until the first `Configure`.
     settings: Option<Arc<Settings>>,
     created: Timestamp,
-    /// That of the configuration in force.
+    /// The revision of the active configuration.
     revision: u64,
     /// The newest time any command carried.
     clock: Timestamp,
     /// The time of the last tick.
     ticked: Timestamp,
-    /// The last tick removed a portion, and something may be due still. Not kept: the next tick finds out.
+    /// The last tick removed a full chunk, so more may be due. Not persisted: the next tick recomputes it.
     left_some_due: bool,
     messages: Messages,
-    /// Messages that leave at a time of their own.
+    /// Messages with a per-message TTL.
     expiries: Expiries,
-    /// Subjects that are owed a delete marker.
+    /// Subjects with a pending delete marker.
     owed: OwedMarkers,
-    /// Schedules in force.
+    /// Active schedules.
     schedules: Schedules,
     window: DuplicateWindow,
-    /// How far the stream has got with its sources.
+    /// The stream's position in each source.
     sources: Sources,
     site: Site,
     /// Message id of the last message, or empty.
     last_msg_id: String,
-    /// There may be messages on subjects that the stream does not capture any more.
+    /// There may be messages on subjects that the stream no longer captures.
     has_foreign_subjects: bool,
     consumers: Consumers,
-    /// The stream is being filled from an archive.
+    /// The stream is being restored from an archive.
     restoring: bool,
-    /// The last sequence of the archive that the stream was filled from; 0 if there was none.
+    /// The last sequence of the restored archive, or 0 if the stream was not restored.
     restored_to: u64,
     /// The state row differs from what was written.
     dirty: bool,
@@ -143,7 +143,8 @@ impl StreamMachine {
         Self::default()
     }
 
-    /// Applies one committed command. `log_index` is its place in the log, and names what it creates.
+    /// Applies one committed command. `log_index` is its log index, which also identifies anything it
+    /// creates.
     pub fn apply(
         &mut self,
         log_index: u64,
@@ -169,12 +170,12 @@ impl StreamMachine {
                 self.level = self.level.max(*level);
                 self.dirty_level = true;
                 if self.config().is_some_and(|config| config.standby_of().is_some()) {
-                    // Level 1 took the key for ordinary metadata.
+                    // Level 1 treated the key as ordinary metadata.
                     return self.reconfigure(log_index, view);
                 }
                 return Ok(Outcome::reply(Reply::None));
             }
-            // Whoever proposed it had not heard of what was decided since.
+            // The proposer had not seen the newer revision.
             (StreamCommand::Configure { revision, .. }, _) if *revision < self.revision => {
                 return Ok(Outcome::reply(Reply::None));
             }
@@ -236,7 +237,7 @@ impl StreamMachine {
         self.level
     }
 
-    /// When the last sequence was given out.
+    /// When the last sequence was assigned.
     #[must_use]
     pub fn last_time(&self) -> Timestamp {
         self.messages.last_time
@@ -248,7 +249,7 @@ impl StreamMachine {
         let settings = self.settings.as_ref().filter(|_| !self.restoring)?;
         let aged = settings.limits.max_age.filter(|_| self.messages.count > 0).map(|age| {
             let due = self.messages.oldest_aging().plus(age);
-            // What the last tick left over is due at once.
+            // Messages left over by the last tick are due immediately.
             if due <= self.ticked { due } else { due.max(self.ticked.plus(TICK_INTERVAL)) }
         });
         let shrinks = self.is_shrinking().then_some(Timestamp::ZERO);
@@ -258,19 +259,20 @@ impl StreamMachine {
         aged.into_iter().chain(shrinks).chain(expired).chain(scheduled).chain(forgotten).min()
     }
 
-    /// Whether a limit became smaller and ticks still remove what is over it.
+    /// Whether ticks are still removing the excess over a lowered limit.
     #[must_use]
     pub fn is_shrinking(&self) -> bool {
         self.settings.as_ref().is_some_and(|settings| settings.limits.are_exceeded(&self.messages))
     }
 
-    /// Whether the last tick removed as much as one command does, so that something may be due still.
+    /// Whether the last tick removed a full chunk, so that more may be due.
     #[must_use]
     pub fn left_some_due(&self) -> bool {
         self.left_some_due
     }
 
-    /// Takes on a configuration that meta has decided. It is not checked again: meta and this log must not disagree.
+    /// Adopts a configuration decided by the meta group. It is not validated again, because the meta group
+    /// and this log must not disagree.
     fn configure(
         &mut self,
         log_index: u64,
@@ -293,7 +295,7 @@ impl StreamMachine {
             self.messages.begin_at(config.first_seq.min(SEQ_MAX));
             return Ok(Outcome::configured(removals));
         };
-        // Also without a message: one on a subject of before may be on its way from another node.
+        // Set even if the stream is empty: a message on an old subject may be in flight from another node.
         self.has_foreign_subjects |= before.may_leave_foreign_subjects(&settings);
         let keep_history = settings.limits.keep_history();
         if self.messages.keep_history && !keep_history {
@@ -309,7 +311,7 @@ impl StreamMachine {
         }
         self.heed_copied(&before, &settings, view)?;
         settings.limits.enforce_all_subjects(&mut self.messages, &reads, &mut removals)?;
-        // Not before: there may be far more messages than the limit leaves.
+        // Build the history only now, because there may have been far more messages than the limit keeps.
         if keep_history && !self.messages.keep_history {
             self.messages.keep_history = true;
             self.messages.index_again(self.messages.count, &reads)?;
@@ -325,8 +327,9 @@ impl StreamMachine {
         Ok(outcome)
     }
 
-    /// Remembers the ids of recent messages, which did not count when they were stored: a mirror that goes on as a stream of
-    /// its own is sent again what its origin did not acknowledge in time.
+    /// Adds the ids of recent messages to the duplicate window, which was not in use when they were stored.
+    /// When a mirror becomes a regular stream, publishers resend the messages that its origin did not ack in
+    /// time.
     fn remember_stored(&mut self, settings: &Settings, view: &dyn MessageView) -> Result<(), ReadFailed> {
         let since = self.clock.plus(Nanos(-settings.duplicate_window.0));
         let from = self.first_since(since, view)?;
@@ -394,7 +397,7 @@ impl StreamMachine {
         Ok(Outcome::removed(removals, Reply::None))
     }
 
-    /// Removes what is over the limits, and notes what follows from all that a command removed.
+    /// Enforces the limits, then updates the index and the pending markers for all of the command's removals.
     fn enforce(
         &mut self,
         settings: &Settings,
@@ -407,7 +410,7 @@ impl StreamMachine {
         Ok(())
     }
 
-    /// Subjects that expired within a command are owed a marker, unless they have messages again.
+    /// Records pending markers for subjects that expired in this command, unless they have messages again.
     fn owe_markers(&mut self, removals: &mut Removals) {
         for (subject, last) in removals.expired.drain(..) {
             if self.messages.subjects.position(&subject).is_none() {

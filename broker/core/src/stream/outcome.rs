@@ -1,4 +1,4 @@
-//! What a command leads to: changes of the message store, an answer, and events for the leader.
+//! The result of a command: message store changes, a reply, and events for the leader.
 
 use levee_protocol::api::{ApiError, ConsumerConfig};
 use levee_protocol::ids::{ConsumerName, Seq};
@@ -6,38 +6,38 @@ use levee_protocol::time::Timestamp;
 
 use super::messages::Removals;
 
-/// Everything that follows from one command.
+/// The result of one command.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Outcome {
-    /// For the message store, in this order.
+    /// Changes to apply to the message store, in order.
     pub changes: Vec<Change>,
-    /// For whoever proposed the command.
+    /// The reply to the proposer.
     pub reply: Reply,
-    /// For what lives on the leader: consumers, advisories.
+    /// Events for the leader's consumers and advisories.
     pub events: Vec<Event>,
 }
 
 impl Outcome {
-    /// Nothing but an answer.
+    /// An outcome with only a reply.
     pub(super) fn reply(reply: Reply) -> Self {
         Self { changes: Vec::new(), reply, events: Vec::new() }
     }
 
-    /// A configuration is in force; removals that follow from it.
+    /// An outcome for an adopted configuration and the removals it caused.
     pub(super) fn configured(removals: Removals) -> Self {
         let mut outcome = Self::removed(removals, Reply::Configured);
         outcome.events.insert(0, Event::Configured);
         outcome
     }
 
-    /// Removals, and an answer.
+    /// An outcome with removals and a reply.
     pub(super) fn removed(removals: Removals, reply: Reply) -> Self {
         let mut outcome = Self::reply(reply);
         outcome.remove(removals);
         outcome
     }
 
-    /// The accepted ones of a block of `count` records, removals, and an answer.
+    /// An outcome with the accepted records of a block of `count` records, removals and a reply.
     pub(super) fn stored(
         first_seq: Seq,
         count: u32,
@@ -73,15 +73,15 @@ fn holes(count: u32, accepted: &[u32]) -> Vec<u32> {
 /// A change of the message store.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum Change {
-    /// The records of the command's block at positions `0..count` except `holes`, in order, got consecutive sequences
-    /// from `first_seq`. Sequences before it that were never stored stay empty.
+    /// The records of the command's block at positions `0..count` except `holes`, in order, got consecutive
+    /// sequences from `first_seq`. Sequences before it that were never stored stay empty.
     Stored {
         /// Sequence of the first accepted record.
         first_seq: Seq,
         /// Positions of records that were not accepted, ascending.
         holes: Vec<u32>,
     },
-    /// These sequences, inclusive and all live until now, are gone.
+    /// This inclusive range of sequences, all previously live, was removed.
     Removed {
         /// First sequence.
         first: Seq,
@@ -90,46 +90,46 @@ pub enum Change {
     },
 }
 
-/// The answer to a command.
+/// The reply to a command.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Reply {
-    /// Nobody asked.
+    /// No reply is expected.
     None,
-    /// One answer per record of the block, in order.
+    /// One reply per record of the block, in order.
     Publish(Vec<PublishReply>),
-    /// So many messages were removed.
+    /// The number of messages purged.
     Purged(u64),
     /// The message was removed.
     Deleted,
-    /// The consumer exists as asked for.
+    /// The consumer exists as requested.
     Consumer(Box<ConsumerCreated>),
     /// The consumer was removed.
     ConsumerDeleted,
-    /// The consumer delivers nothing until this time; `Timestamp::ZERO` is not paused.
+    /// The consumer is paused, or resumed if `until` is `Timestamp::ZERO`.
     Paused {
-        /// Until when.
+        /// The end of the pause.
         until: Timestamp,
     },
-    /// A consumer begins again.
+    /// The consumer was reset.
     Reset {
-        /// The next message that it looks at.
+        /// The next sequence it considers for delivery.
         seq: Seq,
     },
-    /// The configuration is in force.
+    /// The configuration was adopted.
     Configured,
-    /// Refused by a rule; nothing changed.
+    /// The command was rejected; nothing changed.
     Rejected(ApiError),
 }
 
-/// The answer to one publish.
+/// The reply to one publish.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum PublishReply {
     /// Stored under this sequence.
     Stored {
         /// Its sequence.
         seq: Seq,
-        /// Sequence of the message that was the last one of its subject, 0 if there was none; `None` if no consumer wants this
-        /// one, and the stream keeps it for nobody else.
+        /// The subject's previous last sequence, or 0 if it had none. `None` if the message was not retained
+        /// because no consumer is interested in it.
         before: Option<Seq>,
     },
     /// A message with this id was stored within the duplicate window.
@@ -137,24 +137,24 @@ pub enum PublishReply {
         /// Sequence of that message.
         seq: Seq,
     },
-    /// A message before it in its chain was refused, and so it was not looked at.
+    /// Not evaluated, because an earlier message of its chain was rejected.
     Skipped,
-    /// What the leader wrote does not fit the state any more, and was not stored.
+    /// Not stored, because the record that the leader wrote no longer matches the state.
     Outdated,
-    /// Refused by a rule.
+    /// The message was rejected.
     Rejected(ApiError),
 }
 
-/// A consumer as it is after a create or update.
+/// The result of creating or updating a consumer.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ConsumerCreated {
     /// Its name.
     pub name: ConsumerName,
-    /// Whether it did not exist before.
+    /// Whether it was created rather than updated.
     pub created: bool,
 }
 
-/// Something that happened to the stream, in order.
+/// A change to the stream. Events are emitted in order.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Event {
     /// Messages were stored.
@@ -164,30 +164,30 @@ pub enum Event {
         /// Last sequence.
         last: Seq,
     },
-    /// Messages are gone, or a mirror skipped sequences that its origin does not have.
+    /// Messages were removed, or a mirror skipped sequences that its origin does not have.
     Removed {
         /// First sequence.
         first: Seq,
         /// Last sequence.
         last: Seq,
     },
-    /// A consumer is new.
+    /// A consumer was created.
     ConsumerCreated {
-        /// Which.
+        /// The consumer's name.
         name: ConsumerName,
     },
-    /// A consumer has another configuration, or was paused, resumed or reset.
+    /// A consumer was reconfigured, paused, resumed or reset.
     ConsumerUpdated {
-        /// Which.
+        /// The consumer's name.
         name: ConsumerName,
     },
-    /// A consumer is gone.
+    /// A consumer was deleted.
     ConsumerDeleted {
-        /// Which.
+        /// The consumer's name.
         name: ConsumerName,
         /// Its last configuration.
         config: Box<ConsumerConfig>,
     },
-    /// The stream has another configuration.
+    /// The stream's configuration changed.
     Configured,
 }

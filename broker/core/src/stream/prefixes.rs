@@ -1,10 +1,10 @@
-//! Subjects by so many of their first tokens, whether others share those or not.
+//! An index of subjects by a fixed number of leading tokens, however few subjects share them.
 //!
-//! `branches.rs` has no branch for a token that few subjects share, such as the number of one order among a million: whoever
-//! names it gets all that lie beside it. That is too much for an expectation that comes with every publish, so that here the
-//! subjects of each beginning are a list.
+//! `branches.rs` has no branch for a rare token, such as one order number among a million, so a filter with
+//! that token gets all its siblings as candidates. That is too slow for an expectation sent with every
+//! publish. This index keeps one list of subjects per prefix instead.
 //!
-//! The order of what is found differs between nodes.
+//! The order of results differs between nodes.
 
 use std::hash::BuildHasher;
 
@@ -12,19 +12,19 @@ use foldhash::fast::RandomState;
 use hashbrown::HashTable;
 use hashbrown::hash_table::Entry as Slot;
 
-/// When so many subjects came since it was last asked, nobody asks any more.
+/// The index counts as unused after this many insertions without a lookup.
 const IDLE_MAX: usize = if cfg!(test) { 5000 } else { 1 << 20 };
 
-/// The subjects of a stream, in lists. They go by numbers that the caller gives them, from 0 on.
+/// The subjects of a stream, in one linked list per prefix. The caller identifies subjects by numbers from 0.
 #[derive(Debug)]
 pub(crate) struct Prefixes {
     /// How many tokens the subjects of a list share.
     depth: usize,
     lists: HashTable<List>,
-    /// Of each subject, by its number.
+    /// The links of each subject, indexed by its number.
     links: Vec<Link>,
     hasher: RandomState,
-    /// Subjects that came since it was last asked.
+    /// Insertions since the last lookup.
     idle: usize,
 }
 
@@ -40,11 +40,11 @@ struct Link {
     next: u32,
 }
 
-/// No subject's number.
+/// The null link.
 const NONE: u32 = u32::MAX;
 
 impl Prefixes {
-    /// Lists by so many tokens, at least one.
+    /// An empty index by `depth` leading tokens, at least one.
     pub(crate) fn new(depth: usize) -> Self {
         let (lists, hasher) = (HashTable::new(), RandomState::default());
         Self { depth, lists, links: Vec::new(), hasher, idle: 0 }
@@ -58,7 +58,7 @@ impl Prefixes {
         self.idle > IDLE_MAX
     }
 
-    /// Adds a subject. `text` gives the text of every subject that is here, and of this one.
+    /// Adds a subject. `text` must resolve the number of every indexed subject, including this one.
     pub(crate) fn insert<'a>(&mut self, number: u32, text: impl Fn(u32) -> &'a [u8]) {
         self.idle += 1;
         let depth = self.depth;
@@ -89,7 +89,7 @@ impl Prefixes {
         }
     }
 
-    /// Takes a subject out. `text` still gives its text.
+    /// Removes a subject. `text` must still resolve its number.
     pub(crate) fn remove<'a>(&mut self, number: u32, text: impl Fn(u32) -> &'a [u8]) {
         let depth = self.depth;
         let Some(start) = start_of(text(number), depth) else { return };
@@ -112,7 +112,8 @@ impl Prefixes {
         }
     }
 
-    /// The subjects that start with these tokens and the dot behind them, unless there are more than `len_max`.
+    /// The subjects with the prefix `start`, which includes the trailing dot. `None` if there are more than
+    /// `len_max`.
     pub(crate) fn find<'a>(
         &mut self,
         start: &[u8],
@@ -128,7 +129,7 @@ impl Prefixes {
     }
 }
 
-/// The first tokens of a subject that has more, and the dot behind them.
+/// The first `depth` tokens and the dot after them, if the subject has more tokens.
 fn start_of(subject: &[u8], depth: usize) -> Option<&[u8]> {
     let dots = subject.iter().enumerate().filter(|(_, byte)| **byte == b'.');
     dots.map(|(at, _)| &subject[..=at]).nth(depth - 1)

@@ -1,8 +1,8 @@
-//! Hot path: publishes. Per message without headers: one look at the subject index, no allocation, no reads.
+//! Hot path: publishes. A message without headers costs one subject index lookup, no allocation and no reads.
 //!
-//! This is where a publish is accepted or refused, on every replica and from replicated state alone. Limits of the
-//! whole stream are enforced once per block, because evicting needs a read and one read can serve many messages; a
-//! message whose acceptance could depend on an eviction makes them happen before it is looked at.
+//! Every replica accepts or rejects a publish here, from replicated state alone. Stream-wide limits are
+//! enforced once per block, because eviction needs a read and one read can serve many messages. If a
+//! message's acceptance could depend on an eviction, the limits are enforced before it is checked.
 
 use std::collections::BTreeSet;
 
@@ -107,7 +107,7 @@ impl StreamMachine {
         Ok(Outcome::stored(Seq(first_seq), block.count(), &accepted, removals, Reply::Publish(replies)))
     }
 
-    /// What is too old makes room before the messages of a block ask for it.
+    /// Evicts expired messages and ids before the messages of a block are checked for capacity.
     pub(super) fn begin_block<'a>(
         &mut self,
         settings: &Settings,
@@ -121,8 +121,8 @@ impl StreamMachine {
         Ok((reads, removals))
     }
 
-    /// Decides whether a message is stored. The order of the checks is nats-server's, because it decides which error
-    /// a client sees.
+    /// Decides whether a message is stored. The checks run in nats-server's order, which determines the error
+    /// that a client sees.
     pub(super) fn admit<'a>(
         &mut self,
         settings: &Settings,
@@ -147,8 +147,9 @@ impl StreamMachine {
             if let Err(error) = check_features(settings, offered) {
                 return refuse(error);
             }
-            // With replicas, and in atomic batches, nats-server looks for duplicates before it looks at expectations, so
-            // that a retry is told of its first attempt; else after them.
+            // For replicated streams and atomic batches, nats-server checks for duplicates before
+            // expectations, so that a retry gets the result of its first attempt. Otherwise it checks them
+            // afterward.
             let ids_first = config.num_replicas > 1 || ahead.is_some();
             if ids_first && let Some(duplicate) = self.duplicate(id, intent.msg_id, *ahead) {
                 return Ok(Err(duplicate));
@@ -216,7 +217,7 @@ impl StreamMachine {
         }
     }
 
-    /// The sum in an increment, if it is right.
+    /// Verifies the sum in a counter message and returns it.
     fn count(
         &self,
         offered: &Offered<'_, '_>,
@@ -237,15 +238,16 @@ impl StreamMachine {
         Ok(if follows { Ok(sum) } else { Err(PublishReply::Outdated) })
     }
 
-    /// Whether an increment says the same of what was gathered as the message before it. Increments of other counters may
-    /// have come in between that leave the sum as it was: without their totals they would count again.
+    /// Whether an increment carries the same source totals as the previous message. Increments from other
+    /// counters may have arrived in between and left the sum unchanged. Without their totals they would be
+    /// counted again.
     fn carries_totals_on(&self, record: &RecordRef<'_>, reads: &Reads<'_>) -> Result<bool, ReadFailed> {
         let Some(entry) = self.messages.subjects.get(record.subject) else { return Ok(true) };
         let last = reads.record(entry.last)?;
         Ok(totals(&last.header).eq(totals(record.header)))
     }
 
-    /// Decides whether a delete marker is stored: as long as its subject is owed one.
+    /// Decides whether a delete marker is stored, which requires that it is still pending.
     fn admit_marker<'a>(
         &mut self,
         settings: &Settings,
@@ -288,7 +290,7 @@ impl StreamMachine {
             let last = self.messages.last + ahead.count;
             match intent.expected_last_seq {
                 Some(expected) if expected != last => return Err(ApiError::wrong_last_sequence(last)),
-                // Only the first message may say so.
+                // Only the first message of a batch may have this expectation.
                 Some(_) if ahead.count > 0 => return Err(ApiError::wrong_last_sequence_constant()),
                 Some(_) | None => {}
             }
@@ -319,7 +321,8 @@ impl StreamMachine {
         }
     }
 
-    /// The newest live message that matches. Who expects something of it mostly does so with every publish.
+    /// The newest live message that matches. Optimized for publishers that send such an expectation with
+    /// every message.
     fn last_expected(&mut self, filter: &Filter) -> Option<u64> {
         if filter.is_literal() || self.covers(filter) {
             return self.last_for(filter).map(|seq| seq.0);
@@ -342,7 +345,7 @@ impl StreamMachine {
             || settings.is_frozen
             || retention::is_wanted(&self.consumers, Seq(self.messages.last + 1), record.subject)
         {
-            // A mirror is as old as its origin.
+            // A mirror keeps its origin's timestamps.
             let now = if settings.config.mirror.is_some() { record.timestamp } else { self.clock };
             let appended = self.messages.append(record, bytes, now);
             self.heed_ttl(settings, appended.seq, record.timestamp, ttl);
@@ -364,7 +367,8 @@ impl StreamMachine {
             Seq(appended.seq)
         } else {
             let seq = self.messages.skip(self.clock, removals);
-            // On its own subject there is nothing to replace: whoever wanted that would want this, too.
+            // A subject rollup has nothing to replace: a consumer interested in earlier messages of the
+            // subject would be interested in this one too.
             if rollup == Some(Scope::Stream) {
                 self.messages.remove_below(seq, reads, removals)?;
             }
@@ -382,12 +386,12 @@ impl StreamMachine {
     }
 }
 
-/// A record that is looked at.
+/// A record that is being checked for admission.
 pub(crate) struct Offered<'a, 'b> {
     pub(crate) record: RecordRef<'a>,
     pub(crate) intent: &'b PublishIntent<'a>,
     pub(crate) flags: RecordFlags,
-    /// What messages before it in its batch will change, if it is in one.
+    /// The pending effects of earlier messages in its atomic batch, if it is in one.
     pub(crate) ahead: Option<&'b Ahead<'a>>,
 }
 
@@ -395,14 +399,14 @@ pub(crate) struct Offered<'a, 'b> {
 pub(crate) struct Admitted<'a> {
     bytes: u64,
     msg_id: Option<&'a str>,
-    /// The same for the duplicate window, if the stream has one.
+    /// The hash of `msg_id`, if the stream has a duplicate window.
     id: Option<MsgId>,
     rollup: Option<Scope>,
     ttl: Option<Ttl>,
-    /// Of a counter.
+    /// The sum, for a counter message.
     sum: Option<String>,
     scheduling: Scheduling,
-    /// Of a delete marker: the message that it stands for.
+    /// For a delete marker, the sequence of the expired message.
     gone: u64,
 }
 
@@ -420,12 +424,13 @@ impl<'a> Admitted<'a> {
         }
     }
 
-    /// A message of a schedule.
+    /// A message produced by a schedule.
     pub(crate) fn of_schedule(bytes: u64, ttl: Option<Ttl>, rolls_up: bool) -> Self {
         Self { ttl, rollup: rolls_up.then_some(Scope::Subject), ..Self::sized(bytes) }
     }
 
-    /// A message of another stream, with its id, and once more if the window is to remember it.
+    /// A message copied from another stream. `id` is the hash of `msg_id` if it is to enter the duplicate
+    /// window.
     pub(crate) fn copied(
         bytes: u64,
         (msg_id, id): (Option<&'a str>, Option<MsgId>),
@@ -449,21 +454,22 @@ impl<'a> Admitted<'a> {
     }
 }
 
-/// What a message replaces.
+/// The messages that a rollup replaces.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum Scope {
     Subject,
     Stream,
 }
 
-/// What a counter's message says of others that were gathered, as the leader writes it into the next one: in one line.
+/// The source totals of a counter message, normalized to one line as the leader copies them to the next
+/// message.
 fn totals(header: &[u8]) -> impl Iterator<Item = u8> {
     let text = HeaderBlock(header).get(counter::SOURCES_HEADER).unwrap_or_default();
     let bytes = text.iter().map(|byte| if matches!(byte, b'\r' | b'\n') { b' ' } else { *byte });
     bytes.skip_while(|byte| *byte == b' ')
 }
 
-/// Headers of features that the stream has to allow.
+/// Checks headers that need a feature to be enabled on the stream.
 fn check_features(settings: &Settings, offered: &Offered<'_, '_>) -> Result<(), ApiError> {
     let Offered { record, intent, flags, .. } = offered;
     if let Some(rare) = &intent.rare {

@@ -10,16 +10,16 @@ use super::messages::{Messages, Removals};
 use super::reads::Reads;
 use super::view::{MessageView, ReadFailed};
 
-/// Sequences beyond this are not given out, and no request may skip to them.
+/// The highest sequence that may be assigned. No request may skip beyond it.
 pub(crate) const SEQ_MAX: u64 = u64::MAX / 2;
 
-/// A purge that was found to be in order.
+/// A validated purge request.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Purge {
     filter: Filter,
-    /// Only below this sequence; 0 is all.
+    /// Purges only below this sequence; 0 means no bound.
     below: u64,
-    /// Leave this many of the newest.
+    /// The number of newest messages to keep.
     keep: u64,
 }
 
@@ -31,13 +31,13 @@ impl Purge {
         if config.deny_purge {
             return Err(ApiError::stream_purge_failed("stream purge not permitted"));
         }
-        // A sequence that far away would leave no sequences to give out.
+        // A sequence above `SEQ_MAX` would leave no sequences to assign.
         if (request.seq > 0 && request.keep > 0) || request.seq > SEQ_MAX {
             return Err(ApiError::bad_request());
         }
         let (filter, keep) = match request.filter.as_str() {
             "" => (Filter::everything(), request.keep),
-            // No subject is like a filter that does not parse: everything stays.
+            // A filter that does not parse matches no subject, so everything is kept.
             filter => match Filter::parse(filter) {
                 Ok(filter) => (filter, request.keep),
                 Err(_) => (Filter::everything(), u64::MAX),
@@ -66,7 +66,7 @@ impl Purge {
         }
         messages.remove_below(self.below, reads, removals)?;
         if self.below > messages.last {
-            // As nats-server: sequences up to the one that was named count as given out.
+            // As in nats-server, all sequences below the requested one count as assigned.
             messages.first = self.below;
             messages.last = self.below - 1;
         }
@@ -74,23 +74,24 @@ impl Purge {
     }
 }
 
-/// A purge by subject that is not soon done. Whatever comes behind a command waits for it, so the leader proposes this in
-/// portions, the oldest messages first: each is a purge up to some sequence. What is published meanwhile stays.
+/// A long-running purge by subject. A command blocks all later ones, so the leader proposes the purge in
+/// chunks, oldest messages first. Each chunk is a purge up to some sequence. Messages published in the
+/// meantime are kept.
 #[derive(Debug)]
 pub struct PurgePortions {
     filter: Filter,
-    /// Where the next portion begins.
+    /// The first sequence of the next chunk.
     next: u64,
-    /// What comes from here on stays.
+    /// Messages from this sequence on are kept.
     end: u64,
-    /// Of what matches before `end`, so many of the newest stay, too.
+    /// The number of newest matches below `end` that are also kept.
     keep: u64,
-    /// Messages of a portion, whether they match or not.
+    /// Messages per chunk, matching or not.
     len: u64,
 }
 
 impl StreamMachine {
-    /// The portions of a purge; `None` if it is soon done as it is, or refused.
+    /// Splits a purge into chunks. `None` if it is short enough for one command, or will be rejected.
     #[must_use]
     pub fn purge_portions(&self, request: &PurgeRequest) -> Option<PurgePortions> {
         let Purge { filter, below, keep } = Purge::check(self.config()?, request).ok()?;
@@ -103,7 +104,7 @@ impl StreamMachine {
         let first = matching.iter().map(|entry| entry.first).min()?.max(messages.first);
         let end = matching.iter().map(|entry| entry.last + 1).max()?.min(below);
         let count: u64 = matching.iter().map(|entry| entry.count).sum();
-        // Each portion looks through the subjects, too: it removes, or reads, as much as that is worth.
+        // Each chunk also scans the subject index, so its removals or reads are scaled to amortize that cost.
         let subjects = messages.subjects.candidates(std::slice::from_ref(&filter)) as u64;
         let (removed, read) = (PORTION.max(subjects / 16), (8 * PORTION).max(subjects / 4));
         if count <= keep || (count <= removed && matching.iter().all(|entry| entry.oldest().is_some())) {
@@ -119,8 +120,8 @@ impl StreamMachine {
 }
 
 impl PurgePortions {
-    /// Looks for the oldest message that is kept, some at a time, so that the stream goes on in between. True when there is
-    /// nothing more to look for.
+    /// Runs one step of the search for the oldest message to keep, so that the stream can proceed between
+    /// steps. Returns true when the search is complete.
     pub fn look(&mut self, machine: &StreamMachine, view: &dyn MessageView) -> Result<bool, ReadFailed> {
         if self.keep == 0 || self.next >= self.end {
             return Ok(true);
@@ -147,7 +148,7 @@ impl PurgePortions {
         Ok(true)
     }
 
-    /// The next one, when `look` has found what there was to be found. `None` when all were proposed.
+    /// The next chunk, once `look` has completed. `None` after the last one.
     pub fn next(&mut self, machine: &StreamMachine) -> Option<PurgeRequest> {
         if self.next >= self.end {
             return None;
@@ -157,10 +158,10 @@ impl PurgePortions {
     }
 }
 
-/// A purge by subject that removes no more than these, or looks at no more, is done at one time.
+/// A purge by subject that removes or scans at most this many messages runs as one command.
 const PORTION: u64 = if cfg!(test) { 8 } else { 16 << 10 };
 
-/// The sequence behind the next `count` messages from `from` on.
+/// The sequence after the next `count` live messages, starting at `from`.
 fn behind(messages: &Messages, from: u64, count: u64) -> u64 {
     let mut left = count;
     for (first, last) in messages.deleted.gaps(from.max(messages.first), messages.last) {
@@ -172,7 +173,7 @@ fn behind(messages: &Messages, from: u64, count: u64) -> u64 {
     messages.last + 1
 }
 
-/// Removes the oldest messages and leaves `keep`.
+/// Removes all but the newest `keep` messages.
 pub(crate) fn remove_all_but_newest(
     messages: &mut Messages,
     keep: u64,
@@ -196,7 +197,7 @@ pub(crate) fn remove_all_but_newest(
     messages.remove_below(target, reads, removals)
 }
 
-/// Whether a single message may be removed.
+/// Checks that a single message may be deleted.
 pub(crate) fn check_delete(config: &StreamConfig, messages: &Messages, seq: u64) -> Result<(), ApiError> {
     if config.sealed {
         return Err(ApiError::stream_sealed());
@@ -204,7 +205,8 @@ pub(crate) fn check_delete(config: &StreamConfig, messages: &Messages, seq: u64)
     if config.deny_delete {
         return Err(ApiError::message_delete_failed("message delete not permitted"));
     }
-    // In memory nats-server looks for the message, in a file for its place.
+    // nats-server's memory store looks up the message, whereas its file store checks the sequence range
+    // first.
     if config.storage == StorageType::Memory && !messages.is_live(seq) {
         return Err(ApiError::sequence_not_found(seq));
     }
@@ -234,7 +236,7 @@ mod tests {
     const NOW: Timestamp = Timestamp(1);
     const MESSAGES: u64 = 400;
 
-    /// Two replicas. The second one starts again before each command.
+    /// Two replicas. The second restarts before each command.
     #[derive(Default)]
     struct Replicas(Bench, Bench);
 
@@ -264,7 +266,7 @@ mod tests {
         }
     }
 
-    /// A few have many messages, and many have one.
+    /// A few subjects have many messages, and many have one.
     fn subject(seq: u64) -> String {
         match seq % 4 {
             0 => "s.a".into(),

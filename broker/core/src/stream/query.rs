@@ -1,7 +1,7 @@
-//! What can be asked of a stream. Nothing here changes anything.
+//! Read-only queries of a stream.
 //!
-//! Answers come from the subject index where it knows them; otherwise the store is read, and only the part that the
-//! index can not speak for.
+//! Results come from the subject index where possible. The store is read only for the part that the index
+//! cannot answer.
 
 use std::ops::ControlFlow;
 
@@ -18,37 +18,37 @@ use super::view::{MessageView, ReadFailed};
 use crate::consumer::{Ledger, Survey};
 
 impl StreamMachine {
-    /// The configuration in force; `None` before the first command.
+    /// The active configuration; `None` before the first command.
     #[must_use]
     pub fn config(&self) -> Option<&StreamConfig> {
         self.settings.as_ref().map(|settings| &settings.config)
     }
 
-    /// Whether messages leave when consumers are done with them: under work-queue and interest retention.
+    /// Whether settling a message can remove it, as under work-queue and interest retention.
     #[must_use]
     pub fn acks_remove(&self) -> bool {
         self.config().is_some_and(|config| config.retention != RetentionPolicy::Limits)
     }
 
-    /// Which of meta's decisions about the stream is in force.
+    /// The meta group's revision of the active configuration.
     #[must_use]
     pub fn revision(&self) -> u64 {
         self.revision
     }
 
-    /// When meta created the stream.
+    /// When the meta group created the stream.
     #[must_use]
     pub fn created(&self) -> Timestamp {
         self.created
     }
 
-    /// The newest time any command carried. A leader stamps nothing older.
+    /// The newest time any command carried. A leader never assigns an older timestamp.
     #[must_use]
     pub fn clock(&self) -> Timestamp {
         self.clock
     }
 
-    /// What the stream holds, without the details that are listed on request.
+    /// The stream's state, without the details that are only listed on request.
     #[must_use]
     pub fn state(&self) -> StreamState {
         let messages = &self.messages;
@@ -70,19 +70,20 @@ impl StreamMachine {
         }
     }
 
-    /// Sequence of the first message; of an empty stream one more than the last, or 0 when nothing ever happened.
+    /// The first sequence. In an empty stream it is one more than the last, or 0 if the stream was never
+    /// used.
     #[must_use]
     pub fn first_seq(&self) -> Seq {
         Seq(self.messages.first)
     }
 
-    /// The last sequence that was given out.
+    /// The last assigned sequence.
     #[must_use]
     pub fn last_seq(&self) -> Seq {
         Seq(self.messages.last)
     }
 
-    /// How many messages live.
+    /// The number of live messages.
     pub(crate) fn messages(&self) -> u64 {
         self.messages.count
     }
@@ -93,7 +94,7 @@ impl StreamMachine {
         self.messages.bytes / self.messages.count.max(1)
     }
 
-    /// How many messages live from a sequence on.
+    /// The number of live messages from `seq` on.
     #[must_use]
     pub fn messages_from(&self, seq: Seq) -> u64 {
         self.messages.count_from(seq.0)
@@ -105,7 +106,7 @@ impl StreamMachine {
         self.messages.is_live(seq.0)
     }
 
-    /// What a message was about that left lately, if that was noted.
+    /// The subject of a recently removed message, if it was recorded.
     pub(crate) fn subject_of_gone(&self, seq: Seq) -> Option<&[u8]> {
         self.messages.departures.subject(seq.0)
     }
@@ -118,14 +119,15 @@ impl StreamMachine {
             .map(|(first, last)| (Seq(first), Seq(last)))
     }
 
-    /// How many subjects match, and those from `offset` on, at most `len`, in their order, with how many messages each has.
+    /// The total number of matching subjects, and a sorted page of up to `len` of them from `offset`, with
+    /// their message counts.
     #[must_use]
     pub fn subjects(&self, filter: &Filter, offset: usize, len: usize) -> (usize, Vec<(&[u8], u64)>) {
         let mut matching = self.matching(std::slice::from_ref(filter));
         let total = matching.len();
         let (from, to) = (offset.min(total), offset.saturating_add(len).min(total));
         let in_order = |one: &&SubjectEntry, other: &&SubjectEntry| one.subject().cmp(other.subject());
-        // There may be millions of them, for a page of thousands.
+        // Avoids a full sort: there may be millions of subjects for a page of thousands.
         if to < total {
             matching.select_nth_unstable_by(to, in_order);
             matching.truncate(to);
@@ -138,19 +140,20 @@ impl StreamMachine {
         (total, page.iter().map(|entry| (entry.subject(), entry.count)).collect())
     }
 
-    /// How many subjects are looked at to find those that match.
+    /// The number of candidate subjects that must be examined to find the matches.
     #[must_use]
     pub fn subject_candidates(&self, filter: &Filter) -> usize {
         self.messages.subjects.candidates(std::slice::from_ref(filter))
     }
 
-    /// Where those are, for whoever looks at them a portion at a time.
+    /// The index positions of the candidate subjects, for callers that examine them in chunks.
     #[must_use]
     pub fn subject_positions(&self, filter: &Filter) -> Vec<u32> {
         self.messages.subjects.branches.candidates(filter).collect()
     }
 
-    /// The subject that is there now, and how many messages it has. Where one was that is gone, there may be another.
+    /// The subject now at `position` and its message count. The position of a removed subject may have been
+    /// reused.
     #[must_use]
     pub fn subject_at(&self, position: u32) -> Option<(&[u8], u64)> {
         let entry = self.messages.subjects.entries.get(position as usize)?;
@@ -179,11 +182,12 @@ impl StreamMachine {
         seqs
     }
 
-    /// The first live message that is not older than `at`, or the next one to come. Times may go back, as in a restored stream:
-    /// then several may follow an older one, and it is one of those.
+    /// The first live message not older than `at`, or else the next sequence to be assigned. Timestamps may
+    /// go backward, as in a restored stream. Several such messages may then follow an older one, and one of
+    /// them is returned.
     ///
-    /// Every replica has to find the same one. So live messages are asked, a few of them: which removed ones a store still has
-    /// differs.
+    /// All replicas must get the same result, so the binary search reads only live messages. Stores differ in
+    /// which removed messages they still hold.
     pub fn first_since(&self, at: Timestamp, view: &dyn MessageView) -> Result<Seq, ReadFailed> {
         let reads = Reads::stored_only(view);
         let next = self.messages.last + 1;
@@ -230,8 +234,8 @@ impl StreamMachine {
         found.map(|seq| reads.record(seq)).transpose()
     }
 
-    /// What comes soon is found by reading. When that has cost as much as asking the subject index does, the index says
-    /// where to go on and what to look for, or that there is nothing more.
+    /// Scans forward for a nearby match. Once the scan has cost as much as an index lookup would, the subject
+    /// index supplies the remaining range and the subjects to search for, or shows that there is no match.
     fn look_for_match(
         &self,
         filters: &Filters,
@@ -256,8 +260,8 @@ impl StreamMachine {
         self.read_match(filters, &sought, run, reads)
     }
 
-    /// Reads messages from the first to the last of these for one that lives and matches. `sought` has the hashes of all
-    /// subjects that do, or none.
+    /// Scans an inclusive range for the first live match. `sought` holds the hashes of all matching subjects,
+    /// or is empty.
     fn read_match(
         &self,
         filters: &Filters,
@@ -279,8 +283,8 @@ impl StreamMachine {
         Ok(found)
     }
 
-    /// Between which sequences all live messages are that match one of `filters` and come at or after `from`, as far as
-    /// the subject index knows without looking at more than `subjects_max` subjects. `None` when there are none.
+    /// A range that contains all live matches at or after `from`, narrowed by the subject index if that
+    /// examines at most `subjects_max` subjects. `None` if there are no matches.
     pub(crate) fn span_of(&self, filters: &[Filter], from: Seq, subjects_max: usize) -> Option<(Seq, Seq)> {
         let messages = &self.messages;
         let (first, last) = (messages.next_live(from.0)?, messages.last);
@@ -334,12 +338,14 @@ impl StreamMachine {
         Ok(count + self.count_cut(&cut, from, view)?)
     }
 
-    /// How many live messages match one of `filters`. Uses only the subject index, so it needs no scan budget.
+    /// How many live messages match one of `filters`. Uses only the subject index, so it needs no scan
+    /// budget.
     pub(crate) fn count_all_matching(&self, filters: &[Filter]) -> u64 {
         self.matching(filters).into_iter().map(|entry| entry.count).sum()
     }
 
-    /// The same as [`count_matching`](Self::count_matching), or what is to be read first, if that is too much at one time. `known` is what was read.
+    /// Like [`count_matching`](Self::count_matching), but returns a scan to run first if counting would
+    /// exceed the scan budget. `known` is that scan once it has run.
     pub fn count_or_survey(
         &self,
         filters: &Filters,
@@ -358,7 +364,8 @@ impl StreamMachine {
         Ok(Err(Survey::new(filters.clone(), from, self)))
     }
 
-    /// Counts the live messages from `first` to `last` that match one of `filters` by reading that range and nothing else.
+    /// Counts the live messages from `first` to `last` that match one of `filters` by reading that range and
+    /// nothing else.
     pub(crate) fn count_read(
         &self,
         filters: &Filters,
@@ -380,8 +387,8 @@ impl StreamMachine {
         Ok(count)
     }
 
-    /// Counts messages at or after `from` of subjects that have messages on both sides of it, by reading whichever
-    /// side has fewer.
+    /// Counts the messages at or after `from` for subjects that straddle it, by scanning the side with fewer
+    /// messages.
     fn count_cut(&self, cut: &[&SubjectEntry], from: u64, view: &dyn MessageView) -> Result<u64, ReadFailed> {
         let bounds = |entry: &&SubjectEntry| (entry.first, entry.last);
         let Some((lowest, highest)) =
@@ -407,7 +414,7 @@ impl StreamMachine {
         Ok(if below { total - count } else { count })
     }
 
-    /// One consumer.
+    /// The consumer with this name.
     #[must_use]
     pub fn consumer(&self, name: &ConsumerName) -> Option<&Ledger> {
         self.consumers.get(name)
@@ -425,12 +432,12 @@ impl StreamMachine {
         self.messages.subjects.matching(filters)
     }
 
-    /// Whether every message there can be matches one of the filters; without any, all are wanted.
+    /// Whether the filters match every possible message of the stream. No filters match everything.
     pub(crate) fn wants_all(&self, filters: &[Filter]) -> bool {
         filters.is_empty() || filters.iter().any(|filter| self.covers(filter))
     }
 
-    /// Whether every message there can be matches the filter.
+    /// Whether the filter matches every possible message of the stream.
     pub(super) fn covers(&self, filter: &Filter) -> bool {
         if filter.as_str() == ">" {
             return true;
@@ -443,18 +450,19 @@ impl StreamMachine {
     }
 }
 
-/// Reading a message costs about as much as looking at so many subjects of the index.
+/// Reading a message costs about as much as examining this many subjects in the index.
 const READ_COST: u64 = 4;
-/// So many messages are read before anything is looked up in the index. Tests have few messages.
+/// The number of messages scanned before the index is consulted. Smaller in tests, which have few messages.
 const NEAR: u64 = if cfg!(test) { 1 } else { 64 };
 
-/// Between which sequences all messages of these subjects are that come at or after `from`. None of them ends before that.
+/// A range that contains all messages of these subjects at or after `from`. Each subject must have such a
+/// message.
 fn run_of(subjects: &[&SubjectEntry], from: u64) -> Option<(u64, u64)> {
     let runs = subjects.iter().map(|entry| (first_from(entry, from), entry.last));
     runs.reduce(|one, other| (one.0.min(other.0), one.1.max(other.1)))
 }
 
-/// The subject has no message from `from` on that comes before this one. Its last one does not come before `from`.
+/// A lower bound for the subject's first message at or after `from`. The subject must have such a message.
 fn first_from(entry: &SubjectEntry, from: u64) -> u64 {
     if entry.first >= from {
         return entry.first;

@@ -1,4 +1,4 @@
-//! Reading messages while a command is applied: what the store had before, and behind it the block at hand.
+//! Reads during apply: the previously stored messages, followed by the block being applied.
 
 use std::ops::ControlFlow;
 
@@ -41,7 +41,7 @@ impl<'a> Reads<'a> {
         self.view.allow(messages);
     }
 
-    /// The record at `position` got the next sequence.
+    /// Records that the record at `position` was assigned the next sequence.
     pub(crate) fn accept(&mut self, position: u32) {
         if let Some(fresh) = &mut self.fresh {
             fresh.accepted.push(position);
@@ -53,7 +53,7 @@ impl<'a> Reads<'a> {
         self.fresh.map(|fresh| fresh.accepted).unwrap_or_default()
     }
 
-    /// A live message.
+    /// Reads a live message.
     pub(crate) fn record(&self, seq: u64) -> Result<Record, ReadFailed> {
         if let Some(fresh) = &self.fresh
             && let Some(index) = seq.checked_sub(fresh.first_seq)
@@ -65,7 +65,8 @@ impl<'a> Reads<'a> {
         self.view.record(Seq(seq))?.ok_or_else(|| ReadFailed::missing(Seq(seq)))
     }
 
-    /// Visits messages from `from` on, removed ones possibly included, until the visitor breaks. What they say is not read.
+    /// Visits message outlines from `from` on, possibly including removed ones, until the visitor breaks.
+    /// Message contents are not read.
     pub(crate) fn scan(
         &self,
         from: u64,

@@ -1,11 +1,12 @@
-//! A stream is filled from an archive: its messages keep their sequences, times and gaps, its consumers their marks.
+//! Restores a stream from an archive. Messages keep their sequences, timestamps and gaps, and consumers keep
+//! their ack state.
 //!
 //! ```text
 //! Configure, RestoreBegin, RestoreConsumer*, Restore*, RestoreEnd
 //! ```
 //!
-//! What was stored once is not judged again: no expectation, duplicate or interest is looked at, and limits are
-//! enforced from the end on. In between nothing else happens to the stream: no publish, no tick.
+//! Archived messages are not validated again: expectations, duplicates and interest are not checked, and
+//! limits are enforced only from `RestoreEnd` on. Until then the stream accepts no publishes or ticks.
 
 use levee_protocol::api::publish::Ttl;
 use levee_protocol::api::schedule::Schedule;
@@ -29,23 +30,23 @@ use super::view::{MessageView, ReadFailed};
 use crate::consumer::{CreateRequest, Creation, create_or_update, restored_marks};
 use crate::mirror::readers;
 
-/// Most sequences without a message that an archive can have behind its first message: there are no more to give out.
+/// The most sequences without a message that may follow an archive's first message: all that can be assigned.
 pub const GAP_MAX: u64 = SEQ_MAX;
 
 impl StreamMachine {
-    /// Whether the stream is being filled from an archive.
+    /// Whether the stream is being restored from an archive.
     #[must_use]
     pub fn is_restoring(&self) -> bool {
         self.restoring
     }
 
-    /// The last sequence of the archive that the stream was filled from; 0 if there was none.
+    /// The last sequence of the restored archive, or 0 if the stream was not restored.
     #[must_use]
     pub fn restored_to(&self) -> u64 {
         self.restored_to
     }
 
-    /// Applies a command while the stream is being filled.
+    /// Applies a command during a restore.
     pub(super) fn apply_restoring(
         &mut self,
         settings: &Settings,
@@ -61,7 +62,8 @@ impl StreamMachine {
             StreamCommand::RestoreEnd { last, last_time, .. } => {
                 self.restore_end(settings, (*last, *last_time), view)
             }
-            // A configuration or a level is applied before this point; everything else waits for the end.
+            // Configurations and levels are applied before this point. Everything else is rejected until the
+            // end.
             StreamCommand::Configure { .. }
             | StreamCommand::RaiseLevel { .. }
             | StreamCommand::Publish(_)
@@ -106,7 +108,7 @@ impl StreamMachine {
             Ok(marks) => marks,
             Err(why) => return Ok(refused(&format!("consumer {:?}: {why}", name.as_str()))),
         };
-        // What was there before comes back, whatever number this cluster would allow.
+        // All archived consumers are restored, regardless of this cluster's default consumer limit.
         let (action, default_max) = (ConsumerCreateAction::Create, -1);
         let request =
             CreateRequest { name, config: &config, action, default_max, log_index, now: self.clock };
@@ -166,7 +168,7 @@ impl StreamMachine {
         self.messages.last_time = self.messages.last_time.max(last_time);
         let reads = Reads::stored_only(view);
         let mut removals = Removals::default();
-        // An archive without consumers does not say that nobody wants its messages.
+        // An archive without consumers does not imply that its messages are unwanted.
         if settings.config.retention == RetentionPolicy::Interest && !self.consumers.is_empty() {
             let store = (&mut self.messages, &reads, &mut removals);
             retention::interest_begins(&self.consumers, store)?;
@@ -175,7 +177,7 @@ impl StreamMachine {
         self.enforce(settings, &reads, &mut removals)?;
         self.has_foreign_subjects = true;
         let mut outcome = Outcome::removed(removals, Reply::None);
-        // Not before: until now nothing was to be delivered, or copied from other streams.
+        // Emitted only now, because nothing may be delivered or copied from other streams during a restore.
         outcome.events.push(Event::Configured);
         outcome
             .events
@@ -183,7 +185,7 @@ impl StreamMachine {
         Ok(outcome)
     }
 
-    /// Stores a message as it was, and what follows from its headers.
+    /// Stores an archived message unchanged and rebuilds the state derived from its headers.
     fn put_back(&mut self, settings: &Settings, record: &RecordRef<'_>) {
         let bytes = record.stored_bytes(settings.config.storage);
         let appended = self.messages.append(record, bytes, record.timestamp);
@@ -199,7 +201,7 @@ impl StreamMachine {
         self.heed_schedule(settings, appended.seq, record, &intent);
     }
 
-    /// Takes note of how long a stored message stays.
+    /// Registers the TTL of a stored message.
     pub(super) fn heed_ttl(&mut self, settings: &Settings, seq: u64, timestamp: Timestamp, ttl: Option<Ttl>) {
         match ttl {
             None | Some(Ttl::Invalid) => {}
@@ -211,7 +213,7 @@ impl StreamMachine {
         }
     }
 
-    /// Takes note of what a stored message means for schedules. They come in order.
+    /// Updates the schedules for a stored message. Must be called in sequence order.
     pub(super) fn heed_schedule(
         &mut self,
         settings: &Settings,
@@ -223,7 +225,7 @@ impl StreamMachine {
         let scheduling = rare.and_then(|rare| self.check_schedule(settings, record, intent, rare).ok());
         match scheduling {
             Some(Scheduling::Next(next)) => {
-                // What was due until now was seen to where the schedule was in force.
+                // Past occurrences were handled by the stream in which the schedule was active.
                 let schedule = rare
                     .filter(|_| next <= self.clock)
                     .and_then(|rare| Schedule::parse(rare.schedule?, rare.schedule_time_zone).ok());
@@ -239,12 +241,12 @@ impl StreamMachine {
         self.schedules.remove(record.subject);
     }
 
-    /// An id of a message that is still within the duplicate window.
+    /// Adds a stored message's id to the duplicate window if it is recent enough.
     pub(super) fn remember(&mut self, settings: &Settings, id: MsgId, seq: u64, record: &RecordRef<'_>) {
         self.remember_at(settings, id, Seq(seq), record.timestamp);
     }
 
-    /// The same for a message that was stored `at` that time.
+    /// Adds the id of a message stored at `at` to the duplicate window if it is recent enough.
     pub(super) fn remember_at(&mut self, settings: &Settings, id: MsgId, seq: Seq, at: Timestamp) {
         let window = settings.duplicate_window;
         if !window.is_zero() && self.clock.since(at) < window && self.window.find(id).is_none() {
@@ -253,7 +255,7 @@ impl StreamMachine {
     }
 }
 
-/// The answer to parts of an archive that nobody waits for.
+/// The outcome of a restore command when no restore is in progress.
 pub(super) fn not_begun() -> Outcome {
     refused("no restore has begun")
 }
@@ -294,7 +296,7 @@ mod tests {
         block.push_timed(RecordFlags::PUBLISHED, &record);
     }
 
-    /// Messages by sequence, with subject, header and time; those between them are absent.
+    /// Restores messages given as sequence, subject, header and time. Sequences between them are gaps.
     fn put(bench: &mut Bench, messages: &[(u64, &str, &str, i64)]) -> Reply {
         let first = messages[0].0;
         let mut block = BlockBuilder::placed(Seq(first), 0);
@@ -460,7 +462,7 @@ mod tests {
         assert!(bench.machine.due_schedules(later, &bench.view).unwrap().is_some());
     }
 
-    /// A consumer with explicit acks comes back.
+    /// The command that restores a consumer with explicit acks.
     fn archived(config: ConsumerConfig, state: ConsumerState) -> StreamCommand {
         let name = ConsumerName::parse("c").unwrap();
         let config = ConsumerConfig { durable_name: "c".into(), ack_policy: AckPolicy::Explicit, ..config };

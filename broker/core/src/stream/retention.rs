@@ -1,4 +1,4 @@
-//! When messages leave because consumers are done with them: work-queue and interest retention.
+//! Work-queue and interest retention: removes messages once consumers are done with them.
 
 use levee_protocol::api::RetentionPolicy;
 use levee_protocol::ids::{ConsumerName, Seq};
@@ -10,14 +10,15 @@ use super::view::ReadFailed;
 use crate::consumer::Ledger;
 use crate::consumer::ledger::Settled;
 
-/// Whether some consumer waits for a message of this subject that is to get this sequence. Under interest retention
-/// nothing else is stored: a consumer that begins behind it would never settle it.
+/// Whether any consumer needs a message with this subject and sequence. Interest retention stores no other
+/// messages, because a consumer that starts after one would never settle it.
 pub(crate) fn is_wanted(consumers: &Consumers, seq: Seq, subject: &[u8]) -> bool {
     consumers.need(seq, subject, |_| true)
 }
 
-/// Whether a message that was delivered to one consumer and settled by it may stay for others. In a work queue only for
-/// streams that read it, and it may have thousands of consumers: so this is asked once for all that an entry settles.
+/// Whether a message settled by one consumer may have to be retained for others. In a work queue, that
+/// applies only to the direct consumers of streams that copy it. There may be thousands of consumers, so this
+/// is evaluated once per log entry.
 pub(crate) fn may_hold(policy: RetentionPolicy, consumers: &Consumers) -> bool {
     match policy {
         RetentionPolicy::Limits => false,
@@ -26,7 +27,7 @@ pub(crate) fn may_hold(policy: RetentionPolicy, consumers: &Consumers) -> bool {
     }
 }
 
-/// One consumer settled these messages: those go that nobody needs any more.
+/// Removes the messages that one consumer settled and no other consumer needs.
 pub(crate) fn settled(
     (policy, may_hold): (RetentionPolicy, bool),
     consumers: &Consumers,
@@ -42,7 +43,8 @@ pub(crate) fn settled(
     for run in &settled.spanned {
         messages.remove_run((run.first.0, run.last.0), &mut unwanted, reads, removals)?;
     }
-    // A message of a work queue is done when the one consumer that got it is, even if another would get it now.
+    // A work-queue message is done once the consumer that received it settles it, even if another would now
+    // match.
     let counts = |ledger: &Ledger| policy == RetentionPolicy::Interest || ledger.config.direct;
     let mut unwanted = |seq, subject: &[u8]| !may_hold || !consumers.need(Seq(seq), subject, counts);
     for run in &settled.delivered {
@@ -51,8 +53,8 @@ pub(crate) fn settled(
     Ok(())
 }
 
-/// A consumer is gone, or has other filters: what only it was holding goes. A work queue keeps its messages for the
-/// next consumer.
+/// Removes the messages that were retained only for a consumer that was deleted or changed its filters. A
+/// work queue keeps its messages for the next consumer.
 pub(crate) fn released(
     policy: RetentionPolicy,
     consumers: &Consumers,
@@ -64,9 +66,9 @@ pub(crate) fn released(
     }
     let mut unwanted =
         |seq, subject: &[u8]| before.needs(Seq(seq), subject) && !is_wanted(consumers, Seq(seq), subject);
-    // One that had nothing left to do costs nothing when it goes, however long the stream is.
+    // Releasing a consumer that is caught up costs nothing, however long the stream is.
     let first = before.first_needed().0.max(messages.first);
-    // Nor does one that was behind others: what those have not had yet stays.
+    // Messages that another consumer has yet to receive are retained anyway and need no scan.
     let kept_from = consumers.values().filter_map(Ledger::needs_all_from).min();
     let last = kept_from.map_or(messages.last, |seq| messages.last.min(seq.0 - 1));
     if first > last {
@@ -75,7 +77,7 @@ pub(crate) fn released(
     messages.remove_run((first, last), &mut unwanted, reads, removals)
 }
 
-/// The stream keeps messages by interest from now on: what nobody needs goes.
+/// Removes all messages that no consumer needs, when the stream switches to interest retention.
 pub(crate) fn interest_begins(
     consumers: &Consumers,
     (messages, reads, removals): (&mut Messages, &Reads<'_>, &mut Removals),

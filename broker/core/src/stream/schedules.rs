@@ -1,9 +1,9 @@
-//! Scheduled messages: a message that says when another one is to be published.
+//! Message schedules: a stored message that specifies when another message is published.
 //!
-//! The newest message of a subject that is a schedule is in force. When it is due the leader writes what it asks for,
-//! and in front of that a claim: which schedule this is of, when that was due, and when it is due next. Whoever
-//! applies the block stores the message if the claim is about the schedule in force and about a time that was not
-//! claimed before. A claim decides by itself what follows, so nodes need not agree on the rules of time zones.
+//! A schedule is active while it is the newest message of its subject. When it is due, the leader proposes
+//! the scheduled message, preceded by a claim that names the schedule, its due time and its next due time.
+//! Replicas store the message if the claim refers to the active schedule and that time was not claimed
+//! before. The claim alone determines the next state, so nodes need not agree on time zone rules.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,38 +26,39 @@ use super::state::Settings;
 use super::view::{MessageView, ReadFailed};
 use crate::rows::{RowKind, RowReader, StateRow};
 
-/// Messages of schedules in one block.
+/// The most scheduled messages in one block.
 const FIRED_MAX: usize = 256;
-/// A block of them is not added to once it has so many bytes.
+/// A block of scheduled messages is closed once it reaches this size.
 const FIRED_BYTES_MAX: usize = 1 << 20;
-/// One look ends after so many that can't be read of those that are due longest, and so many of those that are due last.
+/// One pass tolerates this many unreadable schedules at each end of the due list.
 const UNREADABLE_MAX: usize = 8;
-/// Fewer schedules than this are not worth a look for those whose message is gone.
+/// The minimum number of schedules for a sweep of those whose message was removed.
 const SWEEP_MIN: usize = 1024;
-/// Behind so many that are due and still there, a tick looks for no others that are gone: while they wait for the time of day,
-/// there is a tick each second.
+/// A tick stops searching for removed schedules after this many live ones that are due. While those wait for
+/// the wall clock, a tick runs every second.
 const WAITING_MAX: usize = 4096;
-/// What `Nats-Schedule-Next` says when there is no next time.
+/// The value of `Nats-Schedule-Next` when there is no next occurrence.
 const PURGE: &str = "purge";
 
-/// The schedules in force.
+/// The active schedules.
 #[derive(Debug, Default)]
 pub(crate) struct Schedules {
     subjects: BTreeMap<Box<[u8]>, Pending>,
     due: BTreeSet<(Timestamp, Box<[u8]>)>,
-    /// Those of them that go by the stream's clock. Any number of others may wait for the time of day.
+    /// The subset of `due` that follows the stream's clock. Any number of others may be waiting for the wall
+    /// clock.
     by_clock: BTreeSet<(Timestamp, Box<[u8]>)>,
     dirty: BTreeSet<Box<[u8]>>,
 }
 
-/// A schedule that waits for its time.
+/// An active schedule and its next occurrence.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 struct Pending {
     seq: u64,
-    /// The last time that was claimed. `None` while none was.
+    /// The last claimed due time, if any.
     claimed: Option<Timestamp>,
     next: Timestamp,
-    /// That is a time of day which somebody named, and does not follow from the stream's clock.
+    /// Whether `next` is an absolute wall-clock time (`@at`) rather than derived from the stream's clock.
     is_named: bool,
 }
 
@@ -70,19 +71,19 @@ impl Schedules {
         self.due.first().map(|(next, _)| *next)
     }
 
-    /// A message was stored that is a schedule.
+    /// Activates a stored schedule that follows the stream's clock.
     pub(crate) fn set(&mut self, subject: &[u8], seq: u64, next: Timestamp) {
         self.remove(subject);
         self.put(subject.into(), Pending { seq, claimed: None, next, is_named: false });
     }
 
-    /// The same, if its time is one that somebody named.
+    /// Activates a stored schedule with an absolute wall-clock time.
     pub(crate) fn set_named(&mut self, subject: &[u8], seq: u64, next: Timestamp) {
         self.remove(subject);
         self.put(subject.into(), Pending { seq, claimed: None, next, is_named: true });
     }
 
-    /// The subject has no schedule in force any more.
+    /// Deactivates the subject's schedule and returns its sequence.
     pub(crate) fn remove(&mut self, subject: &[u8]) -> Option<u64> {
         let (subject, pending) = self.subjects.remove_entry(subject)?;
         let place = (pending.next, subject);
@@ -92,7 +93,7 @@ impl Schedules {
         Some(pending.seq)
     }
 
-    /// Forgets schedules that are due and whose message is gone.
+    /// Drops due schedules whose message was removed.
     pub(crate) fn forget_gone(&mut self, now: Timestamp, is_live: impl Fn(u64) -> bool) {
         let (mut gone, mut waiting) = (Vec::new(), 0);
         for (_, subject) in self.due.iter().take_while(|(next, _)| *next <= now) {
@@ -108,7 +109,8 @@ impl Schedules {
         self.remove_all(gone);
     }
 
-    /// Forgets schedules whose message is gone, if there are more of them than messages.
+    /// Drops schedules whose message was removed, once there are at least twice as many schedules as
+    /// messages.
     pub(crate) fn sweep(&mut self, messages: &Messages) {
         if self.subjects.len() < SWEEP_MIN || (self.subjects.len() as u64) / 2 < messages.count {
             return;
@@ -117,7 +119,7 @@ impl Schedules {
         self.remove_all(gone.map(|(subject, _)| subject.clone()).collect());
     }
 
-    /// No schedule is in force any more.
+    /// Deactivates all schedules.
     pub(crate) fn clear(&mut self) {
         self.remove_all(self.subjects.keys().cloned().collect());
     }
@@ -128,7 +130,7 @@ impl Schedules {
         }
     }
 
-    /// Whether the claim is in order; then it is noted.
+    /// Records the claim if it is valid, and returns whether it was.
     fn claim(&mut self, subject: &[u8], claim: Claim) -> bool {
         let Some(pending) = self.subjects.get(subject).copied() else { return false };
         if pending.seq != claim.seq || pending.claimed.is_some_and(|claimed| claim.due <= claimed) {
@@ -185,7 +187,7 @@ impl Schedules {
 
 impl Pending {
     fn encode(&self) -> Vec<u8> {
-        // Only `@at` can be due at `ZERO`, and nothing is left of it once that is claimed.
+        // Only `@at` can be due at `ZERO`, and such a schedule is removed once claimed.
         let claimed = self.claimed.unwrap_or(Timestamp::ZERO);
         let mut row = [self.seq.to_le_bytes(), claimed.0.to_le_bytes(), self.next.0.to_le_bytes()].concat();
         row.extend(self.is_named.then_some(1_u8));
@@ -193,19 +195,19 @@ impl Pending {
     }
 }
 
-/// Behind all that are due at this time.
+/// The exclusive upper bound for the keys of all schedules due at `at`.
 fn behind(at: Timestamp) -> (Timestamp, Box<[u8]>) {
     (Timestamp(at.0.saturating_add(1)), Box::default())
 }
 
-/// The body of a record in front of a message of a schedule; its subject is that of the schedule.
+/// The payload of the record that precedes a scheduled message. The record's subject is the schedule's.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 struct Claim {
     /// Sequence of the schedule.
     seq: u64,
     /// When it was due.
     due: Timestamp,
-    /// When it is due next; `None` is never.
+    /// When it is due next; `None` means never.
     next: Option<Timestamp>,
 }
 
@@ -224,22 +226,22 @@ impl Claim {
     }
 }
 
-/// What a message means for schedules.
+/// The effect of a message on schedules.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub(crate) enum Scheduling {
-    /// Nothing. It ends a schedule on its subject.
+    /// Not a schedule. It deactivates any schedule on its own subject.
     #[default]
     None,
-    /// It is a schedule that is due at this time.
+    /// A schedule that is due at this time on the stream's clock.
     Next(Timestamp),
-    /// The same, if that is a time of day that it names.
+    /// A schedule that is due at this absolute wall-clock time.
     At(Timestamp),
-    /// It ends the schedule on that subject.
+    /// Ends the schedule on the given subject.
     Ends(Box<[u8]>),
 }
 
 impl StreamMachine {
-    /// What is wrong with the schedule in a message, in nats-server's order, or what the message means.
+    /// Validates a message's schedule headers, in nats-server's order, and returns their effect.
     pub(super) fn check_schedule(
         &self,
         settings: &Settings,
@@ -306,7 +308,7 @@ impl StreamMachine {
         Ok(Scheduling::Ends(subject.into()))
     }
 
-    /// A message was stored under `seq`: what that means for schedules.
+    /// Updates the schedules for a message stored under `seq`.
     pub(super) fn note_schedule(
         &mut self,
         subject: &[u8],
@@ -343,8 +345,8 @@ impl StreamMachine {
         Ok(())
     }
 
-    /// A message was copied. If its schedule ended with it, the schedule goes here too: by its subject, as in nats-server,
-    /// because a stream that copies has no schedules in force.
+    /// Removes the copy of a schedule when a copied message ends it. As in nats-server, it is found by
+    /// subject, because a stream that copies has no active schedules.
     pub(super) fn end_copied_schedule(
         &mut self,
         settings: &Settings,
@@ -361,7 +363,7 @@ impl StreamMachine {
         self.messages.settle(reads)
     }
 
-    /// Stores a message of a schedule, if the claim in front of it is in order.
+    /// Stores a scheduled message if the preceding claim is valid.
     pub(super) fn fire(
         &mut self,
         settings: &Settings,
@@ -400,13 +402,14 @@ impl StreamMachine {
         Ok(reply)
     }
 
-    /// The messages of schedules that are due, as the leader proposes them; not necessarily all. `None` when none are. Fails if
-    /// none of them can be read; else those that can't be are passed over, and stay due.
+    /// A block of due scheduled messages for the leader to propose, not necessarily all. `None` if none are
+    /// due. Unreadable schedules are skipped and stay due. Fails only if none can be read.
     pub fn due_schedules(&self, now: Timestamp, view: &dyn MessageView) -> Result<Option<Block>, ReadFailed> {
         self.due_schedules_at(now, now, view)
     }
 
-    /// The same where the stream's clock is ahead of the time of day: schedules that name one wait for it.
+    /// Like `due_schedules`, for a stream clock `now` that may be ahead of the wall clock `day`. Schedules
+    /// with an absolute time wait for the wall clock.
     pub fn due_schedules_at(
         &self,
         now: Timestamp,
@@ -419,13 +422,14 @@ impl StreamMachine {
         }
         let reads = Reads::stored_only(view);
         let mut block = BlockBuilder::default();
-        // Behind the time of day, those are left out that wait for it.
+        // Past the wall-clock time, only schedules that follow the stream's clock are due.
         let today = behind(day.min(now));
         let ahead = self.schedules.by_clock.range(today.clone()..behind(now));
         let mut due = self.schedules.due.range(..today).chain(ahead);
         let (mut fired, mut unreadable, mut failure) = (0, 0, None);
         while fired < FIRED_MAX && unreadable < 2 * UNREADABLE_MAX && block.bytes() < FIRED_BYTES_MAX {
-            // There may be any number of them in one damaged block, and they stay in front.
+            // One corrupt block may hold any number of schedules, which stay at the front, so try the other
+            // end too.
             let next = if unreadable < UNREADABLE_MAX { due.next() } else { due.next_back() };
             let Some((at, subject)) = next else { break };
             if let Some(pending) = self.schedules.subjects.get(subject)
@@ -443,7 +447,7 @@ impl StreamMachine {
         }
     }
 
-    /// Whether a schedule waits for the time of day although it is due by the stream's clock.
+    /// Whether a schedule is due by the stream's clock but still waits for the wall clock.
     #[must_use]
     pub fn has_early_schedules(&self, now: Timestamp, day: Timestamp) -> bool {
         let Schedules { due, by_clock, .. } = &self.schedules;
@@ -462,7 +466,7 @@ impl StreamMachine {
     ) -> Result<(), ReadFailed> {
         let schedule = reads.record(seq)?;
         let intent = PublishIntent::parse(&schedule.header).unwrap_or_default();
-        // It was checked when it was stored.
+        // The schedule was validated when it was stored.
         let Some(rare) = &intent.rare else { return Ok(()) };
         let pattern = Schedule::parse(rare.schedule.unwrap_or_default(), rare.schedule_time_zone);
         let next = pattern.ok().and_then(|pattern| pattern.next(due, now));
@@ -492,7 +496,8 @@ impl StreamMachine {
         }
         let (target, header) = (rare.schedule_target.unwrap_or_default().as_bytes(), header.finish());
         let intent = PublishIntent::parse(&header).unwrap_or_default();
-        // The rules draw no numbers: a random bucket follows from which schedule this is of, and when that was due.
+        // The state machine has no randomness, so a random bucket is derived from the schedule and its due
+        // time.
         let mut drawn = seq ^ due.0.cast_unsigned();
         let mut draw = || {
             drawn = drawn.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
@@ -509,7 +514,8 @@ impl StreamMachine {
     }
 }
 
-/// The header block of a schedule as it is stored: the newest one of a subject replaces what was there.
+/// Adds a subject rollup to a schedule's headers, so that it replaces earlier messages on its subject. `None`
+/// if there is a rollup header already.
 pub(crate) fn with_rollup(header: &[u8]) -> Option<Vec<u8>> {
     if HeaderBlock(header).get("Nats-Rollup").is_some() {
         return None;
@@ -586,7 +592,7 @@ mod tests {
         let mut bench = bench();
         publish(&mut bench, "@at 1970-01-01T00:00:01Z", 100, b"x");
         let now = Timestamp(1_000_000_000);
-        // In the order of subjects this is the last one.
+        // This is the last schedule in subject order.
         let damaged = |seq: Seq| if seq == Seq(100) { Ok(()) } else { Err(ReadFailed("damaged".into())) };
 
         let block = bench.machine.due_schedules(now, &Watched(&bench.view, damaged)).unwrap().unwrap();

@@ -1,4 +1,4 @@
-//! What of a stream is replicated, and how it lies on disk.
+//! A stream's replicated state and its checkpoint format.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,10 +24,10 @@ use super::site::Site;
 use crate::consumer::Ledger;
 use crate::rows::{RowKind, StateRow, level_of_row, level_row};
 
-/// Most subjects that memory is set aside for before they come: about a gigabyte.
+/// The most subjects for which memory is reserved before loading: about a gigabyte.
 const EXPECTED_MAX: usize = 1 << 24;
 
-/// A configuration in force, and what the rules read off it.
+/// The active configuration and the values derived from it.
 #[derive(Clone, Debug)]
 pub(crate) struct Settings {
     pub(crate) config: StreamConfig,
@@ -35,9 +35,9 @@ pub(crate) struct Settings {
     pub(crate) limits: Limits,
     /// Keys of its sources.
     pub(crate) sources: Vec<String>,
-    /// What the leader does with publishes, if anything.
+    /// The leader's rewrites of publishes, if any.
     pub(crate) composition: Option<Arc<Composition>>,
-    /// The configured one; for a standby, its origin's.
+    /// The configured duplicate window; for a standby, its origin's.
     pub(crate) duplicate_window: Nanos,
     /// The stream is a standby or fenced.
     pub(crate) is_frozen: bool,
@@ -63,7 +63,7 @@ impl Settings {
         settings
     }
 
-    /// The same for a standby or a fenced stream.
+    /// Adapts the settings for a standby or fenced stream.
     pub(crate) fn frozen(self, duplicate_window: Nanos) -> Self {
         Self { limits: Limits::of(&StreamConfig::default()), duplicate_window, is_frozen: true, ..self }
     }
@@ -73,13 +73,14 @@ impl Settings {
         self.config.sealed || self.is_frozen
     }
 
-    /// Whether a subject that expires is owed a marker.
+    /// Whether a subject gets a delete marker when its last message expires.
     pub(crate) fn leaves_markers(&self) -> bool {
         !self.config.subject_delete_marker_ttl.is_zero() && !self.is_frozen
     }
 
-    /// The shortest time to live: a stream with markers keeps everything as long as those. With one message per
-    /// subject it is as in nats-server: then the marker takes the message's place in any case.
+    /// The minimum TTL: a stream with delete markers keeps messages at least as long as markers. As in
+    /// nats-server, there is no minimum with one message per subject, because the marker then replaces the
+    /// message anyway.
     pub(crate) fn ttl_min(&self) -> Option<Nanos> {
         (self.leaves_markers() && self.config.max_msgs_per_subject != 1)
             .then_some(self.config.subject_delete_marker_ttl)
@@ -94,7 +95,7 @@ impl Settings {
             && config.subject_transform.is_none()
     }
 
-    /// Whether messages stored under this could be under subjects that `other` does not capture.
+    /// Whether messages stored under these settings could have subjects that `other` does not capture.
     pub(crate) fn may_leave_foreign_subjects(&self, other: &Self) -> bool {
         !self.stores_only_its_subjects() || !self.is_within(other)
     }
@@ -155,8 +156,8 @@ struct StateValue {
 }
 
 impl StreamMachine {
-    /// The rows that changed since the last call, each key at most once. What deletes all rows of a kind comes before the
-    /// others of that kind; else they are in no particular order.
+    /// The rows that changed since the last call, each key at most once. A row that deletes a whole kind
+    /// precedes the other rows of that kind; otherwise the order is unspecified.
     pub fn dirty_rows(&mut self) -> Vec<StateRow> {
         let mut rows = Vec::new();
         if std::mem::take(&mut self.dirty) {
@@ -183,7 +184,7 @@ impl StreamMachine {
         rows
     }
 
-    /// About how many rows changed since they were last asked for, of the kinds that can be many.
+    /// The approximate number of dirty rows, counting only the kinds that can be numerous.
     #[must_use]
     pub fn unwritten_rows(&self) -> usize {
         self.messages.subjects.unwritten_rows()
@@ -246,7 +247,7 @@ impl StreamMachine {
         self.window.loaded(state.window_next)
     }
 
-    /// What apply keeps true must be true of what was loaded.
+    /// Checks that the loaded state satisfies the invariants that apply maintains.
     fn check_loaded(&self) -> Result<(), Undecodable> {
         let messages = &self.messages;
         let indexed: u64 = messages.subjects.iter().map(|entry| entry.count).fold(0, u64::saturating_add);
@@ -290,19 +291,19 @@ impl StreamMachine {
     }
 }
 
-/// A machine that is being put together from its rows.
+/// Rebuilds a state machine from its checkpoint rows.
 #[derive(Debug, Default)]
 pub struct Loading {
     machine: StreamMachine,
     state: Option<StateValue>,
-    /// Pages of the duplicate window, which need the state.
+    /// Pages of the duplicate window, which can only be loaded after the state row.
     window: BTreeMap<Vec<u8>, Vec<u8>>,
-    /// Pages of subjects, which are newer than the rows of theirs.
+    /// Subject pages, which supersede the rows of individual subjects.
     subjects: BTreeMap<Vec<u8>, Vec<u8>>,
 }
 
 impl Loading {
-    /// Takes a row. They may come in any order, each key once, and as it was last written; sooner done in the order of kinds.
+    /// Loads the latest value of a row, once per key. Any order works, but the order of kinds is fastest.
     pub fn take(&mut self, kind: RowKind, key: &[u8], value: &[u8]) -> Result<(), Undecodable> {
         let machine = &mut self.machine;
         match kind {
@@ -341,7 +342,7 @@ impl Loading {
         Ok(())
     }
 
-    /// The machine whose rows these were; without any, one that is not configured.
+    /// Returns the loaded state machine, which is unconfigured if there were no rows.
     pub fn finish(self) -> Result<StreamMachine, Undecodable> {
         let Self { mut machine, state, window, subjects } = self;
         machine.messages.subjects.load_pages(&subjects)?;

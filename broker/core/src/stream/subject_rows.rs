@@ -1,9 +1,10 @@
-//! How the subject index lies on disk.
+//! The checkpoint format of the subject index.
 //!
-//! A subject has a row of its own. Rows are sorted into the store one by one, which is dear when thousands of subjects
-//! change between two checkpoints, most of them again and again. So a checkpoint that has many puts them into one **page**,
-//! a row that is written once. The newest pages are kept; when the oldest one goes, those of its subjects that did not
-//! change since get their own rows. Whatever a page says of a subject is newer than its row, and than older pages.
+//! Each subject has its own row. The store inserts rows one by one, which is expensive when thousands of
+//! subjects change between checkpoints, most of them repeatedly. A checkpoint with many changes therefore
+//! packs them into a **page**, a row that is written once. Only the newest pages are kept. When the oldest is
+//! evicted, its subjects that have not changed since get their own rows. A page entry supersedes the
+//! subject's row and all older pages.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::BuildHasher;
@@ -14,39 +15,41 @@ use prost::encoding::encode_varint;
 use super::subjects::{DIRTY, FIRST_IS_BOUND, HAS_ROW, Held, IN_PAGE, SubjectEntry, SubjectIndex};
 use crate::rows::{RowKind, RowReader, StateRow, number_of_key};
 
-/// With fewer changed subjects than these no pages are begun. Tests of all kinds of commands get by with few subjects.
+/// The minimum number of changed subjects that starts paging. Small in tests, so that they use pages with few
+/// subjects.
 const PAGED_MIN: usize = if cfg!(test) { 3 } else { 512 };
-/// Subjects in one page at most. A checkpoint under load has eight to sixteen thousand.
+/// The most subjects per page. A checkpoint under load has 8,000 to 16,000.
 const PAGE_LEN: usize = if cfg!(test) { 4 } else { 16_384 };
-/// When more subjects than these went, and more than are left, their rows go as a whole.
+/// If more subjects were removed than this, and more than remain, all subject rows are deleted at once.
 pub(super) const GONE_MAX: usize = if cfg!(test) { 3 } else { 32_768 };
-/// Pages that are kept. All are read when the stream is loaded.
+/// The most pages kept. All are read when the stream is loaded.
 const PAGES_MAX: usize = if cfg!(test) { 3 } else { 32 };
-/// About what they hold at most, the newest aside. Subjects whose every message is remembered take more than others.
+/// The approximate size limit of all pages; the newest is always kept. Subjects with a history take more
+/// space.
 const PAGES_BYTES_MAX: usize = 32 << 20;
 
-/// The pages that are on the disk.
+/// The pages on disk.
 #[derive(Debug, Default)]
 pub(crate) struct Pages {
-    /// Number of the oldest that is needed.
+    /// The number of the oldest page still needed.
     first: u64,
-    /// The oldest first.
+    /// Oldest first.
     kept: VecDeque<Page>,
-    /// About what they hold.
+    /// Their approximate total size.
     bytes: usize,
-    /// Pages from this one to `first` are on the disk for nothing.
+    /// The pages from this number up to `first` are obsolete but still on disk.
     stale: u64,
 }
 
 #[derive(Debug, Default)]
 struct Page {
-    /// Where its subjects are in the index.
+    /// The index positions of its subjects.
     subjects: Vec<u32>,
     bytes: usize,
 }
 
 impl Pages {
-    /// None of them is needed any more.
+    /// Marks all pages as obsolete.
     pub(crate) fn clear(&mut self) {
         self.first = self.next();
         self.kept.clear();
@@ -62,7 +65,7 @@ impl Pages {
         self.kept.push_back(page);
     }
 
-    /// The oldest, when there are too many.
+    /// Evicts the oldest page if a limit is exceeded.
     fn pop(&mut self) -> Option<(u64, Page)> {
         let are_too_many =
             self.kept.len() > PAGES_MAX || (self.kept.len() > 1 && self.bytes > PAGES_BYTES_MAX);
@@ -74,7 +77,7 @@ impl Pages {
 }
 
 impl SubjectIndex {
-    /// About as many subjects as `dirty_rows` is about.
+    /// The approximate number of subjects that `dirty_rows` would write or delete.
     pub(crate) fn unwritten_rows(&self) -> usize {
         self.dirty.len() + self.gone.len()
     }
@@ -90,7 +93,7 @@ impl SubjectIndex {
         let mut changed = std::mem::take(&mut self.dirty);
         changed.retain(|position| {
             let entry = &mut self.entries[*position as usize];
-            // A position is listed twice when its subject went and another one took its place.
+            // A position is listed twice if its subject was removed and another reused it.
             let is_first = entry.flags & DIRTY != 0;
             entry.flags &= !DIRTY;
             is_first
@@ -103,11 +106,11 @@ impl SubjectIndex {
         }
         let stale = std::mem::replace(&mut self.pages.stale, self.pages.first)..self.pages.first;
         rows.extend(stale.map(|page| StateRow::delete(RowKind::SubjectPage, &page.to_be_bytes())));
-        // A store finds their places sooner when they come in order, in which what deletes all of a kind is the first.
+        // The store inserts sorted rows faster. Sorting also puts a row that deletes a whole kind first.
         rows[from..].sort_unstable_by(|one, other| (one.kind, &one.key).cmp(&(other.kind, &other.key)));
     }
 
-    /// Has everything go that is on the disk, and all subjects that are left written again.
+    /// Schedules the deletion of all subject rows and pages, and a rewrite of the remaining subjects.
     fn begin_anew(&mut self) {
         self.are_rows_stale = true;
         self.gone.clear();
@@ -119,7 +122,7 @@ impl SubjectIndex {
         }
     }
 
-    /// Deletes the rows of subjects without messages, and gives those that pages still have.
+    /// Deletes the rows of subjects without messages, and returns those that are still in pages.
     fn take_gone(&mut self, rows: &mut Vec<StateRow>) -> Vec<Box<[u8]>> {
         let mut in_pages = Vec::new();
         for (subject, flags) in std::mem::take(&mut self.gone) {
@@ -137,7 +140,7 @@ impl SubjectIndex {
         in_pages
     }
 
-    /// Writes new pages, and the rows of those that go for them.
+    /// Writes new pages, and individual rows for the subjects of the pages they evict.
     fn add_pages(&mut self, changed: &[u32], gone: &[Box<[u8]>], rows: &mut Vec<StateRow>) {
         let added = changed.len().max(gone.len()).div_ceil(PAGE_LEN);
         let mut changed = changed.chunks(PAGE_LEN);
@@ -160,7 +163,8 @@ impl SubjectIndex {
                 }
             }
         }
-        // Some of the new pages may have gone at once. So have all before them, and nobody need know what was gone there.
+        // Some new pages may have been evicted immediately. All older pages then were too, so their
+        // tombstones are not needed.
         let left = added.min(self.pages.kept.len());
         let mut gone = gone.chunks(PAGE_LEN).skip(added - left);
         for (number, page) in (self.pages.first..).zip(&self.pages.kept).skip(self.pages.kept.len() - left) {
@@ -200,14 +204,14 @@ impl SubjectIndex {
         rows.extend(self.iter().map(SubjectEntry::row));
     }
 
-    /// So many subjects are to come.
+    /// Reserves capacity for `count` more subjects.
     pub(crate) fn expect(&mut self, count: usize) {
         self.entries.reserve(count);
         self.branches.expect(count);
         self.table.reserve(count, |position| self.hasher.hash_one(&*self.entries[*position as usize].text));
     }
 
-    /// Takes the row of one subject.
+    /// Loads the row of one subject.
     pub(crate) fn load_row(&mut self, subject: &[u8], value: &[u8]) -> Result<(), Undecodable> {
         let mut entry = SubjectEntry { text: subject.into(), flags: HAS_ROW, ..SubjectEntry::default() };
         entry.decode(value)?;
@@ -217,7 +221,7 @@ impl SubjectIndex {
         Ok(())
     }
 
-    /// Adds a subject that is not here yet behind all entries, which is `position`.
+    /// Appends the entry of a new subject. `position` must be the current number of entries.
     pub(super) fn add(&mut self, position: u32, entry: SubjectEntry) {
         let hash = self.hasher.hash_one(&*entry.text);
         self.entries.push(entry);
@@ -227,7 +231,7 @@ impl SubjectIndex {
         self.branches.insert(position, |position| &self.entries[position as usize].text);
     }
 
-    /// Takes the pages, by their keys, when all rows were taken.
+    /// Loads the pages in key order, after all subject rows.
     pub(crate) fn load_pages(&mut self, pages: &BTreeMap<Vec<u8>, Vec<u8>>) -> Result<(), Undecodable> {
         for (key, value) in pages {
             let number = number_of_key(RowKind::SubjectPage, key)?;
@@ -265,14 +269,14 @@ impl SubjectIndex {
     }
 }
 
-/// Enough of a page's number to tell those apart that are kept.
+/// The low 16 bits of a page number, enough to distinguish the pages that are kept.
 fn low_end(page: u64) -> u16 {
     let [low, high, ..] = page.to_le_bytes();
     u16::from_le_bytes([low, high])
 }
 
 impl SubjectEntry {
-    /// About how much of a page it takes.
+    /// The approximate size of the entry in a page.
     fn page_bytes(&self) -> usize {
         let history = self.history.as_ref().map_or(0, |history| history.len());
         self.text.len() + 24 + 8 * history
@@ -299,7 +303,7 @@ impl SubjectEntry {
         }
     }
 
-    /// Takes everything but the subject and where it is on disk.
+    /// Decodes all fields except the subject and its location on disk.
     fn decode(&mut self, value: &[u8]) -> Result<(), Undecodable> {
         let mut reader = RowReader::new(RowKind::Subject, value);
         let flags = u8::try_from(reader.number()?).map_err(|_| reader.damaged())?;
@@ -326,7 +330,7 @@ mod tests {
 
     use super::*;
 
-    /// What is on the disk: rows by kind and key.
+    /// The rows on disk, by kind and key.
     type Disk = BTreeMap<(RowKind, Vec<u8>), Vec<u8>>;
 
     fn publish(index: &mut SubjectIndex, subjects: &[&str], seq: u64) {
@@ -459,7 +463,7 @@ mod tests {
         let many: Vec<String> = (1..=40).map(|number| format!("s.{number}")).collect();
         publish(&mut index, &many.iter().map(String::as_str).collect::<Vec<_>>(), 1);
         checkpoint(&mut index, &mut disk);
-        // Few at a time, so that their rows do not go as a whole.
+        // Removes a few at a time, to avoid the bulk deletion of all subject rows.
         let gone: Vec<(&String, u64)> = many.iter().zip(1..).skip(1).take(37).collect();
         for some in gone.chunks(GONE_MAX) {
             for (subject, seq) in some {

@@ -1,9 +1,9 @@
-//! Hot path: the subject index. One hash look-up per publish, no allocation for a known subject.
+//! Hot path: the subject index. One hash lookup per publish, and no allocation for a known subject.
 //!
-//! For every subject that has messages: how many, and the first and last sequence. Entries lie in one vector and a
-//! hash table holds their positions, which keeps a subject under 100 bytes beyond its text. Filters with wildcards find
-//! theirs by the first tokens (`branches.rs`). Nothing that replicas must agree on depends on the order of either: rows
-//! are keyed by subject and lists are sorted.
+//! Holds the message count and the first and last sequence of every subject that has messages. Entries are
+//! stored in one vector and a hash table holds their positions, which keeps a subject under 100 bytes plus
+//! its text. Wildcard filters find candidates by leading tokens (`branches.rs`). Replicated state never
+//! depends on the order of either structure: rows are keyed by subject and lists are sorted.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::BuildHasher;
@@ -18,11 +18,11 @@ use crate::stream::branches::Branches;
 use crate::stream::prefixes::Prefixes;
 use crate::stream::subject_rows::{GONE_MAX, Pages};
 
-/// Up to this many messages per subject, a stream with such a limit remembers the sequence of every message of a
-/// subject, so that the one to evict is known without reading. Above it, the store is searched.
+/// With a per-subject limit up to this, the index tracks the sequence of every message of a subject, so that
+/// eviction needs no read. With a higher limit, the store is searched.
 pub(crate) const HISTORY_MAX: u64 = 256;
 
-/// What lives on one subject.
+/// The index entry of one subject.
 #[derive(Debug, Default)]
 pub(crate) struct SubjectEntry {
     pub(super) text: Box<[u8]>,
@@ -30,7 +30,7 @@ pub(crate) struct SubjectEntry {
     pub(crate) first: u64,
     pub(crate) last: u64,
     pub(crate) count: u64,
-    /// With a short history: every message, oldest first.
+    /// Every message, oldest first, if history is tracked.
     #[allow(
         clippy::box_collection,
         reason = "most streams keep none, and 24 bytes a subject are much for nothing"
@@ -38,20 +38,20 @@ pub(crate) struct SubjectEntry {
     pub(super) history: Option<Box<VecDeque<Held>>>,
     /// Stored bytes of the last message.
     pub(super) last_bytes: u32,
-    /// The newest page that it is in, if `IN_PAGE` is set: the low end of its number.
+    /// The low bits of the number of the newest page that contains the entry. Valid if `IN_PAGE` is set.
     pub(super) page: u16,
     pub(super) flags: u8,
 }
 
-/// The first message was removed and the next one was not looked for yet.
+/// The first message was removed and its successor has not been looked up yet.
 pub(super) const FIRST_IS_BOUND: u8 = 1;
 /// Changed since the last checkpoint.
 pub(super) const DIRTY: u8 = 2;
 /// Has a row of its own.
 pub(super) const HAS_ROW: u8 = 4;
-/// The last message was removed by the command at hand, which looks for the new last one at its end. Not in rows.
+/// The current command removed the last message and will look up the new one before it ends. Not persisted.
 const LAST_IS_GONE: u8 = 8;
-/// Is in a page, which is newer than its row.
+/// The entry is in a page, which supersedes its row.
 pub(super) const IN_PAGE: u8 = 16;
 
 /// One message of a subject.
@@ -94,24 +94,25 @@ impl SubjectEntry {
     }
 }
 
-/// Whoever looked further than this for a subject's newest message remembers where there is none.
+/// A search for a subject's newest message that spans more sequences than this caches the empty range.
 const GAP_MIN: u64 = if cfg!(test) { 1 } else { 64 };
-/// Subjects of which that is remembered.
+/// The most subjects with a cached empty range.
 const GAPS_MAX: usize = 4096;
 
-/// Fewer subjects than this are looked at one by one.
+/// Fewer candidates than this are scanned without a prefix index.
 const LISTED_MIN: usize = 1024;
-/// By so many different numbers of first tokens subjects may be listed.
+/// The most prefix indexes, each for a different depth.
 const PREFIXES_MAX: usize = 4;
-/// More subjects than this stay in an index that is too large for them: moving so many takes some milliseconds.
+/// An oversized index is not shrunk while it has more subjects than this: moving this many takes some
+/// milliseconds.
 const MOVED_MAX: usize = 1 << 15;
 
-/// What a removal leaves open.
+/// The follow-up work that a removal requires.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum AfterRemoval {
-    /// The entry is as exact as it was, or gone.
+    /// None: the entry is as exact as before, or was removed.
     Settled,
-    /// The last message of the subject was removed and older ones remain: the new last one must be looked for.
+    /// The subject's last message was removed and older ones remain, so the new last one must be looked up.
     LastUnknown(u32),
 }
 
@@ -121,24 +122,25 @@ pub(crate) struct SubjectIndex {
     pub(super) table: HashTable<u32>,
     pub(super) entries: Vec<SubjectEntry>,
     free: Vec<u32>,
-    /// Where the subject of the newest message is.
+    /// The position of the newest message's subject.
     newest: u32,
     pub(super) branches: Branches,
-    /// Made when expectations ask for them.
+    /// Built on demand for wildcard expectations.
     pub(super) prefixes: Vec<Prefixes>,
-    /// The seed may differ between nodes, and should: a client that knew it could choose subjects that collide.
+    /// The seed may and should differ between nodes: a client that knew it could choose subjects that
+    /// collide.
     pub(super) hasher: RandomState,
     pub(super) dirty: Vec<u32>,
-    /// Subjects that are on the disk and have no messages any more, unless they came back. With what their entries said of
-    /// where they are.
+    /// Removed subjects that are still on disk, with the flags that say where. Some may have been added
+    /// again.
     pub(super) gone: BTreeMap<Box<[u8]>, u8>,
-    /// All rows of subjects that are on the disk are to go. No entry that is here has one.
+    /// All subject rows on disk must be deleted. No current entry has a row.
     pub(super) are_rows_stale: bool,
     pub(super) pages: Pages,
-    /// By subject: between these two sequences it has no message. A job that is never done stays behind, and each later one of
-    /// its subject that is would be followed by a search over all there was since.
+    /// Per subject position, two sequences between which the subject has no message. Without this, one job
+    /// that is never completed would cause a scan back to it each time a later job on its subject completes.
     gaps: BTreeMap<u32, (u64, u64)>,
-    /// What it was before it forgot many subjects.
+    /// The previous index after a bulk removal, kept so that it can be dropped in the background.
     forgotten: Option<Box<Self>>,
 }
 
@@ -162,7 +164,8 @@ impl SubjectIndex {
         self.entries.iter().filter(|entry| entry.count > 0)
     }
 
-    /// The subjects that match one of the filters, each once, in no particular order. No filters match everything.
+    /// The subjects that match one of the filters, each once, in no particular order. No filters match
+    /// everything.
     pub(crate) fn matching(&self, filters: &[Filter]) -> Vec<&SubjectEntry> {
         match filters {
             [] => self.iter().collect(),
@@ -199,7 +202,7 @@ impl SubjectIndex {
         candidates.filter(|entry| entry.first < below && filter.matches(entry.subject())).collect()
     }
 
-    /// How many subjects are looked at to find those that match one of the filters.
+    /// The number of candidate subjects that must be examined to find those that match one of the filters.
     pub(crate) fn candidates(&self, filters: &[Filter]) -> usize {
         if filters.is_empty() {
             return self.len();
@@ -207,8 +210,9 @@ impl SubjectIndex {
         filters.iter().filter(|filter| filter.is_literal()).count() + self.wildcard_candidates(filters)
     }
 
-    /// How many subjects the wildcard filters are compared with. Filters often reach the same branches, so this is capped
-    /// at the number of subjects: from there on, one pass that looks each subject up in a trie of the filters is cheaper.
+    /// How many subjects the wildcard filters are compared with. Filters often reach the same branches, so
+    /// this is capped at the number of subjects: from there on, one pass that looks each subject up in a trie
+    /// of the filters is cheaper.
     fn wildcard_candidates(&self, filters: &[Filter]) -> usize {
         let mut candidates = 0;
         for filter in filters.iter().filter(|filter| !filter.is_literal()) {
@@ -230,8 +234,9 @@ impl SubjectIndex {
         literal.into_iter().chain(wild.filter(|position| filter.matches(self.at(*position).subject())))
     }
 
-    /// The newest message on the subjects that match a filter with wildcards, for an expectation. The next publish will have
-    /// one like it: where the branches hold far more subjects than begin as the filter does, those are listed from now on.
+    /// The newest message that matches a wildcard filter, for an expectation. The next publish probably has a
+    /// similar one, so this builds a prefix index if the branches hold far more subjects than share the
+    /// filter's prefix.
     pub(crate) fn last_expected(&mut self, filter: &Filter) -> Option<u64> {
         let start = filter.literal_prefix().as_bytes();
         let depth = start.iter().filter(|byte| **byte == b'.').count();
@@ -264,8 +269,8 @@ impl SubjectIndex {
         }
     }
 
-    /// Takes note of a new message, the newest of the stream. Returns where the subject's entry is, the sequence of the
-    /// subject's last message until now, 0 if it had none, and that message if it had exactly one.
+    /// Indexes the stream's newest message. Returns the position of the subject's entry, the subject's
+    /// previous last sequence (0 if none), and its previous message if it had exactly one.
     pub(crate) fn stored(
         &mut self,
         subject: &[u8],
@@ -273,7 +278,7 @@ impl SubjectIndex {
         keep_history: bool,
     ) -> (u32, u64, Option<Held>) {
         let position = match self.entries.get(self.newest as usize) {
-            // Messages of a subject often come one behind another.
+            // Consecutive messages often have the same subject.
             Some(entry) if entry.count > 0 && *entry.text == *subject => self.newest,
             _ => self.find_or_add(subject, message.seq),
         };
@@ -325,7 +330,7 @@ impl SubjectIndex {
         }
     }
 
-    /// Takes note that a message is gone.
+    /// Updates the index for a removed message.
     pub(crate) fn removed(&mut self, subject: &[u8], seq: u64) -> AfterRemoval {
         let Some(position) = self.position(subject) else {
             debug_assert!(false, "removed message {seq} was not indexed");
@@ -334,7 +339,7 @@ impl SubjectIndex {
         self.removed_at(position, seq)
     }
 
-    /// The same for a subject whose entry is known.
+    /// Updates the index for a removed message, given the position of its subject's entry.
     pub(crate) fn removed_at(&mut self, position: u32, seq: u64) -> AfterRemoval {
         let entry = &mut self.entries[position as usize];
         entry.count -= 1;
@@ -369,7 +374,8 @@ impl SubjectIndex {
         after
     }
 
-    /// Who looks for the newest message of a subject from the end, and has come to `seq`, may go on here.
+    /// Where a backward search for the subject's newest message continues from `seq`, skipping a cached empty
+    /// range.
     pub(crate) fn below_gap(&self, position: u32, seq: u64) -> u64 {
         match self.gaps.get(&position) {
             Some((older, newer)) if (older + 1..*newer).contains(&seq) => *older,
@@ -377,7 +383,7 @@ impl SubjectIndex {
         }
     }
 
-    /// The newest message of a subject was looked for and found.
+    /// Records the result of a search for a subject's newest message.
     pub(crate) fn found_last(&mut self, position: u32, newest: Held) {
         let entry = &mut self.entries[position as usize];
         if entry.last - newest.seq > GAP_MIN {
@@ -396,7 +402,7 @@ impl SubjectIndex {
         self.mark(position);
     }
 
-    /// The oldest message of a subject was looked for and found.
+    /// Records the result of a search for a subject's oldest message.
     pub(crate) fn found_first(&mut self, position: u32, seq: u64) {
         let entry = &mut self.entries[position as usize];
         entry.first = seq;
@@ -404,7 +410,7 @@ impl SubjectIndex {
         self.mark(position);
     }
 
-    /// Forgets every subject.
+    /// Removes all subjects.
     pub(crate) fn clear(&mut self) {
         self.pages.clear();
         if self.entries.len() + self.gone.len() > GONE_MAX {
@@ -425,13 +431,13 @@ impl SubjectIndex {
         self.gone.extend(with_rows.map(|entry| (entry.text, HAS_ROW)));
     }
 
-    /// Where less than a quarter is left of many subjects, those move to an index of their size.
+    /// Moves the subjects to a smaller index if at most a quarter of a large one is in use.
     pub(super) fn shrink(&mut self) {
         let room = self.entries.len();
         if room <= GONE_MAX || self.len() > MOVED_MAX.min(room / 4) {
             return;
         }
-        // Pages know their subjects by where those were.
+        // Pages refer to subjects by their old positions.
         self.pages.clear();
         self.gone.retain(|_, flags| *flags & HAS_ROW != 0);
         let (gone, pages) = (std::mem::take(&mut self.gone), std::mem::take(&mut self.pages));
@@ -450,7 +456,7 @@ impl SubjectIndex {
         self.forgotten = Some(Box::new(std::mem::replace(self, small)));
     }
 
-    /// Forgets which messages subjects have beyond first and last.
+    /// Drops the message history of all subjects, keeping only first and last.
     pub(crate) fn drop_history(&mut self) {
         for position in 0..self.entries.len() {
             if self.entries[position].history.take().is_some() {
@@ -496,13 +502,14 @@ impl SubjectIndex {
 }
 
 impl StreamMachine {
-    /// What the last commands made it forget, if that is much: dropping it takes a while, and nobody has to wait for that.
+    /// Takes a large index that recent commands discarded, so that the caller can drop it without blocking
+    /// the stream.
     pub fn take_forgotten(&mut self) -> Option<impl Send + 'static + use<>> {
         self.messages.subjects.shrink();
         self.messages.subjects.forgotten.take()
     }
 
-    /// The stored bytes of all messages. Asked after each command, so it counts nothing.
+    /// The stored bytes of all messages. Called after every command, so it must take constant time.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.messages.bytes

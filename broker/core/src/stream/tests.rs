@@ -22,7 +22,7 @@ mod aging;
 mod many_subjects;
 mod removals;
 
-/// Every script says what the machine does today. `UPDATE_EXPECT=1` rewrites them; review the diff.
+/// The scripts record the current behavior. `UPDATE_EXPECT=1` rewrites them; review the diff.
 #[test]
 fn scripts_come_out_as_written() {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/stream");
@@ -115,7 +115,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// Turns a step into a command that makes sense for the machine as it is.
+/// Turns a step into a command that makes sense in the machine's current state.
 fn command(
     machine: &StreamMachine,
     config: &mut StreamConfig,
@@ -225,7 +225,8 @@ fn progress(
     ConsumerProgress { settled, ..delivering }
 }
 
-/// Delivers so many of the messages that come next, or as many as there are: the first of them, how many, and the report.
+/// Delivers up to `deliver` of the next messages. Returns the first sequence, the count and the progress
+/// report.
 fn delivering(
     machine: &StreamMachine,
     ledger: &Ledger,
@@ -297,7 +298,7 @@ fn started() -> StreamConfig {
     }
 }
 
-/// Nothing lives that should have left by now.
+/// Checks that no live message should have expired by now.
 fn check_expired(bench: &Bench) {
     let (machine, now) = (&bench.machine, bench.machine.clock());
     let settings = machine.settings.as_ref().unwrap();
@@ -315,7 +316,7 @@ fn check_expired(bench: &Bench) {
     }
 }
 
-/// Compares what the machine says with what its live messages say.
+/// Checks the machine's state and query results against its live messages.
 fn check_against_messages(bench: &Bench) {
     let machine = &bench.machine;
     let state = machine.state();
@@ -368,8 +369,8 @@ fn check_against_messages(bench: &Bench) {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 300, ..ProptestConfig::default() })]
 
-    /// One machine applies straight through, and its store forgets removed messages. The other one checkpoints and is
-    /// loaded again now and then, and its store goes on returning removed messages.
+    /// One machine runs uninterrupted, and its store drops removed messages. The other is checkpointed and
+    /// reloaded at random, and its store keeps returning removed messages.
     #[test]
     fn a_machine_that_was_reloaded_goes_on_as_if_nothing_happened(
         steps in prop::collection::vec((step(), 0..4_u8), 1..60),

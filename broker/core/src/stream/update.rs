@@ -1,13 +1,13 @@
 //! Which fields of a stream's configuration may change, and how.
 //!
-//! Meta decides an update with these rules, once; the stream's own log then adopts the result at one position, so
-//! that limits change at the same message on every replica.
+//! The meta group validates an update with these rules, once. The stream's own log then adopts the result at
+//! one index, so that limits change at the same message on every replica.
 
 use levee_protocol::api::{ApiError, ConsumerConfig, DiscardPolicy, RetentionPolicy, StreamConfig};
 use levee_protocol::time::Nanos;
 
-/// Checks a new configuration, with defaults filled in, against the one in force, and makes the changes that it
-/// implies. The order of the checks is nats-server's.
+/// Validates a new configuration, with defaults filled in, against the active one, and applies the changes it
+/// implies. The checks run in nats-server's order.
 pub fn check_update(old: &StreamConfig, new: &mut StreamConfig) -> Result<(), ApiError> {
     let refuse = |why| Err(ApiError::stream_invalid_config(why));
     if new.name != old.name {
@@ -44,7 +44,7 @@ pub fn check_update(old: &StreamConfig, new: &mut StreamConfig) -> Result<(), Ap
     if old.persist_mode != new.persist_mode {
         return refuse("stream configuration update can not change persist mode");
     }
-    // Who asks for nothing any more may stay.
+    // Removing the placement does not require a move.
     let is_placed_anew = new.placement.is_some() && old.placement != new.placement;
     if old.num_replicas != new.num_replicas && is_placed_anew {
         return Err(ApiError::move_and_scale());
@@ -55,7 +55,7 @@ pub fn check_update(old: &StreamConfig, new: &mut StreamConfig) -> Result<(), Ap
     Ok(())
 }
 
-/// What a sealed stream is: nothing comes, nothing goes.
+/// Applies the settings of a sealed stream, in which messages can be neither added nor removed.
 fn seal(config: &mut StreamConfig) {
     config.max_age = Nanos::ZERO;
     config.discard = DiscardPolicy::New;
@@ -64,8 +64,8 @@ fn seal(config: &mut StreamConfig) {
     config.allow_rollup_hdrs = false;
 }
 
-/// Whether bounds for consumers would be violated by consumers that exist. Known only to the stream itself, so it is
-/// asked for them before an update goes to meta.
+/// Checks the new consumer limits against existing consumers. Only the stream knows its consumers, so this
+/// runs before an update is sent to the meta group.
 pub fn check_consumer_limits<'a>(
     new: &StreamConfig,
     consumers: impl Iterator<Item = &'a ConsumerConfig>,
@@ -74,7 +74,7 @@ pub fn check_consumer_limits<'a>(
     let violates = |config: &&ConsumerConfig| {
         let inactive =
             limits.inactive_threshold.0 > 0 && config.inactive_threshold > limits.inactive_threshold;
-        // nats-server lets those be that have no bound at all.
+        // nats-server exempts consumers that have no limit at all.
         let unacked = limits.max_ack_pending > 0 && config.max_ack_pending > limits.max_ack_pending;
         inactive || unacked
     };
@@ -94,7 +94,7 @@ mod tests {
 
     use super::*;
 
-    /// Starts from a configuration, changes it one way, and says what came of it.
+    /// Builds a configuration with `from`, changes it with `to`, and returns the result of the update.
     fn update(
         from: impl FnOnce(&mut StreamConfig),
         to: impl FnOnce(&mut StreamConfig),

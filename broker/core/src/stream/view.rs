@@ -1,4 +1,4 @@
-//! What rules may read beyond their own state: the messages that were stored before the command at hand.
+//! The state machine's read access to the messages stored before the current command.
 
 use std::ops::ControlFlow;
 
@@ -9,7 +9,7 @@ use levee_protocol::record::{Record, RecordRef};
 /// Outlines per time slice: some milliseconds, if they are in memory.
 pub(crate) const SCAN_BUDGET: u64 = if cfg!(test) { 4096 } else { 32 << 10 };
 
-/// Stored messages. May still return messages that were removed: the machine knows which ones live.
+/// Stored messages. May still return removed messages; the state machine knows which are live.
 pub trait MessageView {
     /// The message with this sequence.
     fn record(&self, seq: Seq) -> Result<Option<Record>, ReadFailed>;
@@ -21,7 +21,7 @@ pub trait MessageView {
         visit: &mut dyn FnMut(Seq, RecordRef<'_>) -> ControlFlow<()>,
     ) -> Result<(), ReadFailed>;
 
-    /// The same without what messages say, which costs a store much less to read.
+    /// Like `scan`, but without message contents, which makes it much cheaper for a store.
     fn outlines(
         &self,
         from: Seq,
@@ -30,7 +30,8 @@ pub trait MessageView {
         self.scan(from, &mut |seq, record| visit(seq, record.into()))
     }
 
-    /// A search reads so many messages around a question to the subject index, which costs as much: its turn lasts that long.
+    /// Raises the scan budget to at least this many messages, to match the cost of a subject index lookup
+    /// that the search makes.
     fn allow(&self, _messages: u64) {}
 
     /// How many outlines a budgeted scan may read before it releases the stream. At least one.
@@ -39,13 +40,13 @@ pub trait MessageView {
     }
 }
 
-/// The disk failed, or what it should hold is not there. Never a rejection: the group stops and says so.
+/// The disk failed or expected data is missing. Never a rejection: the group stops and reports the error.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 #[error("reading stored messages failed: {0}")]
 pub struct ReadFailed(pub String);
 
 impl ReadFailed {
-    /// A message that lives by the machine's state is not in the store.
+    /// The error for a live message that is missing from the store.
     #[must_use]
     pub fn missing(seq: Seq) -> Self {
         Self(format!("message {seq} should be stored and is not"))

@@ -1,5 +1,5 @@
-//! Queries about messages that have expired and that no tick has removed yet. They are for readers on the leader, who pass
-//! the current time. Apply rules never use them.
+//! Queries about messages that have expired but that no tick has removed yet. They serve readers on the
+//! leader, which pass the current time. Apply rules never use them.
 
 use std::ops::ControlFlow;
 
@@ -15,7 +15,8 @@ use crate::stream::{MessageView, ReadFailed, StreamMachine};
 
 /// Sequences that one step of a backward search covers.
 const STEP_SEQS: u64 = if cfg!(test) { 4 } else { 1024 };
-/// Messages of the current slot that are read to find an expired one. With more, one is assumed to have expired.
+/// The most messages of the current slot that are read to find an expired one. Beyond that, one is assumed to
+/// have expired.
 const SLOT_READS_MAX: usize = 64;
 
 impl StreamMachine {
@@ -25,8 +26,8 @@ impl StreamMachine {
         self.is_past_max_age(seq.0, record.timestamp, now) || self.is_past_ttl(seq.0, record, now)
     }
 
-    /// One step of the search for the newest unexpired message that matches and is older than `before`. Continues with the
-    /// `before` of the next step.
+    /// One step of the search for the newest unexpired message that matches and is older than `before`.
+    /// Continues with the `before` of the next step.
     pub fn last_unexpired_before(
         &self,
         filter: &Filter,
@@ -67,7 +68,7 @@ impl StreamMachine {
                 return Ok(ControlFlow::Break(Some(record)));
             }
             if messages.exempt.is_empty() && self.is_past_max_age(seq, record.timestamp, now) {
-                // So are all older messages.
+                // All older messages have expired too.
                 return Ok(ControlFlow::Break(None));
             }
         }
@@ -82,8 +83,8 @@ impl StreamMachine {
         !self.restoring && (is_due || self.max_age().is_some_and(is_aged))
     }
 
-    /// The earliest time, not before `now`, at which ticks remove every message that is expired at `now`. That is later than
-    /// `now` when a `Nats-TTL` has run out within the current slot.
+    /// The earliest time, not before `now`, at which ticks remove every message that is expired at `now`.
+    /// That is later than `now` when a `Nats-TTL` has run out within the current slot.
     pub fn expired_removable_at(
         &self,
         now: Timestamp,
@@ -111,7 +112,8 @@ impl StreamMachine {
         let Ok(PublishIntent { ttl: Some(Ttl::After(ttl)), .. }) = PublishIntent::parse(record.header) else {
             return false;
         };
-        // The minimum may have been set after the message was stored. The slot that lists the message shows which one applied.
+        // The minimum may have been set after the message was stored. The slot that lists the message shows
+        // which one applied.
         let minimum = self.settings.as_ref().and_then(|settings| settings.ttl_min());
         let spans = [Some(ttl), minimum.filter(|minimum| *minimum > ttl)].into_iter().flatten();
         let mut ends = spans.map(|span| record.timestamp.plus(span));
@@ -153,7 +155,7 @@ mod tests {
         bench.apply(&StreamCommand::Configure { now: STORED, created: STORED, revision: 1, config });
     }
 
-    /// A stream with messages of these subjects and TTLs; an empty TTL is none.
+    /// A stream with messages of these subjects and TTLs. An empty string means no TTL.
     fn stream(config: StreamConfig, messages: &[(&str, &str)]) -> Bench {
         let (mut bench, mut block) = (Bench::default(), BlockBuilder::default());
         configure(&mut bench, config);

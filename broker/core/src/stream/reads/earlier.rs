@@ -1,8 +1,8 @@
 //! The newest message of each subject as of an earlier sequence.
 //!
-//! The subject index knows it of subjects that have had no message since, and of those with a short history. All others are
-//! looked for together, backwards and a portion at a time: their messages are mostly near, and whoever asks can let others
-//! have the stream in between.
+//! The subject index has the answer for subjects without later messages and for those with a tracked history.
+//! All others share one backward search in chunks, because their messages are usually near and the caller can
+//! release the stream between chunks.
 
 use std::ops::ControlFlow;
 
@@ -13,7 +13,7 @@ use levee_protocol::subject::Filter;
 use super::Reads;
 use crate::stream::{MessageView, ReadFailed, StreamMachine};
 
-/// So many sequences are looked at first, then twice as many each time.
+/// The size of the first chunk, in sequences. Each further chunk is twice as large.
 const PORTION_MIN: u64 = if cfg!(test) { 4 } else { 1024 };
 const PORTION_MAX: u64 = if cfg!(test) { 64 } else { 16 * 1024 };
 
@@ -21,18 +21,18 @@ const PORTION_MAX: u64 = if cfg!(test) { 64 } else { 16 * 1024 };
 #[derive(Debug)]
 pub struct LastUpTo {
     found: Vec<Seq>,
-    /// Subjects that are looked for. While a portion is looked at, with the newest message in it; 0 is none.
+    /// Unresolved subjects, each with its newest sequence in the current chunk, or 0.
     wanted: HashMap<Box<[u8]>, u64>,
-    /// None of them has a message below this.
+    /// No unresolved subject has a message below this.
     first: u64,
-    /// Everything above this was looked at.
+    /// Everything above this has been scanned.
     last: u64,
     portion: u64,
 }
 
 impl StreamMachine {
-    /// Begins to look for the newest message at or below `up_to` of each subject that matches one of `filters`. `None` if
-    /// there are more than `subjects_max` subjects that may have one.
+    /// Starts a search for the newest message at or below `up_to` of each subject that matches one of
+    /// `filters`. `None` if more than `subjects_max` subjects may have one.
     #[must_use]
     pub fn last_up_to(&self, filters: &[Filter], up_to: Seq, subjects_max: usize) -> Option<LastUpTo> {
         let mut matching = self.messages.subjects.matching(filters);
@@ -63,13 +63,13 @@ impl StreamMachine {
 }
 
 impl LastUpTo {
-    /// Whether there is nothing left to look at.
+    /// Whether the search is complete.
     #[must_use]
     pub fn is_complete(&self) -> bool {
         self.wanted.is_empty()
     }
 
-    /// Looks at the next portion of the stream's messages. The stream may have changed since the last one.
+    /// Scans the next chunk. The stream may have changed since the previous one.
     pub fn look(&mut self, machine: &StreamMachine, view: &dyn MessageView) -> Result<(), ReadFailed> {
         let messages = &machine.messages;
         let first = self.first.max(messages.first);
@@ -90,7 +90,7 @@ impl LastUpTo {
             }
             ControlFlow::Continue(())
         })?;
-        // In no order: that comes at the end.
+        // The order is arbitrary; results are sorted at the end.
         self.wanted.retain(|_, newest| {
             if *newest > 0 {
                 self.found.push(Seq(*newest));
@@ -102,7 +102,7 @@ impl LastUpTo {
         Ok(())
     }
 
-    /// What was found, ascending. Some of it may have been removed since.
+    /// The sequences found, ascending. Some may have been removed since.
     #[must_use]
     pub fn into_found(mut self) -> Vec<Seq> {
         self.found.sort_unstable();
@@ -122,7 +122,7 @@ mod tests {
 
     const NOW: Timestamp = Timestamp(1);
 
-    /// A stream with these messages, and one of them gone.
+    /// A stream with these messages, one of them deleted.
     fn bench(config: StreamConfig, subjects: &[String], gone: Seq) -> Bench {
         let mut bench = Bench::default();
         bench.view.keeps_removed = true;
@@ -135,7 +135,7 @@ mod tests {
         bench
     }
 
-    /// What is found, and how many messages were read for it.
+    /// The search result and the number of messages read.
     fn look(bench: &Bench, up_to: Seq) -> (Vec<Seq>, u64) {
         bench.view.reads.set(0);
         let mut search = bench.machine.last_up_to(&[Filter::everything()], up_to, 100).unwrap();

@@ -1,5 +1,5 @@
-//! Stored messages for whoever looks for something while nothing can be applied: so many at one time. Then others have
-//! their turn, and the search goes on where it was.
+//! A budgeted view of stored messages, for searches that block apply while they run. When the budget is
+//! spent, the search yields and later resumes where it stopped.
 
 use std::cell::Cell;
 use std::ops::ControlFlow;
@@ -10,19 +10,20 @@ use levee_protocol::record::{Record, RecordRef};
 
 use crate::stream::{MessageView, ReadFailed};
 
-/// Shows so many outlines, in ascending order. To look at one more fails.
+/// A view that serves a limited number of outlines in ascending order, and fails when more are read.
 pub struct Portion<'a> {
     view: &'a dyn MessageView,
     looked_at: Cell<u64>,
-    /// After so many, others have their turn.
+    /// The number of outlines after which the search must yield.
     max: Cell<u64>,
-    /// Everything before this was passed over.
+    /// Everything before this sequence has been scanned.
     next: Cell<Seq>,
     is_over: Cell<bool>,
 }
 
 impl dyn MessageView + '_ {
-    /// The same messages for a search that ends after a portion. So many were looked at already since others had their turn.
+    /// A budgeted view of the same messages. `looked_at` is the budget already spent since the caller last
+    /// yielded.
     #[must_use]
     pub fn portion(&self, looked_at: u64) -> Portion<'_> {
         Portion {
@@ -36,13 +37,13 @@ impl dyn MessageView + '_ {
 }
 
 impl Portion<'_> {
-    /// Where the search goes on that was too long; `None` if it was not.
+    /// The sequence at which to resume if the budget ran out; otherwise `None`.
     #[must_use]
     pub fn goes_on_at(&self) -> Option<Seq> {
         self.is_over.get().then(|| self.next.get())
     }
 
-    /// How many were looked at.
+    /// The number of outlines read.
     #[must_use]
     pub fn looked_at(&self) -> u64 {
         self.looked_at.get()

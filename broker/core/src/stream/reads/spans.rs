@@ -1,11 +1,11 @@
-//! What searches leave behind: which subjects the messages have that they read over.
+//! Bloom filters of subjects, built as a side effect of searches.
 //!
-//! The next message of a rare subject may have a hundred thousand others before it. Sequences are divided into spans, and
-//! whoever reads all of one while it looks for something notes its subjects, in a few bits each (a Bloom filter). Later
-//! searches leap over spans that do not have what they look for.
+//! The next message of a rare subject may be a hundred thousand messages away. Sequences are divided into
+//! spans, and a search that scans a whole span records its subjects in a Bloom filter. Later searches skip
+//! spans that cannot contain their subjects.
 //!
-//! Only a span is noted to which no message can be added. Messages that go make its note less exact and never wrong: every
-//! subject that is left is in it. Notes are neither replicated nor kept, and what is found is the same without them.
+//! A filter is built only for a span that can receive no more messages. Removals add false positives but
+//! never false negatives. Filters are neither replicated nor persisted, and do not affect search results.
 
 use std::collections::BTreeMap;
 use std::hash::BuildHasher;
@@ -19,33 +19,33 @@ use super::Reads;
 use crate::stream::ReadFailed;
 use crate::stream::messages::Messages;
 
-/// Sequences of a span.
+/// Sequences per span.
 pub(crate) const SPAN: u64 = if cfg!(test) { 8 } else { 512 };
-/// Spans of a stream that are noted: 25 MB, if every message has a subject of its own.
+/// The most Bloom filters per stream: 25 MB if every message has a distinct subject.
 const NOTED_MAX: usize = if cfg!(test) { 64 } else { 32 * 1024 };
-/// Whoever looks for more subjects than these mostly finds one of them in any span.
+/// A search for more subjects than this would find one of them in almost every span.
 const SOUGHT_MAX: usize = 64;
-/// Bits that a note has for each subject of its span, and how many of all are set for one. Of 270 subjects that are not there
-/// one seems to be.
+/// Filter bits per subject. With `PROBES` bits set for each, the false positive rate is 1 in 270.
 const BITS: usize = 12;
 const PROBES: u64 = 6;
 
-/// The notes of a stream.
+/// The Bloom filters of a stream.
 #[derive(Debug, Default)]
 pub(crate) struct Spans {
-    /// Nodes may differ in its seed.
+    /// The seed may differ between nodes.
     hasher: RandomState,
-    /// By the number of the span. Whoever searches may only read the stream, and is not alone.
+    /// Keyed by span number. Needs a lock, because searches run concurrently with shared access to the
+    /// stream.
     notes: Mutex<BTreeMap<u64, Note>>,
 }
 
 impl Spans {
-    /// What [`Messages::look_for`] knows a subject by.
+    /// The hash of a subject for [`Messages::look_for`].
     pub(crate) fn hash(&self, subject: &[u8]) -> u64 {
         self.hasher.hash_one(subject)
     }
 
-    /// The same of all subjects that are looked for; of none, if there are too many.
+    /// The hashes of all subjects to search for; empty if there are too many.
     pub(crate) fn hashes<'a>(&self, subjects: impl ExactSizeIterator<Item = &'a [u8]>) -> Vec<u64> {
         if subjects.len() > SOUGHT_MAX {
             return Vec::new();
@@ -53,7 +53,7 @@ impl Spans {
         subjects.map(|subject| self.hash(subject)).collect()
     }
 
-    /// The first message was `before`, and none is left below `first`.
+    /// Drops obsolete filters after the head moved from `before` to `first`.
     pub(crate) fn head_moved(&mut self, before: u64, first: u64) {
         if before / SPAN == first / SPAN {
             return;
@@ -70,8 +70,9 @@ impl Spans {
 }
 
 impl Messages {
-    /// Visits messages from the first to the last of these until the visitor breaks, removed ones possibly included. Spans are
-    /// left out that are known to have none of the subjects with the hashes `sought`; without a hash, none are.
+    /// Visits the messages of an inclusive range, possibly including removed ones, until the visitor breaks.
+    /// Skips spans whose filter contains none of the subject hashes in `sought`. If `sought` is empty,
+    /// nothing is skipped.
     pub(crate) fn look_for(
         &self,
         sought: &[u64],
@@ -106,17 +107,18 @@ impl Messages {
     }
 }
 
-/// A search on its way through the spans. Where it begins it asks for no notes and makes none: most end there.
+/// The state of a search across spans. It neither uses nor builds a filter for a partial first span, where
+/// most searches end.
 struct Search<'a> {
     spans: &'a Spans,
     sought: &'a [u64],
-    /// The last span it may come to.
+    /// The last span of the range.
     end: u64,
-    /// The one it is in.
+    /// The current span.
     span: u64,
-    /// Whether it reads all of that one, which is not noted yet.
+    /// Whether the current span is scanned in full and has no filter yet.
     takes_note: bool,
-    /// The subjects of its messages.
+    /// The subject hashes seen in the current span.
     seen: Vec<u64>,
 }
 
@@ -131,8 +133,8 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// All before `seq` is read or left out, and that is the first of its span. Says where to go on: there, or behind spans
-    /// that do not have what is looked for.
+    /// Enters the span of `seq`, which is its first message; everything before was scanned or skipped.
+    /// Returns where to continue: at `seq`, or after the spans that cannot contain a match.
     fn enter(&mut self, seq: u64) -> Option<u64> {
         let note = self.takes_note.then(|| Note::of(&mut self.seen));
         self.seen.clear();
@@ -154,7 +156,7 @@ impl<'a> Search<'a> {
     }
 }
 
-/// Has the note go that is farthest from this span, if there are as many as there may be.
+/// Evicts the filter farthest from `span` if the limit is reached.
 fn make_room(notes: &mut BTreeMap<u64, Note>, span: u64) {
     if notes.len() < NOTED_MAX {
         return;
@@ -167,7 +169,7 @@ fn make_room(notes: &mut BTreeMap<u64, Note>, span: u64) {
     }
 }
 
-/// Which subjects a span may have.
+/// The Bloom filter of one span's subjects.
 #[derive(Debug)]
 struct Note(Box<[u64]>);
 
@@ -189,11 +191,12 @@ impl Note {
     }
 }
 
-/// The bits of a subject in a note of so many words.
+/// The bit positions of a subject hash in a filter of `words` words.
 fn places(hash: u64, words: usize) -> impl Iterator<Item = (usize, u64)> {
     let low = |number: u64| number & u64::from(u32::MAX);
     (0..PROBES).map(move |probe| {
-        // Half of the hash says where the first one is, as a fraction of all, and the other half how far they are apart.
+        // Double hashing: the low half gives the first position as a fraction of the filter, the high half
+        // the stride.
         let at = (low(low(hash) + probe * (hash >> 32)) * 64 * words as u64) >> 32;
         ((at / 64) as usize, 1 << (at % 64))
     })
@@ -238,7 +241,7 @@ mod tests {
         subjects.map(str::to_owned)
     }
 
-    /// So many messages, each on a subject of its own.
+    /// `count` distinct subjects.
     fn others(count: u32) -> impl Iterator<Item = String> {
         (0..count).map(|number| format!("s.other.{number}"))
     }
@@ -251,7 +254,7 @@ mod tests {
         bench.view.records().filter(move |record| bench.machine.is_live(record.seq))
     }
 
-    /// How many messages are read for something.
+    /// The number of messages that `work` reads.
     fn reads(bench: &mut Bench, work: impl FnOnce(&mut Bench)) -> u64 {
         bench.view.reads.set(0);
         work(bench);
@@ -261,7 +264,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig { cases: 60, ..ProptestConfig::default() })]
 
-        /// One stream is searched, the other one only does what it is told.
+        /// One stream is searched; the other only applies the commands.
         #[test]
         fn notes_change_nothing_about_what_is_found(
             subjects in prop::collection::vec(0..200_u32, 300..900),
@@ -288,7 +291,8 @@ mod tests {
                         prop_assert_eq!(found, expected, "{:?} from {}", filters, from);
                     }
                 }
-                // The newest of some subjects go, too: then the ones before are looked for.
+                // Also deletes the newest message of some subjects, which triggers a search for the previous
+                // one.
                 let newest = searched.machine.last_per_subject(&[]);
                 for seq in deleted.iter().copied().chain(newest.iter().step_by(7).map(|seq| seq.0)) {
                     prop_assert_eq!(searched.apply(&delete(seq)), other.apply(&delete(seq)));
@@ -345,7 +349,7 @@ mod tests {
 
     #[test]
     fn a_publish_over_the_limit_of_its_subject_finds_the_oldest_message_where_others_have_looked() {
-        // More than are remembered of each subject.
+        // A limit above `HISTORY_MAX`, so that no history is tracked.
         let mut bench = bench(300);
         let both = || names(["s.a", "s.b"]).into_iter();
         publish(&mut bench, both().chain(others(400)));

@@ -1,5 +1,5 @@
-//! Far more that is too old, or over a limit, than one command removes: it leaves in portions, and a tick stays due until
-//! all of it has.
+//! Backlogs of expired or excess messages that are far larger than one command removes. They are removed in
+//! chunks, and a tick stays due until none are left.
 
 use super::*;
 
@@ -7,7 +7,7 @@ const AGE: Nanos = Nanos::from_secs(10);
 const BLOCKS: u64 = 24;
 const PER_BLOCK: u64 = 1 << 4;
 
-/// `BLOCKS` blocks of a MiB, one in each millisecond.
+/// A stream with `BLOCKS` blocks of 1 MiB, one per millisecond.
 fn filled(leaves_markers: bool) -> Bench {
     let mut bench = Bench::default();
     let subject_delete_marker_ttl = if leaves_markers { Nanos::from_secs(1) } else { Nanos::ZERO };
@@ -20,7 +20,7 @@ fn filled(leaves_markers: bool) -> Bench {
     bench
 }
 
-/// A block of a MiB.
+/// Publishes a block of 1 MiB.
 fn publish(bench: &mut Bench, now: Timestamp, header: &[u8]) {
     let payload = vec![b'x'; 1 << 16];
     let mut block = BlockBuilder::default();
@@ -28,8 +28,8 @@ fn publish(bench: &mut Bench, now: Timestamp, header: &[u8]) {
     bench.apply(&StreamCommand::Publish(block.finish(now)));
 }
 
-/// Ticks for as long as one is due, and as the ticker of a leader does without a pause. Returns how many messages each
-/// one removed.
+/// Ticks without pause while a tick is due, like the leader's ticker. Returns the number of messages each
+/// removed.
 fn portions(bench: &mut Bench, now: Timestamp) -> Vec<u64> {
     let mut portions = Vec::new();
     while bench.machine.next_tick().is_some_and(|due| due <= now) && portions.len() < 100 {
@@ -62,7 +62,7 @@ fn messages_with_a_ttl_of_their_own_leave_in_portions_too() {
     let later = now.plus(Nanos::from_secs(2));
     bench.apply(&StreamCommand::Tick { now: later });
 
-    // What has left is still listed among what is due, by rows as in memory.
+    // Removed messages are still listed in their slot, both in the rows and in memory.
     bench.checkpoint();
     let reloaded = bench.loaded();
     assert_eq!(reloaded.all_rows(), bench.machine.all_rows());

@@ -1,4 +1,5 @@
-//! So many subjects that they divide into branches: whatever came, went, or was loaded, filters find what a scan finds.
+//! Streams with enough subjects to form branches. After any insertions, removals and reloads, filters must
+//! find the same subjects as a full scan.
 
 use super::*;
 
@@ -62,7 +63,7 @@ fn filters_find_their_subjects_among_many() {
     assert_eq!(bench.machine.state().num_subjects, before - purged);
     check(&bench.machine, &bench.view);
 
-    // Places that became free are taken by others.
+    // New subjects reuse the freed positions.
     publish(&mut bench, (0..1000).map(|n| format!("s.{}.again.{n}", n % 3)));
     publish(&mut bench, (0..100).map(|n| format!("s.3.{n}")));
     check(&bench.machine, &bench.view);
@@ -106,7 +107,7 @@ fn expectations_about_few_subjects_among_many_do_not_look_at_all() {
     assert_eq!(lists(&bench), 0, "nobody expected anything");
 
     for round in 0..500 {
-        // Orders that there are, or were, and some that there are not.
+        // A mix of existing, purged and nonexistent orders.
         let order = round * 7 % 2100;
         if round % 5 == 0 {
             purge(&mut bench, &format!("s.{}.*", order + 7));

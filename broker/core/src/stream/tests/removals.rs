@@ -1,19 +1,19 @@
-//! Few messages of few subjects that leave in any order, several within one entry: the index must know the first and the
-//! last message of a subject after each, whichever of them went before.
+//! A few messages on a few subjects are removed in any order, several per log entry. After each entry, the
+//! index must know the first and last message of every subject.
 
 use super::*;
 use crate::testing::Watched;
 
-/// What one entry does.
+/// The operation of one log entry.
 #[derive(Clone, Debug)]
 enum Entry {
-    /// Stores messages, each on one of two subjects; some stand for those before them.
+    /// Stores messages, each on one of two subjects; some are rollups.
     Publish(Vec<(u8, u8)>),
-    /// Settles some of the messages there are, in this order, for one or both consumers.
+    /// Settles some of the live messages, in this order, for one or both consumers.
     Settle { picks: Vec<u8>, by: u8 },
-    /// Deletes one.
+    /// Deletes one message.
     Delete(u8),
-    /// Purges a subject, but for so many.
+    /// Purges a subject, keeping `keep` messages.
     Purge { subject: u8, keep: u8 },
 }
 
@@ -56,7 +56,7 @@ fn command(bench: &Bench, entry: &Entry, now: Timestamp) -> StreamCommand {
         }
         Entry::Settle { picks, by } => {
             let picks: Vec<Seq> = picks.iter().filter_map(|at| pick(*at)).collect();
-            // Mostly both: what only one of two wants to be rid of stays.
+            // Usually both consumers, because a message that only one of them settles is retained.
             let consumers = machine.consumers().enumerate().filter(|(at, _)| usize::from(*by) != *at);
             let consumers = consumers.map(|(_, (_, ledger))| settled(machine, ledger, &picks, now)).collect();
             StreamCommand::Progress(Progress { now, consumers })
@@ -69,7 +69,7 @@ fn command(bench: &Bench, entry: &Entry, now: Timestamp) -> StreamCommand {
     }
 }
 
-/// Everything is delivered, and these are acked one by one.
+/// A progress report that delivers everything and acks the given messages individually.
 fn settled(machine: &StreamMachine, ledger: &Ledger, acked: &[Seq], now: Timestamp) -> ConsumerProgress {
     let (_, _, delivering) = delivering(machine, ledger, now, u64::MAX);
     let one = |seq: &Seq| SettledRun { first: *seq, last: *seq, how: Settlement::Acked };
