@@ -1,20 +1,21 @@
-//! The rules of Levee: what a stream, its consumers and the cluster's metadata do with a command.
+//! Levee's state machines: how streams, their consumers and the cluster metadata apply commands.
 //!
-//! Everything here is a deterministic machine without I/O: no clock, no random numbers, no tasks. A machine takes a
-//! command (time included), may read stored messages through a [`stream::MessageView`], changes its own state and
-//! returns what should happen: [`stream::Change`]s for the message store, a [`stream::Reply`] for whoever asked, and
-//! [`stream::Event`]s for the leader. The same commands give the same state on every replica.
+//! Everything here is deterministic and free of I/O: no clock, no random numbers, no tasks. A state machine
+//! takes a command (which includes the time), may read stored messages through a [`stream::MessageView`],
+//! updates its state and returns the effects: [`stream::Change`]s for the message store, a [`stream::Reply`]
+//! for the proposer, and [`stream::Event`]s for the leader. The same commands produce the same state on every
+//! replica.
 //!
-//! | module | is |
+//! | module | contents |
 //! |---|---|
-//! | [`stream`] | the stream machine: publish, limits, retention, purge, duplicate window |
+//! | [`stream`] | the stream state machine: publish, limits, retention, purge, duplicate window |
 //! | [`consumer`] | a consumer's replicated ledger, and the leader's dispatch |
-//! | [`meta`] | which streams and nodes there are, and where replicas go |
-//! | [`balance`] | which leaders and replicas move to even out the servers |
+//! | [`meta`] | the cluster's streams and nodes, and replica placement |
+//! | [`balance`] | leader and replica moves that balance the servers |
 //! | [`mirror`] | reading another stream, to mirror or to source it |
 //! | [`feed`] | streaming to a mirror or standby in another site |
-//! | [`permission`] | what a user may publish and subscribe to |
-//! | [`rows`] | checkpoint rows: how machines lie on disk |
+//! | [`permission`] | publish and subscribe permissions |
+//! | [`rows`] | checkpoint rows: the on-disk form of the state machines |
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 pub mod balance;

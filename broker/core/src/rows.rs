@@ -1,13 +1,14 @@
-//! Checkpoint rows: how a machine's state lies on disk, one small row per thing that changes on its own.
+//! Checkpoint rows: the on-disk form of a state machine, with one small row per item that changes
+//! independently.
 //!
-//! The shell stores rows without looking into them. A machine hands out the rows that became dirty since the last
-//! call; loading everything that was ever handed out, newest row per key, gives exactly the same machine.
+//! The broker stores rows as opaque data. A state machine returns the rows that became dirty since the last
+//! call. Loading the newest row of every key reproduces the state exactly.
 
 use levee_protocol::command::Undecodable;
 use levee_protocol::command::codec::supported;
 use levee_protocol::feature_level::FeatureLevel;
 
-/// What a row holds, and the first half of its key. Persisted: never renumber, add at the end.
+/// The type of a row, and the first part of its key. Persisted: never renumber, add at the end.
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
 #[repr(u8)]
 pub enum RowKind {
@@ -19,21 +20,22 @@ pub enum RowKind {
     Consumer = 3,
     /// Stream: one page of the duplicate window. Key: page number, big endian.
     Dedup = 4,
-    /// Stream: one page of removed sequences, or a run of pages that are wholly removed. Key: number of the first page, big
-    /// endian.
+    /// Stream: one page of removed sequences, or a run of fully removed pages. Key: number of the first page,
+    /// big endian.
     Deleted = 5,
-    /// Stream: one page of messages that leave at one time. Key: that time and the page number, big endian.
+    /// Stream: one page of messages that expire in the same slot. Key: slot and page number, big endian.
     Expiry = 6,
-    /// Stream: messages that no age removes, in pages as removed sequences are.
+    /// Stream: messages exempt from `max_age`, paged like removed sequences.
     Exempt = 7,
-    /// Stream: a subject that expired and is owed a delete marker. Key: the subject. Value: the sequence of the
-    /// message that expired; nothing in older rows.
+    /// Stream: a pending delete marker. Key: the subject. Value: the sequence of the expired message; empty
+    /// in older rows.
     Marker = 8,
-    /// Stream: a schedule in force. Key: its subject.
+    /// Stream: an active schedule. Key: its subject.
     Schedule = 9,
-    /// Stream: how far it has got with one source. Key: what names the source.
+    /// Stream: the position in one source. Key: the source's key.
     Source = 10,
-    /// Stream: subjects that changed between two checkpoints, newer than their rows. Key: page number, big endian.
+    /// Stream: subjects that changed between two checkpoints; supersedes their rows. Key: page number, big
+    /// endian.
     SubjectPage = 11,
     /// Meta: counters that belong to no single stream or node. One row, empty key.
     Meta = 16,
@@ -41,12 +43,12 @@ pub enum RowKind {
     MetaStream = 17,
     /// Meta: one node's registration.
     MetaNode = 18,
-    /// Stream and meta: the feature level, absent at level 1. One row, empty key. It is a kind of its own so that the first
-    /// release refuses it, where it would ignore a new field.
+    /// Stream and meta: the feature level, absent at level 1. One row, empty key. It is a separate kind so
+    /// that the first release rejects it; a new field would be ignored.
     Level = 32,
     /// Stream: its lineage and role between sites. One row, empty key. Feature level 2.
     Site = 33,
-    /// Stream: a durable consumer that a promotion brings back. Key: its name. Feature level 2.
+    /// Stream: a durable consumer that a promotion reactivates. Key: its name. Feature level 2.
     ParkedConsumer = 34,
 }
 
@@ -83,9 +85,9 @@ impl RowKind {
 /// One row. Ordered by kind, then key.
 #[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub struct StateRow {
-    /// What it holds.
+    /// The type of the row.
     pub kind: RowKind,
-    /// Which one.
+    /// Its key within the kind.
     pub key: Vec<u8>,
     /// Its value; `None` deletes the row.
     pub value: Option<Vec<u8>>,
@@ -104,15 +106,15 @@ impl StateRow {
         Self { kind, key: key.to_vec(), value: None }
     }
 
-    /// Deletes the rows of all subjects that were written before: of millions, one by one would be a write that everybody
-    /// waits for. Comes before those that are written with it.
+    /// Deletes all previously written subject rows. Deleting millions individually would stall all other
+    /// writes. Must precede the subject rows of the same checkpoint.
     #[must_use]
     pub fn delete_subjects() -> Self {
         // No subject is empty.
         Self::delete(RowKind::Subject, &[])
     }
 
-    /// Whether it deletes not one row, but all of its kind.
+    /// Whether this row deletes all rows of its kind.
     #[must_use]
     pub fn deletes_kind(&self) -> bool {
         self.kind == RowKind::Subject && self.key.is_empty() && self.value.is_none()
@@ -129,7 +131,7 @@ pub(crate) fn level_of_row(value: &[u8]) -> Result<FeatureLevel, Undecodable> {
     supported(FeatureLevel(u32::from_le_bytes(RowReader::new(RowKind::Level, value).bytes()?)))
 }
 
-/// Reads the fields of a row that was written by hand rather than by prost.
+/// Reads the fields of a row with a custom encoding instead of protobuf.
 pub(crate) struct RowReader<'a> {
     kind: RowKind,
     rest: &'a [u8],
@@ -150,7 +152,7 @@ impl<'a> RowReader<'a> {
         Ok(*head)
     }
 
-    /// A text behind its length.
+    /// A length-prefixed byte string.
     pub(crate) fn text(&mut self) -> Result<&'a [u8], Undecodable> {
         let len = usize::try_from(self.number()?).unwrap_or(usize::MAX);
         let (text, rest) = self.rest.split_at_checked(len).ok_or_else(|| self.damaged())?;
@@ -158,7 +160,7 @@ impl<'a> RowReader<'a> {
         Ok(text)
     }
 
-    /// What is left.
+    /// The unread bytes.
     pub(crate) fn rest(&self) -> &'a [u8] {
         self.rest
     }

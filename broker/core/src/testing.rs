@@ -1,7 +1,7 @@
-//! For tests: stored messages in memory, and a runner for scripts that talk to a stream machine.
+//! Test support: an in-memory message store, and a script runner for the stream state machine.
 //!
-//! A script is a list of cases: commands, a line `----`, and what came of them. The runner returns the script with
-//! the second half of every case rewritten, so that a change of behavior is reviewed as a diff.
+//! A script is a list of cases, each consisting of commands, a line `----` and the expected output. The
+//! runner returns the script with every output rewritten, so that a change in behavior is reviewed as a diff.
 //!
 //! ```text
 //! publish orders.eu id=order-7 "pay"
@@ -35,14 +35,14 @@ pub struct MemoryView {
     records: BTreeMap<Seq, Record>,
     /// Removed messages stay readable, as they do in a block that other messages keep alive.
     pub keeps_removed: bool,
-    /// How many were read.
+    /// The number of messages read.
     pub reads: Cell<u64>,
     /// Replaces the default scan budget.
     pub scan_budget: Option<u64>,
 }
 
 impl MemoryView {
-    /// Carries out what a command led to; `block` is the command's block, if it has one.
+    /// Applies the store changes of a command. `block` is the command's block, if it has one.
     pub fn change(&mut self, block: Option<&Block>, changes: &[Change]) {
         for change in changes {
             match change {
@@ -94,7 +94,7 @@ impl MessageView for MemoryView {
     }
 }
 
-/// The same for whoever is watched: the function is asked before a message is read as a whole.
+/// A `MemoryView` with a hook that runs before each point read of a whole message and can fail it.
 pub struct Watched<'a>(pub &'a MemoryView, pub fn(Seq) -> Result<(), ReadFailed>);
 
 impl MessageView for Watched<'_> {
@@ -112,20 +112,20 @@ impl MessageView for Watched<'_> {
     }
 }
 
-/// A machine with its messages and its checkpoint rows.
+/// A state machine with its messages and checkpoint rows.
 #[derive(Debug, Default)]
 pub struct Bench {
     /// The machine.
     pub machine: StreamMachine,
     /// Its messages.
     pub view: MemoryView,
-    /// What was checkpointed.
+    /// The checkpointed rows.
     pub rows: BTreeMap<(RowKind, Vec<u8>), Vec<u8>>,
     log_index: u64,
 }
 
 impl Bench {
-    /// Applies a command and carries out its changes.
+    /// Applies a command and its store changes.
     pub fn apply(&mut self, command: &StreamCommand) -> Outcome {
         self.log_index += 1;
         let outcome = self.machine.apply(self.log_index, command, &self.view).expect("memory does not fail");
@@ -152,7 +152,7 @@ impl Bench {
         }
     }
 
-    /// The machine that loading the checkpointed rows gives.
+    /// Loads a new state machine from the checkpointed rows.
     #[must_use]
     pub fn loaded(&self) -> StreamMachine {
         let rows = self.rows.iter().map(|((kind, key), value)| StateRow::put(*kind, key, value.clone()));
@@ -160,7 +160,7 @@ impl Bench {
     }
 }
 
-/// The machine that these rows make.
+/// Loads a state machine from these rows.
 pub fn load(rows: impl IntoIterator<Item = StateRow>) -> Result<StreamMachine, Undecodable> {
     let mut loading = Loading::default();
     for StateRow { kind, key, value } in rows {
@@ -169,7 +169,7 @@ pub fn load(rows: impl IntoIterator<Item = StateRow>) -> Result<StreamMachine, U
     loading.finish()
 }
 
-/// Runs a script and returns it with the outcomes as they are now. Panics with the line on a command it can not read.
+/// Runs a script and returns it with the actual outputs. Panics on a command that it cannot parse.
 #[must_use]
 pub fn run_script(script: &str) -> String {
     let mut runner = Runner::default();
@@ -383,7 +383,7 @@ impl Runner {
         progress
     }
 
-    /// Applies a command, writes down what came of it, and checks that nothing of it lives outside of the rows.
+    /// Applies a command, writes its outcome, and checks that a checkpoint captures all of its state.
     fn apply(&mut self, command: &StreamCommand, out: &mut String) {
         let outcome = self.bench.apply(command);
         write_reply(&outcome.reply, out);
@@ -519,7 +519,7 @@ impl<'a> Words<'a> {
         }
     }
 
-    /// The header block that the short names ask for.
+    /// Builds the header block from the short header names.
     fn header(&self) -> Vec<u8> {
         let mut header = String::new();
         for (key, value) in self.pairs() {
@@ -541,7 +541,8 @@ impl<'a> Words<'a> {
         if header.is_empty() { Vec::new() } else { format!("NATS/1.0\r\n{header}\r\n").into_bytes() }
     }
 
-    /// `batch=part` and `batch=end` are records of an atomic batch, `sum=3` one that was counted.
+    /// `batch=part` and `batch=end` mark records of an atomic batch; `sum=3` marks a counter record with its
+    /// sum.
     fn flags(&self) -> RecordFlags {
         let batch = match self.value("batch") {
             Some("end") => RecordFlags::IN_BATCH.and(RecordFlags::ENDS_BATCH),
@@ -551,7 +552,7 @@ impl<'a> Words<'a> {
         if self.value("sum").is_some() { batch.and(RecordFlags::COUNTED) } else { batch }
     }
 
-    /// The quoted word, or as many bytes as `size` says.
+    /// The quoted word, or `size` filler bytes.
     fn payload(&self) -> Vec<u8> {
         if let Some(sum) = self.value("sum") {
             return counter::body(sum);
