@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn the_same_reply_of_another_request_begins_anew() {
+    fn a_reused_reply_subject_resets_its_limits() {
         let mut replies = replies(1, 100);
 
         replies.note(b"a", MS);
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_that_nobody_answers_are_forgotten_from_the_oldest_on() {
+    fn unanswered_requests_are_evicted_oldest_first() {
         let mut replies = replies(-1, -1);
         let reply = |number: u32| number.to_string().into_bytes();
 
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_is_never_answered_does_not_keep_the_places_of_others() {
+    fn an_unanswered_request_does_not_pin_answered_queue_entries() {
         let mut replies = replies(1, -1);
         replies.note(b"never", MS);
 
@@ -202,7 +202,7 @@ mod tests {
     proptest! {
         /// Compares with a model: a list that is searched from the end.
         #[test]
-        fn it_is_what_a_list_would_say(
+        fn replies_match_a_list_model(
             max in 1_i64..4,
             steps in prop::collection::vec((0_u8..4, prop::bool::ANY, 0_u32..40), 0..60),
         ) {

@@ -30,7 +30,7 @@ fn subscribing(allow: &[&str], deny: &[&str]) -> Permissions {
 }
 
 #[test]
-fn nothing_written_is_nothing_refused() {
+fn an_empty_grant_allows_everything() {
     let all = Permissions::new(Grant::default());
 
     assert!(all.may_publish(b"a") && all.may_publish(b"a..b") && all.may_publish(b"$JS.ACK.x"));
@@ -39,7 +39,7 @@ fn nothing_written_is_nothing_refused() {
 }
 
 #[test]
-fn what_is_denied_is_denied_even_if_it_is_allowed() {
+fn deny_takes_precedence_over_allow() {
     let some = publishing(&["foo.*", "bar.>"], &["foo.no", "bar.*.no"]);
 
     for (subject, expected) in [
@@ -62,7 +62,7 @@ fn what_is_denied_is_denied_even_if_it_is_allowed() {
 }
 
 #[test]
-fn who_may_answer_may_publish_nothing_else_by_itself() {
+fn response_permission_denies_other_publishes_by_default() {
     let answering = |allow: &[&str]| {
         let allow = allow.iter().map(|text| filter(text)).collect();
         let publish = PublishGrant { allow, deny: vec![filter("n")] };
@@ -75,7 +75,7 @@ fn who_may_answer_may_publish_nothing_else_by_itself() {
 }
 
 #[test]
-fn a_subscription_is_judged_by_its_filter_as_a_whole() {
+fn a_subscription_is_authorized_by_its_whole_filter() {
     let some = subscribing(&["foo.*", "bar.>"], &["foo.no", "bar.x.*"]);
 
     for (wanted, expected) in [
@@ -122,7 +122,7 @@ fn groups_that_are_named_for_a_subject_are_the_only_ones() {
 }
 
 #[test]
-fn wider_subscriptions_hear_all_but_what_is_denied() {
+fn wider_subscriptions_receive_all_but_denied_subjects() {
     let some = subscribing(&[], &["foo.bar", "x.*", "q q9"]);
 
     assert!(some.narrows(b"foo.*", b"") && some.narrows(b">", b"") && some.narrows(b"*.y", b""));
@@ -181,7 +181,7 @@ fn texts(list: &[String]) -> Vec<&str> {
 
 proptest! {
     #[test]
-    fn publishing_is_what_the_lists_say(
+    fn publish_permission_follows_the_allow_and_deny_lists(
         allow in prop::collection::vec(any_filter(), 0..4),
         deny in prop::collection::vec(any_filter(), 0..4),
         subject in any_subject(),
@@ -196,7 +196,7 @@ proptest! {
 
     /// For any subscription, every delivered subject is allowed and none is denied.
     #[test]
-    fn nothing_is_heard_that_may_not_be_heard(
+    fn no_unauthorized_subject_is_delivered(
         allow in prop::collection::vec(any_entry(), 0..4),
         deny in prop::collection::vec(any_entry(), 0..4),
         queue in any_queue(),

@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn a_filter_looks_at_the_branches_that_its_tokens_name() {
+    fn a_filter_visits_only_the_branches_of_its_tokens() {
         let mut bench = Bench::default();
         for n in 0..100_000 {
             bench.insert(n, &format!("orders.{}.{}.{n}", n % 10, n % 100));
@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn tokens_that_are_one_subjects_alone_make_no_branches() {
+    fn unique_tokens_create_no_branches() {
         let mut bench = Bench::default();
         for n in 0..50_000 {
             bench.insert(n, &format!("keys.{n}.value"));
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn a_branch_goes_with_its_last_subject() {
+    fn a_branch_is_removed_with_its_last_subject() {
         let mut bench = Bench::default();
         for round in 0..3 {
             for n in 0..10_000 {

@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_that_stores_messages_as_they_come_composes_nothing() {
+    fn a_stream_that_stores_messages_verbatim_needs_no_rewrites() {
         assert!(composition(StreamConfig { allow_msg_ttl: true, ..StreamConfig::default() }).is_none());
     }
 
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_client_says_that_a_counter_gathered_is_not_stored() {
+    fn counter_totals_from_a_client_are_stripped() {
         let counter = composition(StreamConfig { allow_msg_counter: true, ..StreamConfig::default() });
         let published = header("Nats-Incr: 5\r\nNats-Counter-Sources: null\r\nA: b");
         let intent = PublishIntent::parse(&published).unwrap();
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stored_message_is_published_again_with_where_it_lies() {
+    fn a_stored_message_is_republished_with_its_location() {
         let republish = |headers_only| {
             let republish = Republish { src: "t.*".into(), dest: "r.$1".into(), headers_only };
             composition(StreamConfig { republish: Some(republish), ..StreamConfig::default() }).unwrap()

@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_sum_is_not_read_as_one() {
+    fn an_invalid_counter_payload_has_no_sum() {
         assert_eq!(sum_of(br#"{"val":"12"}"#), Integer::parse("12"));
         for body in [&b""[..], b"x", b"{}", br#"{"val":12}"#, br#"{"val":"1x"}"#] {
             assert_eq!(sum_of(body), None);

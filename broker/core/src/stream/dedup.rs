@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn an_id_leaves_when_it_is_as_old_as_the_window() {
+    fn an_id_expires_when_it_is_as_old_as_the_window() {
         let mut window = DuplicateWindow::default();
         window.remember(MsgId::of("a"), Seq(1), Timestamp(0));
         window.remember(MsgId::of("b"), Seq(2), Timestamp(5));
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn room_for_many_ids_is_given_back_while_a_few_are_left() {
+    fn memory_is_reclaimed_when_few_ids_remain() {
         let id = |number: u64| MsgId::of(&format!("id-{number}"));
         let mut window = DuplicateWindow::default();
         for number in 0..20_000_u64 {

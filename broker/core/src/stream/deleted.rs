@@ -647,7 +647,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_that_stays_costs_the_same_however_many_come_and_go_behind_it() {
+    fn an_old_message_costs_the_same_however_many_later_ones_are_removed() {
         let (mut set, mut stored) = (DeletedSet::default(), Rows::new());
         let end = 3_000_000;
         for seq in 2..end {
@@ -710,7 +710,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_rows_say_what_is_in_the_set_and_nothing_of_how_it_came_there(
+        fn rows_depend_only_on_the_contents_of_the_set(
             steps in prop::collection::vec(step(), 1..14),
             from in place_of_step(),
             more in 0..3 * PAGE,
@@ -826,7 +826,7 @@ mod tests {
         }
 
         #[test]
-        fn damaged_rows_are_refused_and_never_panic(value in prop::collection::vec(any::<u8>(), 0..600)) {
+        fn corrupt_rows_are_rejected_and_never_panic(value in prop::collection::vec(any::<u8>(), 0..600)) {
             let _ = DeletedSet::default().load_row(&[0; 8], &value);
         }
     }

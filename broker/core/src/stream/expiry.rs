@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_due_comes_out_in_order_and_no_earlier() {
+    fn due_messages_are_returned_in_order_and_never_early() {
         let mut expiries = Expiries::default();
         for seq in 1..=10_u64 {
             let due = Timestamp((1000 + (seq % 3).cast_signed() * 1000) * 1_000_000 + 1);
@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_that_rows_list_twice_leaves_once() {
+    fn a_message_that_rows_list_twice_is_removed_once() {
         let mut bench = Bench::default();
         let now = Timestamp(0);
         bench.apply(&StreamCommand::Configure {
@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_rows_are_refused() {
+    fn corrupt_rows_are_rejected() {
         assert!(Expiries::default().load_row(&[0; 3], &[1]).is_err());
         assert!(Expiries::default().load_row(&key(1, 0), &[0xff]).is_err());
     }

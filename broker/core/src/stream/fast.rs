@@ -516,7 +516,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hole_is_told_and_ends_a_batch_that_must_have_none() {
+    fn a_gap_is_reported_and_ends_a_batch_that_forbids_gaps() {
         let mut bench = Bench::new(10);
         for mode in ["ok", "fail"] {
             let (first, _) = bench.send(mode, 9, mode, 1, 0);
@@ -531,7 +531,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_message_ends_a_batch_that_must_have_no_hole() {
+    fn a_rejected_message_ends_a_batch_that_forbids_gaps() {
         let mut bench = Bench::new(10);
         let tickets: Vec<_> =
             (1..=3).map(|seq| bench.send("b", 9, "fail", seq, u8::from(seq > 1)).0).collect();
@@ -551,7 +551,7 @@ mod tests {
     }
 
     #[test]
-    fn refused_messages_are_acked_like_others_where_a_hole_does_not_matter() {
+    fn rejected_messages_are_acked_if_gaps_are_allowed() {
         let mut bench = Bench::new(10);
         let tickets: Vec<_> = (1..=3).map(|seq| bench.send("b", 1, "ok", seq, u8::from(seq > 1)).0).collect();
         let mut tickets = tickets.into_iter();
@@ -563,7 +563,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_behind_a_message_that_is_written_anew_is_acked_after_it() {
+    fn later_messages_are_acked_only_after_a_rewritten_one() {
         let mut bench = Bench::new(10);
         let [first, second, third] = [1, 2, 3].map(|seq| bench.send("b", 1, "ok", seq, u8::from(seq > 1)).0);
 
@@ -576,7 +576,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_that_are_written_anew_are_stored_up_to_the_first_that_is_refused() {
+    fn rewritten_messages_are_stored_up_to_the_first_rejection() {
         let mut bench = Bench::new(10);
         let [first, second, third] =
             [1, 2, 3].map(|seq| bench.send("b", 9, "fail", seq, u8::from(seq > 1)).0);
@@ -596,7 +596,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_that_is_turned_away_when_it_is_to_be_written_anew_leaves_a_hole() {
+    fn a_message_rejected_before_its_rewrite_leaves_a_gap() {
         let mut bench = Bench::new(10);
         let [first, second] = [1, 2].map(|seq| bench.send("b", 9, "fail", seq, u8::from(seq > 1)).0);
 
@@ -620,7 +620,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ping_tells_the_last_ack_again_and_what_is_missing() {
+    fn a_ping_repeats_the_last_ack_and_reports_gaps() {
         let mut bench = Bench::new(10);
         assert_eq!(bench.send("b", 1, "ok", 1, 4).1, "refused 10208");
         let (first, _) = bench.send("b", 1, "ok", 1, 0);
@@ -630,7 +630,7 @@ mod tests {
     }
 
     #[test]
-    fn so_many_are_open_and_idle_ones_go() {
+    fn open_batches_are_limited_and_idle_ones_expire() {
         let mut bench = Bench::new(2);
         bench.send("a", 9, "ok", 1, 0);
         let (second, said) = bench.send("b", 9, "ok", 1, 0);
@@ -644,7 +644,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_begins_only_where_there_is_a_place() {
+    fn a_batch_begins_only_with_a_permit() {
         let mut bench = Bench::new(2);
         let fast = FastReply::parse(b"i.b.9.ok.1.0.$FI").unwrap();
         let mut said = Vec::new();

@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_is_not_held_against_each_filter_of_each_consumer() {
+    fn a_message_is_not_matched_against_every_filter_of_every_consumer() {
         let mut bench = Bench::default();
         let retention = RetentionPolicy::Interest;
         let config = StreamConfig { subjects: vec!["s.*".into()], retention, ..StreamConfig::default() };

@@ -741,7 +741,7 @@ mod tests {
     use crate::testing::Bench;
 
     #[test]
-    fn a_purge_that_finds_nothing_is_not_remembered() {
+    fn a_purge_that_finds_nothing_is_not_cached() {
         let (mut bench, now) = (Bench::default(), Timestamp(1));
         let config = Box::new(StreamConfig { subjects: vec!["s.>".into()], ..StreamConfig::default() });
         bench.apply(&StreamCommand::Configure { now, created: now, revision: 1, config });

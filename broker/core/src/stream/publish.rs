@@ -504,7 +504,7 @@ mod tests {
     use crate::testing::{Bench, run_script};
 
     #[test]
-    fn a_batch_that_comes_again_is_known_by_its_ids_whatever_it_expects() {
+    fn a_retried_batch_is_deduplicated_before_expectations_are_checked() {
         let script = r#"
 configure {"name": "S", "subjects": ["s"], "num_replicas": 1, "duplicate_window": 60000000000, "allow_atomic": true}
 publish s batch=part id=one last=0 "1"
@@ -528,7 +528,7 @@ refused 400/10071 wrong last sequence: 2
     }
 
     #[test]
-    fn an_increment_that_does_not_know_what_was_gathered_before_it_is_not_stored() {
+    fn an_increment_with_stale_source_totals_is_not_stored() {
         let (mut bench, now) = (Bench::default(), Timestamp(1));
         let subjects = vec!["c".into()];
         let config = StreamConfig { subjects, allow_msg_counter: true, ..StreamConfig::default() };
@@ -552,7 +552,7 @@ refused 400/10071 wrong last sequence: 2
     }
 
     #[test]
-    fn a_message_that_replaces_those_of_its_subject_reads_little_of_what_lies_between_them() {
+    fn a_subject_rollup_reads_few_messages_of_other_subjects() {
         let (mut bench, now) = (Bench::default(), Timestamp(1));
         let config =
             StreamConfig { subjects: vec!["s.>".into()], allow_rollup_hdrs: true, ..StreamConfig::default() };

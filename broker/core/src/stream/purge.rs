@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_purge_by_subject_lets_others_publish_and_removes_what_there_was_before() {
+    fn a_chunked_purge_allows_publishes_and_removes_only_earlier_messages() {
         let cases = [
             ("s.a", 0, 0),
             ("s.*", 0, 0),
@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_soon_purged_or_refused_is_one_command() {
+    fn a_short_or_rejected_purge_is_one_command() {
         let replicas = Replicas::filled();
 
         let requests = [

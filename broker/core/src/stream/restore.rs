@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_with_any_gaps_is_restored_and_they_leave_with_the_message_before_them() {
+    fn gaps_of_any_size_are_restored_and_dropped_with_the_preceding_message() {
         let mut bench = bench(StreamConfig::default());
         begin(&mut bench, 1);
         for seq in [1, 1 << 40, 1 << 50] {
@@ -377,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_is_refused() {
+    fn out_of_order_restore_commands_are_rejected() {
         let refused = |reply: Reply| match reply {
             Reply::Rejected(error) => assert_eq!(error.err_code, 10062),
             other => panic!("not refused: {other:?}"),
@@ -424,7 +424,7 @@ mod tests {
     }
 
     #[test]
-    fn what_headers_say_holds_again() {
+    fn ids_ttls_and_schedules_are_restored_from_headers() {
         let config = StreamConfig {
             allow_msg_ttl: true,
             allow_msg_schedules: true,
@@ -474,7 +474,7 @@ mod tests {
     }
 
     #[test]
-    fn consumers_keep_their_marks_and_hold_what_they_have_not_settled() {
+    fn consumers_keep_their_ack_state_and_retain_unsettled_messages() {
         let mut bench =
             bench(StreamConfig { retention: RetentionPolicy::Interest, ..StreamConfig::default() });
         begin(&mut bench, 1);
@@ -514,7 +514,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_that_was_given_up_stays_when_the_ack_floor_is_past_it() {
+    fn a_message_over_max_deliver_stays_when_the_ack_floor_is_past_it() {
         let mut bench =
             bench(StreamConfig { retention: RetentionPolicy::Interest, ..StreamConfig::default() });
         begin(&mut bench, 1);

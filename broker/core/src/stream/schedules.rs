@@ -588,7 +588,7 @@ mod tests {
     }
 
     #[test]
-    fn schedules_that_can_not_be_read_hold_up_no_others() {
+    fn unreadable_schedules_do_not_block_others() {
         let mut bench = bench();
         publish(&mut bench, "@at 1970-01-01T00:00:01Z", 100, b"x");
         let now = Timestamp(1_000_000_000);
@@ -604,7 +604,7 @@ mod tests {
     }
 
     #[test]
-    fn a_time_of_day_is_waited_for_while_the_streams_clock_is_ahead_of_it() {
+    fn an_absolute_time_waits_for_the_wall_clock_when_the_stream_clock_is_ahead() {
         for pattern in ["@at 1970-01-01T00:01:00Z", "@every 60s"] {
             let is_named = pattern.starts_with("@at");
             let mut bench = bench();
@@ -623,7 +623,7 @@ mod tests {
     }
 
     #[test]
-    fn of_many_that_wait_for_the_time_of_day_a_tick_looks_at_some() {
+    fn a_tick_checks_a_bounded_number_of_waiting_schedules() {
         let mut schedules = Schedules::default();
         for seq in 0..2 * WAITING_MAX {
             schedules.set_named(format!("s.{seq}").as_bytes(), seq as u64, Timestamp(1));
@@ -640,7 +640,7 @@ mod tests {
     }
 
     #[test]
-    fn a_time_that_no_clock_shows_is_at_once_or_never() {
+    fn an_out_of_range_time_fires_immediately_or_never() {
         for restarts in [false, true] {
             let mut bench = bench();
             publish(&mut bench, "@at 1600-01-01T00:00:00Z", 1, b"past");
@@ -693,7 +693,7 @@ mod tests {
     }
 
     #[test]
-    fn schedules_whose_messages_are_gone_are_forgotten_when_they_are_most() {
+    fn stale_schedules_are_swept_once_they_dominate() {
         let now = Timestamp(0);
         let mut bench = bench();
         publish(&mut bench, "@at 2200-01-01T00:00:00Z", SWEEP_MIN, b"x");

@@ -382,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn subjects_that_change_all_the_time_get_no_rows_until_they_rest() {
+    fn frequently_changing_subjects_get_no_rows_until_they_are_idle() {
         let (mut index, mut disk) = (SubjectIndex::default(), Disk::new());
         publish(&mut index, &["rests", "a", "b", "c"], 1);
         assert!(checkpoint(&mut index, &mut disk).is_empty());
@@ -398,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn a_subject_that_went_does_not_come_back_with_an_older_page() {
+    fn a_removed_subject_is_not_resurrected_by_an_older_page() {
         let (mut index, mut disk) = (SubjectIndex::default(), Disk::new());
         publish(&mut index, &["a", "b", "c", "d"], 1);
         checkpoint(&mut index, &mut disk);
@@ -414,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn few_changes_are_rows_and_so_are_more_than_pages_take() {
+    fn few_changes_and_page_overflow_are_written_as_rows() {
         let (mut index, mut disk) = (SubjectIndex::default(), Disk::new());
         publish(&mut index, &["a", "b"], 1);
         assert_eq!(checkpoint(&mut index, &mut disk), ["a", "b"]);
@@ -430,7 +430,7 @@ mod tests {
     }
 
     #[test]
-    fn when_many_subjects_went_their_rows_go_at_once_and_what_is_left_is_written_again() {
+    fn a_bulk_removal_deletes_all_subject_rows_and_rewrites_the_rest() {
         fn remove_five(index: &mut SubjectIndex) {
             for (subject, seq) in [b"a", b"b", b"c", b"d", b"e"].into_iter().zip(1..) {
                 index.removed(subject, seq);

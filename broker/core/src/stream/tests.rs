@@ -485,7 +485,7 @@ fn a_marker_follows_the_message_that_it_stands_for() {
 }
 
 #[test]
-fn what_is_not_in_memory_is_refused_by_its_sequence() {
+fn deleting_a_missing_message_from_a_memory_stream_reports_its_sequence() {
     let mut bench = Bench::default();
     let config = StreamConfig { storage: StorageType::Memory, ..started() };
     let now = Timestamp(1);
@@ -498,7 +498,7 @@ fn what_is_not_in_memory_is_refused_by_its_sequence() {
 }
 
 #[test]
-fn an_empty_stream_says_where_it_begins_if_that_was_asked_for() {
+fn an_empty_stream_reports_its_configured_first_sequence() {
     for (first_seq, first, last) in [(0, 0, 0), (1, 1, 0), (5, 5, 4)] {
         let (mut bench, now) = (Bench::default(), Timestamp(1));
         let config = Box::new(StreamConfig { first_seq, ..started() });
@@ -511,7 +511,7 @@ fn an_empty_stream_says_where_it_begins_if_that_was_asked_for() {
 }
 
 #[test]
-fn a_configuration_older_than_the_one_in_force_changes_nothing() {
+fn a_configuration_older_than_the_active_one_changes_nothing() {
     let mut bench = Bench::default();
     let now = Timestamp(1);
     let configure = |revision, max_msgs| {

@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn what_may_not_change_is_refused_in_the_words_of_nats() {
+    fn forbidden_changes_are_rejected_with_the_errors_of_nats() {
         let refused = |from: fn(&mut StreamConfig), to: fn(&mut StreamConfig), words: &str| {
             assert_eq!(update(from, to).unwrap_err(), words);
         };
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn sealing_shuts_every_way_in_and_out() {
+    fn sealing_prevents_all_additions_and_removals() {
         let sealed = update(
             |c| {
                 c.max_age = Nanos::from_secs(1);

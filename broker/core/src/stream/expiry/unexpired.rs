@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ttl_counts_as_ticks_count_it() {
+    fn readers_and_ticks_agree_on_the_effective_ttl() {
         let markers =
             || StreamConfig { subject_delete_marker_ttl: Nanos::from_secs(5), ..StreamConfig::default() };
         let raised = stream(markers(), &[("s.a", "1s")]);

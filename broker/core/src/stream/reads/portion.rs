@@ -109,7 +109,7 @@ mod tests {
     use crate::testing::Bench;
 
     #[test]
-    fn a_search_in_portions_finds_what_a_long_one_does() {
+    fn a_budgeted_search_finds_what_an_unbounded_one_does() {
         let mut bench = Bench::default();
         let now = Timestamp(1);
         let config = Box::new(StreamConfig { subjects: vec!["s.>".into()], ..StreamConfig::default() });

@@ -266,7 +266,7 @@ mod tests {
 
         /// One stream is searched; the other only applies the commands.
         #[test]
-        fn notes_change_nothing_about_what_is_found(
+        fn bloom_filters_do_not_change_search_results(
             subjects in prop::collection::vec(0..200_u32, 300..900),
             deleted in prop::collection::vec(1..900_u64, 1..120),
         ) {
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn what_one_search_has_read_over_others_leap_over() {
+    fn later_searches_skip_spans_that_an_earlier_one_scanned() {
         let mut bench = bench(-1);
         let rare = || names(["s.a", "s.b", "s.c", "s.d"]).into_iter();
         publish(&mut bench, rare().chain(others(400)).chain(rare()));
@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn a_publish_over_the_limit_of_its_subject_finds_the_oldest_message_where_others_have_looked() {
+    fn per_subject_eviction_uses_the_bloom_filters_of_earlier_searches() {
         // A limit above `HISTORY_MAX`, so that no history is tracked.
         let mut bench = bench(300);
         let both = || names(["s.a", "s.b"]).into_iter();
@@ -370,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn notes_are_bounded_and_go_with_their_messages() {
+    fn bloom_filters_are_bounded_and_dropped_with_their_messages() {
         let mut bench = bench(-1);
         publish(&mut bench, names(["s.a"]).into_iter().chain(others(1000)).chain(names(["s.a"])));
         let noted = |bench: &Bench| bench.machine.messages.spans.notes().len();

@@ -42,7 +42,7 @@ fn portions(bench: &mut Bench, now: Timestamp) -> Vec<u64> {
 }
 
 #[test]
-fn what_is_too_old_leaves_in_portions_and_a_tick_stays_due_meanwhile() {
+fn aged_messages_are_removed_in_chunks_while_a_tick_stays_due() {
     for leaves_markers in [false, true] {
         let mut bench = filled(leaves_markers);
         let portions = portions(&mut bench, Timestamp::ZERO.plus(AGE).plus(Nanos::from_secs(1)));
@@ -53,7 +53,7 @@ fn what_is_too_old_leaves_in_portions_and_a_tick_stays_due_meanwhile() {
 }
 
 #[test]
-fn messages_with_a_ttl_of_their_own_leave_in_portions_too() {
+fn messages_with_a_ttl_are_removed_in_chunks() {
     let mut bench = Bench::default();
     let now = Timestamp::ZERO;
     bench.apply(&StreamCommand::Configure { now, created: now, revision: 1, config: Box::new(started()) });
@@ -73,7 +73,7 @@ fn messages_with_a_ttl_of_their_own_leave_in_portions_too() {
 }
 
 #[test]
-fn what_a_smaller_limit_leaves_over_goes_in_portions_and_is_not_added_to() {
+fn the_excess_over_a_lowered_limit_is_removed_in_chunks_and_never_grows() {
     for config in
         [StreamConfig { max_bytes: 1 << 20, ..started() }, StreamConfig { max_msgs: 200, ..started() }]
     {

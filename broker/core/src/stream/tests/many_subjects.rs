@@ -73,7 +73,7 @@ fn filters_find_their_subjects_among_many() {
 }
 
 #[test]
-fn the_next_match_is_found_without_reading_what_lies_before_it() {
+fn the_next_match_is_found_without_reading_the_messages_before_it() {
     let mut bench = Bench::default();
     let now = Timestamp(1);
     let config = Box::new(StreamConfig { max_msgs_per_subject: 250, ..started() });
@@ -98,7 +98,7 @@ fn the_next_match_is_found_without_reading_what_lies_before_it() {
 }
 
 #[test]
-fn expectations_about_few_subjects_among_many_do_not_look_at_all() {
+fn expectations_about_few_subjects_among_many_avoid_a_full_scan() {
     let mut bench = Bench::default();
     let now = Timestamp(1);
     bench.apply(&StreamCommand::Configure { now, created: now, revision: 1, config: Box::new(started()) });

@@ -80,7 +80,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 400, ..ProptestConfig::default() })]
 
     #[test]
-    fn the_first_and_the_last_message_of_a_subject_are_known_whatever_left_before(
+    fn the_first_and_last_message_of_a_subject_are_known_after_any_removals(
         entries in prop::collection::vec(entry(), 1..25),
         consumers in 1..3_u8,
         per_subject in prop_oneof![3 => Just(-1_i64), 1 => Just(3), 1 => Just(260)],
@@ -129,7 +129,7 @@ fn publish(bench: &mut Bench, subject: &str, lines: &str) {
 }
 
 #[test]
-fn a_message_that_replaces_another_one_does_not_read_what_lies_between() {
+fn a_rollup_of_one_message_does_not_read_the_messages_in_between() {
     let mut bench = filled(&[&["s.0"][..], &["s.1"; 1000]].concat());
     bench.view.reads.set(0);
 
@@ -166,7 +166,7 @@ fn the_message_before_one_that_expires_is_found_by_outlines() {
 }
 
 #[test]
-fn messages_that_a_smaller_limit_removes_are_not_remembered_before() {
+fn history_is_built_only_after_a_lowered_limit_is_enforced() {
     let mut bench = filled(&["s.1"; 1000]);
     bench.view.reads.set(0);
 
@@ -192,7 +192,7 @@ fn of_a_stream_that_keeps_far_fewer_messages_only_those_are_read() {
 }
 
 #[test]
-fn a_message_that_nobody_wants_still_removes_what_it_stands_for() {
+fn a_message_without_interest_still_rolls_up_and_ends_schedules() {
     let schedule = "Nats-Schedule: @at 2200-01-01T00:00:00Z\r\nNats-Schedule-Target: s.other\r\n";
     let end = "Nats-Schedule-Next: purge\r\nNats-Scheduler: s.wanted\r\n";
     for (wanted, unwanted) in [("", "Nats-Rollup: all\r\n"), (schedule, end)] {
