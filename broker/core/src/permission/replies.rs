@@ -145,9 +145,9 @@ mod tests {
 
         assert!(replies.take(b"a", 50 * MS));
         assert!(replies.take(b"a", 101 * MS));
-        assert!(!replies.take(b"a", 101 * MS), "twice is all");
+        assert!(!replies.take(b"a", 101 * MS), "at most two responses");
         assert!(!replies.take(b"b", 102 * MS), "too late");
-        assert!(!replies.take(b"c", MS), "never asked");
+        assert!(!replies.take(b"c", MS), "never requested");
         assert!(replies.is_empty() && replies.bytes == 0);
     }
 

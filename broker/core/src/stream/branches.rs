@@ -146,7 +146,7 @@ impl Branches {
 
     fn place(&mut self, number: u32, branch: u32) {
         let home = &mut self.branches[branch as usize];
-        let at = u32::try_from(home.members.len()).expect("there are no more of them than numbers");
+        let at = u32::try_from(home.members.len()).expect("subject numbers are u32");
         home.members.push(number);
         home.arrived += 1;
         if self.places.len() <= number as usize {
@@ -206,7 +206,7 @@ impl Branches {
             }
             None => {
                 self.branches.push(branch);
-                u32::try_from(self.branches.len() - 1).expect("there are fewer of them than subjects")
+                u32::try_from(self.branches.len() - 1).expect("there are fewer branches than subjects")
             }
         };
         let hash = self.hasher.hash_one(token);
@@ -338,7 +338,7 @@ mod tests {
 
         assert_eq!(bench.check(">"), 0);
         assert_eq!(bench.branches.vacant.len(), bench.branches.branches.len() - 1);
-        assert!(bench.branches.branches.len() <= 110, "vacant ones are taken again");
+        assert!(bench.branches.branches.len() <= 110, "vacant branches are reused");
     }
 
     proptest! {

@@ -64,7 +64,7 @@ impl StreamMachine {
         if !self.consumers.get(name).is_some_and(is_meant) {
             return Ok(Outcome::reply(Reply::Rejected(ApiError::consumer_not_found())));
         }
-        let ledger = self.consumers.remove(name).expect("it was there a moment ago");
+        let ledger = self.consumers.remove(name).expect("the consumer was looked up above");
         self.dirty_consumers.insert(name.clone());
         let reads = Reads::stored_only(view);
         let mut removals = Removals::default();
@@ -105,7 +105,7 @@ impl StreamMachine {
             return Ok(Outcome::reply(Reply::Rejected(ApiError::invalid_reset(why))));
         }
         let before = ledger.clone();
-        let ledger = self.consumers.get_mut(name).expect("it was there a moment ago");
+        let ledger = self.consumers.get_mut(name).expect("the consumer was looked up above");
         ledger.reset(seq, log_index, self.clock);
         let seq = ledger.marks().floor().stream.next();
         let mut removals = Removals::default();

@@ -429,7 +429,7 @@ mod tests {
 
         fn settle(&mut self, ticket: Option<Ticket>, reply: PublishReply) -> String {
             let mut said = Vec::new();
-            self.0.settle(&ticket.expect("it was taken"), &reply, &mut said);
+            self.0.settle(&ticket.expect("the message was accepted"), &reply, &mut said);
             text(&said)
         }
     }
@@ -472,7 +472,7 @@ mod tests {
         let mut bench = Bench::new(10);
         let (first, _) = bench.send("b", 9, "ok", 1, 0);
         let (none, said) = bench.send("b", 9, "ok", 2, 3);
-        assert!(none.is_none() && said.is_empty(), "the first is on its way");
+        assert!(none.is_none() && said.is_empty(), "the first is in flight");
         assert_eq!(bench.settle(first, stored(5)), "end 1 at 5");
     }
 
@@ -539,7 +539,7 @@ mod tests {
         let mut tickets = tickets.into_iter();
         assert_eq!(bench.settle(tickets.next().unwrap(), stored(1)), "");
         assert_eq!(bench.settle(tickets.next().unwrap(), refused()), "error 2 10003");
-        assert_eq!(bench.send("b", 9, "fail", 4, 1).1, "", "no more is taken");
+        assert_eq!(bench.send("b", 9, "fail", 4, 1).1, "", "no more messages are accepted");
         assert_eq!(bench.settle(tickets.next().unwrap(), PublishReply::Skipped), "end 1 at 1");
 
         let (only, _) = bench.send("c", 9, "fail", 1, 2);
@@ -634,7 +634,7 @@ mod tests {
         let mut bench = Bench::new(2);
         bench.send("a", 9, "ok", 1, 0);
         let (second, said) = bench.send("b", 9, "ok", 1, 0);
-        assert_eq!(said, "ack 0 every 1", "several begin slowly");
+        assert_eq!(said, "ack 0 every 1", "concurrent batches use slow start");
         assert_eq!(bench.send("c", 9, "ok", 1, 0).1, "refused 10211");
         assert_eq!(bench.settle(second, stored(1)), "ack 1 every 2");
         assert_eq!(bench.0.next_expiry(), Some(IDLE_MAX));

@@ -175,6 +175,6 @@ mod tests {
             bench.apply(&StreamCommand::Publish(block.finish(NOW)));
         }
 
-        assert_eq!(bench.machine.state().messages, 10 * 1000, "nobody waits for the other half");
+        assert_eq!(bench.machine.state().messages, 10 * 1000, "no consumer matches the other half");
     }
 }

@@ -681,7 +681,7 @@ impl Messages {
     }
 
     fn forget(&mut self, seq: u64, bytes: u64, after: AfterRemoval, removals: &mut Removals) {
-        debug_assert!(self.is_live(seq), "message {seq} was gone already");
+        debug_assert!(self.is_live(seq), "message {seq} was already removed");
         removals.push(seq, seq);
         removals.bytes += bytes;
         self.bytes -= bytes;

@@ -585,6 +585,6 @@ refused 400/10071 wrong last sequence: 2
 
         let (removed, reads) = replace("s.c");
         assert_eq!(removed, [(3, 3), (405, 405), (407, 407)]);
-        assert!(reads < 60, "{reads} messages were read where others have looked");
+        assert!(reads < 60, "{reads} messages were read despite the Bloom filters");
     }
 }

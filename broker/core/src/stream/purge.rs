@@ -310,7 +310,7 @@ mod tests {
                 let reads = replicas.0.view.reads.get();
                 assert!(reads < 10 * PORTION, "{filter}: {reads} messages were read at one time");
                 let Reply::Purged(count) = reply else { panic!("{filter}: {reply:?}") };
-                assert!(count <= 8 * PORTION, "{filter}: {count} messages went at one time");
+                assert!(count <= 8 * PORTION, "{filter}: one command removed {count} messages");
                 purged += count;
                 commands += 1;
                 replicas.publish(["s.a", "s.b.1", "s.c"].map(str::to_owned).into_iter());

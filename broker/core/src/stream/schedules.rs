@@ -636,7 +636,7 @@ mod tests {
         });
 
         assert_eq!(looked_at.get(), WAITING_MAX + 1);
-        assert_eq!(schedules.subjects.len(), 2 * WAITING_MAX - 1, "the first one was gone");
+        assert_eq!(schedules.subjects.len(), 2 * WAITING_MAX - 1, "the first one was removed");
     }
 
     #[test]

@@ -33,7 +33,7 @@ pub(crate) struct SubjectEntry {
     /// Every message, oldest first, if history is tracked.
     #[allow(
         clippy::box_collection,
-        reason = "most streams keep none, and 24 bytes a subject are much for nothing"
+        reason = "most streams keep no history, and boxing saves 24 bytes per subject"
     )]
     pub(super) history: Option<Box<VecDeque<Held>>>,
     /// Stored bytes of the last message.
@@ -316,7 +316,7 @@ impl SubjectIndex {
                     None => {
                         self.entries.push(entry);
                         u32::try_from(self.entries.len() - 1)
-                            .expect("memory ends before four billion subjects")
+                            .expect("memory runs out before four billion subjects")
                     }
                 };
                 slot.insert(position);

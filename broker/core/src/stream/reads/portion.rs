@@ -82,7 +82,7 @@ impl MessageView for Portion<'_> {
             flow
         })?;
         if self.is_over.get() {
-            return Err(ReadFailed("there is too much to read at one time".into()));
+            return Err(ReadFailed("scan budget exceeded".into()));
         }
         Ok(())
     }
@@ -137,7 +137,7 @@ mod tests {
                 let found = machine.next_match(&filters, from, &portion);
                 assert!(
                     bench.view.reads.get() < SCAN_BUDGET + 10,
-                    "{} were looked at",
+                    "{} messages were read",
                     bench.view.reads.get()
                 );
                 match portion.goes_on_at() {
@@ -147,7 +147,7 @@ mod tests {
             };
 
             assert_eq!(found.map(|record| record.seq), Some(Seq(expected)), "{texts:?}");
-            assert!(portions > 2, "{portions} portions for {texts:?}");
+            assert!(portions > 2, "{portions} time slices for {texts:?}");
         }
     }
 }

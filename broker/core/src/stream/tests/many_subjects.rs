@@ -104,7 +104,7 @@ fn expectations_about_few_subjects_among_many_avoid_a_full_scan() {
     bench.apply(&StreamCommand::Configure { now, created: now, revision: 1, config: Box::new(started()) });
     let lists = |bench: &Bench| bench.machine.messages.subjects.prefixes.len();
     publish(&mut bench, (0..6000).map(|n| format!("s.{}.{n}", n / 3)));
-    assert_eq!(lists(&bench), 0, "nobody expected anything");
+    assert_eq!(lists(&bench), 0, "no expectation was sent");
 
     for round in 0..500 {
         // A mix of existing, purged and nonexistent orders.
@@ -130,5 +130,5 @@ fn expectations_about_few_subjects_among_many_avoid_a_full_scan() {
     }
 
     publish(&mut bench, (0..6000).map(|n| format!("s.later.{n}")));
-    assert_eq!(lists(&bench), 0, "nobody has expected anything for long");
+    assert_eq!(lists(&bench), 0, "the unused prefix index is dropped");
 }
