@@ -1,4 +1,4 @@
-//! The marks of a consumer in an archive, and back.
+//! Converts a consumer's ack state to and from the archive format.
 
 use std::collections::BTreeMap;
 
@@ -12,18 +12,18 @@ use crate::consumer::settle::{Chosen, Marks, Position, Unacked};
 use crate::stream::SEQ_MAX;
 
 impl Ledger {
-    /// Its marks as an archive keeps them that ends with the message `last`.
+    /// Returns the ack state for an archive whose last message is `last`.
     #[must_use]
     pub fn archived(&self, last: Seq) -> ConsumerState {
         let marks = &self.marks;
-        // These may be behind the last message: where a consumer begins that was made to begin later.
+        // These positions can exceed `last`, if the consumer was created with a later start sequence.
         let pair = |position: Position| SequencePair {
             consumer_seq: position.consumer,
             stream_seq: position.stream,
         };
         let unacked = || marks.unacked.range(..=last);
-        // Those that were passed over are as good as delivered and unacked: they come again. An archive has no better
-        // place for them. That they have no time tells them from those that were delivered.
+        // The archive format has no field for deferred messages, so they are stored as pending, which also
+        // gets them delivered. A zero timestamp distinguishes them from delivered messages.
         let passed = marks
             .passed
             .range(..=last)
@@ -32,7 +32,8 @@ impl Ledger {
             .map(|(seq, unacked)| (seq.0, Pending { sequence: unacked.consumer_seq, ts: unacked.at.0 }))
             .chain(passed)
             .collect();
-        // Given up ones are told from settled ones by this alone, so even one that was sent once is listed.
+        // Only this list distinguishes exhausted from settled messages, so it includes those delivered only
+        // once.
         let given_up =
             marks.exhausted.range(..=last).map(|(seq, attempts)| (seq.0, u64::from(*attempts).max(2)));
         let redelivered: BTreeMap<u64, u64> = unacked()
@@ -41,8 +42,8 @@ impl Ledger {
             .filter(|(_, attempts)| *attempts > 1)
             .map(|(seq, attempts)| (seq, attempts - 1))
             .collect();
-        // A client that watches a bucket has every key chosen, and its consumer goes with it. Whoever comes back to that one
-        // after all gets values that were overwritten, too, each before the newest.
+        // A KV watcher has every key selected, and its consumer is deleted when it leaves. A client that does
+        // return to the restored consumer also gets overwritten values, each before the newest.
         let chosen = marks.chosen.as_ref().filter(|_| self.config.is_durable());
         ConsumerState {
             delivered: pair(marks.delivered),
@@ -57,7 +58,7 @@ impl Ledger {
     }
 }
 
-/// The marks that an archive keeps, or what is wrong with them.
+/// Builds the ack state from an archive, or returns why the archived state is invalid.
 pub(crate) fn restored_marks(config: &ConsumerConfig, state: &ConsumerState) -> Result<Marks, &'static str> {
     let position = |pair: SequencePair| Position { consumer: pair.consumer_seq, stream: pair.stream_seq };
     let (delivered, floor) = (position(state.delivered), position(state.ack_floor));
@@ -86,8 +87,8 @@ pub(crate) fn restored_marks(config: &ConsumerConfig, state: &ConsumerState) -> 
             Unacked { consumer_seq: pending.sequence, attempt: attempts(*seq), at: Timestamp(pending.ts) };
         marks.unacked.insert(Seq(*seq), unacked);
     }
-    // Those that were delivered as often as allowed, which the ack floor does not wait for. nats-server may list settled
-    // ones for a while, too.
+    // Messages that reached `max_deliver`; they do not hold back the ack floor. nats-server may also list
+    // settled messages for a while.
     let given_up = state.redelivered.iter().flatten().map(|(seq, _)| Seq(*seq)).filter(|seq| {
         let may_give_up = config.max_deliver > 0 && *seq > Seq::NONE && *seq <= delivered.stream;
         may_give_up && !marks.unacked.contains_key(seq)

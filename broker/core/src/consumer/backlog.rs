@@ -1,14 +1,15 @@
-//! What a consumer has not delivered yet: the exact count, and records read ahead of delivery.
+//! A consumer's undelivered messages: their exact count, and a read-ahead buffer.
 //!
-//! Hot path: a fetch reads runs of records with one scan into one buffer; per message there is one copy and no
-//! allocation of its own.
+//! Hot path: a fetch reads runs of records with one scan into one buffer; per message there is one copy and
+//! no allocation.
 //!
-//! The count is kept, not computed: appended messages are counted once, removed ones taken out, delivered ones too.
-//! What it was last brought in line with is remembered as the pair of the stream's last sequence and its number of
-//! messages. One of the two moves with every append or removal and neither moves back, so an equal pair means an
-//! unchanged stream, and a pair that the reported removals explain means that nothing else happened. Anything
-//! unexplained (a report that comes late, a sequence that was skipped) leads to counting again, never to a wrong
-//! count. Unless all messages are still there that were behind the delivered position: what left was not in the count.
+//! The count is maintained incrementally: appended messages are counted once, and removed or delivered ones
+//! are subtracted. A stamp records the stream's last sequence and message count at the last sync. Every
+//! append or removal changes the stamp and it never returns to an earlier value, so an equal stamp means an
+//! unchanged stream, and a stamp that the reported removals explain means that nothing else happened. An
+//! unexplained change (a late report, a skipped sequence) causes a recount, never a wrong count. The recount
+//! is skipped if all messages after the delivered position still exist, because the removed ones were then
+//! not in the count.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::ControlFlow;
@@ -29,14 +30,14 @@ const READ_RECORDS_MAX: usize = 512;
 const READ_BYTES_MAX: usize = 512 * 1024;
 /// From this payload size on, a shared record costs less than a copy.
 const SHARE_BYTES_MIN: usize = 4 * 1024;
-/// After so many records that do not match, the stream knows better where the next one is that does.
+/// After this many consecutive non-matching records, the stream's own lookup finds the next match faster.
 const MISSES_MAX: usize = 256;
-/// After so many in all, others are to have their turn.
+/// After this many non-matching records in total, the scan yields.
 const PASSED_MAX: usize = 8192;
-/// Reported removals kept until the next look at the stream.
+/// Maximum number of reported removals buffered until the next `sync`.
 const REMOVED_RUNS_MAX: usize = 4096;
 
-/// The stream at one moment, and what may be read of it.
+/// A consistent view of the stream, with the consumer's filters.
 #[derive(Clone, Copy)]
 pub(crate) struct Reading<'a> {
     pub(crate) stream: &'a StreamMachine,
@@ -52,34 +53,34 @@ impl Reading<'_> {
 
 #[derive(Debug, Default)]
 pub(crate) struct Backlog {
-    /// What `count` is in line with; `None` counts again.
+    /// The stream state that `count` reflects; `None` forces a recount.
     stamp: Option<Stamp>,
-    /// Live matching messages after the delivered position, those settled early included.
+    /// Live matching messages after the delivered position, including those settled early.
     count: u64,
-    /// Those of them that were settled early.
+    /// The counted messages that were settled early.
     early: BTreeSet<Seq>,
-    /// Settled early since the last `sync`: whether they are in the count is not known yet.
+    /// Messages settled early since the last `sync`. Whether `count` includes them is not known yet.
     settled: Vec<Seq>,
     removed: Vec<Run>,
-    /// More was removed than that.
+    /// Whether `removed` overflowed.
     removed_more: bool,
-    /// Where messages were behind the delivered position after the last `sync`, and how many. As long as they are there,
-    /// the count holds, whatever else left.
+    /// The sequence range after the delivered position at the last `sync`, and its number of messages. While
+    /// they all exist the count is valid, whatever else was removed.
     remaining: Option<(Run, u64)>,
     /// All undelivered messages up to `read_to`, ascending.
     ahead: VecDeque<Record>,
     read_to: Seq,
-    /// The stream's last sequence when this began to be told of messages that match.
+    /// The stream's last sequence when match notifications were enabled.
     listens_from: Option<Seq>,
-    /// No message in here matches.
+    /// A range known to contain no matching message.
     silence: Option<Run>,
-    /// From where on messages were counted last.
+    /// The start sequence of the most recent count.
     counted_from: Seq,
-    /// What was read for the next `sync`.
+    /// The scan result for the next `sync`.
     survey: Option<Survey>,
-    /// Messages that were looked at since a search was last interrupted.
+    /// Messages examined since a search last yielded.
     looked_at: u64,
-    /// There may be a next message that was not come to yet.
+    /// Whether the search yielded before it found the next message.
     is_interrupted: bool,
 }
 
@@ -96,12 +97,12 @@ impl Stamp {
 }
 
 impl Backlog {
-    /// Forgets everything; the filters or the position have changed.
+    /// Clears all state, after the filters or the position changed.
     pub(crate) fn reset(&mut self) {
         *self = Self::default();
     }
 
-    /// These messages are gone, by the stream's own account.
+    /// Records a removal that the stream reported.
     pub(crate) fn removed(&mut self, run: Run) {
         if self.removed.len() < REMOVED_RUNS_MAX {
             self.removed.push(run);
@@ -110,8 +111,8 @@ impl Backlog {
         }
     }
 
-    /// Notes what is there behind the delivered position, right after the stream was looked at: from here on it may not be
-    /// told of all that leaves.
+    /// Records the messages after the delivered position, right after a `sync`, because later removals may
+    /// not all be reported.
     pub(crate) fn note_remaining(&mut self, stream: &StreamMachine, position: Seq) {
         let run = Run { first: position.next(), last: stream.last_seq().max(position) };
         if self.remaining.is_none_or(|(known, _)| known != run) {
@@ -119,13 +120,12 @@ impl Backlog {
         }
     }
 
-    /// As of the last `sync`: from here on `heard` is told of what matches.
+    /// Records that matches since the last `sync` will be reported through `heard`.
     pub(crate) fn listens(&mut self) {
         self.listens_from = self.last_seq();
     }
 
-    /// This is the first message that matches, of those that came since `listens`. What is known to have been read before
-    /// that, and what comes before this one, need not be read to find it.
+    /// Records the first matching message appended since `listens`. The messages in between need not be read.
     pub(crate) fn heard(&mut self, first: Seq) {
         let Some(from) = self.listens_from.filter(|from| *from < first) else { return };
         let silence = Run { first: from.next(), last: first.previous() };
@@ -135,7 +135,7 @@ impl Backlog {
         self.silence = Some(silence);
     }
 
-    /// Sequences that are or may be gone since the last `sync`; more than is reported when a report may be missing.
+    /// Returns the sequences removed since the last `sync`, or the whole stream if a report may be missing.
     pub(crate) fn gone(&self, stream: &StreamMachine) -> Vec<Run> {
         let now = Stamp::of(stream);
         match self.stamp {
@@ -150,7 +150,7 @@ impl Backlog {
         self.stamp.map(|stamp| stamp.last)
     }
 
-    /// Brings the count and the records read ahead in line with the stream. Everything else expects this first.
+    /// Synchronizes the count and the read-ahead buffer with the stream. Call it before the other methods.
     pub(crate) fn sync(&mut self, reading: Reading<'_>, marks: &Marks) -> Result<(), ReadFailed> {
         let now = Stamp::of(reading.stream);
         if self.stamp == Some(now) && self.removed.is_empty() && self.settled.is_empty() {
@@ -158,7 +158,7 @@ impl Backlog {
         }
         let is_explained = self.stamp.is_some_and(|old| self.explained(old, now));
         let old = self.stamp.filter(|_| is_explained || self.remains(reading.stream));
-        // Comes first, so that nothing has changed yet if there is too much to read.
+        // Runs first, so that no state has changed if the scan budget is exceeded.
         let appended = match old {
             Some(old) if now.last > old.last => self.count_appended(old.last, reading, marks)?,
             _ => 0,
@@ -167,7 +167,7 @@ impl Backlog {
         let mut removed = std::mem::take(&mut self.removed);
         self.removed_more = false;
         if !is_explained {
-            // What is counted again lost none of it, and neither did what is all there.
+            // The removals are irrelevant: either a recount follows, or no counted message was removed.
             removed.clear();
         }
         let in_line = match old {
@@ -185,24 +185,24 @@ impl Backlog {
         Ok(())
     }
 
-    /// What is to be read before a `sync` that failed because it was too much.
+    /// Returns the scan to complete before retrying a `sync` that exceeded its scan budget.
     pub(crate) fn survey(&mut self, filters: &Filters, stream: &StreamMachine) -> Survey {
         let from = self.counted_from;
         let known = self.survey.take().and_then(|survey| survey.moved_to(filters, from, stream));
         known.unwrap_or_else(|| Survey::new(filters.clone(), from, stream))
     }
 
-    /// It was read.
+    /// Stores a completed scan for the next `sync`.
     pub(crate) fn surveyed(&mut self, survey: Survey) {
         self.survey = Some(survey);
     }
 
-    /// How many messages are not delivered yet.
+    /// The number of undelivered messages.
     pub(crate) fn undelivered(&self) -> u64 {
         self.count.saturating_sub(self.early.len() as u64)
     }
 
-    /// A message that is not delivered was settled: it will be passed over.
+    /// Records that an undelivered message was settled, so that it is skipped.
     pub(crate) fn settled_early(&mut self, seq: Seq) {
         if let Ok(at) = self.ahead.binary_search_by_key(&seq, |record| record.seq) {
             self.ahead.remove(at);
@@ -210,8 +210,9 @@ impl Backlog {
         self.settled.push(seq);
     }
 
-    /// The next message to deliver for the first time. `appetite` is how many are wanted, which is as far as it
-    /// makes sense to read ahead. Fails when others are to have their turn, and goes on the next time.
+    /// Returns the next message to deliver for the first time. `appetite` is the number of messages wanted,
+    /// which limits the read-ahead. Fails when the scan budget is exhausted; the next call resumes the
+    /// search.
     pub(crate) fn peek(
         &mut self,
         appetite: u64,
@@ -229,12 +230,12 @@ impl Backlog {
         Ok(self.ahead.front())
     }
 
-    /// Whether `peek` failed because others are to have their turn. Says so once.
+    /// Whether `peek` failed because it exhausted the scan budget. Clears the flag.
     pub(crate) fn was_interrupted(&mut self) -> bool {
         std::mem::take(&mut self.is_interrupted)
     }
 
-    /// Gives back the records that were read ahead. `peek` reads them again.
+    /// Frees the read-ahead buffer. `peek` reads the records again.
     pub(crate) fn rests(&mut self) {
         if let Some(first) = self.ahead.front() {
             self.read_to = first.seq.previous();
@@ -242,7 +243,7 @@ impl Backlog {
         }
     }
 
-    /// Takes the message that `peek` has shown; the delivered position moves to it next.
+    /// Removes the message that `peek` returned. The caller then advances the delivered position to it.
     pub(crate) fn take(&mut self) {
         let Some(record) = self.ahead.pop_front() else { return };
         let mut gone = 1;
@@ -253,7 +254,8 @@ impl Backlog {
         self.count = self.count.saturating_sub(gone);
     }
 
-    /// There was nothing to peek at: the delivered position moves to the end of the stream, which is returned.
+    /// Returns the stream's last sequence after `peek` found nothing. The caller advances the delivered
+    /// position to it.
     pub(crate) fn take_rest(&mut self) -> Option<Seq> {
         debug_assert!(self.ahead.is_empty(), "messages would be skipped");
         self.count = 0;
@@ -261,7 +263,7 @@ impl Backlog {
         self.stamp.map(|stamp| stamp.last)
     }
 
-    /// Whether appends and the reported removals lead from one stamp to the other.
+    /// Whether appends and the reported removals fully explain the difference between two stamps.
     fn explained(&self, old: Stamp, now: Stamp) -> bool {
         let gone: u64 = self.removed.iter().map(|run| run.last.0 - run.first.0 + 1).sum();
         !self.removed_more
@@ -269,17 +271,17 @@ impl Backlog {
             && (old.messages + (now.last.0 - old.last.0)).checked_sub(gone) == Some(now.messages)
     }
 
-    /// Whether nothing left of what was behind the delivered position.
+    /// Whether all messages that were after the delivered position still exist.
     fn remains(&self, stream: &StreamMachine) -> bool {
         self.remaining.is_some_and(|(run, count)| live(run, stream) == count)
     }
 
-    /// How many of the messages behind `last` match.
+    /// Counts the matching messages after `last`.
     fn count_appended(&mut self, last: Seq, reading: Reading<'_>, marks: &Marks) -> Result<u64, ReadFailed> {
         self.count_from(last.max(marks.delivered.stream).next(), reading)
     }
 
-    /// How many messages match from here on. What is known to be silent is not read.
+    /// Counts the matching messages starting at `from`, skipping the range known to have no match.
     fn count_from(&mut self, from: Seq, reading: Reading<'_>) -> Result<u64, ReadFailed> {
         let Reading { stream, view, filters } = reading;
         let silence = self.silence.filter(|silence| silence.first <= from);
@@ -292,8 +294,8 @@ impl Backlog {
         }
     }
 
-    /// Takes in what was removed and what was settled early since everything up to `counted_to` was counted. Says whether
-    /// that was possible without counting again.
+    /// Applies the removals and early settlements since the count up to `counted_to`. Returns false if a
+    /// recount is needed.
     fn follow(
         &mut self,
         counted_to: Seq,
@@ -314,7 +316,7 @@ impl Backlog {
         Ok(true)
     }
 
-    /// Takes removed messages out of the count. Says whether that was possible without counting again.
+    /// Subtracts removed messages from the count. Returns false if a recount is needed.
     fn forget(&mut self, run: Run, counted_to: Seq, reading: Reading<'_>, marks: &Marks) -> bool {
         let first = run.first.max(marks.delivered.stream.next());
         let last = run.last.min(counted_to);
@@ -328,7 +330,7 @@ impl Backlog {
         let end = self.ahead.partition_point(|record| record.seq <= last);
         self.ahead.drain(start..end);
         self.count = self.count.saturating_sub((end - start) as u64);
-        // What was settled early is in the count, and was not read ahead.
+        // Messages settled early are in the count but not in the read-ahead buffer.
         let early: Vec<Seq> = self.early.range(first..=last).copied().collect();
         for seq in early {
             self.early.remove(&seq);
@@ -417,7 +419,7 @@ impl Backlog {
             return Ok(());
         };
         self.read_to = first.seq;
-        // One that was far away mostly has no others near, unless what lay between is gone.
+        // A distant match rarely has others nearby, unless the messages in between were removed.
         let is_near = first.seq.0 - from.0 < MISSES_MAX as u64 || !stream.is_live(first.seq.previous());
         if !marks.early.contains(&first.seq) {
             self.ahead.push_back(first);
@@ -428,7 +430,7 @@ impl Backlog {
         Ok(())
     }
 
-    /// Reads on from `read_to` until there is enough, or too little of it matches.
+    /// Scans forward from `read_to` until it has enough records or too few match.
     fn scan(&mut self, appetite: usize, reading: Reading<'_>, marks: &Marks) -> Result<(), ReadFailed> {
         let Reading { stream, view, .. } = reading;
         let last = stream.last_seq();
@@ -454,7 +456,7 @@ impl Backlog {
         })?;
         self.looked_at += passed as u64;
         if let Err(error) = found.records(view, &mut self.ahead) {
-            // What comes behind the last one that could be read is looked for again.
+            // The next call retries after the last record that could be read.
             self.read_to = self.ahead.back().map_or(self.read_to, |record| record.seq);
             return Err(error);
         }
@@ -475,11 +477,11 @@ fn is_counted(seq: Seq, reading: Reading<'_>, marks: &Marks) -> Result<bool, Rea
     })
 }
 
-/// Records found by one scan, one after another in one buffer.
+/// Records found by one scan, stored contiguously in one buffer.
 #[derive(Default)]
 struct Found {
     bytes: BytesMut,
-    /// Bytes of those that are not in there, because they are shared.
+    /// Total size of the records that are shared instead of copied into `bytes`.
     shared: usize,
     layout: Vec<Layout>,
 }
@@ -547,7 +549,7 @@ mod tests {
     use crate::consumer::tests::{World, no_acks};
     use crate::testing::Watched;
 
-    /// Somebody waits for all of so many messages of this size, each on a subject of its own.
+    /// Publishes `count` messages of this size, each on its own subject, and pulls all of them.
     fn awaited(deliver_policy: DeliverPolicy, count: i64, bytes: usize) -> World {
         let mut world = World::empty(StreamConfig::default());
         for number in 0..count {
@@ -615,7 +617,7 @@ mod tests {
         let filter_subjects = (0..100_000).map(|number| format!("c1.{number}")).collect();
         world.consumer(ConsumerConfig { filter_subjects, ..no_acks() });
 
-        // Each with each would be 400 million pairs, each time.
+        // Comparing every message with every filter would take 400 million comparisons per pass.
         assert_eq!(world.next(1), ["mine c1.7 1.4001.1.0 mine"]);
     }
 
@@ -629,7 +631,7 @@ mod tests {
         assert_eq!(world.next(1), ["mine c1.rare 1.1.1.1 first"]);
         let request = || PullRequest { batch: 1, expires: Nanos::from_secs(1), ..PullRequest::default() };
 
-        // Requests end in time meanwhile.
+        // Requests still expire on time during the search.
         assert_eq!(world.pull(request()), [""; 0]);
         assert!(world.dispatch().searches_on());
         world.now = world.now.plus(Nanos::from_secs(2));

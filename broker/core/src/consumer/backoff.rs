@@ -1,4 +1,4 @@
-//! How long to wait for an ack, and timers for many messages.
+//! Ack wait durations and per-message deadlines.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -7,8 +7,9 @@ use levee_protocol::api::ConsumerConfig;
 use levee_protocol::ids::Seq;
 use levee_protocol::time::{Nanos, Timestamp};
 
-/// The wait after the delivery with this number: `backoff[n - 1]`, the last one for all that follow, `ack_wait`
-/// without a backoff; but never less than a millisecond, or a message would be sent again while it is being sent.
+/// The ack wait after delivery number `attempt`: `backoff[attempt - 1]`, the last entry for later attempts,
+/// or `ack_wait` without a backoff. It is at least one millisecond, so that a message is not redelivered
+/// while it is still being sent.
 pub(crate) fn wait_after(config: &ConsumerConfig, attempt: u32) -> Nanos {
     let position = (attempt.max(1) - 1) as usize;
     let wait = config.backoff.get(position).or_else(|| config.backoff.last());
@@ -17,11 +18,11 @@ pub(crate) fn wait_after(config: &ConsumerConfig, attempt: u32) -> Nanos {
 
 const WAIT_MIN: Nanos = Nanos::from_millis(1);
 
-/// Times at which messages have to be looked at.
+/// Ack deadlines of messages.
 ///
-/// Entries are not removed when their message is settled: whoever takes one out checks whether it still holds.
-/// Times mostly come in ascending order, so that adding is O(1); leftovers are swept out when they outnumber what
-/// is current, so that memory stays within a small multiple of the unacked messages.
+/// Deletion is lazy: an entry stays when its message is settled, and the caller validates each entry that it
+/// pops. Deadlines mostly arrive in ascending order, so insertion is O(1). Stale entries are swept when they
+/// outnumber the valid ones, which keeps memory within a small multiple of the unacked messages.
 #[derive(Debug, Default)]
 pub(crate) struct Deadlines {
     heap: BinaryHeap<Reverse<(Timestamp, Seq)>>,
@@ -32,7 +33,7 @@ impl Deadlines {
         self.heap.push(Reverse((at, seq)));
     }
 
-    /// When the first one is due that still holds. Those before it are dropped.
+    /// Returns the earliest valid deadline, and drops the stale entries before it.
     pub(crate) fn next(&mut self, holds: impl Fn(Timestamp, Seq) -> bool) -> Option<Timestamp> {
         while let Some(Reverse((at, seq))) = self.heap.peek().copied() {
             if holds(at, seq) {
@@ -48,7 +49,7 @@ impl Deadlines {
         self.heap.pop().map(|Reverse(entry)| entry)
     }
 
-    /// Drops entries that no longer hold, if there are many.
+    /// Drops stale entries if there are many.
     pub(crate) fn sweep(&mut self, current: usize, holds: impl Fn(Timestamp, Seq) -> bool) {
         if self.heap.len() > current * 2 + 256 {
             self.heap.retain(|Reverse((at, seq))| holds(*at, *seq));

@@ -1,10 +1,12 @@
-//! Dead letters: messages that failed for the last time, on their way to the subject that the consumer names.
+//! Dead letters: messages that failed for the last time and are published to the consumer's dead-letter
+//! subject.
 //!
-//! That a message was given up is decided in the ledger ([`Marks::give_up`](super::settle::Marks)): from then on no leader
-//! delivers it again. Only when that is committed does the leader publish it, under a message id that every leader would
-//! give it, so that the stream of dead letters stores it once. When that has stored it, the message is settled.
+//! The ledger records that a message is dead ([`Marks::give_up`](super::settle::Marks)), after which no
+//! leader redelivers it. The leader publishes the dead letter only when that is committed. Every leader
+//! derives the same message id, so the dead-letter stream stores it once. The message is then settled.
 //!
-//! Until then it stays unacked, and is tried again with growing pauses; other messages do not wait for it.
+//! Until then it stays unacked, and the publish is retried with exponential backoff without blocking other
+//! messages.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,40 +20,41 @@ use levee_protocol::wire::headers::{HeaderBlock, HeaderBuilder};
 use crate::consumer::ledger::Ledger;
 use crate::consumer::settle::Death;
 
-/// Dead letters of a consumer that are being published at one time.
+/// Maximum number of dead-letter publishes in flight per consumer.
 const UNDER_WAY_MAX: usize = 16;
-/// When to look again whether a decision is committed.
+/// Interval for polling whether the decision to dead-letter a message is committed.
 pub(crate) const COMMIT_LOOK: Nanos = Nanos::from_millis(5);
-/// The pause after the first try that failed; each is twice the one before.
+/// The delay after the first failed attempt. It doubles with each further failure.
 const PAUSE_FIRST: Nanos = Nanos::from_millis(250);
-/// The longest pause. Well below a duplicate window, so that a try whose outcome nobody knows is not repeated outside it.
+/// The maximum delay. Well below a duplicate window, so that the retry of a publish with unknown outcome is
+/// deduplicated.
 const PAUSE_MAX: Nanos = Nanos::from_secs(15);
-/// A client's words about why it terminated a message are cut after so many bytes.
+/// A client's termination reason is truncated to this many bytes.
 const DETAIL_BYTES_MAX: usize = 256;
 
-/// All headers of dead letters begin like this.
+/// The prefix of all dead-letter headers.
 const PREFIX: &str = "Levee-Dead-";
 
-/// A message as it is to be published.
+/// A dead letter, ready to publish.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct DeadLetter {
-    /// What it is of.
+    /// The stream sequence of the original message.
     pub seq: Seq,
-    /// Of the consumer that gave it up.
+    /// The incarnation of the consumer that dead-lettered it.
     pub incarnation: u64,
-    /// Where to.
+    /// The subject to publish to.
     pub subject: Bytes,
-    /// Its headers, with what is to be known about it.
+    /// The original headers and the `Levee-Dead-*` headers.
     pub header: Bytes,
     /// The body.
     pub payload: Bytes,
 }
 
-/// When to publish which dead letter.
+/// The publish schedule of a consumer's dead letters.
 #[derive(Debug, Default)]
 pub(crate) struct Outgoing {
     queue: BTreeSet<(Timestamp, Seq)>,
-    /// Those that were handed out, or failed, with the number of tries that failed.
+    /// The number of failed attempts of each dead letter that is being retried.
     tries: BTreeMap<Seq, u32>,
     under_way: usize,
 }
@@ -61,12 +64,12 @@ impl Outgoing {
         self.queue.insert((at, seq));
     }
 
-    /// When to ask again; `None` while enough is under way.
+    /// When the next dead letter is due; `None` while the in-flight limit is reached.
     pub(crate) fn next(&self) -> Option<Timestamp> {
         self.queue.first().filter(|_| self.under_way < UNDER_WAY_MAX).map(|(at, _)| *at)
     }
 
-    /// The next one whose time has come and whose end is committed.
+    /// Takes the next dead letter that is due and committed in the ledger.
     pub(crate) fn take_due(
         &mut self,
         ledger: &Ledger,
@@ -105,7 +108,7 @@ fn pause_after(tries: u32) -> Nanos {
     Nanos(PAUSE_FIRST.0.saturating_mul(doubled)).min(PAUSE_MAX)
 }
 
-/// A client's words, as far as they are kept.
+/// Truncates a client's termination reason at a character boundary.
 pub(crate) fn detail(words: &[u8]) -> String {
     let mut text = String::from_utf8_lossy(words).into_owned();
     let mut end = text.len().min(DETAIL_BYTES_MAX);
@@ -116,7 +119,7 @@ pub(crate) fn detail(words: &[u8]) -> String {
     text
 }
 
-/// Writes the letter for a message that was sent `deliveries` times.
+/// Builds the dead letter for a message that was delivered `deliveries` times.
 pub(crate) fn compose(
     (stream, ledger): (&str, &Ledger),
     subject: &str,
@@ -140,7 +143,7 @@ pub(crate) fn compose(
     if !death.detail.is_empty() {
         header.push("Levee-Dead-Detail", &death.detail);
     }
-    // A stream and a consumer that are created again under the same names have other times of creation.
+    // The creation time distinguishes a stream or consumer that was recreated under the same name.
     let id = format!(
         "levee.dead.{stream}.{}.{}.{}.{}",
         ledger.name, ledger.created.0, ledger.incarnation, record.seq
@@ -155,8 +158,8 @@ pub(crate) fn compose(
     }
 }
 
-/// The headers of the message, without what it says of an earlier death. Headers of NATS would change how the letter is
-/// taken (its message id, what it expects of the stream, how long it lives): they are kept under another name.
+/// Copies the message's headers, except earlier dead-letter headers. `Nats-*` headers are renamed, because
+/// they would affect how the dead letter is stored (message id, expectations, TTL).
 fn kept(header: &[u8]) -> HeaderBuilder {
     let mut kept = HeaderBuilder::new();
     for (name, value) in HeaderBlock(header).iter() {

@@ -1,28 +1,28 @@
-//! What messages were about that left one by one, for consumers that keep count of what is left for them.
+//! Caches the subjects of individually removed messages, so that consumers can maintain their pending counts.
 //!
-//! A message that is gone can't be read any more. A consumer with filters that had not come to it would have to count all
-//! that is pending again, for every message that another consumer of a work queue acks. So the stream notes the subjects
-//! of what leaves, once a consumer has asked for one and for as long as some do. Who finds no note counts again: notes are
-//! neither replicated nor kept.
+//! A removed message cannot be read. A filtered consumer that had not reached it would have to recount all
+//! pending messages, for every message that another consumer of a work queue acks. So the stream caches the
+//! subjects of removed messages, from a consumer's first lookup and for as long as lookups continue. A cache
+//! miss causes a recount; the cache is neither replicated nor persisted.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use foldhash::HashMap;
 
-/// At least so many of the last ones are known. Who was away for longer counts again.
+/// At least this many recent removals are cached. A consumer that is further behind recounts.
 const NOTED_MIN: usize = if cfg!(test) { 4 } else { 4096 };
 
-/// By sequence, the subjects of messages that left lately.
+/// The subjects of recently removed messages, by sequence.
 #[derive(Debug, Default)]
 pub(crate) struct Departures {
-    /// Whether a consumer has asked since `newer` began.
+    /// Whether a consumer has done a lookup since `newer` was started.
     is_asked: AtomicBool,
     newer: HashMap<u64, Box<[u8]>>,
     older: HashMap<u64, Box<[u8]>>,
 }
 
 impl Departures {
-    /// A message leaves. Costs next to nothing while nobody asks.
+    /// Records a removal. Costs almost nothing while no consumer does lookups.
     #[inline]
     pub(crate) fn note(&mut self, seq: u64, subject: &[u8]) {
         if *self.is_asked.get_mut() || !self.older.is_empty() {
@@ -30,7 +30,7 @@ impl Departures {
         }
     }
 
-    /// The subject of a message that is gone, if it was noted.
+    /// The subject of a removed message, if it is cached.
     pub(crate) fn subject(&self, seq: u64) -> Option<&[u8]> {
         self.is_asked.store(true, Ordering::Relaxed);
         self.newer.get(&seq).or_else(|| self.older.get(&seq)).map(|subject| &**subject)

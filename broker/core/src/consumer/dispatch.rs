@@ -1,9 +1,9 @@
-//! The leader's half of a consumer: what to deliver next, or when to look again.
+//! The leader's half of a consumer: decides what to deliver next, or when to poll again.
 //!
-//! Hot path: `poll` for a message that is read ahead costs a few comparisons, one insertion among the unacked and
-//! no allocation.
+//! Hot path: `poll` for a message in the read-ahead buffer costs a few comparisons, one insertion into the
+//! unacked map and no allocation.
 //!
-//! Everything here is decided from what was handed in; time comes in as an argument.
+//! All decisions depend only on the inputs; time is passed as an argument.
 
 mod acks;
 mod activity;
@@ -44,14 +44,14 @@ use crate::consumer::survey::Survey;
 use crate::consumer::waiting::{Waiter, Waiting};
 use crate::stream::{MessageView, ReadFailed, StreamMachine};
 
-/// For how long acks are believed that belong to deliveries of the leader before.
+/// How long after a takeover acks for the previous leader's deliveries are accepted.
 const INHERITANCE: Nanos = Nanos::from_secs(60);
-/// For how long acks may come that are of before a reset, or meant for an earlier consumer of the same name. Nothing
-/// tells them from those of the leader before.
+/// How long stray acks may arrive from before a reset, or for an earlier consumer of the same name. They are
+/// indistinguishable from acks for the previous leader's deliveries.
 const STRAYS: Nanos = INHERITANCE;
-/// A consumer this young had no leader before.
+/// A consumer younger than this is assumed to have had no previous leader.
 const NEWBORN: Nanos = Nanos::from_secs(1);
-/// Waiting requests, when the configuration sets no limit.
+/// The limit on waiting requests if the configuration sets none.
 const MAX_WAITING_DEFAULT: usize = 512;
 
 /// The leader's half of one consumer.
@@ -64,21 +64,21 @@ pub struct Dispatch {
     config: ConsumerConfig,
     extensions: Extensions,
     filters: Filters,
-    /// A copy of the ledger's marks that runs ahead of the log.
+    /// A working copy of the ledger's ack state that runs ahead of the log.
     marks: Marks,
     fold: Fold,
     backlog: Backlog,
-    /// Messages to deliver again.
+    /// Messages to redeliver.
     ready: BTreeSet<Seq>,
     slots: Slots,
     keyed: Option<Keyed>,
-    /// Deliveries that wait for their mark to be committed.
+    /// Deliveries that are held until they are committed.
     held: VecDeque<Held>,
-    /// Bytes of those.
+    /// Total size of `held`.
     held_bytes: u64,
     dead_letters: Outgoing,
     deadlines: Deadlines,
-    /// Pull requests that `poll` has not looked at yet.
+    /// Pull requests that `poll` has not processed yet.
     arrived: VecDeque<Waiter>,
     waiting: Waiting,
     priority: Priority,
@@ -86,42 +86,42 @@ pub struct Dispatch {
     replay: Option<Replay>,
     samples: Samples,
     outbox: VecDeque<Step>,
-    /// The last `poll` ended in the midst of a search.
+    /// The last `poll` yielded in the middle of a search.
     searches_on: bool,
-    /// Somebody who waits for messages has no room for them.
+    /// A client that waits for messages is under backpressure.
     lacks_room: bool,
-    /// The log is far behind.
+    /// Delivery is throttled because the log is far behind.
     is_held_back: bool,
-    /// Length of the constant part of an ack subject, for the sizes of messages.
+    /// Length of the constant part of an ack subject, for computing message sizes.
     ack_subject_base: usize,
     interest_changed: bool,
-    /// Until when an ack of something that this leader has not delivered is taken for one of the leader before. At
-    /// other times it is a stray, perhaps meant for an earlier consumer of the same name.
+    /// Until this time, an ack of an undelivered message is attributed to the previous leader's deliveries.
+    /// Otherwise it is a stray, perhaps for an earlier consumer of the same name.
     inherits_until: Timestamp,
     used_at: Timestamp,
     inactive_at: Option<Timestamp>,
-    /// What both clocks showed when they were last looked at.
+    /// The last readings of the wall clock and the monotonic clock.
     looked_at: Option<(Timestamp, u64)>,
-    /// Until when it is paused, as was told; the end of that is told too.
+    /// The end of the pause last announced by an advisory. The resume is announced too.
     told_paused: Option<Timestamp>,
     /// The stream's last sequence when this leader took over.
     began_at: Seq,
 }
 
-/// Which changes a consumer has to look at when they happen. What it does not look at it finds out later.
+/// The stream changes that must wake a consumer. It discovers the others at its next poll.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 #[repr(u8)]
 pub enum Attention {
-    /// None: nobody waits for it.
+    /// No changes: no client is waiting.
     None,
-    /// Messages that leave the stream, because some are unacked.
+    /// Removals, because some messages are unacked.
     Removals,
-    /// Whatever happens to the stream: somebody waits for messages.
+    /// All changes: a client is waiting for messages.
     All,
 }
 
 impl Dispatch {
-    /// Takes over from the ledger, and reads at once what has to be known of open messages before others are delivered.
+    /// Takes over from the ledger, and eagerly reads the keys of open messages, which delivery depends on.
     pub fn new(
         ledger: &Ledger,
         stream: &StreamMachine,
@@ -133,8 +133,8 @@ impl Dispatch {
         Ok(dispatch)
     }
 
-    /// Takes over from the ledger. Deliveries that were unacked are repeated when their wait is over. What has to be known
-    /// of open messages is read by [`poll`](Self::poll), some at a time.
+    /// Takes over from the ledger. Unacked messages are redelivered when their ack wait expires.
+    /// [`poll`](Self::poll) reads the keys of open messages incrementally.
     #[must_use]
     pub fn taking_over(ledger: &Ledger, stream: &StreamMachine, now: Timestamp) -> Self {
         let stream_name = stream.config().map(|config| config.name.clone()).unwrap_or_default();
@@ -176,7 +176,7 @@ impl Dispatch {
             used_at: now,
             inactive_at: None,
             looked_at: None,
-            // The leader before has told.
+            // The previous leader has already announced an existing pause.
             began_at: stream.last_seq(),
             told_paused: if now.since(ledger.created) > NEWBORN { ledger.paused_until(now) } else { None },
         };
@@ -192,7 +192,7 @@ impl Dispatch {
         dispatch
     }
 
-    /// A pull request. Returns what is refused at once; everything else is decided by `poll`.
+    /// Handles a pull request. Returns immediate rejections; `poll` decides everything else.
     pub fn on_pull(&mut self, request: &PullRequest, reply: Bytes, now: Timestamp) -> Vec<Notice> {
         if self.push.is_some() {
             return vec![Notice::push_based(reply)];
@@ -228,14 +228,14 @@ impl Dispatch {
             let held = &mut self.held;
             self.waiting
                 .due(self.marks.delivered, None, now, |notice| notices.extend(put_behind(held, notice)));
-            // Much may come before the next `poll`, if it has to be counted first what is pending.
+            // Many requests can arrive before the next `poll` if pending messages must be counted first.
             self.arrived.retain(|waiter| {
                 let is_late = waiter.expired(now);
                 notices.extend(is_late.then(|| waiter.timeout()));
                 !is_late
             });
         }
-        // One that does not wait needs no place to hear that there is nothing for it.
+        // A `no_wait` request needs no `max_waiting` slot to learn that there are no messages.
         let is_let_in = request.no_wait && self.arrived.len() < MAX_WAITING_DEFAULT;
         if is_let_in || !self.is_full() {
             self.arrived.push_back(Waiter::new(request, standing, reply, now));
@@ -245,34 +245,34 @@ impl Dispatch {
         notices
     }
 
-    /// From here on the caller says with [`on_match`](Self::on_match) when a message is stored that one of the
-    /// [`filters`](Self::filters) matches. To be called in the moment of the last `poll`.
+    /// Records that the caller will call [`on_match`](Self::on_match) when a stored message matches the
+    /// [`filters`](Self::filters). The stream must not have changed since the last `poll`.
     pub fn listens(&mut self) {
         self.backlog.listens();
     }
 
-    /// No message before this one matched since it began to listen.
+    /// Reports the first message that matched since `listens`.
     pub fn on_match(&mut self, first: Seq) {
         self.backlog.heard(first);
     }
 
-    /// It is not looked at for a while: what it has read ahead goes, and is read again.
+    /// Frees the read-ahead buffer before the consumer goes idle. The records are read again later.
     pub fn rests(&mut self) {
         self.backlog.rests();
     }
 
-    /// What it delivers; no filter is everything.
+    /// The consumer's filters. An empty set matches every message.
     #[must_use]
     pub fn filters(&self) -> &Filters {
         &self.filters
     }
 
-    /// Messages whose end it has to hear of: those that are unacked, and those that were passed over for their keys.
+    /// The open messages, whose removal must be reported: those unacked or deferred for their key.
     pub fn open(&self) -> impl Iterator<Item = Seq> {
         self.marks.unacked.keys().chain(&self.marks.passed).copied()
     }
 
-    /// The first and the last of those; without any, a first behind the last.
+    /// The first and last open message. If there is none, the first is greater than the last.
     #[must_use]
     pub fn open_between(&self) -> (Seq, Seq) {
         let Marks { unacked, passed, .. } = &self.marks;
@@ -281,29 +281,29 @@ impl Dispatch {
         (firsts.min().copied().unwrap_or(Seq(u64::MAX)), lasts.max().copied().unwrap_or(Seq::NONE))
     }
 
-    /// How many those are.
+    /// The number of open messages.
     #[must_use]
     pub fn num_open(&self) -> usize {
         self.marks.unacked.len() + self.marks.passed.len()
     }
 
-    /// The stream lost messages. To be handed in before the next `poll` that may see it; a late report costs a count
-    /// of what is pending, and nothing else.
+    /// Reports removed messages. Call it before the next `poll` that could see the removal; a late report
+    /// only costs a recount of the pending messages.
     pub fn on_removed(&mut self, first: Seq, last: Seq) {
         self.backlog.removed(Run { first, last });
     }
 
-    /// The consumer was updated, paused, resumed or reset.
+    /// Applies an update, pause, resume or reset of the consumer.
     pub fn on_configured(&mut self, ledger: &Ledger, now: Timestamp) {
         self.configure(ledger, now);
     }
 
-    /// Subscribers came or went somewhere; inboxes and the deliver subject are looked at again.
+    /// Reports a subscription change. The next `poll` rechecks inboxes and the deliver subject.
     pub fn on_interest_changed(&mut self) {
         self.interest_changed = true;
     }
 
-    /// The deliver subject of a push consumer and the queue group that it is for, if it is for one.
+    /// The deliver subject and queue group of a push consumer that has a queue group.
     #[must_use]
     pub fn deliver_group(&self) -> Option<(&str, &str)> {
         let Self { config, push, .. } = self;
@@ -311,7 +311,7 @@ impl Dispatch {
             .then_some((&config.deliver_subject, &config.deliver_group))
     }
 
-    /// Looks whether anybody listens on the deliver subject.
+    /// Checks whether the deliver subject has a subscriber.
     pub fn bind(&mut self, interest: &dyn Fn(&[u8]) -> bool, now: Timestamp) {
         if let Some(push) = &mut self.push {
             let was_bound = push.bound;
@@ -322,42 +322,42 @@ impl Dispatch {
         }
     }
 
-    /// Releases the client that is pinned, if any, and tells of this group.
+    /// Releases the pinned client, if any, and queues an advisory for this group.
     pub fn unpin(&mut self, group: &str) {
         let advisory = self.priority.unpin(group);
         self.outbox.push_back(Step::Advisory(advisory));
     }
 
-    /// Whether `supply_pin_id` is to be called before `poll`, so that a client can be pinned.
+    /// Whether `supply_pin_id` must be called before `poll`, so that a client can be pinned.
     #[must_use]
     pub fn wants_pin_id(&self) -> bool {
         self.priority.wants_id()
     }
 
-    /// The id of the next client to be pinned: random, so that no other leader gives out the same.
+    /// Supplies the next pin id. It must be random, so that no other leader issues the same id.
     pub fn supply_pin_id(&mut self, id: String) {
         self.priority.supply_id(id);
     }
 
-    /// The incarnation that it works for.
+    /// The incarnation of the consumer that this dispatcher serves.
     #[must_use]
     pub fn incarnation(&self) -> u64 {
         self.incarnation
     }
 
-    /// Looks which requests nobody waits for any more, and whether anybody listens on the deliver subject.
+    /// Drops requests whose inbox has no subscriber, and checks the deliver subject for one.
     pub fn look_for_interest(&mut self, interest: &dyn Fn(&[u8]) -> bool, now: Timestamp) {
         self.interest_changed = true;
         self.look_at_interest(interest, now);
     }
 
-    /// Whether as many requests wait as may.
+    /// Whether the `max_waiting` limit is reached.
     #[must_use]
     pub fn is_full(&self) -> bool {
         self.waiting.len() + self.arrived.len() >= self.max_waiting()
     }
 
-    /// Which changes it has to be polled after.
+    /// The stream changes that require a `poll`.
     #[must_use]
     pub fn attention(&self) -> Attention {
         let is_waited_for = self.push.as_ref().is_some_and(|push| push.bound)
@@ -374,21 +374,21 @@ impl Dispatch {
         }
     }
 
-    /// The subject on which subscribers that come or go are to be told of, with
-    /// [`on_interest_changed`](Self::on_interest_changed). Inboxes of requests are looked at when there is something for
-    /// them.
+    /// The subject whose subscription changes must be reported to
+    /// [`on_interest_changed`](Self::on_interest_changed). Request inboxes are checked when there is
+    /// something to send to them.
     #[must_use]
     pub fn deliver_subject(&self) -> Option<&Bytes> {
         self.push.as_ref().map(|push| &push.subject)
     }
 
-    /// Whether there is something to be taken: by `poll`, or by `take_progress`.
+    /// Whether `poll` or `take_progress` has queued output.
     #[must_use]
     pub fn has_news(&self) -> bool {
         !self.outbox.is_empty() || self.fold.events() > 0
     }
 
-    /// When it has to be polled although nothing happened; `None` is never.
+    /// The time of the next timer that requires a `poll`, if any.
     pub fn next_timer(&mut self, now: Timestamp) -> Option<Timestamp> {
         let timers = [
             self.next_deadline(),
@@ -404,23 +404,24 @@ impl Dispatch {
         timers.into_iter().flatten().min()
     }
 
-    /// Whether it works by this ledger's configuration and has not missed a reset.
+    /// Whether the dispatcher has this ledger's configuration and has not missed a reset.
     #[must_use]
     pub fn follows(&self, ledger: &Ledger) -> bool {
         self.config == ledger.config && self.incarnation == ledger.incarnation
     }
 
-    /// Ends all requests: the consumer goes away, or this node does not lead any more.
+    /// Ends all requests, because the consumer is deleted or this node no longer leads.
     pub fn close(&mut self, why: Closed) -> Vec<Notice> {
         let mut notices = self.waiting.close(why);
         notices.extend(self.arrived.drain(..).map(|waiter| waiter.closed(why)));
-        // What these follow is not sent any more.
+        // The held deliveries that these statuses follow will not be sent.
         let follows = self.held.iter_mut().flat_map(|held| std::mem::take(&mut held.follows));
         notices.extend(follows.filter(Notice::ends_request));
         notices
     }
 
-    /// One step. To be called until it says `Sleep`. `interest` says whether anybody subscribes to a subject.
+    /// Returns the next step. Call it until it returns `Sleep`. `interest` reports whether a subject has a
+    /// subscriber.
     pub fn poll(
         &mut self,
         stream: &StreamMachine,
@@ -459,21 +460,21 @@ impl Dispatch {
         Ok(Step::Sleep([resume_at, self.next_timer(now)].into_iter().flatten().min()))
     }
 
-    /// Whether `poll` says `Sleep` although there may be something to deliver: it has looked at as many messages for it as it
-    /// may at one time. It goes on when others have had the stream.
+    /// Whether the last `Sleep` was only a yield: the scan budget ran out, and there may be more to deliver.
+    /// Poll again after other tasks have had access to the stream.
     #[must_use]
     pub fn searches_on(&self) -> bool {
         self.searches_on
     }
 
-    /// What happened since this was last called, to be proposed; `None` when nothing did.
+    /// Takes the progress since the last call, for the caller to propose; `None` if there is none.
     pub fn take_progress(&mut self) -> Option<ConsumerProgress> {
         self.fold.take(&self.name, self.incarnation)
     }
 
-    /// What has to be read before it can be said what is pending, if it is too much to be read at one time. To be asked
-    /// right before [`poll`](Self::poll) and [`info`](Self::info), which would read all of it. When it is read, it is given
-    /// to [`surveyed`](Self::surveyed).
+    /// Returns a scan if counting the pending messages exceeds the scan budget. Call it right before
+    /// [`poll`](Self::poll) and [`info`](Self::info), which would read everything at once. Pass the completed
+    /// scan to [`surveyed`](Self::surveyed).
     pub fn unread(
         &mut self,
         stream: &StreamMachine,
@@ -491,32 +492,31 @@ impl Dispatch {
         synced.map(|()| None)
     }
 
-    /// This was read.
+    /// Accepts a completed scan.
     pub fn surveyed(&mut self, survey: Survey) {
         self.backlog.surveyed(survey);
     }
 
-    /// Matching messages that were not delivered yet, as of now.
+    /// The current number of matching messages that are not delivered yet.
     pub fn num_pending(&mut self, stream: &StreamMachine, view: &dyn MessageView) -> Result<u64, ReadFailed> {
         let reading = Reading { stream, view, filters: &self.filters };
         self.backlog.sync(reading, &self.marks)?;
         Ok(self.undelivered())
     }
 
-    /// Waiting pull requests.
+    /// The number of waiting pull requests.
     #[must_use]
     pub fn num_waiting(&self) -> u64 {
         (self.waiting.len() + self.arrived.len()) as u64
     }
 
-    /// Delivered and not settled.
+    /// The number of messages that are delivered and not settled.
     #[must_use]
     pub fn num_ack_pending(&self) -> u64 {
         self.marks.num_unacked()
     }
 
-    /// Everything there is to know of the consumer now. Who leads the stream, and what is added to the shown
-    /// metadata, is up to the caller.
+    /// The consumer's current info. The caller adds the stream's leader and the display-only metadata.
     pub fn info(
         &mut self,
         stream: &StreamMachine,
@@ -549,13 +549,13 @@ impl Dispatch {
         self.marks.early.iter().copied().collect()
     }
 
-    /// Messages that reached `max_deliver`, as far as this leader remembers them.
+    /// The messages that reached `max_deliver` and that this leader still tracks.
     #[cfg(test)]
     pub(crate) fn exhausted(&self) -> Vec<Seq> {
         self.marks.exhausted.keys().copied().collect()
     }
 
-    /// Forgets what was delivered; requests go on waiting.
+    /// Discards the delivery state after a reset. Pull requests keep waiting.
     fn begin_again(&mut self, ledger: &Ledger) {
         self.incarnation = ledger.incarnation;
         self.marks = ledger.marks.clone();
@@ -572,7 +572,7 @@ impl Dispatch {
         if let Some(push) = &mut self.push {
             push.start_over();
         }
-        // Acks of before are of deliveries that do not count any more.
+        // Acks from before the reset refer to deliveries that no longer count.
         self.inherits_until = Timestamp::ZERO;
     }
 
@@ -586,7 +586,7 @@ impl Dispatch {
         let old = std::mem::replace(&mut self.config, ledger.config.clone());
         self.tell_pause(now);
         let config = &self.config;
-        // What was not valid was not created.
+        // The configuration was validated when the consumer was created.
         self.extensions = config.extensions().unwrap_or_default();
         if !self.extensions.nak_delay_frees_slot {
             self.ready.append(&mut self.slots.clear());
@@ -604,13 +604,13 @@ impl Dispatch {
             self.backlog.reset();
         }
         if config.is_push() && old.is_push() && old.deliver_subject != config.deliver_subject {
-            // Nobody reads any more where it was delivered. What was delivered for the last time is still waited for: a client
-            // may be working on it.
+            // Redeliver, because no client reads the old subject any more. Messages on their last attempt
+            // keep waiting for an ack: a client may be processing them.
             let unacked = self.marks.unacked.iter().filter(|(_, unacked)| !is_last(config, unacked.attempt));
             let open = unacked.map(|(seq, _)| *seq).filter(|seq| !self.marks.dead.contains_key(seq));
             self.ready.extend(open);
             for Held { delivery, .. } in &mut self.held {
-                // It was not delivered yet.
+                // A held delivery was never sent, so it needs no redelivery.
                 self.ready.remove(&delivery.record.seq);
                 delivery.to = Bytes::copy_from_slice(config.deliver_subject.as_bytes());
             }
@@ -648,7 +648,7 @@ impl Dispatch {
         }
     }
 
-    /// Tells when a pause began or changed, and when it is over.
+    /// Queues an advisory when a pause starts, changes or ends.
     fn tell_pause(&mut self, now: Timestamp) {
         let paused = self.paused_until(now);
         if paused == self.told_paused {
@@ -669,7 +669,7 @@ impl Dispatch {
         self.config.pause_until.filter(|until| *until > now)
     }
 
-    /// Brings everything in line with the stream.
+    /// Synchronizes the backlog and the ack state with the stream.
     fn sync(
         &mut self,
         stream: &StreamMachine,
@@ -689,19 +689,19 @@ impl Dispatch {
         Ok(())
     }
 
-    /// Without filters there is nothing to read to count again.
+    /// Only filtered consumers need this: without filters, a recount reads nothing.
     fn note_remaining(&mut self, stream: &StreamMachine) {
         if !self.filters.is_empty() {
             self.backlog.note_remaining(stream, self.marks.delivered.stream);
         }
     }
 
-    /// Matching messages that were not delivered yet, those that were passed over included.
+    /// The number of matching messages that are not delivered yet, including deferred ones.
     fn undelivered(&self) -> u64 {
         self.backlog.undelivered() + self.marks.passed.len() as u64
     }
 
-    /// Sends a status, after what a request that it ends still gets.
+    /// Queues a status. One that ends a request is sent after that request's held deliveries.
     fn notify(&mut self, notice: Notice) {
         self.outbox.extend(put_behind(&mut self.held, notice).map(Step::Notify));
     }
@@ -714,24 +714,24 @@ impl Dispatch {
         self.look_at_requests(interest, now);
     }
 
-    /// Sends heartbeats, and ends requests whose time is over or that nobody waits for any more.
+    /// Sends heartbeats, and ends requests that have expired or lost their subscriber.
     fn look_at_requests(&mut self, interest: &dyn Fn(&[u8]) -> bool, now: Timestamp) {
         let Self { waiting, marks, held, outbox, used_at, .. } = self;
         waiting.due(marks.delivered, Some(interest), now, |notice| {
-            // Whoever asked uses the consumer up to here, and may ask again.
+            // The client has used the consumer until now, and may pull again.
             *used_at = now;
             outbox.extend(put_behind(held, notice).map(Step::Notify));
         });
     }
 
-    /// Lets new requests in. One that does not wait is answered at once when earlier ones take all there is.
+    /// Admits new requests. A `no_wait` request is answered at once if earlier ones take all messages.
     fn admit(&mut self, interest: &dyn Fn(&[u8]) -> bool, now: Timestamp) {
         while let Some(waiter) = self.arrived.pop_front() {
             if waiter.no_wait() {
                 let again = self.ready.len() + self.slots.due().len();
                 let available = self.undelivered() + again as u64;
                 if available > 0 && available < self.wanted() {
-                    // Not those of clients that are gone.
+                    // Do not count the requests of clients that have left.
                     self.look_for_interest(interest, now);
                 }
                 if available > 0 && available < self.wanted() {
@@ -742,7 +742,7 @@ impl Dispatch {
                     self.notify(Notice::no_messages(waiter.into_inbox()));
                     continue;
                 }
-                // It was let in without asking for a place.
+                // `on_pull` accepted it without checking `max_waiting`.
                 if self.waiting.len() >= self.max_waiting() {
                     if !waiter.has_heartbeats() {
                         self.notify(Notice::exceeded(waiter.into_inbox(), "MaxWaiting"));
@@ -754,7 +754,7 @@ impl Dispatch {
         }
     }
 
-    /// Messages that requests would take now.
+    /// The number of messages that waiting requests can take now.
     fn wanted(&self) -> u64 {
         if self.lacks_room { self.waiting.wanted_now() } else { self.waiting.wanted() }
     }

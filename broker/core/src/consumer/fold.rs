@@ -1,7 +1,7 @@
-//! Deliveries and settlements since the last report, folded into runs.
+//! Batches the deliveries and settlements since the last progress report into runs.
 //!
-//! Hot path: one comparison and one addition for most deliveries and acks; a steady consumer reports a few dozen
-//! bytes however many messages it had.
+//! Hot path: one comparison and one addition for most deliveries and acks. A steady consumer reports a few
+//! dozen bytes regardless of the number of messages.
 
 use std::collections::BTreeMap;
 
@@ -12,10 +12,10 @@ use levee_protocol::time::{Nanos, Timestamp};
 
 use crate::consumer::settle::Sent;
 
-/// Deliveries this close together are written down with one time.
+/// Deliveries within this interval are recorded with one timestamp.
 const SAME_TIME: Nanos = Nanos::from_millis(10);
 
-/// What happened since the last report.
+/// The progress since the last report.
 #[derive(Debug, Default)]
 pub(crate) struct Fold {
     passed: Vec<Seq>,
@@ -52,21 +52,23 @@ impl Fold {
         });
     }
 
-    /// The same where nobody acks and no message leaves for it: then only the last one counts.
+    /// Records only the latest delivery, which suffices if there are no acks and consuming removes no
+    /// messages.
     pub(crate) fn delivered_last(&mut self, sent: Sent) {
         self.delivered.clear();
         self.delivered(sent);
-        // Messages may stay by interest when this is applied, and then those before it leave, too.
+        // The stream may have interest retention when this is applied; earlier messages must then be removed
+        // too.
         self.through = sent.seq;
     }
 
-    /// Everything up to there was delivered or does not concern the consumer.
+    /// Records that every message up to `seq` was delivered or does not match the consumer.
     pub(crate) fn through(&mut self, seq: Seq) {
         self.events += 1;
         self.through = seq;
     }
 
-    /// The wait for an ack counts from this time.
+    /// Records that a message's ack wait starts at `at`.
     pub(crate) fn waits(&mut self, seq: Seq, at: Timestamp) {
         self.events += 1;
         self.waits.insert(seq, at);
@@ -94,7 +96,7 @@ impl Fold {
         }
     }
 
-    /// Deliveries and settlements since the last report.
+    /// The number of events since the last report.
     pub(crate) fn events(&self) -> u64 {
         self.events
     }

@@ -1,10 +1,11 @@
-//! One message of a key at a time, and those of a key in the order of the stream.
+//! Per-key ordering: at most one message of a key is in flight, in stream order.
 //!
-//! A message is open from when its turn comes until it is settled. Of the open messages of a key only the first is
-//! delivered; the turn of the others is passed over ([`Marks::pass`](super::settle::Marks)), so that messages of other
-//! keys do not wait for them. Which messages are open is in the ledger. Their keys are not: a new leader reads them again.
+//! A message is open from when the delivered position reaches it until it is settled. Only the first open
+//! message of a key is delivered. The others are deferred ([`Marks::pass`](super::settle::Marks)), so that
+//! they do not block other keys. The ledger stores which messages are open but not their keys, which a new
+//! leader reads again.
 //!
-//! Keys are held as hashes. Two keys with one hash share their turn, which is slower and never wrong.
+//! Keys are stored as hashes. Colliding keys are serialized together, which is slower but still correct.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -14,12 +15,12 @@ use levee_protocol::ids::Seq;
 use levee_protocol::record::Record;
 use levee_protocol::wire::headers::HeaderBlock;
 
-/// Messages that are passed over at one time. With so many, those behind them wait too.
+/// Maximum number of deferred messages. At the limit, later messages wait too.
 pub(crate) const PASSED_MAX: usize = 4096;
-/// Messages that a new leader reads for their keys before others have their turn.
+/// Number of messages whose keys a new leader reads before it yields.
 pub(crate) const KEYS_AT_ONCE: usize = 128;
 
-/// What messages have in common that may not be in flight together.
+/// The hash of an ordering key. Messages with the same key are never in flight together.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 pub(crate) struct Key(u64);
 
@@ -29,7 +30,7 @@ pub(crate) struct Keyed {
     source: KeySource,
     open: HashMap<Key, BTreeSet<Seq>>,
     keys: BTreeMap<Seq, Key>,
-    /// Messages that were passed over and are the first of their key now.
+    /// Deferred messages that are now the first of their key.
     free: BTreeSet<Seq>,
     /// Messages that were open when this leader took over, and whose keys it has not read.
     unread: BTreeSet<Seq>,
@@ -41,7 +42,7 @@ impl Keyed {
         Self { source, open: HashMap::new(), keys: BTreeMap::new(), free, unread }
     }
 
-    /// The key of a message; `None` if it has none and is free of the rule.
+    /// The key of a message; `None` if it has no key and is exempt from ordering.
     pub(crate) fn key(&self, record: &Record) -> Option<Key> {
         let key = match &self.source {
             KeySource::Token(number) => record.subject.split(|byte| *byte == b'.').nth(number - 1),
@@ -57,13 +58,13 @@ impl Keyed {
         self.open.contains_key(&key)
     }
 
-    /// A message is delivered or passed over.
+    /// Registers a message that is delivered or deferred.
     pub(crate) fn open(&mut self, seq: Seq, key: Key) {
         self.open.entry(key).or_default().insert(seq);
         self.keys.insert(seq, key);
     }
 
-    /// A message that was passed over is delivered.
+    /// Records the delivery of a deferred message.
     pub(crate) fn delivered(&mut self, seq: Seq) {
         self.free.remove(&seq);
     }
@@ -74,12 +75,12 @@ impl Keyed {
         open.is_none_or(|open| open.first() == Some(&seq))
     }
 
-    /// The first message that was passed over and may be delivered now.
+    /// The first deferred message that may be delivered now.
     pub(crate) fn next_free(&self) -> Option<Seq> {
         self.free.first().copied()
     }
 
-    /// A message is settled, given up or gone: `passed` says which of the others were passed over.
+    /// Removes a message that is settled, dead, exhausted or deleted. `passed` holds the deferred messages.
     pub(crate) fn close(&mut self, seq: Seq, passed: &BTreeSet<Seq>) {
         self.free.remove(&seq);
         self.unread.remove(&seq);
@@ -97,17 +98,17 @@ impl Keyed {
         }
     }
 
-    /// These are open in the ledger. Nothing is to be delivered before each was reopened.
+    /// Registers the ledger's open messages. All must be reopened before anything is delivered.
     pub(crate) fn take_over(&mut self, open: impl Iterator<Item = Seq>) {
         self.unread = open.collect();
     }
 
-    /// The first message that is to be reopened.
+    /// The first message whose key has not been read.
     pub(crate) fn next_unread(&self) -> Option<Seq> {
         self.unread.first().copied()
     }
 
-    /// Its key was read, if it has one, and those of all before it.
+    /// Registers the key of an open message, if it has one. Call it in sequence order.
     pub(crate) fn reopen(&mut self, seq: Seq, key: Option<Key>, passed: &BTreeSet<Seq>) {
         self.unread.remove(&seq);
         if let Some(key) = key {

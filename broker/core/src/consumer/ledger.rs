@@ -1,7 +1,7 @@
-//! The replicated half of a consumer: its configuration and its marks.
+//! The replicated half of a consumer: its configuration and its ack state.
 //!
-//! It changes only by commands of its stream's log, so every replica holds the same one. It knows nothing of pull
-//! requests, timers or who is connected.
+//! It changes only through commands in its stream's log, so it is identical on every replica. It knows
+//! nothing of pull requests, timers or connected clients.
 
 mod encoding;
 
@@ -13,16 +13,16 @@ use levee_protocol::time::{Nanos, Timestamp};
 
 use crate::consumer::settle::{Marks, Run, Sent, push_run};
 
-/// What a report settled.
+/// The messages that a progress report settled.
 #[derive(Debug, Default)]
 pub struct Settled {
-    /// Messages that were delivered to this consumer, whatever its filters say by now.
+    /// Messages that were delivered to this consumer, regardless of its current filters.
     pub delivered: Vec<Run>,
-    /// Sequences among which may be messages of others: of this consumer are those that its filters match.
+    /// Ranges that may include other messages. Only those that match the filters belong to this consumer.
     pub spanned: Vec<Run>,
 }
 
-/// What every replica knows of one consumer.
+/// The replicated state of one consumer.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Ledger {
     pub(crate) name: ConsumerName,
@@ -36,19 +36,19 @@ pub struct Ledger {
 }
 
 impl Ledger {
-    /// Its name.
+    /// The consumer's name.
     #[must_use]
     pub fn name(&self) -> &ConsumerName {
         &self.name
     }
 
-    /// Its configuration with all defaults filled in. `pause_until` is set while it is or was paused.
+    /// The configuration with all defaults filled in. `pause_until` is set if the consumer is or was paused.
     #[must_use]
     pub fn config(&self) -> &ConsumerConfig {
         &self.config
     }
 
-    /// Its filters; none is every message.
+    /// The consumer's filters. An empty list matches every message.
     #[must_use]
     pub fn filters(&self) -> &[Filter] {
         &self.filters
@@ -60,19 +60,19 @@ impl Ledger {
         self.created
     }
 
-    /// The log index of its creation or last reset, which tells it from an earlier consumer of the same name.
+    /// The log index of the creation or last reset. Distinguishes consumers that had the same name.
     #[must_use]
     pub fn incarnation(&self) -> u64 {
         self.incarnation
     }
 
-    /// What was delivered and settled, as far as this replica has applied.
+    /// The ack state as applied on this replica.
     #[must_use]
     pub fn marks(&self) -> &Marks {
         &self.marks
     }
 
-    /// What every replica can tell of the consumer. Who waits for messages and how many are left only the leader knows.
+    /// The consumer info available on every replica. Only the leader knows the waiting and pending counts.
     #[must_use]
     pub fn info(&self, stream_name: &str, now: Timestamp) -> ConsumerInfo {
         ConsumerInfo {
@@ -87,8 +87,8 @@ impl Ledger {
         }
     }
 
-    /// Takes in what the leader reported. Returns what it settled, for retention; messages of it need not be live any more.
-    /// Progress of an earlier consumer of the same name is dropped. `first_live` is the stream's first sequence.
+    /// Applies the leader's progress report. Returns the settled messages, for retention; some may already be
+    /// removed. Progress of an earlier incarnation is ignored. `first_live` is the stream's first sequence.
     pub fn apply_progress(
         &mut self,
         progress: &ConsumerProgress,
@@ -123,7 +123,7 @@ impl Ledger {
             self.marks.advance(*last);
         }
         if progress.through > before {
-            // New filters may match what old ones did not. A work queue keeps it for whoever comes for it.
+            // New filters may match skipped messages. A work queue keeps those for a future consumer.
             if retention == RetentionPolicy::Interest {
                 done.spanned.push(Run { first: before.next(), last: progress.through });
             }
@@ -164,52 +164,52 @@ impl Ledger {
         done
     }
 
-    /// Takes on another configuration, which [`create_or_update`](super::create_or_update) has decided.
+    /// Applies a configuration that [`create_or_update`](super::create_or_update) has accepted.
     pub fn update(&mut self, config: ConsumerConfig) {
         self.filters = parse_filters(&config);
         self.config = config;
     }
 
-    /// Delivers nothing until this time; a time that is not after `now` resumes.
+    /// Pauses delivery until `until`. A time that is not after `now` resumes it.
     pub fn pause(&mut self, until: Timestamp, now: Timestamp) {
         self.config.pause_until = (until > now).then_some(until);
         self.config.store_metadata();
     }
 
-    /// Begins again at `seq`, or after the ack floor, as a consumer that has delivered nothing. Progress that was
-    /// reported before `incarnation` counts no more.
+    /// Restarts at `seq`, or after the ack floor, as if nothing had been delivered. Progress reported for
+    /// earlier incarnations is ignored from now on.
     pub fn reset(&mut self, seq: Seq, incarnation: u64, now: Timestamp) {
         self.marks.reset(seq);
         self.incarnation = incarnation;
         self.began = now;
     }
 
-    /// Until when it is paused at this time, if it is.
+    /// The end of the pause, if the consumer is paused at `now`.
     #[must_use]
     pub fn paused_until(&self, now: Timestamp) -> Option<Timestamp> {
         self.config.pause_until.filter(|until| *until > now)
     }
 
-    /// How long it is still paused.
+    /// The remaining duration of the pause.
     #[must_use]
     pub fn pause_remaining(&self, now: Timestamp) -> Nanos {
         self.paused_until(now).map_or(Nanos::ZERO, |until| until.since(now))
     }
 
-    /// Whether messages of this subject concern it: interest, as in interest retention.
+    /// Whether the consumer has interest in this subject, in the sense of interest retention.
     #[must_use]
     pub fn wants(&self, subject: &[u8]) -> bool {
         self.filters.is_empty() || self.filters.matches(subject)
     }
 
-    /// Whether it still has something to do with this message: not delivered yet, not settled, or given up on
-    /// (which keeps the message for whoever looks into it).
+    /// Whether the consumer still needs this message: it is undelivered, unsettled or exhausted. Exhausted
+    /// messages are retained for inspection.
     #[must_use]
     pub fn needs(&self, seq: Seq, subject: &[u8]) -> bool {
         self.wants(subject) && self.needs_if_wanted(seq)
     }
 
-    /// The same of a message that it wants.
+    /// Like [`Ledger::needs`], for a message known to match the filters.
     pub(crate) fn needs_if_wanted(&self, seq: Seq) -> bool {
         let marks = &self.marks;
         if seq <= marks.delivered.stream {
@@ -225,7 +225,7 @@ impl Ledger {
         }
     }
 
-    /// The first message that [`Ledger::needs`] can say yes to.
+    /// The lowest sequence for which [`Ledger::needs`] can be true.
     #[must_use]
     pub fn first_needed(&self) -> Seq {
         let marks = &self.marks;
@@ -236,7 +236,7 @@ impl Ledger {
         [unacked, exhausted, passed].into_iter().flatten().fold(next, Seq::min)
     }
 
-    /// From where on [`Ledger::needs`] says yes to everything, if that is known without looking at subjects.
+    /// The sequence from which [`Ledger::needs`] is always true, if that is known without checking subjects.
     #[must_use]
     pub fn needs_all_from(&self) -> Option<Seq> {
         let marks = &self.marks;
@@ -244,19 +244,19 @@ impl Ledger {
         needs_all.then(|| marks.delivered.stream.next())
     }
 
-    /// The bytes of a checkpoint row.
+    /// Encodes the ledger as a checkpoint row.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         encoding::encode(self)
     }
 
-    /// Reads what [`Ledger::encode`] wrote.
+    /// Decodes the output of [`Ledger::encode`].
     pub fn decode(bytes: &[u8]) -> Result<Self, Undecodable> {
         encoding::decode(bytes)
     }
 }
 
-/// The filters of a configuration that was validated; one that does not parse matches nothing and is left out.
+/// Parses the filters of a validated configuration. An invalid filter matches nothing and is omitted.
 pub(crate) fn parse_filters(config: &ConsumerConfig) -> Filters {
     config.filters().filter(|filter| *filter != ">").filter_map(|filter| Filter::parse(filter).ok()).collect()
 }

@@ -1,11 +1,11 @@
-//! A consumer: what it has delivered, what was settled, and what comes next.
+//! Consumer state: delivered messages, settled messages, and the next delivery.
 //!
-//! There are two halves. The [`Ledger`] is replicated: it lives in its stream's machine on every replica and changes
-//! only by commands. The [`Dispatch`] lives only while this node leads the stream: it holds waiting pull requests,
-//! timers, flow control and look-ahead, and a working copy of the ledger's marks that runs ahead of the log. It
-//! delivers before the delivered mark commits, and hands out what it did as [`ConsumerProgress`] to be proposed.
-//! A new leader builds its dispatch from the ledger; marks that were still in flight are lost, which repeats a
-//! delivery and never skips one.
+//! A consumer has two halves. The [`Ledger`] is replicated: it is part of the stream's state machine on every
+//! replica and changes only through commands. The [`Dispatch`] exists only while this node leads the stream.
+//! It holds waiting pull requests, timers, flow control, the read-ahead buffer, and a working copy of the
+//! ledger's ack state that runs ahead of the log. It sends a delivery before that is committed, and emits
+//! [`ConsumerProgress`] to be proposed. A new leader builds its dispatcher from the ledger. Uncommitted
+//! progress is lost, which can repeat a delivery but never skips one.
 //!
 //! ```text
 //!   pull, ack, interest ──▶ Dispatch::{on_pull, on_ack, poll} ──▶ Delivery, Notice, Advisory
@@ -16,23 +16,23 @@
 //!
 //! | file | is |
 //! |---|---|
-//! | [`ledger`] | the replicated half, and how it lies on disk |
-//! | [`settle`] | the marks both halves keep: delivered, unacked, settled, and their transitions |
-//! | [`start`] | where a deliver policy begins |
-//! | `archived` | marks in an archive |
+//! | [`ledger`] | the replicated half, and its on-disk format |
+//! | [`settle`] | the ack state that both halves keep: delivered, unacked, settled, and their transitions |
+//! | [`start`] | the start position of each deliver policy |
+//! | `archived` | ack state in an archive |
 //! | [`update`] | create or update: what may change, and the rules between consumers of one stream |
 //! | [`dispatch`] | the leader's half: the next delivery, or when to wake |
-//! | [`backlog`] | what is not delivered yet: the exact count, and records read ahead |
-//! | [`survey`] | counting it where much has to be read |
-//! | `departures` | the subjects of what left one by one |
+//! | [`backlog`] | undelivered messages: the exact count, and the read-ahead buffer |
+//! | [`survey`] | incremental counting of pending messages when that needs a long scan |
+//! | `departures` | the subjects of individually removed messages |
 //! | [`waiting`] | pull requests |
-//! | [`priority`] | priority groups: one function per policy, and who is pinned |
-//! | [`push`] | flow control, heartbeats and pace of push consumers |
-//! | [`dead_letter`] | what failed for the last time, on its way to where the consumer wants it |
+//! | [`priority`] | priority groups: one function per policy, and the pinned client |
+//! | [`push`] | flow control, heartbeats and rate limit of push consumers |
+//! | [`dead_letter`] | publishing messages that failed for the last time to the dead-letter subject |
 //! | [`keyed`] | one message of a key at a time |
-//! | [`slots`] | what does not count against `max_ack_pending` |
+//! | [`slots`] | unacked messages that do not count against `max_ack_pending` |
 //! | [`backoff`] | waits between attempts, and timers |
-//! | [`fold`] | deliveries and settlements folded into runs |
+//! | [`fold`] | deliveries and settlements batched into runs |
 //! | [`notice`] | status messages, with the texts of NATS |
 //!
 //! [`ConsumerProgress`]: levee_protocol::command::ConsumerProgress

@@ -1,29 +1,29 @@
-//! Status messages of consumers, with the texts of NATS. Clients compare some of them word by word.
+//! Status messages of consumers, with the texts of NATS. Clients compare some of them verbatim.
 
 use bytes::Bytes;
 use levee_protocol::api::pull::MalformedPull;
 
 use crate::consumer::settle::Position;
 
-/// A message without a body that tells a client how its request or subscription fares.
+/// A message without a payload that reports the status of a client's request or subscription.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Notice {
     /// The inbox of the request, or the deliver subject. Also the subject of the message.
     pub to: Bytes,
     /// The whole header block with the status line.
     pub header: Vec<u8>,
-    /// Where an answer is expected; only for flow control.
+    /// The reply subject; set only for flow control.
     pub reply: Option<Bytes>,
 }
 
-/// Why all requests of a consumer end at once.
+/// The reason why all requests of a consumer end at once.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Closed {
     /// The consumer or its stream was deleted.
     Deleted,
     /// Another node leads now.
     LeadershipChange,
-    /// This node stops.
+    /// This node is shutting down.
     Shutdown,
 }
 
@@ -34,7 +34,7 @@ impl Notice {
         Self { to, header: format!("NATS/1.0 {code} {text}\r\n\r\n").into_bytes(), reply: None }
     }
 
-    /// Ends a waiting request for a reason that is not its own.
+    /// Ends a waiting request because the consumer is closed.
     #[must_use]
     pub fn closed(to: Bytes, why: Closed) -> Self {
         let text = match why {
@@ -51,7 +51,7 @@ impl Notice {
         Self::status(to, 409, "Consumer is push based")
     }
 
-    /// A pull request that is wrong in itself.
+    /// An invalid pull request.
     #[must_use]
     pub fn bad_request(to: Bytes, why: &str) -> Self {
         Self::status(to, 400, &format!("Bad Request - {why}"))
@@ -97,7 +97,7 @@ impl Notice {
         Self::ended(to, "409 Server Shutdown", left)
     }
 
-    /// A sign of life. `stalled` is the flow control answer that delivery waits for.
+    /// An idle heartbeat. `stalled` is the subject of the flow control reply that delivery is waiting for.
     pub(crate) fn heartbeat(to: Bytes, last: Position, stalled: Option<&[u8]>) -> Self {
         let mut header = format!(
             "NATS/1.0 100 Idle Heartbeat\r\nNats-Last-Consumer: {}\r\nNats-Last-Stream: {}\r\n",
@@ -113,12 +113,12 @@ impl Notice {
         Self { to, header, reply: None }
     }
 
-    /// Asks the client to answer when it has worked through what it got.
+    /// Asks the client to reply when it has processed the messages received so far.
     pub(crate) fn flow_control(to: Bytes, reply: Bytes) -> Self {
         Self { reply: Some(reply), ..Self::status(to, 100, "FlowControl Request") }
     }
 
-    /// Whether the request that it is for is over with it. Those with code 100 are signs of life, or ask for one.
+    /// Whether this status ends its request. Heartbeats and flow control requests (code 100) do not.
     pub(crate) fn ends_request(&self) -> bool {
         !self.header.starts_with(b"NATS/1.0 100")
     }
@@ -132,7 +132,7 @@ impl Notice {
     }
 }
 
-/// What a request asked for and did not get.
+/// The unfilled remainder of a request.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) struct Left {
     pub(crate) messages: u64,

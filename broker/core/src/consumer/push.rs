@@ -1,4 +1,4 @@
-//! What holds a push consumer back: interest, flow control, a rate; and what it says when there is nothing to send.
+//! Push consumer state: interest, flow control, the rate limit and idle heartbeats.
 
 use bytes::Bytes;
 use levee_protocol::api::ConsumerConfig;
@@ -7,19 +7,20 @@ use levee_protocol::time::{Nanos, Timestamp};
 use crate::consumer::notice::Notice;
 use crate::consumer::settle::Position;
 
-/// The flow control window starts at a sixteenth of its maximum and doubles with every answer.
+/// The flow control window starts at a sixteenth of its maximum and doubles with every reply.
 const WINDOW_BYTES_MAX: u64 = 32 * 1024 * 1024;
 const WINDOW_BYTES_FIRST: u64 = WINDOW_BYTES_MAX / 16;
 
-/// A rate allows at least one message of the largest usual size at once.
+/// The burst size of a rate limit: one message of the usual maximum size, or one second's worth if that is
+/// less.
 const BURST_BYTES_MIN: u64 = 1024 * 1024;
 
-/// Whether more may be sent after a message before something is acked.
+/// Whether more may be sent after a message without waiting for an ack.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Room {
-    /// As far as acks go.
+    /// The ack limit allows more messages.
     Left,
-    /// Nothing, and an answer to flow control is the ack.
+    /// The ack limit is reached, and a flow control reply serves as the ack.
     None,
 }
 
@@ -27,9 +28,9 @@ pub(crate) enum Room {
 #[derive(Debug)]
 pub(crate) struct Push {
     pub(crate) subject: Bytes,
-    /// Whether somebody subscribes to the deliver subject.
+    /// Whether the deliver subject has a subscriber.
     pub(crate) bound: bool,
-    /// Whether those who do have room for more.
+    /// Whether the subscribers have capacity for more messages.
     pub(crate) has_room: bool,
     heartbeat: Nanos,
     heartbeat_at: Timestamp,
@@ -50,7 +51,8 @@ impl Push {
         }
     }
 
-    /// Subscribers came or went. A new subscriber knows nothing of an open flow control request.
+    /// Updates whether there is a subscriber. Resets flow control for a new one, which missed the open
+    /// request.
     pub(crate) fn bind(&mut self, bound: bool, now: Timestamp) {
         if bound && !self.bound {
             self.heartbeat_at = now.plus(self.heartbeat);
@@ -64,12 +66,12 @@ impl Push {
         self.bound && self.has_room && self.flow.as_ref().is_none_or(|flow| flow.outstanding <= flow.window)
     }
 
-    /// Until when the rate forbids the next message.
+    /// The time until which the rate limit delays the next message.
     pub(crate) fn held_until(&mut self, now: Timestamp) -> Option<Timestamp> {
         self.pace.as_mut().and_then(|pace| pace.held_until(now))
     }
 
-    /// A message was sent. Returns the flow control request that follows it, if one does.
+    /// Accounts for a sent message. Returns the flow control request to send after it, if one is due.
     pub(crate) fn sent(&mut self, size: u64, room: Room, now: Timestamp) -> Option<Notice> {
         self.heartbeat_at = now.plus(self.heartbeat);
         if let Some(pace) = &mut self.pace {
@@ -81,25 +83,25 @@ impl Push {
         if is_due { self.ask() } else { None }
     }
 
-    /// Asks the client how far it is, unless it was asked and has not answered.
+    /// Creates a flow control request, unless one is outstanding.
     pub(crate) fn ask(&mut self) -> Option<Notice> {
         let reply = self.flow.as_mut()?.ask()?;
         Some(Notice::flow_control(self.subject.clone(), reply))
     }
 
-    /// The client has worked through what it got before this request. False if it is not the one that is open.
+    /// Handles a flow control reply. Returns false if it does not match the outstanding request.
     pub(crate) fn answered(&mut self, reply: &[u8]) -> bool {
         self.flow.as_mut().is_some_and(|flow| flow.answered(reply))
     }
 
-    /// What was sent before counts no more.
+    /// Resets the flow control window.
     pub(crate) fn start_over(&mut self) {
         if let Some(flow) = &mut self.flow {
             flow.start_over();
         }
     }
 
-    /// The heartbeat, if it is time for one.
+    /// Returns the heartbeat, if one is due.
     pub(crate) fn due(&mut self, last: Position, now: Timestamp) -> Option<Notice> {
         if self.next_timer()? > now {
             return None;
@@ -120,16 +122,18 @@ struct Flow {
     window: u64,
     outstanding: u64,
     asked: Option<Asked>,
-    /// Of the last request. Some clients don't answer one with the number of the last that they answered, be that of the
-    /// leader before. So it begins with the time in microseconds: no client answers as often as those pass.
+    /// The number of the last request. Some clients ignore a request with the same number as the last one
+    /// they answered, even from a previous leader. So the counter starts at the time in microseconds, which
+    /// advances faster than any client replies.
     count: u32,
 }
 
-/// The open flow control request.
+/// The outstanding flow control request.
 #[derive(Debug)]
 struct Asked {
     reply: Bytes,
-    /// What is outstanding now and is not when it is answered: what was when it was sent, and larger messages since.
+    /// The bytes that the reply releases: those outstanding when the request was sent, plus later messages
+    /// that would keep the window closed.
     covers: u64,
 }
 
@@ -145,8 +149,8 @@ impl Flow {
         self.asked = None;
     }
 
-    /// The answer has to open the window, because only what is sent asks again. What would keep it closed counts as
-    /// answered too.
+    /// Accounts for a sent message. The reply must reopen the window, because only a send triggers the next
+    /// request, so it also covers messages that would keep the window closed.
     fn sent(&mut self, size: u64) {
         self.outstanding += size;
         if let Some(asked) = &mut self.asked
@@ -184,7 +188,7 @@ fn four_digits(mut number: u32) -> String {
     text.iter().map(|digit| char::from(*digit)).collect()
 }
 
-/// A bucket that fills with so many bytes a second.
+/// A token bucket of bytes.
 #[derive(Debug)]
 struct Pace {
     bytes_per_second: u64,

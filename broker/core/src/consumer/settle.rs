@@ -1,8 +1,8 @@
-//! The marks of a consumer: what was delivered and how deliveries ended.
+//! The ack state of a consumer: the delivered messages, and how their deliveries ended.
 //!
-//! Both halves of a consumer keep these marks, so the rules that move them are written once. Redeliveries get new
-//! consumer sequences, but an unacked message keeps the number of its first delivery, because the ack floor is the
-//! pair of numbers below the first message that is still unacked.
+//! Both halves of a consumer keep this state, so its transitions are implemented once. Redeliveries get new
+//! consumer sequences, but an unacked message keeps that of its first delivery, because the ack floor is the
+//! pair of sequences just below the first unacked message.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -11,8 +11,8 @@ use levee_protocol::command::progress::{DeadMessage, DeathCause};
 use levee_protocol::ids::Seq;
 use levee_protocol::time::Timestamp;
 
-/// Given up messages that are remembered where no message stays for its consumers' sake. They are only counted there, and
-/// written whenever the consumer did something.
+/// Maximum number of exhausted messages tracked under limits retention. There they are only counted, and they
+/// are rewritten whenever the consumer makes progress.
 pub(crate) const GIVEN_UP_MAX: usize = 4096;
 
 /// Consecutive stream sequences, both ends inclusive.
@@ -24,7 +24,7 @@ pub struct Run {
     pub last: Seq,
 }
 
-/// Adds a sequence to ascending runs, making the last one longer where it can.
+/// Appends a sequence to ascending runs, extending the last run if possible.
 pub(crate) fn push_run(runs: &mut Vec<Run>, seq: Seq) {
     match runs.last_mut() {
         Some(run) if run.last.next() == seq => run.last = seq,
@@ -32,58 +32,58 @@ pub(crate) fn push_run(runs: &mut Vec<Run>, seq: Seq) {
     }
 }
 
-/// A place in the deliveries and in the stream.
+/// A pair of consumer sequence and stream sequence.
 #[derive(Clone, Copy, Debug, Default, Eq, Ord, PartialEq, PartialOrd)]
 pub struct Position {
-    /// Number of the delivery.
+    /// The consumer sequence.
     pub consumer: u64,
-    /// Sequence of the message.
+    /// The stream sequence.
     pub stream: Seq,
 }
 
-/// One sending of one message.
+/// One delivery attempt of one message.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Sent {
-    /// The message.
+    /// The stream sequence of the message.
     pub seq: Seq,
-    /// Number of the delivery.
+    /// The consumer sequence of the delivery.
     pub consumer_seq: u64,
     /// 1 for the first time this message is sent.
     pub attempt: u32,
-    /// When.
+    /// The time of the delivery.
     pub at: Timestamp,
 }
 
 /// A message that was delivered and is not settled.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Unacked {
-    /// Number of its first delivery, which later attempts do not change.
+    /// The consumer sequence of the first delivery. Redeliveries do not change it.
     pub consumer_seq: u64,
-    /// How often it was sent.
+    /// The delivery count.
     pub attempt: u32,
-    /// When the wait for an ack began.
+    /// The start of the ack wait.
     pub at: Timestamp,
 }
 
-/// Why an unacked message becomes a dead letter.
+/// The reason why an unacked message becomes a dead letter.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Death {
-    /// What happened.
+    /// The cause.
     pub cause: DeathCause,
-    /// In the words of the client that terminated it, or empty.
+    /// The reason given by the client that terminated the message, or empty.
     pub detail: String,
 }
 
-/// Messages chosen when the consumer was created (`last_per_subject`): only these, up to `resume`.
+/// The messages selected at creation by `last_per_subject`. Up to `resume`, only these are delivered.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) struct Chosen {
-    /// Chosen and not delivered, ascending, never empty.
+    /// The selected messages that are not delivered yet; ascending, never empty.
     pub(crate) seqs: VecDeque<Seq>,
-    /// Last sequence of the stream when they were chosen; after it, everything counts again.
+    /// The stream's last sequence at selection time. Normal delivery resumes after it.
     pub(crate) resume: Seq,
 }
 
-/// What was delivered and settled.
+/// The ack state of a consumer: its delivered and settled messages.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Marks {
     pub(crate) delivered: Position,
@@ -91,29 +91,30 @@ pub struct Marks {
     pub(crate) floor: Position,
     pub(crate) settled_at: Option<Timestamp>,
     pub(crate) unacked: BTreeMap<Seq, Unacked>,
-    /// Those of `unacked` that were given up and wait to be stored as dead letters. They are not delivered again.
+    /// The messages in `unacked` that wait to be stored as dead letters. They are not redelivered.
     pub(crate) dead: BTreeMap<Seq, Death>,
-    /// Below the delivered position and not delivered: the key of each was in flight when its turn came.
+    /// Deferred messages: below the delivered position, but undelivered because their key was in flight.
     pub(crate) passed: BTreeSet<Seq>,
-    /// Messages that reached `max_deliver`, with the number of attempts. They stay in the stream, and a late ack
-    /// still settles them.
+    /// Messages that reached `max_deliver`, with the number of attempts. They stay in the stream, and a late
+    /// ack still settles them.
     pub(crate) exhausted: BTreeMap<Seq, u32>,
-    /// Settled by an ack although this log never heard of their delivery: the leader that sent them died first.
+    /// Messages that were acked although the log has no delivery for them: the leader failed before
+    /// committing it.
     pub(crate) early: BTreeSet<Seq>,
     pub(crate) chosen: Option<Chosen>,
-    /// How many of `unacked` were sent more than once.
+    /// The number of messages in `unacked` that were redelivered.
     repeated: u64,
 }
 
 impl Marks {
-    /// Marks of a consumer that begins after `position`.
+    /// The state of a consumer that starts after `position`.
     pub(crate) fn starting_after(position: Seq, chosen: Option<Chosen>) -> Self {
         let place = Position { consumer: 0, stream: position };
         Self { delivered: place, floor: place, chosen, ..Self::default() }
     }
 
-    /// Forgets all deliveries and goes on at `seq`, or after the ack floor. Of messages that were chosen, those above
-    /// the floor that are not settled stay chosen.
+    /// Discards all deliveries and restarts at `seq`, or after the ack floor. Selected messages above the new
+    /// floor that are not settled stay selected.
     pub(crate) fn reset(&mut self, seq: Seq) {
         let before = if seq == Seq::NONE { self.floor.stream } else { seq.previous() };
         let unsettled: BTreeSet<Seq> = self.unacked.keys().chain(&self.passed).copied().collect();
@@ -124,38 +125,39 @@ impl Marks {
         *self = Self::starting_after(before, chosen.filter(|chosen| !chosen.seqs.is_empty()));
     }
 
-    /// Delivered and not settled.
+    /// The number of messages that are delivered and not settled.
     #[must_use]
     pub fn num_unacked(&self) -> u64 {
         self.unacked.len() as u64
     }
 
-    /// Up to now unacked, and neither to be delivered again nor to be acked: dead letters that are not stored yet.
+    /// The number of dead letters that are not stored yet. They count as unacked, but cannot be redelivered
+    /// or acked.
     #[must_use]
     pub fn num_dead(&self) -> u64 {
         self.dead.len() as u64
     }
 
-    /// Sent more than once and not settled, or given up above the ack floor.
+    /// The number of redelivered messages that are unacked, or exhausted and above the ack floor.
     #[must_use]
     pub fn num_redelivered(&self) -> u64 {
         let given_up = self.exhausted.range(self.floor.stream.next()..);
         self.repeated + given_up.filter(|(_, attempts)| **attempts > 1).count() as u64
     }
 
-    /// Up to where messages were sent, and under which number.
+    /// The delivered position: the highest consumer and stream sequences.
     #[must_use]
     pub fn delivered(&self) -> Position {
         self.delivered
     }
 
-    /// Up to where everything is settled.
+    /// The ack floor, up to which every message is settled.
     #[must_use]
     pub fn floor(&self) -> Position {
         self.floor
     }
 
-    /// What they tell of the consumer.
+    /// The consumer info fields that derive from the ack state.
     pub(crate) fn info(&self) -> ConsumerInfo {
         let at = |position: Position, last_active| SequenceInfo {
             consumer_seq: position.consumer,
@@ -171,7 +173,7 @@ impl Marks {
         }
     }
 
-    /// A message was sent. Marks that come late, for a message that is settled already, change nothing but numbers.
+    /// Records a delivery. A late record for a message that is already settled only updates the counters.
     pub(crate) fn deliver(&mut self, policy: AckPolicy, sent: Sent) {
         let first_time = sent.seq > self.delivered.stream || self.passed.remove(&sent.seq);
         self.delivered.consumer = self.delivered.consumer.max(sent.consumer_seq);
@@ -202,16 +204,16 @@ impl Marks {
         }
     }
 
-    /// The message's turn came while its key was in flight: it is delivered when that is done. The delivered position
-    /// does not move: it is raised by [`Marks::advance`] when what came before it is marked.
+    /// Defers a message until its key is free. The delivered position does not move here: [`Marks::advance`]
+    /// raises it after the earlier deliveries are recorded.
     pub(crate) fn pass(&mut self, seq: Seq) {
         if seq > self.delivered.stream && !self.early.contains(&seq) {
             self.passed.insert(seq);
         }
     }
 
-    /// The message was given up: it is not delivered again, and settled when it is stored as a dead letter. Says whether
-    /// it was unacked.
+    /// Marks a message as dead: it is not redelivered, and is settled when its dead letter is stored. Returns
+    /// whether it was unacked.
     pub(crate) fn give_up(&mut self, message: &DeadMessage) -> bool {
         if !self.unacked.contains_key(&message.seq) {
             return false;
@@ -221,14 +223,14 @@ impl Marks {
         true
     }
 
-    /// The wait for an ack counts from this time, which may be to come.
+    /// Restarts the ack wait at `at`, which may be in the future.
     pub(crate) fn wait_from(&mut self, seq: Seq, at: Timestamp) {
         if let Some(unacked) = self.unacked.get_mut(&seq) {
             unacked.at = at;
         }
     }
 
-    /// Everything up to `seq` was sent or does not concern this consumer.
+    /// Advances the delivered position: every message up to `seq` was sent or does not match this consumer.
     pub(crate) fn advance(&mut self, seq: Seq) {
         if seq <= self.delivered.stream {
             return;
@@ -248,7 +250,7 @@ impl Marks {
         }
     }
 
-    /// One message is done. Says whether it was not before.
+    /// Settles one message. Returns false if it was already settled.
     pub(crate) fn settle(&mut self, seq: Seq) -> bool {
         if seq > self.delivered.stream {
             return self.early.insert(seq);
@@ -263,7 +265,7 @@ impl Marks {
         true
     }
 
-    /// Everything up to `seq` is done. Returns what was not before.
+    /// Settles every message up to `seq`. Returns the newly settled runs.
     pub(crate) fn settle_all(&mut self, seq: Seq) -> Vec<Run> {
         let last_numbered = self.unacked.get(&seq).map_or(0, |unacked| unacked.consumer_seq);
         let later = self.unacked.split_off(&seq.next());
@@ -277,7 +279,7 @@ impl Marks {
         seqs.into_iter().for_each(|seq| push_run(&mut done, seq));
         self.dead = self.dead.split_off(&seq.next());
         if seq > self.delivered.stream {
-            // The leader that sent them died before its marks were committed.
+            // The leader that sent these messages failed before it committed the deliveries.
             done.push(Run { first: self.delivered.stream.next(), last: seq });
             self.advance(seq);
         }
@@ -292,7 +294,7 @@ impl Marks {
         done
     }
 
-    /// `max_deliver` is reached: no longer unacked, but not settled either. The floor moves with the next ack.
+    /// Marks a message that reached `max_deliver`: neither unacked nor settled. The next ack moves the floor.
     pub(crate) fn exhaust(&mut self, seq: Seq) -> bool {
         let Some(attempt) = self.unacked.get(&seq).map(|unacked| unacked.attempt) else { return false };
         self.forget_unacked(seq);
@@ -300,8 +302,8 @@ impl Marks {
         true
     }
 
-    /// Forgets given up messages that nobody asks for any more: those before the stream's first one, and if no message
-    /// stays for its consumers' sake, those up to the ack floor and all but the newest.
+    /// Evicts exhausted messages that no longer matter: those before the stream's first sequence and, under
+    /// limits retention, those up to the ack floor and all but the newest.
     pub(crate) fn forget_exhausted(&mut self, first_live: Seq, retention: RetentionPolicy) {
         let (first, max) = match retention {
             RetentionPolicy::Limits => (first_live.max(self.floor.stream.next()), GIVEN_UP_MAX),
@@ -314,7 +316,7 @@ impl Marks {
         }
     }
 
-    /// Counts what is kept redundantly; after decoding.
+    /// Recomputes the derived counter after decoding.
     pub(crate) fn recount(&mut self) {
         self.repeated = self.unacked.values().filter(|unacked| unacked.attempt > 1).count() as u64;
     }
@@ -339,7 +341,7 @@ impl Marks {
         self.floor = self.floor.max(floor);
     }
 
-    /// The first message below the delivered position that is not done.
+    /// The first unacked or deferred message.
     fn first_open(&self) -> Option<Seq> {
         let unacked = self.unacked.first_key_value().map(|(seq, _)| seq);
         unacked.into_iter().chain(self.passed.first()).min().copied()

@@ -1,20 +1,20 @@
-//! Unacked messages that take no place in `max_ack_pending`.
+//! Unacked messages that do not occupy a `max_ack_pending` slot.
 //!
-//! Dead letters that wait to be stored never do: a subject that nobody can publish to holds up nothing else. Messages whose
-//! nak asked for a delay do not while that lasts, if the consumer is configured so. When it is over they wait for a
-//! place before they are delivered again, so that no more than `max_ack_pending` are in clients' hands.
+//! Dead letters that wait to be stored occupy none, so an unavailable dead-letter subject blocks nothing
+//! else. If the consumer is configured for it, a nak with a delay also frees the slot. After the delay the
+//! message waits for a slot before it is redelivered, so that clients never hold more than `max_ack_pending`
+//! messages.
 //!
-//! A new leader knows of the delays and not of the freed places: to it these are messages that were delivered and not
-//! acked.
+//! A new leader knows the delays but not the freed slots, and treats these as ordinary unacked messages.
 
 use std::collections::BTreeSet;
 
 use levee_protocol::ids::Seq;
 
-/// So many messages of a consumer are without a place; what is beyond them takes one. They are held in memory.
+/// Maximum number of messages without a slot per consumer, to bound memory. Further ones occupy a slot.
 const FREED_MAX: usize = 65_536;
 
-/// Messages whose place is free for others.
+/// Messages that have freed their slot.
 #[derive(Debug, Default)]
 pub(crate) struct Slots {
     delayed: BTreeSet<Seq>,
@@ -22,15 +22,15 @@ pub(crate) struct Slots {
 }
 
 impl Slots {
-    /// How many more messages may be delivered, given the limit, how many are unacked, and how many of those are dead
-    /// letters. A limit that is not positive is none.
+    /// The number of free slots, given the limit, the unacked messages and the dead letters among them. A
+    /// limit that is not positive means unlimited.
     pub(crate) fn room(&self, max: i64, unacked: u64, dead: usize) -> u64 {
         let Some(max) = u64::try_from(max).ok().filter(|max| *max > 0) else { return u64::MAX };
         let freed = self.delayed.len() + self.due.len() + dead.min(FREED_MAX);
         max.saturating_sub(unacked.saturating_sub(freed as u64))
     }
 
-    /// A message is to be delivered later.
+    /// Frees the slot of a message whose redelivery is delayed.
     pub(crate) fn delay(&mut self, seq: Seq) {
         if self.delayed.len() + self.due.len() < FREED_MAX {
             self.due.remove(&seq);
@@ -38,7 +38,7 @@ impl Slots {
         }
     }
 
-    /// The delay of a message is over. Says whether it waits for a place.
+    /// Ends the delay of a message. Returns whether it has to wait for a slot.
     pub(crate) fn is_due(&mut self, seq: Seq) -> bool {
         if self.delayed.remove(&seq) {
             self.due.insert(seq);
@@ -46,18 +46,18 @@ impl Slots {
         self.due.contains(&seq)
     }
 
-    /// The message takes a place again, or is done.
+    /// Removes a message that occupies a slot again or needs no further delivery.
     pub(crate) fn forget(&mut self, seq: Seq) {
         self.delayed.remove(&seq);
         self.due.remove(&seq);
     }
 
-    /// Messages that wait for a place, to be delivered again.
+    /// Messages that wait for a slot to be redelivered.
     pub(crate) fn due(&self) -> &BTreeSet<Seq> {
         &self.due
     }
 
-    /// Gives up what it holds: all take a place. Returns those that are to be delivered again.
+    /// Makes all messages occupy a slot again. Returns those that are due for redelivery.
     pub(crate) fn clear(&mut self) -> BTreeSet<Seq> {
         self.delayed.clear();
         std::mem::take(&mut self.due)

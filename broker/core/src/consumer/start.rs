@@ -1,4 +1,4 @@
-//! Where a deliver policy begins.
+//! The start position of each deliver policy.
 
 use levee_protocol::api::{ConsumerConfig, DeliverPolicy};
 use levee_protocol::ids::Seq;
@@ -7,8 +7,8 @@ use levee_protocol::subject::Filter;
 use crate::consumer::settle::{Chosen, Marks};
 use crate::stream::{MessageView, ReadFailed, StreamMachine};
 
-/// The marks of a new consumer. Nothing before them will be delivered. A position before the stream is moved to its
-/// first message; a start sequence after its last one stays, and what comes before it is skipped.
+/// The ack state of a new consumer; earlier messages are never delivered. A start before the stream moves to
+/// its first message. A start sequence after its last message is kept, and messages before it are skipped.
 pub(crate) fn starting_marks(
     config: &ConsumerConfig,
     filters: &[Filter],
@@ -27,7 +27,7 @@ pub(crate) fn starting_marks(
             Some(at) => stream.first_since(at, view)?,
             None => Seq::NONE,
         },
-        // Of a few messages among many it is better known which they are.
+        // Only if all subjects match: a few messages among many are cheaper to list than to search for.
         DeliverPolicy::LastPerSubject if stream.wants_all(filters) && has_only_newest(stream) => Seq::NONE,
         DeliverPolicy::LastPerSubject => {
             let seqs = stream.last_per_subject(filters);
@@ -42,8 +42,8 @@ pub(crate) fn starting_marks(
     Ok(Marks::starting_after(first_wanted.max(lowest).previous(), chosen))
 }
 
-/// Whether each message is the newest of its subject, because the stream keeps no others, like a bucket without a history. Then
-/// nobody has to list them: an update that keeps more changes nothing about those that are there.
+/// Whether the stream keeps only the newest message of each subject, like a KV bucket without history. The
+/// messages then need not be listed: raising the limit later does not affect the existing ones.
 fn has_only_newest(stream: &StreamMachine) -> bool {
     let state = stream.state();
     let keeps_one = stream.config().is_some_and(|config| config.max_msgs_per_subject == 1);
@@ -105,7 +105,7 @@ mod tests {
             starting_marks(&config, &filters, &world.machine, &world.view).unwrap()
         };
 
-        // Comparing each with each would be two billion pairs per consumer.
+        // Comparing every subject with every filter would take two billion comparisons per consumer.
         let (last, per_subject) = (start(DeliverPolicy::Last), start(DeliverPolicy::LastPerSubject));
 
         assert_eq!(last.delivered().stream, Seq(40_099));

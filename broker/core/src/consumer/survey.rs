@@ -1,15 +1,16 @@
-//! What matches on a part of a stream that is too long to be read at one time.
+//! Incrementally counts the matching messages in a range that is too long to scan at once.
 //!
-//! The subject index knows what is pending, unless a subject has messages on both sides of where a consumer is. Then one
-//! side is read, which may be most of the stream, and nothing is applied meanwhile. So whoever leads a consumer asks first
-//! whether there is much to read ([`Dispatch::unread`](super::Dispatch::unread)). A survey reads it a portion at a time, and
-//! the stream goes on in between.
+//! The subject index gives the pending count, unless a subject has messages on both sides of the consumer's
+//! position. Then one side must be read, which may be most of the stream and blocks applying entries. So the
+//! driver first checks whether the scan is long ([`Dispatch::unread`](super::Dispatch::unread)). A [`Survey`]
+//! reads the range in portions, and the stream applies entries in between.
 //!
-//! Nothing comes in between messages, they only go. A portion knows how many there were when it was read: as long as they
-//! are there, it is not looked at again.
+//! Messages are only removed from a scanned range, never inserted. Each portion records its number of
+//! messages, and is only recounted if that number changes.
 //!
-//! A survey always makes progress. Once it is complete, [`Survey::count`] reads only the sequences behind its last portion,
-//! which fit into any scan budget. If new messages exceed the budget before the count, the survey continues from there.
+//! A scan always makes progress. Once it is complete, [`Survey::count`] reads only the sequences after its
+//! last portion, which fit into any scan budget. If new messages exceed the budget before the count, the scan
+//! continues from there.
 
 use std::ops::ControlFlow;
 
@@ -19,42 +20,42 @@ use levee_protocol::subject::Filters;
 use crate::consumer::settle::Run;
 use crate::stream::{MessageView, ReadFailed, StreamMachine};
 
-/// Sequences that are looked at before others have their turn.
+/// Number of sequences scanned before yielding.
 const PORTION: u64 = if cfg!(test) { 4 } else { 4096 };
 
-/// How many messages match from a sequence on, as far as they have to be read to know.
+/// An incremental scan that counts the matching messages starting at a sequence.
 #[derive(Debug)]
 pub struct Survey {
     filters: Filters,
     /// The sequence to count from. It can move forward without discarding any portion.
     from: Seq,
-    /// Whether the messages before `from` are read: of all that match, the others come later.
+    /// Whether the messages before `from` are scanned, and their count subtracted from the total.
     is_before: bool,
-    /// No message in here matches.
+    /// A range known to contain no matching message.
     silence: Option<Run>,
-    /// Where the next portion begins.
+    /// The start of the next portion.
     next: Seq,
     portions: Vec<Counted>,
 }
 
-/// What was read at one time.
+/// The result of scanning one portion.
 #[derive(Debug)]
 struct Counted {
     run: Run,
-    /// How many messages there were.
+    /// The number of messages at scan time.
     live: u64,
-    /// How many of them matched.
+    /// The number of matching messages at scan time.
     matching: u64,
-    /// Which: a bit for each sequence of the run. Empty if none did.
+    /// A bitmap of the matching sequences in `run`. Empty if none matched.
     bits: Vec<u64>,
 }
 
 impl Survey {
-    /// To be asked how many messages match from a sequence on.
+    /// Creates a scan that counts the matching messages starting at `from`.
     pub(crate) fn new(filters: Filters, from: Seq, stream: &StreamMachine) -> Self {
         let last = stream.last_seq();
         let (first, newest) = match &*filters {
-            // The index knows where the messages of its subject are.
+            // The subject index gives the sequence range of a literal subject.
             [filter] if filter.is_literal() => {
                 stream.span_of(&filters, Seq::NONE, usize::MAX).unwrap_or((from, last))
             }
@@ -75,16 +76,17 @@ impl Survey {
         }
     }
 
-    /// Adapts the survey to a count from `from` on. A consumer's position can advance during its survey, and starting over
-    /// each time might never finish. `None` if it cannot answer that count, or if `from` has skipped more than half of the
-    /// remaining stream, where a new survey is shorter.
+    /// Adapts the scan to count from `from`. A consumer's position can advance during its scan, and
+    /// restarting each time might never finish. Returns `None` if the scan cannot provide that count, or if
+    /// `from` has skipped more than half of the remaining stream, so that a new scan is shorter.
     pub(crate) fn moved_to(self, filters: &Filters, from: Seq, stream: &StreamMachine) -> Option<Self> {
         let skipped = from.0.checked_sub(self.from.0)?;
         let is_useful = self.filters == *filters && skipped <= stream.last_seq().0.saturating_sub(from.0);
         is_useful.then_some(Self { from, ..self })
     }
 
-    /// Reads the next portion; the stream may have changed since the last one. Says whether that was all.
+    /// Reads the next portion; the stream may have changed since the last one. Returns whether the scan is
+    /// complete.
     pub fn look(&mut self, stream: &StreamMachine, view: &dyn MessageView) -> Result<bool, ReadFailed> {
         if !self.is_before && self.next < self.from {
             // The position has passed everything that was read.
@@ -105,11 +107,11 @@ impl Survey {
         };
         self.next = portion.run.last.next();
         self.portions.push(portion);
-        // The remainder is read by `count`, which also reads the first outline behind it.
+        // `count` reads the remainder, and also the first outline after it.
         Ok(self.silence.is_none() && end.next().0 < self.next.0 + portion_len(view))
     }
 
-    /// How many messages match from its sequence on, when it is complete. What came since is read.
+    /// Returns the count of a complete scan, after reading the messages appended since.
     pub(crate) fn count(&self, stream: &StreamMachine, view: &dyn MessageView) -> Result<u64, ReadFailed> {
         let first = if self.is_before { self.next } else { self.next.max(self.from) };
         let rest = stream.count_read(&self.filters, (first, self.end(stream)), view)?;
@@ -128,7 +130,7 @@ impl Survey {
         if self.is_before { self.from.previous().min(stream.last_seq()) } else { stream.last_seq() }
     }
 
-    /// Reads a portion of a run. It ends before the next message, however many sequences are missing there.
+    /// Reads one portion of a run. The portion extends to just before the next message, however long the gap.
     fn read(
         &self,
         mut run: Run,
@@ -169,7 +171,7 @@ impl Counted {
     }
 }
 
-/// How many of the messages that matched are there still. Looks only at portions that lost something.
+/// Counts the matching messages that still exist. Only portions that lost messages are recounted.
 fn matching(portions: &[Counted], stream: &StreamMachine) -> u64 {
     let (Some(first), Some(last)) = (portions.first(), portions.last()) else { return 0 };
     let run = Run { first: first.run.first, last: last.run.last };
@@ -183,7 +185,7 @@ fn matching(portions: &[Counted], stream: &StreamMachine) -> u64 {
     matching(one, stream) + matching(other, stream)
 }
 
-/// How many messages of a run are there.
+/// The number of live messages in a run.
 pub(super) fn live(run: Run, stream: &StreamMachine) -> u64 {
     stream.messages_from(run.first) - stream.messages_from(run.last.next())
 }

@@ -1,7 +1,7 @@
-//! A consumer with a real stream machine behind it.
+//! Tests of a consumer on a real stream state machine.
 //!
-//! [`World`] is a leader in one place: commands are applied at once, and whatever `poll` wants sent is written down
-//! as one line of text.
+//! [`World`] simulates a leader: commands are applied immediately, and each output of `poll` is recorded as
+//! one line of text.
 
 mod acks;
 mod budgets;
@@ -43,17 +43,18 @@ pub(super) struct World {
     pub(super) now: Timestamp,
     pub(super) name: ConsumerName,
     pub(super) dispatch: Option<Dispatch>,
-    /// Subjects that nobody listens on.
+    /// Subjects without a subscriber.
     pub(super) deaf: BTreeSet<Vec<u8>>,
-    /// Whether removals are reported to the dispatch, as they should be.
+    /// Whether removals are reported to the dispatcher, as they should be.
     pub(super) reports: bool,
-    /// Whether the dispatch was told of a message that matches since it slept.
+    /// Whether the dispatcher was notified of a match since it last slept.
     has_heard: bool,
     log_index: u64,
 }
 
 impl World {
-    /// A stream `S` that captures everything under `c1`, with six messages on `c1.0`, `c1.1`, `c1.2`, `c1.0`, ...
+    /// A stream `S` that captures everything under `c1`, with six messages on `c1.0`, `c1.1`, `c1.2`, `c1.0`,
+    /// ...
     pub(super) fn with_six_messages() -> Self {
         let mut world = Self::empty(StreamConfig::default());
         for number in 0..6 {
@@ -158,7 +159,7 @@ impl World {
         }
     }
 
-    /// Another leader takes over: whatever was not committed is lost.
+    /// Simulates a leader change, which loses all uncommitted state.
     pub(super) fn lead(&mut self) {
         let ledger = self.machine.consumer(&self.name).unwrap();
         self.dispatch = Some(Dispatch::taking_over(ledger, &self.machine, self.now));
@@ -226,7 +227,7 @@ impl World {
         }
     }
 
-    /// Lets time pass, waking whenever the dispatch wants to.
+    /// Advances time, and polls at each of the dispatcher's timers.
     pub(super) fn pass(&mut self, span: Nanos) -> Vec<String> {
         let end = self.now.plus(span);
         let mut lines = Vec::new();
@@ -246,7 +247,7 @@ impl World {
         lines
     }
 
-    /// Proposes and applies what happened.
+    /// Proposes and applies the dispatcher's progress.
     pub(super) fn commit(&mut self) {
         let Some(progress) = self.dispatch().take_progress() else { return };
         let now = self.now;

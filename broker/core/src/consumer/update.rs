@@ -1,7 +1,7 @@
-//! Create or update a consumer: what may change, and the rules between the consumers of one stream.
+//! Creates or updates a consumer: what may change, and the rules between the consumers of one stream.
 //!
-//! What a configuration says about itself is checked in `protocol`. A rule that needs to know who is connected (a
-//! deliver subject changes only while nobody is bound) is for the leader, before it proposes.
+//! `protocol` validates a configuration in isolation. Rules that depend on connected clients (a deliver
+//! subject changes only while unbound) are checked by the leader before it proposes.
 
 use std::collections::BTreeMap;
 
@@ -19,13 +19,13 @@ use crate::stream::{MessageView, ReadFailed, StreamMachine};
 /// A request to create or update a consumer.
 #[derive(Clone, Copy, Debug)]
 pub struct CreateRequest<'a> {
-    /// Its name.
+    /// The consumer's name.
     pub name: &'a ConsumerName,
-    /// Its configuration as requested, before defaults.
+    /// The requested configuration, before defaults.
     pub config: &'a ConsumerConfig,
     /// Create only, update only, or either.
     pub action: ConsumerCreateAction,
-    /// Consumers of a stream that does not bound them itself, as in `ServerLimits`.
+    /// The consumer limit for a stream that sets none, as in `ServerLimits`.
     pub default_max: i64,
     /// The log index of the command.
     pub log_index: u64,
@@ -33,16 +33,16 @@ pub struct CreateRequest<'a> {
     pub now: Timestamp,
 }
 
-/// What a request leads to.
+/// The outcome of a create or update request.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Creation {
-    /// A new consumer, to be kept under its name.
+    /// A new consumer, to be stored under its name.
     Created(Box<Ledger>),
-    /// The existing consumer takes on this configuration, by [`Ledger::update`].
+    /// A new configuration for the existing consumer, to be applied with [`Ledger::update`].
     Updated(Box<ConsumerConfig>),
-    /// The consumer exists with just this configuration.
+    /// The consumer already exists with this configuration.
     Unchanged,
-    /// Refused by a rule.
+    /// The request violates a rule.
     Rejected(ApiError),
 }
 
@@ -86,12 +86,13 @@ fn check(
     if let Some(existing) = existing.filter(|_| request.action != ConsumerCreateAction::Create)
         && !config.is_durable()
     {
-        // Asked for by its name alone, a durable consumer stays one.
+        // A durable consumer stays durable if the update omits `durable_name`.
         config.durable_name.clone_from(&existing.config.durable_name);
     }
-    // The leader has checked with its own limits before it proposed; those of the request itself hold everywhere.
+    // The leader checked its server limits before proposing. The checks here give the same result on every
+    // replica.
     config.apply_defaults_and_validate(stream_config, &ServerLimits::default(), Adjust::Silently)?;
-    // Readers of other streams are made by this stream's leader, for itself: nothing is delivered to them.
+    // This stream's leader creates sourcing consumers for its own bookkeeping; nothing is delivered to them.
     if !config.sourcing
         && let Some(feature) = config.unsupported_yet()
     {
@@ -100,7 +101,7 @@ fn check(
     if let Some(existing) = existing {
         config.pause_until = existing.config.pause_until;
         if config.is_durable() && !existing.config.is_durable() && config.inactive_threshold.is_zero() {
-            // As on nats-server, the update that gives it a durable name does not let it live longer yet.
+            // As in nats-server, the update that adds a durable name keeps the default inactive threshold.
             config.inactive_threshold = INACTIVE_THRESHOLD_DEFAULT;
         }
     }
@@ -122,7 +123,7 @@ fn check(
     Ok(config)
 }
 
-/// Which fields may change, in the order and with the words of NATS.
+/// Rejects changes to immutable fields, in the order and with the texts of NATS.
 fn check_changes(old: &ConsumerConfig, new: &ConsumerConfig) -> Result<(), ApiError> {
     let fixed =
         |field: &str| Err(ApiError::consumer_create_failed(format_args!("{field} can not be updated")));
@@ -167,7 +168,7 @@ fn check_changes(old: &ConsumerConfig, new: &ConsumerConfig) -> Result<(), ApiEr
     Ok(())
 }
 
-/// Which extensions may change. What is in flight must not fall out of the rule that it was delivered by.
+/// Rejects extension changes that would break the rules under which in-flight messages were delivered.
 fn check_extensions(existing: &Ledger, new: &ConsumerConfig) -> Result<(), ApiError> {
     let (old, new) = (existing.config.extensions().unwrap_or_default(), new.extensions()?);
     if old.key != new.key {
@@ -190,7 +191,7 @@ fn check_room(
     stream: &StreamConfig,
     default_max: i64,
 ) -> Result<(), ApiError> {
-    // What servers make for themselves takes nobody's place.
+    // Consumers that servers create internally do not count against the limit.
     let counts = |config: &ConsumerConfig| !config.direct && !config.sourcing;
     if !counts(config) {
         return Ok(());

@@ -1,8 +1,8 @@
 //! Pull requests that wait for messages.
 //!
-//! First come, first served, one message each in turn, unless priority groups say otherwise. Bounded by the consumer's
-//! `max_waiting`. A request ends when it is filled, when its time or its bytes are over, when nobody listens on its
-//! inbox any more, or, with `no_wait`, when there is nothing left.
+//! Requests are served round-robin in arrival order, unless priority groups override that. The queue is
+//! bounded by the consumer's `max_waiting`. A request ends when it is filled, expires, reaches `max_bytes` or
+//! loses its subscriber, or, with `no_wait`, when no messages are left.
 
 use std::collections::VecDeque;
 
@@ -15,10 +15,10 @@ use crate::consumer::notice::{Closed, Left, Notice};
 use crate::consumer::priority::{Load, Priority, Standing, Verdict};
 use crate::consumer::settle::Position;
 
-/// How long an inbox that had a subscriber is believed to have one while messages are sent to it.
+/// How long a successful interest check of an inbox is cached while messages are sent to it.
 const INTEREST_HOLDS: Nanos = Nanos::from_millis(1);
 
-/// Says whether anybody subscribes to a subject.
+/// Reports whether a subject has a subscriber.
 pub(crate) type Interest<'a> = &'a dyn Fn(&[u8]) -> bool;
 
 /// One waiting request.
@@ -33,7 +33,7 @@ pub(crate) struct Waiter {
     heartbeat: Nanos,
     heartbeat_at: Timestamp,
     interest_at: Timestamp,
-    /// Whether its client has room for more.
+    /// Whether the client has capacity for more messages.
     has_room: bool,
     standing: Standing,
 }
@@ -42,19 +42,19 @@ pub(crate) struct Waiter {
 #[derive(Debug, Default)]
 pub(crate) struct Waiting {
     queue: VecDeque<Waiter>,
-    /// Not after the first expiry or heartbeat that is due.
+    /// A lower bound on the time of the next expiry or heartbeat.
     wake: Option<Timestamp>,
-    /// Messages asked for by all requests together.
+    /// The total number of messages that the requests still want.
     wanted: u64,
 }
 
-/// A request that takes the message at hand.
+/// The assignment of the current message to a request.
 #[derive(Debug, Eq, PartialEq)]
 pub(crate) struct Grant {
     pub(crate) inbox: Bytes,
-    /// Sent after the message: the batch is full, but not the bytes.
+    /// The status to send after the message if the batch is filled before `max_bytes` is reached.
     pub(crate) completed: Option<Notice>,
-    /// Its client got pinned with this message.
+    /// The advisory to publish if this message pinned the client.
     pub(crate) pinned: Option<Advisory>,
 }
 
@@ -75,7 +75,7 @@ impl Waiter {
         }
     }
 
-    /// Ends at once when there is nothing to have.
+    /// Whether the request ends immediately if there are no messages.
     pub(crate) fn is_one_shot(&self) -> bool {
         self.no_wait && self.expires_at.is_none()
     }
@@ -84,7 +84,7 @@ impl Waiter {
         self.no_wait
     }
 
-    /// Whether it misses signs of life when it gets none.
+    /// Whether the client expects heartbeats, and notices their absence.
     pub(crate) fn has_heartbeats(&self) -> bool {
         self.heartbeat > Nanos::ZERO
     }
@@ -93,7 +93,7 @@ impl Waiter {
         self.inbox
     }
 
-    /// It ends for a reason that is not its own. Clients count on what a server that stops says of the rest.
+    /// Ends the request because the consumer is closed. On shutdown, clients rely on the pending headers.
     pub(crate) fn closed(self, why: Closed) -> Notice {
         let left = self.unserved();
         match why {
@@ -102,7 +102,7 @@ impl Waiter {
         }
     }
 
-    /// Asks whether its client has room for more. While it has none, others are served.
+    /// Checks whether the client has capacity. While it has none, other requests are served.
     pub(crate) fn look_for_room(&mut self, has_room: &dyn Fn(&[u8]) -> bool) -> bool {
         self.has_room = has_room(&self.inbox);
         self.has_room
@@ -112,7 +112,7 @@ impl Waiter {
         self.expires_at.is_some_and(|at| at <= now)
     }
 
-    /// Its time is over.
+    /// The status for an expired request.
     pub(crate) fn timeout(&self) -> Notice {
         Notice::request_timeout(self.inbox.clone(), self.unserved())
     }
@@ -148,7 +148,7 @@ impl Waiting {
         self.queue.iter_mut()
     }
 
-    /// A message that a request to this inbox took is not sent after all. False if none waits any more.
+    /// Refunds a dropped delivery to the request with this inbox. Returns false if no such request waits.
     pub(crate) fn give_back(&mut self, inbox: &[u8], size: u64) -> bool {
         let Some(waiter) = self.queue.iter_mut().find(|waiter| waiter.inbox == inbox) else { return false };
         waiter.left += 1;
@@ -158,18 +158,18 @@ impl Waiting {
         true
     }
 
-    /// Messages asked for by all requests together.
+    /// The total number of messages that the requests still want.
     pub(crate) fn wanted(&self) -> u64 {
         self.wanted
     }
 
-    /// The same without those whose clients have no room for more.
+    /// The number of messages wanted by requests whose clients have capacity.
     pub(crate) fn wanted_now(&self) -> u64 {
         let left = self.queue.iter().filter(|waiter| waiter.has_room).map(|waiter| waiter.left);
         left.fold(0, u64::saturating_add)
     }
 
-    /// When `due` has something to do, at the earliest.
+    /// The earliest time at which `due` can have work.
     pub(crate) fn wake(&self) -> Option<Timestamp> {
         self.wake
     }
@@ -179,8 +179,8 @@ impl Waiting {
         self.enqueue(waiter);
     }
 
-    /// Finds a request for a message of this size. Requests that can not take it end on the way, as do those whose
-    /// inbox nobody listens on. Requests that have to wait for another message go behind the others.
+    /// Finds a request for a message of this size. Requests that cannot take it, or whose inbox has no
+    /// subscriber, are ended along the way. Requests that must wait for another message are requeued.
     pub(crate) fn offer(
         &mut self,
         size: u64,
@@ -224,7 +224,7 @@ impl Waiting {
         None
     }
 
-    /// Sends heartbeats and ends requests whose time is over or, if `interest` is asked, whose inbox is abandoned.
+    /// Sends heartbeats, and ends requests that have expired or, if `interest` is given, have no subscriber.
     pub(crate) fn due(
         &mut self,
         last: Position,
@@ -250,7 +250,8 @@ impl Waiting {
         });
     }
 
-    /// There is nothing left to deliver: requests that do not wait end. Those whose clients had no room may still get some.
+    /// Ends `no_wait` requests because no messages are left. Those under backpressure stay and may still be
+    /// served.
     pub(crate) fn nothing_left(&mut self, mut notify: impl FnMut(Notice)) {
         if !self.queue.iter().any(Waiter::no_wait) {
             return;
@@ -271,7 +272,7 @@ impl Waiting {
         self.queue.drain(..).map(|waiter| waiter.closed(why)).collect()
     }
 
-    /// Behind all of its rank and below.
+    /// Inserts a request after all requests of equal or lower rank.
     fn enqueue(&mut self, waiter: Waiter) {
         self.wanted = self.wanted.saturating_add(waiter.left);
         let rank = waiter.standing.rank;
@@ -283,7 +284,7 @@ impl Waiting {
         }
     }
 
-    /// Keeps those of which `keep` says so, where they are. It is given the time to wake at, too.
+    /// Retains the requests for which `keep` returns true, in order. `keep` can also update the wake time.
     fn retain(&mut self, mut keep: impl FnMut(&mut Waiter, &mut Option<Timestamp>) -> bool) {
         let Self { queue, wake, wanted } = self;
         queue.retain_mut(|waiter| {
@@ -295,7 +296,7 @@ impl Waiting {
         });
     }
 
-    /// The first whose client has room for more.
+    /// Removes the first request whose client has capacity.
     fn take_first(&mut self) -> Option<Waiter> {
         let at = self.queue.iter().position(|waiter| waiter.has_room)?;
         let waiter = self.queue.remove(at)?;

@@ -1,4 +1,4 @@
-//! How deliveries end: by acks, by time, by the message being gone.
+//! Ends deliveries on an ack, on ack wait expiry, or on removal of the message.
 
 use bytes::Bytes;
 use levee_protocol::api::consumer_check::parse_sampling;
@@ -13,14 +13,14 @@ use crate::consumer::dead_letter;
 use crate::consumer::settle::{Marks, Run};
 use crate::stream::StreamMachine;
 
-/// Deliveries whose marks a leader can lose at most: more are not proposed at one time.
+/// Upper bound on the uncommitted deliveries that a leader can lose: no more are proposed at a time.
 const LOST_MAX: u64 = 16_384;
 
 const DELETED_BY_LIMITS: &str = "Message deleted by stream limits";
 const DELETED_UNACKED: &str = "Unacknowledged message was deleted";
 
 impl Dispatch {
-    /// An ack. Changes the working copy and what is to be proposed.
+    /// Handles an ack: updates the working ack state and the progress to propose.
     pub fn on_ack(&mut self, ack: &AckReply<'_>, kind: AckKind<'_>, now: Timestamp) -> AckOutcome {
         let mut outcome = AckOutcome::default();
         let seq = ack.stream_seq;
@@ -43,15 +43,15 @@ impl Dispatch {
             return answer_only(kind, Confirm::AfterProgress);
         }
         if self.marks.passed.contains(&seq) || self.is_held_first(seq) {
-            // Nobody has it yet, so this is of before a reset, or meant for an earlier consumer of the same name; the
-            // message is still to be delivered.
+            // No client has this message yet, so the ack predates a reset or is for an earlier consumer of
+            // the same name. The message must still be delivered.
             return answer_only(kind, outcome.confirm);
         }
         if seq > self.marks.delivered.stream
             && self.extensions.dead_letter.is_some()
             && matches!(kind, AckKind::Terminate(_))
         {
-            // The letter could not tell how often it was delivered, so it is delivered again.
+            // The delivery count for the dead letter is unknown, so the message is redelivered.
             return outcome;
         }
         outcome.confirm = Confirm::Now;
@@ -91,15 +91,16 @@ impl Dispatch {
         outcome
     }
 
-    /// The last message that the stream is known to have. With new filters the stream is not looked at before the next
-    /// `poll`, and acks may come until then.
+    /// The last sequence that the stream is known to have. After a filter change the backlog is not
+    /// synchronized until the next `poll`, and acks can arrive before that.
     pub(super) fn last_known(&self) -> Seq {
         self.backlog.last_seq().unwrap_or_else(|| self.began_at.max(self.marks.delivered.stream))
     }
 
-    /// Whether an ack of something that this leader has not delivered can be of the leader before, whose last marks were
-    /// lost. Other acks are strays, perhaps of before a reset or meant for an earlier consumer of the same name, and would
-    /// make messages disappear. An ack for all before it is never believed that far: those it speaks of are delivered again.
+    /// Whether an ack of an undelivered message can belong to a delivery that the previous leader did not
+    /// commit. Other such acks are strays, perhaps from before a reset or for an earlier consumer of the same
+    /// name, and accepting them would lose messages. A cumulative ack never qualifies: the messages that it
+    /// covers are redelivered.
     fn is_of_former_leader(&self, ack: &AckReply<'_>, now: Timestamp) -> bool {
         let delivered = self.marks.delivered;
         let Some(later) = ack.consumer_seq.checked_sub(delivered.consumer).filter(|later| *later > 0) else {
@@ -111,8 +112,7 @@ impl Dispatch {
             && ack.stream_seq.0 - delivered.stream.0 >= later
     }
 
-    /// Messages that were delivered and are gone from the stream are not waited for any more, and those that were given up
-    /// are forgotten.
+    /// Stops tracking the unacked, deferred and exhausted messages in `run` that the stream has removed.
     pub(super) fn drop_unacked(&mut self, run: Run, stream: &StreamMachine, now: Timestamp) {
         let unacked = self.marks.unacked.range(run.first..=run.last).map(|(seq, _)| seq);
         let passed = self.marks.passed.range(run.first..=run.last);
@@ -125,7 +125,7 @@ impl Dispatch {
         }
     }
 
-    /// An open message has expired: it is treated as if the tick had removed it already.
+    /// Drops an expired open message, as if a tick had already removed it.
     pub(super) fn drop_expired(&mut self, seq: Seq, now: Timestamp) {
         self.drop_open(seq, DELETED_BY_LIMITS, now);
     }
@@ -142,7 +142,7 @@ impl Dispatch {
         self.settle_one(seq, Settlement::Terminated, now);
     }
 
-    /// After taking over: whatever was removed while nobody watched.
+    /// After a takeover, settles the open messages that were removed while no leader tracked them.
     pub(super) fn drop_dead(&mut self, stream: &StreamMachine) {
         let open = self.marks.unacked.keys().chain(&self.marks.passed).copied();
         let dead: Vec<Seq> = open.filter(|seq| !stream.is_live(*seq)).collect();
@@ -196,7 +196,7 @@ impl Dispatch {
             deliveries: ack.attempt,
         });
         if self.is_held(seq) {
-            // Of the delivery before: the next one is on its way, and has its place.
+            // The nak is for the previous delivery. The next one is already held and occupies its slot.
             return;
         }
         if delay > Nanos::ZERO {
@@ -210,7 +210,7 @@ impl Dispatch {
         }
     }
 
-    /// Starts the wait for an ack over, as if the message had been sent at this time.
+    /// Restarts the ack wait, as if the message had been sent at `at`.
     fn wait_from(&mut self, seq: Seq, at: Timestamp) {
         let Some(unacked) = self.marks.unacked.get_mut(&seq) else { return };
         let was_ready = self.ready.remove(&seq);
@@ -228,7 +228,7 @@ impl Dispatch {
         self.deadlines.add(from.plus(wait_after(config, attempt)), seq);
     }
 
-    /// Queues a message for its next attempt, or gives up on it.
+    /// Queues a message for redelivery, or gives up on it if it has reached `max_deliver`.
     fn deliver_again(&mut self, seq: Seq, attempt: u32, now: Timestamp) -> Option<Advisory> {
         if !is_last(&self.config, attempt) {
             if !self.slots.is_due(seq) {
@@ -248,7 +248,7 @@ impl Dispatch {
         self.fold.settled(seq, Settlement::Exhausted);
     }
 
-    /// Messages that wait to be delivered again and have been as often as is allowed now.
+    /// Gives up on messages queued for redelivery that have reached a lowered `max_deliver`.
     pub(super) fn give_up_late(&mut self, now: Timestamp) {
         let ready: Vec<Seq> = self.ready.union(self.slots.due()).copied().collect();
         for seq in ready {
@@ -259,7 +259,7 @@ impl Dispatch {
         }
     }
 
-    /// Makes an unacked message a dead letter, if the consumer is configured so. Says whether it is one now.
+    /// Marks an unacked message as dead if a dead-letter subject is configured. Returns whether it is dead.
     fn give_up(&mut self, seq: Seq, cause: DeathCause, words: &[u8], now: Timestamp) -> bool {
         if self.extensions.dead_letter.is_none() {
             return false;
@@ -274,15 +274,15 @@ impl Dispatch {
         true
     }
 
-    /// A dead letter is stored: its message is done, also if it ended without one meanwhile.
+    /// Settles a message whose dead letter is stored, even if it was marked exhausted in the meantime.
     pub(super) fn bury(&mut self, seq: Seq, now: Timestamp) {
         if self.marks.dead.contains_key(&seq) || self.marks.exhausted.contains_key(&seq) {
             self.settle_one(seq, Settlement::Terminated, now);
         }
     }
 
-    /// There is no subject for dead letters: what was given up ends without one. The ledger may hear of it only after it
-    /// has agreed that the subject goes.
+    /// Ends dead messages without a dead letter, because the dead-letter subject was removed. The ledger can
+    /// accept that removal before it learns of these messages.
     pub(super) fn end_dead(&mut self, now: Timestamp) {
         self.dead_letters = dead_letter::Outgoing::default();
         let dead: Vec<(Seq, DeathCause)> =
@@ -295,7 +295,7 @@ impl Dispatch {
         }
     }
 
-    /// Nothing is to be done with the message any more.
+    /// Removes the message from the redelivery queue, the slots and the key index.
     pub(super) fn let_go(&mut self, seq: Seq) {
         self.ready.remove(&seq);
         self.slots.forget(seq);
@@ -321,7 +321,7 @@ impl Dispatch {
         }
     }
 
-    /// When the first wait for an ack is over.
+    /// The earliest ack deadline.
     pub(super) fn next_deadline(&mut self) -> Option<Timestamp> {
         let mut deadlines = std::mem::take(&mut self.deadlines);
         let next = deadlines.next(|at, seq| self.is_awaited(at, seq));
@@ -329,8 +329,8 @@ impl Dispatch {
         next
     }
 
-    /// Whether the wait for the ack of a message ends at this time. One that is queued to be delivered again, or given up,
-    /// is not waited for.
+    /// Whether `at` is the message's current ack deadline. Messages that are dead or queued for redelivery
+    /// have none.
     fn is_awaited(&self, at: Timestamp, seq: Seq) -> bool {
         let is_queued = self.ready.contains(&seq)
             || self.slots.due().contains(&seq)
@@ -351,8 +351,8 @@ impl Dispatch {
     }
 }
 
-/// Whether an answer is due for a message that this consumer has not delivered: not if it would promise that the message
-/// is done.
+/// The reply policy for an ack of an undelivered message: no reply if it would promise that the message is
+/// settled.
 fn confirm_of_stray(kind: AckKind<'_>) -> Confirm {
     match kind {
         AckKind::Nak(_) | AckKind::InProgress | AckKind::Unknown => Confirm::Now,
@@ -360,7 +360,7 @@ fn confirm_of_stray(kind: AckKind<'_>) -> Confirm {
     }
 }
 
-/// What is said to an ack that changes nothing. One that asks for more has no other answer.
+/// The outcome of an ack that changes nothing. `+NXT` gets no reply other than that of its pull request.
 fn answer_only(kind: AckKind<'_>, confirm: Confirm) -> AckOutcome {
     match kind {
         AckKind::Next(request) => {
@@ -370,7 +370,7 @@ fn answer_only(kind: AckKind<'_>, confirm: Confirm) -> AckOutcome {
     }
 }
 
-/// Chooses an even share of acks, without a random number.
+/// Samples an evenly spaced percentage of acks, without randomness.
 #[derive(Debug, Default)]
 pub(super) struct Samples {
     percent: u32,
@@ -390,12 +390,12 @@ impl Samples {
     }
 }
 
-/// Whether a message may not be delivered again after this attempt.
+/// Whether this attempt is the last one that `max_deliver` allows.
 pub(super) fn is_last(config: &ConsumerConfig, attempt: u32) -> bool {
     u32::try_from(config.max_deliver).is_ok_and(|max| max > 0 && attempt >= max)
 }
 
-/// Whether the wait for this message's ack ends at this time; it may have been settled, or started over.
+/// Whether `at` is still the message's ack deadline. It may have been settled, or its wait restarted.
 fn is_due_at(config: &ConsumerConfig, marks: &Marks, seq: Seq, at: Timestamp) -> bool {
     marks.unacked.get(&seq).is_some_and(|unacked| unacked.at.plus(wait_after(config, unacked.attempt)) == at)
 }

@@ -1,25 +1,25 @@
-//! Whether anybody uses the consumer. One that nobody has used for its `inactive_threshold` is deleted.
+//! Inactivity tracking. A consumer that is unused for its `inactive_threshold` is deleted.
 
 use levee_protocol::time::{Nanos, Timestamp};
 
 use super::{Dispatch, Step};
 use crate::consumer::backoff::wait_after;
 
-/// How long to wait before asking again for an inactive consumer to be deleted.
+/// Interval between requests to delete an inactive consumer.
 const INACTIVE_AGAIN: Nanos = Nanos::from_secs(1);
-/// What the time of day may gain on the other clock between two looks.
+/// The wall clock has jumped if it gains more than this on the monotonic clock between two checks.
 const LEAP_MIN: Nanos = Nanos::from_secs(1);
 
 impl Dispatch {
-    /// What time it is, and what a clock shows that nobody sets and that stands still while the machine sleeps, in nanoseconds.
-    /// To be called before `poll`: if the time of day has leapt since, nobody could use the consumer in between, and a client
-    /// that is at work has not left.
+    /// Detects wall clock jumps. `ticks` is a monotonic clock in nanoseconds that stops while the machine is
+    /// suspended. Call it before `poll`: no client could use the consumer during a jump, so the jump must not
+    /// count as inactivity.
     pub fn look_at_clocks(&mut self, now: Timestamp, ticks: u64) {
         let Some((before, ticks_before)) = self.looked_at.replace((now, ticks)) else { return };
         let passed = i64::try_from(ticks.saturating_sub(ticks_before)).unwrap_or(i64::MAX);
         let leap = Nanos(now.since(before).0.saturating_sub(passed));
         if leap > LEAP_MIN {
-            // What was noted after the leap does not move.
+            // A use recorded after the jump must not be shifted.
             self.used_at = self.used_at.min(now.plus(Nanos(-leap.0)));
             self.used_at = self.used_until().plus(leap);
             self.priority.leapt(leap);
@@ -47,7 +47,7 @@ impl Dispatch {
         }
     }
 
-    /// A client that works on a message uses the consumer until its ack is overdue.
+    /// A client that is processing a message uses the consumer until its ack is overdue.
     fn used_until(&self) -> Timestamp {
         if self.push.is_some() {
             return self.used_at;
@@ -80,7 +80,7 @@ mod tests {
         world.dispatch().look_at_clocks(now, 0);
 
         assert_eq!(world.run(), [""; 0], "the client is at work");
-        // Its ack was to come within 30 seconds.
+        // The ack was due within 30 seconds.
         assert_eq!(world.pass(Nanos(HOUR.0 + Nanos::from_secs(29).0)), [""; 0]);
         assert_eq!(world.pass(Nanos::from_secs(1)), ["inactive"]);
     }

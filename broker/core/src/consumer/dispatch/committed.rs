@@ -1,7 +1,8 @@
-//! What waits for the ledger: deliveries of keyed consumers, and dead letters.
+//! Output that waits for a commit to the ledger: deliveries of keyed consumers, and dead letters.
 //!
-//! Other deliveries leave before their mark is committed. One of a keyed consumer does not: if its leader died, the next
-//! one would not know that the message is in flight, and might deliver the one behind it while a client still works.
+//! Other deliveries are sent before they are committed. Those of a keyed consumer are not: after a failover,
+//! the new leader would not know that the message is in flight, and could deliver the next message of the key
+//! while a client is still processing it.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -17,23 +18,23 @@ use crate::consumer::notice::{Left, Notice};
 use crate::consumer::settle::Unacked;
 use crate::stream::{MessageView, ReadFailed, StreamMachine};
 
-/// When to look again whether a delivery is committed: after a quarter of the time that it has waited, and within these.
+/// Bounds of the commit polling interval, which is a quarter of the time that a delivery has waited.
 const COMMIT_LOOK: Nanos = Nanos::from_millis(1);
 const COMMIT_LOOK_MAX: Nanos = Nanos::from_millis(100);
 
-/// A delivery that waits for its mark to be committed, and what follows it.
+/// A delivery that is held until it is committed, and the statuses to send after it.
 #[derive(Debug)]
 pub(super) struct Held {
     pub(super) delivery: Delivery,
-    /// Bytes of the message as requests count them.
+    /// The message size as counted against a request's `max_bytes`.
     pub(super) size: u64,
     pub(super) follows: Vec<Notice>,
-    /// When it began to wait.
+    /// When the delivery was first held.
     pub(super) since: Timestamp,
 }
 
-/// A status that ends a request comes after what the request still gets: it follows the last delivery to its inbox. Gives it
-/// back if it is to be sent now.
+/// Queues a status that ends a request behind the last held delivery to its inbox. Returns the status if it
+/// can be sent now.
 pub(super) fn put_behind(held: &mut VecDeque<Held>, notice: Notice) -> Option<Notice> {
     match held.iter_mut().rfind(|held| held.delivery.to == notice.to) {
         Some(last) if notice.ends_request() => {
@@ -44,30 +45,30 @@ pub(super) fn put_behind(held: &mut VecDeque<Held>, notice: Notice) -> Option<No
     }
 }
 
-/// What became of a dead letter.
+/// The result of publishing a dead letter.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Posted {
-    /// A stream has it.
+    /// A stream has stored it.
     Stored,
-    /// No stream has it, as far as is known.
+    /// No stream is known to have stored it.
     Failed,
 }
 
 impl Dispatch {
-    /// Whether a delivery waits for its mark to be committed.
+    /// Whether a delivery is held until it is committed.
     #[must_use]
     pub fn waits_for_commit(&self) -> bool {
         !self.held.is_empty()
     }
 
-    /// Whether it is time to look into the ledger for what waits for it.
+    /// Whether held deliveries or due dead letters require checking the ledger.
     #[must_use]
     pub fn waits_for_ledger(&self, now: Timestamp) -> bool {
         self.waits_for_commit() || self.dead_letters.next().is_some_and(|at| at <= now)
     }
 
-    /// The next delivery whose mark this ledger has. One whose message was settled or given up meanwhile is left out:
-    /// the next one of its key may be on its way.
+    /// Takes the next held delivery that this ledger has committed. A delivery whose message was settled or
+    /// became dead in the meantime is dropped, because the next message of its key may be in flight.
     pub fn committed(&mut self, ledger: &Ledger) -> Option<Delivery> {
         loop {
             let first = self.held.front()?;
@@ -91,8 +92,8 @@ impl Dispatch {
         }
     }
 
-    /// A request that took a message does not get it: it waits for another one instead. If it was the last one of its
-    /// request, that ends with one left, after what it still gets.
+    /// Refunds a dropped delivery to its request, which waits for another message. If the request is already
+    /// filled, it ends with one message pending, after its other held deliveries.
     fn leave_out(&mut self, to: Bytes, size: u64) {
         if self.waiting.give_back(&to, size) {
             return;
@@ -103,14 +104,13 @@ impl Dispatch {
         }
     }
 
-    /// Nothing that waits for its mark is sent. Requests that took some of it wait for other messages; those that are over
-    /// are told so.
+    /// Drops all held deliveries. Requests that still wait are refunded; the others get a final status.
     pub(super) fn leave_out_all(&mut self) {
         let mut unserved: BTreeMap<Bytes, u64> = BTreeMap::new();
         self.held_bytes = 0;
         for Held { delivery, size, follows, .. } in std::mem::take(&mut self.held) {
             if !follows.is_empty() {
-                // What follows ends the request.
+                // The queued status ends the request.
                 unserved.remove(&delivery.to);
                 self.outbox.extend(follows.into_iter().map(Step::Notify));
             } else if self.push.is_none() && !self.waiting.give_back(&delivery.to, size) {
@@ -123,20 +123,21 @@ impl Dispatch {
         }
     }
 
-    /// Whether a delivery of this message waits for its mark to be committed.
+    /// Whether a delivery of this message is held until it is committed.
     pub(super) fn is_held(&self, seq: Seq) -> bool {
         self.held.iter().any(|held| held.delivery.record.seq == seq)
     }
 
-    /// Whether no client has got this message: its first delivery waits for its mark. Those that wait are the last ones.
+    /// Whether the first delivery of this message is still held, so that no client has it. Held deliveries
+    /// always have the highest consumer sequences.
     pub(super) fn is_held_first(&self, seq: Seq) -> bool {
         let Some(held) = self.held.front() else { return false };
         let unacked = self.marks.unacked.get(&seq);
         unacked.is_some_and(|it| it.attempt == 1 && it.consumer_seq >= held.delivery.consumer_seq)
     }
 
-    /// Dead letters to publish now, as this ledger knows them. What became of each is to be said to
-    /// [`Dispatch::on_dead_letter`].
+    /// Returns the dead letters that are due and committed in this ledger. Report the result of each publish
+    /// to [`Dispatch::on_dead_letter`].
     pub fn dead_letters(
         &mut self,
         ledger: &Ledger,
@@ -155,12 +156,12 @@ impl Dispatch {
             else {
                 continue;
             };
-            // Gone: that it is settled follows when the stream's report comes.
+            // A removed message is settled when the stream reports the removal.
             let record = if stream.is_live(seq) { view.record(seq) } else { Ok(None) };
             match record {
                 Err(error) => {
                     self.dead_letters.failed(seq, now);
-                    // Those before it are on their way.
+                    // The dead letters collected so far already count as in flight.
                     return if letters.is_empty() { Err(error) } else { Ok(letters) };
                 }
                 Ok(None) => self.dead_letters.stored(seq),
@@ -173,7 +174,8 @@ impl Dispatch {
         Ok(letters)
     }
 
-    /// What became of a dead letter. One that is stored is settled; one that failed is tried again, if it is still wanted.
+    /// Handles the result of a dead-letter publish. Success settles the message; a failure is retried if the
+    /// message is still dead.
     pub fn on_dead_letter(&mut self, seq: Seq, incarnation: u64, posted: Posted, now: Timestamp) {
         if incarnation != self.incarnation {
             return;
@@ -188,7 +190,7 @@ impl Dispatch {
         }
     }
 
-    /// After taking over: the keys of what is open are in the messages.
+    /// After a takeover, schedules reading the keys of open messages, which the ledger does not store.
     pub(super) fn take_over_keys(&mut self) {
         let Some(keyed) = &mut self.keyed else { return };
         let marks = &self.marks;
@@ -196,7 +198,7 @@ impl Dispatch {
         keyed.take_over(in_flight.chain(&marks.passed).copied());
     }
 
-    /// Reads the next of those keys. Says whether that was all.
+    /// Reads the next batch of open messages' keys. Returns whether all are read.
     pub(super) fn read_keys(&mut self, view: &dyn MessageView) -> Result<bool, ReadFailed> {
         let Some(keyed) = &mut self.keyed else { return Ok(true) };
         for _ in 0..KEYS_AT_ONCE {
@@ -207,7 +209,7 @@ impl Dispatch {
         Ok(keyed.next_unread().is_none())
     }
 
-    /// When to look again for marks: the longer the first one takes, the later.
+    /// When to poll for commits again. The interval grows with the age of the oldest held delivery.
     pub(super) fn look_for_commits(&self, now: Timestamp) -> Option<Timestamp> {
         let waited = now.since(self.held.front()?.since);
         Some(now.plus(Nanos(waited.0 / 4).clamp(COMMIT_LOOK, COMMIT_LOOK_MAX)))

@@ -1,8 +1,8 @@
-//! Hot path: the next delivery, or why there is none.
+//! Hot path: selects the next delivery, or determines why there is none.
 //!
-//! Redeliveries go first, in order of their sequences, and are not held back by `max_ack_pending`. Then come those that
-//! gave their place up and wait for one, then those that were passed over and whose key is done, then new ones.
-//! Expired messages are skipped, whether or not a tick has removed them yet.
+//! Redeliveries go first, in sequence order, and are not limited by `max_ack_pending`. Next are delayed
+//! messages that released their slot and need a new one, then deferred messages whose key is free, then new
+//! messages. Expired messages are skipped, whether or not a tick has removed them yet.
 
 use bytes::Bytes;
 use levee_protocol::api::AckPolicy;
@@ -22,9 +22,9 @@ use crate::stream::{MessageView, ReadFailed, StreamMachine};
 
 /// Pauses between messages shorter than this are not replayed.
 const REPLAY_PAUSE_MIN: Nanos = Nanos::from_millis(1);
-/// Deliveries by key that wait until their marks are committed. They are in memory.
+/// Maximum number of keyed deliveries held in memory until they are committed.
 const HELD_MAX: usize = 2048;
-/// And their bytes; one message may exceed it.
+/// Maximum total size of held deliveries; one message may exceed it.
 const HELD_BYTES_MAX: u64 = 4 << 20;
 /// Expired messages that are skipped before the stream is released, so that ticks can remove the rest.
 const EXPIRED_MAX: usize = 512;
@@ -84,7 +84,7 @@ impl Dispatch {
         self.deliver_new(appetite.min(room), stream, view, interest, now)
     }
 
-    /// The next message to deliver again, whatever is in flight.
+    /// The next redelivery, which needs no `max_ack_pending` slot.
     fn next_ready(&self) -> Option<Seq> {
         match &self.keyed {
             None => self.ready.first().copied(),
@@ -92,14 +92,14 @@ impl Dispatch {
         }
     }
 
-    /// The next message that had its turn and needs a place.
+    /// The next open message that needs a `max_ack_pending` slot.
     fn next_waiting(&self) -> Option<Seq> {
         let due = self.slots.due();
         let Some(keyed) = &self.keyed else { return due.first().copied() };
         due.iter().copied().find(|seq| keyed.is_first(*seq)).or_else(|| keyed.next_free())
     }
 
-    /// Delivers a message that had its turn before. `None` is that it is gone.
+    /// Delivers an unacked or deferred message. Returns `None` if it no longer exists.
     fn deliver_open(
         &mut self,
         seq: Seq,
@@ -199,7 +199,7 @@ impl Dispatch {
         self.keyed.as_ref().is_some_and(|keyed| keyed.is_taken(key))
     }
 
-    /// The turn of the message that was read last has come, but its key is in flight.
+    /// Defers the message just peeked, because another message of its key is open.
     fn pass(&mut self, record: &Record, key: Option<Key>) -> Next {
         if self.marks.passed.len() >= PASSED_MAX {
             self.end_one_shots();
@@ -215,7 +215,7 @@ impl Dispatch {
         Next::Held
     }
 
-    /// The record as clients of this consumer get it.
+    /// The record as this consumer's clients receive it.
     fn shown(&self, mut record: Record) -> Record {
         if self.config.headers_only {
             let mut header = HeaderBuilder::from_block(&record.header);
@@ -226,7 +226,7 @@ impl Dispatch {
         record
     }
 
-    /// Who gets the message: a waiting request that can take it, or the deliver subject.
+    /// Selects the recipient: a waiting request that can take the message, or the deliver subject.
     fn recipient(
         &mut self,
         record: &Record,
@@ -261,7 +261,7 @@ impl Dispatch {
             outbox.extend(put_behind(held, notice).map(Step::Notify));
         };
         let Some(grant) = self.waiting.offer(size, &mut self.priority, load, interest, now, notify) else {
-            // Those that are left wait for a message of another priority; for now there is none for them.
+            // The priority policy rules out the remaining requests, so there is no message for them now.
             self.end_one_shots();
             return None;
         };
@@ -307,7 +307,7 @@ impl Dispatch {
         Next::Deliver(delivery)
     }
 
-    /// Until when the original pace holds the message back.
+    /// The time until which the original replay pace delays the message.
     fn replay_pause(&self, record: &Record, now: Timestamp) -> Option<Timestamp> {
         let replay = self.replay.as_ref().filter(|replay| record.seq <= replay.until)?;
         let (timestamp, sent_at) = replay.before?;
@@ -316,7 +316,7 @@ impl Dispatch {
         (pause > REPLAY_PAUSE_MIN && at > now).then_some(at)
     }
 
-    /// There is nothing to have for requests that do not wait.
+    /// Ends the `no_wait` requests, because no message is available.
     fn end_one_shots(&mut self) {
         let Self { waiting, held, outbox, .. } = self;
         waiting.nothing_left(|notice| outbox.extend(put_behind(held, notice).map(Step::Notify)));
@@ -325,7 +325,7 @@ impl Dispatch {
 
 pub(super) enum Next {
     Deliver(Delivery),
-    /// Something was done, and nothing is to be sent yet.
+    /// Progress was made, but there is nothing to send yet.
     Held,
     Nothing {
         look_again: Option<Timestamp>,
@@ -334,17 +334,17 @@ pub(super) enum Next {
 
 struct Recipient {
     to: Bytes,
-    /// Bytes of the message as requests count them.
+    /// The message size as counted against a request's `max_bytes`.
     size: u64,
-    /// A status that follows the message.
+    /// A status to send after the message.
     follows: Option<Notice>,
 }
 
-/// The original pace, up to the last message there was at the start.
+/// State of replay at the original pace, which ends at the last message that existed at the start.
 #[derive(Debug)]
 pub(super) struct Replay {
     pub(super) until: Seq,
-    /// When the message before was stored, and when it was sent.
+    /// When the previous message was stored, and when it was sent.
     pub(super) before: Option<(Timestamp, Timestamp)>,
 }
 

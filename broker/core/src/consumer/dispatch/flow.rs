@@ -1,7 +1,8 @@
-//! Acks of consumers whose client answers flow control instead of messages: an answer says up to which message the client
-//! has everything for good. It is asked when nothing more may be unacked, and when there is nothing else to send.
+//! The flow control ack policy: the client acks through flow control replies, each of which names the last
+//! message that it has stored durably. A request is sent when `max_ack_pending` is reached and when the
+//! consumer is idle.
 //!
-//! Nothing is delivered again after a time: a client that misses something has the consumer reset.
+//! There is no redelivery on timeout: a client that misses a message resets the consumer.
 
 use levee_protocol::api::AckPolicy;
 use levee_protocol::ids::Seq;
@@ -12,7 +13,7 @@ use super::{Dispatch, Step};
 use crate::consumer::push::Room;
 
 impl Dispatch {
-    /// A client answered flow control; `subject` is where it answered to.
+    /// Handles a flow control reply that was published to `subject`.
     pub fn on_flow_reply(&mut self, subject: &[u8], header: &[u8], now: Timestamp) {
         self.used_at = now;
         let is_answer = self.push.as_mut().is_some_and(|push| push.answered(subject));
@@ -20,21 +21,21 @@ impl Dispatch {
             return;
         }
         let stored = HeaderBlock(header).get_str("Nats-Last-Stream").and_then(|text| text.parse().ok());
-        // It may have more than this leader has sent it: the one before sent that, and its marks were lost.
+        // The client can be ahead of this leader, if the previous leader's deliveries were not committed.
         let last = self.last_known();
         if let Some(seq) = stored.map(Seq).filter(|seq| *seq <= last) {
             self.settle_through(seq, now);
         }
     }
 
-    /// Whether anything may follow the next message before an answer.
+    /// Whether more messages may follow the next one before a flow control reply.
     pub(super) fn room_after_next(&self) -> Room {
         let max = u64::try_from(self.config.max_ack_pending).unwrap_or(0);
         let is_last = max > 0 && self.marks.num_unacked() + 1 >= max;
         if is_last && self.config.ack_policy == AckPolicy::FlowControl { Room::None } else { Room::Left }
     }
 
-    /// There is nothing to send for a while: time to ask for what is unacked.
+    /// Sends a flow control request for the unacked messages when the consumer is idle.
     pub(super) fn ask_at_rest(&mut self) {
         if self.config.ack_policy == AckPolicy::FlowControl && self.marks.num_unacked() > 0 {
             let request = self.push.as_mut().and_then(|push| push.ask());

@@ -1,16 +1,16 @@
-//! Clients that take what is delivered more slowly than it comes, and a log that takes what is reported more slowly.
+//! Backpressure from slow clients, and from a log that lags behind the progress reports.
 
 use levee_protocol::time::Nanos;
 
 use super::Dispatch;
 
-/// When to look again whether they have room.
+/// Interval for rechecking clients that are under backpressure.
 pub(super) const ROOM_LOOK: Nanos = Nanos::from_millis(10);
 
 impl Dispatch {
-    /// Asks of every inbox and deliver subject that waits for messages whether there is room for more. Those without get
-    /// none until this is asked again, which `poll` says when to do. Others are served, and acks, heartbeats and timeouts
-    /// go on.
+    /// Checks the capacity of every waiting inbox and of the deliver subject. Those without capacity get no
+    /// messages until the next check, which `poll` schedules. Other clients are served, and acks, heartbeats
+    /// and timeouts continue.
     pub fn look_for_room(&mut self, has_room: &dyn Fn(&[u8]) -> bool) {
         self.lacks_room = false;
         for waiter in self.arrived.iter_mut().chain(self.waiting.iter_mut()) {
@@ -22,14 +22,14 @@ impl Dispatch {
         }
     }
 
-    /// Whether somebody had no room when that was last asked.
+    /// Whether a client had no capacity at the last check.
     #[must_use]
     pub fn lacks_room(&self) -> bool {
         self.lacks_room
     }
 
-    /// Nothing is delivered while the log is far behind: each delivery would be one more thing that it does not know. Acks,
-    /// heartbeats and timeouts go on. `poll` does not say when to ask the log again.
+    /// Suspends delivery while the log is far behind, because each delivery adds uncommitted state. Acks,
+    /// heartbeats and timeouts continue. `poll` sets no timer to recheck the log.
     pub fn hold_back(&mut self, is_log_behind: bool) {
         self.is_held_back = is_log_behind;
     }

@@ -1,4 +1,4 @@
-//! What a dispatch wants done.
+//! The actions that a dispatcher requests from its driver.
 
 use bytes::Bytes;
 use levee_protocol::ids::Seq;
@@ -7,18 +7,18 @@ use levee_protocol::time::{Nanos, Timestamp};
 
 use crate::consumer::notice::Notice;
 
-/// What to do next.
+/// The next action to perform.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Step {
     /// Send a message.
     Deliver(Delivery),
     /// Send a status.
     Notify(Notice),
-    /// Publish an event.
+    /// Publish an advisory.
     Advisory(Advisory),
-    /// Nobody has used this consumer for its `inactive_threshold`: propose to delete it.
+    /// The consumer was unused for its `inactive_threshold`: propose its deletion.
     Inactive,
-    /// Nothing to do before this time, unless something is handed in; `None` is no timer.
+    /// Nothing to do before this time, unless new input arrives; `None` means no timer.
     Sleep(Option<Timestamp>),
 }
 
@@ -27,11 +27,11 @@ pub enum Step {
 pub struct Delivery {
     /// The inbox of a pull request, or the deliver subject. The message itself carries the record's subject.
     pub to: Bytes,
-    /// What to send; with `headers_only` already without its body.
+    /// The record to send. With `headers_only`, its payload is already removed.
     pub record: Record,
     /// 1 for the first time this message is sent.
     pub attempt: u64,
-    /// Number of the delivery.
+    /// The consumer sequence of the delivery.
     pub consumer_seq: u64,
     /// Matching messages not delivered yet, after this one.
     pub pending: u64,
@@ -40,97 +40,98 @@ pub struct Delivery {
 /// An event about one message, or about a priority group.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum Advisory {
-    /// The consumer was paused, or goes on.
+    /// The consumer was paused or resumed.
     Paused {
         /// Whether it is paused now.
         paused: bool,
-        /// Until when it is or was.
+        /// The end of the pause.
         until: Timestamp,
     },
     /// A message reached `max_deliver`.
     MaxDeliveries {
-        /// The message.
+        /// The stream sequence of the message.
         stream_seq: Seq,
-        /// How often it was sent.
+        /// The delivery count.
         deliveries: u64,
     },
-    /// A client refused a message.
+    /// A client sent a nak.
     Naked {
-        /// Number of the delivery.
+        /// The consumer sequence of the delivery.
         consumer_seq: u64,
-        /// The message.
+        /// The stream sequence of the message.
         stream_seq: Seq,
-        /// How often it was sent.
+        /// The delivery count.
         deliveries: u64,
     },
-    /// A message will not be delivered again although nobody acked it.
+    /// A message will not be redelivered although it was not acked.
     Terminated {
-        /// Number of the delivery.
+        /// The consumer sequence of the delivery.
         consumer_seq: u64,
-        /// The message.
+        /// The stream sequence of the message.
         stream_seq: Seq,
-        /// How often it was sent.
+        /// The delivery count.
         deliveries: u64,
-        /// In the words of the client, or of the stream that lost it.
+        /// The reason given by the client, or by the stream that removed the message.
         reason: String,
     },
-    /// An ack that was chosen to be reported.
+    /// An ack was sampled.
     Sampled {
-        /// Number of the delivery.
+        /// The consumer sequence of the delivery.
         consumer_seq: u64,
-        /// The message.
+        /// The stream sequence of the message.
         stream_seq: Seq,
-        /// How often it was sent.
+        /// The delivery count.
         deliveries: u64,
-        /// From delivery to ack.
+        /// The time from delivery to ack.
         ack_time: Nanos,
     },
-    /// A client got hold of a priority group.
+    /// A client was pinned in a priority group.
     Pinned {
         /// The group.
         group: String,
-        /// What the client calls itself from now on.
+        /// The pin id that the client sends from now on.
         id: String,
     },
-    /// A client lost its hold of a priority group.
+    /// A client was unpinned from a priority group.
     Unpinned {
         /// The group.
         group: String,
-        /// Why.
+        /// The reason for the unpin.
         reason: UnpinReason,
     },
 }
 
-/// Why a pin ends.
+/// The reason why a pin ends.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum UnpinReason {
-    /// Somebody asked for it, or changed the configuration so that there is no place for it.
+    /// An unpin request, or an update that removed the pin's policy or group.
     Admin,
-    /// No request came for the consumer's `priority_timeout`.
+    /// No request arrived within the consumer's `priority_timeout`.
     Timeout,
 }
 
-/// Whether the sender of an ack gets an answer, if it asked for one.
+/// Whether and when to reply to an ack that has a reply subject.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub enum Confirm {
-    /// Never.
+    /// Do not reply.
     #[default]
     No,
-    /// The consumer takes no acks: the sender is told that nobody responds.
+    /// Reply with "no responders", because the consumer takes no acks.
     Nobody,
-    /// At once: nothing of it needs to be remembered.
+    /// Reply immediately, because nothing needs to be persisted.
     Now,
-    /// When everything that `take_progress` has handed out, and hands out next, is applied.
+    /// Reply when all progress up to and including the next `take_progress` is applied.
     AfterProgress,
 }
 
-/// What follows from an ack.
+/// The actions that result from an ack.
 #[derive(Debug, Default, PartialEq)]
 pub struct AckOutcome {
-    /// Whether and when to answer with an empty message.
+    /// Whether and when to reply with an empty message.
     pub confirm: Confirm,
-    /// Events to publish.
+    /// Advisories to publish.
     pub advisories: Vec<Advisory>,
-    /// The ack asks for more: the body of a pull request whose inbox is the ack's reply. There is no other answer.
+    /// For `+NXT`, the body of a pull request whose inbox is the ack's reply subject. There is no other
+    /// reply.
     pub next: Option<Bytes>,
 }

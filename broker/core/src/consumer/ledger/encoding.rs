@@ -1,4 +1,4 @@
-//! How a ledger lies on disk. Numbers are LEB128, sequences are written as distances from the one before.
+//! The on-disk format of a ledger. Numbers are LEB128, and sequences are delta-encoded.
 //!
 //! ```text
 //! ledger := version | name | created | incarnation | config (JSON)
@@ -12,8 +12,9 @@
 //! run       := (0 | length - 1)? | first seq
 //! ```
 //!
-//! The version byte is persisted: a new layout gets a new number, and old ones stay readable. Without given up
-//! messages a consumer is written as version 3, and as version 2 if it was never reset: then it began when it was created.
+//! The version byte is persisted: a new layout gets a new number, and old ones stay readable. A consumer
+//! without exhausted messages is written as version 3, or as version 2 if it was never reset, so that `began`
+//! equals `created`.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -28,14 +29,14 @@ use crate::consumer::ledger::{Ledger, parse_filters};
 use crate::consumer::settle::{Chosen, Death, Marks, Position, Run, Unacked};
 
 const VERSION: u8 = 4;
-/// With one entry for each message that was given up.
+/// The version with one entry per exhausted message.
 const VERSION_SINGLE: u8 = 3;
-/// Without the time of a reset.
+/// The version without the reset time.
 const VERSION_NOT_RESET: u8 = 2;
-/// Without dead letters and keys.
+/// The version without dead letters and keys.
 const VERSION_PLAIN: u8 = 1;
 
-/// Longest run of given up messages, so that a few damaged bytes do not become millions of them.
+/// Maximum run of exhausted messages, so that a few corrupt bytes cannot decode to millions of them.
 const RUN_MAX: u64 = 4096;
 
 pub(super) fn encode(ledger: &Ledger) -> Vec<u8> {
@@ -180,8 +181,8 @@ fn put_ascending<'a>(out: &mut Vec<u8>, count: usize, seqs: impl Iterator<Item =
     }
 }
 
-/// A consumer may keep very many of them, and all are written again whenever it did something. None at all look the same in
-/// every version.
+/// Run-length encodes exhausted messages: there can be very many, and all are rewritten whenever the consumer
+/// makes progress. An empty set has the same encoding in every version.
 fn put_exhausted(out: &mut Vec<u8>, exhausted: &BTreeMap<Seq, u32>) {
     let mut by_attempts: BTreeMap<u32, Vec<Run>> = BTreeMap::new();
     for (seq, attempts) in exhausted {
@@ -334,7 +335,7 @@ mod tests {
     fn given_up_messages_are_read_as_earlier_versions_wrote_them() {
         let mut bytes = encode(&ledger([]));
         assert_eq!(bytes[0], VERSION_NOT_RESET);
-        // Behind it are counts of nothing: early, chosen, dead and passed ones.
+        // It is followed by four zero counts: early, chosen, dead and passed.
         let at = bytes.len() - 5;
         bytes.splice(at..=at, [2, 3, 5, 1, 4]);
 

@@ -1,4 +1,4 @@
-//! Acks, redelivery, and what survives a change of leader.
+//! Acks, redelivery, and the state that survives a leader change.
 
 use levee_protocol::api::{DeliverPolicy, RetentionPolicy};
 
@@ -85,7 +85,7 @@ fn next_settles_and_asks_for_more() {
     let mut world = waiting_world();
     world.next(1);
 
-    // Whatever becomes of the ack, the client waits for more.
+    // Even if the ack is ignored, the client waits for more.
     assert!(world.ack(999, AckKind::Next(b"2")).next.is_some());
     let outcome = world.ack(1, AckKind::Next(b"2"));
 

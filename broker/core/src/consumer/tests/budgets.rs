@@ -10,14 +10,14 @@ use proptest::prelude::*;
 use super::*;
 use crate::mirror::server;
 
-/// Messages in a generated stream, at most.
+/// Maximum number of messages in a generated stream.
 const MESSAGES_MAX: u64 = 200;
 /// A scan that needs more time slices than this makes no progress.
 const SLICES_MAX: u64 = 20 * MESSAGES_MAX;
 /// Subjects are `c1.<key>.k<kind>`.
 const KINDS: u8 = 8;
 
-/// A stream, what is asked of it, and what happens to it during the scan.
+/// A stream, a query, and the changes to the stream during the scan.
 #[derive(Clone, Debug)]
 struct Case {
     budget: u64,
@@ -220,7 +220,7 @@ proptest! {
         };
         prop_assert_eq!(count, scan.expected(from.0).len() as u64);
 
-        // `from` is where the scan resumes, `wanted` where the client asked it to begin.
+        // `from` is where the scan resumes, `wanted` the start that the client requested.
         let mut wanted = from.0;
         loop {
             let portion = (&scan.world.view as &dyn MessageView).portion(0);

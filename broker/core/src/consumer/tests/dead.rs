@@ -1,4 +1,4 @@
-//! Messages that are given up become dead letters, once, and are settled when those are stored.
+//! Messages that fail for the last time become dead letters once, and are settled when those are stored.
 
 use levee_protocol::api::RetentionPolicy;
 
@@ -199,7 +199,7 @@ fn the_subject_stays_while_letters_wait() {
     assert!(error.description.contains("1 dead letters wait"), "{error}");
 }
 
-/// Two messages of a work queue are given up, which the ledger has not heard of.
+/// A work queue with two dead messages that are not committed to the ledger yet.
 fn two_given_up() -> World {
     let retention = RetentionPolicy::WorkQueue;
     let mut world = World::empty(StreamConfig { retention, ..StreamConfig::default() });
@@ -231,10 +231,10 @@ fn what_is_given_up_while_the_subject_goes_ends_without_a_letter() {
     assert_eq!((marks.num_dead(), marks.num_unacked()), (0, 0));
 }
 
-/// The same, and their letters are under way when the subject goes.
+/// Two dead messages whose dead letters are in flight when the dead-letter subject is removed.
 fn two_under_way() -> World {
     let mut world = two_given_up();
-    // The leader hears of the update after the letters have left.
+    // The dispatcher sees the update only after it has published the dead letters.
     let dispatch = world.dispatch.take();
     take_subject_away(&mut world);
     world.dispatch = dispatch;

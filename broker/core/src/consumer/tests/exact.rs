@@ -1,4 +1,4 @@
-//! Whatever happens, the numbers are exact, nothing is skipped, and both halves agree.
+//! Property tests: counts are exact, no message is skipped, and both halves agree.
 
 use std::collections::BTreeMap;
 
@@ -72,7 +72,7 @@ fn policy(choice: u8) -> ConsumerConfig {
     }
 }
 
-/// What should be pending, counted the slow way.
+/// The expected pending count, computed by brute force.
 fn brute_force(world: &World, chosen: Option<&(Vec<Seq>, Seq)>, early: &[Seq], position: Seq) -> u64 {
     let ledger_filters = world.machine.consumer(&world.name).unwrap().filters();
     let wanted = |record: &levee_protocol::record::Record| {
@@ -101,7 +101,7 @@ fn check(choice: u8, first_filter: u8, keeps_removed: bool, actions: &[Action]) 
         config.filter_subjects = filters(3);
     }
     world.consumer(config.clone());
-    // Old enough that acks are believed which only the leader before could tell of.
+    // Makes the consumer old enough to accept acks for a previous leader's uncommitted deliveries.
     world.now = world.now.plus(Nanos::from_secs(61));
     let marks = world.machine.consumer(&world.name).unwrap().marks().clone();
     let chosen = marks.chosen.map(|chosen| (Vec::from(chosen.seqs), chosen.resume));

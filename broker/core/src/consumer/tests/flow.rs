@@ -1,4 +1,4 @@
-//! Push consumers whose client answers flow control instead of messages.
+//! Push consumers that are acked through flow control replies.
 
 use levee_protocol::api::RetentionPolicy;
 
@@ -135,7 +135,7 @@ fn an_answer_settles_what_the_leader_before_had_sent() {
     world.lead();
     world.deaf.insert(b"pd".to_vec());
     world.run();
-    // Its marks were lost, but what it sent was stored. This leader has sent a part of that again.
+    // The old leader's deliveries are uncommitted, but the client stored them. This leader resends some.
     world.deaf.clear();
     world.dispatch().on_interest_changed();
     assert_eq!(world.run().len(), 5);

@@ -1,4 +1,4 @@
-//! Of the messages of a key, one is in flight at a time, in the order of the stream.
+//! At most one message of a key is in flight, in stream order.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ fn config() -> ConsumerConfig {
 }
 
 impl World {
-    /// Runs, commits, and gives what may be sent then, as `seq/attempt`.
+    /// Polls, commits, and returns the released deliveries as `seq/attempt`.
     fn sent(&mut self) -> Vec<String> {
         let lines = self.run();
         self.commit();

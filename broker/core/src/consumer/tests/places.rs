@@ -1,4 +1,4 @@
-//! Naks with a delay that free their place.
+//! Delayed naks that free their `max_ack_pending` slot.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! Priority groups: who gets which message, and what the others hear.
+//! Priority groups: which request gets each message, and the statuses that the others receive.
 
 use levee_protocol::api::PriorityPolicy;
 

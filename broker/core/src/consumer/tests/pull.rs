@@ -301,7 +301,7 @@ fn a_no_wait_request_that_others_would_leave_nothing_for_is_told_so() {
     let request = || PullRequest { batch: 1, no_wait: true, ..PullRequest::default() };
     assert_eq!(world.pull_from("other", request()), ["other 408 Requests Pending", "mine c1.0 1.1.1.0 0"]);
 
-    // Those of clients that are gone leave it.
+    // Requests of clients that have left do not claim the message.
     world.deaf.insert(b"mine".to_vec());
     world.publish("c1.0", "1");
     assert_eq!(world.pull_from("other", request()), ["other c1.0 1.2.2.0 1"]);

@@ -1,4 +1,4 @@
-//! What a consumer says before it is left alone, and what it must still do when it is looked at again.
+//! The wakeup conditions that an idle consumer registers, and its behavior when it is polled again.
 
 use levee_protocol::api::StreamSource;
 use levee_protocol::command::OriginClaim;
@@ -152,7 +152,7 @@ fn requests_that_nobody_waits_for_are_found_when_it_matters() {
     waits(&mut world);
     world.deaf.insert(b"mine".to_vec());
 
-    // Ten are asked for, by nobody.
+    // The request for ten messages has no subscriber.
     world.publish("c1.0", "one");
     assert_eq!(world.pull_from("other", request), ["other c1.0 1.1.1.0 one"]);
 }

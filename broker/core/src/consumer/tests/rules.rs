@@ -1,4 +1,4 @@
-//! Create and update: what is refused, with which number and words.
+//! Create and update: rejected requests, with their error codes and descriptions.
 
 use levee_protocol::api::{ApiError, DeliverPolicy, RetentionPolicy};
 

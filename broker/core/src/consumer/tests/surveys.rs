@@ -1,10 +1,10 @@
-//! What is pending where the subject index can't tell, and much has to be read.
+//! Pending counts that need a long scan, because the subject index cannot provide them.
 
 use levee_protocol::api::{DeliverPolicy, PurgeRequest};
 
 use super::*;
 
-/// A stream with fifty messages on each of four subjects in turn, and a consumer of some that begins at a sequence.
+/// A stream with fifty messages on each of four interleaved subjects, and a consumer that starts at `seq`.
 fn beginning_at(seq: u64, filters: &[&str]) -> World {
     let mut world = World::empty(StreamConfig::default());
     publish(&mut world, 50);
@@ -23,13 +23,13 @@ fn publish(world: &mut World, rounds: usize) {
     }
 }
 
-/// How many messages the consumer wants from a sequence on, as the stream counts them.
+/// The stream's own count of the matching messages starting at `seq`.
 fn matching_from(world: &mut World, seq: u64) -> u64 {
     let filters = world.dispatch().filters().clone();
     world.machine.count_matching(&filters, Seq(seq), &world.view).unwrap()
 }
 
-/// Reads what has to be read, while something happens to the stream between any two portions. Says how many there were.
+/// Completes the pending scan, and calls `meanwhile` between portions. Returns the number of portions.
 fn read_up(world: &mut World, mut meanwhile: impl FnMut(&mut World, u64)) -> u64 {
     world.view.scan_budget = Some(8);
     let mut portions = 0;
@@ -132,7 +132,7 @@ fn what_came_while_nothing_matched_is_not_read_though_it_is_not_known_what_left(
 
 #[test]
 fn what_is_pending_is_not_counted_again_for_what_leaves_before_it() {
-    // Told of none of it, and of more than it can remember.
+    // No removals are reported, or more than the backlog can buffer.
     for told in [0, 5000] {
         let mut world = beginning_at(100, &["c1.0"]);
         assert_eq!(world.info().num_pending, 25);
@@ -180,7 +180,7 @@ fn the_side_with_fewer_messages_is_read_however_many_sequences_it_has() {
 fn what_is_pending_is_not_counted_again_for_each_message_that_others_take() {
     let mut world = beginning_at(100, &["c1.0"]);
     assert_eq!(world.info().num_pending, 25);
-    // From here on the stream notes what leaves.
+    // From here on, the stream caches the subjects of removed messages.
     world.delete(151);
     assert_eq!(world.info().num_pending, 25);
 
