@@ -1,6 +1,6 @@
-//! When consumers without a task are to look again: a message is to be delivered again when the wait for its ack is over, a
-//! request ends, a pause ends, an ephemeral consumer that nobody uses is deleted. None keeps a task or a timer until then.
-//! One task per stream sleeps for all of them.
+//! Timers of consumers that have no task: for ack wait expiry, request expiry, the end of a pause, and the
+//! deletion of an inactive consumer. One task per stream serves all of them, so an idle consumer needs no
+//! task or runtime timer of its own.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Weak};
@@ -14,10 +14,10 @@ use tokio::sync::Notify;
 use crate::runtime::clock::Clock;
 use crate::stream::Leader;
 
-/// Looks this often at least, in case the clock was set.
+/// The maximum sleep, in case the wall clock is changed.
 const LONGEST_SLEEP: Duration = Duration::from_secs(60);
 
-/// The alarms of one stream's consumers, one for each at most.
+/// The timers of one stream's consumers, at most one per consumer.
 #[derive(Default)]
 pub(crate) struct Alarms {
     set: Mutex<Set>,
@@ -51,8 +51,8 @@ impl Set {
 }
 
 impl Alarms {
-    /// Has the consumer look at `due`, in place of when it was to look before; not if it is over, and there may be
-    /// another one of its name. True the first time: then somebody has to [`watch`](Self::watch).
+    /// Sets or replaces the consumer's timer, unless its driver has ended and the name may be reused. Returns
+    /// true for the first timer; the caller must then spawn [`watch`](Self::watch).
     #[must_use]
     pub(crate) fn set(
         &self,
@@ -74,12 +74,12 @@ impl Alarms {
         !std::mem::replace(&mut set.is_watched, true)
     }
 
-    /// The consumer is gone.
+    /// Cancels the timer of a deleted consumer.
     pub(crate) fn remove(&self, name: &ConsumerName) {
         self.set.lock().remove(name);
     }
 
-    /// Rouses consumers when their time has come, until the leader is gone.
+    /// Wakes consumers when their timers expire, until the leader is dropped.
     pub(crate) async fn watch(self: Arc<Self>, leader: Weak<Leader>, clock: Clock) {
         loop {
             let now = clock.now();

@@ -1,5 +1,5 @@
-//! Reading what has to be read to say how many messages are pending for a consumer: away from the tasks, for a few
-//! consumers at a time, and in portions, so that their streams go on.
+//! Runs the scans that count a consumer's pending messages: off the async workers, with limited concurrency,
+//! and in portions, so that the streams keep applying entries.
 
 use levee_broker_core::consumer::Survey;
 use levee_broker_core::stream::ReadFailed;
@@ -7,22 +7,22 @@ use tokio::sync::Semaphore;
 
 use crate::stream::{Replica, aside};
 
-/// Consumers of this node that are read for at one time. Each takes a thread meanwhile.
+/// Limits concurrent background scans on this node. Each occupies a thread.
 static TURNS: Semaphore = Semaphore::const_new(4);
-/// The same for those that somebody asks about, who does not wait behind the others.
+/// Limits concurrent scans for info requests, which do not queue behind background scans.
 static QUESTIONS: Semaphore = Semaphore::const_new(4);
-/// Portions that are read before others have their turn.
+/// Number of portions read before the permit is released.
 const TURN_PORTIONS: usize = 32;
 
-/// Completes a survey, in turns: who has little to read does not wait for all that others have, and who waits for this can do
-/// other things in between. `None` if nobody wants it any more.
+/// Completes a scan in time slices, so that short scans do not wait for long ones and the calling task can do
+/// other work in between. Returns `None` if the result is no longer wanted.
 pub(crate) async fn complete(
     replica: &Replica,
     mut survey: Survey,
     is_wanted: impl Fn() -> bool,
 ) -> Result<Option<Survey>, ReadFailed> {
     while is_wanted() {
-        // It is never closed.
+        // The semaphore is never closed.
         let turn = TURNS.acquire().await;
         if read(replica, &mut survey, TURN_PORTIONS, &is_wanted)? {
             return Ok(Some(survey));
@@ -33,7 +33,7 @@ pub(crate) async fn complete(
     Ok(None)
 }
 
-/// The same for whoever can't wait: also `None` if it would not have its turn now.
+/// Completes a scan synchronously. Returns `None` if no permit is free or the result is no longer wanted.
 pub(crate) fn complete_now(
     replica: &Replica,
     mut survey: Survey,
@@ -43,7 +43,7 @@ pub(crate) fn complete_now(
     Ok(read(replica, &mut survey, usize::MAX, is_wanted)?.then_some(survey))
 }
 
-/// Reads so many portions, while they are wanted. Says whether that was all.
+/// Reads up to `portions` portions while the result is wanted. Returns whether the scan is complete.
 fn read(
     replica: &Replica,
     survey: &mut Survey,
@@ -63,7 +63,7 @@ fn read(
     })
 }
 
-/// Nobody has a turn until this is dropped.
+/// Blocks all background scans until the returned permit is dropped.
 #[cfg(test)]
 pub(crate) async fn stop_turns() -> tokio::sync::SemaphorePermit<'static> {
     TURNS.acquire_many(4).await.expect("it is never closed")
@@ -86,7 +86,7 @@ mod tests {
 
     const NOW: Timestamp = Timestamp(2);
 
-    /// Publishes so many messages on each of two subjects in turn.
+    /// Publishes `count` messages on each of two subjects, interleaved.
     fn publish(stream: &mut Logged, count: u64) {
         let mut block = BlockBuilder::default();
         for _ in 0..count {

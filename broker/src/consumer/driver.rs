@@ -1,6 +1,7 @@
-//! Hot path: one consumer on the leader of its stream. What arrives (pull requests, acks, events of the stream)
-//! goes into an inbox under one short lock; a task drains it, asks the rules for steps until they sleep, and hands
-//! deliveries to the router in batches. One lock, one flush and one wakeup per batch of deliveries, not per message.
+//! Hot path: runs one consumer on the leader of its stream. Inputs (pull requests, acks, stream events) go
+//! into an inbox under one short lock. A task drains the inbox, polls the dispatcher until it sleeps, and
+//! passes deliveries to the router in batches. That costs one lock, one flush and one wakeup per batch of
+//! deliveries, not per message.
 
 mod clients;
 mod deliver_subject;
@@ -42,93 +43,93 @@ use crate::stream::{Leader, Replica, lock};
 
 /// Steps between two flushes: bounds how long a delivery waits and how much is staged.
 const STEPS_PER_FLUSH: usize = 512;
-/// The same for large messages; one may exceed it.
+/// Bytes between two flushes, for large messages; one message may exceed it.
 const BYTES_PER_FLUSH: usize = 1 << 20;
-/// A consumer whose messages can't be read looks again after this long.
+/// The retry delay after a read error.
 const READ_RETRY: Duration = Duration::from_secs(1);
 
-/// A consumer that has nothing to do for this long has no task until it is used again, or until it is due.
+/// After this idle time, a consumer's task exits until the consumer is used again or a timer expires.
 const LINGER: Duration = Duration::from_secs(2);
-/// A sleep that is not longer is slept by the task.
+/// The task stays alive for sleeps up to this long.
 const NAP: Duration = Duration::from_millis(100);
-/// A consumer with more open messages than this keeps its task: to hear of their removal, each would be noted for it.
+/// A consumer with more open messages keeps its task, because each would need a removal watch.
 const OPEN_MAX: usize = 1024;
-/// Pull requests that may come until its task looks at them, which may have to count what is pending first.
+/// Maximum number of pull requests in the inbox. The task may have to count pending messages first.
 const PULLS_MAX: usize = 1 << 14;
-/// As long as those of nats-server.
+/// The length of nats-server's pin ids.
 const PIN_ID_CHARS: usize = 22;
 
-/// Why a driver ends.
+/// The reason why a driver ends.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Ended {
     /// The consumer or its stream is deleted.
     Deleted,
     /// Another node leads now.
     LeadershipLost,
-    /// This node leads nothing for now, and may go on.
+    /// This node has stopped leading for now, and may resume.
     Interrupted,
-    /// This node stops.
+    /// This node is shutting down.
     Stopped,
 }
 
-/// One consumer, on the leader.
+/// Runs one consumer on the leader.
 pub struct Driver {
     name: ConsumerName,
     account: AccountName,
     inbox: Mutex<Inbox>,
     wake: Notify,
     dispatch: Mutex<Dispatch>,
-    /// The number of the first removal that `dispatch` was not told of.
+    /// The index of the first removal not yet reported to `dispatch`.
     removals_known: AtomicU64,
     clock: Clock,
-    /// It stands for the reader of a mirrored or sourced stream: nothing is delivered to it.
+    /// Whether the consumer represents a mirror's or source's reader. Nothing is delivered to it.
     stands_for_reader: bool,
-    /// Whose task it is.
+    /// The stream leader that owns the task.
     leader: Weak<Leader>,
-    /// Whether it has a task. One that has nothing to do for a while has none.
+    /// Whether the driver has a task. An idle driver has none.
     is_running: AtomicBool,
-    /// Whether it has ended.
+    /// Whether the driver has ended.
     is_over: AtomicBool,
-    /// The deliver subject whose subscribers the router tells of.
+    /// The deliver subject whose interest changes the router reports.
     watched: Mutex<Option<Bytes>>,
-    /// Between which sequences its open messages are, for removals while it has a task. None are, if the first is behind
-    /// the last.
+    /// The sequence range of the open messages, for filtering removals while the task runs. It is empty if
+    /// the first is greater than the last.
     open: (AtomicU64, AtomicU64),
-    /// Its info as of before the first delivery: what the answer to a create says. Watchers count on `num_pending`
-    /// there being all that will come.
+    /// The consumer info before the first delivery, for the create response. KV watchers rely on its
+    /// `num_pending` covering all initial messages.
     first_info: Mutex<Option<Box<ConsumerInfo>>>,
 }
 
-/// What a driver is built after.
+/// The event that causes a driver to be built.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Beginning {
     /// The consumer was just created.
     Created,
-    /// This node began to lead.
+    /// This node became the leader.
     TakenOver,
 }
 
-/// What comes of building a driver.
+/// The result of building a driver.
 pub enum Built {
-    /// It is there.
+    /// The driver is ready.
     Driver(Arc<Driver>),
-    /// There is no such consumer any more.
+    /// The consumer no longer exists.
     Gone,
-    /// It takes long to count what is pending: it is to be built again when this is read.
+    /// Counting the pending messages needs this scan. Complete it and build again.
     Unread(Survey),
 }
 
 #[derive(Default)]
 struct Inbox {
     requests: Vec<Request>,
-    /// How many of them are pull requests.
+    /// The number of pull requests in `requests`.
     pulls: usize,
-    /// Present while there are acks among them.
+    /// Present while `requests` contains acks.
     acks: Option<AckTicket>,
     stream_moved: bool,
-    /// Something that may concern it was removed.
+    /// An open message may have been removed.
     removals: bool,
-    /// The first message that concerns it since it last looked.
+    /// The first matching message since the last poll.
     first_match: Option<Seq>,
     ledger_changed: bool,
     interest_changed: bool,
@@ -137,7 +138,7 @@ struct Inbox {
 }
 
 impl Inbox {
-    /// What came by now. That it has ended stays.
+    /// Takes the contents. The `ended` flag stays set.
     fn take(&mut self) -> Self {
         let left = Self { ended: self.ended, ..Self::default() };
         std::mem::replace(self, left)
@@ -147,7 +148,7 @@ impl Inbox {
         !self.is_use() && !self.removals && !self.ended
     }
 
-    /// Whether it is reason to expect more.
+    /// Whether the contents count as activity, so that more is likely to follow.
     fn is_use(&self) -> bool {
         let told = self.stream_moved || self.ledger_changed || self.interest_changed || self.unpinned;
         told || !self.requests.is_empty()
@@ -163,12 +164,12 @@ pub(crate) struct Request {
 #[derive(Clone, Copy, Eq, PartialEq)]
 pub(crate) enum RequestKind {
     Pull,
-    /// Acks and flow control answers.
+    /// Acks and flow control replies.
     Ack,
 }
 
 impl Driver {
-    /// Takes over from the ledger. `known` is what was read for it.
+    /// Takes over from the ledger. `known` is the completed scan from a previous attempt.
     pub fn build(
         jetstream: &JetStream,
         replica: &Replica,
@@ -191,7 +192,7 @@ impl Driver {
                     Ok(info) => Some(Box::new(info)),
                     Err(unread) => return Ok(Err(Built::Unread(unread))),
                 },
-                // What is pending is counted when somebody wants to know.
+                // Pending messages are counted on demand.
                 Beginning::TakenOver => None,
             };
             let removals_known = replica.with_removals(|removals| removals.next());
@@ -219,13 +220,13 @@ impl Driver {
         })))
     }
 
-    /// Begins: at once, if there is anything to do already, or when it is due.
+    /// Starts the task if there is work already; otherwise sets the driver's timer.
     pub fn begin(self: &Arc<Self>, replica: &Replica) {
         if self.stands_for_reader {
             return;
         }
         let mut dispatch = lock(&self.dispatch);
-        // One that pushes begins to watch who listens.
+        // A push consumer needs its task to start watching the deliver subject.
         let is_busy = dispatch.deliver_subject().is_some() || dispatch.has_news();
         let alarm = dispatch.next_timer(self.clock.now());
         if is_busy || !self.watch(replica, &dispatch) {
@@ -238,7 +239,7 @@ impl Driver {
         }
     }
 
-    /// Has its task look at what is there, and gives it one if it has none.
+    /// Wakes the driver's task, and spawns one if there is none.
     pub(crate) fn rouse(self: &Arc<Self>) {
         self.wake.notify_one();
         if !self.is_running.swap(true, Ordering::SeqCst)
@@ -248,8 +249,8 @@ impl Driver {
         }
     }
 
-    /// Gives up its task, until `alarm` at the latest. False if something came in between and there is no other task
-    /// for it.
+    /// Parks the driver, so that its task can exit, until `alarm` at the latest. Returns false if new work
+    /// arrived and no other task has taken it.
     fn rests(self: &Arc<Self>, replica: &Replica, alarm: Option<Timestamp>) -> bool {
         let mut dispatch = lock(&self.dispatch);
         if dispatch.has_news() || !self.watch(replica, &dispatch) {
@@ -257,10 +258,10 @@ impl Driver {
         }
         dispatch.rests();
         drop(dispatch);
-        // Whoever is known to the leader as awake has a task, so it leaves first.
+        // Every driver in the leader's awake set must have a task, so leave the set first.
         self.leave();
         self.is_running.store(false, Ordering::SeqCst);
-        // An alarm that rings while there is still a task would be lost with it.
+        // Set the timer last: a wakeup that fires while this task counts as running would be lost.
         if let Some(leader) = self.leader.upgrade() {
             leader.set_alarm(self, alarm);
         }
@@ -273,11 +274,11 @@ impl Driver {
         false
     }
 
-    /// From here on it is told when one of its open messages is removed. False if one was since it looked at the stream, or
-    /// if there are too many.
+    /// Registers removal watches for the open messages. Returns false if one was removed since the last poll,
+    /// or if there are too many.
     fn watch(self: &Arc<Self>, replica: &Replica, dispatch: &Dispatch) -> bool {
         let Some(leader) = self.leader.upgrade() else { return true };
-        // While nothing can be applied.
+        // The read lock keeps entries from being applied meanwhile.
         replica.read(|machine, _| {
             if dispatch.num_open() > OPEN_MAX || !dispatch.open().all(|seq| machine.is_live(seq)) {
                 return false;
@@ -287,7 +288,7 @@ impl Driver {
         })
     }
 
-    /// Whether nobody is to remember it: there may be another one of its name.
+    /// Whether the driver has ended. It must not be registered then, because its name may be reused.
     pub(crate) fn is_over(&self) -> bool {
         self.is_over.load(Ordering::SeqCst)
     }
@@ -303,7 +304,7 @@ impl Driver {
         &self.name
     }
 
-    /// Something arrived for this consumer. False if this is over: nobody would look at it.
+    /// Queues requests or acks for this consumer. Returns false if the driver has ended.
     #[must_use]
     pub(crate) fn take(self: &Arc<Self>, request: Request) -> bool {
         if self.stands_for_reader {
@@ -329,7 +330,7 @@ impl Driver {
         true
     }
 
-    /// Something happened that concerns it: the first message that matches, or the end of an open one.
+    /// Notifies the driver of the first matching message, or of the removal of an open message.
     pub fn on_told(self: &Arc<Self>, first_match: Option<Seq>) {
         let mut inbox = self.inbox.lock();
         inbox.stream_moved = true;
@@ -338,7 +339,7 @@ impl Driver {
         self.rouse();
     }
 
-    /// Messages left the stream while it has a task.
+    /// Notifies a running driver of removed messages.
     pub fn on_removals(self: &Arc<Self>, events: &[Event]) {
         let (first_open, last_open) = &self.open;
         let (first_open, last_open) = (first_open.load(Ordering::SeqCst), last_open.load(Ordering::SeqCst));
@@ -349,13 +350,13 @@ impl Driver {
         }
     }
 
-    /// The consumer was updated, paused or resumed.
+    /// Notifies the driver that the consumer was updated, paused or resumed.
     pub fn ledger_changed(self: &Arc<Self>) {
         self.inbox.lock().ledger_changed = true;
         self.rouse();
     }
 
-    /// Releases the client that is pinned; the next one is pinned in the next turn.
+    /// Releases the pinned client. The next turn pins another one.
     pub fn unpin(self: &Arc<Self>, group: &str) {
         lock(&self.dispatch).unpin(group);
         let mut inbox = self.inbox.lock();
@@ -364,8 +365,8 @@ impl Driver {
         self.rouse();
     }
 
-    /// It is over: whoever waits is told why, here and now, because the task may be gone before its next turn. That
-    /// another one leads they are told when it does: before, there is nobody to ask.
+    /// Ends the driver. Waiting clients are notified here, because the task may not run again. A leader
+    /// change is only reported once there is a new leader to pull from.
     pub fn end(self: &Arc<Self>, jetstream: &JetStream, group: GroupId, why: Ended) {
         self.is_over.store(true, Ordering::SeqCst);
         if let Some(subject) = self.watched.lock().take() {
@@ -385,7 +386,7 @@ impl Driver {
             for item in &batch.items {
                 match (kind, AckKind::parse(batch.payload(item))) {
                     (RequestKind::Pull, _) => self.pull(&mut dispatch, &mut route, batch, item, now),
-                    // The ack is lost with this. Who asks for more with it waits like others.
+                    // The ack is lost, but the pull request in `+NXT` is treated like any other.
                     (RequestKind::Ack, AckKind::Next(body)) if !batch.reply(item).is_empty() => {
                         self.request(&mut dispatch, &mut route, body, batch.reply(item), now);
                     }
@@ -401,9 +402,9 @@ impl Driver {
         for notice in dispatch.close(closed) {
             match why {
                 Ended::Deleted | Ended::Stopped => self.notify(&mut route, &notice),
-                // Other nodes don't hear of a leader that goes on.
+                // Other nodes are not notified if the same leader resumes.
                 Ended::Interrupted => jetstream.pulls().remember(&self.account, group, &notice.to),
-                // Each node knows its own clients.
+                // Each node notifies its own clients.
                 Ended::LeadershipLost => {}
             }
         }
@@ -412,7 +413,7 @@ impl Driver {
         self.wake.notify_one();
     }
 
-    /// Delivers until it is ended or dropped, or has had nothing to do for a while.
+    /// Delivers until the driver ends, is dropped, or has been idle for a while.
     pub async fn run(
         self: Arc<Self>,
         jetstream: Arc<JetStream>,
@@ -429,7 +430,7 @@ impl Driver {
         leader.listeners().woke(&self.name, || self.is_over());
         drop(leader);
         let mut used_at = None;
-        // What is pending is being counted, if there is one in here.
+        // Holds the scan of pending messages while one is running.
         let mut counts = FuturesUnordered::new();
         loop {
             while let Some(outcome) = letters.next_now() {
@@ -451,7 +452,7 @@ impl Driver {
             let is_counting = !counts.is_empty();
             let turn = self.turn(&jetstream, &replica, &progress, &mut route, &mut scratch, is_counting);
             let turn = caught_up.and(turn);
-            // What it did may have been kept back, however the turn ended.
+            // The turn may have withheld its progress report, whatever it returned.
             let is_held_back = progress.is_full() || matches!(turn, Ok(Turn::HeldBack(_)));
             route.flush();
             let pressure = route.pressure();
@@ -500,14 +501,14 @@ impl Driver {
         }
     }
 
-    /// Says that its messages can't be read. It looks again after this long.
+    /// Logs a read error, and returns the retry delay.
     fn retries_reading(&self, replica: &Replica, error: &ReadFailed) -> Option<Duration> {
         let stream = &replica.assignment().config.name;
         tracing::error!("consumer '{}' of stream '{stream}' can't read: {error}", self.name);
         Some(READ_RETRY)
     }
 
-    /// Sends what waited for the log: deliveries of a keyed consumer, and dead letters.
+    /// Sends the output that waited for a commit: deliveries of a keyed consumer, and dead letters.
     fn after_commits(
         &self,
         replica: &Replica,
@@ -533,8 +534,8 @@ impl Driver {
         })
     }
 
-    /// Has the consumer deleted, if it is still this one. What became of it comes as an event of the stream; it is asked
-    /// again if nothing does.
+    /// Proposes deleting this incarnation of the consumer. The result arrives as a stream event; the
+    /// dispatcher retries if none does.
     fn delete_inactive(&self, replica: &Replica) {
         let incarnation = Some(lock(&self.dispatch).incarnation());
         let command =
@@ -542,7 +543,7 @@ impl Driver {
         replica.group().propose_then(INLINE, command.encode().into_bytes(), Box::new(drop));
     }
 
-    /// Hands in what arrived, then takes steps up to one flush; none while what is pending is being counted.
+    /// Processes the inbox, then runs steps up to one flush. Runs no steps while a pending scan is active.
     fn turn(
         self: &Arc<Self>,
         jetstream: &JetStream,
@@ -556,19 +557,20 @@ impl Driver {
         let stream = replica.assignment().config.name.clone();
         let mut dispatch = lock(&self.dispatch);
         dispatch.look_at_clocks(now, ticks);
-        // Whoever ends this looks for requests in the inbox, then in the dispatch: they are never between the two.
+        // Taken under the dispatch lock: `end` checks the inbox, then the dispatcher, and must miss no
+        // request.
         let inbox = self.inbox.lock().take();
         let mut confirmations = Vec::new();
-        // Streams may capture them, this one too, and then ask for the locks that are held here.
+        // Published after unlocking: streams, including this one, may capture them and need these locks.
         let mut advisories = Vec::new();
         self.take_events(&mut dispatch, jetstream, replica, &inbox, now);
         if dispatch.is_full() && inbox.requests.iter().any(|request| request.kind == RequestKind::Pull) {
-            // Requests of clients that are gone make place.
+            // Free the slots of requests whose clients have left.
             let interest = interest(jetstream, &self.account, &dispatch);
             dispatch.look_for_interest(&interest, now);
         }
         if dispatch.wants_pin_id() {
-            // One is enough: nobody is pinned and released within a turn.
+            // One id suffices: no client is pinned and released within one turn.
             dispatch.supply_pin_id(nuid::draw(PIN_ID_CHARS));
         }
         for request in &inbox.requests {
@@ -619,12 +621,12 @@ impl Driver {
             Ok(Turn::More)
         });
         let haste = replica.read(|machine, _| haste(machine, &dispatch));
-        // What clients still do while it is held back is folded into one report, unless somebody waits for it.
+        // While throttled, progress accumulates into one report, unless an ack awaits confirmation.
         let gathers = is_held_back && confirmations.is_empty();
         let report = if gathers { None } else { dispatch.take_progress() };
         progress.report(report, confirmations, haste);
         drop(inbox.acks);
-        // Whoever asks next hears that these are not pending any more: they have to be on their way before that.
+        // Flush before unlocking: the next info request no longer counts these deliveries as pending.
         route.flush();
         drop(dispatch);
         for advice in advisories {
@@ -633,7 +635,7 @@ impl Driver {
         turn
     }
 
-    /// Says what it wants to hear of, in the moment in which it has looked at the stream.
+    /// Registers the driver's wakeup conditions. Call it under the same stream lock as the last poll.
     fn attend(self: &Arc<Self>, dispatch: &mut Dispatch) {
         let (first_open, last_open) = dispatch.open_between();
         self.open.0.store(first_open.0, Ordering::SeqCst);
@@ -736,7 +738,7 @@ impl Driver {
             header: &record.header,
             payload: &record.payload,
         };
-        // Nobody there: the rules have asked about interest before, and redeliver what got lost in between.
+        // Ignore a missing subscriber: the dispatcher checked interest, and redelivers what is lost since.
         let _ = route.send(&self.account, &delivery.to, message);
     }
 
@@ -758,13 +760,13 @@ impl Driver {
 enum Turn {
     /// The budget ran out before the work did.
     More,
-    /// This has to be read first, which takes longer than a turn. `None` while it is.
+    /// This scan must complete first, and takes longer than a turn. `None` while it is running.
     Unread(Option<Survey>),
-    /// Nobody uses the consumer.
+    /// The consumer has reached its inactive threshold.
     Inactive,
     /// Nothing to do before this time.
     Sleep(Option<Timestamp>),
-    /// The same, or before the log has caught up with what consumers did.
+    /// Nothing to do before this time, or until the log has caught up with the consumers' progress.
     HeldBack(Option<Timestamp>),
 }
 

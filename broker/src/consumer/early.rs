@@ -1,5 +1,5 @@
-//! What comes for consumers that have no driver yet: a leader that has just begun builds one after the other, and tries
-//! again later where it could not read.
+//! Buffers requests for consumers that have no driver yet. A new leader builds its drivers one at a time, and
+//! retries later after a read error.
 
 use std::collections::HashMap;
 
@@ -7,7 +7,7 @@ use levee_protocol::ids::ConsumerName;
 
 use crate::consumer::driver::Request;
 
-/// So many are kept for all of them together. What comes beyond is turned away, as if there were no such consumer.
+/// The limit for all consumers together. Further requests are rejected as if the consumer did not exist.
 const EARLY_MAX: usize = 1024;
 
 /// Requests and acks that wait for the drivers of one stream's consumers.
@@ -19,7 +19,7 @@ pub(crate) struct Early {
 }
 
 impl Early {
-    /// Keeps it until the driver is there. False if it is not kept.
+    /// Buffers a request until the driver exists. Returns false if the buffer is full or closed.
     #[must_use]
     pub(crate) fn keep(&mut self, consumer: &ConsumerName, request: Request) -> bool {
         let has_place = !self.is_over && self.count < EARLY_MAX;
@@ -30,14 +30,14 @@ impl Early {
         has_place
     }
 
-    /// All that came for a consumer.
+    /// Takes all requests buffered for a consumer.
     pub(crate) fn take(&mut self, consumer: &ConsumerName) -> Vec<Request> {
         let requests = self.waiting.remove(consumer).unwrap_or_default();
         self.count -= requests.len();
         requests
     }
 
-    /// No driver comes any more. Gives back what waits for one.
+    /// Closes the buffer because no more drivers will be built. Returns the remaining requests.
     pub(crate) fn close(&mut self) -> Vec<Request> {
         let left = std::mem::replace(self, Self { is_over: true, ..Self::default() });
         left.waiting.into_values().flatten().collect()

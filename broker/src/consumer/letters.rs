@@ -1,4 +1,4 @@
-//! Dead letters on their way: each is published like a client's message, and its consumer is told what became of it.
+//! Publishes dead letters like client messages, and reports each outcome to the consumer.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -15,10 +15,10 @@ use crate::router::MessageRef;
 use crate::runtime::clock;
 use crate::stream::single::{self, NotStored, Published};
 
-/// A consumer whose dead letters can't be stored says so this often.
+/// Minimum interval between a consumer's warnings about dead letters that cannot be stored.
 const COMPLAINT_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The dead letters of one consumer that are under way.
+/// The in-flight dead letters of one consumer.
 pub(super) struct Letters {
     jetstream: Weak<JetStream>,
     account: AccountName,
@@ -26,7 +26,7 @@ pub(super) struct Letters {
     complained: Option<Instant>,
 }
 
-/// What became of one.
+/// The outcome of publishing one dead letter.
 pub(super) struct Outcome {
     pub(super) seq: Seq,
     pub(super) incarnation: u64,
@@ -46,7 +46,7 @@ impl Letters {
         Self { jetstream, account, under_way: FuturesUnordered::new(), complained: None }
     }
 
-    /// Publishes one.
+    /// Starts publishing a dead letter.
     pub(super) fn send(&self, letter: DeadLetter) {
         let (jetstream, account) = (self.jetstream.clone(), self.account.clone());
         self.under_way.push(Box::pin(async move {
@@ -59,12 +59,12 @@ impl Letters {
         }));
     }
 
-    /// Whether none is under way.
+    /// Whether no dead letter is in flight.
     pub(super) fn is_empty(&self) -> bool {
         self.under_way.is_empty()
     }
 
-    /// What became of the next one; never, while none is under way. Cancel safe.
+    /// Waits for the next outcome, forever if no dead letter is in flight. Cancel safe.
     pub(super) async fn next(&mut self) -> Outcome {
         match self.under_way.next().await {
             Some(outcome) => outcome,
@@ -72,12 +72,12 @@ impl Letters {
         }
     }
 
-    /// The same, without waiting.
+    /// Returns the next outcome if one is ready.
     pub(super) fn next_now(&mut self) -> Option<Outcome> {
         self.next().now_or_never()
     }
 
-    /// Counts what is stored, and says now and then what is not.
+    /// Counts a stored dead letter, or logs a rate-limited warning for a failed one.
     pub(super) fn note(&mut self, stream: &str, consumer: &ConsumerName, outcome: &Outcome) {
         let Err(error) = &outcome.result else {
             self.complained = None;
@@ -95,7 +95,7 @@ impl Letters {
     }
 }
 
-/// Stored first, then shown to whoever subscribes to the subject.
+/// Stores the dead letter, then sends it to the subject's subscribers.
 async fn publish(
     jetstream: &Arc<JetStream>,
     account: &AccountName,

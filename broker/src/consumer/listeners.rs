@@ -1,14 +1,16 @@
-//! Who wants to hear of what happens to a stream, so that what concerns one consumer wakes one consumer.
+//! Routes a stream's changes to the consumers that they affect, so that a change for one consumer wakes only
+//! that one.
 //!
-//! A consumer that somebody waits for is found by its filters, and hears of the first message that matches; then it is
-//! silent until it asks again. One without a task is found by the sequences of its open messages, and hears when one of
-//! them is removed. Written down while an entry is applied, told after the batch.
+//! A consumer with waiting clients is indexed by its filters. It is notified of the first matching message,
+//! and then not until it registers again. A consumer without a task is indexed by the sequences of its open
+//! messages, and is notified when one is removed. Notifications are collected while an entry is applied, and
+//! sent after the batch.
 //!
-//! A consumer says what it wants in the moment in which it looks at the stream, while nothing can be applied: so it
-//! misses nothing, and nothing that matches came between that look and what it hears of first.
+//! A consumer registers while it reads the stream, when no entry can be applied. So it misses nothing, and no
+//! message matches between that read and its first notification.
 //!
-//! Consumers are known by their names, and one that is over may still say something while there is another one of its name:
-//! so whoever speaks says whether it is over, in the moment in which that counts.
+//! Consumers are keyed by name, and an ended driver may still call in after its name was reused. So each call
+//! takes an `is_over` check, which runs under the table's lock.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -17,12 +19,12 @@ use levee_protocol::ids::{ConsumerName, Seq};
 use levee_protocol::subject::{Filter, Trie};
 use parking_lot::Mutex;
 
-/// The listeners of one stream. `T` is what to wake.
+/// The listeners of one stream. `T` is the handle to wake.
 pub(crate) struct Listeners<T> {
     table: Mutex<Table<T>>,
 }
 
-/// What somebody is told: of the first message that matches, or of nothing but that it is to look.
+/// A notification: the listener, and the first matching message or `None` for a removal.
 pub(crate) type Told<T> = (T, Option<Seq>);
 
 type Place = u32;
@@ -34,14 +36,14 @@ struct Table<T> {
     by_filter: Trie<Place>,
     unfiltered: BTreeSet<Place>,
     by_open: BTreeSet<(Seq, Place)>,
-    /// How many are to be told of messages and have filters. While there is none, no subject is looked at.
+    /// The number of armed listeners with filters. While it is zero, no subjects are matched.
     attentive: usize,
     told: Vec<Told<T>>,
 }
 
 struct Listener<T> {
     who: T,
-    /// Empty is everything.
+    /// An empty list matches every message.
     filters: Vec<Filter>,
     is_filed: bool,
     is_attentive: bool,
@@ -70,7 +72,7 @@ impl<T> Default for Table<T> {
 }
 
 impl<T: Clone> Listeners<T> {
-    /// A consumer is to be told of the next message that one of its filters matches; no filters match everything.
+    /// Arms a consumer's listener for the next message that matches its filters. No filters match everything.
     pub(crate) fn listen(
         &self,
         name: &ConsumerName,
@@ -91,7 +93,7 @@ impl<T: Clone> Listeners<T> {
         table.set_attentive(place, true);
     }
 
-    /// It wants to hear of no messages for now.
+    /// Disarms a consumer's listener for new messages.
     pub(crate) fn ignore(&self, name: &ConsumerName, is_over: impl FnOnce() -> bool) {
         let mut table = self.table.lock();
         if is_over() {
@@ -102,14 +104,14 @@ impl<T: Clone> Listeners<T> {
         }
     }
 
-    /// Whether nothing that matches was stored since it listens. To be asked while nothing can be applied.
+    /// Whether no matching message was stored since `listen`. Call it while no entry can be applied.
     pub(crate) fn is_silent(&self, name: &ConsumerName) -> bool {
         let table = self.table.lock();
         let place = table.places.get(name).and_then(|place| table.listeners.get(*place as usize));
         place.and_then(Option::as_ref).is_some_and(|listener| listener.is_attentive)
     }
 
-    /// It gives up its task: it is to be told when one of these is removed, in place of those of before.
+    /// Replaces the removal watches of a consumer whose task is about to exit.
     pub(crate) fn watch(
         &self,
         name: &ConsumerName,
@@ -126,7 +128,7 @@ impl<T: Clone> Listeners<T> {
         table.forget_if_silent(name, place);
     }
 
-    /// It is awake: whoever is hears of every removal.
+    /// Clears the removal watches of a consumer that has a task, which is notified of all removals.
     pub(crate) fn woke(&self, name: &ConsumerName, is_over: impl FnOnce() -> bool) {
         let mut table = self.table.lock();
         if is_over() {
@@ -137,7 +139,7 @@ impl<T: Clone> Listeners<T> {
         }
     }
 
-    /// The consumer is gone.
+    /// Unregisters a deleted consumer.
     pub(crate) fn remove(&self, name: &ConsumerName) {
         let mut table = self.table.lock();
         if let Some(place) = table.places.get(name).copied() {
@@ -145,22 +147,22 @@ impl<T: Clone> Listeners<T> {
         }
     }
 
-    /// These messages are stored, from a sequence on.
+    /// Records stored messages with these subjects, starting at sequence `first`.
     pub(crate) fn stored<'a>(&self, first: Seq, subjects: impl Iterator<Item = &'a [u8]>) {
         self.table.lock().stored(first, subjects);
     }
 
-    /// These messages are gone.
+    /// Records the removal of a range of messages.
     pub(crate) fn removed(&self, first: Seq, last: Seq) {
         self.table.lock().removed(first, last);
     }
 
-    /// Whom to tell of what was written down.
+    /// Takes the collected notifications.
     pub(crate) fn take_told(&self) -> Vec<Told<T>> {
         std::mem::take(&mut self.table.lock().told)
     }
 
-    /// Nobody is to hear of anything any more.
+    /// Unregisters all listeners.
     pub(crate) fn clear(&self) {
         *self.table.lock() = Table::default();
     }

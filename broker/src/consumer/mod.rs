@@ -1,7 +1,8 @@
-//! Consumers of a led stream: a driver for each, and the folding of what they did into the stream's log.
+//! Runs the consumers of a stream on its leader: one driver each, with their progress batched into the
+//! stream's log.
 //!
-//! The rules live in `broker-core`: the replicated `Ledger` and the leader's `Dispatch`. Here are the inbox, the
-//! timer, the way to the router, and that of dead letters to their stream.
+//! The rules are in `broker-core`: the replicated `Ledger` and the leader's `Dispatch`. This module provides
+//! the inbox, the timers, delivery through the router, and dead-letter publishing.
 
 pub(crate) mod alarms;
 pub(crate) mod counting;

@@ -1,8 +1,9 @@
-//! What consumers of a stream did, on its way to the log.
+//! Proposes the progress of a stream's consumers to its log.
 //!
-//! A confirmed ack (the client asked for an answer) is answered after its entry is applied, and does not wait for
-//! company. Other acks take a while to reach the applied state: they wait in their driver's inbox, then in the outbox, then for
-//! a quorum. The [`Collector`] tracks them on that way, so that an API request can wait for the acks that arrived before it.
+//! An ack with a reply subject is confirmed after its entry is applied, and is proposed without a batching
+//! delay. Other acks take a while to be applied: they wait in their driver's inbox, then in the outbox, then
+//! for a quorum. The [`Collector`] tracks them throughout, so that an API request can wait for the acks that
+//! arrived before it.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -21,7 +22,7 @@ use crate::router::Router;
 use crate::runtime::clock::Clock;
 use crate::stream::Replica;
 
-/// Marks of consumers that the log has not got yet, and the reply subjects of acks to confirm with them.
+/// Consumer progress that is not in the log yet, and the reply subjects of the acks to confirm with it.
 #[derive(Default)]
 pub struct Collector {
     outbox: Outbox<ConsumerProgress, Bytes>,
@@ -40,12 +41,12 @@ struct Counts {
     reported: u64,
     /// Reports that are applied. They are applied in the order of the outbox.
     applied: u64,
-    /// Nothing is proposed any more.
+    /// Whether proposing has ended.
     is_closed: bool,
 }
 
 impl Collector {
-    /// Takes a report, and the reply subjects to confirm when it is applied. See [`Outbox::report`].
+    /// Queues a report, and the reply subjects to confirm when it is applied. See [`Outbox::report`].
     pub fn report(&self, report: Option<ConsumerProgress>, confirmations: Vec<Bytes>, haste: Haste) {
         if report.is_some() {
             // Counted first, so that the count covers every report that is ahead of this one in the outbox.
@@ -113,7 +114,7 @@ impl Collector {
     }
 }
 
-/// Stands for the acks in one driver's inbox. The driver drops it when it has reported them.
+/// Represents the acks in one driver's inbox. The driver drops it when it has reported them.
 pub(crate) struct AckTicket {
     collector: Arc<Collector>,
     number: u64,
@@ -136,8 +137,8 @@ impl Drop for CloseGuard<'_> {
     }
 }
 
-/// How long what a consumer did may wait for company: deliveries may be held until it is in the log, and acked messages
-/// take up room in a stream that they leave.
+/// How long a consumer's progress may be delayed for batching. Held deliveries wait for its commit, and acked
+/// messages occupy space until it removes them.
 #[must_use]
 pub fn haste(machine: &StreamMachine, dispatch: &Dispatch) -> Haste {
     match dispatch.waits_for_commit() {
@@ -147,8 +148,9 @@ pub fn haste(machine: &StreamMachine, dispatch: &Dispatch) -> Haste {
     }
 }
 
-/// Proposes and confirms until dropped, or until an entry is in doubt: then the drivers, which believe it is in the
-/// log, have to be built again. What is then not confirmed the client acks again, to whoever leads.
+/// Proposes progress and confirms acks until dropped, or until an entry's outcome is unknown. The drivers
+/// assume that the entry is in the log, so they must then be rebuilt. Clients resend unconfirmed acks to the
+/// current leader.
 pub async fn run(
     collector: Arc<Collector>,
     raft_term: u64,
@@ -175,7 +177,7 @@ pub async fn run(
     collector.outbox.run(replica.group(), raft_term, encode, confirm).await;
 }
 
-/// Whether the stream was there when an entry was applied. If not, there is nothing to confirm.
+/// Whether the stream existed when an entry was applied. If not, there is nothing to confirm.
 #[must_use]
 pub fn is_there(reply: Reply) -> bool {
     matches!(reply.downcast::<Decided>(), Ok(reply) if !matches!(*reply, Decided::Rejected(_)))

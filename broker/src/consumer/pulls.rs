@@ -1,8 +1,9 @@
-//! Hot path: the reply subjects of pull requests that came in at this node, for the day their stream's leader goes.
+//! Hot path: tracks the reply subjects of pull requests received by this node, for use after a leader change.
 //!
-//! Only the leader knows who waits for messages, and that goes with it. So the node where a request came in says `409
-//! Leadership Change` as soon as somebody else leads, and the client asks again. It does not know which requests were
-//! served meanwhile: whoever has unsubscribed hears nothing, and others ask once too often.
+//! Only the leader knows the waiting requests, and they are lost with it. So the node that received a request
+//! sends `409 Leadership Change` as soon as there is a new leader, and the client pulls again. The node does
+//! not know which requests were already served: a client that has unsubscribed receives nothing, and others
+//! send one extra request.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -15,12 +16,12 @@ use parking_lot::Mutex;
 
 use crate::router::{MessageRef, Router};
 
-/// Reply subjects that are remembered for a stream.
+/// Maximum number of reply subjects tracked per stream.
 const REPLIES_MAX: usize = 8192;
-/// As many are kept without looking whether anybody still listens.
+/// Up to this many are kept without checking for subscribers.
 const REPLIES_MIN: usize = 64;
 
-/// Who may wait for messages of which stream.
+/// The reply subjects that may be waiting for messages, by stream.
 pub(crate) struct Pulls {
     router: Arc<Router>,
     streams: Mutex<HashMap<GroupId, Replies, RandomState>>,
@@ -29,7 +30,7 @@ pub(crate) struct Pulls {
 struct Replies {
     account: AccountName,
     subjects: HashSet<Box<[u8]>, RandomState>,
-    /// With so many, those that nobody listens on any more are looked for.
+    /// At this size, subjects without a subscriber are evicted.
     full_at: usize,
 }
 
@@ -38,7 +39,8 @@ impl Pulls {
         Self { router, streams: Mutex::default() }
     }
 
-    /// A request came in. To be called before its leader is looked up: who leads later has this one told.
+    /// Records a request. Call it before looking up the leader, so that any later leader change notifies the
+    /// client.
     pub(crate) fn remember(&self, account: &AccountName, group: GroupId, reply: &[u8]) {
         if reply.is_empty() {
             return;
@@ -49,7 +51,7 @@ impl Pulls {
             subjects: HashSet::default(),
             full_at: REPLIES_MIN,
         });
-        // Most clients ask with the same one again and again.
+        // Most clients reuse one reply subject.
         if replies.subjects.contains(reply) {
             return;
         }
@@ -59,7 +61,7 @@ impl Pulls {
         replies.subjects.insert(reply.into());
     }
 
-    /// A stream has another leader, which is ready: clients are told to ask again.
+    /// Notifies clients to pull again, once the stream's new leader is ready.
     pub(crate) fn tell(&self, group: GroupId) {
         let Some(replies) = self.streams.lock().remove(&group) else { return };
         let notice = Notice::closed(Bytes::new(), Closed::LeadershipChange);
@@ -70,14 +72,15 @@ impl Pulls {
         }
     }
 
-    /// A stream is deleted.
+    /// Drops the reply subjects of a deleted stream.
     pub(crate) fn forget(&self, group: GroupId) {
         self.streams.lock().remove(&group);
     }
 }
 
 impl Replies {
-    /// Makes room for as many as are left, so that each is looked at once or twice on average.
+    /// Evicts subjects and sets the next threshold to twice the remainder, so that each subject is checked
+    /// once or twice on average.
     fn clean(&mut self, router: &Router) {
         let table = router.account(&self.account);
         let mut room = REPLIES_MAX / 2;

@@ -1,4 +1,4 @@
-//! Whether clients are there for what is delivered, and whether they take it as fast as it comes.
+//! Checks whether deliveries have subscribers, and whether those keep up.
 
 use levee_broker_core::consumer::Dispatch;
 use levee_protocol::ids::AccountName;
@@ -10,8 +10,9 @@ use crate::router::{AccountTable, RouteBatch};
 use crate::session::outbound::Pressure;
 
 impl Driver {
-    /// Has clients wait for more that have nearly all on the way to them that may be: a little more, and they would be cut
-    /// off, or messages to their node dropped. Who takes nothing at all is cut off for that, and does not listen any more.
+    /// Suspends delivery to clients whose outbound buffers are nearly full: more would disconnect them, or
+    /// drop messages to their node. A client that reads nothing is disconnected anyway, which ends its
+    /// interest.
     pub(super) fn look_for_room(
         &self,
         jetstream: &JetStream,
@@ -25,8 +26,8 @@ impl Driver {
     }
 }
 
-/// Whether one of those who listen on a subject can take more, or there is none to wait for. Who watches all that goes on in
-/// an account does not count.
+/// Whether a subscriber of the subject has capacity, or there is none to wait for. Subscriptions that start
+/// with a wildcard, which monitor a whole account, are ignored.
 fn has_room(table: &AccountTable, subject: &[u8]) -> bool {
     let (mut some_have, mut some_lack) = (false, false);
     table.for_each_match(subject, |interest| {
@@ -45,7 +46,8 @@ fn has_room(table: &AccountTable, subject: &[u8]) -> bool {
     some_have || !some_lack
 }
 
-/// Who listens: on the deliver subject of a queue group only its members count, on other subjects everybody.
+/// Returns the interest check. On a queue group's deliver subject only its members count; on other subjects
+/// every subscriber does.
 pub(super) fn interest<'a>(
     jetstream: &'a JetStream,
     account: &'a AccountName,

@@ -1,4 +1,4 @@
-//! Who comes and goes on the deliver subject of a push consumer.
+//! Watches interest in the deliver subject of a push consumer.
 
 use std::sync::{Arc, Weak};
 
@@ -9,7 +9,7 @@ use crate::jetstream::JetStream;
 use crate::router::InterestWatcher;
 
 impl Driver {
-    /// Has the router tell who comes and goes on the deliver subject. Says whether it did not before.
+    /// Registers for interest changes on the deliver subject. Returns whether the registration is new.
     pub(super) fn watch_interest(self: &Arc<Self>, jetstream: &JetStream, dispatch: &Dispatch) -> bool {
         let mut watched = self.watched.lock();
         if watched.as_ref() == dispatch.deliver_subject() {

@@ -1,4 +1,4 @@
-//! What is told of a consumer. What is pending may have to be read first, which takes a while.
+//! Consumer info. The pending count may require a long scan first.
 
 use std::sync::Arc;
 
@@ -15,19 +15,19 @@ use crate::runtime::clock;
 use crate::stream::{Replica, lock};
 
 impl Driver {
-    /// Everything there was to know of the consumer before it delivered anything, the cluster apart. For whoever asks
-    /// first.
+    /// Takes the consumer info from before the first delivery, without cluster info. Only the first caller
+    /// gets it.
     pub fn take_first_info(&self) -> Option<ConsumerInfo> {
         self.first_info.lock().take().map(|info| *info)
     }
 
-    /// Everything there is to know of the consumer now, the cluster apart. `None` if that can't be told now.
+    /// The current consumer info, without cluster info. `None` if it is not available now.
     pub fn info(self: &Arc<Self>, jetstream: &JetStream, replica: &Replica) -> Option<ConsumerInfo> {
         self.info_by(jetstream, replica, None)
     }
 
-    /// The same, also `None` if it can't be read until the deadline. What is pending is counted all the same, for who asks
-    /// again.
+    /// Like `info`, but also `None` if the pending scan misses the deadline. The task then counts in the
+    /// background, so that a retry can succeed.
     pub fn info_by(
         self: &Arc<Self>,
         jetstream: &JetStream,
@@ -53,7 +53,7 @@ impl Driver {
             let is_in_time = || deadline.is_none_or(|deadline| clock::monotonic() < deadline);
             known = counting::complete_now(replica, unread, || !self.is_over() && is_in_time())?;
             if known.is_none() {
-                // Its task counts before it does anything else.
+                // The task completes the count before it delivers anything.
                 if !self.stands_for_reader && !self.is_over() {
                     self.rouse();
                 }
@@ -62,7 +62,7 @@ impl Driver {
         }
     }
 
-    /// Everything there is to know, or what has to be read first. `known` is what was.
+    /// Returns the consumer info, or the scan that it requires. `known` is a previously completed scan.
     fn look(
         self: &Arc<Self>,
         jetstream: &JetStream,
@@ -70,19 +70,19 @@ impl Driver {
         known: Option<Survey>,
     ) -> Result<Result<ConsumerInfo, Survey>, ReadFailed> {
         let now = self.clock.now();
-        // The same order of locks as in `turn`: first the dispatch, then the machine.
+        // Same lock order as in `turn`: first the dispatcher, then the state machine.
         let mut dispatch = lock(&self.dispatch);
         let info = replica.read(|machine, view| {
             self.keep_up(&mut dispatch, machine, now);
             if self.stands_for_reader
                 && let Some(ledger) = machine.consumer(&self.name)
             {
-                // What it stands for is not read through it.
+                // A reader bypasses this dispatcher, so only the ledger is current.
                 return told(&mut Dispatch::new(ledger, machine, view, now)?, known, (machine, view), now);
             }
             self.take_removals(&mut dispatch, replica);
             self.take_silence(&mut dispatch, machine);
-            // Nobody has looked since the last message came, or the last request.
+            // Interest may not have been checked since the last message or request.
             let interest = interest(jetstream, &self.account, &dispatch);
             dispatch.look_for_interest(&interest, now);
             told(&mut dispatch, known, (machine, view), now)
@@ -96,7 +96,7 @@ impl Driver {
         info
     }
 
-    /// Reads what has to be read before it is known what is pending.
+    /// Completes the scan that the pending count requires.
     pub(super) async fn count_pending(&self, replica: &Replica, unread: Survey) {
         match counting::complete(replica, unread, || !self.is_over()).await {
             Ok(Some(read)) => lock(&self.dispatch).surveyed(read),
@@ -105,14 +105,14 @@ impl Driver {
         }
     }
 
-    /// Goes by what is applied, from here on: it begins no delivery that a pause forbids.
+    /// Adopts the applied configuration now, so that no delivery starts after a pause is applied.
     pub(crate) fn follow(&self, replica: &Replica) {
         let now = self.clock.now();
         let mut dispatch = lock(&self.dispatch);
         replica.read(|machine, _| self.keep_up(&mut dispatch, machine, now));
     }
 
-    /// An update that is applied counts, also when the task has not come to it yet.
+    /// Adopts an applied update that the task has not processed yet.
     fn keep_up(&self, dispatch: &mut Dispatch, machine: &StreamMachine, now: Timestamp) {
         if let Some(ledger) = machine.consumer(&self.name)
             && !dispatch.follows(ledger)
@@ -122,7 +122,7 @@ impl Driver {
     }
 }
 
-/// Everything there is to know, or what has to be read first. `known` is what was.
+/// Returns the consumer info, or the scan that it requires. `known` is a previously completed scan.
 pub(super) fn told(
     dispatch: &mut Dispatch,
     known: Option<Survey>,
@@ -154,7 +154,7 @@ mod tests {
     use crate::stream::Led;
     use crate::stream::testing::create_consumer;
 
-    /// A consumer of half of the messages that is in the midst of a stream that is too long to be read at one time.
+    /// A consumer that matches half of the messages, in the middle of a stream too long to scan at once.
     async fn far_behind() -> (Arc<JetStream>, Arc<Replica>, Arc<Driver>) {
         let jetstream = serving().await;
         let (subjects, max_msgs) = (vec!["s.*".into()], -1);
@@ -210,7 +210,7 @@ mod tests {
         let stopped = counting::stop_turns().await;
         assert!(take(RequestKind::Pull, b"", b""));
         wait_until("its task looks", || driver.inbox.lock().requests.is_empty()).await;
-        // It has looked, and waits for its turn to count.
+        // The task has finished its turn, and waits for a scan permit.
         drop(driver.dispatch.lock());
 
         assert!(take(RequestKind::Ack, b"$JS.ACK.S.C.1.1.1.1.0", b"+WPI"));

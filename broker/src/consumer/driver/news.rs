@@ -1,4 +1,4 @@
-//! What happened to the stream and to its consumer since the driver last looked.
+//! Passes stream and consumer changes since the last turn to the dispatcher.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -12,7 +12,8 @@ use crate::jetstream::JetStream;
 use crate::stream::Replica;
 
 impl Driver {
-    /// Tells what the stream lost. To be called while nothing is applied, right before the stream is looked at.
+    /// Reports the stream's removals. Call it under the stream lock, right before the dispatcher reads the
+    /// stream.
     pub(super) fn take_removals(&self, dispatch: &mut Dispatch, replica: &Replica) {
         let number = replica.with_removals(|removals| {
             for (first, last) in removals.since(self.removals_known.load(Ordering::Relaxed)) {
@@ -23,7 +24,8 @@ impl Driver {
         self.removals_known.store(number, Ordering::Relaxed);
     }
 
-    /// What came since it began to listen is not read if nothing of it matched. To be called as the above.
+    /// Lets the dispatcher skip the messages appended since it began to listen, if none matched. Call it
+    /// under the stream lock, like `take_removals`.
     pub(super) fn take_silence(&self, dispatch: &mut Dispatch, machine: &StreamMachine) {
         if !dispatch.filters().is_empty()
             && !self.is_over()

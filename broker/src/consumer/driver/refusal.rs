@@ -1,4 +1,4 @@
-//! Pull requests that come faster than a consumer can look at them.
+//! Rejects pull requests that arrive faster than a consumer can process them.
 
 use bytes::Bytes;
 use levee_broker_core::consumer::Notice;
@@ -8,7 +8,8 @@ use super::Driver;
 use crate::router::Inbound;
 
 impl Driver {
-    /// Refuses them as when as many wait as may: who asked for signs of life is told nothing, and misses those.
+    /// Rejects requests as if `max_waiting` were reached. A request with heartbeats gets no status; its
+    /// client notices the missing heartbeats.
     pub(super) fn refuse(&self, batch: &Inbound) {
         let Some(jetstream) = self.leader.upgrade().and_then(|leader| leader.jetstream()) else { return };
         let mut route = jetstream.router().batch();

@@ -1,4 +1,4 @@
-//! Moments of a driver that are over too soon to be met from outside.
+//! Tests of driver states that are too brief to reach from outside.
 
 use levee_protocol::api::{ConsumerConfig, ConsumerCreateAction, StreamConfig};
 use levee_protocol::command::ConsumerProgress;
@@ -15,23 +15,23 @@ use crate::session::testing::wait_until;
 use crate::stream::Led;
 use crate::stream::testing::create_consumer;
 
-/// By then a task that was woken is at work.
+/// Time for a woken task to start running.
 const SOON: Duration = Duration::from_millis(20);
 
 impl Driver {
-    /// From here on its task looks at nothing.
+    /// Stops the driver's task from processing anything.
     pub(crate) fn stop_task(&self) {
         self.inbox.lock().ended = true;
     }
 
-    /// Whether it goes by what is applied.
+    /// Whether the dispatcher has the applied configuration.
     pub(crate) fn is_up_to_date(&self, replica: &Replica) -> bool {
         let dispatch = self.dispatch.lock();
         replica.read(|machine, _| machine.consumer(&self.name).is_some_and(|ledger| dispatch.follows(ledger)))
     }
 }
 
-/// A node that leads a stream with a consumer, and a driver for that which has not begun.
+/// A node that leads a stream with a consumer, and an unstarted driver for that consumer.
 async fn driver(deliver_subject: &str) -> (Arc<JetStream>, Arc<Replica>, Arc<Driver>) {
     let jetstream = serving().await;
     let config = StreamConfig { name: "S".into(), subjects: vec!["S".into()], ..StreamConfig::default() };
@@ -86,7 +86,7 @@ async fn pull_requests_beyond_what_a_busy_consumer_can_keep_are_refused_and_acks
     let mut client = inbox::Inbox::subscribe(jetstream.router(), &AccountName::global(), b"waits", 1 << 20);
     let message = || Inbound::one(MessageRef { reply: b"waits", ..MessageRef::default() });
     let take = |kind| driver.take(Request { kind, batch: message() });
-    // Its task is busy elsewhere.
+    // Simulates a busy task.
     driver.is_running.store(true, Ordering::SeqCst);
     assert!((0..PULLS_MAX).all(|_| take(RequestKind::Pull)));
     assert_eq!(client.next(), None);
@@ -161,7 +161,7 @@ async fn a_consumer_waits_while_the_log_is_far_behind_and_goes_on_by_itself() {
     while !collector.is_full() {
         let report = ConsumerProgress {
             name: driver.name.clone(),
-            // Of another life of the consumer: it changes nothing.
+            // Another incarnation, so the report changes nothing.
             incarnation: u64::MAX,
             passed: Vec::new(),
             delivered: Vec::new(),
