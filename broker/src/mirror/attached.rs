@@ -1,5 +1,5 @@
-//! The way to an origin through a consumer that its owner made: this node subscribes to where that delivers, as a client
-//! would, and hands on what comes as answers to the reader's questions.
+//! A link to an origin through a user-created consumer. This node subscribes to the deliver subject like a
+//! client, and returns the deliveries as responses to the reader's fetch requests.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,12 +19,12 @@ use crate::router::inbox::{Inbox, Received};
 use crate::router::{MessageRef, Router};
 use crate::runtime::clock;
 
-/// What may wait here. Flow control lets 32 MiB be under way, and messages of any size fit.
+/// The inbox limit. Flow control allows 32 MiB in flight, and messages of any size must fit.
 const PENDING_BYTES_MAX: usize = 256 << 20;
-/// Resets of the consumer are at least so far apart: somebody else may use it too, and would do the same.
+/// Minimum interval between resets of the consumer: another reader may share it and reset it too.
 const ATTACH_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A link by which the origin delivers.
+/// A link over which the origin pushes its messages.
 pub(super) struct Attached {
     cluster: Cluster,
     consumer: SourceConsumer,
@@ -33,7 +33,7 @@ pub(super) struct Attached {
 
 #[derive(Default)]
 struct State {
-    /// Kept when all begins anew: other nodes take a moment to learn of a subscription.
+    /// Kept when reattaching, because other nodes take a moment to learn of a subscription.
     inbox: Option<Inbox>,
     attachment: Option<Attachment>,
     attached_at: Option<Instant>,
@@ -73,7 +73,7 @@ impl Link for Attached {
 }
 
 impl Attached {
-    /// Begins anew: subscribes, then has the consumer go back to what it knows to be stored.
+    /// Subscribes, then resets the consumer to its ack floor.
     async fn attach(&self, jetstream: &Arc<JetStream>, reader: &Reader, state: &mut State) -> FetchAnswer {
         if let Some(before) = state.attached_at {
             tokio::time::sleep_until(before + ATTACH_INTERVAL).await;
@@ -85,7 +85,7 @@ impl Attached {
         let inbox = state.inbox.insert(inbox.unwrap_or_else(|| {
             Inbox::subscribe(jetstream.router(), account, deliver_subject.as_bytes(), PENDING_BYTES_MAX)
         }));
-        // What came before the reset is of no use.
+        // Discard deliveries from before the reset.
         while inbox.next().is_some() {}
         let request =
             FetchRequest { consumer: name.clone(), reader: Some(reader.clone()), ..FetchRequest::default() };
@@ -94,14 +94,14 @@ impl Attached {
             return answer;
         }
         if !answer.attached {
-            // An older release does not know what was asked.
+            // An older release does not support attach requests.
             return unreachable();
         }
         let now = jetstream.clock().now();
         state.attachment.insert(Attachment::new(stream, name, answer, now)).take(now)
     }
 
-    /// Takes what came, as much as an answer holds. `None` if it has to begin again.
+    /// Drains the inbox, up to one full response. Returns `None` if the reader must attach again.
     fn gather(
         &self,
         router: &Arc<Router>,
@@ -130,7 +130,8 @@ impl Attached {
         (!is_over).then_some(())
     }
 
-    /// Others may publish where the consumer delivers, and would have this node write to any subject.
+    /// Whether `to` is this consumer's flow control subject. Without this check, a client that publishes to
+    /// the deliver subject could make this node publish to any subject.
     fn is_asked_by_consumer(&self, to: &[u8]) -> bool {
         let own = format!("$JS.FC.{}.{}.", self.cluster.stream, self.consumer.name);
         to.starts_with(own.as_bytes()) && subject::is_valid_literal(to)

@@ -1,8 +1,8 @@
 //! Backpressure from a full `discard: new` stream on the receiver of one of its origins.
 //!
-//! A refused block is still written to the log. So the receiver proposes again only when the refused message may fit, and
-//! adapts the size of its blocks to what the stream accepts: a queue that frees one slot at a time would otherwise cost a
-//! whole block of log per message.
+//! A rejected block is still written to the log. So the receiver proposes again only when the rejected
+//! message may fit, and adapts the size of its blocks to what the stream accepts: a queue that frees one slot
+//! at a time would otherwise cost a whole block of log per message.
 
 use levee_broker_core::stream::StreamMachine;
 use levee_broker_core::stream::mirror::Occupancy;
@@ -16,9 +16,9 @@ use crate::stream::Replica;
 /// The error code of a message that exceeds `max_msgs`, `max_bytes` or `max_msgs_per_subject`.
 const STREAM_FULL: u16 = 10077;
 
-/// What one receiver has learned from the refusals of its stream.
+/// The state that one receiver derives from its stream's rejections.
 pub(super) struct Backpressure {
-    /// Most messages in the next block.
+    /// Maximum number of messages in the next block.
     window: usize,
     /// The message that did not fit, until a block is stored.
     blocked: Option<Record>,
@@ -29,7 +29,7 @@ impl Backpressure {
         Self { window: usize::MAX, blocked: None }
     }
 
-    /// Most messages in the next block; at least one.
+    /// Maximum number of messages in the next block; at least one.
     pub(super) fn window(&self) -> usize {
         self.window
     }
@@ -40,7 +40,7 @@ impl Backpressure {
         self.blocked = None;
     }
 
-    /// The stream refused `record`, from a block of so many messages.
+    /// The stream rejected `record`, from a block of this many messages.
     pub(super) fn on_refused(&mut self, messages: usize, record: Record, error: &ApiError) {
         self.window = (messages / 2).max(1);
         self.blocked = (error.err_code == STREAM_FULL).then_some(record);
@@ -51,8 +51,8 @@ impl Backpressure {
         self.blocked.is_some() && error.err_code == STREAM_FULL
     }
 
-    /// Waits until the blocked message may fit; returns false at `deadline`. The stream must also have changed since it was
-    /// at `refused_at`, because the prediction can be too optimistic.
+    /// Waits until the blocked message may fit; returns false at `deadline`. The stream must also have
+    /// changed since it was at `refused_at`, because the prediction can be too optimistic.
     pub(super) async fn wait(&self, replica: &Replica, refused_at: Occupancy, deadline: Instant) -> bool {
         let may_fit = |machine: &StreamMachine| {
             let mut blocked = self.blocked.iter();

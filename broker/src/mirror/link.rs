@@ -1,4 +1,4 @@
-//! The way to an origin. Within the cluster that is a call to the node that leads it, or a consumer that its owner made
+//! Transports to an origin. Within the cluster that is an RPC to its leader, or a user-created consumer
 //! ([`Attached`]); to another site it is a feed ([`Remote`]).
 
 use std::sync::Weak;
@@ -17,15 +17,15 @@ use crate::mirror::origin;
 use crate::mirror::remote::Remote;
 use crate::router::peers::kinds::Call;
 
-/// What a call may take beyond the time for which the origin waits.
+/// The RPC timeout, in addition to the time for which the origin waits for messages.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Brings questions to an origin, and its answers back.
+/// Carries fetch requests to an origin, and its responses back.
 pub(super) trait Link: Send + Sync {
-    /// Asks once. Whatever goes wrong is in the answer.
+    /// Sends one request. Failures are reported in the response.
     fn fetch(&self, request: FetchRequest) -> BoxFuture<'_, FetchAnswer>;
 
-    /// Whether a fetch that waits for messages occupies one of the calls that a peer accepts.
+    /// Whether a fetch that waits for messages occupies one of a peer's RPC slots.
     fn waits_in_a_call(&self) -> bool {
         true
     }
@@ -36,7 +36,7 @@ pub(super) trait Link: Send + Sync {
     }
 }
 
-/// The link to a source of a stream of this node.
+/// Creates the link to a source of a local stream.
 pub(super) fn to(jetstream: &JetStream, source: &StreamSource, cluster: Cluster) -> Box<dyn Link> {
     if !source.is_near(jetstream.domain()) {
         return match (source.site(), &source.consumer) {
@@ -53,7 +53,7 @@ pub(super) fn to(jetstream: &JetStream, source: &StreamSource, cluster: Cluster)
     }
 }
 
-/// Origins in this cluster and account.
+/// The link to an origin in this cluster and account.
 pub(super) struct Cluster {
     pub(super) jetstream: Weak<JetStream>,
     pub(super) account: AccountName,
@@ -89,7 +89,7 @@ impl Link for Cluster {
     }
 }
 
-/// Nobody answers now.
+/// The response for an origin whose leader is currently unreachable.
 pub(super) fn unreachable() -> FetchAnswer {
     FetchAnswer { elsewhere: true, ..FetchAnswer::default() }
 }

@@ -1,17 +1,17 @@
-//! Streams that mirror or source others: what runs on their leader, and what an origin's leader answers.
+//! Mirrors and sources: the readers on a stream's leader, and the responder on an origin's leader.
 //!
 //! | file | is |
 //! |---|---|
-//! | `link` | the way to an origin, wherever it is led |
-//! | `attached` | the way through a consumer that the origin's owner made |
-//! | `remote` | the way to an origin in another site |
-//! | `receiver` | reads one origin and proposes what it got |
+//! | `link` | the transport to an origin, wherever its leader is |
+//! | `attached` | the transport through a user-created consumer |
+//! | `remote` | the transport to an origin in another site |
+//! | `receiver` | reads one origin and proposes its messages |
 //! | `backpressure` | waits for capacity in a full stream |
-//! | [`origin`] | answers readers, on the origin's leader |
-//! | [`orphans`] | removes consumers of readers that could not say that they left |
+//! | [`origin`] | responds to readers, on the origin's leader |
+//! | [`orphans`] | removes consumers of readers that could not deregister |
 //!
-//! The rules are in `broker-core`: its `mirror` says what is asked for, answered and proposed, its `stream/mirror.rs`
-//! what is stored.
+//! The rules are in `broker-core`: its `mirror` builds the requests, responses and proposals, and its
+//! `stream/mirror.rs` decides what is stored.
 
 mod attached;
 mod backpressure;
@@ -37,26 +37,26 @@ use crate::stream::Replica;
 #[derive(Default)]
 pub struct Receivers {
     running: Mutex<Vec<Running>>,
-    /// Sums of a counter that gathers others follow from each other, so its readers take turns.
+    /// Serializes the readers of an aggregating counter stream, because each sum depends on the previous one.
     turn: Arc<tokio::sync::Mutex<()>>,
 }
 
 struct Running {
     receiver: Arc<Receiver>,
-    /// Ends with it.
+    /// Aborts the receiver's task when dropped.
     _task: tasks::Scope,
 }
 
 impl Receivers {
-    /// Reads what the configuration in force names: new origins from now on, others no more. A stream that is being
-    /// restored reads nothing yet: the archive says where it goes on.
+    /// Starts and stops receivers to match the active configuration. A stream that is being restored reads
+    /// nothing yet, because the archive determines where it resumes.
     pub fn configure(&self, jetstream: &Arc<JetStream>, replica: &Arc<Replica>) {
-        // Held to the end, and before the look: a leader that starts and a new configuration may meet here. Nobody takes
-        // it who holds the stream.
+        // Locked before reading the configuration and held to the end, because a starting leader can race
+        // with a configuration change. It is never acquired while holding the stream's lock.
         let mut running = self.running.lock();
         let is_restoring = replica.assignment().restoring;
         let wanted = replica.read(|machine, _| {
-            // A standby has a follower instead, and a fenced stream takes nothing.
+            // A standby has a follower instead, and a fenced stream accepts nothing.
             let reads = !is_restoring && !machine.is_restoring() && !machine.is_frozen();
             machine.config().filter(|_| reads).map(origins)
         });
@@ -64,7 +64,7 @@ impl Receivers {
         let keys: Vec<String> = wanted.iter().map(Wanted::key).collect();
         let mut before = std::mem::take(&mut *running);
         for wanted in wanted {
-            // A mirror that reads the same origin as a source from now on copies it in another way.
+            // A mirror that becomes a source of the same origin needs a different copier.
             let goes_on = |running: &Running| {
                 running.receiver.reads(&wanted.source) && running.receiver.key() == wanted.key()
             };
@@ -84,7 +84,7 @@ impl Receivers {
                     task.spawn("read an origin", Arc::clone(&receiver).run());
                     running.push(Running { receiver, _task: task });
                 }
-                // It was checked when the stream was configured.
+                // The transforms were validated when the stream was configured.
                 Err(error) => tracing::error!(
                     "stream '{}' can't read '{}': {error}",
                     replica.assignment().config.name,
@@ -92,7 +92,7 @@ impl Receivers {
                 ),
             }
         }
-        // One that is only read otherwise from now on knows its reader by the same name.
+        // A reconfigured reader with an unchanged key keeps its consumer name, so it stays registered.
         for former in before.iter().filter(|former| !keys.iter().any(|key| key == former.receiver.key())) {
             let origin = former.receiver.origin();
             let readers = running.iter().map(|running| &running.receiver);
@@ -101,14 +101,15 @@ impl Receivers {
         }
     }
 
-    /// The stream is deleted: origins that keep messages for it need not any more.
+    /// Deregisters from all origins because the stream is deleted, so that they stop retaining messages for
+    /// it.
     pub fn leave(&self) {
         for running in std::mem::take(&mut *self.running.lock()) {
             Arc::clone(&running.receiver).leave(Vec::new());
         }
     }
 
-    /// Another node leads now, and reads on.
+    /// Stops all receivers after a leader change. The new leader resumes reading.
     pub fn stop(&self) {
         self.running.lock().clear();
     }
@@ -122,7 +123,7 @@ impl Receivers {
         self.running.lock().iter().map(|running| Arc::clone(&running.receiver)).collect()
     }
 
-    /// Says of each origin how reading it is doing.
+    /// Fills in the status of each origin.
     pub fn describe(&self, info: &mut StreamInfo) {
         let receivers = self.receivers();
         let describe = |source: &StreamSource| {
@@ -138,11 +139,11 @@ impl Receivers {
     }
 }
 
-/// An origin as a stream's info shows it.
+/// Builds an origin's entry in the stream info.
 pub(crate) fn with_standing(source: &StreamSource, standing: Standing) -> StreamSourceInfo {
     StreamSourceInfo {
         lag: standing.lag,
-        // 0 would be read as never.
+        // Clients would interpret 0 as never active.
         active: standing.silent_for.map_or(-1, |span| span.0.max(1)),
         error: standing.error,
         ..described(source)
@@ -165,13 +166,13 @@ struct Wanted {
 }
 
 impl Wanted {
-    /// What names it among the stream's origins; empty for a mirror.
+    /// The key that identifies the origin within the stream; empty for a mirror.
     fn key(&self) -> String {
         if self.mirrors { String::new() } else { self.source.key() }
     }
 }
 
-/// What a stream reads. A sealed one reads nothing.
+/// The origins that a stream reads. A sealed stream reads none.
 fn origins(config: &StreamConfig) -> Vec<Wanted> {
     if config.sealed {
         return Vec::new();

@@ -1,4 +1,4 @@
-//! Answers those who mirror or source a stream, on the node that leads it.
+//! Serves the fetch requests of mirrors and sources on the origin's leader.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,16 +16,17 @@ use crate::jetstream::JetStream;
 use crate::runtime::clock;
 use crate::stream::{Led, Replica};
 
-/// Nobody is made to wait longer than this.
+/// The maximum time that a fetch waits for messages.
 const WAIT_MAX: Duration = Duration::from_secs(5);
 
-/// Answers a peer's [`Call::Origin`](crate::router::peers::kinds::Call::Origin). Empty when it does not decode.
+/// Handles a peer's [`Call::Origin`](crate::router::peers::kinds::Call::Origin). The response is empty if the
+/// request does not decode.
 pub async fn answer_peer(jetstream: Arc<JetStream>, frame: Bytes) -> Bytes {
     let Ok(request) = FetchRequest::decode(frame) else { return Bytes::new() };
     answer(&jetstream, request).await.encode_to_vec().into()
 }
 
-/// What the stream has, as soon as it has something that is wanted, or when the time to wait is over.
+/// Responds as soon as the stream has a matching message, or when the wait time expires.
 pub(super) async fn answer(jetstream: &Arc<JetStream>, mut request: FetchRequest) -> FetchAnswer {
     let elsewhere = || FetchAnswer { elsewhere: true, ..FetchAnswer::default() };
     let Ok(account) = AccountName::parse(&request.account) else { return elsewhere() };
@@ -47,7 +48,7 @@ pub(super) async fn answer(jetstream: &Arc<JetStream>, mut request: FetchRequest
         }
         let moved = leader.moved();
         tokio::pin!(moved);
-        // Before the look, so that nothing is missed in between.
+        // Registered before the read, so that a change in between is not missed.
         moved.as_mut().enable();
         let now = replica.now(jetstream.clock());
         let mut answer = match replica.read(|machine, view| server::answer_at(machine, view, &request, now)) {
@@ -59,7 +60,7 @@ pub(super) async fn answer(jetstream: &Arc<JetStream>, mut request: FetchRequest
         };
         let (identity, from) = began.get_or_insert_with(|| (answer.identity.clone(), answer.from));
         if *identity != answer.identity {
-            // Created again meanwhile: what was said of the one before does not go with this.
+            // The stream was recreated meanwhile, so the saved start sequence does not apply.
             return answer;
         }
         answer.from = *from;
@@ -67,22 +68,22 @@ pub(super) async fn answer(jetstream: &Arc<JetStream>, mut request: FetchRequest
             return answer;
         }
         let is_all = answer.through >= answer.last_seq;
-        // What was looked at once is not looked at again.
+        // Do not scan the same range again.
         request.from = (answer.through + 1).max(answer.from);
         request.identity.clone_from(&answer.identity);
-        // It is noted.
+        // The reader's position is already recorded.
         request.reader = None;
         if is_all {
             let _ = tokio::time::timeout_at(until, moved).await;
         } else {
-            // There is more to look through. Who wants to publish comes first.
+            // There is more to scan. Yield to publishers first.
             tokio::task::yield_now().await;
         }
     }
 }
 
-/// Has a consumer that the owner made go back to its ack floor, for a reader that it delivers to. `None` if the stream is
-/// not led here.
+/// Resets a user-created consumer to its ack floor for an attaching reader. Returns `None` if this node does
+/// not lead the stream.
 async fn attach(jetstream: &JetStream, account: &AccountName, request: &FetchRequest) -> Option<FetchAnswer> {
     let Some(group) = jetstream.directory().group(account, &request.stream) else {
         return Some(FetchAnswer::refused(&ApiError::stream_not_found()));
@@ -103,8 +104,8 @@ async fn attach(jetstream: &JetStream, account: &AccountName, request: &FetchReq
     Some(attached.unwrap_or_else(|error| FetchAnswer::refused(&ApiError::stream_general(error))))
 }
 
-/// Has the stream's group note who reads it, before it keeps messages for its consumers alone. False when it has to be
-/// tried again.
+/// Registers the stream's readers through its log, before it switches to consumer-based retention. Returns
+/// false if the call must be retried.
 pub async fn note_readers_ahead(jetstream: &JetStream, replica: &Replica) -> bool {
     let assignment = replica.assignment();
     let questions: Vec<FetchRequest> = jetstream.meta().read(|meta| {
@@ -123,7 +124,7 @@ pub async fn note_readers_ahead(jetstream: &JetStream, replica: &Replica) -> boo
                 return false;
             }
         };
-        // Why a consumer is refused its reader hears when it asks.
+        // If the consumer is rejected, its reader gets the error on its next request.
         if replica.propose(&command).await.is_err() {
             return false;
         }
@@ -131,13 +132,13 @@ pub async fn note_readers_ahead(jetstream: &JetStream, replica: &Replica) -> boo
     true
 }
 
-/// Has the stream's group note what is new about a reader, if anything is.
+/// Records any change in a reader's state through the stream's log.
 pub(crate) async fn note_reader(
     jetstream: &JetStream,
     replica: &Replica,
     request: &FetchRequest,
 ) -> Result<(), ApiError> {
-    // That of another stream goes, one is made, what it has is settled, and it is reset.
+    // At most four commands: delete a previous stream's consumer, create, settle and reset.
     for _ in 0..4 {
         let now = replica.now(jetstream.clock());
         let noted = replica.read(|machine, view| readers::note(machine, view, request, now));

@@ -1,5 +1,6 @@
-//! Consumers that stand for a reader which is gone. A reader that is told to stop says so, unless nobody leads it or its
-//! origin then: the origin's leader looks now and then whether those that it keeps messages for are still there.
+//! Deletes consumers whose reader no longer exists. A reader deregisters when it stops, but cannot if its
+//! stream or its origin has no leader then. So the origin's leader periodically checks that its readers still
+//! exist.
 
 use std::collections::BTreeSet;
 use std::sync::Weak;
@@ -14,20 +15,21 @@ use levee_raft::Group;
 use crate::jetstream::JetStream;
 use crate::stream::Replica;
 
-/// How far two looks are apart. Who is missing in both is gone: this node's view of the cluster may lag, but not so long.
+/// The check interval. A reader missing in two consecutive checks is gone: this node's view of the cluster
+/// may lag, but not that long.
 const INTERVAL: Duration = Duration::from_secs(30);
 
-/// A stream that was restored may be restored before those that read it.
+/// The grace period after a restore, because an origin may be restored before its readers.
 const RESTORED_PATIENCE: Nanos = Nanos::from_secs(60 * 60);
 
-/// Looks for as long as the node runs.
+/// Checks periodically until the node stops.
 pub async fn run(jetstream: Weak<JetStream>) {
     let mut missing = BTreeSet::new();
     loop {
         tokio::time::sleep(INTERVAL).await;
         let Some(jetstream) = jetstream.upgrade() else { return };
         let before = std::mem::take(&mut missing);
-        // Who does not hear meta's leader knows of no new readers, for however long.
+        // A node without contact to the meta leader learns of no new readers, however long it waits.
         let is_current = |meta: &Group| meta.leader_seen().is_some() && meta.is_current();
         if !jetstream.meta().group().is_some_and(is_current) {
             continue;
@@ -40,7 +42,7 @@ pub async fn run(jetstream: Weak<JetStream>) {
                 let orphan: (GroupId, ConsumerName) = (replica.group_id(), name);
                 if before.contains(&orphan) {
                     let (now, name) = (replica.now(jetstream.clock()), orphan.1.clone());
-                    // A failure means that leadership is going: who leads next looks as well.
+                    // A failure means that leadership is being lost; the next leader runs the same check.
                     let _ = replica
                         .propose(&StreamCommand::DeleteConsumer { now, name, incarnation: None })
                         .await;
@@ -57,7 +59,7 @@ fn orphans(jetstream: &JetStream, replica: &Replica) -> Vec<ConsumerName> {
     if is_fresh && replica.read(|machine, _| machine.restored_to() > 0) {
         return Vec::new();
     }
-    // Not under the stream's lock: the meta machine has its own.
+    // Collected first, so that the meta state machine's lock is not taken under the stream's.
     let sourcing: Vec<_> = replica.read(|machine, _| {
         let sourcing = machine.consumers().filter(|(_, ledger)| ledger.config().sourcing);
         sourcing.map(|(name, ledger)| (name.clone(), ledger.config().clone())).collect()

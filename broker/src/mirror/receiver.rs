@@ -1,6 +1,6 @@
-//! Reads one origin on behalf of a stream, on the node that leads the stream, and proposes what it got.
+//! Reads one origin on the leader of the copying stream, and proposes the fetched messages.
 //!
-//! While there is more at the origin, the next messages are fetched while the last ones are being stored.
+//! While the origin has more, the next messages are fetched while the previous ones are being stored.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -29,20 +29,20 @@ use crate::stream::compose::republish;
 use crate::stream::ingest::for_a_while;
 use crate::stream::quota;
 
-/// For how long an origin may wait for a message. Its answer also says that it is there.
+/// How long an origin may wait for a message. Its response also serves as a heartbeat.
 const WAIT_MS: u64 = 1000;
-/// How long a receiver keeps an answer that its stream has no capacity for. Then it fetches the rest again, so the origin learns
-/// of its progress and messages that the origin removed meanwhile are not copied.
+/// How long a receiver keeps a response that its stream has no capacity for. Then it fetches the rest again,
+/// so the origin learns of its progress and messages that the origin removed meanwhile are not copied.
 const HOLD_MAX: Duration = Duration::from_secs(1);
-/// How often, and how far apart, an origin is told that it is read no more. If nobody can be told, an origin that keeps
-/// messages for its readers has a consumer that its owner can delete.
+/// The number and interval of attempts to deregister from an origin. If all fail, an origin that retains
+/// messages for readers keeps a consumer, which the user can delete.
 const LEAVE_ATTEMPTS: u32 = 20;
 const LEAVE_PAUSE: Duration = Duration::from_millis(500);
-/// So often a sum is composed anew at once when others published to its subject meanwhile.
+/// Maximum number of immediate retries of a counter sum that conflicts with concurrent publishes.
 const COMPOSE_ATTEMPTS: u32 = 64;
-/// The code of an error that says that the origin does not exist.
+/// The error code for an origin that does not exist.
 const NOT_FOUND: u16 = 10059;
-/// The codes of errors that say that a work queue has a consumer for these messages.
+/// The error codes for a work queue that already has a consumer for these messages.
 const TAKEN: [u16; 2] = [10099, 10100];
 
 /// The reader of one origin.
@@ -55,17 +55,17 @@ pub(super) struct Receiver {
     turn: Arc<tokio::sync::Mutex<()>>,
 }
 
-/// Why messages are not stored. Without an error it is nobody's fault, as when leadership goes.
+/// The reason why messages were not stored. `None` if there is no error to report, as on leadership loss.
 struct NotStored(Option<ApiError>);
 
-/// How much of an answer is stored.
+/// How much of a response is stored.
 enum Stored {
     All,
     /// The stream had no capacity for the rest within [`HOLD_MAX`].
     Part(ApiError),
 }
 
-/// What a receiver keeps from one proposal to the next.
+/// The state that a receiver keeps between proposals.
 struct Proposer {
     route: RouteBatch,
     chance: Chance,
@@ -73,10 +73,10 @@ struct Proposer {
     backpressure: Backpressure,
 }
 
-/// What the stream refused, and how full it was before and after. To propose it again would only make the log longer until
-/// that has changed.
+/// A rejected block, and the stream's occupancy, which the proposal did not change. Proposing it again would
+/// only grow the log until the occupancy changes.
 struct Refused {
-    /// The incarnation of the origin, and the first sequence that came of it.
+    /// The origin's incarnation, and the first sequence of the response.
     from: (String, Option<u64>),
     occupancy: Occupancy,
     error: ApiError,
@@ -112,17 +112,17 @@ impl Receiver {
         })
     }
 
-    /// Whether this is the origin it reads, in the same way.
+    /// Whether the receiver reads this origin with this exact configuration.
     pub(super) fn reads(&self, source: &StreamSource) -> bool {
         self.copier.source() == source
     }
 
-    /// What names the origin among the stream's; empty for a mirror.
+    /// The key that identifies the origin within the stream; empty for a mirror.
     pub(super) fn key(&self) -> &str {
         self.copier.key()
     }
 
-    /// Which stream it reads, whatever of it.
+    /// The origin's full name, regardless of filters.
     pub(super) fn origin(&self) -> String {
         self.copier.source().full_name()
     }
@@ -187,7 +187,7 @@ impl Receiver {
                     is_attached = true;
                     self.puller.lock().on_stored();
                 }
-                // No pause: it has already waited, and capacity may appear at any moment.
+                // No delay: the receiver has already waited, and capacity may appear at any moment.
                 Ok(Stored::Part(error)) => {
                     (ahead, is_attached) = (None, false);
                     if self.failed(Some(error)).is_none() {
@@ -203,7 +203,7 @@ impl Receiver {
         }
     }
 
-    /// The next answer that has something, or the news that there is nothing. `None` when the node stops.
+    /// Fetches the next response, which may be empty. Returns `None` when the node stops.
     async fn next(&self, is_attached: bool) -> Option<FetchAnswer> {
         if !self.link.waits_in_a_call() {
             return Some(self.link.fetch(self.ask(Ask::Wait(WAIT_MS))?).await);
@@ -245,7 +245,7 @@ impl Receiver {
         }
     }
 
-    /// How long to wait before it is tried again. `None` when the node stops.
+    /// Records a failure, and returns the retry delay. Returns `None` when the node stops.
     fn failed(&self, error: Option<ApiError>) -> Option<Duration> {
         let replica = self.replica.upgrade()?;
         let has = has(&replica, &self.copier);
@@ -263,7 +263,7 @@ impl Receiver {
         Some(puller.on_failure(&has, error).to_std())
     }
 
-    /// Stores an answer. While the stream is full, stores more of it whenever there is capacity.
+    /// Stores a response. While the stream is full, stores more of it whenever there is capacity.
     async fn store_with_backpressure(
         &self,
         answer: &FetchAnswer,
@@ -287,7 +287,7 @@ impl Receiver {
         }
     }
 
-    /// Stores what an answer brought that the stream does not have.
+    /// Stores the messages of a response that the stream does not have yet.
     async fn store(
         &self,
         answer: &FetchAnswer,
@@ -300,7 +300,7 @@ impl Receiver {
             return Err(NotStored(None));
         };
         let Some(block) = messages else {
-            // Nothing comes yet, but what is gone from the origin does not come either.
+            // There are no messages yet, but a mirror can skip the sequences that the origin has removed.
             let begins = answer.from.max(answer.first_seq);
             let skipped = if self.mirrors() && !is_attached {
                 let now = replica.now(jetstream.clock());
@@ -349,7 +349,7 @@ impl Receiver {
                 let copied = copied.truncated(stored.saturating_add(backpressure.window()));
                 self.copier.block((machine, view), &copied, now, &mut || chance.draw())
             });
-            // It never will be stored, and is not written to the log each time.
+            // An oversized message can never be stored, so do not write it to the log on every retry.
             if let Ok(Ok(Some(block))) = &next
                 && let Err(error) = replica.read(|machine, _| machine.check_size(&block.record(1)))
             {
@@ -365,7 +365,7 @@ impl Receiver {
                         *refused = is_as_before.then(|| Refused { from, occupancy, error: error.clone() });
                         return Err(NotStored(Some(error)));
                     }
-                    // Somebody published to the counter in between.
+                    // A client published to the counter in between.
                     Err(NotStored(None)) if counts && attempts < COMPOSE_ATTEMPTS && leads(&replica) => {
                         attempts += 1
                     }
@@ -378,17 +378,17 @@ impl Receiver {
         }
     }
 
-    /// Whether the origin knows of this reader, or will not before another one has left.
+    /// Whether the origin has registered this reader, or cannot until another reader has left.
     fn is_known(&self) -> bool {
         let standing = self.puller.lock().standing(Timestamp::ZERO);
         standing.silent_for.is_some() || standing.error.is_some_and(|error| TAKEN.contains(&error.err_code))
     }
 
-    /// The origin is read no more, or only by `successors`: it need not keep anything for this reader. It hears so when it
-    /// knows those, because messages that wait for nobody may go at once.
+    /// Deregisters from the origin, which then stops retaining messages for this reader. Waits until the
+    /// origin has registered the `successors`, because messages without interest may be removed immediately.
     pub(super) fn leave(self: Arc<Self>, successors: Vec<Arc<Self>>) {
         if self.copier.source().consumer.is_some() {
-            // It belongs to whoever made it.
+            // A user-created consumer belongs to the user.
             return;
         }
         let Some(replica) = self.replica.upgrade() else { return };
@@ -408,7 +408,7 @@ impl Receiver {
     }
 }
 
-/// How far the stream has got with the origin.
+/// The stream's stored position in the origin.
 fn has(replica: &Replica, copier: &Copier) -> Origin {
     replica.read(|machine, _| machine.source(copier.key()))
 }
@@ -417,12 +417,13 @@ fn leads(replica: &Replica) -> bool {
     replica.leader().is_some()
 }
 
-/// The records of a block without the claim in front.
+/// The number of records in a block, excluding the leading claim.
 fn messages_of(block: &Block) -> usize {
     block.count() as usize - 1
 }
 
-/// Proposes messages. The inner error has the position of the message that the stream refused, and the reason.
+/// Proposes messages. The inner error has the position of the message that the stream rejected, and the
+/// reason.
 async fn propose(
     replica: &Replica,
     block: &Block,
@@ -438,7 +439,7 @@ async fn propose(
     if let Some(composition) = replica.read(|machine, _| machine.composition().cloned()) {
         republish(route, &replica.assignment().account, (&composition, block), &replies, chance, &mut |_| {});
         route.flush();
-        // Else copies would gather in memory, or be dropped on their way to another node.
+        // Otherwise republished messages would pile up in memory, or be dropped on the way to another node.
         if let Some(full) = route.room() {
             for_a_while(full).await;
         }
@@ -487,7 +488,7 @@ mod tests {
         wait_until("there is one", || last() == Seq(1)).await;
         let applied = full.group().applied_next();
 
-        // It fetches the refused message again every second.
+        // The receiver fetches the rejected message again every second.
         tokio::time::sleep(Duration::from_secs(2)).await;
 
         let written = full.group().applied_next() - applied;

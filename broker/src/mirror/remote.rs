@@ -1,4 +1,5 @@
-//! The way to an origin in another site. The origin streams its messages ahead, and each fetch takes the next of them.
+//! The link to an origin in another site. The origin streams its messages ahead, and each fetch takes the
+//! next update.
 
 use std::sync::Weak;
 
@@ -15,7 +16,7 @@ use crate::replication::feed::{Failed, Feed, RemoteOrigin};
 pub(super) struct Remote {
     jetstream: Weak<JetStream>,
     origin: RemoteOrigin,
-    /// With the sequence at which its next update begins.
+    /// The open feed, and the sequence at which its next update starts.
     feed: tokio::sync::Mutex<Option<(Feed, u64)>>,
 }
 
@@ -32,7 +33,7 @@ impl Remote {
     async fn next(&self, request: FetchRequest) -> Result<FetchAnswer, Failed> {
         let reader = request.reader.clone().unwrap_or_default();
         let mut open = self.feed.lock().await;
-        // After a failure the reader goes back to what its log has, and the feed may be ahead of that.
+        // After a failure the reader rewinds to its stored position, and the feed may be ahead of that.
         let mut feed = match open.take().filter(|(_, next)| *next == request.from && !reader.leaves) {
             Some((mut feed, _)) => {
                 feed.report(reader.stored, reader.identity).await;

@@ -1,10 +1,9 @@
-//! Reading an origin through a consumer that its owner made: what the consumer delivers becomes the answers that a
-//! reader gets elsewhere when it asks.
+//! Reads an origin through a user-created consumer, and converts its deliveries into fetch responses.
 //!
-//! It begins with a reset of the consumer to its ack floor. From there deliveries are numbered without a gap, so a gap,
-//! or a heartbeat that speaks of more than came, means that something was lost, and all begins again. What is delivered
-//! twice does no harm: the copying stream knows what it has. The consumer is acked by answers to flow control, and those
-//! wait until what came before the request is stored.
+//! Attaching resets the consumer to its ack floor. From there, consumer sequences are contiguous, so a gap,
+//! or a heartbeat with a higher sequence than was received, means that a delivery was lost, and the reader
+//! attaches again. Duplicates are harmless, because the copying stream knows its position. The consumer is
+//! acked through flow control replies, each sent when the messages before its request are stored.
 
 use bytes::Bytes;
 use levee_protocol::api::AckReply;
@@ -16,54 +15,54 @@ use levee_protocol::wire::headers::{HeaderBlock, HeaderBuilder};
 
 use super::server::{BYTES_MAX, MESSAGES_MAX};
 
-/// For so long deliveries of before the reset may come late.
+/// How long deliveries from before the reset may still arrive.
 const STRAYS: Nanos = Nanos::from_secs(1);
-/// The consumer gives a sign of life each second.
+/// The heartbeat timeout. The consumer sends a heartbeat every second.
 const SILENCE_MAX: Nanos = Nanos::from_secs(10);
 
-/// A reader that a consumer of the origin delivers to.
+/// The state of a reader that receives its messages from a consumer of the origin.
 #[derive(Debug)]
 pub struct Attachment {
     stream: String,
     consumer: String,
-    /// The incarnation of the origin, and what was restored of it: as its leader said.
+    /// The origin's incarnation and restored range, as reported by its leader.
     origin: FetchAnswer,
     attached: Timestamp,
     heard: Timestamp,
-    /// The number of the last delivery that was taken; 0 is none.
+    /// The consumer sequence of the last accepted delivery; 0 if there is none.
     consumer_seq: u64,
-    /// The sequence of its message, at first the ack floor.
+    /// The stream sequence of the last accepted delivery; initially the ack floor.
     stream_seq: Seq,
     pending: u64,
     asked: Option<Asked>,
     gathered: Gathered,
-    /// Where the next answer begins.
+    /// The sequence at which the next response starts.
     next: u64,
 }
 
-/// A message as it comes from the consumer.
+/// A message received from the consumer.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Delivered<'a> {
-    /// Its subject.
+    /// The subject.
     pub subject: &'a [u8],
-    /// Where it is acked.
+    /// The reply subject, for the ack or the flow control reply.
     pub reply: &'a [u8],
-    /// Its header block.
+    /// The header block.
     pub header: &'a [u8],
-    /// Its body.
+    /// The payload.
     pub payload: &'a [u8],
 }
 
-/// An answer to flow control.
+/// A flow control reply.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct FlowAnswer {
-    /// Where it goes.
+    /// The subject to publish to.
     pub to: Bytes,
-    /// Up to where everything is stored.
+    /// The header block, with the sequences up to which everything is stored.
     pub header: Vec<u8>,
 }
 
-/// Something was lost, or the consumer is another one: begin again.
+/// A delivery was lost or the consumer was replaced, so the reader must attach again.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Broken;
 
@@ -87,7 +86,7 @@ impl Gathered {
 }
 
 impl Attachment {
-    /// To this consumer of this stream, as the origin's leader answered.
+    /// Attaches to a consumer of `stream`. `origin` is the response of the origin's leader.
     #[must_use]
     pub fn new(stream: &str, consumer: &str, origin: FetchAnswer, now: Timestamp) -> Self {
         Self {
@@ -105,19 +104,20 @@ impl Attachment {
         }
     }
 
-    /// Whether what comes next is what is wanted from this sequence on. It is not if the reader could not store what it got.
+    /// Whether the next response starts at `from`. It does not if the reader failed to store the previous
+    /// one.
     #[must_use]
     pub fn continues(&self, from: u64) -> bool {
         from == self.next
     }
 
-    /// Nothing was heard for so long that the consumer is gone, or delivers to somewhere else.
+    /// Whether heartbeats have timed out, which means that the consumer is deleted or delivers elsewhere.
     #[must_use]
     pub fn is_silent(&self, now: Timestamp) -> bool {
         now.since(self.heard) > SILENCE_MAX
     }
 
-    /// Takes what came.
+    /// Handles a message or status from the consumer.
     pub fn on_delivered(&mut self, message: Delivered<'_>, now: Timestamp) -> Result<(), Broken> {
         if message.payload.is_empty() && message.header.starts_with(b"NATS/1.0 100 ") {
             return self.on_status(message, now);
@@ -153,7 +153,7 @@ impl Attachment {
             return self.unexpected(now);
         }
         self.heard = now;
-        // It waits for an answer that was lost, or for one to whoever was here before.
+        // The consumer waits for a reply that was lost, or that a previous reader owed.
         if let Some(stalled) = header.get("Nats-Consumer-Stalled")
             && self.asked.as_ref().is_none_or(|asked| asked.to != stalled)
         {
@@ -167,13 +167,14 @@ impl Attachment {
         self.asked = Some(Asked { to, consumer_seq: self.consumer_seq, stream_seq: self.stream_seq });
     }
 
-    /// Before the first delivery, late ones of before are to be expected for a moment.
+    /// Handles an out-of-order message. Shortly after the reset, strays before the first delivery are
+    /// ignored.
     fn unexpected(&self, now: Timestamp) -> Result<(), Broken> {
         let may_be_stray = self.consumer_seq == 0 && now.since(self.attached) <= STRAYS;
         if may_be_stray { Ok(()) } else { Err(Broken) }
     }
 
-    /// The answer to flow control that is due when the reader has stored this much.
+    /// Returns the flow control reply if the reader has stored all messages before the request.
     pub fn answer(&mut self, reader: &Reader) -> Option<FlowAnswer> {
         let stored = stored_of(reader, &self.origin.identity, self.origin.restored_to);
         let is_due = |asked: &mut Asked| asked.consumer_seq == 0 || asked.stream_seq.0 <= stored;
@@ -184,19 +185,19 @@ impl Attachment {
         Some(FlowAnswer { to: asked.to, header: header.finish() })
     }
 
-    /// Whether an answer has as much as fits.
+    /// Whether the buffered messages fill a response.
     #[must_use]
     pub fn is_full(&self) -> bool {
         self.gathered.seqs.len() >= MESSAGES_MAX || self.gathered.block.bytes() as u64 >= BYTES_MAX
     }
 
-    /// Whether there is anything to answer with.
+    /// Whether no messages are buffered.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.gathered.seqs.is_empty()
     }
 
-    /// What was gathered, as an answer. If it is full there may be more.
+    /// Takes the buffered messages as a response. A full response indicates that there may be more.
     pub fn take(&mut self, now: Timestamp) -> FetchAnswer {
         let has_more = self.is_full();
         let Gathered { seqs, block } = std::mem::replace(&mut self.gathered, Gathered::nothing());
@@ -218,8 +219,8 @@ impl Attachment {
     }
 }
 
-/// What the reader has stored of this incarnation of the origin, which has what the one before it had as far as it was
-/// restored. A reader that does not know of which one its messages are goes on where it is.
+/// The reader's stored position in this incarnation of the origin, which shares the previous incarnation's
+/// messages up to `restored_to`. A reader that does not know its incarnation keeps its position.
 pub(super) fn stored_of(reader: &Reader, identity: &str, restored_to: u64) -> u64 {
     let is_of_it = reader.identity.is_empty() || reader.identity == identity;
     if is_of_it { reader.stored } else { reader.stored.min(restored_to) }

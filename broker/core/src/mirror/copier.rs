@@ -1,5 +1,5 @@
-//! What a stream makes of the messages of an origin before it stores them: subjects and headers are rewritten, sums are
-//! added up, and a claim says what they are.
+//! Prepares an origin's messages for storing: rewrites subjects and headers, aggregates counters, and
+//! prepends a claim that states their position in the origin.
 
 use std::borrow::Cow;
 
@@ -16,12 +16,12 @@ use crate::stream::counter::GatheredSums;
 use crate::stream::mirror::{ORIGIN_CLAIM, SOURCE_HEADER};
 use crate::stream::{Composition, MessageView, ReadFailed, SEQ_MAX, StreamMachine};
 
-/// Up to so many sequences that are missing between messages of a mirror are records in its block, of 28 bytes and more. A
-/// gap that goes beyond that ends the block, and the next one leaps over it.
+/// Maximum number of missing sequences that one mirror block encodes as placeholder records, of at least 28
+/// bytes each. A gap beyond that ends the block, and the next block skips it.
 const ABSENT_MAX: u64 = if cfg!(test) { 200 } else { 32 * 1024 };
 /// A longer gap costs more as records than a block of its own.
 pub(crate) const GAP_RECORDS_MAX: u64 = if cfg!(test) { 150 } else { 1024 };
-/// Where counters are gathered, each record may carry totals of many sources: no more are added to a block of this size.
+/// Size limit of a block of aggregated counters, where each record may carry the totals of many sources.
 const COUNTED_BYTES_MAX: usize = if cfg!(test) { 500 } else { 4 << 20 };
 
 /// Copies one origin into one stream.
@@ -37,17 +37,17 @@ pub struct Copier {
 /// Messages of an origin, to be copied.
 #[derive(Clone, Copy, Debug)]
 pub struct Copied<'a> {
-    /// Which incarnation of the origin they are of.
+    /// The origin's incarnation.
     pub identity: &'a str,
-    /// When that was created, in nanoseconds since the epoch.
+    /// The creation time of that incarnation, in nanoseconds since the epoch.
     pub born: i64,
-    /// Up to this sequence that was restored from an archive; 0 if it was not.
+    /// The last sequence that the origin restored from an archive; 0 if it was not restored.
     pub restored_to: u64,
     /// The messages.
     pub block: &'a Block,
     /// Their sequences.
     pub seqs: &'a [u64],
-    /// Everything up to this one was looked at.
+    /// The last sequence that the origin scanned.
     pub through: u64,
 }
 
@@ -63,12 +63,12 @@ impl Copied<'_> {
 }
 
 impl Copier {
-    /// Of the stream that is mirrored.
+    /// Creates the copier for a mirror.
     pub fn of_mirror(source: &StreamSource) -> Result<Self, InvalidTransform> {
         Self::new(source, String::new())
     }
 
-    /// Of one that is sourced.
+    /// Creates the copier for a source.
     pub fn of_source(source: &StreamSource) -> Result<Self, InvalidTransform> {
         Self::new(source, source.key())
     }
@@ -84,20 +84,20 @@ impl Copier {
         &self.source
     }
 
-    /// What names it among the stream's sources; empty for a mirror.
+    /// The key that identifies the origin among the stream's sources; empty for a mirror.
     #[must_use]
     pub fn key(&self) -> &str {
         &self.key
     }
 
-    /// Whether this is the stream that is mirrored.
+    /// Whether the origin is mirrored rather than sourced.
     #[must_use]
     pub fn mirrors(&self) -> bool {
         self.key.is_empty()
     }
 
-    /// A block that only makes a mirror skip sequences that its origin does not have any more: those before where the
-    /// answer begins.
+    /// Builds a block that only makes a mirror skip the sequences before the start of the response, which the
+    /// origin no longer has.
     #[must_use]
     pub fn skip(&self, machine: &StreamMachine, answer: &FetchAnswer, now: Timestamp) -> Option<Block> {
         let skipped_to = answer.from.max(answer.first_seq).saturating_sub(1);
@@ -110,7 +110,7 @@ impl Copier {
         Some(mirroring(&claim, 0).finish(now))
     }
 
-    /// Why the stream can't go on from what it has to the message that comes next.
+    /// Returns an error if the stream cannot advance from its last sequence to `next`.
     #[must_use]
     pub fn check_gap(&self, machine: &StreamMachine, next: u64) -> Option<ApiError> {
         let is_beyond = self.mirrors() && next > machine.last_seq().0 && next > SEQ_MAX;
@@ -128,8 +128,8 @@ impl Copier {
         copied.seqs.partition_point(|seq| *seq <= after)
     }
 
-    /// What the stream is to store next of these, or `None` if it has all of them. A mirror may have to be asked again
-    /// for the rest.
+    /// Builds the next block to propose, or `None` if the stream has all of these messages. One block may not
+    /// cover them all, so call it again for the rest.
     pub fn block(
         &self,
         (machine, view): (&StreamMachine, &dyn MessageView),
@@ -246,8 +246,8 @@ impl Copier {
         Ok(Ok(Some(block.finish(now))))
     }
 
-    /// The subject under which a message is stored: that of the source's first transform that matches, and then that of
-    /// the stream's own.
+    /// The subject to store a message under: applies the source's first matching transform, then the
+    /// stream's.
     fn subject<'a>(
         &self,
         composition: Option<&std::sync::Arc<Composition>>,
@@ -264,7 +264,7 @@ impl Copier {
         }
     }
 
-    /// The header block as the stream gets it: without what was meant for the origin only.
+    /// The header block to store, without the headers that applied only to the origin.
     fn header<'a>(&self, record: &RecordRef<'a>, seq: u64, identity: &str) -> Cow<'a, [u8]> {
         let lines = HeaderBlock(record.header);
         let has = |prefix: &str| lines.iter().any(|(name, _)| name.starts_with(prefix.as_bytes()));
@@ -284,7 +284,8 @@ impl Copier {
     }
 }
 
-/// How many of the messages with these sequences a mirror stores in one block, with records for the gaps between them.
+/// How many of the messages with these sequences a mirror stores in one block, with records for the gaps
+/// between them.
 pub(crate) fn messages_in_one_block(seqs: &[u64]) -> usize {
     let mut absent = 0_u64;
     let gaps = seqs.windows(2).map(|pair| pair[1] - pair[0] - 1);
@@ -295,18 +296,18 @@ pub(crate) fn messages_in_one_block(seqs: &[u64]) -> usize {
     seqs.len().min(1 + following.count())
 }
 
-/// Stands for a sequence that the origin does not have.
+/// The placeholder for a sequence that the origin does not have.
 pub(crate) const ABSENT: RecordRef<'_> =
     RecordRef { timestamp: Timestamp::ZERO, subject: b"", header: b"", payload: b"" };
 
-/// A block of a mirror that begins with its claim.
+/// Starts a mirror block with its claim.
 pub(crate) fn mirroring(claim: &OriginClaim, bytes: usize) -> BlockBuilder {
     let mut block = BlockBuilder::timed(bytes);
     block.push_timed(ORIGIN_CLAIM, &RecordRef { payload: &claim.encode(), ..ABSENT });
     block
 }
 
-/// What a message asks for, as far as that can be read.
+/// Parses a message's publish headers; the default if they are invalid.
 fn intent_of<'a>(record: &RecordRef<'a>) -> PublishIntent<'a> {
     PublishIntent::parse(record.header).unwrap_or_default()
 }

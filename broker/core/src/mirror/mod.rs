@@ -1,11 +1,11 @@
-//! Reading another stream, to mirror or to source it.
+//! The rules for mirroring or sourcing another stream.
 //!
-//! The leader of a stream that mirrors or sources others reads each of them with a [`Puller`], which knows what to ask
-//! for next; the origin's leader gives [`server::answer`]; a [`Copier`] makes of it what the stream stores, behind a
-//! claim. Whether it is stored is decided where it is applied, by `stream/mirror.rs`. How questions and answers travel is
-//! nobody's business here.
+//! The leader of a stream that mirrors or sources others reads each origin with a [`Puller`], which builds
+//! the next fetch request. The origin's leader responds with [`server::answer`]. A [`Copier`] turns the
+//! response into a block that starts with a claim, and `stream/mirror.rs` decides at apply time whether the
+//! block is stored. This module does not transport requests or responses.
 //!
-//! Where the owner made a consumer for it, an [`Attachment`] makes the answers of what that delivers.
+//! If the source names a user-created consumer, an [`Attachment`] builds the responses from its deliveries.
 
 mod attachment;
 pub(crate) mod copier;

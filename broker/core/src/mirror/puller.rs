@@ -1,4 +1,4 @@
-//! What the reader of an origin asks for next, when it tries again, and what it says of itself.
+//! The fetch state of an origin's reader: the next request, the retry backoff and the status.
 
 use levee_protocol::api::{ApiError, StreamSource};
 use levee_protocol::mirror::{FetchAnswer, FetchRequest};
@@ -7,10 +7,10 @@ use levee_protocol::time::{Nanos, Timestamp};
 use super::server::BYTES_MAX;
 use crate::stream::mirror::Origin;
 
-/// The first pause after a failure; each further one is twice as long, up to the longest.
+/// The first retry delay. It doubles with each further failure, up to the maximum.
 const RETRY_FIRST: Nanos = Nanos::from_millis(100);
 const RETRY_LONGEST: Nanos = Nanos::from_secs(2);
-/// How often what is still to come is counted anew: with filters that takes a while.
+/// Interval between recounts of the pending messages, which are expensive with filters.
 const COUNT_INTERVAL: Nanos = Nanos::from_secs(2);
 
 /// The reader of one origin.
@@ -19,51 +19,51 @@ pub struct Puller {
     start_seq: u64,
     start_time: Option<Timestamp>,
     filters: Vec<String>,
-    /// Sources notice when their origin is created again. A mirror goes on where it is, as in nats-server.
+    /// Sources detect a recreated origin. A mirror keeps its position, as in nats-server.
     notices_identity: bool,
     identity: String,
-    /// What is wanted next; 0 is where the start says.
+    /// The next sequence to fetch; 0 means the configured start.
     next: u64,
     failures: u32,
     heard: Option<Timestamp>,
     counted: Option<Timestamp>,
-    /// Behind the last answer.
+    /// The number of messages at the origin after the last response.
     lag: u64,
-    /// In the last answer, and not stored yet.
+    /// The number of messages in the last response that are not stored yet.
     unstored: u64,
     error: Option<ApiError>,
-    /// The limit that keeps the rest of the last answer waiting. Unlike `error`, it is not a failure.
+    /// The limit that keeps the rest of the last response waiting. Unlike `error`, it is not a failure.
     full: Option<ApiError>,
 }
 
-/// How a reader waits for messages when there are none.
+/// Whether a fetch waits if there are no messages.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Ask {
-    /// The origin answers at once.
+    /// The origin responds immediately.
     AtOnce,
-    /// It waits for a message for so many milliseconds.
+    /// The origin waits up to this many milliseconds for a message.
     Wait(u64),
 }
 
-/// How a reader is doing.
+/// The status of a reader.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Standing {
-    /// Messages behind.
+    /// The number of messages that the reader is behind.
     pub lag: u64,
-    /// How long nothing was heard of the origin; `None` is never.
+    /// The time since the origin's last response; `None` if it has never responded.
     pub silent_for: Option<Nanos>,
-    /// Why it stands still.
+    /// The error that stalls the reader.
     pub error: Option<ApiError>,
 }
 
 impl Puller {
-    /// A reader of what the stream mirrors, which has everything up to `last_seq`.
+    /// Creates the reader for a mirror that has everything up to `last_seq`.
     #[must_use]
     pub fn of_mirror(origin: &StreamSource, last_seq: u64) -> Self {
         Self::new(origin, &Origin { seq: last_seq, ..Origin::default() }, false)
     }
 
-    /// A reader of a source, of which the stream has this much.
+    /// Creates the reader for a source, starting after the stored position `has`.
     #[must_use]
     pub fn of_source(origin: &StreamSource, has: &Origin) -> Self {
         Self::new(origin, has, true)
@@ -89,7 +89,7 @@ impl Puller {
         puller
     }
 
-    /// The next question; the caller fills in whom it is about.
+    /// Builds the next request. The caller fills in the account, the stream and the reader.
     pub fn ask(&mut self, how: Ask, now: Timestamp) -> FetchRequest {
         let count = self.counted.is_none_or(|counted| now.since(counted) >= COUNT_INTERVAL);
         FetchRequest {
@@ -108,7 +108,7 @@ impl Puller {
         }
     }
 
-    /// An answer came; what is in it comes next.
+    /// Handles a response, and advances the fetch position past it.
     pub fn on_answer(&mut self, answer: &FetchAnswer, now: Timestamp) {
         self.heard = Some(now);
         if self.notices_identity {
@@ -126,7 +126,7 @@ impl Puller {
         }
     }
 
-    /// What the last answer brought is stored, or there was nothing in it.
+    /// Records that the last response is stored, or was empty.
     pub fn on_stored(&mut self) {
         self.failures = 0;
         self.unstored = 0;
@@ -134,31 +134,32 @@ impl Puller {
         self.full = None;
     }
 
-    /// The stream is full, and `unstored` messages of the last answer wait for capacity.
+    /// The stream is full, and `unstored` messages of the last response wait for capacity.
     pub fn on_full(&mut self, error: ApiError, unstored: u64) {
         self.full = Some(error);
         self.unstored = unstored;
     }
 
-    /// Something went wrong: the stream goes on from what it has, after a pause. Without an error nobody is to blame.
+    /// Rewinds to the stored position after a failure, and returns the retry delay. `error` is `None` if
+    /// there is nothing to report.
     pub fn on_failure(&mut self, has: &Origin, error: Option<ApiError>) -> Nanos {
         self.go_on(has);
         self.error = error;
         self.full = None;
-        // More may be missing than was counted.
+        // The lag may now exceed the last count.
         self.counted = None;
         let pause = RETRY_FIRST.0.saturating_mul(1 << self.failures.min(16));
         self.failures += 1;
         Nanos(pause.min(RETRY_LONGEST.0))
     }
 
-    /// Whether this error is another one than the last.
+    /// Whether this error differs from the previous one.
     #[must_use]
     pub fn is_news(&self, error: &ApiError) -> bool {
         self.error.as_ref() != Some(error)
     }
 
-    /// How it is doing.
+    /// The reader's current status.
     #[must_use]
     pub fn standing(&self, now: Timestamp) -> Standing {
         Standing {

@@ -1,8 +1,9 @@
-//! Readers as consumers of their origin. An origin that keeps messages until its consumers are done with them has to
-//! know who reads it, and up to where that one has stored what it read. So its leader makes a consumer for each reader,
-//! as nats-server does, and settles what the reader says it has. Other origins know nothing of their readers.
+//! Represents readers as consumers of their origin. An origin with interest or work queue retention must know
+//! its readers and their stored positions. So its leader creates a consumer for each reader, as nats-server
+//! does, and settles the messages that the reader reports as stored. Other origins do not track their
+//! readers.
 //!
-//! The consumer begins where the reader does: what lies before is not the reader's, and stays.
+//! The consumer starts where the reader does, so earlier messages are not settled and stay.
 
 use levee_protocol::api::stream_source::short_hash;
 use levee_protocol::api::{
@@ -20,35 +21,36 @@ use super::{Ask, Puller, server};
 use crate::consumer::Ledger;
 use crate::stream::{MessageView, ReadFailed, StreamMachine};
 
-/// What nats-server lets be under way to such a consumer.
+/// The value that nats-server uses for such a consumer.
 const MAX_ACK_PENDING: i64 = 1000;
-/// Where the consumer's metadata has the number of the group of the reader's stream.
+/// The metadata key for the Raft group of the reader's stream.
 const GROUP: &str = "_levee.reader.group";
-/// Where it has the reader's site, if that is another one.
+/// The metadata key for the reader's site, if it is remote.
 const SITE: &str = "_levee.reader.site";
 
-/// The consumer that stands for a reader, by the reader's stream and what names the origin among its sources.
+/// The name of a reader's consumer, derived from the reader's stream and the source key.
 #[must_use]
 pub fn consumer_name(stream: &str, key: &str) -> String {
     let kind = if key.is_empty() { "MIRROR" } else { "SRC" };
     format!("JS_{kind}_{}", short_hash(&format!("{stream} {key}")))
 }
 
-/// The same for a reader in another site, by the name that its consumer would have there.
+/// The name of a remote reader's consumer, derived from its site and its local consumer name.
 #[must_use]
 pub fn remote_consumer_name(site: &str, name: &str, mirrors: bool) -> String {
     let kind = if mirrors { "MIRROR" } else { "SRC" };
     format!("JS_{kind}_{}", short_hash(&format!("{site} {name}")))
 }
 
-/// What the origin has to note about a reader before it answers; `None` if nothing is new. Its effect may ask for more.
+/// Returns the next command that the origin must apply to track a reader before it responds, or `None` if it
+/// is up to date. Applying the command can make another one necessary.
 pub fn note(
     machine: &StreamMachine,
     view: &dyn MessageView,
     request: &FetchRequest,
     now: Timestamp,
 ) -> Result<Option<StreamCommand>, ReadFailed> {
-    // Nothing leaves a frozen stream because of its consumers.
+    // Consumers cause no removals from a frozen stream.
     let Some(reader) = request.reader.as_ref().filter(|_| !machine.is_frozen()) else { return Ok(None) };
     let Ok(name) = ConsumerName::parse(&reader.consumer) else { return Ok(None) };
     let known = machine.consumer(&name);
@@ -60,13 +62,13 @@ pub fn note(
         return Ok(None);
     }
     let identity = server::identity(machine);
-    // One that was restored from an archive has what the one before it had, as far as the archive goes.
+    // A restored origin shares the previous incarnation's messages up to the end of the archive.
     let restored_to = machine.restored_to();
     let has = if reader.identity == identity { reader.stored } else { reader.stored.min(restored_to) };
     let stored = Seq(has).min(machine.last_seq());
     if reader.leaves {
         let Some(known) = known.filter(|known| group_of(known) <= reader.group) else { return Ok(None) };
-        // First what it has: a work queue keeps what is not settled when the consumer goes.
+        // Settle first: a work queue keeps unsettled messages when the consumer is deleted.
         let is_behind = group_of(known) == reader.group && known.marks().floor().stream < stored;
         return Ok(Some(if is_behind {
             settle(known, name, stored, now)
@@ -77,7 +79,7 @@ pub fn note(
     let Some(known) = known else {
         let from = match (has, restored_to) {
             (0, _) => server::first_wanted(machine, view, request, &identity)?,
-            // What the archive brought back of it is settled next.
+            // The next command settles the restored messages that the reader already has.
             (_, 1..) => server::first_wanted(machine, view, &from_its_start(request), &identity)?,
             (has, 0) => Seq(has).next(),
         };
@@ -92,7 +94,8 @@ pub fn note(
     }
     let floor = known.marks().floor().stream;
     if stored <= floor {
-        // A mirror goes on behind what it has of the incarnation before. What is here in the place of that it never copies.
+        // A mirror resumes after its last message from the previous incarnation, and never copies the new
+        // messages with those sequences.
         let skips = reader.mirrors && has < reader.stored && floor < Seq(reader.stored);
         let seq = Seq(reader.stored).next();
         return Ok(skips.then_some(StreamCommand::ResetConsumer { now, name, seq }));
@@ -116,8 +119,8 @@ fn settle(known: &Ledger, name: ConsumerName, stored: Seq, now: Timestamp) -> St
     StreamCommand::Progress(Progress { now, consumers: vec![progress] })
 }
 
-/// How a stream reads this origin of its account, if it does: its questions as far as they are known before it asks. `domain`
-/// is the cluster's, or empty.
+/// Returns the initial fetch requests that `stream` would send to this origin in its account, if it reads it.
+/// `domain` is the cluster's JetStream domain, or empty.
 #[must_use]
 pub fn questions(stream: &StreamAssignment, origin: &str, domain: &str) -> Vec<FetchRequest> {
     let config = &stream.config;
@@ -143,8 +146,9 @@ pub fn questions(stream: &StreamAssignment, origin: &str, domain: &str) -> Vec<F
     mirror.chain(sources).filter(|(source, _)| reads(source)).map(question).collect()
 }
 
-/// What an origin has to note about a reader before it keeps messages for consumers alone: until then it knows of none.
-/// The consumer begins where the reader once did, and the reader's next question settles what it has.
+/// Returns the command that registers a reader before the origin leaves limits retention, under which it
+/// tracks no readers. The consumer starts at the reader's configured start, and the reader's next request
+/// settles what it has stored.
 pub fn note_ahead(
     machine: &StreamMachine,
     view: &dyn MessageView,
@@ -160,7 +164,7 @@ pub fn note_ahead(
     Ok(Some(create(machine, (question, reader), name, from, now)))
 }
 
-/// Makes the consumer of a reader that begins with `from`.
+/// Returns the command that creates a reader's consumer, starting at `from`.
 fn create(
     machine: &StreamMachine,
     (request, reader): (&FetchRequest, &Reader),
@@ -177,8 +181,9 @@ fn from_its_start(request: &FetchRequest) -> FetchRequest {
     FetchRequest { from: 0, ..request.clone() }
 }
 
-/// The consumer stands for a stream that is gone, and another one has its name. A work queue keeps its messages when the
-/// consumer goes, so the stream gets one of its own; elsewhere they would go with it, so it takes over this one.
+/// Handles a consumer whose reader stream was deleted and recreated under the same name. A work queue keeps
+/// its messages when the consumer is deleted, so the new stream gets a new consumer. Under interest retention
+/// they would be removed, so the new stream takes over the existing one.
 fn succeed(
     retention: RetentionPolicy,
     known: &Ledger,
@@ -194,14 +199,15 @@ fn succeed(
     StreamCommand::CreateConsumer { now, name, config, action: ConsumerCreateAction::Update, default_max: 0 }
 }
 
-/// The group of the stream that a consumer stands for.
+/// The Raft group of the stream that a consumer represents.
 fn group_of(known: &Ledger) -> u64 {
     known.config().metadata.get(GROUP).and_then(|group| group.parse().ok()).unwrap_or(0)
 }
 
-/// A consumer of an archive as it comes back, if it does. For a reader one is made when that asks, and then what it has is
-/// settled. Only with interest retention messages would not wait for that, so there the old one holds them. It belongs to no
-/// stream yet: the number of the group may be from another cluster.
+/// The configuration with which to restore an archived consumer, or `None` to skip it. A reader's consumer is
+/// recreated and settled on its next request. Under interest retention the messages would be removed before
+/// that, so the archived consumer is restored to retain them. Its group is cleared, because the number may be
+/// from another cluster.
 pub(crate) fn restored(archived: &ConsumerConfig, retention: RetentionPolicy) -> Option<ConsumerConfig> {
     if archived.sourcing && retention != RetentionPolicy::Interest {
         return None;
@@ -211,14 +217,15 @@ pub(crate) fn restored(archived: &ConsumerConfig, retention: RetentionPolicy) ->
     Some(config)
 }
 
-/// Whether a consumer stands for a reader that there is not. `find` knows the streams of the origin's account.
+/// Whether a consumer represents a reader that no longer exists. `find` looks up streams in the origin's
+/// account.
 pub fn is_orphan<'a>(
     consumer: &ConsumerConfig,
     origin: &str,
     find: impl FnOnce(&str) -> Option<&'a StreamConfig>,
 ) -> bool {
     if consumer.metadata.contains_key(SITE) {
-        // A site that can not be reached may still want its messages.
+        // An unreachable site may still need its messages.
         return false;
     }
     let metadata = ["_nats.mirror.stream", "_nats.src.stream"];

@@ -1,4 +1,4 @@
-//! What the leader of an origin answers.
+//! Builds fetch responses on the leader of an origin.
 
 use std::ops::ControlFlow;
 
@@ -12,18 +12,18 @@ use levee_protocol::time::Timestamp;
 use super::attachment::stored_of;
 use crate::stream::{MessageView, ReadFailed, StreamMachine};
 
-/// Messages in one answer: what fits into a block of the reader.
+/// Maximum number of messages in a response: as many as fit into one of the reader's blocks.
 pub(crate) const MESSAGES_MAX: usize = 2048;
-/// An answer is closed when it holds about so many bytes: as much as a block of publishes.
+/// Approximate size limit of a response, the same as for a block of publishes.
 pub(crate) const BYTES_MAX: u64 = 1 << 20;
-/// So many messages that are not wanted are stepped over in one answer, and so many bytes of them: the stream's lock is
-/// held meanwhile.
+/// Limits on the number and size of the messages skipped for one response, because the scan holds the
+/// stream's lock.
 const STEPPED_OVER_MAX: usize = 8192;
 const STEPPED_OVER_BYTES_MAX: usize = 8 << 20;
 
-/// What the stream has of what is wanted. `through` is behind `from` when there is nothing new at all, and before the
-/// last sequence when there may be more: a look that finds nothing of it ends early too. Messages that have expired at `now`
-/// are left out.
+/// Builds the response to a fetch. `through` is less than `from` if there is nothing new, and less than the
+/// last sequence if there may be more; a scan can also end early without a match. Messages that have expired
+/// at `now` are omitted.
 pub fn answer_at(
     machine: &StreamMachine,
     view: &dyn MessageView,
@@ -48,7 +48,7 @@ pub fn answer_at(
     Ok(answer)
 }
 
-/// An answer that covers everything from `from` on, and has no messages yet.
+/// A response that covers all sequences starting at `from`, and has no messages yet.
 pub(crate) fn empty_answer(machine: &StreamMachine, from: u64) -> FetchAnswer {
     let (lineage, last_seq) = (machine.lineage(), machine.last_seq().0);
     FetchAnswer {
@@ -72,7 +72,7 @@ pub fn answer(
     answer_at(machine, view, request, machine.clock())
 }
 
-/// The consumer that a reader is to be attached to, if it may be. It is to be reset then.
+/// Validates the consumer that a reader wants to attach to, and returns its name. The caller then resets it.
 pub fn attachable(machine: &StreamMachine, request: &FetchRequest) -> Result<ConsumerName, ApiError> {
     let reader = request.reader.clone().unwrap_or_default();
     let name = ConsumerName::parse(&request.consumer).map_err(|_| ApiError::consumer_not_found())?;
@@ -84,7 +84,7 @@ pub fn attachable(machine: &StreamMachine, request: &FetchRequest) -> Result<Con
             ApiError::source_consumer_requires_flow_control()
         });
     }
-    // It would skip those, and ack what it never stored.
+    // The mirror would skip the new incarnation's messages, and ack them without storing them.
     let skips = stored_of(&reader, &identity(machine), machine.restored_to()) < reader.stored
         && ledger.marks().floor().stream < Seq(reader.stored);
     if reader.mirrors && skips {
@@ -96,7 +96,7 @@ pub fn attachable(machine: &StreamMachine, request: &FetchRequest) -> Result<Con
     Ok(name)
 }
 
-/// What an attached reader is told of the origin. The consumer was reset and delivers `from` there on.
+/// The response to an attach request, after the consumer was reset to deliver starting at `from`.
 pub fn attached(
     machine: &StreamMachine,
     view: &dyn MessageView,
@@ -114,13 +114,13 @@ pub fn attached(
     })
 }
 
-/// Says which incarnation of a stream this is. A standby has its origin's, so readers go on after a promotion.
+/// Identifies the stream's incarnation. A standby shares its origin's, so readers continue after a promotion.
 #[must_use]
 pub fn identity(machine: &StreamMachine) -> String {
     machine.lineage().identity
 }
 
-/// Where the reader begins.
+/// The sequence at which the reader starts.
 pub(super) fn first_wanted(
     machine: &StreamMachine,
     view: &dyn MessageView,
@@ -141,8 +141,8 @@ pub(super) fn first_wanted(
     machine.first_since(Timestamp(time), view)
 }
 
-/// How many messages are wanted from a sequence on. About so many, if much would have to be read to know: it is asked again
-/// and again while a reader catches up.
+/// Counts the matching messages starting at `from`. Returns an estimate if the count exceeds the scan budget,
+/// because it is requested repeatedly while a reader catches up.
 fn pending(
     machine: &StreamMachine,
     view: &dyn MessageView,
@@ -154,7 +154,7 @@ fn pending(
     if portion.goes_on_at().is_none() {
         return count;
     }
-    // As if they lay evenly among the others. Of all there are, nothing is read.
+    // Assumes that matches are evenly distributed. These totals need no reads.
     let wanted = machine.count_all_matching(filters);
     let left = machine.count_matching(&Filters::default(), from, view)?;
     let all = machine.count_matching(&Filters::default(), Seq::NONE, view)?;
@@ -197,7 +197,7 @@ fn fill(
     if !answer.seqs.is_empty() {
         answer.block = block.finish(machine.clock()).as_bytes().clone();
     } else if filters.is_empty() && stepped_over == 0 {
-        // What lives by the state is there to be read.
+        // A message that is live in the state machine must be readable.
         return Err(ReadFailed::missing(first));
     }
     Ok(())
@@ -229,7 +229,7 @@ mod tests {
         let filters = (0..100_000).map(|number| format!("o.{number}")).collect();
         let request = FetchRequest { from: 1, filters, bytes_max: BYTES_MAX, ..FetchRequest::default() };
 
-        // Each with each would be 800 million pairs.
+        // Comparing every message with every filter would take 800 million comparisons.
         let answer = answer(&bench.machine, &bench.view, &request).unwrap();
 
         assert_eq!(answer.seqs, [8001]);

@@ -1,4 +1,5 @@
-//! Origins and the streams that mirror or source them, as machines: what is read, proposed and stored.
+//! State machine tests of origins and the streams that mirror or source them: fetching, proposing and
+//! storing.
 
 use levee_protocol::api::{
     AckPolicy, ConsumerConfig, ExternalStream, PurgeRequest, RetentionPolicy, StreamConfig, StreamSource,
@@ -18,7 +19,7 @@ use crate::stream::mirror::Origin;
 use crate::stream::{Change, Outcome, PublishReply, Reply};
 use crate::testing::Bench;
 
-/// A stream, and time for it.
+/// A stream and its clock.
 struct Stream {
     bench: Bench,
     now: i64,
@@ -46,7 +47,7 @@ impl Stream {
         replies(outcome).remove(0)
     }
 
-    /// Applies, and checks that nothing of it lives outside of the rows.
+    /// Applies a block, and checks that the checkpoint rows capture all resulting state.
     fn apply(&mut self, block: &Block) -> Outcome {
         let outcome = self.bench.apply(&StreamCommand::Publish(block.clone()));
         self.bench.checkpoint();
@@ -70,7 +71,7 @@ impl Stream {
         answer
     }
 
-    /// What the stream would propose next for an answer.
+    /// The next block that the stream would propose for a response.
     fn next_block(&self, copier: &Copier, answer: &FetchAnswer) -> Option<Block> {
         let messages = answer.messages().unwrap()?;
         let copied = Copied {
@@ -85,7 +86,7 @@ impl Stream {
         copier.block(view, &copied, Timestamp(self.now + 1000), &mut || 0).unwrap().unwrap()
     }
 
-    /// Stores everything that the origin has; gives the blocks.
+    /// Copies everything from the origin, and returns the blocks.
     fn catch_up(&mut self, copier: &Copier, origin: &Self) -> Vec<Block> {
         let source = copier.source();
         let mut puller = match copier.mirrors() {
@@ -245,7 +246,7 @@ fn a_stream_is_not_read_through_for_a_source_that_it_never_had() {
     assert_eq!(gathering.bench.view.reads.get(), read);
 }
 
-/// A stream that allows what mirrors do not.
+/// A stream configuration with features that mirrors do not allow.
 fn scheduling(name: &str) -> StreamConfig {
     StreamConfig {
         name: name.into(),
@@ -621,7 +622,7 @@ fn an_origin_that_comes_back_from_an_archive_is_read_on_from_where_both_were() {
     let config = first.bench.machine.config().unwrap().clone();
     let gathered = gathering.bench.machine.config().unwrap().clone();
 
-    // The older archive of the two is the origin's, then that of the stream that reads it, then both came back.
+    // The origin's archive is older, then the reader's is older, then both are complete.
     for (origin_last, has, expected) in [
         (2, 4, vec!["1", "2", "3", "4", "new"]),
         (4, 2, vec!["1", "2", "3", "4", "new"]),
@@ -654,7 +655,7 @@ fn counter(name: &str) -> Stream {
     Stream::new(StreamConfig { name: name.into(), subjects, allow_msg_counter: true, ..limitless() })
 }
 
-/// Stores an increment, behind which there may be other headers.
+/// Stores an increment. `increment` may be followed by further header lines.
 fn add(stream: &mut Stream, increment: &str, sum: &str) {
     let mut block = BlockBuilder::default();
     let header = format!("NATS/1.0\r\nNats-Incr: {increment}\r\n\r\n");
@@ -750,7 +751,7 @@ fn keeping(retention: RetentionPolicy, bodies: &[&str]) -> Stream {
         ..limitless()
     });
     if retention == RetentionPolicy::Interest {
-        // Nothing is kept of what nobody wants.
+        // Without a consumer, the stream would keep no messages.
         note(&mut origin, &FetchRequest::default(), reader(0, ""));
     }
     for body in bodies {
@@ -759,14 +760,14 @@ fn keeping(retention: RetentionPolicy, bodies: &[&str]) -> Stream {
     origin
 }
 
-/// The reader of a stream that says that it has stored this much.
+/// A reader that reports this stored position.
 fn reader(stored: u64, identity: &str) -> Reader {
     let consumer = readers::consumer_name("G", "O > >");
     let identity = identity.to_owned();
     Reader { stream: "G".into(), consumer, stored, identity, group: 7, ..Reader::default() }
 }
 
-/// What an origin has, and how many consumers, when it has noted everything of a reader.
+/// Applies all commands that track a reader. Returns the origin's payloads and its number of consumers.
 fn note(origin: &mut Stream, request: &FetchRequest, reader: Reader) -> (Vec<String>, usize) {
     let request = FetchRequest { reader: Some(reader), ..request.clone() };
     let bench = &mut origin.bench;
@@ -777,7 +778,7 @@ fn note(origin: &mut Stream, request: &FetchRequest, reader: Reader) -> (Vec<Str
     (origin.bodies(), origin.bench.machine.consumers().count())
 }
 
-/// The same for the next question of a mirror.
+/// Calls `note` with a mirror's next request.
 fn note_mirror(origin: &mut Stream, mirror: &Stream) -> (Vec<String>, usize) {
     let has = mirror.bench.machine.source("");
     let request = FetchRequest { from: has.seq + 1, ..FetchRequest::default() };
@@ -896,7 +897,7 @@ fn an_origin_lets_go_what_its_reader_has_also_in_another_cluster() {
         assert_eq!(origin.bodies(), ["1", "2", "3"]);
         let request = FetchRequest { from: 3, identity: identity.clone(), ..FetchRequest::default() };
 
-        // Groups are counted anew there.
+        // The other cluster numbers its groups independently.
         let noted = note(&mut origin, &request, Reader { group: 6, ..reader(2, &identity) });
 
         assert_eq!(noted, (owned(&["3"]), 1), "{retention:?}");
@@ -1018,7 +1019,7 @@ fn a_long_look_for_what_a_filter_wants_is_made_in_steps() {
         Stream::new(StreamConfig { name: "O".into(), subjects: vec!["o.>".into()], ..limitless() });
     let mut block = BlockBuilder::default();
     for number in 0..20_001 {
-        // More subjects than the index is asked about.
+        // More subjects than the limit for an index lookup.
         block.push(format!("o.{}", number % 10_000).as_bytes(), b"", b"");
     }
     block.push(b"o.x.y", b"", b"");
