@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn each_consumer_has_one_alarm_and_the_first_asks_for_a_watch() {
+    fn each_consumer_has_one_timer_and_the_first_starts_the_timer_task() {
         let alarms = Alarms::default();
         let set = |who: &str, at: i64| alarms.set(&name(who), Some(Timestamp(at)), || false);
         assert!(set("a", 5), "nobody watches yet");

@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_stream_goes_on_while_what_is_pending_is_counted() {
+    async fn a_stream_accepts_publishes_while_pending_messages_are_counted() {
         let mut stream = Logged::new(StreamConfig {
             name: "S".into(),
             subjects: vec!["*".into()],

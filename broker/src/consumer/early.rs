@@ -59,7 +59,7 @@ mod tests {
     }
 
     #[test]
-    fn each_driver_gets_once_what_came_before_it() {
+    fn each_driver_gets_its_buffered_requests_once() {
         let mut early = Early::default();
         for consumer in ["a", "b", "a"] {
             assert!(early.keep(&name(consumer), ack()));
@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_kept_is_bounded_and_who_takes_makes_place() {
+    fn the_buffer_is_bounded_and_taking_frees_capacity() {
         let mut early = Early::default();
         for number in 0..EARLY_MAX {
             assert!(early.keep(&name(&format!("c{}", number % 2)), ack()));

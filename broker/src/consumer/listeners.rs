@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn each_hears_once_of_the_first_message_that_matches() {
+    fn each_listener_is_notified_once_of_the_first_match() {
         let listeners = Listeners::default();
         listen(&listeners, "one", &["a.1"]);
         listen(&listeners, "two", &["a.2", "b.*"]);
@@ -349,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn other_filters_take_the_place_of_those_of_before() {
+    fn new_filters_replace_the_previous_ones() {
         let listeners = Listeners::default();
         listen(&listeners, "one", &["a.1"]);
         listen(&listeners, "one", &["a.2"]);
@@ -361,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn who_ignores_messages_is_told_of_none_until_it_listens_again() {
+    fn a_disarmed_listener_is_not_notified_until_it_listens_again() {
         let listeners = Listeners::default();
         for texts in [&["a"][..], &[]] {
             listen(&listeners, "one", texts);
@@ -373,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn a_removal_is_told_to_those_whose_open_message_it_is() {
+    fn a_removal_notifies_the_consumers_that_have_the_message_open() {
         let listeners = Listeners::default();
         let watch = |who: &'static str, open: &[u64]| {
             listeners.watch(&name(who), &who, open.iter().copied().map(Seq), || false);
@@ -393,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_kept_of_those_that_are_gone_or_want_nothing() {
+    fn deleted_and_uninterested_listeners_leave_no_state() {
         let listeners = Listeners::default();
         listen(&listeners, "one", &["a", "b.>"]);
         listeners.watch(&name("one"), &"one", [Seq(1)].into_iter(), || false);
@@ -413,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn a_place_that_was_freed_is_given_to_another() {
+    fn a_freed_slot_is_reused() {
         let listeners = Listeners::default();
         for number in 0..1000 {
             let name = name(&format!("e{number}"));

@@ -101,7 +101,7 @@ mod tests {
     const STREAM: GroupId = GroupId(20);
 
     #[test]
-    fn whoever_listens_is_told_once_and_others_are_forgotten() {
+    fn subscribers_are_notified_once_and_other_subjects_are_evicted() {
         let router = Router::new();
         let account = AccountName::global();
         let pulls = Pulls::new(Arc::clone(&router));
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_remembered_is_bounded_although_somebody_listens() {
+    fn tracked_subjects_are_bounded_even_with_subscribers() {
         let router = Router::new();
         let account = AccountName::global();
         let pulls = Pulls::new(Arc::clone(&router));

@@ -466,7 +466,7 @@ mod tests {
     use crate::session::testing::wait_until;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn what_a_full_stream_refuses_is_not_written_to_its_log_until_there_may_be_room() {
+    async fn a_rejected_message_is_not_proposed_again_until_it_may_fit() {
         let (jetstream, account) = (serving().await, AccountName::global());
         let (subjects, max_msgs) = (vec!["o".into()], -1);
         let config = StreamConfig { name: "O".into(), subjects, max_msgs, ..StreamConfig::default() };

@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn marks_come_back_from_an_archive() {
+    fn ack_state_round_trips_through_an_archive() {
         let mut marks = Marks::default();
         for (seq, consumer_seq, attempt) in
             [(1, 1_u64, 1), (2, 2, 1), (4, 3, 1), (2, 4, 2), (4, 5, 2), (4, 6, 3), (6, 7, 1)]
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn the_keys_that_a_watcher_has_still_to_get_are_not_in_the_archive() {
+    fn a_watchers_undelivered_keys_are_not_archived() {
         let chosen = Some(Chosen { seqs: [Seq(8), Seq(9)].into(), resume: Seq(20) });
         let mut ledger = ledger(Marks::starting_after(Seq(7), chosen));
         assert!(ledger.archived(Seq(30)).chosen.is_some());
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_passed_over_for_its_key_comes_back_as_not_delivered() {
+    fn deferred_messages_are_restored_as_undelivered() {
         let mut marks = Marks::default();
         let sent = Sent { seq: Seq(1), consumer_seq: 1, attempt: 1, at: Timestamp(5) };
         marks.deliver(AckPolicy::Explicit, sent);
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn marks_that_can_not_be_are_refused() {
+    fn an_inconsistent_ack_state_is_rejected() {
         let config = ConsumerConfig::default();
         let pair = |consumer_seq, seq| SequencePair { consumer_seq, stream_seq: Seq(seq) };
         let state = |delivered, ack_floor| ConsumerState { delivered, ack_floor, ..Default::default() };

@@ -576,7 +576,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_read_ahead_of_a_rest_is_read_again_after_it() {
+    fn the_read_ahead_buffer_is_refilled_after_parking() {
         for deliver_policy in [DeliverPolicy::All, DeliverPolicy::LastPerSubject] {
             let mut world = awaited(deliver_policy, 5, 10);
             let World { machine, view, now, dispatch, .. } = &mut world;
@@ -622,7 +622,7 @@ mod tests {
     }
 
     #[test]
-    fn others_have_their_turn_while_a_rare_message_is_looked_for() {
+    fn the_search_for_a_rare_message_yields() {
         let mut world = World::empty(StreamConfig::default());
         world.publish("c1.rare", "first");
         world.publish_all(&[("c1.other", "x"); 10_000]);

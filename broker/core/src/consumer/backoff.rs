@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn leftovers_are_swept_when_they_outnumber_what_is_current() {
+    fn stale_deadlines_are_swept_when_they_outnumber_valid_ones() {
         let mut deadlines = Deadlines::default();
         for seq in 0..1000 {
             deadlines.add(Timestamp(seq), Seq(seq.cast_unsigned()));
@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_hold_any_more_is_no_reason_to_wake() {
+    fn a_stale_deadline_causes_no_wakeup() {
         let mut deadlines = Deadlines::default();
         for seq in [3, 1, 2] {
             deadlines.add(Timestamp(seq), Seq(seq.cast_unsigned()));

@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn a_letter_says_where_it_is_from_and_keeps_the_headers() {
+    fn a_dead_letter_names_its_origin_and_keeps_the_headers() {
         let header = letter(b"NATS/1.0\r\nTrace: a\r\nTrace: b\r\n\r\n", "no such order");
 
         assert_eq!(
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn headers_that_would_change_how_a_letter_is_taken_get_another_name() {
+    fn nats_headers_of_a_dead_letter_are_renamed() {
         let header = letter(
             b"NATS/1.0\r\nNats-Msg-Id: one\r\nnats-rollup: all\r\nNats-TTL: 1s\r\nNats-Expected-Stream: x\r\n\
               Levee-Dead-Stream: before\r\n\r\n",
@@ -247,14 +247,14 @@ mod tests {
     }
 
     #[test]
-    fn words_are_cut_between_characters() {
+    fn a_reason_is_truncated_at_a_character_boundary() {
         assert_eq!(detail(b"short"), "short");
         assert_eq!(detail("\u{e9}".repeat(200).as_bytes()).len(), 256);
         assert_eq!(detail(format!("x{}", "\u{e9}".repeat(200)).as_bytes()).len(), 255);
     }
 
     #[test]
-    fn nothing_leaves_before_its_end_is_committed_and_pauses_grow() {
+    fn a_dead_letter_waits_for_its_commit_and_retries_back_off() {
         let mut outgoing = Outgoing::default();
         let mut ledger = ledger();
         outgoing.add(Seq(9), Timestamp(0));
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn few_letters_are_under_way_at_one_time() {
+    fn dead_letters_in_flight_are_bounded() {
         let mut outgoing = Outgoing::default();
         let mut ledger = ledger();
         for seq in (1..=20).map(Seq) {

@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn subjects_are_noted_for_as_long_as_somebody_asks() {
+    fn subjects_are_cached_while_lookups_continue() {
         let mut departures = Departures::default();
         let mut seqs = 1..;
         let mut leave = |departures: &mut Departures| {

@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_leader_finds_what_may_go_on() {
+    fn a_new_leader_finds_the_deliverable_deferred_messages() {
         let mut keyed = Keyed::new(KeySource::Token(1));
         let (a, b) = (keyed.key(&record("a", "")).unwrap(), keyed.key(&record("b", "")).unwrap());
         let passed = BTreeSet::from([Seq(2), Seq(4), Seq(6)]);

@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_are_refused_in_the_words_of_nats() {
+    fn requests_are_rejected_with_the_texts_of_nats() {
         let check = |policy, request: PullRequest, code, text| {
             assert_eq!(priority(policy).admit(&request, NOW).unwrap_err(), (code, text));
         };
@@ -315,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_that_can_not_name_a_group_needs_none_and_stands_last() {
+    fn a_plain_request_needs_no_group_and_ranks_last() {
         let mut priority = priority(PriorityPolicy::Prioritized);
         let plain = PullRequest { is_plain: true, ..PullRequest::default() };
         let least = PullRequest { priority: 9, ..ask() };
@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_client_is_pinned_and_others_wait_until_its_time_is_over() {
+    fn the_first_client_is_pinned_and_others_wait_until_the_pin_expires() {
         let mut priority = priority(PriorityPolicy::PinnedClient);
         let (mut one, other) = (terms(&mut priority, ask()), terms(&mut priority, ask()));
         assert_eq!(priority.judge(one.as_deref(), Load::default()), Verdict::Serve);
@@ -352,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pin_does_not_end_because_the_time_of_day_leaps() {
+    fn a_wall_clock_jump_does_not_expire_a_pin() {
         let mut priority = priority(PriorityPolicy::PinnedClient);
         let mut one = terms(&mut priority, ask());
         priority.served(one.as_deref_mut(), NOW);
@@ -365,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_id_is_refused_at_once_while_somebody_is_pinned_and_later_while_nobody_is() {
+    fn a_wrong_pin_id_is_rejected_on_arrival_if_pinned_and_at_delivery_otherwise() {
         let mut priority = priority(PriorityPolicy::PinnedClient);
         let wrong = || PullRequest { id: "wrong".repeat(100), ..ask() };
         let early = terms(&mut priority, wrong());
@@ -378,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_is_pinned_without_an_id_to_give() {
+    fn no_client_is_pinned_until_an_id_is_supplied() {
         let mut priority = Priority::default();
         priority.configure(&config(PriorityPolicy::PinnedClient, &["g"]));
         let one = terms(&mut priority, ask());
@@ -404,7 +404,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unpin_is_told_also_when_nobody_is_pinned() {
+    fn an_unpin_emits_an_advisory_even_without_a_pin() {
         let mut priority = priority(PriorityPolicy::PinnedClient);
         let told = Advisory::Unpinned { group: "h".into(), reason: UnpinReason::Admin };
 

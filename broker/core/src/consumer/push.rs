@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn the_window_is_asked_about_at_half_and_closes_when_full() {
+    fn flow_control_is_requested_at_half_the_window_which_closes_when_full() {
         let mut push = push(ConsumerConfig { flow_control: true, ..ConsumerConfig::default() });
 
         assert_eq!(push.sent(MIB, Room::Left, NOW), None);
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_has_another_number_than_that_of_the_leader_before() {
+    fn a_new_leader_uses_different_flow_control_numbers() {
         let config = ConsumerConfig { flow_control: true, ..ConsumerConfig::default() };
         let asked = |now| Push::new(&config, "$JS.FC.S.C.", now).ask().and_then(|request| request.reply);
 
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_bound_means_closed_and_silent() {
+    fn an_unbound_consumer_sends_no_messages_or_heartbeats() {
         let mut push =
             push(ConsumerConfig { idle_heartbeat: Nanos::from_secs(1), ..ConsumerConfig::default() });
 

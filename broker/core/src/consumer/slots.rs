@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn delayed_and_dead_messages_take_no_place() {
+    fn delayed_and_dead_messages_occupy_no_slot() {
         let mut slots = Slots::default();
         assert_eq!(slots.room(-1, 9, 0), u64::MAX);
         assert_eq!(slots.room(5, 9, 0), 0);
@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn places_are_freed_up_to_a_bound() {
+    fn slots_are_freed_up_to_a_bound() {
         let mut slots = Slots::default();
         for seq in 0..FREED_MAX as u64 + 5 {
             slots.delay(Seq(seq));

@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_chosen_of_a_stream_that_keeps_one_message_of_each_subject() {
+    fn nothing_is_selected_if_the_stream_keeps_one_message_per_subject() {
         let mut world = World::with_six_messages();
         keep(&mut world, 1, 2);
         let deliver_policy = DeliverPolicy::LastPerSubject;
@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn a_few_keys_are_not_looked_for_among_all() {
+    fn a_few_keys_are_selected_instead_of_scanned_for() {
         let mut world = World::with_six_messages();
         keep(&mut world, 1, 2);
         let deliver_policy = DeliverPolicy::LastPerSubject;

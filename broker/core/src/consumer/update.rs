@@ -231,7 +231,7 @@ mod tests {
     use crate::consumer::settle::Marks;
 
     #[test]
-    fn a_consumer_that_stands_for_a_reader_takes_nobodys_place() {
+    fn a_readers_consumer_does_not_count_against_the_limit() {
         let stream = StreamConfig { max_consumers: 1, ..StreamConfig::default() };
         let config = |sourcing| ConsumerConfig { sourcing, ..ConsumerConfig::default() };
         let has_room = |other, new| {

@@ -376,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_without_room_holds_up_no_lower_rank() {
+    fn a_client_under_backpressure_blocks_no_later_rank() {
         let mut waiting = Waiting::default();
         waiting.add(ranked(b"full", 5, 0));
         waiting.add(ranked(b"b", 2, 1));
@@ -422,7 +422,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_stops_says_what_requests_lack() {
+    fn a_shutdown_reports_the_unfilled_remainder_of_requests() {
         let mut waiting = Waiting::default();
         waiting.add(waiter("a", batch(3)));
         offer(&mut waiting, 1);

@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn deliveries_become_answers_that_follow_each_other() {
+    fn deliveries_become_contiguous_responses() {
         let mut attached = attached(3);
         attached.message("1.5.1", NOW).unwrap();
         attached.message("1.8.2", NOW).unwrap();
@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_that_is_full_says_that_there_may_be_more() {
+    fn a_full_response_indicates_that_there_may_be_more() {
         let mut attached = attached(0);
         for seq in 1..=MESSAGES_MAX {
             assert!(!attached.is_full());
@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn deliveries_of_before_the_reset_are_passed_over_for_a_moment() {
+    fn deliveries_from_before_the_reset_are_ignored_briefly() {
         let mut attached = attached(3);
 
         assert_eq!(attached.message("1.90.57", NOW), Ok(()));
@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn flow_control_is_answered_when_what_came_before_is_stored() {
+    fn flow_control_is_answered_when_earlier_messages_are_stored() {
         let mut attached = attached(3);
         attached.message("1.5.1", NOW).unwrap();
         attached.status("FlowControl Request", "fc", NOW).unwrap();
@@ -354,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn a_consumer_that_waits_for_an_answer_gets_it_again() {
+    fn a_stalled_consumer_gets_the_reply_again() {
         let stalled = "Idle Heartbeat\r\nNats-Consumer-Stalled: fc";
         let mut attached = attached(3);
         attached.status(stalled, "", NOW).unwrap();
@@ -368,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn silence_ends_it() {
+    fn missing_heartbeats_end_the_attachment() {
         let mut attached = attached(3);
         assert!(!attached.is_silent(later(10)));
         assert!(attached.is_silent(later(11)));

@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_pending_for_a_filtered_reader_is_told_without_reading_half_of_the_stream() {
+    fn the_pending_count_of_a_filtered_reader_needs_no_long_scan() {
         let bench = origin(std::iter::repeat_n(["o.a", "o.b"], 10_000).flatten());
         let filters = Filters::from_iter(Filter::parse("o.a"));
 

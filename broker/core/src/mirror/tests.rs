@@ -188,7 +188,7 @@ fn a_mirror_has_the_sequences_times_and_gaps_of_its_origin() {
 }
 
 #[test]
-fn a_mirror_that_goes_on_by_itself_knows_the_ids_of_what_it_copied() {
+fn a_promoted_mirror_knows_the_ids_of_copied_messages() {
     let mut origin = origin("O");
     origin.publish("o.a", "Nats-Msg-Id: one", "1");
     origin.publish("o.a", "", "2");
@@ -206,7 +206,7 @@ fn a_mirror_that_goes_on_by_itself_knows_the_ids_of_what_it_copied() {
 }
 
 #[test]
-fn a_mirror_that_takes_over_the_sources_of_its_origin_goes_on_where_that_was() {
+fn a_mirror_that_takes_over_the_sources_of_its_origin_resumes_at_their_positions() {
     for at_once in [true, false] {
         let mut origin = origin("O");
         let (mut gathering, copiers) = gathering(&[source("O")], limitless());
@@ -263,7 +263,7 @@ fn seconds(seconds: i64) -> Timestamp {
 }
 
 #[test]
-fn what_copied_messages_ask_for_counts_once_the_stream_allows_it() {
+fn headers_of_copied_messages_take_effect_once_the_stream_allows_them() {
     let mut origin = Stream::new(scheduling("O"));
     origin.publish("o.a", "Nats-TTL: 5s", "short");
     origin.publish("o.b", "Nats-TTL: never", "lasting");
@@ -303,7 +303,7 @@ fn a_schedule_that_has_fired_does_not_fire_again_where_it_was_copied() {
 }
 
 #[test]
-fn a_mirror_that_catches_up_lets_go_of_what_is_too_old() {
+fn a_mirror_that_catches_up_drops_expired_messages() {
     let mut origin = Stream::new(scheduling("O"));
     origin.publish("o.a", "Nats-TTL: never", "lasting");
     let config = StreamConfig { allow_msg_ttl: true, max_age: Nanos::from_secs(10), ..limitless() };
@@ -341,7 +341,7 @@ fn a_block_that_comes_twice_or_too_early_or_too_late_changes_nothing() {
 }
 
 #[test]
-fn gaps_are_records_of_a_block_up_to_a_bound_and_what_goes_beyond_it_costs_none() {
+fn short_gaps_become_placeholder_records_and_long_ones_are_skipped() {
     let mut origin = origin("O");
     for number in 0..301 {
         origin.publish(if number % 150 == 0 { "o.a" } else { "o.b" }, "", &number.to_string());
@@ -358,7 +358,7 @@ fn gaps_are_records_of_a_block_up_to_a_bound_and_what_goes_beyond_it_costs_none(
 }
 
 #[test]
-fn a_mirror_goes_over_a_gap_of_any_length() {
+fn a_mirror_skips_a_gap_of_any_length() {
     let (mut origin, now, last) = (origin("O"), Timestamp(2), 1 << 40);
     origin.bench.apply(&StreamCommand::RestoreBegin { now, first: Seq(1) });
     for seq in [1, last] {
@@ -402,7 +402,7 @@ fn a_mirror_skips_what_its_origin_has_no_more_and_stores_what_comes_then() {
 }
 
 #[test]
-fn a_mirror_that_is_promoted_takes_no_more_copies_and_goes_on_counting() {
+fn a_promoted_mirror_rejects_copies_and_continues_the_sequence() {
     let mut origin = origin("O");
     origin.publish("o.a", "", "1");
     let (mut mirror, copier) = mirror(source("O"), limitless());
@@ -418,7 +418,7 @@ fn a_mirror_that_is_promoted_takes_no_more_copies_and_goes_on_counting() {
 }
 
 #[test]
-fn limits_of_a_mirror_are_its_own_and_one_that_refuses_stands_still() {
+fn a_mirror_applies_its_own_limits_and_stalls_when_full() {
     let mut origin = origin("O");
     for body in ["1", "2", "3"] {
         origin.publish("o.a", "", body);
@@ -462,7 +462,7 @@ fn a_source_is_rewritten_and_says_where_it_is_from() {
 }
 
 #[test]
-fn what_an_origin_took_is_not_too_large_for_a_stream_with_the_same_limits() {
+fn a_message_that_the_origin_accepted_fits_a_stream_with_the_same_limits() {
     let limited = || StreamConfig { max_msg_size: 100, ..limitless() };
     let subjects = vec!["o.>".into()];
     let mut origin = Stream::new(StreamConfig { name: "O".into(), subjects, ..limited() });
@@ -502,7 +502,7 @@ fn headers_that_were_for_the_origin_do_not_go_further() {
 }
 
 #[test]
-fn several_sources_are_gathered_each_once_and_ids_within_the_window_too() {
+fn several_sources_are_each_copied_once_and_deduplicated_by_id() {
     let (mut one, mut two) = (origin("ONE"), origin("TWO"));
     for number in 0..4 {
         one.publish("one.a", &format!("Nats-Msg-Id: {number}"), &format!("one {number}"));
@@ -582,7 +582,7 @@ fn restored_with(
 }
 
 #[test]
-fn what_comes_back_from_an_archive_goes_on_where_it_was() {
+fn restored_mirrors_and_sources_resume_at_their_positions() {
     let mut origin = origin("O");
     let (mut mirror, mirrors) = mirror(source("O"), limitless());
     let (mut gathering, copiers) = gathering(&[source("O")], limitless());
@@ -611,7 +611,7 @@ fn gathering_of(origin: &Stream, seq: u64) -> Origin {
 }
 
 #[test]
-fn an_origin_that_comes_back_from_an_archive_is_read_on_from_where_both_were() {
+fn a_restored_origin_is_read_from_the_last_common_position() {
     let mut first = origin("O");
     let (mut gathering, copiers) = gathering(&[source("O")], limitless());
     let sources = &copiers[0];
@@ -666,7 +666,7 @@ fn add(stream: &mut Stream, increment: &str, sum: &str) {
 }
 
 #[test]
-fn counters_are_gathered_so_that_nothing_counts_twice() {
+fn counters_are_aggregated_without_double_counting() {
     let (mut one, mut two) = (counter("ONE"), counter("TWO"));
     add(&mut one, "5", "5");
     add(&mut one, "7", "12");
@@ -689,7 +689,7 @@ fn counters_are_gathered_so_that_nothing_counts_twice() {
 }
 
 #[test]
-fn counters_that_carry_much_are_gathered_in_several_blocks() {
+fn large_counters_are_aggregated_in_several_blocks() {
     let mut one = counter("ONE");
     (1..=9).for_each(|sum| add(&mut one, "1", &sum.to_string()));
     let config = StreamConfig { allow_msg_counter: true, ..limitless() };
@@ -702,7 +702,7 @@ fn counters_that_carry_much_are_gathered_in_several_blocks() {
 }
 
 #[test]
-fn what_is_no_total_does_not_keep_a_counter_from_being_gathered() {
+fn invalid_totals_do_not_block_counter_aggregation() {
     for (carried, sums) in [
         ("null", ["1", "11"]),
         ("none", ["1", "11"]),
@@ -723,7 +723,7 @@ fn what_is_no_total_does_not_keep_a_counter_from_being_gathered() {
 }
 
 #[test]
-fn a_reader_tries_again_later_and_later_and_goes_on_from_what_the_stream_has() {
+fn a_reader_backs_off_and_resumes_from_the_stored_position() {
     let mut puller = Puller::of_mirror(&StreamSource { opt_start_seq: 7, ..source("O") }, 0);
     let ask = |puller: &mut Puller| {
         let request = puller.ask(Ask::Wait(9), Timestamp(0));
@@ -816,7 +816,7 @@ fn a_reader_that_leaves_a_work_queue_leaves_nothing_there_that_it_has_stored() {
 }
 
 #[test]
-fn an_origin_that_begins_to_keep_messages_by_interest_knows_who_reads_it() {
+fn an_origin_that_switches_to_interest_retention_knows_its_readers() {
     let mut origin = keeping(RetentionPolicy::Limits, &["1", "2", "3"]);
     let sources = vec![source("OTHER"), source("O")];
     let reads = StreamConfig { name: "G".into(), sources, ..limitless() };
@@ -854,7 +854,7 @@ fn a_reader_that_calls_its_origin_by_the_clusters_own_prefix_is_known() {
 }
 
 #[test]
-fn what_lies_before_a_readers_start_stays_at_the_origin() {
+fn messages_before_a_readers_start_stay_at_the_origin() {
     for request in [
         FetchRequest { start_seq: 3, ..FetchRequest::default() },
         FetchRequest { start_time: Some(4), ..FetchRequest::default() },
@@ -870,7 +870,7 @@ fn what_lies_before_a_readers_start_stays_at_the_origin() {
 }
 
 #[test]
-fn a_work_queue_that_comes_back_from_an_archive_lets_go_what_its_reader_has() {
+fn a_restored_work_queue_removes_messages_that_its_reader_has() {
     let before = keeping(RetentionPolicy::WorkQueue, &["1", "2", "3", "4"]);
     let identity = server::identity(&before.bench.machine);
     let config = before.bench.machine.config().unwrap().clone();
@@ -887,7 +887,7 @@ fn a_work_queue_that_comes_back_from_an_archive_lets_go_what_its_reader_has() {
 }
 
 #[test]
-fn an_origin_lets_go_what_its_reader_has_also_in_another_cluster() {
+fn an_origin_restored_in_another_cluster_removes_messages_that_its_reader_has() {
     for retention in [RetentionPolicy::WorkQueue, RetentionPolicy::Interest] {
         let mut before = keeping(retention, &["1", "2", "3"]);
         let identity = server::identity(&before.bench.machine);
@@ -905,7 +905,7 @@ fn an_origin_lets_go_what_its_reader_has_also_in_another_cluster() {
 }
 
 #[test]
-fn the_consumer_that_nats_server_made_for_a_reader_comes_back_where_messages_would_not_wait() {
+fn a_readers_consumer_from_nats_server_is_restored_only_under_interest_retention() {
     let reads = keeping(RetentionPolicy::Interest, &[]);
     let (_, of_reader) = reads.bench.machine.consumers().next().unwrap();
     let name = String::from("JS_SRC_other");
@@ -959,7 +959,7 @@ fn a_mirror_settles_nothing_of_an_origin_that_was_created_again_but_what_it_copi
 }
 
 #[test]
-fn a_mirror_settles_nothing_that_an_origin_got_in_the_place_of_what_its_archive_lacked() {
+fn a_mirror_settles_no_messages_that_reuse_sequences_after_a_restore() {
     let before = keeping(RetentionPolicy::WorkQueue, &["1", "2", "3", "4"]);
     let (mut mirror, copier) = mirror(source("O"), limitless());
     mirror.catch_up(&copier, &before);
@@ -978,7 +978,7 @@ fn a_mirror_settles_nothing_that_an_origin_got_in_the_place_of_what_its_archive_
 }
 
 #[test]
-fn a_stream_that_is_gone_takes_nothing_from_the_one_that_has_its_name() {
+fn a_deleted_reader_does_not_affect_its_successor_of_the_same_name() {
     for retention in [RetentionPolicy::WorkQueue, RetentionPolicy::Interest] {
         let mut origin = keeping(retention, &["1", "2", "3"]);
         let identity = server::identity(&origin.bench.machine);
@@ -1014,7 +1014,7 @@ fn a_consumer_whose_reader_is_gone_is_an_orphan() {
 }
 
 #[test]
-fn a_long_look_for_what_a_filter_wants_is_made_in_steps() {
+fn a_long_filtered_scan_runs_in_steps() {
     let mut origin =
         Stream::new(StreamConfig { name: "O".into(), subjects: vec!["o.>".into()], ..limitless() });
     let mut block = BlockBuilder::default();
@@ -1036,7 +1036,7 @@ fn a_long_look_for_what_a_filter_wants_is_made_in_steps() {
 }
 
 #[test]
-fn of_too_many_former_sources_the_oldest_are_forgotten() {
+fn of_too_many_former_sources_the_oldest_are_evicted() {
     let names: Vec<String> = (0..258).map(|number| format!("S{number}")).collect();
     let sources: Vec<StreamSource> = names.iter().map(|name| source(name)).collect();
     let (mut gathering, copiers) = gathering(&sources, limitless());

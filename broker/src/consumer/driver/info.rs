@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn what_can_not_be_counted_in_time_is_known_to_whoever_asks_again() {
+    async fn a_count_that_misses_its_deadline_is_ready_for_a_retry() {
         let (jetstream, replica, driver) = far_behind().await;
         let pending_by_now = || {
             let info = driver.info_by(&jetstream, &replica, Some(clock::monotonic()));
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn acks_are_answered_while_what_is_pending_is_counted() {
+    async fn acks_are_confirmed_while_pending_messages_are_counted() {
         let (jetstream, _replica, driver) = far_behind().await;
         let mut client = Inbox::subscribe(jetstream.router(), &AccountName::global(), b"client", 1 << 20);
         let take = |kind, subject: &[u8], payload: &[u8]| {

@@ -50,7 +50,7 @@ async fn driver(deliver_subject: &str) -> (Arc<JetStream>, Arc<Replica>, Arc<Dri
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_deliver_subject_that_is_new_is_watched_also_when_subscribers_came_or_went() {
+async fn a_new_deliver_subject_is_watched_even_after_an_interest_change() {
     let (jetstream, replica, driver) = driver("d").await;
     driver.is_running.store(true, Ordering::SeqCst);
     driver.inbox.lock().interest_changed = true;
@@ -63,7 +63,7 @@ async fn a_deliver_subject_that_is_new_is_watched_also_when_subscribers_came_or_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whoever_ends_a_consumer_finds_the_request_that_its_task_is_about_to_look_at() {
+async fn ending_a_driver_answers_the_request_that_its_task_is_about_to_take() {
     let (jetstream, replica, driver) = driver("").await;
     let mut client = inbox::Inbox::subscribe(jetstream.router(), &AccountName::global(), b"waits", 1 << 20);
     let batch = Inbound::one(MessageRef { reply: b"waits", ..MessageRef::default() });
@@ -151,7 +151,7 @@ async fn a_clock_that_is_set_forward_deletes_no_consumer_in_use() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_consumer_waits_while_the_log_is_far_behind_and_goes_on_by_itself() {
+async fn a_consumer_waits_while_the_log_is_far_behind_and_resumes_by_itself() {
     let (jetstream, replica, driver) = driver("").await;
     let mut block = BlockBuilder::default();
     block.push(b"S", b"", b"x");

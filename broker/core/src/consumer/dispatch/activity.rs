@@ -68,7 +68,7 @@ mod tests {
     const HOUR: Nanos = Nanos::from_secs(3600);
 
     #[test]
-    fn what_the_time_of_day_leaps_is_no_time_without_use() {
+    fn a_wall_clock_jump_does_not_count_as_inactivity() {
         let mut world = World::with_six_messages();
         world.consumer(ConsumerConfig { inactive_threshold: HOUR, ..explicit() });
         let before = world.now;

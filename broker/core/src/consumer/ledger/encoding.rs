@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn given_up_messages_take_little_where_they_are_many() {
+    fn many_exhausted_messages_encode_compactly() {
         let check = |exhausted: Vec<(u64, u32)>, bytes_max: usize| {
             let ledger = ledger(exhausted);
             let bytes = encode(&ledger);
@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn given_up_messages_are_read_as_earlier_versions_wrote_them() {
+    fn exhausted_messages_of_earlier_versions_decode() {
         let mut bytes = encode(&ledger([]));
         assert_eq!(bytes[0], VERSION_NOT_RESET);
         // It is followed by four zero counts: early, chosen, dead and passed.
@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_runs_of_given_up_messages_never_panic() {
+    fn corrupt_runs_of_exhausted_messages_never_panic() {
         let whole = encode(&ledger([(3, 5), (4, 5), (5, 5), (9, 5), (10, 2)]));
 
         for bit in 0..whole.len() * 8 {

@@ -14,7 +14,7 @@ fn waiting_world() -> World {
 }
 
 #[test]
-fn what_is_not_acked_in_time_comes_again_in_order_and_before_new_messages() {
+fn unacked_messages_are_redelivered_in_order_and_before_new_ones() {
     let mut world = waiting_world();
     world.next(3);
     world.ack(2, AckKind::Ack);
@@ -54,7 +54,7 @@ fn in_progress_starts_the_wait_over() {
 }
 
 #[test]
-fn a_nak_tells_and_a_late_one_of_a_given_up_message_does_not() {
+fn a_nak_emits_an_advisory_unless_the_message_is_exhausted() {
     let mut world = World::with_six_messages();
     world.consumer(ConsumerConfig { ack_wait: WAIT, max_deliver: 1, ..explicit() });
     world.next(2);
@@ -67,7 +67,7 @@ fn a_nak_tells_and_a_late_one_of_a_given_up_message_does_not() {
 }
 
 #[test]
-fn a_terminated_message_never_comes_again_and_the_reason_is_told() {
+fn a_terminated_message_is_never_redelivered_and_the_reason_is_reported() {
     let mut world = waiting_world();
     world.next(1);
 
@@ -95,7 +95,7 @@ fn next_settles_and_asks_for_more() {
 }
 
 #[test]
-fn without_acks_deliveries_are_settled_and_acks_find_nobody() {
+fn without_acks_deliveries_are_settled_and_acks_get_no_responders() {
     let mut world = World::with_six_messages();
     world.consumer(no_acks());
     world.next(2);
@@ -118,7 +118,7 @@ fn an_unknown_body_and_a_second_ack_are_confirmed_and_change_nothing() {
 }
 
 #[test]
-fn a_new_leader_repeats_what_was_unacked_when_its_wait_is_over() {
+fn a_new_leader_redelivers_unacked_messages_when_their_ack_wait_expires() {
     let mut world = waiting_world();
     world.next(3);
     world.ack(2, AckKind::Ack);
@@ -134,7 +134,7 @@ fn a_new_leader_repeats_what_was_unacked_when_its_wait_is_over() {
 }
 
 #[test]
-fn marks_that_were_lost_with_a_leader_repeat_a_delivery_and_skip_none() {
+fn progress_lost_with_a_leader_repeats_a_delivery_and_skips_none() {
     let mut world = waiting_world();
     world.next(2);
     world.commit();
@@ -170,7 +170,7 @@ fn an_ack_of_a_delivery_that_only_the_dead_leader_knew_is_kept() {
 }
 
 #[test]
-fn acks_of_what_only_the_dead_leader_had_delivered_are_looked_at_once() {
+fn acks_of_a_failed_leaders_uncommitted_deliveries_are_checked_once() {
     let mut world = World::empty(StreamConfig::default());
     world.view.keeps_removed = true;
     world.publish_all(&[("c1.0", "x"); 300]);
@@ -306,7 +306,7 @@ fn a_stream_of_interest_keeps_nothing_for_a_consumer_that_begins_later() {
 }
 
 #[test]
-fn a_given_up_message_is_remembered_only_while_it_is_kept_for_its_consumer() {
+fn an_exhausted_message_is_tracked_only_while_it_is_retained_for_its_consumer() {
     for (retention, remembered) in [(RetentionPolicy::Limits, 0), (RetentionPolicy::WorkQueue, 9)] {
         let mut world = World::empty(StreamConfig { retention, ..StreamConfig::default() });
         world.consumer(ConsumerConfig { max_deliver: 1, ..explicit() });
@@ -330,7 +330,7 @@ fn a_given_up_message_is_remembered_only_while_it_is_kept_for_its_consumer() {
 }
 
 #[test]
-fn a_consumer_that_nobody_acks_remembers_the_newest_given_up_messages_and_no_more() {
+fn a_consumer_without_acks_tracks_only_the_newest_exhausted_messages() {
     let mut world = World::empty(StreamConfig::default());
     world.consumer(ConsumerConfig { ack_wait: WAIT, max_deliver: 2, max_ack_pending: 1000, ..explicit() });
     for _ in 0..=GIVEN_UP_MAX / 1000 {
@@ -400,7 +400,7 @@ fn a_new_leader_knows_of_delays_and_of_work_in_progress() {
 }
 
 #[test]
-fn a_stray_ack_after_a_takeover_takes_nothing_away() {
+fn a_stray_ack_after_a_takeover_loses_no_message() {
     for policy in [AckPolicy::Explicit, AckPolicy::All] {
         let mut world = World::with_six_messages();
         world.consumer(ConsumerConfig { ack_policy: policy, ..explicit() });
@@ -425,7 +425,7 @@ fn a_stray_ack_after_a_takeover_takes_nothing_away() {
 }
 
 #[test]
-fn after_a_takeover_acks_of_before_a_reset_or_of_an_earlier_consumer_take_nothing_away() {
+fn after_a_takeover_acks_for_an_earlier_incarnation_lose_no_message() {
     for is_reset in [true, false] {
         let mut world = World::with_six_messages();
         world.consumer(explicit());
@@ -453,7 +453,7 @@ fn after_a_takeover_acks_of_before_a_reset_or_of_an_earlier_consumer_take_nothin
 }
 
 #[test]
-fn what_was_sent_too_often_for_a_new_limit_is_given_up() {
+fn lowering_max_deliver_exhausts_messages_that_reached_it() {
     let mut world = World::with_six_messages();
     let config = ConsumerConfig { max_deliver: 5, ..explicit() };
     world.consumer(config.clone());

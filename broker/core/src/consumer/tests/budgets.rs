@@ -183,7 +183,7 @@ proptest! {
     }
 
     #[test]
-    fn a_survey_stays_exact_when_its_start_advances(case in case(), step in 0_u64..4) {
+    fn a_pending_scan_stays_exact_when_its_start_advances(case in case(), step in 0_u64..4) {
         let mut scan = Scan::new(&case);
         let (filters, mut from) = (scan.filters.clone(), Seq(case.from));
         let mut survey = Survey::new(filters.clone(), from, &scan.world.machine);

@@ -80,7 +80,7 @@ fn a_terminated_message_is_published_and_no_ack_changes_that() {
 }
 
 #[test]
-fn a_new_leader_takes_it_up_and_delivers_it_to_nobody() {
+fn a_new_leader_publishes_the_dead_letter_and_does_not_redeliver() {
     let mut world = World::with_six_messages();
     world.consumer(config());
     world.next(1);
@@ -117,7 +117,7 @@ fn a_decision_that_was_lost_is_made_again() {
 }
 
 #[test]
-fn a_work_queue_keeps_the_message_until_its_letter_is_stored() {
+fn a_work_queue_keeps_the_message_until_its_dead_letter_is_stored() {
     let retention = RetentionPolicy::WorkQueue;
     let mut world = World::empty(StreamConfig { retention, ..StreamConfig::default() });
     world.publish("c1.0", "x");
@@ -136,7 +136,7 @@ fn a_work_queue_keeps_the_message_until_its_letter_is_stored() {
 }
 
 #[test]
-fn a_message_that_is_removed_first_leaves_no_letter() {
+fn a_message_that_is_removed_first_leaves_no_dead_letter() {
     let mut world = World::with_six_messages();
     world.consumer(config());
     world.next(1);
@@ -166,7 +166,7 @@ fn dead_letters_that_can_not_be_stored_do_not_hold_the_consumer_up() {
 }
 
 #[test]
-fn a_reset_forgets_what_is_under_way() {
+fn a_reset_discards_dead_letters_in_flight() {
     let mut world = World::with_six_messages();
     world.consumer(config());
     world.next(1);
@@ -184,7 +184,7 @@ fn a_reset_forgets_what_is_under_way() {
 }
 
 #[test]
-fn the_subject_stays_while_letters_wait() {
+fn the_subject_cannot_be_removed_while_dead_letters_wait() {
     let mut world = World::with_six_messages();
     world.consumer(config());
     world.next(1);
@@ -219,7 +219,7 @@ fn take_subject_away(world: &mut World) {
 }
 
 #[test]
-fn what_is_given_up_while_the_subject_goes_ends_without_a_letter() {
+fn removing_the_subject_ends_uncommitted_dead_messages_without_a_dead_letter() {
     let mut world = two_given_up();
 
     take_subject_away(&mut world);
@@ -247,7 +247,7 @@ fn two_under_way() -> World {
 }
 
 #[test]
-fn a_letter_that_was_under_way_when_the_subject_went_settles_its_message() {
+fn a_dead_letter_in_flight_when_the_subject_is_removed_settles_its_message() {
     let mut world = two_under_way();
 
     world.posted(1, Posted::Stored);
@@ -258,7 +258,7 @@ fn a_letter_that_was_under_way_when_the_subject_went_settles_its_message() {
 }
 
 #[test]
-fn a_letter_that_was_under_way_when_the_subject_went_is_not_tried_again() {
+fn a_dead_letter_in_flight_when_the_subject_is_removed_is_not_retried() {
     let mut world = two_under_way();
 
     world.posted(1, Posted::Failed);
@@ -270,7 +270,7 @@ fn a_letter_that_was_under_way_when_the_subject_went_is_not_tried_again() {
 }
 
 #[test]
-fn a_ledger_with_dead_letters_lies_on_disk_and_one_of_before_is_read() {
+fn a_ledger_with_dead_letters_round_trips_and_an_older_version_decodes() {
     let mut world = World::with_six_messages();
     world.consumer(config());
     world.next(2);
@@ -290,7 +290,7 @@ fn a_ledger_with_dead_letters_lies_on_disk_and_one_of_before_is_read() {
 }
 
 #[test]
-fn what_this_leader_has_not_delivered_is_not_terminated_and_that_is_not_confirmed() {
+fn terminating_an_undelivered_message_is_ignored_and_not_confirmed() {
     let mut world = World::with_six_messages();
     world.consumer(ConsumerConfig { max_deliver: -1, ..config() });
     world.now = world.now.plus(Nanos::from_secs(2));

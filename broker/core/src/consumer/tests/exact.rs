@@ -238,7 +238,7 @@ proptest! {
     }
 
     #[test]
-    fn damaged_ledgers_are_refused_and_never_panic(flip in any::<usize>(), cut in any::<usize>()) {
+    fn corrupt_ledgers_are_rejected_and_never_panic(flip in any::<usize>(), cut in any::<usize>()) {
         let mut world = World::with_six_messages();
         world.consumer(explicit());
         world.next(4);

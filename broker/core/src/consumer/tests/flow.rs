@@ -39,7 +39,7 @@ impl World {
 }
 
 #[test]
-fn it_asks_when_no_more_may_be_unacked_and_goes_on_when_it_is_answered() {
+fn flow_control_is_requested_at_max_ack_pending_and_the_reply_resumes_delivery() {
     let mut world = work_queue();
 
     let lines = world.run();
@@ -52,7 +52,7 @@ fn it_asks_when_no_more_may_be_unacked_and_goes_on_when_it_is_answered() {
 }
 
 #[test]
-fn messages_leave_a_work_queue_when_the_answer_says_that_they_are_stored() {
+fn a_flow_control_reply_removes_stored_messages_from_a_work_queue() {
     let mut world = work_queue();
     world.run();
     world.commit();
@@ -67,7 +67,7 @@ fn messages_leave_a_work_queue_when_the_answer_says_that_they_are_stored() {
 }
 
 #[test]
-fn an_answer_takes_out_of_a_work_queue_what_was_sent_before_the_filter_changed() {
+fn a_reply_removes_work_queue_messages_sent_before_the_filter_changed() {
     let retention = RetentionPolicy::WorkQueue;
     let mut world = World::empty(StreamConfig { retention, ..StreamConfig::default() });
     world.publish_all(&[("c1.a", "1"), ("c1.a", "2"), ("c1.b", "3")]);
@@ -84,7 +84,7 @@ fn an_answer_takes_out_of_a_work_queue_what_was_sent_before_the_filter_changed()
 }
 
 #[test]
-fn it_asks_for_what_is_unacked_when_there_is_nothing_else_to_say() {
+fn an_idle_consumer_requests_flow_control_for_unacked_messages() {
     let mut world = World::with_six_messages();
     world.consumer(ConsumerConfig { max_ack_pending: 100, ..flow_acked() });
     assert_eq!(world.run().len(), 6);
@@ -101,7 +101,7 @@ fn it_asks_for_what_is_unacked_when_there_is_nothing_else_to_say() {
 }
 
 #[test]
-fn only_the_answer_that_is_waited_for_counts() {
+fn only_the_reply_to_the_outstanding_request_counts() {
     let mut world = work_queue();
     world.run();
 
@@ -112,7 +112,7 @@ fn only_the_answer_that_is_waited_for_counts() {
 }
 
 #[test]
-fn nothing_is_delivered_again_before_a_reset() {
+fn nothing_is_redelivered_before_a_reset() {
     let mut world = work_queue();
     world.run();
     world.answer(REPLY, 2);
@@ -129,7 +129,7 @@ fn nothing_is_delivered_again_before_a_reset() {
 }
 
 #[test]
-fn an_answer_settles_what_the_leader_before_had_sent() {
+fn a_reply_settles_the_previous_leaders_deliveries() {
     let mut world = work_queue();
     world.run();
     world.lead();

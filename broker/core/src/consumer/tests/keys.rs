@@ -53,7 +53,7 @@ fn a_message_waits_for_the_one_before_it_of_its_key_and_others_do_not() {
 }
 
 #[test]
-fn nothing_is_sent_before_its_mark_is_committed() {
+fn a_delivery_is_not_sent_before_it_is_committed() {
     let mut world = World::keyed();
     world.next(1);
     let ledger = world.machine.consumer(&world.name).unwrap().clone();
@@ -64,7 +64,7 @@ fn nothing_is_sent_before_its_mark_is_committed() {
 }
 
 #[test]
-fn of_large_messages_few_wait_for_their_marks() {
+fn held_deliveries_are_bounded_in_bytes() {
     let mut world = World::empty(StreamConfig::default());
     for number in 0..10 {
         world.publish(&format!("c1.{number}"), &"x".repeat(1 << 20));
@@ -77,7 +77,7 @@ fn of_large_messages_few_wait_for_their_marks() {
 }
 
 #[test]
-fn a_mark_that_takes_long_is_looked_for_less_and_less_often() {
+fn polling_for_a_slow_commit_backs_off() {
     let mut world = World::keyed();
     world.next(3);
     let end = world.now.plus(Nanos::from_millis(900));
@@ -95,7 +95,7 @@ fn a_mark_that_takes_long_is_looked_for_less_and_less_often() {
 }
 
 #[test]
-fn what_waits_for_its_mark_follows_the_deliver_subject() {
+fn a_held_delivery_follows_the_deliver_subject() {
     let mut world = World::with_six_messages();
     let config =
         |subject: &str| ConsumerConfig { deliver_subject: subject.into(), max_deliver: 1, ..config() };
@@ -113,7 +113,7 @@ fn what_waits_for_its_mark_follows_the_deliver_subject() {
 }
 
 #[test]
-fn what_is_acked_while_it_waits_for_its_mark_is_not_sent_again() {
+fn a_held_redelivery_is_dropped_when_its_message_is_acked() {
     let mut world = World::keyed();
     world.next(3);
     assert_eq!(world.sent(), ["1/1", "2/1", "3/1"]);
@@ -187,7 +187,7 @@ fn a_fetch_whose_messages_are_not_sent_any_more_is_over_nevertheless() {
 }
 
 #[test]
-fn requests_whose_messages_wait_for_their_marks_outlive_a_reset_or_end() {
+fn requests_with_held_deliveries_outlive_a_reset_or_end() {
     for (batch, ended) in [(2, true), (9, false)] {
         let mut world = World::keyed();
         world.next(batch);
@@ -222,7 +222,7 @@ fn the_wait_for_an_ack_does_not_end_before_the_message_is_sent() {
 }
 
 #[test]
-fn an_ack_of_what_nobody_has_yet_is_not_confirmed() {
+fn an_ack_of_a_deferred_message_is_not_confirmed() {
     let mut world = World::keyed();
     world.next(9);
     assert_eq!(world.sent(), ["1/1", "2/1", "3/1"]);
@@ -237,7 +237,7 @@ fn an_ack_of_what_nobody_has_yet_is_not_confirmed() {
 }
 
 #[test]
-fn an_ack_of_what_waits_for_its_first_mark_takes_nothing_away() {
+fn an_ack_of_a_held_first_delivery_loses_no_message() {
     for (kind, confirm) in [
         (AckKind::Ack, Confirm::No),
         (AckKind::Terminate(b""), Confirm::No),
@@ -255,7 +255,7 @@ fn an_ack_of_what_waits_for_its_first_mark_takes_nothing_away() {
 }
 
 #[test]
-fn a_nak_of_a_delivery_before_the_one_that_waits_for_its_mark_changes_nothing() {
+fn a_nak_of_the_delivery_before_a_held_one_changes_nothing() {
     for delay in [Nanos::ZERO, Nanos::from_secs(2)] {
         let mut world = World::with_six_messages();
         world.publish("c1.other", "");
@@ -276,7 +276,7 @@ fn a_nak_of_a_delivery_before_the_one_that_waits_for_its_mark_changes_nothing() 
 }
 
 #[test]
-fn the_floor_stays_below_what_was_passed_over() {
+fn the_ack_floor_stays_below_deferred_messages() {
     let mut world = World::keyed();
     world.next(9);
     world.sent();
@@ -296,7 +296,7 @@ fn the_floor_stays_below_what_was_passed_over() {
 }
 
 #[test]
-fn a_new_leader_keeps_to_it() {
+fn a_new_leader_preserves_key_order() {
     let mut world = World::keyed();
     world.next(9);
     world.sent();
@@ -313,7 +313,7 @@ fn a_new_leader_keeps_to_it() {
 }
 
 #[test]
-fn others_have_their_turn_while_a_new_leader_reads_keys() {
+fn a_new_leader_yields_while_it_reads_keys() {
     let mut world = World::empty(StreamConfig::default());
     world.publish_all(&[("c1.hot", ""); 3 * KEYS_AT_ONCE]);
     world.publish("c1.cold", "");
@@ -382,7 +382,7 @@ fn the_look_ahead_is_bounded() {
 }
 
 #[test]
-fn an_interest_stream_keeps_what_was_passed_over() {
+fn a_work_queue_keeps_deferred_messages() {
     use levee_protocol::api::RetentionPolicy;
     let retention = RetentionPolicy::WorkQueue;
     let mut world = World::empty(StreamConfig { retention, ..StreamConfig::default() });

@@ -14,7 +14,7 @@ fn config(max_ack_pending: i64, frees: &str) -> ConsumerConfig {
 }
 
 #[test]
-fn a_delayed_message_makes_room_and_waits_for_it_when_its_delay_is_over() {
+fn a_delayed_message_frees_its_slot_and_waits_for_one_after_the_delay() {
     let mut world = world(2);
     assert_eq!(world.next(9).len(), 2);
     world.ack(1, AckKind::Nak(Nanos::from_secs(5)));
@@ -29,7 +29,7 @@ fn a_delayed_message_makes_room_and_waits_for_it_when_its_delay_is_over() {
 }
 
 #[test]
-fn without_the_option_a_delayed_message_keeps_its_place() {
+fn without_the_option_a_delayed_message_keeps_its_slot() {
     let mut world = World::with_six_messages();
     world.consumer(config(2, "false"));
     world.next(9);
@@ -40,7 +40,7 @@ fn without_the_option_a_delayed_message_keeps_its_place() {
 }
 
 #[test]
-fn a_settled_message_and_one_in_progress_give_no_room_twice() {
+fn a_settled_or_in_progress_message_frees_no_slot_twice() {
     let mut world = world(2);
     world.next(9);
     world.ack(1, AckKind::Nak(Nanos::from_secs(5)));
@@ -53,7 +53,7 @@ fn a_settled_message_and_one_in_progress_give_no_room_twice() {
 }
 
 #[test]
-fn an_update_gives_the_places_back() {
+fn disabling_the_option_makes_delayed_messages_occupy_slots_again() {
     let mut world = world(2);
     world.next(9);
     world.ack(1, AckKind::Nak(Nanos::from_secs(5)));

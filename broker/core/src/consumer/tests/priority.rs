@@ -80,7 +80,7 @@ fn lower_numbers_are_served_first() {
 }
 
 #[test]
-fn one_client_is_pinned_until_its_time_is_over_and_then_the_next() {
+fn the_next_client_is_pinned_when_the_pin_expires() {
     let mut world = World::with_six_messages();
     world.consumer(grouped(PriorityPolicy::PinnedClient));
     world.dispatch().supply_pin_id("first".into());
@@ -109,7 +109,7 @@ fn one_client_is_pinned_until_its_time_is_over_and_then_the_next() {
 }
 
 #[test]
-fn what_waits_under_an_old_pin_is_told_so_after_an_unpin() {
+fn a_request_with_an_old_pin_is_rejected_after_an_unpin() {
     let mut world = World::empty(StreamConfig::default());
     world.consumer(grouped(PriorityPolicy::PinnedClient));
     world.dispatch().supply_pin_id("first".into());
@@ -133,7 +133,7 @@ fn what_waits_under_an_old_pin_is_told_so_after_an_unpin() {
 }
 
 #[test]
-fn nobody_who_can_not_take_the_message_gets_pinned() {
+fn a_client_that_cannot_take_the_message_is_not_pinned() {
     let mut world = World::with_six_messages();
     world.consumer(grouped(PriorityPolicy::PinnedClient));
     world.dispatch().supply_pin_id("first".into());

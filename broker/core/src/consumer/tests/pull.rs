@@ -64,7 +64,7 @@ fn ack_all_settles_everything_up_to_its_message() {
 }
 
 #[test]
-fn ack_all_settles_what_was_given_up_before_it() {
+fn ack_all_settles_earlier_exhausted_messages() {
     let retention = levee_protocol::api::RetentionPolicy::Interest;
     let mut world = World::empty(StreamConfig { retention, ..StreamConfig::default() });
     let ack_wait = Nanos::from_millis(200);
@@ -84,7 +84,7 @@ fn ack_all_settles_what_was_given_up_before_it() {
 }
 
 #[test]
-fn max_deliver_gives_up_and_makes_room() {
+fn max_deliver_exhausts_a_message_and_frees_its_slot() {
     let mut world = World::with_six_messages();
     let wait = Nanos::from_millis(200);
     world.consumer(ConsumerConfig { max_deliver: 2, ack_wait: wait, max_ack_pending: 1, ..explicit() });
@@ -125,7 +125,7 @@ fn a_start_sequence_after_the_end_skips_what_comes_before_it() {
 }
 
 #[test]
-fn a_request_whose_time_is_over_before_it_comes_is_told_so() {
+fn a_request_that_arrives_expired_gets_a_timeout() {
     let mut world = World::with_six_messages();
     world.consumer(explicit());
     let late = PullRequest { expires: Nanos(-1), ..PullRequest::default() };
@@ -232,7 +232,7 @@ fn a_message_counts_with_its_subject_and_ack_subject_against_max_bytes() {
 }
 
 #[test]
-fn wrong_and_excessive_requests_are_refused_in_the_words_of_nats() {
+fn invalid_and_excessive_requests_are_rejected_with_the_texts_of_nats() {
     let mut world = World::with_six_messages();
     let config = ConsumerConfig {
         max_batch: 5,
@@ -258,7 +258,7 @@ fn wrong_and_excessive_requests_are_refused_in_the_words_of_nats() {
 }
 
 #[test]
-fn who_does_not_wait_hears_what_there_is_also_while_as_many_wait_as_may() {
+fn a_no_wait_request_gets_its_status_even_at_max_waiting() {
     let mut world = World::empty(StreamConfig::default());
     world.consumer(ConsumerConfig { max_waiting: 1, max_ack_pending: 1, ..explicit() });
     assert_eq!(world.next(3), [""; 0]);
@@ -275,7 +275,7 @@ fn who_does_not_wait_hears_what_there_is_also_while_as_many_wait_as_may() {
 }
 
 #[test]
-fn a_request_whose_time_is_over_before_it_is_looked_at_takes_no_place() {
+fn a_request_that_expires_before_a_poll_frees_its_slot() {
     let mut world = World::with_six_messages();
     world.consumer(ConsumerConfig { max_waiting: 1, ..explicit() });
     let ask = |world: &mut World| {
@@ -292,7 +292,7 @@ fn a_request_whose_time_is_over_before_it_is_looked_at_takes_no_place() {
 }
 
 #[test]
-fn a_no_wait_request_that_others_would_leave_nothing_for_is_told_so() {
+fn a_no_wait_request_gets_requests_pending_if_others_take_all_messages() {
     let mut world = World::empty(StreamConfig::default());
     world.consumer(explicit());
     world.next(3);
@@ -336,7 +336,7 @@ fn an_abandoned_request_stops_waiting_when_interest_changes() {
 }
 
 #[test]
-fn max_ack_pending_makes_requests_wait_and_acks_make_room() {
+fn max_ack_pending_makes_requests_wait_and_acks_free_slots() {
     let mut world = World::with_six_messages();
     world.consumer(ConsumerConfig { max_ack_pending: 2, ..explicit() });
 
@@ -380,7 +380,7 @@ fn a_paused_consumer_delivers_nothing_until_its_time() {
 }
 
 #[test]
-fn an_ephemeral_consumer_goes_after_its_threshold_without_requests() {
+fn an_ephemeral_consumer_is_inactive_after_its_threshold_without_requests() {
     let mut world = World::with_six_messages();
     world.consumer(ConsumerConfig { durable_name: String::new(), ..no_acks() });
     assert_eq!(world.info().config.unwrap().inactive_threshold, Nanos::from_secs(5));
@@ -409,7 +409,7 @@ fn a_client_that_works_between_two_requests_uses_the_consumer() {
 }
 
 #[test]
-fn a_delivery_is_use_also_if_it_was_asked_for_long_ago_and_is_not_acked() {
+fn a_delivery_without_acks_counts_as_activity_even_for_an_old_request() {
     let mut world = World::empty(StreamConfig::default());
     world.consumer(ConsumerConfig { durable_name: String::new(), ..no_acks() });
     world.pull(expiring(1, 60_000));
@@ -513,7 +513,7 @@ fn messages_that_only_new_filters_match_are_not_delivered_later_by_another_leade
 }
 
 #[test]
-fn a_client_that_has_no_room_waits_alone() {
+fn a_client_under_backpressure_blocks_no_others() {
     let mut world = World::with_six_messages();
     world.consumer(explicit());
     let now = world.now;
@@ -551,7 +551,7 @@ fn while_the_log_is_far_behind_nothing_is_delivered_and_acks_count() {
 }
 
 #[test]
-fn without_acks_the_log_hears_of_the_last_delivery_alone() {
+fn without_acks_only_the_last_delivery_is_logged() {
     let mut world = World::with_six_messages();
     world.consumer(ConsumerConfig { filter_subject: "c1.1".into(), ..no_acks() });
     assert_eq!(world.next(9), ["mine c1.1 1.2.1.1 1", "mine c1.1 1.5.2.0 4"]);

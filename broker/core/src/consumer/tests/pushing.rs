@@ -7,7 +7,7 @@ fn push(config: ConsumerConfig) -> ConsumerConfig {
 }
 
 #[test]
-fn messages_flow_while_somebody_listens() {
+fn messages_flow_while_there_is_a_subscriber() {
     let mut world = World::with_six_messages();
     world.deaf.insert(b"pd".to_vec());
     world.consumer(push(ConsumerConfig {
@@ -67,7 +67,7 @@ fn a_slow_client_is_not_sent_more_than_its_window() {
 }
 
 #[test]
-fn an_ephemeral_push_consumer_goes_when_nobody_listens() {
+fn an_ephemeral_push_consumer_without_subscribers_becomes_inactive() {
     let mut world = World::with_six_messages();
     world.consumer(push(ConsumerConfig { durable_name: String::new(), ..no_acks() }));
     assert_eq!(world.pass(Nanos::from_secs(60)).len(), 6);
@@ -106,7 +106,7 @@ fn an_update_may_choose_another_queue_group() {
 }
 
 #[test]
-fn what_was_delivered_as_often_as_allowed_does_not_follow_the_deliver_subject() {
+fn messages_on_their_last_attempt_do_not_follow_the_deliver_subject() {
     let mut world = World::with_six_messages();
     let ack_wait = Nanos::from_secs(1);
     let config = ConsumerConfig { max_deliver: 1, ack_wait, ..explicit() };
@@ -122,7 +122,7 @@ fn what_was_delivered_as_often_as_allowed_does_not_follow_the_deliver_subject() 
 }
 
 #[test]
-fn nothing_is_pushed_to_where_there_is_no_room() {
+fn nothing_is_pushed_to_a_subscriber_under_backpressure() {
     let mut world = World::with_six_messages();
     world.consumer(push(explicit()));
     world.dispatch().look_for_room(&|subject| subject != b"pd");

@@ -13,7 +13,7 @@ fn waits(world: &mut World) {
 }
 
 #[test]
-fn what_matches_is_found_without_reading_what_does_not() {
+fn a_match_is_found_without_reading_other_messages() {
     let mut world = World::empty(StreamConfig::default());
     let filter = vec!["c1.mine.*".into()];
     world.consumer(ConsumerConfig { filter_subjects: filter, ..explicit() });
@@ -56,7 +56,7 @@ fn sequences_that_a_mirror_skips_are_no_reason_to_count_again() {
 }
 
 #[test]
-fn it_asks_for_what_concerns_it_and_for_no_more() {
+fn a_consumer_registers_only_for_changes_that_affect_it() {
     let mut world = World::with_six_messages();
     world.consumer(explicit());
     assert_eq!(world.dispatch().attention(), Attention::None);
@@ -77,7 +77,7 @@ fn it_asks_for_what_concerns_it_and_for_no_more() {
 }
 
 #[test]
-fn its_timer_is_that_of_the_first_message_that_is_still_waited_for() {
+fn the_timer_is_the_earliest_valid_ack_deadline() {
     let mut world = World::with_six_messages();
     world.consumer(ConsumerConfig { ack_wait: Nanos::from_secs(30), ..explicit() });
     world.next(1);
@@ -94,7 +94,7 @@ fn its_timer_is_that_of_the_first_message_that_is_still_waited_for() {
 }
 
 #[test]
-fn a_leader_that_takes_over_knows_without_looking_when_it_has_to() {
+fn a_new_leader_knows_its_next_timer_without_polling() {
     let mut world = World::with_six_messages();
     world.consumer(ConsumerConfig { ack_wait: Nanos::from_secs(30), ..explicit() });
     world.next(1);
@@ -114,7 +114,7 @@ fn a_leader_that_takes_over_knows_without_looking_when_it_has_to() {
 }
 
 #[test]
-fn info_shows_no_message_as_unacked_that_is_gone_and_what_follows_is_still_told() {
+fn info_omits_removed_unacked_messages_and_their_advisories_are_still_sent() {
     let mut world = World::with_six_messages();
     world.consumer(explicit());
     world.next(2);
@@ -135,7 +135,7 @@ fn info_shows_no_message_as_unacked_that_is_gone_and_what_follows_is_still_told(
 }
 
 #[test]
-fn requests_that_nobody_waits_for_are_found_when_it_matters() {
+fn abandoned_requests_are_dropped_when_it_matters() {
     let mut world = World::empty(StreamConfig::default());
     world.consumer(ConsumerConfig { max_waiting: 2, ..explicit() });
     let now = world.now;

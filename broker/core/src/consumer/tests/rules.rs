@@ -14,7 +14,7 @@ fn refusal(reply: Reply) -> (u16, String) {
 const ANY: ConsumerCreateAction = ConsumerCreateAction::CreateOrUpdate;
 
 #[test]
-fn fields_that_can_not_be_updated_are_refused_in_the_words_of_nats() {
+fn changes_to_immutable_fields_are_rejected_with_the_texts_of_nats() {
     let check = |config: ConsumerConfig, text: &str| {
         let mut world = World::with_six_messages();
         world.consumer(explicit());
@@ -258,7 +258,7 @@ fn consumers_of_a_work_queue_do_not_share_messages() {
 }
 
 #[test]
-fn what_is_not_built_yet_is_refused() {
+fn unsupported_features_are_rejected() {
     let mut world = World::with_six_messages();
     let config = ConsumerConfig {
         deliver_subject: "to".into(),

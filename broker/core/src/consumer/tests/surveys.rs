@@ -54,7 +54,7 @@ fn read_up(world: &mut World, mut meanwhile: impl FnMut(&mut World, u64)) -> u64
 }
 
 #[test]
-fn much_is_read_in_portions_and_what_happens_meanwhile_counts() {
+fn a_long_scan_runs_in_portions_and_accounts_for_concurrent_changes() {
     let cases: [(u64, &[&str]); 6] = [
         (60, &["c1.0"]),
         (140, &["c1.0"]),
@@ -106,7 +106,7 @@ fn nothing_is_read_in_portions_where_little_has_to_be_read() {
 }
 
 #[test]
-fn a_consumer_that_has_slept_reads_only_what_came_since() {
+fn an_idle_consumer_scans_only_new_messages() {
     let mut world = beginning_at(1, &["c1.0"]);
     assert_eq!(world.info().num_pending, 50);
     publish(&mut world, 20);
@@ -118,7 +118,7 @@ fn a_consumer_that_has_slept_reads_only_what_came_since() {
 }
 
 #[test]
-fn what_came_while_nothing_matched_is_not_read_though_it_is_not_known_what_left() {
+fn a_range_without_matches_is_skipped_despite_unreported_removals() {
     let mut world = beginning_at(1, &["c1.0"]);
     assert_eq!(world.next(51).len(), 50);
     world.reports = false;
@@ -131,7 +131,7 @@ fn what_came_while_nothing_matched_is_not_read_though_it_is_not_known_what_left(
 }
 
 #[test]
-fn what_is_pending_is_not_counted_again_for_what_leaves_before_it() {
+fn removals_before_the_position_cause_no_recount() {
     // No removals are reported, or more than the backlog can buffer.
     for told in [0, 5000] {
         let mut world = beginning_at(100, &["c1.0"]);
@@ -151,7 +151,7 @@ fn what_is_pending_is_not_counted_again_for_what_leaves_before_it() {
 }
 
 #[test]
-fn what_is_pending_is_not_counted_again_when_what_was_delivered_leaves() {
+fn removals_of_delivered_messages_cause_no_recount() {
     let mut world = beginning_at(80, &["c1.0"]);
     assert_eq!(world.next(5).len(), 5);
     world.reports = false;
@@ -177,7 +177,7 @@ fn the_side_with_fewer_messages_is_read_however_many_sequences_it_has() {
 }
 
 #[test]
-fn what_is_pending_is_not_counted_again_for_each_message_that_others_take() {
+fn messages_that_other_consumers_take_cause_no_recount() {
     let mut world = beginning_at(100, &["c1.0"]);
     assert_eq!(world.info().num_pending, 25);
     // From here on, the stream caches the subjects of removed messages.
