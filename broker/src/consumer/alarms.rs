@@ -118,14 +118,14 @@ mod tests {
     fn each_consumer_has_one_timer_and_the_first_starts_the_timer_task() {
         let alarms = Alarms::default();
         let set = |who: &str, at: i64| alarms.set(&name(who), Some(Timestamp(at)), || false);
-        assert!(set("a", 5), "nobody watches yet");
+        assert!(set("a", 5), "no timer task yet");
         assert!(!set("b", 3));
-        assert!(!set("a", 9), "in place of 5");
+        assert!(!set("a", 9), "replaces 5");
         assert!(!set("c", 4));
         alarms.remove(&name("c"));
         assert!(!set("d", 4));
         assert!(!alarms.set(&name("d"), None, || false), "never");
-        assert!(!alarms.set(&name("a"), Some(Timestamp(1)), || true), "it is over");
+        assert!(!alarms.set(&name("a"), Some(Timestamp(1)), || true), "the driver has ended");
 
         assert_eq!(due(&alarms, 2), [""; 0]);
         assert_eq!(due(&alarms, 8), ["b"]);

@@ -66,7 +66,7 @@ pub enum Ended {
     Deleted,
     /// Another node leads now.
     LeadershipLost,
-    /// This node has stopped leading for now, and may resume.
+    /// The stream has no leader, or this node resumes leading with rebuilt drivers.
     Interrupted,
     /// This node is shutting down.
     Stopped,
@@ -504,7 +504,7 @@ impl Driver {
     /// Logs a read error, and returns the retry delay.
     fn retries_reading(&self, replica: &Replica, error: &ReadFailed) -> Option<Duration> {
         let stream = &replica.assignment().config.name;
-        tracing::error!("consumer '{}' of stream '{stream}' can't read: {error}", self.name);
+        tracing::error!("consumer '{}' of stream '{stream}' failed to read: {error}", self.name);
         Some(READ_RETRY)
     }
 

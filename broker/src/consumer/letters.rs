@@ -88,7 +88,7 @@ impl Letters {
         if self.complained.is_none_or(|at| now.duration_since(at) >= COMPLAINT_INTERVAL) {
             self.complained = Some(now);
             tracing::warn!(
-                "consumer '{consumer}' of stream '{stream}' can't store a dead letter on '{}' and tries again: {error}",
+                "consumer '{consumer}' of stream '{stream}' failed to store a dead letter on '{}'; retrying: {error}",
                 outcome.subject
             );
         }

@@ -182,7 +182,7 @@ impl<T: Clone> Table<T> {
         };
         let place = self.free.pop().unwrap_or_else(|| {
             self.listeners.push(None);
-            Place::try_from(self.listeners.len() - 1).expect("memory ends before four billion consumers")
+            Place::try_from(self.listeners.len() - 1).expect("memory runs out before four billion consumers")
         });
         self.listeners[place as usize] = Some(listener);
         self.places.insert(name.clone(), place);

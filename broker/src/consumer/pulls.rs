@@ -116,7 +116,7 @@ mod tests {
         assert!(pulls.streams.lock()[&STREAM].subjects.len() <= REPLIES_MIN);
         pulls.tell(STREAM);
         pulls.tell(STREAM);
-        let told = inbox.next().expect("it is told");
+        let told = inbox.next().expect("the client is notified");
         assert!(told.header.starts_with(b"NATS/1.0 409 Leadership Change"), "{told:?}");
         assert_eq!(inbox.next(), None);
     }

@@ -254,7 +254,7 @@ impl Receiver {
             && puller.is_news(error)
         {
             tracing::warn!(
-                "stream '{}' can't go on reading '{}': {}",
+                "stream '{}' failed to copy from '{}'; retrying: {}",
                 replica.assignment().config.name,
                 self.copier.source().name,
                 error.description

@@ -268,7 +268,7 @@ mod tests {
         for _ in 0..9 {
             let now = outgoing.next().unwrap();
             assert_eq!(outgoing.take_due(&ledger, |_| true, now), Some(Seq(9)));
-            assert_eq!(outgoing.next(), None, "it is under way");
+            assert_eq!(outgoing.next(), None, "it is in flight");
             outgoing.failed(Seq(9), now);
             pauses.push(outgoing.next().unwrap().since(now).0 / 1_000_000);
         }

@@ -79,7 +79,7 @@ mod tests {
         slots.delay(Seq(2));
         assert_eq!(slots.room(5, 5, 0), 2);
         assert!(slots.is_due(Seq(1)) && !slots.is_due(Seq(3)));
-        assert_eq!(slots.room(5, 5, 0), 2, "it waits for a place");
+        assert_eq!(slots.room(5, 5, 0), 2, "it waits for a slot");
         slots.forget(Seq(1));
         assert_eq!(slots.room(5, 5, 0), 1);
     }

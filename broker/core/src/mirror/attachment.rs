@@ -358,7 +358,7 @@ mod tests {
         let stalled = "Idle Heartbeat\r\nNats-Consumer-Stalled: fc";
         let mut attached = attached(3);
         attached.status(stalled, "", NOW).unwrap();
-        assert_eq!(attached.answer(&reader(0)).unwrap().to, "fc", "nothing came yet");
+        assert_eq!(attached.answer(&reader(0)).unwrap().to, "fc", "nothing was delivered yet");
 
         attached.message("1.5.1", NOW).unwrap();
         attached.status("FlowControl Request", "again", NOW).unwrap();

@@ -414,7 +414,7 @@ fn a_promoted_mirror_rejects_copies_and_continues_the_sequence() {
 
     assert_eq!(replies(mirror.apply(&late)), [PublishReply::Outdated, PublishReply::Outdated]);
     assert_eq!(mirror.publish("m", "", "own"), PublishReply::Stored { seq: Seq(2), before: Some(Seq(0)) });
-    assert_eq!(mirror.bench.machine.source("").seq, 1, "its origin is not told that it has more");
+    assert_eq!(mirror.bench.machine.source("").seq, 1, "the position in the origin is unchanged");
 }
 
 #[test]
@@ -477,7 +477,7 @@ fn a_message_that_the_origin_accepted_fits_a_stream_with_the_same_limits() {
 
     assert_eq!((gathering.bodies(), mirror.bodies()), (origin.bodies(), origin.bodies()));
     let check = |record: &RecordRef<'_>| gathering.bench.machine.check_size(record);
-    assert!(blocks.iter().all(|block| check(&block.record(1)).is_ok()), "leaders ask before they propose");
+    assert!(blocks.iter().all(|block| check(&block.record(1)).is_ok()), "leaders check before proposing");
     assert!(check(&RecordRef { payload: &[0; 101], ..blocks[0].record(1) }).is_err());
 }
 
@@ -643,11 +643,7 @@ fn a_restored_origin_is_read_from_the_last_common_position() {
     anew.publish("o.a", "", "other");
     let mut stream = restored(&gathering, gathered, 4, 41);
     stream.catch_up(sources, &anew);
-    assert_eq!(
-        stream.bodies(),
-        ["1", "2", "3", "4", "other"],
-        "one that was made anew has nothing of the old"
-    );
+    assert_eq!(stream.bodies(), ["1", "2", "3", "4", "other"], "a recreated origin shares no old messages");
 }
 
 fn counter(name: &str) -> Stream {

@@ -209,7 +209,7 @@ mod tests {
         };
         let stopped = counting::stop_turns().await;
         assert!(take(RequestKind::Pull, b"", b""));
-        wait_until("its task looks", || driver.inbox.lock().requests.is_empty()).await;
+        wait_until("the task drains its inbox", || driver.inbox.lock().requests.is_empty()).await;
         // The task has finished its turn, and waits for a scan permit.
         drop(driver.dispatch.lock());
 

@@ -59,7 +59,7 @@ async fn a_new_deliver_subject_is_watched_even_after_an_interest_change() {
     driver.turn(&jetstream, &replica, &Collector::default(), &mut route, &mut scratch, false).unwrap();
     let _client = inbox::Inbox::subscribe(jetstream.router(), &AccountName::global(), b"d", 1 << 20);
 
-    assert!(driver.inbox.lock().interest_changed, "it hears of the client");
+    assert!(driver.inbox.lock().interest_changed, "the subscription is reported");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -75,7 +75,7 @@ async fn ending_a_driver_answers_the_request_that_its_task_is_about_to_take() {
     drop(dispatch);
     driver.end(&jetstream, replica.group_id(), Ended::Deleted);
 
-    let told = client.next().expect("it is told");
+    let told = client.next().expect("the client is notified");
     assert!(told.header.starts_with(b"NATS/1.0 409 Consumer Deleted"), "{told:?}");
     assert_eq!(client.next(), None);
 }
@@ -93,7 +93,7 @@ async fn pull_requests_beyond_what_a_busy_consumer_can_keep_are_refused_and_acks
 
     assert!(take(RequestKind::Pull) && take(RequestKind::Ack));
 
-    let told = client.next().expect("it is told");
+    let told = client.next().expect("the client is notified");
     assert!(told.header.starts_with(b"NATS/1.0 409 Exceeded MaxWaiting"), "{told:?}");
     assert_eq!(client.next(), None);
     assert_eq!(driver.inbox.lock().requests.len(), PULLS_MAX + 1);

@@ -209,7 +209,7 @@ fn put_exhausted(out: &mut Vec<u8>, exhausted: &BTreeMap<Seq, u32>) {
 }
 
 fn damaged() -> Undecodable {
-    Undecodable("consumer is damaged".into())
+    Undecodable("consumer state is corrupt".into())
 }
 
 struct Reader<'a> {

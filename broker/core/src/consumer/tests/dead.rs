@@ -90,7 +90,7 @@ fn a_new_leader_publishes_the_dead_letter_and_does_not_redeliver() {
     world.lead();
 
     assert_eq!(world.letters(), [(1, "1 max_deliver".into())]);
-    assert_eq!(world.letters(), [], "it is under way");
+    assert_eq!(world.letters(), [], "it is in flight");
     world.now = world.now.plus(WAIT);
     assert_eq!(world.next(1), ["mine c1.1 1.2.2.4 1"]);
     world.posted(1, Posted::Failed);
@@ -284,7 +284,7 @@ fn a_ledger_with_dead_letters_round_trips_and_an_older_version_decodes() {
     let mut plain = ledger.clone();
     plain.marks.dead.clear();
     let mut bytes = plain.encode();
-    assert_eq!(bytes.split_off(bytes.len() - 2), [0, 0], "no dead letters, nothing passed over");
+    assert_eq!(bytes.split_off(bytes.len() - 2), [0, 0], "no dead letters, nothing deferred");
     bytes[0] = 1;
     assert_eq!(Ledger::decode(&bytes).unwrap(), plain);
 }

@@ -124,7 +124,7 @@ fn nothing_is_redelivered_before_a_reset() {
     world.apply(StreamCommand::ResetConsumer { now, name, seq: Seq::NONE });
 
     let lines = world.run();
-    assert_eq!(lines[0], "pd c1.0 1.3.1.3 2", "numbered anew from after what was acked");
+    assert_eq!(lines[0], "pd c1.0 1.3.1.3 2", "renumbered from the ack floor");
     assert_eq!(lines.len(), 5, "four messages, and a request for flow control");
 }
 

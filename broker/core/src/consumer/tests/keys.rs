@@ -36,7 +36,7 @@ fn a_message_waits_for_the_one_before_it_of_its_key_and_others_do_not() {
     let mut world = World::keyed();
     world.next(9);
     assert_eq!(world.sent(), ["1/1", "2/1", "3/1"]);
-    assert_eq!(world.numbers()[6], 3, "those that were passed over are pending");
+    assert_eq!(world.numbers()[6], 3, "deferred messages are pending");
 
     world.ack(2, AckKind::Ack);
     assert_eq!(world.sent(), ["5/1"]);
@@ -105,7 +105,7 @@ fn a_held_delivery_follows_the_deliver_subject() {
 
     world.consumer(config("there"));
 
-    assert_eq!(world.run(), [""; 0], "nothing is given up");
+    assert_eq!(world.run(), [""; 0], "nothing is exhausted");
     world.commit();
     let ledger = world.machine.consumer(&world.name).unwrap().clone();
     let sent = world.dispatch().committed(&ledger).expect("the first one is sent");
@@ -123,9 +123,9 @@ fn a_held_redelivery_is_dropped_when_its_message_is_acked() {
 
     world.ack(1, AckKind::Ack);
 
-    assert_eq!(world.sent(), [""; 0], "the next one of its key may be on its way");
+    assert_eq!(world.sent(), [""; 0], "the next one of its key may be in flight");
     let lines = world.run();
-    assert!(lines.iter().any(|line| line.contains("408")), "its request is over: {lines:?}");
+    assert!(lines.iter().any(|line| line.contains("408")), "its request has ended: {lines:?}");
 }
 
 #[test]
@@ -141,9 +141,9 @@ fn a_request_gets_another_message_for_one_that_is_left_out() {
 
     assert_eq!(world.sent(), ["2/2", "3/2", "4/1"]);
     world.ack(2, AckKind::Ack);
-    assert_eq!(world.sent(), ["5/1"], "it takes the place that was left");
+    assert_eq!(world.sent(), ["5/1"], "it fills the rest of the request");
     world.ack(3, AckKind::Ack);
-    assert_eq!(world.sent(), ["6/1"], "and this one that which was given back");
+    assert_eq!(world.sent(), ["6/1"], "this one replaces the dropped delivery");
 }
 
 #[test]
@@ -218,7 +218,7 @@ fn the_wait_for_an_ack_does_not_end_before_the_message_is_sent() {
     world.run();
 
     assert_eq!(world.sent(), ["1/1"]);
-    assert_eq!(world.numbers()[4], 1, "it is not given up");
+    assert_eq!(world.numbers()[4], 1, "it is not exhausted");
 }
 
 #[test]
@@ -271,7 +271,7 @@ fn a_nak_of_the_delivery_before_a_held_one_changes_nothing() {
         world.ack(1, AckKind::Nak(delay));
 
         assert_eq!(world.sent(), ["1/2", "2/2", "3/2"], "nak with {delay:?}");
-        assert_eq!(world.sent(), [""; 0], "no more than three are in clients' hands");
+        assert_eq!(world.sent(), [""; 0], "clients hold at most three");
     }
 }
 
@@ -289,7 +289,7 @@ fn the_ack_floor_stays_below_deferred_messages() {
 
     assert_eq!(world.numbers()[3..], [0, 1, 0, 1]);
     world.ack(4, AckKind::Ack);
-    assert_eq!(world.numbers()[6], 1, "an ack of what nobody got changes nothing");
+    assert_eq!(world.numbers()[6], 1, "an ack of an undelivered message is ignored");
     world.ack(1, AckKind::Ack);
     assert_eq!(world.sent(), ["4/1"]);
     assert_eq!(world.numbers()[3], 3);
@@ -427,7 +427,7 @@ fn workers_that_fail_at_random_get_each_key_in_order_and_one_at_a_time() {
     let mut rolls = 0;
     while done.values().map(Vec::len).sum::<usize>() < 300 {
         rolls += 1;
-        assert!(rolls < 20_000, "it stands still");
+        assert!(rolls < 20_000, "no progress");
         world.next(3);
         for sent in world.sent() {
             let seq: u64 = sent.split_once('/').unwrap().0.parse().unwrap();

@@ -20,11 +20,11 @@ fn a_delayed_message_frees_its_slot_and_waits_for_one_after_the_delay() {
     world.ack(1, AckKind::Nak(Nanos::from_secs(5)));
 
     assert_eq!(world.run(), ["mine c1.2 1.3.3.3 2"]);
-    assert_eq!(world.pass(Nanos::from_secs(6)), [""; 0], "two are in clients' hands");
+    assert_eq!(world.pass(Nanos::from_secs(6)), [""; 0], "clients hold two");
     world.ack(3, AckKind::Ack);
     assert_eq!(world.run(), ["mine c1.0 2.1.4.3 0"]);
     world.ack(2, AckKind::Ack);
-    assert_eq!(world.run(), ["mine c1.0 1.4.5.2 3"], "one place, one message");
+    assert_eq!(world.run(), ["mine c1.0 1.4.5.2 3"], "one slot, one message");
     assert_eq!(world.numbers()[4], 2);
 }
 
@@ -62,5 +62,5 @@ fn disabling_the_option_makes_delayed_messages_occupy_slots_again() {
 
     world.consumer(config(2, "false"));
 
-    assert_eq!(world.pass(Nanos::from_secs(5)), ["mine c1.0 2.1.4.3 0"], "redeliveries need no place");
+    assert_eq!(world.pass(Nanos::from_secs(5)), ["mine c1.0 2.1.4.3 0"], "redeliveries need no slot");
 }

@@ -73,7 +73,7 @@ fn ack_all_settles_earlier_exhausted_messages() {
     assert_eq!(world.next(2).len(), 2);
     world.pass(ack_wait);
     world.commit();
-    assert_eq!(world.machine.state().messages, 2, "they stay for whoever looks into them");
+    assert_eq!(world.machine.state().messages, 2, "they are retained for inspection");
 
     world.publish("c1.0", "2");
     assert_eq!(world.next(1).len(), 1);
@@ -341,7 +341,7 @@ fn max_ack_pending_makes_requests_wait_and_acks_free_slots() {
     world.consumer(ConsumerConfig { max_ack_pending: 2, ..explicit() });
 
     assert_eq!(world.fetch(5).len(), 2);
-    assert_eq!(world.info().num_waiting, 1, "it is not told that there are no messages");
+    assert_eq!(world.info().num_waiting, 1, "it gets no 404 status");
     world.ack(1, AckKind::Ack);
     assert_eq!(world.run(), ["mine c1.2 1.3.3.3 2"]);
 }
@@ -524,7 +524,7 @@ fn a_client_under_backpressure_blocks_no_others() {
     assert!(world.dispatch().lacks_room());
 
     assert_eq!(world.pull_from("quick", expiring(1, 1000)), ["quick c1.0 1.1.1.5 0"]);
-    assert_eq!(world.run_until_sleep().1, Some(now.plus(Nanos::from_millis(10))), "it is asked again soon");
+    assert_eq!(world.run_until_sleep().1, Some(now.plus(Nanos::from_millis(10))), "it is rechecked soon");
     assert_eq!(
         world.pass(Nanos::from_millis(50)),
         ["slow 408 Request Timeout, Nats-Pending-Messages: 1, Nats-Pending-Bytes: 0"]
