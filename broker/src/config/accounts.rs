@@ -1,4 +1,4 @@
-//! `accounts {}` and the users in it and in `authorization {}`: whose subjects and streams are whose.
+//! Parses `accounts {}` and the users in it and in `authorization {}`. Accounts isolate subjects and streams.
 
 use std::collections::BTreeSet;
 
@@ -18,16 +18,16 @@ pub struct Login {
     pub user: String,
     /// The password, or its bcrypt hash. Default: empty.
     pub password: String,
-    /// What it may publish and subscribe to. Default: everything.
+    /// Publish and subscribe permissions. Default: unrestricted.
     pub permissions: Option<Grant>,
-    /// How it may connect. Default: anyhow.
+    /// Allowed connection types. Default: all.
     pub connection_types: ConnectionTypes,
 }
 
-/// The ways to connect that there are here, of those that nats-server has.
+/// The subset of nats-server's connection types that Levee supports.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct ConnectionTypes {
-    /// `STANDARD`: by the port of clients.
+    /// `STANDARD`: the client port.
     pub standard: bool,
     /// `WEBSOCKET`
     pub websocket: bool,
@@ -40,7 +40,7 @@ impl Default for ConnectionTypes {
 }
 
 impl Login {
-    /// Somebody who may do everything.
+    /// Creates a user without restrictions.
     #[must_use]
     pub fn unrestricted(user: String, password: String) -> Self {
         Self { user, password, permissions: None, connection_types: ConnectionTypes::default() }
@@ -58,21 +58,21 @@ impl std::fmt::Debug for Login {
     }
 }
 
-/// One of `accounts {}`. Its subjects, streams and consumers are its own.
+/// An entry of `accounts {}`, with its own subjects, streams and consumers.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Account {
     /// Its name.
     pub name: AccountName,
-    /// Who may connect to it.
+    /// The account's users.
     pub users: Vec<Login>,
-    /// What its streams may use in the whole cluster. Default: none, it can have no streams.
+    /// Cluster-wide JetStream limits. Default: none, JetStream is disabled for the account.
     pub jetstream: Option<AccountLimits>,
-    /// How much its clients may use. Default: as much as any.
+    /// Limits for its clients. Default: only the server's limits apply.
     pub limits: ConnectionLimits,
 }
 
 impl Account {
-    /// One without users, streams and limits.
+    /// Creates an account without users, JetStream or limits.
     #[must_use]
     pub fn named(name: AccountName) -> Self {
         Self { name, users: Vec::new(), jetstream: None, limits: ConnectionLimits::default() }
@@ -93,7 +93,7 @@ const LIMITS_NO_EFFECT: &[(&str, &str)] = &[
 const USER_UNSUPPORTED: &[&str] =
     &["allowed_connection_types", "clients", "connection_types", "nkey", "proxy_required", "account"];
 
-/// How clients may connect on nats-server. Here there are the first two.
+/// nats-server's connection types. Levee supports the first two.
 const CONNECTION_TYPES: &[&str] =
     &["STANDARD", "WEBSOCKET", "LEAFNODE", "LEAFNODE_WS", "MQTT", "MQTT_WS", "IN_PROCESS"];
 
@@ -109,7 +109,7 @@ pub(super) fn read(config: &mut Config, entry: &Entry) -> Result<(), Vec<Problem
             Ok(())
         }
         Value::Block(block) => all_or_problems(each(block, |entry, _| {
-            // As on nats-server, what something refers to is no account.
+            // As in nats-server, a key that is used as a variable is not an account.
             if entry.is_variable() {
                 return Ok(());
             }
@@ -222,7 +222,7 @@ fn user(config: &mut Config, element: &Element, block: &Block) -> Result<Login, 
     Ok(login)
 }
 
-/// `None` if the list has none that exists here, or unknown ones.
+/// `None` if the list has no supported type, or has an unknown one.
 fn connection_types(value: &Value) -> Option<ConnectionTypes> {
     let types: Vec<String> = match value {
         Value::Text(text) => vec![text.to_uppercase()],
@@ -241,7 +241,7 @@ fn connection_types(value: &Value) -> Option<ConnectionTypes> {
     (are_known && (found.standard || found.websocket)).then_some(found)
 }
 
-/// `jetstream: enabled` inside an account, or its limits. What is not named is not limited.
+/// Parses an account's `jetstream: enabled` or limits block. Omitted limits are unlimited.
 fn account_limits(config: &mut Config, entry: &Entry) -> Result<Option<AccountLimits>, Vec<Problem>> {
     let Value::Block(block) = &entry.value else {
         let enabled = options::jetstream_switch(entry).map_err(|problem| vec![problem])?;
@@ -277,7 +277,7 @@ fn account_limits(config: &mut Config, entry: &Entry) -> Result<Option<AccountLi
     Ok(Some(limits))
 }
 
-/// `limits {}` of an account. Negative ones are none.
+/// Parses an account's `limits {}`. Negative values mean unlimited.
 fn connection_limits(config: &mut Config, entry: &Entry) -> Result<ConnectionLimits, Vec<Problem>> {
     let Value::Block(block) = &entry.value else {
         let found = entry.value.kind();
@@ -299,7 +299,7 @@ fn connection_limits(config: &mut Config, entry: &Entry) -> Result<ConnectionLim
     Ok(limits)
 }
 
-/// Whether accounts and users fit together.
+/// Checks that accounts and users are consistent.
 pub(super) fn validate(config: &Config) -> Result<(), ConfigError> {
     let refuse = |message: String| Err(ConfigError::Invalid(message));
     if !config.accounts.is_empty() {

@@ -1,5 +1,5 @@
-//! The digest of a configuration, as nats-server computes it: SHA-256 of the values as JSON with sorted keys and
-//! a newline. Two files with one meaning have one digest, and the same one on both servers.
+//! The digest of a configuration, as nats-server computes it: SHA-256 of the values as JSON with sorted keys
+//! and a newline. Two files with one meaning have one digest, and the same one on both servers.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! nats-server's command line flags, in Go's style: `-x`, `--x`, `--x=v`, `--x v`, and `--x=false` for switches.
-//! What they say wins over the file.
+//! nats-server's command line flags, in Go's style: `-x`, `--x`, `--x=v`, `--x v`, and `--x=false` for
+//! switches. Flags override the file.
 
 use super::options::{host_name, host_port, port_number, unless_empty};
 use super::routes::{login, route};
@@ -52,7 +52,7 @@ pub struct Flags {
     tls_ca_cert: Option<String>,
 }
 
-/// What `-sl` asks for.
+/// The argument of `-sl`.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct SignalTarget {
     /// The signal.
@@ -66,13 +66,13 @@ pub struct SignalTarget {
 pub enum Signal {
     /// Kill at once.
     Stop,
-    /// Stop in order, as Ctrl-C.
+    /// Shut down gracefully, like Ctrl-C.
     Quit,
-    /// Stop in order.
+    /// Shut down gracefully.
     Term,
     /// Reopen the log file.
     Reopen,
-    /// Read the configuration again.
+    /// Reload the configuration.
     Reload,
     /// Lame duck mode.
     LameDuck,
@@ -94,7 +94,7 @@ impl Signal {
 
 const UNSUPPORTED_VALUES: &[&str] = &["r", "remote_syslog", "profile"];
 const UNSUPPORTED_SWITCHES: &[&str] = &["s", "syslog", "help_tls"];
-/// Flags that take a value and change nothing, as the options of these names.
+/// Flags that take a value and have no effect, like the options of the same name.
 const NO_EFFECT_VALUES: &[&str] = &["connect_retries"];
 
 impl Flags {
@@ -121,7 +121,7 @@ impl Flags {
             };
             flags.set(name, inline, &mut arguments)?;
         }
-        // What is left is not a flag: Go stops at the first argument that is none.
+        // The rest are not flags: Go stops parsing at the first non-flag argument.
         match arguments.next() {
             Some(stray) => Err(ConfigError::Flag(format!("unrecognized command: \"{stray}\""))),
             None => Ok(flags),
@@ -277,7 +277,8 @@ pub(super) fn apply(draft: &mut Draft, flags: &Flags) -> Result<(), ConfigError>
     cluster(draft, flags)
 }
 
-/// As on nats-server: any of these flags replaces the certificates of the file, and `--tls=false` turns TLS off.
+/// As on nats-server: any of these flags replaces the certificates of the file, and `--tls=false` turns TLS
+/// off.
 fn tls(draft: &mut Draft, flags: &Flags) -> Result<(), ConfigError> {
     if flags.tls == Some(false) {
         draft.config.tls = None;
@@ -310,7 +311,7 @@ fn tls(draft: &mut Draft, flags: &Flags) -> Result<(), ConfigError> {
     Ok(())
 }
 
-/// An empty value takes back what the file says.
+/// An empty value clears the file's setting.
 fn replace<T: From<String>>(target: &mut Option<T>, value: Option<&String>) {
     if let Some(value) = value {
         *target = unless_empty(value.clone());
@@ -353,12 +354,12 @@ fn cluster(draft: &mut Draft, flags: &Flags) -> Result<(), ConfigError> {
         let (login, rest) = login(rest).ok_or_else(|| {
             flag_error("cluster address: in user and password, % begins a code like %40".to_owned())
         })?;
-        // Without one, what the file asks for still holds.
+        // Without credentials in the URL, those of the file still apply.
         if login.is_some() {
             cluster.authorization = login;
         }
         if url.is_empty() {
-            // As on nats-server: no cluster, whatever the file says.
+            // As in nats-server, this disables clustering regardless of the file.
             (cluster.port, cluster.routes) = (None, Vec::new());
         } else {
             let listen = host_port(rest, "0.0.0.0")

@@ -1,14 +1,14 @@
-//! The NATS configuration grammar: a superset of JSON with blocks, lists, comments, two kinds of quotes, block
-//! strings, includes, variables and units.
+//! The NATS configuration grammar: a superset of JSON with blocks, lists, comments, two kinds of quotes,
+//! block strings, includes, variables and units.
 //!
-//! Pure: files and environment variables are read through [`Source`]. What comes out is a tree in which every
-//! key knows its file, line and column, so that whoever gives the keys a meaning can point at the one that has
-//! none. What a key means is decided in `options.rs`.
+//! The parser is pure: files and environment variables are read through [`Source`]. It returns a tree in
+//! which every key has its file, line and column, so that errors can point at it. `options.rs` interprets the
+//! keys.
 //!
 //! Deliberately stricter than nats-server where that server accepts what is surely a mistake: a closing brace
 //! that closes nothing, a key without a value at the end of a file, an include that includes itself. And more
-//! lenient where it is surely not one: `cluster{` needs no space, a variable of the including file is known in
-//! the included one.
+//! lenient where it is surely not one: `cluster{` needs no space, a variable of the including file is known
+//! in the included one.
 
 use std::cell::Cell;
 use std::collections::HashMap;
@@ -20,20 +20,20 @@ use std::sync::Arc;
 const DEPTH_MAX: usize = 64;
 /// How deep includes may nest.
 const INCLUDE_DEPTH_MAX: usize = 16;
-/// How many values a configuration may hold after its variables are replaced. Guards memory against a few lines
-/// of variables that each double the one before.
+/// How many values a configuration may hold after its variables are replaced. Guards memory against a few
+/// lines of variables that each double the one before.
 const VALUES_MAX: usize = 1_000_000;
 
-/// Where a configuration comes from.
+/// Provides configuration files and environment variables.
 pub trait Source {
-    /// The bytes of a file, or why it can not be read. All but its comments is to be UTF-8.
+    /// Reads a file, or returns why it cannot. Everything but comments must be UTF-8.
     fn read(&self, path: &str) -> Result<Vec<u8>, String>;
     /// The value of an environment variable.
     fn variable(&self, name: &str) -> Option<String>;
 }
 
-/// A place in a file. Shown as `file:line:column`, counted as nats-server counts: lines from one, columns from
-/// zero on the first line and from one on the others.
+/// A place in a file. Shown as `file:line:column`, counted as nats-server counts: lines from one, columns
+/// from zero on the first line and from one on the others.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Position {
     /// The file as it was named.
@@ -50,13 +50,13 @@ impl fmt::Display for Position {
     }
 }
 
-/// What is wrong and where.
+/// A configuration error with its position.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 #[error("{at}: {message}")]
 pub struct Problem {
-    /// The place.
+    /// The position.
     pub at: Position,
-    /// The sentence.
+    /// The error message.
     pub message: String,
 }
 
@@ -65,11 +65,11 @@ pub struct Problem {
 pub enum Value {
     /// `true yes on`, `false no off`, in any case, without quotes.
     Bool(bool),
-    /// An integer, its unit multiplied in.
+    /// An integer, multiplied by its unit.
     Integer(i64),
     /// A number with a fraction.
     Float(f64),
-    /// A string; also everything bare that is nothing else, so `10s` and `10.0.0.1:4222`.
+    /// A string, or any unquoted value of no other type, such as `10s` and `10.0.0.1:4222`.
     Text(String),
     /// `2006-01-02T15:04:05Z`, as written.
     Date(String),
@@ -80,7 +80,7 @@ pub enum Value {
 }
 
 impl Value {
-    /// What it is, for messages.
+    /// The type's name, for error messages.
     #[must_use]
     pub const fn kind(&self) -> &'static str {
         match self {
@@ -144,7 +144,7 @@ impl Entry {
     }
 }
 
-/// Keys with their values, in the order of the text. Of a repeated key the last one counts.
+/// Keys and values in source order. If a key is repeated, the last one wins.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Block {
     entries: Vec<Option<Entry>>,
@@ -191,7 +191,7 @@ pub fn parse_file(path: &str, source: &dyn Source) -> Result<Block, Problem> {
     Ok(parser.session.scopes.pop().unwrap_or_default())
 }
 
-/// What all files of one configuration share.
+/// Parser state shared by all files of one configuration.
 struct Session<'s> {
     source: &'s dyn Source,
     /// The files being read, the including ones first.
@@ -212,7 +212,8 @@ struct Parser<'p, 's> {
     depth: usize,
 }
 
-/// What may follow a value besides a newline, a comment, `,` and `;`.
+/// The enclosing construct, which determines what may follow a value besides a newline, a comment, `,` and
+/// `;`.
 #[derive(Clone, Copy, Eq, PartialEq)]
 enum Inside {
     File,
@@ -228,7 +229,7 @@ impl<'p, 's> Parser<'p, 's> {
         Self { session, file, text, at: 0, line: 1, line_start: 0, depth: 0 }
     }
 
-    /// A whole file into a new scope, with or without braces around it.
+    /// Parses a whole file, with or without enclosing braces, into a new scope.
     fn document(&mut self) -> Result<(), Problem> {
         self.session.scopes.push(Block::default());
         self.document_here()
@@ -244,7 +245,7 @@ impl<'p, 's> Parser<'p, 's> {
         self.entries(Inside::File)
     }
 
-    /// Entries until the end of what they are inside of, which is consumed.
+    /// Parses entries up to and including the end of the enclosing construct.
     fn entries(&mut self, inside: Inside) -> Result<(), Problem> {
         loop {
             self.skip_separators()?;
@@ -454,7 +455,7 @@ impl<'p, 's> Parser<'p, 's> {
             message: format!("variable reference for '{name}' on line {} can not be found", at.line),
         };
         let text = self.session.source.variable(name).ok_or_else(missing)?;
-        // An environment variable may refer to further ones; the names on the way tell a cycle.
+        // An environment variable may refer to others; the names being expanded reveal a cycle.
         let file: Arc<str> = format!("${name}").into();
         if self.session.files.iter().any(|open| *open == *file) {
             return Err(Problem {
@@ -555,11 +556,11 @@ impl<'p, 's> Parser<'p, 's> {
         }
     }
 
-    /// A value without quotes, and whether it has escapes: then it is a text, whatever it looks like.
+    /// Parses an unquoted value and returns whether it has escapes, which always make it a string.
     fn bare_value(&mut self, inside: Inside) -> Result<(String, bool), Problem> {
         let at = self.position();
         if inside == Inside::Variable {
-            // The whole text, as nobody quotes what they export.
+            // Takes the whole text, because exported values are not quoted.
             let start = self.at;
             while self.peek().is_some() {
                 self.advance();
@@ -614,7 +615,8 @@ impl<'p, 's> Parser<'p, 's> {
         }
     }
 
-    /// What Unicode calls white space, as nats-server does around keys: editors indent with spaces that do not break.
+    /// Skips Unicode white space, as nats-server does around keys: some editors indent with non-breaking
+    /// spaces.
     fn skip_whitespace(&mut self) {
         loop {
             let bytes = self.white_space();
@@ -710,7 +712,7 @@ fn beside(including: &str, name: &str) -> String {
     directory.join(name).to_string_lossy().into_owned()
 }
 
-/// What a bare word is. Only a clean number is a number.
+/// Infers the type of an unquoted value. Only a well-formed number is a number.
 fn classify(text: String) -> Result<Value, String> {
     if let Some(value) = boolean(&text) {
         return Ok(Value::Bool(value));
@@ -753,7 +755,7 @@ fn is_date(text: &str) -> bool {
         })
 }
 
-/// What a number with this suffix is multiplied with. The empty one counts.
+/// The multiplier of a unit suffix; 1 for the empty suffix.
 fn unit(suffix: &str) -> Option<i64> {
     let mut letters = suffix.bytes().map(|b| b.to_ascii_lowercase());
     let Some(first) = letters.next() else { return Some(1) };

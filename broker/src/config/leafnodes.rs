@@ -1,4 +1,5 @@
-//! The `leafnodes` block. Leaf nodes are not supported, but charts and test harnesses configure a listener without using it.
+//! The `leafnodes` block. Leaf nodes are not supported, but charts and test harnesses configure a listener
+//! without using it.
 
 use super::Config;
 use super::grammar::{Entry, Problem, Value};
@@ -29,10 +30,11 @@ const LISTENER: &[&str] = &[
     "write_timeout",
 ];
 
-/// Accepts a block that only listens, with a note. Refuses remotes: this server would silently miss their traffic.
+/// Accepts a block that only listens, with a note. Refuses remotes: this server would silently miss their
+/// traffic.
 pub(super) fn read(config: &mut Config, entry: &Entry) -> Result<(), Vec<Problem>> {
     let Value::Block(block) = &entry.value else {
-        // `false`, `0` and `[]` ask for nothing.
+        // `false`, `0` and `[]` leave the feature off.
         let unused = other(config, entry, "leafnodes", &[], &["leafnodes"], "");
         return unused.map_err(|_| vec![mismatch(entry, "a block")]);
     };

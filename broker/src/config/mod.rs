@@ -1,5 +1,4 @@
-//! What a node is told: [`Config`], with nats-server's defaults, from a file in nats-server's grammar and from
-//! nats-server's flags.
+//! [`Config`]: a node's configuration, with nats-server's defaults, file grammar and flags.
 //!
 //! ```text
 //!   file ── grammar ──▶ Block ── options ──▶ ┐
@@ -7,10 +6,10 @@
 //!   flags ───────────────────────────────────┘   (flags win)
 //! ```
 //!
-//! Reading is pure up to [`Disk`], the one place that opens files and reads the environment. Options that
-//! nats-server knows and this node does not are refused with a sentence, never skipped: a broker that ignores
-//! `tls` or `accounts` is worse than one that does not start. The few that are skipped because they change
-//! nothing here are listed in `options.rs`, and a node says so when it starts.
+//! Loading is pure except for [`Disk`], which opens files and reads the environment. nats-server options that
+//! Levee does not support are rejected with an error, never skipped: a broker that ignores `tls` or
+//! `accounts` is worse than one that does not start. The few that are accepted without effect are listed in
+//! `options.rs` and logged at startup.
 
 mod accounts;
 mod digest;
@@ -46,60 +45,61 @@ pub use self::routes::Route;
 use self::tls::{ClusterTls, Tls};
 pub use self::websocket::{Origin, WebSocket};
 
-/// The version that clients are told and gate on: the nats-server whose behavior this node has.
+/// The version reported to clients, which gate features on it: the nats-server version that Levee emulates.
 pub const NATS_VERSION: &str = "2.15.1";
 /// The version of this product.
 pub const LEVEE_VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// The largest `max_payload`. A message of that size, with what may be stored together with it, has to fit into what one
-/// replica sends another at once, which is 160 MiB (`raft/src/transport/wire.rs`): a log entry that does not is in no log
-/// but the leader's, and nothing behind it is ever committed.
+/// The largest `max_payload`. Such a message, with whatever is stored along with it, must fit into one
+/// replication message of 160 MiB (`raft/src/transport/wire.rs`). A larger log entry would never leave the
+/// leader and would block all later commits.
 const PAYLOAD_BYTES_MAX: u32 = 128 << 20;
-/// What to do about a cluster that can't have streams: started as `levee`, a node has them unless told otherwise.
+/// A hint for cluster configurations that cannot run JetStream, which `levee` enables by default.
 const WITHOUT_STREAMS: &str = "; to run without streams, write `jetstream: disabled`";
 
-/// Everything a node needs to know before it starts.
+/// The configuration of a node.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Config {
-    /// Name of this node, unique in its cluster. Default: none, and the node takes its id. Required in a cluster
-    /// with JetStream, because placement and peers are shown by name.
+    /// Name of this node, unique in its cluster. Default: none, and the node takes its id. Required in a
+    /// cluster with JetStream, because placement and peers are shown by name.
     pub server_name: Option<String>,
     /// Labels for placement, lowercase. Default: none.
     pub server_tags: Vec<String>,
     /// Free text shown in monitoring. Default: none.
     pub server_metadata: Vec<(String, String)>,
-    /// Address for clients. Default: `0.0.0.0:4222`, all addresses of the machine, those of IPv6 too. Port 0 asks the
-    /// system for a free one.
+    /// Address for clients. Default: `0.0.0.0:4222`, all addresses of the machine, those of IPv6 too. Port 0
+    /// asks the system for a free one.
     pub listen: Listen,
     /// What other nodes gossip to clients as this node's address, `host` or `host:port`. Default: none, the
     /// addresses it listens on.
     pub client_advertise: Option<String>,
     /// Address for monitoring over HTTP. Default: none, no monitoring.
     pub http: Option<Listen>,
-    /// The same over TLS; there is one of the two. Default: none.
+    /// Address for monitoring over HTTPS; excludes `http`. Default: none.
     pub https: Option<Listen>,
     /// Prefix of all monitoring paths, for proxies. Default: empty.
     pub http_base_path: String,
-    /// How clients are encrypted. Default: not at all.
+    /// TLS for clients. Default: none.
     pub tls: Option<Tls>,
-    /// Whether clients may come without TLS although there is some. Default: no. For as long as it takes to change them.
+    /// Whether plaintext clients are accepted although `tls` is set, for migrating them. Default: no.
     pub allow_non_tls: bool,
-    /// How clients come by WebSocket. Default: not at all.
+    /// The WebSocket listener. Default: none.
     pub websocket: Option<WebSocket>,
-    /// Who may connect. Default: everybody.
+    /// Client authentication. Default: none.
     pub authorization: Authorization,
-    /// Whether there is an `authorization` block, even one that names nobody. Default: no.
+    /// Whether there is an `authorization` block, even one without users. Default: no.
     pub has_authorization: bool,
-    /// Accounts besides the global one, `$G`. Default: none, everybody shares the global one.
+    /// Accounts besides the global one, `$G`. Default: none, all clients share the global one.
     pub accounts: Vec<Account>,
-    /// The account of those who operate the cluster. Default: none, `$SYS`.
+    /// The system account, for cluster operators. Default: none, `$SYS`.
     pub system_account: Option<AccountName>,
-    /// The user of clients that bring no credentials. Default: none, they are turned away if there are users.
+    /// The user for clients without credentials. Default: none, they are rejected if there are users.
     pub no_auth_user: Option<String>,
-    /// How long a client may take to send CONNECT when credentials are asked for. Default: 2 s; with `tls`, a second more than its
-    /// `timeout`.
+    /// Time allowed for CONNECT when authentication is required. Default: 2 s; with `tls`, its `timeout` plus
+    /// one second.
     pub auth_timeout: Duration,
-    /// Largest payload with headers, bytes. Default: 1 MiB; 128 MiB at most. Larger ones cost memory on every node.
+    /// Largest payload with headers, bytes. Default: 1 MiB; 128 MiB at most. Larger ones cost memory on every
+    /// node.
     pub max_payload: u32,
     /// Longest protocol line, bytes. Default: 4096.
     pub max_control_line: u32,
@@ -109,7 +109,7 @@ pub struct Config {
     pub max_connections: Option<u64>,
     /// Subscriptions of one connection. Default: `None`, no limit.
     pub max_subscriptions: Option<u64>,
-    /// Tokens in the subject of a subscription. Default: no limit. For whoever lets strangers subscribe.
+    /// Tokens in the subject of a subscription. Default: no limit. Set it if clients are untrusted.
     pub max_subscription_tokens: Option<u64>,
     /// Time between PINGs to an idle client. Default: 2 min.
     pub ping_interval: Duration,
@@ -117,20 +117,20 @@ pub struct Config {
     pub ping_max: u32,
     /// How long a write to a client's socket may take before it is closed as a slow consumer. Default: 10 s.
     pub write_deadline: Duration,
-    /// Whether a client whose write deadline has passed is kept all the same, until `max_pending` bytes wait for it.
+    /// Whether a client that misses its write deadline stays connected until `max_pending` bytes are pending.
     /// Default: no.
     pub keeps_slow_clients: bool,
-    /// Over how long clients are asked to leave in lame duck mode. Default: 2 min, at least 30 s.
+    /// The period over which lame duck mode disconnects clients. Default: 2 min, at least 30 s.
     pub lame_duck_duration: Duration,
-    /// How long lame duck mode waits before the first client is asked. Default: 10 s.
+    /// Delay before lame duck mode disconnects the first client. Default: 10 s.
     pub lame_duck_grace_period: Duration,
     /// The cluster this node is part of. Default: none.
     pub cluster: Option<Cluster>,
-    /// Streams. Default: none for nats-server's name, on in `./levee-data` for `levee serve`.
+    /// JetStream. Default: off when run as nats-server, on in `./levee-data` for `levee serve`.
     pub jetstream: Option<JetStream>,
     /// Options that nats-server does not have.
     pub levee: Levee,
-    /// What is logged and where to.
+    /// Logging options.
     pub log: Log,
     /// File for the process id. Default: none.
     pub pid_file: Option<PathBuf>,
@@ -138,9 +138,9 @@ pub struct Config {
     pub ports_file_dir: Option<PathBuf>,
     /// The file this came from. Default: none.
     pub file: Option<ConfigFile>,
-    /// Things in the file that nats-server calls a mistake when it only checks a file, and logs otherwise.
+    /// Findings that nats-server treats as errors when it only checks a file, and logs otherwise.
     pub warnings: Vec<String>,
-    /// Options in the file that change nothing in this node, each with its reason. Logged at start.
+    /// Options in the file that have no effect, each with its reason. Logged at startup.
     pub notes: Vec<String>,
 }
 
@@ -163,7 +163,7 @@ impl std::fmt::Display for Listen {
     }
 }
 
-/// Where a running node listens: the configured addresses with the ports it got.
+/// The bound addresses of a running node: the configured hosts with the actual ports.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Addresses {
     /// For clients.
@@ -172,25 +172,25 @@ pub struct Addresses {
     pub http: Option<Listen>,
     /// For monitoring over TLS.
     pub https: Option<Listen>,
-    /// For clients by WebSocket.
+    /// For WebSocket clients.
     pub ws: Option<Listen>,
-    /// The same over TLS; there is one of the two.
+    /// For WebSocket clients over TLS; excludes `ws`.
     pub wss: Option<Listen>,
     /// For other nodes.
     pub cluster: Option<Listen>,
 }
 
-/// Who may connect to the global account.
+/// Authentication for the global account.
 #[derive(Clone, Default, Eq, PartialEq)]
 pub enum Authorization {
-    /// Everybody, unless there are accounts with users: then nobody.
+    /// No credentials are required, unless accounts have users: then no client may connect to it.
     #[default]
     Open,
-    /// Who knows this name and password.
+    /// A single user with a password.
     User(Login),
-    /// These users.
+    /// A list of users.
     Users(Vec<Login>),
-    /// Who knows this token.
+    /// A token.
     Token(String),
 }
 
@@ -206,50 +206,52 @@ impl std::fmt::Debug for Authorization {
     }
 }
 
-/// The part of a node in its cluster.
+/// A node's cluster settings.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Cluster {
     /// Name of the cluster, the same on all nodes. Default: none; required with JetStream.
     pub name: Option<String>,
     /// Address for other nodes. Default host: `0.0.0.0`. Port 0 asks the system for a free one.
     pub listen: Listen,
-    /// Addresses of other nodes, and perhaps of this one. One that answers is enough to find all.
+    /// Addresses of other nodes, possibly including this one. One reachable node is enough to discover all.
     pub routes: Vec<Route>,
-    /// Who other nodes have to be, and who this one is to those whose route names nobody. Default: none, everybody who
-    /// reaches the port is taken for a node. The same on all nodes.
+    /// Credentials required from other nodes, and sent on routes that have none of their own. Default: none,
+    /// any connection to the port is accepted as a node. Must be equal on all nodes.
     pub authorization: Option<Login>,
-    /// How long whoever connects to the port may take to say something. Default: 2 s.
+    /// Time allowed for an inbound connection to send its first request. Default: 2 s.
     pub auth_timeout: Duration,
-    /// What other nodes are told to dial, `host` or `host:port`. Default: none, the address it listens on.
+    /// The address advertised to other nodes, `host` or `host:port`. Default: none, the listen address.
     pub advertise: Option<String>,
-    /// Whether to keep this node's client addresses out of what clients are told. Default: no.
+    /// Whether to omit this node's client addresses from those advertised to clients. Default: no.
     pub no_advertise: bool,
     /// Mutual TLS between the servers. Default: none. All servers have it, or none.
     pub tls: Option<Box<ClusterTls>>,
 }
 
-/// Streams.
+/// JetStream settings.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct JetStream {
-    /// Where data goes, in a directory `jetstream` below. Default: none, a temporary directory with a warning.
+    /// Where data goes, in a directory `jetstream` below. Default: none, a temporary directory with a
+    /// warning.
     pub store_dir: Option<PathBuf>,
     /// Bytes that streams in memory may use on this node. Default: none, 75 % of the machine's memory.
     pub max_memory: Option<u64>,
-    /// Bytes that streams on disk may use on this node. Default: none, the disk up to its reserve; monitoring shows
-    /// 75 % of what was free at the start.
+    /// Bytes that streams on disk may use on this node. Default: none, the disk up to its reserve; monitoring
+    /// shows 75 % of what was free at the start.
     pub max_storage: Option<u64>,
     /// Name of this JetStream among several. Default: none.
     pub domain: Option<String>,
-    /// What tags begin with of which no two replicas of a stream may have the same, like `az:`. The same on all nodes.
+    /// A tag prefix, like `az:`, in which all replicas of a stream must differ. Must be equal on all nodes.
     /// Default: none.
     pub unique_tag: Option<String>,
-    /// How often the reference server syncs. Shown in monitoring only: this node always syncs before it acks.
+    /// nats-server's fsync interval. Only shown in monitoring: Levee always fsyncs before it acks.
     pub sync_interval: SyncInterval,
-    /// What bounds batches of publishers, `limits { batch {} }`. Default: nats-server's.
+    /// Limits for publish batches, `limits { batch {} }`. Default: nats-server's.
     pub batches: BatchLimits,
-    /// Bounds for streams and consumers that are created through this node: `max_request_batch`, `max_ack_pending`,
-    /// `duplicate_window`, and for consumers of streams that say nothing of it `default_max_consumers` (1000 unless set;
-    /// -1 is no bound). Default: none. The same on all nodes, unless it does not matter which one is asked.
+    /// Limits for streams and consumers created through this node: `max_request_batch`, `max_ack_pending`,
+    /// `duplicate_window`, and `default_max_consumers` for streams without their own limit (1000 unless set;
+    /// -1 is unlimited). Default: none. Set them equally on all nodes, or results depend on which node
+    /// handles the request.
     pub limits: ServerLimits,
 }
 
@@ -276,28 +278,28 @@ impl JetStream {
         base.join("jetstream")
     }
 
-    /// Bytes for streams in memory, the default filled in.
+    /// The memory limit for streams in bytes, with the default applied.
     #[must_use]
     pub fn max_memory_bytes(&self) -> u64 {
         self.max_memory.unwrap_or_else(|| memory_total() / 4 * 3)
     }
 
-    /// Bytes for streams on disk, the default filled in. To be asked once, at the start: it is a share of what is free
-    /// now, and streams fill the disk.
+    /// The disk limit for streams in bytes, with the default applied. Call it once, at startup: the default
+    /// is a share of the free space, which shrinks as streams grow.
     #[must_use]
     pub fn max_storage_bytes(&self) -> u64 {
         self.max_storage.unwrap_or_else(|| disk_free(&self.data_dir()) / 4 * 3)
     }
 }
 
-/// What is logged and where to.
+/// Logging options.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Log {
     /// Lines of level DBG. Default: no.
     pub debug: bool,
-    /// Lines of level TRC, the protocol as it passes. Default: no. Expensive.
+    /// Lines of level TRC, the protocol trace. Default: no. Expensive.
     pub trace: bool,
-    /// What these show of messages. Default: all of them.
+    /// The part of each message that trace lines show. Default: all of it.
     pub traced: Traced,
     /// Whether lines carry their time. Default: yes.
     pub time: bool,
@@ -305,9 +307,9 @@ pub struct Log {
     pub utc: bool,
     /// The file lines go to. Default: none, standard error.
     pub file: Option<PathBuf>,
-    /// Bytes after which the file is put aside and a new one begins. Default: none, it grows for ever.
+    /// Size in bytes at which the file is rotated. Default: none, no rotation.
     pub file_bytes_max: Option<u64>,
-    /// How many files are kept then, with the one that is written. Default: all.
+    /// Number of log files to keep, including the current one. Default: all.
     pub files_max: Option<usize>,
 }
 
@@ -327,18 +329,18 @@ impl Default for Log {
     }
 }
 
-/// What trace lines show of the messages that clients publish. Whoever may read the log reads that.
+/// The part of published messages that trace lines show, and so expose to readers of the log.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct Traced {
     /// Whether they show headers and no bodies. Default: no.
     pub headers_only: bool,
-    /// Bytes of a message after which they are cut. Default: none, nothing is cut.
+    /// Bytes after which a message is truncated. Default: none.
     pub bytes_max: Option<usize>,
 }
 
 impl Traced {
-    /// The part of a message that is shown, and whether it was cut; `None` if there is nothing to show. The message begins
-    /// with that many bytes of headers.
+    /// Returns the part of a message to show and whether it was truncated, or `None` if there is nothing to
+    /// show. `headers` is the length of the message's header section.
     #[must_use]
     pub fn part(self, message: &[u8], headers: usize) -> Option<(&[u8], bool)> {
         let shown = if self.headers_only {
@@ -357,9 +359,9 @@ impl Traced {
 /// The file a configuration came from.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct ConfigFile {
-    /// As it was named.
+    /// The path as given.
     pub path: String,
-    /// `sha256:` and the digest of its meaning: comments, layout and the order of keys do not count.
+    /// `sha256:` and the digest of the parsed values, ignoring comments, layout and key order.
     pub digest: String,
 }
 
@@ -409,16 +411,16 @@ impl Default for Config {
     }
 }
 
-/// Why there is no configuration. Each problem is one line.
+/// An error in loading the configuration. Each problem is one line.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum ConfigError {
-    /// Something in the file.
+    /// Problems in the file.
     #[error("{}", lines(.0))]
     File(Vec<Problem>),
     /// A flag is unknown or its value is wrong.
     #[error("{0}")]
     Flag(String),
-    /// Each option is fine, but not together.
+    /// Options that are valid individually conflict.
     #[error("{0}")]
     Invalid(String),
 }
@@ -441,19 +443,19 @@ impl Source for Disk {
     }
 }
 
-/// A configuration while it is put together: what is only complete once file and flags are in.
+/// A configuration being built, with the parts that are only final once both file and flags are applied.
 struct Draft {
     config: Config,
     cluster: DraftCluster,
     /// Kept apart from JetStream, which a later flag may turn on.
     store_dir: Option<PathBuf>,
-    /// If it is given: the default depends on `tls`, which a later flag may turn on, too.
+    /// Only set if explicit: the default depends on `tls`, which a later flag may also enable.
     auth_timeout: Option<Duration>,
     /// Whether monitoring was given as a port alone, and listens where clients do.
     http_host_follows: bool,
-    /// Where the file has `tls`, if its certificates are those that count.
+    /// The position of `tls` in the file, unless flags replaced its certificates.
     tls_at: Option<Position>,
-    /// The same inside `websocket`.
+    /// The position of `websocket.tls` in the file.
     websocket_tls_at: Option<Position>,
 }
 
@@ -526,7 +528,8 @@ impl Draft {
         }
     }
 
-    /// An empty name changes nothing: streams do not go to the temporary directory because a variable was not set.
+    /// An empty name changes nothing: streams do not go to the temporary directory because a variable was not
+    /// set.
     fn store_in(&mut self, dir: &str) {
         if !dir.is_empty() {
             self.store_dir = Some(dir.into());
@@ -553,8 +556,8 @@ impl Draft {
 }
 
 impl Config {
-    /// The configuration of a process: `base` (the defaults of the name it was started under), the file that the
-    /// flags name over it, and the flags over that.
+    /// Loads the configuration: `base` (the defaults for the program's name), overridden by the file that the
+    /// flags name, overridden by the flags.
     pub fn load(base: Self, flags: &Flags, source: &dyn Source) -> Result<Self, ConfigError> {
         let mut draft = Draft::new(base);
         if let Some(path) = &flags.config {
@@ -576,7 +579,7 @@ impl Config {
         let of_cluster = config.cluster.as_ref().and_then(|cluster| Some(&cluster.tls.as_ref()?.common));
         for (tls, at) in [config.tls.as_ref(), of_websocket, of_cluster].into_iter().zip(places) {
             let Some(tls) = tls else { continue };
-            // So that they are found to be wrong before anything starts, and with `-t`.
+            // Reports unusable certificates before anything starts, and with `-t`.
             tls.read(source).and_then(|files| tls.keys(&files)).map_err(|message| match at {
                 Some(at) => ConfigError::File(vec![Problem { at, message }]),
                 None => ConfigError::Invalid(message),
@@ -614,27 +617,27 @@ impl Config {
         matches!(self.authorization, Authorization::Token(_)) || self.logins().next().is_some()
     }
 
-    /// The account of those who operate the cluster, the default filled in.
+    /// The system account, with the default applied.
     #[must_use]
     pub fn system_account(&self) -> AccountName {
         self.system_account.clone().unwrap_or_else(AccountName::system)
     }
 
-    /// Whether everybody has the global account to share: there are no others, but for the system's.
+    /// Whether there are no accounts besides the global and system accounts.
     #[must_use]
     pub fn has_global_account_only(&self) -> bool {
         let system = self.system_account();
         self.accounts.iter().all(|account| account.name == system)
     }
 
-    /// Whether clients without credentials share the global account although there are users: naming a system account alone
-    /// changes nothing for them, unless there is an `authorization` block.
+    /// Whether clients without credentials join the global account although there are users. Configuring only
+    /// a system account does not lock them out, unless there is an `authorization` block.
     #[must_use]
     pub fn lets_strangers_in(&self) -> bool {
         self.authorization == Authorization::Open && !self.has_authorization && self.has_global_account_only()
     }
 
-    /// Whether the options fit together.
+    /// Checks that the options are consistent.
     pub fn validate(&self) -> Result<(), ConfigError> {
         let refuse = |message: String| Err(ConfigError::Invalid(message));
         accounts::validate(self)?;

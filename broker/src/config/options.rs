@@ -1,8 +1,8 @@
-//! The options of a configuration file: what each key means.
+//! Interprets the keys of a configuration file.
 //!
-//! Every key nats-server knows is in one of four places, by block: a `match` arm that takes it, an arm that
-//! takes its only harmless value, `NO_EFFECT` (accepted, and the node says at start that it changes nothing),
-//! or `UNSUPPORTED` (refused with a sentence, unless its value asks for nothing). A key that is in none is unknown, which is an error unless a
+//! In each block, every nats-server key is in one of four places: a `match` arm that applies it, an arm that
+//! accepts its only harmless value, `NO_EFFECT` (accepted, with a note at startup), or `UNSUPPORTED`
+//! (rejected, unless its value leaves the feature off). Any other key is unknown, which is an error unless a
 //! variable refers to it.
 
 use std::time::Duration;
@@ -231,7 +231,8 @@ fn top_value(draft: &mut Draft, entry: &Entry, key: &str) -> Read<()> {
             let name = name.map(|name| accounts::account_name(&name)).transpose();
             config.system_account = name.map_err(|message| entry.problem(message))?;
         }
-        // nats-server only omits its implicit `$SYS` for this, and not with JetStream or a configured system account.
+        // nats-server only omits its implicit `$SYS` for this, and not with JetStream or a configured system
+        // account.
         "no_system_account" | "no_system" | "no_sys_acc" => {
             if !asks_for_nothing(key, &entry.value) && boolean(entry)? {
                 note_no_effect(
@@ -387,7 +388,7 @@ pub(super) fn block_of<'a>(entry: &'a Entry, what: &str) -> Result<&'a Block, Ve
     }
 }
 
-/// A bound; zero and less are the default.
+/// Parses a limit; zero and negative values select the default.
 fn bound(entry: &Entry) -> Read<Option<usize>> {
     Ok(usize::try_from(integer(entry)?).ok().filter(|max| *max > 0))
 }
@@ -502,14 +503,14 @@ fn note_no_effect(config: &mut Config, entry: &Entry, option: &str, reason: &str
     config.notes.push(format!("{}: {option} changes nothing here: {reason}", entry.at));
 }
 
-/// Whether an option says no more than that it is not used.
+/// Whether the value leaves the feature off.
 fn asks_for_nothing(key: &str, value: &Value) -> bool {
     match value {
         Value::Bool(on) => !on,
         Value::Integer(number) => *number == 0,
         Value::List(list) => list.is_empty(),
         Value::Block(block) => matches!(key, "mappings" | "maps") && block.is_empty(),
-        // An empty key or secret is a variable that was not set, and nobody's intention.
+        // An empty key or secret comes from an unset variable and is a mistake.
         Value::Text(text) => key == "remote_syslog" && text.is_empty(),
         Value::Float(_) | Value::Date(_) => false,
     }
@@ -540,7 +541,7 @@ pub(super) fn text(entry: &Entry) -> Read<String> {
     }
 }
 
-/// The texts of a list, each with its place.
+/// The strings of a list, each with its element for error positions.
 pub(super) fn texts(entry: &Entry) -> Read<Vec<(&Element, &str)>> {
     let Value::List(list) = &entry.value else { return Err(mismatch(entry, "a list")) };
     let texts = list.iter().map(|element| match &element.value {
@@ -555,12 +556,12 @@ pub(super) fn optional<T: From<String>>(entry: &Entry) -> Read<Option<T>> {
     text(entry).map(unless_empty)
 }
 
-/// As on nats-server, an empty text is as good as none.
+/// As in nats-server, an empty string means unset.
 pub(super) fn unless_empty<T: From<String>>(text: String) -> Option<T> {
     if text.is_empty() { None } else { Some(text.into()) }
 }
 
-/// A name or a secret that lets somebody in. An empty one is a variable that was not set, and nobody's intention.
+/// Parses a user name or secret. An empty one comes from an unset variable and is rejected.
 pub(super) fn credential(entry: &Entry) -> Read<String> {
     let text = text(entry)?;
     if text.is_empty() { Err(entry.problem(format!("{} must not be empty", entry.key))) } else { Ok(text) }
@@ -677,7 +678,7 @@ pub(super) fn duration(warnings: &mut Vec<String>, entry: &Entry, key: &str) -> 
     }
 }
 
-/// A duration of which 0 is the default.
+/// Parses a duration; 0 selects the default.
 pub(super) fn duration_or(
     default: Duration,
     warnings: &mut Vec<String>,
@@ -688,11 +689,11 @@ pub(super) fn duration_or(
     Ok(if value.is_zero() { default } else { value })
 }
 
-/// More is mostly a mistake: a number is in seconds.
+/// A longer timeout is usually a mistake: a bare number is in seconds.
 const TIMEOUT_USUAL: Duration = Duration::from_secs(60);
 
-/// The one duration that nats-server also takes as a number of seconds, with a fraction, without a warning. 0 is the
-/// default, `None`.
+/// The one duration that nats-server also takes as a number of seconds, with a fraction, without a warning. 0
+/// is the default, `None`.
 pub(super) fn seconds(warnings: &mut Vec<String>, entry: &Entry) -> Read<Option<Duration>> {
     let refused = || entry.problem("timeout must be between 0 and a day");
     let value = match entry.value {

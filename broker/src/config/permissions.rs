@@ -8,7 +8,7 @@ use super::grammar::{Element, Entry, Problem, Value};
 use super::options::{self, Read, all_or_problems, each, integer, text};
 use super::{Config, Login, parse_duration};
 
-/// The whole block.
+/// Parses a permissions block.
 pub(super) fn read(config: &mut Config, entry: &Entry) -> Result<Grant, Vec<Problem>> {
     let Value::Block(block) = &entry.value else {
         return Err(vec![entry.problem(format!(
@@ -35,7 +35,7 @@ pub(super) fn read(config: &mut Config, entry: &Entry) -> Result<Grant, Vec<Prob
     Ok(grant)
 }
 
-/// Gives users without permissions of their own these.
+/// Applies the default permissions to users that have none.
 pub(super) fn apply_default(users: &mut [Login], default: Option<&Grant>) {
     for user in users.iter_mut().filter(|user| user.permissions.is_none()) {
         user.permissions = default.cloned();
@@ -113,7 +113,7 @@ fn subject_and_queue(text: &str) -> Result<GroupFilter, String> {
     }
 }
 
-/// `true`, `false`, or `{ max, expires }`. Zero of both is the default.
+/// Parses `true`, `false`, or `{ max, expires }`. Zero selects the default for either.
 fn responses(config: &mut Config, entry: &Entry) -> Result<Option<Responses>, Vec<Problem>> {
     let block = match &entry.value {
         Value::Bool(on) => return Ok(on.then(Responses::default)),

@@ -1,4 +1,5 @@
-//! What may change while a node runs. The rest is refused by the name that nats-server has for it, and then nothing changes.
+//! Decides which options can be reloaded. A change to any other option fails the whole reload, with
+//! nats-server's name for that option.
 
 use std::fmt::{Debug, Display};
 use std::path::PathBuf;
@@ -11,19 +12,20 @@ use super::{
     Authorization, Cluster, Config, ConfigError, JetStream, Listen, Log, WebSocket, format_duration,
 };
 
-/// The configuration that a node goes by.
+/// The active configuration of a node.
 #[derive(Debug, Default)]
 pub struct InForce {
-    /// All of it.
+    /// The configuration.
     pub config: Arc<Config>,
     /// When it was read.
     pub since: Timestamp,
 }
 
 impl Config {
-    /// Whether a node that was started with this one can go on with `new`. Fails with the first thing that it can't change.
+    /// Checks that a node started with this configuration can reload `new`. Fails on the first option that
+    /// cannot change.
     pub fn may_become(&self, new: &Self) -> Result<(), ConfigError> {
-        // Each field is named, so that one that is added has to be thought of.
+        // Every field is named, so that adding one forces a decision here.
         let Self {
             server_name,
             server_tags,
@@ -83,7 +85,7 @@ impl Config {
         same("PortsFileDir", path(ports_file_dir), path(&new.ports_file_dir))
     }
 
-    /// What is different in `new`, of what may be, for the log.
+    /// Lists the reloadable options that differ in `new`, for the log.
     #[must_use]
     pub fn changes(&self, new: &Self) -> Vec<String> {
         let values = |config: &Self| {
@@ -110,7 +112,7 @@ impl Config {
         let changed = values(self).into_iter().zip(values(new)).filter(|(old, new)| old != new);
         let mut changes: Vec<String> =
             changed.map(|(_, (name, value))| format!("{name} = {value}")).collect();
-        // Of these there is more to say than the log is to have.
+        // These blocks are logged by name only: their contents do not belong in the log.
         let blocks = [
             (
                 "authorization",
@@ -178,7 +180,7 @@ fn links_may_become(old: Option<&Links>, new: Option<&Links>) -> Result<(), Conf
     alike("levee.links.tls", &(&tls.pairs, &tls.ca_file), &(&new.tls.pairs, &new.tls.ca_file))
 }
 
-/// What is fixed of the port: who may come there is not.
+/// The non-reloadable WebSocket settings: all but authentication and the ping interval.
 fn without_users(websocket: &Option<WebSocket>) -> Option<WebSocket> {
     let websocket = websocket.clone()?;
     Some(WebSocket {
@@ -190,18 +192,18 @@ fn without_users(websocket: &Option<WebSocket>) -> Option<WebSocket> {
     })
 }
 
-/// Demands that a value stays that says all there is.
+/// Requires an unchanged value, compared by its displayed form.
 fn same(field: &str, old: impl Display, new: impl Display) -> Result<(), ConfigError> {
     let (old, new) = (old.to_string(), new.to_string());
     if old == new { Ok(()) } else { Err(refused(field, &old, &new)) }
 }
 
-/// Demands that a value stays that says more than is shown of it.
+/// Requires an unchanged value, compared with `PartialEq` because its displayed form is incomplete.
 fn alike<T: Debug + PartialEq>(field: &str, old: &T, new: &T) -> Result<(), ConfigError> {
     if old == new { Ok(()) } else { Err(refused(field, &format!("{old:?}"), &format!("{new:?}"))) }
 }
 
-/// In the words of nats-server.
+/// Builds the error with nats-server's text.
 fn refused(field: &str, old: &str, new: &str) -> ConfigError {
     ConfigError::Invalid(format!("config reload not supported for {field}: old={old}, new={new}"))
 }

@@ -1,25 +1,25 @@
-//! What the machine has, for limits that default to a share of it.
+//! Machine resources, for limits that default to a share of them.
 
 use std::path::Path;
 
-/// Memory of this machine, bytes; less if a control group grants less. The largest number if the system does not say.
+/// Total memory in bytes, capped by the cgroup limit. `u64::MAX` if unknown.
 #[must_use]
 pub fn memory_total() -> u64 {
-    // Asked, not read from /proc/meminfo: services may run with a /proc that shows processes alone.
+    // Uses `sysinfo`, not /proc/meminfo: services may run with a /proc that shows only processes.
     let machine = rustix::system::sysinfo();
     let machine = machine.totalram.saturating_mul(u64::from(machine.mem_unit));
     let granted = std::fs::read_to_string("/sys/fs/cgroup/memory.max").unwrap_or_default();
     least(machine, &granted)
 }
 
-/// A control group that grants everything says `max`.
+/// An unlimited cgroup reports `max`.
 fn least(machine: u64, granted: &str) -> u64 {
     let granted = granted.trim().parse().unwrap_or(u64::MAX);
     if machine == 0 { granted } else { granted.min(machine) }
 }
 
-/// Bytes free for this process on the disk that holds this path or, before it exists, its nearest parent. 0 if the
-/// system does not say.
+/// Bytes available to this process on the disk that holds `path` or its nearest existing ancestor. 0 if
+/// unknown.
 #[must_use]
 pub fn disk_free(path: &Path) -> u64 {
     let existing = path.ancestors().find(|path| path.exists());

@@ -1,16 +1,16 @@
-//! Other nodes in `cluster {}`: whom to dial, and who may come.
+//! Parses the routes and route authentication of `cluster {}`.
 
 use super::accounts::Login;
 use super::grammar::{Entry, Problem};
 use super::options::{Read, all_or_problems, block_of, credential, each, host_port, other, seconds, texts};
 use super::{Config, DraftCluster, Listen};
 
-/// Another node, as the configuration names it.
+/// A configured route to another node.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Route {
-    /// Where it listens for nodes.
+    /// The node's cluster address.
     pub address: Listen,
-    /// Who to be there. Default: none, see [`Cluster::authorization`](super::Cluster::authorization).
+    /// Credentials to send. Default: none, see [`Cluster::authorization`](super::Cluster::authorization).
     pub login: Option<Login>,
 }
 
@@ -62,11 +62,11 @@ pub(super) fn read(entry: &Entry) -> Read<Vec<Route>> {
     routes.map(|(element, text)| route(text).map_err(|message| element.problem(message))).collect()
 }
 
-/// `nats://host:port`, `nats-route://host:port`, `tls://host:port` or `host:port`, each with `user:password@` before the host or
-/// without. As in nats-server, the scheme does not decide on TLS; `cluster { tls }` does.
+/// `nats://host:port`, `nats-route://host:port`, `tls://host:port` or `host:port`, each with `user:password@`
+/// before the host or without. As in nats-server, the scheme does not decide on TLS; `cluster { tls }` does.
 pub(super) fn route(text: &str) -> Result<Route, String> {
     let refused = |why: &str| {
-        // Whoever reads the log must not read the password.
+        // Keeps the password out of the log.
         let shown = text.rsplit_once('@').map(|(_, host)| format!("[REDACTED]@{host}"));
         format!("error parsing route url [\"{}\"]{why}", shown.as_deref().unwrap_or(text))
     };
@@ -92,7 +92,7 @@ pub(super) fn route(text: &str) -> Result<Route, String> {
     }
 }
 
-/// Cuts `user:password@` off a URL without its scheme. `None` if that can't be read.
+/// Splits `user:password@` off a URL without a scheme. `None` if it is malformed.
 pub(super) fn login(url: &str) -> Option<(Option<Login>, &str)> {
     let Some((login, rest)) = url.rsplit_once('@') else { return Some((None, url)) };
     if login.is_empty() {
@@ -102,7 +102,7 @@ pub(super) fn login(url: &str) -> Option<(Option<Login>, &str)> {
     Some((Some(Login::unrestricted(decoded(user)?, decoded(password)?)), rest))
 }
 
-/// `%40` is `@`, as in any URL.
+/// Percent-decodes a URL component.
 fn decoded(text: &str) -> Option<String> {
     let digit = |byte: u8| char::from(byte).to_digit(16);
     let (mut bytes, mut rest) = (Vec::new(), text.as_bytes());

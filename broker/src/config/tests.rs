@@ -2,7 +2,7 @@ use std::collections::HashMap;
 
 use super::*;
 
-/// Files that are only here.
+/// In-memory files.
 pub(super) struct Memory(pub(super) HashMap<&'static str, String>);
 
 impl Source for Memory {
@@ -421,7 +421,7 @@ fn nodes_have_users_and_passwords_for_each_other() {
     let expected = [("b:6222", login("other", "s3cr@t")), ("a:1", None), ("c:7", login("x", "y"))];
     assert_eq!(routes, expected.map(|(address, login)| (address.to_owned(), login)));
 
-    // Started with another address, it asks for no less.
+    // Overriding the address keeps the required credentials.
     let asked = |flag: &str| load(text, &["--cluster", flag]).unwrap().cluster.unwrap().authorization;
     assert_eq!(asked("nats://127.0.0.1:6333"), login("node", "s3cret"));
     assert_eq!(asked("nats://flag:p@127.0.0.1:6333"), login("flag", "p"));
@@ -761,7 +761,7 @@ fn accounts_that_do_not_fit_together_are_refused() {
     );
 }
 
-/// What a user of these lines may do, as it is shown.
+/// A user's permissions, formatted.
 fn granted(config: &Config, user: &str) -> Option<String> {
     let (login, _) = config.logins().find(|(login, _)| login.user == user).unwrap();
     let grant = login.permissions.as_ref()?;

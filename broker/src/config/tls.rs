@@ -1,7 +1,7 @@
-//! `tls {}`: the certificates of the node, and how clients come to TLS.
+//! Parses `tls {}`: the node's certificates and handshake settings.
 //!
-//! Reading the block gives [`Tls`]. Reading the files that it names gives [`Keys`], again and again: certificates are renewed while
-//! a node runs.
+//! The block yields [`Tls`]. The files that it names yield [`Keys`], and are reread because certificates are
+//! renewed while a node runs.
 
 mod authorities;
 pub(super) mod cluster;
@@ -21,37 +21,37 @@ use super::options::{self, Read, all_or_problems, block_of, boolean, each, integ
 use super::{Config, parse_duration};
 use crate::runtime::tls::cipher_suite_name;
 
-/// How clients are encrypted, and monitoring if it is `https`.
+/// TLS settings for clients, and for monitoring with `https`.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Tls {
-    /// `cert_file` and `key_file`, or `certs`: at least one. Of several, a client is shown the first that fits it.
+    /// `cert_file` and `key_file`, or `certs`: at least one. A client gets the first that matches it.
     pub pairs: Vec<Pair>,
-    /// Whoever signs the certificates of clients. Default: none.
+    /// The authorities that sign client certificates. Default: none.
     pub ca_file: Option<String>,
     /// Whether clients need a certificate. Default: no.
     pub verify: bool,
-    /// Whether the certificate says who the user is. Default: no.
+    /// Whether the certificate identifies the user. Default: no.
     pub verify_and_map: bool,
     /// How long a client may take for its handshake. Default: 2 s.
     pub timeout: Duration,
-    /// Who speaks first. Default: the server does.
+    /// Whether the handshake precedes INFO. Default: no.
     pub handshake_first: HandshakeFirst,
     /// Whether TLS 1.2 is refused, `min_version: "1.3"`. Default: no.
     pub is_at_least_1_3: bool,
-    /// Suites for TLS 1.2. Default: all there are.
+    /// Cipher suites for TLS 1.2. Default: all supported.
     pub cipher_suites: Option<Vec<String>>,
-    /// Groups for the exchange of keys. Default: all there are.
+    /// Key exchange groups. Default: all supported.
     pub curves: Option<Vec<String>>,
-    /// Digests of the only keys that clients may have, in hexadecimal. Default: none, any key that is certified will do.
+    /// Hexadecimal digests of the allowed client keys. Default: none, any certified key is accepted.
     pub pinned_certs: BTreeSet<String>,
-    /// Handshakes in a second, for whoever has many clients that come back at once. Default: no limit.
+    /// Handshakes per second, to limit reconnect storms. Default: no limit.
     pub connection_rate_limit: Option<u64>,
 }
 
 /// A certificate and its key, both PEM.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Pair {
-    /// The certificate, with those behind it up to one that clients know.
+    /// The certificate, followed by its chain up to an authority that clients trust.
     pub cert_file: String,
     /// Its private key, without a password.
     pub key_file: String,
@@ -60,7 +60,7 @@ pub struct Pair {
 /// `handshake_first`
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum HandshakeFirst {
-    /// The server tells about itself in the clear, then TLS begins.
+    /// The server sends INFO in plaintext, then TLS begins.
     No,
     /// TLS begins at once.
     Yes,
@@ -110,7 +110,7 @@ const SUITES_ELSEWHERE: &[&str] = &[
     "TLS_ECDHE_RSA_WITH_AES_256_CBC_SHA",
 ];
 
-/// The same, of those that nats-server offers only if `allow_insecure_cipher_suites` is set.
+/// Suites missing from `rustls` that nats-server offers only with `allow_insecure_cipher_suites`.
 const INSECURE_SUITES: &[&str] = &[
     "TLS_ECDHE_ECDSA_WITH_AES_128_CBC_SHA256",
     "TLS_ECDHE_ECDSA_WITH_RC4_128_SHA",
@@ -139,12 +139,12 @@ fn curve(name: &str) -> Option<&'static dyn SupportedKxGroup> {
     }
 }
 
-/// Reads the block. Its files are not looked at.
+/// Parses the block without reading its files.
 pub(super) fn read(config: &mut Config, entry: &Entry) -> Result<Tls, Vec<Problem>> {
     read_with(config, entry, |_, _| None)
 }
 
-/// The same for a block with keys of its own, which `special` reads. It returns `None` for all others.
+/// Like `read`, for a block with extra keys. `special` parses those and returns `None` for all others.
 fn read_with(
     config: &mut Config,
     entry: &Entry,
@@ -205,12 +205,12 @@ fn read_with(
     Ok(tls)
 }
 
-/// The name of a file. An empty one is a variable that was not set, and nobody's intention.
+/// Parses a file name. An empty one comes from an unset variable and is rejected.
 fn file(entry: &Entry) -> Read<String> {
     options::credential(entry)
 }
 
-/// What a block of `certs` has.
+/// The keys of an element of `certs`.
 const PAIR: [&str; 2] = ["cert_file", "key_file"];
 
 fn pairs(entry: &Entry) -> Read<Vec<Pair>> {
@@ -261,7 +261,7 @@ fn is_at_least_1_3(entry: &Entry) -> Read<bool> {
     }
 }
 
-/// The suites that are offered here. What is insecure goes to `insecure`.
+/// Returns the listed suites that are supported, and adds insecure ones to `insecure`.
 fn cipher_suites(config: &mut Config, insecure: &mut Vec<String>, entry: &Entry) -> Read<Vec<String>> {
     let offered: Vec<String> = ALL_CIPHER_SUITES.iter().copied().map(cipher_suite_name).collect();
     let mut suites = Vec::new();

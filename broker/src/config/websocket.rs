@@ -1,4 +1,4 @@
-//! `websocket {}`: the port of browsers, and of clients that get through no other.
+//! Parses `websocket {}`: the port for browsers and for clients that can reach no other.
 
 use std::fmt;
 use std::time::Duration;
@@ -14,38 +14,39 @@ use super::options::{
 use super::tls::{self, Tls};
 use super::{Authorization, Config, Draft, Listen};
 
-/// How clients come by WebSocket.
+/// Settings of the WebSocket listener.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct WebSocket {
-    /// Address for them. Default host: `0.0.0.0`. Port 0 asks the system for a free one.
+    /// The listen address. Default host: `0.0.0.0`. Port 0 selects a free port.
     pub listen: Listen,
-    /// What clients are told as this node's address, `host` or `host:port`. Default: none, the addresses it listens on.
+    /// The address advertised to clients, `host` or `host:port`. Default: none, the listen addresses.
     pub advertise: Option<String>,
-    /// How they are encrypted. There has to be something unless `no_tls` is set, for a proxy that does it.
+    /// TLS settings. Required unless `no_tls` is set, for a proxy that terminates TLS.
     pub tls: Option<Tls>,
-    /// Whether pages have to come from this very address. Default: no.
+    /// Whether the origin must match the request's host. Default: no.
     pub same_origin: bool,
-    /// The only pages that may connect. Default: none, all may.
+    /// The allowed origins. Default: none, all are allowed.
     pub allowed_origins: Vec<Origin>,
     /// How long a client may take for TLS and its request. Default: 5 s.
     pub handshake_timeout: Duration,
     /// Whether messages are compressed for clients that offer it, as browsers do. Default: no.
     pub compression: bool,
-    /// Who may connect, if those are others than elsewhere. Default: no others.
+    /// Authentication that overrides that of the client port. Default: no override.
     pub authorization: Authorization,
-    /// How long a client may take to send CONNECT when credentials are asked for. Default: as elsewhere.
+    /// Time allowed for CONNECT when authentication is required. Default: as on the client port.
     pub auth_timeout: Option<Duration>,
-    /// The user of clients that bring no credentials. Default: as elsewhere.
+    /// The user for clients without credentials. Default: as on the client port.
     pub no_auth_user: Option<String>,
-    /// What else requests are answered with. Default: nothing.
+    /// Extra headers for the upgrade response. Default: none.
     pub headers: Vec<(String, String)>,
-    /// Cookie with the user of clients that name none. Default: none.
+    /// The cookie with the user name, for clients that send none. Default: none.
     pub user_cookie: Option<String>,
-    /// The same with the password.
+    /// The cookie with the password. Default: none.
     pub pass_cookie: Option<String>,
-    /// The same with a token.
+    /// The cookie with the token. Default: none.
     pub token_cookie: Option<String>,
-    /// Time between PINGs to an idle client. Default: as elsewhere. Shorter where proxies close idle connections.
+    /// Time between PINGs to an idle client. Default: as on the client port. Shorten it if proxies close idle
+    /// connections.
     pub ping_interval: Option<Duration>,
 }
 
@@ -71,7 +72,7 @@ impl Default for WebSocket {
     }
 }
 
-/// The server of a page, as browsers name it to others.
+/// A web origin: scheme, host and port.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Origin {
     is_secure: bool,
@@ -81,7 +82,7 @@ pub struct Origin {
 }
 
 impl Origin {
-    /// `None` if this is no address of an HTTP server.
+    /// Parses an origin. `None` if the text is not an HTTP or HTTPS URL.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let uri: Uri = text.parse().ok()?;
@@ -105,7 +106,7 @@ impl fmt::Display for Origin {
 
 const UNSUPPORTED: &[&str] = &["jwt_cookie"];
 
-/// What answers to requests say anyway, or must not.
+/// Response headers that the server sets itself or must not send.
 const HEADERS_TAKEN: &[&str] = &["connection", "content-length", "host", "nats-no-masking", "upgrade"];
 
 /// Reads the block. As on nats-server, there is no port if none is named.

@@ -15,7 +15,7 @@ use crate::config::{Config, Listen, Source};
 
 /// The UDP port of a URL or `listen` address that names none.
 const DEFAULT_PORT: u16 = 7722;
-/// A smaller limit is a missing unit, not an intention.
+/// A smaller limit almost certainly lacks its unit.
 const BANDWIDTH_MIN: u64 = 1000;
 /// The longest site name, in bytes. It travels in the hello of every connection.
 const SITE_BYTES_MAX: usize = 255;
@@ -23,9 +23,11 @@ const SITE_BYTES_MAX: usize = 255;
 /// Links to other sites.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Links {
-    /// UDP address for other sites. Default: none, this server only dials. Port 0 asks the system for a free one.
+    /// UDP address for other sites. Default: none, this server only dials. Port 0 asks the system for a free
+    /// one.
     pub listen: Option<Listen>,
-    /// This server's certificate and the authorities that sign those of other sites. Always mutual and TLS 1.3.
+    /// This server's certificate and the authorities that sign those of other sites. Always mutual and TLS
+    /// 1.3.
     pub tls: Tls,
     /// The sites that this one exchanges data with. Default: none.
     pub remotes: Vec<Remote>,

@@ -50,8 +50,9 @@ impl Authorities {
         verify_server_cert_signed_by_trust_anchor(&own, &self.roots, intermediates, now, algorithms)
     }
 
-    /// `openssl req -x509` marks a self-signed certificate as an authority. nats-server accepts such a certificate from a peer if
-    /// it is in `ca_file`, and webpki does not. Its holder could sign any other certificate, so accepting it grants nothing new.
+    /// `openssl req -x509` marks a self-signed certificate as an authority. nats-server accepts such a
+    /// certificate from a peer if it is in `ca_file`, and webpki does not. Its holder could sign any other
+    /// certificate, so accepting it grants nothing new.
     fn is_valid_authority(&self, own: &CertificateDer<'_>, now: UnixTime) -> bool {
         if !self.listed.iter().any(|listed| listed.as_ref() == own.as_ref()) {
             return false;

@@ -10,10 +10,11 @@ use crate::config::options::boolean;
 pub struct ClusterTls {
     /// Certificates, authorities, timeout and pinned keys. `verify` is always set.
     pub common: Tls,
-    /// Whether the certificates of dialed servers go unverified. Servers that dial in are still verified. Default: no.
+    /// Whether the certificates of dialed servers go unverified. Servers that dial in are still verified.
+    /// Default: no.
     pub insecure: bool,
-    /// `verify_cert_and_check_known_urls`: whether a server that dials in needs a DNS name that matches the host of a configured
-    /// route. Default: no.
+    /// `verify_cert_and_check_known_urls`: whether a server that dials in needs a DNS name that matches the
+    /// host of a configured route. Default: no.
     pub checks_known_urls: bool,
 }
 

@@ -1,4 +1,4 @@
-//! What the files of `tls {}` hold, ready for handshakes.
+//! Loads the files of `tls {}` into `rustls` configurations.
 
 use std::fmt;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ use crate::runtime::tls::cipher_suite_name;
 
 static ONLY_1_3: &[&SupportedProtocolVersion] = &[&TLS13];
 
-/// The bytes of all files. Whoever has them from before sees whether something changed.
+/// The contents of all files, comparable to detect changes.
 #[derive(Clone, Eq, PartialEq)]
 pub struct Files {
     /// Certificates and keys.
@@ -38,12 +38,12 @@ impl fmt::Debug for Files {
     }
 }
 
-/// What handshakes need.
+/// The keys and configurations for handshakes.
 #[derive(Debug)]
 pub struct Keys {
     /// For clients.
     pub clients: Arc<ServerConfig>,
-    /// For monitoring, which asks nobody for a certificate.
+    /// For monitoring, which requests no client certificate.
     pub monitoring: Arc<ServerConfig>,
     /// The own certificates with their keys, for connections that this server opens.
     pub certified: Vec<Arc<CertifiedKey>>,
@@ -51,12 +51,12 @@ pub struct Keys {
     pub authorities: Option<Arc<Authorities>>,
     /// When the first certificate expires.
     pub not_after: Option<Timestamp>,
-    /// What they were made of.
+    /// The file contents that these were built from.
     pub files: Files,
 }
 
 impl Tls {
-    /// Reads the files. The reason, if one can't be read, names it.
+    /// Reads the files. The error names the unreadable one.
     pub fn read(&self, source: &dyn Source) -> Result<Files, String> {
         let read = |what: &str, path: &str| {
             let bytes = source.read(path);
@@ -72,7 +72,7 @@ impl Tls {
         Ok(Files { pairs, authorities })
     }
 
-    /// Makes use of what the files hold. The reason, if that is not possible, says what to do.
+    /// Builds the keys from the file contents. The error says how to fix the problem.
     pub fn keys(&self, files: &Files) -> Result<Keys, String> {
         let provider = Arc::new(self.provider());
         let mut certified = Vec::new();
@@ -91,7 +91,7 @@ impl Tls {
             let builder = builder.with_protocol_versions(versions).map_err(|error| error.to_string())?;
             let resolver: Arc<dyn ResolvesServerCert> = Arc::<Certificates>::clone(&resolver);
             let mut config = builder.with_client_cert_verifier(verifier).with_cert_resolver(resolver);
-            // Whoever comes back shows its certificate again: it may have expired, or be trusted no more.
+            // No session resumption: a returning client's certificate may have expired or lost trust.
             config.session_storage = Arc::new(NoServerSessionStorage {});
             config.send_tls13_tickets = 0;
             Ok::<_, String>(Arc::new(config))
@@ -105,7 +105,7 @@ impl Tls {
         Ok(Keys { clients, monitoring, certified, authorities, not_after, files: files.clone() })
     }
 
-    /// What is offered. TLS 1.3 has no suites to choose from, here as on nats-server.
+    /// The offered suites and groups. TLS 1.3 suites are not configurable, as in nats-server.
     fn provider(&self) -> CryptoProvider {
         let mut provider = ring::default_provider();
         if let Some(names) = &self.cipher_suites {
@@ -167,12 +167,13 @@ fn certificates(what: &str, path: &str, pem: &[u8]) -> Result<Vec<CertificateDer
     })
 }
 
-/// Certificates that clients are shown.
+/// The server certificates to choose from.
 #[derive(Debug)]
 struct Certificates(Vec<Arc<CertifiedKey>>);
 
 impl ResolvesServerCert for Certificates {
-    /// The first for the name that the client asks for, or else the first with a signature that it knows.
+    /// Among certificates with a signature scheme that the client supports, picks the first that matches its
+    /// SNI name, or else the first.
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         if let [only] = self.0.as_slice() {
             return Some(Arc::clone(only));
