@@ -1,4 +1,4 @@
-//! Clients of a port with TLS: who speaks first, and how long a handshake may take. Behind it they are clients like others.
+//! Accepts clients on a TLS port: handshake order and timeout. Afterwards they are ordinary sessions.
 //!
 //! ```text
 //!   handshake_first: false      INFO in the clear ─▶ handshake ─▶ session
@@ -25,11 +25,11 @@ use crate::session::{CloseReason, Encryption, SessionHandle, Sessions, Tally};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// How clients of a port are encrypted.
+/// The TLS acceptor of a client port.
 #[derive(Debug)]
 pub struct Encrypted {
     keyring: Arc<Keyring>,
-    /// Whether those are let in, too, that do not ask for it.
+    /// Whether plaintext clients are accepted too.
     is_optional: bool,
     pace: Pace,
 }
@@ -37,16 +37,16 @@ pub struct Encrypted {
 /// Halves of a connection.
 pub(super) type Halves = (ReadHalf, WriteHalf);
 
-/// Why a client gets no session.
+/// The reason for rejecting a client.
 struct Refusal {
     reason: CloseReason,
-    /// In the clear, because there is no other way yet.
+    /// The final error, in plaintext because TLS is not established.
     last_words: Vec<u8>,
     halves: Option<Halves>,
 }
 
 impl Encrypted {
-    /// With the certificates that `keyring` has when a client comes.
+    /// Creates an acceptor that uses `keyring`'s current certificates for each handshake.
     #[must_use]
     pub fn new(keyring: Arc<Keyring>, is_optional: bool) -> Arc<Self> {
         let most = keyring.settings.connection_rate_limit;
@@ -62,17 +62,18 @@ impl Encrypted {
     async fn admit(self: Arc<Self>, sessions: Arc<Sessions>, mut stream: TcpStream, remote: SocketAddr) {
         let handle = sessions.meet(None, remote);
         if self.keyring.settings.handshake_first == HandshakeFirst::No {
-            // If this fails, so does what follows.
+            // If this write fails, the next step fails too.
             let _ = stream.write_all(&sessions.hello(&handle)).await;
         }
         let agreed = if sessions.admit(&handle) {
-            // Cancel safe: whoever is cut off meanwhile needs neither its socket nor what was agreed on.
+            // Cancel safe: a client disconnected meanwhile needs neither its socket nor the handshake's
+            // result.
             tokio::select! {
                 agreed = self.agree(&sessions, &handle, stream) => agreed,
                 () = handle.outbound.cut_off() => Err(Refusal::silent(None)),
             }
         } else {
-            // It was told why.
+            // `admit` has already reported the reason to the client.
             Err(Refusal::silent(net::split(stream).ok()))
         };
         match agreed {
@@ -92,7 +93,7 @@ impl Encrypted {
         }
     }
 
-    /// Finds out what the client wants, and does it.
+    /// Detects whether the client starts TLS, and runs the handshake if so.
     async fn agree(
         &self,
         sessions: &Sessions,
@@ -103,7 +104,7 @@ impl Encrypted {
         if let HandshakeFirst::Within(delay) = self.keyring.settings.handshake_first {
             is_first = first_byte(&stream, clock::monotonic() + delay).await.is_some();
             if !is_first {
-                // It waits to be told who is there.
+                // The client is waiting for INFO.
                 let _ = stream.write_all(&sessions.hello(handle)).await;
             }
         }
@@ -134,8 +135,8 @@ impl Encrypted {
         Ok(halves)
     }
 
-    /// The handshake alone. Why it fails is said in the log, where the client is called `who`; what is left of the connection is
-    /// given back then.
+    /// Runs the TLS handshake. On failure, logs the cause with `who` as the client's label and returns what
+    /// is left of the connection.
     pub(super) async fn shake_hands(
         &self,
         who: &str,
@@ -158,7 +159,8 @@ impl Encrypted {
                 return Err(Some(halves));
             }
         };
-        // Up to one that can't be read: the first has to be its own.
+        // Stops at the first unreadable certificate, so that the first in the list is always the client's
+        // own.
         let certificates = agreement.certificates.iter().map_while(|der| Certificate::read(der));
         let encryption = Encryption {
             version: agreement.version,
@@ -182,7 +184,7 @@ impl Encrypted {
 }
 
 impl Refusal {
-    /// Without a word that the client could read.
+    /// A rejection without an error message for the client.
     fn silent(halves: Option<Halves>) -> Self {
         Self { reason: CloseReason::TlsHandshakeFailure, last_words: Vec::new(), halves }
     }
@@ -194,18 +196,18 @@ impl Refusal {
     }
 }
 
-/// What the client says first. `None` if it says nothing, or leaves.
+/// Peeks at the client's first byte. `None` on timeout or disconnect.
 async fn first_byte(stream: &TcpStream, until: Instant) -> Option<u8> {
     let mut byte = [0];
     let seen = timeout_at(until, stream.peek(&mut byte)).await;
     matches!(seen, Ok(Ok(1..))).then_some(byte[0])
 }
 
-/// How many handshakes there are in a second.
+/// Limits handshakes per second.
 #[derive(Debug)]
 struct Pace {
     most: Option<u64>,
-    /// When it began, and how many there were.
+    /// The start of the current second and its handshake count.
     second: Mutex<(Instant, u64)>,
 }
 

@@ -1,8 +1,8 @@
-//! Monitoring over HTTP: the documents of nats-server's monitoring port, and metrics for Prometheus.
+//! Monitoring over HTTP: nats-server's monitoring endpoints, and Prometheus metrics.
 //!
-//! The node answers [`MonitoringSource`] with facts; the modules below turn them into documents with
-//! nats-server's field names. A field of nats-server's that this node has no value for is left out: a reader sees
-//! a zero value, as for any field of an older server, and nothing is invented.
+//! The node implements [`MonitoringSource`]; the submodules turn its data into documents with nats-server's
+//! field names. Fields that Levee has no value for are omitted rather than invented, so readers see a zero
+//! value, as with an older server.
 
 mod accountz;
 mod connz;
@@ -42,28 +42,28 @@ use crate::runtime::admission::Slot;
 use crate::runtime::net::TcpListener;
 use crate::session::{Encryption, SubscriptionView, Totals};
 
-/// What a node knows about itself. All calls but those for details of streams are cheap enough to be made every second:
-/// they copy counters and take no lock for longer than that.
+/// The node's data for monitoring. Except for stream details, all calls are cheap enough to make every
+/// second: they hold locks only to copy counters.
 pub trait MonitoringSource: Send + Sync + 'static {
-    /// Who the node is and how it was configured.
+    /// The node's identity and configuration.
     fn server(&self) -> ServerFacts;
     /// Counters since the start.
     fn traffic(&self) -> TrafficFacts;
-    /// What clients did since the start, by account. Accounts without any may be missing.
+    /// Client traffic since startup, by account. Accounts without any may be missing.
     fn account_traffic(&self) -> BTreeMap<AccountName, Totals>;
     /// Open client connections, in any order.
     fn connections(&self) -> Vec<ConnectionFacts>;
-    /// Client connections that ended, as far as they are remembered, in any order.
+    /// Closed client connections that are still retained, in any order.
     fn closed_connections(&self) -> Vec<ConnectionFacts>;
     /// Links to other nodes, in any order.
     fn routes(&self) -> Vec<RouteFacts>;
     /// Subscriptions of this node's clients, in any order.
     fn subscriptions(&self) -> Vec<SubscriptionView>;
-    /// Streams, in as much detail as is asked for. None if they are off.
+    /// JetStream state at the requested level of detail. `None` if JetStream is disabled.
     fn jetstream(&self, detail: StreamDetail) -> Option<JetStreamFacts>;
-    /// Whether clients can connect: not before their streams are there, and not in lame duck mode.
+    /// Whether clients are accepted: not before their streams are available, and not in lame duck mode.
     fn lets_clients_in(&self) -> bool;
-    /// What is wrong; nothing if the node can do what is asked for.
+    /// The problems found by the requested health check; empty if healthy.
     fn health(&self, question: &HealthQuestion) -> Vec<HealthProblem>;
     /// Metrics in Prometheus' text format.
     fn metrics(&self) -> String;
@@ -76,31 +76,31 @@ pub struct ServerFacts {
     pub id: String,
     /// The name.
     pub name: String,
-    /// What it was told.
+    /// The active configuration.
     pub config: Arc<Config>,
-    /// When it was told.
+    /// When the configuration was loaded.
     pub configured: Timestamp,
-    /// Where it listens for clients, the port it got.
+    /// The bound client address.
     pub listen: Listen,
     /// Where it listens for monitoring.
     pub http: Option<Listen>,
     /// Where it listens for monitoring over TLS.
     pub https: Option<Listen>,
-    /// When the certificate that clients are shown expires.
+    /// Expiry of the client port's certificate.
     pub certificate_not_after: Option<Timestamp>,
-    /// Where it listens for clients of WebSocket, whether encrypted or not.
+    /// The WebSocket address, with or without TLS.
     pub websocket: Option<Listen>,
-    /// When the certificate that these are shown expires.
+    /// Expiry of the WebSocket port's certificate.
     pub websocket_not_after: Option<Timestamp>,
     /// Where it listens for other nodes.
     pub cluster: Option<Listen>,
-    /// Addresses told to clients.
+    /// Addresses advertised to clients.
     pub connect_urls: Vec<String>,
-    /// Addresses told to clients of WebSocket.
+    /// Addresses advertised to WebSocket clients.
     pub websocket_urls: Vec<String>,
     /// When it started.
     pub start: Timestamp,
-    /// When it was asked.
+    /// The time of the request.
     pub now: Timestamp,
 }
 
@@ -164,19 +164,19 @@ pub struct ConnectionFacts {
     pub stalls: u64,
     /// Its subscriptions.
     pub subscriptions: u32,
-    /// What the client calls itself.
+    /// The name that the client reported.
     pub name: String,
     /// Language of the client library.
     pub lang: String,
     /// Version of the client library.
     pub version: String,
-    /// Who it is.
+    /// The authenticated user.
     pub user: String,
     /// Its account.
     pub account: String,
-    /// How it is encrypted, if it is.
+    /// TLS details, if encrypted.
     pub encryption: Option<Arc<Encryption>>,
-    /// Whether it came by WebSocket.
+    /// Whether it uses WebSocket.
     pub is_websocket: bool,
 }
 
@@ -211,18 +211,18 @@ pub struct RouteFacts {
     pub in_bytes: u64,
     /// Bytes out.
     pub out_bytes: u64,
-    /// Subjects the other node wants.
+    /// Subjects that the other node has interest in.
     pub subscriptions: u32,
 }
 
-/// What is told of each stream.
+/// The level of detail for each stream.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub enum StreamDetail {
-    /// What is added up.
+    /// Only the values needed for totals.
     Sums,
-    /// The same, and what the API tells of the stream.
+    /// Totals and stream info.
     Stream,
-    /// The same, and what it tells of the consumers: what is pending for them may have to be read.
+    /// Totals, stream info and consumer info, whose pending counts may require reads.
     Consumers,
 }
 
@@ -237,9 +237,9 @@ pub struct JetStreamFacts {
     pub reserved_memory: u64,
     /// Bytes that the limits of file streams reserve.
     pub reserved_storage: u64,
-    /// The limit for memory, the default filled in.
+    /// The memory limit, with the default applied.
     pub max_memory: u64,
-    /// The limit for storage, the default filled in.
+    /// The storage limit, with the default applied.
     pub max_storage: u64,
     /// Streams and consumers with more than one replica.
     pub ha_assets: usize,
@@ -264,7 +264,7 @@ pub struct MetaFacts {
     pub cluster: String,
     /// Name of the leader, if there is one.
     pub leader: Option<String>,
-    /// The other nodes. Only the leader knows how they do.
+    /// The other nodes. Only the leader knows their status.
     pub replicas: Vec<PeerInfo>,
     /// Voters.
     pub size: usize,
@@ -272,7 +272,7 @@ pub struct MetaFacts {
     pub pending: u64,
 }
 
-/// One stream with a replica here. What the API tells of it is empty unless it was asked for.
+/// A stream with a local replica. The API documents are empty unless requested.
 #[derive(Clone, Debug, Default)]
 pub struct StreamFacts {
     /// Account it is in.
@@ -281,7 +281,7 @@ pub struct StreamFacts {
     pub name: String,
     /// Where its messages are kept.
     pub storage: StorageType,
-    /// How many replicas it is to have.
+    /// Configured number of replicas.
     pub num_replicas: i32,
     /// Messages in it.
     pub messages: u64,
@@ -297,9 +297,9 @@ pub struct StreamFacts {
     pub config: Value,
     /// Its state, as the API writes it.
     pub state: Value,
-    /// How reading the stream that it mirrors is doing, as the API writes it. Null if there is none, or another node leads.
+    /// Mirror status in API format. Null if it is not a mirror or another node leads it.
     pub mirror: Value,
-    /// The same of the streams that it sources.
+    /// Status of its sources in API format.
     pub sources: Vec<Value>,
     /// Where its replicas are, as the API writes it.
     pub cluster: Value,
@@ -307,7 +307,7 @@ pub struct StreamFacts {
     pub consumers: Vec<Value>,
 }
 
-/// What a request asks for. A parameter without a value asks for nothing.
+/// Query parameters. Those with an empty value are ignored.
 #[derive(Deserialize)]
 #[serde(from = "HashMap<String, String>")]
 struct Parameters(HashMap<String, String>);
@@ -325,7 +325,7 @@ impl From<HashMap<String, String>> for Parameters {
     }
 }
 
-/// What handlers share.
+/// State shared by the handlers.
 struct Monitoring {
     source: Arc<dyn MonitoringSource>,
     process: process::Process,
@@ -356,7 +356,7 @@ const PATHS: &[(&str, &str)] = &[
     ("/metrics", "Prometheus"),
 ];
 
-/// All monitoring routes below `base_path`. Whoever has a listener serves them.
+/// All monitoring routes below `base_path`, for the caller to serve.
 pub fn router(source: Arc<dyn MonitoringSource>, base_path: &str) -> Router {
     let requests = PATHS.iter().map(|(path, _)| (*path, AtomicU64::new(0))).chain([("/", AtomicU64::new(0))]);
     let monitoring =
@@ -381,7 +381,7 @@ pub fn router(source: Arc<dyn MonitoringSource>, base_path: &str) -> Router {
     all.fallback(elsewhere)
 }
 
-/// What all paths begin with: nothing, or a slash and a name.
+/// The prefix of all paths: empty, or a slash and a name.
 fn base_of(base_path: &str) -> String {
     match base_path.trim_matches('/') {
         "" => String::new(),
@@ -389,8 +389,8 @@ fn base_of(base_path: &str) -> String {
     }
 }
 
-/// Sends whoever asks for `//varz` to `/varz`, as nats-server does: the address that a program is given may end in a slash,
-/// and the path that it adds begins with one.
+/// Redirects `//varz` to `/varz`, as nats-server does: tools may append a path to a base URL that ends in a
+/// slash.
 async fn elsewhere(request: Request<Body>) -> Response {
     let uri = request.uri();
     let mut path = uri.path().to_owned();
@@ -404,8 +404,8 @@ async fn elsewhere(request: Request<Body>) -> Response {
     Redirect::temporary(&format!("{path}{query}")).into_response()
 }
 
-/// Serves monitoring on a listener until `stop` resolves, over TLS if there are certificates for it. Requests under way are
-/// finished.
+/// Serves monitoring on a listener until `stop` resolves, over TLS if there is a keyring. In-flight requests
+/// are completed.
 pub async fn serve(
     listener: TcpListener,
     keyring: Option<Arc<Keyring>>,
@@ -456,8 +456,8 @@ fn escape(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
 }
 
-/// A route that shows a document. Requests for it are counted under `path`. The document is made on a thread of its own: with a
-/// million subscriptions or thousands of streams it takes a while, and details may have to be read.
+/// A route that serves a document and counts requests under `path`. The document is built on a blocking
+/// thread: that is slow with a million subscriptions or thousands of streams, and details may require reads.
 fn shows(
     path: &'static str,
     document: fn(&dyn MonitoringSource, &Parameters) -> Result<Value, String>,
@@ -498,7 +498,7 @@ async fn gatewayz(
     document_response(&parameters, StatusCode::OK, &document)
 }
 
-/// The same for leaf nodes.
+/// There are no leaf nodes, and the document says so as nats-server's does.
 async fn leafz(State(monitoring): State<Arc<Monitoring>>, Query(parameters): Query<Parameters>) -> Response {
     monitoring.count("/leafz");
     let ServerFacts { id, now, .. } = monitoring.source.server();
@@ -523,7 +523,7 @@ async fn metrics(State(monitoring): State<Arc<Monitoring>>) -> Response {
     (kind, monitoring.source.metrics()).into_response()
 }
 
-/// A document, or what is wrong with the question.
+/// Responds with the document, or with 400 and the error.
 fn answer(parameters: &Parameters, document: Result<impl Serialize, String>) -> Response {
     match document {
         Ok(document) => document_response(parameters, StatusCode::OK, &document),
@@ -531,7 +531,7 @@ fn answer(parameters: &Parameters, document: Result<impl Serialize, String>) -> 
     }
 }
 
-/// JSON, indented, readable from any page; wrapped in a call if `callback` names a function.
+/// Responds with indented JSON that any origin may read, or with JSONP if `callback` names a function.
 fn document_response(parameters: &Parameters, status: StatusCode, document: &impl Serialize) -> Response {
     let text = match serde_json::to_string_pretty(document) {
         Ok(text) => text,
@@ -548,7 +548,7 @@ fn document_response(parameters: &Parameters, status: StatusCode, document: &imp
     }
 }
 
-/// Only names of functions: anything else would be script of the caller's choice.
+/// Accepts only function names, to prevent script injection.
 fn is_identifier(name: &str) -> bool {
     !name.is_empty() && name.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'_' | b'$' | b'.'))
 }

@@ -1,5 +1,6 @@
-//! The monitoring port. TLS handshakes run in their own tasks, so a slow client delays no other. The number of connections is
-//! capped, and each has a deadline for its first request ([`admission`](crate::runtime::admission)).
+//! The monitoring port. TLS handshakes run in their own tasks, so a slow client delays no other. The number
+//! of connections is capped, and each has a deadline for its first request
+//! ([`admission`](crate::runtime::admission)).
 
 use std::io;
 use std::net::SocketAddr;
@@ -34,14 +35,14 @@ pub struct HttpPort<S> {
 }
 
 impl HttpPort<CappedStream> {
-    /// Takes the connections of a port, until dropped.
+    /// Accepts connections until dropped.
     pub fn plain(listener: TcpListener) -> io::Result<Self> {
         Self::new(listener, |stream| std::future::ready(Ok(stream)))
     }
 }
 
 impl HttpPort<TlsStream<CappedStream>> {
-    /// As [`HttpPort::plain`], each connection with the certificates of its time.
+    /// Like [`HttpPort::plain`], with TLS. Each handshake uses the current certificates.
     pub fn encrypted(listener: TcpListener, keyring: Arc<Keyring>) -> io::Result<Self> {
         Self::new(listener, move |stream| {
             TlsAcceptor::from(Arc::clone(&keyring.current().monitoring)).accept(stream)
@@ -80,7 +81,8 @@ async fn admit<S>(
     }
 }
 
-/// Middleware that ends a connection's handshake and protects the connection from eviction while it is served.
+/// Middleware that ends a connection's handshake and protects the connection from eviction while it is
+/// served.
 pub(super) async fn track_request(
     ConnectInfo(slot): ConnectInfo<Slot>,
     request: Request,

@@ -1,5 +1,5 @@
-//! The certificates that the node shows now. Their files are read again every few seconds: certificates are renewed by programs that
-//! know nothing of this one.
+//! The node's current certificates. The files are polled every few seconds, because renewal tools do not
+//! notify the server.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use crate::config::tls::{Files, Keys, Tls};
 /// How often the files are read.
 pub const LOOK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Keys and certificates, the newest that were usable.
+/// The latest usable keys and certificates.
 #[derive(Debug)]
 pub struct Keyring {
     pub(super) settings: Tls,
@@ -20,20 +20,20 @@ pub struct Keyring {
 }
 
 impl Keyring {
-    /// Reads the files that the configuration names. The reason, if they can't be used, says what to do.
+    /// Reads the configured files. The error says how to fix the problem.
     pub fn open(settings: &Tls) -> Result<Arc<Self>, String> {
         let keys = settings.keys(&settings.read(&Disk)?)?;
         Ok(Arc::new(Self { settings: settings.clone(), current: ArcSwap::from_pointee(keys) }))
     }
 
-    /// For the next handshake.
+    /// The keys for the next handshake.
     #[must_use]
     pub fn current(&self) -> Arc<Keys> {
         self.current.load_full()
     }
 
-    /// Looks at the files again and again, until dropped. New ones count as soon as two looks in a row found the same: a
-    /// certificate and its key do not change at once. What can't be used is said once, and changes nothing.
+    /// Polls the files until dropped. New contents take effect once two consecutive polls agree, because a
+    /// certificate and its key are not replaced atomically. Unusable files are logged once and ignored.
     pub async fn follow(self: Arc<Self>, interval: Duration) {
         let mut judged = Ok(self.current().files.clone());
         let mut before = judged.clone();

@@ -1,4 +1,5 @@
-//! Ways in. Each turns connections into sessions, or answers by itself; none knows streams or Raft.
+//! Listeners. Each turns connections into sessions or serves requests itself; none depends on streams or
+//! Raft.
 
 pub mod encrypted;
 pub mod http;
@@ -19,8 +20,8 @@ use crate::router::peers::{PeerEvent, Peers};
 use crate::session::Sessions;
 use crate::session::places::Connected;
 
-/// Tells clients of the listeners of all nodes as nodes come and go, and what cluster name the nodes agree on, until
-/// dropped.
+/// Updates clients with the addresses of all nodes and the agreed cluster name as nodes join and leave. Runs
+/// until dropped.
 pub async fn gossip_connect_urls(peers: Arc<Peers>, sessions: Arc<Sessions>) {
     let mut events = peers.events();
     let mut had_others = false;
@@ -30,7 +31,8 @@ pub async fn gossip_connect_urls(peers: Arc<Peers>, sessions: Arc<Sessions>) {
             let (mut own_by_websocket, others_by_websocket) = peers.websocket_urls();
             had_others |= !others.is_empty() || !others_by_websocket.is_empty();
             if !had_others {
-                // A client of a lone node knows a way to it, and from outside there may be no other.
+                // A lone node's clients already have a working address, which may be the only one reachable
+                // from outside.
                 own.clear();
                 own_by_websocket.clear();
             }
@@ -48,13 +50,12 @@ pub async fn gossip_connect_urls(peers: Arc<Peers>, sessions: Arc<Sessions>) {
     }
 }
 
-/// How often it is looked whether the number of clients changed.
+/// How often connection counts are checked for changes.
 const LOOK_INTERVAL: Duration = Duration::from_millis(250);
-/// It is told again after so many looks, in case it was lost on the way.
+/// Unchanged counts are resent after this many checks, in case a report was lost.
 const REPEAT_AFTER: u32 = 20;
 
-/// Tells other nodes how many clients are connected of accounts that may have only so many, and hears it of them, until
-/// dropped.
+/// Exchanges connection counts with other nodes, for accounts with a connection limit. Runs until dropped.
 pub async fn gossip_connected(peers: Arc<Peers>, sessions: Arc<Sessions>) {
     let heard = Arc::clone(&sessions);
     let hear = move |from: NodeId, frame: Bytes| match serde_json::from_slice(&frame) {
@@ -66,13 +67,13 @@ pub async fn gossip_connected(peers: Arc<Peers>, sessions: Arc<Sessions>) {
     let mut told = Connected::new();
     for round in 0_u32.. {
         let mut is_told = round % REPEAT_AFTER != 0;
-        // Cancel safe: an event that is not received stays.
+        // Cancel safe: an event that is not received stays queued.
         match tokio::time::timeout(LOOK_INTERVAL, events.recv()).await {
             Err(_) | Ok(Ok(PeerEvent::Down(_) | PeerEvent::Changed(_) | PeerEvent::Refused { .. })) => {}
             Ok(Ok(PeerEvent::Up(_)) | Err(RecvError::Lagged(_))) => is_told = false,
             Ok(Err(RecvError::Closed)) => return,
         }
-        // Looked at each time: a report may still be on its way when its node is known to be gone.
+        // Checked every round: a report may still be in flight when its node is known to be down.
         sessions.places().forget_unless(|node| peers.is_connected(node));
         let connected = sessions.places().here();
         if connected.is_empty() && told.is_empty() {
@@ -82,7 +83,7 @@ pub async fn gossip_connected(peers: Arc<Peers>, sessions: Arc<Sessions>) {
         if !is_told || connected != told {
             let frame = Bytes::from(serde_json::to_vec(&connected).expect("names are strings"));
             for peer in peers.peers() {
-                // Who is gone is told when it is back.
+                // A disconnected peer gets the counts when it reconnects.
                 let _ = peers.forward(peer.node, Forward::Connected, frame.clone());
             }
             told = connected;

@@ -9,17 +9,17 @@ use crate::runtime::net::TcpListener;
 use crate::runtime::tasks;
 use crate::session::Sessions;
 
-/// What comes before a session.
+/// The handshake that precedes a session.
 pub enum Manner {
     /// Nothing.
     Plain,
-    /// TLS, for all or for those who ask for it.
+    /// TLS, required or optional.
     Encrypted(Arc<Encrypted>),
-    /// The request for WebSocket, with TLS before it or without.
+    /// The WebSocket upgrade, with or without TLS before it.
     WebSocket(Arc<Upgrades>),
 }
 
-/// Whether clients are let in: from [`Door::let_in`] on until it is closed.
+/// Controls whether clients are accepted: from [`Door::let_in`] until it is closed.
 #[derive(Clone, Debug, Default)]
 pub struct Door {
     opened: Arc<AtomicBool>,
@@ -27,18 +27,18 @@ pub struct Door {
 }
 
 impl Door {
-    /// Whether somebody who comes now is let in.
+    /// Whether new clients are accepted.
     #[must_use]
     pub fn is_open(&self) -> bool {
         self.opened.load(Ordering::Relaxed) && !self.closed.is_stopped()
     }
 
-    /// Lets nobody in any more; connections stay.
+    /// Stops accepting clients. Existing connections stay open.
     pub fn close(&self) {
         self.closed.stop();
     }
 
-    /// Lets the clients of a port in until the door is closed. Before that they wait in the kernel.
+    /// Accepts clients on a port until [`Door::close`]. Before this call they wait in the listen backlog.
     pub async fn let_in(self, listener: TcpListener, manner: Manner, sessions: Arc<Sessions>) {
         self.opened.store(true, Ordering::Relaxed);
         loop {

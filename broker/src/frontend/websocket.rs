@@ -1,5 +1,5 @@
-//! Clients that come by WebSocket: browsers, and whoever gets through nothing else. They ask for it in an HTTP request. When that is
-//! answered, what they say and hear goes in frames, and behind these they are clients like others.
+//! Accepts WebSocket clients: browsers, and clients that can use nothing else. After the HTTP upgrade,
+//! traffic is framed and they are ordinary sessions.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -21,35 +21,35 @@ use crate::runtime::{clock, tasks};
 use crate::session::entrance::{Cookies, Visit};
 use crate::session::{Entrance, Sessions};
 
-/// Bytes of a request, cookies and all.
+/// Maximum bytes of a request, including cookies.
 const REQUEST_MAX: usize = 32 << 10;
 const HEADERS_MAX: usize = 100;
 const READ_MIN: usize = 4 << 10;
-/// What makes an answer to a key that of somebody who speaks WebSocket.
+/// The GUID that RFC 6455 appends to the key to compute `Sec-WebSocket-Accept`.
 const PROTOCOL_ID: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 
-/// How clients of a port come to speak by WebSocket.
+/// Handles the WebSocket upgrades of a port.
 pub struct Upgrades {
     settings: WebSocket,
     entrance: Arc<ArcSwap<Entrance>>,
     encrypted: Option<Arc<Encrypted>>,
     door: Door,
-    /// Each client that is not let in yet has one of these.
+    /// Each handshake in progress holds a clone, so the reference count tracks them.
     handshakes: Arc<()>,
-    /// Handshakes allowed beyond `max_connections`, so that a client that is one too many gets an error message.
+    /// Handshakes allowed beyond `max_connections`, so that a client over the limit gets an error message.
     handshakes_max: usize,
 }
 
-/// What a client gets that asks as it should.
+/// The result of a valid upgrade request.
 struct Upgrade {
     answer: String,
     compression: Compression,
     cookies: Cookies,
-    /// Whom a proxy says that it speaks for.
+    /// The client address that a proxy reported.
     forwarded_for: Option<IpAddr>,
 }
 
-/// Why it gets something else. The log hears the reason.
+/// A rejected upgrade request. The reason is logged.
 #[derive(Debug, Eq, PartialEq)]
 struct Refusal {
     status: StatusCode,
@@ -57,7 +57,7 @@ struct Refusal {
 }
 
 impl Upgrades {
-    /// With TLS, if there is an `encrypted`. Nobody is let in unless `door` is open.
+    /// Uses TLS if `encrypted` is set. Clients are only accepted while `door` is open.
     #[must_use]
     pub fn new(
         settings: &WebSocket,
@@ -75,12 +75,14 @@ impl Upgrades {
         })
     }
 
-    /// Who may come from now on. Those that are here are not looked at again by this alone, see [`Sessions::change`].
+    /// Replaces the authentication settings for new clients. It does not reauthorize existing ones; see
+    /// [`Sessions::change`].
     pub fn change_entrance(&self, entrance: Entrance) {
         self.entrance.store(Arc::new(entrance));
     }
 
-    /// Serves a connection that was just accepted. It does not wait for others that say nothing: these take places of clients.
+    /// Serves a newly accepted connection. Stalled handshakes do not delay it: beyond `handshakes_max` they
+    /// count against the connection limit.
     pub fn welcome(self: &Arc<Self>, sessions: &Arc<Sessions>, stream: TcpStream, remote: SocketAddr) {
         let others = Arc::strong_count(&self.handshakes) - 1;
         if others >= self.handshakes_max && !sessions.has_room_beside(others - self.handshakes_max) {
@@ -123,7 +125,7 @@ impl Upgrades {
         sessions.greet(handle, reader);
     }
 
-    /// Reads a request and answers it. `None` if there is no upgrade.
+    /// Reads a request and responds. `None` if the upgrade fails.
     async fn agree(&self, reader: &mut ReadHalf, writer: &WriteHalf, remote: SocketAddr) -> Option<Upgrade> {
         let mut request = BytesMut::new();
         let judged = loop {
@@ -148,7 +150,7 @@ impl Upgrades {
         }
     }
 
-    /// Decides about a request, in the words of nats-server. `None` if more of it has to come.
+    /// Validates a request, with nats-server's error texts. `None` if it is incomplete.
     fn judge(&self, text: &[u8]) -> Result<Option<Upgrade>, Refusal> {
         let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
         let mut request = httparse::Request::new(&mut headers);
@@ -215,7 +217,7 @@ impl Upgrades {
         }))
     }
 
-    /// Whether the page that a client belongs to may connect. Clients that are no browsers say nothing, or what they like.
+    /// Checks that the origin is allowed. Clients other than browsers can omit or forge it.
     fn check_origin(&self, origin: &str, host: &str) -> Result<(), &'static str> {
         let WebSocket { same_origin, allowed_origins, .. } = &self.settings;
         if !same_origin && allowed_origins.is_empty() {
@@ -232,7 +234,7 @@ impl Upgrades {
         Ok(())
     }
 
-    /// The credentials among the cookies of a page. Of two with one name the last one counts.
+    /// Extracts credentials from cookies. If a name is repeated, the last one wins.
     fn credentials<'a>(&self, cookies: impl Iterator<Item = &'a str>) -> Cookies {
         let mut found = Cookies::default();
         for (name, value) in cookies.filter_map(|cookie| cookie.trim().split_once('=')) {
@@ -282,7 +284,7 @@ impl Refusal {
     }
 }
 
-/// Whether one of the extensions that a client offers is the compression of messages, in a way that is possible here.
+/// Whether the client offers permessage-deflate with supported parameters.
 fn offers_compression(extensions: &str) -> bool {
     extensions.split(',').any(|extension| {
         let mut parts = extension.split(';').map(str::trim);
@@ -302,7 +304,7 @@ async fn write_all(writer: &WriteHalf, mut bytes: &[u8]) -> Option<()> {
     Some(())
 }
 
-/// Ends a connection, so that the client can read what it was told.
+/// Closes a connection so that the client can still read the response.
 async fn turn_away((mut reader, writer): Halves) {
     writer.shutdown();
     reader.discard().await;
@@ -333,7 +335,7 @@ mod tests {
         Upgrades::new(settings, entrance, None, door)
     }
 
-    /// A good request, but for one header: without it, if it has no value.
+    /// A valid request with one header replaced, or removed if `value` is empty.
     fn request(name: &str, value: &str) -> String {
         let mut headers = vec![
             ("Host", "a.com"),
@@ -349,7 +351,7 @@ mod tests {
         format!("GET /any HTTP/1.1\r\n{headers}\r\n")
     }
 
-    /// What is wrong with a request: status and reason.
+    /// The status and reason with which a request is rejected.
     fn refusal(settings: &WebSocket, request: &str) -> Option<(u16, String)> {
         let judged = upgrades(settings, Door::default()).judge(request.as_bytes());
         judged.err().map(|refusal| (refusal.status.as_u16(), refusal.reason))
@@ -443,7 +445,7 @@ mod tests {
         }
     }
 
-    /// A client whose request is answered.
+    /// Connects a client and completes the upgrade.
     async fn connect(address: SocketAddr) -> TcpStream {
         let mut stream = TcpStream::connect(address).await.unwrap();
         stream.write_all(request("", "").as_bytes()).await.unwrap();

@@ -1,4 +1,4 @@
-//! `/accountz` and `/accstatz`: the accounts, and what their clients do.
+//! `/accountz` and `/accstatz`: accounts and their client traffic.
 
 use levee_protocol::ids::AccountName;
 use serde_json::{Value, json};
@@ -38,7 +38,7 @@ pub(super) fn document(source: &dyn MonitoringSource, parameters: &Parameters) -
     Ok(document)
 }
 
-/// What clients of accounts did since the start. Accounts without any are shown with `unused`.
+/// Client traffic since startup, by account. Accounts without connections are only listed with `unused`.
 pub(super) fn statistics(source: &dyn MonitoringSource, parameters: &Parameters) -> Result<Value, String> {
     let unused = boolean(parameters, "unused")?;
     let server = source.server();

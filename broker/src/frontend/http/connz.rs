@@ -32,7 +32,7 @@ pub(super) fn document(source: &dyn MonitoringSource, parameters: &Parameters) -
     let state = match (state.as_deref(), one) {
         (None, None) | (Some("open"), _) => State::Open,
         (Some("closed"), _) => State::Closed,
-        // A connection that is asked for by its number is shown wherever it is.
+        // A connection requested by id is shown whether open or closed.
         (Some("all" | "any"), _) | (None, Some(_)) => State::All,
         (Some(state), _) => return Err(format!("Error decoding state for {state}")),
     };
@@ -80,7 +80,7 @@ pub(super) fn document(source: &dyn MonitoringSource, parameters: &Parameters) -
     }))
 }
 
-/// Which connections are asked for.
+/// The `state` filter.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum State {
     Open,

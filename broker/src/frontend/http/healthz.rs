@@ -1,4 +1,4 @@
-//! `/healthz`: whether the node does what is asked for, as status and sentence.
+//! `/healthz`: health checks, reported as a status and an error message.
 
 use axum::http::StatusCode;
 use serde::Serialize;
@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::{MonitoringSource, Parameters, boolean};
 
-/// How healthy is healthy.
+/// The scope of a health check.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct HealthQuestion {
     /// Listeners are ready and JetStream, if it is on, runs. For liveness probes.
@@ -17,16 +17,16 @@ pub struct HealthQuestion {
     pub only_meta: bool,
     /// Only the streams of this account.
     pub account: Option<String>,
-    /// Only this one of them.
+    /// Only this stream of the account.
     pub stream: Option<String>,
-    /// The stream has this consumer, too.
+    /// Also checks that the stream has this consumer.
     pub consumer: Option<String>,
 }
 
-/// Something that is wrong.
+/// A failed health check.
 #[derive(Clone, Debug, Eq, PartialEq, Serialize)]
 pub struct HealthProblem {
-    /// What it is about: `BAD_REQUEST`, `CONNECTION`, `JETSTREAM`, `ACCOUNT`, `STREAM` or `CONSUMER`.
+    /// The category: `BAD_REQUEST`, `CONNECTION`, `JETSTREAM`, `ACCOUNT`, `STREAM` or `CONSUMER`.
     #[serde(rename = "type")]
     pub kind: &'static str,
     /// The account, for streams.
@@ -38,21 +38,21 @@ pub struct HealthProblem {
     /// The consumer.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub consumer: Option<String>,
-    /// The sentence.
+    /// The error message.
     pub error: String,
-    /// Nothing is out of order: what is asked about is not on this node.
+    /// Whether the requested asset is absent from this node rather than unhealthy.
     #[serde(skip)]
     pub is_missing: bool,
 }
 
 impl HealthProblem {
-    /// One that names no stream.
+    /// Creates a problem that names no stream.
     #[must_use]
     pub fn new(kind: &'static str, error: String) -> Self {
         Self { kind, account: None, stream: None, consumer: None, error, is_missing: false }
     }
 
-    /// Something that is asked about and not here.
+    /// Creates a problem for a requested asset that is not on this node.
     #[must_use]
     pub fn missing(kind: &'static str, error: String) -> Self {
         Self { is_missing: true, ..Self::new(kind, error) }
@@ -84,7 +84,7 @@ pub(super) fn document(
         let problem = HealthProblem::new("BAD_REQUEST", error);
         return Ok((StatusCode::BAD_REQUEST, shown("error", &[problem], details)));
     }
-    // Whatever was asked for, clients need a way in first.
+    // Every check requires that clients can connect.
     if !source.lets_clients_in() {
         let error = "failed to be ready for connections".to_owned();
         let problem = HealthProblem::new("CONNECTION", error);

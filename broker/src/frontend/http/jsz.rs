@@ -33,7 +33,7 @@ pub(super) fn document(source: &dyn MonitoringSource, parameters: &Parameters) -
     let offset = count(parameters, "offset", 0)?;
     let limit = match integer(parameters, "limit")? {
         0 => LIMIT_DEFAULT,
-        // Here alone, less than none is all of them.
+        // Only on this endpoint, a negative limit means unlimited.
         limit => usize::try_from(limit).unwrap_or(usize::MAX),
     };
     let facts = source.jetstream(match detail {
@@ -85,7 +85,7 @@ pub(super) fn document(source: &dyn MonitoringSource, parameters: &Parameters) -
     Ok(Value::Object(out))
 }
 
-/// Whether the node leads the meta group. One on its own does.
+/// Whether the node leads the meta group. A standalone node does.
 fn leads(server: &ServerFacts, facts: &JetStreamFacts) -> bool {
     facts.meta.as_ref().is_none_or(|meta| meta.leader.as_ref() == Some(&server.name))
 }
@@ -99,7 +99,7 @@ struct Detail {
     leader_only: bool,
 }
 
-/// Those that may have streams, with what these may use.
+/// The accounts with JetStream enabled, and their limits.
 fn accounts_with_streams(server: &ServerFacts) -> Vec<(AccountName, AccountLimits)> {
     let has_streams = server.config.jetstream.is_some();
     Accounts::of(&server.config).with_streams().filter(|_| has_streams).collect()
@@ -141,7 +141,7 @@ pub(super) fn config(server: &ServerFacts, facts: &JetStreamFacts) -> Value {
     Value::Object(out)
 }
 
-/// The bounds that the configuration sets, and the one that is there without it.
+/// The configured limits, and `default_max_consumers`, which always applies.
 pub(super) fn limits(server: &ServerFacts) -> Value {
     let mut out = Map::new();
     let Some(jetstream) = &server.config.jetstream else { return json!({}) };
@@ -190,7 +190,7 @@ fn account((name, limits): &(AccountName, AccountLimits), facts: &JetStreamFacts
     };
     out.insert("memory".to_owned(), json!(used(StorageType::Memory)));
     out.insert("storage".to_owned(), json!(used(StorageType::File)));
-    // No limit is the largest number, as on nats-server.
+    // Unlimited is shown as `u64::MAX`, as in nats-server.
     let shown = |max: i64| u64::try_from(max).unwrap_or(u64::MAX);
     out.insert("reserved_memory".to_owned(), json!(shown(limits.max_memory)));
     out.insert("reserved_storage".to_owned(), json!(shown(limits.max_storage)));

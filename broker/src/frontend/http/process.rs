@@ -1,4 +1,4 @@
-//! What the system says about this process.
+//! Memory and CPU usage of this process.
 
 use std::sync::Mutex;
 use std::sync::PoisonError;
@@ -8,7 +8,7 @@ use crate::runtime::clock;
 /// Ticks per second of the times in `/proc`, the same on every Linux.
 const TICKS_PER_SECOND: f64 = 100.0;
 
-/// Remembers the last reading, because a share of a processor is one between two readings.
+/// Keeps the last reading, because CPU usage is measured between two readings.
 pub(super) struct Process {
     last: Mutex<Reading>,
 }
@@ -18,7 +18,7 @@ struct Reading {
     at: u64,
     /// Seconds of processor time until then.
     used: f64,
-    /// The share that was found.
+    /// The computed CPU usage.
     percent: f64,
 }
 
@@ -50,8 +50,8 @@ impl Process {
     }
 }
 
-/// Processor time of this process. Only what is below `/proc/self` is read: services may run with a `/proc` that shows
-/// processes alone.
+/// Processor time of this process. Only what is below `/proc/self` is read: services may run with a `/proc`
+/// that shows processes alone.
 fn processor_seconds() -> Option<f64> {
     let stat = std::fs::read_to_string("/proc/self/stat").ok()?;
     // The name in parentheses may hold spaces; what follows it may not.

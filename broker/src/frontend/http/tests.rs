@@ -9,9 +9,9 @@ use crate::session::Tally;
 struct Fixed {
     lets_clients_in: bool,
     base_path: String,
-    /// Somebody asked for more than sums.
+    /// Whether a request needed more than totals.
     has_listed: AtomicBool,
-    /// Who asked for subscriptions.
+    /// The thread that listed the subscriptions.
     asked_by: Arc<OnceLock<ThreadId>>,
 }
 

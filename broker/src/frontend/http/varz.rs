@@ -161,7 +161,7 @@ fn websocket(server: &ServerFacts) -> Value {
         "tls_cert_not_after": server.websocket_not_after,
     });
     if let Some(fields) = out.as_object_mut() {
-        // What is not so, or not there, is left out.
+        // False and unset fields are omitted.
         fields.retain(|_, value| !value.is_null());
     }
     out
