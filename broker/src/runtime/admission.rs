@@ -1,7 +1,8 @@
 //! A handshake deadline and a connection cap for ports that hand their sockets to an HTTP server.
 //!
-//! Every accepted connection takes a slot. It is closed if its handshake is not complete by the deadline. When all slots are
-//! taken, the connection that has been idle longest is closed for the new one, so silent connections cannot lock real peers out.
+//! Every accepted connection takes a slot. It is closed if its handshake is not complete by the deadline.
+//! When all slots are taken, the connection that has been idle longest is closed for the new one, so silent
+//! connections cannot lock real peers out.
 
 use std::collections::BTreeMap;
 use std::io::{self, IoSlice};
@@ -20,7 +21,8 @@ use tokio::time::{Instant, timeout};
 use crate::runtime::clock;
 use crate::runtime::net::{self, TcpListener, TcpStream};
 
-/// A connection is not evicted before it has been idle this long, so a burst of real clients waits instead of failing.
+/// A connection is not evicted before it has been idle this long, so a burst of real clients waits instead of
+/// failing.
 const EVICTION_GRACE: Duration = Duration::from_millis(250);
 const EVICTION_RETRY: Duration = Duration::from_millis(10);
 
@@ -67,8 +69,8 @@ impl CappedListener {
         Self { listener: listener.with_priority(), slots: Arc::default(), slots_max, next_id: 0 }
     }
 
-    /// The next connection, which has `deadline` for its handshake. Later ones wait in the kernel until there is a slot.
-    /// Cancelling this may drop a connection.
+    /// The next connection, which has `deadline` for its handshake. Later ones wait in the kernel until there
+    /// is a slot. Cancelling this may drop a connection.
     pub async fn accept(&mut self, deadline: Duration) -> (CappedStream, SocketAddr) {
         let (stream, remote) = self.listener.accept().await;
         while !self.make_room() {
@@ -99,7 +101,8 @@ impl CappedListener {
     }
 }
 
-/// Resolves to true when a connection misses its deadline or is evicted, and to false when neither can happen any more.
+/// Resolves to true when a connection misses its deadline or is evicted, and to false when neither can happen
+/// any more.
 async fn must_close(mut changes: watch::Receiver<Phase>, accepted: Instant, deadline: Duration) -> bool {
     let left = deadline.saturating_sub(clock::monotonic() - accepted);
     if timeout(left, changes.wait_for(|phase| *phase != Phase::Handshake)).await.is_err() {

@@ -1,5 +1,5 @@
-//! The only source of chance: which member of a queue group, how long to back off, in which order to close.
-//! Nothing that is replicated or secret depends on it.
+//! The only source of randomness, for queue group selection, backoff and closing order. Nothing replicated or
+//! secret depends on it.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -10,13 +10,13 @@ pub struct Chance(u64);
 static SEED: AtomicU64 = AtomicU64::new(0);
 const STEP: u64 = 0x9E37_79B9_7F4A_7C15;
 
-/// Makes every `Chance` of this process a function of `seed`, for runs that have to repeat.
+/// Seeds every `Chance` of this process, for reproducible runs.
 pub fn seed(seed: u64) {
     SEED.store(seed | 1, Ordering::Relaxed);
 }
 
 impl Chance {
-    /// A stream of its own, seeded by the operating system unless [`seed`] was called.
+    /// Creates an independent generator, seeded by the operating system unless [`seed`] was called.
     #[must_use]
     pub fn new() -> Self {
         let mut seed = SEED.load(Ordering::Relaxed);

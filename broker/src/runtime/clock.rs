@@ -1,9 +1,9 @@
-//! The only reader of clocks.
+//! The only module that reads clocks.
 //!
-//! The time of day is what is stored with messages and marks, so timers of consumers are in it too. A machine's clock that
-//! is set back would hold them all up by as much: so the time that is shown goes on meanwhile, by the clock that can not be
-//! set, and loses a tenth until the other has caught up. Where the machine's clock is far from what most other nodes agree on,
-//! theirs is read instead.
+//! Messages and delivery marks store wall-clock time, so consumer timers use it too. Setting the system clock
+//! back would delay them all by the same amount. The reported time therefore keeps advancing with the
+//! monotonic clock, 10% slower, until the system clock catches up. If the system clock is far from the time
+//! that most other nodes agree on, their time is used instead.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
@@ -14,16 +14,17 @@ use parking_lot::Mutex;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::time::Instant;
 
-/// A clock that is further behind was wrong before it was set: then it is right now, and what waits has to wait.
+/// A larger backward step is taken as the correction of a wrong clock: time jumps back and timers are
+/// delayed.
 const BEHIND_MAX: Nanos = Nanos::from_secs(3600);
-/// Clocks that are further apart are not both right. What a message takes between nodes is small against it.
+/// Of two clocks further apart than this, one is wrong. Network latency is small in comparison.
 const APART_MAX: Nanos = Nanos::from_secs(60);
-/// What a node said of the time counts for so long. The node may be starting again meanwhile.
+/// How long a peer's reported time stays valid. The peer may be restarting meanwhile.
 pub(crate) const TOLD_MAX: Duration = Duration::from_secs(3600);
-/// Part of the time that is lost while the machine's clock catches up.
+/// The clock runs slower by one part in this many while the system clock catches up.
 const LOST_PART: u64 = 10;
 
-/// Where the time of day comes from. Cloning shares it.
+/// A source of wall-clock time. Clones share their state.
 #[derive(Clone)]
 pub struct Clock {
     source: Source,
@@ -42,21 +43,21 @@ impl Default for Clock {
 }
 
 impl Clock {
-    /// The machine's own clock.
+    /// The system clock.
     #[must_use]
     pub fn system() -> Self {
         Self::steady(wall(), Timestamp::ZERO, Arc::default())
     }
 
-    /// A clock that a test or a simulation turns.
+    /// A clock driven by a test or simulation.
     #[must_use]
     pub fn scripted(read: Arc<dyn Fn() -> Timestamp + Send + Sync>) -> Self {
         Self { source: Source::Scripted(read) }
     }
 
-    /// The same clock for whoever goes on from a time that was seen elsewhere: where the clock of another node was ahead,
-    /// it goes on from there. It never goes back behind what was seen, however far the machine's clock is set: what was
-    /// stamped with an older time would be due too early.
+    /// Derives a clock that continues from `seen`, which may come from a node whose clock was ahead. It never
+    /// goes back before `seen`, however the system clock is set: anything stamped with an older time would be
+    /// due too early.
     #[must_use]
     pub fn going_on_from(&self, seen: Timestamp) -> Self {
         match &self.source {
@@ -70,7 +71,7 @@ impl Clock {
         }
     }
 
-    /// Now, but not before what was seen. Time goes on from there.
+    /// The current time, but not before `seen`. The clock continues from there.
     #[must_use]
     pub fn now_after(&self, seen: Timestamp) -> Timestamp {
         match &self.source {
@@ -85,7 +86,7 @@ impl Clock {
         }
     }
 
-    /// How far it is ahead of the machine's clock, or of the other nodes' where that one is wrong.
+    /// How far this clock is ahead of the system clock, or of the peers' time if the system clock is wrong.
     #[must_use]
     pub fn ahead(&self) -> Nanos {
         match &self.source {
@@ -98,7 +99,8 @@ impl Clock {
         }
     }
 
-    /// What it will show at a time of day that a client names. While it is ahead that is later, by less the longer it takes.
+    /// Converts a wall-clock time given by a client to this clock's reading at that moment. While this clock
+    /// is ahead the result is later, by less the further away the time is.
     #[must_use]
     pub fn at(&self, time: Timestamp) -> Timestamp {
         let (ahead, now) = (self.ahead(), self.now());
@@ -109,22 +111,22 @@ impl Clock {
         now.plus(Nanos(left - left / LOST_PART.cast_signed())).max(time)
     }
 
-    /// Whether what is stored here is later than what a clock shows that is set like this. Then that one is behind, or what is
-    /// stored was stamped by a clock that was ahead.
+    /// Whether stored timestamps are well ahead of a clock with this setting. If so, that clock is behind or
+    /// the data was stamped by a clock that was ahead.
     pub(crate) fn refutes(&self, other: Setting) -> bool {
         let Source::System(steady) = &self.source else { return false };
         let stored = Timestamp(steady.lock().others.stored.load(Ordering::Relaxed));
         stored.since(other.time(uptime())) > APART_MAX
     }
 
-    /// Whose time to go by where this machine's clock is wrong: mostly what most nodes agree on without this one. Clocks that
-    /// were made of this one hear it, too.
+    /// Sets the reference time to use if the system clock is wrong, usually the one that most other nodes
+    /// agree on. Derived clocks use it too.
     pub(crate) fn hear(&self, others: Option<Setting>) {
         let Source::System(steady) = &self.source else { return };
         let mut steady = steady.lock();
         steady.others.tell(others, uptime());
         let shown = steady.now();
-        // Who begins to lead goes on from what this clock shows: it has to be right at once.
+        // A new leader continues from this clock's time, so it must be corrected at once.
         if let Some(others) = others
             && Setting::of(shown, steady.uptime).is_wrongly_ahead_of(others)
         {
@@ -138,8 +140,8 @@ impl Clock {
         }
     }
 
-    /// The time of day. It may jump when the machine's clock is set, forward or far back; what needs order stamps and
-    /// clamps.
+    /// The wall-clock time. It may jump when the system clock is set forward or far back; callers that need
+    /// ordering must clamp their timestamps.
     #[must_use]
     pub fn now(&self) -> Timestamp {
         match &self.source {
@@ -149,12 +151,12 @@ impl Clock {
     }
 }
 
-/// What was shown last, and when by the clock that can not be set.
+/// The last reported time and the uptime at which it was read.
 #[derive(Debug)]
 struct Steady {
     shown: Timestamp,
     uptime: u64,
-    /// A time that others have seen here: it does not go back behind that.
+    /// A time already observed; the clock never goes back before it.
     seen: Timestamp,
     others: Arc<Others>,
 }
@@ -177,13 +179,13 @@ impl Steady {
     }
 }
 
-/// How a clock is set: the time of day that it showed when this machine started, as its [`uptime`] says. It stays the same
-/// until somebody sets the clock.
+/// A clock's offset: its wall-clock time at this machine's boot, according to [`uptime`]. Constant until the
+/// clock is set.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub(crate) struct Setting(Timestamp);
 
 impl Setting {
-    /// Of a clock that shows `time` now.
+    /// The setting of a clock that reads `time` at `uptime`.
     pub(crate) fn of(time: Timestamp, uptime: u64) -> Self {
         Self(time.plus(Nanos(-uptime.cast_signed())))
     }
@@ -207,14 +209,14 @@ impl Setting {
     }
 }
 
-/// What is known of the time without this machine's clock. All clocks of a node share it.
+/// Time references other than the system clock, shared by all clocks of a node.
 #[derive(Debug, Default)]
 struct Others {
-    /// A [`Setting`]; 0 if there is none to go by.
+    /// The peers' [`Setting`]; 0 if there is none.
     setting: AtomicI64,
-    /// When it was told, by [`uptime`].
+    /// The [`uptime`] at which `setting` was reported.
     told: AtomicU64,
-    /// The latest time that was seen in what is stored.
+    /// The latest timestamp seen in stored data.
     stored: AtomicI64,
 }
 
@@ -224,7 +226,7 @@ impl Others {
         self.setting.store(setting.map_or(0, |setting| setting.0.0), Ordering::Relaxed);
     }
 
-    /// The time of day of the machine's clock, or of the others' where that one is wrong.
+    /// Returns the system time `own`, or the peers' time if `own` is wrong.
     fn correct(&self, own: Timestamp, uptime: u64) -> Timestamp {
         let others = Setting(Timestamp(self.setting.load(Ordering::Relaxed)));
         let age = Duration::from_nanos(uptime.saturating_sub(self.told.load(Ordering::Relaxed)));
@@ -262,14 +264,14 @@ pub fn since(then: u64) -> Duration {
     Duration::from_nanos(ticks().saturating_sub(then))
 }
 
-/// Nanoseconds since the machine started. As the time of day, and unlike [`ticks`], they go on while it sleeps.
+/// Nanoseconds since boot. Like the wall clock and unlike [`ticks`], it advances during suspend.
 #[must_use]
 pub(crate) fn uptime() -> u64 {
     let uptime = clock_gettime(ClockId::Boottime);
     (uptime.tv_sec * 1_000_000_000 + uptime.tv_nsec).cast_unsigned()
 }
 
-/// The time of day by the machine's clock, right or wrong. Only for other nodes, and to compare it with theirs.
+/// The uncorrected system time. Only for sending to other nodes and comparing with theirs.
 #[allow(clippy::disallowed_methods, reason = "this is the door that the lint points to")]
 pub(crate) fn wall() -> Timestamp {
     let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
@@ -304,7 +306,7 @@ mod tests {
         Steady { shown: Timestamp(START), uptime: 0, seen: Timestamp::ZERO, others: Arc::default() }
     }
 
-    /// Reads at so many seconds since the start, by the clock that can not be set and by the other.
+    /// Reads the clock, given monotonic and wall-clock seconds since the start.
     fn read(steady: &mut Steady, passed: i64, wall: i64) -> i64 {
         let uptime = (passed * SECOND).cast_unsigned();
         (steady.read(Timestamp(START + wall * SECOND), uptime).0 - START) / SECOND
@@ -339,7 +341,7 @@ mod tests {
         (span.0 + SECOND / 2).div_euclid(SECOND)
     }
 
-    /// How many seconds it is ahead of the machine's.
+    /// Seconds by which `clock` is ahead of the system clock.
     fn ahead(clock: &Clock) -> i64 {
         rounded(clock.now().since(wall()))
     }

@@ -1,5 +1,5 @@
-//! The doors to the outside: time, sockets, chance, and tasks. Nothing else in this crate reads a clock, opens a
-//! socket, draws a random number or spawns, so that a simulation can stand behind these doors.
+//! Access to time, sockets, randomness and tasks. Nothing else in this crate reads a clock, opens a socket,
+//! draws a random number or spawns, so that a simulation can replace them.
 
 pub mod admission;
 pub mod chance;

@@ -1,7 +1,7 @@
-//! Tokio's sockets, cut into the two halves that sessions need, encrypted or not, with WebSocket or without.
+//! Tokio's sockets, split into read and write halves for sessions, with optional TLS and WebSocket.
 //!
-//! The write half is used without blocking by whoever has something to send, so it is a value that is passed
-//! around, not a stream behind a lock.
+//! Any task with data to send uses the write half without blocking, so it is a value that is passed around,
+//! not a stream behind a lock.
 
 use std::io::{self, IoSlice};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr, UdpSocket};
@@ -30,14 +30,14 @@ pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// See [`ReadHalf::discard`].
 const DISCARD_MAX: Duration = Duration::from_millis(500);
 
-/// Opens a listener. A port of a process that just ended can be taken again. `0.0.0.0` and `::` are both all addresses of
-/// this machine, IPv4 and IPv6.
+/// Opens a listener with `SO_REUSEADDR`. `0.0.0.0` and `::` both mean all addresses of this machine, IPv4 and
+/// IPv6.
 pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     if !address.ip().is_unspecified() {
         return open(address);
     }
     match open((Ipv6Addr::UNSPECIFIED, address.port()).into()) {
-        // There may be no IPv6. If something else is wrong, it is so with IPv4, too, and said then.
+        // The machine may have no IPv6. Any other error recurs with IPv4 and is reported then.
         Err(error) if error.kind() != io::ErrorKind::AddrInUse => {
             open((Ipv4Addr::UNSPECIFIED, address.port()).into())
         }
@@ -68,31 +68,33 @@ fn reserved_descriptors() -> u64 {
     (open_files_max() / 8).min(512)
 }
 
-/// How many connections of one port may be in their handshake without counting as clients. Three ports and the store's 512 table
-/// files fit into the 1024 files that are not for clients.
+/// How many connections of one port may be in their handshake without counting as clients. Three ports and
+/// the store's 512 table files fit into the 1024 files that are not for clients.
 #[must_use]
 pub fn handshakes_max() -> usize {
     (open_files_max() / 16).clamp(8, 128) as usize
 }
 
-/// A port that connections come to.
+/// A TCP listener.
 #[derive(Debug)]
 pub struct TcpListener {
     listener: tokio::net::TcpListener,
-    /// A connection with this descriptor or a higher one is closed at once. The kernel assigns the lowest free descriptor, so
-    /// the higher ones stay available to the store, however many sockets linger after their session or handshake has ended.
+    /// A connection with this descriptor or a higher one is closed at once. The kernel assigns the lowest
+    /// free descriptor, so the higher ones stay available to the store, however many sockets linger after
+    /// their session or handshake has ended.
     descriptors_end: u64,
     rejection_logged: Mutex<Option<Instant>>,
 }
 
 impl TcpListener {
-    /// Lets this port use half of the reserved descriptors, so that it stays reachable when clients have taken all others.
+    /// Lets this port use half of the reserved descriptors, so that it stays reachable when clients have
+    /// taken all others.
     #[must_use]
     pub fn with_priority(self) -> Self {
         Self { descriptors_end: open_files_max() - reserved_descriptors() / 2, ..self }
     }
 
-    /// The next connection, and where it comes from. What goes wrong before that is in the log. Cancel safe.
+    /// Returns the next connection and its remote address. Accept errors are logged and retried. Cancel safe.
     pub async fn accept(&self) -> (TcpStream, SocketAddr) {
         loop {
             match self.listener.accept().await {
@@ -103,7 +105,7 @@ impl TcpListener {
                 }
                 Ok(_) => self.log_rejection(),
                 Err(error) => {
-                    // Mostly too many open files: others have to leave first.
+                    // Usually too many open files: other connections must close first.
                     tracing::error!("accepting a connection to port {} failed: {error}", self.port());
                     tokio::time::sleep(ACCEPT_RETRY).await;
                 }
@@ -133,7 +135,7 @@ impl TcpListener {
     }
 }
 
-/// The address as its owner knows it: a listener on all addresses sees `10.0.0.1` as `::ffff:10.0.0.1`.
+/// Unmaps IPv4-mapped addresses: a dual-stack listener sees `10.0.0.1` as `::ffff:10.0.0.1`.
 #[must_use]
 pub fn canonical(address: SocketAddr) -> SocketAddr {
     match address.ip().to_canonical() {
@@ -142,14 +144,15 @@ pub fn canonical(address: SocketAddr) -> SocketAddr {
     }
 }
 
-/// Whether an address is surely one of this machine's: what goes there comes from it, too. Of several in one subnet only the
-/// first is known by that. Nothing is sent. Binding would not tell, as some systems let others' addresses be bound.
+/// Whether an address is certainly local, that is, its own source address. Of several in one subnet only the
+/// first is detected. Nothing is sent. Binding is no test, because some systems allow binding non-local
+/// addresses.
 #[must_use]
 pub fn is_local(ip: IpAddr) -> bool {
     ip.is_loopback() || source_to(ip).is_some_and(|source| source == ip)
 }
 
-/// The address that this machine would speak to another one from.
+/// The source address that this machine would use to reach `ip`.
 fn source_to(ip: IpAddr) -> Option<IpAddr> {
     let any: IpAddr = if ip.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind((any, 0)).ok()?;
@@ -157,17 +160,17 @@ fn source_to(ip: IpAddr) -> Option<IpAddr> {
     Some(socket.local_addr().ok()?.ip())
 }
 
-/// The addresses that a name and port have now, without those of this machine.
+/// Resolves `host:port`, omitting this machine's addresses.
 pub async fn others_at(name: &str) -> Vec<SocketAddr> {
     let found = tokio::net::lookup_host(name).await.into_iter().flatten();
     found.filter(|at| !is_local(at.ip())).collect()
 }
 
-/// The addresses by which other machines most likely reach this one: those it would use to reach the internet, of
-/// each family; loopback if there is none. Nothing is sent.
+/// The addresses by which other machines most likely reach this one: those it would use to reach the
+/// internet, of each family; loopback if there is none. Nothing is sent.
 #[must_use]
 pub fn local_addresses() -> Vec<IpAddr> {
-    // Documentation addresses: routed like any other, and nobody's.
+    // Documentation addresses: routed like any other, but unassigned.
     let far: [IpAddr; 2] =
         [Ipv4Addr::new(192, 0, 2, 1).into(), Ipv6Addr::new(0x2001, 0xDB8, 0, 0, 0, 0, 0, 1).into()];
     let found: Vec<IpAddr> =
@@ -175,14 +178,14 @@ pub fn local_addresses() -> Vec<IpAddr> {
     if found.is_empty() { vec![Ipv4Addr::LOCALHOST.into()] } else { found }
 }
 
-/// Cuts a connection in two. Small writes are not delayed: we coalesce ourselves.
+/// Splits a connection and sets `TCP_NODELAY`, because sessions coalesce writes themselves.
 pub fn split(stream: TcpStream) -> io::Result<(ReadHalf, WriteHalf)> {
     stream.set_nodelay(true)?;
     let (read, write) = stream.into_split();
     Ok((ReadHalf(Reader::Bytes(ByteReader::Plain(read))), WriteHalf(Writer::Bytes(ByteWriter::Plain(write)))))
 }
 
-/// The same connection, on which both sides speak by WebSocket from now on.
+/// Adds WebSocket framing to both halves of a connection.
 #[must_use]
 pub fn by_websocket(reader: ReadHalf, writer: WriteHalf, compression: Compression) -> (ReadHalf, WriteHalf) {
     match (reader.0, writer.0) {
@@ -190,7 +193,7 @@ pub fn by_websocket(reader: ReadHalf, writer: WriteHalf, compression: Compressio
             let (reader, writer) = websocket::split(reader, writer, compression);
             (ReadHalf(Reader::Frames(Box::new(reader))), WriteHalf(Writer::Frames(writer)))
         }
-        // They do so already.
+        // Already framed.
         (reader, writer) => (ReadHalf(reader), WriteHalf(writer)),
     }
 }
@@ -212,7 +215,8 @@ impl From<tls::ReadHalf> for ReadHalf {
 }
 
 impl ReadHalf {
-    /// Reads what is there into the spare capacity of `into`, or a little more; 0 is the end. Cancel safe.
+    /// Reads available bytes into the spare capacity of `into`, or slightly more. Returns 0 at EOF. Cancel
+    /// safe.
     pub async fn read(&mut self, into: &mut BytesMut) -> io::Result<usize> {
         match &mut self.0 {
             Reader::Bytes(reader) => reader.read(into).await,
@@ -220,8 +224,8 @@ impl ReadHalf {
         }
     }
 
-    /// Reads what still comes, for a moment, and forgets it: closing a socket with unread bytes in it would take back what was
-    /// just sent.
+    /// Drains incoming bytes for a moment: closing a socket with unread data resets the connection and can
+    /// discard what was just sent.
     pub async fn discard(&mut self) {
         let socket = match &self.0 {
             Reader::Bytes(reader) => reader.socket(),
@@ -236,7 +240,7 @@ impl ReadHalf {
     }
 }
 
-/// What comes over a connection, as it is meant.
+/// The read half of a plaintext or TLS byte stream.
 #[derive(Debug)]
 pub(super) enum ByteReader {
     Plain(OwnedReadHalf),
@@ -260,7 +264,7 @@ impl ByteReader {
     }
 }
 
-/// Reads once. Whether more may come.
+/// Reads once and returns whether the connection is still open.
 fn goes_on(socket: &TcpStream) -> bool {
     match socket.try_read(&mut [0; 16 << 10]) {
         Ok(count) => count > 0,
@@ -268,7 +272,7 @@ fn goes_on(socket: &TcpStream) -> bool {
     }
 }
 
-/// The half that is written.
+/// The write half of a connection.
 #[derive(Debug)]
 pub struct WriteHalf(Writer);
 
@@ -285,8 +289,8 @@ impl From<tls::WriteHalf> for WriteHalf {
 }
 
 impl WriteHalf {
-    /// Writes as much as the socket takes now; `WouldBlock` if it takes nothing. What was not written comes first the next
-    /// time: a connection with TLS or WebSocket may have begun to send it.
+    /// Writes as much as the socket accepts now; `WouldBlock` if nothing. The next call must start with the
+    /// unwritten bytes: TLS or WebSocket may have begun to send them.
     pub fn try_write(&self, bytes: &[u8]) -> io::Result<usize> {
         match &self.0 {
             Writer::Bytes(writer) => writer.try_write(bytes),
@@ -294,7 +298,7 @@ impl WriteHalf {
         }
     }
 
-    /// The same for several buffers in one call.
+    /// Like [`WriteHalf::try_write`], for several buffers.
     pub fn try_write_vectored(&self, buffers: &[IoSlice<'_>]) -> io::Result<usize> {
         match &self.0 {
             Writer::Bytes(writer) => writer.try_write_vectored(buffers),
@@ -310,14 +314,14 @@ impl WriteHalf {
         }
     }
 
-    /// Tells a client of WebSocket that its connection ends, and why. Others have no word for that.
+    /// Sends a close frame on a WebSocket connection. Does nothing on others.
     pub fn farewell(&self, status: u16, reason: &str) {
         if let Writer::Frames(half) = &self.0 {
             half.farewell(status, reason);
         }
     }
 
-    /// Ends the connection in both directions: the reading half sees the end at once.
+    /// Shuts down both directions, so the read half sees EOF at once.
     pub fn shutdown(&self) {
         match &self.0 {
             Writer::Bytes(writer) => writer.shutdown(),
@@ -326,7 +330,7 @@ impl WriteHalf {
     }
 }
 
-/// What goes over a connection, as it is meant. See [`WriteHalf`].
+/// The write half of a plaintext or TLS byte stream. See [`WriteHalf`].
 #[derive(Debug)]
 pub(super) enum ByteWriter {
     Plain(OwnedWriteHalf),
@@ -364,7 +368,8 @@ impl ByteWriter {
     }
 }
 
-/// Fills `parts` with the first `room` bytes of these buffers, or fewer if there are more parts. Gives how many parts that are.
+/// Fills `parts` with the first `room` bytes of `buffers`, or fewer if `parts` runs out. Returns the number
+/// of parts used.
 pub(super) fn first_of<'a>(buffers: &'a [IoSlice<'_>], mut room: usize, parts: &mut [IoSlice<'a>]) -> usize {
     let mut count = 0;
     for (part, buffer) in parts.iter_mut().zip(buffers) {

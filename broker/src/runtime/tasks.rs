@@ -1,4 +1,4 @@
-//! Named tasks. A panic in one is an incident that is logged with the task's name, not a silent hole.
+//! Named tasks. A panic is logged with the task's name.
 
 use std::future::Future;
 use std::panic::AssertUnwindSafe;
@@ -28,7 +28,7 @@ pub fn spawn<T: Send + 'static>(
     })
 }
 
-/// Runs blocking work away from the tasks. `name` is what it does, for the log.
+/// Runs work on the blocking thread pool. `name` describes it in the log.
 pub fn spawn_blocking(name: &'static str, work: impl FnOnce() + Send + 'static) {
     tokio::task::spawn_blocking(move || {
         // The panic hook has logged what and where; this says which work was lost.
@@ -38,7 +38,7 @@ pub fn spawn_blocking(name: &'static str, work: impl FnOnce() + Send + 'static) 
     });
 }
 
-/// Tasks that end with what owns them: dropping the scope aborts them.
+/// A set of tasks that are aborted when it is dropped.
 #[derive(Default)]
 pub struct Scope {
     tasks: Mutex<Vec<AbortHandle>>,
@@ -53,7 +53,7 @@ impl Scope {
     ) {
         let handle = spawn(name, task).abort_handle();
         let mut tasks = self.tasks.lock();
-        // When it would grow: what is kept is looked at once for each time it doubles.
+        // Prunes only when the list would grow, so it is scanned once per doubling.
         if tasks.len() == tasks.capacity() {
             tasks.retain(|task| !task.is_finished());
             let room = 2 * tasks.len() + 4;
@@ -62,7 +62,7 @@ impl Scope {
         tasks.push(handle);
     }
 
-    /// Aborts what is running.
+    /// Aborts all running tasks.
     pub fn stop(&self) {
         for task in self.tasks.lock().drain(..) {
             task.abort();
@@ -76,31 +76,31 @@ impl Drop for Scope {
     }
 }
 
-/// Tells many tasks at once that it is time to finish by themselves.
+/// A signal for many tasks to stop gracefully.
 #[derive(Clone, Debug)]
 pub struct Stop {
     told: Arc<tokio::sync::watch::Sender<bool>>,
 }
 
 impl Stop {
-    /// A signal that was not given yet.
+    /// Creates an unset signal.
     #[must_use]
     pub fn new() -> Self {
         Self { told: Arc::new(tokio::sync::watch::Sender::new(false)) }
     }
 
-    /// Gives the signal. It stays given.
+    /// Sets the signal permanently.
     pub fn stop(&self) {
         self.told.send_replace(true);
     }
 
-    /// Whether it was given.
+    /// Whether the signal is set.
     #[must_use]
     pub fn is_stopped(&self) -> bool {
         *self.told.borrow()
     }
 
-    /// Waits for it. Cancel safe.
+    /// Waits until the signal is set. Cancel safe.
     pub async fn stopped(&self) {
         // The sender lives as long as self: waiting can't fail.
         let _ = self.told.subscribe().wait_for(|told| *told).await;

@@ -1,4 +1,4 @@
-//! How tests write to a client as a session does, whatever its bytes go through.
+//! Test helpers that write to a client as a session does, over any transport.
 
 use std::io::{self, ErrorKind, IoSlice};
 
@@ -26,7 +26,7 @@ pub(super) async fn write_all(writer: &impl Half, mut bytes: &[u8]) {
     }
 }
 
-/// Writes until the socket is full. Gives how much the writer was told.
+/// Writes until the socket is full. Returns the bytes reported as written.
 pub(super) fn fill(writer: &impl Half, bytes: &[u8]) -> usize {
     let mut told = 0;
     loop {
@@ -40,7 +40,7 @@ pub(super) fn fill(writer: &impl Half, bytes: &[u8]) -> usize {
     }
 }
 
-/// More than sockets hold.
+/// More data than socket buffers hold.
 pub(super) fn much() -> Vec<u8> {
     (0..32_u32 << 20).map(|number| (number % 251) as u8).collect()
 }

@@ -1,12 +1,12 @@
-//! Hot path: TLS between a session and its socket. One short lock for each record that comes or goes, no buffers of its own, and
-//! no system call that a plain connection would not make.
+//! Hot path: TLS between a session and its socket. One short lock per record, no extra buffers, and no system
+//! call that a plaintext connection would not make.
 //!
-//! Both halves share one cipher state, because each of them may have to say something for the other: whoever reads is asked for
-//! new keys, and answers with the next thing that is written.
+//! Both halves share one cipher state, because reading can cause output: a key update request is answered
+//! with the next write.
 //!
-//! Whoever writes is told what it wrote when all of that is with the system, and comes again with the same bytes until then. So
-//! there is never anything left of a writer that nobody takes care of. What the connection itself has to say and the socket does
-//! not take at once leaves with the next write, or while somebody waits to read.
+//! A write is reported only once the kernel has all of it, and the caller retries with the same bytes until
+//! then, so no application data is left without a task to flush it. TLS control records that the socket does
+//! not accept at once are flushed by the next write or by a waiting reader.
 
 use std::io::{self, BufRead as _, ErrorKind, IoSlice, Read as _, Write as _};
 use std::net::Shutdown;
@@ -22,35 +22,35 @@ use tokio::net::TcpStream;
 
 use crate::runtime::net::first_of;
 
-/// What TLS begins with, and no protocol text does.
+/// The first byte of a TLS handshake, which never starts a NATS operation.
 pub const FIRST_BYTE: u8 = 0x16;
 
-/// Encrypted ahead of the socket, at most: a few records.
+/// Maximum bytes encrypted ahead of the socket: a few records.
 const ENCRYPTED_MAX: usize = 64 << 10;
 /// Buffers that become one record, if they are small.
 const PARTS_MAX: usize = 64;
 /// Read from the socket at once: about a record.
 const RECEIVED_MAX: usize = 16 << 10;
 
-/// Cuts a connection on which the client begins with TLS. The handshake comes first: [`ReadHalf::shake_hands`].
+/// Splits a connection on which the client starts TLS. Call [`ReadHalf::shake_hands`] first.
 pub fn split(stream: TcpStream, config: Arc<ServerConfig>) -> io::Result<(ReadHalf, WriteHalf)> {
     stream.set_nodelay(true)?;
     let mut tls = ServerConnection::new(config).map_err(io::Error::other)?;
-    // We bound it ourselves.
+    // `ENCRYPTED_MAX` bounds the buffer instead.
     tls.set_buffer_limit(None);
     let link = Arc::new(Link { socket: stream, channel: Mutex::new(Channel { tls, untold: 0 }) });
     let reader = ReadHalf { link: Arc::clone(&link), early: BytesMut::new(), is_over: false };
     Ok((reader, WriteHalf(link)))
 }
 
-/// What was agreed on in a handshake.
+/// The parameters negotiated in a handshake.
 #[derive(Debug)]
 pub struct Agreement {
     /// `1.2` or `1.3`.
     pub version: &'static str,
     /// Its name, see [`cipher_suite_name`].
     pub cipher_suite: String,
-    /// The client's certificates, its own first. None if it was not asked for any.
+    /// The client's certificate chain, leaf first. Empty if none was requested.
     pub certificates: Vec<CertificateDer<'static>>,
 }
 
@@ -64,7 +64,7 @@ impl Agreement {
     }
 }
 
-/// The name that IANA has for it, and nats-server uses.
+/// The suite's IANA name, which nats-server uses too.
 #[must_use]
 pub fn cipher_suite_name(suite: SupportedCipherSuite) -> String {
     format!("{:?}", suite.suite()).replace("TLS13_", "TLS_")
@@ -79,7 +79,8 @@ struct Link {
 #[derive(Debug)]
 struct Channel {
     tls: ServerConnection,
-    /// Bytes of the writer that are encrypted, and that it was not told of: some of that is not with the system yet.
+    /// Bytes that are encrypted but not yet reported as written, because the kernel does not have all of
+    /// them.
     untold: usize,
 }
 
@@ -87,14 +88,14 @@ struct Channel {
 #[derive(Debug)]
 pub struct ReadHalf {
     link: Arc<Link>,
-    /// What came together with the end of the handshake.
+    /// Plaintext that arrived with the end of the handshake.
     early: BytesMut,
-    /// Nothing more comes.
+    /// Whether the input has ended.
     is_over: bool,
 }
 
 impl ReadHalf {
-    /// Agrees with the client on keys, and looks at its certificate if it has to have one.
+    /// Runs the handshake, verifying the client's certificate if one is required.
     pub async fn shake_hands(&mut self) -> io::Result<Agreement> {
         let link = Arc::clone(&self.link);
         loop {
@@ -117,16 +118,17 @@ impl ReadHalf {
             if !is_blocked(&received) {
                 received?;
             }
-            // A client may have said all that it has to say together with the end of the handshake.
+            // A client may send all its data and close together with the end of the handshake.
             if self.is_over && link.channel.lock().tls.is_handshaking() {
                 return Err(ErrorKind::UnexpectedEof.into());
             }
         }
     }
 
-    /// Appends what is there, until the capacity that `into` has is used up or a little more; 0 is the end. Cancel safe.
+    /// Appends available plaintext until `into` is at or slightly over its capacity. Returns 0 at EOF. Cancel
+    /// safe.
     pub async fn read(&mut self, into: &mut BytesMut) -> io::Result<usize> {
-        // Others have a turn, too, when a client never pauses. Nothing is read before it.
+        // Lets other tasks run even if the client never pauses. This comes before any read.
         tokio::task::consume_budget().await;
         let (before, full) = (into.len(), into.capacity());
         if !self.early.is_empty() {
@@ -141,10 +143,10 @@ impl ReadHalf {
                 }
                 if into.len() == before {
                     received?;
-                    // There are records that say nothing, and no end of them has to come.
+                    // Records can be empty, and a client could send them endlessly.
                     tokio::task::consume_budget().await;
                 } else if into.len() >= full || received.is_err() {
-                    // What is wrong shows again, or is an end.
+                    // The next call sees the error again, or EOF.
                     break;
                 }
             }
@@ -155,12 +157,12 @@ impl ReadHalf {
         }
     }
 
-    /// The socket, to read what nobody wants to know.
+    /// The raw socket, for draining.
     pub(super) fn socket(&self) -> &TcpStream {
         &self.link.socket
     }
 
-    /// Decrypts what one read of the socket gives. That may be a part of a record only, and nothing comes of it yet.
+    /// Decrypts one socket read. A partial record yields no plaintext yet.
     fn receive(&mut self, into: &mut BytesMut) -> io::Result<()> {
         let Link { socket, channel } = &*self.link;
         let mut decrypted = None;
@@ -171,13 +173,13 @@ impl ReadHalf {
                 0 => Ok(Flow::Ended),
                 _ => decrypt(&mut channel.lock().tls, &ciphertext[..count], into),
             });
-            // With less than there was room for, the socket is empty: it is not asked again before it has more.
+            // A short read emptied the socket: clearing readiness saves a read until more arrives.
             if (1..RECEIVED_MAX).contains(&count) { Err(ErrorKind::WouldBlock.into()) } else { Ok(()) }
         });
         let Some(decrypted) = decrypted else { return read };
         self.is_over = !matches!(decrypted, Ok(Flow::GoesOn));
         if decrypted.is_err() {
-            // The client is told why, if its socket takes it.
+            // Sends the TLS alert, if the socket accepts it.
             let _ = send(socket, &mut channel.lock().tls);
         }
         decrypted.map(drop)
@@ -188,7 +190,7 @@ impl ReadHalf {
         let socket = &self.link.socket;
         let has_more_to_say = {
             let mut channel = self.link.channel.lock();
-            // A writer that was not told yet comes again, and sends this, too.
+            // A writer with an unreported write will retry and flush this too.
             channel.untold == 0 && has_to_wait(send(socket, &mut channel.tls))?
         };
         if !has_more_to_say {
@@ -202,13 +204,13 @@ impl ReadHalf {
     }
 }
 
-/// The half that is written.
+/// The write half of a TLS connection.
 #[derive(Debug)]
 pub struct WriteHalf(Arc<Link>);
 
 impl WriteHalf {
-    /// Writes some of it. If it does not give how much, it has to be called with the same bytes again when the socket is
-    /// writable; more may follow them.
+    /// Writes a prefix of `buffers`. After `WouldBlock`, the caller must retry with the same bytes once the
+    /// socket is writable; more may follow them.
     pub(super) fn try_write_vectored(&self, buffers: &[IoSlice<'_>]) -> io::Result<usize> {
         let mut channel = self.0.channel.lock();
         let Channel { tls, untold } = &mut *channel;
@@ -224,7 +226,7 @@ impl WriteHalf {
         self.0.socket.writable().await
     }
 
-    /// Says that nothing more comes, if the socket takes it, and ends the connection in both directions.
+    /// Sends `close_notify`, if the socket accepts it, and shuts down both directions.
     pub(super) fn shutdown(&self) {
         let mut channel = self.0.channel.lock();
         channel.tls.send_close_notify();
@@ -234,7 +236,7 @@ impl WriteHalf {
     }
 }
 
-/// Whether the client goes on.
+/// Whether the client's stream is still open.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum Flow {
     GoesOn,
@@ -263,14 +265,14 @@ fn decrypt(tls: &mut ServerConnection, mut ciphertext: &[u8], into: &mut BytesMu
     Ok(Flow::GoesOn)
 }
 
-/// Encrypts the first of these bytes, as many as a socket takes soon. Gives how many.
+/// Encrypts a prefix of `buffers`, at most `ENCRYPTED_MAX` bytes, and returns its length.
 fn encrypt(tls: &mut ServerConnection, buffers: &[IoSlice<'_>]) -> io::Result<usize> {
     let mut parts = [IoSlice::new(&[]); PARTS_MAX];
     let count = first_of(buffers, ENCRYPTED_MAX, &mut parts);
     tls.writer().write_vectored(&parts[..count])
 }
 
-/// Sends what is encrypted. Fails with `WouldBlock` if the socket does not take all of it.
+/// Flushes the ciphertext. Fails with `WouldBlock` if the socket does not accept all of it.
 fn send(socket: &TcpStream, tls: &mut ServerConnection) -> io::Result<()> {
     while tls.wants_write() {
         match tls.write_tls(&mut Socket(socket)) {
@@ -283,7 +285,7 @@ fn send(socket: &TcpStream, tls: &mut ServerConnection) -> io::Result<()> {
     Ok(())
 }
 
-/// Whether something that was sent did not leave.
+/// Whether a send would block. Other errors are passed on.
 pub(super) fn has_to_wait(sent: io::Result<()>) -> io::Result<bool> {
     if is_blocked(&sent) { Ok(true) } else { sent.map(|()| false) }
 }
@@ -292,7 +294,7 @@ fn is_blocked(result: &io::Result<()>) -> bool {
     result.as_ref().is_err_and(|error| matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted))
 }
 
-/// A socket as `rustls` writes to it.
+/// Adapts a socket to `io::Write` for `rustls`.
 struct Socket<'a>(&'a TcpStream);
 
 impl io::Write for Socket<'_> {
@@ -336,7 +338,7 @@ mod tests {
             .with_no_client_auth()
             .with_single_cert(vec![own.cert.der().clone()], own.signing_key.into())
             .unwrap();
-        // Nobody reads them, and a client that leaves with something unread takes back what it sent.
+        // The client would not read the tickets, and closing with unread data discards what it sent.
         server.send_tls13_tickets = 0;
         let mut roots = RootCertStore::empty();
         roots.add(own.cert.into()).unwrap();
@@ -414,7 +416,7 @@ mod tests {
     async fn what_the_socket_did_not_take_leaves_while_somebody_waits_to_read() {
         let (mut client, mut reader, writer) = pair(&TLS13).await;
         let told = fill(&writer, &much());
-        // As if the connection itself had said it: no writer comes again.
+        // Treats the rest as TLS control data: no writer retries.
         let left = std::mem::take(&mut writer.0.channel.lock().untold);
         assert!(left > 0);
 
@@ -431,7 +433,7 @@ mod tests {
     async fn others_have_a_turn_before_a_client_has_said_anything() {
         const RECORD: usize = 16 << 10;
         let (mut client, mut reader, _writer) = pair(&TLS13).await;
-        // With what is around it, more than is read at once.
+        // With the record overhead, this exceeds one read.
         client.write_all(&[0; RECORD]).await.unwrap();
         client.flush().await.unwrap();
         reader.socket().readable().await.unwrap();
@@ -460,7 +462,7 @@ mod tests {
         let (mut client, mut reader, _writer) = pair(&TLS13).await;
         client.write_all(b"x").await.unwrap();
         client.flush().await.unwrap();
-        // So that it has said that there is something.
+        // Lets the socket report readiness.
         tokio::time::sleep(moment).await;
 
         assert_eq!(reader.read(&mut BytesMut::new()).await.unwrap(), 1);

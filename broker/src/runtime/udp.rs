@@ -5,10 +5,12 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
 use socket2::{Domain, Protocol, SockRef, Socket, Type};
 
-/// Requested size of both socket buffers. The receive buffer holds what arrives while the reading task waits for a core.
+/// Requested size of both socket buffers. The receive buffer holds what arrives while the reading task waits
+/// for a core.
 pub const BUFFER_BYTES: usize = 8 << 20;
 
-/// Opens a socket with large buffers. `0.0.0.0` and `::` both mean all addresses of this machine, IPv4 and IPv6.
+/// Opens a socket with large buffers. `0.0.0.0` and `::` both mean all addresses of this machine, IPv4 and
+/// IPv6.
 pub fn bind(address: SocketAddr) -> io::Result<UdpSocket> {
     if !address.ip().is_unspecified() {
         return open(address);

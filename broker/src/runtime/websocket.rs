@@ -1,9 +1,10 @@
-//! Hot path: WebSocket between a session and its connection, encrypted or not. What a client sends is copied once, and what it gets
-//! only if its socket does not take it at once.
+//! Hot path: WebSocket framing between a session and its plaintext or TLS connection. Inbound data is copied
+//! once, outbound data only if the socket does not accept it at once.
 //!
-//! What is handed over together goes in one frame. A writer is told of its bytes when all of their frame is with the system, and
-//! comes again with the same bytes until then; so what waits here are whole frames, but for the beginning of the first that left.
-//! Answers to pings go between them: with the next write, or while somebody waits to read.
+//! Bytes flushed together go in one frame. A write is reported only once the kernel has its whole frame, and
+//! the caller retries with the same bytes until then. The send buffer therefore holds whole frames, except
+//! that the first may be partly sent. Pongs go between frames, flushed by the next write or by a waiting
+//! reader.
 
 mod deflate;
 mod frames;
@@ -27,25 +28,25 @@ use crate::runtime::tls::has_to_wait;
 /// Whether messages may be compressed. A client has to offer it.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Compression {
-    /// None is.
+    /// No message is compressed.
     Off,
-    /// Both sides do as they like.
+    /// Either side may compress any message.
     On,
 }
 
-/// Bytes in one frame, at most. Their number, and that of what they are compressed to, fits into two bytes; and nobody waits long
-/// for the next frame.
+/// Maximum payload of a frame. Its length, compressed or not, fits into two bytes, and it does not delay the
+/// next frame for long.
 const FRAME_MAX: usize = 60 << 10;
 /// Buffers that become one frame, if they are small.
 const PARTS_MAX: usize = 64;
-/// Read at once.
+/// Maximum bytes per read.
 const RECEIVED_MAX: usize = 64 << 10;
-/// The same where it may be compressed, and become a thousand times as much.
+/// Maximum bytes per read with compression, where input can expand a thousandfold.
 const COMPRESSED_RECEIVED_MAX: usize = 8 << 10;
-/// Less does not get smaller.
+/// Shorter messages do not shrink when compressed.
 const COMPRESSED_MIN: usize = 64;
 
-/// Begins to speak in frames on a connection on which that was agreed.
+/// Starts framing on an upgraded connection.
 pub(super) fn split(
     reader: ByteReader,
     writer: ByteWriter,
@@ -80,21 +81,21 @@ struct Link {
 struct Channel {
     /// Frames that the socket did not take yet.
     waiting: BytesMut,
-    /// Bytes of the writer that are in frames, and that it was not told of.
+    /// Bytes that are framed but not yet reported as written.
     untold: usize,
-    /// The last ping that was not answered. The others before it need no answer.
+    /// The latest unanswered ping. Earlier ones need no pong.
     ping: Option<Vec<u8>>,
-    /// What the connection ends with, if the client began that.
+    /// The close frame's payload, if the client closed or violated the protocol.
     farewell: Option<Vec<u8>>,
     compresses: bool,
 }
 
 impl Link {
-    /// Sends what waits. Fails with `WouldBlock` if the socket does not take all of it.
+    /// Flushes pending frames. Fails with `WouldBlock` if the socket does not accept all of them.
     fn send(&self, channel: &mut Channel) -> io::Result<()> {
         loop {
             if channel.waiting.is_empty() {
-                // Most sockets take everything at once: nothing is kept for when this one does not.
+                // Frees the buffer: most sockets accept everything at once and rarely need it.
                 channel.waiting = BytesMut::new();
                 let Some(said) = channel.ping.take() else { return Ok(()) };
                 frames::pong(&mut channel.waiting, &said);
@@ -108,7 +109,8 @@ impl Link {
         }
     }
 
-    /// Makes a frame of the first of these bytes. What the socket does not take of it waits. Gives how many they are.
+    /// Frames a prefix of `buffers` and returns its length. Bytes that the socket does not accept are
+    /// buffered.
     fn begin(&self, channel: &mut Channel, buffers: &[IoSlice<'_>]) -> io::Result<usize> {
         let mut parts = [IoSlice::new(&[]); PARTS_MAX];
         let count = 1 + first_of(buffers, FRAME_MAX, &mut parts[1..]);
@@ -129,7 +131,7 @@ impl Link {
         parts[0] = IoSlice::new(&head[..size]);
         let mut written = match self.writer.try_write_vectored(&parts[..count]) {
             Ok(written) => written,
-            // An encrypted connection may have begun with it all the same, and gets the same bytes again.
+            // TLS may have begun to send these bytes anyway, and gets the same ones again.
             Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => 0,
             Err(error) => return Err(error),
         };
@@ -141,10 +143,10 @@ impl Link {
         Ok(len)
     }
 
-    /// Says what the connection itself has to say. Whether it has to wait for the socket, and nobody else does.
+    /// Flushes control frames. Returns whether the caller must wait for the socket because no writer does.
     fn speak(&self) -> io::Result<bool> {
         let channel = &mut *self.channel.lock();
-        // A writer that was not told yet comes again, and sends this, too.
+        // A writer with an unreported write will retry and flush this too.
         Ok(channel.untold == 0 && has_to_wait(self.send(channel))?)
     }
 }
@@ -154,18 +156,18 @@ impl Link {
 pub(super) struct ReadHalf {
     link: Arc<Link>,
     reader: ByteReader,
-    /// Frames that were not looked at yet.
+    /// Received bytes that are not parsed yet.
     received: BytesMut,
     frames: Frames,
-    /// Of the message that is under way, if it is compressed.
+    /// The decompressor of the current message, if it is compressed.
     inflater: Option<Inflater>,
-    /// Nothing more comes.
+    /// Whether the input has ended.
     is_over: bool,
 }
 
 impl ReadHalf {
-    /// Appends what clients say in frames, until the capacity that `into` has is used up or a little more. Gives how much came,
-    /// with the frames around it; 0 is the end. Cancel safe.
+    /// Appends frame payloads until `into` is at or slightly over its capacity. Returns the bytes received,
+    /// including framing, or 0 at EOF. Cancel safe.
     pub(super) async fn read(&mut self, into: &mut BytesMut) -> io::Result<usize> {
         let before = into.len();
         let room = (into.capacity() - before).max(1);
@@ -180,7 +182,7 @@ impl ReadHalf {
             let most = if self.frames.may_be_compressed { COMPRESSED_RECEIVED_MAX } else { RECEIVED_MAX };
             let room = room.min(most);
             if self.received.is_empty() && self.received.capacity() > 2 * room {
-                // A busy time is over.
+                // Shrinks the buffer after a burst.
                 self.received = BytesMut::new();
             }
             self.received.reserve(room);
@@ -189,12 +191,12 @@ impl ReadHalf {
         }
     }
 
-    /// The socket, to read what nobody wants to know.
+    /// The raw socket, for draining.
     pub(super) fn socket(&self) -> &TcpStream {
         self.reader.socket()
     }
 
-    /// Takes the next piece of what was received. False if more has to come first.
+    /// Processes the next piece of received data. Returns false if more input is needed.
     fn take(&mut self, into: &mut BytesMut) -> io::Result<bool> {
         match self.frames.next(&mut self.received) {
             Err(violation) => return Err(self.refuse(violation)),
@@ -208,7 +210,7 @@ impl ReadHalf {
                     return Err(self.refuse("message can not be decompressed"));
                 }
             }
-            // The answer leaves before more is read.
+            // The pong is sent before the next read.
             Ok(Some(Piece::Ping(said))) => self.link.channel.lock().ping = Some(said),
             Ok(Some(Piece::Pong)) => {}
             Ok(Some(Piece::Close(farewell))) => {
@@ -230,16 +232,16 @@ impl ReadHalf {
         Ok(())
     }
 
-    /// The client is told why when the connection is closed.
+    /// Records a protocol violation, which the close frame reports to the client.
     fn refuse(&self, violation: &'static str) -> io::Error {
         self.link.channel.lock().farewell = Some(frames::refusing(violation));
         io::Error::new(ErrorKind::InvalidData, violation)
     }
 
-    /// Reads what comes next.
+    /// Reads more bytes from the connection.
     async fn receive(&mut self) -> io::Result<usize> {
         if self.frames.may_be_compressed {
-            // What came before may have been long work. Nothing is read yet.
+            // Decompressing the previous input may have taken long. This yields before any read.
             tokio::task::yield_now().await;
         }
         while self.link.speak()? {
@@ -253,13 +255,13 @@ impl ReadHalf {
     }
 }
 
-/// The half that is written.
+/// The write half of a WebSocket connection.
 #[derive(Debug)]
 pub(super) struct WriteHalf(Arc<Link>);
 
 impl WriteHalf {
-    /// Writes some of it. If it does not give how much, it has to be called with the same bytes again when the socket is
-    /// writable; more may follow them.
+    /// Writes a prefix of `buffers`. After `WouldBlock`, the caller must retry with the same bytes once the
+    /// socket is writable; more may follow them.
     pub(super) fn try_write_vectored(&self, buffers: &[IoSlice<'_>]) -> io::Result<usize> {
         let channel = &mut *self.0.channel.lock();
         self.0.send(channel)?;
@@ -275,7 +277,7 @@ impl WriteHalf {
         self.0.writer.writable().await
     }
 
-    /// Says how the connection ends, if the socket takes it. What the client began is ended its way.
+    /// Sends a close frame, if the socket accepts it. A status caused by the client takes precedence.
     pub(super) fn farewell(&self, status: u16, reason: &str) {
         let channel = &mut *self.0.channel.lock();
         let farewell = channel.farewell.take().unwrap_or_else(|| frames::closing(status, reason));

@@ -1,4 +1,4 @@
-//! Compressed messages (RFC 7692). None of them refers to an earlier one, so a connection that says nothing keeps nothing for it.
+//! Message compression (RFC 7692) without context takeover, so an idle connection holds no compression state.
 
 use std::cell::RefCell;
 use std::io::{self, IoSlice, Write as _};
@@ -7,19 +7,19 @@ use bytes::BytesMut;
 use flate2::write::DeflateDecoder;
 use flate2::{Compress, Compression, FlushCompress};
 
-/// What each message ends with, and nobody sends.
+/// The trailer of every compressed message, which is omitted on the wire.
 const TAIL: [u8; 4] = [0, 0, 0xFF, 0xFF];
 
 thread_local! {
-    /// It is large, and a message is compressed in one go.
+    /// Per thread, because it is large and a message is compressed in one call.
     static DEFLATER: RefCell<Compress> = RefCell::new(Compress::new(Compression::fast(), false));
 }
 
 /// Compresses a message. `None` if it gets no smaller.
 pub(super) fn deflate(parts: &[IoSlice<'_>]) -> io::Result<Option<Vec<u8>>> {
     let len: usize = parts.iter().map(|part| part.len()).sum();
-    // As long as there is room, each step takes all it is given, and a flush leaves nothing behind. That of `DeflateEncoder`, which
-    // has less room, does at times.
+    // While the output has capacity, each step consumes all its input and the flush is complete.
+    // `DeflateEncoder` has a smaller buffer, and its flush is sometimes incomplete.
     let mut message = Vec::with_capacity(len);
     DEFLATER.with_borrow_mut(|deflater| {
         deflater.reset();
@@ -37,7 +37,7 @@ pub(super) fn deflate(parts: &[IoSlice<'_>]) -> io::Result<Option<Vec<u8>>> {
     Ok(Some(message))
 }
 
-/// Takes a message of a client that comes bit by bit.
+/// Decompresses a client's message incrementally.
 #[derive(Debug)]
 pub(super) struct Inflater(DeflateDecoder<Vec<u8>>);
 
@@ -46,11 +46,11 @@ impl Inflater {
         Self(DeflateDecoder::new(Vec::new()))
     }
 
-    /// Appends what these bytes stand for.
+    /// Appends the decompressed bytes to `into`.
     pub(super) fn inflate(&mut self, mut compressed: &[u8], into: &mut BytesMut) -> io::Result<()> {
         while !compressed.is_empty() {
             match self.0.write(compressed)? {
-                // The stream is over, and what follows says nothing.
+                // The deflate stream has ended; the rest is ignored.
                 0 => break,
                 taken => compressed = &compressed[taken..],
             }
@@ -74,7 +74,7 @@ mod tests {
     #[test]
     fn a_message_is_the_same_after_all_cut_anywhere() {
         let text = "MSG orders.new 1 5\r\nhello\r\n".repeat(20);
-        // Again and again, with the same memory.
+        // Reuses the compressor across messages.
         for text in [text.as_str(), &"x".repeat(40), &text] {
             let (one, other) = text.as_bytes().split_at(text.len() / 3);
             let compressed =

@@ -1,11 +1,10 @@
-//! Frames of WebSocket (RFC 6455, section 5), as clients send them and as they get them. What is wrong with one is said in the words
-//! of nats-server.
+//! Parses and encodes WebSocket frames (RFC 6455, section 5). Error texts match nats-server.
 
 use bytes::{Buf, BytesMut};
 
-/// What a frame begins with: a whole message, or the last one of a message, of these bytes.
+/// The first byte of an unfragmented binary message.
 pub(super) const BINARY: u8 = FINAL | 2;
-/// The same, compressed.
+/// The first byte of an unfragmented, compressed binary message.
 pub(super) const COMPRESSED_BINARY: u8 = COMPRESSED | BINARY;
 const CLOSE: u8 = 8;
 const PING: u8 = 9;
@@ -18,22 +17,22 @@ const OPCODE: u8 = 0x0F;
 const MASKED: u8 = 0x80;
 const LEN: u8 = 0x7F;
 
-/// What frames that are no part of a message may hold.
+/// Maximum payload of a control frame.
 const CONTROL_MAX: usize = 125;
-/// So much of a compressed message is taken at once: a byte may stand for a thousand.
+/// Compressed bytes processed per step: each may expand a thousandfold.
 const COMPRESSED_AT_ONCE: usize = 1 << 10;
 
-/// How a connection ends that was not spoken well on.
+/// The close status for a protocol violation.
 const PROTOCOL_ERROR: u16 = 1002;
 const NO_TEXT: u16 = 1007;
 
-/// Takes the frames of a client apart, wherever they are cut.
+/// An incremental parser for client frames, which may be split at any byte.
 #[derive(Debug)]
 pub(super) struct Frames {
     pub(super) may_be_compressed: bool,
-    /// The frame that its bytes belong to.
+    /// The frame whose payload is being read.
     current: Option<Frame>,
-    /// The message that goes on in another frame.
+    /// The form of a fragmented message that continues in another frame.
     unfinished: Option<Form>,
 }
 
@@ -41,37 +40,37 @@ pub(super) struct Frames {
 struct Frame {
     form: Form,
     left: u64,
-    /// For the next byte and those behind it.
+    /// The mask, rotated to start at the next byte.
     mask: [u8; 4],
     ends_message: bool,
 }
 
-/// How the bytes of a message are sent.
+/// The encoding of a message's payload.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) enum Form {
     Plain,
     Compressed,
 }
 
-/// What comes next.
+/// One result of the parser.
 #[derive(Debug, Eq, PartialEq)]
 pub(super) enum Piece {
-    /// As many of the bytes that were received, which have no mask any more, are a part of a message.
+    /// The first `len` received bytes are message payload, now unmasked.
     Payload { len: usize, form: Form, ends_message: bool },
-    /// To be answered with the same.
+    /// A ping, with the payload for the pong.
     Ping(Vec<u8>),
-    /// Says nothing.
+    /// A pong, which is ignored.
     Pong,
-    /// The client leaves. To be answered with this.
+    /// A close frame, with the payload for the reply.
     Close(Vec<u8>),
 }
 
-/// What a frame of a client says of itself.
+/// The header of a client frame.
 struct Head {
     first: u8,
     len: u64,
     mask: [u8; 4],
-    /// Its own bytes.
+    /// The header's length in bytes.
     size: usize,
 }
 
@@ -80,8 +79,8 @@ impl Frames {
         Self { may_be_compressed, current: None, unfinished: None }
     }
 
-    /// Finds out what the first bytes are; `None` if more have to come. Payload is left for the caller to take away, all else is
-    /// gone.
+    /// Parses the next piece; `None` if more input is needed. Consumes everything but payload, which the
+    /// caller must remove.
     pub(super) fn next(&mut self, received: &mut BytesMut) -> Result<Option<Piece>, &'static str> {
         if self.current.is_none() {
             let Some(head) = Head::read(received)? else { return Ok(None) };
@@ -116,7 +115,7 @@ impl Frames {
         let form = match (head.first & OPCODE, self.unfinished) {
             (0, Some(form)) if !is_compressed => form,
             (0, _) => return Err("invalid continuation frame"),
-            // Text is as good as bytes.
+            // Text frames are treated like binary ones.
             (1 | 2, None) if is_compressed => Form::Compressed,
             (1 | 2, None) => Form::Plain,
             (1 | 2, Some(_)) => {
@@ -159,7 +158,7 @@ impl Head {
     }
 }
 
-/// A frame between those of messages. It is taken as a whole.
+/// Parses a control frame once it is complete.
 fn control(head: &Head, received: &mut BytesMut) -> Result<Option<Piece>, &'static str> {
     let opcode = head.first & OPCODE;
     if opcode > PONG {
@@ -184,14 +183,14 @@ fn control(head: &Head, received: &mut BytesMut) -> Result<Option<Piece>, &'stat
     }))
 }
 
-/// What a client hears that leaves: the same, if that can be said.
+/// The reply to a client's close frame: the same payload, if it is valid.
 fn farewell(said: Vec<u8>) -> Result<Vec<u8>, &'static str> {
     let (status, text) = match said.split_first_chunk() {
         Some((status, text)) => (u16::from_be_bytes(*status), text),
         None if said.is_empty() => return Ok(said),
         None => return Err("close frame payload cannot be 1 byte"),
     };
-    // The others say how a connection ended that nobody closed, or nothing yet.
+    // The other codes are unassigned, or reserved for connections that ended without a status.
     if !matches!(status, 1000..=1003 | 1007..=1014 | 3000..=4999) {
         return Err("invalid close status code");
     }
@@ -201,12 +200,12 @@ fn farewell(said: Vec<u8>) -> Result<Vec<u8>, &'static str> {
     Ok(said)
 }
 
-/// What a frame says that closes a connection. The text is a short one.
+/// The payload of a close frame. The reason must be short.
 pub(super) fn closing(status: u16, reason: &str) -> Vec<u8> {
     [&status.to_be_bytes()[..], reason.as_bytes()].concat()
 }
 
-/// The same for a client that does not speak well.
+/// The payload of a close frame for a protocol violation.
 pub(super) fn refusing(violation: &str) -> Vec<u8> {
     closing(PROTOCOL_ERROR, violation)
 }
@@ -216,7 +215,7 @@ pub(super) fn close(into: &mut BytesMut, farewell: &[u8]) {
     write_control(into, CLOSE, farewell);
 }
 
-/// Writes an answer to a ping.
+/// Writes a pong.
 pub(super) fn pong(into: &mut BytesMut, said: &[u8]) {
     write_control(into, PONG, said);
 }
@@ -227,7 +226,7 @@ fn write_control(into: &mut BytesMut, opcode: u8, payload: &[u8]) {
     into.extend_from_slice(payload);
 }
 
-/// What goes before a message of less than 64 KiB. Gives how many of the bytes that are, too.
+/// Encodes the header of a message under 64 KiB. Returns the bytes and how many are used.
 pub(super) fn head(first: u8, len: usize) -> ([u8; 4], usize) {
     if len <= CONTROL_MAX {
         return ([first, len as u8, 0, 0], 2);
@@ -253,7 +252,7 @@ mod tests {
     use super::*;
     use crate::runtime::websocket::testing::masked;
 
-    /// What comes of these bytes, if they are received up to `cut` first.
+    /// Parses `bytes`, delivered in two parts split at `cut`.
     fn take(bytes: &[u8], cut: usize) -> Result<(Vec<u8>, Vec<Piece>), &'static str> {
         let (mut frames, mut received) = (Frames::new(true), BytesMut::new());
         let (mut payload, mut others) = (Vec::new(), Vec::new());

@@ -1,4 +1,4 @@
-//! What clients of WebSocket do, for tests.
+//! WebSocket client helpers for tests.
 
 use tokio::io::{AsyncRead, AsyncReadExt};
 

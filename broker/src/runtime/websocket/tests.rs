@@ -13,7 +13,7 @@ const PING: u8 = 0x89;
 const PONG: u8 = 0x8A;
 const CLOSE: u8 = 0x88;
 
-/// A client that speaks in frames, and the server's halves of its connection.
+/// A WebSocket client and the server's halves of its connection.
 async fn pair(compression: Compression) -> (Client, ReadHalf, WriteHalf) {
     let listener = net::listen("127.0.0.1:0".parse().unwrap()).unwrap();
     let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
@@ -39,7 +39,7 @@ impl Client {
     }
 }
 
-/// Reads messages until they are so many bytes. Gives what else there was between them, too.
+/// Reads `len` bytes of messages. Also returns the other frames between them.
 async fn messages(read: &mut OwnedReadHalf, len: usize) -> (Vec<u8>, Vec<(u8, Vec<u8>)>) {
     let (mut all, mut others) = (BytesMut::new(), Vec::new());
     while all.len() < len {
@@ -161,7 +161,7 @@ async fn of_pings_that_come_together_the_last_is_answered() {
 async fn what_the_socket_did_not_take_leaves_while_somebody_waits_to_read() {
     let (mut client, mut reader, writer) = pair(Compression::Off).await;
     let told = fill(&writer, &much());
-    // As if the connection itself had said it: no writer comes again.
+    // Treats the rest as control frames: no writer retries.
     let left = std::mem::take(&mut writer.0.channel.lock().untold);
     assert!(left > 0);
     client.send(PING, b"there?").await;
