@@ -1,5 +1,5 @@
-//! What a certificate says of its owner: names, digests, and until when it counts. Whether it is to be believed is for `rustls` to
-//! say, before anybody asks here.
+//! Names, digests and expiry of an X.509 certificate. Only parsing happens here; `rustls` verifies the
+//! certificate first.
 
 mod name;
 mod site;
@@ -16,9 +16,9 @@ pub use self::site::{SiteName, server_uri};
 /// The names and digests of a certificate.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Certificate {
-    /// Its owner.
+    /// The subject name.
     pub subject: DistinguishedName,
-    /// Other names of the owner: mail addresses.
+    /// Email addresses among the subject alternative names.
     pub emails: Vec<String>,
     /// Host names.
     pub dns_names: Vec<String>,
@@ -26,9 +26,9 @@ pub struct Certificate {
     pub uris: Vec<String>,
     /// When it expires.
     pub not_after: Timestamp,
-    /// SHA-256 of all of it, in hexadecimal.
+    /// SHA-256 of the whole certificate, in hexadecimal.
     pub digest: String,
-    /// SHA-256 of its public key with the key's kind (SubjectPublicKeyInfo), in hexadecimal.
+    /// SHA-256 of the SubjectPublicKeyInfo, in hexadecimal.
     pub key_digest: String,
 }
 
@@ -39,7 +39,7 @@ impl Certificate {
         Self::read(&CertificateDer::from_pem_slice(pem).ok()?)
     }
 
-    /// Reads DER. `None` if it is no certificate, or has names in an encoding that nobody uses any more.
+    /// Parses DER. `None` if it is not a certificate or its names use an obsolete encoding.
     #[must_use]
     pub fn read(der: &[u8]) -> Option<Self> {
         let (_, certificate) = x509_parser::parse_x509_certificate(der).ok()?;

@@ -5,21 +5,21 @@ use std::fmt;
 use x509_parser::asn1_rs::{BmpString, Tag};
 use x509_parser::x509::{AttributeTypeAndValue, X509Name};
 
-/// The owner of a certificate, part by part as the certificate has them: the outermost first.
+/// A certificate's subject, with its parts in certificate order: outermost first.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct DistinguishedName(Vec<Part>);
 
-/// Attributes that only together say something.
+/// A relative distinguished name: a set of attributes.
 type Part = Vec<Attribute>;
 
 #[derive(Clone, Debug, Eq, PartialEq)]
 struct Attribute {
-    /// `CN`, or the number of a kind without a short name.
+    /// A short name such as `CN`, or the OID of a type that has none.
     kind: String,
     value: String,
 }
 
-/// Kinds that nats-server (Go) writes with a short name, in the order in which it does, and their numbers.
+/// Attribute types that nats-server (Go) formats with a short name, in its order, with their OIDs.
 const WRITTEN: &[(&str, &str)] = &[
     ("SERIALNUMBER", "2.5.4.5"),
     ("CN", "2.5.4.3"),
@@ -32,18 +32,18 @@ const WRITTEN: &[(&str, &str)] = &[
     ("C", "2.5.4.6"),
 ];
 
-/// `dc`, parts of a domain. The one kind that may stand in a user's name and that Go writes as a number.
+/// Domain component: the only type that may appear in a user name and that Go formats as an OID.
 const DOMAIN: &str = "DC";
 const DOMAIN_NUMBER: &str = "0.9.2342.19200300.100.1.25";
 
 impl DistinguishedName {
-    /// Takes the subject of a certificate. `None` if a text has an encoding that nobody uses any more.
+    /// Reads a certificate's subject. `None` if a value uses an obsolete encoding.
     pub(super) fn read(subject: &X509Name<'_>) -> Option<Self> {
         let parts = subject.iter().map(|part| part.iter().map(read).collect::<Option<Part>>());
         parts.collect::<Option<Vec<Part>>>().map(Self)
     }
 
-    /// Reads a user's name that was written as a distinguished one. `None` if it is something else.
+    /// Parses a user name as a distinguished name. `None` if it is not one.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let (mut parts, mut part, mut kind, mut value) = (Vec::new(), Part::new(), None, Value::default());
@@ -85,8 +85,8 @@ impl DistinguishedName {
         found && left.is_empty()
     }
 
-    /// The other ways in which nats-server writes it when it looks for a user: with the parts of a domain at the end, if there
-    /// are any, and without.
+    /// The other spellings that nats-server tries when it looks up a user: with the domain components
+    /// appended, if there are any, and without.
     #[must_use]
     pub fn texts(&self) -> Vec<String> {
         let without = self.written();
@@ -99,14 +99,14 @@ impl DistinguishedName {
         }
     }
 
-    /// What has a short name in Go, by kind.
+    /// Formats the attributes that have a short name in Go, grouped by type.
     fn written(&self) -> String {
         let mut kinds = Vec::new();
         for (kind, _) in WRITTEN {
             let values = self.attributes().filter(|attribute| attribute.kind == *kind);
             let mut values: Vec<String> = values.map(Attribute::to_string).collect();
             if matches!(*kind, "CN" | "SERIALNUMBER") {
-                // There is one of these; the last counts.
+                // These types are single-valued; the last value wins.
                 values.drain(..values.len().saturating_sub(1));
             }
             if !values.is_empty() {
@@ -121,7 +121,7 @@ impl DistinguishedName {
     }
 }
 
-/// As nats-server shows it.
+/// Formats the name as nats-server does.
 impl fmt::Display for DistinguishedName {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut texts = vec![self.written()];
@@ -169,7 +169,7 @@ fn read(attribute: &AttributeTypeAndValue<'_>) -> Option<Attribute> {
     };
     let value = attribute.attr_value();
     let value = match value.tag() {
-        // Read as Latin-1, as everybody does.
+        // Decoded as Latin-1, as is common practice.
         Tag::T61String => value.data.iter().copied().map(char::from).collect::<String>(),
         Tag::BmpString => BmpString::try_from(value).ok()?.string(),
         _ => attribute.as_str().ok()?.to_owned(),
@@ -177,7 +177,7 @@ fn read(attribute: &AttributeTypeAndValue<'_>) -> Option<Attribute> {
     Some(Attribute { kind, value })
 }
 
-/// What follows a backslash: a letter that has a meaning otherwise, or a byte in hexadecimal.
+/// Decodes the escape after a backslash: a special character or a hexadecimal byte.
 fn unescaped(bytes: &mut std::str::Bytes<'_>) -> Option<u8> {
     let first = bytes.next()?;
     if b" \"#+,;<=>\\".contains(&first) {
@@ -187,11 +187,11 @@ fn unescaped(bytes: &mut std::str::Bytes<'_>) -> Option<u8> {
     u8::from_str_radix(std::str::from_utf8(&digits).ok()?, 16).ok()
 }
 
-/// The text of a type or a value while it is read. Spaces around it do not count, unless they are escaped.
+/// An attribute type or value being parsed. Surrounding spaces are dropped unless escaped.
 #[derive(Default)]
 struct Value {
     bytes: Vec<u8>,
-    /// Bytes up to the last that counts.
+    /// Length without unescaped trailing spaces.
     length: usize,
 }
 
