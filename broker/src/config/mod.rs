@@ -249,8 +249,8 @@ pub struct JetStream {
     /// Limits for publish batches, `limits { batch {} }`. Default: nats-server's.
     pub batches: BatchLimits,
     /// Limits for streams and consumers created through this node: `max_request_batch`, `max_ack_pending`,
-    /// `duplicate_window`, and `default_max_consumers` for streams without their own limit (1000 unless set;
-    /// -1 is unlimited). Default: none. Set them equally on all nodes, or results depend on which node
+    /// `duplicate_window`, and `default_max_consumers` for streams without their own limit (1000 unless set,
+    /// unlimited if -1). Default: none. Set them equally on all nodes, or results depend on which node
     /// handles the request.
     pub limits: ServerLimits,
 }

@@ -26,8 +26,8 @@ pub struct Links {
     /// UDP address for other sites. Default: none, this server only dials. Port 0 asks the system for a free
     /// one.
     pub listen: Option<Listen>,
-    /// This server's certificate and the authorities that sign those of other sites. Always mutual and TLS
-    /// 1.3.
+    /// This server's certificate and the authorities that sign those of other sites. Always mutual and
+    /// TLS 1.3.
     pub tls: Tls,
     /// The sites that this one exchanges data with. Default: none.
     pub remotes: Vec<Remote>,
