@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn a_user_is_found_by_the_parts_of_its_name_in_their_order_or_in_another() {
+    fn names_match_with_their_parts_in_any_order() {
         let dan = user("CN=dan,OU=eng,DC=example,DC=com");
 
         assert!(dan.is(&user("cn = dan , ou=eng, dc=example,dc=com ")));

@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_to_stay_is_refused_in_the_words_of_nats_server() {
+    fn non_reloadable_changes_fail_with_nats_server_errors() {
         let old = Config { server_name: Some("a".to_owned()), ..Config::default() };
         let check = |new: Config, expected: &str| {
             let refusal = old.may_become(&new).unwrap_err().to_string();
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn by_websocket_others_may_come_but_not_in_another_way() {
+    fn websocket_credentials_are_reloadable_but_compression_is_not() {
         let config = |password: &str, compression| {
             let websocket = WebSocket { authorization: login(password), compression, ..WebSocket::default() };
             Config { websocket: Some(websocket), ..Config::default() }
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn the_log_hears_what_changes_and_no_secrets() {
+    fn changes_are_listed_without_secrets() {
         let old = Config { authorization: login("secret"), ..Config::default() };
         let new = Config { authorization: login("other"), max_payload: 10, ping_max: 3, ..Config::default() };
 

@@ -32,13 +32,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_machine_has_memory_and_a_disk_even_for_a_path_to_come() {
+    fn memory_and_free_space_are_found_even_for_a_missing_path() {
         assert!(memory_total() > 0);
         assert!(disk_free(Path::new("a/directory/that/is/not/there")) > 0);
     }
 
     #[test]
-    fn memory_that_the_system_does_not_tell_of_is_no_bound() {
+    fn unknown_memory_is_no_limit() {
         assert_eq!(least(0, ""), u64::MAX);
         assert_eq!(least(0, "4096\n"), 4096);
         assert_eq!(least(8192, "4096\n"), 4096);

@@ -199,7 +199,7 @@ fn lines_may_end_with_lf_crlf_or_cr() {
 }
 
 #[test]
-fn options_that_ask_for_nothing_are_accepted() {
+fn unsupported_options_are_accepted_if_disabled() {
     let config = load(
         r#"
         syslog: false, remote_syslog: "", prof_port: 0, no_system_account: false, proxy_protocol: false, mappings {}
@@ -245,7 +245,7 @@ fn an_empty_text_is_none() {
 }
 
 #[test]
-fn an_empty_flag_takes_back_what_the_file_says() {
+fn an_empty_flag_clears_the_setting_of_the_file() {
     let file = r#"
         client_advertise: a, logfile: a, pid_file: a, ports_file_dir: a, server_name: a, host: a
         cluster { port: 6222, routes: ["a:1"] }
@@ -267,7 +267,7 @@ fn streams_do_not_move_to_the_temporary_directory_for_an_empty_text() {
 }
 
 #[test]
-fn an_empty_name_or_secret_lets_nobody_in() {
+fn an_empty_name_or_secret_is_rejected() {
     refuses("authorization { token: \"\" }", "c.conf:1:16: token must not be empty");
     refuses("authorization { user: a, password: \"\" }", "c.conf:1:25: password must not be empty");
     refuses("accounts { A { users: [{ user: \"\" }] } }", "c.conf:1:25: user must not be empty");
@@ -366,7 +366,7 @@ fn a_whole_number_is_seconds_with_a_warning() {
 }
 
 #[test]
-fn wrong_types_and_ranges_are_refused_where_they_stand() {
+fn wrong_types_and_ranges_are_rejected_with_their_position() {
     refuses("port: abc", "c.conf:1:0: port must be an integer, but it is a string");
     refuses("port: 70000", "c.conf:1:0: port 70000 is not between 1 and 65535 (-1: any free)");
     refuses("listen: foo", "c.conf:1:0: could not parse address string \"foo\"");
@@ -535,7 +535,7 @@ fn a_store_directory_in_the_file_is_used_when_a_flag_turns_streams_on() {
 }
 
 #[test]
-fn levee_serve_has_streams_in_its_own_directory_unless_told_otherwise() {
+fn levee_serve_enables_jetstream_in_its_own_directory_by_default() {
     let store_dir = |text: &str, arguments: &[&str]| {
         let config = load_over(Config::levee_defaults(), text, arguments).unwrap();
         config.jetstream.map(|jetstream| jetstream.store_dir)
@@ -702,7 +702,7 @@ fn accounts_have_users_and_what_their_streams_may_use() {
 }
 
 #[test]
-fn an_authorization_block_keeps_strangers_out_where_only_operators_have_an_account() {
+fn an_authorization_block_rejects_anonymous_clients_with_only_a_system_account() {
     let operators = "accounts { OPS { users: [{ user: o, password: o }] } }, system_account: OPS\n";
     let lets_in = |text: &str| load(text, &[]).unwrap().lets_strangers_in();
 
@@ -712,7 +712,7 @@ fn an_authorization_block_keeps_strangers_out_where_only_operators_have_an_accou
 }
 
 #[test]
-fn what_accounts_refer_to_may_stand_among_them() {
+fn variables_may_be_defined_among_accounts() {
     let config = load("accounts { PASS: s3cret, A { users: [{ user: a, password: $PASS }] } }", &[]).unwrap();
 
     assert_eq!(config.accounts.len(), 1);
@@ -837,7 +837,7 @@ fn default_permissions_are_for_users_of_a_list() {
 }
 
 #[test]
-fn permissions_that_mean_nothing_are_refused_where_they_stand() {
+fn invalid_permissions_are_rejected_with_their_position() {
     let refuses_at = |permissions: &str, expected: &str| {
         refuses(&format!("authorization {{ users: [{{ user: a\npermissions: {permissions} }}] }}"), expected);
     };
@@ -958,7 +958,7 @@ fn a_websocket_block_with_every_option_is_read() {
 }
 
 #[test]
-fn a_websocket_block_that_can_not_be_meant_is_refused() {
+fn an_invalid_websocket_block_is_rejected() {
     let check = |inner: &str, expected: &str| {
         let refused = load(&format!("websocket {{ port: 1, no_tls: true, {inner} }}"), &[]).unwrap_err();
         assert!(refused.contains(expected), "{inner}: {refused}");

@@ -377,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_request_for_websocket_is_refused() {
+    fn invalid_upgrade_requests_are_rejected() {
         let check = |request: &str, status: u16, reason: &str| {
             let refused = refusal(&WebSocket::default(), request);
             assert_eq!(refused, Some((status, reason.to_owned())), "{request}");
@@ -397,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn pages_connect_only_from_where_they_may() {
+    fn only_allowed_origins_connect() {
         let same = WebSocket { same_origin: true, ..WebSocket::default() };
         let allowed_origins = vec![Origin::parse("https://b.com:444").unwrap()];
         let listed = WebSocket { allowed_origins, ..WebSocket::default() };
@@ -419,7 +419,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_browser_offers_and_keeps_is_made_use_of() {
+    fn compression_offers_and_cookies_are_used() {
         let named = |name: &str| Some(name.to_owned());
         let settings = WebSocket {
             compression: true,
@@ -458,7 +458,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn whoever_says_nothing_keeps_nobody_out_for_whom_there_is_room() {
+    async fn stalled_handshakes_block_no_client_while_there_is_capacity() {
         let limits = SessionLimits { max_connections: 2, ..SessionLimits::default() };
         let (server, door) = (Server::with(limits, AuthConfig::default()), Door::default());
         let upgrades = upgrades(&WebSocket::default(), door.clone());

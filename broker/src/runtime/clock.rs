@@ -323,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_is_set_forward_or_very_far_back_is_believed() {
+    fn a_clock_that_is_set_forward_or_very_far_back_jumps() {
         let mut steady = steady();
         assert_eq!(read(&mut steady, 1, 5000), 5000);
         assert_eq!(read(&mut steady, 2, 0), 0);
@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_most_others_contradict_goes_by_theirs() {
+    fn a_clock_that_most_peers_contradict_uses_their_time() {
         let clock = Clock::system();
         let others = |ahead| Setting::of(wall().plus(Nanos::from_secs(ahead)), uptime());
 
@@ -361,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn leaders_hear_of_a_wrong_clock_and_do_not_go_back_for_it() {
+    fn leader_clocks_follow_corrections_but_never_go_back() {
         let clock = Clock::system();
         let others = |ahead| Setting::of(wall().plus(Nanos::from_secs(ahead)), uptime());
         let leader = clock.going_on_from(wall());
@@ -376,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn a_time_of_day_comes_later_by_a_clock_that_is_ahead() {
+    fn a_wall_clock_time_maps_later_on_a_clock_that_is_ahead() {
         let clock = Clock::system();
         let at = |secs| rounded(clock.at(wall().plus(Nanos::from_secs(secs))).since(wall()));
         assert_eq!([-60, 600].map(at), [-60, 600]);
@@ -401,7 +401,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_others_said_long_ago_does_not_count() {
+    fn an_expired_peer_time_is_ignored() {
         let (others, now, hour) = (Others::default(), Timestamp(START), 3600 * SECOND.cast_unsigned());
         others.tell(Some(Setting::of(now.plus(Nanos::from_secs(-7200)), 5)), 5);
 
@@ -410,7 +410,7 @@ mod tests {
     }
 
     #[test]
-    fn who_goes_on_from_what_another_node_has_seen_does_not_wait_for_it() {
+    fn a_clock_continues_from_a_later_timestamp_without_waiting() {
         let clock = Clock::system();
         let ahead = clock.now().plus(Nanos::from_secs(60));
 

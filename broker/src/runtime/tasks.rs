@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_scope_keeps_no_room_for_tasks_that_ended() {
+    async fn a_scope_releases_capacity_of_finished_tasks() {
         let scope = Scope::default();
         (0..1000).for_each(|_| scope.spawn("ends", async {}));
         while scope.tasks.lock().iter().any(|task| !task.is_finished()) {

@@ -374,7 +374,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn much_goes_both_ways_at_once() {
+    async fn bulk_data_flows_both_ways_at_once() {
         for version in [&TLS12, &TLS13] {
             let (client, mut reader, writer) = pair(version).await;
             let (mut from_server, mut to_server) = tokio::io::split(client);
@@ -399,7 +399,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_writer_is_told_what_left_and_comes_again_with_the_rest() {
+    async fn a_partial_write_is_reported_and_the_rest_is_retried() {
         let (mut client, _reader, writer) = pair(&TLS13).await;
         let bytes = much();
 
@@ -413,7 +413,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_the_socket_did_not_take_leaves_while_somebody_waits_to_read() {
+    async fn a_waiting_reader_flushes_pending_output() {
         let (mut client, mut reader, writer) = pair(&TLS13).await;
         let told = fill(&writer, &much());
         // Treats the rest as TLS control data: no writer retries.
@@ -430,7 +430,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn others_have_a_turn_before_a_client_has_said_anything() {
+    async fn a_read_yields_before_any_plaintext_arrives() {
         const RECORD: usize = 16 << 10;
         let (mut client, mut reader, _writer) = pair(&TLS13).await;
         // With the record overhead, this exceeds one read.
@@ -457,7 +457,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_socket_that_gave_all_it_had_is_not_asked_again() {
+    async fn a_drained_socket_is_not_read_again() {
         let moment = Duration::from_millis(20);
         let (mut client, mut reader, _writer) = pair(&TLS13).await;
         client.write_all(b"x").await.unwrap();
@@ -472,7 +472,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_client_may_leave_with_or_without_a_word() {
+    async fn a_client_may_close_cleanly_or_abruptly() {
         for says_so in [true, false] {
             let (mut client, mut reader, writer) = pair(&TLS13).await;
             client.write_all(b"last").await.unwrap();
@@ -493,7 +493,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_client_hears_that_the_server_ends_the_connection() {
+    async fn shutdown_sends_close_notify() {
         let (mut client, mut reader, writer) = pair(&TLS12).await;
         write_all(&writer, b"bye").await;
 

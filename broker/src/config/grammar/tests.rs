@@ -240,12 +240,12 @@ fn block_strings_run_to_a_closing_parenthesis_on_its_own_line() {
 }
 
 #[test]
-fn the_last_of_a_repeated_key_counts() {
+fn the_last_of_a_repeated_key_wins() {
     accepts("a: 1\nb: 2\na: 3", "{b=2 a=3}");
 }
 
 #[test]
-fn every_key_knows_its_place() {
+fn every_key_has_its_position() {
     let block = Memory::of("port: 1\n  bogus { a: 1 }\n").parse().unwrap();
 
     let at = |entry: &Entry| entry.at.to_string();
@@ -379,7 +379,7 @@ proptest! {
     }
 
     #[test]
-    fn a_quoted_string_comes_back(value in "[^\\\\\"]{0,50}") {
+    fn a_quoted_string_round_trips(value in "[^\\\\\"]{0,50}") {
         let block = Memory::of(&format!("k: \"{value}\"")).parse().unwrap();
         prop_assert_eq!(&block.entry("k").unwrap().value, &text(&value));
     }

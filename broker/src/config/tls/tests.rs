@@ -80,7 +80,7 @@ fn credentials_may_come_a_second_later_than_a_handshake_unless_a_time_is_given()
 }
 
 #[test]
-fn whoever_speaks_first_is_said_in_many_ways() {
+fn handshake_first_has_many_spellings() {
     let first = |value: &str| {
         let config = load(&format!("tls {{ {PAIR_TEXT}, handshake_first: {value} }}"), &[]);
         config.map(|config| config.tls.unwrap().handshake_first)
@@ -93,7 +93,7 @@ fn whoever_speaks_first_is_said_in_many_ways() {
 }
 
 #[test]
-fn what_is_wrong_is_said_with_its_place_and_what_to_do() {
+fn errors_have_a_position_and_a_remedy() {
     for (inner, expected) in [
         (
             "cert_file: none.pem, key_file: key.pem",
@@ -157,7 +157,7 @@ fn flags_replace_the_certificates_of_the_file_or_turn_tls_off() {
 }
 
 #[test]
-fn only_what_is_asked_for_is_offered() {
+fn only_configured_algorithms_are_offered() {
     let tls = Tls {
         pairs: vec![pair("cert.pem", "key.pem")],
         cipher_suites: Some(Vec::new()),

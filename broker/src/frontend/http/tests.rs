@@ -310,7 +310,7 @@ async fn bad_parameters_are_a_400_with_a_text() {
 }
 
 #[tokio::test]
-async fn what_is_empty_or_no_count_is_not_asked_for() {
+async fn empty_parameters_and_non_positive_counts_are_ignored() {
     for question in
         ["cid=", "cid=0", "limit=", "limit=0", "limit=-1", "offset=-1", "acc=&user=&state=&sort=&subs="]
     {
@@ -389,7 +389,7 @@ async fn healthz_is_a_500_while_clients_can_not_connect_whatever_is_asked() {
 }
 
 #[tokio::test]
-async fn healthz_tells_what_is_missing_from_what_is_wrong() {
+async fn healthz_distinguishes_missing_from_unhealthy() {
     let (status, _, body) = ask("/healthz?account=A&stream=S").await;
     assert_eq!((status, body.contains("\"no S\"")), (404, true), "{body}");
 

@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_against_the_rules_is_refused() {
+    fn protocol_violations_are_rejected() {
         let check = |frames: &[Vec<u8>], refusal: &str| {
             let bytes = frames.concat();
             for cut in [0, 1, bytes.len()] {
@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn who_leaves_hears_the_same_unless_it_is_no_text() {
+    fn a_close_frame_is_echoed_unless_it_is_not_utf8() {
         let check = |said: &[u8], answer: &[u8]| {
             let (_, others) = take(&masked(FINAL | CLOSE, said), 0).unwrap();
             assert_eq!(others, [Piece::Close(answer.to_vec())]);

@@ -75,7 +75,7 @@ async fn read_all(reader: &mut ReadHalf) -> io::Result<Vec<u8>> {
 }
 
 #[tokio::test]
-async fn much_goes_both_ways_at_once() {
+async fn bulk_data_flows_both_ways_at_once() {
     for compression in [Compression::Off, Compression::On] {
         let (client, mut reader, writer) = pair(compression).await;
         let Client { mut read, mut write } = client;
@@ -105,7 +105,7 @@ async fn much_goes_both_ways_at_once() {
 }
 
 #[tokio::test]
-async fn a_writer_is_told_what_left_and_comes_again_with_the_rest() {
+async fn a_partial_write_is_reported_and_the_rest_is_retried() {
     for compression in [Compression::Off, Compression::On] {
         let (mut client, _reader, writer) = pair(compression).await;
         // Hard to compress, so that the socket is full some time.
@@ -158,7 +158,7 @@ async fn of_pings_that_come_together_the_last_is_answered() {
 }
 
 #[tokio::test]
-async fn what_the_socket_did_not_take_leaves_while_somebody_waits_to_read() {
+async fn a_waiting_reader_flushes_pending_output() {
     let (mut client, mut reader, writer) = pair(Compression::Off).await;
     let told = fill(&writer, &much());
     // Treats the rest as control frames: no writer retries.
@@ -180,7 +180,7 @@ async fn what_the_socket_did_not_take_leaves_while_somebody_waits_to_read() {
 }
 
 #[tokio::test]
-async fn a_client_may_leave_with_or_without_a_word() {
+async fn a_client_may_close_cleanly_or_abruptly() {
     for says_so in [true, false] {
         let (mut client, mut reader, writer) = pair(Compression::Off).await;
         client.send(BINARY, b"last").await;
@@ -206,7 +206,7 @@ async fn a_client_may_leave_with_or_without_a_word() {
 }
 
 #[tokio::test]
-async fn whoever_breaks_the_rules_is_told_so() {
+async fn a_protocol_violation_is_reported_to_the_client() {
     for (compression, frame, refusal) in [
         (Compression::Off, vec![BINARY, 4, b'P', b'I', b'N', b'G'], "mask bit missing"),
         (Compression::On, masked(COMPRESSED_BINARY, b"\xFFPING"), "message can not be decompressed"),
@@ -224,7 +224,7 @@ async fn whoever_breaks_the_rules_is_told_so() {
 }
 
 #[tokio::test]
-async fn little_that_stands_for_much_comes_bit_by_bit() {
+async fn highly_compressed_input_is_inflated_incrementally() {
     const LEN: usize = 64 << 20;
     let (mut client, mut reader, _writer) = pair(Compression::On).await;
     let zeros = vec![0; LEN];
@@ -249,7 +249,7 @@ async fn little_that_stands_for_much_comes_bit_by_bit() {
 }
 
 #[tokio::test]
-async fn others_have_a_turn_while_little_becomes_much() {
+async fn decompression_yields_to_other_tasks() {
     const LEN: usize = 64 << 20;
     let (mut client, mut reader, _writer) = pair(Compression::On).await;
     let zeros = vec![0; LEN];
