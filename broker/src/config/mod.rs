@@ -653,7 +653,7 @@ impl Config {
         }
         if self.max_payload > PAYLOAD_BYTES_MAX {
             return refuse(format!(
-                "max_payload ({}) cannot be higher than {PAYLOAD_BYTES_MAX}, the most that nodes exchange",
+                "max_payload ({}) cannot be higher than {PAYLOAD_BYTES_MAX}, the most that servers exchange",
                 self.max_payload
             ));
         }
@@ -696,7 +696,7 @@ impl Config {
             && websocket.listen.port != 0
             && websocket.listen == self.listen
         {
-            return refuse(format!("clients can not come to {} with and without WebSocket", self.listen));
+            return refuse(format!("clients and WebSocket can not both listen on {}", self.listen));
         }
         let Some(cluster) = &self.cluster else { return Ok(()) };
         if let Some(name) = &cluster.name
@@ -720,7 +720,7 @@ impl Config {
             }
             if cluster.routes.is_empty() {
                 return refuse(format!(
-                    "JetStream cluster requires configured routes: name the other nodes in \
+                    "JetStream cluster requires configured routes: name the other servers in \
                      `cluster.routes`{WITHOUT_STREAMS}"
                 ));
             }

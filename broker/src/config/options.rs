@@ -61,14 +61,14 @@ const UNSUPPORTED: &[&str] = &[
 
 /// Accepted inside `cluster` without effect.
 const CLUSTER_NO_EFFECT: &[(&str, &str)] = &[
-    ("pool_size", "nodes keep one link for messages and one for replication"),
-    ("compression", "links between nodes are not compressed"),
-    ("connect_retries", "nodes are dialed until they answer"),
-    ("connect_backoff", "nodes are dialed with a growing pause"),
-    ("ping_interval", "links between nodes check themselves"),
-    ("ping_max", "links between nodes check themselves"),
-    ("write_deadline", "links between nodes check themselves"),
-    ("write_timeout", "links between nodes check themselves"),
+    ("pool_size", "servers keep one link for messages and one for replication"),
+    ("compression", "links between servers are not compressed"),
+    ("connect_retries", "servers are dialed until they answer"),
+    ("connect_backoff", "servers are dialed with a growing pause"),
+    ("ping_interval", "links between servers check themselves"),
+    ("ping_max", "links between servers check themselves"),
+    ("write_deadline", "links between servers check themselves"),
+    ("write_timeout", "links between servers check themselves"),
 ];
 
 const CLUSTER_UNSUPPORTED: &[&str] = &["accounts", "permissions"];
@@ -77,14 +77,14 @@ const CLUSTER_UNSUPPORTED: &[&str] = &["accounts", "permissions"];
 const JETSTREAM_NO_EFFECT: &[(&str, &str)] = &[
     ("extension_hint", "there are no leaf nodes to extend to"),
     ("max_outstanding_catchup", "replicas catch up with flow control of their own"),
-    ("max_buffered_size", "writes are buffered by bytes per node"),
-    ("max_buffered_msgs", "writes are buffered by bytes per node"),
+    ("max_buffered_size", "writes are buffered by bytes per server"),
+    ("max_buffered_msgs", "writes are buffered by bytes per server"),
     ("request_queue_limit", "requests wait in their connection"),
     ("info_queue_limit", "requests wait in their connection"),
     ("meta_compact", "checkpoints are scheduled by what changed"),
     ("meta_compact_size", "checkpoints are scheduled by what changed"),
     ("meta_compact_sync", "checkpoints are scheduled by what changed"),
-    ("max_concurrent_io", "there is one writer per node"),
+    ("max_concurrent_io", "there is one writer per server"),
 ];
 
 const JETSTREAM_UNSUPPORTED: &[&str] =

@@ -432,7 +432,7 @@ fn options_that_do_not_fit_together_are_refused() {
     refuses("max_payload: 100MB", "max_payload (104857600) cannot be higher than max_pending (67108864)");
     refuses(
         "max_payload: 129MB, max_pending: 1GB",
-        "max_payload (135266304) cannot be higher than 134217728, the most that nodes exchange",
+        "max_payload (135266304) cannot be higher than 134217728, the most that servers exchange",
     );
     assert!(load("max_payload: 128MB, max_pending: 1GB", &[]).is_ok());
     refuses(
@@ -450,7 +450,7 @@ fn options_that_do_not_fit_together_are_refused() {
         ("}, server_name: a", "jetstream cluster requires `cluster.name` to be set"),
         (
             ", name: c }, server_name: a",
-            "JetStream cluster requires configured routes: name the other nodes in `cluster.routes`",
+            "JetStream cluster requires configured routes: name the other servers in `cluster.routes`",
         ),
     ] {
         let expected = format!("{requires}; to run without streams, write `jetstream: disabled`");
@@ -975,6 +975,6 @@ fn an_invalid_websocket_block_is_rejected() {
     check(users, "not compatible with presence of users");
     refuses(
         "websocket { port: 1 }",
-        "c.conf:1:0: websocket requires TLS configuration; write `no_tls: true` if a proxy encrypts, or nobody has to",
+        "c.conf:1:0: websocket requires TLS configuration; write `no_tls: true` if a proxy encrypts, or TLS is not needed",
     );
 }

@@ -90,7 +90,7 @@ impl Default for Tls {
 const FALLBACK_DELAY: Duration = Duration::from_millis(50);
 
 const NO_EFFECT: &[(&str, &str)] =
-    &[("insecure", "it is for connections that a server opens, and clients are always looked at")];
+    &[("insecure", "it is for connections that a server opens, and clients are always verified")];
 
 const UNSUPPORTED: &[&str] = &[
     "ca_certs_match",

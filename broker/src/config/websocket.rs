@@ -156,7 +156,7 @@ pub(super) fn read(draft: &mut Draft, entry: &Entry) -> Result<(), Vec<Problem>>
     };
     if websocket.tls.is_none() && !no_tls {
         return Err(vec![entry.problem(
-            "websocket requires TLS configuration; write `no_tls: true` if a proxy encrypts, or nobody has to",
+            "websocket requires TLS configuration; write `no_tls: true` if a proxy encrypts, or TLS is not needed",
         )]);
     }
     websocket.listen.port = port;

@@ -220,7 +220,7 @@ impl Pace {
         }
         *count += 1;
         if *count == most + 1 {
-            tracing::warn!("more than {most} TLS connections in a second: others are turned away");
+            tracing::warn!("more than {most} TLS connections in a second: rejecting the rest");
         }
         *count <= most
     }

@@ -57,7 +57,7 @@ impl Keyring {
                 tracing::info!("TLS certificates have changed: new connections get the new ones");
             }
             Err(reason) => {
-                tracing::error!("TLS certificates stay as they were, new ones can't be used: {reason}")
+                tracing::error!("keeping the current TLS certificates, new ones can't be used: {reason}")
             }
         }
     }

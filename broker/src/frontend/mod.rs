@@ -60,7 +60,7 @@ pub async fn gossip_connected(peers: Arc<Peers>, sessions: Arc<Sessions>) {
     let heard = Arc::clone(&sessions);
     let hear = move |from: NodeId, frame: Bytes| match serde_json::from_slice(&frame) {
         Ok(connected) => heard.places().take_report(from, connected),
-        Err(error) => tracing::error!("node {from} counts its clients in a way not known here: {error}"),
+        Err(error) => tracing::error!("invalid connection counts from server {from}: {error}"),
     };
     peers.on_forward(Forward::Connected, Arc::new(hear));
     let mut events = peers.events();

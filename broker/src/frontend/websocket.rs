@@ -86,7 +86,7 @@ impl Upgrades {
     pub fn welcome(self: &Arc<Self>, sessions: &Arc<Sessions>, stream: TcpStream, remote: SocketAddr) {
         let others = Arc::strong_count(&self.handshakes) - 1;
         if others >= self.handshakes_max && !sessions.has_room_beside(others - self.handshakes_max) {
-            tracing::debug!("{remote} - websocket handshake error: {others} others are not done with theirs");
+            tracing::debug!("{remote} - websocket handshake error: {others} other handshakes are pending");
             return;
         }
         let (upgrades, sessions) = (Arc::clone(self), Arc::clone(sessions));

@@ -121,7 +121,9 @@ impl Tls {
 
     fn authorities(&self, files: &Files, provider: &Arc<CryptoProvider>) -> Result<Arc<Authorities>, String> {
         let Some((path, pem)) = self.ca_file.as_ref().zip(files.authorities.as_ref()) else {
-            return Err("`verify` needs `ca_file`: name whoever signs the certificates of clients".to_owned());
+            return Err(
+                "`verify` needs `ca_file`: name the authority that signs client certificates".to_owned()
+            );
         };
         let authorities = Authorities::new(certificates("ca_file", path, pem)?, provider);
         authorities.map(Arc::new).map_err(|error| format!("ca_file {path} can not be used: {error}"))
@@ -139,7 +141,7 @@ impl Pair {
         let chain = certificates("cert_file", cert_file, certificate)?;
         let key = PrivateKeyDer::from_pem_slice(key).map_err(|_| {
             format!(
-                "key_file {key_file} has no private key, or a damaged one: it has to be PEM, without a password \
+                "key_file {key_file} has no private key, or a corrupt one: it has to be PEM, without a password \
                  (`-----BEGIN PRIVATE KEY-----`)"
             )
         })?;
@@ -163,7 +165,7 @@ impl Pair {
 fn certificates(what: &str, path: &str, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
     let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
     found.ok().filter(|found| !found.is_empty()).ok_or_else(|| {
-        format!("{what} {path} has no certificate, or a damaged one: it has to be PEM (`-----BEGIN CERTIFICATE-----`)")
+        format!("{what} {path} has no certificate, or a corrupt one: it has to be PEM (`-----BEGIN CERTIFICATE-----`)")
     })
 }
 
