@@ -1,8 +1,8 @@
 //! Feature levels, which let servers of different releases run in one cluster.
 //!
-//! A level names a set of apply rules, replicated commands and row encodings. Each Raft group records its level in its
-//! log, so all replicas apply an entry by the same rules, whichever release they run. Each build supports a
-//! [`LevelRange`] and sends it in its handshakes.
+//! A level names a set of apply rules, replicated commands and row encodings. Each Raft group records its
+//! level in its log, so all replicas apply an entry by the same rules, whichever release they run. Each build
+//! supports a [`LevelRange`] and sends it in its handshakes.
 
 use std::fmt;
 

@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-/// One server process, for as long as its store directory lives. Drawn once, at the directory's first start.
+/// One server process, for as long as its store directory lives. Generated once, at the directory's first
+/// start.
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct NodeId(pub u64);
@@ -76,8 +77,8 @@ pub enum InvalidName {
     /// The name holds `/` or `\`, which the API reports apart from other characters.
     #[error("name can not contain path separators")]
     PathSeparator,
-    /// The name holds a Unicode space or a control character that nats-server accepts, so its error text would not
-    /// explain the refusal.
+    /// The name holds a Unicode space or a control character that nats-server accepts, so its error text
+    /// would not explain the refusal.
     #[error("name can not contain spaces or control characters, found U+{:04X}", u32::from(*.0))]
     Invisible(char),
 }
@@ -108,7 +109,7 @@ macro_rules! name_type {
         pub struct $name(Arc<str>);
 
         impl $name {
-            /// The only way in. Code that holds one never checks it again.
+            /// Validates `text`. This is the only constructor, so the value never needs another check.
             pub fn parse(text: &str) -> Result<Self, InvalidName> {
                 check_name(text)?;
                 Ok(Self(text.into()))

@@ -1,5 +1,5 @@
-//! Bytes, names and shapes of Levee: the NATS wire protocol, subjects, the JetStream JSON API, and the formats
-//! of replicated commands and stored messages.
+//! Bytes, names and shapes of Levee: the NATS wire protocol, subjects, the JetStream JSON API, and the
+//! formats of replicated commands and stored messages.
 //!
 //! Pure by construction: nothing here does I/O, reads a clock or draws random numbers.
 //!

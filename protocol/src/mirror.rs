@@ -1,8 +1,8 @@
-//! What the leader of a stream that mirrors or sources another one asks that other one's leader for, and what it gets.
+//! The fetch protocol between the leader of a stream that mirrors or sources another and the origin's leader.
 //!
-//! One question, one answer: the reader says which sequence it wants next, the origin answers with messages, or with
-//! nothing after it has waited a while. So the reader decides how much is on its way, and nothing is kept at the origin
-//! between two questions. Neither names a node or a transport.
+//! Each request gets one response: the reader names the next sequence, and the origin responds with messages,
+//! or with none after a wait. The reader thus controls how much is in flight, and the origin keeps no state
+//! between requests. Neither message names a node or a transport.
 //!
 //! Tags go over the wire between nodes of different releases: never renumber, never reuse.
 
@@ -13,7 +13,7 @@ use crate::api::ApiError;
 use crate::command::Undecodable;
 use crate::record::Block;
 
-/// What a reader wants of an origin.
+/// A reader's request to an origin.
 #[derive(Clone, PartialEq, Message)]
 pub struct FetchRequest {
     /// The account of both streams.
@@ -22,34 +22,37 @@ pub struct FetchRequest {
     /// The origin's name.
     #[prost(string, tag = "2")]
     pub stream: String,
-    /// The first sequence that is wanted; 0 is where the start says, or else where the origin begins.
+    /// The first sequence to fetch; 0 uses the configured start, or else the origin's first sequence.
     #[prost(uint64, tag = "3")]
     pub from: u64,
-    /// Nanoseconds since the epoch: begin with the first message of this time or later when nothing else says.
+    /// Nanoseconds since the epoch: begin with the first message of this time or later when nothing else
+    /// says.
     #[prost(sint64, optional, tag = "4")]
     pub start_time: Option<i64>,
-    /// Filters of what is wanted; none is everything.
+    /// Subject filters; none means all messages.
     #[prost(string, repeated, tag = "5")]
     pub filters: Vec<String>,
-    /// The answer is closed when it holds this many bytes.
+    /// The response is closed when it holds this many bytes.
     #[prost(uint64, tag = "6")]
     pub bytes_max: u64,
     /// Milliseconds to wait for a message if there is none.
     #[prost(uint64, tag = "7")]
     pub wait_ms: u64,
-    /// Whether to count the messages behind those in the answer.
+    /// Whether to count the messages behind those in the response.
     #[prost(bool, tag = "8")]
     pub count: bool,
-    /// Who asks, for origins that keep messages until their consumers are done with them.
+    /// The reader, for origins that keep messages until their consumers have acked them.
     #[prost(message, optional, tag = "9")]
     pub reader: Option<Reader>,
-    /// The incarnation of the origin that `from` is about; empty is any. Of another one everything is wanted.
+    /// The origin incarnation that `from` refers to; empty is any. If the origin's differs, all its messages
+    /// are requested.
     #[prost(string, tag = "10")]
     pub identity: String,
-    /// The first sequence that is wanted when `from` does not say; 0 is not set.
+    /// The first sequence to fetch when `from` is 0; 0 is not set.
     #[prost(uint64, tag = "11")]
     pub start_seq: u64,
-    /// No messages are wanted, but this consumer of the origin reset to its ack floor, to deliver them; empty is none.
+    /// Instead of fetching, resets this consumer of the origin to its ack floor so that it delivers the
+    /// messages; empty is none.
     #[prost(string, tag = "12")]
     pub consumer: String,
     /// The last sequence that is wanted; 0 is no bound.
@@ -57,7 +60,7 @@ pub struct FetchRequest {
     pub until: u64,
 }
 
-/// The stream that asks, as a consumer of an origin that has work-queue or interest retention.
+/// The stream that fetches, as a consumer of an origin that has work-queue or interest retention.
 #[derive(Clone, PartialEq, Message)]
 pub struct Reader {
     /// Name of the stream.
@@ -72,24 +75,25 @@ pub struct Reader {
     /// Everything up to this sequence is stored durably.
     #[prost(uint64, tag = "4")]
     pub stored: u64,
-    /// It is read no more: the consumer is not needed.
+    /// The reader has stopped, so the consumer is no longer needed.
     #[prost(bool, tag = "5")]
     pub leaves: bool,
     /// The incarnation of the origin that `stored` is about.
     #[prost(string, tag = "6")]
     pub identity: String,
-    /// The number of the stream's group, which tells it from one that had its name before.
+    /// The number of the stream's group, which distinguishes it from one that had its name before.
     #[prost(uint64, tag = "7")]
     pub group: u64,
-    /// The site of the stream, if it is another one than the origin's. The origin sets it from the link's certificate.
+    /// The site of the stream, if it is another one than the origin's. The origin sets it from the link's
+    /// certificate.
     #[prost(string, tag = "8")]
     pub site: String,
 }
 
-/// What an origin has.
+/// An origin's response.
 #[derive(Clone, PartialEq, Message)]
 pub struct FetchAnswer {
-    /// Says which incarnation of the stream this is.
+    /// The stream's incarnation.
     #[prost(string, tag = "1")]
     pub identity: String,
     /// The origin's first sequence.
@@ -98,10 +102,10 @@ pub struct FetchAnswer {
     /// The origin's last sequence.
     #[prost(uint64, tag = "3")]
     pub last_seq: u64,
-    /// Where the answer begins: what was asked for, or what that came to.
+    /// The first sequence covered: the requested one, or the resolved start.
     #[prost(uint64, tag = "4")]
     pub from: u64,
-    /// Everything from `from` up to this sequence that is wanted is in the answer.
+    /// Everything from `from` up to this sequence that is wanted is in the response.
     #[prost(uint64, tag = "5")]
     pub through: u64,
     /// Sequences of the messages, ascending.
@@ -110,10 +114,10 @@ pub struct FetchAnswer {
     /// The messages, as a block whose records have their own times; empty if there are none.
     #[prost(bytes = "bytes", tag = "7")]
     pub block: Bytes,
-    /// Wanted messages behind those in the answer, if that was asked for.
+    /// Wanted messages behind those in the response, if that was asked for.
     #[prost(uint64, optional, tag = "8")]
     pub pending: Option<u64>,
-    /// Why there is no answer, as a JSON document; empty if there is one.
+    /// The error, as JSON; empty on success.
     #[prost(string, tag = "9")]
     pub error: String,
     /// When this incarnation was created, in nanoseconds since the epoch.
@@ -131,13 +135,13 @@ pub struct FetchAnswer {
 }
 
 impl FetchAnswer {
-    /// Not answered.
+    /// An error response.
     #[must_use]
     pub fn refused(error: &ApiError) -> Self {
         Self { error: serde_json::to_string(error).unwrap_or_default(), ..Self::default() }
     }
 
-    /// Why there is no answer.
+    /// The error, if the request failed.
     #[must_use]
     pub fn refusal(&self) -> Option<ApiError> {
         if self.error.is_empty() {
@@ -146,7 +150,7 @@ impl FetchAnswer {
         Some(serde_json::from_str(&self.error).unwrap_or_else(|_| ApiError::not_available()))
     }
 
-    /// The messages. An answer that comes from elsewhere is checked here, once.
+    /// The messages. A response that comes from elsewhere is checked here, once.
     pub fn messages(&self) -> Result<Option<Block>, Undecodable> {
         let damaged =
             |what: &str| Err(Undecodable(format!("answer of a mirrored or sourced stream: {what}")));

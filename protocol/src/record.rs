@@ -1,9 +1,10 @@
 //! Hot path: stored messages. One copy per message (into the block), no allocation per message.
 //!
-//! A publish batch is one block; the block is the body of one Raft entry and is what lies on disk. It carries
-//! the leader's time once, the records one after another, an offset table so that one record is read without
-//! reading the rest ([`single`]), and a checksum that is verified when the block leaves a disk or a network. So that a
-//! record that is read alone is verified as well, each has a checksum of its own, over the block's time and itself.
+//! A publish batch is one block; the block is the body of one Raft entry and is the on-disk format. It
+//! carries the leader's time once, the records one after another, an offset table so that one record is read
+//! without reading the rest ([`single`]), and a checksum that is verified when the block leaves a disk or a
+//! network. So that a record that is read alone is verified as well, each has a checksum of its own, over the
+//! block's time and itself.
 //!
 //! ```text
 //! block  := version u8 | flags u8 | zero u16 | count u32 | timestamp i64 | record* | outline? | offset u32 * count
@@ -12,17 +13,17 @@
 //!           | subject | header | payload
 //! ```
 //!
-//! Version 1 had no checksum in its records; such blocks are read whole. In a block of version 3 each record has a time
-//! of its own, behind its checksum: `time i64`. That is for messages that keep the time at which another stream took
-//! them; the time of the block is still that of the leader that proposed it.
+//! Version 1 had no checksum in its records; such blocks are read whole. In a block of version 3 each record
+//! has a time of its own, behind its checksum: `time i64`. That is for messages that keep the time at which
+//! another stream took them; the time of the block is still that of the leader that proposed it.
 //!
-//! In a block of version 4 records have times as well, and consecutive sequences from `first_seq u64` on, which stands
-//! behind the block's timestamp. That is for messages that keep their sequences: those of a stream that is restored. A
-//! record without a subject stands for a sequence that is gone.
+//! In a block of version 4 records have times as well, and consecutive sequences from `first_seq u64` on,
+//! which stands behind the block's timestamp. That is for messages that keep their sequences: those of a
+//! stream that is restored. A record without a subject stands for a sequence that is gone.
 //!
 //! Records of a chain, of the same number that is not zero, are stored up to the first that is refused.
 //!
-//! A large block also has an [`outline`] of its records; the block's flags say so, by 1.
+//! A large block also has a summary of its records ([`outline`]), indicated by flag 1.
 //!
 //! All numbers are little endian; offsets count from the start of the block. The flags of a record are
 //! [`RecordFlags`].
@@ -40,14 +41,14 @@ const VERSION_WITHOUT_RECORD_CHECKSUMS: u8 = 1;
 const VERSION: u8 = 2;
 const VERSION_TIMED: u8 = 3;
 const VERSION_PLACED: u8 = 4;
-/// The flag of a block that has an outline.
+/// The flag of a block that has a summary.
 const OUTLINED: u8 = 1;
 const BLOCK_HEAD_BYTES: usize = 16;
 const BLOCK_HEAD_BYTES_PLACED: usize = 24;
 const RECORD_HEAD_BYTES: usize = 16;
 const RECORD_HEAD_BYTES_WITHOUT_CHECKSUM: usize = 12;
 const RECORD_HEAD_BYTES_TIMED: usize = 24;
-/// Room for what a message takes in a block besides its subject, header and payload: a head, and where it begins.
+/// Space for a message's overhead in a block: its head and its offset.
 pub const RECORD_ROOM_BYTES: usize = RECORD_HEAD_BYTES_TIMED;
 const BLOCK_TIME_AT: usize = 8;
 /// Where a record has its own time, if it has one.
@@ -102,7 +103,7 @@ impl BlockBuilder {
         self.push_flagged(RecordFlags::PUBLISHED, subject, header, payload);
     }
 
-    /// The same for a record that is not just what a client published.
+    /// Like `push`, with flags for a record that is not a plain client publish.
     pub fn push_flagged(&mut self, flags: RecordFlags, subject: &[u8], header: &[u8], payload: &[u8]) {
         debug_assert_eq!(self.version, VERSION, "records of this block have times of their own");
         self.push_head(flags, subject, header, payload);
@@ -169,7 +170,8 @@ impl BlockBuilder {
         self.finish_with(now, Bytes::from)
     }
 
-    /// The same; `share` makes bytes of the memory, and may want it back when nobody has them any more.
+    /// Like `finish`. `share` converts the buffer to `Bytes`, and may recycle it once the last reference is
+    /// dropped.
     #[must_use]
     pub fn finish_with(mut self, now: Timestamp, share: impl FnOnce(Vec<u8>) -> Bytes) -> Block {
         let count = u32::try_from(self.offsets.len()).expect("blocks are bounded by the ingest batch");
@@ -200,7 +202,7 @@ impl BlockBuilder {
     }
 }
 
-/// What a record is besides a message of a client. Persisted: never change a bit, add new ones.
+/// The kind of a record. Persisted: never change a bit, add new ones.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct RecordFlags(u8);
 
@@ -216,12 +218,12 @@ impl RecordFlags {
     /// The increment of a counter, with the sum as its body.
     pub const COUNTED: Self = Self(8);
 
-    /// Which schedule the next record is of. It is never stored.
+    /// Names the schedule that the next record belongs to. It is never stored.
     pub const CLAIM: Self = Self(16);
     /// A message of a schedule, behind its claim.
     pub const FIRED: Self = Self(32);
-    /// A message of another stream that is mirrored or sourced, behind a claim that has this flag as well. Without a
-    /// subject it stands for a sequence that the other stream does not have.
+    /// A message of another stream that is mirrored or sourced, behind a claim that has this flag as well.
+    /// Without a subject it stands for a sequence that the other stream does not have.
     pub const COPIED: Self = Self(64);
 
     const KNOWN: u8 = Self::MARKER.0
@@ -232,7 +234,7 @@ impl RecordFlags {
         | Self::FIRED.0
         | Self::COPIED.0;
 
-    /// Both of them.
+    /// The union of both.
     #[must_use]
     pub const fn and(self, other: Self) -> Self {
         Self(self.0 | other.0)
@@ -252,7 +254,7 @@ pub struct Block {
     count: u32,
 }
 
-/// Bytes that are not a whole, undamaged block.
+/// Bytes that are not a complete, intact block.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum DamagedBlock {
     /// Shorter than its own tables.
@@ -273,7 +275,8 @@ pub enum DamagedBlock {
 }
 
 impl Block {
-    /// Checks everything: version, checksum, and that every record lies inside. After this, reads cannot fail.
+    /// Checks everything: version, checksum, and that every record lies inside. After this, reads cannot
+    /// fail.
     pub fn parse(bytes: Bytes) -> Result<Self, DamagedBlock> {
         let body = bytes.len().checked_sub(CHECKSUM_BYTES).ok_or(DamagedBlock::Short)?;
         if bytes.first().is_some_and(|version| record_head_bytes(*version).is_some())
@@ -284,7 +287,7 @@ impl Block {
         Self::parse_compared(bytes)
     }
 
-    /// The same for bytes whose checksum was compared already.
+    /// Like `parse`, for bytes whose checksum was already verified.
     pub fn parse_compared(bytes: Bytes) -> Result<Self, DamagedBlock> {
         if bytes.len() < BLOCK_HEAD_BYTES + CHECKSUM_BYTES {
             return Err(DamagedBlock::Short);
@@ -336,7 +339,8 @@ impl Block {
         self.count
     }
 
-    /// The leader's time when the batch was proposed. Every record in it has this time, unless they have their own.
+    /// The leader's time when the batch was proposed. Every record in it has this time, unless they have
+    /// their own.
     #[must_use]
     pub fn timestamp(&self) -> Timestamp {
         Timestamp(u64_at(&self.bytes, BLOCK_TIME_AT).cast_signed())
@@ -348,7 +352,7 @@ impl Block {
         is_timed(self.bytes[0])
     }
 
-    /// The encoded outline of its records, if it has one.
+    /// The encoded summary of its records, if it has one.
     #[must_use]
     pub fn outline(&self) -> Option<Bytes> {
         let last = self.count.checked_sub(1).filter(|_| self.bytes[1] & OUTLINED != 0)?;
@@ -368,7 +372,7 @@ impl Block {
         u32_at(&self.bytes, self.bytes.len() - CHECKSUM_BYTES)
     }
 
-    /// What the record at `position` is. Panics when `position` is not below `count`.
+    /// The flags of the record at `position`. Panics when `position` is not below `count`.
     #[must_use]
     pub fn flags(&self, position: u32) -> RecordFlags {
         RecordFlags(self.bytes[self.start(position)])
@@ -416,7 +420,7 @@ impl Block {
 /// A stored message, borrowed from its block.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct RecordRef<'a> {
-    /// When the leader took it.
+    /// When the leader accepted it.
     pub timestamp: Timestamp,
     /// The subject it was published on.
     pub subject: &'a [u8],
@@ -449,7 +453,7 @@ impl RecordRef<'_> {
 pub struct Record {
     /// Its position in the stream.
     pub seq: Seq,
-    /// When the leader took it.
+    /// When the leader accepted it.
     pub timestamp: Timestamp,
     /// The subject it was published on.
     pub subject: Bytes,
@@ -472,8 +476,8 @@ impl Record {
     }
 }
 
-/// What a message counts for in `state.bytes` and against `max_bytes`: nats-server's own accounting, so that
-/// limits bite at the same message.
+/// A message's size in `state.bytes` and against `max_bytes`: nats-server's own accounting, so that limits
+/// take effect at the same message.
 #[must_use]
 pub fn stored_bytes(storage: StorageType, subject_len: usize, header_len: usize, payload_len: usize) -> u64 {
     stored_text_bytes(storage, subject_len + header_len + payload_len, header_len > 0)
@@ -507,7 +511,8 @@ fn time_at(bytes: &[u8], start: usize) -> Timestamp {
     Timestamp(u64_at(bytes, at).cast_signed())
 }
 
-/// Where the subject of the record that starts at `start` begins, and the lengths of subject, header and payload.
+/// Where the subject of the record that starts at `start` begins, and the lengths of subject, header and
+/// payload.
 fn layout(bytes: &[u8], start: usize) -> (usize, usize, usize, usize) {
     let head_bytes = record_head_bytes(bytes[0]).unwrap_or(RECORD_HEAD_BYTES);
     (
@@ -685,7 +690,7 @@ mod tests {
         }
     }
 
-    /// Without its checksum a block may be another one than was written, but never one that can't be read.
+    /// Without the checksum, corruption may yield a different block, but never an unreadable one.
     fn reads_or_refuses(bytes: Vec<u8>) {
         if let Ok(block) = Block::parse_compared(bytes.into()) {
             for position in 0..block.count() {

@@ -26,7 +26,8 @@ impl Timestamp {
         Nanos(self.0.saturating_sub(earlier.0))
     }
 
-    /// Reads RFC 3339. A time before the year 1678 reads as `ZERO`, and one after April 2262 as the last there is.
+    /// Reads RFC 3339. A time before the year 1678 reads as `ZERO`, and one after April 2262 as the last
+    /// there is.
     pub fn parse(text: &str) -> Result<Self, InvalidTime> {
         let time = OffsetDateTime::parse(text, &Rfc3339).map_err(|error| InvalidTime(error.to_string()))?;
         let nanos = time.unix_timestamp_nanos();

@@ -1,4 +1,4 @@
-//! What an account uses and may use.
+//! Account usage and limits.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use crate::api::error::ApiError;
 use crate::api::stream_check::ServerLimits;
 use crate::api::stream_config::{StorageType, StreamConfig, is_zero};
 
-/// The answer to `$JS.API.INFO`.
+/// The response to `$JS.API.INFO`.
 #[derive(Clone, Debug, Default, Eq, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AccountInfo {
@@ -16,27 +16,27 @@ pub struct AccountInfo {
     pub memory: u64,
     /// Bytes in file streams.
     pub storage: u64,
-    /// Bytes promised to memory streams.
+    /// Bytes reserved for memory streams.
     pub reserved_memory: u64,
-    /// Bytes promised to file streams.
+    /// Bytes reserved for file streams.
     pub reserved_storage: u64,
     /// Number of streams.
     pub streams: u64,
     /// Number of consumers.
     pub consumers: u64,
-    /// What it may use.
+    /// Its limits.
     pub limits: AccountLimits,
-    /// The JetStream domain of the answering server.
+    /// The JetStream domain of the responding server.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub domain: String,
-    /// Calls so far.
+    /// API request counters.
     pub api: ApiStats,
-    /// The same per number of replicas, for accounts with tiers.
+    /// Usage and limits by replica count, for accounts with tiers.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub tiers: BTreeMap<String, AccountTier>,
 }
 
-/// What an account may use; -1 is no limit.
+/// An account's limits; -1 is no limit.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AccountLimits {
@@ -74,7 +74,7 @@ impl Default for AccountLimits {
 }
 
 impl AccountLimits {
-    /// Whether an account may have such a stream, whatever else it has.
+    /// Checks a stream against the account's per-stream limits.
     pub fn check_stream(&self, config: &StreamConfig) -> Result<(), ApiError> {
         let bytes_max = match config.storage {
             StorageType::File => self.storage_max_stream_bytes,
@@ -89,19 +89,19 @@ impl AccountLimits {
         Ok(())
     }
 
-    /// Whether an account may have a stream with so many consumers.
+    /// Checks a stream's consumer limit against the account's.
     pub fn check_consumers(&self, config: &StreamConfig) -> Result<(), ApiError> {
         let is_over = self.max_consumers > 0 && config.max_consumers > self.max_consumers;
         if is_over { Err(ApiError::maximum_consumers_reached()) } else { Ok(()) }
     }
 
-    /// Whether an account may have another stream besides so many.
+    /// Checks that an account with `streams` streams may create another.
     pub fn check_count(&self, streams: usize) -> Result<(), ApiError> {
         let max = usize::try_from(self.max_streams).unwrap_or(0);
         if max > 0 && streams >= max { Err(ApiError::maximum_streams_reached()) } else { Ok(()) }
     }
 
-    /// Whether an account's streams of one kind may be promised so many bytes in all, replicas counted.
+    /// Checks the total bytes reserved for one storage type, replicas included, against the account's limit.
     pub fn check_reserved(&self, storage: StorageType, reserved: i64) -> Result<(), ApiError> {
         let max = match storage {
             StorageType::File => self.max_storage,
@@ -110,7 +110,7 @@ impl AccountLimits {
         if max >= 0 && reserved > max { Err(storage.exceeded()) } else { Ok(()) }
     }
 
-    /// The bounds of a server as they are for this account.
+    /// The server's limits as they apply to this account.
     #[must_use]
     pub fn within(&self, server: &ServerLimits) -> ServerLimits {
         let smaller = |of_server: i64, own: i64| match (of_server > 0, own > 0) {
@@ -126,17 +126,17 @@ impl AccountLimits {
     }
 }
 
-/// Calls so far.
+/// API request counters.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ApiStats {
     /// The API level of the server.
     pub level: u32,
-    /// All calls.
+    /// Total requests.
     pub total: u64,
-    /// Those that were answered with an error.
+    /// Requests that failed.
     pub errors: u64,
-    /// Those being worked on.
+    /// Requests in flight.
     #[serde(skip_serializing_if = "is_zero")]
     pub inflight: u64,
 }
@@ -149,14 +149,14 @@ pub struct AccountTier {
     pub memory: u64,
     /// Bytes in file streams.
     pub storage: u64,
-    /// Bytes promised to memory streams.
+    /// Bytes reserved for memory streams.
     pub reserved_memory: u64,
-    /// Bytes promised to file streams.
+    /// Bytes reserved for file streams.
     pub reserved_storage: u64,
     /// Number of streams.
     pub streams: u64,
     /// Number of consumers.
     pub consumers: u64,
-    /// What it may use.
+    /// Its limits.
     pub limits: AccountLimits,
 }

@@ -1,6 +1,6 @@
 //! Hot path: ack payloads, and the subjects acks are sent to. No allocation beyond the given buffer.
 //!
-//! A delivered message carries as its reply subject everything the server wants back with the ack:
+//! A delivered message carries as its reply subject everything the server needs to process the ack:
 //!
 //! ```text
 //! $JS.ACK.<stream>.<consumer>.<attempt>.<stream seq>.<consumer seq>.<timestamp>.<pending>
@@ -17,18 +17,18 @@ use crate::api::envelope::parse_frequent;
 use crate::ids::Seq;
 use crate::time::{Nanos, Timestamp};
 
-/// What the body of an ack asks for.
+/// The kind of an ack, as given by its body.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum AckKind<'a> {
     /// Done.
     Ack,
-    /// Deliver again, not before this much time has passed; zero is at once.
+    /// Redeliver after at least this delay; zero is immediately.
     Nak(Nanos),
     /// Still working on it.
     InProgress,
     /// Done, and send more to the reply subject; the rest is the body of a pull request.
     Next(&'a [u8]),
-    /// Never deliver again; the rest is a reason, perhaps empty.
+    /// Never redeliver; the rest is a reason, possibly empty.
     Terminate(&'a [u8]),
     /// Not a known body: nothing happens, but it is confirmed.
     Unknown,
@@ -49,7 +49,7 @@ impl<'a> AckKind<'a> {
     }
 }
 
-/// What may come with a nak.
+/// Options of a nak.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct NakOptions {
@@ -69,7 +69,7 @@ fn nak_delay(argument: &[u8]) -> Nanos {
     delay.filter(|delay| delay.0 > 0).unwrap_or(Nanos::ZERO)
 }
 
-/// What an ack subject says of the delivery it belongs to.
+/// The delivery metadata in an ack subject.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct AckReply<'a> {
     /// Name of the stream.
@@ -89,7 +89,7 @@ pub struct AckReply<'a> {
 }
 
 impl<'a> AckReply<'a> {
-    /// What ack subjects begin with.
+    /// The prefix of ack subjects.
     pub const PREFIX: &'static str = "$JS.ACK.";
 
     /// Reads either form. `None` when it is not an ack subject.
@@ -98,8 +98,8 @@ impl<'a> AckReply<'a> {
         Self::read(subject, true)
     }
 
-    /// Reads the form without domain and account, which is what this server's clients answer to. In the other one, stream
-    /// and consumer are not where permissions for them look.
+    /// Parses the form without domain and account, which this server's clients reply to. In the other form,
+    /// stream and consumer are not at the token positions that permissions check.
     #[must_use]
     pub fn parse_short(subject: &'a [u8]) -> Option<Self> {
         Self::read(subject, false)

@@ -1,8 +1,8 @@
-//! Advisories and metrics: events that are published for whoever wants to know.
+//! Advisories and metrics: events published to any interested subscriber.
 //!
-//! An event says where it goes ([`Advisory::subject`]) and becomes a document ([`Advisory::encode`]) with an id
-//! and a time that the caller gives it. Events about streams and consumers belong to the account that owns
-//! those; what the subject and the type are called differs, and stays that way.
+//! An event has a subject ([`Advisory::subject`]) and is encoded ([`Advisory::encode`]) with an id and a time
+//! from the caller. Events about streams and consumers belong to the owning account. The names in the subject
+//! and in the type differ, and must stay that way.
 
 use serde::{Deserialize, Serialize};
 
@@ -16,9 +16,9 @@ use crate::time::{Nanos, Timestamp};
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(untagged)]
 pub enum Advisory {
-    /// A call of the API was answered.
+    /// An API request was answered.
     ApiAudit(Box<ApiAudit>),
-    /// Calls of the API were dropped.
+    /// API requests were dropped.
     ApiLimitReached {
         /// Server name.
         server: String,
@@ -29,10 +29,10 @@ pub enum Advisory {
     StreamAction {
         /// Its name.
         stream: String,
-        /// What was done.
+        /// The action.
         action: Action,
     },
-    /// An atomic batch was given up before it was committed.
+    /// An atomic batch was abandoned before it was committed.
     BatchAbandoned {
         /// The stream.
         stream: String,
@@ -47,7 +47,7 @@ pub enum Advisory {
         stream: String,
         /// Its name.
         consumer: String,
-        /// What was done.
+        /// The action.
         action: Action,
     },
     /// A consumer was paused or resumed.
@@ -73,14 +73,14 @@ pub enum Advisory {
         /// How often it was delivered.
         deliveries: u64,
     },
-    /// A client refused a delivery for now.
+    /// A client nak'd a delivery.
     Nak(Delivered),
-    /// A client refused a message for good, or it was deleted while it was pending.
+    /// A client terminated a message, or it was deleted while it was pending.
     Terminated {
         /// Which delivery.
         #[serde(flatten)]
         delivered: Delivered,
-        /// What the client said.
+        /// The reason that the client gave.
         #[serde(skip_serializing_if = "String::is_empty")]
         reason: String,
     },
@@ -99,7 +99,7 @@ pub enum Advisory {
         /// How often it was delivered.
         deliveries: u64,
     },
-    /// A client got hold of a priority group.
+    /// A client was pinned to a priority group.
     GroupPinned {
         /// The account, which NATS names in these events and not in others about consumers.
         account: String,
@@ -109,10 +109,10 @@ pub enum Advisory {
         consumer: String,
         /// The group.
         group: String,
-        /// Who got hold of it.
+        /// The pinned client's id.
         pinned_id: String,
     },
-    /// A client lost its hold of a priority group.
+    /// A client was unpinned from a priority group.
     GroupUnpinned {
         /// The account.
         account: String,
@@ -129,12 +129,12 @@ pub enum Advisory {
     SnapshotCreate {
         /// The stream.
         stream: String,
-        /// What it held at that time.
+        /// The stream's state at that time.
         state: Box<StreamState>,
-        /// Who asked for it.
+        /// The requesting client.
         client: Box<ClientInfo>,
     },
-    /// The archive was sent, or given up.
+    /// The snapshot completed or was aborted.
     SnapshotComplete {
         /// The stream.
         stream: String,
@@ -142,9 +142,9 @@ pub enum Advisory {
         start: Timestamp,
         /// When it ended.
         end: Timestamp,
-        /// Who asked for it.
+        /// The requesting client.
         client: Box<ClientInfo>,
-        /// Why it was given up; empty if it was not.
+        /// Why it was aborted; empty on success.
         #[serde(skip_serializing_if = "String::is_empty")]
         error: String,
     },
@@ -152,10 +152,10 @@ pub enum Advisory {
     RestoreCreate {
         /// The stream.
         stream: String,
-        /// Who asked for it.
+        /// The requesting client.
         client: Box<ClientInfo>,
     },
-    /// The restore ended, well or not.
+    /// The restore completed or failed.
     RestoreComplete {
         /// The stream.
         stream: String,
@@ -163,9 +163,9 @@ pub enum Advisory {
         start: Timestamp,
         /// When it ended.
         end: Timestamp,
-        /// Bytes of the archive that came.
+        /// Archive bytes received.
         bytes: u64,
-        /// Who asked for it.
+        /// The requesting client.
         client: Box<ClientInfo>,
     },
     /// A stream has a new leader.
@@ -180,7 +180,7 @@ pub enum Advisory {
         /// The nodes that hold it.
         replicas: Vec<PeerInfo>,
     },
-    /// A stream has too few nodes to go on.
+    /// A stream lost its quorum.
     StreamQuorumLost {
         /// The account.
         #[serde(skip_serializing_if = "String::is_empty")]
@@ -204,7 +204,7 @@ pub enum Advisory {
         /// The nodes that hold it.
         replicas: Vec<PeerInfo>,
     },
-    /// A consumer has too few nodes to go on.
+    /// A consumer lost its quorum.
     ConsumerQuorumLost {
         /// The account.
         #[serde(skip_serializing_if = "String::is_empty")]
@@ -225,7 +225,7 @@ pub enum Advisory {
         /// The cluster's name.
         cluster: String,
     },
-    /// A server can store nothing more.
+    /// A server is out of storage.
     ServerOutOfStorage {
         /// Server name.
         server: String,
@@ -237,7 +237,7 @@ pub enum Advisory {
         /// The cluster's name.
         cluster: String,
     },
-    /// A server was taken out of the cluster for good.
+    /// A server was permanently removed from the cluster.
     ServerRemoved {
         /// Server name.
         server: String,
@@ -248,19 +248,19 @@ pub enum Advisory {
     },
 }
 
-/// A call of the API and its answer.
+/// An API request and its response.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct ApiAudit {
     /// Name of the server that answered.
     pub server: String,
-    /// Who called.
+    /// The requesting client.
     pub client: ClientInfo,
-    /// The subject of the call.
+    /// The request's subject.
     pub subject: String,
     /// Its body.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub request: String,
-    /// The answer.
+    /// The response.
     pub response: String,
 }
 
@@ -279,10 +279,10 @@ pub struct ClientInfo {
     pub id: u64,
     /// Its account.
     pub acc: String,
-    /// Who it logged in as.
+    /// The authenticated user.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub user: String,
-    /// What it calls itself.
+    /// The connection name set by the client.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub name: String,
     /// Language of its library.
@@ -326,11 +326,11 @@ pub struct Delivered {
     pub deliveries: u64,
 }
 
-/// Why a batch was given up.
+/// Why a batch was abandoned.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Abandoned {
-    /// Nothing of it came for too long.
+    /// No message of the batch arrived in time.
     Timeout,
     /// It had more messages than a batch may have.
     Large,
@@ -340,7 +340,7 @@ pub enum Abandoned {
     Unsupported,
 }
 
-/// What was done to a stream or consumer.
+/// An action on a stream or consumer.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Action {
@@ -362,7 +362,7 @@ impl Action {
     }
 }
 
-/// What an event needs besides itself to become a document.
+/// The metadata needed to encode an event.
 #[derive(Clone, Copy, Debug)]
 pub struct Stamp<'a> {
     /// A new unique id.

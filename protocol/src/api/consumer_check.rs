@@ -1,8 +1,7 @@
-//! A consumer's configuration: what is filled in, and what is refused for what it and its stream's configuration
-//! say.
+//! Defaults and validation of a consumer's configuration, against itself and its stream's configuration.
 //!
-//! Rules that compare with other consumers, or with the configuration before an update, are not here. Checking
-//! twice changes nothing more, so apply may check what the leader has checked with its own limits before.
+//! Rules that compare with other consumers, or with the configuration before an update, are not here.
+//! Validation is idempotent, so apply may repeat it after the leader has validated with its own limits.
 
 use crate::api::consumer_config::{AckPolicy, ConsumerConfig, DeliverPolicy, PriorityPolicy};
 use crate::api::consumer_request::ConsumerCreateRequest;
@@ -18,13 +17,14 @@ use crate::time::Nanos;
 
 /// Wait for an ack unless configured.
 pub const ACK_WAIT_DEFAULT: Nanos = Nanos::from_secs(30);
-/// Most unacknowledged messages unless configured.
+/// Maximum number of unacknowledged messages unless configured.
 pub const MAX_ACK_PENDING_DEFAULT: i64 = 1000;
-/// Most waiting pull requests unless configured.
+/// Maximum number of waiting pull requests unless configured.
 pub const MAX_WAITING_DEFAULT: i64 = 512;
 /// Inactivity after which an ephemeral consumer is removed unless configured.
 pub const INACTIVE_THRESHOLD_DEFAULT: Nanos = Nanos::from_secs(5);
-/// The heartbeat of consumers that are acked by answers to flow control: readers take a longer silence for an end.
+/// The heartbeat interval of consumers that are acked by flow-control replies. Readers treat a longer silence
+/// as the end of the consumer.
 pub const FLOW_CONTROL_HEARTBEAT: Nanos = Nanos::from_secs(1);
 /// How long a pinned client stays pinned unless configured.
 pub const PRIORITY_TIMEOUT_DEFAULT: Nanos = Nanos::from_secs(120);
@@ -32,7 +32,8 @@ pub const PRIORITY_TIMEOUT_DEFAULT: Nanos = Nanos::from_secs(120);
 const MAX_ACK_PENDING_UNSET: &str = "max_ack_pending must be set if it's configured in stream limits";
 
 impl ConsumerCreateRequest {
-    /// Makes the request agree with the subject it came on, and checks the name. `None`: a name is to be drawn.
+    /// Makes the request agree with the subject it came on, and checks the name. `None`: a name must be
+    /// generated.
     pub fn bind(&mut self, subject: &Request<'_>) -> Result<Option<ConsumerName>, ApiError> {
         if self.stream_name != subject.stream {
             return Err(ApiError::stream_mismatch());
@@ -110,12 +111,12 @@ impl ConsumerConfig {
         self.check_extensions(stream)
     }
 
-    /// Gives a pull consumer without acks the stream's `consumer_limits.max_ack_pending`, as nats-server does. The value
-    /// has no effect on deliveries.
+    /// Gives a pull consumer without acks the stream's `consumer_limits.max_ack_pending`, as nats-server
+    /// does. The value has no effect on deliveries.
     ///
-    /// Only the leader calls this, before it proposes: apply also runs the other defaults, and its result must not depend
-    /// on the server version. An `existing` consumer that was stored without the value stays so, which keeps creating it
-    /// again idempotent.
+    /// Only the leader calls this, before it proposes: apply also runs the other defaults, and its result
+    /// must not depend on the server version. An `existing` consumer that was stored without the value stays
+    /// so, which keeps creating it again idempotent.
     pub fn inherit_max_ack_pending(
         &mut self,
         existing: Option<&Self>,
@@ -394,7 +395,7 @@ impl ConsumerConfig {
             return refuse("start time", "is not set");
         }
         if !by_sequence && self.opt_start_seq > 0 {
-            // The text of nats-server, its slip included.
+            // nats-server's text, including its typo.
             return refuse(if by_time { "start start sequence" } else { "start sequence" }, "is also set");
         }
         if !by_time && self.opt_start_time.is_some() {
@@ -452,14 +453,14 @@ impl ConsumerConfig {
     }
 }
 
-/// Refuses what can not be the name of a priority group.
+/// Rejects an invalid priority group name.
 pub fn check_group_name(group: &str) -> Result<(), ApiError> {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"/_=-".contains(&byte);
     let is_good = (1..=16).contains(&group.len()) && group.bytes().all(is_allowed);
     if is_good { Ok(()) } else { Err(ApiError::priority_group_invalid()) }
 }
 
-/// The share of acks that are sampled, in percent; `Err` says why the text is none.
+/// The share of acks that are sampled, in percent; `Err` says why the text is invalid.
 pub fn parse_sampling(text: &str) -> Result<u32, String> {
     if text.is_empty() {
         return Ok(0);

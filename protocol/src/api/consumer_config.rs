@@ -1,7 +1,7 @@
 //! A consumer's configuration, field by field.
 //!
-//! In a request 0, "", `false` and an absent field all mean "not set"; [`ConsumerConfig::default`] is that. The
-//! defaults and rules are in [`consumer_check`](super::consumer_check).
+//! In a request 0, "", `false` and an absent field all mean "not set"; [`ConsumerConfig::default`] is that.
+//! The defaults and rules are in [`consumer_check`](super::consumer_check).
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use crate::api::envelope::json_words;
 use crate::api::stream_config::{RetentionPolicy, StreamConfig, is_false, is_zero};
 use crate::time::{Nanos, Timestamp};
 
-/// What the owner of a consumer asked for. Also the stored form: it round-trips through JSON.
+/// The configuration of a consumer. Also the stored form: it round-trips through JSON.
 #[derive(Clone, Debug, Default, Eq, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ConsumerConfig {
@@ -21,10 +21,10 @@ pub struct ConsumerConfig {
     /// Its name, unique in the stream.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub name: String,
-    /// Words for people.
+    /// Human-readable description.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub description: String,
-    /// Where it begins.
+    /// The start position.
     pub deliver_policy: DeliverPolicy,
     /// First sequence, for `by_start_sequence`; 0 is not set.
     #[serde(skip_serializing_if = "is_zero")]
@@ -32,12 +32,12 @@ pub struct ConsumerConfig {
     /// First time, for `by_start_time`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub opt_start_time: Option<Timestamp>,
-    /// What an ack means.
+    /// The acknowledgement policy.
     pub ack_policy: AckPolicy,
-    /// Nanoseconds to wait for an ack before delivering again.
+    /// Nanoseconds to wait for an ack before redelivering.
     #[serde(skip_serializing_if = "Nanos::is_zero")]
     pub ack_wait: Nanos,
-    /// Most deliveries of one message; -1 is no limit.
+    /// Maximum number of deliveries of one message; -1 is no limit.
     #[serde(skip_serializing_if = "is_zero")]
     pub max_deliver: i64,
     /// Waits after the first, second, ... delivery, instead of `ack_wait`.
@@ -57,10 +57,10 @@ pub struct ConsumerConfig {
     /// Share of acks that are sampled, as `"50%"` or `"50"`.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub sample_freq: String,
-    /// Most waiting pull requests.
+    /// Maximum number of waiting pull requests.
     #[serde(skip_serializing_if = "is_zero")]
     pub max_waiting: i64,
-    /// Most unacknowledged messages; -1 is no limit.
+    /// Maximum number of unacknowledged messages; -1 is no limit.
     #[serde(skip_serializing_if = "is_zero")]
     pub max_ack_pending: i64,
     /// Push: the client paces the server.
@@ -84,13 +84,13 @@ pub struct ConsumerConfig {
     /// Queue group on the deliver subject.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub deliver_group: String,
-    /// Push: a sign of life after this long without messages.
+    /// Push: send a heartbeat after this long without messages.
     #[serde(skip_serializing_if = "Nanos::is_zero")]
     pub idle_heartbeat: Nanos,
     /// Removed after this long without use; 0 is never.
     #[serde(skip_serializing_if = "Nanos::is_zero")]
     pub inactive_threshold: Nanos,
-    /// Asked for number of replicas; 0 inherits the stream's.
+    /// Requested number of replicas; 0 inherits the stream's.
     pub num_replicas: i32,
     /// Keep its state in memory.
     #[serde(skip_serializing_if = "is_false")]
@@ -101,7 +101,7 @@ pub struct ConsumerConfig {
     /// Internal durable consumer of a mirror or source.
     #[serde(skip_serializing_if = "is_false")]
     pub sourcing: bool,
-    /// Anything the owner wants to remember.
+    /// User-defined metadata.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub metadata: BTreeMap<String, String>,
     /// Nothing is delivered before this time.
@@ -131,8 +131,8 @@ impl ConsumerConfig {
         !self.durable_name.is_empty()
     }
 
-    /// How many nodes hold it: as many as asked for, or as hold the stream. Without a durable name and without an own
-    /// wish it is one, where the stream does not count who still needs a message.
+    /// The replica count: as configured, or else the stream's. A consumer with neither a durable name nor a
+    /// configured count has one replica, unless the stream's retention tracks consumer interest.
     #[must_use]
     pub fn effective_replicas(&self, stream: &StreamConfig) -> i32 {
         let counts = stream.retention != RetentionPolicy::Limits;
@@ -171,17 +171,17 @@ json_words! {
 }
 
 json_words! {
-    /// What an ack means.
+    /// The acknowledgement policy.
     #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
     pub enum AckPolicy {
-        /// Delivered is done.
+        /// Delivery counts as an ack.
         #[default]
         None = "none",
         /// An ack settles everything up to its message.
         All = "all",
         /// An ack settles its message.
         Explicit = "explicit",
-        /// Settled by answers to flow control, for durable sourcing.
+        /// Settled by flow-control replies, for durable sourcing.
         FlowControl = "flow_control",
     }
 }
@@ -204,7 +204,7 @@ json_words! {
         /// As fast as possible.
         #[default]
         Instant = "instant",
-        /// With the pauses with which messages came.
+        /// With the original intervals between messages.
         Original = "original",
     }
 }

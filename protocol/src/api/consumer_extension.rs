@@ -1,5 +1,5 @@
-//! What Levee's consumers can do and NATS's can not. It is asked for in the consumer's metadata, so that every client
-//! can, and is off unless asked for.
+//! Levee's consumer extensions, which NATS does not have. They are off by default and enabled in the
+//! consumer's metadata, so that any client can use them.
 //!
 //! | key | value | means |
 //! |---|---|---|
@@ -7,7 +7,7 @@
 //! | `levee.key` | `token:N` or `header:Name` | of the messages of one key, one is in flight at a time |
 //! | `levee.nak_delay_frees_slot` | `true` or `false` | a nak with a delay frees its place in `max_ack_pending` |
 //!
-//! A key that begins with `levee.` and is not in this table is refused: a slip of the pen must not lose messages.
+//! A key that begins with `levee.` and is not in this table is refused: a typo must not lose messages.
 
 use crate::api::consumer_config::{AckPolicy, ConsumerConfig};
 use crate::api::error::ApiError;
@@ -19,15 +19,15 @@ const DEAD_LETTER: &str = "levee.dead_letter";
 const KEY: &str = "levee.key";
 const NAK_DELAY_FREES_SLOT: &str = "levee.nak_delay_frees_slot";
 
-/// A subject has no more tokens than this that anybody would count.
+/// The highest token position that a key may use.
 const TOKEN_MAX: usize = 255;
 
 /// The extensions that a consumer uses.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Extensions {
-    /// Where messages go that failed for the last time.
+    /// The subject for messages whose last delivery failed.
     pub dead_letter: Option<String>,
-    /// What says which messages belong together.
+    /// The source of the key that groups messages.
     pub key: Option<KeySource>,
     /// Whether a message does not count against `max_ack_pending` while the delay of its nak lasts.
     pub nak_delay_frees_slot: bool,
@@ -43,7 +43,7 @@ pub enum KeySource {
 }
 
 impl ConsumerConfig {
-    /// The extensions that its metadata asks for, or what is wrong with them.
+    /// Parses the extensions from the metadata.
     pub fn extensions(&self) -> Result<Extensions, ApiError> {
         let mut extensions = Extensions::default();
         for (key, value) in self.metadata.iter().filter(|(key, _)| key.starts_with(PREFIX)) {
@@ -73,7 +73,7 @@ impl ConsumerConfig {
         Ok(extensions)
     }
 
-    /// Whether its extensions fit the rest of it, and its stream.
+    /// Validates the extensions against the rest of the configuration and the stream's.
     pub(super) fn check_extensions(&self, stream: &StreamConfig) -> Result<(), ApiError> {
         let extensions = self.extensions()?;
         let used = [

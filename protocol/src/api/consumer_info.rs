@@ -1,4 +1,4 @@
-//! What is known of a consumer at one moment.
+//! The state of a consumer at one point in time.
 
 use serde::{Deserialize, Serialize};
 
@@ -8,7 +8,7 @@ use crate::api::stream_info::ClusterInfo;
 use crate::ids::Seq;
 use crate::time::{Nanos, Timestamp};
 
-/// The answer to consumer info; part of several other answers.
+/// The response to consumer info; part of several other responses.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ConsumerInfo {
@@ -33,19 +33,19 @@ pub struct ConsumerInfo {
     pub num_waiting: u64,
     /// Matching messages not delivered yet.
     pub num_pending: u64,
-    /// Who leads and follows.
+    /// The leader and its followers.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cluster: Option<ClusterInfo>,
-    /// Whether somebody subscribes to its deliver subject.
+    /// Whether its deliver subject has a subscriber.
     #[serde(skip_serializing_if = "is_false")]
     pub push_bound: bool,
     /// Whether it is paused.
     #[serde(skip_serializing_if = "is_false")]
     pub paused: bool,
-    /// For how long still.
+    /// Remaining pause time.
     #[serde(skip_serializing_if = "is_zero")]
     pub pause_remaining: Nanos,
-    /// When this was true.
+    /// When this information was collected.
     pub ts: Timestamp,
     /// Its priority groups.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -71,10 +71,10 @@ pub struct SequenceInfo {
 pub struct PriorityGroupState {
     /// Its name.
     pub group: String,
-    /// Who is pinned.
+    /// The pinned client's id.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub pinned_client_id: String,
-    /// Since when; `ZERO` when nobody is.
+    /// When the client was pinned; `ZERO` if none is.
     pub pinned_ts: Timestamp,
 }
 

@@ -8,10 +8,10 @@ use crate::api::stream_config::{is_false, is_zero};
 use crate::time::Timestamp;
 
 json_words! {
-    /// What a create request may do.
+    /// The actions that a create request allows.
     #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
     pub enum ConsumerCreateAction: refused_action {
-        /// Whatever is needed.
+        /// Create or update.
         #[default]
         CreateOrUpdate = "",
         /// Create only; the same configuration again is fine.
@@ -39,10 +39,10 @@ pub struct ConsumerCreateRequest {
     pub stream_name: String,
     /// The configuration.
     pub config: ConsumerConfig,
-    /// What this may do.
+    /// The allowed action.
     #[serde(skip_serializing_if = "ConsumerCreateAction::is_default")]
     pub action: ConsumerCreateAction,
-    /// Refuse rather than adjust.
+    /// Reject values instead of adjusting them.
     #[serde(skip_serializing_if = "is_false")]
     pub pedantic: bool,
 }
@@ -56,7 +56,7 @@ pub struct ConsumerPauseRequest {
     pub pause_until: Option<Timestamp>,
 }
 
-/// Start over.
+/// Reset a consumer's delivery state.
 #[derive(Clone, Debug, Default, Eq, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ConsumerResetRequest {

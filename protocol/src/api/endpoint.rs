@@ -1,13 +1,13 @@
-//! THE TABLE of `$JS.API` endpoints: subject, scope, type of the answer.
+//! The table of `$JS.API` endpoints: subject, scope and response type.
 //!
-//! Finding the right node, decoding, limits and metrics follow from the row.
+//! Routing, decoding, limits and metrics are derived from the row.
 
 use serde::Serialize;
 
 use crate::api::envelope;
 use crate::api::error::ApiError;
 
-/// Who answers a call.
+/// The node that handles a request.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Scope {
     /// The node that received it.
@@ -22,7 +22,7 @@ pub enum Scope {
     Replica,
 }
 
-/// What follows the words of an endpoint in its subject.
+/// The tokens that follow an endpoint's fixed prefix in its subject.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum Shape {
     Nothing,
@@ -34,7 +34,7 @@ enum Shape {
     AccountAndStream,
 }
 
-/// What a call must carry.
+/// The body that a request must have.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Body {
     /// JSON, or nothing.
@@ -45,7 +45,7 @@ pub enum Body {
     Special,
 }
 
-/// Who may call.
+/// The accounts that may use an endpoint.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Caller {
     /// Every account that has JetStream.
@@ -58,14 +58,14 @@ pub enum Caller {
 
 macro_rules! endpoints {
     ($($(#[$doc:meta])* $name:ident $words:literal $shape:ident $scope:ident $body:ident $caller:ident $kind:literal $tail:literal;)*) => {
-        /// One call of the API.
+        /// One API endpoint.
         #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
         pub enum Endpoint {
             $($(#[$doc])* $name,)*
         }
 
         impl Endpoint {
-            /// All of them.
+            /// All endpoints.
             pub const ALL: &[Self] = &[$(Self::$name,)*];
 
             const fn row(self) -> Row {
@@ -95,10 +95,10 @@ struct Row {
     tail: &'static str,
 }
 
-// The calls that clients make per message come first: rows are tried in order. The last column is what the
-// answer carries besides when it is an error.
+// Rows are tried in order, so per-message requests come first. The last column holds the extra fields of an
+// error response.
 endpoints! {
-    /// Ask a pull consumer for messages.
+    /// Request messages from a pull consumer.
     ConsumerNext "CONSUMER.MSG.NEXT" StreamAndConsumer Consumer Special Anyone "" "";
     /// Read messages from any replica.
     DirectGet "DIRECT.GET" StreamThenRest Replica Special Anyone "" "";
@@ -120,13 +120,13 @@ endpoints! {
     ConsumerList "CONSUMER.LIST" Stream Stream Json Anyone "consumer_list_response" "\"total\":0,\"offset\":0,\"limit\":0,\"consumers\":[]";
     /// Deliver nothing until a time.
     ConsumerPause "CONSUMER.PAUSE" StreamAndConsumer Consumer Json Anyone "consumer_pause_response" "\"paused\":false,\"pause_until\":\"0001-01-01T00:00:00Z\"";
-    /// Start over.
+    /// Reset a consumer's delivery state.
     ConsumerReset "CONSUMER.RESET" StreamAndConsumer Consumer Special Anyone "consumer_reset_response" "\"reset_seq\":0";
     /// Release the pinned client of a group.
     ConsumerUnpin "CONSUMER.UNPIN" StreamAndConsumer Consumer Special Anyone "consumer_unpin_response" "";
-    /// Let another node lead a consumer.
+    /// Transfer a consumer's leadership.
     ConsumerStepDown "CONSUMER.LEADER.STEPDOWN" StreamAndConsumer Consumer Json Anyone "consumer_leader_stepdown_response" "";
-    /// Take a peer away from a consumer.
+    /// Remove a peer from a consumer.
     ConsumerPeerRemove "CONSUMER.PEER.REMOVE" StreamAndConsumer Consumer Json Anyone "consumer_remove_peer_response" "";
     /// Move a consumer off a peer.
     ConsumerPeerEvacuate "CONSUMER.PEER.EVACUATE" StreamAndConsumer Consumer Json Anyone "consumer_evacuate_peer_response" "";
@@ -146,11 +146,11 @@ endpoints! {
     StreamList "STREAM.LIST" Nothing Meta Json Anyone "stream_list_response" "\"total\":0,\"offset\":0,\"limit\":0,\"streams\":[]";
     /// Back a stream up.
     StreamSnapshot "STREAM.SNAPSHOT" Stream Stream Json Anyone "stream_snapshot_response" "";
-    /// Bring a stream back.
+    /// Restore a stream.
     StreamRestore "STREAM.RESTORE" Stream Meta Json Anyone "stream_restore_response" "\"deliver_subject\":\"\"";
-    /// Let another node lead a stream.
+    /// Transfer a stream's leadership.
     StreamStepDown "STREAM.LEADER.STEPDOWN" Stream Stream Json Anyone "stream_leader_stepdown_response" "";
-    /// Take a peer away from a stream.
+    /// Remove a peer from a stream.
     StreamPeerRemove "STREAM.PEER.REMOVE" Stream Meta Json Anyone "stream_remove_peer_response" "";
     /// Move a stream off a peer.
     StreamPeerEvacuate "STREAM.PEER.EVACUATE" Stream Meta Json Anyone "stream_evacuate_peer_response" "";
@@ -158,11 +158,11 @@ endpoints! {
     StreamCancelMove "STREAM.CANCEL_MOVE" Stream Meta Json Anyone "stream_cancel_move_response" "";
     /// Usage and limits of the account.
     AccountInfo "INFO" Nothing Meta Special Anyone "account_info_response" "";
-    /// Let another node lead the meta group.
+    /// Transfer the meta group's leadership.
     MetaStepDown "META.LEADER.STEPDOWN" Nothing Meta Json System "meta_leader_stepdown_response" "";
     /// Lower the number of votes the meta group needs, after nodes are lost for good.
     MetaRescue "META.RESCUE" Nothing Local Json System "meta_rescue_response" "\"server\":\"\",\"server_id\":\"\"";
-    /// Forget a node that left for good.
+    /// Permanently remove a node.
     ServerRemove "SERVER.REMOVE" Nothing Meta Json System "meta_server_remove_response" "";
     /// Move everything off a node.
     ServerEvacuate "SERVER.EVACUATE" Nothing Meta Json System "meta_server_evacuate_response" "";
@@ -205,7 +205,7 @@ endpoints! {
 }
 
 impl Endpoint {
-    /// Takes a subject apart. `None` when it is not a call: nobody answers then.
+    /// Parses a subject. `None` if it is not an API subject; such a request gets no response.
     ///
     /// `$JS.<domain>.API.` is understood besides `$JS.API.` when the server has that domain.
     #[must_use]
@@ -227,25 +227,25 @@ impl Endpoint {
         None
     }
 
-    /// Who answers.
+    /// The node that handles it.
     #[must_use]
     pub const fn scope(self) -> Scope {
         self.row().scope
     }
 
-    /// What it must carry.
+    /// The body that it requires.
     #[must_use]
     pub const fn body(self) -> Body {
         self.row().body
     }
 
-    /// Who may call it.
+    /// The accounts that may use it.
     #[must_use]
     pub const fn caller(self) -> Caller {
         self.row().caller
     }
 
-    /// Whether it makes sense only where there can be other nodes; elsewhere it is refused with 10010.
+    /// Whether it requires a cluster; a standalone server rejects it with 10010.
     #[must_use]
     pub const fn needs_cluster(self) -> bool {
         matches!(
@@ -268,41 +268,42 @@ impl Endpoint {
         )
     }
 
-    /// Type of the answer without `io.nats.jetstream.api.v1.`; empty for calls that are answered with messages.
+    /// Type of the response without `io.nats.jetstream.api.v1.`; empty for calls that are answered with
+    /// messages.
     #[must_use]
     pub const fn response_type(self) -> &'static str {
         self.row().kind
     }
 
-    /// The words of its subject, for logs and metrics.
+    /// The fixed tokens of its subject, for logs and metrics.
     #[must_use]
     pub const fn words(self) -> &'static str {
         self.row().words
     }
 
-    /// A successful answer: the type, then the fields of `body`.
+    /// A successful response: the type, then the fields of `body`.
     #[must_use]
     pub fn success(self, body: &impl Serialize) -> Vec<u8> {
         envelope::success(self.row().kind, body)
     }
 
-    /// An answer that says why not.
+    /// An error response.
     #[must_use]
     pub fn failure(self, error: &ApiError) -> Vec<u8> {
         envelope::failure(self.row().kind, error, self.row().tail)
     }
 }
 
-/// A call, taken apart. What the subject does not name is empty.
+/// A parsed request subject. Parts that the subject does not name are empty.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Request<'a> {
-    /// Which call.
+    /// The endpoint.
     pub endpoint: Endpoint,
     /// The stream it names.
     pub stream: &'a str,
     /// The consumer it names.
     pub consumer: &'a str,
-    /// What follows: the filter of a consumer to create, or the subject of a direct get.
+    /// The remaining tokens: the filter of a consumer to create, or the subject of a direct get.
     pub rest: &'a str,
     /// The account it names.
     pub account: &'a str,

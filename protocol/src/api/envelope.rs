@@ -1,4 +1,4 @@
-//! The JSON around every answer, and how the bodies of requests are read.
+//! The JSON envelope of responses, and the parsing of request bodies.
 
 use std::io;
 
@@ -25,7 +25,7 @@ use crate::api::stream_request::{
     StepDownRequest, StreamConfigRequest, StreamInfoRequest,
 };
 
-/// What happens to fields that a request should not have.
+/// How unknown request fields are handled.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub enum Strictness {
     /// The request is refused. The default of servers.
@@ -48,8 +48,8 @@ pub fn parse_request<T: RequestBody>(body: &[u8], strictness: Strictness) -> Res
     }
 }
 
-/// Reads a request that comes often. What is written as clients write it takes no detour through a document; nulls,
-/// capitals in names of fields and what is wrong are for [`parse_request`].
+/// Parses a frequent request. The form that clients usually send is decoded directly, without an intermediate
+/// JSON value. Nulls, capitals in field names and errors fall back to [`parse_request`].
 pub(crate) fn parse_frequent<T: RequestBody + DeserializeOwned>(body: &[u8]) -> Result<T, ApiError> {
     if body.starts_with(b"{")
         && !has_capital_fields(body)
@@ -60,7 +60,7 @@ pub(crate) fn parse_frequent<T: RequestBody + DeserializeOwned>(body: &[u8]) -> 
     parse_request(body, Strictness::Lenient)
 }
 
-/// Whether a name of a field has a capital in it, or could have: quotes are not told apart where some are escaped.
+/// Whether a field name may contain a capital. Any body with an escape counts as one that may.
 fn has_capital_fields(body: &[u8]) -> bool {
     if body.contains(&b'\\') {
         return true;
@@ -80,7 +80,7 @@ pub fn is_empty_request(body: &[u8]) -> bool {
     body.is_empty() || body.trim_ascii().strip_prefix(b"{").is_some_and(|rest| rest.trim_ascii() == b"}")
 }
 
-/// A successful answer: the type, then the fields of `body`.
+/// A successful response: the type, then the fields of `body`.
 #[must_use]
 pub fn success(response_type: &str, body: &impl Serialize) -> Vec<u8> {
     let mut out = open(response_type);
@@ -89,7 +89,7 @@ pub fn success(response_type: &str, body: &impl Serialize) -> Vec<u8> {
     out
 }
 
-/// An answer that says why not. `tail` is what this kind of answer carries besides, such as `"total":0`.
+/// An error response. `tail` holds the extra fields of this response type, such as `"total":0`.
 #[must_use]
 pub fn failure(response_type: &str, error: &ApiError, tail: &str) -> Vec<u8> {
     let mut out = open(response_type);
@@ -103,7 +103,7 @@ pub fn failure(response_type: &str, error: &ApiError, tail: &str) -> Vec<u8> {
     out
 }
 
-/// Whether an answer is one that says why not.
+/// Whether a response is an error.
 #[must_use]
 pub fn is_failure(answer: &[u8]) -> bool {
     let fields = answer.iter().position(|byte| *byte == b',').map(|comma| &answer[comma..]);
@@ -160,7 +160,7 @@ impl Formatter for NatsFormatter {
 
 /// A type that is the body of a request.
 pub trait RequestBody: Sized {
-    /// Reads it from a document; tells the first field it does not know.
+    /// Decodes it from a JSON value and reports the first unknown field.
     fn read(document: Value, unknown: &mut Option<String>) -> Result<Self, serde_json::Error>;
 }
 
@@ -203,7 +203,8 @@ plain_bodies!(
 );
 
 impl RequestBody for StreamConfigRequest {
-    /// `pedantic` stands between the fields of the configuration; a flattened struct could not tell unknown ones.
+    /// `pedantic` is a sibling of the configuration's fields. A flattened struct could not detect unknown
+    /// fields.
     fn read(mut document: Value, unknown: &mut Option<String>) -> Result<Self, serde_json::Error> {
         let pedantic = document.as_object_mut().and_then(|fields| fields.shift_remove("pedantic"));
         Ok(Self {
@@ -225,7 +226,7 @@ fn read_noting_unknown<T: DeserializeOwned>(
     })
 }
 
-/// The document of a body, without its nulls and with the names of fields in lower case: NATS does not tell them apart by
+/// The document of a body, without its nulls and with the names of fields in lower case: NATS ignores their
 /// case. Several documents one after the other are merged.
 fn read_value(body: &[u8]) -> Result<Value, String> {
     let mut merged = Map::new();
@@ -291,7 +292,7 @@ fn type_error(error: &serde_json::Error) -> String {
         "boolean" => "bool".to_owned(),
         "sequence" => "array".to_owned(),
         "map" => "object".to_owned(),
-        // A number that an integer can not hold is told.
+        // A number that does not fit the integer type is quoted in the error.
         _ if matches!(expected, "i64" | "u64" | "i32" | "u32") => {
             format!("number {}", found.split('`').nth(1).unwrap_or_default())
         }
@@ -311,8 +312,8 @@ fn type_error(error: &serde_json::Error) -> String {
     format!("json: cannot unmarshal {found} into Go value of type {expected}")
 }
 
-/// Declares an enum whose values are words in JSON. After the name may stand a function that says what is wrong with a
-/// value that is none of them.
+/// Declares an enum whose values are JSON strings. The name may be followed by a function that builds the
+/// error text for an unknown value.
 macro_rules! json_words {
     ($(#[$meta:meta])* pub enum $name:ident $(: $refused:path)? { $($(#[$variant_meta:meta])* $variant:ident = $word:literal,)* }) => {
         $(#[$meta])*
@@ -321,7 +322,7 @@ macro_rules! json_words {
         }
 
         impl $name {
-            /// The word of JSON documents.
+            /// The JSON string for this value.
             #[must_use]
             pub const fn as_str(self) -> &'static str {
                 match self {
@@ -351,7 +352,7 @@ macro_rules! json_words {
 }
 pub(crate) use json_words;
 
-/// What is said about a value that is not one of an enum's words. Quoted twice, as NATS does.
+/// The error text for an unknown enum value. Quoted twice, as NATS does.
 pub(crate) fn refused_word(value: &Value) -> String {
     format!("can not unmarshal {:?}", value.to_string())
 }

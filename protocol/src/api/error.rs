@@ -16,7 +16,7 @@ pub struct ApiError {
     pub code: u16,
     /// The stable number of the error.
     pub err_code: u16,
-    /// Words for people.
+    /// Human-readable description.
     pub description: String,
 }
 
@@ -27,7 +27,7 @@ pub struct ErrorRow {
     pub err_code: u16,
     /// Like an HTTP status.
     pub code: u16,
-    /// Words for people, with what varies in braces.
+    /// The description, with placeholders in braces.
     pub description: &'static str,
 }
 

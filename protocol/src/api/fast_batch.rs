@@ -1,5 +1,5 @@
-//! Fast batches: a publisher streams messages and hears about them now and then. What to do is in the reply subject,
-//! and flow control comes back on it.
+//! Fast batches: a publisher streams messages and receives periodic acks. The reply subject encodes the
+//! operation and receives flow control.
 //!
 //! ```text
 //! reply := <inbox> "." id "." flow "." ("ok" | "fail") "." seq "." op ".$FI"
@@ -12,25 +12,25 @@ use crate::api::envelope::push_json;
 use crate::api::error::ApiError;
 
 const SUFFIX: &[u8] = b".$FI";
-/// Messages between two acks for whoever does not say.
+/// Default number of messages between two acks.
 const FLOW_DEFAULT: u16 = 10;
 
-/// What a reply subject asks for.
+/// A parsed fast-batch reply subject.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct FastReply<'a> {
     /// The batch.
     pub id: &'a str,
-    /// Most messages between two acks.
+    /// Maximum number of messages between two acks.
     pub flow: u16,
-    /// What a hole does.
+    /// How gaps are handled.
     pub gap: Gap,
-    /// The place of the message in the batch, from 1.
+    /// The position of the message in the batch, from 1.
     pub seq: u64,
-    /// What to do.
+    /// The operation.
     pub op: Op,
 }
 
-/// What a missing or refused message does to its batch.
+/// The effect of a missing or rejected message on its batch.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Gap {
     /// The batch goes on.
@@ -39,7 +39,7 @@ pub enum Gap {
     Fail,
 }
 
-/// What a message does in its batch.
+/// The role of a message in its batch.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Op {
     /// It is the first.
@@ -50,11 +50,11 @@ pub enum Op {
     Commit,
     /// The one before it was the last; this one is not stored.
     CommitExclusive,
-    /// Asks how far the batch is; it is not stored.
+    /// Requests the batch's progress; not stored.
     Ping,
 }
 
-/// Whether a reply subject is one of a fast batch, well made or not.
+/// Whether a reply subject is one of a fast batch, well-formed or not.
 #[must_use]
 pub fn is_fast(reply: &[u8]) -> bool {
     reply.ends_with(SUFFIX)

@@ -1,9 +1,9 @@
-//! What is wrong with a text that is not JSON, in the words clients of NATS know.
+//! JSON syntax errors, with the texts that NATS clients know.
 //!
-//! Only looked at after a request was refused, so it is written for its messages and not for speed.
+//! Runs only after a request was rejected, so it is written for its messages and not for speed.
 
-/// The first syntax error of `text`, such as `invalid character 'x' looking for beginning of value at offset 1`;
-/// `None` when it is valid. Several values one after the other are valid, as they are for NATS.
+/// The first syntax error of `text`, such as `invalid character 'x' looking for beginning of value at offset
+/// 1`; `None` when it is valid. Several values one after the other are valid, as they are for NATS.
 pub(crate) fn describe_syntax_error(text: &[u8]) -> Option<String> {
     let mut scan = Scan { text, at: 0 };
     loop {
@@ -64,7 +64,7 @@ impl Scan<'_> {
         self.text.get(self.at).copied().ok_or(Wrong::Ended)
     }
 
-    /// The byte at the position is not what was wanted.
+    /// Reports an unexpected byte at the current position.
     fn wrong<T>(&self, context: impl Into<String>) -> Result<T, Wrong> {
         let byte = self.peek()?;
         Err(Wrong::Character { byte, offset: self.at + 1, context: context.into() })

@@ -1,4 +1,4 @@
-//! API levels: which configuration needs which, and the reserved metadata keys that tell it.
+//! API levels: the level that a configuration needs, and the reserved metadata keys that report it.
 //!
 //! The level a configuration needs is stored with it. The server's version and level are only shown: clients
 //! send them back with updates, so they are dropped when a configuration comes in.
@@ -18,9 +18,9 @@ pub const NATS_VERSION: &str = "2.15.1";
 
 /// Stored: the level that the configuration needs.
 pub const REQUIRED_LEVEL_KEY: &str = "_nats.req.level";
-/// Shown: the version of the answering server.
+/// Shown: the version of the responding server.
 pub const VERSION_KEY: &str = "_nats.ver";
-/// Shown: the level of the answering server.
+/// Shown: the level of the responding server.
 pub const LEVEL_KEY: &str = "_nats.level";
 
 /// The level a stream's configuration needs.
@@ -52,27 +52,27 @@ fn highest(rows: &[(u32, bool)]) -> u32 {
     rows.iter().filter(|(_, needed)| *needed).map(|(level, _)| *level).max().unwrap_or(0)
 }
 
-/// Makes the metadata of a request what is stored: the shown keys are dropped, the needed level is set.
+/// Converts request metadata to the stored form: drops the response-only keys and sets the required level.
 pub fn store(metadata: &mut BTreeMap<String, String>, level: u32) {
     metadata.remove(VERSION_KEY);
     metadata.remove(LEVEL_KEY);
     metadata.insert(REQUIRED_LEVEL_KEY.to_owned(), level.to_string());
 }
 
-/// Adds what answers about a single stream or consumer show besides the stored metadata.
+/// Adds the response-only keys, for responses about a single stream or consumer.
 pub fn show(metadata: &mut BTreeMap<String, String>) {
     metadata.insert(VERSION_KEY.to_owned(), NATS_VERSION.to_owned());
     metadata.insert(LEVEL_KEY.to_owned(), API_LEVEL.to_string());
 }
 
 impl StreamConfig {
-    /// Makes its metadata what is stored.
+    /// Converts its metadata to the stored form.
     pub fn store_metadata(&mut self) {
         let level = stream_level(self);
         store(&mut self.metadata, level);
     }
 
-    /// A copy as single answers show it; lists show the stored form.
+    /// A copy with the response-only metadata keys. List responses use the stored form.
     #[must_use]
     pub fn shown(&self) -> Self {
         let mut shown = self.clone();
@@ -82,13 +82,13 @@ impl StreamConfig {
 }
 
 impl ConsumerConfig {
-    /// Makes its metadata what is stored.
+    /// Converts its metadata to the stored form.
     pub fn store_metadata(&mut self) {
         let level = consumer_level(self);
         store(&mut self.metadata, level);
     }
 
-    /// A copy as single answers show it; lists show the stored form.
+    /// A copy with the response-only metadata keys. List responses use the stored form.
     #[must_use]
     pub fn shown(&self) -> Self {
         let mut shown = self.clone();

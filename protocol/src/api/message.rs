@@ -13,7 +13,7 @@ use crate::time::Timestamp;
 #[derive(Clone, Debug, Default, Eq, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct GetRequest {
-    /// This sequence, or the first to look at.
+    /// This sequence, or the one at which the search starts.
     #[serde(skip_serializing_if = "is_zero")]
     pub seq: u64,
     /// The newest whose subject matches.
@@ -46,8 +46,8 @@ pub struct GetRequest {
 }
 
 impl GetRequest {
-    /// Which message is to be read through the leader; 10003 when the fields contradict each other. Of the fields for
-    /// direct gets only, `batch` and `max_bytes` are refused and the others ignored.
+    /// Which message is to be read through the leader; 10003 when the fields contradict each other. Of the
+    /// fields for direct gets only, `batch` and `max_bytes` are refused and the others ignored.
     pub fn selector(&self) -> Result<MessageSelector<'_>, ApiError> {
         if self.batch != 0 || self.max_bytes != 0 {
             return Err(ApiError::bad_request());
@@ -57,8 +57,8 @@ impl GetRequest {
             .ok_or_else(ApiError::bad_request)
     }
 
-    /// Reads the body of a direct get. `subject` is what follows the stream in the subject: if there is one, the
-    /// newest message on it is meant and the body must not ask for anything else.
+    /// Reads the body of a direct get. `subject` is what follows the stream in the subject: if there is one,
+    /// the newest message on it is meant and the body must not ask for anything else.
     pub fn parse(body: &[u8], subject: &str) -> Result<Self, DirectStatus> {
         let body = body.trim_ascii();
         let mut request: Self = if body.is_empty() {
@@ -76,7 +76,7 @@ impl GetRequest {
         Ok(request)
     }
 
-    /// What a direct get asks for, if the fields agree.
+    /// Resolves a direct get; fails if its fields conflict.
     pub fn resolve(&self) -> Result<DirectGet<'_>, DirectStatus> {
         let batch = u64::try_from(self.batch).unwrap_or(0);
         let max_bytes = u64::try_from(self.max_bytes).unwrap_or(0);
@@ -107,7 +107,7 @@ impl GetRequest {
     }
 }
 
-/// Which message is meant.
+/// Selects one message.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum MessageSelector<'a> {
     /// The one with this sequence.
@@ -141,14 +141,14 @@ fn select<'a>(
 #[derive(Clone, Debug, Default, Eq, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct MessageDeleteRequest {
-    /// Which one.
+    /// The message's sequence.
     pub seq: u64,
     /// Do not overwrite its bytes. They never are, whatever this says.
     #[serde(skip_serializing_if = "is_false")]
     pub no_erase: bool,
 }
 
-/// A message in a JSON answer; header and payload are base64.
+/// A message in a JSON response; header and payload are base64.
 #[derive(Clone, Debug, Default, Eq, PartialEq, Serialize)]
 pub struct StoredMessage {
     /// Its subject.
@@ -161,12 +161,12 @@ pub struct StoredMessage {
     /// The payload.
     #[serde(rename = "data", skip_serializing_if = "Vec::is_empty", serialize_with = "base64")]
     pub payload: Vec<u8>,
-    /// When the leader took it.
+    /// When the leader accepted it.
     pub time: Timestamp,
 }
 
 impl StoredMessage {
-    /// The message as an answer shows it.
+    /// The message as a response shows it.
     #[must_use]
     pub fn new(seq: Seq, record: RecordRef<'_>) -> Self {
         Self {
@@ -194,7 +194,7 @@ fn base64<S: serde::Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S:
     serializer.serialize_str(&text)
 }
 
-/// What a direct get asks for.
+/// A resolved direct get.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum DirectGet<'a> {
     /// One message.
@@ -203,9 +203,9 @@ pub enum DirectGet<'a> {
     Batch {
         /// The first message.
         from: MessageSelector<'a>,
-        /// Most messages.
+        /// Maximum number of messages.
         batch: u64,
-        /// Most bytes; 0 is the server's own limit.
+        /// Maximum number of bytes; 0 is the server's own limit.
         max_bytes: u64,
     },
     /// The newest message of every subject that matches one of the filters.
@@ -216,14 +216,14 @@ pub enum DirectGet<'a> {
         from: Seq,
         /// As of when.
         up_to: UpTo,
-        /// Most messages; 0 is the server's own limit.
+        /// Maximum number of messages; 0 is the server's own limit.
         batch: u64,
-        /// Most bytes; 0 is the server's own limit.
+        /// Maximum number of bytes; 0 is the server's own limit.
         max_bytes: u64,
     },
 }
 
-/// The moment that a multi-get looks at.
+/// The point in the stream's history that a multi-get reads.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum UpTo {
     /// Now.
@@ -237,7 +237,7 @@ pub enum UpTo {
 /// Why a direct get is answered with a status and no message.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum DirectStatus {
-    /// Nothing is asked for.
+    /// The request is empty.
     EmptyRequest,
     /// The body is not JSON.
     MalformedRequest,

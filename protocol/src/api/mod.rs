@@ -1,8 +1,8 @@
 //! The JetStream API: endpoints, errors, documents, publish headers and acks.
 //!
-//! Everything a client may send or receive on `$JS.>` subjects has its shape here, with the field names, order
-//! and omission rules of NATS 2.15. The documents carry no rules beyond syntax, defaults and what one document
-//! says about itself; what depends on other streams, consumers or nodes is decided elsewhere.
+//! Everything a client may send or receive on `$JS.>` subjects has its shape here, with the field names,
+//! order and omission rules of NATS 2.15. The documents carry no rules beyond syntax, defaults and what one
+//! document says about itself; what depends on other streams, consumers or nodes is decided elsewhere.
 //!
 //! | file | is |
 //! |---|---|

@@ -1,8 +1,8 @@
-//! Hot path: publish headers, and the answer to a publish.
+//! Hot path: publish headers, and the response to a publish.
 //!
-//! A publish without headers costs nothing here; one with headers is walked once, without allocation unless it
-//! uses a feature that few do. Values that can not be right are kept as such, because where a rule stands in
-//! the order of checks decides which error a client sees.
+//! A publish without headers costs nothing here; one with headers is walked once, without allocation unless
+//! it uses a feature that few do. Invalid values are kept as invalid, because the order of checks decides
+//! which error a client sees.
 
 use std::borrow::Cow;
 
@@ -14,19 +14,20 @@ use crate::ids::Seq;
 use crate::time::Nanos;
 use crate::wire::headers;
 
-/// What the headers of a publish ask for. Default: nothing.
+/// The parsed headers of a publish. The default is no headers.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct PublishIntent<'a> {
     /// `Nats-Msg-Id`: do not store the same id twice.
     pub msg_id: Option<&'a str>,
     /// `Nats-Expected-Stream`: the name of the stream that takes it.
     pub expected_stream: Option<&'a str>,
-    /// `Nats-Expected-Last-Sequence`: the stream's last sequence. What is no number is a sequence that no stream
-    /// reaches, as in NATS.
+    /// `Nats-Expected-Last-Sequence`: the stream's last sequence. A non-numeric value becomes a sequence that
+    /// no stream reaches, as in NATS.
     pub expected_last_seq: Option<u64>,
     /// `Nats-Expected-Last-Subject-Sequence`: the last sequence of the subject, 0 if it has none.
     pub expected_last_subject_seq: Option<u64>,
-    /// `Nats-Expected-Last-Subject-Sequence-Subject`: the subject or filter meant by that, if not the message's.
+    /// `Nats-Expected-Last-Subject-Sequence-Subject`: the subject or filter meant by that, if not the
+    /// message's.
     pub expected_last_subject: Option<&'a str>,
     /// `Nats-Expected-Last-Msg-Id`: the id of the last message.
     pub expected_last_msg_id: Option<&'a str>,
@@ -34,7 +35,7 @@ pub struct PublishIntent<'a> {
     pub rollup: Option<Rollup<'a>>,
     /// `Nats-TTL`: how long the message stays.
     pub ttl: Option<Ttl>,
-    /// What few publishes use.
+    /// Rarely used headers.
     pub rare: Option<Box<RareIntent<'a>>>,
 }
 
@@ -69,7 +70,7 @@ pub struct RareIntent<'a> {
     pub stream_source: Option<&'a str>,
 }
 
-/// What a message replaces.
+/// The scope of a rollup.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Rollup<'a> {
     /// All older messages of its subject.
@@ -91,7 +92,7 @@ impl<'a> Rollup<'a> {
         }
     }
 
-    /// What is said about a value that is not known.
+    /// The error for an unknown value.
     #[must_use]
     pub fn refused(value: &str) -> ApiError {
         ApiError::rollup_failed(format_args!("rollup value invalid: {:?}", value.to_ascii_lowercase()))
@@ -128,8 +129,8 @@ impl Ttl {
 }
 
 impl<'a> PublishIntent<'a> {
-    /// Reads a header block, empty or whole. Of several headers with one name the first counts; an empty value
-    /// is no value.
+    /// Reads a header block, empty or whole. Of several headers with one name the first counts; an empty
+    /// value is no value.
     ///
     /// Refused at once are a required API level that this server does not have, and values that are not text.
     pub fn parse(header: &'a [u8]) -> Result<Self, ApiError> {
@@ -138,7 +139,8 @@ impl<'a> PublishIntent<'a> {
         while let Some(end) = memchr::memchr(b'\n', rest) {
             let line = rest[..end].strip_suffix(b"\r").unwrap_or(&rest[..end]);
             rest = &rest[end + 1..];
-            // Every header that means something here begins like this; names are compared as they are written.
+            // Every header that means something here begins like this; names are compared as they are
+            // written.
             let Some(named) = line.strip_prefix(b"Nats-") else { continue };
             let Some(colon) = memchr::memchr(b':', named) else { continue };
             let value = named[colon + 1..].trim_ascii_start();
@@ -149,7 +151,7 @@ impl<'a> PublishIntent<'a> {
         Ok(intent)
     }
 
-    /// Takes note of the header `Nats-<name>`.
+    /// Records the header `Nats-<name>`.
     fn note(&mut self, name: &[u8], value: &'a [u8]) -> Result<(), ApiError> {
         match name {
             b"Msg-Id" => keep_first(&mut self.msg_id, text(value)?),
@@ -175,8 +177,8 @@ impl<'a> PublishIntent<'a> {
     }
 }
 
-/// The header block of a publish as a stream stores it: without a status. Copies only what it changes. A level that
-/// the publisher requires of the API stays and decides nothing, as in NATS: it is for API calls.
+/// The header block of a publish as a stream stores it: without a status. Copies only what it changes. A
+/// level that the publisher requires of the API stays and decides nothing, as in NATS: it is for API calls.
 #[must_use]
 pub fn stored_header(block: &[u8]) -> Cow<'_, [u8]> {
     headers::without_status(block)
@@ -193,12 +195,13 @@ fn keep_first<T>(slot: &mut Option<T>, value: T) {
     slot.get_or_insert(value);
 }
 
-/// No client can have meant bytes that are not text, and no later check could compare them.
+/// Rejects values that are not UTF-8: no client intends them, and later checks could not compare them.
 fn text(value: &[u8]) -> Result<&str, ApiError> {
     std::str::from_utf8(value).map_err(|_| ApiError::bad_request())
 }
 
-/// What is no number is a sequence that no stream reaches, so the expectation fails with the actual sequence.
+/// A non-numeric value becomes a sequence that no stream reaches, so the expectation fails with the actual
+/// sequence.
 fn sequence(value: &[u8]) -> u64 {
     parse_u64(value).unwrap_or(u64::MAX)
 }
@@ -224,7 +227,7 @@ impl<'a> RareIntent<'a> {
     }
 }
 
-/// The answer to an accepted publish. Default fields are left out.
+/// The response to an accepted publish. Default fields are left out.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct PubAck<'a> {
     /// Name of the stream.
@@ -264,7 +267,7 @@ impl PubAck<'_> {
         out.push(b'}');
     }
 
-    /// Appends the answer to a publish that was refused.
+    /// Appends the response to a publish that was refused.
     pub fn encode_rejection(stream: &str, error: &ApiError, out: &mut Vec<u8>) {
         out.extend_from_slice(b"{\"error\":");
         push_json(out, error);

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use crate::api::envelope::parse_frequent;
 use crate::time::Nanos;
 
-/// What a client asks of a pull consumer.
+/// A request to a pull consumer.
 #[derive(Clone, Debug, Eq, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PullRequest {
@@ -17,7 +17,7 @@ pub struct PullRequest {
     pub no_wait: bool,
     /// Up to this many bytes; 0 is no limit.
     pub max_bytes: i64,
-    /// A sign of life after this long without messages; 0 is none.
+    /// Send a heartbeat after this long without messages; 0 is none.
     pub idle_heartbeat: Nanos,
     /// Priority group.
     pub group: String,
@@ -29,7 +29,7 @@ pub struct PullRequest {
     pub id: String,
     /// Prioritized: 0 to 9, lower goes first.
     pub priority: i64,
-    /// It was nothing or a number, which can not name a priority group and is not asked for one.
+    /// The body was empty or a number. That form cannot name a priority group and is not required to.
     #[serde(skip)]
     pub is_plain: bool,
 }
@@ -58,8 +58,8 @@ impl Default for PullRequest {
 pub struct MalformedPull(String);
 
 impl PullRequest {
-    /// Reads the body. Fields it does not know are ignored, and text that is neither a number nor JSON asks for
-    /// one message, as in NATS.
+    /// Reads the body. Fields it does not know are ignored, and text that is neither a number nor JSON asks
+    /// for one message, as in NATS.
     pub fn parse(body: &[u8]) -> Result<Self, MalformedPull> {
         let body = body.trim_ascii();
         let mut request = if body.first() == Some(&b'{') {
@@ -129,7 +129,7 @@ mod tests {
             "Bad Request - heartbeat value too large"
         );
         assert_eq!(refused(r#"{"idle_heartbeat": 1}"#), "Bad Request - heartbeat value too large");
-        // What is over already is told so later.
+        // An expiry in the past is reported later.
         assert!(PullRequest::parse(br#"{"expires": -9223372036854775808}"#).is_ok());
         assert_eq!(
             refused("{x"),

@@ -1,4 +1,4 @@
-//! Bodies of answers that are made of other documents. The envelope adds the type in front.
+//! Bodies of responses that are made of other documents. The envelope adds the type in front.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +18,7 @@ pub const LIST_PAGE: usize = 256;
 /// Subjects with their counts on one page.
 pub const SUBJECTS_PAGE: usize = 100_000;
 
-/// The answer of calls that only do something.
+/// The response to requests that return only success.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Done {
     success: bool,
@@ -29,18 +29,18 @@ impl Done {
     pub const OK: Self = Self { success: true };
 }
 
-/// The answer to the purge of an account.
+/// The response to the purge of an account.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct PurgeInitiated {
-    /// Whether the account's streams go.
+    /// Whether the account's streams are being deleted.
     pub initiated: bool,
 }
 
-/// The answer to unpin, which says nothing.
+/// The response to unpin, which says nothing.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Unpinned {}
 
-/// The answer to stream create.
+/// The response to stream create.
 #[derive(Clone, Debug, Serialize)]
 pub struct StreamCreated {
     /// The stream.
@@ -51,46 +51,46 @@ pub struct StreamCreated {
     pub did_create: bool,
 }
 
-/// The answer to stream info. The page is about `state.subjects`; all zero when they were not asked for.
+/// The response to stream info. The page is about `state.subjects`; all zero when they were not asked for.
 #[derive(Clone, Debug, Serialize)]
 pub struct StreamDescribed {
     /// Matching subjects in all.
     pub total: usize,
-    /// How many were skipped.
+    /// Number of entries skipped.
     pub offset: usize,
-    /// Most on one page.
+    /// Maximum page size.
     pub limit: usize,
     /// The stream.
     #[serde(flatten)]
     pub info: StreamInfo,
 }
 
-/// The answer to stream names.
+/// The response to stream names.
 #[derive(Clone, Debug, Serialize)]
 pub struct StreamNames {
-    /// How many there are in all.
+    /// Total number of entries.
     pub total: usize,
-    /// How many were skipped.
+    /// Number of entries skipped.
     pub offset: usize,
-    /// Most on one page.
+    /// Maximum page size.
     pub limit: usize,
     /// This page; no names are written as `null`.
     #[serde(serialize_with = "null_if_empty")]
     pub streams: Vec<String>,
 }
 
-/// The answer to stream list.
+/// The response to stream list.
 #[derive(Clone, Debug, Serialize)]
 pub struct StreamList {
-    /// How many there are in all.
+    /// Total number of entries.
     pub total: usize,
-    /// How many were skipped.
+    /// Number of entries skipped.
     pub offset: usize,
-    /// Most on one page.
+    /// Maximum page size.
     pub limit: usize,
     /// This page.
     pub streams: Vec<StreamInfo>,
-    /// Names of streams that could not be asked.
+    /// Names of streams that could not be queried.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub missing: Vec<String>,
     /// Names of streams that are offline, and why.
@@ -98,23 +98,23 @@ pub struct StreamList {
     pub offline: BTreeMap<String, String>,
 }
 
-/// The answer to stream snapshot.
+/// The response to stream snapshot.
 #[derive(Clone, Debug, Serialize)]
 pub struct SnapshotBegun {
     /// The stream's configuration.
     pub config: StreamConfig,
-    /// What the archive will hold.
+    /// The stream state that the archive will hold.
     pub state: StreamState,
 }
 
-/// The answer to stream restore.
+/// The response to stream restore.
 #[derive(Clone, Debug, Serialize)]
 pub struct RestoreBegun {
     /// Where the archive is to be sent.
     pub deliver_subject: String,
 }
 
-/// The answer to stream purge.
+/// The response to stream purge.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Purged {
     success: bool,
@@ -129,48 +129,48 @@ impl Purged {
     }
 }
 
-/// The answer to a consumer's reset.
+/// The response to a consumer's reset.
 #[derive(Clone, Debug, Serialize)]
 pub struct ConsumerReset {
     /// The consumer after it.
     #[serde(flatten)]
     pub info: ConsumerInfo,
-    /// The next message it looks at.
+    /// The sequence at which delivery resumes.
     pub reset_seq: Seq,
 }
 
-/// The answer to message get.
+/// The response to message get.
 #[derive(Clone, Debug, Serialize)]
 pub struct MessageFound {
     /// The message.
     pub message: StoredMessage,
 }
 
-/// The answer to consumer names.
+/// The response to consumer names.
 #[derive(Clone, Debug, Serialize)]
 pub struct ConsumerNames {
-    /// How many there are in all.
+    /// Total number of entries.
     pub total: usize,
-    /// How many were skipped.
+    /// Number of entries skipped.
     pub offset: usize,
-    /// Most on one page.
+    /// Maximum page size.
     pub limit: usize,
     /// This page.
     pub consumers: Vec<String>,
 }
 
-/// The answer to consumer list.
+/// The response to consumer list.
 #[derive(Clone, Debug, Serialize)]
 pub struct ConsumerList {
-    /// How many there are in all.
+    /// Total number of entries.
     pub total: usize,
-    /// How many were skipped.
+    /// Number of entries skipped.
     pub offset: usize,
-    /// Most on one page.
+    /// Maximum page size.
     pub limit: usize,
     /// This page.
     pub consumers: Vec<ConsumerInfo>,
-    /// Names of consumers that could not be asked.
+    /// Names of consumers that could not be queried.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub missing: Vec<String>,
     /// Names of consumers that are offline, and why.
@@ -178,14 +178,14 @@ pub struct ConsumerList {
     pub offline: BTreeMap<String, String>,
 }
 
-/// The answer to consumer pause.
+/// The response to consumer pause.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct ConsumerPaused {
     /// Whether it is paused now.
     pub paused: bool,
     /// Until when; `ZERO` when it is not.
     pub pause_until: Timestamp,
-    /// For how long still.
+    /// Remaining pause time.
     #[serde(skip_serializing_if = "Nanos::is_zero")]
     pub pause_remaining: Nanos,
 }

@@ -10,7 +10,7 @@ use crate::api::duration_text::parse_duration;
 use crate::api::error::ApiError;
 use crate::time::{Nanos, Timestamp};
 
-/// How far ahead the next time is looked for.
+/// How many years ahead to search for the next occurrence.
 const YEARS_MAX: i16 = 5;
 const SECOND: i64 = 1_000_000_000;
 
@@ -19,9 +19,9 @@ const SECOND: i64 = 1_000_000_000;
 pub enum Schedule {
     /// Once.
     At(Timestamp),
-    /// Again and again after this span, of at least a second.
+    /// Repeatedly at this interval, of at least a second.
     Every(Nanos),
-    /// Whenever the clock of a zone shows this.
+    /// Whenever the wall clock of a time zone matches.
     Cron(Box<Cron>),
 }
 
@@ -64,8 +64,8 @@ impl Schedule {
         }
     }
 
-    /// When it is due again after it was due at `due` and that was seen to at `now`. What was missed in between is made
-    /// up for once. `None` is never.
+    /// The next due time after the occurrence at `due` fired at `now`. Missed occurrences fire only once.
+    /// `None` is never.
     #[must_use]
     pub fn next(&self, due: Timestamp, now: Timestamp) -> Option<Timestamp> {
         match self {
@@ -90,7 +90,7 @@ fn whole_second(time: Timestamp) -> Timestamp {
     Timestamp(time.0 - time.0.rem_euclid(SECOND))
 }
 
-/// What the clock of a zone has to show.
+/// A cron expression and its time zone.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Cron {
     second: u64,
@@ -99,7 +99,7 @@ pub struct Cron {
     day: u64,
     month: u64,
     weekday: u64,
-    /// A day is meant if both day fields have it, rather than one of them: one of them means every day.
+    /// A day must match both day fields instead of either, because one of them is unrestricted.
     days_intersect: bool,
     zone: TimeZone,
 }
@@ -301,7 +301,8 @@ mod tests {
         check("@weekly", None, "2026-11-21T00:00:00Z", "2026-11-22T00:00:00Z");
         check("0 0 9 * * *", Some("Europe/Berlin"), "2026-07-01T08:00:00Z", "2026-07-02T07:00:00Z");
         check("0 0 9 * * *", Some("Europe/Berlin"), "2026-12-01T07:00:00Z", "2026-12-01T08:00:00Z");
-        // The hour from two to three does not exist on the first of these days, and comes twice on the second.
+        // The hour from two to three does not exist on the first of these days, and comes twice on the
+        // second.
         check("0 30 2 * * *", Some("Europe/Berlin"), "2026-03-29T00:00:00Z", "2026-03-30T00:30:00Z");
         check("0 0 * * * *", Some("Europe/Berlin"), "2026-10-25T00:30:00Z", "2026-10-25T01:00:00Z");
     }

@@ -1,7 +1,7 @@
-//! A stream's configuration: what is filled in, and what is refused for what the configuration itself says.
+//! Defaults and validation of a stream's configuration, on its own.
 //!
-//! Rules that compare with other streams, with the cluster, or with the configuration before an update, are not
-//! here. Checking twice changes nothing more, so a node may check what the leader has checked before.
+//! Rules that compare with other streams, with the cluster, or with the configuration before an update, are
+//! not here. Validation is idempotent, so a node may repeat the leader's.
 
 mod origins;
 
@@ -16,11 +16,11 @@ use crate::ids::{InvalidName, StreamName};
 use crate::subject::{self, InvalidTransform, Transform};
 use crate::time::Nanos;
 
-/// Most bytes of a description.
+/// Maximum number of bytes of a description.
 pub const DESCRIPTION_BYTES_MAX: usize = 4096;
-/// Most bytes of all keys and values of metadata.
+/// Maximum number of bytes of all keys and values of metadata.
 pub const METADATA_BYTES_MAX: usize = 128 * 1024;
-/// Most replicas.
+/// Maximum number of replicas.
 pub const REPLICAS_MAX: i32 = 5;
 /// How long message ids are remembered unless configured.
 pub const DUPLICATE_WINDOW_DEFAULT: Nanos = Nanos::from_secs(120);
@@ -30,7 +30,7 @@ pub const CONSUMERS_MAX_DEFAULT: i64 = 1000;
 
 const SHORTEST: Nanos = Nanos::from_millis(100);
 
-/// Bounds that a server sets for everybody; zero is no bound.
+/// Server-wide limits; zero is no limit.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct ServerLimits {
     /// Longest duplicate window.
@@ -39,7 +39,8 @@ pub struct ServerLimits {
     pub max_ack_pending: i64,
     /// Largest batch of a pull request.
     pub max_request_batch: i64,
-    /// Consumers of a stream that does not bound them itself: 0 is [`CONSUMERS_MAX_DEFAULT`], less is no bound.
+    /// Consumers of a stream that does not bound them itself: 0 is [`CONSUMERS_MAX_DEFAULT`], less is no
+    /// bound.
     pub default_max_consumers: i64,
 }
 
@@ -49,10 +50,10 @@ pub const fn consumers_max(default_max_consumers: i64) -> i64 {
     if default_max_consumers == 0 { CONSUMERS_MAX_DEFAULT } else { default_max_consumers }
 }
 
-/// What to do with values that can be made right.
+/// How to handle values that can be corrected.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub enum Adjust {
-    /// Make them right.
+    /// Correct them.
     #[default]
     Silently,
     /// Refuse them with 10157: the request was pedantic.
@@ -74,7 +75,7 @@ impl Adjust {
         }
     }
 
-    /// The same with the code of an invalid configuration, which is what nats-server gives for permissions.
+    /// Like `allow`, but with the invalid-configuration code, which nats-server uses for permissions.
     fn permit(self, reason: &str) -> Result<(), ApiError> {
         match self {
             Self::Silently => Ok(()),
@@ -101,8 +102,8 @@ pub fn validate_restored(config: &mut StreamConfig, limits: &ServerLimits) -> Re
     check(config, limits, Adjust::Silently)
 }
 
-/// Fills in defaults and checks the new configuration of an existing stream. What sealing implies is added when it is
-/// compared with the one in force.
+/// Fills in defaults and checks the new configuration of an existing stream. The settings that sealing
+/// implies are added when it is compared with the current one.
 pub fn validate_update(
     config: &mut StreamConfig,
     limits: &ServerLimits,
@@ -140,7 +141,7 @@ fn check(config: &mut StreamConfig, limits: &ServerLimits, adjust: Adjust) -> Re
     check_subjects(config)
 }
 
-/// A name that is missing or is not one.
+/// The error for a missing or invalid name.
 #[must_use]
 pub fn name_required() -> ApiError {
     ApiError::stream_invalid_config(r"stream name is required and can not contain '.', '*', '>', '\', '/'")
@@ -330,7 +331,8 @@ fn check_features(config: &mut StreamConfig, adjust: Adjust) -> Result<(), ApiEr
             adjust.allow("republish source can not be empty")?;
             ">".clone_into(&mut republish.src);
         }
-        // What is published again as it is comes back, unless a transform stores all of it elsewhere: then that is meant.
+        // Republishing unchanged subjects forms a cycle, unless a transform stores all messages under other
+        // subjects. In that case the transform's destination is republished.
         if let Some(SubjectTransform { src, dest }) = &config.subject_transform
             && (republish.src.as_str(), republish.dest.as_str()) == (">", ">")
             && config.subjects == [src.as_str()]
@@ -385,7 +387,7 @@ fn check_subjects(config: &StreamConfig) -> Result<(), ApiError> {
         if config.no_ack {
             continue;
         }
-        // An ack would be an answer to what the server itself sends there.
+        // A publish ack would reply to the server's own messages on these subjects.
         let is_api = [&b"$JS.>"[..], b"$JSC.>", b"$NRG.>"].iter().any(|api| subject::collides(filter, api));
         if is_api && !subject::is_subset(filter, b"$JS.EVENT.>") {
             return refuse("subjects that overlap with jetstream api require no-ack to be true");

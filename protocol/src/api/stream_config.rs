@@ -11,34 +11,34 @@ use crate::api::envelope::json_words;
 use crate::api::error::ApiError;
 use crate::time::{Nanos, Timestamp};
 
-/// What the owner of a stream asked for. Also the stored form: it round-trips through JSON.
+/// The configuration of a stream. Also the stored form: it round-trips through JSON.
 #[derive(Clone, Debug, Default, Eq, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct StreamConfig {
     /// Its name, unique in the account.
     pub name: String,
-    /// Words for people.
+    /// Human-readable description.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub description: String,
-    /// Filters of what it captures. Default: its own name, unless it is a mirror or has sources.
+    /// Subjects that it captures. Default: its own name, unless it is a mirror or has sources.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub subjects: Vec<String>,
-    /// When messages leave other than by limits.
+    /// When messages are removed, apart from limits.
     pub retention: RetentionPolicy,
-    /// Most consumers; -1 is no limit.
+    /// Maximum number of consumers; -1 is no limit.
     pub max_consumers: i64,
-    /// Most messages; -1 is no limit.
+    /// Maximum number of messages; -1 is no limit.
     pub max_msgs: i64,
-    /// Most stored bytes, overhead per message included; -1 is no limit.
+    /// Maximum number of stored bytes, overhead per message included; -1 is no limit.
     pub max_bytes: i64,
     /// Nanoseconds a message may stay; 0 is no limit.
     pub max_age: Nanos,
-    /// Most messages of one subject; -1 is no limit.
+    /// Maximum number of messages of one subject; -1 is no limit.
     pub max_msgs_per_subject: i64,
-    /// Most bytes of header and payload of one message; -1 is no limit.
+    /// Maximum number of bytes of header and payload of one message; -1 is no limit.
     #[serde(skip_serializing_if = "is_zero")]
     pub max_msg_size: i32,
-    /// Who gives way at a limit: old messages or new ones.
+    /// Whether old or new messages are discarded at a limit.
     pub discard: DiscardPolicy,
     /// Disk or memory.
     pub storage: StorageType,
@@ -59,15 +59,15 @@ pub struct StreamConfig {
     /// Streams it gathers messages from.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub sources: Vec<StreamSource>,
-    /// Asked of the store; a detail of storage that is echoed back.
+    /// The requested compression; a storage detail that is echoed back.
     pub compression: Compression,
     /// The sequence of the first message; 0 is 1.
     #[serde(skip_serializing_if = "is_zero")]
     pub first_seq: u64,
-    /// Rewrites subjects before anything else looks at them.
+    /// Rewrites subjects before any other processing.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub subject_transform: Option<SubjectTransform>,
-    /// Publishes stored messages again.
+    /// Republishes stored messages.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub republish: Option<Republish>,
     /// Any replica answers direct gets.
@@ -83,11 +83,11 @@ pub struct StreamConfig {
     pub deny_delete: bool,
     /// Messages can not be purged.
     pub deny_purge: bool,
-    /// `Nats-Rollup` headers are followed.
+    /// `Nats-Rollup` headers are honored.
     pub allow_rollup_hdrs: bool,
     /// Bounds and defaults for its consumers.
     pub consumer_limits: ConsumerLimits,
-    /// `Nats-TTL` headers are followed.
+    /// `Nats-TTL` headers are honored.
     pub allow_msg_ttl: bool,
     /// How long the marker of an expired subject stays; 0 is no markers.
     #[serde(skip_serializing_if = "Nanos::is_zero")]
@@ -107,7 +107,7 @@ pub struct StreamConfig {
     /// Fast ingest batches.
     #[serde(skip_serializing_if = "is_false")]
     pub allow_batched: bool,
-    /// Anything the owner wants to remember.
+    /// User-defined metadata.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub metadata: BTreeMap<String, String>,
 }
@@ -121,7 +121,7 @@ impl StreamConfig {
 }
 
 json_words! {
-    /// When messages leave other than by limits.
+    /// When messages are removed, apart from limits.
     #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
     pub enum RetentionPolicy {
         /// By limits only.
@@ -135,7 +135,7 @@ json_words! {
 }
 
 json_words! {
-    /// Who gives way at a limit.
+    /// Which messages are discarded at a limit.
     #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
     pub enum DiscardPolicy {
         /// The oldest messages are removed.
@@ -159,7 +159,7 @@ json_words! {
 }
 
 impl StorageType {
-    /// What is said when there is no room for what a stream of this kind asks for.
+    /// The error for insufficient storage of this type.
     #[must_use]
     pub fn exceeded(self) -> ApiError {
         match self {
@@ -170,10 +170,10 @@ impl StorageType {
 }
 
 json_words! {
-    /// Compression asked of the store.
+    /// The requested compression.
     #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
     pub enum Compression: refused_compression {
-        /// None asked for.
+        /// No compression.
         #[default]
         None = "none",
         /// The S2 algorithm.
@@ -189,10 +189,10 @@ json_words! {
     /// Whether publishes wait for the disk.
     #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
     pub enum PersistMode {
-        /// They do.
+        /// Publishes wait for the disk.
         #[default]
         Default = "default",
-        /// They do not.
+        /// Publishes do not wait for the disk.
         Async = "async",
     }
 }
@@ -239,7 +239,7 @@ pub struct StreamSource {
     /// How to reach it in another account or domain.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub external: Option<ExternalStream>,
-    /// The consumer, made by the owner, to read it through.
+    /// The user-created consumer to read it through.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub consumer: Option<SourceConsumer>,
 }
@@ -254,7 +254,7 @@ pub struct ExternalStream {
     pub deliver: String,
 }
 
-/// A consumer that its owner made for a mirror or source.
+/// A user-created consumer for a mirror or source.
 #[derive(Clone, Debug, Default, Eq, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SourceConsumer {
@@ -276,7 +276,7 @@ pub struct SubjectTransform {
     pub dest: String,
 }
 
-/// Publishes stored messages again under another subject.
+/// Republishes stored messages under another subject.
 #[derive(Clone, Debug, Default, Eq, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Republish {

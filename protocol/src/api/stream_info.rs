@@ -1,4 +1,4 @@
-//! What is known of a stream at one moment.
+//! The state of a stream at one point in time.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use crate::api::stream_config::{
 use crate::ids::Seq;
 use crate::time::Timestamp;
 
-/// The answer to stream info; part of several other answers.
+/// The response to stream info; part of several other responses.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct StreamInfo {
@@ -19,12 +19,12 @@ pub struct StreamInfo {
     pub config: StreamConfig,
     /// When it was created.
     pub created: Timestamp,
-    /// What it holds.
+    /// Its state.
     pub state: StreamState,
-    /// The JetStream domain of the answering server.
+    /// The JetStream domain of the responding server.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub domain: String,
-    /// Who leads and follows.
+    /// The leader and its followers.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cluster: Option<ClusterInfo>,
     /// How its mirroring is doing.
@@ -36,11 +36,11 @@ pub struct StreamInfo {
     /// Mirrors that may be read instead.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub alternates: Vec<StreamAlternate>,
-    /// When this was true.
+    /// When this information was collected.
     pub ts: Timestamp,
 }
 
-/// What a stream holds.
+/// The state of a stream's messages.
 #[derive(Clone, Debug, Eq, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct StreamState {
@@ -68,7 +68,7 @@ pub struct StreamState {
     /// Which ones, when asked for.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub deleted: Vec<u64>,
-    /// Messages lost by damage.
+    /// Messages lost to corruption.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lost: Option<LostMessages>,
     /// Number of consumers.
@@ -94,7 +94,7 @@ impl Default for StreamState {
     }
 }
 
-/// Messages lost by damage.
+/// Messages lost to corruption.
 #[derive(Clone, Debug, Default, Eq, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LostMessages {
@@ -104,7 +104,7 @@ pub struct LostMessages {
     pub bytes: u64,
 }
 
-/// Who leads and follows.
+/// The leader and its followers.
 #[derive(Clone, Debug, Default, Eq, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ClusterInfo {
@@ -129,12 +129,12 @@ pub struct ClusterInfo {
     /// The followers.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub replicas: Vec<PeerInfo>,
-    /// Where it is going, while replicas change.
+    /// The target placement, while replicas change.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub desired: Option<DesiredCluster>,
 }
 
-/// Where a stream is going while its replicas change.
+/// The target placement of a stream whose replicas are changing.
 #[derive(Clone, Debug, Default, Eq, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DesiredCluster {
@@ -146,10 +146,10 @@ pub struct DesiredCluster {
     /// All nodes that will hold it.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub replicas: Vec<DesiredPeer>,
-    /// Where it comes from.
+    /// The previous placement.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub origin: Option<DesiredOrigin>,
-    /// How far it is.
+    /// The progress of the change.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub status: Option<DesiredStatus>,
 }
@@ -164,7 +164,7 @@ pub struct DesiredPeer {
     pub peer: String,
 }
 
-/// Where a stream comes from while its replicas change.
+/// The previous placement of a stream whose replicas are changing.
 #[derive(Clone, Debug, Default, Eq, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DesiredOrigin {
@@ -173,21 +173,21 @@ pub struct DesiredOrigin {
     /// Where they were.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub placement: Option<Placement>,
-    /// What its retention was.
+    /// The previous retention policy.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub retention: Option<RetentionPolicy>,
 }
 
-/// How far a change of replicas is.
+/// The progress of a replica change.
 #[derive(Clone, Debug, Default, Eq, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DesiredStatus {
-    /// Words for people.
+    /// Human-readable description.
     pub description: String,
     /// One of `meta membership snapshot catchup quorum blocked unavailable`.
     #[serde(rename = "type")]
     pub kind: String,
-    /// Why it stands still.
+    /// Why it is stalled.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub err: String,
 }
@@ -198,19 +198,19 @@ pub struct DesiredStatus {
 pub struct PeerInfo {
     /// Its server name.
     pub name: String,
-    /// Whether it has everything.
+    /// Whether it is caught up.
     pub current: bool,
     /// Whether it is known to be down.
     #[serde(skip_serializing_if = "is_false")]
     pub offline: bool,
-    /// Nanoseconds since it was last heard of.
+    /// Nanoseconds since the last contact.
     pub active: i64,
     /// Log entries it still lacks.
     #[serde(skip_serializing_if = "is_zero")]
     pub lag: u64,
     /// Its peer id.
     pub peer: String,
-    /// Whether it is still on its way into the group.
+    /// Whether it is still joining the group.
     #[serde(skip_serializing_if = "is_false")]
     pub pending: bool,
 }
@@ -229,9 +229,9 @@ pub struct StreamSourceInfo {
     /// Last origin sequence stored.
     #[serde(skip_serializing_if = "is_zero")]
     pub seq: u64,
-    /// Nanoseconds since anything came; -1 is never.
+    /// Nanoseconds since the last activity; -1 is never.
     pub active: i64,
-    /// Why it stands still.
+    /// Why it is stalled.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub error: Option<ApiError>,
     /// Only messages whose subject matches.

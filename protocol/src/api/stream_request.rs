@@ -12,7 +12,7 @@ pub struct StreamConfigRequest {
     /// The configuration.
     #[serde(flatten)]
     pub config: StreamConfig,
-    /// Refuse rather than adjust.
+    /// Reject values instead of adjusting them.
     #[serde(skip_serializing_if = "is_false")]
     pub pedantic: bool,
 }
@@ -71,7 +71,7 @@ pub struct SnapshotRequest {
     /// Bytes of a message; 0 is 128 KiB.
     #[serde(skip_serializing_if = "is_zero")]
     pub chunk_size: i64,
-    /// Bytes that may be on their way without an ack; 0 is 8 MiB.
+    /// Bytes that may be in flight without an ack; 0 is 8 MiB.
     #[serde(skip_serializing_if = "is_zero")]
     pub window_size: i64,
     /// Compare checksums first. They are compared in any case, when messages are read.
@@ -86,7 +86,7 @@ impl SnapshotRequest {
         clamped(self.chunk_size, 128 << 10, 1 << 20)
     }
 
-    /// Messages that may be on their way without an ack, at least one. The window is within 1 KiB and 32 MiB.
+    /// Messages that may be in flight without an ack, at least one. The window is within 1 KiB and 32 MiB.
     #[must_use]
     pub fn in_flight_max(&self) -> usize {
         (clamped(self.window_size, 8 << 20, 32 << 20) / self.chunk_bytes()).max(1)
@@ -104,7 +104,7 @@ fn clamped(asked: i64, default: i64, max: i64) -> usize {
 pub struct RestoreRequest {
     /// Its configuration, which need not be the one it had.
     pub config: StreamConfig,
-    /// What it held. The archive says so, too, and is believed.
+    /// The stream's state. The state in the archive takes precedence.
     pub state: StreamState,
 }
 
@@ -112,7 +112,7 @@ pub struct RestoreRequest {
 #[derive(Clone, Debug, Default, Eq, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct StepDownRequest {
-    /// Who should lead instead.
+    /// The preferred new leader.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub placement: Option<Placement>,
 }
@@ -140,7 +140,7 @@ pub struct ServerPeerRequest {
 #[derive(Clone, Debug, Default, Eq, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct MoveRequest {
-    /// Name of the server that gives its replica. Without one, any of them does.
+    /// Name of the server to move the replica from. If empty, any replica may be moved.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub server: String,
     /// The cluster of that server.
@@ -149,7 +149,7 @@ pub struct MoveRequest {
     /// The domain of that server.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub domain: String,
-    /// What the server that takes it must be, besides what the stream asks for anyway.
+    /// Tags that the target server must have, besides the stream's placement tags.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub tags: Vec<String>,
 }

@@ -1,4 +1,4 @@
-//! The names that a mirrored or sourced stream goes by, and which of its messages are meant.
+//! Identifiers and filters of a mirrored or sourced stream.
 
 use sha2::{Digest, Sha256};
 
@@ -11,8 +11,8 @@ const SEPARATOR: &str = "\u{c}";
 const EVERYTHING: &str = ">";
 
 impl StreamSource {
-    /// Names it among the sources of one stream: its name, its filters, and what subjects become. As nats-server writes
-    /// it, for it is part of the header of every message that is sourced.
+    /// Identifies it among the sources of one stream: name, filters and transform destinations. The format is
+    /// nats-server's, because it is part of the header of every sourced message.
     #[must_use]
     pub fn key(&self) -> String {
         let or_everything =
@@ -31,7 +31,7 @@ impl StreamSource {
         format!("{name} {} {}", sources.join(SEPARATOR), destinations.join(SEPARATOR))
     }
 
-    /// Its name, which for a stream of another account or domain tells which one that is.
+    /// Its name, qualified for a stream of another account or domain.
     #[must_use]
     pub fn full_name(&self) -> String {
         match &self.external {
@@ -40,8 +40,8 @@ impl StreamSource {
         }
     }
 
-    /// Whether it is of the cluster and account of the stream that reads it: that is so without a prefix, and with one of the
-    /// cluster's own. `domain` is the cluster's, or empty.
+    /// Whether it is in the same cluster and account as the stream that reads it: it has no API prefix, or
+    /// one of the cluster's own. `domain` is the cluster's, or empty.
     #[must_use]
     pub fn is_near(&self, domain: &str) -> bool {
         let Some(external) = &self.external else { return true };
@@ -49,7 +49,7 @@ impl StreamSource {
         matches!(external.api.as_str(), "" | "$JS.API") || named == Some(domain)
     }
 
-    /// Filters of the messages that are meant; none is all of them.
+    /// Its subject filters; none means all messages.
     #[must_use]
     pub fn filters(&self) -> Vec<Filter> {
         let transformed = self.subject_transforms.iter().map(|transform| transform.src.as_str());
@@ -68,7 +68,7 @@ impl StreamSource {
         filters
     }
 
-    /// What subjects become, in the order in which they are tried.
+    /// Its subject transforms, in the order in which they are tried.
     pub fn transforms(&self) -> Result<Vec<Transform>, InvalidTransform> {
         let changing = self.subject_transforms.iter().filter(|transform| !transform.dest.is_empty());
         changing.map(|transform| Transform::parse(&transform.src, &transform.dest)).collect()
@@ -83,7 +83,7 @@ pub struct SourceHeader {
 }
 
 impl SourceHeader {
-    /// Of messages that come this way.
+    /// The header writer for `source`.
     #[must_use]
     pub fn of(source: &StreamSource) -> Self {
         let key = source.key();
@@ -91,7 +91,7 @@ impl SourceHeader {
         Self { origin: origin.to_owned(), patterns: patterns.to_owned() }
     }
 
-    /// What the origin is called in headers.
+    /// The origin's name in headers.
     #[must_use]
     pub fn origin(&self) -> &str {
         &self.origin
@@ -110,9 +110,9 @@ impl SourceHeader {
     }
 }
 
-/// The sequence and the incarnation of the origin that a header `Nats-Stream-Source` names, if it was written for the
-/// source of this [key](StreamSource::key). Servers before 2.10 wrote the origin's name and the sequence alone, and
-/// the incarnation is empty where it was left out.
+/// The sequence and the incarnation of the origin that a header `Nats-Stream-Source` names, if it was written
+/// for the source of this [key](StreamSource::key). Servers before 2.10 wrote the origin's name and the
+/// sequence alone, and the incarnation is empty where it was left out.
 #[must_use]
 pub fn sourced<'a>(key: &str, value: &'a str) -> Option<(u64, &'a str)> {
     let (origin, patterns) = key.split_once(' ')?;

@@ -14,7 +14,8 @@ pub struct UpgradeStatus {
     pub latest_level: FeatureLevel,
     /// Members of the cluster and connected servers, by name.
     pub servers: Vec<ServerBuild>,
-    /// Whether any one server can be stopped without costing a replicated group its quorum or a current replica.
+    /// Whether any one server can be stopped without costing a replicated group its quorum or a current
+    /// replica.
     pub may_restart: bool,
     /// Why not. The list is cut short when there are many reasons.
     pub restart_blockers: Vec<String>,
@@ -30,7 +31,8 @@ pub struct ServerBuild {
     pub name: String,
     /// Whether it is connected to the responding server.
     pub online: bool,
-    /// The version that it runs or ran last. Absent if it has not connected since the responding server started.
+    /// The version that it runs or ran last. Absent if it has not connected since the responding server
+    /// started.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub version: Option<String>,
     /// The feature levels of that version.

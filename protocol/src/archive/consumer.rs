@@ -1,4 +1,4 @@
-//! A consumer in an archive: its configuration, and what it delivered and had acknowledged.
+//! A consumer in an archive: its configuration and its delivery and ack state.
 
 use std::collections::BTreeMap;
 
@@ -12,11 +12,11 @@ use crate::ids::Seq;
 pub struct ArchivedConsumer {
     /// Its configuration.
     pub config: ConsumerConfig,
-    /// Its marks.
+    /// Its delivery and ack state.
     pub state: ConsumerState,
 }
 
-/// What a consumer delivered and had acknowledged, as nats-server writes it down.
+/// A consumer's delivery and ack state, in nats-server's format.
 #[derive(Clone, Debug, Default, Eq, PartialEq, Serialize, Deserialize)]
 pub struct ConsumerState {
     /// The last delivery.
@@ -26,8 +26,8 @@ pub struct ConsumerState {
     /// Delivered and not settled, by stream sequence.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pending: Option<BTreeMap<u64, Pending>>,
-    /// How often messages were delivered again, by stream sequence. Those that are not pending any more were delivered
-    /// as often as allowed.
+    /// How often messages were redelivered, by stream sequence. Those that are not pending any more were
+    /// delivered as often as allowed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub redelivered: Option<BTreeMap<u64, u64>>,
     /// Messages that were chosen when the consumer was created. nats-server has no such field and ignores it.
@@ -35,7 +35,7 @@ pub struct ConsumerState {
     pub chosen: Option<Chosen>,
 }
 
-/// A place in the deliveries and in the stream.
+/// A consumer sequence and a stream sequence.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq, Serialize, Deserialize)]
 pub struct SequencePair {
     /// Number of the delivery.
@@ -58,9 +58,9 @@ pub struct Pending {
 /// Messages that were chosen when a consumer was created and are not delivered yet.
 #[derive(Clone, Debug, Default, Eq, PartialEq, Serialize, Deserialize)]
 pub struct Chosen {
-    /// Which.
+    /// Their sequences.
     pub seqs: Vec<Seq>,
-    /// After this, everything counts again.
+    /// Normal delivery resumes after this sequence.
     pub resume: Seq,
 }
 

@@ -8,7 +8,7 @@ use super::{BadArchive, CONSUMERS, MAGIC, STATE};
 /// A subject is stored with a length of two bytes.
 const NAME_BYTES_MAX: usize = u16::MAX as usize;
 
-/// What entries may hold at the most.
+/// Size limits for entries.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Bounds {
     /// Header and body of a message.
@@ -20,7 +20,7 @@ pub struct Bounds {
 /// One entry.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Entry {
-    /// What it is.
+    /// The kind of entry.
     pub name: Name,
     /// When it was stored, in nanoseconds.
     pub time: i64,
@@ -30,7 +30,7 @@ pub struct Entry {
     pub payload: Bytes,
 }
 
-/// What an entry is.
+/// The kind of an entry.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum Name {
     /// The state of the stream, as JSON.
@@ -41,10 +41,10 @@ pub enum Name {
     Message {
         /// Its sequence.
         seq: u64,
-        /// Its subject, which nobody has looked at yet.
+        /// Its subject, not validated yet.
         subject: Bytes,
     },
-    /// There is nothing behind this.
+    /// The end of the archive.
     End,
 }
 
@@ -56,7 +56,7 @@ pub struct Reader {
     /// Not unpacked yet.
     input: Bytes,
     plain: Vec<u8>,
-    /// What entries are cut from: an entry and a chunk at the most.
+    /// Decompressed bytes that entries are split from: at most one entry and one chunk.
     buffer: BytesMut,
     has_magic: bool,
     ended: bool,
@@ -133,7 +133,7 @@ impl Reader {
         Ok(Some(Entry { name, time: lengths.time, header, payload: entry }))
     }
 
-    /// Nothing more comes: whether this was all of it.
+    /// Checks at the end of the input that the archive was complete.
     pub fn finish(&self) -> Result<(), BadArchive> {
         if self.ended && self.input.is_empty() && self.decompressor.is_between_chunks() {
             Ok(())

@@ -1,4 +1,5 @@
-//! Blocks of S2: what snappy writes, and besides it copies that repeat the last distance, which snappy does not know.
+//! Blocks of S2: what snappy writes, and besides it copies that repeat the last distance, which snappy does
+//! not know.
 //!
 //! We write the common part only, with the `snap` crate; readers of either format take it.
 

@@ -6,8 +6,8 @@
 //!            | name | header | payload
 //! ```
 //!
-//! The first entry is `state.json`, then comes `consumers/<name>` for each consumer that the state counts, then every
-//! message with its subject as name, and last an entry of nothing, so that a cut archive is told from a whole one.
+//! The first entry is `state.json`, then comes `consumers/<name>` for each consumer that the state counts,
+//! then every message with its subject as name, and last an empty entry, so that truncation is detected.
 //! [`Writer`] and [`Reader`] take and give bytes in pieces of any size; neither keeps more than one entry.
 
 pub mod consumer;
@@ -26,7 +26,7 @@ pub const CONSUMERS: &str = "consumers/";
 
 const MAGIC: &[u8; 8] = b"NATSARC1";
 
-/// Makes an archive. What it gives is collected by [`take`](Self::take).
+/// Writes an archive. Collect the output with [`take`](Self::take).
 #[derive(Debug, Default)]
 pub struct Writer {
     plain: Vec<u8>,
@@ -51,7 +51,7 @@ impl Writer {
         self.entry(subject, time, seq, header, payload);
     }
 
-    /// Says that this was all.
+    /// Writes the end marker.
     pub fn finish(&mut self) {
         self.entry(b"", 0, 0, b"", b"");
         self.compressor.compress(&self.plain, &mut self.out);
@@ -91,7 +91,7 @@ impl Writer {
 /// Bytes that are not an archive we can restore.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum BadArchive {
-    /// The compression around it is damaged.
+    /// The compression around it is corrupt.
     #[error("archive is damaged: {0}")]
     Compression(&'static str),
     /// It does not begin as one of these archives.
@@ -105,12 +105,12 @@ pub enum BadArchive {
     /// An entry is larger than allowed.
     #[error("{what} exceeds the maximum size of {max} bytes")]
     TooLarge {
-        /// Which.
+        /// The entry.
         what: String,
         /// The bound.
         max: usize,
     },
-    /// It ends before its end.
+    /// It is truncated.
     #[error("archive is truncated")]
     Truncated,
 }

@@ -11,11 +11,11 @@
 use super::BadArchive;
 use super::lz;
 
-/// What we compress at once; also the largest block that readers of snappy take.
+/// Bytes compressed at once; also the largest block that readers of snappy take.
 pub(super) const BLOCK_BYTES: usize = 64 << 10;
 /// The largest block of S2, decoded.
 const DECODED_MAX: usize = 4 << 20;
-/// What a block of that size may take, and its checksum.
+/// The maximum encoded size of such a block, with its checksum.
 const CHUNK_MAX: usize = DECODED_MAX + DECODED_MAX / 6 + 64;
 const HEAD_BYTES: usize = 4;
 const CHECKSUM_BYTES: usize = 4;
@@ -74,8 +74,8 @@ pub(super) struct Decompressor {
 }
 
 impl Decompressor {
-    /// Takes more of the stream, up to the end of one chunk, and appends what that holds. Says how much it took: not
-    /// all, so that a small input that holds a lot is not unpacked at once.
+    /// Consumes input up to the end of one chunk and appends its decompressed bytes. Returns the bytes
+    /// consumed. Stopping there keeps a small, highly compressed input from being expanded at once.
     pub(super) fn decompress(&mut self, input: &[u8], out: &mut Vec<u8>) -> Result<usize, BadArchive> {
         let mut taken = 0;
         while taken < input.len() {
@@ -206,7 +206,7 @@ mod tests {
             let at = flip % (stream.len() * 8);
             stream[at / 8] ^= 1 << (at % 8);
 
-            // A chunk may have become one that is skipped; what comes out is never something else.
+            // Corruption may make a chunk skippable, but never produces different bytes.
             if let Ok(out) = decompressed(&stream, 100) {
                 prop_assert!(out.is_empty() || out == noise);
             }

@@ -1,4 +1,4 @@
-//! How commands become bytes.
+//! The encoding of commands.
 //!
 //! The first byte says what follows. A publish batch is its own encoding: the first byte of a block is the
 //! block's version, 1, so the numbers of all other stream commands start at 16. Their bodies are protobuf
@@ -138,8 +138,8 @@ impl StreamCommand {
         Encoded::Inline(bytes)
     }
 
-    /// Reads what `encode` wrote, in this or an older version. The checksum of a block is not compared: the log does that when
-    /// an entry is appended, and whenever one is read from a disk.
+    /// Reads what `encode` wrote, in this or an older version. The checksum of a block is not compared: the
+    /// log does that when an entry is appended, and whenever one is read from a disk.
     pub fn decode(bytes: Bytes) -> Result<Self, Undecodable> {
         let Some(&first) = bytes.first() else {
             return Err(Undecodable("it is empty".to_owned()));
@@ -284,7 +284,8 @@ impl MetaCommand {
     }
 }
 
-/// Refuses a recorded level whose rules this build does not have: applying by other rules would make replicas diverge.
+/// Refuses a recorded level whose rules this build does not have: applying by other rules would make replicas
+/// diverge.
 pub fn supported(level: FeatureLevel) -> Result<FeatureLevel, Undecodable> {
     if level > FeatureLevel::LATEST {
         return Err(Undecodable(format!("feature level {level} is that of a newer release")));

@@ -1,4 +1,4 @@
-//! Commands of the meta group: which nodes there are, which streams there are, and which nodes hold them.
+//! Commands of the meta group: cluster membership, streams and their placement.
 
 use std::collections::BTreeSet;
 
@@ -13,21 +13,21 @@ use crate::time::Timestamp;
 /// One entry of the meta log.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum MetaCommand {
-    /// A node takes part, or tells a new address. The name must not belong to another node.
+    /// Registers a node or updates its address. The name must not belong to another node.
     RegisterNode {
         /// The leader's time.
         now: Timestamp,
-        /// Who.
+        /// The node.
         node: NodeRegistration,
     },
-    /// A node left for good: its name is free again, and its replicas go to others, as far as there are any. It can't be
-    /// registered again.
+    /// Permanently removes a node: its name is freed, and its replicas move to other nodes where possible. It
+    /// can't be registered again.
     RemoveNode {
         /// The leader's time.
         now: Timestamp,
-        /// Who.
+        /// The node.
         node: NodeId,
-        /// Nodes that were alive when the leader looked.
+        /// Nodes that the leader considered alive.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         alive: Vec<NodeId>,
     },
@@ -35,13 +35,13 @@ pub enum MetaCommand {
     CreateStream {
         /// The leader's time.
         now: Timestamp,
-        /// Owner.
+        /// The owning account.
         account: AccountName,
         /// As requested, defaults filled in.
         config: Box<StreamConfig>,
-        /// Nodes that were alive when the leader looked; replicas are placed on these only.
+        /// Nodes that the leader considered alive; replicas are placed on these only.
         alive: Vec<NodeId>,
-        /// What the owner may use, as the leader is configured.
+        /// The account's limits, as configured on the leader.
         #[serde(default)]
         limits: AccountLimits,
         /// Whether an archive is to fill it: then it must not exist, and is hidden until `EndRestore`.
@@ -52,16 +52,16 @@ pub enum MetaCommand {
     UpdateStream {
         /// The leader's time.
         now: Timestamp,
-        /// Owner.
+        /// The owning account.
         account: AccountName,
         /// The whole new configuration, defaults filled in.
         config: Box<StreamConfig>,
-        /// Nodes that were alive when the leader looked.
+        /// Nodes that the leader considered alive.
         alive: Vec<NodeId>,
-        /// What the owner may use, as the leader is configured.
+        /// The account's limits, as configured on the leader.
         #[serde(default)]
         limits: AccountLimits,
-        /// Who led the stream then, if that was known: it keeps its replica.
+        /// The stream's leader at that time, if known. It keeps its replica.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         leader: Option<NodeId>,
     },
@@ -69,76 +69,76 @@ pub enum MetaCommand {
     DeleteStream {
         /// The leader's time.
         now: Timestamp,
-        /// Owner.
+        /// The owning account.
         account: AccountName,
-        /// Which.
+        /// The stream.
         name: StreamName,
     },
-    /// One node gives its replica of a stream to another one.
+    /// Moves one replica of a stream to another node.
     MoveReplica {
         /// The leader's time.
         now: Timestamp,
-        /// Owner.
+        /// The owning account.
         account: AccountName,
-        /// Which stream.
+        /// The stream.
         name: StreamName,
-        /// The node that gives.
+        /// The source node.
         from: NodeId,
-        /// Nodes that were alive when the leader looked.
+        /// Nodes that the leader considered alive.
         alive: Vec<NodeId>,
     },
-    /// Like `MoveReplica`, and it can be taken back until the replica has arrived.
+    /// Like `MoveReplica`, but can be cancelled until the move completes.
     MoveStream {
         /// The leader's time.
         now: Timestamp,
-        /// Owner.
+        /// The owning account.
         account: AccountName,
-        /// Which stream.
+        /// The stream.
         name: StreamName,
-        /// The node that gives; without one, the one that is preferred least for leading.
+        /// The source node; by default the one least preferred as leader.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         from: Option<NodeId>,
-        /// What the node that takes must be, besides what the stream asks for anyway.
+        /// Tags that the target node must have, besides the stream's placement tags.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         tags: Vec<String>,
-        /// Nodes that were alive when the leader looked.
+        /// Nodes that the leader considered alive.
         alive: Vec<NodeId>,
     },
-    /// A stream stays where it was before it was moved or scaled.
+    /// Cancels a move or scaling: the stream keeps its previous placement.
     CancelMove {
         /// The leader's time.
         now: Timestamp,
-        /// Owner.
+        /// The owning account.
         account: AccountName,
-        /// Which stream.
+        /// The stream.
         name: StreamName,
     },
-    /// The nodes that a stream was to go to hold it, and nobody else does.
+    /// Completes a move: the target nodes hold the stream, and no others do.
     EndMove {
         /// The leader's time.
         now: Timestamp,
         /// The stream's group.
         group: GroupId,
-        /// Who holds it. If it is to go elsewhere by now, it has not arrived.
+        /// The nodes that hold it. If the target has changed since, the move is not complete.
         replicas: Vec<NodeId>,
     },
-    /// A node gives its replicas to others, as far as there are any. It stays in the cluster and may get new ones.
+    /// Moves a node's replicas to other nodes where possible. It stays in the cluster and may get new ones.
     EvacuateNode {
         /// The leader's time.
         now: Timestamp,
-        /// Who.
+        /// The node.
         node: NodeId,
-        /// Nodes that were alive when the leader looked.
+        /// Nodes that the leader considered alive.
         alive: Vec<NodeId>,
     },
     /// Streams that lack replicas because nodes were removed get new ones, as far as there are nodes.
     FillUp {
         /// The leader's time.
         now: Timestamp,
-        /// Nodes that were alive when the leader looked.
+        /// Nodes that the leader considered alive.
         alive: Vec<NodeId>,
     },
-    /// What an archive held is in the stream, or the restore failed and nothing of it stays.
+    /// Ends a restore: the archive is fully loaded, or the restore failed and the stream is deleted.
     EndRestore {
         /// The leader's time.
         now: Timestamp,
@@ -156,27 +156,27 @@ pub enum MetaCommand {
     ChangeRole {
         /// The leader's time.
         now: Timestamp,
-        /// Owner.
+        /// The owning account.
         account: AccountName,
         /// The whole new configuration. Its storage, replicas and placement are the stream's.
         config: Box<StreamConfig>,
         /// The revision of the assignment that it was derived from.
         revision: u64,
-        /// What the owner may use, as the leader is configured.
+        /// The account's limits, as configured on the leader.
         limits: AccountLimits,
-        /// What becomes of the stream's group.
+        /// The effect on the stream's group.
         change: RoleChange,
     },
     /// Adds, replaces or removes the rule for one site. Feature level 2.
     SetProtectRule {
-        /// Owner.
+        /// The owning account.
         account: AccountName,
         /// The rule.
         rule: ProtectRule,
     },
 }
 
-/// What a [`MetaCommand::ChangeRole`] does with a stream's group.
+/// The effect of a [`MetaCommand::ChangeRole`] on a stream's group.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum RoleChange {
     /// It takes the new configuration.
@@ -202,7 +202,7 @@ pub struct Seed {
     pub through: u64,
 }
 
-/// What the cluster knows of one node.
+/// A node's entry in the cluster metadata.
 #[derive(Clone, Debug, Eq, PartialEq, Serialize, Deserialize)]
 pub struct NodeRegistration {
     /// Its id.
@@ -211,10 +211,11 @@ pub struct NodeRegistration {
     pub name: String,
     /// `host:port` where other nodes reach it; empty when it runs alone.
     pub cluster_address: String,
-    /// What it is, for streams that ask for it: `server_tags` of its configuration.
+    /// Placement tags: `server_tags` of its configuration.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub tags: Vec<String>,
-    /// What the tags begin with of which no two replicas of a stream may have the same: `unique_tag` of its configuration.
+    /// The prefix of tags that must differ between the replicas of a stream: `unique_tag` of its
+    /// configuration.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub unique_tag: String,
 }
@@ -222,7 +223,7 @@ pub struct NodeRegistration {
 /// One stream, as meta assigns it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct StreamAssignment {
-    /// Owner.
+    /// The owning account.
     pub account: AccountName,
     /// The group that holds it; never reused.
     pub group: GroupId,
@@ -237,10 +238,11 @@ pub struct StreamAssignment {
     /// The nodes that it was created on.
     #[serde(default)]
     pub founders: Vec<NodeId>,
-    /// Nodes that were added since. Who was taken away and is added again is none of the founders any more.
+    /// Nodes added since creation. A node that was removed and added again no longer counts as an initial
+    /// member.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub added: BTreeSet<NodeId>,
-    /// Set while it goes to other nodes.
+    /// Set while it moves to other nodes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub moving: Option<Move>,
     /// Whether it is being filled from an archive: until that has ended, only its leader knows of it.
@@ -255,7 +257,7 @@ pub struct StreamAssignment {
 }
 
 impl StreamAssignment {
-    /// A stream that begins on these nodes.
+    /// The assignment of a new stream on these nodes.
     #[must_use]
     pub fn founded(
         account: AccountName,
@@ -281,27 +283,28 @@ impl StreamAssignment {
     }
 }
 
-/// A stream on its way to other nodes.
+/// A move of a stream to other nodes, in progress.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Move {
     /// When it began.
     pub since: Timestamp,
-    /// Where it goes back to if it is cancelled. None when it has to go: a replica was taken away from it.
+    /// The placement to restore on cancellation. `None` if the move is mandatory because a replica was
+    /// removed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub origin: Option<MoveOrigin>,
-    /// The nodes that have its messages until it has arrived, wherever it is sent meanwhile.
+    /// The nodes that hold its messages until the move completes, even if the target changes meanwhile.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub held_by: Vec<NodeId>,
 }
 
-/// What a stream was before it began to move.
+/// A stream's placement before a move.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct MoveOrigin {
     /// The nodes that held it.
     pub replicas: Vec<NodeId>,
-    /// How many it asked for.
+    /// Its configured replica count.
     pub num_replicas: i32,
-    /// Where it asked to be.
+    /// Its configured placement.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub placement: Option<Placement>,
 }

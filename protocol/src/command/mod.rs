@@ -1,4 +1,4 @@
-//! What goes through a log: commands of stream groups and of the meta group, and how they are framed.
+//! Replicated commands of stream groups and of the meta group, and their encoding.
 
 pub mod codec;
 pub mod meta;

@@ -1,8 +1,8 @@
-//! What stands in front of messages that a stream copies from another one: which stream they are of, and what the
-//! copying stream must have of it so that they are next.
+//! The claim that precedes messages copied from another stream. It names the origin and the position that the
+//! copying stream must be at to accept them.
 //!
-//! Its bytes are the body of a record in the block of the messages, which is a log entry on disks: fields are appended
-//! to, never changed, never reused.
+//! Its bytes are the body of a record in the block of the messages, which is a log entry on disks: fields are
+//! appended to, never changed, never reused.
 
 use prost::Message;
 
@@ -12,24 +12,25 @@ use crate::feed::RemovedId;
 /// The claim in front of copied messages, all of the same origin.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct OriginClaim {
-    /// Which of the stream's sources this is of, as [`StreamSource::key`](crate::api::StreamSource::key) names it;
-    /// empty for what it mirrors.
+    /// The source, as [`StreamSource::key`](crate::api::StreamSource::key) names it; empty for a mirror.
     pub source: String,
-    /// Says which incarnation of the origin this is: one that is created again under its name has another.
+    /// The origin's incarnation. A stream that is recreated under the same name has a new one.
     pub identity: String,
     /// The origin's sequence up to which the stream must have everything, and no more.
     pub after: u64,
-    /// The origin's sequence of each message. None for a mirror: there the first message is the next one and they follow
-    /// each other, records without a subject standing for sequences that the origin does not have.
+    /// The origin's sequence of each message. None for a mirror: there the first message is the next one and
+    /// they follow each other, records without a subject standing for sequences that the origin does not
+    /// have.
     pub seqs: Vec<u64>,
     /// The origin's sequence up to which the stream has everything afterwards.
     pub through: u64,
-    /// When that incarnation was created, in nanoseconds since the epoch: a later one replaces it, an earlier one is over.
+    /// When that incarnation was created, in nanoseconds since the epoch: a later one replaces it, an earlier
+    /// one is stale.
     pub born: i64,
     /// Of a mirror: sequences up to this one, which the origin does not have, come before the first message.
     pub skipped_to: u64,
-    /// Up to this sequence that incarnation was restored from an archive, and has what the one before it had; 0 if it
-    /// was not.
+    /// Up to this sequence that incarnation was restored from an archive, and has what the one before it had;
+    /// 0 if it was not.
     pub restored_to: u64,
     /// Of a standby: ids of the origin's removed messages among these sequences, in order. Feature level 2.
     pub removed_ids: Vec<RemovedId>,

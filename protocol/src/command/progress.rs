@@ -1,4 +1,4 @@
-//! What a stream's consumers did since the last report, folded into one entry for all of them.
+//! The progress of all consumers of a stream since the last report, batched into one entry.
 
 use crate::ids::{ConsumerName, Seq};
 use crate::time::Timestamp;
@@ -13,7 +13,7 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// Whether it has anything to say that releases without dead letters, keys and kept waits do not know.
+    /// Whether it uses dead letters, keys or persisted ack waits, which earlier releases do not know.
     #[must_use]
     pub fn is_extended(&self) -> bool {
         self.consumers.iter().any(|consumer| {
@@ -25,39 +25,39 @@ impl Progress {
     }
 }
 
-/// What one consumer did, in the order: messages that were passed over, deliveries, waits that were begun anew, messages
-/// that were given up, settlements.
+/// One consumer's progress, applied in this order: skipped messages, deliveries, restarted ack waits, dead
+/// letters, settlements.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct ConsumerProgress {
     /// Which consumer.
     pub name: ConsumerName,
-    /// The incarnation of the consumer this speaks of (its creation sequence in the log), so that progress of a
-    /// deleted and re-created consumer of the same name is dropped.
+    /// The incarnation of the consumer this speaks of (its creation sequence in the log), so that progress of
+    /// a deleted and re-created consumer of the same name is dropped.
     pub incarnation: u64,
-    /// Messages that were passed over because their key was in flight, ascending. They are delivered later.
+    /// Messages that were skipped because their key was in flight, ascending. They are delivered later.
     pub passed: Vec<Seq>,
     /// Deliveries, in order.
     pub delivered: Vec<DeliveredRun>,
-    /// Everything up to there was delivered or does not concern the consumer. Said when its filters change, because only
-    /// the leader knows how far it has looked; `NONE` otherwise.
+    /// Everything up to this sequence was delivered or does not match the consumer. Set when its filters
+    /// change, because only the leader knows how far it has scanned; `NONE` otherwise.
     pub through: Seq,
-    /// Unacked messages whose wait for an ack counts from another time than their delivery, which may be to come: clients
-    /// are still working on them, or want them later.
+    /// Unacked messages whose ack wait starts at a time other than their delivery, possibly in the future:
+    /// after an in-progress ack or a delayed nak.
     pub waits: Vec<(Seq, Timestamp)>,
-    /// Messages that were given up and become dead letters: unacked until they are settled, and not delivered again.
+    /// Messages that become dead letters. They stay unacked until settled and are not redelivered.
     pub dead: Vec<DeadMessage>,
     /// Settled stream sequences, as inclusive runs, in order.
     pub settled: Vec<SettledRun>,
 }
 
-/// A message that was given up and becomes a dead letter.
+/// A message that becomes a dead letter.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct DeadMessage {
     /// Its stream sequence.
     pub seq: Seq,
-    /// Why it was given up.
+    /// Why it becomes a dead letter.
     pub cause: DeathCause,
-    /// In the words of the client that terminated it, or empty.
+    /// The reason from the client that terminated it, or empty.
     pub detail: String,
 }
 
@@ -70,8 +70,8 @@ pub enum DeathCause {
     Terminated,
 }
 
-/// Consecutive deliveries: delivery `i` of the run sent stream sequence `first_seq + i` under consumer sequence
-/// `first_consumer_seq + i`.
+/// Consecutive deliveries: delivery `i` of the run sent stream sequence `first_seq + i` under consumer
+/// sequence `first_consumer_seq + i`.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct DeliveredRun {
     /// Consumer sequence of the first delivery.

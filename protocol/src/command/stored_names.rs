@@ -1,5 +1,6 @@
-//! JSON as the first release (commit a8c9b3d) stores and sends it, with every field set. Logs and stores of that release must stay
-//! readable, so these texts never change: keep a renamed field or variant readable with `#[serde(rename)]`.
+//! JSON as the first release (commit a8c9b3d) stores and sends it, with every field set. Logs and stores of
+//! that release must stay readable, so these texts never change: keep a renamed field or variant readable
+//! with `#[serde(rename)]`.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;

@@ -1,17 +1,16 @@
-//! What rules ask of the messages in a block, apart from what the messages say.
+//! Block summaries: the metadata of a block's messages that retention needs, without their contents.
 //!
-//! A message that leaves a stream is looked at once more: for its subject, its size and its time. A stream at its limit would
-//! read all of what it stores a second time for that, so a large block has this in one place, and a hundredth of it is
-//! read instead.
+//! Removing a message requires its subject, size and time. A stream at its limit would have to reread
+//! everything it stores to get them, so a large block keeps them in one place, about a hundredth of its size.
 //!
 //! ```text
 //! outline := timestamp i64 | entry* | start u32 * ceil(count / 128) | crc32c u32
 //! entry   := what u8 | (shared uvarint, len uvarint, bytes)? | (text uvarint)? | (time uvarint)?
 //! ```
 //!
-//! An entry says how its record differs from the one before it: in its subject, of which it shares some bytes at the front, and in
-//! the bytes of subject, header and payload together. Its time follows if it is not that of the block, as the
-//! difference in zigzag. Every 128th entry says everything, and the table at the end tells where those start.
+//! An entry is a delta from the previous record: the subject, prefix-compressed, and the total bytes of
+//! subject, header and payload. If its time differs from the block's, the zigzag-encoded difference follows.
+//! Every 128th entry is a full entry (a restart point), and the table at the end holds their offsets.
 
 use bytes::Bytes;
 use prost::encoding::{decode_varint, encode_varint};
@@ -21,12 +20,12 @@ use crate::api::StorageType;
 use crate::time::Timestamp;
 use crate::wire::headers::is_delete_marker;
 
-/// Smaller blocks have no outline: they are read as quickly.
+/// Smaller blocks have no summary: they are read as quickly.
 const RECORDS_BYTES_MIN: usize = 32 << 10;
-/// What an outline may add to its block, as a share of the records: one part of this many. Short messages on ever other
-/// subjects would write more than they save.
+/// A summary may take at most 1/`SHARE_MAX` of the records' size. For short messages on many different
+/// subjects it would cost more than it saves.
 const SHARE_MAX: usize = 8;
-/// Entries from one that says everything to the next.
+/// Entries between restart points.
 const STRIDE: u32 = 128;
 const TIME_BYTES: usize = 8;
 
@@ -36,7 +35,7 @@ const HAS_SUBJECT: u8 = 4;
 const HAS_SIZE: u8 = 8;
 const HAS_TIME: u8 = 16;
 
-/// The outline of records that take `records_bytes` in their block, if it is worth its place there.
+/// The summary of records that take `records_bytes` in their block, if it is worth its space.
 pub(super) fn write<'a>(
     block_time: Timestamp,
     records: impl ExactSizeIterator<Item = RecordRef<'a>>,
@@ -93,7 +92,7 @@ pub(super) fn write<'a>(
     Some(outline)
 }
 
-/// The outline of one block. Cloning shares the bytes.
+/// The summary of one block. Cloning shares the bytes.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Outline {
     bytes: Bytes,
@@ -101,7 +100,8 @@ pub struct Outline {
 }
 
 impl Outline {
-    /// The outline of a block of `count` records. Its checksum is compared; what it says is checked as far as it is read.
+    /// The summary of a block of `count` records. Verifies the checksum; entries are validated as they are
+    /// read.
     pub fn parse(bytes: Bytes, count: u32) -> Result<Self, DamagedBlock> {
         let outline = Self { bytes, count };
         let tables = TIME_BYTES + count.div_ceil(STRIDE) as usize * 4 + CHECKSUM_BYTES;
@@ -115,13 +115,13 @@ impl Outline {
         Ok(outline)
     }
 
-    /// The encoded outline.
+    /// The encoded summary.
     #[must_use]
     pub fn as_bytes(&self) -> &Bytes {
         &self.bytes
     }
 
-    /// Reads the records' outlines, best from the first to the last.
+    /// A reader of the record summaries. Fastest in ascending order.
     #[must_use]
     pub fn reader(&self) -> OutlineReader<'_> {
         let starts = self.bytes.len() - CHECKSUM_BYTES - self.count.div_ceil(STRIDE) as usize * 4;
@@ -141,7 +141,7 @@ impl Outline {
     }
 }
 
-/// Where in an outline its reader is.
+/// A cursor over a block summary.
 #[derive(Debug)]
 pub struct OutlineReader<'a> {
     entries: &'a [u8],
@@ -215,10 +215,10 @@ impl OutlineReader<'_> {
     }
 }
 
-/// All of a stored message but what it says.
+/// A stored message's metadata, without its contents.
 #[derive(Clone, Copy, Debug)]
 pub struct RecordOutline<'a> {
-    /// When the leader took it.
+    /// When the leader accepted it.
     pub timestamp: Timestamp,
     /// The subject it was published on.
     pub subject: &'a [u8],
@@ -244,7 +244,7 @@ impl RecordOutline<'_> {
         stored_text_bytes(storage, self.text_bytes, has_header)
     }
 
-    /// Whether it stands for a subject whose messages are gone.
+    /// Whether it is a delete marker.
     #[must_use]
     pub fn is_delete_marker(&self) -> bool {
         match self.header {
@@ -276,7 +276,7 @@ mod tests {
     const MARKER: &[u8] = b"NATS/1.0\r\nNats-Marker-Reason: MaxAge\r\n\r\n";
     const HEADERS: [&[u8]; 3] = [b"", b"NATS/1.0\r\nA: b\r\n\r\n", MARKER];
 
-    /// What is told of one record: its subject by number, its header, its payload's size, its time.
+    /// One record's test input: subject number, header, payload size and time.
     type Told = (u16, usize, usize, i64);
 
     fn block(told: &[Told], timed: bool) -> Block {

@@ -1,7 +1,7 @@
 //! One record out of an encoded block, without reading the rest of it.
 //!
-//! A stored block may be a megabyte, and a get by subject wants a hundred bytes of it. Where its records begin is read once,
-//! from the block's head and its end; then each of them is one short read.
+//! A stored block may be a megabyte, and a get by subject wants a hundred bytes of it. Where its records
+//! begin is read once, from the block's head and its end; then each of them is one short read.
 
 use bytes::Bytes;
 
@@ -19,12 +19,12 @@ const OFFSET_BYTES: usize = 4;
 /// Reads bytes of a block by offset and length; `None` when it is not that long.
 pub type ReadPart<'a, E> = dyn FnMut(usize, usize) -> Result<Option<Bytes>, E> + 'a;
 
-/// What is known of a block whose records are wanted.
+/// The sizes needed to locate a block's records.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Layout {
     /// Bytes of the encoded block.
     pub block_bytes: usize,
-    /// Those of its outline, 0 if it has none.
+    /// Bytes of its summary, 0 if it has none.
     pub outline_bytes: usize,
     /// How many records it holds.
     pub count: u32,
@@ -42,8 +42,8 @@ pub struct Offsets {
 }
 
 impl Offsets {
-    /// Reads them, or gives `None` if blocks of this version must be read whole. What the block is like is checked as far as it
-    /// is read; the outer error is the reader's own.
+    /// Reads them, or gives `None` if blocks of this version must be read whole. The layout is validated as
+    /// far as it is read; the outer error is the reader's own.
     pub fn read<E>(
         layout: Layout,
         read: &mut ReadPart<'_, E>,

@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 
 use super::{Filter, Trie};
 
-/// So many filters are compared with a subject one by one: nothing is faster.
+/// Up to this many filters, a linear scan is fastest.
 const FEW: usize = if cfg!(test) { 2 } else { 16 };
 
 /// Filters of which a message has to match one. Among many, that one is looked up. Cloning is cheap.
@@ -16,7 +16,7 @@ pub struct Filters(Option<Arc<Set>>);
 /// Not empty.
 struct Set {
     filters: Box<[Filter]>,
-    /// Made when the first message is compared with many.
+    /// Built lazily on the first match, if there are many filters.
     lookup: OnceLock<Box<Trie<()>>>,
 }
 
@@ -97,7 +97,7 @@ mod tests {
 
     #[test]
     fn a_message_is_not_compared_with_each_of_many_filters() {
-        // Each with each would be twenty billion pairs.
+        // A pairwise comparison would cover twenty billion pairs.
         let count = 100_000;
         let filters = filters((0..count).map(|number| format!("a.{number}")));
 

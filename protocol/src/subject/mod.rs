@@ -1,11 +1,11 @@
 //! Subjects, filters, and which of them match, collide, or contain each other.
 //!
-//! A subject is a sequence of non-empty tokens separated by `.`. In a filter, the token `*` stands for any one
-//! token and a last token `>` for one or more; inside of longer tokens both are ordinary characters.
+//! A subject is a sequence of non-empty tokens separated by `.`. In a filter, the token `*` stands for any
+//! one token and a last token `>` for one or more; inside of longer tokens both are ordinary characters.
 //!
-//! [`Subject`] and [`Filter`] are for configuration and API, where text is checked once. The message path works
-//! on bytes that the protocol does not check: a client may publish on `foo.*` or `foo..x`. Matching takes the
-//! published text literally, and a text with an empty token matches nothing.
+//! [`Subject`] and [`Filter`] are for configuration and API, where text is checked once. The message path
+//! works on bytes that the protocol does not check: a client may publish on `foo.*` or `foo..x`. Matching
+//! takes the published text literally, and a text with an empty token matches nothing.
 
 mod filters;
 mod transform;
@@ -26,7 +26,7 @@ pub use trie::{Trie, has_empty_token};
 pub struct Subject(Arc<str>);
 
 impl Subject {
-    /// The only way in. Code that holds one never checks it again.
+    /// Validates `text`. This is the only constructor, so the value never needs another check.
     pub fn parse<T: AsRef<[u8]> + ?Sized>(text: &T) -> Result<Self, InvalidSubject> {
         let text = text.as_ref();
         match str::from_utf8(text) {
@@ -61,7 +61,7 @@ pub struct Filter {
 }
 
 impl Filter {
-    /// The only way in. Code that holds one never checks it again.
+    /// Validates `text`. This is the only constructor, so the value never needs another check.
     pub fn parse<T: AsRef<[u8]> + ?Sized>(text: &T) -> Result<Self, InvalidSubject> {
         let text = text.as_ref();
         match str::from_utf8(text) {
@@ -101,14 +101,14 @@ impl Filter {
         self.text.split('.')
     }
 
-    /// What every matching subject starts with: the text before the first wildcard. Narrows the search in an
+    /// The prefix of every matching subject: the text before the first wildcard. Narrows the search in an
     /// ordered index.
     #[must_use]
     pub fn literal_prefix(&self) -> &str {
         &self.text[..literal_prefix(self.as_bytes()).len()]
     }
 
-    /// Whether a message published on `subject` is meant.
+    /// Whether it matches a message published on `subject`.
     #[inline]
     #[must_use]
     pub fn matches(&self, subject: &[u8]) -> bool {
@@ -171,7 +171,7 @@ pub fn has_wildcard(filter: &[u8]) -> bool {
     tokens(filter).any(is_wildcard)
 }
 
-/// What every subject starts with that `filter` matches: the text before the first wildcard.
+/// The prefix of every subject that `filter` matches: the text before the first wildcard.
 #[must_use]
 pub fn literal_prefix(filter: &[u8]) -> &[u8] {
     let before = tokens(filter).take_while(|token| !is_wildcard(token));
@@ -215,14 +215,14 @@ pub fn collides(one: &[u8], other: &[u8]) -> bool {
     }
 }
 
-/// The positions of two filters that some subject matches both of, if there are any. Takes about as long as reading them,
-/// however many they are, unless many have wildcards.
+/// The positions of two filters that some subject matches both of, if there are any. Takes about as long as
+/// reading them, however many they are, unless many have wildcards.
 #[must_use]
 pub fn find_collision(filters: &[String]) -> Option<(usize, usize)> {
     let (literals, wild): (Vec<_>, Vec<_>) =
         filters.iter().enumerate().partition(|(_, filter)| !has_wildcard(filter.as_bytes()));
     let mut known = Trie::new();
-    // Those with wildcards first: a literal finds them at once, and they would look at every literal.
+    // Insert wildcard filters first: a literal finds them by lookup, whereas they would scan every literal.
     for (position, filter) in wild.into_iter().chain(literals) {
         let filter = filter.as_bytes();
         if known.has_collision(filter, |()| true) {
@@ -276,8 +276,8 @@ fn is_valid_token(token: &[u8]) -> bool {
     !token.is_empty() && !token.iter().any(|byte| matches!(byte, b' ' | b'\t' | b'\r' | b'\n' | b'\x0c' | 0))
 }
 
-/// The length of a subject is stored and sent in two bytes. One that comes in a header or a configuration may be longer
-/// than any control line.
+/// The length of a subject is stored and sent in two bytes. One that comes in a header or a configuration may
+/// be longer than any control line.
 const SUBJECT_BYTES_MAX: usize = u16::MAX as usize;
 const ANY: &[u8] = b"*";
 const TAIL: &[u8] = b">";

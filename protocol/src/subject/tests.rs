@@ -47,7 +47,7 @@ fn the_filters_that_collide_are_found_among_many() {
     check(&["x", "a.b", "a.*"], Some((1, 2)));
     check(&["a.*", "x", "*.b"], Some((0, 2)));
 
-    // Each with each would be five billion pairs.
+    // A pairwise comparison would cover five billion pairs.
     let mut many: Vec<String> = (0..100_000).map(|number| format!("a.{number}")).collect();
     assert_eq!(find_collision(&many), None);
     many.push("*.99999".to_owned());
@@ -126,8 +126,9 @@ fn a_subject_of_thousands_of_tokens_is_like_any_other() {
     assert!(filter(&long).is_subset_of(&filter("*.>")));
 }
 
-/// Every literal subject of up to four tokens over three letters: the filters below name two letters, so the third
-/// stands for all other tokens, and none is longer than three tokens, so the fourth stands for all longer subjects.
+/// Every literal subject of up to four tokens over three letters: the filters below name two letters, so the
+/// third stands for all other tokens, and none is longer than three tokens, so the fourth stands for all
+/// longer subjects.
 fn universe() -> Vec<String> {
     let mut all = Vec::new();
     let mut longest = vec![String::new()];

@@ -1,13 +1,13 @@
 //! Subjects rewritten by a pattern: `orders.*.*` to `archive.{{wildcard(2)}}.$1`.
 //!
-//! A destination is made of tokens; one that is wholly a placeholder stands for something of the subject, everything
-//! else for itself. The functions are those of nats-server, and so is what they make of a subject.
+//! A destination is made of tokens; one that is wholly a placeholder stands for something of the subject,
+//! everything else for itself. The functions are those of nats-server, and so is what they make of a subject.
 
 use std::fmt;
 
 use super::{Filter, SUBJECT_BYTES_MAX, is_wildcard};
 
-/// A source filter and what its matches become.
+/// A source filter and its destination pattern.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Transform {
     source: Filter,
@@ -59,7 +59,7 @@ enum Part {
     },
 }
 
-/// Why a transform is none, in the words of nats-server.
+/// Why a transform is invalid, with nats-server's error texts.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum InvalidTransform {
     /// The source is not a filter.
@@ -102,8 +102,8 @@ impl Transform {
         Ok(Self { source: filter, destination: parts })
     }
 
-    /// What a subject becomes; `None` if the source does not match it, or if that would be longer than any subject.
-    /// `draw` is for random buckets.
+    /// Transforms a subject. `None` if the source does not match it or the result would be too long. `draw`
+    /// supplies random buckets.
     pub fn apply(&self, subject: &[u8], draw: &mut dyn FnMut() -> u64) -> Option<Vec<u8>> {
         if !self.source.matches(subject) {
             return None;
@@ -258,7 +258,7 @@ fn cut(token: &[u8], at: Option<usize>, out: &mut Vec<u8>) {
     }
 }
 
-/// What lies between delimiters, without what is empty.
+/// The non-empty parts between delimiters.
 fn split<'a>(token: &'a [u8], delimiter: &[u8]) -> Vec<&'a [u8]> {
     let mut pieces = Vec::new();
     let mut rest = token;

@@ -1,9 +1,9 @@
-//! Hot path: which values are registered for a subject. No allocation and no recursion per match, whatever the
-//! subject looks like.
+//! Hot path: which values are registered for a subject. No allocation and no recursion per match, whatever
+//! the subject looks like.
 //!
-//! Filters without wildcards, which are most of them, lie in one hash table and cost one look-up for the whole
-//! subject. Filters with wildcards form a tree with one level per token. The tree branches at a subject only
-//! where `*` and the token itself both lead on, so a match visits each node at most once.
+//! Filters without wildcards, which are most of them, lie in one hash table and cost one look-up for the
+//! whole subject. Filters with wildcards form a tree with one level per token. The tree branches at a subject
+//! only where `*` and the token itself both lead on, so a match visits each node at most once.
 
 use std::collections::HashMap;
 use std::ops::ControlFlow;
@@ -15,8 +15,8 @@ use super::{ANY, TAIL, collides, has_wildcard, tokens};
 
 /// Filters and the values registered under them. One filter may have many values, equal ones too.
 ///
-/// For one subject, values are visited in an order that depends only on what was inserted and removed. The order
-/// of [`Trie::for_each`] is random: sort before anything replicated depends on it.
+/// For one subject, values are visited in an order that depends only on what was inserted and removed. The
+/// order of [`Trie::for_each`] is random: sort before anything replicated depends on it.
 #[derive(Clone, Debug)]
 pub struct Trie<V> {
     literals: HashMap<Box<[u8]>, Values<V>, RandomState>,
@@ -30,7 +30,7 @@ type NodeIndex = u32;
 
 const ROOT: NodeIndex = 0;
 
-/// So many literals are compared with each of some filters: to make something to look them up in takes longer.
+/// Up to this many literals, comparing each with the filters is faster than building an index.
 const LITERALS_FEW: usize = if cfg!(test) { 1 } else { 16 };
 
 impl<V> Default for Trie<V> {
@@ -58,8 +58,8 @@ impl<V> Trie<V> {
         self.len == 0
     }
 
-    /// Registers a value. The filter should be valid: one with an empty token is only found again by `get` and
-    /// `remove`, or by a message on exactly that text, and a `>` that is not last is taken literally.
+    /// Registers a value. The filter should be valid: one with an empty token is only found again by `get`
+    /// and `remove`, or by a message on exactly that text, and a `>` that is not last is taken literally.
     pub fn insert(&mut self, filter: &[u8], value: V) {
         self.len += 1;
         let values = if has_wildcard(filter) {
@@ -100,7 +100,7 @@ impl<V> Trie<V> {
         values.map_or(&[], Values::as_slice)
     }
 
-    /// The same, to change them in place.
+    /// Like `get`, but mutable.
     pub fn get_mut(&mut self, filter: &[u8]) -> &mut [V] {
         let values = if has_wildcard(filter) {
             self.tree_path(filter).map(|path| self.nodes[path.last as usize].values_mut(path.tail))
@@ -153,8 +153,8 @@ impl<V> Trie<V> {
             || self.has_collision_in_tree(filter, counts)
     }
 
-    /// The same for any of `filters`. Takes about as long as reading both, however many they are, unless many have wildcards:
-    /// see [`comparisons_with`](Self::comparisons_with).
+    /// Like `has_collision`, for any of `filters`. Takes about as long as reading both, however many they
+    /// are, unless many have wildcards: see [`comparisons_with`](Self::comparisons_with).
     #[must_use]
     pub fn has_collision_with<'a>(
         &self,
@@ -164,7 +164,8 @@ impl<V> Trie<V> {
         if self.is_empty() {
             return false;
         }
-        // Where there are many literals, none is compared with each filter: all are looked up among those with wildcards.
+        // Where there are many literals, none is compared with each filter: all are looked up among those
+        // with wildcards.
         let mut wild = (self.literals.len() > LITERALS_FEW).then(Trie::new);
         for filter in filters {
             let is_found = match &mut wild {
@@ -183,7 +184,8 @@ impl<V> Trie<V> {
         literals.any(|(literal, values)| wild.has_match(literal) && values.as_slice().iter().any(&mut counts))
     }
 
-    /// How many steps [`has_collision_with`](Self::has_collision_with) takes at the most because of wildcards, here or there.
+    /// How many steps [`has_collision_with`](Self::has_collision_with) takes at the most because of
+    /// wildcards, here or there.
     #[must_use]
     pub fn comparisons_with<'a>(&self, filters: impl IntoIterator<Item = &'a [u8]>) -> usize {
         if self.is_empty() {
@@ -197,7 +199,7 @@ impl<V> Trie<V> {
                 literals += 1;
             }
         }
-        // To find out where a subject leads takes longer than to let a few go everywhere.
+        // With few literals, assuming that each visits every node is cheaper than computing the bound.
         let per_literal = if literals > LITERALS_FEW { self.nodes_per_match() } else { self.nodes.len() };
         let of_trees = wild.len().saturating_mul(self.nodes.len());
         let of_own = self.literals.len().saturating_mul(wild.nodes_per_match());
@@ -205,7 +207,7 @@ impl<V> Trie<V> {
         of_trees.saturating_add(of_own).saturating_add(of_others)
     }
 
-    /// How many nodes the subject leads to that leads to the most.
+    /// The maximum number of nodes that matching one subject visits.
     fn nodes_per_match(&self) -> usize {
         // Parents come before their children.
         let mut order = vec![ROOT];
@@ -389,7 +391,7 @@ impl<V> Trie<V> {
             at = child;
         }
         let removed = self.nodes[at as usize].values_mut(tail).remove(remove);
-        // Nodes that lead nowhere go back from the leaf up.
+        // Free empty nodes from the leaf up.
         while let Some((parent, token)) = parents.pop()
             && self.nodes[at as usize].is_leaf()
             && self.nodes[at as usize].here.is_empty()
@@ -431,7 +433,7 @@ fn split_tail(filter: &[u8]) -> (Option<&[u8]>, Tail) {
     }
 }
 
-/// What is left of a filter on the way down the tree.
+/// The remainder of a filter during descent.
 #[derive(Clone, Copy)]
 enum Rest<'a> {
     Nothing,
@@ -614,8 +616,8 @@ impl<V> Values<V> {
     }
 }
 
-/// Branches of a walk that are still to be taken: node and offset of its next token. Few subjects have more than
-/// a handful, so the first ones need no allocation.
+/// Branches of a walk that are still to be taken: node and offset of its next token. Few subjects have more
+/// than a handful, so the first ones need no allocation.
 #[derive(Default)]
 struct Stack {
     first: [(NodeIndex, u32); 16],

@@ -1,8 +1,8 @@
-//! Hot path: what the server sends, appended to an output buffer. One copy per byte, no formatting machinery, no
-//! allocation but the growth of the buffer.
+//! Hot path: what the server sends, appended to an output buffer. One copy per byte, no formatting machinery,
+//! no allocation but the growth of the buffer.
 //!
-//! A session that writes payloads from shared memory encodes only the [`message_head`] and puts header, payload
-//! and [`CRLF`] behind it itself; [`message`] does all of it for small messages.
+//! A session that writes payloads from shared memory encodes only the [`message_head`] and puts header,
+//! payload and [`CRLF`] behind it itself; [`message`] does all of it for small messages.
 
 use bytes::BufMut;
 
@@ -24,7 +24,7 @@ pub struct Message<'a> {
     pub subject: &'a [u8],
     /// The client's name for the subscription.
     pub sid: &'a [u8],
-    /// Where answers go; empty if none are wanted.
+    /// The reply subject; empty if none are wanted.
     pub reply: &'a [u8],
     /// The header block; leave it empty for a client that did not announce header support.
     pub header: &'a [u8],
@@ -69,7 +69,7 @@ pub fn message_len_max(message: &Message<'_>) -> usize {
     texts + message.header.len() + message.payload.len() + 64
 }
 
-/// Appends the answer to a request that nobody received: a bare 503 on the requestor's own subscription.
+/// Appends the response to a request without subscribers: a bare 503 on the requestor's own subscription.
 pub fn no_responders(out: &mut impl BufMut, reply: &[u8], sid: &[u8], subject: &[u8]) {
     let parts: [&[u8]; 3] = [b"NATS/1.0 503\r\nNats-Subject: ", subject, b"\r\n\r\n"];
     let header_len = parts.iter().map(|part| part.len() as u64).sum();

@@ -29,7 +29,7 @@ impl<'a> HeaderBlock<'a> {
         })
     }
 
-    /// The same, if the value is UTF-8.
+    /// Like `get`, if the value is UTF-8.
     #[must_use]
     pub fn get_str(self, name: &str) -> Option<&'a str> {
         std::str::from_utf8(self.get(name)?).ok()
@@ -72,8 +72,8 @@ impl<'a> HeaderBlock<'a> {
     }
 }
 
-/// Whether a message with this block is a delete marker, or the purge of a key: it expires without another marker. Blocks are
-/// stored with the answer, which replicas decide by, so it must never change.
+/// Whether a message with this block is a delete marker, or the purge of a key: it expires without another
+/// marker. The result is stored in blocks and replicas apply by it, so this rule must never change.
 #[must_use]
 pub fn is_delete_marker(block: &[u8]) -> bool {
     HeaderBlock(block).iter().any(|(name, value)| match name {
@@ -83,8 +83,8 @@ pub fn is_delete_marker(block: &[u8]) -> bool {
     })
 }
 
-/// The block as it is stored in a stream: without a status, and empty if nothing else is left. A block without
-/// status is not copied.
+/// The block as it is stored in a stream: without a status, and empty if nothing else is left. A block
+/// without status is not copied.
 #[must_use]
 pub fn without_status(block: &[u8]) -> Cow<'_, [u8]> {
     let Some(line_end) = memchr(b'\r', block) else { return Cow::Borrowed(block) };

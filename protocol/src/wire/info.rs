@@ -5,7 +5,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-/// What INFO tells a client. Field order and what is left out when empty are nats-server's.
+/// The INFO document. Field order and what is left out when empty are nats-server's.
 #[derive(Clone, Debug, Default, Eq, PartialEq, Serialize)]
 pub struct ServerInfo {
     /// The server's public nkey; a new one at each start.
@@ -53,13 +53,13 @@ pub struct ServerInfo {
     /// The client's address as seen from here.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub client_ip: String,
-    /// What to sign for nkey or JWT authentication.
+    /// The nonce to sign for nkey or JWT authentication.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub nonce: String,
     /// The cluster's name.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub cluster: String,
-    /// Whether that name was made up.
+    /// Whether that name was generated.
     #[serde(skip_serializing_if = "is_false")]
     pub cluster_dynamic: bool,
     /// The JetStream domain.
@@ -95,7 +95,8 @@ pub struct ServerInfo {
     pub levee: String,
 }
 
-/// What a client says in CONNECT. Unknown fields are ignored. An empty text means that the client did not set it.
+/// The options in a client's CONNECT. Unknown fields are ignored. An empty text means that the client did not
+/// set it.
 #[derive(Clone, Deserialize, Eq, PartialEq, Serialize)]
 pub struct ConnectOptions {
     /// Confirm each op with `+OK`.
@@ -129,7 +130,7 @@ pub struct ConnectOptions {
     pub echo: bool,
     /// The client understands header blocks.
     pub headers: bool,
-    /// Answer requests that nobody receives; needs headers.
+    /// Send a 503 for requests without subscribers; needs headers.
     pub no_responders: bool,
     /// Legacy; any use is refused.
     pub account: String,
@@ -140,14 +141,15 @@ pub struct ConnectOptions {
     pub proxy_signature: String,
 }
 
-/// A CONNECT document that is not one. The connection is closed without a word, as nats-server does.
+/// A malformed CONNECT document. The connection is closed without an error message, as in nats-server.
 #[derive(Debug, thiserror::Error)]
 #[error("CONNECT with malformed JSON: {0}")]
 pub struct MalformedConnect(#[from] serde_json::Error);
 
 impl ConnectOptions {
-    /// These options and what the argument of CONNECT says otherwise, read as nats-server does: what is left out or `null`
-    /// stays, names are in any case, the last of two with one name counts, and text that is not UTF-8 is repaired.
+    /// These options updated with a CONNECT document, parsed as nats-server does: absent or `null` fields are
+    /// unchanged, names are in any case, the last of two with one name counts, and text that is not UTF-8 is
+    /// repaired.
     pub fn updated(&self, json: &[u8]) -> Result<Self, MalformedConnect> {
         let said: Option<Map<String, Value>> = serde_json::from_str(&String::from_utf8_lossy(json))?;
         let mut fields = serde_json::to_value(self)?;
@@ -157,7 +159,7 @@ impl ConnectOptions {
         Ok(serde_json::from_value(fields)?)
     }
 
-    /// What the protocol refuses whatever the credentials are: the exact `-ERR` text to close with.
+    /// The exact `-ERR` text to close with, if the options are invalid regardless of credentials.
     #[must_use]
     pub fn refusal(&self) -> Option<&'static str> {
         if !matches!(self.protocol, 0 | 1) {
@@ -173,7 +175,7 @@ impl ConnectOptions {
     }
 }
 
-/// What is in force before CONNECT.
+/// The options in effect before CONNECT.
 impl Default for ConnectOptions {
     fn default() -> Self {
         Self {

@@ -1,8 +1,8 @@
-//! The NATS text protocol, as bytes: what clients send ([`parse`]), what they are sent ([`encode`]), the JSON of
-//! INFO and CONNECT ([`info`]), and header blocks ([`headers`]).
+//! The NATS text protocol, as bytes: what clients send ([`parse`]), what they are sent ([`encode`]), the JSON
+//! of INFO and CONNECT ([`info`]), and header blocks ([`headers`]).
 //!
-//! A session owns the read buffer. The parser tells it, op by op, where things lie in that buffer; nothing is
-//! copied and nothing is allocated. Who may do what, and what an op means, is the session's business.
+//! A session owns the read buffer. The parser returns, op by op, spans into that buffer; nothing is copied or
+//! allocated. Authorization and the meaning of ops are left to the session.
 
 pub mod encode;
 pub mod headers;
@@ -39,13 +39,13 @@ impl Span {
         (self.end - self.start) as usize
     }
 
-    /// Whether it covers nothing, which is how an absent reply, queue or header is told.
+    /// Whether it covers nothing, which is how an absent reply, queue or header is represented.
     #[must_use]
     pub fn is_empty(self) -> bool {
         self.start == self.end
     }
 
-    /// The same as a range, for `Bytes::slice`.
+    /// The span as a range, for `Bytes::slice`.
     #[must_use]
     pub fn range(self) -> Range<usize> {
         self.start as usize..self.end as usize
@@ -57,8 +57,8 @@ impl Span {
         &buf[self.range()]
     }
 
-    /// The same bytes after `consumed` bytes were dropped from the front of the buffer. An empty span has no place
-    /// and stays empty.
+    /// The same bytes after `consumed` bytes were dropped from the front of the buffer. An empty span has no
+    /// place and stays empty.
     #[must_use]
     pub fn rebased(self, consumed: usize) -> Self {
         if self.is_empty() {
@@ -73,7 +73,7 @@ impl Span {
 /// One operation of a client. Spans count from the start of the slice given to [`Parser::next`].
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum ClientOp {
-    /// `CONNECT {json}`: who the client is and what it can do.
+    /// `CONNECT {json}`: the client's identity and capabilities.
     Connect {
         /// The document, for [`ConnectOptions::updated`].
         json: Span,
@@ -86,13 +86,13 @@ pub enum ClientOp {
     Info,
     /// `+OK` from a client means nothing and is ignored.
     Ok,
-    /// `-ERR` from a client: it gives up, and the connection is closed without an answer.
+    /// `-ERR` from a client: it gives up, and the connection is closed without a response.
     Err,
     /// `PUB` or `HPUB`, payload included.
     Publish(PublishOp),
     /// `SUB`.
     Subscribe {
-        /// What is subscribed to; not validated here, because an invalid subject keeps the connection open.
+        /// The subject filter; not validated here, because an invalid subject keeps the connection open.
         subject: Span,
         /// The queue group; empty for a plain subscription.
         queue: Span,
@@ -111,9 +111,9 @@ pub enum ClientOp {
 /// A message that a client publishes.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct PublishOp {
-    /// Where to. Not validated: the protocol tolerates wildcards and empty tokens here.
+    /// The subject. Not validated: the protocol tolerates wildcards and empty tokens here.
     pub subject: Span,
-    /// Where answers go; empty if no answer is wanted.
+    /// The reply subject; empty if no response is wanted.
     pub reply: Span,
     /// The header block; empty if there is none.
     pub header: Span,

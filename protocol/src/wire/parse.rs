@@ -1,9 +1,9 @@
-//! Hot path: client bytes become ops. Zero copies, zero allocations; a control line is scanned once, a payload
-//! never.
+//! Hot path: client bytes become ops. Zero copies, zero allocations; a control line is scanned once, a
+//! payload never.
 //!
-//! The caller owns a contiguous buffer, asks for op after op, drops what was consumed and reads more when
-//! [`Parser::next`] says `None`. What was already learned about an unfinished op is remembered, so a payload that
-//! arrives in a thousand reads costs a thousand comparisons and no second look at its control line.
+//! The caller owns a contiguous buffer, parses op after op, drops the consumed bytes and reads more when
+//! [`Parser::next`] returns `None`. The parser keeps the state of an incomplete op, so a payload that arrives
+//! in a thousand reads costs a thousand comparisons and no rescan of its control line.
 //!
 //! Every decision depends on the bytes only and never on how they were split across reads.
 
@@ -11,7 +11,7 @@ use memchr::memchr;
 
 use super::{ClientOp, PublishOp, Span};
 
-/// What a client may send at most.
+/// Size limits for client input.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Limits {
     /// Bytes of a control line after the verb and the blank that follows it, line end excluded.
@@ -49,13 +49,13 @@ pub enum ProtocolError {
     /// Too few or too many arguments, or sizes that are not sizes.
     #[error("{verb} with bad arguments")]
     Arguments {
-        /// Whose arguments.
+        /// The verb.
         verb: &'static str,
     },
 }
 
 impl ProtocolError {
-    /// The text of the `-ERR` that is sent before closing. `None`: NATS closes without a word.
+    /// The text of the `-ERR` that is sent before closing. `None`: NATS closes without an error message.
     #[must_use]
     pub fn wire_text(&self) -> Option<&'static str> {
         match self {
@@ -74,7 +74,7 @@ pub struct Parser {
     unfinished: Unfinished,
 }
 
-/// What is known about the op whose bytes have not all arrived. `at` is where it starts in the caller's slice.
+/// The state of the op whose bytes have not all arrived. `at` is where it starts in the caller's slice.
 #[derive(Clone, Copy, Debug)]
 enum Unfinished {
     Nothing,
@@ -108,7 +108,8 @@ impl Parser {
         Self { limits, unfinished: Unfinished::Nothing }
     }
 
-    /// Changes the payload limit from the next control line on: limits of accounts and users come with CONNECT.
+    /// Changes the payload limit from the next control line on: limits of accounts and users come with
+    /// CONNECT.
     pub fn set_max_payload(&mut self, max_payload: usize) {
         self.limits.max_payload = max_payload;
     }
@@ -124,8 +125,9 @@ impl Parser {
         self.limits
     }
 
-    /// Parses the op that starts at `at`. Returns it with the offset of the op after it, or `None` if more bytes
-    /// are needed; then call again with the same op start (rebased if bytes were dropped) and more bytes behind.
+    /// Parses the op that starts at `at`. Returns it with the offset of the op after it, or `None` if more
+    /// bytes are needed; then call again with the same op start (rebased if bytes were dropped) and more
+    /// bytes behind.
     ///
     /// After an error the connection is to be closed; calling again reports the same error.
     #[inline]
@@ -145,7 +147,7 @@ impl Parser {
                 self.unfinished = Unfinished::Nothing;
                 return self.payload(buf, at, publish);
             }
-            // The caller skipped an op or forgot to rebase. What was remembered is then about other bytes.
+            // The caller skipped an op or forgot to rebase, so the saved state refers to other bytes.
             Unfinished::Line { .. } | Unfinished::Payload { .. } => self.unfinished = Unfinished::Nothing,
         }
         if let Some(&[p, u, b, b' ']) = buf.get(at..at + 4)
@@ -156,7 +158,8 @@ impl Parser {
         self.dispatch(buf, at, scanned)
     }
 
-    /// Tells that the caller dropped `consumed` bytes from the front of its buffer, all before the current op.
+    /// Records that the caller dropped `consumed` bytes from the front of its buffer, all before the current
+    /// op.
     pub fn rebase(&mut self, consumed: usize) {
         match &mut self.unfinished {
             Unfinished::Nothing => {}
@@ -273,8 +276,8 @@ impl Parser {
         self.payload(buf, at, publish)
     }
 
-    /// Completes a publish if its payload and the CRLF after it are there. A byte that should be CR and is not
-    /// is an error as soon as it is seen.
+    /// Completes a publish if its payload and the CRLF after it are there. A byte that should be CR and is
+    /// not is an error as soon as it is seen.
     #[inline]
     fn payload(
         &mut self,
@@ -334,7 +337,7 @@ impl Parser {
         let [sid, second, ..] = arguments.spans;
         let max = match arguments.count {
             1 => None,
-            // What is not a number means no maximum: the subscription ends now, as in nats-server.
+            // A non-numeric value means no maximum: the subscription ends now, as in nats-server.
             2 => Some(parse_size(second.of(buf)).unwrap_or(0) as u64),
             _ => return Err(bad),
         };
@@ -388,7 +391,7 @@ impl Parser {
     ) -> Result<Option<(Arguments, usize)>, ProtocolError> {
         let window_end = self.window_end(buf, after_verb);
         let window = &buf[..window_end];
-        // A line that dribbles in is split once, when it is whole.
+        // A line that arrives in pieces is split once, when it is complete.
         let dribbles = scanned > after_verb && memchr(b'\n', &window[scanned.min(window_end)..]).is_none();
         let split = if dribbles { None } else { Arguments::split(window, after_verb) };
         let Some((arguments, line_end)) = split else {
@@ -506,7 +509,8 @@ fn argument_end(window: &[u8], mut at: usize) -> Option<usize> {
     const HIGHS: u64 = u64::from_ne_bytes([0x80; 8]);
     while let Some(&eight) = window.get(at..).and_then(<[u8]>::first_chunk::<8>) {
         let word = u64::from_le_bytes(eight);
-        // The lowest flagged byte is the first byte below 0x21; flags above it may be wrong through the borrow.
+        // The lowest flagged byte is the first byte below 0x21; flags above it may be wrong through the
+        // borrow.
         let low = word.wrapping_sub(ONES * 0x21) & !word & HIGHS;
         if low == 0 {
             at += 8;

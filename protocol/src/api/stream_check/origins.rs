@@ -1,4 +1,4 @@
-//! What a configuration says of the streams that it mirrors or sources. The order of the checks is nats-server's.
+//! Validation of a stream's mirror and sources. The order of the checks is nats-server's.
 
 use std::collections::BTreeSet;
 
@@ -88,7 +88,7 @@ pub(super) fn check_sources(config: &StreamConfig) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// What is said of a destination: here nats-server does not tell the number that is out of range.
+/// The error text for a destination. Here nats-server omits the number that is out of range.
 fn words(error: &InvalidTransform) -> String {
     match error {
         InvalidTransform::OutOfRange(token, _) => {
@@ -98,7 +98,7 @@ fn words(error: &InvalidTransform) -> String {
     }
 }
 
-/// What is wrong with the transforms of an origin.
+/// An error in the transforms of an origin.
 enum Wrong {
     Source(InvalidTransform),
     Destination(InvalidTransform),
@@ -153,7 +153,8 @@ fn check_filter(origin: &StreamSource, whose: &str) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// A consumer that the owner made says itself where to begin and what is read. What subjects become is another thing.
+/// A user-created consumer defines its own start position and filters. Subject transforms are independent of
+/// it.
 fn consumer_is_sound(origin: &StreamSource) -> bool {
     let Some(SourceConsumer { name, deliver_subject }) = &origin.consumer else { return true };
     ConsumerName::parse(name).is_ok()

@@ -240,7 +240,7 @@ fn transforms_of_an_origin_may_be_many_and_not_overlap() {
     let wild = (0..2000).map(|number| format!("w.{number}.*"));
     let mut sources: Vec<String> = wild.chain((0..200_000).map(|number| format!("l.{number}"))).collect();
 
-    // Each with each would be 400 million pairs.
+    // A pairwise comparison would cover 400 million pairs.
     assert_eq!(check(&sources), Ok(()));
     sources.push("w.7.x".to_owned());
     assert_eq!(check(&sources), Err(ApiError::source_filters_overlap()));

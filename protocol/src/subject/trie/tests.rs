@@ -145,7 +145,7 @@ fn many_filters_are_compared_with_many_at_once() {
     let mut trie = Trie::new();
     literals.iter().for_each(|literal| trie.insert(literal.as_bytes(), ()));
 
-    // Each with each would be 400 million pairs.
+    // A pairwise comparison would cover 400 million pairs.
     assert!(!trie.has_collision_with(wild.iter().map(String::as_bytes), |()| true));
     wild.push("*.199999".to_owned());
     assert!(trie.has_collision_with(wild.iter().map(String::as_bytes), |()| true));

@@ -2,7 +2,7 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// What an op says, with its texts instead of spans: comparable across buffers.
+/// An op with texts instead of spans, comparable across buffers.
 #[derive(Clone, Debug, Eq, PartialEq)]
 enum Said {
     Connect(String),
@@ -31,8 +31,8 @@ fn said(op: ClientOp, buf: &[u8]) -> Said {
     }
 }
 
-/// Feeds the input in pieces, dropping what was consumed after each, as a session does. Also returns the most bytes
-/// that had to be kept for an unfinished op.
+/// Feeds the input in pieces, dropping what was consumed after each, as a session does. Also returns the most
+/// bytes that had to be kept for an unfinished op.
 fn feed<'a>(
     limits: Limits,
     pieces: impl IntoIterator<Item = &'a [u8]>,
