@@ -177,7 +177,7 @@ mod tests {
     use crate::time::Timestamp;
 
     #[test]
-    fn an_answer_that_contradicts_itself_is_refused() {
+    fn an_inconsistent_response_is_rejected() {
         let mut builder = BlockBuilder::timed(0);
         let record = RecordRef { timestamp: Timestamp(3), subject: b"a", header: b"", payload: b"x" };
         builder.push_timed(RecordFlags::COPIED, &record);
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_comes_back() {
+    fn an_error_response_round_trips() {
         assert_eq!(
             FetchAnswer::refused(&ApiError::stream_not_found()).refusal(),
             Some(ApiError::stream_not_found())

@@ -558,7 +558,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn the_room_of_its_messages_is_enough_for_a_block() {
+    fn a_block_fits_in_the_space_reserved_for_its_messages() {
         for count in [1, 2, 2048] {
             let bytes = count * (RECORD_ROOM_BYTES + "subject".len() + "payload".len());
             let mut builder = BlockBuilder::with_capacity(bytes);
@@ -615,7 +615,7 @@ mod tests {
     }
 
     #[test]
-    fn records_tell_their_chain() {
+    fn records_keep_their_chain() {
         let mut builder = BlockBuilder::default();
         builder.chain_last(9);
         builder.push(b"a", b"", b"x");
@@ -669,7 +669,7 @@ mod tests {
         }
 
         #[test]
-        fn damaged_bytes_are_refused_and_never_panic(flip in any::<usize>(), cut in any::<usize>()) {
+        fn corrupt_bytes_are_refused_and_never_panic(flip in any::<usize>(), cut in any::<usize>()) {
             let mut builder = BlockBuilder::default();
             builder.push(b"orders.eu", b"NATS/1.0\r\nA: b\r\n\r\n", b"pay");
             builder.push(b"orders.us", b"", b"");

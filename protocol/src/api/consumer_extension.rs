@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_an_option_is_refused_with_what_to_do() {
+    fn invalid_options_are_rejected_with_a_hint() {
         for (key, value, hint) in [
             ("levee.dead_leter", "dead", "no such option"),
             ("levee.dead_letter", "", "without wildcards"),

@@ -53,7 +53,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn numbers_come_back(unsigned in any::<u64>(), signed in any::<i64>()) {
+        fn numbers_round_trip(unsigned in any::<u64>(), signed in any::<i64>()) {
             let mut out = Vec::new();
             push_u64(&mut out, unsigned);
             prop_assert_eq!(parse_u64(&out), Some(unsigned));

@@ -368,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn subjects_are_taken_apart_by_their_rows() {
+    fn subjects_are_parsed_by_their_rows() {
         check("$JS.API.INFO", Some((Endpoint::AccountInfo, "", "", "")));
         check("$JS.hub.API.INFO", Some((Endpoint::AccountInfo, "", "", "")));
         check("$JS.API.STREAM.CREATE.S", Some((Endpoint::StreamCreate, "S", "", "")));
@@ -384,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_in_the_table_is_nobodys() {
+    fn unknown_subjects_match_no_endpoint() {
         for subject in [
             "$JS.API",
             "$JS.API.",
@@ -419,7 +419,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_carry_what_the_answer_always_carries() {
+    fn errors_carry_the_mandatory_response_fields() {
         let text = String::from_utf8(Endpoint::StreamInfo.failure(&ApiError::stream_not_found())).unwrap();
 
         assert_eq!(

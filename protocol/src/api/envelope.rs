@@ -381,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn words_that_are_not_of_the_enum_are_quoted_twice() {
+    fn unknown_enum_values_are_quoted_twice() {
         assert_eq!(
             refusal::<StreamConfigRequest>(r#"{"name": "GE", "retention": "x"}"#),
             r#"invalid JSON: can not unmarshal "\"x\"""#
@@ -389,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn syntax_errors_tell_the_offset_and_type_errors_the_types() {
+    fn syntax_errors_report_the_offset_and_type_errors_the_types() {
         assert_eq!(
             refusal::<PurgeRequest>("{x"),
             "invalid JSON: invalid character 'x' looking for beginning of object key string at offset 2"
@@ -441,7 +441,7 @@ mod tests {
     }
 
     #[test]
-    fn only_capitals_in_names_of_fields_cost_a_detour() {
+    fn only_capitals_in_field_names_take_the_slow_path() {
         let check = |body: &str, expected| {
             assert_eq!(has_capital_fields(body.as_bytes()), expected, "{body}");
         };
@@ -462,7 +462,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_begin_with_their_type_and_escape_angle_brackets() {
+    fn responses_begin_with_their_type_and_escape_angle_brackets() {
         #[derive(Serialize)]
         struct Body {
             subject: &'static str,

@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn what_varies_is_filled_in() {
+    fn placeholders_are_filled_in() {
         let error = ApiError::wrong_last_sequence(3);
 
         assert_eq!((error.code, error.err_code), (400, 10071));

@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_said_about_a_batch_is_as_in_nats() {
+    fn flow_control_messages_match_nats() {
         assert_eq!(flow_ack(0, 100), br#"{"type":"ack","seq":0,"msgs":100}"#);
         assert_eq!(flow_gap(2, 5), br#"{"type":"gap","last_seq":2,"seq":5}"#);
         assert_eq!(

@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn shown_keys_that_come_back_are_not_stored() {
+    fn response_only_keys_are_not_stored() {
         let mut config = StreamConfig::default();
         config.metadata.insert("mine".to_owned(), "kept".to_owned());
         config.store_metadata();

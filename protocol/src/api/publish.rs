@@ -354,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn values_that_can_not_be_right_are_kept_for_their_rule() {
+    fn invalid_values_are_kept_for_later_validation() {
         let block = b"NATS/1.0\r\nNats-Expected-Last-Sequence: x\r\nNats-Rollup: bogus\r\nNats-TTL: 1ms\r\nNats-Incr: 1.5\r\n\r\n";
 
         let intent = PublishIntent::parse(block).unwrap();
@@ -391,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_are_the_bytes_of_nats() {
+    fn publish_acks_match_nats_byte_for_byte() {
         let check = |ack: PubAck<'_>, expected: &str| {
             let mut out = Vec::new();
             ack.encode(&mut out);
@@ -416,7 +416,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn answers_are_json_whatever_the_names(stream in ".*", domain in ".*", seq in any::<u64>()) {
+        fn publish_acks_are_json_for_any_names(stream in ".*", domain in ".*", seq in any::<u64>()) {
             let mut out = Vec::new();
             PubAck { stream: &stream, seq: Seq(seq), domain: &domain, ..PubAck::default() }.encode(&mut out);
             let value: serde_json::Value = serde_json::from_slice(&out).expect("JSON");

@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn a_header_says_how_far_the_source_was_that_it_was_written_for() {
+    fn a_header_gives_the_position_of_its_own_source() {
         let plain = "S > >";
         let changed = "S a.* x.{{wildcard( 1 )}}";
         for (key, value, expected) in [

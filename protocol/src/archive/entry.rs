@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_archive_is_refused_with_what_is_wrong() {
+    fn invalid_archives_are_rejected_with_the_reason() {
         let refused = |bytes: &[u8]| entries(&plain(bytes), 10).unwrap_err().to_string();
         let with = |rest: &[u8]| refused(&[&MAGIC[..], rest].concat());
 
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn what_holds_much_in_little_is_not_unpacked_at_once() {
+    fn highly_compressed_input_is_not_expanded_at_once() {
         // 4 MiB of zeros in a block of a few bytes, and a thousand of these.
         let zeros = vec![0_u8; 4 << 20];
         let mut block = vec![0x80, 0x80, 0x80, 2, 0, 0, 1, 1];

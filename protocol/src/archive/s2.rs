@@ -200,7 +200,7 @@ mod tests {
         }
 
         #[test]
-        fn damage_never_panics_and_never_passes(noise in prop::collection::vec(any::<u8>(), 1..300), flip in any::<usize>()) {
+        fn corruption_never_panics_and_never_passes(noise in prop::collection::vec(any::<u8>(), 1..300), flip in any::<usize>()) {
             let mut stream = Vec::new();
             Compressor::default().compress(&noise, &mut stream);
             let at = flip % (stream.len() * 8);

@@ -317,7 +317,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn an_outline_tells_what_the_records_tell(
+        fn a_summary_matches_the_records(
             told in told(), timed in any::<bool>(), order in prop::collection::vec(any::<u32>(), 0..20),
         ) {
             let block = block(&told, timed);
@@ -334,7 +334,7 @@ mod tests {
         }
 
         #[test]
-        fn a_damaged_outline_is_refused_and_never_panics(
+        fn a_corrupt_summary_is_refused_and_never_panics(
             told in told(), flip in any::<usize>(), cut in any::<usize>(), position in any::<u32>(),
         ) {
             let block = block(&told, true);
@@ -354,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn an_outline_is_small_or_left_out() {
+    fn a_summary_is_small_or_left_out() {
         let same: Vec<Told> = vec![(1, 0, 1000, 0); 1000];
         let same = block(&same, false);
         assert!(same.outline().unwrap().len() < 1300);

@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_record_ends_where_the_outline_begins() {
+    fn the_last_record_ends_where_the_summary_begins() {
         let message = (b"a".to_vec(), Vec::new(), vec![7; 2000]);
         let block = block(&vec![message; 40], false);
         let outline_bytes = block.outline().expect("it is large").len();

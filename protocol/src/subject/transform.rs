@@ -364,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_transform_is_refused_in_the_words_of_nats() {
+    fn invalid_transforms_are_rejected_with_the_texts_of_nats() {
         let check = |source, destination, words: &str| {
             assert_eq!(Transform::parse(source, destination).unwrap_err().to_string(), words);
         };

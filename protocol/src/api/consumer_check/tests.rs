@@ -25,7 +25,7 @@ fn check_document(subject: &str, config: &str, shown: &str) {
 }
 
 #[test]
-fn what_is_not_set_gets_its_default() {
+fn unset_fields_get_their_defaults() {
     check_document(
         "CREATE.C1.p1",
         r#"{"durable_name": "p1", "ack_policy": "explicit"}"#,
@@ -59,7 +59,7 @@ fn what_is_not_set_gets_its_default() {
 }
 
 #[test]
-fn refusals_have_the_numbers_and_texts_of_nats() {
+fn errors_have_the_codes_and_texts_of_nats() {
     let c1 = stream(r#"{"name": "C1", "subjects": ["c1.*"]}"#);
     let check = |subject: &str, config: &str, err_code: u16, description: &str| {
         let body = format!(r#"{{"stream_name": "C1", "config": {config}}}"#);
@@ -265,7 +265,7 @@ fn pedantic_requests_are_not_adjusted() {
 }
 
 #[test]
-fn checking_again_changes_nothing() {
+fn validation_is_idempotent() {
     let c1 = stream(r#"{"name": "C1"}"#);
     for config in [
         r#"{"durable_name": "a", "ack_policy": "explicit"}"#,

@@ -11,7 +11,7 @@ fn validate(body: &str) -> Result<StreamConfig, ApiError> {
 }
 
 #[test]
-fn what_is_not_set_gets_its_default() {
+fn unset_fields_get_their_defaults() {
     let config = validate(r#"{"name": "G1"}"#).unwrap();
 
     assert_eq!(config.subjects, ["G1"]);
@@ -37,7 +37,7 @@ fn the_duplicate_window_follows_max_age_and_the_server() {
 }
 
 #[test]
-fn refusals_have_the_numbers_and_texts_of_nats() {
+fn errors_have_the_codes_and_texts_of_nats() {
     let check = |body: &str, err_code: u16, description: &str| {
         let error = validate(body).unwrap_err();
         assert_eq!((error.err_code, error.description.as_str()), (err_code, description), "{body}");
@@ -183,7 +183,7 @@ fn what_a_marker_ttl_and_schedules_imply_is_switched_on() {
 }
 
 #[test]
-fn what_a_transform_makes_of_all_messages_may_be_published_again_as_it_is() {
+fn the_output_of_a_transform_of_all_messages_may_be_republished() {
     let config = |subjects: &str, dest: &str, more: &str| {
         let transform = format!(r#""subject_transform": {{"src": "t.>", "dest": "{dest}"}}"#);
         let republish = r#""republish": {"src": ">", "dest": ">"}"#;
@@ -206,7 +206,7 @@ fn advisories_of_accounts_and_streams_may_be_captured() {
 }
 
 #[test]
-fn checking_again_changes_nothing() {
+fn validation_is_idempotent() {
     for body in [
         r#"{"name": "G1"}"#,
         r#"{"name": "TT", "subject_delete_marker_ttl": 5000000000}"#,

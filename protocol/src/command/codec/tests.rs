@@ -230,12 +230,12 @@ fn meta_commands() -> impl Strategy<Value = MetaCommand> {
 
 proptest! {
     #[test]
-    fn stream_commands_come_back(command in commands()) {
+    fn stream_commands_round_trip(command in commands()) {
         prop_assert_eq!(StreamCommand::decode(command.encode().into_bytes()), Ok(command));
     }
 
     #[test]
-    fn meta_commands_come_back(command in meta_commands()) {
+    fn meta_commands_round_trip(command in meta_commands()) {
         prop_assert_eq!(MetaCommand::decode(&command.encode().into_bytes()), Ok(command));
     }
 

@@ -152,7 +152,7 @@ fn many_filters_are_compared_with_many_at_once() {
 }
 
 #[test]
-fn what_takes_long_to_compare_is_known_before() {
+fn the_cost_of_a_comparison_is_known_in_advance() {
     let literals: Vec<String> = (0..1000).map(|number| format!("a.{number}")).collect();
     let mut trie = trie(&["z.*", "z.x.>"]);
     literals.iter().for_each(|literal| trie.insert(literal.as_bytes(), ""));

@@ -224,7 +224,7 @@ fn what_is_not_a_client_operation_is_refused_at_its_first_wrong_byte() {
 }
 
 #[test]
-fn bad_arguments_close_without_a_word() {
+fn bad_arguments_close_without_an_error_message() {
     for input in [
         "PUB foo\r\n",
         "PUB \r\n",
@@ -345,7 +345,7 @@ fn an_absent_reply_stays_absent_when_the_buffer_moves_under_a_pending_payload() 
 }
 
 #[test]
-fn what_was_remembered_about_other_bytes_is_not_used() {
+fn stale_parser_state_is_not_used() {
     let mut parser = Parser::new(Limits::default());
     assert_eq!(parser.next(b"..PUB foo 500\r\n", 2), Ok(None));
 
