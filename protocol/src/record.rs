@@ -7,7 +7,7 @@
 //! block's time and itself.
 //!
 //! ```text
-//! block  := version u8 | flags u8 | zero u16 | count u32 | timestamp i64 | record* | outline? | offset u32 * count
+//! block  := version u8 | flags u8 | zero u16 | count u32 | timestamp i64 | record* | summary? | offset u32 * count
 //!           | crc32c u32
 //! record := flags u8 | chain u8 | subject_len u16 | header_len u32 | payload_len u32 | crc32c u32
 //!           | subject | header | payload

@@ -39,7 +39,7 @@ mod number {
     pub(super) const RESTORE_CONSUMER: u8 = 33;
     pub(super) const RESTORE_END: u8 = 34;
     pub(super) const RESET_CONSUMER: u8 = 48;
-    /// Progress with what earlier releases do not know, and must not pass over.
+    /// Progress with fields that earlier releases do not know and must not ignore.
     pub(super) const EXTENDED_PROGRESS: u8 = 49;
     pub(super) const RAISE_LEVEL: u8 = 64;
     pub(super) const SITE: u8 = 65;

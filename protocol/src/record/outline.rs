@@ -4,7 +4,7 @@
 //! everything it stores to get them, so a large block keeps them in one place, about a hundredth of its size.
 //!
 //! ```text
-//! outline := timestamp i64 | entry* | start u32 * ceil(count / 128) | crc32c u32
+//! summary := timestamp i64 | entry* | start u32 * ceil(count / 128) | crc32c u32
 //! entry   := what u8 | (shared uvarint, len uvarint, bytes)? | (text uvarint)? | (time uvarint)?
 //! ```
 //!
