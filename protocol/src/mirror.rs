@@ -153,7 +153,7 @@ impl FetchAnswer {
     /// The messages. A response that comes from elsewhere is checked here, once.
     pub fn messages(&self) -> Result<Option<Block>, Undecodable> {
         let damaged =
-            |what: &str| Err(Undecodable(format!("answer of a mirrored or sourced stream: {what}")));
+            |what: &str| Err(Undecodable(format!("response from a mirrored or sourced stream: {what}")));
         let is_ascending = self.seqs.is_sorted_by(|one, other| one < other);
         let within = |seq: &u64| *seq >= self.from && *seq <= self.through;
         if !is_ascending || !self.seqs.iter().all(within) {

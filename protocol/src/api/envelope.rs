@@ -122,7 +122,7 @@ fn open(response_type: &str) -> Vec<u8> {
 fn push_fields(out: &mut Vec<u8>, body: &impl Serialize) {
     let start = out.len();
     push_json(out, body);
-    debug_assert!(out[start..].starts_with(b"{") && out.ends_with(b"}"), "answers are objects");
+    debug_assert!(out[start..].starts_with(b"{") && out.ends_with(b"}"), "responses are objects");
     out.pop();
     if out.len() == start + 1 {
         out.pop();

@@ -359,7 +359,7 @@ impl DeathCause {
         match number {
             0 => Ok(Self::MaxDeliver),
             1 => Ok(Self::Terminated),
-            unknown => Err(Undecodable(format!("unknown cause of death {unknown}"))),
+            unknown => Err(Undecodable(format!("unknown dead-letter cause {unknown}"))),
         }
     }
 }

@@ -72,7 +72,7 @@ impl OriginClaim {
     /// Reads what `encode` wrote, in this or an older version.
     pub fn decode(bytes: &[u8]) -> Result<Self, Undecodable> {
         let Body { source, identity, after, seqs, through, skipped_to, born, restored_to, removed_ids } =
-            Body::decode(bytes).map_err(|error| Undecodable(format!("claim of an origin: {error}")))?;
+            Body::decode(bytes).map_err(|error| Undecodable(format!("origin claim: {error}")))?;
         Ok(Self { source, identity, after, seqs, through, born, skipped_to, restored_to, removed_ids })
     }
 }
