@@ -1,4 +1,4 @@
-//! What the node itself publishes: deliveries of consumers, answers of the API, advisories.
+//! Messages that the node itself publishes: consumer deliveries, API responses, advisories.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,13 +11,12 @@ use crate::router::sink::{ClientInfo, Inbound};
 use crate::router::stage::{Stage, Staged, Wanted};
 use crate::router::{MessageRef, Router};
 
-/// Many messages, staged and then flushed once. Keep one for as long as its owner lives: it remembers who wanted
-/// what.
+/// Stages many messages and flushes them once. Keep one for its owner's lifetime, because it caches routes.
 pub struct RouteBatch {
     router: Arc<Router>,
     stage: Stage,
     accounts: RoutesByAccount,
-    /// Sinks that were full when they last took something, by id, and when each has room again.
+    /// Sinks that were full after their last batch, by id, with futures that resolve when they have capacity.
     full: BTreeMap<u64, BoxFuture<'static, ()>>,
 }
 
@@ -27,8 +26,8 @@ impl RouteBatch {
         Self { router, stage, accounts, full: BTreeMap::new() }
     }
 
-    /// Routes to whoever subscribed to `to`, here or on a peer; what they get says it is about
-    /// `message.subject`. Streams do not see it. Returns how many copies were staged; 0 is nobody.
+    /// Routes to the local and remote subscribers of `to`, which see `message.subject` as the subject.
+    /// Streams do not capture it. Returns the number of copies staged.
     pub fn send(&mut self, account: &AccountName, to: &[u8], message: MessageRef<'_>) -> usize {
         if self.stage.staged() > STAGED_MAX {
             self.flush();
@@ -47,13 +46,13 @@ impl RouteBatch {
         copies
     }
 
-    /// Sends an answer to whoever waits for it on `to`.
+    /// Sends a response to the reply subject `to`.
     pub fn answer(&mut self, account: &AccountName, to: &[u8], payload: &[u8]) {
         self.send(account, to, MessageRef { subject: to, payload, ..MessageRef::default() });
     }
 
-    /// Publishes like a client would: subscribers get it, and so do streams that capture its subject. Whoever publishes much
-    /// is to wait for [`Self::room`].
+    /// Publishes like a client, to subscribers and to streams that capture the subject. High-volume callers
+    /// must wait for [`Self::room`].
     pub fn publish(&mut self, account: &AccountName, message: MessageRef<'_>) -> usize {
         let copies = self.send(account, message.subject, message);
         let Some(services) = self.router.services() else { return copies };
@@ -77,18 +76,18 @@ impl RouteBatch {
         copies + resolved.sinks.len()
     }
 
-    /// Hands everything over. Dropping the batch does the same.
+    /// Flushes all staged messages. Dropping the batch also flushes.
     pub fn flush(&mut self) {
         self.stage.flush_others(&self.router);
     }
 
-    /// Comes when streams have room again that were full when they took what was published; `None` if none was.
+    /// Resolves when the streams that were full after a publish have capacity again; `None` if none was full.
     pub fn room(&mut self) -> Option<BoxFuture<'static, ()>> {
         let full = std::mem::take(&mut self.full);
         (!full.is_empty()).then(|| join_all(full.into_values()).map(drop).boxed())
     }
 
-    /// Hands everything over. Comes when whoever publishes may go on: streams have room, and others had a moment.
+    /// Flushes. Resolves when streams have capacity and other destinations have had a moment to drain.
     pub fn taken(mut self) -> BoxFuture<'static, ()> {
         self.flush();
         let wait = async move {
@@ -100,24 +99,25 @@ impl RouteBatch {
         wait.boxed()
     }
 
-    /// Whether some destination had more waiting than it should at the last flush. A producer of many messages
-    /// should then wait in [`Self::relieve`] before it goes on.
+    /// Whether a destination signalled backpressure at the last flush. A high-volume producer should then
+    /// wait in [`Self::relieve`].
     #[must_use]
     pub fn pressure(&self) -> bool {
         self.stage.is_pressed()
     }
 
-    /// Whether that destination has nearly as much waiting as may be. It is not waited for then: who asks gives it no more.
+    /// Whether that destination is near its limit. If so, it is not waited for, and the caller must stop
+    /// sending to it.
     pub(crate) fn take_hard_pressed(&mut self) -> bool {
         self.stage.take_hard_pressed()
     }
 
-    /// Waits until that destination has taken what it has, for a bounded time.
+    /// Waits, for a bounded time, until the congested destination has drained.
     pub async fn relieve(&mut self) {
         self.stage.relieve().await;
     }
 
-    /// The same for a producer that has all the time it needs, and asks again whether there is pressure.
+    /// Like [`Self::relieve`], for a producer that can wait indefinitely and rechecks the pressure.
     pub async fn wait(&mut self) {
         self.stage.wait().await;
     }

@@ -1,4 +1,4 @@
-//! Which subjects somebody began or ceased to want lately, so that publishers keep what they know when others' subjects
+//! A log of recent interest changes, so that publishers keep their cached routes when unrelated subjects
 //! change.
 
 use std::collections::VecDeque;
@@ -6,35 +6,35 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::RwLock;
 
-/// The latest changes of who wants what, in all accounts.
+/// The latest interest changes in all accounts.
 #[derive(Default)]
 pub(crate) struct Changes {
-    /// How many there were.
+    /// The total number of changes.
     count: AtomicU64,
     /// The filters of the latest ones, the newest last.
     latest: RwLock<VecDeque<Vec<u8>>>,
 }
 
 impl Changes {
-    /// How many there were: as long as it stays, what was looked up is right.
+    /// The total number of changes. Cached routes are valid while it is unchanged.
     #[inline]
     pub(crate) fn count(&self) -> u64 {
         self.count.load(Ordering::Acquire)
     }
 
-    /// Somebody wants these, or wants them no more. To be called after the table shows it, so that who sees the new
-    /// count sees the new table.
+    /// Records that interest in these filters changed. Call it after updating the table, so that a reader of
+    /// the new count sees the new table.
     pub(crate) fn add<'a>(&self, filters: impl IntoIterator<Item = &'a [u8]>) {
         let mut latest = self.latest.write();
         let mut added = 0;
         for filter in filters {
             if added == LATEST as u64 {
-                // More than anybody can be told of.
+                // More changes than the log holds.
                 latest.clear();
                 added += 1;
                 break;
             }
-            // The oldest one's memory serves again.
+            // Reuse the oldest entry's allocation.
             let oldest = if latest.len() < LATEST { None } else { latest.pop_front() };
             let mut newest = oldest.unwrap_or_default();
             newest.clear();
@@ -45,15 +45,15 @@ impl Changes {
         self.count.fetch_add(added, Ordering::AcqRel);
     }
 
-    /// Anything may have changed.
+    /// Invalidates all cached routes.
     pub(crate) fn add_everything(&self) {
         let mut latest = self.latest.write();
         latest.clear();
         self.count.fetch_add(1, Ordering::AcqRel);
     }
 
-    /// How many changes there are by now, if there were no more than `worth` since there were `known`, all of those are
-    /// remembered, and `is_harmless` says so of each.
+    /// Returns the current count if there were at most `worth` changes since count `known`, all are still in
+    /// the log, and `is_harmless` accepts each.
     pub(crate) fn pass(
         &self,
         known: u64,
@@ -68,7 +68,7 @@ impl Changes {
     }
 }
 
-/// More than that between two reads of a publisher, and it looks everything up again.
+/// With more changes than this between two reads, a publisher looks up all routes again.
 const LATEST: usize = 1024;
 
 #[cfg(test)]

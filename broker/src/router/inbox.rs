@@ -1,5 +1,5 @@
-//! What a part of this node subscribes to itself: a session without a socket, whose messages are taken here instead of
-//! being written. To the router, its peers and consumers it is a client like any other.
+//! Internal subscriptions: a session without a socket, whose messages are consumed in process. The router,
+//! peers and consumers treat it as an ordinary client.
 
 use std::collections::VecDeque;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -25,23 +25,23 @@ pub struct Inbox {
     ready: VecDeque<Received>,
 }
 
-/// A message that came.
+/// A received message.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Received {
-    /// What it is about.
+    /// The subject.
     pub subject: Bytes,
-    /// Where answers go; empty if none are wanted.
+    /// The reply subject; may be empty.
     pub reply: Bytes,
     /// The header block; empty if there is none.
     pub header: Bytes,
     /// The body.
     pub payload: Bytes,
-    /// The id of the subscription that it arrived for, in decimal.
+    /// The id of the matching subscription, in decimal.
     pub sid: Bytes,
 }
 
 impl Inbox {
-    /// Subscribes. More than `max_pending` bytes that nobody takes end it.
+    /// Subscribes. The inbox ends if more than `max_pending` bytes are unread.
     pub fn subscribe(
         router: &Arc<Router>,
         account: &AccountName,
@@ -68,18 +68,18 @@ impl Inbox {
         self.subscriber.clone()
     }
 
-    /// Returns when something may have come. Cancel safe.
+    /// Returns when a message may have arrived. Cancel safe.
     pub async fn arrival(&self) {
         self.outbound.handed_over().await;
     }
 
-    /// More came than was taken: what follows is lost.
+    /// Whether the pending limit was exceeded. Later messages are lost.
     pub(crate) fn has_overflowed(&self) -> bool {
         self.outbound.ended().is_some()
     }
 }
 
-/// What has come by now. After `None`, more may come.
+/// Yields the messages received so far. More may arrive after `None`.
 impl Iterator for Inbox {
     type Item = Received;
 
@@ -128,7 +128,7 @@ impl Drop for InboxSubscription {
     }
 }
 
-/// Reads messages as this node's router writes them. Whatever else there may be ends it.
+/// Parses messages as this node's router encodes them, and stops at anything else.
 fn split(buffer: &Bytes, out: &mut VecDeque<Received>) {
     let mut at = 0;
     while let Some((received, end)) = read(buffer, at) {
@@ -137,8 +137,8 @@ fn split(buffer: &Bytes, out: &mut VecDeque<Received>) {
     }
 }
 
-/// `MSG <subject> <sid> [reply ]<bytes>` or `HMSG <subject> <sid> [reply ]<header bytes> <bytes>`, and what it announces.
-/// Also where it ends.
+/// Parses `MSG <subject> <sid> [reply ]<bytes>` or `HMSG <subject> <sid> [reply ]<header bytes> <bytes>` with
+/// its body. Also returns the end offset.
 fn read(buffer: &Bytes, at: usize) -> Option<(Received, usize)> {
     let rest = buffer.get(at..)?;
     let line = rest.get(..rest.iter().position(|byte| *byte == b'\r')?)?;

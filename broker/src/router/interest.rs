@@ -1,5 +1,5 @@
-//! What this node's clients want, as its peers need to know it: one line for each subject and queue group, however
-//! many subscribe. A peer gets everything when its link connects and changes from then on, in order.
+//! Interest propagation: one entry per subject and queue group, regardless of the number of subscribers. A
+//! peer receives the full set when its link connects, then changes in order.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use crate::router::peers::{FRAME_BYTES, Link, frames};
 use crate::router::table::{AccountTable, RemoteInterest};
 use crate::session::outbound::Pressure;
 
-/// Counts local subscriptions and tells links about them.
+/// Counts local subscriptions and announces them on links.
 #[derive(Default)]
 pub(crate) struct InterestBook {
     book: Mutex<Book>,
@@ -27,13 +27,13 @@ struct Book {
 }
 
 impl InterestBook {
-    /// Returns a link that is near its limit, if it had to be told: whoever subscribes is to wait for it.
+    /// Returns a notified link that is near its limit, if any. The subscriber must wait for it.
     pub(crate) fn added(&self, account: &AccountName, filter: &[u8], queue: &[u8]) -> Option<Arc<Link>> {
         let mut book = self.book.lock();
         let counts = book.counts.entry(account.clone()).or_default();
         let count = counts.entry(key(filter, queue)).or_insert(0);
         *count += 1;
-        // Peers care for the number only to share a queue group's messages fairly.
+        // Peers need the count only to balance a queue group's messages.
         let count = *count;
         if count == 1 || !queue.is_empty() { book.tell(account, filter, queue, count) } else { None }
     }
@@ -53,8 +53,8 @@ impl InterestBook {
         }
     }
 
-    /// Connects a link, unless it is: it gets everything now and changes from now on. The link's own lock is taken under
-    /// the book's, here and in `tell`, so that no change falls between; it is a leaf.
+    /// Connects a link unless it is connected: it receives a full sync, then changes. The link's lock, a leaf
+    /// lock, is taken under the book's, here and in `tell`, so that no change is missed.
     pub(crate) fn attach(&self, link: &Arc<Link>, connection: u64) -> bool {
         let mut book = self.book.lock();
         if link.is_connected() {
@@ -103,14 +103,14 @@ impl Book {
 
 type Known = HashMap<Box<[u8]>, Arc<RemoteInterest>, RandomState>;
 
-/// What one peer told us it wants.
+/// The interest that one peer has announced.
 #[derive(Default)]
 pub(crate) struct RemoteBook {
     known: HashMap<AccountName, Known, RandomState>,
 }
 
 impl RemoteBook {
-    /// The peer says how many of its clients want this; 0 is none any more.
+    /// Sets the peer's subscriber count; 0 removes the interest.
     pub(crate) fn set(
         &mut self,
         router: &Router,
@@ -146,12 +146,12 @@ impl RemoteBook {
         }
     }
 
-    /// The peer is gone, or starts over.
+    /// Removes all interest, when the peer disconnects or resyncs.
     pub(crate) fn clear(&mut self, router: &Router) {
         while self.clear_some(router) {}
     }
 
-    /// The same in steps, for who can let others run in between. False after the last one.
+    /// One step of [`Self::clear`], so that the caller can yield in between. False after the last step.
     pub(crate) fn clear_some(&mut self, router: &Router) -> bool {
         let mut left = CLEARED_MAX;
         self.known.retain(|account, known| {
@@ -165,13 +165,13 @@ impl RemoteBook {
         !self.known.is_empty()
     }
 
-    /// How many subjects and groups it wants.
+    /// The number of subjects and queue groups.
     pub(crate) fn len(&self) -> usize {
         self.known.values().map(HashMap::len).sum()
     }
 }
 
-/// Neither part can have a blank: the protocol uses it to part them too.
+/// Neither part can contain a space, which is also the protocol's separator.
 fn key(filter: &[u8], queue: &[u8]) -> Box<[u8]> {
     [filter, b" ", queue].concat().into()
 }
@@ -181,7 +181,7 @@ fn parts(key: &[u8]) -> (&[u8], &[u8]) {
     (&key[..blank], key.get(blank + 1..).unwrap_or_default())
 }
 
-/// What one step of [`RemoteBook::clear_some`] takes back: about a millisecond's work.
+/// Entries removed per step of [`RemoteBook::clear_some`]: about a millisecond's work.
 const CLEARED_MAX: usize = 1024;
 
 #[cfg(test)]

@@ -1,22 +1,22 @@
-//! Who gets a message: clients of this node, peers whose clients want it, and the services of the stream side.
+//! Routes messages to local clients, interested peers and JetStream services.
 //!
-//! A publisher (a session, a peer's stream of messages, a consumer) asks once per subject and remembers the answer
-//! in a [`route`] cache until somebody wants one of its subjects or ceases to; it collects what it sends in a [`stage`] and hands it over
-//! once per read chunk. The router itself is the table behind those caches:
+//! A publisher (a session, a peer's message stream, a consumer) looks up each subject once and keeps the
+//! result in a [`route`] cache until interest in one of its subjects changes. It collects outgoing messages
+//! in a [`stage`] and flushes once per read chunk. The router is the table behind those caches:
 //!
-//! | file | is |
+//! | file | contents |
 //! |---|---|
-//! | [`table`] | subscriptions and peers' interest, per account |
-//! | [`route`] | what a publisher remembers about a subject |
-//! | [`stage`] | what it collected, per destination |
-//! | [`turn`] | how long it may go on before others have the thread |
-//! | [`batch`] | the node's own messages: deliveries, answers, advisories |
-//! | [`changes`] | whose subjects changed lately, so that caches keep what they know when others' do |
-//! | [`watchers`] | who wants to know when somebody listens on a subject |
-//! | [`inbox`] | what a part of this node subscribes to itself |
-//! | [`interest`] | what this node tells its peers it wants, and what they told |
+//! | [`table`] | subscriptions and remote interest, per account |
+//! | [`route`] | a publisher's route cache |
+//! | [`stage`] | staged messages, per destination |
+//! | [`turn`] | how long a task runs before it yields |
+//! | [`batch`] | the node's own messages: deliveries, responses, advisories |
+//! | [`changes`] | recent interest changes, for selective cache invalidation |
+//! | [`watchers`] | notifications of interest changes on a subject |
+//! | [`inbox`] | internal subscriptions |
+//! | [`interest`] | interest propagation to and from peers |
 //! | [`peers`] | the streams between nodes |
-//! | [`sink`] | what the stream side implements to take part |
+//! | [`sink`] | the traits that JetStream implements to receive publishes |
 
 pub(crate) mod batch;
 pub(crate) mod changes;
@@ -57,12 +57,12 @@ pub struct Router {
     watchers: Watchers,
 }
 
-/// A message on its way.
+/// A borrowed message.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct MessageRef<'a> {
-    /// What its line says it is about.
+    /// The subject in its control line.
     pub subject: &'a [u8],
-    /// Where answers go; empty if none are wanted.
+    /// The reply subject; may be empty.
     pub reply: &'a [u8],
     /// The header block; empty if there is none.
     pub header: &'a [u8],
@@ -83,7 +83,7 @@ impl Router {
         })
     }
 
-    /// Plugs the stream side in, once, before clients are let in.
+    /// Attaches the JetStream services. Call it once, before accepting clients.
     pub fn attach_services(&self, services: Arc<dyn Services>) {
         assert!(self.services.set(services).is_ok(), "services are attached once");
         self.moved();
@@ -95,7 +95,7 @@ impl Router {
         RouteBatch::new(Arc::clone(self))
     }
 
-    /// Routes one message; see [`RouteBatch::send`]. For whoever has only one.
+    /// Routes a single message; see [`RouteBatch::send`].
     pub fn send_one(self: &Arc<Self>, account: &AccountName, to: &[u8], message: MessageRef<'_>) -> usize {
         self.batch().send(account, to, message)
     }
@@ -105,14 +105,14 @@ impl Router {
         self.batch().publish(account, message)
     }
 
-    /// Whether anybody, here or on a connected peer, would get a message on `subject`. Streams do not count.
+    /// Whether `subject` has a subscriber, here or on a connected peer. Streams do not count.
     #[must_use]
     pub fn has_interest(&self, account: &AccountName, subject: &[u8]) -> bool {
         let table = self.accounts.read().get(account).cloned();
         table.is_some_and(|table| table.has_interest(subject))
     }
 
-    /// The same for members of one queue group; with an empty name, for everybody.
+    /// Like [`Self::has_interest`], for one queue group. An empty name matches all subscribers.
     #[must_use]
     pub fn has_group_interest(&self, account: &AccountName, subject: &[u8], group: &[u8]) -> bool {
         if group.is_empty() {
@@ -122,19 +122,19 @@ impl Router {
         table.is_some_and(|table| table.has_queue_interest(subject, group))
     }
 
-    /// The same for subscriptions to just this subject.
+    /// Like [`Self::has_interest`], ignoring wildcard subscriptions.
     #[must_use]
     pub fn has_literal_interest(&self, account: &AccountName, subject: &[u8]) -> bool {
         let table = self.accounts.read().get(account).cloned();
         table.is_some_and(|table| table.has_literal_interest(subject))
     }
 
-    /// Who is told when [`Self::has_interest`] may have changed for a subject.
+    /// The watchers to notify when [`Self::has_interest`] may have changed for a subject.
     pub(crate) fn watchers(&self) -> &Watchers {
         &self.watchers
     }
 
-    /// The subjects of an account. Accounts come into being when they are first named.
+    /// The table of an account, created on first use.
     #[must_use]
     pub fn account(&self, name: &AccountName) -> Arc<AccountTable> {
         if let Some(table) = self.accounts.read().get(name) {
@@ -155,7 +155,7 @@ impl Router {
         self.services.get()
     }
 
-    /// What caches compare: they are right as long as both stay.
+    /// The interest and service generations. Caches are valid while both are unchanged.
     pub(crate) fn generations(&self) -> (u64, u64) {
         let services = self.services.get().map_or(0, |services| services.generation());
         (self.changes.count(), services)
@@ -169,7 +169,7 @@ impl Router {
         &self.book
     }
 
-    /// Returns the way to a peer that is to be waited for before more is subscribed to, if there is one.
+    /// Returns a congested link, if any, to wait for before subscribing further.
     pub(crate) fn subscribe(&self, subscription: &Arc<Subscription>) -> Option<Arc<Link>> {
         subscription.table.insert(Interest::Local(Arc::clone(subscription)));
         self.changes.add([&*subscription.filter]);
@@ -186,7 +186,7 @@ impl Router {
         }
     }
 
-    /// Subscriptions had their last delivery, or are not wanted any more. The list comes back empty.
+    /// Removes subscriptions that had their last delivery or were unsubscribed. Empties the list.
     pub(crate) fn subscriptions_ended(&self, ended: &mut Vec<Arc<Subscription>>) {
         for subscription in ended.iter() {
             let mut owned = subscription.owner.subscriptions.lock();
@@ -220,7 +220,7 @@ impl Router {
         self.watchers.all_moved();
     }
 
-    /// All that caches hold may be wrong now.
+    /// Invalidates all route caches.
     pub(crate) fn moved(&self) {
         self.changes.add_everything();
     }

@@ -1,5 +1,5 @@
-//! Hot path: what a publisher remembers about a subject. A message on a remembered subject costs one comparison or
-//! one hash lookup, no lock, no allocation.
+//! Hot path: a publisher's route cache. A message on a cached subject costs one comparison or one hash
+//! lookup, no lock, no allocation.
 
 use std::collections::HashMap;
 use std::hash::BuildHasher;
@@ -16,7 +16,7 @@ use crate::router::table::{AccountTable, Interest, Subscription};
 use crate::runtime::chance::Chance;
 use crate::session::guard::{Guard, Verdict};
 
-/// Everybody who gets a message on one subject.
+/// All destinations of one subject.
 #[derive(Default)]
 pub(crate) struct Route {
     pub(crate) plain: Vec<Target>,
@@ -36,16 +36,15 @@ pub(crate) struct Target {
     pub(crate) slot: u32,
     pub(crate) headers: bool,
     pub(crate) uncounted: u32,
-    /// `HMSG <subject> <sid> `, of which a message without headers takes all but the first byte. Empty in routes
-    /// that are not kept.
+    /// `HMSG <subject> <sid> `; a message without headers skips the first byte. Empty in uncached routes.
     pub(crate) prefix: Box<[u8]>,
-    /// Told of each delivery, for the few subscribers of whom more has to be known than that they want the subject.
+    /// Set for the few subscribers whose permissions need a check on each delivery.
     pub(crate) guard: Option<Arc<Guard>>,
 }
 
 impl Target {
-    /// Whether a message that came by another subject than its own is kept from the subscriber. If it came by its own,
-    /// that was seen when the route was made.
+    /// Whether permissions deny a message that is routed by a subject other than its own. Its own subject was
+    /// checked when the route was built.
     #[inline]
     pub(crate) fn is_kept_away(&self, staged: &Staged<'_>) -> bool {
         self.guard.as_ref().is_some_and(|guard| {
@@ -73,12 +72,12 @@ pub(crate) struct LinkTarget {
     pub(crate) slot: u32,
 }
 
-/// For whom a route is made.
+/// The publisher's options that affect a route.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub(crate) struct Viewpoint {
     /// The publisher's own connection, if it does not want its messages back.
     pub(crate) without: Option<u64>,
-    /// The message came from a peer: it has made its one hop, and the peer has asked who takes it.
+    /// The message came from a peer: it has made its one hop, and the peer has resolved its sinks.
     pub(crate) local_only: bool,
 }
 
@@ -97,7 +96,8 @@ impl Route {
         self.is_uncounted = false;
     }
 
-    /// Looks up who wants `subject`, if the publisher may ever publish on it. Returns how many it looked at.
+    /// Looks up the destinations of `subject`, unless publishing is denied. Returns the number of entries
+    /// examined.
     fn fill(
         &mut self,
         router: &Router,
@@ -168,7 +168,7 @@ impl Route {
         looked_at
     }
 
-    /// Leaves one member of each queue group, by chance.
+    /// Keeps one random member of each queue group.
     fn choose(&mut self, chance: &mut Chance) {
         for group in &mut self.queues {
             if group.members.is_empty() {
@@ -216,23 +216,23 @@ pub(crate) enum Keep {
     No,
 }
 
-/// Routes of one publisher, valid until somebody else wants their subjects.
+/// One publisher's routes, valid until interest in their subjects changes.
 pub(crate) struct RouteCache {
     hasher: RandomState,
     index: HashMap<Box<[u8]>, u32, RandomState>,
-    /// The first one is for subjects that are not kept.
+    /// The first is scratch space for uncached subjects.
     routes: Vec<Route>,
     last_subject: Vec<u8>,
     last: u32,
-    /// Hashes of subjects that were met once: only the second time is worth keeping a route.
+    /// Hashes of subjects seen once. A route is cached only on its second use.
     met: Box<[[u32; MET_WAYS]]>,
     generations: Option<(u64, u64)>,
     is_full: bool,
-    /// Subscriptions on routes that are kept.
+    /// The number of subscriptions on cached routes.
     kept: usize,
     /// See [`Self::take_looked_up`].
     looked_up: usize,
-    /// What the publisher may do; `None` if everything.
+    /// The publisher's permissions; `None` if unrestricted.
     guard: Option<Arc<Guard>>,
 }
 
@@ -254,12 +254,13 @@ impl RouteCache {
         }
     }
 
-    /// What the publisher may do from now on. Routes that it has say what it might: [`Self::forget`] them.
+    /// Sets the publisher's permissions. Cached routes hold the old verdicts: call [`Self::forget`].
     pub(crate) fn judge_by(&mut self, guard: Option<Arc<Guard>>) {
         self.guard = guard;
     }
 
-    /// Forgets everything if it may be wrong by now. What is staged stays staged, with its destinations. Whether it did.
+    /// Clears the cache if it may be stale, and returns whether it did. Staged messages keep their
+    /// destinations.
     pub(crate) fn refresh(&mut self, router: &Router, stage: &mut Stage) -> bool {
         let is_outdated = stage.is_crowded(self.kept) || self.is_outdated(router, self.kept);
         if is_outdated {
@@ -271,7 +272,7 @@ impl RouteCache {
         is_outdated
     }
 
-    /// `kept` subscriptions would be looked up again.
+    /// Whether the cache must be cleared, which costs lookups of `kept` subscriptions.
     fn is_outdated(&mut self, router: &Router, kept: usize) -> bool {
         let now = router.generations();
         if self.generations == Some(now) {
@@ -297,7 +298,7 @@ impl RouteCache {
         self.generations = Some(router.generations());
     }
 
-    /// Forgets everything, for a publisher whose account or options changed.
+    /// Clears the cache, for a publisher whose account or options changed.
     pub(crate) fn forget(&mut self, stage: &mut Stage) {
         self.index.clear();
         self.routes.truncate(1);
@@ -312,13 +313,14 @@ impl RouteCache {
         self.generations = None;
     }
 
-    /// Whether a publisher that pauses should [`Self::release`] it: it remembers many subjects or subscribers.
+    /// Whether an idle publisher should [`Self::release`] the cache, because it holds many subjects or
+    /// subscribers.
     pub(crate) fn is_large(&self, stage: &Stage) -> bool {
         let unkept = self.routes[0].plain.capacity();
         [self.routes.capacity(), self.kept, unkept, stage.capacity()].into_iter().any(|held| held > LARGE)
     }
 
-    /// Forgets everything, and frees the memory. That of the stage is freed by [`Stage::drop_buffers`].
+    /// Clears the cache and frees its memory. [`Stage::drop_buffers`] frees that of the stage.
     pub(crate) fn release(&mut self, stage: &mut Stage) {
         self.forget(stage);
         self.routes = vec![Route::default()];
@@ -347,7 +349,8 @@ impl RouteCache {
         self.miss(router, table, subject, view, stage)
     }
 
-    /// The route of one message of which it is to be known who gets it. The publisher may publish on the subject.
+    /// The route of a single message, with the queue group members already chosen. Publishing must be
+    /// permitted.
     pub(crate) fn find_for_one(
         &mut self,
         router: &Router,
@@ -386,14 +389,14 @@ impl RouteCache {
         at
     }
 
-    /// How many subscriptions were looked at since this was last asked, for publishers that are to let others run. Also
-    /// those that get nothing: there may be any number of them.
+    /// The number of subscriptions examined since the last call, for publishers that must yield. It includes
+    /// those that receive nothing, which may be any number.
     #[inline]
     pub(crate) fn take_looked_up(&mut self) -> usize {
         std::mem::take(&mut self.looked_up)
     }
 
-    /// The publisher has looked at subscriptions by itself.
+    /// Adds subscriptions that the publisher examined itself.
     pub(crate) fn add_looked_up(&mut self, count: usize) {
         self.looked_up += count;
     }
@@ -408,7 +411,7 @@ impl RouteCache {
         if marks.contains(&mark) {
             return true;
         }
-        // The oldest goes.
+        // Evict the oldest.
         marks.rotate_right(1);
         marks[0] = mark;
         false
@@ -420,7 +423,7 @@ impl RouteCache {
     }
 }
 
-/// The routes of a publisher that speaks for all accounts, as the node itself and each of its peers do.
+/// The routes of a publisher that spans all accounts: the node itself or a peer.
 #[derive(Default)]
 pub(crate) struct RoutesByAccount(Vec<AccountRoutes>);
 
@@ -430,8 +433,8 @@ pub(crate) struct AccountRoutes {
 }
 
 impl RoutesByAccount {
-    /// Forgets everything if it may be wrong by now. One stage serves all accounts: if one forgets its destinations, all
-    /// have to.
+    /// Clears the caches if any may be stale. They share one stage, so they must drop its destinations
+    /// together.
     pub(crate) fn refresh(&mut self, router: &Router, stage: &mut Stage) {
         let kept = self.0.iter().map(|account| account.routes.kept).sum();
         if stage.is_crowded(kept) || self.0.iter_mut().any(|account| account.routes.is_outdated(router, kept))
@@ -445,12 +448,12 @@ impl RoutesByAccount {
         }
     }
 
-    /// Where the routes of an account are, if there are any.
+    /// The index of an account's routes, if any.
     pub(crate) fn find(&self, name: &[u8]) -> Option<usize> {
         self.0.iter().position(|known| known.table.name.as_str().as_bytes() == name)
     }
 
-    /// Begins to remember routes of an account. Returns where they are.
+    /// Adds a cache for an account and returns its index.
     pub(crate) fn add(&mut self, router: &Router, name: &AccountName) -> usize {
         let mut routes = RouteCache::new();
         routes.start(router);
@@ -463,19 +466,19 @@ impl RoutesByAccount {
     }
 }
 
-/// More subjects than that per publisher are looked up for each message until the next flush.
+/// Subjects cached per publisher. Further ones are looked up for each message until the next flush.
 const ROUTES_MAX: usize = 4096;
-/// The same for subscriptions on them, each of which takes about a hundred bytes.
+/// Subscriptions cached per publisher, at about a hundred bytes each.
 const KEPT_MAX: usize = 1 << 17;
-/// To look everything up again costs as much as to look at so many changes, and one more for each subscription.
+/// Rebuilding the cache costs as much as checking this many changes, plus one per subscription.
 const PASSED_AT_LEAST: usize = 16;
-/// Subjects that are held against the filters of who subscribed. With more, it is as well to look them up again.
+/// The limit on subjects matched against changed filters. Beyond it, rebuilding the cache is as cheap.
 const COMPARED_MAX: usize = 1024;
 /// Subjects or subscriptions that take some ten kilobytes.
 const LARGE: usize = 64;
 const MET: usize = 32;
-/// Subjects that share a place. With one each, a third of a hundred subjects that are published in turn would take the
-/// place of another before it is met again, for ever.
+/// Ways per hash bucket. With one, a third of a hundred subjects published in rotation would keep evicting
+/// each other before their second use.
 const MET_WAYS: usize = 8;
 
 #[cfg(test)]
@@ -501,7 +504,7 @@ mod tests {
             }
         }
 
-        // It is for chance to say which ones meet in one place.
+        // Bucket collisions are random.
         assert!(cache.index.len() > 80, "{} of 100", cache.index.len());
         let kept = cache.index.len();
         cache.find(&router, &table, b"never again", Viewpoint::default(), &mut stage);

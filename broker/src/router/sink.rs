@@ -1,4 +1,4 @@
-//! How the stream side plugs into the message path: who takes a client's publish besides subscribers.
+//! The interface through which JetStream receives clients' publishes.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -10,26 +10,26 @@ use levee_protocol::wire::Span;
 
 use crate::router::MessageRef;
 
-/// What the node offers to publishers: streams that capture subjects, the JetStream API, acks.
+/// The node's services for publishers: streams that capture subjects, the JetStream API, acks.
 pub trait Services: Send + Sync + 'static {
-    /// Who takes a publish on this subject. Asked once per subject and connection as long as [`Self::generation`]
-    /// stays; for subjects that are rarely the same twice, for each message.
+    /// The sinks of a subject. Called once per subject and connection while [`Self::generation`] is
+    /// unchanged, or per message for subjects that rarely repeat.
     fn resolve(&self, account: &AccountName, subject: &[u8]) -> Resolved;
 
-    /// Moves when an answer of [`Self::resolve`] may have changed.
+    /// Changes when a result of [`Self::resolve`] may have changed.
     fn generation(&self) -> u64;
 }
 
-/// Who takes a publish.
+/// The sinks of a publish.
 #[derive(Clone, Default)]
 pub struct Resolved {
-    /// They all get it.
+    /// Each of them receives it.
     pub sinks: Vec<Arc<dyn Sink>>,
-    /// Whether somebody will answer, as far as "no responders" goes. A stream without a leader will not.
+    /// Whether a sink counts as a responder for "no responders". A stream without a leader does not.
     pub responders: bool,
 }
 
-/// Somebody who takes publishes in batches.
+/// A receiver of batches of publishes.
 pub trait Sink: Send + Sync {
     /// Sinks with the same id are the same: what one read chunk holds for them is one batch.
     fn id(&self) -> u64;
@@ -56,7 +56,7 @@ pub(crate) const REMOTE_API_SINK: u64 = 5;
 pub enum Arrival {
     /// From a client of this node: it is forwarded if another node leads.
     Client,
-    /// From a peer that believed us to lead: if we don't, it is not forwarded again, or it could travel for ever.
+    /// From a peer that took this node for the leader. It is never forwarded again, which could loop.
     Forwarded,
 }
 
@@ -74,7 +74,7 @@ pub struct Inbound {
 pub struct InboundItem {
     /// The subject it was published on.
     pub subject: Span,
-    /// Where answers go; empty if none are wanted.
+    /// The reply subject; may be empty.
     pub reply: Span,
     /// The header block; empty if there is none.
     pub header: Span,
@@ -105,7 +105,7 @@ impl Inbound {
         Self { chunk: chunk.into(), items: vec![item] }
     }
 
-    /// One message of this batch, for those who keep it.
+    /// A batch of one of these messages, sharing the buffer.
     #[must_use]
     pub fn only(&self, item: &InboundItem) -> Self {
         Self { chunk: self.chunk.clone(), items: vec![*item] }
@@ -135,8 +135,8 @@ impl Inbound {
         item.payload.of(&self.chunk)
     }
 
-    /// The same messages in a buffer of their own, if the shared one is mostly about other things: whoever keeps
-    /// the batch for a while should not keep the whole read buffer for a few bytes of it.
+    /// Copies the messages to their own buffer if they are a small part of the shared one, so that a retained
+    /// batch does not pin the whole read buffer.
     #[must_use]
     pub(crate) fn compacted(self) -> Self {
         let parts = |item: &InboundItem| [item.subject, item.reply, item.header, item.payload];
@@ -167,10 +167,10 @@ impl Inbound {
 /// Below this, a shared read buffer is not worth a copy.
 const COMPACT_MIN: usize = 16 << 10;
 
-/// Who publishes: enough for audit advisories and monitoring.
+/// The publisher's identity, for audit advisories and monitoring.
 #[derive(Clone, Debug)]
 pub struct ClientInfo {
-    /// Whose subjects.
+    /// Its account.
     pub account: AccountName,
     /// The connection's number; 0 for the node itself.
     pub cid: u64,
@@ -189,13 +189,13 @@ pub struct ClientInfo {
 }
 
 impl ClientInfo {
-    /// A client that did not introduce itself yet.
+    /// A client that has not sent CONNECT yet.
     #[must_use]
     pub fn unnamed(cid: u64, remote: SocketAddr) -> Self {
         Self { cid, remote: Some(remote), ..Self::node(AccountName::global()) }
     }
 
-    /// The node itself, speaking in an account.
+    /// The node itself, publishing in an account.
     #[must_use]
     pub fn node(account: AccountName) -> Self {
         Self {

@@ -1,6 +1,6 @@
-//! Hot path: messages on their way from one publisher to everybody, collected per destination while a read chunk
-//! is worked off, and handed over once. Two copies of a few dozen bytes per message and destination; no lock, no
-//! allocation, no system call before the flush.
+//! Hot path: one publisher's outgoing messages, collected per destination while a read chunk is processed,
+//! and flushed once. Two copies of a few dozen bytes per message and destination; no lock, no allocation, no
+//! system call before the flush.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use crate::session::handovers::Held;
 use crate::session::outbound::{Delivery, Pressure, Tally};
 use crate::session::{CloseReason, SessionHandle};
 
-/// What one publisher has staged.
+/// One publisher's staged messages.
 pub(crate) struct Stage {
     slots: Vec<Slot>,
     slot_of: HashMap<u64, u32, RandomState>,
@@ -34,9 +34,9 @@ pub(crate) struct Stage {
     dirty_sinks: bool,
     uncounted: Vec<u32>,
     ended: Vec<Arc<Subscription>>,
-    /// Destinations that were told that a message for a queue group is on its way.
+    /// Destinations at which a pending queue group message is registered.
     told: Vec<u32>,
-    /// Of the groups that a peer named, by their place: of which a member took the last message.
+    /// A bitmask over the groups that a peer named: those in which a member took the last message.
     served: u64,
     pressed: Option<Pressed>,
     pool: Pool,
@@ -54,8 +54,8 @@ struct Slot {
 }
 
 impl Slot {
-    /// Cuts the client off if more is staged for it than may wait: each of its subscriptions to a subject gets a copy of a
-    /// message, and there may be any number of them.
+    /// Disconnects the client if its staged bytes exceed its pending limit. Each of its subscriptions gets a
+    /// copy of a message, and there may be any number of them.
     #[cold]
     fn cut_off_if_overrun(&mut self) -> bool {
         if self.bytes.len() <= self.to.outbound.pending_limit() {
@@ -87,23 +87,23 @@ enum Pressed {
     Link(Arc<Link>),
 }
 
-/// A message, and what of its wire form can be used again.
+/// A message, and the reusable part of its wire form.
 #[derive(Clone, Copy)]
 pub(crate) struct Staged<'a> {
     pub(crate) message: MessageRef<'a>,
-    /// What is subscribed to: the message's subject, or the inbox of who asked for the message.
+    /// The routing subject: the message's own, or the requester's inbox.
     pub(crate) to: &'a [u8],
-    /// What follows the sid in MSG and HMSG alike: `[reply ]sizes CRLF header payload CRLF`, if it lies in one piece
-    /// in the publisher's own PUB. Else empty.
+    /// The bytes after the sid in both MSG and HMSG: `[reply ]sizes CRLF header payload CRLF`, if they are
+    /// contiguous in the publisher's PUB. Otherwise empty.
     pub(crate) tail: &'a [u8],
 }
 
-/// Who of those that match is meant.
+/// Selects among the matching subscribers.
 #[derive(Clone, Copy)]
 pub(crate) enum Wanted<'a> {
     /// All plain subscriptions and one member of each group.
     Everybody,
-    /// What the node that sent it decided.
+    /// Those that the sending node chose.
     Named { plain: bool, queues: &'a [&'a [u8]] },
 }
 
@@ -165,12 +165,12 @@ impl Stage {
         }) as u32
     }
 
-    /// Whether anything waits for a flush: then routes may be forgotten, but not what they point to.
+    /// Whether anything awaits a flush. Routes may then be evicted, but not their destinations.
     pub(crate) fn holds_any(&self) -> bool {
         !self.dirty.is_empty() || !self.told.is_empty() || !self.dirty_links.is_empty() || self.dirty_sinks
     }
 
-    /// Drops all destinations but the own one, which routes that are forgotten now pointed to.
+    /// Drops all destinations except the publisher itself, after their routes were evicted.
     pub(crate) fn forget_slots(&mut self) {
         debug_assert!(self.dirty.is_empty() && self.dirty_links.is_empty() && !self.dirty_sinks);
         let kept = usize::from(self.has_own);
@@ -186,7 +186,7 @@ impl Stage {
         self.sinks.clear();
     }
 
-    /// Frees what waits to be used again, after a publisher was quiet.
+    /// Frees pooled buffers after the publisher was idle.
     pub(crate) fn drop_buffers(&mut self) {
         self.pool = Pool::default();
         self.slots.shrink_to_fit();
@@ -198,7 +198,7 @@ impl Stage {
         self.slots.capacity()
     }
 
-    /// Whether it has many destinations beside those of so many subscriptions that its publisher remembers.
+    /// Whether it has many destinations beyond those of the publisher's `remembered` cached subscriptions.
     pub(crate) fn is_crowded(&self, remembered: usize) -> bool {
         self.slots.len() > remembered + STRAYS_MAX || self.sinks.len() > SINKS_MAX
     }
@@ -214,7 +214,8 @@ impl Stage {
         touch(&mut self.slots[0], 0, &mut self.dirty, &mut self.pool)
     }
 
-    /// Counts a delivery to the publisher itself that is written by hand. False if there is to be none.
+    /// Counts a delivery to the publisher itself that the caller encodes. False if the subscription refuses
+    /// it.
     pub(crate) fn admit_own(&mut self, subscription: &Arc<Subscription>) -> bool {
         let Some(uncounted) = admit(subscription, &mut self.ended) else { return false };
         if uncounted > 0 {
@@ -224,14 +225,14 @@ impl Stage {
         true
     }
 
-    /// Lets nothing more through to a subscription, and takes it off the table at the next flush, together with others:
-    /// publishers look for new routes once.
+    /// Closes a subscription. It is removed from the table with others at the next flush, so that publishers
+    /// refresh their routes once.
     pub(crate) fn end(&mut self, subscription: Arc<Subscription>) {
         subscription.close();
         self.ended.push(subscription);
     }
 
-    /// Stages a message for everybody on the route. Returns for how many clients and peers.
+    /// Stages a message for all destinations of the route. Returns the number of copies.
     #[inline]
     pub(crate) fn deliver(
         &mut self,
@@ -253,7 +254,7 @@ impl Stage {
                 self.staged += write(&mut self.slots, &mut self.dirty, &mut self.pool, target, staged);
             }
             if at == 0 {
-                // A route that is not kept does not live to see the flush.
+                // An uncached route is overwritten before the flush.
                 settle(route);
             } else if !route.is_uncounted && copies > 0 {
                 route.is_uncounted = true;
@@ -336,7 +337,8 @@ impl Stage {
         copies
     }
 
-    /// Delivers what a peer routed here. Returns for how many, and the groups it named of which nobody took the message.
+    /// Delivers a message that a peer routed here. Returns the number of copies, and the named groups in
+    /// which no member took it.
     pub(crate) fn deliver_routed<'a>(
         &mut self,
         account: &AccountName,
@@ -425,8 +427,8 @@ impl Stage {
         }
     }
 
-    /// Hands everything over to other sessions and peers. What is for the publisher itself waits for
-    /// [`Self::flush_own`]: its PONG promises that this has happened.
+    /// Flushes to other sessions and peers. The publisher's own output waits for [`Self::flush_own`], because
+    /// its PONG promises that this flush has happened.
     pub(crate) fn flush_others(&mut self, router: &Router) {
         for at in self.dirty_links.drain(..) {
             let slot = &mut self.links[at as usize];
@@ -486,7 +488,7 @@ impl Stage {
         }
     }
 
-    /// Hands the publisher what it gets itself.
+    /// Flushes the publisher's own output.
     pub(crate) fn flush_own(&mut self) {
         if !self.dirty.is_empty() {
             self.dirty.clear();
@@ -503,23 +505,23 @@ impl Stage {
         note(&mut self.pressed, pressure, || Pressed::Session(Arc::clone(&slot.to)));
     }
 
-    /// Notes a peer that was told of what the client subscribed to, and is near its limit.
+    /// Records a link that is near its limit after an interest update.
     pub(crate) fn note_link(&mut self, link: Arc<Link>) {
         note(&mut self.pressed, link.pressure(), || Pressed::Link(link));
     }
 
-    /// Whether the destination that had most waiting still has more than it should.
+    /// Whether the most congested destination still signals backpressure.
     pub(crate) fn is_pressed(&self) -> bool {
         self.pressed.as_ref().is_some_and(Pressed::is_pressed)
     }
 
-    /// Whether it has nearly as much waiting as may be. If so it is forgotten: who finds another way to spare it does not have
-    /// to wait for it.
+    /// Whether that destination is near its limit. If so it is cleared, because the caller spares it in
+    /// another way than by waiting.
     pub(crate) fn take_hard_pressed(&mut self) -> bool {
         self.pressed.take_if(|to| to.pressure() == Pressure::Hard).is_some()
     }
 
-    /// Waits for the destination that had most waiting, for a bounded time. True if NATS would call it a stall.
+    /// Waits, for a bounded time, for the most congested destination. True if NATS would call it a stall.
     pub(crate) async fn relieve(&mut self) -> bool {
         let Some(to) = self.pressed.take() else { return false };
         let pressure = to.pressure();
@@ -530,7 +532,7 @@ impl Stage {
         pressure == Pressure::Hard
     }
 
-    /// Waits for a moment until that destination has taken what it has, for a producer that can wait again.
+    /// Waits briefly for that destination to drain, for a producer that can wait again.
     pub(crate) async fn wait(&self) {
         match &self.pressed {
             Some(Pressed::Session(session)) => session.outbound.caught_up().await,
@@ -556,7 +558,7 @@ impl Pressed {
     }
 }
 
-/// Remembers the worst destination.
+/// Records the most congested destination.
 fn note(worst: &mut Option<Pressed>, pressure: Pressure, to: impl FnOnce() -> Pressed) {
     if matches!(pressure, Pressure::Soft | Pressure::Hard)
         && worst.as_ref().is_none_or(|known| known.pressure() < pressure || !known.is_pressed())
@@ -584,8 +586,8 @@ fn admit(subscription: &Arc<Subscription>, ended: &mut Vec<Arc<Subscription>>) -
     }
 }
 
-/// Tells a member of a queue group that it may be chosen, before it is asked whether it still is one. What a publisher has
-/// for itself is in order anyhow.
+/// Registers a pending flush with a queue group member before checking that it is still subscribed. The
+/// publisher's own output is ordered anyway.
 #[inline]
 fn tell(slots: &mut [Slot], told: &mut Vec<u32>, at: u32, has_own: bool) {
     let slot = &mut slots[at as usize];
@@ -624,7 +626,7 @@ fn write(
     if let Some(guard) = &target.guard
         && !message.reply.is_empty()
     {
-        // Before the message leaves, so that its answer finds it.
+        // Before the message is sent, so that the response is permitted.
         guard.asked(message.reply);
     }
     let out = touch(slot, target.slot, dirty, pool);
@@ -653,7 +655,7 @@ fn write(
     written
 }
 
-/// Buffers that were handed over and came back empty.
+/// Empty buffers for reuse.
 #[derive(Default)]
 struct Pool {
     buffers: Vec<Vec<u8>>,
@@ -678,11 +680,11 @@ impl Pool {
 }
 
 const POOL_BYTES_MAX: usize = 2 << 20;
-/// Publishers flush before so much is staged for anybody, unless it is one message for many subscriptions.
+/// Publishers flush before this much is staged for a client, unless one message matches many subscriptions.
 const SLOT_BYTES_USUAL: usize = 4 << 20;
 /// Messages up to this size are not compared with the client's `max_pending`: any socket buffer takes them.
 const MESSAGE_BYTES_USUAL: usize = 4 << 10;
-/// Destinations of answers, mostly, to clients that may be gone since.
+/// The limit on destinations without a cached route: mostly reply recipients, which may have disconnected.
 const STRAYS_MAX: usize = 256;
 /// For how long a producer that also serves clients of other nodes waits for one.
 const LINK_MOMENT: Duration = Duration::from_millis(100);

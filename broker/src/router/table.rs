@@ -1,7 +1,7 @@
-//! Who wants what, for one account: a trie of local subscriptions and of what peers want.
+//! The interest of one account: a trie of local subscriptions and remote interest.
 //!
-//! Publishers do not look here for each message: they keep what they found until somebody subscribes to it or ceases to.
-//! So a lock around the trie is cheaper than a snapshot, which would cost a copy per SUB.
+//! Publishers cache their lookups until interest changes. So a lock around the trie is cheaper than a
+//! snapshot, which would cost a copy per SUB.
 
 use std::collections::HashMap;
 use std::hash::BuildHasher;
@@ -28,13 +28,13 @@ pub struct AccountTable {
 #[derive(Default)]
 struct Interests {
     trie: Trie<Interest>,
-    /// By filter, how many are off the table and still in the trie; see [`Self::taken_off`].
+    /// The number of removed entries that are still in the trie, by filter; see [`Self::taken_off`].
     left: HashMap<Box<[u8]>, usize, RandomState>,
 }
 
 impl Interests {
-    /// So many who wanted a filter were taken off the table. Where there are many, the trie keeps them until they are a quarter:
-    /// each who leaves would else be looked for among all others. Then they go to `swept`.
+    /// Records the removal of `count` entries of a filter. For a large filter the trie keeps removed entries
+    /// until they are a quarter, which avoids a linear search per removal. They are then moved to `swept`.
     fn taken_off(&mut self, filter: &[u8], count: usize, swept: &mut Vec<Interest>) {
         let left = self.left.remove(filter).unwrap_or(0) + count;
         let all = self.trie.get(filter).len();
@@ -52,12 +52,12 @@ impl Interests {
     }
 }
 
-/// Somebody who wants messages.
+/// A local subscription or a peer's interest.
 #[derive(Clone)]
 pub(crate) enum Interest {
     /// A client of this node.
     Local(Arc<Subscription>),
-    /// Clients of another node, as that node told us.
+    /// Clients of another node, as announced by that node.
     Remote(Arc<RemoteInterest>),
 }
 
@@ -73,17 +73,17 @@ impl Interest {
 
 /// A client's subscription.
 pub struct Subscription {
-    /// What it wants.
+    /// The subject filter.
     pub filter: Box<[u8]>,
     /// The queue group; empty for a plain subscription.
     pub queue: Box<[u8]>,
     /// The client's name for it.
     pub sid: Box<[u8]>,
-    /// Whose it is.
+    /// The owning session.
     pub owner: Arc<SessionHandle>,
     /// Where it is registered.
     pub(crate) table: Arc<AccountTable>,
-    /// What its owner may hear; `None` if everything.
+    /// The owner's permissions; `None` if unrestricted.
     pub(crate) guard: Option<Arc<Guard>>,
     delivered: AtomicU64,
     /// [`OPEN`], or after how many deliveries it ends, or [`CLOSED`].
@@ -92,11 +92,11 @@ pub struct Subscription {
     is_listed: AtomicBool,
 }
 
-/// What a peer wants: one for each subject and queue group, whatever the number of its clients.
+/// A peer's interest: one per subject and queue group, regardless of the number of its clients.
 pub(crate) struct RemoteInterest {
-    /// The way to the peer.
+    /// The link to the peer.
     pub link: Arc<Link>,
-    /// What it wants.
+    /// The subject filter.
     pub filter: Box<[u8]>,
     /// The queue group; empty for plain subscriptions.
     pub queue: Box<[u8]>,
@@ -105,7 +105,7 @@ pub(crate) struct RemoteInterest {
     pub weight: AtomicU32,
 }
 
-/// What a subscription does with one more message.
+/// The outcome of offering a message to a subscription.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Admission {
     /// Takes it; the delivery is still to be counted.
@@ -122,7 +122,7 @@ pub(crate) enum Admission {
 
 const OPEN: u64 = 0;
 const CLOSED: u64 = u64::MAX;
-/// Where no more subscribe to a filter, all are looked through each time one of them leaves.
+/// Up to this many subscribers of a filter, each removal sweeps the trie at once.
 const SWEPT_AT_ONCE_MAX: usize = 64;
 
 impl AccountTable {
@@ -152,10 +152,10 @@ impl AccountTable {
         !removed.is_empty()
     }
 
-    /// The same for many to one filter. Those that were there are added to `removed`.
+    /// Removes subscriptions that share a filter. Those that were listed are added to `removed`.
     fn remove_alike(&self, gone: &[Arc<Subscription>], removed: &mut Vec<Arc<Subscription>>) {
         let Some(first) = gone.first() else { return };
-        // Dropped after the lock: it may be thousands, and the last that is known of their clients.
+        // Dropped after the lock: there may be thousands, holding the last references to their clients.
         let mut swept = Vec::new();
         let mut interests = self.interests.write();
         let before = removed.len();
@@ -165,7 +165,7 @@ impl AccountTable {
         }
     }
 
-    /// Takes what a peer wanted off the table.
+    /// Removes a peer's interest.
     pub(crate) fn remove_remote(&self, gone: &RemoteInterest) {
         let mut swept = Vec::new();
         let mut interests = self.interests.write();
@@ -200,7 +200,7 @@ impl AccountTable {
         }
     }
 
-    /// Whether anybody, here or on a connected peer, would get a message on `subject`.
+    /// Whether `subject` has a subscriber, here or on a connected peer.
     #[must_use]
     pub fn has_interest(&self, subject: &[u8]) -> bool {
         self.has_any(subject, |_, _| true)
@@ -212,13 +212,13 @@ impl AccountTable {
         self.has_any(subject, |_, queue| queue == group)
     }
 
-    /// Whether somebody, here or on a connected peer, has subscribed to just this subject, not by a wildcard.
+    /// Whether `subject` has a subscriber without wildcards, here or on a connected peer.
     #[must_use]
     pub fn has_literal_interest(&self, subject: &[u8]) -> bool {
         self.has_any(subject, |filter, _| filter == subject)
     }
 
-    /// Whether somebody who is there wants `subject`, with a filter and a queue group that `is_meant` accepts.
+    /// Whether `subject` has a live subscriber whose filter and queue group `is_meant` accepts.
     fn has_any(&self, subject: &[u8], is_meant: impl Fn(&[u8], &[u8]) -> bool) -> bool {
         let interests = self.interests.read();
         let found = interests.trie.find_match(subject, |interest| match interest {
@@ -237,15 +237,15 @@ impl AccountTable {
         interests.trie.len() - interests.left.values().sum::<usize>()
     }
 
-    /// Whether nobody wants anything.
+    /// Whether there is no interest at all.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 }
 
-/// Removes subscriptions, in any order. Those to one filter go together. The table is free for others between two filters,
-/// and publishers look for new routes once.
+/// Removes subscriptions, in any order, grouped by filter. The table is unlocked between filters, and
+/// publishers refresh their routes once.
 pub(crate) fn unsubscribe_all(router: &Router, mut gone: Vec<Arc<Subscription>>) {
     for subscription in &gone {
         subscription.close();
@@ -338,8 +338,8 @@ impl Subscription {
         self.gate.swap(CLOSED, Ordering::SeqCst) != CLOSED
     }
 
-    /// One more message. Without a limit the count is left to the caller, who adds up many; with one, each counts
-    /// at once, so that exactly as many get through whoever publishes.
+    /// Offers one message. Without a limit the caller counts deliveries in bulk. With one, each is counted at
+    /// once, so that the limit is exact across publishers.
     #[inline]
     pub(crate) fn admit(&self) -> Admission {
         match self.gate.load(Ordering::Relaxed) {

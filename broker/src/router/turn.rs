@@ -1,23 +1,23 @@
-//! Hot path: how long a task works off what one client or peer sent before others have its thread. Copies and look-ups are
-//! counted; the clock, which is looked at now and then, is for everything else that takes long.
+//! Hot path: how long a task processes one client's or peer's input before it yields. Copies and lookups are
+//! counted; an occasional clock read covers all other slow work.
 
 use std::time::Duration;
 
 use crate::runtime::clock;
 
-/// What a task did since others had its thread.
+/// The work that a task has done since it last yielded.
 #[derive(Debug, Default)]
 pub(crate) struct Turn {
-    /// Ops, copies of messages, and subscriptions that were looked at.
+    /// Ops, message copies and subscriptions examined.
     work: usize,
-    /// Ops since the clock was looked at.
+    /// Ops since the last clock read.
     untimed: u32,
-    /// [`clock::ticks`] when it was looked at first; 0 before that.
+    /// [`clock::ticks`] at the first clock read; 0 before that.
     timed_from: u64,
 }
 
 impl Turn {
-    /// Counts an op with the copies and look-ups it took. Whether others are to have the thread now.
+    /// Counts an op with its copies and lookups. Returns whether the task should yield.
     #[inline]
     pub(crate) fn ends_after(&mut self, work: usize) -> bool {
         self.work += 1 + work;
@@ -25,7 +25,7 @@ impl Turn {
         self.work > WORK_MAX || (self.untimed >= UNTIMED_MAX && self.is_long())
     }
 
-    /// The same by the clock alone, after an op that is rare or may have taken long.
+    /// Whether the task should yield by elapsed time alone, after a rare or possibly slow op.
     pub(crate) fn is_long(&mut self) -> bool {
         self.untimed = 0;
         let now = clock::ticks();
@@ -38,10 +38,10 @@ impl Turn {
 
 /// With many subscribers a few messages can be long work.
 const WORK_MAX: usize = 32 << 10;
-/// Of an op that is rare and may have been any amount of work: others have the thread after it.
+/// The cost of a rare op with unbounded work: the task yields after it.
 pub(crate) const WHOLE_TURN: usize = WORK_MAX;
 const LENGTH_MAX: Duration = Duration::from_millis(2);
-/// So many messages cost much more than a look at the clock.
+/// This many messages cost much more than a clock read.
 const UNTIMED_MAX: u32 = 64;
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
-//! Who wants to know when somebody begins or ceases to listen on one subject: push consumers on their deliver subjects.
+//! Notifications of interest changes on a subject, for push consumers and their deliver subjects.
 //!
-//! A subscription without wildcards costs one look-up, whatever is watched. One with wildcards, as every client has for its
-//! answers, is held against those watched subjects of its account that begin like it.
+//! A literal subscription costs one lookup. A wildcard subscription, such as every client's reply inbox, is
+//! matched against the account's watched subjects that share its literal prefix.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Bound;
@@ -13,9 +13,10 @@ use levee_protocol::ids::AccountName;
 use levee_protocol::subject::{has_wildcard, literal_prefix, matches};
 use parking_lot::Mutex;
 
-/// Wants to know of subscribers of a subject.
+/// Observes the interest in a subject.
 pub trait InterestWatcher: Send + Sync {
-    /// There may be the first one, or none any more. Called by whoever subscribes, so it only takes a note.
+    /// Interest may have appeared or disappeared. Runs on the subscriber's task, so it should only record the
+    /// event.
     fn interest_moved(self: Arc<Self>);
 }
 
@@ -31,7 +32,7 @@ pub(crate) struct Watchers {
 }
 
 impl Watchers {
-    /// Tells `who` of changes from here on; not, if `is_over` says so.
+    /// Registers `who` for changes, unless `is_over` returns true.
     pub(crate) fn add(
         &self,
         account: &AccountName,
@@ -51,7 +52,7 @@ impl Watchers {
         self.count.fetch_add(subjects.len() - before, Ordering::SeqCst);
     }
 
-    /// It is told no more.
+    /// Unregisters `who`.
     pub(crate) fn remove(&self, account: &AccountName, subject: &[u8], who: &Weak<dyn InterestWatcher>) {
         let mut accounts = self.accounts.lock();
         let Some(subjects) = accounts.get_mut(account) else { return };
@@ -63,7 +64,7 @@ impl Watchers {
         }
     }
 
-    /// Somebody subscribed to `filter` or unsubscribed. To be called after the table shows it.
+    /// Notifies watchers that interest in `filter` changed. Call it after updating the table.
     pub(crate) fn moved(&self, account: &AccountName, filter: &[u8]) {
         if self.count.load(Ordering::SeqCst) == 0 {
             return;
@@ -83,7 +84,7 @@ impl Watchers {
         told.into_iter().for_each(InterestWatcher::interest_moved);
     }
 
-    /// A peer came or went, with all that its clients want.
+    /// Notifies all watchers, after a peer connected or disconnected.
     pub(crate) fn all_moved(&self) {
         let told: Vec<_> = {
             let accounts = self.accounts.lock();
@@ -94,7 +95,7 @@ impl Watchers {
     }
 }
 
-/// The watched subjects that start with what `filter` says before its first wildcard.
+/// The watched subjects that start with the literal prefix of `filter`.
 fn beginning_like<'a>(
     subjects: &'a Subjects,
     filter: &'a [u8],

@@ -1,11 +1,13 @@
-//! Whose clock is wrong: nodes tell each other the time of day with their signs of life.
+//! Clock skew detection: nodes exchange their wall-clock time in heartbeats.
 //!
-//! A stream goes by the clock of its leader: what is too old by it is deleted on all replicas, and what it stamps may be too
-//! old for the next leader. So a node whose clock is far from what most others agree on goes by their time until it is right.
+//! A stream uses its leader's clock: messages that expire by it are deleted on all replicas, and its
+//! timestamps may look expired to the next leader. So a node whose clock is far from the majority's uses the
+//! majority's time until its clock is corrected.
 //!
-//! Of two that differ, nobody can tell which one is wrong, but the one that is ahead deletes what the other keeps. So it goes
-//! by the earlier time until a third is heard, unless there is more to be said for its own: others agreed with it before, or
-//! something is stored that is later than what the other shows (decision 42).
+//! With only two differing clocks the wrong one is unknown, but the one that is ahead deletes what the other
+//! keeps. That node therefore uses the earlier time until a third node reports, unless there is evidence for
+//! its own clock: other nodes confirmed it before, or it stores something later than the other node's time
+//! (decision 42).
 
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
@@ -17,7 +19,7 @@ use parking_lot::Mutex;
 
 use crate::runtime::clock::{self, Clock, Setting, TOLD_MAX};
 
-/// What the other nodes say of the time.
+/// The times that other nodes report.
 #[derive(Default)]
 pub(super) struct Clocks {
     own: OnceLock<Clock>,
@@ -25,12 +27,12 @@ pub(super) struct Clocks {
 }
 
 impl Clocks {
-    /// The clock that hears what the others agree on. The first one stays.
+    /// Sets the clock to correct with the agreed time. Only the first call has an effect.
     pub(super) fn set_own(&self, clock: Clock) {
         let _ = self.own.set(clock);
     }
 
-    /// A node says what time it is.
+    /// Records the time that a node reported.
     pub(super) fn hear(&self, node: NodeId, time: Timestamp) {
         let Some(own) = self.own.get() else { return };
         let uptime = clock::uptime();
@@ -41,7 +43,7 @@ impl Clocks {
             let agreed = agreed(&others, matches!(told.verdict, Verdict::Wrong(_)));
             let verdict = judge(machine, &others, agreed);
             let earlier = told.in_doubt(machine, &others, verdict).filter(|earlier| !own.refutes(*earlier));
-            // In the order in which they were heard.
+            // Under the lock, so that reports apply in order.
             own.hear(agreed.or(earlier));
             told.news(verdict, uptime)
         };
@@ -50,8 +52,9 @@ impl Clocks {
         }
     }
 
-    /// A node is not connected any more. It may come back under another id. If this one goes by its time, it still does for a
-    /// while: by a clock that is ahead, streams would delete too early whenever a link breaks.
+    /// Drops a disconnected node, which may return under another id. If this node uses its time, it keeps
+    /// doing so for a while: with a fast clock, streams would otherwise delete too early whenever a link
+    /// breaks.
     pub(super) fn lost(&self, node: NodeId) {
         self.told.lock().clocks.remove(&node);
     }
@@ -59,7 +62,7 @@ impl Clocks {
 
 #[derive(Default)]
 struct Told {
-    /// How the others' clocks are set, and when that was heard.
+    /// The other nodes' clock settings, and when each was reported.
     clocks: BTreeMap<NodeId, (Setting, u64)>,
     /// How this machine's clock was set when others last agreed with it.
     confirmed: Option<Setting>,
@@ -70,14 +73,14 @@ struct Told {
 }
 
 impl Told {
-    /// Returns all that was heard lately.
+    /// Records a report and returns all recent ones.
     fn hear(&mut self, node: NodeId, setting: Setting, uptime: u64) -> Vec<Setting> {
         self.clocks.insert(node, (setting, uptime));
         self.clocks.retain(|_, (_, heard)| Duration::from_nanos(uptime.saturating_sub(*heard)) < TOLD_MAX);
         self.clocks.values().map(|(setting, _)| *setting).collect()
     }
 
-    /// The earlier time to go by while nobody can tell whether this machine's clock is wrong.
+    /// The earlier time to use while it is undecided whether this machine's clock is wrong.
     fn in_doubt(&mut self, own: Setting, others: &[Setting], verdict: Verdict) -> Option<Setting> {
         match verdict {
             Verdict::Right => self.confirmed = Some(own),
@@ -91,7 +94,8 @@ impl Told {
         latest.filter(|latest| matches!(verdict, Verdict::Doubtful(_)) && own > *latest)
     }
 
-    /// What the log does not say yet. A verdict has to last: a node that did not run for a while reads old messages first.
+    /// The verdict to log, if it is new. It must persist first, because a node that was paused reads stale
+    /// heartbeats.
     fn news(&mut self, verdict: Verdict, uptime: u64) -> Option<Verdict> {
         if !verdict.is_like(self.verdict) {
             self.since = uptime;
@@ -102,10 +106,10 @@ impl Told {
     }
 }
 
-/// What the others' clocks say of this machine's.
+/// The assessment of this machine's clock against the others.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 enum Verdict {
-    /// Nothing, or that it is right.
+    /// Correct, or no evidence to the contrary.
     #[default]
     Right,
     /// It is ahead of what most nodes agree on, or behind it.
@@ -138,8 +142,9 @@ impl Verdict {
     }
 }
 
-/// What a majority of the nodes that are heard agrees on without this one. It is one of them, unless its own clock was found
-/// wrong: then that is not believed again because another node is away.
+/// The time that a majority of the reporting nodes agrees on, without this node's vote. This node counts
+/// toward the total unless its clock was found wrong, so that another node's absence does not make it trusted
+/// again.
 fn agreed(others: &[Setting], was_wrong: bool) -> Option<Setting> {
     let mut sorted = others.to_vec();
     sorted.sort_unstable();
@@ -161,7 +166,7 @@ fn judge(own: Setting, others: &[Setting], agreed: Option<Setting>) -> Verdict {
     }
 }
 
-/// How long a verdict has to last before the log tells of it.
+/// How long a verdict must persist before it is logged.
 const LASTING: Duration = Duration::from_secs(10);
 
 #[cfg(test)]
@@ -228,7 +233,8 @@ mod tests {
         check(Some(0), DAY, &[0], Some(0));
     }
 
-    /// How many days a node's time is behind its machine's clock, after it heard that of a node that is a day behind.
+    /// How many days a node's time is behind its machine's clock, after a report from a node that is a day
+    /// behind.
     fn days_behind(clocks: &Clocks, own: &Clock) -> i64 {
         clocks.set_own(own.clone());
         clocks.hear(NodeId(2), clock::wall().plus(secs(-DAY)));

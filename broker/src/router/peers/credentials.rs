@@ -1,7 +1,7 @@
-//! User and password between nodes: what others have to bring, and what this one brings them.
+//! Password authentication between nodes, for incoming and outgoing connections.
 //!
-//! They come with the headers that a request begins with, one for each link. Until they are right nothing else of it is looked at,
-//! whatever it asks for.
+//! Credentials travel in the request headers, once per link. Nothing else in a request is processed until
+//! they are verified.
 
 use std::sync::{Arc, OnceLock};
 
@@ -24,18 +24,18 @@ use crate::runtime::net;
 use crate::session::Secret;
 use crate::session::hashing::Hashing;
 
-/// Who other nodes have to be, and who this one is to them. The default lets everybody in and brings nothing.
+/// The credentials required from and presented to other nodes. The default accepts all and presents none.
 #[derive(Default)]
 pub struct Credentials {
     asked: Option<Asked>,
     /// By address, as the configuration has it.
     routes: HashMap<String, Badge>,
-    /// For nodes that no route names, or names without a user, as long as it is not known what others have to bring.
+    /// For nodes without a route, or whose route has no user, while the required password is not known.
     any: Option<Badge>,
 }
 
 impl Credentials {
-    /// Those of a configuration: `authorization` and what its routes say.
+    /// Builds them from the configured `authorization` and routes.
     #[must_use]
     pub fn new(authorization: Option<&Login>, routes: &[Route]) -> Self {
         let badge = |route: &Route| Some((route.to_string(), Badge::new(route.login.as_ref()?)));
@@ -46,7 +46,7 @@ impl Credentials {
         }
     }
 
-    /// What to bring to nodes of which nothing else is known: what they have to bring here.
+    /// The default credentials to present: those that this node requires.
     fn usual(&self) -> Option<Badge> {
         let right = self.asked.as_ref().and_then(|asked| asked.right.get());
         right.or(self.any.as_ref()).cloned()
@@ -61,7 +61,7 @@ impl Credentials {
     }
 }
 
-/// User and password as they travel. They do not show up in logs.
+/// User and password in wire form. They are redacted in logs.
 #[derive(Clone)]
 pub(super) struct Badge(BinaryMetadataValue);
 
@@ -89,8 +89,8 @@ impl Badge {
 struct Asked {
     user: String,
     password: Secret,
-    /// Both as they travel. Where the configuration has a hash, that is known when the first node was let in, and nothing is
-    /// hashed any more.
+    /// User and password in wire form. With a configured hash, this is set when the first node authenticates,
+    /// and nothing is hashed afterwards.
     right: Arc<OnceLock<Badge>>,
     hashing: Arc<Hashing>,
 }
@@ -119,7 +119,8 @@ impl Asked {
             (self.password.clone(), Arc::clone(&self.right), Badge::given(given.clone()));
         let hashed = tokio::task::spawn_blocking(move || {
             let is_right = hash.is(&password) && is_user;
-            // The hash goes on if the node leaves meanwhile, and so does its turn. When it comes again, that is known.
+            // Hashing continues, and holds the permit, if the node disconnects. Its next attempt finds the
+            // result.
             if is_right {
                 let _ = right.set(badge);
             }
@@ -141,34 +142,35 @@ fn decoded(badge: &BinaryMetadataValue) -> Option<(String, String)> {
 }
 
 impl Peers {
-    /// Who may come in from now on, and who this node is to others. Links that there are stay.
+    /// Replaces the required and presented credentials. Existing links stay open.
     pub fn set_credentials(&self, mut credentials: Credentials) {
         if credentials.asked.is_some() && credentials.usual().is_none() {
-            // Of the password there is only a hash. It may be the same as before.
+            // Only a hash is configured. The password may be unchanged.
             credentials.any = self.credentials.load().usual();
         }
         self.credentials.store(Arc::new(credentials));
         for peer in self.state.lock().peers.values_mut() {
-            // What it took before may be wrong there, too, soon.
+            // The credentials that the peer accepted may soon change there too.
             peer.badge = None;
         }
     }
 
-    /// All that the cluster port serves, for nodes that may come in.
+    /// All services of the cluster port, behind authentication.
     #[must_use]
     pub fn services(self: &Arc<Self>, raft: RaftService) -> Routes {
         let all = Routes::new(self.service()).add_service(raft).into_axum_router();
         all.layer(middleware::from_fn_with_state(Arc::clone(self), admit)).into()
     }
 
-    /// The links of other nodes, whoever they are. Frames are as large as the largest message.
+    /// The link service, without authentication. Frames can be as large as the largest message.
     pub(crate) fn service(self: &Arc<Self>) -> PeerServer<PeerService> {
         PeerServer::new(PeerService::new(Arc::clone(self)))
             .max_decoding_message_size(FRAME_BYTES_MAX)
             .max_encoding_message_size(FRAME_BYTES_MAX)
     }
 
-    /// What to bring to whoever is at an address: what its route says, or what the node there took before.
+    /// The credentials to present at an address: those of its route, or those that the node there last
+    /// accepted.
     pub(super) fn badge(&self, address: &str) -> Option<Badge> {
         let credentials = self.credentials.load();
         let taken = || {
@@ -228,7 +230,7 @@ async fn admit(State(peers): State<Arc<Peers>>, mut request: Request, next: Next
 }
 
 const BADGE: &str = "levee-login-bin";
-/// As nats-server says it.
+/// The text that nats-server uses.
 const VIOLATION: &str = "Authorization Violation";
 
 #[cfg(test)]
@@ -273,7 +275,7 @@ mod tests {
         assert_eq!(brings(), None);
 
         let (credentials, first) = (peers.credentials.load_full(), Badge::new(&login("node", "secret")));
-        // It has no time to wait for the answer.
+        // The node disconnects before the result.
         let _ = credentials.admit(Some(&first.0)).now_or_never();
 
         let right = Some(("node".to_owned(), "secret".to_owned()));

@@ -1,6 +1,6 @@
-//! Opening links. One task per address dials for as long as the node runs: addresses of the configuration for ever,
-//! those of the cluster's members as long as they are members, and addresses heard of until they have been of no use for a
-//! while, and no node is missed there.
+//! Opens links. One task per address dials: configured addresses forever, members' addresses while they are
+//! members, and gossiped addresses until they have been useless for a while and no missing node is expected
+//! there.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -22,7 +22,7 @@ use crate::runtime::chance::Chance;
 use crate::runtime::{clock, net};
 
 enum Ended {
-    /// It was a link, and it broke.
+    /// The link was established and then broke.
     Broke,
     /// There is a link to that node, opened from another address.
     Linked(NodeId),
@@ -33,17 +33,17 @@ enum Ended {
 }
 
 impl Peers {
-    /// Dials these nodes, the members of the cluster, whenever they have no link, until they are not named here any more. All
-    /// that the configuration names may be gone, and with them who knew the others.
+    /// Dials these cluster members whenever they have no link, until the list changes. All configured nodes
+    /// may be gone, and with them the gossip about the others.
     pub(crate) fn seek(&self, mut members: Vec<(NodeId, String)>) {
-        // Who has told only that it listens everywhere dials the others.
+        // A node that advertised only a wildcard address has to dial the others.
         members.retain(|(_, address)| reachable(address, None).is_some());
         self.state.lock().members.clone_from(&members);
         self.learn(members);
     }
 }
 
-/// Keeps a link to whoever is at `address`.
+/// Maintains a link to the node at `address`.
 pub(super) async fn dial(peers: Arc<Peers>, address: String) {
     let mut chance = Chance::new();
     let mut backoff = BACKOFF_MIN;
@@ -64,9 +64,10 @@ pub(super) async fn dial(peers: Arc<Peers>, address: String) {
                 }
                 backoff = BACKOFF_MIN;
             }
-            // Stays on the list of dialed addresses, so that nobody tries again.
+            // It stays in the set of dialed addresses, so that it is not dialed again.
             Ended::Ourselves if dialed_address(&address).is_some() && !peers.may_found() => return,
-            // Several nodes may take turns there, behind a balancer, and who takes itself for the only one founds a cluster.
+            // It may be a load balancer for several nodes, and a node that thinks it is alone bootstraps a
+            // cluster.
             Ended::Ourselves if dialed_address(&address).is_some() => {
                 (backoff, useless_since, told) = (ASKED_AGAIN, None, None);
             }
@@ -103,7 +104,7 @@ pub(super) async fn dial(peers: Arc<Peers>, address: String) {
     }
 }
 
-/// The name of a route leads to this node: perhaps to others, too, now or later.
+/// Dials the other addresses of a route name that resolves to this node, now and periodically.
 async fn dial_others(peers: &Peers, name: &str) {
     let since = Some(clock::monotonic());
     loop {
@@ -124,13 +125,13 @@ fn is_given_up(peers: &Peers, address: &str, useless_since: Option<Instant>) -> 
     useless_for > USELESS_MAX && forget(peers, address, useless_for)
 }
 
-/// Takes an address off the list, unless the configuration names it, or a node without a link was there last, or is by what
-/// others said: when the way to it is open again, nobody may say so once more. After long, only members of the cluster count, and
-/// what connected nodes say: they still have it.
+/// Stops dialing an address, unless it is configured or is the last known or gossiped address of a node
+/// without a link: it may not be gossiped again once it is reachable. After a long time only cluster members
+/// and the gossip of connected nodes count.
 fn forget(peers: &Peers, address: &str, useless_for: Duration) -> bool {
     let is_long = useless_for > MISSED_MAX;
     let mut state = peers.state.lock();
-    // Under the lock: who configures it finds it on the list, or dials it anew.
+    // Under the lock, so that a reload either finds the address in the set or dials it anew.
     if peers.is_configured(address) {
         return false;
     }
@@ -140,7 +141,7 @@ fn forget(peers: &Peers, address: &str, useless_for: Duration) -> bool {
     };
     let is_missed_there = state.peers.iter().any(|(node, peer)| {
         let mut known = peer.identity.known.iter();
-        // Who has a link to this node is there, however long it could not be dialed.
+        // A node with an incoming link is alive, however long dialing it has failed.
         ((!is_long || peer.incoming != 0) && is_missed(*node, &peer.address))
             || ((!is_long || peer.is_up)
                 && known.any(|known| is_missed(NodeId(known.node), &known.cluster_address)))
@@ -202,7 +203,7 @@ async fn connect(peers: &Arc<Peers>, address: &str) -> Ended {
         }
         Ok(Err(status)) if status.code() == Code::Unauthenticated => {
             peers.answered(address, false);
-            // What it took before, or took while this node got another one.
+            // Drop the cached credentials: they are outdated, or were accepted during a reload here.
             for peer in peers.state.lock().peers.values_mut().filter(|peer| peer.address == address) {
                 peer.badge = None;
             }
@@ -253,12 +254,12 @@ async fn connect(peers: &Arc<Peers>, address: &str) -> Ended {
     }
     peers.router.link_moved();
     peers.look(node);
-    // It may have come from another address since, which nobody dialed as long as there was this link.
+    // The peer may have since connected from another address, which was not dialed while this link existed.
     peers.learn(peers.address(node).map(|address| (node, address)));
     Ended::Broke
 }
 
-/// Waits until the other side ends the stream or is lost, with a sign of life and the time of day now and then.
+/// Sends heartbeats with the wall-clock time until the other side ends the stream or is lost.
 async fn hold(link: &Link, mut incoming: tonic::Streaming<crate::router::peers::proto::Welcome>) {
     let mut beat = tokio::time::interval(BEAT);
     while link.is_connected() {
@@ -282,16 +283,17 @@ fn dialed_address(address: &str) -> Option<std::net::SocketAddr> {
 
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
-/// After this long an address that led to this node is dialed again. That makes some thirty times before a node founds a
+/// The redial interval for an address that led to this node: some thirty attempts before a node bootstraps a
 /// cluster alone.
 const ASKED_AGAIN: Duration = Duration::from_millis(250);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const USELESS_MAX: Duration = Duration::from_secs(120);
-/// Who is away for so long, connected to nobody and no member, is not missed any more: it dials others when it comes back.
+/// A non-member that no node has been connected to for this long is no longer dialed. It dials the others
+/// when it returns.
 const MISSED_MAX: Duration = Duration::from_secs(3600);
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(5);
 const BEAT: Duration = Duration::from_secs(1);
-/// How soon a peer that vanished without a word is noticed, together with the timeout of the same length.
+/// The keep-alive interval and timeout, which together bound the detection of a vanished peer.
 const KEEP_ALIVE: Duration = Duration::from_secs(3);
 const WINDOW_BYTES: u32 = 8 << 20;
 
@@ -301,7 +303,7 @@ mod tests {
     use crate::meta::testing;
     use crate::router::peers::proto::{Identity, KnownNode};
 
-    /// Hears from node 2 where it is, and whom it knows.
+    /// Registers node 2 with its address and its known nodes.
     fn meet(peers: &Peers, instance: u64, address: &str, known: Vec<KnownNode>) {
         let (cluster_name, cluster_address) = ("C".to_owned(), address.to_owned());
         let identity =

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! record   := kind u8 | body_len u32 | body
-//! sync     := (nothing): what this node wanted so far is forgotten
+//! sync     := (nothing): the sender's earlier interest is dropped
 //! interest := text(account) | text(subject) | text(queue) | varint(count)
 //! message  := flags u8 | text(account) | text(subject) | [to] text | [reply] text | [queues] varint(n) text*n
 //!             | [header] text | payload
@@ -11,7 +11,7 @@
 //! call     := id u64 | kind u8 | payload
 //! answer   := id u64 | status u8 | payload
 //! identity := levee.peer.Identity
-//! ping     := time i64, by the clock of who sends it
+//! ping     := time i64, by the sender's clock
 //! text     := varint(len) | bytes
 //! ```
 //!
@@ -24,7 +24,7 @@ use levee_protocol::ids::AccountName;
 use crate::router::MessageRef;
 use crate::router::stage::Staged;
 
-/// Version of this page.
+/// The version of this record format.
 pub(crate) const FORMAT: u32 = 7;
 
 pub(crate) const SYNC: u8 = 1;
@@ -36,7 +36,7 @@ pub(crate) const ANSWER: u8 = 6;
 pub(crate) const IDENTITY: u8 = 7;
 pub(crate) const PING: u8 = 8;
 
-/// Answers to calls.
+/// Response statuses of calls.
 pub(crate) const ANSWERED: u8 = 0;
 pub(crate) const NOBODY_ANSWERS: u8 = 1;
 pub(crate) const TOO_MANY_CALLS: u8 = 2;
@@ -52,9 +52,9 @@ const LAST_HOP: u8 = 32;
 /// Whether a node that finds no member of the queue group it was sent a message for may send it to another node.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Hop {
-    /// Once.
+    /// It may be forwarded once.
     First,
-    /// No: that has happened.
+    /// It was forwarded already.
     Last,
 }
 
@@ -120,7 +120,7 @@ pub(crate) fn put_interest(
     finish(out, start);
 }
 
-/// What a peer's clients want.
+/// A peer's interest in a subject.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) struct InterestRecord<'a> {
     pub(crate) account: &'a [u8],
@@ -203,7 +203,7 @@ pub(crate) fn message(mut body: &[u8]) -> Result<RoutedMessage<'_>, Malformed> {
     let mut queues = Vec::new();
     if flags & HAS_QUEUES != 0 {
         let count = varint(&mut body)?;
-        // Each takes at least a byte: a count beyond that is a lie, and not worth an allocation.
+        // Each name takes at least a byte, so reject a larger count before allocating.
         if count > body.len() as u64 {
             return Err(Malformed);
         }

@@ -1,6 +1,7 @@
-//! Keeps strangers off the cluster port, with a line in the log that says what they are. Nodes speak HTTP/2 there,
-//! which begins with a fixed text; everybody else is turned away before it reaches the server. With TLS, that text follows
-//! the handshake. HTTP/2 without TLS is then passed on without a certificate, only to be refused with a reason that the dialer logs.
+//! Rejects foreign protocols on the cluster port and logs what they are. Nodes speak HTTP/2, which begins
+//! with a fixed preface; other connections are closed before they reach the server. With TLS, the preface
+//! follows the handshake. HTTP/2 without TLS is then passed on without a certificate, only to be refused with
+//! a reason that the dialer logs.
 //!
 //! The handshake ends when a node has authenticated and its hello is accepted. Until then a connection has a deadline and counts
 //! against a cap ([`admission`](crate::runtime::admission)).
@@ -26,8 +27,8 @@ use crate::runtime::net::{HANDSHAKE_TIMEOUT, TcpListener};
 use crate::runtime::tasks;
 use crate::runtime::tls::FIRST_BYTE;
 
-/// Connections that may be nodes, for the server of the cluster port. A silent one is closed after `patience`. Ends when the
-/// returned stream is dropped.
+/// Accepts connections that may be nodes, for the cluster port's server. An idle one is closed after
+/// `patience`. Ends when the returned stream is dropped.
 pub fn accept(
     listener: TcpListener,
     tls: Option<Arc<RouteTls>>,

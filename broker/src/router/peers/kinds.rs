@@ -1,25 +1,25 @@
-//! What the parts of a node say to those of another one: the kinds of forwards and of calls. The numbers are part of
-//! the protocol between nodes: never renumber, never use one again.
+//! The kinds of forwards (one-way messages) and calls (RPCs) between nodes. The numbers are part of the wire
+//! protocol: never renumber or reuse them.
 
-/// What goes one way, by [`Peers::forward`](super::Peers::forward).
+/// One-way messages, sent with [`Peers::forward`](super::Peers::forward).
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 #[repr(u8)]
 pub enum Forward {
-    /// Messages for a stream, on their way to its leader, if either node is at feature level 1.
+    /// Messages for a stream's leader, if either node is at feature level 1.
     Publish = 1,
-    /// Acks and flow control answers, on their way to the consumer.
+    /// Acks and flow control responses for a consumer.
     Ack = 2,
-    /// Pull requests and direct gets, on their way to the stream's leader.
+    /// Pull requests and direct gets for a stream's leader.
     Request = 4,
-    /// A node says that it leads a group now.
+    /// The sender announces that it leads a group.
     Leads = 6,
-    /// What the streams of accounts hold that a node leads.
+    /// Per-account usage of the streams that the sender leads.
     Usage = 7,
-    /// A node asks to be told when a stream has dealt with what was published into it: `token u64 | group u64`.
+    /// Barrier request, answered when a stream has processed the earlier publishes: `token u64 | group u64`.
     Asked = 8,
-    /// It is told: `token u64`.
+    /// Barrier reply: `token u64`.
     Told = 9,
-    /// Acks of archives and chunks of them, on their way to the node of their transfer.
+    /// Archive chunks and their acks, for the node that runs the transfer.
     Transfer = 16,
     /// How many clients of accounts with a limit are connected to the sender.
     Connected = 17,
@@ -27,7 +27,7 @@ pub enum Forward {
     NameTaken = 18,
     /// Messages for a stream's leader, which answers with a `Receipt`. Feature level 2.
     TrackedPublish = 19,
-    /// What a leader did with tracked publishes. Feature level 2.
+    /// The leader's outcomes of tracked publishes. Feature level 2.
     Receipt = 20,
     /// API requests of a client whose node has no JetStream. Feature level 2.
     Proxied = 21,
@@ -37,29 +37,30 @@ pub enum Forward {
     LeaderPinned = 50,
 }
 
-/// What is answered, by [`Peers::call`](super::Peers::call).
+/// RPCs, sent with [`Peers::call`](super::Peers::call).
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 #[repr(u8)]
 pub enum Call {
-    /// A call of the JetStream API, answered by the leader it needs.
+    /// A JetStream API request, for the leader that must handle it.
     Api = 1,
-    /// A node that founds a cluster asks for the promise to belong to it.
+    /// A node that bootstraps a cluster requests the peer's promise to join it.
     Adopt = 2,
     /// The meta leader asks a node without a cluster to join.
     Invite = 3,
-    /// Infos of streams that the peer leads, once they have adopted what meta decided, or of those that it holds.
+    /// Infos of the streams that the peer leads, once they have applied the meta group's decisions, or of
+    /// those that it holds.
     Settled = 4,
-    /// Answered when the peer can bring publishes to a stream, or has none of it any more.
+    /// Answered when the peer can route publishes to a stream, or has removed the stream entirely.
     Reachable = 5,
     /// Messages of a stream that the peer leads, for one that mirrors or sources it.
     Origin = 6,
     /// One message for a stream that the peer leads, answered with its outcome.
     Publish = 7,
-    /// To the leader of a group: whether it goes on without the node that asks.
+    /// To a group's leader: whether the caller has been removed from the group.
     Parted = 9,
-    /// To a node that was removed: its cluster, and whether it may go or is to go.
+    /// To a removed node: its cluster, and whether it may or must leave.
     Leave = 10,
-    /// To the meta leader: a stream has arrived where it was to go.
+    /// To the meta leader: a stream's move is complete.
     Arrived = 11,
     /// The leader of a new stream begins to listen for its archive, or the meta leader ends a restore.
     Restore = 16,

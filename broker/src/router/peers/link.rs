@@ -1,10 +1,10 @@
-//! Hot path: what waits to be sent to one peer. Everything that is queued leaves in as few frames as it fits.
+//! Hot path: the send queue of one peer. Queued records are sent in as few frames as possible.
 //!
-//! The queue is bounded in bytes. Producers are stalled well before the bound, for as long as the peer takes something. As
-//! each of them has a chunk under way by then, and there may be hundreds, the bound is a higher one while frames leave: only a
-//! peer that hangs gets there. At the bound, routed messages are dropped and counted, and forwards fail: both promise
-//! delivery at most once. Changes of interest are never dropped; if even they pile up, the link is cut, and the next one
-//! starts with a full sync.
+//! The queue is bounded in bytes. Producers are stalled well before the bound, as long as the peer makes
+//! progress. Each of possibly hundreds of producers has a chunk in flight by then, so the bound is higher
+//! while frames are being sent, and only a hung peer reaches it. At the bound, routed messages are dropped
+//! and counted, and forwards fail: both are at-most-once. Interest changes are never dropped; if they pile up
+//! too, the link is closed and the next one starts with a full sync.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -24,7 +24,7 @@ use crate::router::peers::{FRAME_BYTES_MAX, frames};
 use crate::runtime::clock;
 use crate::session::outbound::{Pressure, Tally};
 
-/// The way to a peer. It stays the same through reconnects, and takes nothing while there is no connection.
+/// The outgoing link to a peer. It survives reconnects, and accepts nothing while disconnected.
 pub struct Link {
     node: NodeId,
     name: Mutex<String>,
@@ -42,20 +42,20 @@ pub struct Link {
 
 #[derive(Default)]
 struct State {
-    /// Which connection may take from the queue; 0 is none.
+    /// The connection that drains the queue; 0 is none.
     connection: u64,
-    /// What it takes before that, in frames. The bounds of the queue are not for it: there may be any number of
-    /// subscriptions, and a link that did not get through with them would start over for ever.
+    /// The frames of the initial sync, sent before the queue. They are exempt from its bounds: there may be
+    /// any number of subscriptions, and a link that failed to send them would reconnect forever.
     first: VecDeque<Vec<u8>>,
     queue: VecDeque<Vec<u8>>,
-    /// [`clock::ticks`] when a frame last left while much waited, or when that began.
+    /// [`clock::ticks`] when a frame was last sent during a backlog, or when the backlog began.
     moved_at: u64,
     waker: Option<Waker>,
-    /// The log tells of the first message that this connection does not get.
+    /// Only the first dropped message of a connection is logged.
     has_dropped: bool,
 }
 
-/// A [`Tally`] that grows. Once per handover or frame.
+/// An atomic [`Tally`], updated once per flush or frame.
 #[derive(Default)]
 struct Counter {
     msgs: AtomicU64,
@@ -96,13 +96,13 @@ impl Link {
         })
     }
 
-    /// Where it leads.
+    /// The peer's id.
     #[must_use]
     pub fn node(&self) -> NodeId {
         self.node
     }
 
-    /// The server name of the peer, as it last said it.
+    /// The server name that the peer last announced.
     #[must_use]
     pub fn name(&self) -> String {
         self.name.lock().clone()
@@ -129,12 +129,12 @@ impl Link {
         self.state.lock().connection
     }
 
-    /// Something came from the peer.
+    /// Records that a frame arrived from the peer.
     pub(crate) fn hear(&self) {
         self.heard_at.store(clock::ticks(), Ordering::Relaxed);
     }
 
-    /// How long nothing has come from the peer.
+    /// The time since the last frame from the peer.
     #[must_use]
     pub fn silent_for(&self) -> Duration {
         clock::since(self.heard_at.load(Ordering::Relaxed))
@@ -158,18 +158,18 @@ impl Link {
         self.dropped.load(Ordering::Relaxed)
     }
 
-    /// Counts what came from the peer.
+    /// Counts messages received from the peer.
     pub(crate) fn count_received(&self, tally: Tally) {
         self.received.add(tally);
     }
 
-    /// Bytes that wait.
+    /// Queued bytes.
     #[must_use]
     pub fn pending(&self) -> usize {
         self.pending.load(Ordering::Relaxed)
     }
 
-    /// A connection starts to take from the queue, which is empty, after it took the frames of `first`.
+    /// Attaches a connection, which sends the frames of `first` and then the queue. The queue starts empty.
     pub(crate) fn connect(&self, connection: u64, first: Vec<Vec<u8>>) {
         let mut state = self.state.lock();
         self.empty(&mut state);
@@ -180,7 +180,7 @@ impl Link {
         self.connected.store(true, Ordering::SeqCst);
     }
 
-    /// A connection ended. False if another one took its place already.
+    /// Detaches a connection. False if another one has replaced it.
     pub(crate) fn disconnect(&self, connection: u64) -> bool {
         let mut state = self.state.lock();
         if state.connection != connection {
@@ -195,7 +195,7 @@ impl Link {
         self.cut(&mut self.state.lock());
     }
 
-    /// Hands over routed messages; the buffer comes back empty.
+    /// Queues routed messages and empties the buffer.
     pub(crate) fn push_messages(&self, staged: &mut Vec<u8>, tally: Tally) -> Pressure {
         let mut state = self.state.lock();
         if state.connection == 0 {
@@ -254,7 +254,7 @@ impl Link {
         Ok(())
     }
 
-    /// How the peer stands.
+    /// The link's backpressure.
     #[must_use]
     pub fn pressure(&self) -> Pressure {
         match self.pending() {
@@ -265,8 +265,8 @@ impl Link {
         }
     }
 
-    /// Whether who only looks now and then may send more. Others wait for the moment when the link falls below its mark, and
-    /// fill it again at once: beside them there is room while frames leave.
+    /// Whether a producer that only polls may send more. Waiting producers refill the link as soon as it
+    /// falls below its mark, so pollers get extra capacity while frames are being sent.
     pub(crate) fn has_room(&self) -> bool {
         let pending = self.pending();
         pending <= HARD_MARK
@@ -281,7 +281,7 @@ impl Link {
             && (pending > PENDING_MOVING_MAX || clock::since(state.moved_at) > STANDSTILL_MAX)
     }
 
-    /// Waits until the peer has taken what waits, for a bounded time.
+    /// Waits, for a bounded time, until the queue has drained.
     pub(crate) async fn relieved(&self, pressure: Pressure) {
         if pressure == Pressure::Soft {
             self.drained_to(SOFT_MARK / 2, SOFT_STALL).await;
@@ -298,13 +298,13 @@ impl Link {
         loop {
             let drained = self.drained.notified();
             tokio::pin!(drained);
-            // As in the outbound side of sessions: registered, flagged, looked, in this order.
+            // As in a session's `Outbound`: register, set the flag, then check.
             drained.as_mut().enable();
             self.stalled.store(true, Ordering::SeqCst);
             if self.pending.load(Ordering::SeqCst) <= mark || !self.connected.load(Ordering::SeqCst) {
                 return;
             }
-            // It rings for each frame that leaves. Who takes nothing at all is not waited for as long as who is slow.
+            // Each sent frame notifies. A stuck peer is waited for less long than a slow one.
             let standstill = clock::monotonic() + STANDSTILL_MAX;
             if tokio::time::timeout_at(until.min(standstill), drained).await.is_err() {
                 return;
@@ -323,7 +323,7 @@ impl Link {
         }
     }
 
-    /// What no frame holds would end the connection, and take along what waits.
+    /// Drops records too large for a frame, which would end the connection and lose the queue.
     #[cold]
     fn refuse(&self, bytes: usize) {
         self.dropped.fetch_add(1, Ordering::Relaxed);
@@ -340,7 +340,7 @@ impl Link {
         }
         match state.queue.back_mut() {
             Some(last) if last.len() + staged.len() <= FRAME_BYTES => last.append(staged),
-            // It held more before, and only what waits is counted.
+            // Copy out of an oversized buffer, because only the length counts toward the limit.
             Some(_) | None if staged.capacity() > 2 * staged.len().max(FRAME_BYTES) => {
                 state.queue.push_back(staged.as_slice().to_vec());
                 staged.clear();
@@ -394,7 +394,7 @@ impl Link {
     }
 }
 
-/// The request side of one connection: a hello, and, once the other side was found good, the link's queue.
+/// The request stream of one connection: a hello and, once the peer is validated, the link's queue.
 pub(crate) struct Outgoing {
     hello: Option<Identity>,
     admitted: Option<oneshot::Receiver<Arc<Link>>>,
@@ -426,18 +426,19 @@ impl Stream for Outgoing {
     }
 }
 
-/// Messages are dropped when that many bytes wait for a peer and no frame has left for [`STANDSTILL_MAX`].
+/// Messages are dropped when this many bytes are queued for a peer and no frame was sent for
+/// [`STANDSTILL_MAX`].
 const PENDING_MAX: usize = 64 << 20;
-/// The same while frames leave.
+/// The limit while frames are being sent.
 const PENDING_MOVING_MAX: usize = 4 * PENDING_MAX;
 const SOFT_MARK: usize = 4 << 20;
 const SOFT_STALL: Duration = Duration::from_millis(2);
 const HARD_MARK: usize = PENDING_MAX / 4 * 3;
 const HARD_STALL: Duration = Duration::from_secs(5);
 const STANDSTILL_MAX: Duration = Duration::from_millis(250);
-/// What is queued leaves in frames of about this size, or of a single larger handover.
+/// The usual frame size. A single larger flush makes a larger frame.
 pub(crate) const FRAME_BYTES: usize = 256 << 10;
-/// The rest is for what is around them.
+/// Leaves space for the frame's envelope.
 const RECORDS_BYTES_MAX: usize = FRAME_BYTES_MAX - 1024;
 
 #[cfg(test)]

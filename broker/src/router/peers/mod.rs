@@ -1,28 +1,27 @@
-//! The other nodes of the cluster: finding them, knowing who they are, and one ordered stream to each.
+//! The other nodes of the cluster: discovery, identity, and one ordered stream to each.
 //!
-//! Each node opens a link to each other node and talks on it; so between two nodes there is one stream in each
-//! direction, and a peer is up while both are. On its stream a node sends what its clients want, the messages that
-//! are wanted there, and what its own parts have to say (forwards and calls), in the order in which it happened: a
-//! request is behind the subscription that waits for its answer.
+//! Each node opens a link to every other node and sends on it. So there is one stream in each direction, and
+//! a peer is up while both are. A stream carries the node's interest, routed messages, forwards and calls in
+//! the order in which they happened: a request follows the subscription for its reply.
 //!
-//! | file | is |
+//! | file | contents |
 //! |---|---|
 //! | `frames` | the records on a stream |
-//! | [`kinds`] | what forwards and calls are about |
+//! | [`kinds`] | the kinds of forwards and calls |
 //! | `levels` | which builds may join at the cluster's feature level |
 //! | `link` | the queue to one peer |
 //! | `connection` | whether the streams to a peer are still the same |
-//! | `dial` | opening links: configured routes and nodes heard of, with back-off |
-//! | `routes` | the configured routes, and how many nodes they speak of |
-//! | `service` | links that others open to us |
-//! | `urls` | where clients of all nodes connect |
-//! | `receive` | what a peer's records do |
-//! | `gate` | keeps strangers off the cluster port |
+//! | `dial` | dials configured and gossiped addresses, with backoff |
+//! | `routes` | the configured routes, and how many nodes they imply |
+//! | `service` | incoming links |
+//! | `urls` | the client URLs of all nodes |
+//! | `receive` | processes a peer's records |
+//! | `gate` | rejects foreign protocols on the cluster port |
 //! | `credentials` | user and password between nodes |
 //! | `tls` | mutual TLS between nodes, and which certificates belong to this cluster |
 //! | `binding` | which node the holder of a certificate may act as |
 //! | `connect` | opens connections for links and Raft |
-//! | `clocks` | whose clock is wrong |
+//! | `clocks` | clock skew detection |
 
 mod binding;
 mod clocks;
@@ -85,7 +84,7 @@ use clocks::Clocks;
 use credentials::Badge;
 use proto::{Identity, KnownNode};
 
-/// What a node tells its peers about itself.
+/// The identity that a node advertises to its peers.
 #[derive(Clone, Debug)]
 pub struct PeersConfig {
     /// The id from the store directory.
@@ -122,9 +121,9 @@ pub struct PeerView {
     pub client_urls: Vec<String>,
     /// Whether it stores streams.
     pub jetstream: bool,
-    /// What its own parts want peers to know; see [`Peers::set_meta`].
+    /// The metadata that it advertises; see [`Peers::set_meta`].
     pub meta: Bytes,
-    /// Subjects and groups its clients want.
+    /// The number of subjects and queue groups that its clients subscribe to.
     pub subscriptions: usize,
     /// Whether the configuration names its address.
     pub is_configured: bool,
@@ -136,44 +135,44 @@ pub struct PeerView {
     pub received: Tally,
     /// Messages not routed to it because it was too far behind.
     pub dropped: u64,
-    /// Bytes that wait for it.
+    /// Bytes queued for it.
     pub pending_bytes: usize,
 }
 
-/// Peers come and go.
+/// A change of a peer's state.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum PeerEvent {
     /// Both streams are connected.
     Up(NodeId),
     /// One of them ended.
     Down(NodeId),
-    /// What it tells about itself changed: client urls, meta.
+    /// Its advertised client URLs or metadata changed.
     Changed(NodeId),
-    /// A node on a configured route does not want us, or we not it: a configuration to be fixed.
+    /// One side refused the handshake on a configured route: the configuration needs fixing.
     Refused {
-        /// Where it was met.
+        /// The dialed address.
         address: String,
-        /// Why, for people.
+        /// The human-readable reason.
         reason: String,
     },
 }
 
-/// Why a call has no answer.
+/// The reason why a call failed.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum CallError {
-    /// It is not connected, and has not heard of the call.
+    /// The peer is not connected, and the call was not sent.
     #[error("the peer is not connected")]
     Gone,
-    /// It was lost while we waited, and may have done what it was asked for.
+    /// The peer disconnected during the call, and may have executed it.
     #[error("the peer was lost before it answered")]
     Lost,
     /// It did not answer in time.
     #[error("the peer did not answer in time")]
     Timeout,
-    /// It runs as many calls of ours as it will.
+    /// The peer has reached its limit of concurrent calls from this node.
     #[error("the peer is busy")]
     Busy,
-    /// Nobody there answers this kind of call; it may be about to start or to stop.
+    /// The peer has no handler for this kind of call; it may be starting or stopping.
     #[error("the peer does not answer such calls")]
     NobodyAnswers,
 }
@@ -206,7 +205,7 @@ pub struct Peers {
     stop: tasks::Stop,
 }
 
-/// Refusals that the log tells of already: who is refused comes back every second.
+/// Refusals that were logged already. A refused node retries every second.
 #[derive(Default)]
 struct Refusals(Mutex<HashMap<String, u64>>);
 
@@ -226,7 +225,7 @@ impl Refusals {
 #[derive(Default)]
 struct State {
     peers: BTreeMap<NodeId, Peer>,
-    /// Who belongs to the cluster, and where it was last; see [`Peers::seek`].
+    /// The cluster's members and their last addresses; see [`Peers::seek`].
     members: Vec<(NodeId, String)>,
     dialed: HashSet<String>,
     answers: routes::Answers,
@@ -245,16 +244,16 @@ struct Peer {
     expects_disconnect: bool,
     is_configured: bool,
     subscriptions: usize,
-    /// The user and password that it took.
+    /// The credentials that it accepted.
     badge: Option<Badge>,
 }
 
 impl Peer {
-    /// What the node says of itself comes by two connections: the newest counts. Whether it is news.
+    /// Keeps the newest identity, which can arrive on either connection. Returns whether it is newer.
     fn introduced(&mut self, identity: Identity) -> bool {
         let known = (self.identity.instance, self.identity.revision);
         let is_newer = identity.instance != known.0 || identity.revision > known.1;
-        // Whom it knows may have changed all the same.
+        // Its known nodes can change without a new revision.
         if is_newer || identity.revision == known.1 {
             self.identity = identity;
         }
@@ -268,7 +267,7 @@ struct Call {
 }
 
 impl Peers {
-    /// Knows nobody yet. [`Self::start`] begins to dial, [`Self::services`] lets others in.
+    /// Starts without peers. [`Self::start`] begins to dial, and [`Self::services`] accepts links.
     #[must_use]
     pub fn new(router: Arc<Router>, config: PeersConfig) -> Arc<Self> {
         let instance = Chance::new().draw();
@@ -343,7 +342,7 @@ impl Peers {
             .collect()
     }
 
-    /// All peers since the start, up or not. One that comes back is counted on.
+    /// All peers since startup, up or not. Counters continue across reconnects.
     #[must_use]
     pub fn all_peers(&self) -> Vec<PeerView> {
         self.state.lock().peers.iter().map(|(node, peer)| peer.view(*node)).collect()
@@ -355,7 +354,7 @@ impl Peers {
         self.state.lock().peers.get(&node).filter(|peer| peer.is_up).map(|peer| peer.view(node).name)
     }
 
-    /// The id that a peer has in its `/varz`; empty if it does not tell.
+    /// The id in a peer's `/varz`; empty if it advertises none.
     #[must_use]
     pub fn server_id(&self, node: NodeId) -> String {
         let state = self.state.lock();
@@ -368,21 +367,21 @@ impl Peers {
         self.state.lock().peers.get(&node).is_some_and(|peer| peer.is_up)
     }
 
-    /// How long nothing has come from a node. Each peer gives a sign of life every second.
+    /// The time since the last frame from a node. Peers send a heartbeat every second.
     #[must_use]
     pub fn silent_for(&self, node: NodeId) -> Duration {
         self.link(node).map_or(Duration::MAX, |link| link.silent_for())
     }
 
-    /// Tells of peers that come and go. Who falls behind by hundreds of events gets an error and should look at
+    /// Subscribes to peer events. A receiver that lags by hundreds of events gets an error and should read
     /// [`Self::peers`].
     #[must_use]
     pub fn events(&self) -> broadcast::Receiver<PeerEvent> {
         self.events.subscribe()
     }
 
-    /// Sends a payload to the part of another node that listens for `kind`. It arrives after all subscriptions made
-    /// and all messages flushed before, or not at all if the link breaks. To this node itself, it is a call.
+    /// Sends a payload to another node's handler for `kind`. It arrives after all earlier subscriptions and
+    /// flushed messages, or not at all if the link breaks. For this node, the handler is called directly.
     pub fn forward(&self, node: NodeId, kind: kinds::Forward, payload: Bytes) -> Result<(), PeerGone> {
         if node == self.node {
             self.forwarded(node, kind as u8, payload);
@@ -391,8 +390,8 @@ impl Peers {
         self.link(node).ok_or(PeerGone)?.push(frames::FORWARD, &[&[kind as u8], &payload])
     }
 
-    /// Waits, for a bounded time, until nodes have taken what waits for them; `None` if they keep up. For whoever forwards
-    /// a client's messages and can stop reading from it.
+    /// Waits, for a bounded time, until the links to `nodes` have drained; `None` if they keep up. For
+    /// callers that forward a client's messages and can stop reading from it.
     #[must_use]
     pub fn relieved(&self, nodes: impl IntoIterator<Item = NodeId>) -> Option<BoxFuture<'static, ()>> {
         let behind = nodes.into_iter().filter_map(|node| {
@@ -405,7 +404,7 @@ impl Peers {
         (!behind.is_empty()).then(|| join_all(behind).map(drop).boxed())
     }
 
-    /// Asks a part of another node that answers `kind`.
+    /// Calls a node's handler for `kind` and waits for the response.
     pub async fn call(
         &self,
         node: NodeId,
@@ -425,7 +424,7 @@ impl Peers {
         let (answer, answered) = oneshot::channel();
         self.calls.lock().insert(id, Call { node, answer });
         let forget = Forget { peers: self, id };
-        // Looked at after the call is registered: a peer lost from here on fails it.
+        // Checked after registering the call, so that a later disconnect fails it.
         if !self.is_connected(node) {
             return Err(CallError::Gone);
         }
@@ -436,7 +435,8 @@ impl Peers {
         answer.map_err(|_| CallError::Timeout)?.map_err(|_| CallError::Lost)?
     }
 
-    /// Who takes forwards of a kind. It runs on the task that reads from the peer: it must be quick and not block.
+    /// Registers the handler for forwards of a kind. It runs on the task that reads from the peer, so it must
+    /// be quick and not block.
     pub fn on_forward(&self, kind: kinds::Forward, handler: ForwardHandler) {
         self.forward_handlers.rcu(|handlers| {
             let mut handlers = BTreeMap::clone(handlers);
@@ -445,7 +445,7 @@ impl Peers {
         });
     }
 
-    /// Who answers calls of a kind. The future runs on a task of its own.
+    /// Registers the handler for calls of a kind. Its future runs on its own task.
     pub fn on_call(&self, kind: kinds::Call, handler: CallHandler) {
         self.call_handlers.rcu(|handlers| {
             let mut handlers = BTreeMap::clone(handlers);
@@ -459,19 +459,19 @@ impl Peers {
         self.change_identity(|own| uid.clone_into(&mut own.cluster_uid));
     }
 
-    /// The clock that streams here go by. From now on it goes by those of the other nodes when it is wrong.
+    /// Sets the clock that streams use. When it is skewed, it follows the other nodes' time.
     pub fn set_clock(&self, clock: Clock) {
         self.clocks.set_own(clock);
     }
 
-    /// The cluster's name, and whether it was made up.
+    /// The cluster's name, and whether it was generated.
     #[must_use]
     pub fn cluster_name(&self) -> (String, bool) {
         let own = self.own.lock();
         (own.cluster_name.clone(), own.cluster_name_made_up)
     }
 
-    /// What this node's own parts want all peers to know; see [`PeerView::meta`].
+    /// Sets the metadata advertised to all peers; see [`PeerView::meta`].
     pub fn set_meta(&self, meta: Bytes) {
         self.change_identity(|own| own.meta = meta);
     }
@@ -490,7 +490,7 @@ impl Peers {
         self.introduce(|_| true);
     }
 
-    /// Tells peers who we are by now, and whom we know.
+    /// Sends the current identity and known nodes to peers.
     fn introduce(&self, to: impl Fn(NodeId) -> bool) {
         let record = self.identity().encode_to_vec();
         let links: Vec<Arc<Link>> = {
@@ -504,7 +504,7 @@ impl Peers {
         }
     }
 
-    /// Who we are, and whom we know.
+    /// This node's identity, with its known nodes.
     fn identity(&self) -> Identity {
         let mut identity = self.own.lock().clone();
         identity.known = self
@@ -529,7 +529,7 @@ impl Peers {
         }
     }
 
-    /// Decides whether to talk to a node. `Err` is the reason for people; `None` means it is ourselves.
+    /// Validates a node's identity. `Err` is a human-readable reason; `None` means it is this node.
     fn vet(&self, other: &Identity) -> Result<Option<NodeId>, String> {
         if other.format != frames::FORMAT {
             return Err(format!(
@@ -574,8 +574,8 @@ impl Peers {
         }
         let state = self.state.lock();
         levels::check(other, state.level)?;
-        // A node that restarts comes back with its name and from where it was, and takes the place of connections
-        // whose end was not noticed yet. Anybody else with its id must not push it out.
+        // A restarted node has the same name and address, and replaces connections whose end is not yet
+        // detected. Any other node with its id must not displace it.
         let same_node = state.peers.get(&NodeId(other.node)).filter(|peer| {
             let known = &peer.identity;
             peer.is_alive()
@@ -600,8 +600,8 @@ impl Peers {
         Ok(Some(NodeId(other.node)))
     }
 
-    /// A cluster name that was made up gives way to a configured one, and to a lower one that was made up, too. So all
-    /// nodes end up with the same.
+    /// A generated cluster name yields to a configured one, or to a lower generated one, so all nodes
+    /// converge.
     fn agree_on_cluster_name(&self, other: &Identity) {
         let gives_way = {
             let own = self.own.lock();
@@ -616,7 +616,7 @@ impl Peers {
         }
     }
 
-    /// Learns who a node is. `seen_at` is where it really is, in case it advertises a wildcard.
+    /// Records a node's identity. `seen_at` is its observed address, in case it advertises a wildcard.
     fn meet(&self, other: Identity, seen_at: Option<SocketAddr>) -> Arc<Link> {
         self.agree_on_cluster_name(&other);
         let node = NodeId(other.node);
@@ -642,7 +642,7 @@ impl Peers {
         Arc::clone(&peer.link)
     }
 
-    /// Dials nodes that a peer has told of, and the peer itself, unless there is a link already.
+    /// Dials gossiped nodes, and the peer itself, unless a link exists.
     fn learn(&self, known: impl IntoIterator<Item = (NodeId, String)>) {
         for (node, address) in known {
             if node == self.node
@@ -665,7 +665,7 @@ impl Peers {
         }
     }
 
-    /// A stream in one direction came or went: decides whether the peer is up.
+    /// Updates whether the peer is up, after a stream in either direction opened or closed.
     fn look(&self, node: NodeId) {
         let mut state = self.state.lock();
         let Some(peer) = state.peers.get_mut(&node) else { return };
@@ -676,7 +676,7 @@ impl Peers {
         peer.is_up = is_up;
         let is_expected = std::mem::take(&mut peer.expects_disconnect);
         let name = peer.identity.server_name.clone();
-        // Sent under the lock, so that events have the order of what happened; who listens wakes up later.
+        // Sent under the lock to keep events in order; receivers wake later.
         let event = if is_up { PeerEvent::Up(node) } else { PeerEvent::Down(node) };
         let _ = self.events.send(event);
         drop(state);
@@ -690,7 +690,7 @@ impl Peers {
             } else {
                 tracing::warn!("server '{name}' ({node}) is disconnected");
             }
-            // Others dial a node for as long as somebody has it.
+            // Other nodes keep dialing a node while any peer gossips it.
             self.introduce(|other| other != node);
             let lost: Vec<Call> = {
                 let mut calls = self.calls.lock();
@@ -730,7 +730,7 @@ impl Peer {
     }
 }
 
-/// Takes a call off the list when nobody waits for it any more.
+/// Unregisters a call when its caller stops waiting.
 struct Forget<'a> {
     peers: &'a Peers,
     id: u64,
@@ -742,7 +742,7 @@ impl Drop for Forget<'_> {
     }
 }
 
-/// Where a node can be dialed, given what it says and where it is.
+/// A node's dialable address, from its advertised and observed addresses.
 fn reachable(advertised: &str, seen_at: Option<SocketAddr>) -> Option<String> {
     let (host, port) = advertised.rsplit_once(':')?;
     let host = host.trim_start_matches('[').trim_end_matches(']');
@@ -757,9 +757,9 @@ fn reachable(advertised: &str, seen_at: Option<SocketAddr>) -> Option<String> {
     }
 }
 
-/// How often the log repeats why somebody is refused.
+/// How often the log repeats a refusal.
 const REFUSAL_TOLD_AGAIN: Duration = Duration::from_secs(60);
-/// Different reasons that are told in that time.
+/// The number of distinct reasons logged in that time.
 const REFUSALS_MAX: usize = 64;
 /// A frame holds at least one whole message; this bounds what a peer may make us allocate.
 const FRAME_BYTES_MAX: usize = 256 << 20;

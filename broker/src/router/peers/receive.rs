@@ -1,5 +1,5 @@
-//! Hot path: what a peer's records do here. One route lookup per message, remembered as for a client's publishes;
-//! one handover per turn and destination.
+//! Hot path: processes a peer's records. One route lookup per message, cached as for a client's publishes;
+//! one flush per time slice and destination.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -70,7 +70,7 @@ fn begun(peers: &Peers, node: NodeId, connection: u64) {
         // A newer stream replaces an older one, whose end may not have been noticed yet.
         if let Some(peer) = state.peers.get_mut(&node).filter(|peer| peer.incoming < connection) {
             let was_live = std::mem::replace(&mut peer.incoming, connection) != 0;
-            // The peer saw its old stream end and forgot what it was told, so it has to be greeted again.
+            // The peer saw its old stream end and dropped its state about this node, so signal `Up` again.
             if was_live && peer.is_up {
                 let _ = peers.events.send(PeerEvent::Up(node));
             }
@@ -79,7 +79,7 @@ fn begun(peers: &Peers, node: NodeId, connection: u64) {
     peers.look(node);
 }
 
-/// The stream is over: nothing the peer wanted is wanted any more.
+/// Updates the peer's state after its stream ended.
 pub(super) fn ended(peers: &Peers, node: NodeId, connection: u64) {
     {
         let mut state = peers.state.lock();
@@ -92,8 +92,8 @@ pub(super) fn ended(peers: &Peers, node: NodeId, connection: u64) {
     peers.look(node);
 }
 
-/// How long the link waits for clients that are slower than their messages come. A burst is smoothed for them; who is
-/// slower all the time would hold up everybody's messages, and is left to reach its limit and be cut off instead.
+/// The budget for stalling the link on slow clients. It smooths bursts. A persistently slow client would
+/// delay all messages, so it is left to reach its limit and be disconnected.
 struct Patience {
     used: Duration,
     at: Instant,
@@ -115,7 +115,7 @@ impl Patience {
     }
 }
 
-/// What this node knows of a peer by its stream.
+/// The state of a peer's incoming stream.
 pub(super) struct Receiver {
     peers: Arc<Peers>,
     node: NodeId,
@@ -147,14 +147,14 @@ impl Receiver {
         }
     }
 
-    /// Takes back what the peer wanted, and lets others have the thread in between: it may have had very many clients.
+    /// Removes the peer's interest, yielding in between, because it may have had very many clients.
     pub(super) async fn end(mut self) {
         while self.wants.clear_some(&self.peers.router) {
             tokio::task::yield_now().await;
         }
     }
 
-    /// Does what a frame says, and lets others have the thread in between: each of its messages may be for thousands.
+    /// Processes a frame, yielding in between, because each message may have thousands of subscribers.
     async fn work_off(&mut self, mut frame: Bytes) -> Result<(), Malformed> {
         while !frame.is_empty() {
             let taken = self.take(&frame)?;
@@ -163,12 +163,12 @@ impl Receiver {
                 tokio::task::yield_now().await;
             }
         }
-        // Frames that are there already come without a wait.
+        // Buffered frames would otherwise be read without yielding.
         tokio::task::consume_budget().await;
         Ok(())
     }
 
-    /// Takes records for one turn at most. Returns how many bytes that were.
+    /// Processes records for at most one time slice. Returns the bytes consumed.
     fn take(&mut self, frame: &Bytes) -> Result<usize, Malformed> {
         self.accounts.refresh(&self.peers.router, &mut self.stage);
         let mut turn = Turn::default();
@@ -179,7 +179,7 @@ impl Receiver {
             taken = range.end;
             let mut work = 0;
             if kind != frames::MESSAGE && self.stage.staged() > 0 {
-                // What follows happened after the messages before it.
+                // Flush first, to keep this record ordered after the earlier messages.
                 self.flush();
             }
             match kind {
@@ -195,7 +195,7 @@ impl Receiver {
                 frames::FORWARD => {
                     let kind = *frame[range.clone()].first().ok_or(Malformed)?;
                     let payload = range.start + 1..range.end;
-                    // It may have to wait, and would hold all of the frame.
+                    // Copy a small payload: it may be queued, and would pin the whole frame.
                     let is_small = payload.len() <= COPIED_MAX;
                     let copy = || Bytes::copy_from_slice(&frame[payload.clone()]);
                     let payload = if is_small { copy() } else { frame.slice(payload.clone()) };
@@ -222,7 +222,7 @@ impl Receiver {
         Ok(taken)
     }
 
-    /// Returns how many copies were made and how many subscriptions looked at.
+    /// Returns the number of copies made plus subscriptions examined.
     fn message(&mut self, body: &[u8]) -> Result<usize, Malformed> {
         let routed = frames::message(body)?;
         self.received.msgs += 1;
@@ -251,7 +251,7 @@ impl Receiver {
 
     fn interest(&mut self, body: &[u8]) -> Result<(), Malformed> {
         let wanted = frames::interest(body)?;
-        // What separates in the clients' protocol, and nothing else: they may have such a queue.
+        // Reject only the client protocol's separators: clients may use any other queue name.
         let is_token = |text: &[u8]| !text.iter().any(|byte| b" \t\r\n".contains(byte));
         if !subject::is_valid_filter(wanted.filter) || !is_token(wanted.queue) {
             return Err(Malformed);
@@ -283,7 +283,7 @@ impl Receiver {
             let running = Running(calls);
             let answer = handler(from, payload).await;
             drop(running);
-            // Without a link nobody waits for it.
+            // If the link is down, the call has failed already.
             let _ = link.push(frames::ANSWER, &[&id, &[frames::ANSWERED], &answer]);
         });
         Ok(())
@@ -301,7 +301,7 @@ impl Receiver {
         };
         let call = {
             let mut calls = self.peers.calls.lock();
-            // Only the node that was asked may answer.
+            // Only the called node may respond.
             if calls.get(&id).is_some_and(|call| call.node == self.node) { calls.remove(&id) } else { None }
         };
         if let Some(call) = call {
@@ -340,7 +340,8 @@ impl Receiver {
     }
 }
 
-/// The last member here left the group before the peer that sent the message heard of it: a member on another node gets it.
+/// Forwards a message to a queue group member on another node, because the last local member left before the
+/// sender learned of it.
 #[cold]
 fn pass_on(stage: &mut Stage, table: &AccountTable, staged: &Staged<'_>, queue: &[u8], from: NodeId) {
     let mut links = Vec::new();
@@ -372,13 +373,13 @@ fn account_name(name: &[u8]) -> Result<AccountName, Malformed> {
     std::str::from_utf8(name).ok().and_then(|name| AccountName::parse(name).ok()).ok_or(Malformed)
 }
 
-/// A peer sends a sign of life every second.
+/// A peer sends a heartbeat every second.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 const STAGED_MAX: usize = 1 << 20;
-/// Of what is larger, frames do not hold many times as much.
+/// A larger payload is shared, since its frame is not many times its size.
 const COPIED_MAX: usize = 64 << 10;
 const PATIENCE_MAX: Duration = Duration::from_secs(5);
-/// What was waited is forgotten this many times more slowly than time passes.
+/// The stall budget refills this many times slower than time passes.
 const PATIENCE_RETURNS: u32 = 5;
 /// Calls of one peer that run at the same time.
 const CALLS_MAX: usize = 1024;

@@ -1,6 +1,6 @@
-//! The configured routes, and how many nodes they speak of. That a route leads to this node is often known only by dialing it: in a
-//! container, the address of the host is none of its own. What is not known to be this node counts as another one, because
-//! who counts too few founds a cluster beside that of the others.
+//! The configured routes, and how many nodes they imply. Often only dialing reveals that a route leads to
+//! this node: in a container, the host's address is not local. A route counts as another node unless it is
+//! known to be this one, because a node that undercounts bootstraps a second cluster.
 
 use std::collections::HashSet;
 use std::net::{SocketAddr, ToSocketAddrs};
@@ -37,7 +37,7 @@ impl<'a> Routes<'a> {
         self.nodes()
     }
 
-    /// Takes on the routes of now, with what is known of them.
+    /// Adopts the current routes, keeping their known addresses.
     fn follow(&mut self) {
         let mut before = std::mem::take(&mut self.routes);
         for route in self.peers.configured.load().iter() {
@@ -47,7 +47,7 @@ impl<'a> Routes<'a> {
         }
     }
 
-    /// Nodes do not become fewer because a lookup fails, or knows only some of them for a while.
+    /// A failed or partial lookup never reduces the node count.
     fn found(&mut self, found: Vec<Vec<SocketAddr>>) {
         for ((_, known), found) in self.routes.iter_mut().zip(found) {
             if found.len() >= known.len() {
@@ -78,7 +78,7 @@ impl<'a> Routes<'a> {
     }
 }
 
-/// Who has answered at which address, this node or others. Behind one there may be several, which take turns.
+/// The addresses at which this node or others responded. One address may balance several nodes.
 #[derive(Default)]
 pub(super) struct Answers {
     here: HashSet<String>,
@@ -86,7 +86,7 @@ pub(super) struct Answers {
 }
 
 impl Answers {
-    /// Whether only this node is at an address; `None` if nobody has answered there.
+    /// Whether only this node is at an address; `None` if no node has responded there.
     fn is_own(&self, address: &str) -> Option<bool> {
         if self.elsewhere.contains(address) {
             return Some(false);
@@ -98,14 +98,14 @@ impl Answers {
 impl Peers {
     /// Begins to dial the configured routes.
     pub fn start(&self) {
-        // A node that was heard of meanwhile is dialed already.
+        // A node learned from gossip meanwhile is dialed already.
         let routes: HashSet<String> = self.configured.load().iter().cloned().collect();
         for address in routes {
             self.spawn_dial(address);
         }
     }
 
-    /// The configured routes from now on. Who is at others is dialed for as long as it is of use.
+    /// Replaces the configured routes. Other addresses are dialed as long as they are useful.
     pub fn set_routes(&self, routes: Vec<String>) {
         self.configured.store(Arc::new(routes.clone()));
         let mut state = self.state.lock();
@@ -120,7 +120,7 @@ impl Peers {
         }
     }
 
-    /// One more.
+    /// Adds a configured route.
     #[cfg(test)]
     pub(crate) fn add_route(&self, address: &str) {
         let mut routes = self.configured.load().to_vec();
@@ -133,18 +133,19 @@ impl Peers {
         self.configured.load().iter().any(|route| route == address)
     }
 
-    /// Whether this node may still found a cluster, and has to know who else there is.
+    /// Whether this node may still bootstrap a cluster, and so must know the other nodes.
     pub(super) fn may_found(&self) -> bool {
         let own = self.own.lock();
         own.jetstream && own.cluster_uid.is_empty()
     }
 
-    /// Somebody has answered at an address that was dialed. Of interest only to who may found a cluster.
+    /// Records which node responded at a dialed address. Matters only while this node may bootstrap a
+    /// cluster.
     pub(crate) fn answered(&self, address: &str, is_this_node: bool) {
         if !self.may_found() {
             return;
         }
-        // As a lookup writes it.
+        // Normalize it to the form that a lookup returns.
         let address = address.parse::<SocketAddr>().map_or_else(|_| address.to_owned(), |at| at.to_string());
         let mut state = self.state.lock();
         let same = if is_this_node { &mut state.answers.here } else { &mut state.answers.elsewhere };

@@ -1,4 +1,4 @@
-//! Two and three nodes over real sockets: what spreads, what is delivered where, and who is refused.
+//! Two and three nodes over real sockets: propagation, delivery and refusals.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -31,7 +31,7 @@ use crate::runtime::tasks;
 use crate::session::testing::{Client, Server, wait_until};
 
 impl Peers {
-    /// From here on a node is connected that says nothing more.
+    /// Registers a connected node that sends nothing further.
     pub(crate) fn meet_silent(&self, node: NodeId, name: &str, meta: Bytes) {
         let identity =
             Identity { node: node.0, server_name: name.into(), jetstream: true, meta, ..Identity::default() };
@@ -45,12 +45,12 @@ impl Peers {
     }
 }
 
-/// A node without the stream side.
+/// A node without JetStream.
 struct Node {
     server: Server,
     peers: Arc<Peers>,
     address: SocketAddr,
-    /// All since it began to dial.
+    /// All events since it began to dial.
     events: broadcast::Receiver<PeerEvent>,
     _tasks: tasks::Scope,
 }
@@ -68,7 +68,7 @@ impl Node {
         Self::with(listen, id, name, cluster, routes, Credentials::default())
     }
 
-    /// One that asks for this password, and brings it.
+    /// A node that requires and presents this password.
     fn knowing(password: &str, id: u64, routes: &[SocketAddr]) -> Self {
         let login = Login::unrestricted("node".into(), password.into());
         let credentials = Credentials::new(Some(&login), &[]);
@@ -293,7 +293,7 @@ async fn request_and_reply_work_at_once_and_nobody_is_told_of_elsewhere() {
 
     for round in 0..20 {
         let inbox = format!("_INBOX.{round}");
-        // The subscription for the answer, and the request, in one write.
+        // The reply subscription and the request, in one write.
         requestor.send(&format!("SUB {inbox} {round}\r\nPUB svc {inbox} 1\r\n?\r\n")).await;
         responder.expect(&format!("MSG svc 1 {inbox} 1\r\n?\r\n")).await;
         responder.send(&format!("PUB {inbox} 1\r\n!\r\n")).await;
@@ -533,7 +533,7 @@ async fn what_a_node_tells_of_itself_while_it_connects_reaches_its_peers() {
     }
 }
 
-/// Why the node does not want this one.
+/// The reason for which the node is refused.
 async fn refusal(node: &Node, mut refused: Node) -> String {
     loop {
         if let PeerEvent::Refused { address, reason } = refused.events.recv().await.unwrap() {
@@ -646,7 +646,7 @@ async fn a_node_finds_out_which_route_is_its_own_by_dialing() {
     let free = || net::listen("127.0.0.1:0".parse().unwrap()).unwrap().local_addr().unwrap();
     let (own, other) = (free(), free());
     let node = Node::at(own, 1, "n1", "C", &[own, other]);
-    // With another port, its own address tells it nothing, as in a container.
+    // With another port, it can't recognize its own address, as in a container.
     let mut routes = Routes::new(&node.peers, 0);
 
     let found = async {

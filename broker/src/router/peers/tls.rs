@@ -48,7 +48,8 @@ const REFUSED: &str = "-ERR ";
 pub struct RouteTls {
     settings: ClusterTls,
     keyring: Arc<Keyring>,
-    /// For what a reload can change: routes, the mapped user and the remote sites.
+    /// The active configuration, for settings that a reload can change: routes, the mapped user and the
+    /// remote sites.
     in_force: Arc<ArcSwap<InForce>>,
     /// The key digest with which each node last authenticated a link.
     keys: Mutex<HashMap<NodeId, String>>,

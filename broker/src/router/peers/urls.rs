@@ -1,4 +1,4 @@
-//! Where clients connect, as nodes tell each other.
+//! The client URLs that nodes advertise to each other.
 
 use super::{Identity, Peers};
 
@@ -9,7 +9,7 @@ impl Peers {
         self.urls(|identity| &identity.client_urls)
     }
 
-    /// The same about clients that come by WebSocket.
+    /// WebSocket listeners of this node, and of the other nodes.
     #[must_use]
     pub fn websocket_urls(&self) -> (Vec<String>, Vec<String>) {
         self.urls(|identity| &identity.websocket_urls)
@@ -20,7 +20,7 @@ impl Peers {
         self.change_identity(|own| own.client_urls = urls);
     }
 
-    /// The same about clients that come by WebSocket.
+    /// Like [`Self::set_client_urls`], for WebSocket listeners.
     pub fn set_websocket_urls(&self, urls: Vec<String>) {
         self.change_identity(|own| own.websocket_urls = urls);
     }

@@ -41,7 +41,7 @@ trait Io: AsyncRead + AsyncWrite + Send {}
 
 impl<T: AsyncRead + AsyncWrite + Send> Io for T {}
 
-/// The bytes of such a connection.
+/// The byte stream of a connection that passed the gate.
 pub struct ClusterStream {
     connection: ClusterConnection,
     io: Pin<Box<dyn Io>>,

@@ -8,7 +8,7 @@ use crate::certificate::{Certificate, SiteName};
 use crate::config::Config;
 use crate::config::tls::ClusterTls;
 
-/// What a peer's certificate entitles it to.
+/// The identities that a peer's certificate grants.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(in crate::router::peers) struct PeerCertificate {
     /// The server names that it may use. `None` is any name.

@@ -14,8 +14,8 @@ use rustls::{ClientConfig, DigitallySignedStruct, Error, SignatureScheme};
 use crate::certificate::Certificate;
 use crate::config::tls::{Authorities, Keys};
 
-/// What identifies a dialed server whose certificate lacks the dialed host. Servers gossip IP addresses, which certificates
-/// rarely have.
+/// Alternative ways to identify a dialed server whose certificate lacks the dialed host. Servers gossip IP
+/// addresses, which certificates rarely have.
 #[derive(Debug)]
 pub(super) struct Expected {
     /// The host names of the configured routes, if an IP address is dialed. nats-server uses the first of them.
