@@ -1,4 +1,4 @@
-//! Credentials become an identity.
+//! Client authentication: maps credentials to an identity.
 
 use std::hint::black_box;
 use std::sync::Arc;
@@ -9,21 +9,21 @@ use levee_protocol::ids::AccountName;
 use levee_protocol::wire::ConnectOptions;
 use parking_lot::Mutex;
 
-/// What monitoring shows of clients that came by a token.
+/// The user name that monitoring shows for token authentication.
 const TOKEN_USER: &str = "[REDACTED]";
 
-/// Who may connect. The default lets everybody in.
+/// Client authentication settings. The default accepts all clients.
 #[derive(Clone, Debug, Default)]
 pub struct AuthConfig {
     /// Users with passwords.
     pub users: Vec<User>,
-    /// A token that anybody may use.
+    /// A shared token.
     pub token: Option<Secret>,
-    /// Who clients are that bring no credentials, where others do.
+    /// The identity of clients without credentials, when authentication is configured.
     pub guest: Option<Identity>,
-    /// Whether a client is the user of its certificate, whatever it calls itself. Its password still has to be right.
+    /// Whether a client's user comes from its certificate instead of CONNECT. The password is still checked.
     pub maps_certificates: bool,
-    /// Whether there are users that may come another way only: nobody is believed to be one of them here.
+    /// Whether there are users restricted to other connection types. They can't authenticate here.
     pub has_others: bool,
 }
 
@@ -34,14 +34,14 @@ pub struct User {
     pub name: String,
     /// The password.
     pub password: Secret,
-    /// Where its subjects are.
+    /// Its account.
     pub account: AccountName,
-    /// What it may do there; `None` if everything.
+    /// Its permissions; `None` if unrestricted.
     pub permissions: Option<Arc<Permissions>>,
 }
 
 impl User {
-    /// Who a client is that is believed to be this user.
+    /// The identity of a client that authenticated as this user.
     #[must_use]
     pub fn identity(&self) -> Identity {
         Identity {
@@ -62,8 +62,8 @@ impl Secret {
         Self(text.into())
     }
 
-    /// Whether `given` is the secret. How long that takes does not tell how much of it is right. For a hash it takes
-    /// long on purpose: not on a thread that has something else to do.
+    /// Whether `given` is the secret, compared in constant time. Verifying a hash is deliberately slow and
+    /// belongs on a blocking thread.
     #[must_use]
     pub fn is(&self, given: &str) -> bool {
         if self.is_hash() {
@@ -91,19 +91,19 @@ impl std::fmt::Debug for Secret {
     }
 }
 
-/// Who a client is, once it was believed.
+/// An authenticated client's identity.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Identity {
-    /// Where its subjects are.
+    /// Its account.
     pub account: AccountName,
     /// Its user name; for monitoring. A token shows as `[REDACTED]`.
     pub user: String,
-    /// What it may do; `None` if everything.
+    /// Its permissions; `None` if unrestricted.
     pub permissions: Option<Arc<Permissions>>,
 }
 
 impl Identity {
-    /// Somebody who may do everything in an account.
+    /// An identity with all permissions in an account.
     #[must_use]
     pub fn unrestricted(account: AccountName, user: impl Into<String>) -> Self {
         Self { account, user: user.into(), permissions: None }
@@ -117,20 +117,20 @@ impl AuthConfig {
         !self.users.is_empty() || self.token.is_some() || self.has_others
     }
 
-    /// Whether a client without credentials is turned away.
+    /// Whether a client without credentials is rejected.
     #[must_use]
     pub fn turns_strangers_away(&self) -> bool {
         self.is_required() && self.guest.is_none()
     }
 
-    /// Whether clients are told to send credentials, which some do only then. Not where strangers are a user that was
-    /// configured for them.
+    /// Whether INFO announces `auth_required`, without which some clients send no credentials. False if
+    /// anonymous clients map to a configured user.
     #[must_use]
     pub fn asks_for_credentials(&self) -> bool {
         self.is_required() && self.guest.as_ref().is_none_or(|guest| guest.user.is_empty())
     }
 
-    /// Who a client is that did not send CONNECT, or sent one without credentials.
+    /// The identity of a client that sent no CONNECT, or one without credentials.
     #[must_use]
     pub fn anonymous(&self) -> Option<Identity> {
         if !self.is_required() {
@@ -140,11 +140,11 @@ impl AuthConfig {
     }
 }
 
-/// What credentials are checked against: a configuration, and where it has which user.
+/// Verifies credentials against a configuration, with its users indexed by name.
 pub(crate) struct Credentials {
     pub(crate) config: AuthConfig,
     by_name: HashMap<String, usize>,
-    /// What the hashes of the configuration are of, as far as clients have brought it: that is not hashed again.
+    /// Verified plaintexts by configured hash, so that they are not hashed again.
     right: Mutex<HashMap<String, Secret>>,
 }
 
@@ -168,8 +168,8 @@ impl Credentials {
         self.config.token.iter().chain(known).any(Secret::is_hash)
     }
 
-    /// Who a client is by now that `before` believed to be `user`. `None` if it has to be asked for its secret again: that is
-    /// another one, or was not needed then.
+    /// The current identity of a client that `before` authenticated as `user`. `None` if its secret must be
+    /// verified again, because it changed or was not needed then.
     pub(crate) fn still_knows(
         &self,
         before: &Self,
@@ -192,7 +192,7 @@ impl Credentials {
         self.identify_by(options, |secret, given| self.is_right(secret, given))
     }
 
-    /// The same at once, whatever the configuration has: a secret that would have to be hashed for it is not believed.
+    /// Like [`Self::identify`], but never slow: a secret that would need hashing is rejected.
     pub(crate) fn recall(&self, options: &ConnectOptions) -> Option<Identity> {
         self.identify_by(options, |secret, given| self.is_known(secret, given))
     }
@@ -223,7 +223,7 @@ impl Credentials {
         }
         let is_right = secret.is_hash() && secret.is(given);
         let given = Secret::new(given);
-        // One that looks like a hash would be taken for one.
+        // A plaintext that looks like a hash would be treated as one.
         if is_right && !given.is_hash() {
             self.right.lock().insert(secret.0.clone(), given);
         }

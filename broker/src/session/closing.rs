@@ -1,4 +1,4 @@
-//! Why connections end, in the words of the monitoring documents and in the numbers of WebSocket.
+//! Close reasons, with their monitoring texts and WebSocket status codes.
 
 /// Why a connection ended.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -19,7 +19,7 @@ pub enum CloseReason {
     WriteError,
     /// The socket failed on reading.
     ReadError,
-    /// CONNECT with something that is not a document.
+    /// CONNECT with invalid JSON.
     ParseError,
     /// PINGs without PONGs.
     StaleConnection,
@@ -39,7 +39,7 @@ pub enum CloseReason {
     MessageHeaderViolation,
     /// `no_responders` without headers.
     NoRespondersRequiresHeaders,
-    /// No TLS where it is required, or none that both sides know.
+    /// Required TLS is missing, or the handshake found no common parameters.
     TlsHandshakeFailure,
 }
 
@@ -70,7 +70,7 @@ impl CloseReason {
         }
     }
 
-    /// What clients of WebSocket are told (RFC 6455, section 7.4), as by nats-server.
+    /// The WebSocket close status (RFC 6455, section 7.4), as nats-server sends it.
     #[must_use]
     pub fn status(self) -> u16 {
         match self {
@@ -92,8 +92,8 @@ impl CloseReason {
         }
     }
 
-    /// Whether there is no use in writing what still waits: the client is gone or does not read. One that closed the
-    /// connection may have done so for its own direction only, and go on reading.
+    /// Whether pending output is discarded, because the client is gone or does not read. A client that closed
+    /// the connection may have half-closed it and still be reading.
     #[must_use]
     pub fn is_abrupt(self) -> bool {
         matches!(

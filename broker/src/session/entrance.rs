@@ -1,5 +1,5 @@
-//! Where clients come in: the port of clients, or that of WebSocket. Each has its own idea of who is let in, and is known to its
-//! clients by its own address.
+//! Client listeners: the client port and the WebSocket port. Each has its own authentication and its own
+//! advertised address.
 
 use std::borrow::Cow;
 use std::net::IpAddr;
@@ -16,29 +16,29 @@ use crate::session::auth::Credentials;
 use crate::session::owners::Owners;
 use crate::session::{AuthConfig, Identity, SessionHandle};
 
-/// A port that clients come to.
+/// The settings of a client listener.
 pub struct Entrance {
     pub(crate) credentials: Arc<Credentials>,
-    /// Where users are known by their certificates.
+    /// Set if users are identified by their certificates.
     owners: Option<Owners>,
     /// How long a client may take to authenticate, if it has to.
     pub(crate) auth_timeout: Duration,
-    /// How often a silent client is asked whether it is alive.
+    /// The interval between PINGs to an idle client.
     pub(crate) ping_interval: Duration,
     websocket: Option<WebSocketPort>,
 }
 
-/// What clients of WebSocket are told of their port.
+/// The WebSocket port as INFO advertises it.
 #[derive(Clone, Debug)]
 pub struct WebSocketPort {
     /// Where it listens.
     pub listen: Listen,
-    /// Whether they come by TLS.
+    /// Whether it uses TLS.
     pub is_encrypted: bool,
 }
 
 impl Entrance {
-    /// The port of clients.
+    /// The settings of the client port.
     #[must_use]
     pub fn new(auth: AuthConfig, auth_timeout: Duration, ping_interval: Duration) -> Self {
         Self {
@@ -50,13 +50,13 @@ impl Entrance {
         }
     }
 
-    /// The same as the port of WebSocket.
+    /// Turns these into the settings of a WebSocket port.
     #[must_use]
     pub fn by_websocket(self, port: WebSocketPort) -> Self {
         Self { websocket: Some(port), ..self }
     }
 
-    /// Leaves in `info` what is for the clients of this port.
+    /// Adapts `info` to the clients of this port.
     pub(crate) fn tell(&self, info: &mut ServerInfo) {
         let websocket_urls = std::mem::take(&mut info.ws_connect_urls);
         if let Some(WebSocketPort { listen, is_encrypted }) = &self.websocket {
@@ -67,7 +67,7 @@ impl Entrance {
         }
     }
 
-    /// Gives a client that has said nothing yet a time to say who it is, if it has to.
+    /// Sets the authentication deadline of a new client, if it must authenticate.
     pub(crate) fn await_credentials(&self, handle: &SessionHandle) {
         let mut due = 0;
         if self.credentials.config.turns_strangers_away() {
@@ -77,7 +77,7 @@ impl Entrance {
         handle.pulse.auth_due.store(due, Ordering::Relaxed);
     }
 
-    /// Who a client is that does something before CONNECT.
+    /// The identity of a client that sends an operation before CONNECT.
     pub(crate) fn guest(&self, handle: &SessionHandle) -> Option<Identity> {
         let guest = self.credentials.config.anonymous()?;
         if self.owners.is_none() {
@@ -85,11 +85,11 @@ impl Entrance {
         }
         let nothing = ConnectOptions::default();
         let options = self.with_owner(&nothing, handle)?;
-        // No password was given, and nobody takes the hash of none for one.
+        // No password was given, and an empty one is not checked against a hash.
         if self.credentials.is_slow(&options) { None } else { self.credentials.identify(&options) }
     }
 
-    /// What a client said, with the user that its certificate says. `None` if there has to be one and is none.
+    /// The client's options, with the user from its certificate. `None` if a mapping is required and fails.
     pub(crate) fn with_owner<'a>(
         &self,
         options: &'a ConnectOptions,
@@ -101,16 +101,16 @@ impl Entrance {
     }
 }
 
-/// How a client came by WebSocket.
+/// Details of a WebSocket connection.
 pub(crate) struct Visit {
-    /// As it is now.
+    /// The listener's current settings.
     pub(crate) entrance: Arc<ArcSwap<Entrance>>,
     pub(crate) cookies: Cookies,
-    /// Where the client is, by what a proxy before this server says.
+    /// The client's address according to a reverse proxy.
     pub(crate) forwarded_for: Option<IpAddr>,
 }
 
-/// Credentials that a browser keeps for a page. Each counts where CONNECT has nothing else.
+/// Credentials from browser cookies. Each applies where CONNECT leaves the field empty.
 #[derive(Clone, Default, Eq, PartialEq)]
 pub(crate) struct Cookies {
     pub(crate) user: String,

@@ -1,8 +1,8 @@
-//! What a client's user may do, with what changes while it is connected.
+//! Permission checks for one connection, with their per-connection state.
 //!
-//! Verdicts about publishing are made here and kept in the publisher's routes; verdicts about deliveries, in the
-//! routes to the subscriber. So nothing here is asked per message, but for clients that are watched: those with a
-//! subscription that is wider than what they may hear, and those that may answer requests.
+//! Publish verdicts are cached in the publisher's routes, and delivery verdicts in the routes to the
+//! subscriber. So nothing is checked per message, except for clients with a subscription wider than their
+//! permissions and clients with response permissions.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,21 +19,21 @@ pub(crate) enum Verdict {
     /// Yes.
     #[default]
     Allowed,
-    /// If it was asked to answer there.
+    /// Only as a response to a request that it received.
     AnswersOnly,
     /// No.
     Denied,
 }
 
-/// Of one connection, until its next CONNECT, or until its user may do something else.
+/// The permissions of one connection, until its next CONNECT or a change of its user's permissions.
 #[derive(Debug)]
 pub(crate) struct Guard {
     permissions: Arc<Permissions>,
-    /// What calls of the API begin with if they name this server's domain.
+    /// The prefix of API requests that name this server's domain.
     domain_prefix: Option<Box<[u8]>>,
-    /// Whether deliveries are looked at, to all its subscriptions and until the end. On nats-server it is the first
-    /// subscription that is wider than a denied subject that makes it so, for those to come and those before it:
-    /// messages of a stream on a subject that is denied come to an inbox until then.
+    /// Whether deliveries are filtered, for all subscriptions and until the connection ends. As on
+    /// nats-server, the first subscription that is wider than a denied subject turns this on, for earlier and
+    /// later ones: until then, a stream's messages on a denied subject reach an inbox.
     narrows: AtomicBool,
     replies: Option<Mutex<Replies>>,
 }
@@ -49,23 +49,23 @@ impl Guard {
         &self.permissions
     }
 
-    /// Before a subscription that may be made is made. Whether deliveries to the client's other ones are looked at from now
-    /// on: what publishers remember of those is outdated then.
+    /// Call before adding a permitted subscription. Returns whether it turns delivery filtering on, which
+    /// makes cached routes to the client's other subscriptions stale.
     pub(crate) fn prepare(&self, filter: &[u8], queue: &[u8]) -> bool {
         self.permissions.narrows(filter, queue) && !self.narrows.swap(true, Ordering::Relaxed)
     }
 
-    /// Whether a message on `subject` is kept from a subscription with this queue group, or with none.
+    /// Whether a message on `subject` is denied to a subscription with this queue group, which may be empty.
     pub(crate) fn keeps_away(&self, subject: &[u8], queue: &[u8]) -> bool {
         self.narrows.load(Ordering::Relaxed) && self.permissions.denies_delivery(subject, queue)
     }
 
-    /// Whether each delivery is to be told.
+    /// Whether each delivery must be checked or recorded.
     pub(crate) fn is_watchful(&self) -> bool {
         self.replies.is_some() || self.narrows.load(Ordering::Relaxed)
     }
 
-    /// The verdict on a subject, which stays. A call of the API is the same one with the domain and without.
+    /// The cacheable verdict on a subject. An API request gets the same verdict with and without the domain.
     pub(crate) fn judge(&self, subject: &[u8]) -> Verdict {
         let call = self.domain_prefix.as_ref().and_then(|prefix| subject.strip_prefix(&**prefix));
         let call = call.map(|call| [b"$JS.API.", call].concat());
@@ -77,7 +77,7 @@ impl Guard {
         }
     }
 
-    /// A message is delivered that wants an answer.
+    /// Records the reply subject of a delivered request.
     pub(crate) fn asked(&self, reply: &[u8]) {
         if let Some(replies) = &self.replies
             && !self.permissions.may_publish(reply)
@@ -86,7 +86,7 @@ impl Guard {
         }
     }
 
-    /// Whether a message on a subject that may not be published on is an answer. If so, it counts as one.
+    /// Whether a publish on a denied subject is a permitted response. If so, it is counted as one.
     pub(crate) fn answers(&self, subject: &[u8]) -> bool {
         self.replies.as_ref().is_some_and(|replies| replies.lock().take(subject, now()))
     }

@@ -1,4 +1,4 @@
-//! What others hold of a session: the way to deliver to it, its subscriptions, and what monitoring asks.
+//! The shared part of a session: its outbound queue, its subscriptions and its monitoring data.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -25,7 +25,7 @@ use crate::session::summons::Summons;
 pub struct SessionHandle {
     /// The connection's number; never used twice by a process.
     pub cid: u64,
-    /// What waits to be written.
+    /// The outbound queue.
     pub outbound: Arc<Outbound>,
     /// Where the client connects from.
     pub remote: SocketAddr,
@@ -36,7 +36,7 @@ pub struct SessionHandle {
     pub(crate) summons: Summons,
     /// Whether the client takes headers.
     pub(crate) headers: AtomicBool,
-    /// Whether its user may hear something else than when it subscribed, so that subscriptions do not know.
+    /// Whether the user's permissions changed, so that the guards stored in its subscriptions are stale.
     pub(crate) is_rejudged: AtomicBool,
     pub(crate) takes_info: AtomicBool,
     pub(crate) subscriptions: Mutex<HashMap<Box<[u8]>, Arc<Subscription>>>,
@@ -48,18 +48,18 @@ pub struct SessionHandle {
     stalls: AtomicU64,
 }
 
-/// Signs of life, as atomics that the session stores and the keeper of all sessions reads.
+/// Liveness timestamps, as atomics that the session stores and the keep-alive task reads.
 #[derive(Debug, Default)]
 pub(crate) struct Pulse {
     /// [`clock::ticks`] of the accept.
     pub(crate) accepted: AtomicU64,
     /// When the client last did anything but answer a PING.
     pub(crate) active: AtomicU64,
-    /// When the last bytes came from it.
+    /// When the last bytes arrived from it.
     pub(crate) heard: AtomicU64,
-    /// When the keeper pings next.
+    /// When the next PING is due.
     pub(crate) next_ping: AtomicU64,
-    /// When the last PING left; 0 before the first one.
+    /// When the last PING was sent; 0 before the first one.
     pub(crate) pinged: AtomicU64,
     /// PINGs without an answer.
     pub(crate) unanswered: AtomicU32,
@@ -98,12 +98,12 @@ impl SessionHandle {
         })
     }
 
-    /// What lines of the log begin with that are about this connection.
+    /// The prefix of log lines about this connection.
     pub(crate) fn label(&self) -> Label<'_> {
         Label(self)
     }
 
-    /// Who the client says it is.
+    /// The client's identity and self-description.
     #[must_use]
     pub fn client(&self) -> Arc<ClientInfo> {
         Arc::clone(&self.client.lock())
@@ -113,7 +113,7 @@ impl SessionHandle {
         *self.client.lock() = client;
     }
 
-    /// What its user may hear now; `None` if everything.
+    /// Its user's current permissions; `None` if unrestricted.
     pub(crate) fn guard(&self) -> Option<Arc<Guard>> {
         self.guard.lock().clone()
     }
@@ -127,24 +127,24 @@ impl SessionHandle {
         self.encryption.get()
     }
 
-    /// Once, before the session begins.
+    /// Call once, before the session begins.
     pub(crate) fn set_encryption(&self, encryption: Encryption) {
         // There is one handshake.
         let _ = self.encryption.set(Arc::new(encryption));
     }
 
-    /// How it came, if that was by WebSocket.
+    /// The WebSocket details, if it is a WebSocket connection.
     pub(crate) fn visit(&self) -> Option<&Visit> {
         self.visit.get()
     }
 
-    /// Once, before the session begins.
+    /// Call once, before the session begins.
     pub(crate) fn set_visit(&self, visit: Visit) {
-        // It came once.
+        // There is one upgrade.
         let _ = self.visit.set(visit);
     }
 
-    /// Counts what one read brought. Only the session itself calls it, so loads and stores need no lock.
+    /// Counts the messages of one read. Only the session itself calls it, so loads and stores need no lock.
     pub(crate) fn count_received(&self, tally: Tally) {
         let [msgs, bytes] = &self.received;
         msgs.store(msgs.load(Ordering::Relaxed) + tally.msgs, Ordering::Relaxed);
@@ -155,7 +155,7 @@ impl SessionHandle {
         self.stalls.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// What the client published.
+    /// Messages published by the client.
     #[must_use]
     pub fn received(&self) -> Tally {
         let [msgs, bytes] = &self.received;
@@ -221,16 +221,16 @@ impl fmt::Display for Label<'_> {
     }
 }
 
-/// What is known of a client that came by TLS.
+/// Details of a TLS connection.
 #[derive(Debug)]
 pub struct Encryption {
     /// The version of TLS: `1.2` or `1.3`.
     pub version: &'static str,
-    /// What it is encrypted with.
+    /// The cipher suite.
     pub cipher_suite: String,
-    /// The certificates that it showed, its own first.
+    /// The certificates that the client presented, its own first.
     pub certificates: Vec<Certificate>,
-    /// Whether it began with TLS, and heard of the server behind it.
+    /// Whether the TLS handshake preceded INFO.
     pub is_first: bool,
 }
 
@@ -241,7 +241,7 @@ pub struct ConnectionView {
     pub cid: u64,
     /// Where the client connects from.
     pub remote: SocketAddr,
-    /// Who it says it is.
+    /// The client's identity and self-description.
     pub client: Arc<ClientInfo>,
     /// When it connected.
     pub started: Timestamp,
@@ -251,17 +251,17 @@ pub struct ConnectionView {
     pub reason: Option<&'static str>,
     /// How it is encrypted, if it is.
     pub encryption: Option<Arc<Encryption>>,
-    /// Whether it came by WebSocket.
+    /// Whether it is a WebSocket connection.
     pub is_websocket: bool,
-    /// How long nothing was heard of it and no message was delivered to it.
+    /// The time since data was last received from it or a message was delivered to it.
     pub idle: Duration,
     /// The last measured round trip.
     pub round_trip: Option<Duration>,
-    /// Bytes that wait for it.
+    /// Bytes queued for it.
     pub pending_bytes: usize,
-    /// What it published.
+    /// Messages published by it.
     pub received: Tally,
-    /// What was delivered to it.
+    /// Messages delivered to it.
     pub sent: Tally,
     /// How often it was stalled for being faster than a subscriber.
     pub stalls: u64,
@@ -272,11 +272,11 @@ pub struct ConnectionView {
 /// A subscription as monitoring shows it.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct SubscriptionView {
-    /// Whose subjects.
+    /// Its account.
     pub account: AccountName,
-    /// Whose subscription.
+    /// The owning connection's number.
     pub cid: u64,
-    /// What is subscribed to.
+    /// The subject filter.
     pub subject: String,
     /// The queue group, or empty.
     pub queue: String,

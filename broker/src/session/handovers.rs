@@ -1,31 +1,33 @@
-//! Who holds messages for a session that it has not got yet. A client that leaves a queue group and then hears PONG takes
-//! that for the end of its messages: what comes later it throws away, although another member would have taken it.
+//! Tracks publishers with unflushed messages for a session. A client that leaves a queue group takes the next
+//! PONG as the end of its messages and discards later ones, although another member would have processed
+//! them.
 
 use std::sync::atomic::{AtomicU32, Ordering, fence};
 use std::time::Duration;
 
 use crate::runtime::clock;
 
-/// Counts the publishers that chose the session as a member of a queue group and have not handed the messages over. There
-/// are two counts, so that who waits for one to reach zero does not wait for publishers that came later.
+/// Counts the publishers that chose the session as a queue group member and have not flushed yet. There are
+/// two counters, so that a waiter does not wait for later publishers.
 #[derive(Debug, Default)]
 pub(crate) struct Handovers {
     turn: AtomicU32,
     held: [AtomicU32; 2],
 }
 
-/// What a publisher holds until it has handed over.
+/// A token that a publisher holds until it has flushed.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Held(usize);
 
 impl Handovers {
-    /// To be called before the subscription is asked whether it is open.
+    /// Call before checking that the subscription is open.
     pub(crate) fn begin(&self) -> Held {
         let mut turn = self.turn.load(Ordering::SeqCst);
         loop {
             let held = Held(turn as usize % 2);
             self.held[held.0].fetch_add(1, Ordering::SeqCst);
-            // The subscription is looked at after this, and closed before `settled` looks here: one sees the other.
+            // The subscription is checked after this, and closed before `settled` reads the counter: one sees
+            // the other.
             fence(Ordering::SeqCst);
             let now = self.turn.load(Ordering::SeqCst);
             if now == turn {
@@ -40,7 +42,7 @@ impl Handovers {
         self.held[held.0].fetch_sub(1, Ordering::SeqCst);
     }
 
-    /// Waits until everybody has handed over who chose a subscription that is closed by now, but not for ever.
+    /// Waits, for a bounded time, until all publishers that chose a now closed subscription have flushed.
     pub(crate) async fn settled(&self) {
         let turn = self.turn.fetch_add(1, Ordering::SeqCst) as usize % 2;
         fence(Ordering::SeqCst);
@@ -51,7 +53,7 @@ impl Handovers {
     }
 }
 
-/// A publisher hands over at the end of its chunk, after milliseconds.
+/// A publisher flushes at the end of its chunk, within milliseconds.
 const PATIENCE: Duration = Duration::from_secs(1);
 const LOOK: Duration = Duration::from_millis(1);
 

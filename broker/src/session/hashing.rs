@@ -1,19 +1,19 @@
-//! Turns at checking hashed passwords: that takes long on purpose, so only few are checked at a time.
+//! Limits concurrent checks of hashed passwords, which are deliberately slow.
 //!
-//! A free turn is for whoever came last. Clients give up after a while and come again: when more come than can be checked, each
-//! of them would else have its turn just when it leaves, and nobody would get in.
+//! Permits are granted in LIFO order. Clients time out and retry: under overload, FIFO would serve each one
+//! just as it leaves, and none would authenticate.
 
 use std::sync::Arc;
 
 use tokio::sync::{Notify, Semaphore};
 
-/// All turns that there are.
+/// The pool of hashing permits.
 pub(crate) struct Hashing {
     free: Semaphore,
     given_back: Notify,
 }
 
-/// A turn. Free again when it is dropped.
+/// A permit, released on drop.
 pub(crate) struct HashingTurn(Arc<Hashing>);
 
 impl Drop for HashingTurn {
@@ -28,12 +28,12 @@ impl Hashing {
         Arc::new(Self { free: Semaphore::new(turns), given_back: Notify::new() })
     }
 
-    /// Waits for a turn. Cancel safe: the next one is told instead.
+    /// Waits for a permit. Cancel safe: the next waiter is notified instead.
     pub(crate) async fn turn(self: &Arc<Self>) -> HashingTurn {
         loop {
             let given_back = self.given_back.notified();
             tokio::pin!(given_back);
-            // Waits from here on: what is given back after the look is not missed.
+            // Register before the check, so that no release is missed.
             given_back.as_mut().enable();
             if let Ok(free) = self.free.try_acquire() {
                 free.forget();

@@ -1,4 +1,4 @@
-//! What a session may cost.
+//! Resource limits of sessions.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -24,19 +24,19 @@ pub struct SessionLimits {
     pub max_subscription_tokens: usize,
     /// How long a write to a client may take before the client is a slow consumer. Default 10 s.
     pub write_deadline: Duration,
-    /// How often a silent client is asked whether it is alive. Default 2 min.
+    /// The interval between PINGs to an idle client. Default 2 min.
     pub ping_interval: Duration,
     /// How many PINGs may be unanswered. Default 2.
     pub ping_max: u32,
     /// How long a client may take to authenticate, if it has to. Default 2 s.
     pub auth_timeout: Duration,
-    /// How many ended connections are remembered for monitoring. Default 10000.
+    /// How many closed connections are kept for monitoring. Default 10000.
     pub max_closed_clients: usize,
-    /// What accounts limit further. Default: nothing.
+    /// Further limits per account. Default: none.
     pub accounts: BTreeMap<AccountName, ConnectionLimits>,
-    /// The account whose clients are told that it is the system's. Default `$SYS`.
+    /// The account that INFO reports as the system account. Default `$SYS`.
     pub system_account: AccountName,
-    /// What the log shows of messages when it traces them. Default: all of them.
+    /// The parts of messages that trace logging shows. Default: everything.
     pub traced: Traced,
 }
 
@@ -52,7 +52,7 @@ pub struct ConnectionLimits {
 }
 
 impl SessionLimits {
-    /// What holds for clients of an account.
+    /// The effective limits for clients of an account.
     #[must_use]
     pub fn of(&self, account: &AccountName) -> ConnectionLimits {
         let own = self.accounts.get(account).copied().unwrap_or_default();

@@ -1,6 +1,6 @@
-//! What `nats trace` asks for: a message whose header names a `Nats-Trace-Dest` has its way told there, and with
-//! `Nats-Trace-Only` that is all that happens to it. Told is what this node knows: who gets the message here, which peers
-//! get it, and which stream. What peers do with it, they do not tell.
+//! Message tracing for `nats trace`. The path of a message with a `Nats-Trace-Dest` header is reported to
+//! that subject; with `Nats-Trace-Only` the message is not delivered. The report covers what this node knows:
+//! the local subscribers, the peers and the stream that receive it. Peers report nothing themselves.
 
 use bytes::BytesMut;
 use levee_protocol::subject;
@@ -14,10 +14,10 @@ use crate::router::{MessageRef, turn};
 use crate::session::Session;
 use crate::session::guard::Verdict;
 
-/// What the header of a message asks for.
+/// The trace request in a message's header.
 #[derive(Debug, Eq, PartialEq)]
 pub(super) struct Trace<'a> {
-    /// Where its way is told.
+    /// The subject for the trace report.
     to: &'a [u8],
     is_only: bool,
 }
@@ -30,13 +30,13 @@ impl<'a> Trace<'a> {
         let to = header.get("Nats-Trace-Dest")?.trim_ascii();
         let only = header.get("Nats-Trace-Only").unwrap_or_default().trim_ascii();
         let is_only = [&b"1"[..], b"true", b"on"].iter().any(|on| on.eq_ignore_ascii_case(only));
-        // A message that is not to be delivered is not, wherever its way can be told.
+        // A trace-only message is never delivered, even if the destination is invalid.
         (to != DISABLED && (is_only || subject::is_valid_literal(to))).then_some(Self { to, is_only })
     }
 }
 
 impl Session {
-    /// Publishes a message and tells its way. Returns how much work it was, in copies of the message.
+    /// Publishes a message and its trace report. Returns the work done, in message copies.
     #[cold]
     pub(super) fn publish_traced(
         &mut self,
@@ -78,7 +78,7 @@ impl Session {
         turn::WHOLE_TURN
     }
 
-    /// Where a message comes from and where it goes, as nats-server tells it.
+    /// The ingress and egress events of a message, in nats-server's format.
     fn events(&mut self, at: u32, subject: &[u8], is_only: bool) -> Vec<Value> {
         let now = json!(self.sessions.now());
         let subject = String::from_utf8_lossy(subject);
@@ -127,7 +127,8 @@ fn targets(route: &Route) -> impl Iterator<Item = &Target> {
     route.plain.iter().chain(route.queues.iter().flat_map(|group| &group.members))
 }
 
-/// Headers by name, each with all its values. None of very many: they take several times as much in JSON.
+/// Headers by name, each with all its values. Empty for a very large block, which is several times larger in
+/// JSON.
 fn shown(header: &[u8]) -> Value {
     let mut names = Map::new();
     if header.len() > TOLD_BYTES_MAX / 8 {
@@ -147,7 +148,7 @@ const DISABLED: &[u8] = b"trace disabled";
 /// Kinds of connections.
 const CLIENT: u8 = 0;
 const ROUTER: u8 = 1;
-/// What nats-server says of servers that do not take part in tracing.
+/// The texts of nats-server for servers that do not support tracing.
 const PEER_NOT_ASKED: &str = "Not delivered because remote does not support message tracing";
 const PEER_TELLS_NOTHING: &str =
     "Message delivered but remote does not support message tracing so no trace event generated from there";
@@ -202,7 +203,7 @@ mod tests {
         assert!(text.len() < TOLD_BYTES_MAX * 3 / 2, "{} bytes", text.len());
         let told: Value = serde_json::from_str(&text).unwrap();
         let events = told["events"].as_array().unwrap();
-        // The first is where it comes from.
+        // The first event is the ingress.
         let left = COUNT - (events.len() - 2);
         assert!(left < COUNT / 2, "{left}");
         let error = format!("{left} more subscriptions have no room here");

@@ -1,26 +1,26 @@
-//! Hot path: one client's connection. Reads large chunks, works them off in place, hands over what it staged once per
-//! chunk; no lock, allocation or system call per message.
+//! Hot path: one client's connection. Reads large chunks, processes them in place and flushes once per chunk;
+//! no lock, allocation or system call per message.
 //!
-//! | file | is |
+//! | file | contents |
 //! |---|---|
-//! | this one | the read loop and its back-pressure |
-//! | [`ops`] | what each operation does |
-//! | [`message_trace`] | telling the way of a message that asks for it |
-//! | [`outbound`] | what waits to be written |
-//! | [`handle`] | what others hold of a session |
-//! | [`handovers`] | who still holds messages for it |
-//! | [`places`] | how many clients of an account there may be |
+//! | this one | the read loop and its backpressure |
+//! | [`ops`] | the protocol operations |
+//! | [`message_trace`] | message tracing |
+//! | [`outbound`] | the write queue |
+//! | [`handle`] | the shared part of a session |
+//! | [`handovers`] | publishers with unflushed messages for it |
+//! | [`places`] | connection quotas of accounts |
 //! | [`registry`] | all sessions of the node: admission, keep-alive, lame duck, listings |
 //! | [`auth`] | credentials |
-//! | [`entrance`] | the ports that clients come to, and what differs there |
-//! | [`owners`] | whose certificate a client shows |
-//! | [`hashing`] | whose hashed password is checked next |
-//! | [`guard`] | what a user may publish and subscribe to |
-//! | [`limits`], [`closing`] | limits, and reasons to close |
-//! | [`review`], [`summons`] | what changes for a client that is connected when the configuration does |
+//! | [`entrance`] | the settings of each client listener |
+//! | [`owners`] | maps certificates to users |
+//! | [`hashing`] | limits concurrent password hashing |
+//! | [`guard`] | publish and subscribe permissions |
+//! | [`limits`], [`closing`] | limits, and close reasons |
+//! | [`review`], [`summons`] | applies a configuration reload to connected clients |
 //!
-//! A chunk ends with a flush, in an order that PONG depends on: other clients and peers first, then the stream side,
-//! then the client's own answers.
+//! A chunk ends with a flush, in an order that PONG depends on: other clients and peers first, then
+//! JetStream, then the client's own responses.
 
 pub mod auth;
 pub mod closing;
@@ -85,35 +85,36 @@ pub(crate) struct Session {
     connected: bool,
     ponged: bool,
     client: Arc<ClientInfo>,
-    /// Where it publishes and subscribes; `None` before it has said anything, and while it has to authenticate first.
+    /// Its account; `None` before its first operation, and until it authenticates if it must.
     account: Option<Arc<AccountTable>>,
-    /// What it may do there; `None` if everything.
+    /// Its permissions; `None` if unrestricted.
     guard: Option<Arc<Guard>>,
-    /// Among the connections of the account, if those are limited.
+    /// Its permit in the account's connection quota, if there is one.
     place: Option<Place>,
     max_subscriptions: Option<u64>,
     violations: Violations,
-    /// What holds for it, until it is called to look again: the limits, and the port with who may come there.
+    /// The limits and listener settings in effect until the next reload signal.
     limits: Arc<SessionLimits>,
     entrance: Arc<Entrance>,
-    /// Whether it may have been called, although it did not wait for its client.
+    /// Whether a reload may have been signalled while the session was busy.
     may_be_called: bool,
     view: Viewpoint,
     routes: RouteCache,
     stage: Stage,
-    /// To be waited for before the next chunk: those who were told the ways of messages.
+    /// Backpressure from trace reports, awaited before the next chunk.
     told: Vec<BoxFuture<'static, ()>>,
-    /// While it remembers much: when to look whether it still publishes, and what its `heard` was before.
+    /// While the route cache is large: the earlier value of `heard`, and a timer to check whether the client
+    /// is idle.
     pause: Option<(u64, Pin<Box<Sleep>>)>,
     received: Tally,
-    /// [`clock::ticks`] when the last bytes came.
+    /// [`clock::ticks`] when the last bytes arrived.
     heard: u64,
     is_active: bool,
     /// Whether it left a queue group in this chunk.
     has_left_group: bool,
 }
 
-/// How often violations were logged: a client that goes on for ever does not fill the disk.
+/// Rate-limits the logging of violations, so that a persistent client can't fill the disk.
 #[derive(Debug, Default)]
 struct Violations {
     /// [`clock::ticks`] of the last one that was logged; 0 if there was none.
@@ -121,11 +122,11 @@ struct Violations {
     unlogged: u64,
 }
 
-/// Why working off a chunk paused.
+/// Why processing of a chunk paused.
 enum Step {
     /// The next op is not complete.
     NeedMore,
-    /// Much is staged, or much was done: let others have the thread.
+    /// Much is staged, or the time slice is used up: yield.
     Pause,
     /// CONNECT may have to wait for its answer.
     Connect(Box<ConnectOptions>),
@@ -211,7 +212,7 @@ impl Session {
         }
     }
 
-    /// Serves the client until it leaves or has to.
+    /// Serves the client until it disconnects or is closed.
     pub(crate) async fn run(mut self) {
         self.handle.summons.attend().await;
         let ending = self.serve().await;
@@ -248,8 +249,8 @@ impl Session {
                 }
                 let step = self.step();
                 if std::mem::take(&mut self.has_left_group) {
-                    // Others may have chosen it for messages that they have not handed over yet. They come before the
-                    // PONG: a client that drains takes that for the end.
+                    // Publishers may hold unflushed queue group messages for it. They must precede the PONG,
+                    // which a draining client takes as the end.
                     self.flush_messages();
                     self.handle.handovers.settled().await;
                 }
@@ -287,8 +288,7 @@ impl Session {
                 None => self.come_if_called().await?,
             }
         };
-        // A busy client gets a large buffer, which makes fewer and larger steps of everything; a quiet one gives it
-        // back.
+        // A busy client gets a large buffer, for fewer and larger batches; a quiet client's buffer shrinks.
         if count == spare || count >= self.read_size {
             self.read_size = (self.read_size * 2).min(READ_MAX);
             self.small_reads = 0;
@@ -302,8 +302,8 @@ impl Session {
         Ok(())
     }
 
-    /// Reads what comes next; `None` if the session is called before that. A client that published to many and is quiet for a moment
-    /// gives back what it remembers of them: each of those many may do the same.
+    /// Reads more input; `None` if a reload is signalled first. An idle client releases a large route cache,
+    /// because each of its many subscribers may hold an equally large one.
     async fn hear(&mut self) -> Option<std::io::Result<usize>> {
         while self.routes.is_large(&self.stage) {
             let heard = self.heard;
@@ -326,12 +326,13 @@ impl Session {
         self.handle.summons.unless_given(self.reader.read(&mut self.buf)).await
     }
 
-    /// Forgets the routes if they may be wrong by now. When all are, who the client is may be so, too.
+    /// Clears the route cache if it may be stale. The cause may be a reload, which can change the client's
+    /// identity.
     fn refresh(&mut self) {
         self.may_be_called |= self.routes.refresh(self.sessions.router(), &mut self.stage);
     }
 
-    /// Gives back what a busy time left behind. The read buffer follows once it is worked off.
+    /// Frees the buffers of a busy period. The read buffer follows once it is consumed.
     #[cold]
     fn drop_buffers(&mut self) {
         self.read_size = READ_MIN;
@@ -340,7 +341,7 @@ impl Session {
         self.handle.outbound.drop_buffers();
     }
 
-    /// Works off what is in the buffer, for one turn at most.
+    /// Processes the buffer for at most one time slice.
     fn step(&mut self) -> Step {
         let buf = std::mem::take(&mut self.buf);
         let step = self.work_off(&buf);
@@ -351,8 +352,9 @@ impl Session {
     fn work_off(&mut self, buf: &BytesMut) -> Step {
         let mut turn = Turn::default();
         loop {
-            // Whoever has to authenticate does so first, and is told so at the first byte of anything else. Others become guests
-            // with it, and not before: who has said nothing takes no place from those.
+            // A client that must authenticate is rejected at the first byte of anything but CONNECT. Other
+            // clients become guests at that byte and not before, so that an idle connection uses none of the
+            // guests' quota.
             if self.account.is_none()
                 && buf.get(self.at).is_some_and(|first| !matches!(first, b'c' | b'C'))
                 && let Err(ending) = self.become_guest()
@@ -411,7 +413,7 @@ impl Session {
         }
     }
 
-    /// Hands over everything that is staged. Returns what to wait for before the next chunk.
+    /// Flushes everything that is staged. Returns the futures to await before the next chunk.
     fn flush(&mut self) -> Vec<BoxFuture<'static, ()>> {
         let mut full = std::mem::take(&mut self.told);
         self.flush_messages();
@@ -444,7 +446,7 @@ impl Session {
         full
     }
 
-    /// What is for other clients and peers. The buffer stays as it is.
+    /// Flushes messages for other clients and peers. The read buffer is unchanged.
     fn flush_messages(&mut self) {
         let routes = &mut self.routes;
         self.stage.take_uncounted(|at| settle(routes.route(at)));
@@ -452,7 +454,8 @@ impl Session {
     }
 }
 
-/// A sink is full: nothing is read from a client until it has room, unless the client is cut off meanwhile, or may have to be.
+/// Stops reading from a client until a full sink has capacity, the client is closed, or a reload is
+/// signalled.
 async fn wait_for_room(client: &SessionHandle, mut room: BoxFuture<'static, ()>) {
     while client.outbound.ended().is_none() && !client.summons.is_given() {
         if tokio::time::timeout(ROOM_LOOK, &mut room).await.is_ok() {
@@ -465,10 +468,10 @@ const READ_MIN: usize = 4 << 10;
 const READ_MAX: usize = 256 << 10;
 /// That many small reads in a row halve the buffer.
 const SMALL_READS: u32 = 16;
-/// A client that is heard again after this long starts with small buffers. One that does nothing is heard when it answers
-/// a PING.
+/// A client that was idle this long restarts with small buffers. For an inactive client, its next PONG
+/// triggers that.
 const QUIET: Duration = Duration::from_secs(10);
-/// A client that remembers much forgets it after one to two times this long.
+/// An idle client releases a large route cache after one to two times this long.
 const PAUSE: Duration = Duration::from_secs(1);
 /// Staged bytes after which a chunk is interrupted by a flush.
 const STAGED_MAX: usize = 1 << 20;

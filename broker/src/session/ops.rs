@@ -1,4 +1,4 @@
-//! Hot path: what each operation of a client does.
+//! Hot path: the client protocol operations.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -19,7 +19,8 @@ use crate::session::message_trace::Trace;
 use crate::session::{CloseReason, Ending, Identity, READ_MAX, READ_MIN, Session};
 
 impl Session {
-    /// Any op but a publish of an authenticated client. CONNECT is given back: it is done between chunks.
+    /// Executes any op but a publish of an authenticated client. CONNECT is returned, to be handled between
+    /// chunks.
     pub(super) fn operate(
         &mut self,
         op: ClientOp,
@@ -47,7 +48,7 @@ impl Session {
         Ok(None)
     }
 
-    /// Returns how much work it was, in copies of the message.
+    /// Returns the work done, in message copies.
     #[inline]
     pub(super) fn publish(&mut self, op: &PublishOp, buf: &BytesMut) -> Result<usize, Ending> {
         let op = &PublishOp { subject: self.without_domain(op.subject, buf), ..*op };
@@ -77,7 +78,7 @@ impl Session {
         Ok(self.hand_on(at, subject, op, buf))
     }
 
-    /// Stages a message for everybody on its route. Returns how many copies that were.
+    /// Stages a message for all destinations of its route. Returns the number of copies.
     #[inline]
     pub(super) fn hand_on(&mut self, at: u32, subject: &[u8], op: &PublishOp, buf: &BytesMut) -> usize {
         let Some(account) = &self.account else { return 0 };
@@ -86,7 +87,7 @@ impl Session {
         let message = MessageRef { subject, reply, header: op.header.of(buf), payload: op.payload.of(buf) };
         let staged = Staged { message, to: subject, tail: tail(op, buf) };
         let copies = self.stage.deliver(&account.name, at, route, &staged, Wanted::Everybody);
-        // Whoever hears that nobody responds publishes again: nothing may come of this one, even if a stream has found its
+        // A client retries after "no responders", so this publish must have no effect, even if a stream has a
         // leader by now.
         let is_for_nobody =
             copies == 0 && !route.responders && !reply.is_empty() && self.options.no_responders;
@@ -96,7 +97,7 @@ impl Session {
             self.stage.sink(route, item);
         }
         if subject == USER_INFO && !reply.is_empty() {
-            // The server itself is asked, whoever listens.
+            // The server answers this itself, regardless of subscribers.
             self.tell_who_you_are(reply);
         } else if is_for_nobody {
             self.nobody_responds(subject, reply);
@@ -104,8 +105,8 @@ impl Session {
         copies
     }
 
-    /// With a JetStream domain, clients write to key-value and object stores through `$JS.<domain>.API.$KV.>` and
-    /// `$JS.<domain>.API.$OBJ.>`. Everybody else gets to see `$KV.>` and `$OBJ.>`.
+    /// With a JetStream domain, clients write to key-value and object stores through `$JS.<domain>.API.$KV.>`
+    /// and `$JS.<domain>.API.$OBJ.>`. Receivers see `$KV.>` and `$OBJ.>`.
     #[inline]
     fn without_domain(&self, subject: Span, buf: &BytesMut) -> Span {
         let text = subject.of(buf);
@@ -119,7 +120,7 @@ impl Session {
         subject
     }
 
-    /// Refuses what the user may not do, and what would pass for a message of the system itself.
+    /// Rejects publishes that the user's permissions deny or that would impersonate the system.
     #[inline]
     fn may_publish(&mut self, at: u32, subject: &[u8], reply: &[u8]) -> bool {
         if matches!(subject.first(), Some(b'_' | b'$')) && RESERVED.iter().any(|own| subject.starts_with(own))
@@ -181,7 +182,7 @@ impl Session {
         self.routes.add_looked_up(turn::WHOLE_TURN);
     }
 
-    /// Answers a request that reached nobody, on the requestor's own subscription.
+    /// Sends "no responders" on the requester's own subscription.
     #[cold]
     fn nobody_responds(&mut self, subject: &[u8], reply: &[u8]) {
         let Some(account) = &self.account else { return };
@@ -199,8 +200,8 @@ impl Session {
     }
 
     fn subscribe(&mut self, subject: &[u8], queue: &[u8], sid: &[u8]) {
-        // Messages before it are routed without it and leave before peers hear of it; and a subscription that had
-        // its last one of them gives its sid back.
+        // Earlier messages are routed without this subscription and sent before peers learn of it. A
+        // subscription that one of them exhausted frees its sid.
         self.flush_messages();
         let Some(account) = &self.account else { return };
         let may_subscribe =
@@ -225,7 +226,8 @@ impl Session {
             if owned.get(sid).is_some_and(|known| known.has_ended())
                 && let Some(ended) = owned.remove(sid)
             {
-                // The client has its last message. Who sent that may not have taken it off yet.
+                // The client has its last message, but the publisher may not have removed the subscription
+                // yet.
                 self.stage.end(ended);
             }
             if owned.contains_key(sid) {
@@ -265,7 +267,7 @@ impl Session {
         let known = self.handle.subscriptions.lock().get(sid).cloned();
         if let Some(subscription) = known {
             if self.stage.staged() > 0 {
-                // What is staged for it counts.
+                // Staged messages count toward its limit.
                 self.flush_messages();
             }
             let goes_on = max.is_some_and(|max| max > 0 && subscription.limit(max));
@@ -313,13 +315,13 @@ impl Session {
             };
             return Err(Ending::with(reason, text));
         }
-        // It came in time, however long it takes to check what it brought.
+        // CONNECT arrived in time, however long verifying it takes.
         self.handle.pulse.auth_due.store(0, Ordering::Relaxed);
         let Some(identity) = self.identify(&options).await? else {
             return Err(self.not_believed(&options.user));
         };
         if self.connected || identity.account != self.client.account {
-            // Also what it wanted as a guest of another account.
+            // This includes subscriptions made as a guest of another account.
             self.drop_subscriptions();
         }
         if !self.connected {
@@ -334,7 +336,7 @@ impl Session {
         self.options = options;
         self.become_user(identity)?;
         if !self.handle.subscriptions.lock().is_empty() {
-            // Routes of publishers remember whether this client takes headers.
+            // Publishers' routes cache whether this client accepts headers.
             self.sessions.router().moved();
         }
         self.routes.forget(&mut self.stage);
@@ -343,7 +345,8 @@ impl Session {
         Ok(())
     }
 
-    /// Who the client is. If that takes long, it may give up and come again: then its turn is for others.
+    /// Authenticates the client. If it disconnects during a slow check, it stops waiting for a hashing
+    /// permit.
     async fn identify(&mut self, options: &ConnectOptions) -> Result<Option<Identity>, Ending> {
         self.entrance = self.sessions.entrance_of(&self.handle);
         let identify = self.sessions.identify(&self.entrance, None, options, &self.handle);
@@ -356,7 +359,7 @@ impl Session {
                 identity = &mut identify => return Ok(identity),
                 read = self.reader.read(&mut self.buf) => match read {
                     Ok(1..) => {}
-                    // Whoever waits for an answer has sent no more than a PING.
+                    // A client that waits for a response has sent at most a PING.
                     _ if self.buf.len() <= encode::PING.len() => {
                         return Err(Ending::silently(CloseReason::ClientClosed));
                     }
@@ -367,11 +370,11 @@ impl Session {
         Ok(identify.await)
     }
 
-    /// What the client brought is wrong, whatever it is.
+    /// Closes the connection after authentication failed, for any reason.
     #[cold]
     pub(super) fn not_believed(&self, user: &str) -> Ending {
         if let Some(reason) = self.handle.outbound.ended() {
-            // It was closed while it waited: nobody knows whether that is wrong.
+            // It was closed while it waited, so its credentials were never checked.
             return Ending::silently(reason);
         }
         let label = self.handle.label();
@@ -380,7 +383,7 @@ impl Session {
         Ending::unauthorized()
     }
 
-    /// The client does something without having shown credentials.
+    /// Treats a client that sends an operation without credentials as a guest.
     #[cold]
     pub(super) fn become_guest(&mut self) -> Result<(), Ending> {
         self.entrance = self.sessions.entrance_of(&self.handle);
@@ -388,7 +391,7 @@ impl Session {
         self.become_user(identity)
     }
 
-    /// Fails if there are as many clients of that account as may be.
+    /// Fails if the account is at its connection limit.
     fn become_user(&mut self, identity: Identity) -> Result<(), Ending> {
         let permissions = identity.permissions.clone();
         self.settle_in(identity)?;
@@ -396,7 +399,7 @@ impl Session {
         Ok(())
     }
 
-    /// What the user may do from now on. Subscriptions and routes that there are do not know.
+    /// Sets the user's permissions. Existing subscriptions and routes are not updated.
     pub(super) fn judge_by(&mut self, permissions: Option<Arc<Permissions>>) {
         let domain_prefix = self.sessions.domain_prefix();
         self.guard = permissions.map(|permissions| Arc::new(Guard::new(permissions, domain_prefix)));
@@ -404,7 +407,7 @@ impl Session {
         self.routes.judge_by(self.guard.clone());
     }
 
-    /// A place in the account, its limits, and the name that others see.
+    /// Acquires a permit in the account, applies its limits and publishes the client's identity.
     pub(super) fn settle_in(&mut self, identity: Identity) -> Result<(), Ending> {
         self.place = None;
         let Ok(place) = self.sessions.places().take(&identity.account) else {
@@ -466,7 +469,7 @@ impl Session {
         self.log_violation(&format!("{what}, sid {}", quoted(sid)));
     }
 
-    /// Once in a while: a client can be refused millions of times in a second.
+    /// Rate-limited, because a client can be refused millions of times per second.
     fn log_violation(&mut self, what: &str) {
         let violations = &mut self.violations;
         if violations.logged_at != 0 && clock::since(violations.logged_at) < VIOLATION_LOG_PAUSE {
@@ -484,7 +487,7 @@ impl Session {
     }
 }
 
-/// Permissions as `$SYS.REQ.USER.INFO` tells them.
+/// Permissions as `$SYS.REQ.USER.INFO` reports them.
 fn shown(grant: &Grant) -> Value {
     fn lists<T: ToString>(allow: &[T], deny: &[T]) -> Value {
         let mut out = json!({});
@@ -541,7 +544,7 @@ fn digits(number: usize) -> usize {
     }
 }
 
-/// Every account may ask who it is to the server.
+/// Clients of any account may request their identity on this subject.
 const USER_INFO: &[u8] = b"$SYS.REQ.USER.INFO";
 /// Subjects of the system itself, which no client may use.
 const RESERVED: [&[u8]; 3] = [b"_GR_.", b"$GR.", b"$NRG."];

@@ -1,19 +1,20 @@
-//! Hot path: what waits to be written to one client. One lock and at most one write per handover, whatever the
-//! number of messages in it; no copy when nothing else waits.
+//! Hot path: the write queue of one client. One lock and at most one write per flush, regardless of the
+//! number of messages; no copy when the queue is empty.
 //!
-//! A producer stages messages in a buffer of its own and hands the whole buffer over. If nobody is writing, the
-//! producer writes to the socket itself: no task has to wake up for it. If the socket is full, or another
-//! producer is writing, the buffer joins the queue and the session's writer task takes care of it.
+//! A producer stages messages in its own buffer and flushes the whole buffer. If the socket is idle, the
+//! producer writes to it directly, and no task has to wake. If the socket is full, or another producer is
+//! writing, the buffer is queued for the session's writer task.
 //!
-//! The socket is a value that is passed on: whoever holds it is the one writer. It rests in the state while
-//! nobody writes, so "the queue is not empty" implies "somebody holds the socket and will look again".
+//! The socket is passed by value, and its holder is the only writer. It is stored in the state while idle, so
+//! a non-empty queue implies that a writer holds the socket and will check the queue again.
 //!
-//! Small handovers of several producers at about the same time, such as requests to a service, are gathered: the writer
-//! task lets everybody have a turn who is ready to run, and writes for all of them. Now and then a write is left to the
-//! task to see whether that pays, and it goes on for as long as it does.
+//! Small concurrent flushes of several producers, such as requests to a service, are coalesced: the writer
+//! task yields to all runnable tasks, then writes for all of them. An occasional write probes whether that
+//! pays, and coalescing continues as long as it does.
 //!
-//! The queue is bounded by `max_pending` bytes; over it the client is a slow consumer and its connection ends.
-//! A large message raises the bound by its own size (see [`Outbound::make_room_for`]). Well before that, producers are asked to wait for a moment (see [`Outbound::relieved`]).
+//! The queue is bounded by `max_pending` bytes; beyond that the client is a slow consumer and is
+//! disconnected. A large message raises the bound by its own size (see [`Outbound::make_room_for`]). Well
+//! before that, producers are briefly stalled (see [`Outbound::relieved`]).
 
 use std::collections::VecDeque;
 use std::io::{ErrorKind, IoSlice};
@@ -28,7 +29,7 @@ use crate::runtime::clock;
 use crate::runtime::net::WriteHalf;
 use crate::session::CloseReason;
 
-/// Bytes that wait for one client, and what to do about them.
+/// The write queue of one client, with its backpressure.
 pub struct Outbound {
     max_pending: usize,
     /// The largest message for this client that took more than a quarter of `max_pending`; 0 if there was none.
@@ -40,7 +41,7 @@ pub struct Outbound {
     ended: AtomicBool,
     stalled: AtomicBool,
     lagging: AtomicBool,
-    /// There is no socket: a part of this node takes what comes.
+    /// There is no socket: messages are consumed in process.
     is_taken_here: bool,
     state: Mutex<State>,
     wake: Notify,
@@ -56,19 +57,19 @@ struct State {
     ended: Option<CloseReason>,
     closed: bool,
     tally: Tally,
-    /// [`LOOKED_AT`] when messages were last handed over.
+    /// [`LOOKED_AT`] when messages were last flushed.
     delivered_at: u64,
 }
 
-/// Whether small handovers come so close together that one write serves several.
+/// Write coalescing: whether small flushes arrive close enough together to share a write.
 #[derive(Default)]
 struct Gathering {
     is_on: bool,
-    /// How often nobody came, in a row.
+    /// Consecutive attempts that coalesced nothing.
     in_vain: u32,
-    /// The task is to let others run before it writes what waits.
+    /// The writer task must yield before its next write.
     lets_others_run: bool,
-    /// Handovers since the task was left one.
+    /// Flushes since the attempt began.
     handovers: u32,
     /// Direct writes since the last try.
     direct: u32,
@@ -95,7 +96,7 @@ impl std::ops::AddAssign for Tally {
     }
 }
 
-/// Who does the writing when the socket is free.
+/// Selects the writer when the socket is idle.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Delivery {
     /// The caller, at once.
@@ -104,16 +105,17 @@ pub enum Delivery {
     Task,
 }
 
-/// How the destination stands after a handover.
+/// A destination's backpressure after a flush.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub enum Pressure {
-    /// Go on.
+    /// No backpressure.
     None,
-    /// More waits than fits a cache: a moment's pause keeps memory small. Not for a client that does not read.
+    /// The backlog exceeds a CPU cache, and a brief pause keeps memory small. Not reported for a client that
+    /// does not read.
     Soft,
-    /// Three quarters of `max_pending` wait: NATS stalls fast producers here.
+    /// The backlog exceeds three quarters of `max_pending`: NATS stalls fast producers here.
     Hard,
-    /// The client is gone; what was handed over is dropped.
+    /// The client is gone; the flushed data is dropped.
     Gone,
 }
 
@@ -148,7 +150,7 @@ impl Outbound {
         }
     }
 
-    /// The same for a part of this node, which takes what comes with [`Outbound::taken`].
+    /// The outbound side of an internal subscriber, which consumes with [`Outbound::taken`].
     #[must_use]
     pub fn without_socket(max_pending: usize) -> Self {
         Self { is_taken_here: true, ..Self::new(None, max_pending, Duration::MAX) }
@@ -164,19 +166,19 @@ impl Outbound {
         self.wake.notify_one();
     }
 
-    /// Takes what waits, as buffers of whole messages. Empty if nothing does.
+    /// Takes the queued buffers, each of whole messages. Empty if there are none.
     pub fn taken(&self) -> Vec<Vec<u8>> {
         let segments = std::mem::take(&mut self.state.lock().queue);
         self.moved(segments.iter().map(|segment| segment.bytes.len()).sum());
         segments.into_iter().map(|segment| segment.bytes).collect()
     }
 
-    /// Returns when something may have come since it last returned. Cancel safe.
+    /// Returns when data may have arrived since it last returned. Cancel safe.
     pub async fn handed_over(&self) {
         self.wake.notified().await;
     }
 
-    /// Hands over a buffer of whole protocol lines, which comes back empty.
+    /// Writes or queues a buffer of whole protocol lines, and empties it.
     pub fn hand_over(&self, staged: &mut Vec<u8>, tally: Tally, delivery: Delivery) -> Pressure {
         let len = staged.len();
         let mut state = self.state.lock();
@@ -189,7 +191,8 @@ impl Outbound {
             state.delivered_at = LOOKED_AT.load(Ordering::Relaxed);
         }
         let pending = self.pending.fetch_add(len, Ordering::SeqCst) + len;
-        // Only what the socket does not take at once counts: a burst to a client that reads is not its fault.
+        // Only bytes that the socket does not accept at once count, so that a burst does not penalize a
+        // client that reads.
         if pending > self.pending_limit() && state.socket.is_none() {
             staged.clear();
             self.end_locked(&mut state, CloseReason::SlowConsumerPendingBytes, &[]);
@@ -218,7 +221,7 @@ impl Outbound {
         self.pressure()
     }
 
-    /// How the destination stands.
+    /// The destination's backpressure.
     #[must_use]
     pub fn pressure(&self) -> Pressure {
         let pending = self.pending.load(Ordering::Relaxed);
@@ -233,8 +236,8 @@ impl Outbound {
         }
     }
 
-    /// Waits until the client has taken what it was given, but never longer than a producer may be stalled.
-    /// A client that takes nothing at all is not waited for again until it moves, unless it is near its limit.
+    /// Waits until the queue has drained, for at most the stall limit. A client that reads nothing is not
+    /// waited for again until it makes progress, unless it is near its limit.
     pub async fn relieved(&self, pressure: Pressure) {
         let (patience, mark) = match pressure {
             Pressure::None | Pressure::Gone => return,
@@ -248,20 +251,21 @@ impl Outbound {
         }
     }
 
-    /// Waits like [`Self::relieved`] for a client that is behind, for a producer that can wait as long as it takes: a client
-    /// that takes nothing is waited for again and again.
+    /// Like [`Self::relieved`], for a producer that can wait indefinitely: it waits each time, even for a
+    /// client that reads nothing.
     pub async fn caught_up(&self) {
         self.drained_to(self.soft_mark / 2, SOFT_STALL).await;
     }
 
-    /// Waits until no more than `mark` bytes wait, or nothing is written any more. False if it takes longer than `patience`.
+    /// Waits until at most `mark` bytes are queued or the connection ends. False if it takes longer than
+    /// `patience`.
     async fn drained_to(&self, mark: usize, patience: Duration) -> bool {
         let until = clock::monotonic() + patience;
         loop {
             let drained = self.drained.notified();
             tokio::pin!(drained);
-            // Registered, then flagged, then looked: the writer moves `pending` first and looks at the flag
-            // after it, so one of the two sees the other.
+            // Register, set the flag, then check. The writer updates `pending` before it reads the flag, so
+            // one of the two sees the other.
             drained.as_mut().enable();
             self.stalled.store(true, Ordering::SeqCst);
             if self.pending.load(Ordering::SeqCst) <= mark || self.ended.load(Ordering::SeqCst) {
@@ -273,8 +277,8 @@ impl Outbound {
         }
     }
 
-    /// Ends the connection. What waits, and `last_words` after it, is still written if the reason leaves the
-    /// client able to read; the first reason counts.
+    /// Ends the connection. Queued data, then `last_words`, is still written if the reason leaves the client
+    /// able to read. The first reason wins.
     pub fn end(&self, reason: CloseReason, last_words: &[u8]) {
         self.end_locked(&mut self.state.lock(), reason, last_words);
     }
@@ -290,7 +294,7 @@ impl Outbound {
         loop {
             let told = self.drained.notified();
             tokio::pin!(told);
-            // Registered, then looked: whoever ends it tells everybody after that.
+            // Register, then check: waiters are notified after the flag is set.
             told.as_mut().enable();
             if self.ended.load(Ordering::SeqCst) {
                 return;
@@ -310,19 +314,19 @@ impl Outbound {
         self.state.lock().closed
     }
 
-    /// Bytes that wait.
+    /// Queued bytes.
     #[must_use]
     pub fn pending(&self) -> usize {
         if self.ended.load(Ordering::Relaxed) { 0 } else { self.pending.load(Ordering::Relaxed) }
     }
 
-    /// What was delivered so far.
+    /// Messages delivered so far.
     #[must_use]
     pub fn tally(&self) -> Tally {
         self.state.lock().tally
     }
 
-    /// About when the last messages came for it, in [`clock::ticks`]; 0 if none did.
+    /// The approximate time of the last delivery, in [`clock::ticks`]; 0 if there was none.
     pub(crate) fn delivered_at(&self) -> u64 {
         self.state.lock().delivered_at
     }
@@ -340,7 +344,7 @@ impl Outbound {
         }
     }
 
-    /// Frees the buffers that wait to be used again, after the client was quiet.
+    /// Frees the spare buffers after the client was idle.
     pub(crate) fn drop_buffers(&self) {
         let spare = std::mem::take(&mut self.state.lock().spare);
         // Without the lock: large ones go back to the system.
@@ -369,7 +373,7 @@ impl Outbound {
         }
     }
 
-    /// Returns when everybody had a turn and nobody had more for this client.
+    /// Yields until a round of the other tasks adds nothing for this client.
     async fn let_others_run(&self) {
         let mut handovers = 1;
         for _ in 0..GATHERING_TURNS_MAX {
@@ -458,8 +462,8 @@ impl Outbound {
         }
     }
 
-    /// Writes all of it. The client has one write deadline for each [`DEADLINE_BYTES`], or what little time is left when the
-    /// connection ends meanwhile.
+    /// Writes the whole batch. The client has one write deadline for each [`DEADLINE_BYTES`], or a short
+    /// grace period if the connection ends meanwhile.
     async fn write_batch(
         &self,
         socket: &WriteHalf,
@@ -483,7 +487,7 @@ impl Outbound {
                         taken = 0;
                         until = clock::monotonic() + self.write_deadline;
                     }
-                    // The socket may take all of it without a pause, and it is long work where it is compressed.
+                    // The socket may accept everything without blocking, and compression is slow.
                     tokio::task::consume_budget().await;
                 }
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {
@@ -572,7 +576,7 @@ impl Outbound {
 }
 
 impl Gathering {
-    /// Whether a small handover to an idle socket waits for others.
+    /// Whether a small flush to an idle socket waits for others.
     fn begins_with(&mut self, bytes: usize) -> bool {
         self.direct += 1;
         let is_tried = self.is_on || self.direct >= GATHERING_TRIED_EVERY;
@@ -602,7 +606,7 @@ impl State {
         }
         let room = staged.len().max(COALESCE_MAX);
         if staged.capacity() > 2 * room {
-            // It held more before, and only what waits is counted.
+            // Copy out of an oversized buffer, because only the length counts toward the limit.
             let mut bytes = Vec::with_capacity(room);
             bytes.append(staged);
             self.queue.push_back(Segment { bytes, start: 0 });
@@ -628,28 +632,28 @@ enum Drained {
     Closed,
 }
 
-/// [`clock::ticks`] when the keeper of all sessions last looked at them, several times in a second. Exact enough to say for
-/// how long a client was idle, and cheaper to read at every handover than a clock.
+/// [`clock::ticks`] at the last run of the keep-alive task, which runs several times a second. Precise enough
+/// for idle times, and cheaper to read at every flush than a clock.
 pub(crate) static LOOKED_AT: AtomicU64 = AtomicU64::new(0);
 
 /// Copying that much costs less than a system call.
 const GATHERED_BYTES_MAX: usize = 4 << 10;
-/// A write is not put off for longer than it takes everybody to have that many turns.
+/// A write is deferred for at most this many yields.
 const GATHERING_TURNS_MAX: usize = 8;
-/// It ends when that many writes in a row waited for nobody.
+/// Coalescing stops after this many consecutive attempts that gained nothing.
 const GATHERING_IN_VAIN_MAX: u32 = 16;
-/// One write in this many waits for others, to see whether they come.
+/// One write in this many probes whether coalescing pays.
 const GATHERING_TRIED_EVERY: u32 = 64;
-/// Above this, what waits no longer fits caches, and producers pause for a moment.
+/// Above this, the backlog no longer fits CPU caches, and producers pause briefly.
 const SOFT_MARK: usize = 1 << 20;
 /// How long a producer waits for a client that takes its messages, but slower than they come.
 const SOFT_STALL: Duration = Duration::from_millis(2);
 /// NATS stalls a producer for at most this long per read, for a client that is near its limit.
 const HARD_STALL: Duration = Duration::from_millis(10);
-/// Whoever takes so much within a write deadline is slow, and stays: as in nats-server, whose deadline is for a thousand small
-/// buffers.
+/// A client that reads this much per write deadline stays connected, as in nats-server, whose deadline covers
+/// a thousand small buffers.
 const DEADLINE_BYTES: usize = 512 << 10;
-/// What waits for a client when its connection ends is written for no longer than this.
+/// The time limit for writing queued data after a connection ends.
 const LAST_WORDS_MAX: Duration = Duration::from_secs(5);
 const CLOSED_LOOK: Duration = Duration::from_millis(1);
 const SLICES_MAX: usize = 64;

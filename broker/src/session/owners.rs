@@ -1,14 +1,14 @@
-//! Users that are known by the certificates of their clients (`verify_and_map`).
+//! Maps client certificates to users (`verify_and_map`).
 
 use foldhash::HashSet;
 
 use crate::certificate::{Certificate, DistinguishedName};
 use crate::session::User;
 
-/// Whose certificate it is that a client shows.
+/// The user names that a certificate can map to.
 pub(crate) struct Owners {
     names: HashSet<String>,
-    /// Users whose names are written as those in certificates.
+    /// Users whose names are distinguished names.
     distinguished: Vec<(DistinguishedName, String)>,
 }
 
@@ -24,8 +24,8 @@ impl Owners {
         }
     }
 
-    /// The user, looked for as nats-server does: by mail addresses, by host names, by URIs, and then by the subject, first part by
-    /// part and at last as nats-server writes it.
+    /// Finds the user in nats-server's order: by email addresses, DNS names, URIs, and then by the subject,
+    /// first by its parts and last as nats-server formats it.
     pub(crate) fn find(&self, certificate: &Certificate) -> Option<&str> {
         let mut others = certificate.emails.iter().chain(&certificate.dns_names).chain(&certificate.uris);
         if let Some(user) = others.find_map(|name| self.names.get(name)) {

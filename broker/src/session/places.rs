@@ -1,7 +1,7 @@
-//! How many clients of an account may be connected, on all nodes together.
+//! Cluster-wide connection quotas of accounts.
 //!
-//! A node knows its own clients at once and those of other nodes as these last told. So an account can be over by what
-//! connects to several nodes in the same moment, never by what connects to one.
+//! A node has an exact count of its own clients and the last reported counts of other nodes. So simultaneous
+//! connections to several nodes can exceed the quota, but connections to one node can't.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use parking_lot::{Mutex, RwLock};
 /// Connections by account, of those that have a limit.
 pub type Connected = BTreeMap<AccountName, u64>;
 
-/// All places that there are.
+/// The connection quotas of all accounts.
 #[derive(Debug, Default)]
 pub struct Places {
     accounts: RwLock<BTreeMap<AccountName, Arc<Room>>>,
@@ -26,7 +26,7 @@ struct Room {
     taken: AtomicU64,
 }
 
-/// A connection's place. Free again when it is dropped.
+/// A connection's permit, released on drop.
 #[derive(Debug)]
 pub(crate) struct Place(Arc<Room>);
 
@@ -36,12 +36,12 @@ impl Drop for Place {
     }
 }
 
-/// An account has as many connections as it may have.
+/// The account is at its connection limit.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) struct Full;
 
 impl Places {
-    /// Of accounts with a limit.
+    /// Creates quotas for the accounts that have a limit.
     #[must_use]
     pub fn new(limits: impl IntoIterator<Item = (AccountName, u64)>) -> Self {
         let places = Self::default();
@@ -49,7 +49,8 @@ impl Places {
         places
     }
 
-    /// The same from now on. Connections of accounts that had no limit take their place when they come again.
+    /// Replaces the limits. Connections of previously unlimited accounts acquire a permit when they are
+    /// reauthorized.
     pub fn change(&self, limits: impl IntoIterator<Item = (AccountName, u64)>) {
         let mut accounts = self.accounts.write();
         let mut before = std::mem::take(&mut *accounts);
@@ -60,7 +61,7 @@ impl Places {
         }
     }
 
-    /// A place in an account; none is needed where there is no limit.
+    /// Acquires a permit in an account; `None` if it has no limit.
     pub(crate) fn take(&self, account: &AccountName) -> Result<Option<Place>, Full> {
         let Some(room) = self.accounts.read().get(account).cloned() else { return Ok(None) };
         let elsewhere: u64 = self.elsewhere.lock().values().filter_map(|there| there.get(account)).sum();
@@ -80,12 +81,12 @@ impl Places {
         self.accounts.read().iter().map(|(name, room)| (name.clone(), count(room))).collect()
     }
 
-    /// Another node said how many are connected to it.
+    /// Records another node's connection counts.
     pub fn take_report(&self, from: NodeId, connected: Connected) {
         self.elsewhere.lock().insert(from, connected);
     }
 
-    /// Other nodes are gone, and with them their clients.
+    /// Drops the counts of nodes that are gone.
     pub fn forget_unless(&self, is_there: impl Fn(NodeId) -> bool) {
         self.elsewhere.lock().retain(|node, _| is_there(*node));
     }

@@ -1,5 +1,4 @@
-//! All sessions of the node: letting them in, keeping them alive, telling them about the cluster, listing them, and
-//! sending them elsewhere.
+//! All sessions of the node: admission, keep-alive, cluster updates in INFO, listings and lame duck mode.
 
 use std::borrow::Cow;
 use std::cmp::Reverse;
@@ -35,7 +34,7 @@ pub struct Sessions {
     router: Arc<Router>,
     clock: Clock,
     limits: ArcSwap<SessionLimits>,
-    /// The port of clients. Who comes by WebSocket brings its own.
+    /// The settings of the client port. WebSocket connections carry their own.
     entrance: ArcSwap<Entrance>,
     places: Places,
     domain_prefix: Option<Box<[u8]>>,
@@ -53,7 +52,7 @@ pub struct Sessions {
     tasks: tasks::Scope,
 }
 
-/// Who a client was taken for, and by whom.
+/// The user as which a client authenticated, and the listener settings at that time.
 pub(crate) struct Known<'a> {
     pub(crate) before: &'a Entrance,
     pub(crate) user: &'a str,
@@ -62,11 +61,11 @@ pub(crate) struct Known<'a> {
 #[derive(Default)]
 struct Closed {
     recent: VecDeque<ConnectionView>,
-    /// What all that ended did.
+    /// The totals of all closed connections.
     accounts: BTreeMap<AccountName, Totals>,
 }
 
-/// What all connections together did since the start.
+/// The totals of all connections since startup.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct Totals {
     /// Open connections.
@@ -75,9 +74,9 @@ pub struct Totals {
     pub total_connections: u64,
     /// Subscriptions of open connections.
     pub subscriptions: usize,
-    /// What clients published.
+    /// Messages published by clients.
     pub received: Tally,
-    /// What was delivered to clients.
+    /// Messages delivered to clients.
     pub sent: Tally,
     /// Clients cut off for being slow.
     pub slow_consumers: u64,
@@ -88,7 +87,7 @@ pub struct Totals {
 }
 
 impl Sessions {
-    /// No sessions yet. `info` is what every client is told; the fields about the client itself are filled in.
+    /// Starts without sessions. `info` is the INFO template; the per-client fields are filled in later.
     #[must_use]
     pub fn new(
         router: Arc<Router>,
@@ -139,7 +138,7 @@ impl Sessions {
         self.greet(self.meet(Some(writer), remote), reader);
     }
 
-    /// Tells a client who is there, and listens to it if it is let in.
+    /// Sends INFO to a client, and serves it if it is admitted.
     pub(crate) fn greet(self: &Arc<Self>, handle: Arc<SessionHandle>, reader: ReadHalf) {
         handle.outbound.hand_over(&mut self.hello(&handle), Tally::default(), Delivery::Direct);
         if self.admit(&handle) {
@@ -147,27 +146,27 @@ impl Sessions {
         }
     }
 
-    /// A client that has come, and is not among the others yet. Without a writer, what it is sent waits for
+    /// Creates the handle of a new client, without registering it. Without a writer, its output waits for
     /// [`Outbound::open`].
     pub(crate) fn meet(&self, writer: Option<WriteHalf>, remote: SocketAddr) -> Arc<SessionHandle> {
         let cid = self.next_cid.fetch_add(1, Ordering::Relaxed);
         let limits = self.limits.load();
         let outbound = Arc::new(Outbound::new(writer, limits.max_pending, limits.write_deadline));
         let handle = SessionHandle::new(cid, Arc::clone(&outbound), remote, self.clock.now());
-        // Nobody asks it whether it is alive before somebody listens.
+        // No PING before the session reads.
         handle.pulse.next_ping.store(u64::MAX, Ordering::Relaxed);
         tasks::spawn("session write", outbound.write_when_needed());
         handle
     }
 
-    /// The first line for a client.
+    /// The initial INFO line for a client.
     pub(crate) fn hello(&self, handle: &SessionHandle) -> Vec<u8> {
         let mut hello = Vec::with_capacity(512);
         encode::info(&mut hello, &self.info_for(handle));
         hello
     }
 
-    /// Takes a client in among the others. If it is one too many, its connection ends, and it is told why.
+    /// Registers a client. Over `max_connections`, closes it with an error instead.
     pub(crate) fn admit(&self, handle: &Arc<SessionHandle>) -> bool {
         let max = self.limits.load().max_connections;
         if max > 0 && self.alive.read().len() >= max {
@@ -180,13 +179,13 @@ impl Sessions {
         true
     }
 
-    /// Whether another client could be taken in if so many others were here, too.
+    /// Whether another client could be admitted in addition to `others` unregistered ones.
     pub(crate) fn has_room_beside(&self, others: usize) -> bool {
         let max = self.limits.load().max_connections;
         max == 0 || self.alive.read().len() + others < max
     }
 
-    /// Listens to a client that was taken in, until it leaves.
+    /// Serves an admitted client until it disconnects.
     pub(crate) fn serve(self: &Arc<Self>, handle: Arc<SessionHandle>, reader: ReadHalf) {
         let now = clock::ticks();
         handle.pulse.accepted.store(now, Ordering::Relaxed);
@@ -198,7 +197,7 @@ impl Sessions {
         tasks::spawn("session read", Session::new(Arc::clone(self), handle, reader).run());
     }
 
-    /// What monitoring shows of open connections, in the order in which they came.
+    /// Monitoring views of the open connections, oldest first.
     #[must_use]
     pub fn connections(&self) -> Vec<ConnectionView> {
         let mut views: Vec<_> = self.handles().iter().map(|handle| handle.view()).collect();
@@ -206,7 +205,7 @@ impl Sessions {
         views
     }
 
-    /// What monitoring shows of ended connections, oldest first, as far as they are remembered.
+    /// Monitoring views of the retained closed connections, oldest first.
     #[must_use]
     pub fn closed_connections(&self) -> Vec<ConnectionView> {
         self.closed.lock().recent.iter().cloned().collect()
@@ -218,7 +217,7 @@ impl Sessions {
         self.handles().iter().flat_map(|handle| handle.subscription_views()).collect()
     }
 
-    /// What all connections together did.
+    /// The totals of all connections.
     #[must_use]
     pub fn totals(&self) -> Totals {
         let mut totals = Totals {
@@ -237,11 +236,11 @@ impl Sessions {
         totals
     }
 
-    /// What the connections of each account did. Accounts without any are missing.
+    /// The totals of each account's connections. Accounts without any are missing.
     #[must_use]
     pub fn totals_by_account(&self) -> BTreeMap<AccountName, Totals> {
         let (handles, mut accounts) = {
-            // Nobody goes from the one to the other meanwhile.
+            // The lock keeps connections from moving from open to closed meanwhile.
             let closed = self.closed.lock();
             (self.handles(), closed.accounts.clone())
         };
@@ -256,14 +255,14 @@ impl Sessions {
         accounts
     }
 
-    /// Tells clients that the listeners of the cluster changed, if they did: this node's own and the others'.
+    /// Sets the client URLs of this node and the others, and notifies clients if they changed.
     pub fn set_connect_urls(&self, own: Vec<String>, others: Vec<String>) {
         self.other_urls.write().clone_from(&others);
         let is_told = |client: &SessionHandle| client.visit().is_none();
         self.change_urls(|info| &mut info.connect_urls, [own, others].concat(), is_told);
     }
 
-    /// The same for clients that come by WebSocket, about the ports for that.
+    /// Like [`Self::set_connect_urls`], for WebSocket ports and clients.
     pub fn set_websocket_urls(&self, own: Vec<String>, others: Vec<String>) {
         self.other_websocket_urls.write().clone_from(&others);
         let is_told = |client: &SessionHandle| client.visit().is_some();
@@ -287,20 +286,20 @@ impl Sessions {
         self.tell_info(is_told);
     }
 
-    /// Changes what clients are told, and tells those who are connected.
+    /// Changes the INFO template and notifies connected clients.
     pub fn change_info(&self, change: impl FnOnce(&mut ServerInfo)) {
         change(&mut self.info.write());
         self.tell_info(|_| true);
     }
 
-    /// What clients are told, without what is about the single client.
+    /// The INFO template, without the per-client fields.
     #[must_use]
     pub fn info(&self) -> ServerInfo {
         self.info.read().clone()
     }
 
-    /// Asks all clients to go elsewhere, waits for `grace`, then closes them one by one over `spread`. Nobody
-    /// should be let in any more when this is called.
+    /// Announces lame duck mode, waits for `grace`, then closes the clients one by one over `spread`. Stop
+    /// accepting clients before calling this.
     pub async fn lame_duck(&self, grace: Duration, spread: Duration) {
         self.lame_duck.store(true, Ordering::Relaxed);
         {
@@ -319,7 +318,7 @@ impl Sessions {
             (spread / u32::try_from(handles.len().max(1)).unwrap_or(u32::MAX)).min(CLOSE_SPACING_MAX);
         for handle in handles {
             handle.outbound.end(CloseReason::ServerShutdown, &[]);
-            // Between half of the interval and all of it, so that clients do not come to the others in step.
+            // Between half of the interval and all of it, so that clients do not reconnect in step.
             next += between / 2 + (between / 2).mul_f64(chance.below(1000) as f64 / 1000.0);
             // A sleep takes a millisecond at least, in which many may be due.
             if clock::monotonic() < next {
@@ -329,8 +328,7 @@ impl Sessions {
         }
     }
 
-    /// Closes all connections now, and waits until clients have what was still to be written to them, for `patience` at
-    /// most.
+    /// Closes all connections now, and waits up to `patience` for their queued output to be written.
     pub async fn shutdown(&self, patience: Duration) {
         self.tasks.stop();
         let handles = self.handles();
@@ -345,7 +343,7 @@ impl Sessions {
         let _ = tokio::time::timeout(patience, closed).await;
     }
 
-    /// The time of day.
+    /// The wall-clock time.
     #[must_use]
     pub fn now(&self) -> Timestamp {
         self.clock.now()
@@ -357,7 +355,8 @@ impl Sessions {
         self.lame_duck.load(Ordering::Relaxed)
     }
 
-    /// What holds for clients from now on. Those that are here are called to look whether they may stay, and what they may do.
+    /// Applies new limits and authentication settings, and signals connected clients' sessions to
+    /// reauthorize.
     pub fn change(&self, limits: SessionLimits, auth: AuthConfig) {
         let (max_connections, max_payload) = (limits.max_connections, limits.max_payload as u64);
         let auth_required = auth.asks_for_credentials();
@@ -372,7 +371,7 @@ impl Sessions {
         for handle in &handles {
             handle.summons.give();
         }
-        // Who is busy with its client looks up, too.
+        // Busy sessions notice the signal through this invalidation.
         self.router.moved();
         if max_connections > 0 && handles.len() > max_connections {
             handles.sort_unstable_by_key(|handle| Reverse(handle.cid));
@@ -390,13 +389,13 @@ impl Sessions {
         self.limits.load_full()
     }
 
-    /// How many clients of accounts there may be.
+    /// The connection quotas of accounts.
     #[must_use]
     pub fn places(&self) -> &Places {
         &self.places
     }
 
-    /// What subjects begin with that are meant for JetStream in this server's domain, if it has one.
+    /// The subject prefix of JetStream requests for this server's domain, if it has one.
     #[must_use]
     pub fn domain_prefix(&self) -> Option<&[u8]> {
         self.domain_prefix.as_deref()
@@ -408,10 +407,11 @@ impl Sessions {
         &self.router
     }
 
-    /// Checks the credentials of a CONNECT, where it takes long on a thread for that and not for too many at once.
-    /// Whoever was closed while it waited for its turn costs nothing more. One that was `known` is not checked if its secret is the
-    /// same, nor is anybody whose secret was right before. Who is in already hears what it subscribed to meanwhile: it is closed if
-    /// its turn does not come within the time that clients have to authenticate.
+    /// Verifies the credentials of a CONNECT. Hashes are checked on a blocking thread, with limited
+    /// concurrency, and not for a client that was closed while it waited. The check is skipped for a `known`
+    /// client whose secret is unchanged, and for any secret that was verified before. An already admitted
+    /// client keeps receiving messages meanwhile, so it is closed if it gets no permit within the
+    /// authentication timeout.
     pub(crate) async fn identify(
         &self,
         entrance: &Entrance,
@@ -433,24 +433,24 @@ impl Sessions {
         if let Some(identity) = entrance.credentials.recall(&options) {
             return Some(identity);
         }
-        // Who waits for the answer to its CONNECT would take a PING for it.
+        // A client that awaits the response to its CONNECT would mistake a PING for it.
         handle.pulse.next_ping.store(u64::MAX, Ordering::Relaxed);
         let patience = if is_in { entrance.auth_timeout } else { Duration::MAX };
         let Ok(turn) = tokio::time::timeout(patience, self.hashing.turn()).await else {
-            // It may well be right, and a client that is told of a violation may not come again.
+            // The secret may be right, and a client that receives a violation may not reconnect.
             handle.outbound.end(CloseReason::AuthenticationTimeout, &[]);
             return None;
         };
         if handle.outbound.ended().is_some() {
             return None;
         }
-        // Another client of the same user may have had a turn meanwhile.
+        // Another client of the same user may have verified the secret meanwhile.
         let mut identity = entrance.credentials.recall(&options);
         if identity.is_none() {
             let (auth, options) = (Arc::clone(&entrance.credentials), options.into_owned());
             let hashed = tokio::task::spawn_blocking(move || {
                 let identity = auth.identify(&options);
-                // The hash goes on if the client leaves meanwhile, and so does its turn.
+                // Hashing continues, and holds the permit, if the client disconnects.
                 drop(turn);
                 identity
             });
@@ -460,7 +460,7 @@ impl Sessions {
         identity
     }
 
-    /// Where a client came in, as it is now.
+    /// The current settings of a client's listener.
     pub(crate) fn entrance_of(&self, handle: &SessionHandle) -> Arc<Entrance> {
         handle.visit().map_or(&self.entrance, |visit| &*visit.entrance).load_full()
     }
@@ -483,7 +483,7 @@ impl Sessions {
     /// A session ended.
     pub(crate) fn left(&self, handle: &Arc<SessionHandle>) {
         let reason = handle.outbound.ended().unwrap_or(CloseReason::ClientClosed);
-        // Taken before `alive`, here as by those who count, and kept until the client is in it.
+        // Locked before `alive`, as when computing totals, and held until the client is recorded.
         let mut closed = self.closed.lock();
         if self.alive.write().remove(&handle.cid).is_none() {
             return;
@@ -529,7 +529,7 @@ impl Sessions {
         (shortest / 8).clamp(Duration::from_millis(5), Duration::from_millis(250))
     }
 
-    /// Pings who is due, closes who did not answer or did not authenticate in time.
+    /// Pings the client if due, or closes it if it did not respond or authenticate in time.
     fn look_at(&self, handle: &SessionHandle, now: u64) {
         let pulse = &handle.pulse;
         let auth_due = pulse.auth_due.load(Ordering::Relaxed);
@@ -539,7 +539,7 @@ impl Sessions {
             close_with(handle, CloseReason::AuthenticationTimeout, "Authentication Timeout");
             return;
         }
-        // Whoever has to show credentials is not asked anything before.
+        // A client that must authenticate is not pinged before it does.
         if auth_due != 0 || pulse.next_ping.load(Ordering::Relaxed) > now {
             return;
         }
@@ -577,7 +577,7 @@ async fn keep(sessions: std::sync::Weak<Sessions>, interval: Duration) {
     }
 }
 
-/// In nanoseconds, and not the same for all who connect at once.
+/// The delay until the first PING, in nanoseconds, with jitter.
 fn until_first_ping(entrance: &Entrance) -> u64 {
     let first_ping = entrance.ping_interval.min(FIRST_PING);
     let jitter = first_ping.mul_f64(Chance::new().below(1000) as f64 / 5000.0);
@@ -599,7 +599,7 @@ fn hashing_max() -> usize {
     std::thread::available_parallelism().map_or(2, |cores| (cores.get() - 1).max(2))
 }
 
-/// What a client hears that is one too many.
+/// The error for a client over `max_connections`.
 const TOO_MANY: &str = "maximum connections exceeded";
 /// The first PING comes early, to measure the round trip.
 const FIRST_PING: Duration = Duration::from_secs(2);
@@ -720,7 +720,7 @@ mod tests {
         sessions.alive.write().insert(1, Arc::clone(&handle));
 
         let counted = std::thread::scope(|scope| {
-            // Keeps it from saying what it has done.
+            // Blocks it from reporting its totals.
             let held_up = handle.subscriptions.lock();
             scope.spawn(|| sessions.left(&handle));
             while !sessions.alive.read().is_empty() {

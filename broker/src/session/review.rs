@@ -1,5 +1,6 @@
-//! What becomes of a client that is connected when the configuration changes: it stays if what it brought would let it into the same
-//! account now, with the permissions and limits of now. Otherwise its connection ends, as on nats-server.
+//! Reauthorizes a connected client after a configuration reload. It stays, with the new permissions and
+//! limits, if its credentials still admit it to the same account. Otherwise it is disconnected, as on
+//! nats-server.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -14,11 +15,11 @@ use crate::session::registry::Known;
 use crate::session::{CloseReason, Ending, Identity, Session};
 
 impl Session {
-    /// Looks at what holds for the client now, if the session was called for that.
+    /// Applies a pending reload, if one was signalled.
     pub(super) async fn come_if_called(&mut self) -> Result<(), Ending> {
         self.may_be_called = false;
         if self.handle.summons.take() {
-            // Rare, and too much to keep room for in every session.
+            // Boxed, because it is rare and would enlarge every session's future.
             Box::pin(self.review()).await?;
         }
         Ok(())
@@ -32,7 +33,7 @@ impl Session {
             max_payload: self.limits.max_payload,
         });
         if self.account.is_none() {
-            // It has said nothing yet.
+            // It has sent nothing yet.
             entrance.await_credentials(&self.handle);
             self.entrance = entrance;
             return Ok(());
@@ -53,7 +54,7 @@ impl Session {
         Ok(())
     }
 
-    /// Whoever is no user any more is not told so before it comes again.
+    /// Closes a client that failed reauthorization. A removed user gets no error until it reconnects.
     fn not_believed_any_more(&self) -> Ending {
         let user = &self.options.user;
         if user.is_empty() || self.entrance.credentials.user(user).is_some() {
@@ -72,7 +73,8 @@ impl Session {
         Ok(())
     }
 
-    /// The user may do something else now. Subscriptions that it may not have any more end; the others hear what it may hear.
+    /// Applies changed permissions: removes subscriptions that are now denied, and filters deliveries to the
+    /// others.
     fn rejudge(&mut self, permissions: Option<Arc<Permissions>>) {
         self.judge_by(permissions);
         let mut forbidden: Vec<Arc<Subscription>> = Vec::new();
@@ -93,7 +95,7 @@ impl Session {
             self.tell_of_removal(subscription);
         }
         unsubscribe_all(self.sessions.router(), forbidden);
-        // Routes to the client remember what it might hear, and its own ones what it might say.
+        // Routes to and from the client cache its old permissions.
         self.sessions.router().moved();
         self.routes.forget(&mut self.stage);
     }
@@ -120,7 +122,7 @@ mod tests {
     use crate::session::testing::{Client, Server, user, wait_until};
     use crate::session::{AuthConfig, ConnectionLimits, SessionLimits, User};
 
-    /// Whoever may hear `allow` but for `deny`, and publish to `allow` alone.
+    /// A user that may subscribe to `allow` except for `deny`, and publish only to `allow`.
     fn limited(user: User, allow: &str, deny: &str) -> User {
         let filter = |text: &str| Filter::parse(text).unwrap();
         let heard = |text: &str| vec![GroupFilter { filter: filter(text), queue: None }];

@@ -1,5 +1,5 @@
-//! How a session hears that something else holds for its client than when that was let in. While the client says nothing, the
-//! session's task waits for its socket, and is woken. Whoever reads does not pay for it: it is only asked for before a wait.
+//! Signals a configuration reload to a session. An idle session's task is woken from its wait on the socket.
+//! A busy session pays nothing, because the signal is checked only before a wait.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -8,7 +8,7 @@ use std::task::{Poll, Waker};
 
 use parking_lot::Mutex;
 
-/// Calls one session away from its socket.
+/// Interrupts one session's wait on its socket.
 #[derive(Debug, Default)]
 pub(crate) struct Summons {
     is_given: AtomicBool,
@@ -17,7 +17,7 @@ pub(crate) struct Summons {
 }
 
 impl Summons {
-    /// Calls the session. What was changed before this, it sees when it comes.
+    /// Signals the session. It sees all earlier changes when it takes the signal.
     pub(crate) fn give(&self) {
         self.is_given.store(true, Ordering::Release);
         let task = self.task.lock().clone();
@@ -26,17 +26,17 @@ impl Summons {
         }
     }
 
-    /// Whether the session is to come.
+    /// Whether a signal is pending.
     pub(crate) fn is_given(&self) -> bool {
         self.is_given.load(Ordering::Relaxed)
     }
 
-    /// The session comes. Whether it was called.
+    /// Clears the signal and returns whether it was pending.
     pub(crate) fn take(&self) -> bool {
         self.is_given() && self.is_given.swap(false, Ordering::AcqRel)
     }
 
-    /// The task that asks for this is the session's, until it [leaves](Self::leave).
+    /// Registers the calling task as the session's, until it [leaves](Self::leave).
     pub(crate) async fn attend(&self) {
         poll_fn(|context| {
             *self.task.lock() = Some(context.waker().clone());
@@ -45,12 +45,13 @@ impl Summons {
         .await;
     }
 
-    /// The session is over. Others still hold its handle, and not what is left of its task.
+    /// Drops the waker when the session ends, so that holders of its handle do not keep the task's memory
+    /// alive.
     pub(crate) fn leave(&self) {
         *self.task.lock() = None;
     }
 
-    /// Waits for something that is cancel safe. `None` if the session is called before that comes.
+    /// Awaits a cancel-safe future. `None` if the session is signalled first.
     pub(crate) async fn unless_given<T>(&self, awaited: impl Future<Output = T>) -> Option<T> {
         let mut awaited = pin!(awaited);
         poll_fn(|context| match awaited.as_mut().poll(context) {

@@ -95,7 +95,7 @@ impl Client {
         self.unread.drain(..text.len());
     }
 
-    /// Everything sent so far was worked off, and nothing came back.
+    /// Asserts that everything sent so far was processed without a response.
     pub(crate) async fn expect_nothing(&mut self) {
         self.send("PING\r\n").await;
         self.expect("PONG\r\n").await;

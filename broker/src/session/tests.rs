@@ -1,4 +1,4 @@
-//! Core NATS over real sockets, in the words of the protocol.
+//! Core NATS over real sockets, in raw protocol text.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -24,7 +24,7 @@ use crate::session::{
     Tally, User,
 };
 
-/// What a usual client sends, and all it gets.
+/// Checks all that a typical client receives after sending `sent`.
 async fn check(sent: &str, expected: &str) {
     let server = Server::start();
     let mut client = server.client().await;
@@ -33,7 +33,7 @@ async fn check(sent: &str, expected: &str) {
     client.expect_nothing().await;
 }
 
-/// The same, and the connection ends.
+/// Like `check`, and expects the connection to end.
 async fn check_closes(sent: &str, expected: &str) {
     let server = Server::start();
     let mut client = server.client().await;
@@ -288,7 +288,7 @@ async fn a_client_may_ask_who_it_is() {
     };
     let server = Server::with(SessionLimits::default(), auth);
     let mut client = server.client_with(r#""user":"ann","pass":"secret","headers":true"#).await;
-    // Who listens to everything does not answer.
+    // A subscriber to all subjects is not the one that responds.
     let mut listener = server.client_with(r#""user":"ann","pass":"secret""#).await;
     listener.send("SUB > 1\r\n").await;
     listener.expect_nothing().await;
@@ -357,7 +357,7 @@ async fn only_the_right_credentials_get_in() {
     ann.expect_nothing().await;
     anybody.send("SUB a 1\r\nPUB a 0\r\n\r\n").await;
     anybody.expect("MSG a 1 0\r\n\r\n").await;
-    // Accounts do not meet.
+    // Accounts are isolated.
     ann.expect_nothing().await;
     // Another CONNECT may change the account; subscriptions stay behind.
     ann.send("CONNECT {\"user\":\"\",\"pass\":\"\",\"auth_token\":\"t0k\"}\r\nPUB a 0\r\n\r\n").await;
@@ -575,7 +575,7 @@ async fn the_nodes_own_messages_go_to_an_inbox_under_their_own_subject() {
     assert_eq!(batch.send(&account, b"_INBOX.x.1", MessageRef::default()), 0);
 }
 
-/// How often it was told of subscribers.
+/// Counts notifications of interest changes.
 #[derive(Default)]
 struct Told(AtomicU64);
 
@@ -585,7 +585,7 @@ impl InterestWatcher for Told {
     }
 }
 
-/// A stream side that captures `orders.>` and `$KV.>`, and can be full.
+/// A JetStream stub that captures `orders.>` and `$KV.>`, and can be full.
 #[derive(Default)]
 struct Captured {
     generation: AtomicU64,
@@ -596,7 +596,7 @@ struct Captured {
 
 struct Ingest(Arc<Captured>);
 
-/// A server with a stream, and what that gets.
+/// A server with a stream, and the stream's captured messages.
 fn capturing() -> (Server, Arc<Captured>) {
     let server = Server::start();
     let captured = Arc::new(Captured::default());
@@ -687,7 +687,7 @@ async fn a_store_is_written_to_through_the_domain_under_its_own_subject() {
     assert_eq!(*captured.seen.lock(), [("$KV.K.a".into(), "r".into(), "x".into())]);
 }
 
-/// Publishes `hi` with these headers, and gives what is told on `trace`.
+/// Publishes `hi` with these headers, and returns the report on `trace`.
 async fn trace(client: &mut Client, subject: &str, headers: &str) -> serde_json::Value {
     let header = format!("NATS/1.0\r\nNats-Trace-Dest: trace\r\n{headers}\r\n");
     client.send(&format!("HPUB {subject} {} {}\r\n{header}hi\r\n", header.len(), header.len() + 2)).await;
@@ -705,7 +705,7 @@ async fn a_message_that_is_only_traced_reaches_nobody_and_its_way_is_told() {
     let mut client = server.client().await;
     client.send("SUB trace 1\r\n").await;
 
-    // Also when the subject is known already.
+    // Also when the subject's route is cached.
     for _ in 0..3 {
         let told = trace(&mut client, "orders.a", "Nats-Trace-Only: true\r\n").await;
 
@@ -874,7 +874,7 @@ fn handle(server: &Server, cid: u64) -> Arc<SessionHandle> {
     SessionHandle::new(cid, Arc::new(Outbound::without_socket(64 << 20)), server.address, Timestamp(1))
 }
 
-/// A session without a task, which works off what a test puts into its buffer.
+/// A session without a task, which processes what a test puts into its buffer.
 async fn by_hand(server: &Server) -> Session {
     let (reader, _) = net::split(TcpStream::connect(server.address).await.unwrap()).unwrap();
     let mut session = Session::new(Arc::clone(&server.sessions), handle(server, 99), reader);
@@ -1019,7 +1019,7 @@ fn limited(limits: ConnectionLimits) -> Server {
 async fn an_account_has_as_many_connections_as_it_may_have() {
     let server = limited(ConnectionLimits { max_connections: Some(2), ..ConnectionLimits::default() });
     let refused = "-ERR 'maximum account active connections exceeded'\r\n";
-    // A guest is of the account, too, whether it has said so or not.
+    // A guest counts toward the account, with or without CONNECT.
     let mut guest = server.dial().await;
     guest.send("PING\r\n").await;
     guest.expect("PONG\r\n").await;
@@ -1035,7 +1035,7 @@ async fn an_account_has_as_many_connections_as_it_may_have() {
     bob.send("CONNECT {\"user\":\"bob\",\"verbose\":false}\r\nPING\r\n").await;
     bob.expect("PONG\r\n").await;
 
-    // Who comes again under the same name keeps its place; who leaves makes room.
+    // A client that sends CONNECT again as the same user keeps its permit; a disconnect frees one.
     ann.send("CONNECT {\"user\":\"ann\",\"verbose\":false}\r\n").await;
     ann.expect_nothing().await;
     ann.send("CONNECT {\"user\":\"bob\",\"verbose\":false}\r\n").await;

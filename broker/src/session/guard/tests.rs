@@ -35,7 +35,7 @@ fn answers(max: i64, expires: Nanos) -> Grant {
     Grant { responses: Some(Responses { max, expires }), ..Grant::default() }
 }
 
-/// A server with `any`, who may do everything, and `some`, who may do this.
+/// A server with the unrestricted user `any`, and the user `some` with this grant.
 fn server(grant: Grant) -> Server {
     let user = |name: &str, grant: Option<Grant>| User {
         name: name.into(),
@@ -103,7 +103,7 @@ async fn a_verdict_is_for_the_user_it_was_made_for() {
     let connect =
         |user: &str| format!("CONNECT {{\"user\":\"{user}\",\"verbose\":false,\"pedantic\":false}}\r\n");
 
-    // Often enough that the route is kept.
+    // Often enough that the route is cached.
     one.send(&"PUB a 0\r\n\r\n".repeat(3)).await;
     one.expect(&refused("a").repeat(3)).await;
     one.send(&(connect("any") + &"PUB a 0\r\n\r\n".repeat(3))).await;
@@ -133,7 +133,7 @@ async fn a_wider_subscription_does_not_hear_what_is_denied() {
 
     some.expect(&"MSG a.b 2 1\r\ny\r\nMSG g 4 1\r\nz\r\n".repeat(3)).await;
     some.expect_nothing().await;
-    // Nobody hears it, so nobody responds.
+    // No subscriber receives it, so there are no responders.
     any.send("SUB r 1\r\nPUB a.no r 0\r\n\r\n").await;
     any.expect("HMSG r 1 36 36\r\nNATS/1.0 503\r\nNats-Subject: a.no\r\n\r\n\r\n").await;
 }
