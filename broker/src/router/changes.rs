@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_missed_more_than_is_remembered_is_told_so() {
+    fn a_reader_that_missed_more_than_the_log_holds_is_invalidated() {
         let changes = Changes::default();
         let known = changes.count();
         let since = |known| changes.pass(known, usize::MAX, |filter| filter != b"a.1");

@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn too_much_that_nobody_takes_ends_it() {
+    fn too_many_unread_bytes_end_the_inbox() {
         let router = Router::new();
         let account = AccountName::global();
         let inbox = Inbox::subscribe(&router, &account, b"a", 100);

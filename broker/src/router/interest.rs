@@ -191,7 +191,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_lost_peer_wanted_is_taken_back_in_steps() {
+    fn the_interest_of_a_lost_peer_is_removed_in_steps() {
         let (router, account) = (Router::new(), AccountName::global());
         let (table, link) = (router.account(&account), Link::new(NodeId(2)));
         let mut wants = RemoteBook::default();

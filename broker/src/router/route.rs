@@ -491,7 +491,7 @@ mod tests {
     use crate::session::outbound::Outbound;
 
     #[test]
-    fn routes_are_kept_of_subjects_that_come_again_also_if_they_come_in_turn() {
+    fn routes_of_repeated_subjects_are_cached_even_in_rotation() {
         let router = Router::new();
         let table = router.account(&AccountName::global());
         let mut stage = Stage::new(None);
@@ -530,7 +530,7 @@ mod tests {
     }
 
     #[test]
-    fn routes_of_many_subscriptions_are_forgotten_before_they_fill_the_memory() {
+    fn routes_of_many_subscriptions_are_evicted_before_they_fill_the_memory() {
         let session = session();
         let router = Router::new();
         let table = router.account(&AccountName::global());
@@ -558,7 +558,7 @@ mod tests {
     }
 
     #[test]
-    fn routes_are_forgotten_when_their_subjects_are_concerned_and_for_no_other_change() {
+    fn routes_are_evicted_only_by_changes_to_their_subjects() {
         let (router, session) = (Router::new(), session());
         let table = router.account(&AccountName::global());
         let (mut stage, mut cache) = (Stage::new(None), RouteCache::new());

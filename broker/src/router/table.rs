@@ -396,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_peer_wants_no_more_is_not_looked_for_among_many_each_time() {
+    fn removing_remote_interest_does_not_scan_a_large_filter_each_time() {
         let router = Router::new();
         let table = router.account(&AccountName::global());
         let all = subscribed(&router, &table, 2 * SWEPT_AT_ONCE_MAX);

@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_turn_ends_with_much_work_and_with_little_that_takes_long() {
+    async fn a_task_yields_after_much_work_or_much_time() {
         let mut turn = Turn::default();
         assert!(!turn.ends_after(WORK_MAX - 1));
         assert!(turn.ends_after(0));

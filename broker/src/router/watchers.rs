@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn who_watches_a_subject_hears_of_every_filter_that_matches_it_and_of_no_other() {
+    fn a_watcher_is_notified_of_exactly_the_filters_that_match_its_subject() {
         let (watchers, counter) = (Watchers::default(), Arc::new(Counter::default()));
         let (account, other) = (AccountName::global(), AccountName::parse("other").expect("a valid name"));
         let told = |account: &AccountName, filter: &str| {
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn a_filter_with_wildcards_is_held_against_what_begins_like_it() {
+    fn a_wildcard_filter_is_matched_against_subjects_with_its_prefix() {
         let watched = ["_INBOX.a", "_INBOX.a.1", "_INBOX.a.2", "_INBOX.ab.1", "_INBOX.b.1"];
         let subjects: Subjects =
             watched.iter().map(|subject| (subject.as_bytes().into(), Vec::new())).collect();
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_over_or_gone_is_not_kept() {
+    fn finished_or_dropped_watchers_are_not_kept() {
         let (watchers, account) = (Watchers::default(), AccountName::global());
         let gone = Arc::new(Counter::default());
         watchers.add(&account, b"a", weak(&gone), || true);

@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_right_password_of_that_user_is_believed() {
+    fn only_the_right_password_of_that_user_authenticates() {
         let auth = users(vec![user("ann", "secret", "A"), user("bob", "other", "B")]);
 
         assert_eq!(auth.identify(&connect("ann", "secret", "")).unwrap().account.as_str(), "A");
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_is_believed_as_token_only() {
+    fn a_token_authenticates_only_as_a_token() {
         let token = Some(Secret::new("t0k"));
         let auth = Credentials::new(AuthConfig { token, ..AuthConfig::default() });
 
@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_without_credentials_are_guests_if_those_are_let_in() {
+    fn clients_without_credentials_are_guests_if_guests_are_allowed() {
         let auth = Credentials::new(AuthConfig {
             users: vec![user("guest", "g", "G")],
             guest: Some(Identity::unrestricted(AccountName::parse("G").unwrap(), "guest")),
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn credentials_are_asked_for_where_strangers_are_nobody_in_particular() {
+    fn auth_required_is_advertised_unless_guests_map_to_a_user() {
         let nobody = Some(Identity::unrestricted(AccountName::global(), ""));
         let auth =
             AuthConfig { users: vec![user("tooling", "t", "SYS")], guest: nobody, ..AuthConfig::default() };

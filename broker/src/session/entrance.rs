@@ -138,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cookie_counts_where_connect_says_nothing() {
+    fn a_cookie_applies_where_connect_has_no_value() {
         let cookies = Cookies { user: "ann".into(), pass: "kept".into(), auth_token: String::new() };
         let said = ConnectOptions { pass: "said".into(), name: "app".into(), ..ConnectOptions::default() };
 
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_of_each_port_hear_of_ports_like_theirs() {
+    fn each_port_advertises_ports_of_its_own_kind() {
         let timeout = Duration::from_secs(2);
         let port = Entrance::new(AuthConfig::default(), timeout, timeout);
         let told = || ServerInfo {

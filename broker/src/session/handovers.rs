@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn only_who_came_before_is_waited_for() {
+    async fn only_earlier_publishers_are_waited_for() {
         let handovers = Handovers::default();
         let began = clock::monotonic();
         let before = handovers.begin();
@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn nobody_is_waited_for_for_ever() {
+    async fn the_wait_for_publishers_is_bounded() {
         let handovers = Handovers::default();
         let began = clock::monotonic();
         let _stuck = handovers.begin();

@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_free_turn_is_for_whoever_came_last_and_still_waits() {
+    async fn a_free_permit_goes_to_the_newest_remaining_waiter() {
         let hashing = Hashing::new(1);
         let taken = hashing.turn().await;
         let [mut first, mut second, mut third] = std::array::from_fn(|_| Box::pin(hashing.turn()));

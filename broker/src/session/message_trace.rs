@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn of_a_way_to_very_many_subscriptions_as_much_is_told_as_others_take() {
+    async fn a_trace_of_very_many_subscriptions_is_truncated() {
         const COUNT: usize = 100;
         let (server, subject) = (Server::start(), "x".repeat(TOLD_BYTES_MAX / COUNT));
         let mut client = server.client().await;
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_way_is_not_told_where_the_client_may_not_publish_in_any_spelling() {
+    async fn a_trace_is_not_sent_to_a_denied_subject_in_any_spelling() {
         let deny = vec![Filter::parse("$JS.API.>").unwrap()];
         let grant = Grant { publish: PublishGrant { deny, ..PublishGrant::default() }, ..Grant::default() };
         let user = User {

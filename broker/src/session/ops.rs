@@ -601,7 +601,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn who_has_not_said_who_it_is_takes_no_place_from_guests() {
+    async fn an_unidentified_client_does_not_use_the_guest_quota() {
         let account = AccountName::parse("GUESTS").unwrap();
         let auth = AuthConfig {
             token: Some(Secret::new("t0k")),

@@ -694,7 +694,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_handed_over_arrives_in_order_whoever_writes_it() {
+    async fn flushed_data_arrives_in_order_with_either_writer() {
         let (outbound, mut client) = pair().await;
 
         for (text, delivery) in [("a", Delivery::Direct), ("b", Delivery::Task), ("c", Delivery::Direct)] {
@@ -708,7 +708,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn small_handovers_are_gathered_for_as_long_as_they_come_together() {
+    async fn small_flushes_are_coalesced_while_they_arrive_together() {
         let (outbound, mut client) = pair().await;
         let round = async |handovers: usize| {
             for _ in 0..handovers {
@@ -740,7 +740,7 @@ mod tests {
     }
 
     #[test]
-    fn little_that_waits_does_not_hold_large_buffers() {
+    fn a_small_backlog_does_not_hold_large_buffers() {
         let outbound = Outbound::without_socket(64 << 20);
         for _ in 0..100 {
             let mut staged = Vec::with_capacity(1 << 20);
@@ -771,7 +771,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn others_have_a_turn_while_much_is_compressed() {
+    async fn the_writer_yields_during_long_compression() {
         const LEN: usize = 16 << 20;
         let (reader, writer, _client) = halves().await;
         writer.writable().await.unwrap();

@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn a_place_is_taken_and_given_back() {
+    fn a_permit_is_acquired_and_released() {
         let places = Places::new([(account("A"), 2), (account("NOBODY"), 0)]);
 
         let one = places.take(&account("A")).unwrap();
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn a_limit_that_changes_counts_who_is_there() {
+    fn a_changed_limit_counts_existing_connections() {
         let places = Places::new([(account("A"), 2)]);
         let one = places.take(&account("A")).unwrap();
         let _two = places.take(&account("A")).unwrap();
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_connected_elsewhere_counts_for_as_long_as_that_node_is_there() {
+    fn remote_connections_count_while_their_node_is_up() {
         let places = Places::new([(account("A"), 3)]);
         let _one = places.take(&account("A")).unwrap();
 

@@ -616,7 +616,7 @@ mod tests {
     use crate::session::{Secret, User};
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn who_came_in_time_may_wait_for_its_password_to_be_checked() {
+    async fn a_timely_connect_may_wait_for_its_password_check() {
         let ann = User {
             name: "ann".into(),
             password: Secret::new(bcrypt::hash("pw", 4).unwrap()),
@@ -646,7 +646,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn who_is_in_leaves_if_nobody_has_time_to_check_its_password() {
+    async fn an_admitted_client_is_closed_if_its_password_check_times_out() {
         let users = |ann: &str| {
             let user = |name: &str, password: &str| User {
                 name: name.into(),
@@ -675,7 +675,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn who_brings_what_was_right_before_waits_for_nobody() {
+    async fn a_previously_verified_secret_needs_no_permit() {
         let ann = User {
             name: "ann".into(),
             password: Secret::new(bcrypt::hash("pw", 4).unwrap()),

@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn who_would_not_be_let_in_any_more_leaves_and_the_others_stay() {
+    async fn a_reload_closes_only_clients_that_no_longer_authenticate() {
         let hash = |password: &str| bcrypt::hash(password, 4).unwrap();
         let same = hash("same");
         let before = vec![
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn who_says_nothing_gets_other_permissions_at_once() {
+    async fn an_idle_client_gets_new_permissions_at_once() {
         let users = |ann: User| auth(vec![ann, user("bob", "", "A")]);
         let server = Server::with(SessionLimits::default(), users(user("ann", "", "A")));
         let (mut ann, mut bob) = (client(&server, "ann", "").await, client(&server, "bob", "").await);
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn limits_hold_for_who_is_there_and_who_is_too_many_leaves() {
+    async fn new_limits_apply_to_connected_clients_and_close_the_excess() {
         let server = Server::start();
         let (mut first, mut last) = (server.client().await, server.client().await);
         let one = ConnectionLimits { max_subscriptions: Some(1), ..ConnectionLimits::default() };
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn who_has_said_nothing_yet_has_to_say_who_it_is_once_that_is_asked_for() {
+    async fn a_new_client_must_authenticate_once_a_reload_requires_it() {
         let server = Server::start();
         let mut silent = server.dial().await;
         let limits = SessionLimits { auth_timeout: std::time::Duration::ZERO, ..SessionLimits::default() };

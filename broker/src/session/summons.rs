@@ -72,7 +72,7 @@ mod tests {
     use crate::runtime::tasks;
 
     #[tokio::test]
-    async fn who_waits_is_called_away_and_who_need_not_wait_is_not() {
+    async fn the_signal_interrupts_only_a_pending_wait() {
         let summons = Arc::new(Summons::default());
         let waiting = Arc::clone(&summons);
         let task = tasks::spawn("waits", async move {

@@ -44,7 +44,7 @@ async fn check_closes(sent: &str, expected: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn before_connect_a_client_is_verbose_and_served_if_nobody_has_to_authenticate() {
+async fn before_connect_a_client_is_verbose_and_served_if_authentication_is_off() {
     let server = Server::start();
     let mut client = server.dial().await;
 
@@ -74,7 +74,7 @@ async fn the_first_pong_after_connect_is_followed_by_an_info_about_the_connectio
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn clients_of_the_system_account_are_told_so_whatever_its_name() {
+async fn info_marks_the_system_account_whatever_its_name() {
     let account = AccountName::parse("OPS").unwrap();
     let guest = Identity::unrestricted(account.clone(), "");
     let auth = AuthConfig { guest: Some(guest), token: Some(Secret::new("t0k")), ..AuthConfig::default() };
@@ -115,7 +115,7 @@ async fn errors_that_close_and_errors_that_do_not() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_pedantic_client_is_told_of_invalid_subjects_and_served_nevertheless() {
+async fn a_pedantic_client_gets_an_error_for_invalid_subjects_and_is_still_served() {
     let server = Server::start();
     let mut client = server.dial().await;
     client.send("CONNECT {\"verbose\":false}\r\nSUB foo.> 1\r\nPUB foo.* 2\r\nab\r\nPING\r\n").await;
@@ -225,7 +225,7 @@ async fn a_queue_group_is_its_name_and_one_member_gets_each_message() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_left_a_queue_group_gets_no_message_after_the_next_pong() {
+async fn a_client_that_left_a_queue_group_gets_no_message_after_the_next_pong() {
     let server = Server::start();
     let mut publisher = server.client().await;
     let mut stays = server.client().await;
@@ -247,7 +247,7 @@ async fn who_left_a_queue_group_gets_no_message_after_the_next_pong() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_without_echo_does_not_hear_itself() {
+async fn a_client_without_echo_does_not_receive_its_own_messages() {
     let server = Server::start();
     let mut quiet = server.client_with(r#""echo":false"#).await;
     let mut other = server.client().await;
@@ -266,7 +266,7 @@ async fn a_client_without_echo_does_not_hear_itself() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_request_that_reaches_nobody_is_answered_at_once() {
+async fn a_request_without_responders_is_answered_at_once() {
     let answer = "HMSG r 5 36 36\r\nNATS/1.0 503\r\nNats-Subject: none\r\n\r\n\r\n";
     check("SUB r 5\r\nPUB none r 0\r\n\r\n", answer).await;
     check("SUB r 5\r\nUNSUB 5 1\r\nPUB none r 0\r\n\r\nPUB none r 0\r\n\r\n", answer).await;
@@ -276,7 +276,7 @@ async fn a_request_that_reaches_nobody_is_answered_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_may_ask_who_it_is() {
+async fn a_client_may_request_its_user_info() {
     let auth = AuthConfig {
         users: vec![User {
             name: "ann".into(),
@@ -302,7 +302,7 @@ async fn a_client_may_ask_who_it_is() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_has_to_authenticate_is_told_so_at_the_first_byte_of_anything_else() {
+async fn an_unauthenticated_client_is_rejected_at_the_first_byte_of_anything_but_connect() {
     let auth = AuthConfig { token: Some(Secret::new("t0k")), ..AuthConfig::default() };
     let server = Server::with(SessionLimits::default(), auth);
 
@@ -390,7 +390,7 @@ async fn what_a_guest_subscribed_to_is_gone_when_it_enters_another_account() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_does_not_authenticate_in_time_is_closed() {
+async fn a_client_that_does_not_authenticate_in_time_is_closed() {
     let auth = AuthConfig { token: Some(Secret::new("t0k")), ..AuthConfig::default() };
     let limits = SessionLimits { auth_timeout: Duration::from_millis(60), ..SessionLimits::default() };
     let server = Server::with(limits, auth);
@@ -456,7 +456,7 @@ async fn limits_of_connections_and_subscriptions_hold() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_subscriber_that_never_reads_is_cut_off_and_hurts_nobody_else() {
+async fn a_subscriber_that_never_reads_is_closed_without_affecting_others() {
     let limits = SessionLimits { max_pending: 4 << 20, ..SessionLimits::default() };
     let server = Server::with(limits, AuthConfig::default());
     let mut stuck = server.client().await;
@@ -519,7 +519,7 @@ async fn large_messages_pass_in_both_buffers() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn clients_hear_of_other_nodes_and_of_lame_duck_mode() {
+async fn clients_are_notified_of_other_nodes_and_of_lame_duck_mode() {
     let server = Server::start();
     let mut old = server.client().await;
     let mut new = server.dial().await;
@@ -663,7 +663,7 @@ async fn sinks_get_what_one_read_held_in_one_batch_before_the_pong() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_nobody_was_said_to_respond_to_is_not_stored() {
+async fn a_publish_answered_with_no_responders_is_not_stored() {
     let (server, captured) = capturing();
     let mut client = server.client().await;
 
@@ -697,7 +697,7 @@ async fn trace(client: &mut Client, subject: &str, headers: &str) -> serde_json:
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_message_that_is_only_traced_reaches_nobody_and_its_way_is_told() {
+async fn a_trace_only_message_is_reported_and_not_delivered() {
     let (server, captured) = capturing();
     let mut subscriber = server.client().await;
     subscriber.send("SUB orders.* 7\r\nSUB orders.a g 8\r\nSUB orders.> g 9\r\n").await;
@@ -724,7 +724,7 @@ async fn a_message_that_is_only_traced_reaches_nobody_and_its_way_is_told() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_message_that_is_traced_and_delivered_goes_to_who_was_told() {
+async fn a_traced_message_is_delivered_to_the_reported_subscribers() {
     let server = Server::start();
     let mut client = server.client().await;
     client.send("SUB trace 1\r\n").await;
@@ -774,7 +774,7 @@ async fn what_was_published_before_a_subscription_changes_is_not_lost_with_the_r
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stream_counts_as_responder_and_its_client_is_not_told_503() {
+async fn a_stream_counts_as_responder_and_its_client_gets_no_503() {
     let server = Server::start();
     server.router.attach_services(Arc::new(Ingest(Arc::default())));
     let mut client = server.client().await;
@@ -811,7 +811,7 @@ async fn a_full_sink_stops_the_reading_of_that_client_only() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_full_stream_that_is_told_the_way_of_a_message_stops_the_reading_too() {
+async fn a_full_stream_that_captures_a_trace_stops_the_reading_too() {
     let header = "NATS/1.0\r\nNats-Trace-Dest: orders.told\r\n\r\n";
     stops_the_reading(&format!("HPUB a {0} {0}\r\n{header}\r\n", header.len())).await;
 }
@@ -854,7 +854,7 @@ async fn many_subscriptions_leave_together_and_those_of_others_stay() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_only_gets_messages_is_not_idle() {
+async fn a_client_that_only_receives_is_not_idle() {
     let server = Server::start();
     let mut subscriber = server.client().await;
     subscriber.send("SUB a 1\r\n").await;
@@ -883,7 +883,7 @@ async fn by_hand(server: &Server) -> Session {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_lets_others_run_after_long_work_of_which_nobody_got_anything() {
+async fn a_session_yields_after_long_work_without_deliveries() {
     let server = Server::start();
     let mut session = by_hand(&server).await;
     session.view.without = Some(session.handle.cid);
@@ -912,7 +912,7 @@ async fn a_client_lets_others_run_after_long_work_of_which_nobody_got_anything()
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_client_that_published_to_many_and_pauses_forgets_them() {
+async fn an_idle_publisher_releases_a_large_route_cache() {
     let server = Server::start();
     let silent = net::listen("127.0.0.1:0".parse().unwrap()).unwrap();
     let stream = TcpStream::connect(silent.local_addr().unwrap()).await.unwrap();
@@ -935,7 +935,7 @@ async fn a_client_that_published_to_many_and_pauses_forgets_them() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn publishers_look_for_new_routes_once_when_a_client_unsubscribes_from_much() {
+async fn publishers_refresh_routes_once_after_a_bulk_unsubscribe() {
     let server = Server::start();
     let mut session = by_hand(&server).await;
     let mut work_off = |op: &str| {
@@ -955,7 +955,7 @@ async fn publishers_look_for_new_routes_once_when_a_client_unsubscribes_from_muc
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_subscribes_waits_for_a_peer_that_is_near_its_limit() {
+async fn a_subscriber_waits_for_a_peer_that_is_near_its_limit() {
     let server = Server::start();
     let mut session = by_hand(&server).await;
     let link = Link::new(NodeId(2));
@@ -973,7 +973,7 @@ async fn who_subscribes_waits_for_a_peer_that_is_near_its_limit() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_sid_is_free_before_who_sent_the_last_message_has_taken_its_subscription_off() {
+async fn a_sid_is_free_before_the_last_publisher_has_removed_its_subscription() {
     let server = Server::start();
     let account = AccountName::global();
     let mut session = by_hand(&server).await;

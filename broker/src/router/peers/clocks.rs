@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_was_found_wrong_is_not_believed_while_another_node_is_away() {
+    fn a_clock_that_was_found_wrong_is_not_trusted_while_another_node_is_down() {
         assert_eq!(agreed(&[ahead(0)], false), None);
         assert_eq!(agreed(&[ahead(0)], true), Some(ahead(0)));
         assert_eq!(agreed(&[], true), None);
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_stored_until_now_does_not_go_by_a_new_node_that_is_behind() {
+    fn a_node_with_recent_data_does_not_follow_a_new_node_that_is_behind() {
         let own = Clock::system();
         let leader = own.going_on_from(clock::wall().plus(secs(-7 * DAY)));
         let _ = leader.now_after(clock::wall());
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn who_goes_by_the_time_of_another_node_still_does_when_the_link_to_it_breaks() {
+    fn a_node_keeps_using_the_time_of_a_peer_when_the_link_breaks() {
         let (clocks, own) = (Clocks::default(), Clock::system());
         assert_eq!(days_behind(&clocks, &own), 1);
 
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn the_log_tells_once_of_what_lasts() {
+    fn a_persistent_verdict_is_logged_once() {
         let second = 1_000_000_000;
         let (mut told, wrong) = (Told::default(), |by| Verdict::Wrong(secs(by)));
 
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_is_not_heard_any_more_has_no_say_after_a_while() {
+    fn the_report_of_an_unresponsive_node_expires() {
         let (mut told, hour) = (Told::default(), 3600 * 1_000_000_000);
 
         assert_eq!(told.hear(NodeId(2), ahead(0), 0).len(), 1);

@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_hashed_password_is_hashed_until_somebody_has_it() {
+    async fn a_hashed_password_is_hashed_until_a_node_authenticates() {
         let hash = bcrypt::hash("secret", 4).unwrap();
         let asked = Asked::new(&login("node", &hash));
         let is = async |user: &str, password: &str| asked.is(&Badge::new(&login(user, password)).0).await;
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_node_that_has_only_the_hash_brings_what_the_first_one_brought() {
+    async fn a_node_with_only_the_hash_presents_the_first_verified_credentials() {
         let hashed = || {
             let hash = bcrypt::hash("secret", 4).unwrap();
             Credentials::new(Some(&login("node", &hash)), &[])
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_node_is_who_the_route_says_or_who_was_let_in_there_or_who_others_have_to_be() {
+    async fn a_node_presents_the_credentials_of_the_route_or_the_last_accepted_or_its_own() {
         let route = |host: &str, login| Route { address: Listen { host: host.into(), port: 1 }, login };
         let routes = [route("a", None), route("b", Some(login("routed", "1")))];
         let (own, hashed) = (login("own", "2"), login("own", "$2a$04$hash"));

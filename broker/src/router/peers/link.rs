@@ -450,7 +450,7 @@ mod tests {
     use crate::router::Router;
 
     #[tokio::test]
-    async fn a_peer_is_told_of_any_number_of_subscriptions_in_frames_of_the_usual_size() {
+    async fn any_number_of_subscriptions_is_synced_in_frames_of_the_usual_size() {
         const COUNT: usize = 30_000;
         let (router, link) = (Router::new(), Link::new(NodeId(2)));
         for at in 0..COUNT {
@@ -516,7 +516,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_waited_for_a_moment_waits_on_if_others_have_filled_the_link() {
+    async fn a_briefly_stalled_producer_keeps_waiting_if_others_filled_the_link() {
         let link = connected();
         assert_eq!(push(&link, HARD_MARK), Pressure::Soft);
         let began = clock::monotonic();

@@ -397,7 +397,7 @@ mod tests {
     use crate::session::outbound::Outbound;
 
     #[tokio::test]
-    async fn a_frame_for_many_subscribers_is_worked_off_in_turns() {
+    async fn a_frame_for_many_subscribers_is_processed_in_time_slices() {
         const SUBSCRIPTIONS: usize = 5000;
         const MESSAGES: usize = 20;
         let (router, account) = (Router::new(), AccountName::global());
@@ -429,7 +429,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_node_whose_clock_most_others_contradict_goes_by_theirs() {
+    async fn a_node_whose_clock_most_others_contradict_uses_their_time() {
         let (peers, clock) = (testing::peers(NodeId(1), "", Vec::new()), Clock::system());
         peers.set_clock(clock.clone());
         let day = Nanos::from_secs(86_400);

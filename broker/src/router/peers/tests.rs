@@ -156,7 +156,7 @@ async fn subscriber(node: &Node, lines: &str) -> Client {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn messages_go_where_somebody_wants_them() {
+async fn messages_are_routed_to_nodes_with_interest() {
     let [one, two, three] = trio().await;
     let mut here = subscriber(&one, "SUB a.* 1\r\n").await;
     let mut there = subscriber(&two, "SUB a.> 1\r\nSUB a.b 2\r\n").await;
@@ -196,7 +196,7 @@ async fn interest_that_is_gone_stops_the_messages() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_comes_late_learns_what_everybody_wants() {
+async fn a_node_that_joins_late_learns_all_interest() {
     let one = Node::start(1, &[]);
     let _there = subscriber(&one, "SUB early.* g 1\r\nSUB early.x 2\r\n").await;
 
@@ -285,7 +285,7 @@ async fn a_queue_group_of_any_name_that_clients_may_use_is_known_elsewhere() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn request_and_reply_work_at_once_and_nobody_is_told_of_elsewhere() {
+async fn request_reply_and_no_responders_work_across_nodes_at_once() {
     let (one, two) = pair().await;
     let mut responder = subscriber(&two, "SUB svc g 1\r\n").await;
     wait_until("interest spread", || one.has_interest("svc")).await;
@@ -379,7 +379,7 @@ async fn a_lost_node_takes_its_interest_along_and_brings_it_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_is_lost_is_not_said_to_be_there_any_more() {
+async fn a_lost_node_is_no_longer_gossiped() {
     let [one, two, three] = trio().await;
     let says_so = || {
         let state = one.peers.state.lock();
@@ -480,7 +480,7 @@ async fn forwards_arrive_in_order_and_calls_are_answered() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn clients_are_told_of_all_nodes() {
+async fn clients_receive_the_urls_of_all_nodes() {
     let one = Node::start(1, &[]);
     let mut client = one.server.dial().await;
     client.send("CONNECT {\"protocol\":1,\"verbose\":false}\r\nPING\r\n").await;
@@ -506,7 +506,7 @@ async fn clients_are_told_of_all_nodes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_node_tells_of_itself_reaches_its_peers() {
+async fn identity_changes_reach_peers() {
     let (one, two) = pair().await;
     let mut events = one.peers.events();
 
@@ -519,7 +519,7 @@ async fn what_a_node_tells_of_itself_reaches_its_peers() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_node_tells_of_itself_while_it_connects_reaches_its_peers() {
+async fn identity_changes_during_the_handshake_reach_peers() {
     for round in 0..30 {
         let one = Node::start(1, &[]);
         let two = Node::start(2, &[one.address]);
@@ -572,7 +572,7 @@ async fn nodes_that_do_not_belong_are_refused_with_a_reason() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_nodes_that_know_the_password_are_let_in() {
+async fn only_nodes_with_the_password_are_accepted() {
     let one = Node::knowing("secret", 1, &[]);
     let routes = [one.address];
     let (two, three) = (Node::knowing("secret", 2, &routes), Node::knowing("secret", 3, &routes));
@@ -661,7 +661,7 @@ async fn a_node_finds_out_which_route_is_its_own_by_dialing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn strangers_on_the_cluster_port_are_turned_away() {
+async fn foreign_protocols_on_the_cluster_port_are_rejected() {
     let (one, two) = pair().await;
 
     for hello in [
@@ -683,7 +683,7 @@ async fn strangers_on_the_cluster_port_are_turned_away() {
 }
 
 #[tokio::test]
-async fn who_says_nothing_on_the_cluster_port_is_closed_when_its_time_is_up() {
+async fn an_idle_connection_to_the_cluster_port_times_out() {
     let listener = net::listen("127.0.0.1:0".parse().unwrap()).unwrap();
     let mut silent = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
     let _incoming = incoming(listener, || Duration::from_millis(20));
@@ -707,7 +707,7 @@ async fn garbage_from_a_peer_ends_its_link_and_harms_nothing() {
 }
 
 #[test]
-fn the_log_tells_of_a_refusal_once_and_of_few_at_a_time() {
+fn refusals_are_logged_once_and_few_at_a_time() {
     let told = super::Refusals::default();
 
     assert!(told.is_news("one") && !told.is_news("one") && told.is_news("two"));

@@ -57,7 +57,7 @@ fn refused(subject: &str) -> String {
 }
 
 #[test]
-fn a_call_that_names_the_domain_is_judged_as_the_same_without() {
+fn an_api_request_is_authorized_alike_with_and_without_the_domain() {
     let permissions = Arc::new(Permissions::new(publish(&[], &["$JS.API.STREAM.DELETE.>"])));
     let guard = Guard::new(permissions, Some(b"$JS.hub.API."));
 
@@ -116,7 +116,7 @@ async fn a_verdict_is_for_the_user_it_was_made_for() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_wider_subscription_does_not_hear_what_is_denied() {
+async fn a_wider_subscription_does_not_receive_denied_subjects() {
     let server = server(subscribe(&[], &["a.no", "g q"]));
     let (mut any, mut some) = (client(&server, "any").await, client(&server, "some").await);
     let all = "PUB a.no 1\r\nx\r\nPUB a.b 1\r\ny\r\nPUB g 1\r\nz\r\n";
@@ -139,7 +139,7 @@ async fn a_wider_subscription_does_not_hear_what_is_denied() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_may_not_hear_it_leaves_it_to_the_others() {
+async fn a_denied_queue_member_leaves_the_message_to_the_others() {
     let server = server(subscribe(&[], &["a.no"]));
     let (mut any, mut some) = (client(&server, "any").await, client(&server, "some").await);
     for client in [&mut any, &mut some] {
@@ -156,7 +156,7 @@ async fn a_member_that_may_not_hear_it_leaves_it_to_the_others() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_the_node_sends_by_way_of_an_inbox_is_judged_by_what_it_is_about() {
+async fn a_delivery_to_an_inbox_is_authorized_by_its_own_subject() {
     let server = server(subscribe(&[], &["a.no"]));
     let mut some = client(&server, "some").await;
     some.send("SUB inbox 1\r\nSUB inbox q 2\r\n").await;
@@ -178,7 +178,7 @@ async fn what_the_node_sends_by_way_of_an_inbox_is_judged_by_what_it_is_about() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_is_asked_may_answer_and_nobody_else() {
+async fn only_the_receiver_of_a_request_may_respond() {
     let server = server(answers(1, Nanos::from_secs(60)));
     let (mut any, mut some) = (client(&server, "any").await, client(&server, "some").await);
     let mut other = client(&server, "some").await;
@@ -232,7 +232,7 @@ async fn texts_are_quoted_as_nats_server_quotes_them() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_asks_is_told_what_it_may_do() {
+async fn user_info_reports_the_permissions() {
     let grant = Grant {
         publish: publish(&["$SYS.REQ.USER.INFO", "a"], &["b"]).publish,
         ..subscribe(&["r", "c q.*"], &[])
@@ -253,7 +253,7 @@ async fn who_asks_is_told_what_it_may_do() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_brings_no_credentials_may_do_what_the_guest_may() {
+async fn a_client_without_credentials_has_the_guest_permissions() {
     let guest = User {
         name: "guest".into(),
         password: Secret::new("secret"),
