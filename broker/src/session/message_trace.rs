@@ -57,10 +57,7 @@ impl Session {
             self.hand_on(at, subject, op, buf);
         }
         if !subject::is_valid_literal(trace.to) {
-            tracing::warn!(
-                "the way of a message can not be told to {}: that is no subject",
-                quoted(trace.to)
-            );
+            tracing::warn!("invalid `Nats-Trace-Dest` subject {}", quoted(trace.to));
             return turn::WHOLE_TURN;
         }
         let told = json!({

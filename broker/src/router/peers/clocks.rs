@@ -131,11 +131,11 @@ impl Verdict {
         match self {
             Self::Right => tracing::info!("this server's clock and those of the others agree again"),
             Self::Wrong(ahead) => tracing::error!(
-                "this server's clock is {} those of most servers; set it right, and look at the machine's time service (NTP)",
+                "this server's clock is {} those of most servers; correct it and check the machine's time service (NTP)",
                 differ(ahead)
             ),
             Self::Doubtful(ahead) => tracing::warn!(
-                "this server's clock is {} that of another one, and nobody can tell which is wrong; set that one right, because streams delete what is too old by the clock of their leader",
+                "this server's clock is {} that of another server, and either may be wrong; correct the wrong one, because streams expire messages by their leader's clock",
                 differ(ahead)
             ),
         }

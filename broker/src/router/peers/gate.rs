@@ -48,7 +48,7 @@ pub fn accept(
             };
             let (pass, told, tls) = (pass.clone(), Arc::clone(&told), tls.clone());
             let patience = patience().max(tls_timeout);
-            tasks::spawn("look at a connection to the cluster port", async move {
+            tasks::spawn("classify cluster connection", async move {
                 if let Some(stream) = look(stream, remote, tls.as_deref(), patience, &told).await {
                     let _ = pass.send(Ok(stream)).await;
                 }
@@ -93,7 +93,7 @@ async fn look(
         Err(_) => {
             if told.is_news(&format!("{} is silent", remote.ip())) {
                 tracing::warn!(
-                    "cluster port: {remote} says nothing; a NATS client that waits for INFO? Clients connect to the client port. Closed"
+                    "cluster port: {remote} sent nothing; a NATS client that waits for INFO? Clients connect to the client port. Closed"
                 );
             }
             refuse(stream).await;

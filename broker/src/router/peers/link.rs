@@ -225,7 +225,7 @@ impl Link {
             return Pressure::Gone;
         }
         if self.pending() > 2 * PENDING_MOVING_MAX {
-            tracing::warn!("node {}: too far behind to be told of subscriptions, reconnecting", self.node);
+            tracing::warn!("server {}: too far behind on subscription updates, reconnecting", self.node);
             self.cut(&mut state);
             return Pressure::Gone;
         }
@@ -317,7 +317,7 @@ impl Link {
         self.dropped.fetch_add(msgs, Ordering::Relaxed);
         if !std::mem::replace(&mut state.has_dropped, true) {
             tracing::warn!(
-                "node {}: too far behind, messages to it are dropped until it has taken what waits",
+                "server {}: too far behind, dropping messages to it until its queue drains",
                 self.node
             );
         }
@@ -327,10 +327,7 @@ impl Link {
     #[cold]
     fn refuse(&self, bytes: usize) {
         self.dropped.fetch_add(1, Ordering::Relaxed);
-        tracing::warn!(
-            "node {}: {bytes} bytes are not sent to it: that is more than it takes at once",
-            self.node
-        );
+        tracing::warn!("server {}: dropped {bytes} bytes that exceed the maximum frame size", self.node);
     }
 
     fn enqueue(&self, state: &mut State, staged: &mut Vec<u8>) {

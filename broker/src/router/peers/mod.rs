@@ -173,7 +173,7 @@ pub enum CallError {
     #[error("the peer is busy")]
     Busy,
     /// The peer has no handler for this kind of call; it may be starting or stopping.
-    #[error("the peer does not answer such calls")]
+    #[error("the peer has no handler for this call")]
     NobodyAnswers,
 }
 
@@ -525,7 +525,7 @@ impl Peers {
     fn forwarded(&self, from: NodeId, kind: u8, payload: Bytes) {
         match self.forward_handlers.load().get(&kind) {
             Some(handler) => handler(from, payload),
-            None => tracing::debug!("node {from}: nobody takes forwards of kind {kind}"),
+            None => tracing::debug!("server {from}: no handler for forwards of kind {kind}"),
         }
     }
 

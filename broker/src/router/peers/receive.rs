@@ -34,12 +34,15 @@ pub(super) async fn receive(receiver: &mut Receiver, connection: u64, mut frames
         let frame = match tokio::time::timeout(SILENCE_MAX, frames.message()).await {
             Ok(Ok(Some(Frame { body: Some(frame::Body::Records(records)) }))) => records,
             Ok(Ok(Some(_))) => {
-                tracing::error!("node {node}: a second hello on a link, closing it");
+                tracing::error!("server {node}: a second hello on a link, closing it");
                 break;
             }
             Ok(Ok(None) | Err(_)) => break,
             Err(_) => {
-                tracing::warn!("node {node}: silent for {} s, closing the link", SILENCE_MAX.as_secs());
+                tracing::warn!(
+                    "server {node}: unresponsive for {} s, closing the link",
+                    SILENCE_MAX.as_secs()
+                );
                 break;
             }
         };
@@ -51,7 +54,7 @@ pub(super) async fn receive(receiver: &mut Receiver, connection: u64, mut frames
             break;
         }
         if let Err(malformed) = receiver.work_off(frame).await {
-            tracing::error!("node {node} sent {malformed}, closing the link");
+            tracing::error!("server {node} sent {malformed}, closing the link");
             break;
         }
         if patience.is_left(clock::monotonic()) {
@@ -279,7 +282,7 @@ impl Receiver {
             return Ok(());
         }
         let (link, calls, from) = (Arc::clone(&self.link), Arc::clone(&self.calls), self.node);
-        tasks::spawn("answer a peer", async move {
+        tasks::spawn("handle peer call", async move {
             let running = Running(calls);
             let answer = handler(from, payload).await;
             drop(running);
