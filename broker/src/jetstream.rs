@@ -1,5 +1,5 @@
-//! Everything this node knows of streams, in one place to ask: the meta state, the replicas it holds, who leads
-//! what. The message path meets it through [`crate::router::Services`], the API handlers through `Arc`.
+//! A node's JetStream state: the meta state, local replicas and known leaders. The message path reaches it
+//! through [`crate::router::Services`], the API handlers through `Arc`.
 
 mod lanes;
 
@@ -41,11 +41,11 @@ use crate::stream::told::{self, Questions};
 use crate::stream::{Led, Replica, forward, ingest, unanswered};
 use crate::transfer::{self, Transfers};
 
-/// So many readers of a node wait at origins for something to come; others look once a second. Each is a call that is
-/// under way, and a peer takes a bounded number of those.
+/// Limit on a node's readers that long-poll an origin; the others poll once a second. Each is an RPC in
+/// flight, and a peer accepts a bounded number of those.
 const WAITING_READERS_MAX: usize = 256;
 
-/// What is fixed for as long as the process runs.
+/// Settings that are fixed for the life of the process.
 pub struct Identity {
     /// The node's id, from its store directory.
     pub node: NodeId,
@@ -61,21 +61,21 @@ pub struct Identity {
     pub cluster_address: String,
     /// Bounds for streams and consumers that are created through it.
     pub limits: ServerLimits,
-    /// What streams may ask of the nodes that hold them.
+    /// Tags that stream placement can require.
     pub tags: Vec<String>,
-    /// What tags begin with that are to differ between a stream's replicas, or empty.
+    /// Prefix of the tags that must differ between a stream's replicas, or empty.
     pub unique_tag: String,
 }
 
 impl Identity {
-    /// Whether a cluster's name is configured: only then can there be other nodes, and answers tell of them.
+    /// Whether a cluster name is configured. Only then can there be other nodes, and do responses list them.
     #[must_use]
     pub fn has_cluster_name(&self) -> bool {
         !self.cluster.is_empty()
     }
 }
 
-/// The stream side of a node.
+/// The JetStream subsystem of a node.
 pub struct JetStream {
     identity: Identity,
     clock: Clock,
@@ -89,10 +89,10 @@ pub struct JetStream {
     directory: Arc<Directory>,
     forwarder: Arc<Forwarder>,
     pulls: Pulls,
-    /// What came in at other nodes and may have to wait for its stream.
+    /// Forwarded requests that may block on their stream.
     lanes: Lanes,
     replicas: RwLock<BTreeMap<GroupId, Arc<Replica>>>,
-    /// Whether the replicas are what meta says, as of when that was last looked at.
+    /// Whether the replicas matched the meta state at the last check.
     is_settled: AtomicBool,
     accounts: ArcSwap<Accounts>,
     quota: Quota,
@@ -108,17 +108,17 @@ pub struct JetStream {
     api_calls: Mutex<BTreeMap<AccountName, ApiCalls>>,
 }
 
-/// Calls since the start.
+/// API request counts since startup.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ApiCalls {
-    /// All of them.
+    /// All requests.
     pub total: u64,
-    /// Those that were answered with an error.
+    /// Requests that failed.
     pub errors: u64,
 }
 
 impl JetStream {
-    /// The parts of a node's stream side, tied together.
+    /// Assembles the subsystem from its parts.
     #[must_use]
     #[expect(clippy::too_many_arguments, reason = "called once; these are the parts")]
     pub fn new(
@@ -178,7 +178,7 @@ impl JetStream {
         assert!(self.groups.set(groups).is_ok(), "groups are attached once");
     }
 
-    /// What is fixed.
+    /// The node's fixed settings.
     #[must_use]
     pub fn identity(&self) -> &Identity {
         &self.identity
@@ -214,13 +214,13 @@ impl JetStream {
         self.groups.get().expect("groups are attached before anything opens one")
     }
 
-    /// Who may have streams. Not to be kept.
+    /// The current accounts. Do not hold the guard for long.
     #[must_use]
     pub fn accounts(&self) -> Guard<Arc<Accounts>> {
         self.accounts.load()
     }
 
-    /// Who may have streams from now on. What others have stored stays, and nobody reaches it.
+    /// Replaces the accounts. Data of accounts that lose JetStream is kept but becomes unreachable.
     pub fn change_accounts(&self, accounts: Accounts) {
         quota::change_accounts(self, accounts.with_streams());
         let before = self.accounts.swap(Arc::new(accounts));
@@ -234,29 +234,29 @@ impl JetStream {
                 leader.build_again();
             }
         }
-        // Publishers remember whether a stream takes their messages.
+        // Sessions cache whether a stream captures their subjects.
         self.router.moved();
     }
 
-    /// What the streams of this node may hold.
+    /// The storage quotas.
     #[must_use]
     pub fn quota(&self) -> &Quota {
         &self.quota
     }
 
-    /// What the configuration bounds besides storage.
+    /// Configured limits other than storage.
     #[must_use]
     pub fn limits(&self) -> &Limits {
         &self.limits
     }
 
-    /// Streams on their way out of or into this node.
+    /// Snapshots and restores in progress on this node.
     #[must_use]
     pub fn transfers(&self) -> &Transfers {
         &self.transfers
     }
 
-    /// What the streams that are replicated between sites share.
+    /// State shared by the streams that are replicated between sites.
     pub(crate) fn replication(&self) -> &replication::Shared {
         &self.replication
     }
@@ -267,7 +267,7 @@ impl JetStream {
         Arc::clone(&self.open_batches)
     }
 
-    /// What this node has asked leaders of streams and was not told yet.
+    /// Barrier requests that await a stream leader's reply.
     #[must_use]
     pub(crate) fn questions(&self) -> &Questions {
         &self.questions
@@ -278,7 +278,7 @@ impl JetStream {
         &self.balancer
     }
 
-    /// Places for readers of other streams that wait at an origin.
+    /// Permits for readers that long-poll an origin stream.
     #[must_use]
     pub fn waiting_readers(&self) -> Arc<Semaphore> {
         Arc::clone(&self.waiting_readers)
@@ -326,7 +326,7 @@ impl JetStream {
         &self.forwarder
     }
 
-    /// Whose pull requests came in at this node.
+    /// The pull requests of this node's clients.
     pub(crate) fn pulls(&self) -> &Pulls {
         &self.pulls
     }
@@ -364,8 +364,8 @@ impl JetStream {
         alive
     }
 
-    /// Nodes that replicas can be had from now: this one and all connected ones, those that were removed and still hold
-    /// something among them.
+    /// Nodes that can serve replica data now: this one and all connected ones, including removed nodes that
+    /// still hold data.
     #[must_use]
     pub fn reachable_nodes(&self) -> Vec<NodeId> {
         let others = self.peers.peers().into_iter().filter(|peer| peer.jetstream).map(|peer| peer.node);
@@ -394,23 +394,23 @@ impl JetStream {
         self.replicas.read().values().cloned().collect()
     }
 
-    /// Whether the replicas of this node are what meta says now.
+    /// Records whether the local replicas match the meta state.
     pub fn note_settled(&self, settled: bool) {
         self.is_settled.store(settled, Ordering::Release);
     }
 
-    /// Whether this node has no copy of any stream, not even one that somebody else is about to take over.
+    /// Whether this node has no replicas, not even one that is moving to another node.
     #[must_use]
     pub fn holds_nothing(&self) -> bool {
         self.is_settled.load(Ordering::Acquire) && self.replicas.read().is_empty()
     }
 
-    /// A replica opened.
+    /// Registers an opened replica.
     pub fn insert_replica(&self, replica: Arc<Replica>) {
         self.replicas.write().insert(replica.group_id(), replica);
     }
 
-    /// A replica closes.
+    /// Unregisters a closing replica.
     pub fn take_replica(&self, group: GroupId) {
         self.replicas.write().remove(&group);
     }
@@ -434,13 +434,13 @@ impl JetStream {
         })
     }
 
-    /// The same for each account that made any.
+    /// API request counts since startup, for each account that made any.
     #[must_use]
     pub fn api_counts_by_account(&self) -> BTreeMap<AccountName, ApiCalls> {
         self.api_calls.lock().clone()
     }
 
-    /// The leadership of a local replica moved.
+    /// Handles a leadership change of a local replica.
     pub fn leadership_moved(&self, group: GroupId, leadership: &Leadership) {
         match leadership.leader {
             Some(leader) if leadership.leading => {
@@ -461,7 +461,7 @@ impl JetStream {
         if self.directory.leads(group, raft_term, leader) {
             self.pulls.tell(group);
         }
-        // This node may have led it until it was taken out.
+        // This node may have been the leader until it was removed from the group.
         if let Some(replica) = self.replica(group) {
             replica.group().led_elsewhere(raft_term);
         }
@@ -476,19 +476,19 @@ impl JetStream {
         let frame = frame.freeze();
         for peer in self.peers.peers() {
             if to.is_none_or(|only| only == peer.node) {
-                // A peer that is gone asks again when it is back.
+                // A disconnected peer catches up when it reconnects.
                 let _ = self.peers.forward(peer.node, Forward::Leads, frame.clone());
             }
         }
     }
 
-    /// A peer connected: tell it what we lead, and how much that holds.
+    /// Sends a newly connected peer the groups that this node leads, and their storage usage.
     pub fn greet(&self, node: NodeId) {
         self.announce(&self.groups_led(), Some(node));
         self.quota.greet(node);
     }
 
-    /// Tells everybody what we lead.
+    /// Announces the groups that this node leads to all peers.
     pub fn announce_all(&self) {
         let led = self.groups_led();
         if !led.is_empty() {
@@ -501,14 +501,15 @@ impl JetStream {
         let replicas = self.replicas();
         let led = replicas.iter().filter_map(|replica| {
             replica.leader()?;
-            // Who has just lost the lead still has a leader, and the term is that of the next one.
+            // Right after leadership is lost the `Leader` still exists, but the term is its successor's.
             let now = *replica.group().leadership().borrow();
             now.leading.then_some((replica.group_id(), now.raft_term))
         });
         led.collect()
     }
 
-    /// Hands every group this node leads to another voter, if there is one. For a stop without a pause.
+    /// Transfers leadership of every group to another voter, if there is one, so that a shutdown causes no
+    /// outage.
     pub async fn hand_over(&self) {
         balance::stop(self).await;
         let streams = self.replicas().into_iter().filter_map(|replica| {
@@ -523,20 +524,20 @@ impl JetStream {
         }
     }
 
-    /// Who is to take a group over that this node leads, if it does.
+    /// The node to transfer leadership to, if this node leads the group.
     fn successor(&self, group: &Group) -> Option<NodeId> {
         let leads = group.leadership().borrow().leading;
         if leads { group.successor(|node| self.peers.is_connected(node)) } else { None }
     }
 
-    /// Tells whoever waits for messages of what this node leads that it stops.
+    /// Notifies the waiting clients of locally led consumers that this node is stopping.
     pub fn stop_consumers(&self) {
         for leader in self.replicas().iter().filter_map(|replica| replica.leader()) {
             leader.stop_consumers();
         }
     }
 
-    /// Closes all groups; what they hold in memory is checkpointed.
+    /// Closes all groups and checkpoints their in-memory state.
     pub async fn shutdown(&self) {
         for replica in self.replicas() {
             if let Some(leader) = replica.leader() {
@@ -555,13 +556,13 @@ impl JetStream {
         self.bootstrap.membership().uid().map(str::to_owned)
     }
 
-    /// What this node's store directory knows of its cluster.
+    /// The cluster membership recorded in the store directory.
     #[must_use]
     pub fn membership(&self) -> Membership {
         self.bootstrap.membership()
     }
 
-    /// Tells every peer where this node stands, after that changed.
+    /// Advertises this node's membership to all peers after it changed.
     pub fn tell_standing(&self) {
         let standing = Standing {
             uid: self.cluster_uid(),
@@ -574,7 +575,7 @@ impl JetStream {
         self.peers.set_meta(standing.encode());
     }
 
-    /// A peer went away, or only the link to it broke. Whether its process ended, the groups see for themselves.
+    /// Handles a peer's disconnect. The Raft groups detect by themselves whether its process ended.
     pub fn farewell(&self, node: NodeId) {
         self.directory.node_down(node);
         self.forwarder.link_changed();
@@ -635,7 +636,7 @@ impl JetStream {
         });
     }
 
-    /// Pull requests and direct gets that came in at another node.
+    /// Handles forwarded pull requests and direct gets.
     pub(crate) fn take_requests(
         self: &Arc<Self>,
         from: NodeId,
@@ -646,7 +647,7 @@ impl JetStream {
         let take = move |jetstream: &Arc<Self>, account: &AccountName, batch: &Inbound| {
             api::stream_requests(jetstream, account, batch, Some(group));
         };
-        // Much may have to be read for a direct get.
+        // A direct get may have to read a lot.
         let may_wait = |item: &InboundItem| {
             api::parse(self, batch.subject(item)).is_some_and(|request| {
                 request.endpoint == Endpoint::DirectGet || self.lacks_driver(group, request.consumer)
@@ -659,7 +660,7 @@ impl JetStream {
         }
     }
 
-    /// Acks and flow control answers that came in at another node, all for one consumer.
+    /// Handles forwarded acks and flow control responses, all for one consumer.
     pub(crate) fn take_acks(
         self: &Arc<Self>,
         from: NodeId,
@@ -678,12 +679,12 @@ impl JetStream {
         }
     }
 
-    /// Whether a stream that is led here has to be asked if there is such a consumer.
+    /// Whether the stream is led here and only its state machine knows if the consumer exists.
     fn lacks_driver(&self, group: GroupId, consumer: &str) -> bool {
         self.led(group).is_some_and(|led| !led.leader.has_driver(consumer))
     }
 
-    /// Takes what may have to wait for its stream apart from the link that brought it.
+    /// Moves work that may block on its stream off the peer link's task.
     fn take_apart(
         self: &Arc<Self>,
         from: NodeId,
@@ -692,7 +693,7 @@ impl JetStream {
         batch: &Inbound,
         take: impl FnOnce(&Arc<Self>, &AccountName, &Inbound) + Send + 'static,
     ) {
-        // Copied: what it came with may be much larger.
+        // Copied, because the frame it arrived in may be much larger.
         let copy = Inbound { chunk: Bytes::copy_from_slice(&batch.chunk), items: batch.items.clone() };
         let (jetstream, asker) = (Arc::clone(self), account.clone());
         let work = move || take(&jetstream, &asker, &copy);

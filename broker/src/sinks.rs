@@ -1,5 +1,5 @@
-//! Hot path: where a client's publishes go besides subscribers: a stream's ingest, the consumers' acks, the API.
-//! One lookup per subject and connection (cached by the session), one handover per read chunk and sink.
+//! Hot path: destinations of a client's publishes other than subscribers: stream ingest, consumer acks and
+//! the API. One lookup per subject and connection (cached by the session), one call per read chunk and sink.
 
 pub mod forwarder;
 
@@ -26,7 +26,7 @@ const API_PREFIX: &[u8] = b"$JS.API.";
 const ACK_PREFIX: &[u8] = b"$JS.ACK.";
 const FLOW_PREFIX: &[u8] = b"$JS.FC.";
 
-/// The stream side, as the message path sees it.
+/// JetStream's interface to the message path.
 pub struct StreamServices {
     jetstream: Arc<JetStream>,
     api: Arc<dyn Sink>,
@@ -56,7 +56,7 @@ impl StreamServices {
 impl Services for StreamServices {
     fn resolve(&self, account: &AccountName, subject: &[u8]) -> Resolved {
         if subject.starts_with(b"$JS.") {
-            // No permission speaks of such a subject, so it must not pass for another one.
+            // No permission matches such a subject, so it must not be treated as another one.
             if has_empty_token(subject) {
                 return Resolved { sinks: Vec::new(), responders: false };
             }
@@ -88,7 +88,7 @@ impl Services for StreamServices {
     }
 }
 
-/// Acks and flow control answers.
+/// Acks and flow control responses.
 struct AckSink {
     jetstream: Arc<JetStream>,
 }
@@ -109,7 +109,7 @@ pub fn take_acks(jetstream: &Arc<JetStream>, account: &AccountName, batch: &Inbo
     hand_out(jetstream, account, batch, arrival);
 }
 
-/// The same. Returns the other nodes that got some.
+/// Implements [`take_acks`]. Returns the nodes that acks were forwarded to.
 fn hand_out(
     jetstream: &Arc<JetStream>,
     account: &AccountName,
@@ -134,7 +134,7 @@ fn hand_out(
             nobody_takes(jetstream, account, batch, items);
             continue;
         };
-        // Whoever asks for more with an ack waits as with any other request.
+        // An ack that requests more messages is tracked like any other pull request.
         let remember = || {
             let asks = |item: &&InboundItem| matches!(AckKind::parse(batch.payload(item)), AckKind::Next(_));
             for item in items.iter().filter(asks) {
@@ -161,14 +161,14 @@ fn hand_out(
         if take() || (arrival == Arrival::Client && pass_on()) {
             continue;
         }
-        // Whoever leads next has these clients ask again. This node may have begun to meanwhile.
+        // The next leader makes these clients pull again. This node may have become the leader meanwhile.
         remember();
         take();
     }
     passed_on
 }
 
-/// The stream and consumer that an ack or a flow control answer is for.
+/// The stream and consumer that an ack or a flow control response is for.
 pub(crate) fn addressee(subject: &[u8]) -> Option<(&str, &str)> {
     let text = std::str::from_utf8(subject).ok()?;
     if let Some(ack) = AckReply::parse_short(subject) {
@@ -178,7 +178,7 @@ pub(crate) fn addressee(subject: &[u8]) -> Option<(&str, &str)> {
     Some((tokens.next()?, tokens.next()?))
 }
 
-/// Calls of the API.
+/// API requests.
 struct ApiSink {
     jetstream: Arc<JetStream>,
     calls: Calls,
@@ -190,8 +190,8 @@ impl Sink for ApiSink {
     }
 
     fn accept(&self, from: &Arc<ClientInfo>, batch: Inbound) -> Option<BoxFuture<'static, ()>> {
-        // The node itself calls in other ways. Where it publishes on a subject of the API, a client has chosen that, for a
-        // trace or for what is published again, and may have no permission to call.
+        // The node never calls the API this way. If it publishes on an API subject, a client chose that
+        // subject as a trace or republish destination, and may lack permission for the request.
         from.remote?;
         api::accept(&self.jetstream, &self.calls, from, batch)
     }

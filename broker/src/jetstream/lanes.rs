@@ -1,8 +1,8 @@
-//! Work that other nodes ask for and that may take long. Whoever reads from a node brings everybody's messages, so it only
-//! leaves the work here.
+//! Queues for peer requests that may take long. A link's reader carries all of the peer's traffic, so it only
+//! enqueues them.
 //!
-//! What one node asks of one stream is done in order, a piece at a time: long work holds up only what came behind it. Streams
-//! take turns.
+//! One node's requests for one stream form a lane and run in order, one at a time: a slow request delays only
+//! its own lane. Lanes are served round-robin.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -13,39 +13,39 @@ use parking_lot::Mutex;
 
 use crate::runtime::tasks;
 
-/// Threads that work at the same time.
+/// Maximum number of worker threads.
 const THREADS_MAX: usize = 8;
-/// A lane takes no more while so much waits in it.
+/// A lane rejects work while this much is queued.
 const LANE_BYTES_MAX: usize = 32 * 1024 * 1024;
-/// What a piece of work keeps besides its text, about.
+/// Approximate memory overhead of a work item.
 const WORK_BYTES: usize = 256;
 
-/// Who asks, and of which stream.
+/// The requesting node and the stream.
 type Lane = (NodeId, GroupId);
 type Work = Box<dyn FnOnce() + Send>;
 
-/// What waits to be done. Cloning shares it.
+/// The work queues. Clones share them.
 #[derive(Clone, Default)]
 pub(super) struct Lanes(Arc<Mutex<State>>);
 
 #[derive(Default)]
 struct State {
-    /// Those with work that waits or is being done.
+    /// Lanes with queued or running work.
     lanes: BTreeMap<Lane, Waiting>,
-    /// Those whose next piece of work may begin, in the order of their turns.
+    /// Lanes whose next item may start, in round-robin order.
     ready: VecDeque<Lane>,
     threads: usize,
 }
 
 #[derive(Default)]
 struct Waiting {
-    /// With the bytes that each piece keeps.
+    /// Work items with their sizes in bytes.
     work: VecDeque<(usize, Work)>,
     bytes: usize,
 }
 
 impl Lanes {
-    /// Leaves work here that keeps a text of so many bytes. False if too much waits in its lane.
+    /// Queues work that retains `text_bytes` of message data. False if its lane is full.
     #[must_use]
     pub(super) fn push(&self, lane: Lane, text_bytes: usize, work: impl FnOnce() + Send + 'static) -> bool {
         let bytes = text_bytes + WORK_BYTES;
@@ -75,7 +75,7 @@ impl Lanes {
     fn work_off(&self) {
         let mut done = None;
         while let Some((lane, work)) = self.next(done) {
-            // What waits behind work that panics is done all the same.
+            // A panic must not stop the work queued behind it.
             if catch_unwind(AssertUnwindSafe(work)).is_err() {
                 tracing::error!("work for node {} on group {} panicked", lane.0, lane.1);
             }
@@ -83,7 +83,7 @@ impl Lanes {
         }
     }
 
-    /// What a thread does next that has `done` something of a lane. `None` if it is not needed any more.
+    /// A worker's next item, after finishing one of lane `done`. `None` if the thread should exit.
     fn next(&self, done: Option<Lane>) -> Option<(Lane, Work)> {
         let mut state = self.0.lock();
         let state = &mut *state;

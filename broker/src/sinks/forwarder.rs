@@ -78,7 +78,7 @@ struct Stream {
     room: Notify,
 }
 
-/// The way to a stream's leader.
+/// The route to a stream's leader.
 enum Route {
     Local(Arc<Ingest>),
     /// To a peer that sends receipts.
@@ -226,7 +226,7 @@ impl Forwarder {
         if connection.level >= FeatureLevel::V2 {
             return Some((destination, Route::Tracked(node)));
         }
-        // Such a peer refuses publishers for good until it is ready.
+        // Such a peer rejects publishes, with no retry, until it is ready.
         (self.directory.ready_leader(group) == Some(node)).then_some((destination, Route::Untracked(node)))
     }
 
@@ -281,7 +281,7 @@ impl Forwarder {
                 || self.peers.silent_for(former.node) > UNRESPONSIVE_AFTER)
     }
 
-    /// Forgets idle streams. False if none is left, which ends the supervisor.
+    /// Evicts idle streams. False if none is left, which ends the supervisor.
     fn retain_active(&self) -> bool {
         let mut streams = self.streams.write();
         // A stream that nothing else refers to is not locked, and no publisher is about to add to it.

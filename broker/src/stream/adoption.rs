@@ -1,5 +1,5 @@
-//! A stream's leader brings it in line with what meta assigned: its feature level and configuration through its own log, its voters through
-//! its group's membership. When it holds where meta wants it, it tells meta so.
+//! A stream's leader reconciles it with its meta assignment: feature level and configuration through its own
+//! log, voters through membership changes. It reports a completed move to the meta leader.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,9 +20,9 @@ use crate::mirror::origin;
 use crate::router::peers::kinds::Call;
 use crate::stream::Replica;
 
-/// A change that meets an obstacle is tried again after this long.
+/// Delay before a failed change is retried.
 const RETRY: Duration = Duration::from_secs(1);
-/// How long new replicas may take to catch up before the log says so.
+/// How long new replicas may take to catch up before a warning is logged.
 const PATIENCE: Duration = Duration::from_secs(30);
 const ARRIVED_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -40,22 +40,22 @@ pub(super) async fn run(jetstream: Arc<JetStream>, replica: Arc<Replica>, change
             (machine.revision(), machine.level(), machine.config() == Some(&assignment.config))
         });
         if revision > assignment.revision {
-            // This node has not heard yet of what was decided last, and must not undo it.
+            // This node's meta state is stale, and must not undo a newer decision.
             changed.notified().await;
             continue;
         }
         let noted = revision == assignment.revision && level >= assignment.level;
-        // What is seldom done is boxed: this waits on every stream that is led here, mostly for nothing.
+        // Rare paths are boxed, because every led stream has one of these futures, mostly idle.
         let follows = (adopted && noted) || Box::pin(configure(&jetstream, &replica, &assignment)).await;
-        // With a disk that is almost full, a stream may leave although its log takes no note of that.
+        // On an almost full disk, a stream may move away even though its log cannot record the revision.
         if !follows && !adopted {
-            // Leadership is going, or the disk is full: try again while we are here.
+            // Leadership is ending or the disk is full: retry while still the leader.
             tokio::time::sleep(RETRY).await;
             continue;
         }
         let wanted: BTreeSet<NodeId> = assignment.replicas.iter().copied().collect();
         let name = &assignment.config.name;
-        // A leader that took itself out leads for a moment still. Who comes after it is there, and says so.
+        // A leader that removed itself still leads briefly. Its successor reports the completed move.
         let has_arrived = assignment.moving.is_some() && wanted.contains(&jetstream.node());
         if !replica.group().consists_of(&wanted) {
             tokio::select! {
@@ -66,7 +66,7 @@ pub(super) async fn run(jetstream: Arc<JetStream>, replica: Arc<Replica>, change
                 () = tokio::time::sleep(PATIENCE) => {
                     tracing::warn!("new replicas of stream '{name}' take long to catch up");
                 }
-                // Meta may have changed its mind.
+                // The assignment may have changed.
                 () = changed.notified() => {}
             }
             continue;
@@ -82,7 +82,7 @@ pub(super) async fn run(jetstream: Arc<JetStream>, replica: Arc<Replica>, change
     }
 }
 
-/// False when it has to be tried again.
+/// Proposes the assigned level and configuration. False if it must be retried.
 async fn configure(jetstream: &JetStream, replica: &Replica, assignment: &StreamAssignment) -> bool {
     let (level, retention) =
         replica.read(|machine, _| (machine.level(), machine.config().map(|config| config.retention)));
@@ -93,7 +93,8 @@ async fn configure(jetstream: &JetStream, replica: &Replica, assignment: &Stream
     }
     let begins = retention == Some(RetentionPolicy::Limits)
         && assignment.config.retention == RetentionPolicy::Interest;
-    // What no consumer needs goes at once, also what streams that read this one have not copied yet.
+    // Interest retention at once removes what no consumer needs, including messages that mirrors and sourcing
+    // streams have not copied yet.
     if begins && !origin::note_readers_ahead(jetstream, replica).await {
         return false;
     }
@@ -114,7 +115,7 @@ async fn configure(jetstream: &JetStream, replica: &Replica, assignment: &Stream
     reply.is_ok()
 }
 
-/// False when nobody has noted it.
+/// Reports a completed move to the meta leader. False if it was not recorded.
 async fn tell_arrived(jetstream: &Arc<JetStream>, assignment: &StreamAssignment) -> bool {
     let arrival = Arrival { group: assignment.group, replicas: assignment.replicas.clone() };
     let leader = jetstream.meta().group().and_then(|meta| meta.leadership().borrow().leader);
@@ -129,7 +130,7 @@ async fn tell_arrived(jetstream: &Arc<JetStream>, assignment: &StreamAssignment)
     }
 }
 
-/// Answers a peer's [`Call::Arrived`]. Empty when this node can not note it.
+/// Handles a peer's [`Call::Arrived`]. The response is empty if this node cannot record it.
 pub async fn answer_arrived(jetstream: Arc<JetStream>, frame: Bytes) -> Bytes {
     let Ok(arrival) = serde_json::from_slice(&frame) else { return Bytes::new() };
     Bytes::from_static(if note(&jetstream, arrival).await { b"yes" } else { b"" })

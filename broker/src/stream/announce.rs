@@ -1,5 +1,5 @@
-//! Tells whoever wants to hear it that a stream and its consumers have a new leader, or lost their majority. As with
-//! nats-server, only of what is held by more than one node.
+//! Advisories for a new leader or lost quorum of a stream and its consumers. As in nats-server, only
+//! replicated ones have them.
 
 use std::sync::Arc;
 
@@ -10,10 +10,10 @@ use crate::jetstream::JetStream;
 use crate::runtime::tasks;
 use crate::stream::Replica;
 
-/// How many consumers are told of before other tasks have their turn.
+/// Consumer advisories published between yields to other tasks.
 const TURN: usize = 256;
 
-/// This node leads the stream, or leads it no longer because it hears no majority.
+/// Announces that this node leads the stream, or has stepped down for lack of a quorum.
 pub(super) fn leadership(jetstream: &Arc<JetStream>, replica: &Arc<Replica>, leads: bool) {
     let stream = &replica.assignment().config;
     if stream.num_replicas < 2 {

@@ -1,8 +1,8 @@
-//! Atomic batches that are still open, on their stream's leader.
+//! Open atomic batches on a stream's leader.
 //!
-//! Messages of a batch wait here, in memory, until the one that commits them all comes; then they are proposed
-//! together. What waits is not replicated: if the leader goes, the batch goes, and its publisher is told so when it
-//! commits. Codes and the order of the checks are nats-server's.
+//! A batch's messages are buffered in memory until the commit message arrives, then proposed together. The
+//! buffer is not replicated: a leader change loses the batch, and its commit is rejected. Error codes and the
+//! order of checks match nats-server.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use crate::limits::BatchLimits;
 use crate::stream::compose::Piece;
 
-/// Most bytes of all open batches of a stream: what is committed at once has to fit into one log entry.
+/// Limit on the bytes of a stream's open batches: a commit has to fit into one log entry.
 const BYTES_MAX: usize = 64 << 20;
 const ID_CHARS_MAX: usize = 64;
 
@@ -25,7 +25,7 @@ pub(super) struct Batches {
     open: BTreeMap<String, Batch>,
     bytes: usize,
     limits: BatchLimits,
-    /// Of the whole node.
+    /// Open batches on the whole node.
     on_node: Arc<AtomicUsize>,
 }
 
@@ -34,22 +34,22 @@ struct Batch {
     pieces: Vec<Piece>,
     bytes: usize,
     touched: Instant,
-    /// Counts as open as long as it lives.
+    /// Counts the batch as open until dropped.
     _place: Place,
 }
 
-/// One of the batches that may be open on a node.
+/// A permit for one open batch on a node.
 #[derive(Debug)]
 pub(super) struct Place(Arc<AtomicUsize>);
 
-/// What becomes of a message of a batch.
+/// The result of offering a message to its batch.
 #[derive(Debug)]
 pub(super) enum Offer {
-    /// It waits for the others.
+    /// The message is buffered.
     Waits,
-    /// All are there.
+    /// The batch is complete.
     Commits(Vec<Piece>),
-    /// It is refused. If that ends a batch, why.
+    /// The message is rejected. Includes the reason if that aborts a batch.
     Refused(ApiError, Option<Abandoned>),
 }
 
@@ -57,9 +57,9 @@ pub(super) enum Offer {
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum Commit {
     No,
-    /// With itself.
+    /// Commits the batch including this message.
     Inclusive,
-    /// With what came before it.
+    /// Commits only the preceding messages.
     Exclusive,
 }
 
@@ -123,13 +123,13 @@ impl Batches {
         }
     }
 
-    /// Gives up a batch because of a message that is refused.
+    /// Aborts a batch because one of its messages is rejected.
     pub(super) fn refuse(&mut self, id: &str, error: ApiError, why: Abandoned) -> Offer {
         let was_open = self.take(id).is_some();
         Offer::Refused(error, was_open.then_some(why))
     }
 
-    /// Gives up the batches to which nothing was added for too long, and says which.
+    /// Aborts idle batches and returns their ids.
     pub(super) fn expire(&mut self, now: Instant) -> Vec<String> {
         let idle =
             self.open.iter().filter(|(_, batch)| now.duration_since(batch.touched) >= self.limits.idle_max);
@@ -140,7 +140,7 @@ impl Batches {
         idle
     }
 
-    /// When the next batch has been idle for too long, unless something is added to it.
+    /// When the next batch times out unless a message is added.
     pub(super) fn next_expiry(&self) -> Option<Instant> {
         self.open.values().map(|batch| batch.touched + self.limits.idle_max).min()
     }
@@ -153,7 +153,7 @@ impl Batches {
 }
 
 impl Place {
-    /// A place, if fewer than `max` are taken.
+    /// Acquires a permit if fewer than `max` are taken.
     pub(super) fn take(on_node: &Arc<AtomicUsize>, max: usize) -> Option<Self> {
         let place = Self(Arc::clone(on_node));
         let open = on_node.fetch_add(1, Ordering::AcqRel);
@@ -191,7 +191,7 @@ mod tests {
         Batches::new(LIMITS, Arc::default())
     }
 
-    /// Offers a message and says what came of it: how many commit, `None` while it waits, or the error.
+    /// Offers a message. Returns the number committed, `None` if it is buffered, or the error code.
     fn offer(batches: &mut Batches, id: &str, seq: &str, commit: Option<&str>) -> Result<Option<usize>, u16> {
         let rare = RareIntent {
             batch_id: Some(id),

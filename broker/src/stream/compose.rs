@@ -1,5 +1,5 @@
-//! Publishes of streams that do not store messages as they come: what the leader writes into the block, and who is
-//! told what afterwards. The rules are in `broker-core`'s composition; streams without one never get here.
+//! Publishes to streams that transform messages before storing them: how the leader builds the block and
+//! responds afterwards. The rules are in `broker-core`'s composition; streams without one bypass this module.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -30,14 +30,14 @@ use crate::stream::ingest::PubAckStream;
 use crate::stream::told;
 
 const BATCH_ID_BYTES_MAX: usize = 64;
-/// A block that has this size takes nothing more: what is left comes into the next one. Committed batches, and totals in every
-/// message of a counter, can make far more of it than arrived, and there is a largest entry that replicas exchange. Messages
-/// that are stored about as they came stay below, so that none is put back.
+/// A block is closed at this size and the rest goes into the next one. Committed batches and the totals in
+/// counter messages can make a block far larger than its input, and replicated entries have a maximum size.
+/// Messages stored roughly unchanged stay below this, so none of them is requeued.
 const COMPOSED_BYTES_MAX: usize = 4 << 20;
-/// Fast batches without holes that a block can tell apart.
+/// Number of gapless fast batches that a block can distinguish.
 const CHAINS_MAX: usize = u8::MAX as usize;
 
-/// What one message needs on its way into a block, and back to its publisher.
+/// One message, with the data needed to store it and respond to its publisher.
 #[derive(Clone, Debug)]
 pub(super) struct Piece {
     account: AccountName,
@@ -52,7 +52,7 @@ impl Piece {
         Self { account, chunk, item, commits: false }
     }
 
-    /// What it takes of the memory for open batches.
+    /// The size counted against the memory limit for open batches.
     pub(super) fn bytes(&self) -> usize {
         let item = &self.item;
         [item.subject, item.reply, item.header, item.payload].iter().map(|span| span.len()).sum()
@@ -87,7 +87,7 @@ impl Piece {
         Inbound::one(MessageRef { subject: self.subject(), reply, header: &header, payload: self.payload() })
     }
 
-    /// The same in a buffer of its own, so that one that waits keeps no more than it is counted for.
+    /// Copies the message into its own buffer, so that it retains no more memory than is accounted for.
     fn detached(self) -> Self {
         let (subject, reply) = (self.subject(), self.item.reply.of(&self.chunk));
         let (header, payload) = (self.header(), self.payload());
@@ -96,24 +96,24 @@ impl Piece {
     }
 }
 
-/// Somebody who is told what became of records of a block.
+/// A publisher awaiting the outcome of records in a block.
 struct Asker {
-    /// Where the answer goes.
+    /// The account of the reply subject.
     account: AccountName,
     reply: Bytes,
-    /// Everything that was put into the block for this; more than one only for a batch.
+    /// The messages written for this publish; more than one only for a batch.
     pieces: Vec<Piece>,
     /// The position of the last of them.
     last: u32,
-    /// The new sum, of a counter. A message of a fast batch that has one is written anew if it does not follow.
+    /// A counter's new sum. A fast batch message that has one is recomposed if the sum is outdated.
     sum: String,
     /// The batch that this commits, or empty.
     batch: String,
-    /// Its place in a fast batch.
+    /// Its position in a fast batch.
     fast: Option<Ticket>,
 }
 
-/// A block, and who waits for what becomes of it.
+/// A block and the publishers awaiting its outcome.
 pub(super) struct Composed {
     pub(super) block: Block,
     /// How many read chunks it was made of.
@@ -127,30 +127,31 @@ pub(super) struct Composer {
     jetstream: Arc<JetStream>,
     batches: Batches,
     fast: FastBatches<Place>,
-    /// What fast batches count their times from.
+    /// The epoch for the fast batches' timestamps.
     since: Instant,
     chance: Chance,
     pub(super) held: Held,
-    /// Messages up to here were stored before this leader: who led then may have gone without publishing them again.
+    /// Messages up to this sequence were stored by earlier leaders, which may have failed before republishing
+    /// them.
     inherited: Seq,
 }
 
-/// What does not wait for the log.
+/// Results of composing that do not wait for the log.
 #[derive(Default)]
 pub(super) struct AtOnce {
-    /// Confirmations and refusals.
+    /// Confirmations and rejections.
     answers: Vec<(AccountName, Bytes, Option<ApiError>)>,
-    /// What is said about fast batches.
+    /// Responses to fast batches.
     fast: Vec<(AccountName, Bytes, Vec<u8>)>,
-    /// Ids of atomic batches that were given up, and why.
+    /// Ids of aborted atomic batches, with reasons.
     abandoned: Vec<(AccountName, String, Abandoned)>,
-    /// Messages for which there was no place in the block. They belong into the next one, in front of all others.
+    /// Messages that did not fit. They go first into the next block.
     pub(super) left: VecDeque<(AccountName, Inbound)>,
 }
 
 impl AtOnce {
-    /// Publishes what became of batches. Not while the stream's replica is held, nor its answers: a stream that captures
-    /// advisories, which may be this one, looks at both.
+    /// Publishes advisories for aborted batches. The caller must hold neither the replica's lock nor the
+    /// response lock: a stream that captures advisories, possibly this one, takes both.
     pub(super) fn advise(&mut self, jetstream: &JetStream, stream: &PubAckStream) {
         for (account, batch, why) in self.abandoned.drain(..) {
             advisory::batch_abandoned(jetstream, &account, &stream.name, &batch, why);
@@ -173,8 +174,8 @@ impl AtOnce {
     }
 }
 
-/// Whoever reads a header takes a line feed for the end of a line, and whoever changes it wants a carriage return before it. Where
-/// the two find other lines, a sum or a batch is never what was written, and written anew for ever.
+/// Whether all header lines end in CRLF. The parser accepts a bare LF but the editor does not; if they
+/// disagree, a sum or batch never matches what was written and is recomposed forever.
 fn has_plain_lines(header: &[u8]) -> bool {
     let mut lines = header.split_inclusive(|byte| *byte == b'\n');
     header.is_empty() || (header.ends_with(b"\r\n\r\n") && lines.all(|line| line.ends_with(b"\r\n")))
@@ -187,7 +188,7 @@ struct Draft<'a> {
     sums: PendingSums,
     machine: &'a StreamMachine,
     view: &'a dyn MessageView,
-    /// Numbers of the fast batches that must have no hole.
+    /// Chain numbers of the gapless fast batches.
     chains: BTreeMap<String, u8>,
 }
 
@@ -208,7 +209,7 @@ impl Composer {
         }
     }
 
-    /// Writes what arrived into a block; `None` if nothing of it goes to the log now.
+    /// Composes a block from arrived messages; `None` if there is nothing to propose yet.
     pub(super) fn compose(
         &mut self,
         stream: &PubAckStream,
@@ -266,7 +267,7 @@ impl Composer {
         }
         let account = piece.account.clone();
         let header = piece.header().to_vec();
-        // Headers that can not be read are refused when the block is applied.
+        // Malformed headers are rejected when the block is applied.
         let intent = PublishIntent::parse(&header).unwrap_or_default();
         let batch = intent.rare.as_ref().filter(|rare| draft.composition.batches && rare.batch_id.is_some());
         let Some(rare) = batch else {
@@ -312,7 +313,7 @@ impl Composer {
         }
     }
 
-    /// A message of a fast batch: stored like others, and answered as its batch has it.
+    /// Adds a fast batch message: stored like any other, but acknowledged as its batch specifies.
     fn one_fast(
         &mut self,
         stream: &PubAckStream,
@@ -352,14 +353,14 @@ impl Composer {
         if ticket.is_chained {
             draft.chain(ticket.id());
         }
-        // What names an atomic batch, too, is never stored, however often it is written.
+        // A message that also names an atomic batch is never stored, so recomposing it is pointless.
         let names_batch = intent.rare.as_ref().is_some_and(|rare| rare.batch_id.is_some());
         let sum = if names_batch { String::new() } else { sum };
         let batch = String::new();
         askers.push(Asker { account, reply, pieces: vec![piece], last, sum, batch, fast: Some(ticket) });
     }
 
-    /// What every message of a fast batch has to be, in the order of nats-server's checks.
+    /// Validates a fast batch message, in the order of nats-server's checks.
     fn checked_fast<'a>(
         &self,
         piece: &Piece,
@@ -387,23 +388,23 @@ impl Composer {
         Ok(fast)
     }
 
-    /// Whether the next block has to wait for what becomes of the one under way.
+    /// Whether the next block must wait for the outcome of the one in flight.
     pub(super) fn waits_for_outcome(&self) -> bool {
         self.fast.is_chained()
     }
 
-    /// Nobody knows what became of a block: what batches without holes wait for will not come.
+    /// Handles a block with unknown outcome: the results that gapless batches await will never arrive.
     pub(super) fn lost_count(&mut self) {
         self.fast.abandon();
     }
 
-    /// When a batch has been idle for too long.
+    /// When the next idle batch times out.
     pub(super) fn next_expiry(&self) -> Option<Instant> {
         let fast = self.fast.next_expiry().map(|at| self.since + at);
         self.batches.next_expiry().into_iter().chain(fast).min()
     }
 
-    /// Gives up batches that have been idle for too long.
+    /// Aborts batches that have been idle for too long.
     pub(super) fn expire(&mut self, account: &AccountName, stream: &str) {
         self.fast.expire(self.since.elapsed());
         for id in self.batches.expire(clock::monotonic()) {
@@ -411,7 +412,7 @@ impl Composer {
         }
     }
 
-    /// Tells whoever asked, and publishes again what is stored. What has to be written anew comes back.
+    /// Responds to publishers and republishes stored messages. Returns the messages to recompose.
     pub(super) fn answer(
         &mut self,
         replica: &Replica,
@@ -432,7 +433,7 @@ impl Composer {
                 route.answer(account, to, text);
             }
         };
-        // Batches without holes of which a message is written anew, and so all behind it.
+        // Gapless batches in which a message is recomposed, and therefore all later ones too.
         let mut outdated = BTreeSet::new();
         for asker in &composed.askers {
             let Some(reply) = replies.get(asker.last as usize) else { break };
@@ -474,7 +475,7 @@ impl Composer {
                 into.extend(self.jetstream.directory().capturing(account, subject));
             };
             for record in &missed {
-                // What was before it on its subject is not known any more.
+                // The previous sequence on its subject is no longer known.
                 let stored = (&record.borrowed(), record.seq, Seq::NONE);
                 publish_copy(route, account, composition, stored, &mut self.chance, &mut published);
             }
@@ -489,8 +490,8 @@ impl Composer {
         again
     }
 
-    /// Messages that came again and may have no copy. Their publishers have no ack yet, and get one when there is a copy:
-    /// it has the message's id, so it is stored once.
+    /// Retried messages that may never have been republished. Their publishers are acked only once the copy
+    /// exists. The copy has the message's id, so it is stored once.
     fn missed(&self, replica: &Replica, composed: &Composed, replies: &[PublishReply]) -> Vec<Record> {
         if !composed.composition.republishes() {
             return Vec::new();
@@ -513,19 +514,19 @@ impl Composer {
     }
 }
 
-/// Who has no ack sends again sooner. Destinations remember ids for as long, unless they are configured otherwise.
+/// Publishers without an ack retry sooner than this. It is also the destinations' default duplicate window.
 const SENT_AGAIN_WITHIN: Nanos = Nanos::from_secs(120);
 
-/// Whether publishers are told.
+/// Whether publishers get acks.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) enum Acks {
-    /// Whoever gave a reply subject.
+    /// Every publish with a reply subject is acked.
     Sent,
-    /// Nobody: the stream is configured like that.
+    /// The stream is configured with `no_ack`.
     None,
 }
 
-/// Publishes again what of a block is kept, if the stream does that; tells on which subjects.
+/// Republishes a block's stored messages, if configured, and reports each subject to `published`.
 pub(crate) fn republish(
     route: &mut RouteBatch,
     account: &AccountName,
@@ -544,7 +545,7 @@ pub(crate) fn republish(
     }
 }
 
-/// Publishes one message again, with its sequence and the one before it on its subject.
+/// Republishes one message, with its sequence and the previous one on its subject.
 fn publish_copy(
     route: &mut RouteBatch,
     account: &AccountName,
@@ -561,7 +562,7 @@ fn publish_copy(
 }
 
 impl Asker {
-    /// What was asked, as if it came now. Confirmations that messages of a batch wait were sent already.
+    /// The original publishes, for requeueing. Buffered batch messages were already confirmed.
     fn again(&self) -> impl Iterator<Item = (AccountName, Inbound)> {
         let last = self.pieces.len() - 1;
         self.pieces.iter().enumerate().map(move |(index, piece)| {
@@ -572,12 +573,12 @@ impl Asker {
 }
 
 impl Draft<'_> {
-    /// Whether a message of this fast batch has to wait for the next block, because its batch might be taken for another.
+    /// Whether a message of this fast batch must wait for the next block because no chain number is free.
     fn is_full_for(&self, batch: &str) -> bool {
         self.chains.len() >= CHAINS_MAX && !self.chains.contains_key(batch)
     }
 
-    /// Has the last record stored only if those of its batch before it are.
+    /// Makes storing the last record conditional on the earlier records of its batch.
     fn chain(&mut self, batch: &str) {
         let next = self.chains.len() + 1;
         let number = || u8::try_from(next).expect("the block is not full for it");
@@ -585,7 +586,7 @@ impl Draft<'_> {
         self.block.chain_last(chain);
     }
 
-    /// Writes one record; gives its position, and the sum if it counts.
+    /// Writes one record. Returns its position and, for a counter, the sum.
     fn push(
         &mut self,
         piece: &Piece,
@@ -611,7 +612,7 @@ impl Draft<'_> {
         }
     }
 
-    /// A counter that gathers others says with every message what of its sum came from where.
+    /// Adds the per-source totals that every message of an aggregating counter carries.
     fn with_totals<'a>(&self, subject: &[u8], header: Cow<'a, [u8]>) -> Cow<'a, [u8]> {
         match self.machine.carried_totals(subject, self.view) {
             Ok(Some((name, totals))) => {
@@ -623,7 +624,7 @@ impl Draft<'_> {
         }
     }
 
-    /// The sum that goes into an increment. What is wrong with it is said when the block is applied.
+    /// The sum to store for an increment. Errors are reported when the block is applied.
     fn sum(&self, subject: &[u8], piece: &Piece, intent: &PublishIntent<'_>) -> Option<String> {
         let increment = intent.rare.as_ref()?.increment?;
         if !self.composition.counts || !piece.payload().is_empty() {
@@ -648,7 +649,7 @@ mod tests {
     use crate::router::inbox::Inbox;
     use crate::stream::testing::Logged;
 
-    /// A node, a stream on it that captures `s`, how that composes blocks, and what its acks say.
+    /// A node, a stream capturing `s`, its composition and its ack encoder.
     fn composing(config: StreamConfig) -> (Arc<JetStream>, Logged, Arc<Composition>, PubAckStream) {
         let jetstream = lonely(NodeId(1), &MemoryDisk::new(), &LocalNetwork::new(7));
         let stored = Logged::new(StreamConfig { name: "S".into(), subjects: vec!["s".into()], ..config });
@@ -671,7 +672,7 @@ mod tests {
         let mut copies = Inbox::subscribe(jetstream.router(), &account, b"copy", 1 << 20);
         let mut route = jetstream.router().batch();
 
-        // The leader that stores it, the same one when it comes again, and the next one.
+        // The leader that stores it, the same leader on a retry, and the next leader.
         for (inherited, is_copied) in [(Seq::NONE, true), (Seq::NONE, false), (Seq(1), true)] {
             let mut composer = Composer::new(&jetstream, inherited);
             let arrived = std::iter::once((account.clone(), Inbound::one(message)));
@@ -709,7 +710,7 @@ mod tests {
         let mut told = Inbox::subscribe(jetstream.router(), &account, b"i.>", 1 << 20);
         let mut route = jetstream.router().batch();
         let mut composer = Composer::new(&jetstream, Seq::NONE);
-        // The first is stored, and comes again with others.
+        // The first is stored, then retried along with others.
         let mut arrived = VecDeque::from([increment("a", "")]);
         let batch = [("a", "i.b.9.fail.1.0.$FI"), ("b", "i.b.9.fail.2.1.$FI"), ("c", "i.b.9.fail.3.2.$FI")];
         let mut batch = Some(batch.map(|(id, reply)| increment(id, reply)));

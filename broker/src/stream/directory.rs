@@ -1,8 +1,8 @@
-//! Which streams exist, which subjects they capture, and which node leads them, as this node believes.
+//! This node's view of which streams exist, which subjects they capture, and which node leads them.
 //!
-//! Streams come from the meta state. Leaders come from this node's own groups and from what leaders announce to
-//! everybody. The highest leader id wins, which is the pair of term and node: one term can have two leaders. A belief may
-//! be stale, so a node that receives a message for a stream that it does not lead does not forward it again.
+//! Streams come from the meta state, leaders from local groups and from leaders' announcements. The highest
+//! leader id (term, node) wins: one term can have two leaders. The view may be stale, so a node never
+//! re-forwards a message for a stream that it does not lead.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,12 +14,12 @@ use levee_protocol::ids::{AccountName, GroupId, NodeId};
 use levee_protocol::subject::Trie;
 use parking_lot::RwLock;
 
-/// The beliefs of one node.
+/// One node's view of streams and their leaders.
 pub struct Directory {
     streams: RwLock<Streams>,
-    /// Asked, as accounts are, for every message on a subject that its publisher has no route for.
+    /// Read, like the accounts, for every message whose publisher has no cached route.
     leaders: RwLock<HashMap<GroupId, Belief, RandomState>>,
-    /// Moves when a cached answer may be wrong.
+    /// Incremented when cached lookups may be stale.
     generation: AtomicU64,
 }
 
@@ -27,11 +27,11 @@ pub struct Directory {
 struct Streams {
     by_account: HashMap<AccountName, AccountStreams, RandomState>,
     by_group: HashMap<GroupId, Known>,
-    /// The newest that was taken on. Meta numbers them in order, and they are taken on in that order.
+    /// The newest group adopted. Meta numbers groups in order, and they are adopted in that order.
     newest: Option<GroupId>,
 }
 
-/// One stream, as it was taken on.
+/// One stream, as last adopted.
 struct Known {
     revision: u64,
     account: AccountName,
@@ -63,7 +63,7 @@ struct Belief {
     state: LeaderState,
 }
 
-/// How far a leader is. For one leader id, a later variant replaces an earlier one.
+/// A leader's readiness. For one leader id, a later variant replaces an earlier one.
 #[derive(Clone, Copy, Eq, Ord, PartialEq, PartialOrd)]
 enum LeaderState {
     /// The node no longer leads, or can't be reached.
@@ -87,7 +87,7 @@ impl Default for Directory {
 }
 
 impl Directory {
-    /// Knows nothing yet.
+    /// Creates an empty directory.
     #[must_use]
     pub fn new() -> Self {
         Self {
@@ -97,7 +97,7 @@ impl Directory {
         }
     }
 
-    /// Takes on what the meta state says of one stream; `None` for a deleted one.
+    /// Applies a stream's meta assignment; `None` for a deleted stream.
     pub fn adopt(&self, group: GroupId, assignment: Option<&StreamAssignment>) {
         let mut streams = self.streams.write();
         let was_known = streams.forget(group);
@@ -105,14 +105,14 @@ impl Directory {
             streams.learn(assignment);
         }
         drop(streams);
-        // Only what is known to be deleted is forgotten: a leader may announce itself before we hear of its stream.
+        // Evict only streams known to be deleted: a leader's announcement may arrive before its assignment.
         if was_known && assignment.is_none() {
             self.leaders.write().remove(&group);
         }
         self.moved();
     }
 
-    /// All groups that streams were taken on of.
+    /// The groups of all adopted streams.
     #[must_use]
     pub fn groups(&self) -> Vec<GroupId> {
         self.streams.read().by_group.keys().copied().collect()
@@ -138,14 +138,14 @@ impl Directory {
         self.streams.read().by_group.get(&group).map(|known| known.settings.clone())
     }
 
-    /// Who leads a stream, if this node has taken on at least that revision of it: publishes are brought there.
+    /// The stream's leader, if this node has adopted at least that revision and so can forward publishes.
     #[must_use]
     pub fn leader_as_of(&self, group: GroupId, revision: u64) -> Option<NodeId> {
         let known = self.streams.read().by_group.get(&group).is_some_and(|known| known.revision >= revision);
         self.leader(group).filter(|_| known)
     }
 
-    /// Whether this node has taken on that a stream is deleted.
+    /// Whether the stream is absent from the directory, as after its deletion.
     #[must_use]
     pub fn is_gone(&self, group: GroupId) -> bool {
         !self.streams.read().by_group.contains_key(&group)
@@ -157,25 +157,25 @@ impl Directory {
         self.streams.read().by_account.get(account)?.by_name.get(stream).copied()
     }
 
-    /// Who leads a group, as far as this node knows.
+    /// A group's last known leader.
     #[must_use]
     pub fn leader(&self, group: GroupId) -> Option<NodeId> {
         self.leaders.read().get(&group).and_then(Belief::leader)
     }
 
-    /// The same, with the term in which it leads.
+    /// A group's last known leader, with its term.
     pub(crate) fn leader_id(&self, group: GroupId) -> Option<(u64, NodeId)> {
         let belief = *self.leaders.read().get(&group)?;
         Some((belief.raft_term, belief.leader()?))
     }
 
-    /// Who said that it leads a group.
+    /// A group's leader, if it has announced itself.
     #[must_use]
     pub fn ready_leader(&self, group: GroupId) -> Option<NodeId> {
         self.leaders.read().get(&group).filter(|belief| belief.state == LeaderState::Ready)?.node
     }
 
-    /// A node says that it leads a group. True if that is news.
+    /// Records a leader's announcement. True if it changed the directory.
     pub fn leads(&self, group: GroupId, raft_term: u64, leader: NodeId) -> bool {
         self.believe(group, Belief { raft_term, node: Some(leader), state: LeaderState::Ready })
     }
@@ -185,8 +185,8 @@ impl Directory {
         self.believe(group, Belief { raft_term, node: Some(leader), state: LeaderState::Elected });
     }
 
-    /// As this `node` sees it, a group has no leader that is ready. Another one that said in the same term that it is knows
-    /// better: a replica that is being filled hears of the term before it hears who may lead.
+    /// Records that the local `node` sees no ready leader. Another node's announcement in the same term takes
+    /// precedence: a replica that is catching up learns the term before it learns the voters.
     pub fn leaderless(&self, group: GroupId, raft_term: u64, node: NodeId) {
         self.update(group, |known| {
             let known = known?;
@@ -204,9 +204,9 @@ impl Directory {
         self.update(group, |known| known.is_none_or(|known| rank(belief) > rank(known)).then_some(belief))
     }
 
-    /// Replaces the belief about a group if `replacement` returns one. True if it did.
+    /// Replaces a group's leader entry if `replacement` returns one. True if it did.
     fn update(&self, group: GroupId, replacement: impl FnOnce(Option<Belief>) -> Option<Belief>) -> bool {
-        // Replicas of a deleted stream close after it was forgotten, and may say who led it until then.
+        // A deleted stream's replica closes after the eviction, and may report a leader until then.
         if self.streams.read().is_deleted(group) {
             return false;
         }
@@ -218,7 +218,7 @@ impl Directory {
         true
     }
 
-    /// A node is gone: what it led has no leader until somebody says otherwise.
+    /// Marks the groups led by a disconnected node as leaderless.
     pub fn node_down(&self, node: NodeId) {
         for belief in self.leaders.write().values_mut().filter(|belief| belief.node == Some(node)) {
             belief.state = LeaderState::Absent;
@@ -226,7 +226,7 @@ impl Directory {
         self.moved();
     }
 
-    /// Moves when an answer that was given may be wrong now.
+    /// A counter that changes when earlier lookups may be stale.
     #[must_use]
     pub fn generation(&self) -> u64 {
         self.generation.load(Ordering::Acquire)
@@ -257,7 +257,7 @@ impl Streams {
     }
 
     fn learn(&mut self, assignment: &StreamAssignment) {
-        // Nobody finds a stream that is being restored, but its leader is known.
+        // A stream that is being restored is hidden from lookups, but its leader is tracked.
         if !assignment.restoring {
             let account = self.by_account.entry(assignment.account.clone()).or_default();
             account.by_name.insert(assignment.config.name.clone(), assignment.group);
@@ -320,7 +320,7 @@ mod tests {
         assert_eq!(directory.group(&account, "ORDERS"), Some(GroupId(20)));
         assert_eq!(directory.capturing(&account, b"orders.1"), Some(GroupId(20)));
 
-        // News of the new stream may be taken on before those of the deleted one.
+        // The new stream may be adopted before the old one's deletion.
         directory.adopt(GroupId(21), Some(&assignment(21, "ORDERS", "new.orders.>")));
         directory.adopt(GroupId(20), None);
 

@@ -22,7 +22,7 @@ pub fn encode(account: &AccountName, group: GroupId, batch: &Inbound) -> Bytes {
     encode_after(&[], account, group, batch)
 }
 
-/// The same behind a prefix, which the receiver splits off before it calls [`decode`].
+/// Like [`encode`], after a prefix that the receiver splits off before it calls [`decode`].
 pub(crate) fn encode_after(prefix: &[u8], account: &AccountName, group: GroupId, batch: &Inbound) -> Bytes {
     let account = account.as_str().as_bytes();
     let messages: usize = batch

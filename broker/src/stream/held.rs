@@ -1,5 +1,6 @@
-//! Acks of a stream that publishes again what it stores, into other streams: they wait until those have it, as clients
-//! expect that read there what they have just published here. Only acks wait, in their order, and not for long.
+//! Deferred acks of a stream that republishes into other streams. They wait until those have stored the
+//! copies, because clients expect to read there what they just published here. Only acks wait, in order and
+//! for a bounded time.
 
 use std::time::Duration;
 
@@ -12,19 +13,19 @@ use tokio::time::Instant;
 use crate::router::RouteBatch;
 use crate::runtime::clock;
 
-/// So long an ack waits at most. Clients wait five seconds.
+/// The longest an ack is deferred. Clients wait five seconds.
 const PATIENCE: Duration = Duration::from_secs(1);
-/// After that was in vain nobody is waited for during this time: a stream that is down must not slow down another.
+/// After a timeout, acks are not deferred for this long: a stream that is down must not slow down another.
 const IMPATIENCE: Duration = Duration::from_secs(10);
 
-/// What goes to one publisher.
+/// A response to one publisher.
 pub(super) struct Answer {
     pub(super) account: AccountName,
     pub(super) to: Bytes,
     pub(super) text: Vec<u8>,
 }
 
-/// Answers that wait, a set of them for each block.
+/// Deferred responses, one set per block.
 #[derive(Default)]
 pub(super) struct Held {
     blocks: FuturesOrdered<BoxFuture<'static, Released>>,
@@ -43,7 +44,7 @@ impl Held {
         self.blocks.is_empty()
     }
 
-    /// Sends answers when what they wait for has come, and what was held before is sent.
+    /// Sends responses once `waits` have completed and all earlier responses are sent.
     pub(super) fn send_after(
         &mut self,
         waits: impl FnOnce() -> Vec<BoxFuture<'static, ()>>,
@@ -68,7 +69,7 @@ impl Held {
         self.blocks.push_back(Box::pin(std::future::ready(released)));
     }
 
-    /// Those whose turn it is next; never returns while nothing waits. Cancel safe.
+    /// The next responses to send. Stays pending while there are none. Cancel safe.
     pub(super) async fn next(&mut self) -> Vec<Answer> {
         let Some(Released { answers, in_vain, then }) = self.blocks.next().await else {
             return std::future::pending().await;
@@ -82,7 +83,7 @@ impl Held {
         answers
     }
 
-    /// The same, without waiting.
+    /// The next responses to send, if they are ready.
     pub(super) fn next_now(&mut self) -> Option<Vec<Answer>> {
         self.next().now_or_never()
     }

@@ -1,12 +1,12 @@
 //! Hot path: publishes become log entries. One copy per message (into the block), no allocation, lock, task or
 //! log line per message; one lock per read chunk of a publisher.
 //!
-//! Whatever waits when a proposal can leave is one block: batches grow with load and a lone publish never
-//! waits for company, nor for a task: its publisher's session proposes it, and whoever applies it answers. Under
-//! load the ingest's task does both, and always for streams that do not store messages as they come. A few proposals
-//! are in flight at a time, so that the leader's sync overlaps replication. A full queue stops the publisher's socket
-//! (decision 9); nothing is dropped. Nothing is proposed, either, while too much of what is stored waits to be answered, or a
-//! stream that gets copies of it is full: so the queue fills, and what follows from its messages has a bound, too.
+//! Everything queued when a proposal can start becomes one block, so batches grow with load. A lone publish
+//! is neither delayed nor passed to a task: its session proposes it and the apply path acks it. The ingest
+//! task does both under load, and always for streams that transform messages. A few proposals are in flight
+//! at once, so the leader's fsync overlaps replication. A full queue stops reads from the publisher's socket
+//! (decision 9); nothing is dropped. Proposing also pauses while too many stored messages await their acks or
+//! a republish destination is full, so backpressure bounds that work too.
 //!
 //! Every batch ends with a [receipt](crate::stream::forward::receipt) to the node that sent it.
 
@@ -44,17 +44,17 @@ use crate::stream::held::{self, Answer};
 use crate::stream::queue::{Arrived, Queue};
 use crate::stream::quota::{self, Charge};
 
-/// Read chunks in a block that are answered where it is applied. With more, writing to their clients would hold up
-/// what is applied next.
+/// Most read chunks in a block that is acked on the apply path. With more, writing to clients would delay the
+/// next apply.
 const ANSWERED_AT_ONCE_MAX: usize = 4;
-/// Nothing is proposed while more than this waits to be answered. It is twice what may be in flight, so that nobody waits because
-/// much of that came back together.
+/// Proposing pauses while more than this awaits its acks. Twice the in-flight limit, so that many proposals
+/// completing together do not cause a pause.
 const UNANSWERED_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// What a message of a composed block takes besides its text until it is answered, about.
+/// Approximate overhead of a message in a composed block until it is acked.
 const ASKER_BYTES: usize = 256;
-/// For so long a stream waits for others that get copies and are full. Then it goes on, with what may be in flight.
+/// How long a stream waits for full republish destinations. It then continues, up to the in-flight limit.
 const COPIES_PATIENCE: Duration = Duration::from_secs(5);
-/// So often it is looked whether a stream still answers anybody. If not, what it keeps for that goes.
+/// Interval at which an idle stream's response buffers are freed.
 const ANSWERS_KEPT: Duration = Duration::from_secs(if cfg!(test) { 1 } else { 10 });
 
 /// The queue of publishes in front of a stream's log, on its leader.
@@ -65,33 +65,34 @@ pub struct Ingest {
     replica: Weak<Replica>,
     jetstream: Weak<JetStream>,
     queue: Mutex<Queue>,
-    /// Something waits: to be proposed, or to be answered.
+    /// Notified when there is something to propose or to ack.
     ready: Notify,
-    /// There is room again.
+    /// Notified when the queue has capacity again.
     room: Notify,
     answering: Mutex<Answering>,
-    /// Bytes of the blocks there whose outcome is known.
+    /// Bytes of the blocks in `answering` whose outcome is known.
     unanswered: AtomicUsize,
-    /// Blocks whose acks wait for the streams that get copies.
+    /// Blocks whose acks wait for republish destinations.
     deferred: AtomicUsize,
-    /// It waits for streams that get copies. Those that publish into it may pass its full queue meanwhile: in a circle, all
-    /// would stand still.
+    /// Set while waiting for republish destinations. Streams that republish into this one may then exceed its
+    /// queue limit, or a cycle would deadlock.
     is_waiting: AtomicBool,
-    /// What the stream's standbys in other sites have committed.
+    /// Commit progress of the stream's standbys in other sites.
     pub(crate) standbys: Standbys,
 }
 
-/// Comes when the streams that get copies have room, or were waited for long enough; never while none was full.
+/// Completes when the republish destinations have capacity or the wait times out. Terminated if none was
+/// full.
 pub(crate) type RoomForCopies = Fuse<BoxFuture<'static, ()>>;
 
-/// What became of a block: the entry's number in the log and the answer of apply.
+/// A block's outcome: its log index and the reply from apply.
 type Outcome = Result<(u64, levee_raft::Reply), Refused>;
 
-/// What a block was made of.
+/// The publishes that a block was built from.
 enum Asked {
-    /// Messages as they came: a record for each.
+    /// Unchanged messages, one record each.
     Plain(Vec<Arrived>),
-    /// What a composer made of them.
+    /// Messages transformed by the composer.
     Composed {
         composed: Box<Composed>,
         batches: Vec<Arrived>,
@@ -101,7 +102,7 @@ enum Asked {
 }
 
 impl Asked {
-    /// What it keeps in memory, about.
+    /// Approximate memory use.
     fn bytes(&self) -> usize {
         match self {
             Self::Plain(batches) => batches.iter().map(|arrived| arrived.batch.chunk.len()).sum(),
@@ -112,23 +113,23 @@ impl Asked {
     }
 }
 
-/// What is on its way back to publishers.
+/// State for responding to publishers.
 #[derive(Default)]
 struct Answering {
     /// Blocks whose outcome is known, in order.
     known: VecDeque<(Asked, Outcome)>,
     /// Later blocks, which wait for a standby in zero-loss mode.
     unconfirmed: VecDeque<Unconfirmed>,
-    /// Made when it is needed: most streams of a large node are quiet.
+    /// Created on demand: most streams of a large node are idle.
     route: Option<RouteBatch>,
     text: Vec<u8>,
 }
 
 /// Why a publish can't be answered with a PubAck of its own.
 enum Refused {
-    /// Leadership went away or the group stopped, and it may be in the log all the same.
+    /// Leadership ended or the group stopped. The block may still be in the log.
     Silently,
-    /// This node does not lead any more, and it is in no log.
+    /// This node is no longer the leader, and the block is in no log.
     Untaken,
     /// The node can't take it now: every message of the block gets this error.
     With(ApiError),
@@ -176,7 +177,7 @@ impl Ingest {
         &self.stream.name
     }
 
-    /// Takes messages of fast batches out of what comes to a stream that does not allow them, and says so.
+    /// Removes and rejects fast batch messages if the stream does not allow them.
     fn without_refused_batches(&self, account: &AccountName, mut batch: Inbound) -> Inbound {
         if !batch.items.iter().any(is_fast_in(&batch.chunk)) {
             return batch;
@@ -190,7 +191,7 @@ impl Ingest {
         };
         let refused = match replica.machine.try_read() {
             Some(machine) => machine.config().and_then(refusal),
-            // It is busy. What meta says is what it does, or will do next.
+            // The state machine is locked. The assigned configuration is the current or the next one.
             None => refusal(&replica.assignment().config),
         };
         let Some((error, no_ack)) = refused else { return batch };
@@ -206,13 +207,13 @@ impl Ingest {
         batch
     }
 
-    /// Comes when all publishes that are here now are answered, or can not be.
+    /// A barrier that completes when all publishes queued so far are acked or have failed.
     pub fn told(&self) -> oneshot::Receiver<()> {
         self.queue.lock().ask()
     }
 
     fn wait_for_room(self: &Arc<Self>, by_node: bool) -> BoxFuture<'static, ()> {
-        // Not everybody waits who could. Whoever keeps the future keeps nothing else.
+        // Not every caller awaits the future, and holding it must not keep the ingest alive.
         let ingest = Arc::downgrade(self);
         Box::pin(async move {
             let Some(ingest) = ingest.upgrade() else { return };
@@ -231,7 +232,7 @@ impl Ingest {
         })
     }
 
-    /// Proposes and answers what was left to it, until it is dropped.
+    /// The ingest task: proposes and acks whatever is not handled inline, until dropped.
     pub async fn run(self: Arc<Self>) {
         let (Some(jetstream), Some(replica)) = (self.jetstream.upgrade(), self.replica.upgrade()) else {
             return;
@@ -263,7 +264,7 @@ impl Ingest {
                 () = &mut kept => self.forget_answered(),
             }
             unconfirmed_until = self.release_confirmed(&mut self.answering.lock());
-            // The next block first: its sync takes longer than answers do.
+            // Propose first: the fsync takes longer than sending acks.
             loop {
                 while room.is_terminated() && self.propose_next(&mut composer) {}
                 while let Some(answers) = composer.held.next_now() {
@@ -276,8 +277,8 @@ impl Ingest {
         }
     }
 
-    /// With nothing in flight the caller proposes. Others' messages that wait go along, so nobody else proposes until
-    /// it has.
+    /// Proposes inline if nothing is in flight, or else wakes the task. Other publishers' queued messages are
+    /// included, so no other proposal may start meanwhile.
     fn propose_or_wake(self: &Arc<Self>, queue: MutexGuard<'_, Queue>) {
         let is_idle = queue.is_idle();
         drop(queue);
@@ -286,10 +287,10 @@ impl Ingest {
         }
     }
 
-    /// Proposes from the caller's task. False if something is left to the ingest's.
+    /// Proposes from the caller's task. False if work remains for the ingest task.
     fn propose_here(self: &Arc<Self>) -> bool {
         let Some(replica) = self.replica.upgrade() else { return true };
-        // Whoever reads from a node brings others' messages, too: only the ingest's task waits for a stream that is busy.
+        // A link's reader carries other traffic too, so only the ingest task may block on a busy stream.
         let is_simple = || replica.machine.try_read().is_some_and(|machine| machine.composition().is_none());
         if self.is_behind() || !is_simple() {
             return false;
@@ -307,7 +308,7 @@ impl Ingest {
         self.queue.lock().is_empty()
     }
 
-    /// Whether answers are to catch up before more is stored.
+    /// Whether acks must catch up before more is proposed.
     fn is_behind(&self) -> bool {
         self.unanswered.load(Ordering::Relaxed) > UNANSWERED_BYTES_MAX
     }
@@ -321,7 +322,7 @@ impl Ingest {
         let mut queue = self.queue.lock();
         // A sum follows from the one before, so that one has to be applied.
         let counts = composition.as_ref().is_some_and(|composition| composition.counts);
-        // What comes next of a batch without holes depends on what is under way of it.
+        // The next messages of a gapless batch depend on the outcome of those in flight.
         let waits = (counts && !queue.is_idle()) || composer.waits_for_outcome();
         if waits || !queue.may_propose() {
             return false;
@@ -335,7 +336,7 @@ impl Ingest {
         true
     }
 
-    /// What the next block is made of.
+    /// Dequeues the batches for the next block.
     fn take(&self, queue: &mut Queue) -> Option<Vec<Arrived>> {
         let was_full = queue.is_full();
         let taken = queue.take();
@@ -403,9 +404,10 @@ impl Ingest {
             Some(composed) => {
                 let block = composed.block.as_bytes().clone();
                 let asked = Asked::Composed { composed: Box::new(composed), batches, is_partial };
-                // Messages of atomic batches that came before the last one, and were charged only until they waited.
+                // Earlier messages of atomic batches, whose quota charge was released when they were
+                // buffered.
                 let waited = block.len().saturating_sub(charged);
-                // Without room for them, nothing of the block is taken.
+                // If they exceed the quota, the whole block is rejected.
                 match quota::admit(&jetstream, &replica.assignment(), waited) {
                     Ok(more) => self.propose_block(replica, block, asked, (charge, more)),
                     Err(error) => self.done(asked, Err(Refused::With(error))),
@@ -421,7 +423,7 @@ impl Ingest {
         }
     }
 
-    /// The charge, whatever it consists of, is kept until it is known what became of the block.
+    /// Proposes a block, holding its quota charge until the outcome is known.
     fn propose_block(
         self: &Arc<Self>,
         replica: &Replica,
@@ -437,7 +439,7 @@ impl Ingest {
         replica.group().propose_then(BLOCK, block, then);
     }
 
-    /// What became of a block is known, in the order of blocks.
+    /// Handles a block's outcome. Called in block order.
     fn done(&self, asked: Asked, outcome: Outcome) {
         if matches!(outcome, Err(Refused::Untaken | Refused::Silently)) {
             self.give_back();
@@ -472,7 +474,7 @@ impl Ingest {
         }
     }
 
-    /// Answers the next block; false if there is none. If copies of it went where no room is left, `room` comes with that.
+    /// Acks the next block; false if there is none. Sets `room` if a republish destination is full.
     fn answer_next(self: &Arc<Self>, composer: &mut Composer, room: &mut RoomForCopies) -> bool {
         let mut answering = self.answering.lock();
         let Some((asked, outcome)) = answering.known.pop_front() else { return false };
@@ -513,7 +515,7 @@ impl Ingest {
         true
     }
 
-    /// Gives back what answering keeps in memory, and the clients that it remembers, unless somebody is being answered.
+    /// Frees the response buffers and cached routes, unless responses are pending.
     fn forget_answered(&self) {
         let is_idle = self.queue.lock().is_idle();
         let mut answering = self.answering.lock();
@@ -531,7 +533,7 @@ impl Ingest {
         held::send(answers, route);
     }
 
-    /// Puts back what has to be proposed again, in front of what came later.
+    /// Requeues messages at the front, to be proposed again.
     fn put_back(&self, again: VecDeque<(AccountName, Inbound)>) {
         let mut queue = self.queue.lock();
         if queue.is_closed() {
@@ -555,12 +557,12 @@ impl Ingest {
         if has_rejections {
             self.release(batches, Fate::Answered);
         }
-        // Without acks, a publish that carries a bad expectation is not told either.
+        // With `no_ack`, a failed expectation is not reported either.
         if let (Some(replica), Some(jetstream)) = (self.replica.upgrade(), self.jetstream.upgrade())
             && !no_acks(&replica)
         {
             let route = answering.route.get_or_insert_with(|| {
-                // The ingest's task sees to it that this is not kept for ever.
+                // Wake the ingest task, which frees this when the stream is idle.
                 self.ready.notify_one();
                 jetstream.router().batch()
             });
@@ -572,12 +574,12 @@ impl Ingest {
     }
 }
 
-/// Waits for streams that were full, but not for ever.
+/// Waits for full republish destinations, with a timeout.
 pub(crate) fn for_a_while(full: BoxFuture<'static, ()>) -> RoomForCopies {
     tokio::time::timeout(COPIES_PATIENCE, full).map(drop).boxed().fuse()
 }
 
-/// Nobody else proposes while this lives.
+/// Guard that excludes other proposers.
 struct Proposing<'a>(&'a Ingest);
 
 impl Drop for Proposing<'_> {
@@ -589,7 +591,7 @@ impl Drop for Proposing<'_> {
     }
 }
 
-/// What the messages take in a block, about.
+/// The approximate size of the messages in a block.
 fn stored_bytes(batch: &Inbound) -> usize {
     let bytes = |item| batch.subject(item).len() + batch.header(item).len() + batch.payload(item).len();
     batch.items.iter().map(|item| RECORD_ROOM_BYTES + bytes(item)).sum()
@@ -599,7 +601,7 @@ fn is_fast_in(chunk: &Bytes) -> impl Fn(&InboundItem) -> bool + '_ {
     move |item| fast_batch::is_fast(item.reply.of(chunk))
 }
 
-/// What a PubAck of this stream says besides the sequence.
+/// The stream-specific fields of a PubAck.
 #[derive(Clone)]
 pub struct PubAckStream {
     /// The stream's name.
@@ -609,8 +611,7 @@ pub struct PubAckStream {
 }
 
 impl PubAckStream {
-    /// Appends the answer to one publish: its sum if it counts, and the batch that it commits and how many messages
-    /// that has.
+    /// Appends the response to one publish, including a counter's sum or a committed batch's id and size.
     pub(super) fn encode(
         &self,
         reply: &PublishReply,
@@ -626,14 +627,14 @@ impl PubAckStream {
                 PubAck { stream, seq: *seq, domain, duplicate: true, ..PubAck::default() }.encode(out);
             }
             PublishReply::Rejected(error) => PubAck::encode_rejection(stream, error, out),
-            // The stream was reconfigured while this was on its way.
+            // The stream was reconfigured while this was in flight.
             PublishReply::Outdated | PublishReply::Skipped => {
                 PubAck::encode_rejection(stream, &ApiError::not_available(), out)
             }
         }
     }
 
-    /// What the publisher of a fast batch is told.
+    /// Encodes a response to a fast batch's publisher.
     pub(super) fn encode_fast(&self, batch: &str, said: &Said) -> Vec<u8> {
         let mut text = Vec::new();
         match said {
@@ -739,7 +740,7 @@ mod tests {
         Inbound::one(MessageRef { subject, ..MessageRef::default() })
     }
 
-    /// One that is not answered where it is applied.
+    /// A block too large to be acked on the apply path.
     fn large_block() -> Vec<Arrived> {
         let batch = Inbound { chunk: vec![0_u8; 250_000].into(), items: vec![InboundItem::default()] };
         let mut queue = Queue::default();

@@ -1,5 +1,5 @@
-//! What a stream is and holds, asked of the node that leads it or of those that have a copy; and whether all nodes know
-//! already of a stream that a client is about to be told of.
+//! Fetches stream info from leaders or replicas, and waits until all nodes know of a stream change before it
+//! is confirmed to the client.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,9 +21,9 @@ use crate::stream::{Led, Replica, ticker};
 
 /// How long a create or update waits for the stream's leader. Clients wait five seconds.
 const SETTLE_PATIENCE: Duration = Duration::from_millis(4500);
-/// How long a leader that is asked once may take to adopt what meta has just decided.
+/// How long a leader that is queried only once may take to adopt a new assignment.
 const ADOPTION_PATIENCE: Duration = Duration::from_millis(100);
-/// How long a node may take with its answer besides what it is to wait.
+/// Time allowed for a response, on top of the requested wait.
 const ANSWER_PATIENCE: Duration = Duration::from_secs(1);
 /// How long a create or update waits for nodes that do not know of it yet.
 const REACHABLE_PATIENCE: Duration = Duration::from_secs(1);
@@ -31,10 +31,10 @@ const REACHABLE_PATIENCE: Duration = Duration::from_secs(1);
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
 const LOOK_INTERVAL: Duration = Duration::from_millis(10);
 const REACHABLE_LOOK_INTERVAL: Duration = Duration::from_millis(2);
-/// In place of a revision: the stream is deleted.
+/// Sentinel revision for a deleted stream.
 const DELETED: u64 = u64::MAX;
 
-/// What is known of a stream on a node that holds it, best on the one that leads it. Metadata is as stored.
+/// Stream info from a local replica, most accurate on the leader. Metadata is as stored.
 #[must_use]
 pub fn of(jetstream: &JetStream, replica: &Replica) -> StreamInfo {
     let assignment = replica.assignment();
@@ -58,7 +58,7 @@ pub fn of(jetstream: &JetStream, replica: &Replica) -> StreamInfo {
     info
 }
 
-/// The stream as it is shown, once its leader and the other nodes know what meta decided.
+/// Stream info for a client, once the leader and the other nodes have adopted the assignment.
 pub async fn decided(
     jetstream: &Arc<JetStream>,
     assignment: &StreamAssignment,
@@ -75,19 +75,19 @@ pub async fn decided(
 struct SettledRequest {
     wanted: Vec<(GroupId, u64)>,
     patience_ms: u64,
-    /// Whoever holds a stream is asked, not who leads it.
+    /// Query any replica instead of the leader.
     #[serde(default)]
     held: bool,
     #[serde(default)]
     detail: Detail,
 }
 
-/// What is told of a stream.
+/// The fields of the stream info to return.
 #[derive(Clone, Copy, Debug, Default, Deserialize, Serialize)]
 enum Detail {
     #[default]
     All,
-    /// Its bytes and its number of consumers. All else is left out.
+    /// Only bytes and consumer count.
     Size,
 }
 
@@ -101,7 +101,7 @@ impl Detail {
         }
     }
 
-    /// Infos on their way to another node.
+    /// Encodes infos for another node.
     fn encode(self, infos: &[(GroupId, StreamInfo)]) -> Bytes {
         let encoded = match self {
             Self::All => serde_json::to_vec(infos),
@@ -135,13 +135,13 @@ pub async fn settled(
             tokio::time::sleep(LOOK_INTERVAL).await;
         }
     };
-    // What was found in time is in `found`, whether the rest came or not.
+    // On timeout, `found` has the partial results.
     let _ = tokio::time::timeout(patience, gather).await;
     found
 }
 
-/// The bytes and the number of consumers of streams, and nothing else of their states: from those leaders alone that are
-/// known now, each asked once, for whoever can do without the others.
+/// Best-effort bytes and consumer counts of streams, with no other state. Queries each currently known leader
+/// once.
 pub async fn sizes_at_hand(
     jetstream: &Arc<JetStream>,
     wanted: BTreeMap<GroupId, u64>,
@@ -151,7 +151,7 @@ pub async fn sizes_at_hand(
     found.into_iter().map(|(group, info)| (group, info.state)).collect()
 }
 
-/// Infos of streams without a leader, each from the node that holds most of it. It may lack what was stored last.
+/// Infos of leaderless streams, each from the most advanced replica. The latest messages may be missing.
 pub async fn held(
     jetstream: &Arc<JetStream>,
     streams: &[&StreamAssignment],
@@ -174,7 +174,7 @@ pub async fn held(
     found
 }
 
-/// Puts into `found` what each leader says as soon as it does: another one may not answer in time.
+/// Adds each leader's response to `found` as it arrives, because another leader may time out.
 async fn ask_leaders(
     jetstream: &Arc<JetStream>,
     wanted: &BTreeMap<GroupId, u64>,
@@ -213,14 +213,13 @@ async fn ask(
     }
 }
 
-/// Returns when no node that is there answers for a deleted stream any more. One that does not say so in time is not
-/// waited for.
+/// Waits until no connected node serves a deleted stream any more, or the requests time out.
 pub async fn gone(jetstream: &Arc<JetStream>, group: GroupId) {
     reachable(jetstream, group, DELETED).await;
 }
 
-/// Returns when every node of the cluster that is there can bring publishes to a stream of that revision: a client that was
-/// told of the stream may publish to it anywhere. A node that does not answer in time is not waited for.
+/// Waits until every connected node can forward publishes to this revision of the stream, because the client
+/// may then publish through any node. Nodes that time out are skipped.
 pub async fn reachable(jetstream: &Arc<JetStream>, group: GroupId, revision: u64) {
     let mut frame = BytesMut::with_capacity(16);
     frame.put_u64_le(group.0);
@@ -233,7 +232,7 @@ pub async fn reachable(jetstream: &Arc<JetStream>, group: GroupId, revision: u64
     futures::join!(reachable_here(jetstream, group, revision), futures::future::join_all(others));
 }
 
-/// The other nodes that are there and hear what meta decides. Who was removed does until it has handed over what it holds.
+/// Connected peers that follow the meta log. A removed node does so until its replicas have moved.
 fn told_by_meta(jetstream: &JetStream) -> Vec<NodeId> {
     let mut nodes = jetstream.reachable_nodes();
     jetstream.meta().read(|machine| {
@@ -252,7 +251,7 @@ fn proxies(jetstream: &JetStream) -> Vec<NodeId> {
 
 async fn reachable_here(jetstream: &JetStream, group: GroupId, revision: u64) {
     let mut waited = Duration::ZERO;
-    // Two nodes that have just come may not know each other yet.
+    // Two nodes that just joined may not be connected to each other yet.
     let is_near = |node| is_here(jetstream, node);
     let has_come = || match revision {
         DELETED => jetstream.directory().is_gone(group),
@@ -289,7 +288,7 @@ async fn known_here(jetstream: &Arc<JetStream>, request: &SettledRequest) -> Vec
 
 async fn led_here(jetstream: &Arc<JetStream>, request: &SettledRequest) -> Vec<(GroupId, StreamInfo)> {
     let wanted = &request.wanted;
-    // Adoption is milliseconds away at most; somebody else's leadership is not ours to wait for.
+    // Adoption takes milliseconds, and there is no point in waiting if another node leads.
     let patience = Duration::from_millis(request.patience_ms.min(500));
     if matches!(request.detail, Detail::All) {
         let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, catch_up(jetstream, wanted)).await;
@@ -304,7 +303,8 @@ async fn led_here(jetstream: &Arc<JetStream>, request: &SettledRequest) -> Vec<(
                 let assignment = replica.assignment();
                 let adopted = assignment.revision >= *revision
                     && replica.read(|machine, _| {
-                        // Whoever lowered a limit sees what it leaves, unless that takes long.
+                        // A client that lowered a limit sees the resulting state, unless the removal takes
+                        // long.
                         machine.config() == Some(&assignment.config)
                             && (is_last || *revision == 0 || !machine.is_shrinking())
                     });

@@ -1,5 +1,5 @@
-//! What exists only while this node leads a stream: the ingest, the ticker, the consumers' drivers, the folding
-//! of their progress, and the adoption of what meta decides. Built on gaining leadership, dropped on losing it.
+//! State that exists only while this node leads a stream: the ingest, the ticker, consumer drivers, progress
+//! batching, and adoption of meta assignments. Built on gaining leadership, dropped on losing it.
 
 mod handover;
 
@@ -39,56 +39,57 @@ use crate::stream::leader::handover::unless_still;
 use crate::stream::{Replica, SHORT_WAIT, adoption, announce, aside, lock, ticker, unanswered};
 use crate::transfer::restore;
 
-/// How long a leader waits before all that follows from leading is built again within one leadership.
+/// Delay before the leader state is rebuilt within one leadership.
 const REBUILD_PAUSE: Duration = Duration::from_millis(50);
 /// A consumer whose messages can't be read is started again after this long.
 const DRIVER_RETRY: Duration = Duration::from_secs(1);
 
-/// The leading half of a stream.
+/// The leader-only state of a stream.
 pub struct Leader {
     replica: Weak<Replica>,
     jetstream: Weak<JetStream>,
-    /// Of the leadership it was built for.
+    /// The leadership epoch it was built for.
     epoch: u64,
     /// Entries of the log before this one were applied before it began.
     first_index: u64,
     since: Timestamp,
     clock: Clock,
-    /// Nobody knows whether an entry of it was committed, or a part of it broke.
+    /// Set when the outcome of one of its proposals is unknown, or an essential task failed.
     in_doubt: AtomicBool,
     doubt: Arc<Notify>,
-    /// Where publishes go.
+    /// The queue for publishes.
     pub ingest: Arc<Ingest>,
-    /// Where consumers' deliveries and acks are folded.
+    /// Batches consumers' deliveries and acks for the log.
     pub progress: Arc<Collector>,
     /// Gets that wait for a quorum to confirm this leader.
     pub(crate) reads: ReadQueue,
     drivers: RwLock<BTreeMap<ConsumerName, Arc<Driver>>>,
-    /// What came for those that are not built yet.
+    /// Requests for drivers that are not built yet.
     early: Mutex<Early>,
-    /// Those that somebody creates or changes who has others wait.
+    /// Consumers that a request is creating or updating exclusively.
     claimed: Mutex<BTreeSet<ConsumerName>>,
-    /// Those with a task.
+    /// Drivers with a running task.
     awake: Mutex<BTreeMap<ConsumerName, Arc<Driver>>>,
-    /// Those whose task stands still while the stream is handed over.
+    /// Consumers whose task is paused for a leadership transfer.
     still: watch::Sender<BTreeSet<ConsumerName>>,
-    /// Who wants to hear of what is stored, and those without a task of what is removed.
+    /// Drivers to notify of stored messages and, if they have no task, of removals.
     listeners: Listeners<Arc<Driver>>,
-    /// When those without one look again.
+    /// Wake-up timers of drivers without a task.
     alarms: Arc<Alarms>,
-    /// Who reads the streams that this one mirrors or sources.
+    /// The readers of the streams that this one mirrors or sources.
     receivers: Receivers,
-    /// What its role between sites needs.
+    /// The tasks of the stream's role between sites.
     duties: Duties,
-    /// For those who read this one: something was stored, or this is over.
+    /// Notifies this stream's readers of a stored message or the end of leadership.
     moved: Notify,
     tick_changed: Arc<Notify>,
     assignment_changed: Arc<Notify>,
     tasks: tasks::Scope,
 }
 
-/// Follows the group's leadership for as long as the replica is open. Who leads serves when it knows that the stream is still
-/// there: a node that was away learns from meta what was deleted meanwhile. Until then, it is a stream without a leader.
+/// Tracks the group's leadership while the replica is open. A leader serves only once it knows that the
+/// stream still exists: a node that was down learns of deletions from meta. Until then the stream counts as
+/// leaderless.
 pub fn watch(jetstream: &Arc<JetStream>, replica: Arc<Replica>) {
     let mut caught_up = jetstream.meta().caught_up();
     let jetstream = Arc::downgrade(jetstream);
@@ -113,7 +114,7 @@ pub fn watch(jetstream: &Arc<JetStream>, replica: Arc<Replica>) {
                     now.leading && leader.epoch == now.epoch && !leader.in_doubt.load(Ordering::Acquire)
                 });
                 if !stays {
-                    // What broke may break again at once, while a leader hands over or goes.
+                    // The failure may recur at once while leadership is being transferred or lost.
                     if leader.as_ref().is_some_and(|leader| now.leading && leader.epoch == now.epoch) {
                         pause = Some(REBUILD_PAUSE);
                     }
@@ -124,7 +125,7 @@ pub fn watch(jetstream: &Arc<JetStream>, replica: Arc<Replica>) {
                         } else {
                             leader.leadership_lost();
                         }
-                        // Who leads next may have said so before this node noticed.
+                        // The next leader may have announced itself before this node noticed the loss.
                         let next = jetstream.directory().ready_leader(replica.group_id());
                         if next.is_some_and(|next| next != jetstream.node()) {
                             jetstream.pulls().tell(replica.group_id());
@@ -136,7 +137,7 @@ pub fn watch(jetstream: &Arc<JetStream>, replica: Arc<Replica>) {
                     if now.leading && pause.is_none() {
                         Leader::start(&jetstream, &replica, &now, &doubt);
                         jetstream.pulls().tell(replica.group_id());
-                        // What is built again within one leadership is no news.
+                        // A rebuild within one leadership is not announced.
                         if std::mem::replace(&mut told, now.epoch) != now.epoch {
                             announce::leadership(&jetstream, &replica, true);
                         }
@@ -160,7 +161,7 @@ impl Leader {
             name: replica.assignment().config.name.clone(),
             domain: jetstream.domain().to_owned(),
         };
-        // What the leader before had seen may lie in the future of this node.
+        // The previous leader's clock may have been ahead of this node's.
         let clock = jetstream.clock().going_on_from(replica.read(|machine, _| machine.clock()));
         let leader = Arc::new(Self {
             clock: clock.clone(),
@@ -189,7 +190,7 @@ impl Leader {
             tasks: tasks::Scope::default(),
         });
         leader.spawn_vital("stream ingest", Arc::clone(&leader.ingest).run());
-        // What an account has stored that may have no streams any more stays as it is.
+        // Data of an account that lost JetStream is left untouched.
         if jetstream.accounts().may_have_streams(&replica.assignment().account) {
             let (jetstream, replica) = (Arc::clone(jetstream), Arc::clone(replica));
             let ticker = ticker::run(jetstream, replica, clock.clone(), Arc::clone(&leader.tick_changed));
@@ -202,7 +203,7 @@ impl Leader {
             Arc::clone(jetstream.router()),
             clock,
         );
-        // When it ends, what the drivers believe may not be what the log holds.
+        // If this task ends, the drivers' state may differ from the log.
         leader.spawn_vital("consumer progress", progress);
         if replica.assignment().restoring {
             let abandoned = restore::look_for_abandoned(Arc::clone(jetstream), replica.group_id());
@@ -210,7 +211,7 @@ impl Leader {
         }
         leader.duties.announce(jetstream, replica, &leader);
         replica.set_leader(Some(Arc::clone(&leader)));
-        // From here on it is told when meta decides something.
+        // From here on the leader is notified of assignment changes.
         leader.tasks.spawn(
             "stream adoption",
             adoption::run(Arc::clone(jetstream), Arc::clone(replica), Arc::clone(&leader.assignment_changed)),
@@ -219,8 +220,8 @@ impl Leader {
         leader.start_drivers(replica);
     }
 
-    /// Starts what does not run yet. Consumers of a stream that is being restored wait for meta's word that it is
-    /// there: until then it may all be taken back.
+    /// Starts the drivers that are not running. During a restore they wait until meta confirms the stream,
+    /// because it may still be rolled back.
     fn start_drivers(self: &Arc<Self>, replica: &Replica) {
         let consumers: Vec<ConsumerName> = replica.read(|machine, _| {
             let names = machine.consumers().map(|(name, _)| name.clone());
@@ -231,8 +232,7 @@ impl Leader {
         }
     }
 
-    /// Spawns a task without which the stream does not work. When it ends although this leader did not end it, be it
-    /// by a panic, all of this is built again from the log.
+    /// Spawns an essential task. If it ends unexpectedly or panics, the leader state is rebuilt from the log.
     fn spawn_vital(self: &Arc<Self>, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
         let guard = Vital(Arc::downgrade(self));
         self.tasks.spawn(name, async move {
@@ -241,12 +241,12 @@ impl Leader {
         });
     }
 
-    /// Has all that follows from leading built again, for an account that may have streams now, or may not any more.
+    /// Requests a rebuild of the leader state, for example when the account gains or loses JetStream.
     pub(crate) fn build_again(self: &Arc<Self>) {
         drop(Vital(Arc::downgrade(self)));
     }
 
-    /// The time by which what is led goes.
+    /// The clock used by the stream and its consumers.
     pub(crate) fn clock(&self) -> &Clock {
         &self.clock
     }
@@ -268,12 +268,12 @@ impl Leader {
         log_index < self.first_index
     }
 
-    /// Whether a consumer has something to do, and keeps count of the stream.
+    /// Whether any consumer has a running task, and so tracks the stream's removals.
     pub(super) fn is_anybody_awake(&self) -> bool {
         !self.awake.lock().is_empty()
     }
 
-    /// What apply reported, once for each batch of applied entries.
+    /// Handles the events of one batch of applied entries.
     pub fn on_events(self: &Arc<Self>, events: &[Event]) {
         for event in events {
             match event {
@@ -293,7 +293,7 @@ impl Leader {
                     }
                     let early = self.early.lock().take(name);
                     self.turn_away(&early, Ended::Deleted);
-                    // What has ended comes back to neither.
+                    // An ended driver never registers with either again.
                     self.alarms.remove(name);
                     self.listeners.remove(name);
                 }
@@ -331,12 +331,12 @@ impl Leader {
         &self.duties
     }
 
-    /// Who reads the streams that this one mirrors or sources.
+    /// The readers of the streams that this one mirrors or sources.
     pub fn receivers(&self) -> &Receivers {
         &self.receivers
     }
 
-    /// Wakes when something was stored, or when this is over.
+    /// Completes when a message is stored or leadership ends.
     pub fn moved(&self) -> Notified<'_> {
         self.moved.notified()
     }
@@ -352,7 +352,8 @@ impl Leader {
         self.driver(&ConsumerName::parse(name).ok()?)
     }
 
-    /// Has others who want to create or change a consumer wait until this is dropped. `None` if somebody else does it now.
+    /// Claims the exclusive right to create or update a consumer until dropped. `None` if it is already
+    /// claimed.
     pub(crate) fn claim(&self, name: &ConsumerName) -> Option<Claim<'_>> {
         let is_free = self.claimed.lock().insert(name.clone());
         is_free.then(|| Claim { leader: self, name: name.clone() })
@@ -365,7 +366,8 @@ impl Leader {
             .is_ok_and(|name| self.drivers.try_read().is_some_and(|drivers| drivers.contains_key(&name)))
     }
 
-    /// Something arrived for a consumer: its driver gets it, now or when it is built. False if nobody will look at it.
+    /// Passes a request to a consumer's driver, or buffers it until that is built. False if it will not be
+    /// handled.
     #[must_use]
     pub(crate) fn take(&self, consumer: &str, request: Request) -> bool {
         let Ok(name) = ConsumerName::parse(consumer) else { return false };
@@ -373,7 +375,7 @@ impl Leader {
             return driver.take(request);
         }
         let mut early = lock(&self.early);
-        // A driver that came meanwhile has taken what was early.
+        // A driver built meanwhile has already drained the buffer.
         if let Some(driver) = self.driver(&name) {
             drop(early);
             return driver.take(request);
@@ -389,8 +391,8 @@ impl Leader {
         })
     }
 
-    /// Whether consumers deliver: not before meta says that the stream is there, and not where its account may have no
-    /// streams any more.
+    /// Whether consumers may deliver: not before meta confirms a restore, nor if the account has lost
+    /// JetStream.
     fn may_drive(&self, replica: &Replica) -> bool {
         let assignment = replica.assignment();
         let is_served =
@@ -398,7 +400,7 @@ impl Leader {
         !assignment.restoring && self.jetstream.upgrade().is_some_and(is_served)
     }
 
-    /// No driver comes for these: whoever wants an answer need not wait for it.
+    /// Rejects buffered requests that no driver will handle, so that their clients need not wait.
     fn turn_away(&self, early: &[Request], why: Ended) {
         let (Some(jetstream), Some(replica)) = (self.jetstream.upgrade(), self.replica.upgrade()) else {
             return;
@@ -406,7 +408,7 @@ impl Leader {
         let account = &replica.assignment().account;
         for Request { kind, batch } in early {
             match (kind, why) {
-                // As with those that a driver had: they are told to ask the next leader.
+                // As with pulls held by a driver, the clients are prompted to retry at the next leader.
                 (RequestKind::Pull, Ended::LeadershipLost) => {}
                 (RequestKind::Pull, Ended::Interrupted) => batch.items.iter().for_each(|item| {
                     jetstream.pulls().remember(account, replica.group_id(), batch.reply(item));
@@ -430,14 +432,14 @@ impl Leader {
         self.configure_receivers();
     }
 
-    /// The stream is deleted: whoever waits for messages is told.
+    /// Ends leadership of a deleted stream and notifies waiting clients.
     pub fn stream_deleted(&self) {
         self.receivers.leave();
         self.duties.leave();
         self.end(Ended::Deleted);
     }
 
-    /// This node stops without a successor that is known: whoever waits for messages is told.
+    /// Ends leadership at shutdown, with no known successor, and notifies waiting clients.
     pub fn node_stops(&self) {
         self.end(Ended::Stopped);
     }
@@ -447,17 +449,17 @@ impl Leader {
         self.end(Ended::LeadershipLost);
     }
 
-    /// Nobody leads, or this node goes on with all of this built again.
+    /// Ends this leader state because there is no leader or it is being rebuilt.
     fn interrupted(&self) {
         self.end(Ended::Interrupted);
     }
 
-    /// This node stops soon: whoever waits for messages is told, while publishes are still taken.
+    /// Stops consumers and notifies their clients ahead of a shutdown. Publishes are still accepted.
     pub fn stop_consumers(&self) {
         self.end_drivers(self.take_drivers(Ended::Stopped), Ended::Stopped);
     }
 
-    /// Stops at once, whoever still holds this.
+    /// Stops immediately, even if references to this leader remain.
     fn end(&self, why: Ended) {
         self.end_drivers(self.take_drivers(why), why);
         self.ingest.close();
@@ -495,15 +497,15 @@ impl Leader {
         }
     }
 
-    /// Who hears of what.
+    /// The drivers to notify of stream changes.
     pub(crate) fn listeners(&self) -> &Listeners<Arc<Driver>> {
         &self.listeners
     }
 
-    /// From here on a consumer hears of all that is removed.
+    /// Registers a driver to be notified of all removals.
     pub(crate) fn enter(&self, driver: &Arc<Driver>) {
         let mut awake = self.awake.lock();
-        // One that has ended has nothing to hear, and another one may have its name by now.
+        // An ended driver needs no notifications, and its name may have been reused.
         if !driver.is_over() {
             awake.insert(driver.name().clone(), Arc::clone(driver));
         }
@@ -512,13 +514,13 @@ impl Leader {
     /// A consumer has no task any more.
     pub(crate) fn leave(&self, driver: &Arc<Driver>) {
         let mut awake = self.awake.lock();
-        // Another one may have its name by now.
+        // Its name may have been reused.
         if awake.get(driver.name()).is_some_and(|known| Arc::ptr_eq(known, driver)) {
             awake.remove(driver.name());
         }
     }
 
-    /// A consumer without a task gets one at `due`, or not before something happens.
+    /// Schedules an idle driver to wake at `due`, or with `None` only on an event.
     pub(crate) fn set_alarm(self: &Arc<Self>, driver: &Driver, due: Option<Timestamp>) {
         if self.alarms.set(driver.name(), due, || driver.is_over()) {
             let watch = Arc::clone(&self.alarms).watch(Arc::downgrade(self), self.clock.clone());
@@ -526,7 +528,7 @@ impl Leader {
         }
     }
 
-    /// Gives a consumer a task. May be called while a stream is looked at, so it must not wait for `drivers`.
+    /// Spawns a driver's task. May be called under the stream's lock, so it must not wait for `drivers`.
     pub(crate) fn run_driver(self: &Arc<Self>, driver: &Arc<Driver>) {
         let (Some(jetstream), Some(replica)) = (self.jetstream.upgrade(), self.replica.upgrade()) else {
             return;
@@ -545,7 +547,7 @@ impl Leader {
         self.build_driver(name, beginning, Ok(None));
     }
 
-    /// The same, with what was read for it.
+    /// Builds a driver, using the result of an earlier scan if there is one.
     fn build_driver(
         self: &Arc<Self>,
         name: &ConsumerName,
@@ -559,7 +561,7 @@ impl Leader {
             return;
         }
         let mut drivers = self.drivers.write();
-        // One that was deleted and created again has been taken out before.
+        // A consumer that was deleted and recreated has had its old driver removed.
         if drivers.contains_key(name) {
             return;
         }
@@ -570,13 +572,13 @@ impl Leader {
                 driver.begin(&replica);
                 let early = self.early.lock().take(name);
                 for request in early {
-                    // One that has ended by now is deleted, or goes with this leader.
+                    // A driver that has already ended was deleted, or ends with this leader.
                     let _ = driver.take(request);
                 }
             }
             // Created and deleted within one batch of entries.
             Ok(Built::Gone) => {}
-            // The stream goes on meanwhile, and what comes for the consumer waits.
+            // The stream keeps running during the scan, and the consumer's requests are buffered.
             Ok(Built::Unread(survey)) => {
                 let (leader, name) = (Arc::downgrade(self), name.clone());
                 self.tasks.spawn("count what is pending", async move {
@@ -607,7 +609,7 @@ impl Leader {
     }
 }
 
-/// A consumer that one request creates or changes, and no other meanwhile.
+/// One request's exclusive right to create or update a consumer.
 #[must_use]
 pub(crate) struct Claim<'a> {
     leader: &'a Leader,
@@ -620,7 +622,7 @@ impl Drop for Claim<'_> {
     }
 }
 
-/// Has a leader built again when it is dropped.
+/// Guard that triggers a rebuild of the leader state when dropped.
 struct Vital(Weak<Leader>);
 
 impl Vital {
@@ -639,7 +641,7 @@ impl Drop for Vital {
 }
 
 impl Replica {
-    /// Has the stream's group decide something. Fails on every node but the leader.
+    /// Proposes a command and waits for its reply. Fails on every node but the leader.
     pub async fn propose(&self, command: &StreamCommand) -> Result<Reply, ProposeError> {
         let (_, reply) = self.group().propose(INLINE, command.encode().into_bytes()).await?;
         Ok(*reply.downcast::<Reply>().expect("a stream machine answers with a Reply"))

@@ -1,7 +1,7 @@
-//! A stream's group, as `raft` drives it: the rules decide, the message store and the checkpoint follow.
+//! A stream's Raft state machine: applies the core rules, then updates the message store and the checkpoint.
 //!
-//! The state lock is held until the message store knows what the rules decided, so a reader never sees a
-//! sequence without its message.
+//! The state lock is held until the message store is updated, so a reader never sees a sequence without its
+//! message.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use crate::runtime::tasks;
 use crate::stream::{Replica, StoredMessages, aside};
 use crate::upgrade::require_store_format;
 
-/// So many messages are read over in less than a millisecond.
+/// Number of messages that can be scanned in under a millisecond.
 const READ_SOON: u64 = 4096;
 
 /// The replicated half of a stream.
@@ -32,15 +32,15 @@ pub struct Machine {
 /// Drops stored blocks that neither the log nor a reader needs, away from the apply task.
 #[derive(Default)]
 struct Cleaner {
-    /// Up to where the log is purged.
+    /// The index up to which the log is purged.
     purged: AtomicU64,
-    /// There may be more garbage than when it last began to look.
+    /// Set when there may be new garbage since the current pass began.
     told: AtomicBool,
     running: AtomicBool,
 }
 
 impl Cleaner {
-    /// Says up to where the log is purged. True if the caller is to `run` it.
+    /// Records the purge index. True if the caller must `run` the cleaner.
     fn tell(&self, purged: u64) -> bool {
         self.purged.fetch_max(purged, Ordering::SeqCst);
         self.told.store(true, Ordering::SeqCst);
@@ -60,7 +60,7 @@ impl Cleaner {
                 tracing::warn!("space of removed messages can't be given back yet: {error}");
             }
             self.running.store(false, Ordering::SeqCst);
-            // Who told us in between saw us running, and counts on us.
+            // A caller of `tell` in between saw `running` set and relies on this run.
             if !self.told.load(Ordering::SeqCst) || self.running.swap(true, Ordering::SeqCst) {
                 return;
             }
@@ -91,7 +91,7 @@ pub fn read_rows(
 ) -> Result<(), Error> {
     let mut refused = None;
     storage.state_rows(group, &mut |kind, key, value| {
-        // Without the group's own: how far the log is applied.
+        // Skip the group's own row, the applied index.
         if refused.is_none() && kind != APPLIED_ROW_KIND {
             refused = RowKind::from_number(kind).and_then(|kind| take(kind, key, value)).err();
         }
@@ -114,7 +114,7 @@ pub fn write_rows(batch: &mut Batch, group: GroupId, rows: Vec<StateRow>) {
     }
 }
 
-/// Messages for a command. Most commands read few; one that goes on reading does so aside.
+/// A command's view of the messages. Most commands read few; a long scan continues as blocking work.
 struct Aside<'a>(&'a dyn MessageView);
 
 impl MessageView for Aside<'_> {
@@ -151,7 +151,7 @@ impl MessageView for Aside<'_> {
     }
 }
 
-/// Has the rules decide, and the message store follow.
+/// Applies a command to the state machine, then to the message store.
 fn apply(replica: &Replica, log_index: u64, command: &StreamCommand) -> Result<Reply, Error> {
     if let StreamCommand::RaiseLevel { level } = command {
         require_store_format(&replica.storage, *level)?;
@@ -181,7 +181,7 @@ fn apply(replica: &Replica, log_index: u64, command: &StreamCommand) -> Result<R
         }
     }
     if !is_stored && matches!(command, StreamCommand::Publish(_) | StreamCommand::Restore(_)) {
-        // Its block lies on the disk all the same.
+        // The rejected block is still on disk.
         replica.messages.refused(log_index);
     }
     if !outcome.events.is_empty() {
@@ -205,7 +205,7 @@ impl ReplicatedMachine for Machine {
         let command = StreamCommand::decode(entry.payload).map_err(|error| {
             Error::Corrupt(format!("log entry {} of group {}: {error}", entry.index, replica.group_id))
         })?;
-        // These come all the time and are soon done. Others may look through all of the stream.
+        // These are frequent and fast. Others may scan the whole stream.
         let is_short = matches!(
             command,
             StreamCommand::Publish(_) | StreamCommand::Progress(_) | StreamCommand::Tick { .. }
@@ -258,11 +258,11 @@ impl ReplicatedMachine for Machine {
         replica.messages.reload()?;
         // Their messages are not there any more.
         give_up_readings();
-        // That takes seconds with millions of subjects. Meanwhile others see what was.
+        // This takes seconds with millions of subjects. Readers see the old state meanwhile.
         let loaded = load(&replica.storage, replica.group_id)?;
         require_store_format(&replica.storage, loaded.level())?;
         let mut machine = replica.machine.write();
-        // Those that began since.
+        // Abort the archives that began since.
         give_up_readings();
         replica.note_known(&loaded);
         let before = std::mem::replace(&mut *machine, loaded);
@@ -365,7 +365,7 @@ mod tests {
         damaged.put_state(replica.group_id, RowKind::Subject as u8, b"a", b"");
         replica.storage.write(damaged, Durability::Ordered).unwrap();
 
-        // Loading fails before the lock is asked for, which would never be given here.
+        // Loading fails before taking the write lock, which would deadlock here.
         let reader = replica.machine.read();
         assert!(stream.machine.reload().is_err());
         drop(reader);

@@ -1,5 +1,5 @@
-//! Who holds a stream, or takes part in another group, who of them leads and who is there: as answers, advisories and
-//! monitoring tell it.
+//! The members, leader and connectivity of a stream or other group, as reported in responses, advisories and
+//! monitoring.
 
 use std::time::Duration;
 
@@ -11,19 +11,19 @@ use levee_raft::Group;
 use crate::jetstream::JetStream;
 use crate::stream::Replica;
 
-/// Who leads and follows; on a node without a cluster's name, who leads.
+/// The leader and followers; only the leader on a standalone node.
 #[must_use]
 pub fn cluster_or_leader(jetstream: &JetStream, replica: &Replica) -> ClusterInfo {
     cluster_info(jetstream, replica).unwrap_or_else(|| this_node_leads(jetstream))
 }
 
-/// Who leads any stream on a node without a cluster's name.
+/// The cluster info of any stream on a standalone node.
 #[must_use]
 pub fn this_node_leads(jetstream: &JetStream) -> ClusterInfo {
     ClusterInfo { leader: jetstream.identity().name.clone(), ..ClusterInfo::default() }
 }
 
-/// Who leads and follows, as far as this replica sees. `None` on a node that runs alone.
+/// The leader and followers as this replica sees them. `None` on a standalone node.
 #[must_use]
 pub fn cluster_info(jetstream: &JetStream, replica: &Replica) -> Option<ClusterInfo> {
     let name = &jetstream.identity().cluster;
@@ -41,7 +41,7 @@ pub fn cluster_info(jetstream: &JetStream, replica: &Replica) -> Option<ClusterI
     if status.voters.len() > 1 || cluster.desired.is_some() {
         cluster.raft_group = format!("S-R{}-{}", status.voters.len(), replica.group_id());
         cluster.leader_since = replica.leader().map(|leader| leader.since());
-        // Where nats-server's nodes exchange log entries; clients expect to be told.
+        // The account in which nats-server replicates; clients expect these fields.
         cluster.system_account = true;
         jetstream.accounts().system().as_str().clone_into(&mut cluster.traffic_account);
         cluster.replicas = others(jetstream, replica.group());
@@ -49,7 +49,7 @@ pub fn cluster_info(jetstream: &JetStream, replica: &Replica) -> Option<ClusterI
     Some(cluster)
 }
 
-/// Where the stream is on its way to, and from.
+/// The target and origin of a stream's move.
 fn desired(jetstream: &JetStream, assignment: &StreamAssignment, moving: &Move) -> DesiredCluster {
     let peer = |node: &NodeId| DesiredPeer { name: jetstream.node_name(*node), peer: peer_id(*node) };
     DesiredCluster {
@@ -101,7 +101,7 @@ pub fn followers(jetstream: &JetStream, group: &Group) -> Vec<PeerInfo> {
             let online = jetstream.peers().is_connected(follower.node);
             PeerInfo {
                 name: jetstream.node_name(follower.node),
-                // Who has everything but no vote yet can't stand in for another.
+                // A caught-up learner cannot replace a voter yet.
                 current: online && voters.contains(&follower.node) && follower.matched >= status.committed,
                 offline: !online,
                 active: follower.silent_for.map_or(0, nanos_ago),
@@ -115,7 +115,7 @@ pub fn followers(jetstream: &JetStream, group: &Group) -> Vec<PeerInfo> {
     followers
 }
 
-/// How long ago somebody was heard. Clients read 0 as never.
+/// Time since the last contact, at least 1: clients read 0 as never.
 fn nanos_ago(silence: Duration) -> i64 {
     i64::try_from(silence.as_nanos()).unwrap_or(i64::MAX).max(1)
 }
@@ -126,13 +126,13 @@ pub fn peer_id(node: NodeId) -> String {
     node.to_string()[..8].to_owned()
 }
 
-/// Whether a node is there that may lead the stream, or may do so soon.
+/// Whether any node that could lead the stream is connected.
 #[must_use]
 pub fn may_be_led(jetstream: &JetStream, stream: &StreamAssignment) -> bool {
     holders(stream).any(|node| is_here(jetstream, *node))
 }
 
-/// Whether so many of the stream's nodes are there that it has a leader, or may have one soon.
+/// Whether a quorum of the stream's nodes is connected.
 #[must_use]
 pub fn has_majority(jetstream: &JetStream, stream: &StreamAssignment) -> bool {
     let voters = match &stream.moving {

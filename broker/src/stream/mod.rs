@@ -1,7 +1,8 @@
 //! A stream on this node: the replica that every voter holds, and what exists only while this node leads it.
 //!
 //! [`Replica`] ties the pure rules (`broker-core`) to their messages (`storage`) and their log (`raft`).
-//! [`Leader`] is built when leadership is gained and dropped when it is lost; nothing asks "do I lead?" twice.
+//! [`Leader`] is built when leadership is gained and dropped when it is lost, so its parts need no leadership
+//! checks.
 
 pub mod adoption;
 mod announce;
@@ -50,7 +51,7 @@ use crate::transfer::reading::Reading;
 pub use leader::Leader;
 use removals::Removals;
 
-/// Whoever waits for a stream longer than this does so aside: something looks through all of it.
+/// A longer wait for a stream's lock continues as blocking work: the holder is scanning the whole stream.
 pub(crate) const SHORT_WAIT: Duration = Duration::from_millis(1);
 
 /// This node's copy of one stream.
@@ -59,19 +60,19 @@ pub struct Replica {
     group: OnceLock<Group>,
     assignment: ArcSwap<StreamAssignment>,
     machine: RwLock<StreamMachine>,
-    /// What its messages take, for who must not wait for it.
+    /// The bytes of its messages, readable without the lock.
     bytes: AtomicU64,
-    /// The newest time any command carried, likewise.
+    /// The newest timestamp of any command, readable without the lock.
     clock: AtomicI64,
-    /// Whether it has standbys in other sites, likewise.
+    /// Whether it has standbys in other sites, readable without the lock.
     has_standbys: AtomicBool,
     messages: Arc<MessageStore>,
     storage: Arc<Storage>,
-    /// What apply reported since the last flush; only a leader reads them.
+    /// Events from apply since the last flush; only a leader reads them.
     events: Mutex<Vec<Event>>,
-    /// What was removed, while there is somebody who keeps count.
+    /// Recent removals, kept while a consumer tracks them.
     removals: Mutex<Removals>,
-    /// Of the archives that are made of it.
+    /// The cursors of archives in progress.
     readings: Mutex<Vec<Weak<Reading>>>,
     leader: ArcSwapOption<Leader>,
 }
@@ -107,7 +108,7 @@ impl Replica {
         self.group_id
     }
 
-    /// The Raft group. Present as soon as the replica can be found by anybody but its opener.
+    /// The Raft group. Attached before the replica becomes visible to other tasks.
     #[must_use]
     pub fn group(&self) -> &Group {
         self.group.get().expect("a replica is published after its group opened")
@@ -118,7 +119,7 @@ impl Replica {
         assert!(self.group.set(group).is_ok(), "a group opens once");
     }
 
-    /// What meta says of this stream now.
+    /// The stream's current meta assignment.
     #[must_use]
     pub fn assignment(&self) -> Arc<StreamAssignment> {
         self.assignment.load_full()
@@ -129,18 +130,18 @@ impl Replica {
         self.bytes.load(Ordering::Acquire)
     }
 
-    /// Meta changed its mind.
+    /// Replaces the assignment.
     pub fn assign(&self, assignment: StreamAssignment) {
         self.assignment.store(Arc::new(assignment));
     }
 
-    /// The leading half, while this node leads.
+    /// The leader state, while this node leads.
     #[must_use]
     pub fn leader(&self) -> Option<Arc<Leader>> {
         self.leader.load_full()
     }
 
-    /// Leadership came or went.
+    /// Sets or clears the leader state.
     pub fn set_leader(&self, leader: Option<Arc<Leader>>) {
         if leader.is_none() {
             self.events.lock().clear();
@@ -149,9 +150,9 @@ impl Replica {
         self.leader.store(leader);
     }
 
-    /// The time to stamp on a command: now, but never before what the stream has seen already, whatever happened to
-    /// this node's clock or to that of the leader before it. While this node leads, all of the stream goes by the leader's
-    /// clock: by two, what was stored by one would be too old by the other.
+    /// The timestamp for a command: now, but never before one that the stream has seen, whatever happened to
+    /// this node's or the previous leader's clock. While this node leads, the whole stream uses the leader's
+    /// clock: with two clocks, a message stored by one could be expired by the other.
     #[must_use]
     pub fn now(&self, clock: &Clock) -> Timestamp {
         let seen = Timestamp(self.clock.load(Ordering::Acquire));
@@ -161,7 +162,7 @@ impl Replica {
         }
     }
 
-    /// Notes what others want to know of the machine without waiting for it.
+    /// Updates the values that are readable without the lock.
     fn note_known(&self, machine: &StreamMachine) {
         self.bytes.store(machine.bytes(), Ordering::Release);
         self.clock.store(machine.clock().0, Ordering::Release);
@@ -173,12 +174,13 @@ impl Replica {
         self.has_standbys.load(Ordering::Relaxed)
     }
 
-    /// Looks at what was removed lately.
+    /// Runs `look` on the recent removals.
     pub fn with_removals<T>(&self, look: impl FnOnce(&Removals) -> T) -> T {
         look(&self.removals.lock())
     }
 
-    /// Notes whom the records of a block concern, all but those at `holes`, before anybody can see that they are stored.
+    /// Marks the listeners that match a block's records, except those at `holes`, before the records become
+    /// visible.
     fn note_stored(&self, log_index: u64, block: &Block, first_seq: Seq, holes: &[u32]) {
         let Some(leader) = self.leader() else { return };
         // A replica that does not lead reads little: what it removes.
@@ -188,7 +190,7 @@ impl Replica {
         leader.listeners().stored(first_seq, stored.map(|position| block.record(position).subject));
     }
 
-    /// Notes what an entry removed, before anybody can see that it is applied.
+    /// Records an entry's removals before they become visible.
     fn note_removals(&self, events: &[Event]) {
         let Some(leader) = self.leader() else { return };
         for event in events {
@@ -207,7 +209,7 @@ impl Replica {
         }
     }
 
-    /// From now on, and for as long as it lives, this is told what is about to be removed.
+    /// Registers an archive's cursor to be notified before each removal, until it is dropped.
     pub(crate) fn keep_for(&self, reading: &Arc<Reading>) {
         self.readings.lock().push(Arc::downgrade(reading));
     }
@@ -218,14 +220,14 @@ impl Replica {
         readings.iter().filter_map(Weak::upgrade).collect()
     }
 
-    /// Looks at the machine and the stored messages in one consistent moment.
+    /// Runs `look` on a consistent view of the state machine and the stored messages.
     pub fn read<T>(&self, look: impl FnOnce(&StreamMachine, &dyn MessageView) -> T) -> T {
         let machine = self.machine.try_read_for(SHORT_WAIT).unwrap_or_else(|| aside(|| self.machine.read()));
         look(&machine, &damage::MonitoredMessages(self))
     }
 }
 
-/// Does what may take long while the other tasks of this thread go on elsewhere, where there are other threads.
+/// Runs blocking work. On a multi-threaded runtime, this thread's other tasks move to another worker.
 pub(crate) fn aside<T>(work: impl FnOnce() -> T) -> T {
     match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
         Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
@@ -242,7 +244,7 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 pub struct Led {
     /// The replica.
     pub replica: Arc<Replica>,
-    /// Its leading half.
+    /// Its leader state.
     pub leader: Arc<Leader>,
 }
 

@@ -1,4 +1,4 @@
-//! What waits in front of a stream's log, how much of it makes the next block, and who waits for it to be answered.
+//! The queue in front of a stream's log: batching into blocks, backpressure, and barriers.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -8,38 +8,40 @@ use tokio::sync::oneshot;
 use crate::router::{Arrival, Inbound};
 use crate::stream::forward::receipt::{Origin, Ticket};
 
-/// Proposals of one stream that may wait for their sync and majority at the same time: what waits together is synced
-/// and sent together. With four, three replicas took 500k to 700k messages of 128 B a second, with twelve 890k to 1.03M.
+/// Limit on a stream's proposals awaiting fsync and quorum; those in flight together are synced and sent
+/// together. With four, three replicas took 500k to 700k messages of 128 B a second, with twelve 890k to
+/// 1.03M.
 const IN_FLIGHT_MAX: usize = 12;
-/// No more are begun beyond so many bytes: the store's queue is for all streams of the node.
+/// Limit on bytes in flight, because all streams of the node share the store's queue.
 const IN_FLIGHT_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// Beyond this many, a proposal waits for company: each costs the same, whatever is in it.
+/// Beyond this many in flight, a small block waits for more messages: each proposal has a fixed cost.
 const SMALL_IN_FLIGHT_MAX: usize = 2;
-/// A block of this size needs no company.
+/// A block of this size is no longer small.
 const SMALL_MESSAGES: usize = 256;
 const SMALL_BYTES: usize = 128 * 1024;
 /// A block is closed when it holds this many messages or bytes.
 const BLOCK_MESSAGES_MAX: usize = 2048;
 const BLOCK_BYTES_MAX: usize = 1024 * 1024;
-/// A publisher's socket is no longer read while this much waits of this node's clients.
+/// Publishers' sockets are not read while this much from local clients is queued.
 const QUEUE_BYTES_MAX: usize = 32 * 1024 * 1024;
-/// What other nodes' clients publish is refused while this much of it waits, as in nats-server: an object is put with all
-/// its chunks at once. This is for each stream, so a leader of many that are flooded needs the memory for all of them.
+/// Forwarded publishes are rejected while this much of them is queued, as in nats-server: an object put sends
+/// all its chunks at once. The limit is per stream, so a leader of many flooded streams needs this much for
+/// each.
 const FORWARDED_BYTES_MAX: usize = 128 * 1024 * 1024;
 const QUEUE_MESSAGES_MAX: usize = 100_000;
 
-/// What waits, what is in flight, and what came and was answered.
+/// Queued batches, proposals in flight, and progress counters.
 #[derive(Default)]
 pub(super) struct Queue {
     waiting: VecDeque<Arrived>,
     messages: usize,
     bytes: usize,
-    /// Those of them that came from other nodes.
+    /// The forwarded share of `messages` and `bytes`.
     forwarded_messages: usize,
     forwarded_bytes: usize,
     /// Messages and bytes of each proposal that is in flight.
     in_flight: VecDeque<(usize, usize)>,
-    /// A publisher's task makes a block of what it took, and nothing may overtake that.
+    /// A publisher's task is building a block, which nothing may overtake.
     pub(super) proposing: bool,
     /// The leader is gone.
     closed: bool,
@@ -47,10 +49,10 @@ pub(super) struct Queue {
     pub(super) pauses: usize,
     /// The token of the last batch that was accepted from each node.
     last_tokens: BTreeMap<NodeId, u64>,
-    /// Read chunks that came, and of those how many are answered.
+    /// Read chunks received, and how many of them are answered.
     came: u64,
     answered: u64,
-    /// Who wants to know when so many are.
+    /// Barriers, each with the `answered` count it waits for.
     asked: VecDeque<(u64, oneshot::Sender<()>)>,
 }
 
@@ -63,13 +65,13 @@ pub(super) struct Arrived {
 }
 
 impl Queue {
-    /// Takes nothing from now on. Gives back what waited and is in no proposal.
+    /// Closes the queue and returns the batches that were not proposed.
     pub(super) fn close(&mut self) -> VecDeque<Arrived> {
         let closed = Self { closed: true, pauses: self.pauses, ..Self::default() };
         std::mem::replace(self, closed).waiting
     }
 
-    /// Whether it takes nothing.
+    /// Whether the queue is closed.
     pub(super) fn is_closed(&self) -> bool {
         self.closed
     }
@@ -92,7 +94,7 @@ impl Queue {
         follows
     }
 
-    /// A read chunk's publishes, behind what is here.
+    /// Appends a read chunk's publishes.
     pub(super) fn push(&mut self, account: &AccountName, batch: Inbound, arrival: Arrival, origin: Origin) {
         if self.closed || batch.items.is_empty() {
             return;
@@ -107,7 +109,7 @@ impl Queue {
         self.waiting.push_back(Arrived { account: account.clone(), batch, origin, arrival });
     }
 
-    /// In front, to be proposed again, and answered a second time: who asked for what was here waits for that, too.
+    /// Requeues a batch at the front. It is answered a second time, and pending barriers wait for that too.
     pub(super) fn put_back(&mut self, account: AccountName, batch: Inbound) {
         if self.closed {
             return;
@@ -126,7 +128,7 @@ impl Queue {
         });
     }
 
-    /// The next block's: everything that waits, up to the size of a block.
+    /// Dequeues batches up to the size of a block.
     pub(super) fn take(&mut self) -> Option<Vec<Arrived>> {
         let (mut messages, mut bytes) = (0, 0);
         let mut taken = Vec::new();
@@ -173,25 +175,25 @@ impl Queue {
         self.waiting.is_empty()
     }
 
-    /// Whether this node's clients are to wait. What came from other nodes does not make them, or those that can't be
-    /// stopped would leave no room to those that can.
+    /// Whether local clients get backpressure. Forwarded publishes do not count: they cannot be throttled and
+    /// would starve local ones.
     pub(super) fn is_full(&self) -> bool {
         self.bytes - self.forwarded_bytes >= QUEUE_BYTES_MAX
             || self.messages - self.forwarded_messages >= QUEUE_MESSAGES_MAX
     }
 
-    /// Whether so much waits that also those are to wait who may pass a full queue.
+    /// Whether even publishers that may exceed a full queue must wait.
     pub(super) fn is_overfull(&self) -> bool {
         self.bytes - self.forwarded_bytes >= 4 * QUEUE_BYTES_MAX
             || self.messages - self.forwarded_messages >= 4 * QUEUE_MESSAGES_MAX
     }
 
-    /// Whether what comes from other nodes is refused.
+    /// Whether forwarded publishes are rejected.
     pub(super) fn is_full_of_forwarded(&self) -> bool {
         self.forwarded_bytes >= FORWARDED_BYTES_MAX || self.forwarded_messages >= QUEUE_MESSAGES_MAX
     }
 
-    /// Comes when all that is here now is answered.
+    /// A barrier that completes when everything received so far is answered.
     pub(super) fn ask(&mut self) -> oneshot::Receiver<()> {
         let (tell, told) = oneshot::channel();
         if self.answered < self.came {
@@ -202,8 +204,8 @@ impl Queue {
         told
     }
 
-    /// So many more read chunks are answered. They are in the order in which they came, but for those of batches, which
-    /// are answered as soon as they wait for the rest.
+    /// Counts read chunks as answered. They are answered in arrival order, except those of atomic batches,
+    /// which count once buffered.
     pub(super) fn are_answered(&mut self, batches: usize) {
         self.answered += batches as u64;
         while self.asked.front().is_some_and(|(came, _)| *came <= self.answered)
@@ -213,13 +215,14 @@ impl Queue {
         }
     }
 
-    /// A proposal is no longer in flight. What was proposed before the queue was closed counts nowhere.
+    /// Removes the oldest proposal in flight. Those from before the queue closed are not tracked.
     pub(super) fn landed(&mut self) {
         self.in_flight.pop_front();
     }
 
-    /// A small block behind another one waits until it has as much in it as is under way: with many publishers that
-    /// wait for their acks, whoever asks again first would else have a sync to itself, and all others wait for that.
+    /// Whether a proposal may start. A small block waits until it has as many messages as are in flight:
+    /// otherwise, with many synchronous publishers, the first to publish again would get an fsync to itself
+    /// while all others wait.
     pub(super) fn may_propose(&self) -> bool {
         let in_flight = self.in_flight.len();
         let is_small = self.messages < SMALL_MESSAGES && self.bytes < SMALL_BYTES;

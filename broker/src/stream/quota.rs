@@ -1,12 +1,13 @@
-//! What streams may hold: all of this node together (`max_file`, `max_mem`), and those of an account in the whole cluster
-//! (`accounts { A { jetstream { max_store, max_mem } } }`).
+//! Storage quotas: per node (`max_file`, `max_mem`), and per account across the cluster (`accounts { A {
+//! jetstream { max_store, max_mem } } }`).
 //!
-//! What streams hold is looked at a few times a second, and nodes tell each other what those that they lead hold. An
-//! account is charged for each block that a leader here takes until a look shows it, so it can go over only by what other
-//! nodes take meanwhile. A node can go over its own bounds by what arrives in between.
+//! Usage is sampled a few times a second, and nodes report the usage of the streams they lead to each other.
+//! An account is charged for each block a local leader admits until a sample includes it, so it can exceed
+//! its quota only by what other nodes admit meanwhile. A node can exceed its own limits by what arrives
+//! between samples.
 //!
-//! What was last said of a stream counts until a later leader says otherwise: so it counts once, whoever leads it, and
-//! also while all of its nodes are away.
+//! A stream's last reported usage counts until a later leader reports, so it counts once across leader
+//! changes, and also while all its nodes are down.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -29,13 +30,13 @@ use crate::router::peers::kinds::Forward;
 use crate::runtime::clock;
 
 const LOOK_INTERVAL: Duration = Duration::from_millis(250);
-/// Whoever is refused has it looked again. That may take one part in so many of the time.
+/// A rejection triggers a new sample. This divisor limits the share of time spent on those.
 const LOOK_AGAIN_SHARE: u64 = 20;
-/// After so many looks in which nothing was written, what is written is applied, too: the next ones are left out.
+/// After this many rounds without writes, everything written is also applied, and sampling is skipped.
 const QUIET_AFTER: u32 = 2;
-/// One in so many is not: what other nodes said counts here, too.
+/// An idle node still samples once in this many rounds, to include other nodes' reports.
 const LOOK_AFTER: u32 = 20;
-/// What a message takes besides its subject, header and payload, by nats-server's count of bytes.
+/// Per-message overhead in nats-server's byte accounting.
 const MESSAGE_BYTES: usize = 30;
 
 /// The bounds, and whether they are reached.
@@ -45,11 +46,11 @@ pub struct Quota {
     memory: Bound,
     /// Of accounts that have bounds.
     accounts: ArcSwap<Allowances>,
-    /// Before that, by the node's ticks, nobody who is refused has it looked again.
+    /// Rejections trigger no new sample before this time, in clock ticks.
     look_again_at: AtomicU64,
-    /// What the streams of these accounts hold, on all nodes.
+    /// Cluster-wide usage of these accounts' streams.
     holdings: Mutex<Holdings>,
-    /// Nodes that are to be told all of that, not only what changes.
+    /// Nodes that need a full report instead of a delta.
     newcomers: Mutex<BTreeSet<NodeId>>,
 }
 
@@ -57,21 +58,22 @@ pub struct Quota {
 #[derive(Debug)]
 struct Bound {
     name: &'static str,
-    /// Bytes. `None`: as much as there is, which the store watches itself. 0: there are to be no such streams.
+    /// The limit in bytes. `None`: only the store's own capacity check applies. 0: this storage type is
+    /// disabled.
     max: Option<u64>,
     reached: AtomicBool,
 }
 
 type Allowances = BTreeMap<AccountName, Allowance>;
 
-/// What an account may store.
+/// An account's storage quotas.
 #[derive(Debug)]
 struct Allowance {
     file: Share,
     memory: Share,
 }
 
-/// One kind of it.
+/// An account's quota for one storage type.
 #[derive(Debug)]
 struct Share {
     /// Bytes; less than zero is no limit.
@@ -79,42 +81,42 @@ struct Share {
     count: Arc<Count>,
 }
 
-/// How much of a share is used. A block counts as taken from when it is let in, and as landed when what became of it is known: what
-/// the streams hold is what they held at the last look, and what was taken and had not landed when that look began.
+/// Usage of a quota. A block is taken when admitted, and landed when its outcome is known. Usage is the last
+/// sample plus what was taken and had not landed when that sample began.
 #[derive(Debug, Default)]
 struct Count {
-    /// What the last look found, less all that had landed when it began.
+    /// The last sample, minus all that had landed when it began.
     found: AtomicI64,
-    /// Bytes, ever.
+    /// Cumulative bytes.
     taken: AtomicI64,
     landed: AtomicI64,
 }
 
-/// A block that was let in. Kept until it is known what became of it.
+/// The quota reservation of an admitted block. Held until its outcome is known.
 #[derive(Debug, Default)]
 #[must_use]
 pub struct Charge(Option<(Arc<Count>, i64)>);
 
-/// What had landed when a look began.
+/// The landed bytes at the start of a sample.
 struct Landed {
     accounts: Arc<Allowances>,
     /// For each of them: files and memory.
     bytes: Vec<(i64, i64)>,
 }
 
-/// What streams of accounts that have bounds hold.
+/// Usage of the streams of accounts with quotas.
 type Holdings = BTreeMap<GroupId, Holding>;
 
-/// What a stream holds.
+/// One stream's usage.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 struct Holding {
-    /// Of the leader that said so. 0 if somebody else did, which is only better than nothing.
+    /// The reporting leader's term. 0 for a second-hand report, which any other overrides.
     raft_term: u64,
-    /// On each of its nodes.
+    /// Bytes per replica.
     bytes: u64,
 }
 
-/// Its length between nodes, with the group: `group u64 | raft_term u64 | bytes u64`.
+/// Wire size of one report entry: `group u64 | raft_term u64 | bytes u64`.
 const HOLDING_BYTES: usize = 24;
 
 /// Bytes in streams, by where they are kept.
@@ -124,7 +126,7 @@ struct Used {
     memory: u64,
 }
 
-/// What streams take nothing more, of those that may take something at all.
+/// The enabled storage types that are full.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 struct Full {
     file: bool,
@@ -159,7 +161,7 @@ impl Quota {
         quota
     }
 
-    /// The bounds of accounts from now on. What is used of them stays used.
+    /// Replaces the account limits, keeping current usage.
     fn bound_accounts(&self, accounts: impl IntoIterator<Item = (AccountName, AccountLimits)>) {
         let before = self.accounts.load_full();
         let bounded =
@@ -205,7 +207,7 @@ impl Quota {
         !bound.is_off() && !bound.is_reached()
     }
 
-    /// What takes nothing more by the node's bounds.
+    /// The storage types that have reached the node's limits.
     fn full(&self) -> Full {
         Full { file: self.file.is_reached(), memory: self.memory.is_reached() }
     }
@@ -217,7 +219,7 @@ impl Quota {
         }
     }
 
-    /// Another node said what streams hold.
+    /// Applies another node's usage report.
     pub fn take_report(&self, mut report: Bytes) {
         let mut holdings = self.holdings.lock();
         while report.remaining() >= HOLDING_BYTES {
@@ -227,12 +229,12 @@ impl Quota {
         }
     }
 
-    /// A node is there that may not have heard yet what the streams hold. It is told soon.
+    /// Schedules a full usage report for a node that may have missed some.
     pub fn greet(&self, node: NodeId) {
         self.newcomers.lock().insert(node);
     }
 
-    /// All that is known, for a node that may know nothing. Of what is not `led` here it may know better.
+    /// A full report. Streams not `led` here are marked as second-hand, because the receiver may know better.
     fn everything(&self, led: &Holdings) -> Holdings {
         let holdings = self.holdings.lock();
         let hearsay = holdings.iter().map(|(group, known)| (*group, Holding { raft_term: 0, ..*known }));
@@ -241,20 +243,20 @@ impl Quota {
         all
     }
 
-    /// To be asked before what the streams hold is added up.
+    /// The landed bytes. Call this before summing usage.
     fn landed(&self) -> Landed {
         let accounts = self.accounts.load_full();
         let landed = accounts.values().map(|allowance| (allowance.file.landed(), allowance.memory.landed()));
         Landed { bytes: landed.collect(), accounts }
     }
 
-    /// Takes note of what all streams on this node hold.
+    /// Records the total usage of this node's replicas.
     fn look_here(&self, here: Used) {
         self.file.look(here.file);
         self.memory.look(here.memory);
     }
 
-    /// Takes note of what the streams hold that are `led` here, and adds up what each account has on all nodes.
+    /// Records the usage of the streams `led` here, and sums each account's cluster-wide usage.
     fn look_everywhere(&self, led: &Holdings, landed: &Landed, meta: &MetaMachine) {
         let mut used: BTreeMap<&AccountName, Used> = BTreeMap::new();
         let mut holdings = self.holdings.lock();
@@ -263,7 +265,7 @@ impl Quota {
         }
         holdings.retain(|group, holding| {
             let Some(stream) = meta.stream_of_group(*group) else {
-                // Its leader may have heard of a new stream before this node.
+                // Its leader may have learned of a new stream before this node.
                 return !meta.was_given(*group);
             };
             let all = holding.bytes * stream.config.replica_count() as u64;
@@ -279,7 +281,7 @@ impl Quota {
     }
 }
 
-/// What a leader said before another one took over may arrive after what that one says.
+/// Records a stream's usage, ignoring late reports from earlier leaders.
 fn note(holdings: &mut Holdings, group: GroupId, holding: Holding) {
     if holdings.get(&group).is_none_or(|known| known.raft_term <= holding.raft_term) {
         holdings.insert(group, holding);
@@ -313,7 +315,7 @@ impl Bound {
 }
 
 impl Allowance {
-    /// One that goes on from what it was `before`, if there was one.
+    /// Creates quotas that carry over the usage from `before`, if any.
     fn new(limits: &AccountLimits, before: Option<&Self>) -> Self {
         let share = |max, before: Option<&Share>| Share {
             max,
@@ -366,12 +368,12 @@ impl Drop for Charge {
     }
 }
 
-/// Whether a stream that is led here may take so many bytes more: the node's streams of its kind hold less than they may,
-/// and its account has room, which it is charged for.
+/// Admits `bytes` to a locally led stream if the node is below its limit and the account has capacity, and
+/// charges the account.
 pub fn admit(jetstream: &JetStream, stream: &StreamAssignment, bytes: usize) -> Result<Charge, ApiError> {
     let quota = jetstream.quota();
     quota.admit(stream, bytes).or_else(|refused| {
-        // Room may have been made since the last look.
+        // Space may have been freed since the last sample.
         let begun = clock::ticks();
         if begun < quota.look_again_at.load(Ordering::Relaxed) {
             return Err(refused);
@@ -383,7 +385,7 @@ pub fn admit(jetstream: &JetStream, stream: &StreamAssignment, bytes: usize) -> 
     })
 }
 
-/// The same for the messages that publishers sent.
+/// Like [`admit`], for batches of publishes.
 pub fn admit_messages<'a>(
     jetstream: &JetStream,
     stream: &StreamAssignment,
@@ -400,7 +402,7 @@ pub fn admit_messages<'a>(
     admit(jetstream, stream, if is_bounded { sizes.sum() } else { 0 })
 }
 
-/// The bounds of accounts from now on. What their streams hold is counted at once, as far as this node knows.
+/// Replaces the account limits and samples usage immediately.
 pub fn change_accounts(
     jetstream: &JetStream,
     accounts: impl IntoIterator<Item = (AccountName, AccountLimits)>,
@@ -409,13 +411,13 @@ pub fn change_accounts(
     look(jetstream);
 }
 
-/// Adds up what the streams hold, and gives what those hold that this node leads.
+/// Samples usage. Returns that of the streams that this node leads.
 fn look(jetstream: &JetStream) -> Holdings {
     let quota = jetstream.quota();
     let landed = quota.landed();
     let (mut here, mut led) = (Used::default(), Holdings::new());
     for replica in jetstream.replicas() {
-        // As of the last command: a stream may be busy for long, and nobody is to wait for it here.
+        // As of the last command: a stream may be locked for long, and sampling must not block.
         let bytes = replica.bytes.load(Ordering::Acquire);
         let assignment = replica.assignment();
         here.add(assignment.config.storage, bytes);
@@ -433,13 +435,13 @@ fn look(jetstream: &JetStream) -> Holdings {
     led
 }
 
-/// Looks for as long as the node runs, and tells the others.
+/// Samples usage and reports it to peers for as long as the node runs.
 pub async fn watch(jetstream: Arc<JetStream>) {
     let quota = jetstream.quota();
     let (mut led, mut was_full) = (Holdings::new(), Full::default());
     let (mut written, mut quiet) = (0, 0);
     for round in 0_u32.. {
-        // Everything that streams hold, take or remove is written, even what is not synced.
+        // Every change in usage involves a write, synced or not.
         let written_now = jetstream.storage().written_bytes();
         quiet = if written == written_now { quiet + 1 } else { 0 };
         written = written_now;
@@ -464,7 +466,7 @@ fn changes(before: &Holdings, now: &Holdings) -> Holdings {
     changed.map(|(group, holding)| (*group, *holding)).collect()
 }
 
-/// Tells the other nodes the news, and those that have just come all there is to know.
+/// Sends changes to all peers, and a full report to new ones.
 fn tell(jetstream: &JetStream, led: &Holdings, news: &Holdings) {
     let quota = jetstream.quota();
     let newcomers = std::mem::take(&mut *quota.newcomers.lock());
@@ -477,7 +479,7 @@ fn tell(jetstream: &JetStream, led: &Holdings, news: &Holdings) {
         let report = if newcomers.contains(&peer.node) { &all } else { &news };
         if !report.is_empty() && jetstream.peers().forward(peer.node, Forward::Usage, report.clone()).is_err()
         {
-            // It is too far behind, and this is lost.
+            // The peer is too far behind and the report was dropped.
             quota.greet(peer.node);
         }
     }
@@ -517,7 +519,7 @@ mod tests {
     const TWO: GroupId = GroupId(ONE.0 + 1);
 
     impl Quota {
-        /// Has streams of files take nothing, or something again, whatever they hold.
+        /// Forces file storage to be full or not, regardless of usage.
         pub(crate) fn fill(&self, is_full: bool) {
             self.look_again_at.store(u64::MAX, Ordering::Relaxed);
             self.file.reached.store(is_full, Ordering::Relaxed);
@@ -536,7 +538,7 @@ mod tests {
         Quota::new(None, None, [(AccountName::parse("A").unwrap(), limits)])
     }
 
-    /// What meta says of streams of account A, the first of which is [`ONE`], with so many replicas.
+    /// A meta state with streams of account A, starting at [`ONE`], with these replica counts.
     fn meta(streams: &[i32]) -> MetaMachine {
         let (mut meta, now) = (MetaMachine::new(), Timestamp(1));
         for id in 1..=3 {
@@ -577,7 +579,7 @@ mod tests {
         quota.look_everywhere(led, &quota.landed(), meta);
     }
 
-    /// What the last look found, where nothing was taken.
+    /// The last sample, provided that nothing was admitted.
     fn found(quota: &Quota) -> Vec<i64> {
         let accounts = quota.accounts.load();
         accounts.values().map(|allowance| allowance.file.count.found.load(Ordering::Relaxed)).collect()
@@ -684,14 +686,14 @@ mod tests {
         let first = admit(600).unwrap();
         look(&quota, &holds(ONE, 1, 0), &meta);
         assert_eq!(code(admit(600)), Some(10002), "a look that does not show it yet");
-        // It lands while somebody adds up what the streams hold, who may have seen it or not.
+        // It lands during a sample, which may or may not include it.
         let begun = quota.landed();
         drop(first);
         quota.look_everywhere(&holds(ONE, 1, 0), &begun, &meta);
         assert_eq!(code(admit(600)), Some(10002));
         look(&quota, &holds(ONE, 1, 600), &meta);
         assert_eq!(code(admit(600)), Some(10002));
-        // What was refused after all takes no room.
+        // A block that was rejected after admission uses no quota.
         drop(admit(400).unwrap());
         look(&quota, &holds(ONE, 1, 600), &meta);
         assert_eq!(code(admit(400)), None);

@@ -60,7 +60,7 @@ pub(super) struct Destination {
     pub(super) connection: Option<Connection>,
 }
 
-/// What became of an attempt to send a batch.
+/// The result of an attempt to send a batch.
 pub(super) enum Sent {
     /// A receipt will come.
     Tracked,
@@ -111,7 +111,7 @@ impl Pending {
         Ok(())
     }
 
-    /// Applies a receipt. Ignores a token that was given up on.
+    /// Applies a receipt. Ignores an abandoned token.
     pub(super) fn settle(&mut self, token: u64, fate: Fate) {
         let Some(batch) = self.sent.remove(&token) else { return };
         if fate == Fate::Answered {
@@ -257,7 +257,7 @@ impl Pending {
         self.sent.is_empty() && !self.is_holding()
     }
 
-    /// Whether there is nothing to remember.
+    /// Whether there is no state worth keeping.
     pub(super) fn is_idle(&self) -> bool {
         self.is_empty() && !matches!(self.stall, Stall::Expired(_))
     }

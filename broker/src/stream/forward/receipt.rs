@@ -26,7 +26,7 @@ pub(crate) struct Ticket {
     pub(crate) raft_term: u64,
 }
 
-/// What a leader did with a batch.
+/// The outcome of a batch at the leader.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 #[repr(u8)]
 pub(crate) enum Fate {
@@ -38,7 +38,7 @@ pub(crate) enum Fate {
     Unknown = 2,
 }
 
-/// Where a queued batch came from, which decides who learns its [`Fate`].
+/// The source of a queued batch, which decides where its [`Fate`] is reported.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Origin {
     /// A forwarder that keeps the batch until it has the receipt.

@@ -70,11 +70,11 @@ impl Ingest {
     }
 
     fn is_drained(&self) -> bool {
-        // In this order: a block counts as deferred before the queue counts it as answered.
+        // Check in this order: a block counts as deferred before the queue counts it as answered.
         self.queue.lock().is_drained() && self.deferred.load(Ordering::SeqCst) == 0
     }
 
-    /// Accepts nothing any more, returns the queued batches to their senders, and ends backpressure.
+    /// Stops accepting batches, returns the queued ones to their senders, and ends backpressure.
     pub fn close(&self) {
         let mut left = self.queue.lock().close();
         self.room.notify_waiters();

@@ -1,8 +1,8 @@
 //! Planned changes of a stream's leader, which clients do not notice.
 //!
-//! The ingest is paused and drained first, so no proposal is in flight when leadership ends and every queued publish goes
-//! to the next leader (decision 48). Consumers without acks stand still until their deliveries are in the log, and the next
-//! leader continues from there.
+//! The ingest is paused and drained first, so no proposal is in flight when leadership ends and every queued
+//! publish goes to the next leader (decision 48). Consumers without acks are paused until their deliveries
+//! are in the log, and the next leader continues from there.
 
 use std::collections::BTreeSet;
 use std::future::{Future, poll_fn};
@@ -23,21 +23,21 @@ use crate::router::inbox::Inbox;
 use crate::stream::Replica;
 use crate::stream::leader::Leader;
 
-/// By then a driver is done with what it was at when it was told to stand still.
+/// Time for a paused driver to finish its current step.
 const STEP_MAX: Duration = Duration::from_millis(5);
-/// A stream that is handed over is waited for so long while it is busy, and as long until what its consumers did is in the log.
+/// How long a transfer waits for a busy stream, and again for consumer progress to be committed.
 const REPORT_PATIENCE: Duration = Duration::from_millis(500);
 /// How long a leader that removed itself keeps its ingest paused while it waits to step down.
 const STEP_DOWN_TIMEOUT: Duration = Duration::from_secs(3);
 const MEMBERSHIP_RETRY: Duration = Duration::from_millis(20);
-/// As long as those of clients.
+/// The length of clients' inbox names.
 const INBOX_CHARS: usize = 22;
-/// Far more than the one message that comes.
+/// Far more than the single expected message.
 const INBOX_BYTES_MAX: usize = 4096;
 
 impl Replica {
-    /// Has another node lead. That goes on with the numbers of deliveries that are in the log: whoever reads without acks
-    /// would begin again if some came twice.
+    /// Transfers leadership. The new leader continues from the delivery sequences in the log; a client
+    /// reading without acks would restart if any were repeated.
     pub(crate) async fn hand_over(&self, to: NodeId) -> Result<(), levee_raft::Error> {
         let leader = self.leader();
         let (_paused, still) = match &leader {
@@ -86,8 +86,8 @@ async fn catch_up(group: &Group, node: NodeId) -> Result<(), levee_raft::Error> 
 }
 
 impl Leader {
-    /// Has consumers whose deliveries nobody acks stand still, and returns when what they have delivered is in the log, or
-    /// takes too long to get there. Those that wait for acks go on: they would lose some.
+    /// Pauses consumers without acks, and waits until their deliveries are committed or a timeout passes.
+    /// Consumers with acks keep running, or they would lose some.
     async fn stand_still(&self, replica: &Replica) -> Option<StandStill<'_>> {
         let without_acks = tokio::time::timeout(REPORT_PATIENCE, without_acks(replica)).await.ok()?;
         if without_acks.is_empty() {
@@ -102,7 +102,7 @@ impl Leader {
         Some(still)
     }
 
-    /// Returns when everything is in the log that consumers have reported: like an ack that is to be confirmed, this is.
+    /// Waits until all reported consumer progress is committed, using the mechanism of a confirmed ack.
     async fn reported(&self, replica: &Replica) {
         let Some(jetstream) = self.jetstream.upgrade() else { return };
         let subject = Bytes::from(format!("_INBOX.{}", nuid::draw(INBOX_CHARS)));
@@ -115,7 +115,7 @@ impl Leader {
     }
 }
 
-/// Consumers whose deliveries nobody acks. Lets go of the thread while the stream is busy: one task hands over many.
+/// The consumers without acks. Yields while the stream is locked, because one task transfers many streams.
 async fn without_acks(replica: &Replica) -> BTreeSet<ConsumerName> {
     loop {
         if let Some(machine) = replica.machine.try_read() {
@@ -127,7 +127,7 @@ async fn without_acks(replica: &Replica) -> BTreeSet<ConsumerName> {
     }
 }
 
-/// Does the work of a consumer, but takes no step of it while that stands still.
+/// Runs a consumer's future, without polling it while the consumer is paused.
 pub(super) async fn unless_still(
     mut still: watch::Receiver<BTreeSet<ConsumerName>>,
     consumer: &ConsumerName,
@@ -148,7 +148,7 @@ pub(super) async fn unless_still(
     }
 }
 
-/// Consumers that stand still until this is dropped.
+/// Keeps consumers paused until dropped.
 #[must_use]
 struct StandStill<'a>(&'a watch::Sender<BTreeSet<ConsumerName>>);
 
