@@ -1,7 +1,8 @@
-//! Notices that a replica cannot read its stored messages, so that its group moves leadership to one that can (decision 46).
+//! Detects that a replica cannot read its stored messages, so that its group moves leadership to one that can
+//! (decision 46).
 //!
-//! The first read that fails marks the replica and is then repeated in the background. The mark goes when that read succeeds:
-//! the fault was transient, the message was removed, or a snapshot replaced it.
+//! The first failed read marks the replica and is then retried in the background. The mark is cleared when
+//! that read succeeds: the fault was transient, the message was removed, or a snapshot replaced it.
 
 use std::ops::ControlFlow;
 use std::sync::{Arc, Weak};

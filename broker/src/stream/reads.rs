@@ -1,4 +1,4 @@
-//! Looking up single messages: message get and direct get share this.
+//! Single-message lookups, shared by message get and direct get.
 
 use std::ops::ControlFlow;
 
@@ -9,10 +9,10 @@ use levee_protocol::record::Record;
 use levee_protocol::subject::{Filter, Filters, InvalidSubject};
 use levee_protocol::time::Timestamp;
 
-/// Why a lookup has no answer at all.
+/// Why a lookup failed.
 #[derive(Debug, thiserror::Error)]
 pub enum LookupFailed {
-    /// The selector's filter is not one.
+    /// The selector's filter is invalid.
     #[error(transparent)]
     Filter(#[from] InvalidSubject),
     /// The disk failed.
@@ -20,7 +20,7 @@ pub enum LookupFailed {
     Read(#[from] ReadFailed),
 }
 
-/// The filters a selector names: none is everything.
+/// The selector's filter; `None` matches everything.
 pub fn filters(selector: &MessageSelector<'_>) -> Result<Option<Filter>, InvalidSubject> {
     match selector {
         MessageSelector::Seq(_) | MessageSelector::NextFrom(_, "") | MessageSelector::NextAt(_, "") => {
@@ -78,7 +78,7 @@ impl<'a> Lookup<'a> {
         })
     }
 
-    /// Moves a forward search on. False if this is no forward search.
+    /// Advances a forward search. False if this is not a forward search.
     fn continue_from(&mut self, next: Seq) -> bool {
         let (MessageSelector::NextFrom(_, filter) | MessageSelector::NextAt(_, filter)) = self.selector
         else {
@@ -118,7 +118,7 @@ pub(crate) fn replace_expired(
     Ok(unexpired)
 }
 
-/// Finds the message, if it lives. It may have expired.
+/// Finds the message unless it was removed. It may have expired.
 pub fn find(
     machine: &StreamMachine,
     view: &dyn MessageView,

@@ -1,26 +1,26 @@
-//! What a stream lost lately, for consumers that keep count of what is left.
+//! A stream's recent removals, for consumers that maintain a pending count.
 //!
-//! Written while an entry is applied and read while nothing can be, so a consumer always knows of just those removals
-//! that the stream shows. One that was told later, or earlier, would have to count again: on a long stream, for each
-//! time, a read of much of it.
+//! Written during apply and read while apply is locked out, so a consumer sees exactly the removals that the
+//! stream's state reflects. An earlier or later notification would force a recount, which reads much of a
+//! long stream each time.
 
 use std::collections::VecDeque;
 
 use levee_protocol::ids::Seq;
 
-/// Runs that are remembered. Who is further behind counts again.
+/// Ranges retained. A consumer that is further behind recounts.
 const RUNS_MAX: usize = 4096;
 
-/// The last runs of sequences that went, numbered.
+/// The most recently removed sequence ranges, numbered.
 #[derive(Debug, Default)]
 pub struct Removals {
-    /// The number of the oldest that is remembered.
+    /// The number of the oldest retained range.
     first: u64,
     runs: VecDeque<(Seq, Seq)>,
 }
 
 impl Removals {
-    /// These are gone, inclusive.
+    /// Records an inclusive range as removed.
     pub fn push(&mut self, first: Seq, last: Seq) {
         if self.runs.len() == RUNS_MAX {
             self.runs.pop_front();
@@ -29,19 +29,19 @@ impl Removals {
         self.runs.push_back((first, last));
     }
 
-    /// Nobody will ask for what was so far.
+    /// Discards all retained ranges.
     pub fn forget(&mut self) {
         self.first = self.next();
         self.runs.clear();
     }
 
-    /// The number of the next one.
+    /// The number that the next range will get.
     #[must_use]
     pub fn next(&self) -> u64 {
         self.first + self.runs.len() as u64
     }
 
-    /// Those from a number on, as far as they are remembered.
+    /// The retained ranges from `number` on.
     pub fn since(&self, number: u64) -> impl Iterator<Item = (Seq, Seq)> {
         let known = usize::try_from(number.saturating_sub(self.first)).unwrap_or(usize::MAX);
         self.runs.iter().skip(known).copied()

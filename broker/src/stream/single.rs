@@ -1,7 +1,7 @@
-//! One message that a part of this node publishes into a stream, wherever that is led, and waits for its outcome.
+//! Internal publishes: stores one message in a stream, on whichever node leads it, and waits for the outcome.
 //!
-//! Clients' publishes come in bulk through the ingest and are answered on their reply subjects. This is for the few
-//! messages whose sender is not a client and must know what became of them, such as dead letters.
+//! Clients' publishes arrive in bulk through the ingest and are acked on their reply subjects. This is for
+//! the few messages that the server itself sends and whose outcome it needs, such as dead letters.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,28 +21,28 @@ use crate::runtime::chance::Chance;
 use crate::stream::compose::republish;
 use crate::stream::{Led, forward, quota};
 
-/// How long an outcome is waited for. After it nobody knows whether the message is stored.
+/// How long to wait for the outcome. After that it is unknown whether the message is stored.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 const STORED: &[u8] = b"stored";
 const DUPLICATE: &[u8] = b"duplicate";
 
-/// A message that a stream has.
+/// The outcome of a successful publish.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Published {
     /// It was stored now.
     Stored,
-    /// One with its message id was there already.
+    /// A message with the same id was already stored.
     Duplicate,
 }
 
-/// A message that no stream has, as far as is known.
+/// Why a message is not known to be stored.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 #[error("{0}")]
 pub struct NotStored(String);
 
 impl NotStored {
-    /// This node stops.
+    /// The error for a node that is shutting down.
     pub(crate) fn stopping() -> Self {
         Self::because("this server stops")
     }
@@ -73,7 +73,7 @@ pub async fn publish(
     }
 }
 
-/// Answers a peer's [`Call::Publish`]. Empty when this node can not say what becomes of the message.
+/// Handles a peer's [`Call::Publish`]. The response is empty if the request does not decode.
 pub async fn answer(jetstream: Arc<JetStream>, frame: Bytes) -> Bytes {
     let Ok((account, group, batch)) = forward::decode(frame) else { return Bytes::new() };
     match store(&jetstream, &account, group, &batch).await {
@@ -124,8 +124,8 @@ async fn store(
     }
 }
 
-/// Whether a stream that keeps messages for its consumers would keep none on this subject. It would remember the message
-/// id all the same, and take the message for a duplicate when it comes again.
+/// Whether an interest stream would drop a message on this subject. It would still record the message id, and
+/// treat a retry as a duplicate.
 fn would_drop(machine: &StreamMachine, subject: &[u8]) -> bool {
     let seq = machine.last_seq().next();
     machine.config().is_some_and(|config| config.retention == RetentionPolicy::Interest)

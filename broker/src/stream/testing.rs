@@ -1,4 +1,4 @@
-//! A stream for tests whose log is what it is told: on a disk in memory, without a Raft group.
+//! A test stream whose log the test writes directly, on an in-memory disk and without a Raft group.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ use crate::stream::machine::Machine;
 
 const GROUP: GroupId = GroupId(20);
 
-/// What creates a consumer.
+/// The command that creates a consumer.
 pub(crate) fn create_consumer(now: Timestamp, name: &ConsumerName, config: ConsumerConfig) -> StreamCommand {
     let (name, config, action) = (name.clone(), Box::new(config), ConsumerCreateAction::Create);
     StreamCommand::CreateConsumer { now, name, config, action, default_max: 0 }
@@ -31,7 +31,7 @@ pub(crate) struct Logged {
 }
 
 impl Logged {
-    /// One that is configured like this.
+    /// Creates a stream with this configuration.
     pub(crate) fn new(config: StreamConfig) -> Self {
         let storage = Storage::in_memory(MemoryDisk::new());
         let (account, now, nodes) = (AccountName::global(), Timestamp(1), vec![NodeId(1)]);

@@ -1,4 +1,4 @@
-//! Time, for a stream: sleeps until the rules have something to do and proposes one `Tick`.
+//! A stream's timer: sleeps until the state machine has work due and proposes a `Tick`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,18 +20,18 @@ use crate::stream::{Replica, quota};
 
 /// Two ticks are at least this far apart: expiry works in batches.
 const TICK_SPACING: Duration = Duration::from_millis(100);
-/// While there is no room for messages of schedules, some can't be read, or the time of day is behind the stream's, those stay
-/// due, and ticks are this far apart.
+/// Tick spacing while scheduled messages stay due: there is no space for them, they cannot be read, or the
+/// wall clock is behind the stream's clock.
 const TICK_SPACING_STUCK: Duration = Duration::from_secs(1);
-/// Without anything due, the ticker still looks this often, in case the clock was set.
+/// Poll interval when nothing is due, in case the clock was adjusted.
 const TICK_IDLE_MAX: Duration = Duration::from_secs(60);
-/// A stream's time that is not further ahead is taken for the time of day.
+/// A stream clock that is at most this far ahead is treated as the wall clock.
 const AHEAD_MIN: Nanos = Nanos::from_secs(1);
-/// The log tells of a stream whose time is further ahead.
+/// A warning is logged for a stream clock that is further ahead.
 const AHEAD_MAX: Nanos = Nanos::from_secs(60);
 
-/// Proposes a `Tick` whenever one is due, and then what follows from the time that has passed: messages of schedules
-/// and delete markers. Until dropped. `changed` says that the next one may be sooner now.
+/// Proposes a `Tick` whenever one is due, followed by scheduled messages and delete markers. Runs until
+/// dropped. `changed` signals that the next tick may be due sooner.
 pub async fn run(jetstream: Arc<JetStream>, replica: Arc<Replica>, clock: Clock, changed: Arc<Notify>) {
     let ahead = clock.ahead();
     if ahead > AHEAD_MAX {
@@ -47,8 +47,8 @@ pub async fn run(jetstream: Arc<JetStream>, replica: Arc<Replica>, clock: Clock,
     // First, so that no schedule fires that expired while the stream had no leader.
     remove_overdue(&replica, &clock).await;
     loop {
-        // Before the first sleep, too: the leader before may have left some. And publishes make messages expire, so
-        // markers may be owed without a tick.
+        // Also before the first sleep: the previous leader may have left some. Publishes expire messages too,
+        // so markers may be owed without a tick.
         let is_stuck = !publish_scheduled(&jetstream, &replica, &clock, &mut route, &mut chance).await;
         while let Some(block) = owed_markers(&replica, &clock)
             && propose(&replica, &block, &mut route, &mut chance).await
@@ -60,8 +60,8 @@ pub async fn run(jetstream: Arc<JetStream>, replica: Arc<Replica>, clock: Clock,
                 wait(&replica, &clock, &changed).await;
             }
         }
-        // What is due may leave in several portions, and schedules do not wait for the last of them. A refusal means that
-        // leadership is going, and the next leader ticks.
+        // Expiry may take several ticks, and schedules do not wait for the last one. A rejected proposal
+        // means that leadership is ending, and the next leader ticks.
         let now = clock.now();
         has_more = replica.read(|machine, _| machine.next_tick().is_some_and(|due| due <= now))
             && replica.propose(&StreamCommand::Tick { now: replica.now(&clock) }).await.is_ok()
@@ -93,11 +93,11 @@ pub(crate) async fn remove_expired(replica: &Replica, clock: &Clock) {
     remove_overdue(replica, clock).await;
 }
 
-/// Until something may be due.
+/// Sleeps until something may be due.
 async fn wait(replica: &Replica, clock: &Clock, changed: &Notify) {
     let (due, owes) = replica.read(|machine, _| (machine.next_tick(), machine.owes_markers()));
     let wait = match due {
-        // What could not be proposed is tried again.
+        // Retry markers that could not be proposed.
         _ if owes => TICK_SPACING,
         Some(due) => due.since(clock.now()).max(Nanos::ZERO).to_std().clamp(TICK_SPACING, TICK_IDLE_MAX),
         None => TICK_IDLE_MAX,
@@ -105,14 +105,14 @@ async fn wait(replica: &Replica, clock: &Clock, changed: &Notify) {
     tokio::select! {
         () = tokio::time::sleep(wait) => {}
         () = changed.notified() => {
-            // A changed due time is looked at again, but not for every message.
+            // Recheck the due time, but not for every message.
             tokio::time::sleep(TICK_SPACING).await;
         }
     }
 }
 
-/// Stores what schedules have due. False if some of it stays due: it can't be read, the node or the account has no room for it,
-/// or it is for a time of day that has not come.
+/// Stores the scheduled messages that are due. False if some stay due: they cannot be read, exceed a node or
+/// account quota, or wait for the wall clock.
 async fn publish_scheduled(
     jetstream: &JetStream,
     replica: &Replica,
@@ -136,7 +136,7 @@ async fn publish_scheduled(
             }
         };
         let admitted = quota::admit(jetstream, &replica.assignment(), block.as_bytes().len());
-        // Held until it is known what became of the block.
+        // Held until the block's outcome is known.
         let Ok(_charge) = admitted else { return false };
         if !propose(replica, &block, route, chance).await {
             return jetstream.storage().has_room(Room::Messages);
@@ -149,9 +149,9 @@ fn owed_markers(replica: &Replica, clock: &Clock) -> Option<Block> {
     replica.read(|machine, _| machine.owed_markers(now))
 }
 
-/// Proposes messages of the stream's own. Whether something came of it, so that there may be more.
+/// Proposes messages that the stream generated. True if that made progress, so more may follow.
 async fn propose(replica: &Replica, block: &Block, route: &mut RouteBatch, chance: &mut Chance) -> bool {
-    // A refusal means that leadership is going, or that the disk is full.
+    // A rejection means that leadership is ending or the disk is full.
     let Ok((_, reply)) = replica.group().propose(BLOCK, block.as_bytes().clone()).await else { return false };
     let Ok(reply) = reply.downcast::<Reply>() else { return false };
     let Reply::Publish(replies) = *reply else { return false };

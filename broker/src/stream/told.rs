@@ -1,8 +1,8 @@
-//! The news that a stream has dealt with everything that was published into it up to now, for a node that has itself just
-//! published there: stored it, or refused it. What was published by others meanwhile does not matter.
+//! Publish barriers: a node that has just published into a stream waits until the stream has stored or
+//! rejected those messages. Later publishes by others are not awaited.
 //!
-//! Messages go their usual way. The question follows them on the same link, so it can not overtake them, and the answer
-//! comes when the leader has answered all publishes that it had then. A node that does not know the question is silent.
+//! The barrier request follows the messages on the same link, so it cannot overtake them. The leader replies
+//! once it has answered all publishes that it had then. A node that does not support the request ignores it.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -19,14 +19,15 @@ use crate::router::peers::kinds::Forward;
 use crate::runtime::tasks;
 use crate::stream::Led;
 
-/// Questions that are not answered yet.
+/// Barrier requests that await a reply.
 #[derive(Default)]
 pub struct Questions {
     last: AtomicU64,
     open: Mutex<HashMap<u64, oneshot::Sender<()>>>,
 }
 
-/// Comes when the stream has dealt with what was published into it; never if its leader goes. `None` if nobody leads it.
+/// Completes when the stream has processed all earlier publishes; never if a remote leader is lost. `None` if
+/// the stream has no leader.
 pub(crate) fn ask(jetstream: &Arc<JetStream>, group: GroupId) -> Option<BoxFuture<'static, ()>> {
     // The request must not overtake publishes that are held for the next leader.
     let Some(sent) = jetstream.forwarder().held_are_sent(group) else { return ask_leader(jetstream, group) };
@@ -42,7 +43,7 @@ pub(crate) fn ask(jetstream: &Arc<JetStream>, group: GroupId) -> Option<BoxFutur
 fn ask_leader(jetstream: &Arc<JetStream>, group: GroupId) -> Option<BoxFuture<'static, ()>> {
     if let Some(Led { leader, .. }) = jetstream.led(group) {
         let told = leader.ingest.told();
-        // A leader that goes has dealt with it as far as it can.
+        // A leader that steps down has processed as much as it can.
         return Some(Box::pin(async move { told.await.unwrap_or(()) }));
     }
     let leader = jetstream.directory().leader(group).filter(|leader| *leader != jetstream.node())?;
@@ -61,7 +62,7 @@ fn ask_leader(jetstream: &Arc<JetStream>, group: GroupId) -> Option<BoxFuture<'s
     }))
 }
 
-/// Whoever stops waiting is forgotten.
+/// Unregisters a barrier request when its waiter is dropped.
 struct Open {
     jetstream: Arc<JetStream>,
     token: u64,
@@ -73,7 +74,7 @@ impl Drop for Open {
     }
 }
 
-/// A peer's [`Forward::Asked`].
+/// Handles a peer's [`Forward::Asked`].
 pub fn on_asked(jetstream: &Arc<JetStream>, node: NodeId, mut frame: Bytes) {
     if frame.remaining() < 16 {
         return;
@@ -91,7 +92,7 @@ pub fn on_asked(jetstream: &Arc<JetStream>, node: NodeId, mut frame: Bytes) {
     });
 }
 
-/// A peer's [`Forward::Told`].
+/// Handles a peer's [`Forward::Told`].
 pub fn on_told(jetstream: &JetStream, mut frame: Bytes) {
     if frame.remaining() >= 8
         && let Some(tell) = jetstream.questions().open.lock().remove(&frame.get_u64_le())

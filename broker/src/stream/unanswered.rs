@@ -1,4 +1,5 @@
-//! What clients are told whose messages nobody takes: they try again or give up at once, and need not wait.
+//! "No responders" statuses for messages without a handler, so that clients retry or fail at once instead of
+//! timing out.
 
 use levee_protocol::ids::AccountName;
 use levee_protocol::wire::headers::HeaderBuilder;
@@ -6,7 +7,7 @@ use levee_protocol::wire::headers::HeaderBuilder;
 use crate::jetstream::JetStream;
 use crate::router::{Inbound, InboundItem, MessageRef, RouteBatch};
 
-/// Nobody is there for these, and nothing becomes of them: whoever wants an answer need not wait for it.
+/// Sends "no responders" for each of these dropped messages that has a reply subject.
 pub fn nobody_takes(jetstream: &JetStream, account: &AccountName, batch: &Inbound, items: &[InboundItem]) {
     let mut route = jetstream.router().batch();
     for item in items.iter().filter(|item| !batch.reply(item).is_empty()) {
@@ -14,7 +15,7 @@ pub fn nobody_takes(jetstream: &JetStream, account: &AccountName, batch: &Inboun
     }
 }
 
-/// What a client gets when nobody is there to answer on `subject`: it tries again or gives up at once.
+/// Sends the 503 status for a request on `subject` to the reply subject `to`.
 pub fn no_responders(route: &mut RouteBatch, account: &AccountName, to: &[u8], subject: &[u8]) {
     let mut header = HeaderBuilder::status(503, "");
     header.push("Nats-Subject", subject);

@@ -1,16 +1,16 @@
-//! Streams on their way out and in: archives that are sent to a client, and archives that a client sends.
+//! Stream backup and restore: archives sent to a client, and archives received from one.
 //!
-//! Each transfer is a task on the node that leads its stream. What the client sends to it (acks of the one, chunks of
-//! the other) goes to `$JS.SNAPSHOT.ACK.<stream>.<id>.…` or `$JS.SNAPSHOT.RESTORE.<stream>.<id>`; the id ends with the
-//! number of that node, so that every node knows where to bring it.
+//! Each transfer is a task on the stream's leader. The client sends snapshot acks to
+//! `$JS.SNAPSHOT.ACK.<stream>.<id>.…` and restore chunks to `$JS.SNAPSHOT.RESTORE.<stream>.<id>`. The id ends
+//! with the leader's node id, so any node can route them.
 //!
 //! | file | is |
 //! |---|---|
 //! | [`snapshot`] | sends the archive of a stream in chunks, at the pace of their acks |
-//! | `reading` | reads the stream for it in slices, and what is removed from the stream meanwhile |
-//! | [`restore`] | takes chunks, and has the new stream's group decide what is in them |
-//! | `placing` | messages of an archive become blocks |
-//! | `shares` | how many archives an account has on their way, and how long a client is waited for |
+//! | `reading` | reads the stream in slices, and copies messages removed meanwhile |
+//! | [`restore`] | receives chunks and proposes their contents to the new stream |
+//! | `placing` | packs archived messages into blocks |
+//! | `shares` | transfer permits per account, and client timeouts |
 
 mod placing;
 pub(crate) mod reading;
@@ -39,28 +39,30 @@ use crate::transfer::shares::{Place, Places};
 const PREFIX: &[u8] = b"$JS.SNAPSHOT.";
 const ID_CHARS: usize = 22;
 const NODE_CHARS: usize = 16;
-/// A client that sends chunks is not read while so much of them waits.
+/// A client's socket is not read while this much of its chunks is queued.
 const WAITING_BYTES_SOFT: usize = 8 << 20;
-/// What waits beyond this came from a client that does not wait for answers, through another node: the restore fails.
+/// Exceeding this fails the restore. Only a client on another node that ignores flow control can do so.
 const WAITING_BYTES_MAX: usize = 64 << 20;
 const WAITING_MESSAGES_MAX: usize = 65_536;
 
-/// The largest message or document of an archive, because it becomes a log entry (`raft/src/transport/wire.rs`): more than the
-/// largest `max_payload` with what streams add to headers, and two million unacked messages of a consumer. Lower limits are
-/// not asked: what a stream holds may be older than they are.
+/// The largest message or document in an archive, because it becomes a log entry
+/// (`raft/src/transport/wire.rs`). It covers the largest `max_payload` plus headers added by streams, and a
+/// consumer with two million unacked messages. Lower configured limits do not apply: the stream's data may
+/// predate them.
 const ENTRY_BYTES_MAX: usize = 144 << 20;
 
 /// The transfers of this node.
 #[derive(Default)]
 pub struct Transfers {
     open: Mutex<HashMap<String, Arc<Inbox>>>,
-    /// For archives that are sent. Each may need memory for what is removed from its stream meanwhile.
+    /// Permits for snapshots. Each may need memory for messages removed from its stream meanwhile.
     sending: Arc<Places>,
-    /// For those that come. Each may hold an entry of [`ENTRY_BYTES_MAX`], however little was sent for that.
+    /// Permits for restores. Each may buffer an entry of [`ENTRY_BYTES_MAX`], however small its compressed
+    /// form.
     taking: Arc<Places>,
 }
 
-/// What a client has sent to one transfer.
+/// The queue of a client's messages to one transfer.
 pub(crate) struct Inbox {
     account: AccountName,
     group: GroupId,
@@ -74,7 +76,7 @@ struct Waiting {
     messages: VecDeque<Message>,
     bytes: usize,
     overrun: bool,
-    /// Something came.
+    /// At least one message has arrived.
     begun: bool,
     /// The transfer has ended.
     closed: bool,
@@ -87,7 +89,7 @@ pub(crate) struct Message {
     pub(crate) payload: Bytes,
 }
 
-/// A transfer that is known to the message path for as long as this lives.
+/// Keeps a transfer registered with the message path until dropped.
 pub(crate) struct Open {
     jetstream: Arc<JetStream>,
     pub(crate) id: String,
@@ -95,7 +97,7 @@ pub(crate) struct Open {
 }
 
 impl Open {
-    /// Begins to listen.
+    /// Registers a new transfer.
     pub(crate) fn new(jetstream: &Arc<JetStream>, account: &AccountName, group: GroupId) -> Self {
         let id = format!("{}{}", nuid::draw(ID_CHARS), jetstream.node());
         let inbox = Arc::new(Inbox {
@@ -122,7 +124,7 @@ impl Drop for Open {
 }
 
 impl Transfers {
-    /// A place for an archive, to be kept while it is sent. There is one again when another has come to its end.
+    /// Acquires a permit, to be held while a snapshot is sent.
     fn begin_to_send(&self, account: &AccountName) -> Result<Place, ApiError> {
         self.sending.take(account).ok_or_else(|| {
             let why = "this server sends enough snapshots already, try again when one is complete";
@@ -135,12 +137,12 @@ impl Transfers {
         self.open.lock().values().any(|inbox| inbox.group == group)
     }
 
-    /// Whether something came for a transfer of this stream.
+    /// Whether a transfer of this stream has received a message.
     pub(crate) fn is_begun(&self, group: GroupId) -> bool {
         self.open.lock().values().any(|inbox| inbox.group == group && inbox.waiting.lock().begun)
     }
 
-    /// Ends what was begun before this transfer of the same stream, and for which nothing came yet.
+    /// Ends the stream's earlier transfers that have received nothing yet.
     pub(crate) fn supersede(&self, by: &Open) {
         let is_former = |inbox: &Arc<Inbox>| inbox.group == by.inbox.group && !Arc::ptr_eq(inbox, &by.inbox);
         self.open.lock().retain(|_, inbox| !is_former(inbox) || !inbox.close_unbegun());
@@ -152,7 +154,7 @@ impl Transfers {
 }
 
 impl Inbox {
-    /// The next message. `None` if more came than can be kept, or when another transfer came instead.
+    /// The next message. `None` if the inbox overflowed or the transfer was superseded.
     pub(crate) async fn next(&self) -> Option<Message> {
         loop {
             let arrived = self.arrived.notified();
@@ -173,19 +175,19 @@ impl Inbox {
         }
     }
 
-    /// Whether more came than can be kept.
+    /// Whether the inbox overflowed.
     pub(crate) fn is_overrun(&self) -> bool {
         self.waiting.lock().overrun
     }
 
-    /// How many messages wait; they are taken.
+    /// Discards the queued messages and returns their number.
     pub(crate) fn take_all(&self) -> usize {
         let mut waiting = self.waiting.lock();
         waiting.bytes = 0;
         std::mem::take(&mut waiting.messages).len()
     }
 
-    /// Whether it ended, because nothing came yet.
+    /// Closes the inbox if it has received nothing yet. True if it did.
     fn close_unbegun(&self) -> bool {
         let mut waiting = self.waiting.lock();
         if waiting.begun {
@@ -212,7 +214,7 @@ impl Inbox {
         self.arrived.notify_one();
     }
 
-    /// Waits for room, if there is none.
+    /// A future that waits for capacity, if the inbox is full.
     fn relieved(self: &Arc<Self>) -> Option<BoxFuture<'static, ()>> {
         let is_full = |inbox: &Self| inbox.waiting.lock().bytes >= WAITING_BYTES_SOFT;
         if !is_full(self) {
@@ -222,7 +224,7 @@ impl Inbox {
         Some(Box::pin(async move {
             loop {
                 let room = inbox.room.notified();
-                // What has ended holds nothing any more.
+                // A closed inbox is empty.
                 if !is_full(&inbox) {
                     return;
                 }
@@ -232,7 +234,7 @@ impl Inbox {
     }
 }
 
-/// Who takes a message on this subject, if it is one to a transfer.
+/// Resolves a subject to the transfer sink, if it addresses a transfer.
 pub(crate) fn resolve(
     jetstream: &Arc<JetStream>,
     account: &AccountName,
@@ -260,7 +262,7 @@ fn addressee(subject: &[u8]) -> Option<(&str, NodeId)> {
     Some((id, NodeId(node)))
 }
 
-/// Messages to transfers.
+/// The sink for messages to transfers.
 pub struct TransferSink {
     jetstream: Arc<JetStream>,
 }
@@ -287,7 +289,7 @@ impl Sink for TransferSink {
                 wait = inbox.and_then(|inbox| inbox.relieved()).or(wait);
             } else {
                 let frame = forward::encode(&from.account, GroupId::META, &batch.only(item));
-                // A node that is gone took the transfer with it.
+                // If the node is down, its transfer has ended.
                 let _ = self.jetstream.peers().forward(node, Forward::Transfer, frame);
                 wait = self.jetstream.peers().relieved([node]).or(wait);
             }
@@ -296,7 +298,7 @@ impl Sink for TransferSink {
     }
 }
 
-/// Takes what a peer's clients sent to transfers of this node.
+/// Handles messages that a peer's clients sent to this node's transfers.
 pub(crate) fn take_forwarded(jetstream: &JetStream, account: &AccountName, batch: &Inbound) {
     for item in &batch.items {
         if let Some((id, node)) = addressee(batch.subject(item))
@@ -321,7 +323,7 @@ fn take(
         }
         return None;
     };
-    // Copied, so that what waits keeps no more than it is counted for.
+    // Copied, so that the inbox retains no more memory than it accounts for.
     inbox.put(Message {
         reply: Bytes::copy_from_slice(reply),
         payload: Bytes::copy_from_slice(batch.payload(item)),

@@ -1,4 +1,4 @@
-//! Messages of an archive become blocks that keep their sequences and times.
+//! Packs an archive's messages into blocks that preserve their sequences and timestamps.
 
 use bytes::Bytes;
 use levee_protocol::ids::Seq;
@@ -7,7 +7,7 @@ use levee_protocol::time::Timestamp;
 
 const BLOCK_BYTES_MAX: usize = 1 << 20;
 const BLOCK_MESSAGES_MAX: usize = 2048;
-/// So many missing sequences are written into a block as such; with more, another block begins behind them.
+/// Longest sequence gap filled with placeholder records; a longer one starts a new block.
 const GAP_WRITTEN_MAX: u64 = 32;
 
 /// The block that is being filled.
@@ -18,7 +18,7 @@ pub(super) struct Placing {
 }
 
 impl Placing {
-    /// Adds a message. Gives the block before it, if this one does not go into it.
+    /// Adds a message. Returns the previous block if the message does not fit into it.
     pub(super) fn put(&mut self, seq: Seq, record: &RecordRef<'_>, now: Timestamp) -> Option<Bytes> {
         let gap = seq.0.saturating_sub(self.next);
         let size = record.subject.len() + record.header.len() + record.payload.len();
@@ -41,7 +41,7 @@ impl Placing {
         full
     }
 
-    /// The block as far as it is filled.
+    /// Finishes the current block, if any.
     pub(super) fn take(&mut self, now: Timestamp) -> Option<Bytes> {
         Some(self.block.take()?.finish(now).as_bytes().clone())
     }

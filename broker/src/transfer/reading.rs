@@ -1,8 +1,8 @@
-//! An archive's way through a stream that goes on meanwhile.
+//! A cursor that reads a point-in-time archive from a live stream.
 //!
-//! It is read at the pace of whoever gets it, and holds what the stream held when it began. What is removed before it
-//! was read is copied first: of a key that is overwritten the archive would have neither the old value, which is gone,
-//! nor the new one, which came later. Copies take memory, and an archive that needs too much of it is given up.
+//! It advances at the client's pace. Messages are copied before they are removed if they have not been read
+//! yet: otherwise the archive would have neither the old nor the new value of an overwritten key. An archive
+//! whose copies need too much memory is aborted.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -20,14 +20,14 @@ use crate::stream::Replica;
 
 /// Bytes of messages that are read at once.
 const SLICE_BYTES: usize = 256 << 10;
-/// Bytes of copies that wait for one archive. Tests have little.
+/// Limit on the copied bytes of one archive. Small in tests.
 const COPIES_BYTES_MAX: usize = if cfg!(test) { 1 << 20 } else { 64 << 20 };
-/// What a copy takes besides its message, about.
+/// Approximate memory overhead of a copy.
 const COPY_BYTES: usize = 256;
 const TOO_MUCH_REMOVED: &str = "too much was removed from the stream before it was sent: begin again when less is \
                                 overwritten or purged, or over a faster connection";
 
-/// What of a stream an archive has still to get.
+/// The part of a stream that an archive has yet to read.
 pub(crate) struct Reading(Mutex<Rest>);
 
 struct Rest {
@@ -35,14 +35,14 @@ struct Rest {
     next: Seq,
     /// The last one that belongs to the archive.
     last: Seq,
-    /// Those that were removed before they were read.
+    /// Messages that were removed before they were read.
     copies: BTreeMap<Seq, Record>,
     copied_bytes: usize,
-    /// Why the archive can not be whole any more.
+    /// Why the archive was aborted.
     given_up: Option<String>,
 }
 
-/// What is read at once.
+/// The messages read in one step.
 struct Slice<'a> {
     writer: &'a mut Writer,
     bytes: usize,
@@ -51,7 +51,7 @@ struct Slice<'a> {
 }
 
 impl Reading {
-    /// Begins to read what the stream holds. `state` is that of this moment: nothing may be applied until this returns.
+    /// Starts reading the stream. `state` must be current: nothing may be applied until this returns.
     pub(crate) fn begin(replica: &Replica, state: &StreamState) -> Arc<Self> {
         let reading = Arc::new(Self(Mutex::new(Rest {
             next: state.first_seq,
@@ -64,13 +64,12 @@ impl Reading {
         reading
     }
 
-    /// Adds the next messages to the archive, until they are a slice. Whether there are more.
+    /// Adds the next slice of messages to the archive. True if there are more.
     pub(crate) fn slice(&self, replica: &Replica, writer: &mut Writer) -> Result<bool, String> {
         replica.read(|machine, view| self.0.lock().slice(machine, view, writer))
     }
 
-    /// These messages, inclusive, live by the store and are about to be removed from it. Copies those that the archive has
-    /// still to get.
+    /// Copies the unread messages of an inclusive range that is still in the store and about to be removed.
     pub(crate) fn keep(&self, first: Seq, last: Seq, view: &dyn MessageView) {
         let mut rest = self.0.lock();
         let (first, last) = (first.max(rest.next), last.min(rest.last));
@@ -82,7 +81,7 @@ impl Reading {
         }
     }
 
-    /// The archive can not be whole any more.
+    /// Aborts the archive.
     pub(crate) fn give_up(&self, why: &str) {
         self.0.lock().give_up(why.to_owned());
     }
@@ -132,7 +131,7 @@ impl Rest {
     fn copy(&mut self, first: Seq, last: Seq, view: &dyn MessageView) -> Result<(), String> {
         let room = COPIES_BYTES_MAX.saturating_sub(self.copied_bytes);
         let count = usize::try_from(last.0 - first.0 + 1).unwrap_or(usize::MAX);
-        // So many are not even looked at.
+        // Fail without reading if the overhead alone exceeds the limit.
         if count > room / COPY_BYTES {
             return Err(TOO_MUCH_REMOVED.to_owned());
         }
@@ -183,7 +182,7 @@ impl Rest {
 }
 
 impl Slice<'_> {
-    /// Says whether this message is looked at now, or by the next slice.
+    /// Counts a message towards this slice, or breaks if it belongs to the next one.
     fn make_room(&mut self, seq: Seq, record: RecordRef<'_>) -> ControlFlow<()> {
         if self.bytes >= SLICE_BYTES {
             self.next = Some(seq);
@@ -229,7 +228,7 @@ mod tests {
             }))
         }
 
-        /// Publishes a letter so many times as the value of each key.
+        /// Publishes `len` repetitions of a letter as the value of each key.
         fn put(&mut self, keys: &[&str], letter: u8, len: usize) {
             for key in keys {
                 let mut block = BlockBuilder::default();

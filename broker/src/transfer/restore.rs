@@ -1,18 +1,17 @@
-//! An archive that a client sends becomes a stream.
+//! Restores a stream from an archive that a client sends.
 //!
 //! ```text
 //! meta leader                stream leader                          client
 //!   CreateStream, hidden  ─▶  group elects
-//!   BEGIN ─────────────────▶  Open, task              ◀── chunk, answered when what is in it was proposed
+//!   BEGIN ─────────────────▶  Open, task              ◀── chunk, acked once its contents are proposed
 //!                             RestoreBegin, RestoreConsumer*, Restore*
-//!                                                     ◀── empty chunk: that was all
+//!                                                     ◀── empty chunk: end of archive
 //!                             RestoreEnd
-//!   EndRestore  ◀──────────── END                      ──▶ the stream, or why not
+//!   EndRestore  ◀──────────── END                      ──▶ stream info, or an error
 //! ```
 //!
-//! Until the end nobody else knows of the stream, and when anything goes wrong (a bad archive, a client that is gone,
-//! a leader that is lost) the stream is deleted: a restore is whole or leaves nothing behind. What is in memory is a
-//! few chunks, one message and the blocks that are on their way.
+//! The stream is hidden until the end. On any failure (a bad archive, a lost client or leader) it is deleted,
+//! so a restore is all or nothing. Memory holds a few chunks, one message and the blocks in flight.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -48,23 +47,23 @@ use crate::transfer::placing::Placing;
 use crate::transfer::shares::Patience;
 use crate::transfer::{ENTRY_BYTES_MAX, Message, Open};
 
-/// How long a new stream's leader is waited for. Clients wait five seconds for the answer to their call.
+/// How long to wait for a new stream's leader. Clients wait five seconds for the response.
 const LEADER_PATIENCE: Duration = Duration::from_secs(4);
-/// Instead of a subject: somebody is sending the archive already.
+/// Sent instead of a subject when a client is already sending the archive.
 const UNDER_WAY: &[u8] = b"under way";
-/// How long a restore waits for others to end: its client waits five seconds for the answer to the first chunk.
+/// How long a restore waits for a permit. Its client waits five seconds for the first chunk's ack.
 const PLACE_PATIENCE: Duration = Duration::from_secs(4);
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a leader waits for a restore to begin before it takes the stream for abandoned.
+/// How long a leader waits for a restore to begin before it treats the stream as abandoned.
 const BEGIN_PATIENCE: Duration = Duration::from_secs(10);
-/// How long it is tried to tell the meta group how a restore ended.
+/// How long to retry reporting a restore's outcome to the meta group.
 const END_PATIENCE: Duration = Duration::from_secs(30);
 const LOOK_INTERVAL: Duration = Duration::from_millis(20);
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
-/// Blocks that are on their way together. Of messages that lie far apart each has its own, and a client waits five seconds
-/// for a chunk that may hold many thousands of them.
+/// Limit on blocks in flight. Messages with large sequence gaps get a block each, and a client waits five
+/// seconds for a chunk that may hold many thousands of them.
 const UNDER_WAY_MAX: usize = 256;
-/// No more are begun beyond so many bytes.
+/// Limit on bytes in flight.
 const UNDER_WAY_BYTES_MAX: usize = 8 << 20;
 
 #[derive(Serialize, Deserialize)]
@@ -73,9 +72,9 @@ enum Call {
     End { group: GroupId, complete: bool },
 }
 
-/// Has the leader of a new stream listen for its archive. Gives the subject where it listens. A restore that was begun
-/// and of which nothing came yet ends: whoever began it did not hear of it, or else hears that nobody listens any more.
-/// `None` if the stream has no leader in time.
+/// Has a new stream's leader listen for its archive, and returns the subject. An earlier restore that has
+/// received nothing is superseded: its client either missed the response or gets "no responders". `None` if
+/// the stream has no leader in time.
 pub async fn begin(
     jetstream: &Arc<JetStream>,
     group: GroupId,
@@ -99,7 +98,7 @@ pub async fn begin(
     None
 }
 
-/// Takes back a stream of which nobody will send an archive.
+/// Deletes a stream whose archive will never be sent.
 pub async fn give_up(jetstream: &Arc<JetStream>, group: GroupId) {
     end(jetstream, group, false).await;
 }
@@ -109,7 +108,7 @@ async fn ask(jetstream: &Arc<JetStream>, node: NodeId, call: &Call) -> Result<By
     jetstream.peers().call(node, kinds::Call::Restore, frame.into(), CALL_TIMEOUT).await
 }
 
-/// Answers a peer's [`kinds::Call::Restore`]. Empty when this node does not lead what it should.
+/// Handles a peer's [`kinds::Call::Restore`]. The response is empty if this node is not the required leader.
 pub async fn answer(jetstream: Arc<JetStream>, frame: Bytes) -> Bytes {
     match serde_json::from_slice(&frame) {
         Ok(Call::Begin { group, .. }) if jetstream.transfers().is_begun(group) => {
@@ -125,7 +124,7 @@ pub async fn answer(jetstream: Arc<JetStream>, frame: Bytes) -> Bytes {
     }
 }
 
-/// Tells the meta group how a restore ended. Whether the stream is there afterwards.
+/// Reports a restore's outcome to the meta group. True if the stream exists afterwards.
 async fn end(jetstream: &Arc<JetStream>, group: GroupId, complete: bool) -> bool {
     let started = clock::monotonic();
     while started.elapsed() < END_PATIENCE {
@@ -144,13 +143,13 @@ async fn end(jetstream: &Arc<JetStream>, group: GroupId, complete: bool) -> bool
     false
 }
 
-/// `None` if this node can not say.
+/// Proposes the end of a restore. `None` if the outcome is unknown.
 async fn end_here(jetstream: &JetStream, group: GroupId, complete: bool) -> Option<bool> {
     let command = MetaCommand::EndRestore { now: jetstream.clock().now(), group, complete };
     match jetstream.meta().propose(&command).await {
         Ok(MetaReply::Updated { .. }) => Some(true),
         Ok(MetaReply::Deleted(_)) => Some(false),
-        // It has ended: by this call, asked before, or because somebody deleted the stream.
+        // Already ended, by an earlier attempt of this request or by deletion of the stream.
         Ok(MetaReply::Rejected(_)) => {
             Some(jetstream.meta().read(|machine| machine.stream_of_group(group).is_some()))
         }
@@ -158,8 +157,8 @@ async fn end_here(jetstream: &JetStream, group: GroupId, complete: bool) -> Opti
     }
 }
 
-/// Deletes a stream whose restore does not run where it is led: its node is gone, or was gone for a while. Looks for as
-/// long as the stream is one that is being restored.
+/// Deletes a restoring stream whose leader has no restore task, because the node that ran it is or was down.
+/// Polls until the stream is no longer restoring.
 pub async fn look_for_abandoned(jetstream: Arc<JetStream>, group: GroupId) {
     loop {
         tokio::time::sleep(BEGIN_PATIENCE).await;
@@ -176,7 +175,7 @@ pub async fn look_for_abandoned(jetstream: Arc<JetStream>, group: GroupId) {
     }
 }
 
-/// Starts the task of a restore, if this node leads the stream. Gives the subject where it listens.
+/// Starts a restore task if this node leads the stream. Returns the subject it listens on.
 fn start(jetstream: &Arc<JetStream>, group: GroupId, client: advisory::ClientInfo) -> Option<String> {
     let Led { replica, .. } = jetstream.led(group)?;
     let assignment = replica.assignment();
@@ -211,7 +210,7 @@ enum Failed {
     Archive(#[from] BadArchive),
     #[error("{0}")]
     Content(String),
-    /// A rule refused it, in words of its own.
+    /// Rejected with an API error of its own.
     #[error("{0}")]
     Refused(ApiError),
     #[error("the server that took it lost the lead of the stream")]
@@ -240,20 +239,20 @@ struct Restore {
     name: String,
     storage: StorageType,
     placing: Placing,
-    /// In the order of the log.
+    /// Blocks in flight, in log order.
     under_way: VecDeque<UnderWay>,
-    /// Of the archive, so far.
+    /// Archive bytes received so far.
     bytes: u64,
 }
 
-/// A block on its way, and the room that it takes.
+/// A block in flight, with its quota charge.
 struct UnderWay {
     proposal: Proposal,
     bytes: usize,
     _charge: Charge,
 }
 
-/// How far into an archive a restore is.
+/// The next expected part of an archive.
 enum Expected {
     State,
     Consumers { left: u64, state: StreamState },
@@ -297,12 +296,12 @@ impl Restore {
         self.answer(&reply, &text);
     }
 
-    /// Takes chunks until the client says that this was all. `reply` is where the answer to the last of them goes.
+    /// Receives chunks until the client signals the end. Sets `reply` to the last chunk's reply subject.
     async fn fill(&mut self, reply: &mut Bytes) -> Result<(), Failed> {
         let taking = Arc::clone(&self.jetstream.transfers().taking);
         let Ok(_place) = tokio::time::timeout(PLACE_PATIENCE, taking.wait(&self.account)).await else {
             match self.open.inbox.next().now_or_never() {
-                // Its client is about to leave without an answer.
+                // Its client is about to time out.
                 Some(Some(first)) => *reply = first.reply,
                 Some(None) if !self.open.inbox.is_overrun() => return Err(Failed::Superseded),
                 Some(None) | None => {}
@@ -409,7 +408,7 @@ impl Restore {
         }
     }
 
-    /// Proposes a block behind those that are on their way.
+    /// Proposes a block after those in flight.
     async fn place(&mut self, block: Bytes) -> Result<(), Failed> {
         while self.under_way.len() >= UNDER_WAY_MAX
             || self.under_way.iter().map(|block| block.bytes).sum::<usize>() >= UNDER_WAY_BYTES_MAX
@@ -424,7 +423,7 @@ impl Restore {
                 self.under_way.push_back(UnderWay { proposal, bytes: block.len(), _charge: charge });
                 Ok(())
             }
-            // Nothing of it got in, and what comes next must not get in before it.
+            // The block was not queued, and later blocks must not overtake it.
             Some(Err(ProposeError::Full)) => {
                 self.all_placed().await?;
                 self.decide(block, BLOCK).await
@@ -433,7 +432,7 @@ impl Restore {
         }
     }
 
-    /// Waits until the first of the blocks that are on their way is applied.
+    /// Waits until the oldest block in flight is applied.
     async fn placed(&mut self) -> Result<(), Failed> {
         match self.under_way.pop_front() {
             Some(first) => applied(first.proposal.await),
@@ -448,7 +447,7 @@ impl Restore {
         Ok(())
     }
 
-    /// Has the group decide something, however full its queue is now.
+    /// Proposes a command and waits for it, retrying while the group's queue is full.
     async fn decide(&self, command: Bytes, kind: u8) -> Result<(), Failed> {
         loop {
             match self.replica.group().propose(kind, command.clone()).await {
@@ -468,7 +467,7 @@ impl Restore {
         }
     }
 
-    /// The answer when all went well.
+    /// The response to a successful restore.
     async fn restored(&self, group: GroupId) -> Result<Vec<u8>, ApiError> {
         let revision = self.jetstream.meta().read(|machine| {
             machine.stream_of_group(group).map_or(self.replica.assignment().revision, |known| known.revision)
@@ -489,7 +488,7 @@ impl Restore {
 }
 
 impl Expected {
-    /// Behind the last consumer messages are next.
+    /// Advances to the messages after the last consumer.
     fn settled(self) -> Self {
         match self {
             Self::Consumers { left: 0, state } => {
@@ -512,7 +511,7 @@ fn applied(outcome: levee_raft::Outcome) -> Result<(), Failed> {
     }
 }
 
-/// The state in an archive, if it can be that of a stream. The words are nats-server's.
+/// Parses and validates an archive's stream state. The error texts match nats-server.
 fn checked_state(document: &[u8]) -> Result<StreamState, Failed> {
     let state: StreamState = serde_json::from_slice(document)
         .map_err(|error| Failed::Content(format!("error in state.json: {error}")))?;
@@ -531,7 +530,7 @@ fn checked_state(document: &[u8]) -> Result<StreamState, Failed> {
     let Some(missing) = (last - first + 1).checked_sub(messages) else {
         return Err(Failed::content("invalid stream state: message count exceeds sequence range"));
     };
-    // Without messages nothing is kept of the others.
+    // An empty stream stores nothing for its gaps.
     if messages > 0 && missing > GAP_MAX {
         let why =
             format!("invalid stream state: {missing} sequences without a message are more than {GAP_MAX}");
@@ -540,7 +539,8 @@ fn checked_state(document: &[u8]) -> Result<StreamState, Failed> {
     Ok(state)
 }
 
-/// A client may publish on any text that the protocol can carry, so an archive may have it, too; and any header block.
+/// Validates a subject. An archive may contain any subject that the protocol can carry, and any header block,
+/// because clients may publish them.
 fn check_subject(seq: u64, subject: &[u8]) -> Result<(), Failed> {
     if has_empty_token(subject) || subject.iter().any(|byte| b" \t\r\n".contains(byte)) {
         return Err(Failed::Content(format!("message sequence {seq} has an invalid subject")));
@@ -560,7 +560,7 @@ mod tests {
     use crate::session::testing::wait_until;
     use crate::transfer::Inbox;
 
-    /// A stream that waits for its archive, and where that is to be put.
+    /// A stream awaiting its archive, and the restore's inbox.
     async fn awaiting(jetstream: &Arc<JetStream>) -> (Arc<Replica>, Arc<Inbox>) {
         let account = AccountName::global();
         let config = StreamConfig {
@@ -616,7 +616,7 @@ mod tests {
         let written = || replica.group().status().last_index.unwrap_or(0);
         let before = written();
 
-        // Nothing is applied while somebody reads.
+        // Nothing is applied while the read lock is held.
         let are_written = replica.read(|_, _| {
             send(&inbox, writer.take());
             send(&inbox, Vec::new());

@@ -1,5 +1,5 @@
-//! Few archives are on their way at a time, as each may need much memory. So that all accounts find a place for theirs, some
-//! places are only for those that have none, and a client that hardly goes on with its archive is given up.
+//! Limits concurrent transfers, as each may need much memory. For fairness, some permits are reserved for
+//! accounts that hold none, and transfers of very slow clients are aborted.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,28 +11,28 @@ use tokio::sync::Notify;
 use crate::runtime::clock;
 
 const PLACES: usize = 8;
-/// Further ones, for accounts that have none.
+/// Extra permits for accounts that hold none.
 const FIRST_PLACES: usize = 4;
-/// How long a client may do nothing.
+/// How long a client may be idle.
 const PATIENCE_MAX: Duration = Duration::from_secs(5);
-/// Who takes or sends less of an archive in a second is waited for no longer than that, however often it does a little.
+/// Minimum transfer rate. A slower client times out even if it is never idle for long.
 const BYTES_PER_SECOND_MIN: u32 = 16 << 10;
 
-/// Who has the places, by account.
+/// The permits in use, by account.
 #[derive(Default)]
 pub(super) struct Places {
     taken: Mutex<Vec<AccountName>>,
     given_back: Notify,
 }
 
-/// One of them, until it is dropped.
+/// A transfer permit, released on drop.
 pub(super) struct Place {
     places: Arc<Places>,
     account: AccountName,
 }
 
 impl Places {
-    /// A place, if there is one for this account.
+    /// Acquires a permit if one is available to this account.
     pub(super) fn take(self: &Arc<Self>, account: &AccountName) -> Option<Place> {
         let mut taken = self.taken.lock();
         let places = if taken.contains(account) { PLACES } else { PLACES + FIRST_PLACES };
@@ -43,7 +43,7 @@ impl Places {
         Some(Place { places: Arc::clone(self), account: account.clone() })
     }
 
-    /// The same, as soon as there is one.
+    /// Waits for a permit.
     pub(super) async fn wait(self: &Arc<Self>, account: &AccountName) -> Place {
         loop {
             let given_back = self.given_back.notified();
@@ -66,7 +66,7 @@ impl Drop for Place {
     }
 }
 
-/// How much longer a client is waited for.
+/// The remaining time budget for waiting on a client.
 pub(super) struct Patience(Duration);
 
 impl Default for Patience {
@@ -76,7 +76,7 @@ impl Default for Patience {
 }
 
 impl Patience {
-    /// Waits for something that the client does. `None` if it takes too long.
+    /// Waits for the client, spending the budget. `None` on timeout.
     pub(super) async fn wait<T>(&mut self, client: impl Future<Output = T>) -> Option<T> {
         let begun = clock::monotonic();
         let done = tokio::time::timeout(self.0, client).await;
@@ -84,7 +84,7 @@ impl Patience {
         done.ok()
     }
 
-    /// So much more of the archive has gone its way.
+    /// Replenishes the budget for bytes transferred.
     pub(super) fn earn(&mut self, bytes: usize) {
         let earned = Duration::from_secs(bytes as u64) / BYTES_PER_SECOND_MIN;
         self.0 = (self.0 + earned).min(PATIENCE_MAX);

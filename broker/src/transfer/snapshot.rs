@@ -1,8 +1,8 @@
-//! A stream becomes an archive, sent to a client in chunks.
+//! Sends a stream to a client as an archive, in chunks.
 //!
-//! The stream goes on meanwhile, and the archive holds what it held at the beginning. Messages are read a slice at a
-//! time, so that applying goes on, and no more is in memory than a slice, what waits for acks, and what was removed
-//! before it was read. Flow control, statuses and their texts are nats-server's.
+//! The stream keeps running, and the archive has its contents as of the start. Messages are read a slice at a
+//! time so that apply is not blocked. Memory holds only a slice, the unacked chunks, and messages removed
+//! before they were read. Flow control, statuses and their texts match nats-server.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,36 +22,36 @@ use crate::transfer::reading::Reading;
 use crate::transfer::shares::{Patience, Place};
 use crate::transfer::{ENTRY_BYTES_MAX, Open};
 
-/// How long somebody may take to subscribe to where the archive goes.
+/// How long the client may take to subscribe to the deliver subject.
 const INTEREST_PATIENCE: Duration = Duration::from_secs(2);
 const INTEREST_LOOK_INTERVAL: Duration = Duration::from_millis(5);
-/// The answer to the call has so much of a start before the first chunk.
+/// Delay before the first chunk, so that the API response arrives first.
 const HEAD_START: Duration = Duration::from_millis(10);
 
 /// A stream at the moment at which its archive begins.
 pub struct Snapshot {
     /// Its configuration.
     pub config: StreamConfig,
-    /// What it holds.
+    /// Its state.
     pub state: StreamState,
     consumers: Vec<(String, ArchivedConsumer)>,
     reading: Arc<Reading>,
     created: i64,
-    /// Among those that are sent.
+    /// The transfer permit.
     _place: Place,
 }
 
-/// Who gets an archive.
+/// The client that receives an archive.
 pub struct Receiver {
-    /// Whose stream.
+    /// The stream's account.
     pub account: AccountName,
-    /// What was asked for.
+    /// The snapshot request.
     pub request: SnapshotRequest,
-    /// Who asked, for advisories.
+    /// The requesting client, for advisories.
     pub client: advisory::ClientInfo,
 }
 
-/// Why an archive was not sent to its end.
+/// Why a snapshot was aborted.
 #[derive(Debug, thiserror::Error)]
 enum GivenUp {
     #[error("no interest")]
@@ -63,7 +63,7 @@ enum GivenUp {
 }
 
 impl Snapshot {
-    /// Takes down what the archive begins with. Fails if this node sends enough others.
+    /// Captures the stream's state and consumers. Fails if this node is at its snapshot limit.
     pub fn of(jetstream: &JetStream, replica: &Replica, request: &SnapshotRequest) -> Result<Self, ApiError> {
         let place = jetstream.transfers().begin_to_send(&replica.assignment().account)?;
         Ok(replica.read(|machine, _| {
@@ -101,7 +101,7 @@ impl Snapshot {
     }
 }
 
-/// Nobody is to rely on an archive that can not be restored.
+/// Rejects a consumer document that is too large to be restored.
 fn check_document(consumer: &str, bytes: usize) -> Result<(), GivenUp> {
     if bytes <= ENTRY_BYTES_MAX {
         return Ok(());
@@ -114,7 +114,7 @@ fn json(document: &impl serde::Serialize) -> Vec<u8> {
     serde_json::to_vec(document).expect("these documents have string keys and memory does not fail")
 }
 
-/// Sends the archive, to its end or to a status that says why not.
+/// Sends the archive, ending with a success or error status.
 pub async fn send(jetstream: Arc<JetStream>, replica: Arc<Replica>, to: Receiver, snapshot: Snapshot) {
     let start = jetstream.clock().now();
     let stream = snapshot.config.name.clone();
@@ -138,7 +138,7 @@ pub async fn send(jetstream: Arc<JetStream>, replica: Arc<Replica>, to: Receiver
     };
     let sent = sending.archive(&jetstream, &replica, snapshot).await;
     let header = match &sent {
-        // As nats-server has it: an archive of less than a chunk ends without a status.
+        // As in nats-server, an archive smaller than a chunk ends without a status.
         Ok(()) if sending.index == 0 => Vec::new(),
         Ok(()) => HeaderBuilder::status(204, "").finish(),
         Err(GivenUp::NoInterest) => HeaderBuilder::status(408, "No Interest").finish(),
@@ -164,7 +164,7 @@ struct Sending {
     /// Bytes of the archive that were not sent yet.
     waiting: BytesMut,
     in_flight: usize,
-    /// With whoever sends the acks.
+    /// The time budget for the client's acks.
     patience: Patience,
     /// Chunks that were sent.
     index: usize,
@@ -207,7 +207,7 @@ impl Sending {
         Ok(())
     }
 
-    /// Sends what makes whole chunks of what is ready.
+    /// Sends the buffered data that fills whole chunks.
     async fn chunks(&mut self, writer: &mut Writer) -> Result<(), GivenUp> {
         self.waiting.extend_from_slice(&writer.take());
         let chunk_bytes = self.to.request.chunk_bytes();
@@ -235,7 +235,7 @@ impl Sending {
         Ok(())
     }
 
-    /// Waits until another chunk may be on its way.
+    /// Waits until the flow-control window allows another chunk.
     async fn slot(&mut self) -> Result<(), GivenUp> {
         self.in_flight = self.in_flight.saturating_sub(self.open.inbox.take_all());
         if self.in_flight < self.to.request.in_flight_max() {
@@ -251,8 +251,9 @@ impl Sending {
         }
     }
 
-    /// Waits until somebody has subscribed to where the archive goes. Clients do that after they got the answer to
-    /// their call, and may have a wildcard there before, behind which nobody waits yet; it is the last resort.
+    /// Waits for a literal subscription to the deliver subject. Clients subscribe after the API response, and
+    /// may already have a matching wildcard on which nothing is waiting yet; that is accepted only after the
+    /// timeout.
     async fn interested(&mut self) -> Result<(), GivenUp> {
         let subject = self.to.request.deliver_subject.as_bytes();
         let mut waited = Duration::ZERO;
