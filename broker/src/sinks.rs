@@ -213,7 +213,7 @@ mod tests {
     const NODE: NodeId = NodeId(1);
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_publish_is_refused_at_once_if_its_stream_went_after_it_was_routed() {
+    async fn a_publish_fails_at_once_if_its_stream_was_deleted_after_routing() {
         let jetstream = lonely(NODE, &MemoryDisk::new(), &LocalNetwork::new(7));
         let (account, group) = (AccountName::global(), create(&jetstream, "ORDERS", NODE).group);
         let mut inbox = Inbox::subscribe(jetstream.router(), &account, b"publisher", 1 << 20);
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn who_acks_or_pulls_waits_for_a_leader_that_is_behind() {
+    async fn acks_and_pulls_get_backpressure_from_a_congested_leader() {
         let (jetstream, leader) = (lonely(NODE, &MemoryDisk::new(), &LocalNetwork::new(7)), NodeId(2));
         let stream = create(&jetstream, "ORDERS", leader);
         jetstream.directory().adopt(stream.group, Some(&stream));
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn streams_of_an_account_that_may_have_none_any_more_are_not_reached() {
+    async fn streams_of_an_account_without_jetstream_are_unreachable() {
         let jetstream = lonely(NODE, &MemoryDisk::new(), &LocalNetwork::new(7));
         let stream = create(&jetstream, "ORDERS", NODE);
         let (account, group) = (AccountName::parse("OLD").unwrap(), GroupId(stream.group.0 + 1));
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn who_asked_for_more_with_an_ack_while_the_leader_paused_asks_again() {
+    async fn a_next_ack_without_a_leader_gets_a_leadership_change_status() {
         let jetstream = lonely(NODE, &MemoryDisk::new(), &LocalNetwork::new(7));
         let (account, stream) = (AccountName::global(), create(&jetstream, "ORDERS", NODE));
         jetstream.directory().adopt(stream.group, Some(&stream));

@@ -117,7 +117,7 @@ mod tests {
     const SOON: Duration = Duration::from_secs(10);
 
     #[tokio::test]
-    async fn long_work_holds_up_only_what_came_behind_it_in_its_lane() {
+    async fn slow_work_delays_only_its_own_lane() {
         let (lanes, busy, other) = (Lanes::default(), (NodeId(2), GroupId(20)), (NodeId(2), GroupId(21)));
         let (go_on, wait) = channel::<()>();
         let (tell, done) = channel();

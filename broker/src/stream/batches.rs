@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn what_can_not_be_right_ends_the_batch() {
+    fn an_invalid_message_aborts_the_batch() {
         for (seq, commit, code) in [
             ("1", None, 10176),
             ("3", None, 10176),
@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn so_many_batches_are_open_and_no_more() {
+    fn the_number_of_open_batches_is_limited() {
         let mut batches = batches();
         for number in 0..OPEN_MAX {
             assert_eq!(offer(&mut batches, &number.to_string(), "1", None), Ok(None));
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_holds_so_many_bytes_of_open_batches_and_no_more() {
+    fn the_bytes_of_open_batches_are_limited() {
         let mut batches = batches();
         let rare = |seq| RareIntent { batch_id: Some("a"), batch_seq: Some(seq), ..Default::default() };
         let now = crate::runtime::clock::monotonic();
@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_that_is_idle_for_too_long_is_given_up() {
+    fn an_idle_batch_times_out() {
         let mut batches = batches();
         let start = crate::runtime::clock::monotonic();
         let rare = |id, seq| RareIntent { batch_id: Some(id), batch_seq: Some(seq), ..Default::default() };

@@ -658,7 +658,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_message_that_comes_again_is_published_again_if_another_leader_had_stored_it() {
+    async fn a_duplicate_is_republished_if_an_earlier_leader_stored_it() {
         let (account, now) = (AccountName::global(), Timestamp(1));
         let config = StreamConfig {
             duplicate_window: Nanos::from_secs(60),
@@ -692,7 +692,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn increments_of_a_fast_batch_behind_one_that_came_again_are_written_anew() {
+    async fn fast_batch_increments_after_a_duplicate_are_recomposed() {
         let (account, now) = (AccountName::global(), Timestamp(1));
         let config = StreamConfig {
             duplicate_window: Nanos::from_secs(60),
@@ -758,7 +758,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn what_comes_behind_a_large_block_is_in_the_next_one_in_order() {
+    async fn overflow_goes_into_the_next_block_in_order() {
         let config = StreamConfig { allow_atomic: true, ..StreamConfig::default() };
         let (jetstream, Logged { replica, .. }, composition, stream) = composing(config);
         let mut composer = Composer::new(&jetstream, Seq::NONE);

@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_kept_of_who_led_a_stream_that_is_deleted() {
+    fn a_deleted_stream_keeps_no_leader_entry() {
         let (directory, here, there) = (Directory::new(), NodeId(1), NodeId(2));
         directory.adopt(GroupId(20), Some(&assignment(20, "ORDERS", "orders.>")));
         directory.leads(GroupId(20), 4, here);
@@ -387,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_is_news_when_it_says_so_itself_and_only_once() {
+    fn only_the_first_announcement_of_a_leader_is_a_change() {
         let directory = Directory::new();
 
         directory.elected(GroupId(20), 4, NodeId(2));
@@ -401,7 +401,7 @@ mod tests {
     }
 
     #[test]
-    fn who_said_that_it_leads_is_not_forgotten_because_a_replica_here_does_not_know_yet() {
+    fn an_announced_leader_outranks_a_lagging_local_replica() {
         let (directory, here, there) = (Directory::new(), NodeId(1), NodeId(2));
         directory.leads(GroupId(20), 4, there);
 
@@ -416,7 +416,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_lost_node_led_has_no_leader_until_somebody_takes_over() {
+    fn groups_of_a_lost_node_are_leaderless_until_the_next_announcement() {
         let directory = Directory::new();
         directory.leads(GroupId(20), 4, NodeId(2));
         let before = directory.generation();

@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_does_not_answer_is_not_waited_for_again_for_a_while() {
+    async fn acks_are_not_deferred_for_a_while_after_a_timeout() {
         let mut route = Router::new().batch();
         let mut held = Held::default();
         let (never, told) = oneshot::channel();

@@ -766,7 +766,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn whom_a_stream_has_answered_it_forgets_when_it_is_quiet() {
+    async fn an_idle_stream_frees_its_cached_routes() {
         let jetstream = serving().await;
         let leader = leading(&jetstream, "s", None).await.leader;
         assert!(leader.ingest.accept_untracked(&AccountName::global(), message(b"s")).is_ok());
@@ -778,7 +778,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn what_other_nodes_send_for_a_stream_that_is_busy_holds_up_nothing_that_comes_behind_it() {
+    async fn a_busy_stream_does_not_block_the_peer_link() {
         let jetstream = serving().await;
         let replica = leading(&jetstream, "s", None).await.replica;
         let mut client = Inbox::subscribe(jetstream.router(), &AccountName::global(), b"client.>", 1 << 20);
@@ -813,7 +813,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_stream_waits_for_room_where_copies_of_its_messages_go() {
+    async fn a_stream_waits_for_a_full_republish_destination() {
         let (jetstream, account) = (serving().await, AccountName::global());
         jetstream.router().attach_services(StreamServices::new(Arc::clone(&jetstream)));
         let republish = Republish { src: "s".into(), dest: "copy".into(), headers_only: false };
@@ -847,7 +847,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn nobody_waits_to_place_copies_in_a_stream_that_waits_to_place_its_own() {
+    async fn republishing_may_exceed_the_queue_of_a_stream_that_is_itself_blocked() {
         let (_jetstream, _replica, ingest) = idle().await;
         let batch = Inbound { chunk: vec![0; 32 << 20].into(), ..message(b"s") };
         ingest.queue.lock().push(&AccountName::global(), batch, Arrival::Client, Origin::Untracked);

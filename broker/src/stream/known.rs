@@ -353,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_tell_each_other_no_more_than_sizes_for_the_sums_of_an_account() {
+    fn size_responses_contain_only_sizes() {
         let state = StreamState { bytes: 7, consumer_count: 3, ..StreamState::default() };
         let info = StreamInfo { state: state.clone(), ..StreamInfo::default() };
 
@@ -365,7 +365,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_is_connected_and_not_in_the_cluster_is_not_asked_what_it_knows_of_a_stream() {
+    async fn a_connected_non_member_is_not_queried() {
         let (here, other) = (NodeId(1), NodeId(2));
         let jetstream = lonely(here, &MemoryDisk::new(), &LocalNetwork::new(7));
         jetstream.peers().meet_silent(other, "n2", Bytes::new());

@@ -671,7 +671,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-    async fn what_comes_from_another_node_for_no_driver_waits_for_a_busy_stream_apart_from_its_link() {
+    async fn forwarded_requests_without_a_driver_do_not_block_the_link() {
         let (jetstream, Led { replica, .. }) = leading().await;
         let (account, group) = (AccountName::global(), replica.group_id());
         let mut client = Inbox::subscribe(jetstream.router(), &account, b"client", 1 << 20);

@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_stream_holds_and_its_time_are_known_while_it_is_busy() {
+    fn bytes_and_clock_are_readable_while_the_stream_is_locked() {
         let mut stream = Logged::new(StreamConfig { subjects: vec!["*".into()], ..StreamConfig::default() });
         let mut block = BlockBuilder::default();
         block.push(b"a", b"", b"stays");
@@ -358,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_waits_for_a_stream_while_what_replaces_it_is_loaded() {
+    fn a_reload_does_not_hold_the_lock_while_loading() {
         let mut stream = Logged::new(StreamConfig::default());
         let replica = Arc::clone(&stream.replica);
         let mut damaged = Batch::new();

@@ -159,7 +159,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_was_heard_just_now_is_not_shown_as_never_seen() {
+    fn a_peer_seen_just_now_is_not_shown_as_never_seen() {
         assert_eq!(nanos_ago(Duration::ZERO), 1);
         assert_eq!(nanos_ago(Duration::from_millis(2)), 2_000_000);
     }

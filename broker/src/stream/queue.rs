@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn who_asks_is_told_when_what_was_here_is_answered() {
+    fn a_barrier_completes_when_earlier_batches_are_answered() {
         let mut queue = queue(2);
         let mut told = queue.ask();
         let (account, batch) = arrived();
@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_proposed_again_is_waited_for() {
+    fn a_barrier_waits_for_requeued_batches() {
         let mut queue = queue(2);
         let mut told = queue.ask();
 
@@ -364,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_is_closed_takes_nothing() {
+    fn a_closed_queue_accepts_nothing() {
         let mut queue = queue(3);
         assert!(queue.take().is_some());
         let (account, batch) = arrived();

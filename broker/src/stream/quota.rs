@@ -646,7 +646,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_counts_once_whoever_leads_it_and_while_nobody_does() {
+    fn a_stream_counts_once_across_leader_changes_and_without_a_leader() {
         let (quota, meta) = (bounded(), meta(&[1]));
         quota.take_report(report(&holds(ONE, 1, 300)));
 
@@ -679,7 +679,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_on_its_way_counts_whenever_it_is_looked() {
+    fn blocks_in_flight_count_whenever_usage_is_sampled() {
         let (quota, meta) = (bounded(), meta(&[1]));
         let admit = |bytes| quota.admit(&stream("A", StorageType::File, 1), bytes);
 
@@ -700,7 +700,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bound_that_changes_counts_what_is_there_and_on_its_way() {
+    fn a_changed_limit_counts_stored_and_in_flight_bytes() {
         let (quota, meta) = (bounded(), meta(&[1]));
         let admit = |bytes| quota.admit(&stream("A", StorageType::File, 1), bytes);
         let bound = |max_storage| {
@@ -722,7 +722,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_are_told_what_changed_and_one_that_comes_all_that_it_may_not_know() {
+    fn peers_get_deltas_and_new_peers_a_full_report() {
         let (quota, meta) = (bounded(), meta(&[1, 1]));
         let (before, led) = (holds(ONE, 4, 100), holds(ONE, 4, 150));
         assert_eq!(changes(&before, &led), led);
@@ -742,7 +742,7 @@ mod tests {
     }
 
     #[test]
-    fn a_report_that_is_none_changes_nothing() {
+    fn a_malformed_report_changes_nothing() {
         let quota = Quota::new(None, None, []);
 
         quota.take_report(Bytes::from_static(b"{\"A\":"));

@@ -57,7 +57,7 @@ mod tests {
     }
 
     #[test]
-    fn each_reader_gets_what_came_since_it_looked() {
+    fn each_reader_gets_the_removals_since_its_last_read() {
         let mut removals = Removals::default();
         removals.push(Seq(1), Seq(4));
         let looked = removals.next();
@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn only_so_much_is_remembered() {
+    fn retained_ranges_are_bounded() {
         let mut removals = Removals::default();
         for seq in 0..RUNS_MAX as u64 + 10 {
             removals.push(Seq(seq), Seq(seq));

@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_message_for_a_time_of_day_waits_for_it_though_the_streams_clock_is_ahead() {
+    async fn an_absolute_schedule_uses_the_wall_clock_when_the_stream_clock_is_ahead() {
         let (jetstream, replica) = leading(&AccountName::global()).await;
         let now = jetstream.clock().now();
         let after = |hours: i64| now.plus(Nanos::from_secs(3600 * hours));

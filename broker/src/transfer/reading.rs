@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn an_archive_that_would_need_too_many_copies_is_given_up_and_the_stream_goes_on() {
+    fn an_archive_that_needs_too_many_copies_is_aborted_and_the_stream_continues() {
         let names: Vec<String> = (0..COPIES_BYTES_MAX / LARGE + 1).map(|number| number.to_string()).collect();
         let names: Vec<&str> = names.iter().map(String::as_str).collect();
         let mut keys = Keys::new();
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn an_archive_is_given_up_when_another_node_says_what_the_stream_holds() {
+    fn an_archive_is_aborted_when_a_raft_snapshot_is_installed() {
         let mut keys = Keys::new();
         keys.put(&["a"], b'1', 1);
         let reading = keys.begin();

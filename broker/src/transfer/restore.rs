@@ -631,7 +631,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn what_is_larger_than_anybody_could_store_now_is_restored() {
+    async fn entries_above_the_current_limits_are_restored() {
         const UNACKED: u64 = 300_000;
         let jetstream = serving().await;
         let (replica, inbox) = awaiting(&jetstream).await;

@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn accounts_find_a_place_however_many_archives_another_one_has() {
+    async fn one_account_cannot_take_all_permits() {
         let places = Arc::new(Places::default());
         let accounts = ["A", "B", "C", "D", "E", "F"].map(|name| AccountName::parse(name).unwrap());
         let take_all = |account| std::iter::from_fn(|| places.take(account)).collect::<Vec<Place>>();
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_does_a_little_now_and_then_is_given_up_like_who_does_nothing() {
+    async fn a_very_slow_client_times_out_like_an_idle_one() {
         let chunks = async |bytes: usize| {
             let mut patience = Patience::default();
             let mut count = 0;

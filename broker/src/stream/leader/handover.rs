@@ -176,7 +176,7 @@ mod tests {
     use crate::stream::testing::create_consumer;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn who_delivers_without_acks_stands_still_while_its_stream_is_handed_over() {
+    async fn consumers_without_acks_pause_during_a_leadership_transfer() {
         let (jetstream, Led { replica, leader }) = leading().await;
         let mut client = Inbox::subscribe(jetstream.router(), &AccountName::global(), b"client", 1 << 20);
         let (name, deliver_subject) = (ConsumerName::parse("C").unwrap(), "client".into());
