@@ -520,7 +520,7 @@ impl JetStream {
         let meta = self.meta.group().and_then(|group| Some(group.transfer(self.successor(group)?)));
         let (streams, meta) = join(join_all(streams), OptionFuture::from(meta)).await;
         for error in streams.into_iter().chain(meta).filter_map(Result::err) {
-            tracing::debug!("not handed over: {error}");
+            tracing::debug!("leadership transfer failed: {error}");
         }
     }
 

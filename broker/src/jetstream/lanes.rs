@@ -67,7 +67,7 @@ impl Lanes {
         };
         if needs_thread {
             let lanes = self.clone();
-            tasks::spawn_blocking("work for other nodes", move || lanes.work_off());
+            tasks::spawn_blocking("peer requests", move || lanes.work_off());
         }
         true
     }
@@ -77,7 +77,7 @@ impl Lanes {
         while let Some((lane, work)) = self.next(done) {
             // A panic must not stop the work queued behind it.
             if catch_unwind(AssertUnwindSafe(work)).is_err() {
-                tracing::error!("work for node {} on group {} panicked", lane.0, lane.1);
+                tracing::error!("request from server {} for group {} panicked", lane.0, lane.1);
             }
             done = Some(lane);
         }

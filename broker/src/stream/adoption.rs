@@ -107,7 +107,7 @@ async fn configure(jetstream: &JetStream, replica: &Replica, assignment: &Stream
     let reply = replica.propose(&command).await;
     if let Ok(Reply::Rejected(error)) = &reply {
         tracing::error!(
-            "stream '{}' refuses the configuration that meta decided: {}",
+            "stream '{}' rejected its assigned configuration: {}",
             assignment.config.name,
             error.description
         );

@@ -505,7 +505,7 @@ impl Composer {
                 replica.read(|machine, view| if machine.is_live(seq) { view.record(seq) } else { Ok(None) });
             record.unwrap_or_else(|error| {
                 let stream = &replica.assignment().config.name;
-                tracing::error!("message {seq} of stream '{stream}' is not published again: {error}");
+                tracing::error!("failed to republish message {seq} of stream '{stream}': {error}");
                 None
             })
         });

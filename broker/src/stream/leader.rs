@@ -581,7 +581,7 @@ impl Leader {
             // The stream keeps running during the scan, and the consumer's requests are buffered.
             Ok(Built::Unread(survey)) => {
                 let (leader, name) = (Arc::downgrade(self), name.clone());
-                self.tasks.spawn("count what is pending", async move {
+                self.tasks.spawn("count pending messages", async move {
                     let is_wanted = || {
                         leader.strong_count() > 0
                             && replica.read(|machine, _| machine.consumer(&name).is_some())
@@ -594,11 +594,11 @@ impl Leader {
             }
             Err(error) => {
                 tracing::error!(
-                    "consumer '{name}' of stream '{}' can't start and is tried again: {error}",
+                    "consumer '{name}' of stream '{}' failed to start; retrying: {error}",
                     replica.assignment().config.name
                 );
                 let (leader, name) = (Arc::downgrade(self), name.clone());
-                self.tasks.spawn("start a consumer again", async move {
+                self.tasks.spawn("retry consumer start", async move {
                     tokio::time::sleep(DRIVER_RETRY).await;
                     if let Some(leader) = leader.upgrade() {
                         leader.start_driver(&name, beginning);

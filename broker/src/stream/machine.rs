@@ -57,7 +57,7 @@ impl Cleaner {
                 }
             };
             if let Err(error) = cleaned {
-                tracing::warn!("space of removed messages can't be given back yet: {error}");
+                tracing::warn!("cannot reclaim the space of removed messages yet: {error}");
             }
             self.running.store(false, Ordering::SeqCst);
             // A caller of `tell` in between saw `running` set and relies on this run.
@@ -191,7 +191,7 @@ fn apply(replica: &Replica, log_index: u64, command: &StreamCommand) -> Result<R
     let forgotten = machine.take_forgotten();
     drop(machine);
     if let Some(forgotten) = forgotten {
-        tasks::spawn_blocking("drop what a stream forgot", move || drop(forgotten));
+        tasks::spawn_blocking("drop evicted stream state", move || drop(forgotten));
     }
     if !outcome.events.is_empty() && replica.leader.load().is_some() {
         replica.events.lock().extend(outcome.events);

@@ -108,7 +108,7 @@ async fn store(
         Ok(Ok(Reply::Publish(replies))) => replies,
         Ok(Ok(Reply::Rejected(error))) => return Err(NotStored(error.to_string())),
         Err(ProposeError::NoRoom) => return Err(NotStored(ApiError::insufficient_resources().to_string())),
-        Ok(_) | Err(_) => return Err(NotStored::because("nobody knows what became of it")),
+        Ok(_) | Err(_) => return Err(NotStored::because("the outcome is unknown")),
     };
     if let Some(composition) = composition {
         let mut route = jetstream.router().batch();

@@ -36,7 +36,7 @@ pub async fn run(jetstream: Arc<JetStream>, replica: Arc<Replica>, clock: Clock,
     let ahead = clock.ahead();
     if ahead > AHEAD_MAX {
         tracing::warn!(
-            "stream '{}' goes by a time that is {} s ahead, because a clock was wrong: until the right time has caught up, its new messages bear that time, and what expires is kept a little longer",
+            "the clock of stream '{}' is {} s ahead because a server's clock was wrong: until the wall clock catches up, new messages get the stream's time and expiry is slightly delayed",
             replica.assignment().config.name,
             ahead.to_std().as_secs()
         );

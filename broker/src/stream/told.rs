@@ -83,7 +83,7 @@ pub fn on_asked(jetstream: &Arc<JetStream>, node: NodeId, mut frame: Bytes) {
     let Some(Led { leader, .. }) = jetstream.led(group) else { return };
     let told = leader.ingest.told();
     let jetstream = Arc::downgrade(jetstream);
-    tasks::spawn("tell a peer what is stored", async move {
+    tasks::spawn("reply to a publish barrier", async move {
         let _ = told.await;
         if let Some(jetstream) = jetstream.upgrade() {
             let token = Bytes::copy_from_slice(&token.to_le_bytes());

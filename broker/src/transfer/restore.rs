@@ -169,7 +169,7 @@ pub async fn look_for_abandoned(jetstream: Arc<JetStream>, group: GroupId) {
             return;
         }
         if !jetstream.transfers().has(group) {
-            tracing::warn!("a restore was cut off; what it left of its stream is deleted");
+            tracing::warn!("a restore was interrupted; deleting its partial stream");
             end(&jetstream, group, false).await;
         }
     }
@@ -213,15 +213,15 @@ enum Failed {
     /// Rejected with an API error of its own.
     #[error("{0}")]
     Refused(ApiError),
-    #[error("the server that took it lost the lead of the stream")]
+    #[error("the receiving server lost leadership of the stream")]
     Leadership,
     #[error("restore for stream '{0}' is stalled")]
     Stalled(String),
     #[error("restore for stream '{0}' requires reply subject for each chunk")]
     NoReply(String),
-    #[error("more was sent than was answered")]
+    #[error("restore exceeded its flow-control window")]
     Overrun,
-    #[error("it was begun again")]
+    #[error("superseded by a newer restore")]
     Superseded,
 }
 

@@ -149,7 +149,7 @@ pub async fn send(jetstream: Arc<JetStream>, replica: Arc<Replica>, to: Receiver
     sending.route.flush();
     let error = sent.err().map(|why| why.to_string()).unwrap_or_default();
     if !error.is_empty() {
-        tracing::warn!("snapshot of stream '{stream}' was given up: {error}");
+        tracing::warn!("snapshot of stream '{stream}' was aborted: {error}");
     }
     let end = jetstream.clock().now();
     let complete = Advisory::SnapshotComplete { stream, start, end, client, error };

@@ -97,7 +97,7 @@ impl Leader {
         let still = StandStill(&self.still);
         tokio::time::sleep(STEP_MAX).await;
         if tokio::time::timeout(REPORT_PATIENCE, self.reported(replica)).await.is_err() {
-            tracing::debug!("what consumers of group {} did is not in the log yet", replica.group_id());
+            tracing::debug!("consumer progress of group {} is not committed yet", replica.group_id());
         }
         Some(still)
     }
