@@ -1,4 +1,4 @@
-//! Which accounts there are, what each may use, and who operates the cluster.
+//! The configured accounts, their limits, and which of them may operate the cluster.
 
 use std::collections::BTreeMap;
 
@@ -12,14 +12,14 @@ use crate::config::Config;
 #[derive(Debug)]
 pub struct Accounts {
     system: AccountName,
-    /// All of them, with what their streams may use if they may have any.
+    /// All accounts, with their limits if they have JetStream.
     known: BTreeMap<AccountName, Option<AccountLimits>>,
-    /// Whether there is one account for everybody, who then operates the cluster, too.
+    /// Whether all clients share one account, which then also operates the cluster.
     is_shared: bool,
 }
 
 impl Accounts {
-    /// Those of a configuration, the global one and the system's among them.
+    /// The accounts of a configuration, including the global and the system account.
     #[must_use]
     pub fn of(config: &Config) -> Self {
         let system = config.system_account();
@@ -29,25 +29,25 @@ impl Accounts {
         Self { system, known, is_shared: config.accounts.is_empty() }
     }
 
-    /// The account of those who operate the cluster.
+    /// The system account, which operates the cluster.
     #[must_use]
     pub fn system(&self) -> &AccountName {
         &self.system
     }
 
-    /// The names of all.
+    /// The names of all accounts.
     pub fn names(&self) -> impl Iterator<Item = &AccountName> {
         self.known.keys()
     }
 
-    /// What the streams of an account may use. `None` if it can have no streams.
+    /// An account's JetStream limits. `None` if it has no JetStream.
     #[must_use]
     pub fn limits(&self, account: &AccountName) -> Option<AccountLimits> {
         self.known.get(account).copied().flatten()
     }
 
-    /// Whether an account may have streams. Those that it has from before, if it may not any more, stay on disk, and nobody
-    /// reaches them.
+    /// Whether an account has JetStream. If it loses it, its existing streams stay on disk but are
+    /// unreachable.
     #[must_use]
     pub fn may_have_streams(&self, account: &AccountName) -> bool {
         self.known.get(account).is_some_and(Option::is_some)
@@ -59,12 +59,12 @@ impl Accounts {
         self.known.contains_key(account)
     }
 
-    /// Those that may have streams, with what these may use.
+    /// The accounts that have JetStream, with their limits.
     pub fn with_streams(&self) -> impl Iterator<Item = (AccountName, AccountLimits)> {
         self.known.iter().filter_map(|(name, limits)| Some((name.clone(), (*limits)?)))
     }
 
-    /// Whether a call is for this account to make. Others are not answered.
+    /// Whether this account may make the request. Unauthorized requests get no response.
     #[must_use]
     pub fn may_call(&self, account: &AccountName, request: &Request<'_>) -> bool {
         let is_system = self.is_shared || *account == self.system;

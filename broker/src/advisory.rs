@@ -1,5 +1,5 @@
-//! Events become advisories on `$JS.EVENT`: published in the account of what they are about, on the leader only. Those of
-//! leaders and of nodes are (also) in the system account.
+//! Advisories on `$JS.EVENT`, published by the leader only, in the account of the affected asset. Leadership
+//! and node advisories (also) go to the system account.
 
 use levee_broker_core::consumer::{Advisory as Advice, UnpinReason};
 use levee_protocol::api::PeerInfo;
@@ -16,11 +16,11 @@ use crate::stream::Replica;
 use crate::stream::members::{followers, peer_id};
 
 const ID_CHARS: usize = 22;
-/// What a node tells of others' messages and calls is cut to about this size. Streams and other nodes take it like what clients
-/// publish, and no `max_payload` keeps it small.
+/// Approximate size to which a node's reports on client messages and requests are truncated. Streams and
+/// peers handle them like client publishes, but `max_payload` does not bound them.
 pub(crate) const TOLD_BYTES_MAX: usize = if cfg!(test) { 64 << 10 } else { 8 << 20 };
 
-/// Something happened to a message or to a priority group of a consumer.
+/// Publishes an event about a consumer's message or priority group.
 pub fn consumer(
     jetstream: &JetStream,
     route: &mut RouteBatch,
@@ -63,12 +63,12 @@ pub fn consumer(
     publish(jetstream, route, account, &advisory);
 }
 
-/// A stream came, went or changed.
+/// Reports that a stream was created, deleted or updated.
 pub fn stream_action(jetstream: &JetStream, account: &AccountName, stream: &str, action: Action) {
     publish_one(jetstream, account, &Advisory::StreamAction { stream: stream.to_owned(), action });
 }
 
-/// Who leads a stream, or that nobody can.
+/// Reports a stream's new leader, or its loss of quorum.
 pub fn stream_leadership(jetstream: &JetStream, replica: &Replica, leads: bool) {
     let assignment = replica.assignment();
     tell_both(jetstream, &assignment.account, replica.group(), |account, replicas| {
@@ -82,7 +82,7 @@ pub fn stream_leadership(jetstream: &JetStream, replica: &Replica, leads: bool) 
     });
 }
 
-/// The same for one of its consumers.
+/// Reports a consumer's new leader, or its loss of quorum.
 pub fn consumer_leadership(jetstream: &JetStream, replica: &Replica, consumer: &str, leads: bool) {
     let assignment = replica.assignment();
     tell_both(jetstream, &assignment.account, replica.group(), |account, replicas| {
@@ -96,7 +96,7 @@ pub fn consumer_leadership(jetstream: &JetStream, replica: &Replica, consumer: &
     });
 }
 
-/// This node leads the meta group.
+/// Reports that this node leads the meta group.
 pub fn meta_leadership(jetstream: &JetStream, group: &Group) {
     let identity = jetstream.identity();
     let advisory = Advisory::DomainLeaderElected {
@@ -107,7 +107,7 @@ pub fn meta_leadership(jetstream: &JetStream, group: &Group) {
     publish_one(jetstream, jetstream.accounts().system(), &advisory);
 }
 
-/// A node was removed from the cluster.
+/// Reports that a node was removed from the cluster.
 pub fn server_removed(jetstream: &JetStream, node: &NodeRegistration) {
     let advisory = Advisory::ServerRemoved {
         server: node.name.clone(),
@@ -117,7 +117,7 @@ pub fn server_removed(jetstream: &JetStream, node: &NodeRegistration) {
     publish_one(jetstream, jetstream.accounts().system(), &advisory);
 }
 
-/// This node can store nothing more.
+/// Reports that this node is out of storage.
 pub fn out_of_storage(jetstream: &JetStream) {
     let identity = jetstream.identity();
     let advisory = Advisory::ServerOutOfStorage {
@@ -129,8 +129,8 @@ pub fn out_of_storage(jetstream: &JetStream) {
     publish_one(jetstream, jetstream.accounts().system(), &advisory);
 }
 
-/// Tells the account of what happened to a group, and the system account, which is told the account, too. Who is in the
-/// group is only asked if somebody wants to hear it: there may be many to tell of.
+/// Publishes a group's event in its account, and in the system account with the account's name added. The
+/// members are listed only if there is interest, because there may be many groups to report on.
 fn tell_both(
     jetstream: &JetStream,
     account: &AccountName,
@@ -157,7 +157,7 @@ fn peers(jetstream: &JetStream, group: &Group) -> Vec<PeerInfo> {
     peers
 }
 
-/// An atomic batch was given up.
+/// Reports that an atomic batch was abandoned.
 pub fn batch_abandoned(
     jetstream: &JetStream,
     account: &AccountName,
@@ -169,7 +169,7 @@ pub fn batch_abandoned(
     publish_one(jetstream, account, &Advisory::BatchAbandoned { stream, batch, reason });
 }
 
-/// A consumer came or went.
+/// Reports that a consumer was created or deleted.
 pub fn consumer_action(
     jetstream: &JetStream,
     account: &AccountName,
@@ -181,7 +181,7 @@ pub fn consumer_action(
     publish_one(jetstream, account, &Advisory::ConsumerAction { stream, consumer, action });
 }
 
-/// A call of the API was answered.
+/// Reports an API request and its response.
 pub fn api_audit(
     jetstream: &JetStream,
     account: &AccountName,
@@ -189,7 +189,7 @@ pub fn api_audit(
     subject: &[u8],
     (request, response): (&[u8], &[u8]),
 ) {
-    // Calls are many, and who wants to hear of them is rare.
+    // Requests are frequent, and subscribers to their audit are rare.
     if !is_wanted(jetstream, account, b"$JS.EVENT.ADVISORY.API") {
         return;
     }
@@ -213,7 +213,7 @@ pub fn api_audit(
     publish_one(jetstream, account, &Advisory::ApiAudit(Box::new(audit)));
 }
 
-/// So many calls of the API were dropped, because there are too many.
+/// Reports the number of API requests dropped because of overload.
 pub fn api_limit_reached(jetstream: &JetStream, dropped: u64) {
     let advisory = Advisory::ApiLimitReached { server: jetstream.identity().name.clone(), dropped };
     publish_one(jetstream, jetstream.accounts().system(), &advisory);
@@ -239,13 +239,13 @@ pub fn client(jetstream: &JetStream, from: &router::ClientInfo) -> ClientInfo {
     }
 }
 
-/// Whether a client or a stream takes what is published on `subject`.
+/// Whether a client subscribes to `subject` or a stream captures it.
 fn is_wanted(jetstream: &JetStream, account: &AccountName, subject: &[u8]) -> bool {
     jetstream.router().has_interest(account, subject)
         || jetstream.directory().capturing(account, subject).is_some()
 }
 
-/// Publishes one that comes alone.
+/// Publishes a single advisory in a route batch of its own.
 pub fn publish_one(jetstream: &JetStream, account: &AccountName, advisory: &Advisory) {
     publish(jetstream, &mut jetstream.router().batch(), account, advisory);
 }

@@ -1,11 +1,11 @@
-//! What the configuration bounds besides storage.
+//! Configured limits other than storage.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use crate::config::Config;
 
-/// Bounds of the stream side.
+/// JetStream's limits.
 #[derive(Debug)]
 pub struct Limits {
     pending_bytes_max: AtomicUsize,
@@ -13,25 +13,25 @@ pub struct Limits {
     pub batches: BatchLimits,
 }
 
-/// Bounds of batches, atomic and fast.
+/// Limits of atomic and fast batches.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct BatchLimits {
     /// `max_inflight_per_stream`: open atomic batches of a stream. Default: 50.
     pub atomic_per_stream_max: usize,
-    /// The same for fast batches. Default: 1000.
+    /// Open fast batches of a stream. Default: 1000.
     pub fast_per_stream_max: usize,
     /// `max_inflight_total`: open atomic batches of all streams that a node leads. Default: 1000.
     pub atomic_on_node_max: usize,
-    /// The same for fast batches. Default: 50,000.
+    /// Open fast batches of all streams that a node leads. Default: 50,000.
     pub fast_on_node_max: usize,
     /// `max_msgs`: messages of an atomic batch. Default: 1000.
     pub messages_max: u64,
-    /// `timeout`: a batch to which nothing is added for so long is given up. Default: 10 s.
+    /// `timeout`: a batch that is idle this long is abandoned. Default: 10 s.
     pub idle_max: Duration,
 }
 
 impl BatchLimits {
-    /// Those of nats-server.
+    /// The defaults of nats-server.
     pub const DEFAULT: Self = Self {
         atomic_per_stream_max: 50,
         fast_per_stream_max: 1000,
@@ -49,7 +49,7 @@ impl Default for BatchLimits {
 }
 
 impl Limits {
-    /// Those of a configuration.
+    /// The limits of a configuration.
     #[must_use]
     pub fn of(config: &Config) -> Self {
         let batches = config.jetstream.as_ref().map_or(BatchLimits::DEFAULT, |jetstream| jetstream.batches);
@@ -58,7 +58,7 @@ impl Limits {
         limits
     }
 
-    /// Takes on what may change while the process runs.
+    /// Applies the reloadable limits.
     pub fn change(&self, config: &Config) {
         let max = usize::try_from(config.max_pending).unwrap_or(usize::MAX);
         self.pending_bytes_max.store(max, Ordering::Relaxed);

@@ -1,8 +1,8 @@
-//! The table of metric names of the message path, and the text that Prometheus reads. Names are part of what
-//! operators depend on: add, never rename.
+//! The metric names of the message path, and the Prometheus exposition text. Operators depend on the names:
+//! add, never rename.
 //!
-//! Nothing is counted here per message. Sessions and links count for themselves; when somebody asks, the sums are
-//! copied into gauges.
+//! Nothing is counted here per message. Sessions and links keep their own counters, whose sums are copied
+//! into the metrics on each scrape.
 
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -21,15 +21,15 @@ pub const CONNECTIONS_TOTAL: &str = "levee_connections_total";
 pub const SUBSCRIPTIONS: &str = "levee_subscriptions";
 /// Messages that clients published.
 pub const IN_MSGS: &str = "levee_in_msgs_total";
-/// Their bytes.
+/// Bytes that clients published.
 pub const IN_BYTES: &str = "levee_in_bytes_total";
 /// Messages delivered to clients.
 pub const OUT_MSGS: &str = "levee_out_msgs_total";
-/// Their bytes.
+/// Bytes delivered to clients.
 pub const OUT_BYTES: &str = "levee_out_bytes_total";
-/// Clients cut off for being slow.
+/// Clients disconnected for being slow.
 pub const SLOW_CONSUMERS: &str = "levee_slow_consumers_total";
-/// Clients cut off for not answering PING.
+/// Clients disconnected for not answering PING.
 pub const STALE_CONNECTIONS: &str = "levee_stale_connections_total";
 /// Times that a producer was stalled for a slow client.
 pub const STALLS: &str = "levee_stalls_total";
@@ -41,18 +41,18 @@ pub const PEER_SENT: &str = "levee_peer_sent_msgs_total";
 pub const PEER_RECEIVED: &str = "levee_peer_received_msgs_total";
 /// Messages not routed to a node because it was too far behind.
 pub const PEER_DROPPED: &str = "levee_peer_dropped_msgs_total";
-/// Bytes that wait for a node.
+/// Bytes queued for a node.
 pub const PEER_PENDING: &str = "levee_peer_pending_bytes";
 
 /// Publishes of other nodes' clients refused because a stream's queue was full.
 pub const FORWARDS_REFUSED: &str = "levee_forwarded_publishes_refused_total";
 
-/// Messages that consumers gave up and that were stored as dead letters.
+/// Messages stored as dead letters.
 pub const DEAD_LETTERS: &str = "levee_dead_letters_total";
 
 /// Streams that this server leads.
 const STREAM_LEADERS: &str = "levee_stream_leaders";
-/// Those of them whose leader tags prefer another replica.
+/// Streams led here whose leader tags prefer another replica.
 const LEADERS_MISPLACED: &str = "levee_stream_leaders_misplaced";
 /// Leaderships that this server transferred by itself, by reason.
 const LEADER_TRANSFERS: &str = "levee_leader_transfers_total";
@@ -61,17 +61,17 @@ pub(crate) const REASON_TAGS: &str = "leader_tags";
 /// The reason of a transfer that evens out leader counts.
 pub(crate) const REASON_BALANCE: &str = "balance";
 
-/// What the store refused for space. It counts that itself.
+/// Writes that the store rejected for lack of space. The store updates it.
 const DISK_FULL: &str = "levee_storage_disk_full_refusals_total";
-/// Whether the store failed. It says so itself.
+/// Whether the store failed. The store updates it.
 const STORAGE_FAILED: &str = "levee_storage_failed";
 
 const ADD_UP_INTERVAL: Duration = Duration::from_secs(5);
 
 static RECORDER: OnceLock<Option<PrometheusHandle>> = OnceLock::new();
 
-/// Begins to collect what all parts of the process count. Does nothing the second time, or if the embedding process
-/// collects metrics in its own way.
+/// Installs the process-wide metrics recorder. Does nothing the second time, or if the embedding process has
+/// its own recorder.
 pub fn install() {
     RECORDER.get_or_init(|| {
         let handle = PrometheusBuilder::new().install_recorder().ok()?;
@@ -121,8 +121,8 @@ pub(crate) fn count_leader_transfer(reason: &'static str) {
     counter!(LEADER_TRANSFERS, "reason" => reason).increment(1);
 }
 
-/// Brings the metrics of the message path up to date, before [`render`]. `peers` are all since the start, of which so many
-/// are connected.
+/// Updates the metrics of the message path before [`render`]. `peers` lists all peers since the start, and
+/// `connected` counts those connected now.
 pub fn observe(totals: &Totals, connected: usize, peers: &[PeerView]) {
     gauge!(CONNECTIONS).set(totals.connections as f64);
     counter!(CONNECTIONS_TOTAL).absolute(totals.total_connections);
@@ -147,7 +147,7 @@ pub fn observe(totals: &Totals, connected: usize, peers: &[PeerView]) {
     }
 }
 
-/// Adds up what was measured, now and then and for ever: what is not added up is kept until somebody calls [`render`].
+/// Runs the recorder's upkeep periodically, forever. Otherwise samples accumulate until [`render`] is called.
 pub async fn add_up() {
     let Some(recorder) = RECORDER.get().and_then(Option::as_ref) else { return };
     loop {
@@ -156,7 +156,7 @@ pub async fn add_up() {
     }
 }
 
-/// Everything that was counted, as Prometheus reads it; empty before [`install`].
+/// All metrics in the Prometheus text format; empty before [`install`].
 #[must_use]
 pub fn render() -> String {
     RECORDER.get().and_then(Option::as_ref).map(PrometheusHandle::render).unwrap_or_default()

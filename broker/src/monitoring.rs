@@ -1,4 +1,4 @@
-//! The node's answers to monitoring: facts gathered from its parts when somebody asks.
+//! The node's monitoring data, gathered from its components on request.
 
 mod health;
 
@@ -26,7 +26,7 @@ use crate::runtime::clock::{self, Clock};
 use crate::session::{ConnectionView, Sessions, SubscriptionView, Totals};
 use crate::stream::{Replica, members};
 
-/// How long one request reads to say what is pending for consumers. Prometheus waits ten seconds.
+/// How long one request may spend counting consumers' pending messages. Prometheus waits ten seconds.
 const READING_PATIENCE: Duration = Duration::from_secs(3);
 
 /// What `/healthz` without parameters reports of this server's JetStream.
@@ -34,23 +34,23 @@ pub(crate) fn stream_problems(jetstream: &JetStream) -> Vec<String> {
     health::problems(jetstream, &HealthQuestion::default()).into_iter().map(|problem| problem.error).collect()
 }
 
-/// The parts that know something.
+/// The components that monitoring reads from.
 pub struct Monitor {
     /// The server's public nkey.
     pub id: String,
     /// The server's name.
     pub name: String,
-    /// How it is configured.
+    /// The active configuration.
     pub in_force: Arc<ArcSwap<InForce>>,
-    /// Where it listens.
+    /// The listen addresses.
     pub addresses: Addresses,
     /// Its certificates, if it has any.
     pub keyring: Option<Arc<Keyring>>,
-    /// Those that clients of WebSocket are shown.
+    /// The certificates of the WebSocket listener.
     pub websocket_keyring: Option<Arc<Keyring>>,
     /// Bytes that streams on disk may use, as of the start.
     pub max_storage: u64,
-    /// Whether it lets clients in.
+    /// Whether clients are accepted.
     pub door: Door,
     /// When it started.
     pub started: Timestamp,
@@ -135,7 +135,7 @@ impl MonitoringSource for Monitor {
     fn routes(&self) -> Vec<RouteFacts> {
         let now = self.clock.now();
         let peers = self.peers.peers();
-        // Whoever is away keeps its number for when it comes back.
+        // A disconnected peer keeps its number for when it reconnects.
         let known = self.peers.all_peers();
         let number = |node: NodeId| known.iter().take_while(|peer| peer.node <= node).count() as u64;
         peers
@@ -211,7 +211,7 @@ impl MonitoringSource for Monitor {
     }
 
     fn health(&self, question: &HealthQuestion) -> Vec<HealthProblem> {
-        // Where nobody asked for streams, nothing is wrong without them.
+        // A node without JetStream configured is healthy without it.
         self.jetstream.as_ref().map_or_else(Vec::new, |jetstream| health::problems(jetstream, question))
     }
 
@@ -226,7 +226,7 @@ impl MonitoringSource for Monitor {
     }
 }
 
-/// `until` is now, or when it ended.
+/// `until` is the current time, or the time the connection closed.
 fn connection_facts(view: ConnectionView, until: Timestamp) -> ConnectionFacts {
     ConnectionFacts {
         cid: view.cid,
@@ -315,8 +315,8 @@ fn stream_facts(
     }
 }
 
-/// The consumers of a stream. Of those that this node does not lead, what is replicated is shown, which does not say what is
-/// pending. Those that it leads and can't tell of until the deadline are left out: exporters would read that as 0.
+/// The consumers of a stream. A follower shows their replicated state, without the pending count. A leader
+/// omits those it can't describe by the deadline, because exporters would read a missing count as 0.
 fn consumers(
     jetstream: &Arc<JetStream>,
     replica: &Arc<Replica>,
@@ -362,7 +362,7 @@ mod tests {
     use crate::stream::Led;
     use crate::stream::testing::create_consumer;
 
-    /// What a node tells that stores nothing.
+    /// The monitor of a node without a store.
     fn monitor(server: &Server, peers: &Arc<Peers>) -> Monitor {
         let client = Listen { host: "127.0.0.1".to_owned(), port: server.address.port() };
         Monitor {

@@ -2,12 +2,12 @@
 //!
 //! ```text
 //!   store ─▶ router, peers ─▶ sessions ─▶ listeners open ─▶ "Server is ready"
-//!     └────▶ bootstrap (founds, joins or finds its cluster) ─▶ meta group ─▶ stream groups
+//!     └────▶ bootstrap (creates, joins or finds its cluster) ─▶ meta group ─▶ stream groups
 //! ```
 //!
-//! Clients are let in before there is a cluster: core NATS needs none, and the JetStream API says that it is not
-//! available yet. Where there is one, they are let in when the node is in it and its streams have leaders. Who they are and what they
-//! are told is in [`clients`].
+//! Clients are accepted before a cluster exists: core NATS needs none, and the JetStream API reports that it
+//! is not available yet. If a cluster exists, they are accepted once the node has joined it and its streams
+//! have leaders. [`clients`] has their authentication and the information advertised to them.
 
 mod clients;
 mod cluster_port;
@@ -62,10 +62,10 @@ use crate::transfer::restore;
 use crate::upgrade;
 
 const NODE_ID_ROW: &str = "node_id";
-/// A node that stops hands its groups over and then waits this long at most for what is under way: entries of its groups,
-/// and messages to clients that are slow to take them.
+/// How long a stopping node waits, after transferring leadership, for work in flight: its groups' entries,
+/// and messages to slow clients.
 const STOP_PATIENCE: Duration = Duration::from_secs(5);
-/// Leaders tell everybody again what they lead, in case it was lost on the way.
+/// How often leaders repeat their announcements, in case one was lost.
 const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Why a node does not start.
@@ -76,9 +76,9 @@ pub enum StartError {
     Listen {
         /// The configured address.
         address: String,
-        /// Who was to connect there.
+        /// The port's purpose.
         purpose: &'static str,
-        /// What the system said.
+        /// The operating system's error.
         reason: String,
     },
     /// The certificates can't be used.
@@ -90,7 +90,7 @@ pub enum StartError {
     /// The meta group can't be opened.
     #[error("JetStream can not start: {0}")]
     Raft(#[from] levee_raft::Error),
-    /// The directory holds a node's id that is not one.
+    /// The store directory holds an invalid node id.
     #[error("store directory {0} holds a damaged node id; it was not written by Levee or is corrupt")]
     NodeId(String),
 }
@@ -98,7 +98,7 @@ pub enum StartError {
 /// Why a node stopped by itself. The log says more.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Stopped {
-    /// It was removed from the cluster, and has nothing left to come back for.
+    /// It was removed from the cluster and should not be restarted.
     Removed,
     /// Its store failed, or JetStream could not start. It may be started again.
     Failed,
@@ -121,7 +121,7 @@ pub struct Node {
 }
 
 impl Node {
-    /// Opens the store and the ports and lets clients in.
+    /// Opens the store and the ports, and starts accepting clients.
     pub async fn start(config: Config) -> Result<Self, StartError> {
         crate::metrics::install();
         let config = Arc::new(config);
@@ -250,7 +250,7 @@ impl Node {
         }
         announce(&config, max_storage, &addresses, &server_id, &name);
         match &jetstream {
-            // Cancel safe: both only wait. A node that is to end has nothing to wait for.
+            // Cancel safe: both only wait. A stopping node need not become ready.
             Some(jetstream) => tokio::select! {
                 () = readiness::wait(jetstream) => {}
                 () = stop.stopped() => {}
@@ -289,7 +289,7 @@ impl Node {
         })
     }
 
-    /// Where it listens.
+    /// The addresses that the node listens on.
     #[must_use]
     pub fn addresses(&self) -> Addresses {
         self.addresses.clone()
@@ -305,11 +305,11 @@ impl Node {
         Stopped::Removed
     }
 
-    /// Lets nobody in any more, hands over what it leads, and asks clients to go elsewhere one by one.
+    /// Stops accepting clients, transfers leadership, and gradually moves clients to other servers.
     pub async fn lame_duck(&self) {
         tracing::info!("Entering lame duck mode, stop accepting new clients");
         self.door.close();
-        // Other nodes recommend it to their clients no more.
+        // Other nodes stop advertising it to their clients.
         self.peers.set_client_urls(Vec::new());
         self.peers.set_websocket_urls(Vec::new());
         if let Some(jetstream) = &self.jetstream {
@@ -320,15 +320,15 @@ impl Node {
         self.sessions.lame_duck(grace, config.lame_duck_duration.saturating_sub(grace)).await;
     }
 
-    /// Stops: leaders hand over, clients are closed, what is in memory is checkpointed.
+    /// Transfers leadership, closes clients, and checkpoints in-memory state.
     pub async fn stop(&self) {
         tracing::info!("Initiating Shutdown...");
         self.door.close();
         if let Some(jetstream) = &self.jetstream {
-            // Whoever takes too long finds its log again at the next start.
+            // A group that takes too long recovers from its log at the next start.
             let _ = tokio::time::timeout(STOP_PATIENCE, jetstream.hand_over()).await;
             jetstream.forwarder().drain().await;
-            // While there is a way to them.
+            // Done while their clients are still reachable.
             jetstream.stop_consumers();
         }
         if let Some(proxy) = &self.proxy {
@@ -341,7 +341,7 @@ impl Node {
                 let _ = tokio::time::timeout(STOP_PATIENCE, jetstream.shutdown()).await;
             }
         };
-        // Streams are closed while clients take what still waits for them.
+        // Streams close while clients drain their pending output.
         tokio::join!(self.sessions.shutdown(STOP_PATIENCE), streams);
         self.peers.stop();
         self.tasks.stop();
@@ -369,7 +369,7 @@ impl Listeners {
         })
     }
 
-    /// The configured addresses with the ports they got.
+    /// The configured addresses with the ports actually bound.
     fn addresses(&self, config: &Config) -> Addresses {
         let got = |at: &Listen, listener: &net::TcpListener| {
             let port = listener.local_addr().map_or(at.port, |address| address.port());
@@ -392,7 +392,7 @@ impl Listeners {
     }
 }
 
-/// Who this node is, for its stream side.
+/// This node's identity for JetStream.
 fn identity(
     config: &Config,
     addresses: &Addresses,
@@ -478,7 +478,7 @@ async fn start_jetstream(
     Ok(jetstream)
 }
 
-/// Finds the node's cluster, then opens the meta group and runs what lives on it.
+/// Finds the node's cluster, then opens the meta group and runs the tasks that depend on it.
 async fn join(
     jetstream: Arc<JetStream>,
     bootstrap: Arc<Bootstrap>,
@@ -580,7 +580,7 @@ fn answer_peers(jetstream: &Arc<JetStream>, bootstrap: &Arc<Bootstrap>) {
     });
 }
 
-/// Answers the meta leader when this node was removed, and ends it when it is told to go.
+/// Responds to the meta leader after this node's removal, and stops the node when instructed to leave.
 fn answer_leave(jetstream: &Arc<JetStream>, leaving: &Arc<Leaving>, stop: &tasks::Stop) {
     let (weak, leaving, stop) = (Arc::downgrade(jetstream), Arc::clone(leaving), stop.clone());
     jetstream.peers().on_call(
@@ -599,7 +599,7 @@ fn answer_leave(jetstream: &Arc<JetStream>, leaving: &Arc<Leaving>, stop: &tasks
     );
 }
 
-/// Answers the peers' calls of one kind for as long as the stream side lives; after that they get nothing.
+/// Registers the handler for one kind of peer RPC. Once JetStream is dropped, responses are empty.
 fn answer_calls(
     jetstream: &Arc<JetStream>,
     kind: Call,
@@ -622,13 +622,13 @@ async fn follow_peers(jetstream: Arc<JetStream>) {
             Ok(PeerEvent::Up(node)) => jetstream.greet(node),
             Ok(PeerEvent::Down(node)) => jetstream.farewell(node),
             Ok(PeerEvent::Changed(_) | PeerEvent::Refused { .. }) => {}
-            // Announcements are repeated, and a peer that is gone shows in what is sent to it.
+            // Announcements are repeated, and sends to a lost peer fail.
             Err(_) => {}
         }
     }
 }
 
-/// The id in the store, drawn at its first start; a node that stores nothing is somebody new at every start.
+/// The id in the store, generated at the first start. A node without a store gets a new id at every start.
 fn node_id(storage: Option<&Storage>, config: &Config) -> Result<NodeId, StartError> {
     let drawn = NodeId(Chance::new().draw() | 1);
     let Some(storage) = storage else { return Ok(drawn) };
@@ -647,7 +647,7 @@ fn node_id(storage: Option<&Storage>, config: &Config) -> Result<NodeId, StartEr
     }
 }
 
-/// Without `max_file` the disk is the bound; without `max_mem` it is most of the memory.
+/// Without `max_file` the limit is the disk; without `max_mem` it is most of the memory.
 fn quota(config: &Config, accounts: &Accounts) -> Quota {
     let jetstream = config.jetstream.as_ref();
     Quota::new(
@@ -688,7 +688,7 @@ fn routes(config: &Config) -> Vec<String> {
     config.cluster.iter().flat_map(|cluster| &cluster.routes).map(ToString::to_string).collect()
 }
 
-/// What other nodes are told to dial.
+/// The cluster address advertised to other nodes.
 fn advertised(config: &Config, addresses: &Addresses) -> String {
     let Some(listen) = &addresses.cluster else { return String::new() };
     match config.cluster.as_ref().and_then(|cluster| cluster.advertise.as_deref()) {

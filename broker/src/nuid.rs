@@ -1,4 +1,4 @@
-//! Random names: ephemeral consumers, ids of advisories. Letters and digits, as NATS draws them.
+//! Random names for ephemeral consumers and advisory ids. Letters and digits, as in NATS.
 
 use crate::runtime::chance::Chance;
 

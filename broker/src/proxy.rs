@@ -34,7 +34,8 @@ use crate::stream::directory::Directory;
 use crate::stream::forward;
 use crate::stream::unanswered::no_responders;
 
-/// How often the catalog is refreshed without being asked to. The meta leader asks after each change.
+/// How often the catalog is refreshed periodically. The meta leader also triggers a refresh after each
+/// change.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a starting node looks for a JetStream node before it accepts clients.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_millis(300);
@@ -255,7 +256,8 @@ impl Proxy {
 impl Services for Proxy {
     fn resolve(&self, account: &AccountName, subject: &[u8]) -> Resolved {
         if subject.starts_with(b"$JS.") {
-            // No permission speaks of such a subject, so it must not pass for another one.
+            // Permissions do not cover subjects with empty tokens, so one must not be treated as another
+            // subject.
             if has_empty_token(subject) || self.source.lock().is_none() {
                 return Resolved::default();
             }
@@ -280,7 +282,8 @@ impl Sink for Proxy {
     }
 
     fn accept(&self, from: &Arc<ClientInfo>, batch: Inbound) -> Option<BoxFuture<'static, ()>> {
-        // What the node itself publishes, such as a trace, has a subject that a client chose without needing permission.
+        // The node's own publishes, such as traces, have subjects that a client chose without a permission
+        // check.
         from.remote?;
         let target = |item: &InboundItem| Target::of(batch.subject(item));
         let runs = batch.items.chunk_by(|a, b| target(a) == target(b));

@@ -1,8 +1,8 @@
-//! When a node can serve the streams of its cluster.
+//! Readiness: when a node can serve the streams of its cluster.
 //!
-//! Clients that reconnect publish at once, some without asking for an answer, and pull at once. Whoever is let in
-//! before the streams have leaders, or before this node knows which there are, loses the first and gets no answer to the
-//! second.
+//! Reconnecting clients publish at once, some without a reply subject, and pull at once. A client accepted
+//! before the streams have leaders, or before this node knows the streams, would lose those publishes and get
+//! no response to its pulls.
 
 use std::time::Duration;
 
@@ -13,17 +13,18 @@ use tokio::time::Instant;
 use crate::jetstream::JetStream;
 use crate::meta::bootstrap::{Membership, Origin, Standing};
 
-/// How often it is looked at.
+/// How often readiness is polled.
 const LOOK: Duration = Duration::from_millis(5);
-/// Clients are let in although streams are missing when for this long none was added: a majority of their nodes may
-/// be gone, and core NATS works without.
+/// Clients are accepted if no further stream gets a leader for this long: the rest may have lost their
+/// quorum, and core NATS works without them.
 const PATIENCE: Duration = Duration::from_secs(2);
-/// How long a node without a cluster looks for one before it lets clients in.
+/// How long a node without a cluster tries to discover one before it accepts clients.
 const MEETING: Duration = Duration::from_millis(300);
-/// How long it waits to be taken into a cluster that there is. That one may have lost its majority, and core NATS works without.
+/// How long a node waits to join an existing cluster. That cluster may have lost its quorum, and core NATS
+/// works without it.
 const JOINING: Duration = Duration::from_secs(60);
 
-/// Returns when every stream has a leader that serves it, or when that does not go on.
+/// Returns when every stream has a serving leader, or when progress stalls.
 pub(crate) async fn wait(jetstream: &JetStream) {
     let (began, was_bound) = (Instant::now(), jetstream.cluster_uid().is_some());
     let mut fewest = usize::MAX;
@@ -41,7 +42,7 @@ pub(crate) async fn wait(jetstream: &JetStream) {
                 "clients are let in when this server has joined the JetStream cluster, or in a minute"
             );
         }
-        // Before the meta group's leader is heard, nothing is known to be there.
+        // The streams are unknown until the meta leader has made contact.
         let missing = missing.unwrap_or(usize::MAX);
         if missing < fewest || is_outside {
             fewest = fewest.min(missing);
@@ -57,8 +58,8 @@ pub(crate) async fn wait(jetstream: &JetStream) {
     }
 }
 
-/// Whether there are no streams yet that a node could miss that had no cluster when it began: it founds one with others, or
-/// has met none.
+/// Whether a node that started without a cluster has no streams to wait for: it is bootstrapping a cluster
+/// with others, or has discovered none.
 fn is_first(jetstream: &JetStream, began: Instant) -> bool {
     match jetstream.membership() {
         Membership::Fresh | Membership::Asking { .. } => began.elapsed() >= MEETING && !is_outside(jetstream),
@@ -70,7 +71,7 @@ fn is_first(jetstream: &JetStream, began: Instant) -> bool {
 /// Whether a peer belongs to a cluster and this node's copy of meta, if it has one, does not know this node.
 fn is_outside(jetstream: &JetStream) -> bool {
     let node = jetstream.node();
-    // Who was removed hands over what it has, and knows the streams until it goes.
+    // A removed node transfers its replicas, and knows the streams until it leaves.
     let is_known = |machine: &MetaMachine| machine.node(node).is_some() || machine.was_removed(node);
     let is_bound = |meta: &[u8]| Standing::decode(meta).is_some_and(|standing| standing.uid.is_some());
     !jetstream.meta().read(is_known)

@@ -1,9 +1,11 @@
-//! `levee dev`: a three-node cluster or two linked sites on this machine, one process per node, with their logs side by side.
+//! `levee dev`: a three-node cluster or two linked sites on this machine, one process per node, with their
+//! logs side by side.
 //!
-//! The nodes are what `levee serve` starts: nothing here is known to the broker. In a single cluster, a node that ends is started
-//! again a little later, so that a failover and a return can be watched. With two sites it stays down until `levee dev start`,
-//! because a site that returns by itself would disturb a failover between sites. A node that was removed from the cluster stays
-//! down. A node that ends before all are ready ends the whole.
+//! The nodes are ordinary `levee serve` processes; the broker has no development mode. In a single cluster, a
+//! node that exits is restarted a little later, so that failover and recovery can be watched. With two sites
+//! it stays down until `levee dev start`, because a site that returns by itself would disturb a failover
+//! between sites. A node that was removed from the cluster stays down. If a node exits before all are ready,
+//! the command fails.
 
 mod control;
 mod layout;
@@ -34,9 +36,9 @@ const READY_WITHIN: Duration = Duration::from_secs(60);
 /// How long a node may take to stop before it is killed.
 const STOP_WITHIN: Duration = Duration::from_secs(15);
 
-/// How long a node that ended stays away.
+/// The delay before a node that exited is restarted.
 const RETURNS_AFTER: Duration = Duration::from_secs(10);
-/// What a node says before it ends because it was removed. Its status is that of any orderly stop.
+/// The log line of a node that exits because it was removed. Its exit status is that of any clean stop.
 const REMOVED: &str = "this server was removed from the cluster and stops";
 
 /// Run three nodes, or two linked sites, on this machine until Ctrl-C.
@@ -66,7 +68,7 @@ struct Member {
     returns_at: Option<Instant>,
 }
 
-/// What a node said, or that the process with this id says nothing any more.
+/// A node's log line, or the end of the log of the process with this id.
 enum Said {
     Line(usize, String),
     Silent(usize, Option<u32>),
@@ -93,7 +95,7 @@ impl Dev {
         let mut interrupt = signal(SignalKind::interrupt())?;
         let mut terminate = signal(SignalKind::terminate())?;
         let (said, mut heard) = mpsc::channel(1024);
-        // Asked once: it can be built anew while the nodes run.
+        // Resolved once, because the binary may be rebuilt while the nodes run.
         let program = std::env::current_exe().context("can not find this program")?;
         let launcher = Launcher { program, debug: self.debug, said };
         let control = Control::listen(&self.dir).await?;
@@ -118,7 +120,7 @@ impl Dev {
         self.sites > 1
     }
 
-    /// Shows logs, serves requests, and brings nodes back that ended by themselves. Comes back only with an error.
+    /// Shows logs, serves requests, and restarts nodes that exited. Returns only with an error.
     async fn watch(
         &self,
         launcher: &Launcher,
@@ -251,7 +253,7 @@ impl Launcher {
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(Stdio::piped())
-            // Ctrl-C is for us: we stop the nodes in order.
+            // Only this process receives Ctrl-C, and it stops the nodes cleanly.
             .process_group(0)
             .kill_on_drop(true);
         if self.debug {
@@ -286,7 +288,7 @@ fn listen(at: usize, pid: Option<u32>, stderr: tokio::process::ChildStderr, said
     tokio::spawn(async move {
         let mut reader = BufReader::new(stderr);
         let mut line = Vec::new();
-        // Nobody listens any more: the node is being stopped, and its log must not block it.
+        // Send errors are ignored: the node is being stopped, and its log must not block it.
         while matches!(reader.read_until(b'\n', &mut line).await, Ok(1..)) {
             let text = String::from_utf8_lossy(&line).trim_end().to_owned();
             said.send(Said::Line(at, text)).await.ok();
@@ -305,7 +307,7 @@ fn show(at: usize, name: &str, line: &str) {
     }
 }
 
-/// Waits until every node says that it is healthy, which includes a leader of the cluster.
+/// Waits until every node reports healthy, which requires a meta leader.
 async fn healthy(https: Vec<u16>) {
     for port in https {
         while !is_healthy(port).await.unwrap_or(false) {
@@ -326,7 +328,7 @@ async fn stop(members: &mut [Member], heard: &mut mpsc::Receiver<Said>) {
     for member in members.iter() {
         let pid = member.process.id().and_then(|pid| i32::try_from(pid).ok()).and_then(Pid::from_raw);
         if let Some(pid) = pid {
-            // It may have ended in this moment.
+            // It may have just exited.
             let _ = kill_process(pid, rustix::process::Signal::TERM);
         }
     }

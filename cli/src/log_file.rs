@@ -1,5 +1,5 @@
-//! The log file, and what becomes of it when it is full: it is renamed to `<name>.<time>`, as nats-server does, and the
-//! oldest ones are removed.
+//! The log file and its rotation: a full file is renamed to `<name>.<time>`, as nats-server does, and the
+//! oldest backups are removed.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -15,7 +15,7 @@ pub(crate) struct LogFile {
     path: PathBuf,
     file: File,
     bytes: u64,
-    /// A file with more bytes is full; `None` if none ever is.
+    /// The size above which the file is rotated; `None` for never.
     bytes_max: Option<u64>,
     /// How many files are kept with this one; `None` for all.
     files_max: Option<usize>,
@@ -32,7 +32,7 @@ impl LogFile {
         Ok(Self { path: path.to_owned(), file, bytes, bytes_max, files_max })
     }
 
-    /// Opens it again, after somebody renamed it. A file that can not be opened keeps the old one.
+    /// Reopens the file after external rotation. On failure the old file stays in use.
     pub(crate) fn reopen(&mut self) -> anyhow::Result<()> {
         *self = Self::open(&self.path, self.bytes_max, self.files_max)?;
         Ok(())
@@ -44,12 +44,12 @@ impl LogFile {
         Ok(())
     }
 
-    /// Begins a new file if this one is full. Returns what to say about it in the new one.
+    /// Rotates the file if it is full. Returns a message to log in the new file.
     pub(crate) fn rotate(&mut self, now: OffsetDateTime) -> Option<String> {
         if self.bytes <= self.bytes_max? {
             return None;
         }
-        // Whatever happens, the next try comes when as much was written again.
+        // Even on failure, the next attempt waits until as much has been written again.
         self.bytes = 0;
         let shape = format_description!("[year].[month].[day].[hour].[minute].[second].[subsecond digits:9]");
         let mut backup = self.path.clone().into_os_string();
@@ -85,7 +85,7 @@ impl LogFile {
                 backups.push((entry.metadata()?.modified()?, file));
             }
         }
-        // By when they were written last: the end of daylight saving repeats an hour in their names.
+        // By modification time, because the end of daylight saving time repeats an hour in the names.
         backups.sort();
         let kept = files_max.saturating_sub(1);
         for (_, oldest) in backups.iter().take(backups.len().saturating_sub(kept)) {
@@ -96,7 +96,7 @@ impl LogFile {
 }
 
 fn open(path: &Path) -> io::Result<File> {
-    // What clients send is in it, and not for everybody to read.
+    // Not world-readable, because it contains data from clients.
     OpenOptions::new().create(true).append(true).mode(0o640).open(path)
 }
 

@@ -1,9 +1,8 @@
-//! Log lines in nats-server's shape, which scripts read:
-//! `[pid] 2006/01/02 15:04:05.000000 [INF] text`.
+//! Log lines in nats-server's format, which scripts parse: `[pid] 2006/01/02 15:04:05.000000 [INF] text`.
 //!
 //! Levels are `FTL ERR WRN INF DBG TRC`. There is no fatal level in `tracing`: an error with the target
-//! [`FATAL`] is shown as one. Libraries below us are heard only when something is wrong, or at `-D` and `-V`
-//! one level earlier: their everyday lines are about things that this node reports itself.
+//! [`FATAL`] is shown as one. Dependencies log only errors, and warnings too with `-D`: their routine lines
+//! cover events that this node reports itself.
 
 use std::fmt::{self, Write as _};
 use std::io::{self, IsTerminal, Write};
@@ -28,7 +27,7 @@ pub(crate) const FATAL: &str = "levee::fatal";
 #[derive(Clone)]
 pub(crate) struct Logging(Arc<Mutex<Output>>);
 
-/// Where lines go, and which of them.
+/// The log's destination and filter.
 struct Output {
     sink: Sink,
     config: Log,
@@ -48,7 +47,7 @@ impl Logging {
         Ok(logging)
     }
 
-    /// Opens the log file again, after somebody renamed it. A file that can not be opened keeps the old one.
+    /// Reopens the log file after external rotation. On failure the old file stays in use.
     pub(crate) fn reopen(&self) -> anyhow::Result<()> {
         if let Sink::File(file) = &mut lock(&self.0).sink {
             file.reopen()?;
@@ -56,14 +55,14 @@ impl Logging {
         Ok(())
     }
 
-    /// Logs in another way from now on. If the file can not be opened, nothing changes.
+    /// Applies a new log configuration. If the file can not be opened, nothing changes.
     pub(crate) fn change(&self, config: &Log) -> anyhow::Result<()> {
         if lock(&self.0).config == *config {
             return Ok(());
         }
         let output = Output::open(config)?;
         *lock(&self.0) = output;
-        // Whoever may log something remembers whether that is wanted.
+        // Each call site caches whether it is enabled.
         tracing::callsite::rebuild_interest_cache();
         Ok(())
     }
@@ -86,7 +85,7 @@ impl Output {
         Ok(Self { sink, config: config.clone() })
     }
 
-    /// The last level of this program's own lines.
+    /// The most verbose level enabled for this program's own lines.
     fn ours(&self) -> Level {
         match (self.config.debug, self.config.trace) {
             (_, true) => Level::TRACE,
@@ -105,7 +104,7 @@ impl Output {
     }
 }
 
-/// The same moment by the clock on the wall, which daylight saving changes while the process runs.
+/// Converts to local time. Daylight saving may change the offset while the process runs.
 fn local(now: OffsetDateTime) -> OffsetDateTime {
     now.to_offset(UtcOffset::local_offset_at(now).unwrap_or(UtcOffset::UTC))
 }
@@ -116,7 +115,7 @@ struct Lines {
 }
 
 impl<S: Subscriber> Layer<S> for Lines {
-    /// Sessions ask for it at each operation, before they put a trace line together.
+    /// Sessions check this on each operation, before they format a trace line.
     fn max_level_hint(&self) -> Option<LevelFilter> {
         Some(LevelFilter::from_level(lock(&self.output).ours()))
     }
@@ -173,7 +172,7 @@ fn line(
     }
     // Writing to a string does not fail.
     let _ = if colors { write!(line, "[\x1b[{color}m{level}\x1b[0m] ") } else { write!(line, "[{level}] ") };
-    // What clients send ends up in messages; a line stays a line.
+    // Messages contain client input, which must not break the line.
     for c in text.message.chars().chain(text.fields.chars()) {
         match c {
             '\n' => line.push_str("\\n"),

@@ -1,4 +1,4 @@
-//! `levee`: the one binary. Serves a node, starts a small cluster for development, sends dead letters back, guides
+//! The `levee` binary. Runs a node, starts a small cluster for development, redrives dead letters, guides
 //! rolling upgrades, and, under the name `nats-server`, stands in for that server.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -24,7 +24,7 @@ use anyhow::Context as _;
 use clap::{Parser, Subcommand};
 use levee_broker::config::{LEVEE_VERSION, NATS_VERSION};
 
-// Buffers of many sizes come and go on many threads; the system's allocator keeps what it once had.
+// Many threads allocate and free buffers of many sizes, and the system allocator does not return that memory.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -65,7 +65,7 @@ enum Command {
     Upgrade(Box<upgrade::Upgrade>),
 }
 
-/// Runs what a command does, on this thread, and says how it failed if it did.
+/// Runs a command on this thread and prints its error, if any.
 fn run(command: &str, work: impl Future<Output = anyhow::Result<()>>) -> ExitCode {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     match runtime.context("can not start").and_then(|runtime| runtime.block_on(work)) {
@@ -77,7 +77,7 @@ fn run(command: &str, work: impl Future<Output = anyhow::Result<()>>) -> ExitCod
     }
 }
 
-/// `levee -js -c nats.conf` is what an operator types who knows nats-server: it serves.
+/// An operator who knows nats-server types `levee -js -c nats.conf`, which runs the server.
 fn is_flag_of_serve(argument: &str) -> bool {
     argument.starts_with('-') && !["-h", "--help", "-v", "-V", "--version"].contains(&argument)
 }

@@ -1,9 +1,10 @@
-//! `levee redrive`: publishes dead letters back to the subjects they came from, and deletes them from their stream.
+//! `levee redrive`: republishes dead letters to their original subjects, and deletes them from their stream.
 //!
-//! It is a client like others: it reads a letter, publishes the message, waits until that is stored, deletes the letter,
-//! and only then goes on. So it may be stopped at any moment and started again: a letter that was published and not
-//! deleted has the same message id the second time, and is stored once within the duplicate window of its stream. What that
-//! stream would ack and not keep stays a letter, and so does what another stream would take.
+//! It is an ordinary client: it reads a dead letter, publishes the message, waits for the ack, deletes the
+//! dead letter, and only then continues. So it may be stopped at any moment and rerun: a dead letter that was
+//! published but not deleted has the same message id the second time, and is deduplicated within its stream's
+//! duplicate window. A dead letter is left in place if that stream would ack the message without keeping it,
+//! or if another stream would capture it.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -23,14 +24,14 @@ use tokio::time::Instant;
 
 use crate::connection::Connection;
 
-/// Where the message was, in a letter's headers.
+/// The header with the message's original subject.
 const ORIGIN: &str = "Levee-Dead-Subject";
 const ORIGIN_STREAM: &str = "Levee-Dead-Stream";
-/// Who gave it up.
+/// The header with the consumer that dead-lettered the message.
 const CONSUMER: &str = "Levee-Dead-Consumer";
-/// Headers of the letter that the message did not have.
+/// Prefixes of the headers that the dead letter adds to the original message.
 const NOT_KEPT: [&str; 2] = ["levee-dead-", "nats-"];
-/// How often it says how far it is.
+/// How often progress is printed.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Publish dead letters back to the subjects they came from.
@@ -57,7 +58,7 @@ pub(crate) struct Redrive {
     dry_run: bool,
 }
 
-/// What was done so far.
+/// Counts of the dead letters handled so far.
 #[derive(Debug, Default)]
 struct Tally {
     published: u64,
@@ -137,7 +138,7 @@ impl Redrive {
         Ok(())
     }
 
-    /// Redrives a letter to its `home`, the stream that it came from. Why it is left alone, if it is.
+    /// Redrives a dead letter to `home`, its original stream. Returns the reason if it is skipped.
     async fn one(
         &self,
         js: &Context,
@@ -193,7 +194,7 @@ impl Redrive {
     }
 }
 
-/// The streams that letters came from, if they still exist.
+/// The streams that dead letters came from, if they still exist.
 #[derive(Default)]
 struct Origins(BTreeMap<String, Option<Stream>>);
 
@@ -224,8 +225,8 @@ async fn existing(js: &Context, name: &str) -> anyhow::Result<Option<Stream>> {
     }
 }
 
-/// The consumer that gave a message up, if that is gone and the stream keeps messages for its consumers only: it would ack
-/// the message and not keep it.
+/// The consumer that dead-lettered a message, if it was deleted and the stream has interest retention: the
+/// stream would ack the message without keeping it.
 async fn lacks(home: &Stream, letter: &HeaderMap) -> anyhow::Result<Option<String>> {
     let keeps_for_consumers = home.cached_info().config.retention == RetentionPolicy::Interest;
     let Some(consumer) = letter.get(CONSUMER).filter(|_| keeps_for_consumers) else { return Ok(None) };
@@ -237,7 +238,8 @@ async fn lacks(home: &Stream, letter: &HeaderMap) -> anyhow::Result<Option<Strin
     }
 }
 
-/// Why a letter can't go back, if that is why its message was refused. Any other reason may be one for all of them.
+/// The reason why this dead letter can't be redriven, if the error is specific to it. Other errors may affect
+/// all of them.
 async fn why_it_stays(js: &Context, subject: &str, error: &PublishError) -> anyhow::Result<Option<String>> {
     if is_meant_for_another(error) {
         return Ok(Some(format!("another stream than its own captures '{subject}'")));
@@ -255,13 +257,13 @@ async fn why_it_stays(js: &Context, subject: &str, error: &PublishError) -> anyh
     }
 }
 
-/// Whether a stream refused a message because that names another one.
+/// Whether a stream rejected a message because it expects another stream.
 fn is_meant_for_another(error: &PublishError) -> bool {
     let said = std::error::Error::source(error).and_then(|source| source.downcast_ref::<jetstream::Error>());
     said.is_some_and(|said| said.error_code() == ErrorCode::STREAM_NOT_MATCH)
 }
 
-/// The headers that the message had of its own.
+/// The message's original headers.
 fn kept(letter: &HeaderMap) -> HeaderMap {
     let mut headers = HeaderMap::new();
     for (name, values) in letter.iter() {

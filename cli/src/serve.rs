@@ -1,4 +1,4 @@
-//! `levee serve`, and the binary under the name `nats-server`: one node, from flags to the last line.
+//! `levee serve`, and the binary under the name `nats-server`: runs one node, from flag parsing to exit.
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
@@ -16,7 +16,7 @@ use tokio::signal::unix::{self, SignalKind, signal};
 use crate::logging::{FATAL, Logging};
 use crate::tuning::{self, Files};
 
-/// What the program was started as, which decides defaults and what it says about itself.
+/// The name the program was started under, which selects its defaults and how it identifies itself.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Name {
     /// `levee serve`: streams are on, in `./levee-data`.
@@ -25,12 +25,12 @@ pub(crate) enum Name {
     NatsServer,
 }
 
-/// Set by `levee dev` on its nodes: they end when it does, however it ends.
+/// Set by `levee dev` on its nodes, so that they exit when it does, for any reason.
 pub(crate) const END_WITH_PARENT: &str = "LEVEE_END_WITH_PARENT";
-/// Threads beside the runtime's own, at most. There are as many as wait.
+/// Most blocking threads. One exists for each blocked operation.
 const WAITING_MAX: usize = 4096;
 
-/// Runs a node until it is told to stop. `program` is the name it was started under.
+/// Runs a node until it is signaled to stop. `program` is the name it was started under.
 pub(crate) fn run(name: Name, program: &str, arguments: impl Iterator<Item = String>) -> ExitCode {
     let flags = match Flags::parse(arguments) {
         Ok(flags) => flags,
@@ -87,23 +87,23 @@ fn serve(name: Name, program: &str, flags: &Flags) -> anyhow::Result<()> {
     }
     announce(name, &config);
     let pid_file = config.pid_file.clone().map(TemporaryFile::pid).transpose()?;
-    // Where a disk stalls, each stream that waits for it takes one, and the others need those that are left.
+    // When a disk stalls, each stream blocked on it takes a thread, and the other streams need the rest.
     let runtime =
         tokio::runtime::Builder::new_multi_thread().enable_all().max_blocking_threads(WAITING_MAX).build()?;
     let done = runtime.block_on(live(config, program, files, &logging, &read));
-    // Threads that wait for the disk would hold up the exit; what matters was stopped in order.
+    // Threads blocked on the disk would delay the exit; everything important was stopped cleanly.
     runtime.shutdown_background();
     drop(pid_file);
     if let Err(error) = done {
         tracing::error!(target: FATAL, "{error:#}");
-        // Said already, in the log.
+        // The error is already logged.
         std::process::exit(1);
     }
     tracing::info!("Server Exiting..");
     Ok(())
 }
 
-/// `-t`. What is a warning at start is a mistake here, as in nats-server.
+/// `-t`. Startup warnings are errors here, as in nats-server.
 fn check(program: &str, config: &Config) -> anyhow::Result<()> {
     // Not a mistake in the file, so the exit status stays as it is.
     if let Some(message) = unmigrated_streams(config) {
@@ -144,7 +144,7 @@ async fn live(
     logging: &Logging,
     read: Read<'_>,
 ) -> anyhow::Result<()> {
-    // Before the node: a signal that comes while it starts is not lost and does not kill it half way.
+    // Installed first, so that a signal during startup is not lost and does not kill the node halfway.
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
     let mut hangup = signal(SignalKind::hangup())?;
@@ -170,7 +170,7 @@ async fn live(
     let done = loop {
         // All branches are cancel safe: receiving a signal is, and `stopped` only watches.
         tokio::select! {
-            // Lame duck mode before the SIGTERM that systemd sends right behind the signal for it.
+            // Lame duck mode takes priority over the SIGTERM that systemd sends right after its signal.
             biased;
             stopped = node.stopped() => break judge(stopped),
             _ = interrupt.recv() => {
@@ -210,13 +210,14 @@ async fn live(
     done
 }
 
-/// Goes on with the configuration as it is now. If anything is wrong with it, or it changes what has to stay, nothing changes.
+/// Reloads the configuration. Nothing changes if it is invalid or changes a setting that is not reloadable.
 fn reload(node: &Node, files: Files, logging: &Logging, read: Read<'_>) -> anyhow::Result<()> {
     let mut config = read()?;
     if config.file.is_none() {
         bail!("can only reload config when a file is provided using -c or --config");
     }
-    // As many as at the start: who is here is not sent away because messages came.
+    // Uses the file budget from startup, so that newly stored messages do not cause clients to be
+    // disconnected.
     files.limit(&mut config.max_connections);
     let log = config.log.clone();
     let remarks: Vec<String> = config.warnings.iter().chain(&config.notes).cloned().collect();
@@ -229,8 +230,8 @@ fn reload(node: &Node, files: Files, logging: &Logging, read: Read<'_>) -> anyho
     Ok(())
 }
 
-/// Waits for the end of lame duck mode, or for SIGINT. Systemd and the kubelet send SIGTERM as soon as the command that asked
-/// for it has ended: that is no reason to cut off the clients that are still there.
+/// Waits for the end of lame duck mode, or for SIGINT. SIGTERM is ignored: systemd and the kubelet send it as
+/// soon as the command that started the mode exits, while clients are still connected.
 async fn over(
     lame_duck: impl Future<Output = ()>,
     interrupt: &mut unix::Signal,
@@ -238,7 +239,7 @@ async fn over(
 ) {
     tokio::pin!(lame_duck);
     loop {
-        // Cancel safe: receiving a signal is, and the mode goes on where it was.
+        // Cancel safe: receiving a signal is, and the lame duck future is pinned outside the loop.
         tokio::select! {
             () = &mut lame_duck => return,
             _ = interrupt.recv() => return trapped("interrupt"),
@@ -247,7 +248,7 @@ async fn over(
     }
 }
 
-/// Whether a node that stopped by itself did so in order. Whoever watches the process starts it again only if not.
+/// The exit result of a node that stopped by itself. A supervisor restarts the process only on failure.
 fn judge(stopped: Stopped) -> anyhow::Result<()> {
     match stopped {
         Stopped::Removed => Ok(()),
@@ -259,7 +260,7 @@ fn trapped(signal: &str) {
     tracing::info!("Trapped \"{signal}\" signal");
 }
 
-/// A file that says something about this process and goes with it.
+/// A file that describes this process and is deleted on drop.
 struct TemporaryFile(PathBuf);
 
 impl TemporaryFile {
@@ -272,7 +273,7 @@ impl TemporaryFile {
 
     fn ports(dir: &Path, program: &str, addresses: &Addresses) -> anyhow::Result<Self> {
         let path = dir.join(format!("{program}_{}.ports", std::process::id()));
-        // Whoever waits for the file must not read half of it.
+        // Renamed into place, so that a reader never sees a partial file.
         let unfinished = path.with_extension("ports.tmp");
         let written = std::fs::File::create(&unfinished)
             .and_then(|mut file| file.write_all(ports_document(addresses).as_bytes()))
@@ -284,7 +285,7 @@ impl TemporaryFile {
 
 impl Drop for TemporaryFile {
     fn drop(&mut self) {
-        // Gone already is as good.
+        // The file may already be deleted.
         let _ = std::fs::remove_file(&self.0);
     }
 }
@@ -315,7 +316,7 @@ fn reachable(listen: &Listen) -> Listen {
     Listen { host: host.to_owned(), port: listen.port }
 }
 
-/// `-sl`: to the process named, or to the only other one of this program.
+/// `-sl`: signals the named process, or else the only other process of this program.
 fn send(program: &str, target: &SignalTarget) -> anyhow::Result<()> {
     let pid = match &target.process {
         Some(text) => match text.parse::<i32>() {

@@ -1,23 +1,23 @@
-//! What a node asks of the operating system before it starts, and what it leaves to its clients of that.
+//! Operating system settings applied before a node starts, and the share of open files left for clients.
 
 use levee_broker::config::{Config, JetStream, disk_free};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// Files besides clients and messages: up to 512 tables of the store and its logs, links to other nodes, monitoring, and
-/// connections that are just being turned away.
+/// Files besides clients and messages: up to 512 tables of the store and its logs, links to other nodes,
+/// monitoring, and connections that are being rejected.
 const FILES_KEPT: u64 = 1024;
-/// Messages lie in files of this size, each of which is open twice.
+/// Messages are stored in files of this size, each of which is open twice.
 const SEGMENT_BYTES: u64 = 128 << 20;
 
 /// How many files this process may have open, and how many of them are not for clients.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Files {
-    /// Unlimited without one.
+    /// `None` if unlimited.
     max: Option<u64>,
     kept: u64,
 }
 
-/// Settings of this process. None of them is worth refusing to start for.
+/// Tunes this process. No failure here prevents the start.
 pub(crate) fn apply(config: &Config) -> Files {
     // The kernel would back sparse buffers with 2 MiB pages; thousands of connections then hold gigabytes they
     // do not use, and the page being assembled stalls the write that touched it.
@@ -38,7 +38,7 @@ pub(crate) fn apply(config: &Config) -> Files {
     }
 }
 
-/// How many files messages may come to lie in.
+/// The number of file descriptors that message files may eventually need.
 fn store_files(jetstream: &JetStream) -> u64 {
     let dir = jetstream.data_dir();
     let there = std::fs::read_dir(dir.join("values")).map_or(0, |files| files.count() as u64);
@@ -47,8 +47,8 @@ fn store_files(jetstream: &JetStream) -> u64 {
 }
 
 impl Files {
-    /// Lets in fewer clients where more could take the last file that may be open: a store that can't open its next one stops
-    /// the node. Says so then.
+    /// Lowers `max_connections`, with a warning, if clients could exhaust the file descriptors: a store that
+    /// can't open its next file stops the node.
     pub(crate) fn limit(self, max_connections: &mut Option<u64>) {
         if let Some(warning) = self.leave_to(max_connections) {
             tracing::warn!("{warning}");
@@ -57,7 +57,7 @@ impl Files {
 
     fn leave_to(self, max_connections: &mut Option<u64>) -> Option<String> {
         let Self { max: Some(max), kept } = self else { return None };
-        // Where the store may need nearly all of them one day, there are clients until then.
+        // Clients get a share even if the store may eventually need nearly all descriptors.
         let most = max.saturating_sub(kept).max(max / 4);
         let wanted = max_connections.replace(max_connections.map_or(most, |wanted| wanted.min(most)));
         if wanted.is_some_and(|wanted| wanted <= most) {

@@ -1,4 +1,4 @@
-//! `levee upgrade`: shows where a rolling upgrade stands, and finalizes it.
+//! `levee upgrade`: shows the status of a rolling upgrade, and finalizes it.
 
 use std::collections::VecDeque;
 use std::fmt::Write as _;

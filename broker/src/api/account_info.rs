@@ -1,7 +1,7 @@
-//! `$JS.API.INFO`: what the account has, from meta, and what that holds, from the streams' leaders.
+//! `$JS.API.INFO`: the account's streams, from the meta state, and their usage, from their leaders.
 //!
-//! Clients ask for it before they do anything else, so it waits for nobody: a stream without a leader holds what this
-//! node's copy does, if there is one. And there may be thousands of streams: of each, only what counts here is read.
+//! Clients request it before anything else, so it waits for no election: a leaderless stream's usage comes
+//! from the local replica, if any. There may be thousands of streams, so only the needed fields are read.
 
 use levee_protocol::api::{AccountInfo, ApiStats, StorageType, StreamState, level};
 use levee_protocol::command::meta::StreamAssignment;
@@ -11,7 +11,7 @@ use crate::api::context::{Answer, Context};
 use crate::jetstream::ApiCalls;
 use crate::stream::known;
 
-/// What meta says of a stream that counts for its account.
+/// The parts of a stream's assignment that count toward its account's usage.
 struct Counted {
     group: GroupId,
     storage: StorageType,

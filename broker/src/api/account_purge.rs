@@ -1,4 +1,4 @@
-//! `$JS.API.ACCOUNT.PURGE.*`: all streams of an account go, and their consumers with them.
+//! `$JS.API.ACCOUNT.PURGE.*`: deletes all streams of an account, with their consumers.
 
 use levee_broker_core::meta::MetaReply;
 use levee_protocol::api::ApiError;
@@ -22,7 +22,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> Answer {
             let now = cx.jetstream.clock().now();
             let command = MetaCommand::DeleteStream { now, account: account.clone(), name };
             match cx.jetstream.meta().propose(&command).await {
-                // Somebody else may have removed it meanwhile.
+                // Another request may have deleted it meanwhile.
                 Ok(MetaReply::Deleted(_) | MetaReply::Rejected(_)) => {}
                 Ok(_) => return Err(ApiError::not_available()),
                 Err(error) => return Err(removal_failed(&error)),

@@ -1,4 +1,4 @@
-//! How many calls of this node's clients there are at a time. Other nodes take more than that from one.
+//! Limits concurrent API requests of this node's clients. Peers accept more than this limit from one node.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,20 +6,21 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Calls that are being answered, without those that wait for a node that has fallen silent.
+/// Most requests in execution, not counting those that wait for an unresponsive node.
 const TURNS: usize = 512;
-/// All of them and the ones that wait for a turn. What comes beyond is dropped, as by nats-server: an advisory says how many.
+/// Most requests in execution or queued. The excess is dropped, as by nats-server, and an advisory reports
+/// the count.
 const PLACES: usize = 10_000;
-/// With fewer places left, whoever makes calls is not read from: what it has sent in one piece finds room.
+/// With fewer free slots, callers' sockets are not read, which leaves room for the chunks already read.
 const PLACES_LOW: usize = PLACES / 2;
 const PLACES_LOOK_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Bounds the calls of this node's clients. Cloning shares it.
+/// Limits the API requests of this node's clients. Clones share the limits.
 #[derive(Clone)]
 pub struct Calls {
-    /// One for each call that is not answered yet.
+    /// One permit per pending request.
     places: Arc<Semaphore>,
-    /// One for each call that is being answered.
+    /// One permit per request in execution.
     turns: Arc<Semaphore>,
 }
 
@@ -30,7 +31,7 @@ impl Default for Calls {
 }
 
 impl Calls {
-    /// A place for one more call, to be kept until it is answered. `None` if there is none.
+    /// A slot for one more request, to be held until the response. `None` if all are taken.
     pub(super) fn place(&self) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.places).try_acquire_owned().ok()
     }
@@ -39,7 +40,7 @@ impl Calls {
         Arc::clone(&self.turns)
     }
 
-    /// Comes when whoever has made calls may go on. `None` is at once.
+    /// Backpressure: resolves when a client that sent requests may continue. `None` means at once.
     #[must_use]
     pub fn relieved(&self) -> Option<BoxFuture<'static, ()>> {
         if !self.is_crowded() && self.turns.available_permits() > 0 {
@@ -47,7 +48,7 @@ impl Calls {
         }
         let calls = self.clone();
         Some(Box::pin(async move {
-            // Whoever waited for a place itself would keep it from a call.
+            // Polled, because waiting on the semaphore would take a slot from a request.
             while calls.is_crowded() {
                 tokio::time::sleep(PLACES_LOOK_INTERVAL).await;
             }

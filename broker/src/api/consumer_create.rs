@@ -22,9 +22,9 @@ use crate::stream::members::cluster_info;
 /// Ephemeral consumers get a name of this many characters.
 const EPHEMERAL_NAME_CHARS: usize = 8;
 
-/// Nearly as long as a client waits: much may have to be read to say what is pending.
+/// Nearly the client's timeout, because counting pending messages may need a long scan.
 const DRIVER_PATIENCE: Duration = Duration::from_millis(3500);
-/// From one look to the next the pause grows to the longest.
+/// Initial polling interval, which doubles up to the maximum.
 const DRIVER_LOOK_PAUSE: Duration = Duration::from_millis(1);
 const DRIVER_LOOK_PAUSE_MAX: Duration = Duration::from_millis(32);
 
@@ -38,7 +38,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> Answer {
     let mut config = request.config;
     stream_create::check_replicas(cx, config.num_replicas)?;
     stream_create::check_wildcards(config.filter_subjects.iter())?;
-    // Apply does this too; here it can be pedantic, and a refusal costs no log entry.
+    // Apply validates too; here it can be pedantic, and a rejection costs no log entry.
     let stream =
         led.replica.read(|machine, _| machine.config().cloned()).ok_or_else(ApiError::not_available)?;
     let adjust = Adjust::from_pedantic(request.pedantic);
@@ -61,8 +61,8 @@ pub(super) async fn handle(cx: &Context<'_>) -> Answer {
             "metadata levee.dead_letter is \"{subject}\", which no stream captures: create one for it first"
         )));
     }
-    // Of two who create the same one at once, the second is to see where the first has it deliver. A name that was drawn
-    // is nobody else's.
+    // Of two concurrent creates of one consumer, the second must see the first's deliver subject. A generated
+    // name can't conflict.
     let claim = match &given {
         Some(given) if config.is_push() => Some(led.leader.claim(given).ok_or_else(ApiError::not_available)?),
         _ => None,
@@ -115,8 +115,8 @@ pub(super) async fn handle(cx: &Context<'_>) -> Answer {
     Ok(cx.request.endpoint.success(&info))
 }
 
-/// What a create is answered with that came to nothing, as far as is known. Without a name that was given it is not tried
-/// again if it may have been carried out: the next name that is drawn would be that of another consumer.
+/// The error for a failed create. Without an explicit name, one that may have committed is not retried: the
+/// retry would generate a new name and create a second consumer.
 fn not_created(given: Option<&ConsumerName>, error: &ProposeError) -> ApiError {
     match given {
         Some(_) => ApiError::not_available(),
@@ -124,7 +124,8 @@ fn not_created(given: Option<&ConsumerName>, error: &ProposeError) -> ApiError {
     }
 }
 
-/// Whether it may be this call that has created the consumer, by way of a leader that went before it could say so.
+/// Whether an earlier attempt of this request may have created the consumer, on a leader that failed before
+/// it responded.
 fn is_of_this_call(led: &Led, name: &ConsumerName, info: &ConsumerInfo) -> bool {
     let is_new = info.ts.since(info.created).to_std() < LEADER_PATIENCE;
     let incarnation =
@@ -132,8 +133,8 @@ fn is_of_this_call(led: &Led, name: &ConsumerName, info: &ConsumerInfo) -> bool 
     is_new && incarnation.is_some_and(|log_index| led.leader.has_found(log_index))
 }
 
-/// What would have been said of a consumer before it delivered anything: watchers count on `num_pending` there being all that
-/// will come, and take none for an empty bucket.
+/// A consumer's info as it was before its first delivery: watchers rely on `num_pending` covering all
+/// messages to come, and take zero for an empty bucket.
 fn before_deliveries(info: ConsumerInfo) -> ConsumerInfo {
     if info.delivered.consumer_seq == 0 {
         return info;
@@ -148,8 +149,8 @@ fn before_deliveries(info: ConsumerInfo) -> ConsumerInfo {
     }
 }
 
-/// A new consumer before its first delivery. Its driver starts when the events of the applied entry are handed on,
-/// which may be a moment after the reply.
+/// The info of a new consumer before its first delivery. Its driver starts when the applied entry's events
+/// are dispatched, which may be just after the reply.
 async fn first_info(cx: &Context<'_>, led: &Led, name: &ConsumerName) -> Option<ConsumerInfo> {
     let begun = Instant::now();
     let mut pause = DRIVER_LOOK_PAUSE;
@@ -161,7 +162,7 @@ async fn first_info(cx: &Context<'_>, led: &Led, name: &ConsumerName) -> Option<
             info.cluster = cluster_info(cx.jetstream, &led.replica);
             return Some(info);
         }
-        // A leader that has ended starts none.
+        // A deposed leader starts no drivers.
         if !led.replica.leader().is_some_and(|leader| Arc::ptr_eq(&leader, &led.leader)) {
             return None;
         }

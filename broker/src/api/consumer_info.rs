@@ -1,4 +1,4 @@
-//! `$JS.API.CONSUMER.INFO.*`, and the consumer infos that other answers contain.
+//! `$JS.API.CONSUMER.INFO.*`, and the consumer infos in other responses.
 
 use levee_protocol::api::{ApiError, ConsumerInfo, envelope};
 use levee_protocol::ids::ConsumerName;
@@ -15,7 +15,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> Answer {
     let led = cx.led()?;
     let name = cx.consumer()?;
     let mut info = of(cx.jetstream, &led, &name).ok_or_else(|| {
-        // A leader that has just begun has not built all its consumers yet.
+        // A new leader has not started all its consumer drivers yet.
         let exists = led.replica.read(|machine, _| machine.consumer(&name).is_some());
         if exists { ApiError::not_available() } else { ApiError::consumer_not_found() }
     })?;
@@ -23,12 +23,12 @@ pub(super) async fn handle(cx: &Context<'_>) -> Answer {
     Ok(cx.request.endpoint.success(&info))
 }
 
-/// What is known of a consumer on the node that leads it. Metadata is as stored.
+/// A consumer's info, on its leader. Metadata is as stored.
 #[must_use]
 pub(crate) fn of(jetstream: &JetStream, led: &Led, name: &ConsumerName) -> Option<ConsumerInfo> {
     let driver = led.leader.driver(name)?;
     let mut info = driver.info(jetstream, &led.replica)?;
-    // A consumer that was deleted has its driver for a moment longer.
+    // A driver briefly outlives its deleted consumer.
     led.replica.read(|machine, _| machine.consumer(name).is_some()).then_some(())?;
     info.cluster = cluster_info(jetstream, &led.replica);
     Some(info)

@@ -13,7 +13,7 @@ use crate::runtime::clock;
 use crate::stream::Led;
 use crate::stream::members::cluster_info;
 
-/// How long a page reads to say what is pending for its consumers. Clients wait five seconds.
+/// How long one page may spend counting its consumers' pending messages. Clients wait five seconds.
 const READING_PATIENCE: Duration = Duration::from_secs(3);
 
 pub(super) fn names(cx: &Context<'_>) -> Answer {
@@ -36,8 +36,8 @@ pub(super) fn infos(cx: &Context<'_>) -> Answer {
         let driver = led.leader.driver(name);
         let known = driver.and_then(|driver| driver.info_by(cx.jetstream, &led.replica, Some(deadline)));
         let is_missing = known.is_none();
-        // What is replicated of it takes its place: clients go on behind what they are shown, and would ask for one that was
-        // left out again and again.
+        // Falls back to the replicated state: clients advance the offset by the entries received, so omitting
+        // a consumer would make them loop.
         let info = known.or_else(|| {
             let now = cx.jetstream.clock().now();
             led.replica

@@ -15,11 +15,11 @@ pub(super) async fn handle(cx: &Context<'_>) -> Answer {
     let name = cx.consumer()?;
     let now = cx.jetstream.clock().now();
     let until = request.pause_until.unwrap_or(Timestamp::ZERO);
-    // The consumer goes by the stream's time, which may be ahead of that by which the client goes.
+    // The consumer uses the stream's clock, which may be ahead of the client's.
     let command =
         StreamCommand::PauseConsumer { now, name: name.clone(), until: led.leader.clock().at(until) };
     let decided = led.replica.propose(&command).await;
-    // Nobody is told of a pause before the consumer keeps it.
+    // The driver must observe the pause before the response reports it.
     if let Some(driver) = led.leader.driver(&name) {
         driver.follow(&led.replica);
     }
@@ -29,7 +29,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> Answer {
             pause_until: until,
             pause_remaining: until.since(now),
         })),
-        // As requested, though it is over.
+        // Echoes the requested time, although it has passed.
         Ok(Reply::Paused { .. }) => {
             let pause_remaining = Nanos::ZERO;
             Ok(cx.request.endpoint.success(&ConsumerPaused {

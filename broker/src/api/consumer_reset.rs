@@ -22,7 +22,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> Answer {
         Ok(_) => return Err(ApiError::not_available()),
         Err(error) => return Err(failed_once(&error, "it may have been reset")),
     };
-    // Reset again, it would deliver once more what it has delivered since.
+    // Not retried: a second reset would redeliver what was delivered since.
     let mut info = consumer_info::of(cx.jetstream, &led, &name)
         .ok_or_else(|| not_again("it is reset, but nobody can tell of it now"))?;
     info.config = info.config.map(|config| config.shown());

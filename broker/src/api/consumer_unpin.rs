@@ -1,4 +1,4 @@
-//! `$JS.API.CONSUMER.UNPIN.*`: the next client that asks is pinned instead.
+//! `$JS.API.CONSUMER.UNPIN.*`: the next client that pulls is pinned instead.
 
 use levee_protocol::api::consumer_check::check_group_name;
 use levee_protocol::api::envelope::{self, Strictness};
@@ -24,7 +24,7 @@ pub(super) fn handle(cx: &Context<'_>) -> Answer {
     if !knows_group.ok_or_else(ApiError::consumer_not_found)? {
         return Err(ApiError::priority_group_unknown());
     }
-    // A leader that has just begun has not built all its consumers yet.
+    // A new leader has not started all its consumer drivers yet.
     let driver = led.leader.driver(&name).ok_or_else(ApiError::not_available)?;
     driver.unpin(&group);
     Ok(cx.request.endpoint.success(&Unpinned {}))

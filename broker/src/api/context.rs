@@ -1,4 +1,4 @@
-//! What a handler may use, and the two ways an answer can turn out.
+//! The context and result type of API handlers.
 
 use std::sync::Arc;
 
@@ -10,48 +10,48 @@ use levee_raft::ProposeError;
 use crate::jetstream::JetStream;
 use crate::stream::Led;
 
-/// One call, at the node that answers it.
+/// One request, on the node that handles it.
 pub struct Context<'a> {
-    /// The node's stream side.
+    /// The node's JetStream state.
     pub jetstream: &'a Arc<JetStream>,
-    /// Who calls.
+    /// The caller's account.
     pub account: &'a AccountName,
-    /// The same as advisories describe it.
+    /// The caller, as advisories describe it.
     pub client: &'a ClientInfo,
-    /// What is called.
+    /// The endpoint and the names in the subject.
     pub request: Request<'a>,
     /// The body.
     pub body: &'a [u8],
 }
 
-/// The whole JSON document, or the error that goes into one.
+/// The complete JSON response, or the error to encode in one.
 pub type Answer = Result<Vec<u8>, ApiError>;
 
 impl Context<'_> {
-    /// What the account's streams may use.
+    /// The account's JetStream limits.
     #[must_use]
     pub fn account_limits(&self) -> AccountLimits {
         self.jetstream.accounts().limits(self.account).unwrap_or_default()
     }
 
-    /// The bounds that this node sets for the account's streams and consumers.
+    /// This node's limits for the account's streams and consumers.
     #[must_use]
     pub fn limits(&self) -> ServerLimits {
         self.account_limits().within(&self.jetstream.identity().limits)
     }
 
-    /// The name of the stream the call names. What can't be a name is the name of none.
+    /// The stream name in the request. An invalid name is reported as not found.
     pub fn stream(&self) -> Result<StreamName, ApiError> {
         StreamName::parse(self.request.stream).map_err(|_| ApiError::stream_not_found())
     }
 
-    /// The same of the consumer.
+    /// The consumer name in the request. An invalid name is reported as not found.
     pub fn consumer(&self) -> Result<ConsumerName, ApiError> {
         ConsumerName::parse(self.request.consumer).map_err(|_| ApiError::consumer_not_found())
     }
 
-    /// The stream the call names. The dispatcher has brought the call to its leader; leadership may have moved
-    /// since, and then the caller tries again.
+    /// The requested stream, if this node leads it. The dispatcher routed the request to the leader; if
+    /// leadership has moved since, the caller retries.
     pub fn led(&self) -> Result<Led, ApiError> {
         let group = self
             .jetstream
@@ -61,12 +61,12 @@ impl Context<'_> {
         self.jetstream.led(group).ok_or_else(ApiError::not_available)
     }
 
-    /// Meta may have a stream that this node has not taken on yet: then the call is tried again.
+    /// The meta state may have a stream that this node has not adopted yet; the request is then retried.
     fn unknown_stream(&self) -> ApiError {
         if self.is_stream_there() { ApiError::not_available() } else { ApiError::stream_not_found() }
     }
 
-    /// Whether meta has the stream the call names. One that is being restored is not there yet.
+    /// Whether the meta state has the requested stream. One that is being restored does not count.
     #[must_use]
     pub fn is_stream_there(&self) -> bool {
         StreamName::parse(self.request.stream).is_ok_and(|name| {
@@ -77,20 +77,20 @@ impl Context<'_> {
     }
 }
 
-/// What a removal is answered with that came to nothing. One that may have happened is not tried again, as other calls
-/// are: it would find nothing left to remove and say so.
+/// The error for a failed removal. One that may have committed is not retried, unlike other requests: the
+/// retry would report that there is nothing to remove.
 #[must_use]
 pub fn removal_failed(error: &ProposeError) -> ApiError {
     failed_once(error, "it may have been removed")
 }
 
-/// The same of a call that does something else. The words say what may have happened.
+/// The error for a failed request that is not idempotent. `outcome` says what may have happened.
 #[must_use]
 pub fn failed_once(error: &ProposeError, outcome: &str) -> ApiError {
     if error.may_be_committed() { not_again(outcome) } else { ApiError::not_available() }
 }
 
-/// Tells of a call that has not been answered and is not to be tried again.
+/// An "unavailable" error that the dispatcher does not retry.
 #[must_use]
 pub fn not_again(outcome: &str) -> ApiError {
     let mut answer = ApiError::not_available();

@@ -31,19 +31,19 @@ use crate::stream::{Led, Replica, aside};
 
 /// The most subjects a multi-last request may match.
 const MULTI_LAST_MAX: usize = 1024;
-/// A batch stops after it has sent this many bytes, or fewer: what waits for its client is in memory.
+/// Most bytes that a batch sends, because they are buffered in memory for the client.
 const SENT_BYTES_MAX: usize = 32 * 1024 * 1024;
-/// Of a batch, so many messages are read before others have the stream.
+/// Messages of a batch that are read before the stream's lock is released.
 const READ_MAX: usize = 512;
-/// And about so many bytes.
+/// Approximate bytes of a batch that are read before the stream's lock is released.
 const READ_BYTES_MAX: usize = 1024 * 1024;
-/// About what a message takes on its way besides what counts against `max_bytes`: its line, and where it is from.
+/// Approximate overhead per message beyond what `max_bytes` counts: its control line and origin headers.
 const ENVELOPE_BYTES: usize = 512;
-/// Requests that are answered apart from the tasks because much is read or sent for them, or may be. What comes beyond is
-/// answered where it arrives, which holds up its sender.
+/// Limits potentially long requests that run on blocking threads. The excess runs inline, which slows its
+/// sender.
 static LOOKING_BACK: Semaphore = Semaphore::const_new(8);
 
-/// Whether the stream may be read, itself or by a mirror.
+/// Whether the stream or one of its mirrors serves direct gets.
 pub(super) fn is_readable(jetstream: &JetStream, account: &AccountName, stream: &str) -> bool {
     let Ok(name) = StreamName::parse(stream) else { return false };
     jetstream.meta().read(|machine| {
@@ -51,8 +51,8 @@ pub(super) fn is_readable(jetstream: &JetStream, account: &AccountName, stream: 
     })
 }
 
-/// The group that is read in the name of a stream: one that has a leader, if any does. The stream's own comes before its
-/// mirrors', also when it has one only soon: that one knows what was written last.
+/// The group that serves a stream's direct gets, preferably one with a leader. The stream's own group wins
+/// over its mirrors' even while it elects one, because it has the latest writes.
 pub(super) fn read_from(jetstream: &JetStream, account: &AccountName, stream: &str) -> Option<GroupId> {
     let name = StreamName::parse(stream).ok()?;
     let is_led = |group: GroupId| jetstream.directory().leader(group).is_some();
@@ -83,7 +83,7 @@ fn mirrors(
     mirrors.filter(|mirror| mirror.config.mirror_direct).map(|mirror| mirror.group)
 }
 
-/// The mirrors of a stream without those that are being filled from an archive: of them clients do not know yet.
+/// The mirrors of a stream, except those being restored, which clients can't see yet.
 pub(super) fn known_mirrors<'a>(
     machine: &'a MetaMachine,
     account: &AccountName,
@@ -136,7 +136,7 @@ pub(super) fn serve(
     }
 }
 
-/// Whether messages may have to be looked for that are not the newest of their subject, or there may be many to send.
+/// Whether the get may search for older messages of a subject, or send many messages.
 fn may_take_long(wanted: &GetRequest) -> bool {
     let looks_back = !wanted.multi_last.is_empty() && (wanted.up_to_seq > 0 || wanted.up_to_time.is_some());
     looks_back || usize::try_from(wanted.batch).is_ok_and(|batch| batch > READ_MAX)
@@ -151,7 +151,7 @@ fn answer(
 ) {
     let assignment = replica.assignment();
     let (account, stream) = (&assignment.account, &assignment.config.name);
-    // Something else may wait for the client, too.
+    // Other output may be pending for the client, too.
     let sent_bytes_max = SENT_BYTES_MAX.min(jetstream.limits().pending_bytes_max() / 2);
     let now = replica.now(jetstream.clock());
     let mut answer = Answer { route, account, to, stream, now, sent_bytes_max };
@@ -209,7 +209,7 @@ struct Answer<'a> {
     stream: &'a str,
     /// Messages that have expired at this time are not sent.
     now: Timestamp,
-    /// A batch ends when it has sent so much: whoever has more waiting than `max_pending` is disconnected.
+    /// A batch ends after this many bytes, because a client that exceeds `max_pending` is disconnected.
     sent_bytes_max: usize,
 }
 
@@ -254,7 +254,7 @@ impl Answer<'_> {
             pending = pending.saturating_sub(std::mem::take(&mut batch.expired));
             for record in records {
                 let is_heard = if no_header {
-                    // As nats-server: what does not say how many are pending is not counted off.
+                    // As in nats-server, a message without a pending header does not decrement the count.
                     self.deliver(&[], &record.payload)
                 } else {
                     pending = pending.saturating_sub(1);
@@ -270,9 +270,9 @@ impl Answer<'_> {
         Ok(())
     }
 
-    /// The stream is let go between any two reads, so that it goes on meanwhile. If that removed a message, its subject has a
-    /// newer one, and all are read again at one time: a key that is written must not seem to be gone. The same is done when
-    /// a message has expired, because an older one may take its place.
+    /// The stream's lock is released between reads. If a message was removed meanwhile, its subject has a
+    /// newer one, and all are read again under one lock: a key that is being written must not appear absent.
+    /// An expired message also causes a second read, because an older one may replace it.
     fn multi_last(
         &mut self,
         replica: &Replica,
@@ -334,7 +334,7 @@ impl Answer<'_> {
         Ok(())
     }
 
-    /// False if nobody listens.
+    /// Sends one message. False if the reply subject has no subscriber.
     fn message(&mut self, record: &Record, position: Option<(u64, Seq)>) -> bool {
         let mut header = HeaderBuilder::from_block(&record.header);
         header
@@ -372,7 +372,7 @@ impl Answer<'_> {
     }
 }
 
-/// Finds a message that has not expired at `now`. While much has to be looked at for it, the stream goes on.
+/// Finds a message that has not expired at `now`. A long search releases the stream's lock between steps.
 pub(super) fn look_up(
     replica: &Replica,
     selector: &MessageSelector<'_>,
@@ -385,7 +385,7 @@ pub(super) fn look_up(
     })
 }
 
-/// How many messages match from a sequence on, and which is the last of the stream.
+/// The number of matching messages from a sequence on, and the stream's last sequence.
 fn count(replica: &Replica, filters: &Filters, from: Seq) -> Result<(u64, Seq), ReadFailed> {
     let mut survey: Option<Survey> = None;
     in_portions(|| {
@@ -408,7 +408,8 @@ fn count(replica: &Replica, filters: &Filters, from: Seq) -> Result<(u64, Seq), 
     })
 }
 
-/// Does something a portion at a time until it is done. If the first one is not all, the tasks of this thread go on elsewhere.
+/// Runs `portion` until it is done. If one step is not enough, this thread's other tasks move to another
+/// thread.
 fn in_portions<T>(mut portion: impl FnMut() -> ControlFlow<T>) -> T {
     if let ControlFlow::Break(done) = portion() {
         return done;
@@ -426,13 +427,13 @@ fn in_portions<T>(mut portion: impl FnMut() -> ControlFlow<T>) -> T {
     }
 }
 
-/// What is left to be read of a batch.
+/// The cursor of a batch get.
 struct Batch<'a> {
     filters: &'a Filters,
     bounds: Bounds,
-    /// From where on; `None` if it has ended.
+    /// The next sequence to read; `None` at the end.
     next: Option<Seq>,
-    /// What was stored behind this came later.
+    /// The stream's last sequence when the request began. Later messages are excluded.
     last: Seq,
     /// Messages and bytes that were read.
     messages: usize,
@@ -448,7 +449,7 @@ impl<'a> Batch<'a> {
         Self { filters, bounds, next: Some(first), last, messages: 0, bytes: 0, now, expired: 0 }
     }
 
-    /// The next messages. None are left if there are none.
+    /// The next messages; empty at the end of the batch.
     fn read(&mut self, replica: &Replica) -> Result<Vec<Record>, ReadFailed> {
         in_portions(|| match replica.read(|machine, view| self.look(machine, view)) {
             Ok(records) if records.is_empty() && self.next.is_some() => ControlFlow::Continue(()),
@@ -456,7 +457,7 @@ impl<'a> Batch<'a> {
         })
     }
 
-    /// Those that can be read without holding the stream up.
+    /// Reads as many messages as is possible without stalling the stream.
     fn look(&mut self, machine: &StreamMachine, view: &dyn MessageView) -> Result<Vec<Record>, ReadFailed> {
         let (portion, bytes_max) = (view.portion(0), self.bytes + READ_BYTES_MAX);
         let (mut records, mut skipped) = (Vec::new(), 0);
@@ -486,32 +487,32 @@ impl<'a> Batch<'a> {
     }
 }
 
-/// Where a batch ends at the latest.
+/// The limits of a batch.
 #[derive(Clone, Copy)]
 struct Bounds {
     messages: usize,
-    /// As `max_bytes` counts them.
+    /// Bytes as `max_bytes` counts them.
     bytes: usize,
-    /// With all that goes to the client.
+    /// Bytes including the overhead per message.
     sent_bytes: usize,
 }
 
 impl Bounds {
-    /// What is asked for, where 0 is as much as there is, and what is sent at most.
+    /// Takes the requested limits, where 0 is unlimited, and the server's limit on bytes sent.
     fn new(messages: u64, bytes: u64, sent_bytes: usize) -> Self {
         let bound =
             |bound: u64| if bound == 0 { usize::MAX } else { usize::try_from(bound).unwrap_or(usize::MAX) };
         Self { messages: bound(messages), bytes: bound(bytes), sent_bytes }
     }
 
-    /// Whether a batch ends that has so many messages and bytes.
+    /// Whether a batch with this many messages and bytes is complete.
     fn are_reached(self, messages: usize, bytes: usize) -> bool {
         messages >= self.messages
             || bytes >= self.bytes
             || bytes + messages * ENVELOPE_BYTES >= self.sent_bytes
     }
 
-    /// Reads messages for as long as they are within the bounds. `None` stands for one that is gone.
+    /// Reads messages until a limit is reached. `None` stands for a deleted message.
     fn read(
         self,
         seqs: &[Seq],
@@ -530,7 +531,7 @@ impl Bounds {
     }
 }
 
-/// What a message counts against `max_bytes`.
+/// A message's size as `max_bytes` counts it.
 fn size(record: &Record) -> usize {
     record.subject.len() + record.header.len() + record.payload.len()
 }

@@ -25,7 +25,7 @@ pub(super) async fn get(cx: &Context<'_>) -> Answer {
     }
     let record = look_up(&led.replica, &selector, led.replica.now(cx.jetstream.clock()))
         .map_err(|error| match error {
-            // No subject is like that.
+            // An invalid filter matches no subject.
             LookupFailed::Filter(_) => ApiError::no_message_found(),
             LookupFailed::Read(error) => {
                 tracing::error!("stream '{}': {error}", cx.request.stream);

@@ -1,10 +1,10 @@
-//! `$JS.API`: find the endpoint, bring the call to the node its scope names, answer it once.
+//! `$JS.API`: parses the endpoint, routes the request to the node that its scope names, and responds once.
 //!
-//! The node where the client is connected owns the call: it answers itself, or asks the leader over a peer call and
-//! passes the answer on. So every request is answered once, whatever the nodes believe about leaders meanwhile.
-//! Pull requests and direct gets are not calls but messages: they go to the stream's leader one way, and the
-//! leader sends what they ask for straight to the reply subject. A pull that no leader takes is not answered before
-//! there is one; a direct get waits for one as long as a call does.
+//! The client's node owns the request: it handles it or relays it to the leader by peer RPC, and sends the
+//! response. So every request gets one response, even while nodes disagree about leaders. Pull requests and
+//! direct gets are one-way messages instead: they are forwarded to the stream's leader, which sends the
+//! results straight to the reply subject. A pull gets no response until there is a leader; a direct get waits
+//! for one as long as an API request does.
 
 mod account_info;
 mod account_purge;
@@ -70,21 +70,21 @@ use crate::router::{self, Inbound, InboundItem, MessageRef};
 use crate::runtime::{clock, tasks};
 use crate::stream::{Leader, forward, unanswered};
 
-/// How long a call waits for a leader before it says that there is none. Clients wait five seconds.
+/// How long a request waits for a leader before it fails. Clients wait five seconds.
 const LEADER_PATIENCE: Duration = Duration::from_secs(4);
 const LEADER_LOOK_INTERVAL: Duration = Duration::from_millis(50);
-/// Places for calls that wait for a leader. What comes beyond is told at once that there is none.
+/// Limits concurrent API requests waiting for a leader. The excess fails at once.
 static WAITING: Semaphore = Semaphore::const_new(2048);
-/// How often it is looked whether a node that does not answer is silent.
+/// How often a pending RPC checks whether its peer is unresponsive.
 const SILENCE_LOOK: Duration = Duration::from_millis(250);
-/// A node that is silent for so long has missed a sign of life: others get the turns of calls to it.
+/// A peer that is silent this long has missed a heartbeat, and requests to it release their permits.
 const SIGN_OF_LIFE_MISSED: Duration = Duration::from_millis(1500);
-/// A call travels client's node, meta leader, stream leader at most.
+/// The longest route is the client's node, the meta leader, the stream's leader.
 const HOPS_MAX: u8 = 2;
 
-/// Whether anybody answers this subject. Nobody does for an endpoint that does not exist, for a direct get on a stream that
-/// does not allow it, and for what is no call where the account may have no streams: clients see "no responders", as on
-/// nats-server.
+/// Whether this subject has a responder. Clients see "no responders", as on nats-server, for an unknown
+/// endpoint, a direct get on a stream that does not allow it, and a pull or direct get in an account without
+/// JetStream.
 pub fn is_answered(jetstream: &Arc<JetStream>, account: &AccountName, subject: &[u8]) -> bool {
     let Some(request) = parse(jetstream, subject) else { return false };
     let may_have_streams = jetstream.accounts().may_have_streams(account);
@@ -97,14 +97,14 @@ pub fn is_answered(jetstream: &Arc<JetStream>, account: &AccountName, subject: &
     }
 }
 
-/// The call or request that a subject stands for, if any.
+/// Parses an API subject.
 pub(crate) fn parse<'a>(jetstream: &JetStream, subject: &'a [u8]) -> Option<Request<'a>> {
     let domain = jetstream.domain();
     Endpoint::parse(std::str::from_utf8(subject).ok()?, (!domain.is_empty()).then_some(domain))
 }
 
-/// Takes the API messages of one read chunk of a client. Calls are answered as they get a turn. The future comes when the client
-/// may go on; `None` is at once.
+/// Accepts the API messages of one chunk read from a client. Requests run as they get permits. The future
+/// resolves when the client may continue; `None` means at once.
 pub fn accept(
     jetstream: &Arc<JetStream>,
     calls: &Calls,
@@ -162,7 +162,7 @@ pub fn accept(
     relieved.or_else(|| congested.map(read_queue::relieved)).or_else(|| jetstream.peers().relieved(passed_on))
 }
 
-/// Tells of a call, unless it has read a single message: those are as many as messages.
+/// Publishes the audit advisory, except for successful message gets, which are as frequent as messages.
 fn audit(
     jetstream: &JetStream,
     account: &AccountName,
@@ -181,14 +181,14 @@ fn audit(
     }
 }
 
-/// Sends an answer, unless the call named no subject for one.
+/// Sends a response, unless the request has no reply subject.
 fn send(jetstream: &JetStream, account: &AccountName, to: &[u8], payload: &[u8]) {
     if !to.is_empty() {
         jetstream.router().batch().answer(account, to, payload);
     }
 }
 
-/// What a call is answered with that the account can't make, or this server can't understand.
+/// The error response if the account may not make the request, or this server lacks the required API level.
 fn refusal(
     jetstream: &JetStream,
     account: &AccountName,
@@ -203,22 +203,22 @@ fn refusal(
         return None;
     }
     let error = ApiError::not_enabled_for_account();
-    // nats-server tells the system account before it looks what it is asked.
+    // nats-server rejects the system account before it examines the request.
     let is_system = account == accounts.system() && endpoint != Endpoint::AccountInfo;
     Some(if is_system { envelope::failure("system_response", &error, "") } else { endpoint.failure(&error) })
 }
 
-/// Who calls.
+/// The client that made a request.
 #[derive(Clone, Copy)]
 struct Caller<'a> {
     account: &'a AccountName,
     client: &'a ClientInfo,
 }
 
-/// What an attempt holds while it keeps others from theirs. `None` if it keeps nobody.
+/// The execution permit of an attempt, if it needs one.
 type Turn = Option<OwnedSemaphorePermit>;
 
-/// Answers a client's call, which came when it had `begun`, wherever it has to be answered.
+/// Routes a client's request, which arrived at `begun`, and returns the response.
 async fn answer(
     jetstream: &Arc<JetStream>,
     turns: &Arc<Semaphore>,
@@ -237,7 +237,7 @@ async fn answer(
     })
 }
 
-/// One attempt. What a stream holds that has had no leader for long is told without one.
+/// One attempt. Info of a stream that has been leaderless for long comes from its remaining replicas.
 async fn try_for_client(
     jetstream: &Arc<JetStream>,
     caller: Caller<'_>,
@@ -255,8 +255,8 @@ async fn try_for_client(
     Some(held.map_or(answer, Ok))
 }
 
-/// Tries again while nobody can answer, for as long as a client waits. Each attempt takes a turn, and between them others
-/// have theirs: calls for streams without a leader hold up no calls for those that have one.
+/// Retries while no node can respond, for as long as a client waits. The permit is released between attempts,
+/// so requests for leaderless streams do not block the others.
 async fn try_until_answered<F: Future<Output = Option<Answer>>>(
     turns: &Arc<Semaphore>,
     begun: Instant,
@@ -264,9 +264,9 @@ async fn try_until_answered<F: Future<Output = Option<Answer>>>(
 ) -> Option<Answer> {
     let mut place = None;
     loop {
-        // It is never closed.
+        // The semaphore is never closed.
         let turn = Arc::clone(turns).acquire_owned().await.ok();
-        // Never begun after the client may have given up: by then it may have decided otherwise.
+        // No attempt starts after the client may have timed out and acted on that.
         if begun.elapsed() >= LEADER_PATIENCE {
             return Some(Err(ApiError::not_available()));
         }
@@ -274,7 +274,7 @@ async fn try_until_answered<F: Future<Output = Option<Answer>>>(
         if !nobody_can(&answer) {
             return Some(answer);
         }
-        // Kept until there is an answer.
+        // Held until there is a response.
         place = place.or_else(|| WAITING.try_acquire().ok());
         if place.is_none() {
             return Some(answer);
@@ -283,8 +283,8 @@ async fn try_until_answered<F: Future<Output = Option<Answer>>>(
     }
 }
 
-/// Answers a call here or has it answered where it belongs. `hops` is how often it may still travel. The error is only
-/// ever that nobody can answer it now; `None` if it is no call.
+/// Handles a request here or forwards it, at most `hops` more times. The only error is that no node can
+/// handle it now. `None` if the subject is not an API request.
 async fn try_once(
     jetstream: &Arc<JetStream>,
     caller: Caller<'_>,
@@ -315,8 +315,8 @@ async fn try_once(
     Some(Ok(answer.unwrap_or_else(|error| endpoint.failure(&error))))
 }
 
-/// Has a peer answer a call. One that falls silent holds up no calls for others, and is not waited for when another node can
-/// answer by now.
+/// Sends a request to a peer. If the peer becomes unresponsive, releases the permit, and stops waiting once
+/// another node can handle the request.
 async fn ask(
     jetstream: &JetStream,
     node: NodeId,
@@ -349,10 +349,10 @@ async fn ask(
     }
 }
 
-/// What a peer has made of a call, or why it has not.
+/// Converts the outcome of a peer RPC into a response or an error.
 fn answered(request: &Request<'_>, answer: Result<Bytes, CallError>) -> Answer {
     match answer {
-        // A peer answers with nothing when it can't answer now.
+        // An empty response means that the peer can't handle the request now.
         Ok(answer) if !answer.is_empty() => Ok(answer.into()),
         Err(CallError::Lost | CallError::Timeout) if is_done_once(request) => {
             Err(not_again("it may have been done"))
@@ -361,9 +361,9 @@ fn answered(request: &Request<'_>, answer: Result<Bytes, CallError>) -> Answer {
     }
 }
 
-/// Whether a call that was carried out must not be tried again: removals and moves would find nothing left to do and say
-/// so, a consumer whose name is drawn would be another one, one that is reset would deliver once more what it has delivered
-/// since, and of a snapshot two would arrive, mixed.
+/// Whether a request is not idempotent, and so must not be retried once executed. Removals and moves would
+/// report nothing left to do, a generated name would create a second consumer, a reset would redeliver what
+/// was delivered since, and two snapshots would arrive interleaved.
 fn is_done_once(request: &Request<'_>) -> bool {
     if request.endpoint == Endpoint::ConsumerCreate {
         return request.consumer.is_empty();
@@ -385,7 +385,7 @@ fn is_done_once(request: &Request<'_>) -> bool {
     )
 }
 
-/// Whether it was not answered, because there is no leader now.
+/// Whether the request failed because there is no leader now.
 fn nobody_can(answer: &Answer) -> bool {
     matches!(answer, Err(error) if *error == ApiError::not_available())
 }
@@ -408,7 +408,8 @@ fn home(jetstream: &JetStream, account: &AccountName, request: &Request<'_>) -> 
         Scope::Stream | Scope::Consumer | Scope::Replica => {
             match jetstream.directory().group(account, request.stream) {
                 Some(group) => at(jetstream.directory().leader(group)),
-                // Our copy of the meta state may lag behind the answer to a create: its leader knows for certain.
+                // The local meta state may lag behind the response to a create; the meta leader's is
+                // authoritative.
                 None => meta_home(jetstream),
             }
         }
@@ -489,8 +490,8 @@ fn not_supported_yet(endpoint: Endpoint) -> ApiError {
     error
 }
 
-/// Takes pull requests and direct gets to the leader of their stream. `asked` is the group that another node took this one
-/// for the leader of, and `None` for what clients of this node send.
+/// Routes pull requests and direct gets to their stream's leader. `asked` is the group for which a peer
+/// forwarded them here, or `None` if they come from this node's clients.
 pub fn stream_requests(
     jetstream: &Arc<JetStream>,
     account: &AccountName,
@@ -506,11 +507,11 @@ pub fn stream_requests(
 enum Routed {
     Done,
     PassedOn(NodeId),
-    /// Into a read queue that is long.
+    /// Into a congested read queue.
     Congested(Arc<Leader>),
 }
 
-/// One of them.
+/// Routes one pull request or direct get.
 fn stream_request(
     jetstream: &Arc<JetStream>,
     account: &AccountName,
@@ -549,7 +550,8 @@ fn stream_request(
         return Routed::PassedOn(leader);
     }
     if is_pull {
-        // Whoever leads next has its client ask again. This node may have begun to meanwhile.
+        // The next leader's announcement makes the client pull again. This node may have become leader
+        // meanwhile.
         jetstream.pulls().remember(account, group, batch.reply(item));
         take();
     } else {
@@ -589,19 +591,19 @@ fn pass_on(
     jetstream.peers().forward(leader, Forward::Request, frame).is_ok().then_some(leader)
 }
 
-/// What a text takes in a JSON document, at most.
+/// An upper bound on the size of `text` as a JSON string.
 pub(crate) fn json_bytes(text: &[u8]) -> usize {
     let bytes = |byte: &u8| match byte {
         0..=0x1f => 6,
         b'"' | b'\\' => 2,
-        // What is no UTF-8 is shown as a character of three bytes.
+        // Invalid UTF-8 becomes a three-byte replacement character.
         0x80.. => 3,
         _ => 1,
     };
     text.iter().map(bytes).sum()
 }
 
-/// Refuses a message that requires more of the API than this server has.
+/// Rejects a message that requires a higher API level than this server's.
 fn required_level(header: &[u8]) -> Result<(), ApiError> {
     HeaderBlock(header).get_str("Nats-Required-Api-Level").map_or(Ok(()), level::check_required)
 }
@@ -625,7 +627,7 @@ mod tests {
     use crate::router::inbox::Inbox;
     use crate::session::testing::wait_until;
 
-    /// A node that leads the meta group, which has a stream for it, and the group of that. It is not open.
+    /// A meta leader with one assigned stream, and that stream's group, which is not open.
     pub(super) async fn founded(stream: &str) -> (Arc<JetStream>, GroupId) {
         let jetstream = lonely(NodeId(1), &MemoryDisk::new(), &LocalNetwork::new(7));
         open_meta(&jetstream, &[NodeId(1)]).await;
@@ -647,7 +649,7 @@ mod tests {
         jetstream
     }
 
-    /// Makes a call about stream S, or its consumer C, once.
+    /// Makes one attempt at a request for stream S or its consumer C.
     pub(super) async fn ask(jetstream: &Arc<JetStream>, endpoint: Endpoint, body: &str) -> Answer {
         let request = Request { endpoint, stream: "S", consumer: "C", rest: "", account: "" };
         let (account, client) = (AccountName::global(), ClientInfo::default());

@@ -1,5 +1,5 @@
-//! `ACCOUNT.STREAM.MOVE` brings one replica of a stream to another node; `STREAM.CANCEL_MOVE` and its like of the account
-//! take it back until it has arrived, and a stream that is scaled or placed anew, too.
+//! `ACCOUNT.STREAM.MOVE` moves one replica of a stream to another node. `STREAM.CANCEL_MOVE` and its account
+//! variant cancel an unfinished move, including one caused by scaling or a new placement.
 
 use levee_broker_core::meta::MetaReply;
 use levee_protocol::api::advisory::Action;
@@ -33,7 +33,7 @@ pub(super) async fn cancel(cx: &Context<'_>) -> Answer {
     decide(cx, &account, &command).await
 }
 
-/// The stream that the call names, of the account that it names or of the caller's.
+/// The requested stream, in the account that the request names or else in the caller's.
 fn stream(cx: &Context<'_>) -> Result<(AccountName, StreamName), ApiError> {
     let account = match cx.request.account {
         "" => cx.account.clone(),
@@ -49,7 +49,7 @@ fn stream(cx: &Context<'_>) -> Result<(AccountName, StreamName), ApiError> {
     Ok((account, name))
 }
 
-/// The node that gives its replica, if the request names one.
+/// The node to move the replica from, if the request names one.
 fn giver(cx: &Context<'_>, request: &MoveRequest) -> Result<Option<NodeId>, ApiError> {
     if request.server.is_empty() {
         return Ok(None);
@@ -68,7 +68,7 @@ async fn decide(cx: &Context<'_>, account: &AccountName, command: &MetaCommand) 
     match cx.jetstream.meta().propose(command).await {
         Ok(MetaReply::Updated { assignment, .. }) => {
             advisory::stream_action(cx.jetstream, account, cx.request.stream, Action::Modify);
-            // Asked for again, it would find itself under way.
+            // A retry would find this move already in progress.
             let info = known::decided(cx.jetstream, &assignment).await.map_err(|_| {
                 not_again("it is decided, but the stream has no leader that carries it out now")
             })?;

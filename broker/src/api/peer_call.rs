@@ -1,4 +1,4 @@
-//! An API request on its way to the server that answers it.
+//! Forwarding of an API request to the server that handles it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,8 +15,8 @@ use crate::router::peers::kinds::Call;
 
 pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Calls that travel between nodes: `hops u8 | account_len u8 | account | client_len u16 | client (JSON)
-/// | subject_len u16 | subject | body`.
+/// Sends an API request to a peer: `hops u8 | account_len u8 | account | client_len u16 | client (JSON) |
+/// subject_len u16 | subject | body`.
 pub(super) async fn call(
     jetstream: &JetStream,
     node: NodeId,
@@ -41,7 +41,8 @@ pub(super) async fn call(
     jetstream.peers().call(node, Call::Api, frame.freeze(), CALL_TIMEOUT).await
 }
 
-/// Answers a peer's call. Empty when it does not decode, or when nobody can answer it now: the peer tries again.
+/// Handles a peer's API request. The response is empty if the request is malformed or can't be handled now,
+/// and the peer then retries.
 pub async fn answer_peer(jetstream: Arc<JetStream>, frame: Bytes) -> Bytes {
     let Some((hops, account, client, subject, body)) = decode_call(frame) else { return Bytes::new() };
     if parse(&jetstream, &subject).is_some_and(|request| request.endpoint == Endpoint::DirectGet) {

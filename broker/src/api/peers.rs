@@ -1,6 +1,6 @@
-//! Replicas that go to other nodes, and nodes that are emptied or removed: `STREAM.PEER.*`, `CONSUMER.PEER.*`,
-//! `SERVER.EVACUATE` and `SERVER.REMOVE`. Meta decides; the streams' leaders bring their replicas there, and only then
-//! the old ones go, so that removing a replica and evacuating it are the same here.
+//! Moving replicas, and evacuating or removing nodes: `STREAM.PEER.*`, `CONSUMER.PEER.*`, `SERVER.EVACUATE`
+//! and `SERVER.REMOVE`. The meta group commits the move. Stream leaders catch up the new replicas before the
+//! old ones are removed, so removing and evacuating a replica are the same here.
 
 use levee_broker_core::meta::MetaReply;
 use levee_protocol::api::envelope::{self, Strictness};
@@ -34,7 +34,7 @@ pub(super) async fn stream(cx: &Context<'_>) -> Answer {
     }
 }
 
-/// A consumer is where its stream is, and can't go without it.
+/// A consumer is placed with its stream and can't move alone.
 pub(super) fn consumer(cx: &Context<'_>) -> Answer {
     let peer = requested_peer(cx)?;
     let led = cx.led()?;
@@ -104,7 +104,7 @@ fn requested_server(cx: &Context<'_>) -> Result<NodeRegistration, ApiError> {
     found.ok_or_else(ApiError::server_not_member)
 }
 
-/// The node that holds a replica of the stream and is called so.
+/// The stream's replica node with this name or peer id.
 fn holder(cx: &Context<'_>, assignment: &StreamAssignment, peer: &str) -> Option<NodeId> {
     let is_meant = |node: &NodeId| peer_id(*node) == peer || cx.jetstream.node_name(*node) == peer;
     assignment.replicas.iter().copied().find(is_meant)

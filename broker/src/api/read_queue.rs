@@ -177,7 +177,7 @@ async fn serve(jetstream: &Arc<JetStream>, replica: &Arc<Replica>, reads: Vec<Re
         match read {
             Read::DirectGet(get) => direct_get::serve(jetstream, replica, &mut route, &get, &get.items[0]),
             Read::Waiter(waiter) => {
-                // The request may have been given up.
+                // The request may have been cancelled.
                 let _ = waiter.send(());
             }
         }

@@ -1,4 +1,4 @@
-//! Leaders that are asked to hand over: of a stream, of a consumer (which is its stream's), of meta.
+//! Leadership transfer on request: of a stream, of a consumer (its stream's leader), and of the meta group.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -25,14 +25,14 @@ pub(super) async fn stream(cx: &Context<'_>) -> Answer {
 
 pub(super) async fn consumer(cx: &Context<'_>) -> Answer {
     let led = cx.led()?;
-    // It is known before a leader that has just begun has built it.
+    // Checks the state machine, because a new leader may not have started the driver yet.
     let name = cx.consumer()?;
     if led.replica.read(|machine, _| machine.consumer(&name).is_none()) {
         return Err(ApiError::consumer_not_found());
     }
     let placement = placement(cx)?;
-    // Whoever spreads leaders names the cluster as well. Those of consumers are spread with their streams: one by one, each
-    // would take the others along, and the next would bring them back.
+    // Leader balancing tools also name the cluster. Consumer leaders are balanced with their streams: moved
+    // one by one, each would take the others along, and the next would bring them back.
     if !placement.preferred.is_empty() && placement.cluster == cx.jetstream.identity().cluster {
         return Ok(cx.request.endpoint.success(&Done::OK));
     }
@@ -46,14 +46,14 @@ pub(super) async fn meta(cx: &Context<'_>) -> Answer {
     Ok(cx.request.endpoint.success(&Done::OK))
 }
 
-/// Where the leader is wanted.
+/// The requested placement of the next leader.
 fn placement(cx: &Context<'_>) -> Result<Placement, ApiError> {
     let request: StepDownRequest = envelope::parse_request(cx.body, Strictness::Strict)?;
     Ok(request.placement.unwrap_or_default())
 }
 
-/// A stream that is on this node alone stays, and that is no error: whoever spreads leaders asks for all streams, and ends
-/// at the first refusals.
+/// A single-replica stream keeps its leader without an error: balancing tools request a step-down for every
+/// stream and stop at the first errors.
 async fn hand_over_stream(cx: &Context<'_>, led: &Led, placement: Placement) -> Answer {
     let group = led.replica.group();
     let is_moving = led.replica.assignment().moving.is_some();

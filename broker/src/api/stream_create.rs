@@ -1,4 +1,4 @@
-//! `$JS.API.STREAM.CREATE.*`: meta decides, the stream's leader answers with what came of it.
+//! `$JS.API.STREAM.CREATE.*`: the meta group commits the stream, and its leader supplies the resulting info.
 
 use levee_broker_core::meta::MetaReply;
 use levee_protocol::api::advisory::Action;
@@ -19,11 +19,11 @@ use crate::meta::membership;
 use crate::stream::known;
 use crate::stream::quota::Quota;
 
-/// The number of [`ApiError::no_suitable_peers`].
+/// The error code of [`ApiError::no_suitable_peers`].
 const NO_SUITABLE_PEERS: u16 = 10005;
-/// Filters with wildcards that a stream or a consumer may have: each may look at all others, on every replica.
+/// Most wildcard filters of a stream or consumer: each may be compared with all others, on every replica.
 const WILDCARDS_MAX: usize = 2000;
-/// For one at a time who wants to be promised bytes of nodes that have bounds: the next one finds what this one got.
+/// Serializes reservations against node storage limits, so that each sees the previous one.
 static PROMISING: Semaphore = Semaphore::const_new(1);
 
 /// Reads and checks the configuration in a create or update request.
@@ -32,7 +32,7 @@ pub(super) fn requested_config(cx: &Context<'_>) -> Result<StreamConfig, ApiErro
     checked_config(cx, request.config, Adjust::from_pedantic(request.pedantic))
 }
 
-/// Checks a configuration that the call has asked for.
+/// Validates a requested configuration.
 pub(super) fn checked_config(
     cx: &Context<'_>,
     mut config: StreamConfig,
@@ -66,8 +66,8 @@ pub(super) fn checked_config(
     Ok(config)
 }
 
-/// Compares with the streams that this one mirrors or sources, as far as they exist: a mirror answers direct gets for
-/// its origin if that is allowed there, and none leads back to this one.
+/// Validates against the existing streams that this one mirrors or sources: a mirror serves direct gets if
+/// its origin allows them, and there must be no cycle.
 fn check_origins(cx: &Context<'_>, config: &mut StreamConfig) -> Result<(), ApiError> {
     let find = |origin: &StreamSource| {
         let name = StreamName::parse(&origin.name).ok().filter(|_| origin.external.is_none())?;
@@ -89,7 +89,7 @@ fn check_origins(cx: &Context<'_>, config: &mut StreamConfig) -> Result<(), ApiE
     cx.jetstream.meta().read(|machine| machine.check_cycle(cx.account, config, domain))
 }
 
-/// Refuses more filters with wildcards than can be compared with each other in a moment.
+/// Rejects more wildcard filters than can be compared pairwise quickly.
 pub(super) fn check_wildcards<'a>(filters: impl Iterator<Item = &'a String>) -> Result<(), ApiError> {
     let wild = filters.filter(|filter| subject::has_wildcard(filter.as_bytes())).count();
     if wild <= WILDCARDS_MAX {
@@ -119,8 +119,8 @@ fn check_cluster(cx: &Context<'_>, config: &StreamConfig) -> Result<(), ApiError
     }
 }
 
-/// Whether a stream that is there may be promised so many bytes where it is. One that is not is asked about when it is placed.
-/// What this gives is kept until meta has decided.
+/// Checks that an existing stream's nodes can reserve this many bytes; a new stream is checked on placement.
+/// The permit must be held until the meta group commits.
 pub(super) async fn check_reservation(
     cx: &Context<'_>,
     config: &StreamConfig,
@@ -134,7 +134,8 @@ pub(super) async fn check_reservation(
     if with_room(cx, config, &replicas) == replicas { Ok(turn) } else { Err(config.storage.exceeded()) }
 }
 
-/// Waits until nobody else is about to be promised bytes. `None` at once if the stream wants none, or no bound counts them.
+/// Waits until no other reservation is in progress. `None` at once if the stream reserves nothing or no limit
+/// applies.
 async fn turn_to_promise(quota: &Quota, config: &StreamConfig) -> Option<SemaphorePermit<'static>> {
     if config.max_bytes <= 0 || !is_bounded(quota, config) {
         return None;
@@ -146,8 +147,8 @@ fn is_bounded(quota: &Quota, config: &StreamConfig) -> bool {
     quota.check_reserved(config.storage, u64::MAX).is_err()
 }
 
-/// Those of the nodes that have room for what `max_bytes` promises the stream; without, those that may hold any of its kind.
-/// Asked by the meta leader, which takes its own bounds for those of all nodes.
+/// The nodes with capacity to reserve the stream's `max_bytes` or, without that, those that allow its storage
+/// type. Runs on the meta leader, which assumes that all nodes have its own limits.
 fn with_room(cx: &Context<'_>, config: &StreamConfig, nodes: &[NodeId]) -> Vec<NodeId> {
     let wanted = u64::try_from(config.max_bytes).unwrap_or(0);
     let quota = cx.jetstream.quota();
@@ -166,7 +167,7 @@ fn with_room(cx: &Context<'_>, config: &StreamConfig, nodes: &[NodeId]) -> Vec<N
     })
 }
 
-/// Has meta decide on a new stream, once there are nodes for it, on those that have room.
+/// Proposes a new stream to the meta group once there are enough nodes, placing it on those with capacity.
 pub(super) async fn propose(
     cx: &Context<'_>,
     config: StreamConfig,

@@ -1,4 +1,4 @@
-//! `$JS.API.STREAM.INFO.*`, and what is told of a stream that has no leader.
+//! `$JS.API.STREAM.INFO.*`, including the info of a stream that has no leader.
 
 use std::time::Duration;
 
@@ -19,18 +19,18 @@ use crate::stream::{known, members};
 
 mod subjects;
 
-/// How long a list waits for all leaders before it asks who else holds the rest. Whoever asks for a stream that can't
-/// elect one waits as long.
+/// How long a list waits for leaders before it queries the other replicas. An info request for a stream that
+/// can't elect a leader waits as long.
 pub(super) const LIST_PATIENCE: Duration = Duration::from_secs(2);
 
-/// Removed sequences that are listed at most; nats-server lists all. Their number is told in any case.
+/// Most deleted sequences that are listed; nats-server lists all. Their count is always reported.
 const DELETED_DETAILS_MAX: usize = 1_000_000;
 
 pub(super) fn handle(cx: &Context<'_>) -> Answer {
     let request: StreamInfoRequest = envelope::parse_request(cx.body, Strictness::Strict)?;
     let led = cx.led()?;
     let from = usize::try_from(request.offset).unwrap_or(0);
-    // Before all else: while others list subjects, the call is tried again and again.
+    // First, because the request is retried for as long as other listings hold the permits.
     let page = match Filter::parse(&request.subjects_filter) {
         Ok(filter) => subjects::page(&subjects::TURNS, &led.replica, &filter, from, SUBJECTS_PAGE)
             .ok_or_else(ApiError::not_available)?,
@@ -51,13 +51,13 @@ pub(super) fn handle(cx: &Context<'_>) -> Answer {
     Ok(cx.request.endpoint.success(&StreamDescribed { total, offset, limit, info }))
 }
 
-/// The sequences of these runs, as many as are listed.
+/// Expands ranges into sequences, up to the limit.
 fn one_by_one(runs: impl Iterator<Item = (Seq, Seq)>) -> Vec<u64> {
     runs.flat_map(|(first, last)| first.0..=last.0).take(DELETED_DETAILS_MAX).collect()
 }
 
-/// The answer for a stream most of whose nodes are gone, from those that are left. `None` if it may have a leader soon, and
-/// for its subjects and removed sequences, which only a leader tells.
+/// The response for a stream that lost its quorum, from the surviving replicas. `None` if it may have a
+/// leader soon, or if subjects or deleted sequences are requested, which only a leader reports.
 pub(super) async fn without_majority(cx: &Context<'_>) -> Option<Vec<u8>> {
     if cx.request.endpoint != Endpoint::StreamInfo {
         return None;
@@ -66,7 +66,7 @@ pub(super) async fn without_majority(cx: &Context<'_>) -> Option<Vec<u8>> {
     if request.deleted_details || !request.subjects_filter.is_empty() {
         return None;
     }
-    // A node that is cut off from the cluster does not know who is gone: it may be itself.
+    // A partitioned node can't tell which nodes are down: it may be the isolated one.
     cx.jetstream.meta().group()?.leader_seen()?;
     let name = StreamName::parse(cx.request.stream).ok()?;
     let stream = cx.jetstream.meta().read(|machine| machine.stream(cx.account, &name).cloned())?;
@@ -80,7 +80,7 @@ pub(super) async fn without_majority(cx: &Context<'_>) -> Option<Vec<u8>> {
     Some(cx.request.endpoint.success(&StreamDescribed { total: 0, offset: 0, limit: 0, info }))
 }
 
-/// The stream and its mirrors, if it has any: a client may read the nearest. Only answers of a cluster tell of them.
+/// The stream and its mirrors, if it has any: a client may read the nearest. Reported only in a cluster.
 fn alternates(cx: &Context<'_>) -> Vec<StreamAlternate> {
     if !cx.jetstream.identity().has_cluster_name() {
         return Vec::new();
@@ -99,7 +99,7 @@ fn alternates(cx: &Context<'_>) -> Vec<StreamAlternate> {
     names.into_iter().map(alternate).collect()
 }
 
-/// What meta knows of a stream when nobody is there who holds it.
+/// Stream info from the meta state alone, for when no replica is reachable.
 #[must_use]
 pub(super) fn without_leader(jetstream: &JetStream, stream: &StreamAssignment) -> StreamInfo {
     let cluster = jetstream.identity().has_cluster_name().then(|| {

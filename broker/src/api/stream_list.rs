@@ -1,6 +1,7 @@
 //! `$JS.API.STREAM.NAMES` and `$JS.API.STREAM.LIST`, from the meta leader.
 //!
-//! Some clients end at a list that names a stream as missing. So one without a leader is told of by whoever holds it.
+//! Some clients fail on a list that reports a stream as missing, so any replica may describe a leaderless
+//! stream.
 
 use std::collections::BTreeMap;
 
@@ -40,7 +41,7 @@ pub(super) async fn infos(cx: &Context<'_>) -> Answer {
     for stream in page {
         match found.remove(&stream.group) {
             Some(info) => infos.push(info),
-            // Clients go on behind what they are shown: a stream that was left out would be asked for again and again.
+            // Clients advance the offset by the entries received, so omitting a stream would make them loop.
             None => {
                 missing.push(stream.config.name.clone());
                 infos.push(stream_info::without_leader(cx.jetstream, stream));
@@ -58,7 +59,7 @@ pub(super) async fn infos(cx: &Context<'_>) -> Answer {
     }))
 }
 
-/// Where the page starts, and the account's streams with the wanted subject, by name.
+/// The page offset, and the account's streams that match the requested subject, sorted by name.
 fn requested(cx: &Context<'_>) -> Result<(usize, Vec<StreamAssignment>), ApiError> {
     let request: NamesRequest = envelope::parse_request(cx.body, Strictness::Strict)?;
     let wanted = Filter::parse(&request.subject);
@@ -66,7 +67,7 @@ fn requested(cx: &Context<'_>) -> Result<(usize, Vec<StreamAssignment>), ApiErro
         if request.subject.is_empty() {
             return true;
         }
-        // No stream has a subject that is none.
+        // An invalid subject matches no stream.
         let Ok(wanted) = &wanted else { return false };
         let mut subjects = stream.config.subjects.iter();
         subjects.any(|subject| Filter::parse(subject).is_ok_and(|subject| subject.collides(wanted)))

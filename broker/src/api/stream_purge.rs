@@ -42,7 +42,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> Answer {
     Ok(cx.request.endpoint.success(&Purged::count(purged)))
 }
 
-/// Removes what one command does, and says how many messages that were.
+/// Proposes one purge command and returns the number of messages removed.
 async fn purge(cx: &Context<'_>, replica: &Replica, request: PurgeRequest) -> Result<u64, ApiError> {
     let command = StreamCommand::Purge { now: cx.jetstream.clock().now(), request };
     match replica.propose(&command).await {

@@ -1,4 +1,4 @@
-//! `$JS.API.STREAM.RESTORE.*`: meta makes a hidden stream, and its leader listens for the archive that fills it.
+//! `$JS.API.STREAM.RESTORE.*`: the meta group creates a hidden stream, and its leader receives the archive.
 
 use levee_broker_core::meta::MetaReply;
 use levee_protocol::api::envelope::{self, Strictness};
@@ -22,15 +22,16 @@ pub(super) async fn handle(cx: &Context<'_>) -> Answer {
     if cx.is_stream_there() {
         return Err(ApiError::restore_name_exists());
     }
-    // Where it exists, somebody asked before who did not hear that it was decided. If that restore has begun, it is theirs.
+    // `Exists` means that an earlier caller missed the commit. If that restore has begun, it belongs to that
+    // caller.
     let (MetaReply::Created(assignment) | MetaReply::Exists(assignment)) =
         stream_create::propose(cx, config, true).await?
     else {
         return Err(ApiError::not_available());
     };
     let Some(answer) = restore::begin(cx.jetstream, assignment.group, cx.client).await else {
-        // A leader gives up by itself what nobody sends. Without one nobody does, and nobody sees that the stream holds its
-        // name and subjects.
+        // A leader aborts an idle restore itself. Without a leader, the hidden stream would keep its name and
+        // subjects reserved.
         if cx.jetstream.directory().leader(assignment.group).is_none() {
             restore::give_up(cx.jetstream, assignment.group).await;
         }
@@ -65,7 +66,7 @@ mod tests {
         let body = r#"{"config":{"name":"S","subjects":["s"],"num_replicas":1},"state":{}}"#;
         let again = || ask(&jetstream, Endpoint::StreamRestore, body);
 
-        // Nobody opens streams here, so this one has no leader. Who asked for it first is gone, too.
+        // Streams are not opened here, so this one has no leader. The first caller is gone, too.
         tokio::select! {
             answer = again() => panic!("{answer:?}"),
             () = wait_until("the stream is made", is_held) => {}

@@ -1,4 +1,4 @@
-//! `$JS.API.STREAM.UPDATE.*`: meta decides, the stream's own log adopts.
+//! `$JS.API.STREAM.UPDATE.*`: the meta group commits the change, then the stream's own log adopts it.
 
 use levee_broker_core::meta::MetaReply;
 use levee_broker_core::stream::check_consumer_limits;
@@ -46,18 +46,18 @@ pub(super) async fn handle(cx: &Context<'_>) -> Answer {
     Ok(cx.request.endpoint.success(&info))
 }
 
-/// Whether the stream is promised more bytes than now. Others may be updated even if the bounds are exceeded.
+/// Whether the update reserves more bytes. Other updates are allowed even if the limits are exceeded.
 fn asks_for_more(cx: &Context<'_>, config: &StreamConfig) -> bool {
     current(cx, config, |current| current.config.max_bytes).is_none_or(|current| config.max_bytes > current)
 }
 
-/// What is wanted of the stream as it is, if there is one.
+/// Reads from the stream's current assignment, if it exists.
 fn current<T>(cx: &Context<'_>, config: &StreamConfig, of: impl FnOnce(&StreamAssignment) -> T) -> Option<T> {
     let name = StreamName::parse(&config.name).ok()?;
     cx.jetstream.meta().read(|machine| machine.stream(cx.account, &name).map(of))
 }
 
-/// Whether the stream's consumers are within the bounds that the new configuration sets for them.
+/// Checks the stream's consumers against the consumer limits of the new configuration.
 async fn check_consumers(cx: &Context<'_>, config: &StreamConfig) -> Result<(), ApiError> {
     if config.consumer_limits == ConsumerLimits::default() {
         return Ok(());
@@ -66,7 +66,7 @@ async fn check_consumers(cx: &Context<'_>, config: &StreamConfig) -> Result<(), 
     let mut consumers: Vec<ConsumerConfig> = Vec::new();
     loop {
         let body = json!({ "offset": consumers.len() }).to_string();
-        // Asked like a client would: the consumers are known where the stream is led.
+        // Requested like a client would, because the stream's leader knows the consumers.
         let caller = api::Caller { account: cx.account, client: cx.client };
         let ask = api::try_once(cx.jetstream, caller, subject.as_bytes(), body.as_bytes(), 1, None);
         let page = Box::pin(ask).await.ok_or_else(ApiError::not_available)??;

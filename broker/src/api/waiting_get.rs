@@ -1,9 +1,9 @@
-//! Direct gets that nobody could take when they came: their stream has no leader now, the node where they came in
-//! believed in the one before, or no quorum confirmed the leader that had queued them.
+//! Direct gets that could not be served on arrival: the stream has no leader, the receiving node forwarded to
+//! a former leader, or no quorum confirmed the leader that had queued them.
 //!
-//! Clients give a refused get to the application as an error. So it waits as long as a call does, and is refused after
-//! that. It has been forwarded once at most, and is not forwarded any more: the node where it waits calls the leader, and
-//! is told whether that took it. So it never travels on.
+//! Clients report a rejected get to the application as an error, so a get waits as long as an API request
+//! before it is rejected. It has been forwarded at most once and is not forwarded again: the node where it
+//! waits sends the leader an RPC, whose response says whether the get was served.
 
 use std::sync::Arc;
 
@@ -21,12 +21,12 @@ use crate::router::{Inbound, InboundItem, MessageRef};
 use crate::runtime::tasks;
 use crate::stream::forward;
 
-/// Gets that wait. What comes beyond is refused at once.
+/// Limits waiting gets. The excess is rejected at once.
 static PLACES: Semaphore = Semaphore::const_new(2048);
-/// Those that are on their way to a leader: a node takes a bounded number of calls from another.
+/// Limits gets in flight to a leader, because a node accepts a bounded number of RPCs from each peer.
 static TURNS: Semaphore = Semaphore::const_new(128);
 
-/// Has a get answered as soon as a leader can. It arrived at `since`.
+/// Retries a get, which arrived at `since`, until a leader serves it.
 pub(super) fn wait(
     jetstream: &Arc<JetStream>,
     account: &AccountName,
@@ -52,7 +52,7 @@ pub(super) fn wait(
     });
 }
 
-/// Tries again and again. False if nobody took it for as long as a client waits.
+/// Retries `attempt`. False if it did not succeed within the time that a client waits.
 async fn until_taken<F: Future<Output = bool>>(begun: Instant, attempt: impl Fn() -> F) -> bool {
     while !attempt().await {
         if begun.elapsed() >= LEADER_PATIENCE {
@@ -63,7 +63,7 @@ async fn until_taken<F: Future<Output = bool>>(begun: Instant, attempt: impl Fn(
     true
 }
 
-/// Answers a get here or has the leader answer it. False if neither can now.
+/// Serves a get here or on the leader. False if neither is possible now.
 async fn bring(jetstream: &Arc<JetStream>, account: &AccountName, get: &Inbound) -> bool {
     let item = &get.items[0];
     let Some(request) = parse(jetstream, get.subject(item)) else { return false };
@@ -90,10 +90,10 @@ async fn serve_here(jetstream: &Arc<JetStream>, group: GroupId, get: &Inbound) -
     is_confirmed
 }
 
-/// Takes a get that waits at a peer. The answer is empty if it can't be taken now.
+/// Serves a get that waits on a peer. The response is empty if it can't be served now.
 pub(super) async fn take_from_peer(jetstream: &Arc<JetStream>, frame: Bytes) -> Bytes {
     let Ok((account, group, get)) = forward::decode(frame) else { return Bytes::new() };
-    // By way of another node it may be here before the subscription that waits for the answer.
+    // Relayed by another node, the get may overtake the subscription to its reply subject.
     let has_reader =
         get.items.first().is_some_and(|item| jetstream.router().has_interest(&account, get.reply(item)));
     let is_taken = has_reader && serve_here(jetstream, group, &get).await;

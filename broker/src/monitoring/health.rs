@@ -1,4 +1,4 @@
-//! What is wrong on this node, or with what somebody asks about.
+//! Health checks of this node, or of a requested account, stream or consumer.
 
 use levee_broker_core::meta::MetaMachine;
 use levee_protocol::command::meta::StreamAssignment;
@@ -10,14 +10,14 @@ use crate::frontend::http::{HealthProblem, HealthQuestion};
 use crate::jetstream::JetStream;
 use crate::stream::members;
 
-/// A stream that is asked about.
+/// A stream to check.
 struct Asked {
     group: GroupId,
     account: AccountName,
     name: String,
 }
 
-/// What is wrong with the streams of a node, and with what they need.
+/// The problems of a node's streams and of the components they depend on.
 pub(super) fn problems(jetstream: &JetStream, question: &HealthQuestion) -> Vec<HealthProblem> {
     if question.only_server {
         return Vec::new();
@@ -53,7 +53,7 @@ pub(super) fn problems(jetstream: &JetStream, question: &HealthQuestion) -> Vec<
     }
 }
 
-/// Why the others can't count on this node's replica of a group yet.
+/// The reason why this node's replica of a group is not healthy yet, if any.
 fn shortcoming(jetstream: &JetStream, group: &Group, leader: NodeId) -> Option<&'static str> {
     if group.is_unreadable() {
         return Some("this replica cannot read its messages");
@@ -64,11 +64,11 @@ fn shortcoming(jetstream: &JetStream, group: &Group, leader: NodeId) -> Option<&
     if !group.settled_voters().contains(&jetstream.node()) {
         return Some("this replica does not vote yet");
     }
-    // Without a link, nothing that clients publish here gets there.
+    // Without a link, publishes from this node's clients can't reach the leader.
     (!members::is_here(jetstream, leader)).then_some("its leader is not connected to this server")
 }
 
-/// The streams of this node that the question is about, without those that are being restored.
+/// The local streams that the query selects, except those being restored.
 fn asked(
     machine: &MetaMachine,
     jetstream: &JetStream,
@@ -102,7 +102,7 @@ fn asked(
     })
 }
 
-/// What is wrong with a stream here. Cheap as long as that is nothing: a node can have thousands.
+/// The problem of a local stream, if any. Cheap for a healthy stream, because a node can have thousands.
 fn of_stream(jetstream: &JetStream, stream: &Asked, question: &HealthQuestion) -> Option<HealthProblem> {
     let Asked { group, account, name } = stream;
     let replica = jetstream.replica(*group);

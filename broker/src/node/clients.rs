@@ -1,4 +1,4 @@
-//! The side of a node that clients see, as its configuration has it: who may connect, with which limits, and what they are told.
+//! The client-facing settings of a node: authentication, limits, and advertised information.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -16,22 +16,22 @@ use crate::config::{
 use crate::runtime::net;
 use crate::session::{AuthConfig, Entrance, Identity, Secret, SessionLimits, User, WebSocketPort};
 
-/// A write deadline that no connection sees.
+/// A write deadline that never expires in practice.
 const NEVER: Duration = Duration::from_secs(100 * 365 * 86400);
 
-/// What clients are told to dial.
+/// The URLs advertised to clients.
 pub(super) fn client_urls(config: &Config, addresses: &Addresses) -> Vec<String> {
     urls(config, config.client_advertise.as_deref(), &addresses.client)
 }
 
-/// The same by WebSocket.
+/// The URLs advertised to WebSocket clients.
 pub(super) fn websocket_urls(config: &Config, addresses: &Addresses) -> Vec<String> {
     let listen = addresses.ws.as_ref().or(addresses.wss.as_ref());
     let Some((websocket, listen)) = config.websocket.as_ref().zip(listen) else { return Vec::new() };
     urls(config, websocket.advertise.as_deref(), listen)
 }
 
-/// How clients of a cluster reach a port. One on all addresses is reached by each of them.
+/// The URLs of a port for clients of a cluster. A wildcard listener has one per local address.
 fn urls(config: &Config, advertise: Option<&str>, listen: &Listen) -> Vec<String> {
     let Some(cluster) = config.cluster.as_ref().filter(|cluster| !cluster.no_advertise) else {
         return Vec::new();
@@ -42,7 +42,7 @@ fn urls(config: &Config, advertise: Option<&str>, listen: &Listen) -> Vec<String
     }
     match listen.host.parse::<IpAddr>() {
         Ok(ip) if ip.is_unspecified() => {
-            // The address that other nodes use is one that exists; loopback is all a development machine has.
+            // The cluster address is known to exist; loopback is all a development machine has.
             let seen = cluster.listen.host.parse::<IpAddr>().ok().filter(|ip| !ip.is_unspecified());
             let hosts = seen.map_or_else(net::local_addresses, |ip| vec![ip]);
             hosts.into_iter().map(|ip| SocketAddr::new(ip, port).to_string()).collect()
@@ -73,7 +73,7 @@ pub(super) fn session_limits(config: &Config) -> SessionLimits {
     }
 }
 
-/// The port of WebSocket, if there is one, with whoever may come there.
+/// The settings of the WebSocket listener, if any, including its authentication.
 pub(super) fn websocket_entrance(config: &Config, addresses: &Addresses) -> Option<Entrance> {
     let websocket = config.websocket.as_ref()?;
     let listen = addresses.ws.as_ref().or(addresses.wss.as_ref())?.clone();
@@ -91,9 +91,10 @@ pub(super) fn websocket_entrance(config: &Config, addresses: &Addresses) -> Opti
     Some(entrance.by_websocket(WebSocketPort { listen, is_encrypted: websocket.tls.is_some() }))
 }
 
-/// Who may connect by a port with this `tls`, of those who may do so in this way.
+/// The authentication settings for a port with this `tls`, limited to users whose connection types pass
+/// `may`.
 pub(super) fn auth(config: &Config, tls: Option<&Tls>, may: fn(ConnectionTypes) -> bool) -> AuthConfig {
-    // As on nats-server, a single user is not known by a certificate.
+    // As on nats-server, a single user is not mapped from a certificate.
     let is_single = matches!(config.authorization, Authorization::User(_));
     let maps = !is_single && tls.is_some_and(|tls| tls.verify_and_map);
     let logins = config.logins().filter(|(login, _)| {
@@ -125,8 +126,8 @@ pub(super) fn auth(config: &Config, tls: Option<&Tls>, may: fn(ConnectionTypes) 
     }
 }
 
-/// Whether nothing but a certificate says that a client is this user: one without a password, where a port asks for certificates.
-/// Elsewhere its name alone would do.
+/// Whether only a certificate can authenticate this user: it has no password, and a port maps certificates.
+/// On other ports its name alone would be enough.
 fn needs_certificate(config: &Config, login: &Login) -> bool {
     let maps = |tls: Option<&Tls>| tls.is_some_and(|tls| tls.verify_and_map);
     let of_websocket = config.websocket.as_ref().and_then(|websocket| websocket.tls.as_ref());
@@ -143,7 +144,7 @@ pub(super) fn server_info(
     cluster: Option<&str>,
     jetstream: bool,
 ) -> ServerInfo {
-    // Who is told to come by another address is told so from the first line on.
+    // The advertised address applies from the first INFO on.
     let Listen { host, port } = config.client_advertise.as_deref().map_or_else(
         || addresses.client.clone(),
         |advertise| host_and_port(advertise, addresses.client.port),

@@ -1,4 +1,4 @@
-//! Serves the cluster port, and warns if it is open to strangers.
+//! Serves the cluster port, and warns if it is exposed without authentication.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! A configuration that was read again while the node runs: all of it counts from then on, or nothing.
+//! Configuration reload, which takes effect completely or not at all.
 
 use std::sync::Arc;
 
@@ -7,14 +7,15 @@ use crate::accounts::Accounts;
 use crate::config::{Config, ConfigError, InForce};
 use crate::router::peers::Credentials;
 
-/// A configuration that the node can go on with.
+/// A validated configuration that the running node can apply.
 pub struct Reload<'a> {
     node: &'a Node,
     config: Config,
 }
 
 impl Node {
-    /// Looks whether the node can go on with this configuration. If it changes what has to stay, the error names that.
+    /// Checks whether this configuration can be applied. The error names changed settings that are not
+    /// reloadable.
     pub fn reload(&self, config: Config) -> Result<Reload<'_>, ConfigError> {
         self.in_force.load().config.may_become(&config)?;
         Ok(Reload { node: self, config })
@@ -22,7 +23,7 @@ impl Node {
 }
 
 impl Reload<'_> {
-    /// Goes on with it. Who may be here no longer leaves.
+    /// Applies the configuration and disconnects clients that are no longer authorized.
     pub fn apply(self) {
         let (node, config) = (self.node, Arc::new(self.config));
         let in_force = InForce { config: Arc::clone(&config), since: node.sessions.now() };

@@ -27,7 +27,7 @@ pub(super) async fn open(verified: Option<VerifiedStore>) -> Result<Option<Arc<S
     Ok(Some(blocking(move || verified.open()).await?))
 }
 
-/// Reads what a node cannot start without.
+/// Reads the state that a node needs to start.
 fn dry_run(storage: &Arc<Storage>, config: &Config) -> Result<(), StartError> {
     node_id(Some(storage), config)?;
     Membership::load(storage)?;

@@ -1,5 +1,5 @@
-//! Keeps a proxy's stream directory current: the proxy sends the versions it has, and a JetStream node answers with the
-//! difference to its meta state. Versions only grow, so a node that lags behind the last one takes no update back.
+//! Keeps a proxy's stream directory current: the proxy sends the versions it has, and a JetStream node
+//! responds with the difference to its meta state. Versions only grow, so a lagging node reverts no update.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

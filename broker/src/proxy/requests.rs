@@ -17,7 +17,8 @@ use crate::router::{ClientInfo, Inbound};
 use crate::stream::forward::{self, Malformed};
 use crate::stream::unanswered::nobody_takes;
 
-/// What audit advisories say of a client. The names are part of the protocol between nodes, and between sites.
+/// A client as audit advisories describe it. The field names are part of the protocol between nodes, and
+/// between sites.
 #[derive(Deserialize, Serialize)]
 struct Client {
     cid: u64,
@@ -36,7 +37,7 @@ pub(crate) fn encode_client(from: &ClientInfo) -> Vec<u8> {
         .expect("plain data encodes")
 }
 
-/// Reads such a description.
+/// Decodes the output of `encode_client`.
 pub(crate) fn decode_client(json: &[u8], account: AccountName) -> Option<ClientInfo> {
     let Client { cid, remote, is_websocket, user, name, lang, version } =
         serde_json::from_slice(json).ok()?;
@@ -50,7 +51,7 @@ pub(super) fn encode(from: &ClientInfo, group: GroupId, batch: &Inbound) -> Byte
     forward::encode_after(&[&length.to_le_bytes()[..], &client].concat(), &from.account, group, batch)
 }
 
-/// Unpacks such a frame.
+/// Decodes the output of `encode`.
 pub(crate) fn decode(mut frame: Bytes) -> Result<(ClientInfo, GroupId, Inbound), Malformed> {
     let length = frame.try_get_u32_le().map_err(|_| Malformed)? as usize;
     let client = frame.get(..length).ok_or(Malformed)?;

@@ -68,7 +68,7 @@ pub async fn follow_level(jetstream: Arc<JetStream>) {
     }
 }
 
-/// Where the upgrade stands, as this server sees it.
+/// The status of the upgrade, as this server sees it.
 pub(crate) async fn status(jetstream: &Arc<JetStream>) -> UpgradeStatus {
     let level = jetstream.meta().read(|machine| machine.level());
     let servers = servers(jetstream);
@@ -117,7 +117,7 @@ pub async fn answer_level_applied(jetstream: Arc<JetStream>, request: Bytes) -> 
     Bytes::new()
 }
 
-/// The members of the cluster, and the connected servers that are none: those without JetStream, joining or removed.
+/// The members of the cluster, and connected non-members: servers without JetStream, joining or removed.
 fn servers(jetstream: &JetStream) -> BTreeMap<NodeId, ServerBuild> {
     let mut servers = BTreeMap::new();
     jetstream.meta().read(|machine| {

@@ -27,10 +27,10 @@ const LAG_MAX: u64 = 1024;
 /// The response to [`Call::Health`].
 #[derive(Message)]
 struct HealthReport {
-    /// Set in every report, which tells it from the empty response of a server that is stopping.
+    /// Set in every report, to distinguish it from the empty response of a server that is stopping.
     #[prost(bool, tag = "1")]
     checked: bool,
-    /// What `/healthz` would report.
+    /// The problems that `/healthz` would report.
     #[prost(string, repeated, tag = "2")]
     problems: Vec<String>,
 }
@@ -42,7 +42,7 @@ pub async fn answer_health(jetstream: Arc<JetStream>, _request: Bytes) -> Bytes 
     HealthReport { checked: true, problems }.encode_to_vec().into()
 }
 
-/// Why no server should be stopped now.
+/// The reasons why no server should be stopped now.
 pub(super) async fn blockers(
     jetstream: &Arc<JetStream>,
     servers: &BTreeMap<NodeId, ServerBuild>,
@@ -92,7 +92,7 @@ async fn seen_by_leaders(jetstream: &Arc<JetStream>, nodes: &[NodeId]) -> Vec<St
     streams.iter().filter_map(blocker).collect()
 }
 
-/// What a stream's leader sees that a restart could turn into an outage.
+/// A condition reported by a stream's leader that a restart could turn into an outage.
 fn shortcoming(info: Option<&StreamInfo>) -> Option<String> {
     let Some(info) = info else { return Some("has no leader".to_owned()) };
     let cluster = info.cluster.as_ref()?;

@@ -1,10 +1,10 @@
-//! The subjects of a stream and how many messages each has, a page at a time.
+//! Pages of a stream's subjects with their message counts.
 //!
-//! There may be millions of them. Then they are looked at in portions, so that the stream goes on in between, and only texts
-//! that may be on the page are copied. A subject that went and came back meanwhile may be missing, and any if most
-//! went.
+//! There may be millions of subjects. They are then scanned in chunks, so that the stream makes progress in
+//! between, and only names that may be on the page are copied. A subject that is removed and added again
+//! during the scan may be missing, and so may any subject if most are removed.
 //!
-//! Of long subjects a page has fewer: the answer waits in queues with messages.
+//! Pages of long subjects have fewer entries, because the response shares queues with messages.
 
 use std::collections::BTreeMap;
 
@@ -16,30 +16,30 @@ use crate::api::json_bytes;
 use crate::runtime::chance::Chance;
 use crate::stream::{Replica, aside};
 
-/// So many subjects are looked at before others have the stream: about a millisecond.
+/// Subjects scanned before the stream's lock is released: about a millisecond.
 const PORTION: usize = if cfg!(test) { 32 } else { 8 << 10 };
-/// The texts of so many are in memory at one time, besides the page.
+/// Most subject names in memory at once, besides the page.
 const SORTED_MAX: usize = if cfg!(test) { 64 } else { 64 << 10 };
-/// The middle one of so many is near the middle of all.
+/// Sample size for estimating the median.
 const SAMPLE: usize = 16;
-/// The text of a page, at most.
+/// Most bytes of subject names in a page.
 const TEXT_BYTES_MAX: usize = 16 << 20;
-/// Long lists that are made at one time. Each takes about 8 bytes for every subject of the stream.
+/// Limits concurrent long listings. Each takes about 8 bytes per subject of the stream.
 pub(super) static TURNS: Semaphore = Semaphore::const_new(2);
 
-/// Some of the subjects that match.
+/// One page of matching subjects.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct Page {
-    /// How many match.
+    /// Number of matching subjects.
     pub(super) total: usize,
-    /// Most on one page.
+    /// Page size.
     pub(super) limit: usize,
-    /// How many messages each of them has.
+    /// Message count by subject.
     pub(super) subjects: BTreeMap<String, u64>,
 }
 
-/// Those from the place `from` on, in their order, at most `len`. `None` if others have all `turns` to make long lists: who
-/// waited for one here would keep calls from being answered that are done at once.
+/// At most `len` sorted subjects from offset `from`. `None` if a long listing finds no permit in `turns`:
+/// waiting here would block requests that complete at once.
 pub(super) fn page(
     turns: &Semaphore,
     replica: &Replica,
@@ -66,8 +66,8 @@ pub(super) fn page(
     }))
 }
 
-/// How many subjects are on each page. It depends on the longest of all, because some clients take each page for as long as
-/// the first.
+/// The page size. It depends on the longest subject overall, because some clients assume that every page is
+/// as long as the first.
 fn limit_for(longest: usize, len: usize) -> usize {
     TEXT_BYTES_MAX.checked_div(longest).map_or(len, |fitting| fitting.clamp(1, len))
 }
@@ -76,7 +76,7 @@ fn shown(subject: &[u8]) -> String {
     String::from_utf8_lossy(subject).into_owned()
 }
 
-/// Lends the stream for one look.
+/// Locks the stream for one read.
 type Lend<'a> = &'a dyn Fn(&mut dyn FnMut(&StreamMachine));
 
 /// Lists many subjects.
@@ -100,7 +100,7 @@ impl Listing<'_> {
         Page { total, limit, subjects }
     }
 
-    /// Shows those that match and are still there.
+    /// Visits the subjects at `positions` that match and still exist.
     fn look_at(&self, positions: &[u32], mut see: impl FnMut(u32, &[u8], u64)) {
         for portion in positions.chunks(PORTION) {
             (self.lend)(&mut |machine: &StreamMachine| {
@@ -115,8 +115,8 @@ impl Listing<'_> {
         }
     }
 
-    /// Puts those on the page that have the places `from` up to `to` among these. Many are divided by one in their middle, and
-    /// only the parts that reach into the page are looked at again.
+    /// Adds the subjects of rank `from` up to `to` to the page. Large sets are partitioned around a pivot, as
+    /// in quickselect, and only partitions that overlap the page are scanned again.
     fn list(&self, positions: Vec<u32>, (from, to): (usize, usize), page: &mut BTreeMap<String, u64>) {
         if from >= positions.len() || to == 0 {
             return;
@@ -141,9 +141,9 @@ impl Listing<'_> {
         self.list(behind, (from.saturating_sub(count), to.saturating_sub(count)), page);
     }
 
-    /// A subject with others on both sides; `None` if hardly any are left.
+    /// A pivot near the median; `None` if hardly any subjects are left.
     fn middle(&self, positions: &[u32]) -> Option<Vec<u8>> {
-        // By chance: clients choose the order of subjects, and could have one small part after another taken off.
+        // Sampled at random: clients choose the order of subjects, and could force lopsided partitions.
         let mut chance = Chance::new();
         let sample: Vec<u32> = (0..SAMPLE).map(|_| positions[chance.below(positions.len())]).collect();
         let mut subjects = Vec::new();
@@ -181,7 +181,7 @@ mod tests {
     fn pages_of_long_subjects_are_shorter_and_all_have_as_many() {
         const COUNT: usize = 1000;
         let mut stream = stream();
-        // Each of these characters takes six in the answer.
+        // Each of these characters takes six bytes in the response.
         let long = "\u{1}".repeat(4000);
         let subjects = (0..COUNT - 1).map(|n| format!("{n:03}.x"));
         publish(&mut stream, subjects.chain([format!("999.{long}")]));
