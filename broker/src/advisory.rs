@@ -273,7 +273,7 @@ mod tests {
     use crate::router::inbox::Inbox;
 
     #[tokio::test]
-    async fn an_audit_has_as_much_of_a_long_answer_as_others_take() {
+    async fn an_audit_truncates_a_long_response() {
         let jetstream = lonely(NodeId(1), &MemoryDisk::new(), &LocalNetwork::new(7));
         let account = AccountName::global();
         let mut audits = Inbox::subscribe(jetstream.router(), &account, b"$JS.EVENT.ADVISORY.API", 8 << 20);

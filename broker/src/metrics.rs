@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn what_seldom_happens_is_shown_before_it_does() {
+    fn rare_events_are_exported_before_they_occur() {
         install();
         let text = render();
         for name in [FORWARDS_REFUSED, DEAD_LETTERS, DISK_FULL, STORAGE_FAILED] {

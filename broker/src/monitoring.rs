@@ -383,7 +383,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_node_that_leaves_takes_no_counts_and_no_numbers_along() {
+    async fn counters_and_route_ids_survive_a_peer_that_leaves() {
         let (stays, leaves) = (Server::start(), Server::start());
         let tasks = tasks::Scope::default();
         let [(peers, _), (leaving, address)] = [(1, &stays), (2, &leaves)].map(|(node, server)| {
@@ -434,7 +434,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_consumer_that_its_leader_can_not_tell_of_now_is_left_out_but_counted() {
+    async fn a_consumer_without_live_info_is_omitted_but_counted() {
         let jetstream = testing::serving().await;
         let config = StreamConfig { name: "S".into(), subjects: vec!["S".into()], ..StreamConfig::default() };
         let Led { replica, leader } = testing::lead(&jetstream, &AccountName::global(), config).await;

@@ -758,7 +758,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_node_in_lame_duck_mode_is_recommended_to_nobody() {
+    async fn a_node_in_lame_duck_mode_is_not_advertised() {
         let local = || Listen { host: "127.0.0.1".to_owned(), port: 0 };
         let cluster = crate::config::Cluster {
             name: None,

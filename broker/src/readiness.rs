@@ -106,7 +106,7 @@ mod tests {
     use crate::session::testing::wait_until;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_node_lets_clients_in_at_once_unless_there_is_a_cluster_that_it_is_not_in() {
+    async fn a_node_accepts_clients_at_once_unless_it_has_a_cluster_to_join() {
         let (network, tasks) = (LocalNetwork::new(7), tasks::Scope::default());
         let [(member, address), (joining, _)] = [1, 2].map(|node| {
             let listener = net::listen("127.0.0.1:0".parse().unwrap()).unwrap();
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_meta_leader_that_is_only_remembered_does_not_tell_which_streams_there_are() {
+    async fn streams_are_unknown_until_the_meta_leader_makes_contact() {
         let network = LocalNetwork::new(7);
         let nodes = testing::three(&network).await;
         let (follower, disk) = nodes.iter().find(|(node, _)| !testing::leads(node)).unwrap();

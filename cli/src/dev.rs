@@ -356,7 +356,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_that_was_removed_is_known_by_what_it_says() {
+    fn a_removed_node_is_recognized_by_its_log_line() {
         assert!(include_str!("../../broker/src/node.rs").contains(REMOVED));
     }
 }

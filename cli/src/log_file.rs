@@ -112,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_full_log_is_put_aside_and_the_oldest_ones_are_removed() {
+    fn a_full_log_is_rotated_and_the_oldest_backups_are_removed() {
         let dir = std::env::temp_dir().join(format!("levee-log-{}", std::process::id()));
         fs::create_dir_all(&dir).unwrap();
         fs::write(dir.join("l.log.bak"), "not a backup of the log").unwrap();

@@ -214,7 +214,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nobody_puts_trace_lines_together_that_are_not_wanted() {
+    fn disabled_trace_lines_are_not_formatted() {
         let logging = Logging(Arc::new(Mutex::new(Output::open(&Log::default()).unwrap())));
         let hint = || Registry::default().with(logging.lines()).max_level_hint();
         assert_eq!(hint(), Some(LevelFilter::INFO));

@@ -461,7 +461,7 @@ mod tests {
     }
 
     #[test]
-    fn a_temporary_file_goes_with_its_owner() {
+    fn a_temporary_file_is_deleted_on_drop() {
         let path = std::env::temp_dir().join(format!("levee-pid-{}", std::process::id()));
 
         let file = TemporaryFile::pid(path.clone()).unwrap();

@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn there_is_a_bound_on_calls_and_whoever_makes_them_waits_before_it_is_reached() {
+    async fn requests_are_limited_and_callers_get_backpressure_before_the_limit() {
         let calls = Calls::default();
         let few: Vec<_> = (0..PLACES - PLACES_LOW).map_while(|_| calls.place()).collect();
         assert!(calls.relieved().is_none());

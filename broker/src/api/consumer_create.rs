@@ -186,7 +186,7 @@ mod tests {
     use crate::session::testing::wait_until;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn who_creates_a_push_consumer_while_somebody_else_does_is_to_try_again() {
+    async fn a_concurrent_create_of_a_push_consumer_has_to_retry() {
         let jetstream = leading().await;
         let group = jetstream.directory().group(&AccountName::global(), "S").unwrap();
         let leader = jetstream.led(group).unwrap().leader;
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn who_is_answered_by_the_next_leader_is_told_all_that_was_pending_at_first() {
+    async fn a_create_retried_on_the_next_leader_reports_the_initial_pending_count() {
         let (jetstream, account) = (leading().await, AccountName::global());
         let group = jetstream.directory().group(&account, "S").unwrap();
         let Led { replica, leader } = jetstream.led(group).unwrap();

@@ -76,7 +76,7 @@ mod tests {
     use crate::api::tests::{ask, leading};
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_consumer_that_nobody_can_tell_of_now_is_listed_with_who_leads_it() {
+    async fn a_consumer_without_live_info_is_listed_with_its_leader() {
         let jetstream = leading().await;
         let config = json!({ "durable_name": "C", "ack_policy": "explicit" });
         let body = json!({ "stream_name": "S", "config": config }).to_string();

@@ -38,7 +38,7 @@ mod tests {
     use crate::api::tests::{ask, leading};
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_consumer_that_was_reset_is_not_reset_again_though_nobody_can_tell_of_it() {
+    async fn a_reset_is_not_repeated_when_the_consumer_info_is_unavailable() {
         let jetstream = leading().await;
         let create =
             json!({ "stream_name": "S", "config": { "durable_name": "C", "ack_policy": "explicit" } });

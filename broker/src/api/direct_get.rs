@@ -595,7 +595,7 @@ mod tests {
     }
 
     #[test]
-    fn large_batches_are_answered_apart_from_the_tasks() {
+    fn large_batches_are_served_on_a_blocking_thread() {
         let check = |body: &str, expected: bool| {
             let wanted = GetRequest::parse(body.as_bytes(), "").unwrap();
             assert_eq!(may_take_long(&wanted), expected, "{body}");
@@ -609,7 +609,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_ends_where_it_is_asked_to_and_before_too_much_waits_for_its_client() {
+    fn a_batch_ends_at_the_requested_limits_and_before_too_much_is_pending() {
         let check = |(messages, bytes, sent_bytes): (u64, u64, usize), size: usize, expected: usize| {
             let bounds = Bounds::new(messages, bytes, sent_bytes);
             let ends = (1_usize..).find(|count| bounds.are_reached(*count, *count * size));

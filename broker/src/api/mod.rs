@@ -658,7 +658,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_call_that_waits_for_a_leader_holds_no_other_up() {
+    async fn a_request_that_waits_for_a_leader_blocks_no_other() {
         let turns = Arc::new(Semaphore::new(1));
         let begun = clock::monotonic();
         let nobody: Answer = Err(ApiError::not_available());
@@ -679,7 +679,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_node_that_falls_silent_holds_up_no_calls_for_others_and_is_left_for_the_next_leader() {
+    async fn an_unresponsive_node_blocks_no_other_requests_and_is_abandoned_for_the_next_leader() {
         let jetstream = lonely(NodeId(1), &MemoryDisk::new(), &LocalNetwork::new(7));
         let (silent, next) = (NodeId(2), NodeId(3));
         let stream = create(&jetstream, "S", silent);
@@ -724,7 +724,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_done_once_is_not_tried_again_when_its_answer_was_lost() {
+    fn a_non_idempotent_request_is_not_retried_when_its_response_was_lost() {
         let check = |endpoint, error, is_tried_again| {
             let request = Request { endpoint, stream: "S", consumer: "C", rest: "", account: "" };
             assert_eq!(nobody_can(&answered(&request, Err(error))), is_tried_again, "{endpoint:?}: {error}");
@@ -741,7 +741,7 @@ mod tests {
     }
 
     #[test]
-    fn a_create_whose_answer_was_lost_is_tried_again_only_for_a_consumer_with_a_name() {
+    fn a_create_whose_response_was_lost_is_retried_only_for_a_named_consumer() {
         let check = |consumer, is_tried_again| {
             let endpoint = Endpoint::ConsumerCreate;
             let request = Request { endpoint, stream: "S", consumer, rest: "", account: "" };

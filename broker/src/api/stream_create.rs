@@ -220,7 +220,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_wants_bytes_of_bounded_nodes_waits_until_it_is_decided_what_others_get() {
+    fn reservations_on_nodes_with_limits_are_serialized() {
         let quota = Quota::new(Some(100), None, []);
         let turn = |storage, max_bytes| {
             let config = StreamConfig { storage, max_bytes, ..StreamConfig::default() };

@@ -54,7 +54,7 @@ mod tests {
     use crate::session::testing::wait_until;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_restore_whose_stream_lost_its_only_node_does_not_hold_the_name() {
+    async fn a_restore_whose_stream_lost_its_only_node_releases_the_name() {
         let (jetstream, _) = founded("OTHER").await;
         let answering = Arc::clone(&jetstream);
         jetstream.peers().on_call(

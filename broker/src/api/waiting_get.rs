@@ -109,7 +109,7 @@ mod tests {
     use crate::runtime::clock;
 
     #[tokio::test(start_paused = true)]
-    async fn a_get_is_tried_until_somebody_takes_it_and_refused_when_its_client_gives_up() {
+    async fn a_get_is_retried_until_served_and_rejected_when_its_client_times_out() {
         let begun = clock::monotonic();
         let tried = Cell::new(0);
         let third = || {

@@ -62,7 +62,7 @@ mod tests {
     use crate::config::Listen;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_node_goes_on_with_what_may_change_and_refuses_the_rest() {
+    async fn a_node_applies_reloadable_settings_and_rejects_the_rest() {
         let listen = Listen { host: "127.0.0.1".to_owned(), port: 0 };
         let config = Config { listen, ..Config::default() };
         let node = Node::start(config.clone()).await.unwrap();

@@ -110,7 +110,7 @@ mod tests {
     use crate::meta::testing::{create, lonely};
 
     #[tokio::test]
-    async fn a_node_that_lags_behind_the_proxy_takes_nothing_back() {
+    async fn a_node_that_lags_behind_the_proxy_reverts_no_update() {
         let jetstream = lonely(NodeId(1), &MemoryDisk::new(), &LocalNetwork::new(7));
         let [updated, new] = ["A", "B"].map(|name| create(&jetstream, name, NodeId(1)));
         let known = BTreeMap::from([

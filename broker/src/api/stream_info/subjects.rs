@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn who_would_have_to_wait_for_a_long_list_is_told_so_at_once() {
+    fn a_long_listing_without_a_permit_fails_at_once() {
         let mut stream = stream();
         publish(&mut stream, (0..100).map(|n| format!("s.{n}")));
         let turns = Semaphore::new(1);
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_goes_on_while_many_subjects_are_listed() {
+    fn a_stream_makes_progress_while_many_subjects_are_listed() {
         let mut stream = stream();
         publish(&mut stream, (0..1000).map(|n| format!("s.{}", n * 7919 % 1000)));
         publish(&mut stream, (0..1000).step_by(3).map(|n| format!("s.{n}")));
