@@ -82,19 +82,19 @@ pub fn install() {
         describe_counter!(IN_BYTES, Unit::Bytes, "Bytes of messages that clients published");
         describe_counter!(OUT_MSGS, "Messages delivered to clients");
         describe_counter!(OUT_BYTES, Unit::Bytes, "Bytes of messages delivered to clients");
-        describe_counter!(SLOW_CONSUMERS, "Clients cut off for being slow");
-        describe_counter!(STALE_CONNECTIONS, "Clients cut off for not answering PING");
+        describe_counter!(SLOW_CONSUMERS, "Clients disconnected for being slow");
+        describe_counter!(STALE_CONNECTIONS, "Clients disconnected for not answering PING");
         describe_counter!(STALLS, "Times that a producer was stalled for a slow client");
         describe_gauge!(PEERS, "Connected nodes");
         describe_counter!(PEER_SENT, "Messages routed to a node");
         describe_counter!(PEER_RECEIVED, "Messages that a node routed here");
         describe_counter!(PEER_DROPPED, "Messages not routed to a node because it was too far behind");
-        describe_gauge!(PEER_PENDING, Unit::Bytes, "Bytes that wait for a node");
+        describe_gauge!(PEER_PENDING, Unit::Bytes, "Bytes queued for a server");
         describe_counter!(
             FORWARDS_REFUSED,
             "Publishes of other nodes' clients refused because a stream's queue was full"
         );
-        describe_counter!(DEAD_LETTERS, "Messages that consumers gave up, stored as dead letters");
+        describe_counter!(DEAD_LETTERS, "Messages stored as dead letters");
         describe_gauge!(STREAM_LEADERS, "Streams that this server leads");
         describe_gauge!(LEADERS_MISPLACED, "Streams led here whose leader tags prefer another replica");
         describe_counter!(LEADER_TRANSFERS, "Leaderships that this server transferred by itself");

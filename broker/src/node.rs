@@ -91,7 +91,7 @@ pub enum StartError {
     #[error("JetStream can not start: {0}")]
     Raft(#[from] levee_raft::Error),
     /// The store directory holds an invalid node id.
-    #[error("store directory {0} holds a damaged node id; it was not written by Levee or is corrupt")]
+    #[error("store directory {0} holds an invalid server id; it was not written by Levee or is corrupt")]
     NodeId(String),
 }
 
@@ -364,7 +364,7 @@ impl Listeners {
         Ok(Self {
             client: listen(&config.listen, "clients")?,
             websocket: websocket.map(|at| listen(at, "clients by WebSocket")).transpose()?,
-            cluster: cluster.map(|at| listen(at, "other nodes")).transpose()?,
+            cluster: cluster.map(|at| listen(at, "other servers")).transpose()?,
             monitoring: monitoring.map(|at| listen(at, "monitoring")).transpose()?,
         })
     }
@@ -455,11 +455,11 @@ async fn start_jetstream(
     membership::hear_refusals(peers, jetstream.identity().name.clone());
     jetstream.tell_standing();
     tasks.spawn("feature level", upgrade::follow_level(Arc::clone(&jetstream)));
-    tasks.spawn("peers come and go", follow_peers(Arc::clone(&jetstream)));
+    tasks.spawn("follow peer events", follow_peers(Arc::clone(&jetstream)));
     if config.cluster.is_some() {
         jetstream.balancer().configure(config);
         tasks.spawn("leader placement", balance::run(Arc::clone(&jetstream)));
-        tasks.spawn("look for members", membership::seek(Arc::clone(&jetstream)));
+        tasks.spawn("discover members", membership::seek(Arc::clone(&jetstream)));
     }
     if config.cluster.is_none() && matches!(bootstrap.membership(), Membership::Fresh) {
         bootstrap.found_alone(draw_uid())?;
@@ -506,7 +506,7 @@ async fn join(
     jetstream.meta().attach(group);
     tasks::spawn("meta membership", membership::run(Arc::clone(&jetstream), uid));
     tasks::spawn("limits of the streams", quota::watch(Arc::clone(&jetstream)));
-    tasks::spawn("remove consumers of readers that are gone", orphans::run(Arc::downgrade(&jetstream)));
+    tasks::spawn("remove orphaned consumers", orphans::run(Arc::downgrade(&jetstream)));
     tasks::spawn("reconcile streams", reconcile::run(Arc::clone(&jetstream)));
     loop {
         tokio::time::sleep(ANNOUNCE_INTERVAL).await;

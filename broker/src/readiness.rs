@@ -39,7 +39,7 @@ pub(crate) async fn wait(jetstream: &JetStream) {
         if is_outside && !told && began.elapsed() >= PATIENCE {
             told = true;
             tracing::warn!(
-                "clients are let in when this server has joined the JetStream cluster, or in a minute"
+                "not accepting clients until this server has joined the JetStream cluster, or for a minute"
             );
         }
         // The streams are unknown until the meta leader has made contact.
@@ -49,8 +49,8 @@ pub(crate) async fn wait(jetstream: &JetStream) {
             moved_at = Instant::now();
         } else if moved_at.elapsed() >= PATIENCE {
             match fewest {
-                usize::MAX => tracing::warn!("JetStream is not available yet; clients are let in without it"),
-                missing => tracing::warn!("{missing} streams have no leader yet; clients are let in"),
+                usize::MAX => tracing::warn!("JetStream is not available yet; accepting clients"),
+                missing => tracing::warn!("{missing} streams have no leader yet; accepting clients"),
             }
             return;
         }

@@ -44,7 +44,7 @@ const REMOVED: &str = "this server was removed from the cluster and stops";
 /// Run three nodes, or two linked sites, on this machine until Ctrl-C.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Dev {
-    /// Where the nodes keep their data. A second start goes on with what is there.
+    /// Where the nodes keep their data. A second start reuses it.
     #[arg(long, default_value = DEFAULT_DIR, global = true)]
     dir: PathBuf,
     /// First port for clients; the next nodes take the next ones. A port that is taken is replaced by a free one.

@@ -32,7 +32,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 #[derive(Debug, Parser)]
 #[command(name = "levee", disable_version_flag = true, arg_required_else_help = true)]
 struct Arguments {
-    /// Print what this is.
+    /// Print the version.
     #[arg(short = 'v', short_alias = 'V', long)]
     version: bool,
     #[command(subcommand)]

@@ -53,7 +53,7 @@ pub(crate) struct Redrive {
     /// Leave the letters where they are. Then a second run publishes them again once the duplicate window is over.
     #[arg(long)]
     keep: bool,
-    /// Say what would be published, and change nothing.
+    /// Print what would be published, and change nothing.
     #[arg(long)]
     dry_run: bool,
 }
@@ -221,7 +221,7 @@ async fn existing(js: &Context, name: &str) -> anyhow::Result<Option<Stream>> {
         Ok(stream) => Ok(Some(stream)),
         // Another one may capture its subjects by now.
         Err(error) if is_missing(error.kind()) => Ok(None),
-        Err(error) => Err(error).with_context(|| format!("look at stream {name}")),
+        Err(error) => Err(error).with_context(|| format!("get the info of stream {name}")),
     }
 }
 
@@ -234,7 +234,7 @@ async fn lacks(home: &Stream, letter: &HeaderMap) -> anyhow::Result<Option<Strin
     match home.consumer_info(consumer).await {
         Ok(_) => Ok(None),
         Err(error) if error.kind() == ConsumerInfoErrorKind::NotFound => Ok(Some(consumer.to_owned())),
-        Err(error) => Err(error).with_context(|| format!("look at consumer {consumer}")),
+        Err(error) => Err(error).with_context(|| format!("get the info of consumer {consumer}")),
     }
 }
 
@@ -253,7 +253,7 @@ async fn why_it_stays(js: &Context, subject: &str, error: &PublishError) -> anyh
         Err(error) if error.kind() == GetStreamByNameErrorKind::NotFound => {
             Ok(Some(format!("no stream captures '{subject}'")))
         }
-        Err(error) => Err(error).with_context(|| format!("look for the stream of {subject}")),
+        Err(error) => Err(error).with_context(|| format!("find the stream of {subject}")),
     }
 }
 

@@ -422,8 +422,8 @@ Cluster Options:
         --cluster <url>              Address for other nodes
         --cluster_listen <url>       Address for other nodes
         --cluster_name <string>      Cluster name
-        --cluster_advertise <string> Address to tell other nodes
-        --no_advertise               Do not tell clients about this node
+        --cluster_advertise <string> Address to advertise to other servers
+        --no_advertise               Do not advertise this server to clients
 
 Common Options:
     -h, --help                       Show this message

@@ -17,7 +17,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> Answer {
                 .filter_map(|stream| StreamName::parse(&stream.config.name).ok())
                 .collect()
         });
-        tracing::warn!("the {} streams of account {account} are removed on request", names.len());
+        tracing::warn!("deleting the {} streams of account {account} on request", names.len());
         for name in names {
             let now = cx.jetstream.clock().now();
             let command = MetaCommand::DeleteStream { now, account: account.clone(), name };

@@ -78,7 +78,7 @@ pub(super) async fn evacuate_server(cx: &Context<'_>) -> Answer {
     };
     match cx.jetstream.meta().propose(&command).await {
         Ok(MetaReply::Evacuated) => {
-            tracing::info!("replicas on server {} go to other servers on request", server.name);
+            tracing::info!("evacuating server {} on request", server.name);
             Ok(cx.request.endpoint.success(&Done::OK))
         }
         Ok(_) | Err(_) => Err(ApiError::not_available()),
