@@ -51,13 +51,13 @@ enum Refused {
     Malformed(#[from] Malformed),
     #[error("unknown kind of message {0}")]
     UnknownKind(u8),
-    #[error("this member has not been filled yet and does not vote")]
+    #[error("vote rejected: replica has not caught up")]
     Unborn,
-    #[error("this member is for {0} and gives it time to lead")]
+    #[error("vote rejected: recently voted for {0}")]
     Promised(NodeId),
-    #[error("the leader's log lacks what is committed here; this member is about to be filled anew")]
+    #[error("replica diverged from the leader and is about to be reset")]
     Overruled,
-    #[error("this member was started over or added anew, and does not vote for a log that ends before that")]
+    #[error("vote rejected: replica was reset or added after the end of the candidate's log")]
     BelowFloor,
     #[error("this member lost its log; remove it from the group and add it again")]
     Lost,

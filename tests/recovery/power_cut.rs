@@ -362,7 +362,10 @@ async fn a_replica_in_memory_that_has_what_the_others_lost_gives_it_up_and_takes
     let client = site.cluster.client(0).await?;
     publish_after(&client, "without the third", &mut kept).await?;
     site.cluster.resume(2)?;
-    site.cluster.node(2).logs("its replica starts over", PATIENCE, "held what the majority lost").await?;
+    site.cluster
+        .node(2)
+        .logs("its replica starts over", PATIENCE, "diverged from the leader and was reset")
+        .await?;
     publish_after(&client, "with it", &mut kept).await?;
 
     replicas_current(&client, "MEMORY", 3).await?;

@@ -241,7 +241,7 @@ async fn settle(jetstream: &Arc<JetStream>, group: GroupId, look: &mut Look) -> 
             let started = start_over(jetstream, &replica, assignment).await;
             match &started {
                 Ok(()) => tracing::warn!(
-                    "stream '{name}', in memory: this server's replica held what the majority lost and was emptied; its leader fills it"
+                    "stream '{name}', in memory: this server's replica diverged from the leader and was reset; resyncing"
                 ),
                 Err(error) => tracing::error!(
                     "stream '{name}', in memory: this server's replica diverged from the leader and can't be reset yet: {error}"

@@ -49,7 +49,7 @@ pub(crate) fn verify(dir: &Path, options: &Options) -> Result<Verdict, Error> {
     let recovered = prefix.last_sequence.min(db.latest_sequence_number());
     if recovered < synced {
         let reason = format!(
-            "it was synced up to write {synced} and now ends at {recovered}: the write-ahead log is cut or damaged"
+            "it was synced up to write {synced} and now ends at {recovered}: the write-ahead log is truncated or corrupt"
         );
         return Err(refused(dir, reason));
     }
