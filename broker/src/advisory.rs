@@ -18,7 +18,7 @@ use crate::stream::members::{followers, peer_id};
 const ID_CHARS: usize = 22;
 /// Approximate size to which a node's reports on client messages and requests are truncated. Streams and
 /// peers handle them like client publishes, but `max_payload` does not bound them.
-pub(crate) const TOLD_BYTES_MAX: usize = if cfg!(test) { 64 << 10 } else { 8 << 20 };
+pub(crate) const REPORT_BYTES_MAX: usize = if cfg!(test) { 64 << 10 } else { 8 << 20 };
 
 /// Publishes an event about a consumer's message or priority group.
 pub fn consumer(
@@ -71,7 +71,7 @@ pub fn stream_action(jetstream: &JetStream, account: &AccountName, stream: &str,
 /// Reports a stream's new leader, or its loss of quorum.
 pub fn stream_leadership(jetstream: &JetStream, replica: &Replica, leads: bool) {
     let assignment = replica.assignment();
-    tell_both(jetstream, &assignment.account, replica.group(), |account, replicas| {
+    publish_to_account_and_system(jetstream, &assignment.account, replica.group(), |account, replicas| {
         let stream = assignment.config.name.clone();
         if leads {
             let leader = jetstream.identity().name.clone();
@@ -85,7 +85,7 @@ pub fn stream_leadership(jetstream: &JetStream, replica: &Replica, leads: bool) 
 /// Reports a consumer's new leader, or its loss of quorum.
 pub fn consumer_leadership(jetstream: &JetStream, replica: &Replica, consumer: &str, leads: bool) {
     let assignment = replica.assignment();
-    tell_both(jetstream, &assignment.account, replica.group(), |account, replicas| {
+    publish_to_account_and_system(jetstream, &assignment.account, replica.group(), |account, replicas| {
         let (stream, consumer) = (assignment.config.name.clone(), consumer.to_owned());
         if leads {
             let leader = jetstream.identity().name.clone();
@@ -131,7 +131,7 @@ pub fn out_of_storage(jetstream: &JetStream) {
 
 /// Publishes a group's event in its account, and in the system account with the account's name added. The
 /// members are listed only if there is interest, because there may be many groups to report on.
-fn tell_both(
+fn publish_to_account_and_system(
     jetstream: &JetStream,
     account: &AccountName,
     group: &Group,
@@ -193,7 +193,7 @@ pub fn api_audit(
     if !is_wanted(jetstream, account, b"$JS.EVENT.ADVISORY.API") {
         return;
     }
-    let mut room = TOLD_BYTES_MAX;
+    let mut room = REPORT_BYTES_MAX;
     let mut text = |bytes: &[u8]| {
         let fits = |byte: &&u8| {
             let left = room.checked_sub(json_bytes(std::slice::from_ref(*byte)));
@@ -252,7 +252,7 @@ pub fn publish_one(jetstream: &JetStream, account: &AccountName, advisory: &Advi
 
 /// Publishes like a client, so that streams may capture `$JS.EVENT.>`.
 fn publish(jetstream: &JetStream, route: &mut RouteBatch, account: &AccountName, advisory: &Advisory) {
-    let id = nuid::draw(ID_CHARS);
+    let id = nuid::generate(ID_CHARS);
     let stamp = Stamp { id: &id, timestamp: jetstream.clock().now(), domain: jetstream.domain() };
     let (subject, payload) = (advisory.subject(), advisory.encode(stamp));
     route.publish(
@@ -285,7 +285,7 @@ mod tests {
 
         assert_eq!(shown(&[b'x'; 1000]), 1000);
         // Each takes six bytes in JSON.
-        let long = shown(&[1; TOLD_BYTES_MAX]);
-        assert!((TOLD_BYTES_MAX / 7..=TOLD_BYTES_MAX / 6).contains(&long), "{long}");
+        let long = shown(&[1; REPORT_BYTES_MAX]);
+        assert!((REPORT_BYTES_MAX / 7..=REPORT_BYTES_MAX / 6).contains(&long), "{long}");
     }
 }

@@ -25,7 +25,7 @@ use crate::consumer::pulls::Pulls;
 use crate::jetstream::lanes::Lanes;
 use crate::limits::Limits;
 use crate::meta::Meta;
-use crate::meta::bootstrap::{Bootstrap, Membership, Standing};
+use crate::meta::bootstrap::{Bootstrap, Membership, MembershipAdvert};
 use crate::proxy::requests;
 use crate::replication;
 use crate::router::peers::Peers;
@@ -37,8 +37,8 @@ use crate::sinks::forwarder::Forwarder;
 use crate::site::Links;
 use crate::stream::directory::Directory;
 use crate::stream::quota::{self, Quota};
-use crate::stream::told::{self, Questions};
-use crate::stream::{Led, Replica, forward, ingest, unanswered};
+use crate::stream::told::{self, PendingBarriers};
+use crate::stream::{LeaderHandle, Replica, forward, ingest, unanswered};
 use crate::transfer::{self, Transfers};
 
 /// Limit on a node's readers that long-poll an origin; the others poll once a second. Each is an RPC in
@@ -93,7 +93,7 @@ pub struct JetStream {
     lanes: Lanes,
     replicas: RwLock<BTreeMap<GroupId, Arc<Replica>>>,
     /// Whether the replicas matched the meta state at the last check.
-    is_settled: AtomicBool,
+    is_reconciled: AtomicBool,
     accounts: ArcSwap<Accounts>,
     quota: Quota,
     limits: Limits,
@@ -103,7 +103,7 @@ pub struct JetStream {
     open_batches: Arc<AtomicUsize>,
     waiting_readers: Arc<Semaphore>,
     open_fast_batches: Arc<AtomicUsize>,
-    questions: Questions,
+    pending_barriers: PendingBarriers,
     balancer: Balancer,
     api_calls: Mutex<BTreeMap<AccountName, ApiCalls>>,
 }
@@ -162,10 +162,10 @@ impl JetStream {
             open_batches: Arc::default(),
             waiting_readers: Arc::new(Semaphore::new(WAITING_READERS_MAX)),
             open_fast_batches: Arc::default(),
-            questions: Questions::default(),
+            pending_barriers: PendingBarriers::default(),
             balancer: Balancer::default(),
             replicas: RwLock::new(BTreeMap::new()),
-            is_settled: AtomicBool::new(false),
+            is_reconciled: AtomicBool::new(false),
             api_calls: Mutex::default(),
         });
         jetstream.peers.set_clock(jetstream.clock.clone());
@@ -231,11 +231,11 @@ impl JetStream {
                 self.accounts().may_have_streams(&assignment.account),
             );
             if let Some(leader) = replica.leader().filter(|_| was_served != is_served) {
-                leader.build_again();
+                leader.rebuild();
             }
         }
         // Sessions cache whether a stream captures their subjects.
-        self.router.moved();
+        self.router.invalidate_routes();
     }
 
     /// The storage quotas.
@@ -269,8 +269,8 @@ impl JetStream {
 
     /// Barrier requests that await a stream leader's reply.
     #[must_use]
-    pub(crate) fn questions(&self) -> &Questions {
-        &self.questions
+    pub(crate) fn pending_barriers(&self) -> &PendingBarriers {
+        &self.pending_barriers
     }
 
     /// The state of leader placement.
@@ -382,10 +382,10 @@ impl JetStream {
 
     /// The stream of a group, if it is led here.
     #[must_use]
-    pub fn led(&self, group: GroupId) -> Option<Led> {
+    pub fn local_leader(&self, group: GroupId) -> Option<LeaderHandle> {
         let replica = self.replica(group)?;
         let leader = replica.leader()?;
-        Some(Led { replica, leader })
+        Some(LeaderHandle { replica, leader })
     }
 
     /// All streams this node has a copy of.
@@ -395,14 +395,14 @@ impl JetStream {
     }
 
     /// Records whether the local replicas match the meta state.
-    pub fn note_settled(&self, settled: bool) {
-        self.is_settled.store(settled, Ordering::Release);
+    pub fn set_reconciled(&self, settled: bool) {
+        self.is_reconciled.store(settled, Ordering::Release);
     }
 
     /// Whether this node has no replicas, not even one that is moving to another node.
     #[must_use]
-    pub fn holds_nothing(&self) -> bool {
-        self.is_settled.load(Ordering::Acquire) && self.replicas.read().is_empty()
+    pub fn has_no_replicas(&self) -> bool {
+        self.is_reconciled.load(Ordering::Acquire) && self.replicas.read().is_empty()
     }
 
     /// Registers an opened replica.
@@ -441,7 +441,7 @@ impl JetStream {
     }
 
     /// Handles a leadership change of a local replica.
-    pub fn leadership_moved(&self, group: GroupId, leadership: &Leadership) {
+    pub fn on_leadership_change(&self, group: GroupId, leadership: &Leadership) {
         match leadership.leader {
             Some(leader) if leadership.leading => {
                 self.directory.leads(group, leadership.raft_term, leader);
@@ -457,13 +457,13 @@ impl JetStream {
     }
 
     /// Another node is ready to lead a group.
-    fn leads(&self, group: GroupId, raft_term: u64, leader: NodeId) {
+    fn on_leader_announced(&self, group: GroupId, raft_term: u64, leader: NodeId) {
         if self.directory.leads(group, raft_term, leader) {
-            self.pulls.tell(group);
+            self.pulls.notify_leader_change(group);
         }
         // This node may have been the leader until it was removed from the group.
         if let Some(replica) = self.replica(group) {
-            replica.group().led_elsewhere(raft_term);
+            replica.group().on_leader_announced(raft_term);
         }
     }
 
@@ -483,9 +483,9 @@ impl JetStream {
     }
 
     /// Sends a newly connected peer the groups that this node leads, and their storage usage.
-    pub fn greet(&self, node: NodeId) {
+    pub fn on_peer_up(&self, node: NodeId) {
         self.announce(&self.groups_led(), Some(node));
-        self.quota.greet(node);
+        self.quota.schedule_full_report(node);
     }
 
     /// Announces the groups that this node leads to all peers.
@@ -510,12 +510,12 @@ impl JetStream {
 
     /// Transfers leadership of every group to another voter, if there is one, so that a shutdown causes no
     /// outage.
-    pub async fn hand_over(&self) {
+    pub async fn transfer_all_leadership(&self) {
         balance::stop(self).await;
         let streams = self.replicas().into_iter().filter_map(|replica| {
             let to = self.successor(replica.group())?;
             let to = balance::successor_by_tags(self, &replica).unwrap_or(to);
-            Some(async move { replica.hand_over(to).await })
+            Some(async move { replica.transfer_leadership(to).await })
         });
         let meta = self.meta.group().and_then(|group| Some(group.transfer(self.successor(group)?)));
         let (streams, meta) = join(join_all(streams), OptionFuture::from(meta)).await;
@@ -563,8 +563,8 @@ impl JetStream {
     }
 
     /// Advertises this node's membership to all peers after it changed.
-    pub fn tell_standing(&self) {
-        let standing = Standing {
+    pub fn advertise_membership(&self) {
+        let standing = MembershipAdvert {
             uid: self.cluster_uid(),
             tags: self.identity.tags.clone(),
             unique_tag: self.identity.unique_tag.clone(),
@@ -576,7 +576,7 @@ impl JetStream {
     }
 
     /// Handles a peer's disconnect. The Raft groups detect by themselves whether its process ended.
-    pub fn farewell(&self, node: NodeId) {
+    pub fn on_peer_down(&self, node: NodeId) {
         self.directory.node_down(node);
         self.forwarder.link_changed();
     }
@@ -614,7 +614,7 @@ impl JetStream {
         on(Forward::Proxied, |jetstream, node, frame| match requests::decode(frame) {
             Ok((client, group, batch)) => {
                 let account = client.account.clone();
-                jetstream.take_apart(node, &account, group, &batch, move |jetstream, _, batch| {
+                jetstream.offload(node, &account, group, &batch, move |jetstream, _, batch| {
                     requests::take(jetstream, &Arc::new(client), batch);
                 });
             }
@@ -626,12 +626,12 @@ impl JetStream {
         });
         on(Forward::Usage, |jetstream, _, frame| jetstream.quota.take_report(frame));
         on(Forward::LeaderPinned, balance::on_pinned);
-        on(Forward::Asked, told::on_asked);
-        on(Forward::Told, |jetstream, _, frame| told::on_told(jetstream, frame));
+        on(Forward::BarrierRequest, told::on_request);
+        on(Forward::BarrierReply, |jetstream, _, frame| told::on_reply(jetstream, frame));
         on(Forward::Leads, |jetstream, node, mut frame| {
             while frame.remaining() >= 16 {
                 let (group, raft_term) = (GroupId(frame.get_u64_le()), frame.get_u64_le());
-                jetstream.leads(group, raft_term, node);
+                jetstream.on_leader_announced(group, raft_term, node);
             }
         });
     }
@@ -654,7 +654,7 @@ impl JetStream {
             })
         };
         if batch.items.iter().any(may_wait) {
-            self.take_apart(from, account, group, batch, take);
+            self.offload(from, account, group, batch, take);
         } else {
             take(self, account, batch);
         }
@@ -673,7 +673,7 @@ impl JetStream {
         };
         let addressee = batch.items.first().and_then(|item| sinks::addressee(batch.subject(item)));
         if addressee.is_some_and(|(_, consumer)| self.lacks_driver(group, consumer)) {
-            self.take_apart(from, account, group, batch, take);
+            self.offload(from, account, group, batch, take);
         } else {
             take(self, account, batch);
         }
@@ -681,11 +681,11 @@ impl JetStream {
 
     /// Whether the stream is led here and only its state machine knows if the consumer exists.
     fn lacks_driver(&self, group: GroupId, consumer: &str) -> bool {
-        self.led(group).is_some_and(|led| !led.leader.has_driver(consumer))
+        self.local_leader(group).is_some_and(|led| !led.leader.has_driver(consumer))
     }
 
     /// Moves work that may block on its stream off the peer link's task.
-    fn take_apart(
+    fn offload(
         self: &Arc<Self>,
         from: NodeId,
         account: &AccountName,
@@ -698,7 +698,7 @@ impl JetStream {
         let (jetstream, asker) = (Arc::clone(self), account.clone());
         let work = move || take(&jetstream, &asker, &copy);
         if !self.lanes.push((from, group), batch.chunk.len(), work) {
-            unanswered::nobody_takes(self, account, batch, &batch.items);
+            unanswered::reject_all(self, account, batch, &batch.items);
         }
     }
 }

@@ -66,7 +66,7 @@ const DISK_FULL: &str = "levee_storage_disk_full_refusals_total";
 /// Whether the store failed. The store updates it.
 const STORAGE_FAILED: &str = "levee_storage_failed";
 
-const ADD_UP_INTERVAL: Duration = Duration::from_secs(5);
+const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 
 static RECORDER: OnceLock<Option<PrometheusHandle>> = OnceLock::new();
 
@@ -148,10 +148,10 @@ pub fn observe(totals: &Totals, connected: usize, peers: &[PeerView]) {
 }
 
 /// Runs the recorder's upkeep periodically, forever. Otherwise samples accumulate until [`render`] is called.
-pub async fn add_up() {
+pub async fn run_upkeep() {
     let Some(recorder) = RECORDER.get().and_then(Option::as_ref) else { return };
     loop {
-        tokio::time::sleep(ADD_UP_INTERVAL).await;
+        tokio::time::sleep(UPKEEP_INTERVAL).await;
         recorder.run_upkeep();
     }
 }
@@ -166,10 +166,10 @@ pub fn render() -> String {
 mod tests {
     use bytes::Bytes;
     use levee_protocol::ids::NodeId;
-    use levee_storage::{MemoryDisk, Room, Storage};
+    use levee_storage::{MemoryDisk, SpaceClass, Storage};
 
     use super::*;
-    use crate::session::Tally;
+    use crate::session::TrafficCount;
 
     fn peer(node: u64, sent: u64, pending_bytes: usize) -> PeerView {
         PeerView {
@@ -183,8 +183,8 @@ mod tests {
             subscriptions: 0,
             is_configured: false,
             connected_for: Duration::ZERO,
-            sent: Tally { msgs: sent, bytes: 0 },
-            received: Tally::default(),
+            sent: TrafficCount { msgs: sent, bytes: 0 },
+            received: TrafficCount::default(),
             dropped: 0,
             pending_bytes,
         }
@@ -216,7 +216,7 @@ mod tests {
         let disk = MemoryDisk::new();
         let storage = Storage::in_memory(disk.clone());
         disk.set_free(Some(0));
-        assert!(storage.room(Room::Messages).is_err());
+        assert!(storage.check_space(SpaceClass::Messages).is_err());
 
         assert!(!render().contains(&format!("{DISK_FULL} 0")), "the store counts under another name");
     }

@@ -13,13 +13,13 @@ use levee_protocol::time::{Nanos, Timestamp};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use crate::config::{Addresses, InForce};
+use crate::config::{ActiveConfig, Addresses};
 use crate::frontend::http::{
-    ConnectionFacts, HealthProblem, HealthQuestion, JetStreamFacts, MetaFacts, MonitoringSource, RouteFacts,
+    ConnectionFacts, HealthProblem, HealthQuery, JetStreamFacts, MetaFacts, MonitoringSource, RouteFacts,
     ServerFacts, StreamDetail, StreamFacts, TrafficFacts,
 };
 use crate::frontend::keyring::Keyring;
-use crate::frontend::nats::Door;
+use crate::frontend::nats::AcceptGate;
 use crate::jetstream::JetStream;
 use crate::router::peers::Peers;
 use crate::runtime::clock::{self, Clock};
@@ -27,11 +27,11 @@ use crate::session::{ConnectionView, Sessions, SubscriptionView, Totals};
 use crate::stream::{Replica, members};
 
 /// How long one request may spend counting consumers' pending messages. Prometheus waits ten seconds.
-const READING_PATIENCE: Duration = Duration::from_secs(3);
+const PENDING_SCAN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// What `/healthz` without parameters reports of this server's JetStream.
 pub(crate) fn stream_problems(jetstream: &JetStream) -> Vec<String> {
-    health::problems(jetstream, &HealthQuestion::default()).into_iter().map(|problem| problem.error).collect()
+    health::problems(jetstream, &HealthQuery::default()).into_iter().map(|problem| problem.error).collect()
 }
 
 /// The components that monitoring reads from.
@@ -41,7 +41,7 @@ pub struct Monitor {
     /// The server's name.
     pub name: String,
     /// The active configuration.
-    pub in_force: Arc<ArcSwap<InForce>>,
+    pub active_config: Arc<ArcSwap<ActiveConfig>>,
     /// The listen addresses.
     pub addresses: Addresses,
     /// Its certificates, if it has any.
@@ -51,7 +51,7 @@ pub struct Monitor {
     /// Bytes that streams on disk may use, as of the start.
     pub max_storage: u64,
     /// Whether clients are accepted.
-    pub door: Door,
+    pub accept_gate: AcceptGate,
     /// When it started.
     pub started: Timestamp,
     /// Its clock.
@@ -66,7 +66,7 @@ pub struct Monitor {
 
 impl MonitoringSource for Monitor {
     fn server(&self) -> ServerFacts {
-        let (info, in_force) = (self.sessions.info(), self.in_force.load());
+        let (info, in_force) = (self.sessions.info(), self.active_config.load());
         ServerFacts {
             id: self.id.clone(),
             name: self.name.clone(),
@@ -172,7 +172,7 @@ impl MonitoringSource for Monitor {
 
     fn jetstream(&self, detail: StreamDetail) -> Option<JetStreamFacts> {
         let jetstream = self.jetstream.as_ref()?;
-        let config = Arc::clone(&self.in_force.load().config);
+        let config = Arc::clone(&self.active_config.load().config);
         let limits = config.jetstream.as_ref()?;
         let calls = jetstream.api_counts(None);
         let mut facts = JetStreamFacts {
@@ -185,7 +185,7 @@ impl MonitoringSource for Monitor {
             meta: meta_facts(jetstream),
             ..JetStreamFacts::default()
         };
-        let deadline = clock::monotonic() + READING_PATIENCE;
+        let deadline = clock::monotonic() + PENDING_SCAN_TIMEOUT;
         for replica in jetstream.replicas() {
             let stream = stream_facts(jetstream, &replica, detail, deadline);
             let assignment = replica.assignment();
@@ -206,11 +206,11 @@ impl MonitoringSource for Monitor {
         Some(facts)
     }
 
-    fn lets_clients_in(&self) -> bool {
-        self.door.is_open()
+    fn accepts_clients(&self) -> bool {
+        self.accept_gate.is_open()
     }
 
-    fn health(&self, question: &HealthQuestion) -> Vec<HealthProblem> {
+    fn health(&self, question: &HealthQuery) -> Vec<HealthProblem> {
         // A node without JetStream configured is healthy without it.
         self.jetstream.as_ref().map_or_else(Vec::new, |jetstream| health::problems(jetstream, question))
     }
@@ -266,7 +266,7 @@ fn meta_facts(jetstream: &JetStream) -> Option<MetaFacts> {
         cluster,
         leader: group.leader_seen().map(|leader| jetstream.node_name(leader)),
         replicas: members::others(jetstream, group),
-        size: group.settled_voters().len(),
+        size: group.stable_voters().len(),
         pending: 0,
     })
 }
@@ -359,7 +359,7 @@ mod tests {
     use crate::router::peers::incoming;
     use crate::runtime::{net, tasks};
     use crate::session::testing::{Server, wait_until};
-    use crate::stream::Led;
+    use crate::stream::LeaderHandle;
     use crate::stream::testing::create_consumer;
 
     /// The monitor of a node without a store.
@@ -368,12 +368,12 @@ mod tests {
         Monitor {
             id: "N1".to_owned(),
             name: "n1".to_owned(),
-            in_force: Arc::default(),
+            active_config: Arc::default(),
             addresses: Addresses { client, http: None, https: None, ws: None, wss: None, cluster: None },
             keyring: None,
             websocket_keyring: None,
             max_storage: 0,
-            door: Door::default(),
+            accept_gate: AcceptGate::default(),
             started: Timestamp(1),
             clock: Clock::system(),
             sessions: Arc::clone(&server.sessions),
@@ -437,7 +437,8 @@ mod tests {
     async fn a_consumer_without_live_info_is_omitted_but_counted() {
         let jetstream = testing::serving().await;
         let config = StreamConfig { name: "S".into(), subjects: vec!["S".into()], ..StreamConfig::default() };
-        let Led { replica, leader } = testing::lead(&jetstream, &AccountName::global(), config).await;
+        let LeaderHandle { replica, leader } =
+            testing::lead(&jetstream, &AccountName::global(), config).await;
         let name = ConsumerName::parse("C").unwrap();
         let command = create_consumer(
             replica.now(jetstream.clock()),

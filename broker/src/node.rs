@@ -24,7 +24,7 @@ use bytes::Bytes;
 use futures::StreamExt;
 use futures::future::{BoxFuture, OptionFuture};
 use levee_protocol::ids::{GroupId, NodeId};
-use levee_raft::{Birth, Groups, GrpcTransport};
+use levee_raft::{Groups, GrpcTransport, JoinMode};
 use levee_storage::Storage;
 
 pub use self::reload::Reload;
@@ -32,15 +32,15 @@ pub use self::store::unmigrated_streams;
 use crate::accounts::Accounts;
 use crate::api;
 use crate::balance;
-use crate::config::{Addresses, Config, InForce, LEVEE_VERSION, Listen};
-use crate::frontend::encrypted::Encrypted;
+use crate::config::{ActiveConfig, Addresses, Config, LEVEE_VERSION, Listen};
+use crate::frontend::encrypted::ClientTlsAcceptor;
 use crate::frontend::keyring::{self, Keyring};
-use crate::frontend::nats::{Door, Manner};
+use crate::frontend::nats::{AcceptGate, Handshake};
 use crate::frontend::websocket::Upgrades;
 use crate::frontend::{self, http};
 use crate::jetstream::{Identity, JetStream};
 use crate::limits::Limits;
-use crate::meta::bootstrap::{Asker, Bootstrap, Membership, Origin};
+use crate::meta::bootstrap::{Bootstrap, JoinRequester, Membership, Origin};
 use crate::meta::membership::{self, Leaving};
 use crate::meta::{self, Meta, reconcile};
 use crate::mirror::{origin, orphans};
@@ -51,7 +51,7 @@ use crate::replication;
 use crate::router::Router;
 use crate::router::peers::kinds::Call;
 use crate::router::peers::{self, Credentials, PeerEvent, Peers, PeersConfig};
-use crate::runtime::chance::Chance;
+use crate::runtime::chance::Rng;
 use crate::runtime::clock::Clock;
 use crate::runtime::{net, tasks};
 use crate::session::Sessions;
@@ -64,7 +64,7 @@ use crate::upgrade;
 const NODE_ID_ROW: &str = "node_id";
 /// How long a stopping node waits, after transferring leadership, for work in flight: its groups' entries,
 /// and messages to slow clients.
-const STOP_PATIENCE: Duration = Duration::from_secs(5);
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often leaders repeat their announcements, in case one was lost.
 const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -112,10 +112,10 @@ pub struct Node {
     jetstream: Option<Arc<JetStream>>,
     /// On a cluster node without JetStream.
     proxy: Option<Arc<Proxy>>,
-    door: Door,
+    accept_gate: AcceptGate,
     stop: tasks::Stop,
     leaving: Arc<Leaving>,
-    in_force: Arc<ArcSwap<InForce>>,
+    active_config: Arc<ArcSwap<ActiveConfig>>,
     upgrades: Option<Arc<Upgrades>>,
     tasks: tasks::Scope,
 }
@@ -127,7 +127,7 @@ impl Node {
         let config = Arc::new(config);
         let clock = Clock::system();
         let started = clock.now();
-        let in_force = InForce { config: Arc::clone(&config), since: started };
+        let in_force = ActiveConfig { config: Arc::clone(&config), since: started };
         let in_force = Arc::new(ArcSwap::from_pointee(in_force));
         let verified = store::verify(&config).await?;
         let max_storage = config.jetstream.as_ref().map_or(0, crate::config::JetStream::max_storage_bytes);
@@ -183,9 +183,9 @@ impl Node {
 
         let leaving = Arc::new(Leaving::default());
         let tasks = tasks::Scope::default();
-        tasks.spawn("metrics", crate::metrics::add_up());
+        tasks.spawn("metrics", crate::metrics::run_upkeep());
         let stop = tasks::Stop::new();
-        let memory = storage.as_ref().map(|storage| Arc::clone(storage.block_memory())).unwrap_or_default();
+        let memory = storage.as_ref().map(|storage| Arc::clone(storage.buffer_pool())).unwrap_or_default();
         let addresses_of_peers = Arc::<Peers>::clone(&peers);
         let transport =
             GrpcTransport::new(node, peers::frames::FORMAT, String::new(), addresses_of_peers, memory);
@@ -221,19 +221,19 @@ impl Node {
         tasks.spawn("connected clients", connected);
 
         for keyring in keyring.iter().chain(&websocket_keyring) {
-            tasks.spawn("certificates", Arc::clone(keyring).follow(keyring::LOOK_INTERVAL));
+            tasks.spawn("certificates", Arc::clone(keyring).watch_files(keyring::POLL_INTERVAL));
         }
-        let door = Door::default();
+        let door = AcceptGate::default();
         if let Some(listener) = listeners.monitoring {
             let monitor = Monitor {
                 id: server_id.clone(),
                 name: name.clone(),
-                in_force: Arc::clone(&in_force),
+                active_config: Arc::clone(&in_force),
                 addresses: addresses.clone(),
                 keyring: keyring.clone(),
                 websocket_keyring: websocket_keyring.clone(),
                 max_storage,
-                door: door.clone(),
+                accept_gate: door.clone(),
                 started,
                 clock: clock.clone(),
                 sessions: Arc::clone(&sessions),
@@ -260,17 +260,23 @@ impl Node {
         if let Some(jetstream) = &jetstream {
             store::report_unmigrated_streams(&config, jetstream);
         }
-        let encrypted = keyring.map(|keyring| Encrypted::new(keyring, config.allow_non_tls));
-        let manner = encrypted.map_or(Manner::Plain, Manner::Encrypted);
-        tasks.spawn("client port", door.clone().let_in(listeners.client, manner, Arc::clone(&sessions)));
-        let (mut upgrades, entrance) = (None, clients::websocket_entrance(&config, &addresses));
+        let encrypted = keyring.map(|keyring| ClientTlsAcceptor::new(keyring, config.allow_non_tls));
+        let manner = encrypted.map_or(Handshake::Plain, Handshake::Encrypted);
+        tasks.spawn(
+            "client port",
+            door.clone().accept_clients(listeners.client, manner, Arc::clone(&sessions)),
+        );
+        let (mut upgrades, entrance) = (None, clients::websocket_listener_config(&config, &addresses));
         if let (Some(listener), Some(websocket), Some(entrance)) =
             (listeners.websocket, &config.websocket, entrance)
         {
-            let encrypted = websocket_keyring.map(|keyring| Encrypted::new(keyring, false));
+            let encrypted = websocket_keyring.map(|keyring| ClientTlsAcceptor::new(keyring, false));
             let upgrades = upgrades.insert(Upgrades::new(websocket, entrance, encrypted, door.clone()));
-            let manner = Manner::WebSocket(Arc::clone(upgrades));
-            tasks.spawn("WebSocket port", door.clone().let_in(listener, manner, Arc::clone(&sessions)));
+            let manner = Handshake::WebSocket(Arc::clone(upgrades));
+            tasks.spawn(
+                "WebSocket port",
+                door.clone().accept_clients(listener, manner, Arc::clone(&sessions)),
+            );
         }
         tracing::info!("Server is ready");
 
@@ -280,10 +286,10 @@ impl Node {
             peers,
             jetstream,
             proxy,
-            door,
+            accept_gate: door,
             stop,
             leaving,
-            in_force,
+            active_config: in_force,
             upgrades,
             tasks,
         })
@@ -298,7 +304,7 @@ impl Node {
     /// Resolves when the node has stopped by itself.
     pub async fn stopped(&self) -> Stopped {
         self.stop.stopped().await;
-        if !self.leaving.goes() {
+        if !self.leaving.is_ordered() {
             return Stopped::Failed;
         }
         self.stop().await;
@@ -308,14 +314,14 @@ impl Node {
     /// Stops accepting clients, transfers leadership, and gradually moves clients to other servers.
     pub async fn lame_duck(&self) {
         tracing::info!("Entering lame duck mode, stop accepting new clients");
-        self.door.close();
+        self.accept_gate.close();
         // Other nodes stop advertising it to their clients.
         self.peers.set_client_urls(Vec::new());
         self.peers.set_websocket_urls(Vec::new());
         if let Some(jetstream) = &self.jetstream {
-            jetstream.hand_over().await;
+            jetstream.transfer_all_leadership().await;
         }
-        let config = Arc::clone(&self.in_force.load().config);
+        let config = Arc::clone(&self.active_config.load().config);
         let grace = config.lame_duck_grace_period;
         self.sessions.lame_duck(grace, config.lame_duck_duration.saturating_sub(grace)).await;
     }
@@ -323,10 +329,10 @@ impl Node {
     /// Transfers leadership, closes clients, and checkpoints in-memory state.
     pub async fn stop(&self) {
         tracing::info!("Initiating Shutdown...");
-        self.door.close();
+        self.accept_gate.close();
         if let Some(jetstream) = &self.jetstream {
             // A group that takes too long recovers from its log at the next start.
-            let _ = tokio::time::timeout(STOP_PATIENCE, jetstream.hand_over()).await;
+            let _ = tokio::time::timeout(STOP_TIMEOUT, jetstream.transfer_all_leadership()).await;
             jetstream.forwarder().drain().await;
             // Done while their clients are still reachable.
             jetstream.stop_consumers();
@@ -338,11 +344,11 @@ impl Node {
         let streams = async {
             if let Some(jetstream) = &self.jetstream {
                 jetstream.links().close().await;
-                let _ = tokio::time::timeout(STOP_PATIENCE, jetstream.shutdown()).await;
+                let _ = tokio::time::timeout(STOP_TIMEOUT, jetstream.shutdown()).await;
             }
         };
         // Streams close while clients drain their pending output.
-        tokio::join!(self.sessions.shutdown(STOP_PATIENCE), streams);
+        tokio::join!(self.sessions.shutdown(STOP_TIMEOUT), streams);
         self.peers.stop();
         self.tasks.stop();
     }
@@ -450,19 +456,19 @@ async fn start_jetstream(
         Limits::of(config),
     );
     router.attach_services(StreamServices::new(Arc::clone(&jetstream)));
-    answer_peers(&jetstream, &bootstrap);
-    answer_leave(&jetstream, leaving, stop);
-    membership::hear_refusals(peers, jetstream.identity().name.clone());
-    jetstream.tell_standing();
+    register_rpc_handlers(&jetstream, &bootstrap);
+    register_leave_handler(&jetstream, leaving, stop);
+    membership::log_join_refusals(peers, jetstream.identity().name.clone());
+    jetstream.advertise_membership();
     tasks.spawn("feature level", upgrade::follow_level(Arc::clone(&jetstream)));
     tasks.spawn("follow peer events", follow_peers(Arc::clone(&jetstream)));
     if config.cluster.is_some() {
         jetstream.balancer().configure(config);
         tasks.spawn("leader placement", balance::run(Arc::clone(&jetstream)));
-        tasks.spawn("discover members", membership::seek(Arc::clone(&jetstream)));
+        tasks.spawn("discover members", membership::dial_members(Arc::clone(&jetstream)));
     }
     if config.cluster.is_none() && matches!(bootstrap.membership(), Membership::Fresh) {
-        bootstrap.found_alone(draw_uid())?;
+        bootstrap.bootstrap_alone(generate_uid())?;
     }
     let (config, transport) = (Arc::clone(config), Arc::clone(transport));
     let joining = join(Arc::clone(&jetstream), bootstrap, config, transport, storage);
@@ -487,19 +493,19 @@ async fn join(
     storage: Arc<Storage>,
 ) -> Result<(), StartError> {
     let port = config.cluster.as_ref().map_or(0, |cluster| cluster.listen.port);
-    let membership = bootstrap.belong(jetstream.peers(), port, &draw_uid).await?;
+    let membership = bootstrap.wait_for_membership(jetstream.peers(), port, &generate_uid).await?;
     let Membership::Member { uid, origin } = membership else {
         unreachable!("belonging to a cluster is being a member")
     };
-    jetstream.tell_standing();
+    jetstream.advertise_membership();
     transport.set_cluster_uid(uid.clone());
     let groups = Groups::new(jetstream.node(), storage, transport, levee_raft::Config::default());
     jetstream.attach_groups(Arc::clone(&groups));
 
     let birth = match origin {
-        Origin::Founded { founders } => Birth::Founding(founders),
-        Origin::Promised => Birth::Promised,
-        Origin::Invited => Birth::Joining,
+        Origin::Founded { founders } => JoinMode::Bootstrap(founders),
+        Origin::Promised => JoinMode::Promised,
+        Origin::Invited => JoinMode::Joining,
     };
     let machine = meta::machine::Machine::new(Arc::clone(jetstream.meta()));
     let group = groups.open(GroupId::META, levee_storage::Sync::Always, Box::new(machine), birth).await?;
@@ -514,7 +520,7 @@ async fn join(
     }
 }
 
-fn answer_peers(jetstream: &Arc<JetStream>, bootstrap: &Arc<Bootstrap>) {
+fn register_rpc_handlers(jetstream: &Arc<JetStream>, bootstrap: &Arc<Bootstrap>) {
     let peers = jetstream.peers();
     for kind in [Call::Adopt, Call::Invite] {
         let (bootstrap, jetstream) = (Arc::clone(bootstrap), Arc::downgrade(jetstream));
@@ -526,14 +532,14 @@ fn answer_peers(jetstream: &Arc<JetStream>, bootstrap: &Arc<Bootstrap>) {
                     let Ok(uid) = std::str::from_utf8(&uid) else { return Bytes::from_static(b"no") };
                     let name = jetstream.upgrade().and_then(|jetstream| jetstream.peers().name(from));
                     let asker = match &name {
-                        _ if kind == Call::Invite => Asker::Leader,
-                        Some(name) => Asker::Founder(name),
+                        _ if kind == Call::Invite => JoinRequester::Leader,
+                        Some(name) => JoinRequester::Founder(name),
                         None => return Bytes::from_static(b"no"),
                     };
                     match bootstrap.adopt(uid, asker) {
                         Ok(true) => {
                             if let Some(jetstream) = jetstream.upgrade() {
-                                jetstream.tell_standing();
+                                jetstream.advertise_membership();
                             }
                             Bytes::from_static(b"yes")
                         }
@@ -547,47 +553,57 @@ fn answer_peers(jetstream: &Arc<JetStream>, bootstrap: &Arc<Bootstrap>) {
             }),
         );
     }
-    answer_calls(jetstream, Call::Api, |jetstream, frame| Box::pin(api::answer_peer(jetstream, frame)));
-    answer_calls(jetstream, Call::Catalog, |jetstream, frame| Box::pin(catalog::answer(jetstream, frame)));
-    answer_calls(jetstream, Call::Origin, |jetstream, frame| Box::pin(origin::answer_peer(jetstream, frame)));
+    register_rpc_handler(jetstream, Call::Api, |jetstream, frame| {
+        Box::pin(api::answer_peer(jetstream, frame))
+    });
+    register_rpc_handler(jetstream, Call::Catalog, |jetstream, frame| {
+        Box::pin(catalog::answer(jetstream, frame))
+    });
+    register_rpc_handler(jetstream, Call::Origin, |jetstream, frame| {
+        Box::pin(origin::respond_to_peer(jetstream, frame))
+    });
     replication::start(jetstream);
-    answer_calls(jetstream, Call::FeedTunnel, replication::answer_tunnel);
-    answer_calls(jetstream, Call::Publish, |jetstream, frame| Box::pin(single::answer(jetstream, frame)));
-    answer_calls(jetstream, Call::Reachable, |jetstream, frame| {
+    register_rpc_handler(jetstream, Call::FeedTunnel, replication::answer_tunnel);
+    register_rpc_handler(jetstream, Call::Publish, |jetstream, frame| {
+        Box::pin(single::answer(jetstream, frame))
+    });
+    register_rpc_handler(jetstream, Call::Reachable, |jetstream, frame| {
         Box::pin(known::answer_reachable(jetstream, frame))
     });
-    answer_calls(jetstream, Call::Parted, |jetstream, frame| {
-        Box::pin(reconcile::answer_parted(jetstream, frame))
+    register_rpc_handler(jetstream, Call::IsRemoved, |jetstream, frame| {
+        Box::pin(reconcile::handle_is_removed(jetstream, frame))
     });
-    answer_calls(jetstream, Call::Arrived, |jetstream, frame| {
-        Box::pin(adoption::answer_arrived(jetstream, frame))
+    register_rpc_handler(jetstream, Call::MoveComplete, |jetstream, frame| {
+        Box::pin(adoption::answer_move_complete(jetstream, frame))
     });
-    answer_calls(jetstream, Call::Restore, |jetstream, frame| Box::pin(restore::answer(jetstream, frame)));
-    answer_calls(jetstream, Call::LevelApplied, |jetstream, frame| {
+    register_rpc_handler(jetstream, Call::Restore, |jetstream, frame| {
+        Box::pin(restore::answer(jetstream, frame))
+    });
+    register_rpc_handler(jetstream, Call::LevelApplied, |jetstream, frame| {
         Box::pin(upgrade::answer_level_applied(jetstream, frame))
     });
-    answer_calls(jetstream, Call::Health, |jetstream, frame| {
+    register_rpc_handler(jetstream, Call::Health, |jetstream, frame| {
         Box::pin(upgrade::answer_health(jetstream, frame))
     });
-    answer_calls(jetstream, Call::OfferLeaders, |jetstream, frame| {
+    register_rpc_handler(jetstream, Call::OfferLeaders, |jetstream, frame| {
         Box::pin(balance::answer_offer(jetstream, frame))
     });
-    answer_calls(jetstream, Call::Capacity, |jetstream, frame| {
+    register_rpc_handler(jetstream, Call::Capacity, |jetstream, frame| {
         Box::pin(balance::replicas::answer_capacity(jetstream, frame))
     });
-    answer_calls(jetstream, Call::Settled, |jetstream, frame| {
-        Box::pin(known::answer_settled(jetstream, frame))
+    register_rpc_handler(jetstream, Call::StreamInfos, |jetstream, frame| {
+        Box::pin(known::answer_stream_infos(jetstream, frame))
     });
 }
 
 /// Responds to the meta leader after this node's removal, and stops the node when instructed to leave.
-fn answer_leave(jetstream: &Arc<JetStream>, leaving: &Arc<Leaving>, stop: &tasks::Stop) {
+fn register_leave_handler(jetstream: &Arc<JetStream>, leaving: &Arc<Leaving>, stop: &tasks::Stop) {
     let (weak, leaving, stop) = (Arc::downgrade(jetstream), Arc::clone(leaving), stop.clone());
     jetstream.peers().on_call(
         Call::Leave,
         Arc::new(move |_, frame| {
             let (answer, goes) =
-                weak.upgrade().map_or((&b"no"[..], false), |jetstream| leaving.answer(&jetstream, &frame));
+                weak.upgrade().map_or((&b"no"[..], false), |jetstream| leaving.handle_request(&jetstream, &frame));
             if goes {
                 tracing::error!(
                     "this server was removed from the cluster and stops; to take part again it has to be started with an empty store_dir"
@@ -600,7 +616,7 @@ fn answer_leave(jetstream: &Arc<JetStream>, leaving: &Arc<Leaving>, stop: &tasks
 }
 
 /// Registers the handler for one kind of peer RPC. Once JetStream is dropped, responses are empty.
-fn answer_calls(
+fn register_rpc_handler(
     jetstream: &Arc<JetStream>,
     kind: Call,
     answer: fn(Arc<JetStream>, Bytes) -> BoxFuture<'static, Bytes>,
@@ -619,8 +635,8 @@ async fn follow_peers(jetstream: Arc<JetStream>) {
     let mut events = tokio_stream::wrappers::BroadcastStream::new(jetstream.peers().events());
     while let Some(event) = events.next().await {
         match event {
-            Ok(PeerEvent::Up(node)) => jetstream.greet(node),
-            Ok(PeerEvent::Down(node)) => jetstream.farewell(node),
+            Ok(PeerEvent::Up(node)) => jetstream.on_peer_up(node),
+            Ok(PeerEvent::Down(node)) => jetstream.on_peer_down(node),
             Ok(PeerEvent::Changed(_) | PeerEvent::Refused { .. }) => {}
             // Announcements are repeated, and sends to a lost peer fail.
             Err(_) => {}
@@ -630,7 +646,7 @@ async fn follow_peers(jetstream: Arc<JetStream>) {
 
 /// The id in the store, generated at the first start. A node without a store gets a new id at every start.
 fn node_id(storage: Option<&Storage>, config: &Config) -> Result<NodeId, StartError> {
-    let drawn = NodeId(Chance::new().draw() | 1);
+    let drawn = NodeId(Rng::new().draw() | 1);
     let Some(storage) = storage else { return Ok(drawn) };
     match storage.node_row(NODE_ID_ROW)? {
         Some(row) => {
@@ -657,8 +673,8 @@ fn quota(config: &Config, accounts: &Accounts) -> Quota {
     )
 }
 
-fn draw_uid() -> String {
-    let mut chance = Chance::new();
+fn generate_uid() -> String {
+    let mut chance = Rng::new();
     format!("{:016x}{:016x}", chance.draw(), chance.draw())
 }
 

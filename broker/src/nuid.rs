@@ -1,13 +1,13 @@
 //! Random names for ephemeral consumers and advisory ids. Letters and digits, as in NATS.
 
-use crate::runtime::chance::Chance;
+use crate::runtime::chance::Rng;
 
 const ALPHABET: &[u8; 62] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789";
 
 /// A random name of `chars` letters and digits.
 #[must_use]
-pub fn draw(chars: usize) -> String {
-    let mut chance = Chance::new();
+pub fn generate(chars: usize) -> String {
+    let mut chance = Rng::new();
     (0..chars).map(|_| char::from(ALPHABET[chance.below(ALPHABET.len())])).collect()
 }
 
@@ -15,7 +15,7 @@ pub fn draw(chars: usize) -> String {
 mod tests {
     #[test]
     fn names_differ_and_are_fit_for_subjects() {
-        let (one, other) = (super::draw(22), super::draw(22));
+        let (one, other) = (super::generate(22), super::generate(22));
 
         assert_ne!(one, other);
         assert!(one.len() == 22 && one.chars().all(|c| c.is_ascii_alphanumeric()));

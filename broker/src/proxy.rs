@@ -130,7 +130,7 @@ impl Proxy {
                 while frame.remaining() >= 16 {
                     let (group, raft_term) = (GroupId(frame.get_u64_le()), frame.get_u64_le());
                     if proxy.directory.leads(group, raft_term, node) {
-                        proxy.pulls.tell(group);
+                        proxy.pulls.notify_leader_change(group);
                     }
                 }
             }),
@@ -195,7 +195,7 @@ impl Proxy {
         let apply = |group, assignment: Option<&_>| {
             self.directory.adopt(group, assignment);
             if assignment.is_none() {
-                self.pulls.forget(group);
+                self.pulls.remove_stream(group);
             }
         };
         if !self.catalog.refresh(&self.peers, node, apply).await {
@@ -203,20 +203,20 @@ impl Proxy {
         }
         if self.source.lock().replace(node).is_none() {
             // Cached routes say that nothing responds on the API's subjects.
-            self.router.moved();
+            self.router.invalidate_routes();
         }
         true
     }
 
     /// Sends messages on. Returns the node that got them.
-    fn pass_on(&self, from: &ClientInfo, target: Target<'_>, batch: &Inbound) -> Option<NodeId> {
+    fn forward_batch(&self, from: &ClientInfo, target: Target<'_>, batch: &Inbound) -> Option<NodeId> {
         let account = &from.account;
         let (Target::Ack { stream, .. } | Target::Pull { stream } | Target::Request { stream }) = target;
         let group = self.directory.group(account, stream);
         let kind = match target {
             Target::Ack { .. } => Forward::Ack,
             Target::Pull { .. } => Forward::Request,
-            Target::Request { .. } => return self.pass_on_requests(from, group, batch),
+            Target::Request { .. } => return self.forward_requests(from, group, batch),
         };
         let Some(group) = group else {
             self.refuse(account, batch);
@@ -225,7 +225,7 @@ impl Proxy {
         // Without a leader these wait, and the next leader's announcement has their clients pull again.
         for item in &batch.items {
             if kind == Forward::Request || matches!(AckKind::parse(batch.payload(item)), AckKind::Next(_)) {
-                self.pulls.remember(account, group, batch.reply(item));
+                self.pulls.track(account, group, batch.reply(item));
             }
         }
         let leader = self.directory.leader(group)?;
@@ -233,7 +233,7 @@ impl Proxy {
     }
 
     /// Prefers the stream's leader: there a request follows the client's publishes and acks, and takes no second hop.
-    fn pass_on_requests(&self, from: &ClientInfo, group: Option<GroupId>, batch: &Inbound) -> Option<NodeId> {
+    fn forward_requests(&self, from: &ClientInfo, group: Option<GroupId>, batch: &Inbound) -> Option<NodeId> {
         let leader =
             group.and_then(|group| self.directory.leader(group)).filter(|node| self.serves_proxies(*node));
         let frame = requests::encode(from, group.unwrap_or(GroupId::META), batch);
@@ -290,10 +290,10 @@ impl Sink for Proxy {
         let nodes: BTreeSet<NodeId> = runs
             .filter_map(|items| {
                 let run = Inbound { chunk: batch.chunk.clone(), items: items.to_vec() };
-                self.pass_on(from, target(&items[0])?, &run)
+                self.forward_batch(from, target(&items[0])?, &run)
             })
             .collect();
-        self.peers.relieved(nodes)
+        self.peers.wait_for_drain(nodes)
     }
 }
 

@@ -11,18 +11,18 @@ use levee_protocol::ids::GroupId;
 use tokio::time::Instant;
 
 use crate::jetstream::JetStream;
-use crate::meta::bootstrap::{Membership, Origin, Standing};
+use crate::meta::bootstrap::{Membership, MembershipAdvert, Origin};
 
 /// How often readiness is polled.
-const LOOK: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Clients are accepted if no further stream gets a leader for this long: the rest may have lost their
 /// quorum, and core NATS works without them.
-const PATIENCE: Duration = Duration::from_secs(2);
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a node without a cluster tries to discover one before it accepts clients.
-const MEETING: Duration = Duration::from_millis(300);
+const DISCOVERY_TIMEOUT: Duration = Duration::from_millis(300);
 /// How long a node waits to join an existing cluster. That cluster may have lost its quorum, and core NATS
 /// works without it.
-const JOINING: Duration = Duration::from_secs(60);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns when every stream has a serving leader, or when progress stalls.
 pub(crate) async fn wait(jetstream: &JetStream) {
@@ -32,11 +32,11 @@ pub(crate) async fn wait(jetstream: &JetStream) {
     let mut told = false;
     loop {
         let missing = missing(jetstream);
-        if missing == Some(0) || (!was_bound && is_first(jetstream, began)) {
+        if missing == Some(0) || (!was_bound && is_new_cluster(jetstream, began)) {
             return;
         }
-        let is_outside = began.elapsed() < JOINING && is_outside(jetstream);
-        if is_outside && !told && began.elapsed() >= PATIENCE {
+        let is_outside = began.elapsed() < JOIN_TIMEOUT && is_waiting_to_join(jetstream);
+        if is_outside && !told && began.elapsed() >= PROGRESS_TIMEOUT {
             told = true;
             tracing::warn!(
                 "not accepting clients until this server has joined the JetStream cluster, or for a minute"
@@ -47,33 +47,36 @@ pub(crate) async fn wait(jetstream: &JetStream) {
         if missing < fewest || is_outside {
             fewest = fewest.min(missing);
             moved_at = Instant::now();
-        } else if moved_at.elapsed() >= PATIENCE {
+        } else if moved_at.elapsed() >= PROGRESS_TIMEOUT {
             match fewest {
                 usize::MAX => tracing::warn!("JetStream is not available yet; accepting clients"),
                 missing => tracing::warn!("{missing} streams have no leader yet; accepting clients"),
             }
             return;
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Whether a node that started without a cluster has no streams to wait for: it is bootstrapping a cluster
 /// with others, or has discovered none.
-fn is_first(jetstream: &JetStream, began: Instant) -> bool {
+fn is_new_cluster(jetstream: &JetStream, began: Instant) -> bool {
     match jetstream.membership() {
-        Membership::Fresh | Membership::Asking { .. } => began.elapsed() >= MEETING && !is_outside(jetstream),
+        Membership::Fresh | Membership::Asking { .. } => {
+            began.elapsed() >= DISCOVERY_TIMEOUT && !is_waiting_to_join(jetstream)
+        }
         Membership::Member { origin: Origin::Founded { .. } | Origin::Promised, .. } => true,
         Membership::Member { origin: Origin::Invited, .. } => false,
     }
 }
 
 /// Whether a peer belongs to a cluster and this node's copy of meta, if it has one, does not know this node.
-fn is_outside(jetstream: &JetStream) -> bool {
+fn is_waiting_to_join(jetstream: &JetStream) -> bool {
     let node = jetstream.node();
     // A removed node transfers its replicas, and knows the streams until it leaves.
     let is_known = |machine: &MetaMachine| machine.node(node).is_some() || machine.was_removed(node);
-    let is_bound = |meta: &[u8]| Standing::decode(meta).is_some_and(|standing| standing.uid.is_some());
+    let is_bound =
+        |meta: &[u8]| MembershipAdvert::decode(meta).is_some_and(|standing| standing.uid.is_some());
     !jetstream.meta().read(is_known)
         && jetstream.peers().peers().iter().any(|peer| peer.jetstream && is_bound(&peer.meta))
 }
@@ -120,14 +123,14 @@ mod tests {
             (peers, address)
         });
         let jetstream = testing::jetstream(NodeId(2), joining, &MemoryDisk::new(), &network);
-        tokio::time::timeout(PATIENCE, wait(&jetstream)).await.expect("nobody is there");
+        tokio::time::timeout(PROGRESS_TIMEOUT, wait(&jetstream)).await.expect("nobody is there");
 
-        let standing = Standing { uid: Some("c1".to_owned()), ..Standing::default() };
+        let standing = MembershipAdvert { uid: Some("c1".to_owned()), ..MembershipAdvert::default() };
         member.set_meta(standing.encode());
         jetstream.peers().add_route(&address);
         wait_until("they are connected", || jetstream.peers().is_connected(NodeId(1))).await;
 
-        assert!(tokio::time::timeout(PATIENCE + MEETING, wait(&jetstream)).await.is_err());
+        assert!(tokio::time::timeout(PROGRESS_TIMEOUT + DISCOVERY_TIMEOUT, wait(&jetstream)).await.is_err());
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -143,7 +146,7 @@ mod tests {
         testing::open_meta(&alone, &[1, 2, 3].map(NodeId)).await;
         for _ in 0..50 {
             assert_eq!(missing(&alone), None);
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 

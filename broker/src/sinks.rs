@@ -11,15 +11,15 @@ use levee_protocol::api::{AckKind, AckReply};
 use levee_protocol::ids::{AccountName, NodeId};
 use levee_protocol::subject::has_empty_token;
 
-use crate::api::{self, Calls};
+use crate::api::{self, RequestLimiter};
 use crate::consumer::driver::{Request, RequestKind};
 use crate::jetstream::JetStream;
 use crate::remote_api::{self, RemoteApi};
 use crate::router::peers::kinds::Forward;
 use crate::router::sink::{ACK_SINK, API_SINK};
 use crate::router::{Arrival, ClientInfo, Inbound, InboundItem, Resolved, Services, Sink};
-use crate::stream::unanswered::nobody_takes;
-use crate::stream::{Led, forward};
+use crate::stream::unanswered::reject_all;
+use crate::stream::{LeaderHandle, forward};
 use crate::transfer::{self, TransferSink};
 
 const API_PREFIX: &[u8] = b"$JS.API.";
@@ -43,7 +43,7 @@ impl StreamServices {
         remote_api::serve(&jetstream);
         let domain = jetstream.domain();
         Arc::new(Self {
-            api: Arc::new(ApiSink { jetstream: Arc::clone(&jetstream), calls: Calls::default() }),
+            api: Arc::new(ApiSink { jetstream: Arc::clone(&jetstream), calls: RequestLimiter::default() }),
             acks: Arc::new(AckSink { jetstream: Arc::clone(&jetstream) }),
             transfers: Arc::new(TransferSink::new(Arc::clone(&jetstream))),
             remote: RemoteApi::new(&jetstream),
@@ -68,7 +68,7 @@ impl Services for StreamServices {
             }
             let in_domain = self.domain_prefix.as_ref().is_some_and(|prefix| subject.starts_with(prefix));
             if in_domain || subject.starts_with(API_PREFIX) {
-                let answered = api::is_answered(&self.jetstream, account, subject);
+                let answered = api::has_responder(&self.jetstream, account, subject);
                 let sinks = if answered { vec![Arc::clone(&self.api)] } else { Vec::new() };
                 return Resolved { sinks, responders: answered };
             }
@@ -99,18 +99,18 @@ impl Sink for AckSink {
     }
 
     fn accept(&self, from: &Arc<ClientInfo>, batch: Inbound) -> Option<BoxFuture<'static, ()>> {
-        let passed_on = hand_out(&self.jetstream, &from.account, &batch, Arrival::Client);
-        self.jetstream.peers().relieved(passed_on)
+        let passed_on = dispatch_acks(&self.jetstream, &from.account, &batch, Arrival::Client);
+        self.jetstream.peers().wait_for_drain(passed_on)
     }
 }
 
 /// Hands acks to the consumers they belong to, here or at the node that leads their stream.
 pub fn take_acks(jetstream: &Arc<JetStream>, account: &AccountName, batch: &Inbound, arrival: Arrival) {
-    hand_out(jetstream, account, batch, arrival);
+    dispatch_acks(jetstream, account, batch, arrival);
 }
 
 /// Implements [`take_acks`]. Returns the nodes that acks were forwarded to.
-fn hand_out(
+fn dispatch_acks(
     jetstream: &Arc<JetStream>,
     account: &AccountName,
     batch: &Inbound,
@@ -131,14 +131,14 @@ fn hand_out(
         let items = &batch.items[at..at + run];
         at += run;
         let Some(group) = jetstream.directory().group(account, stream) else {
-            nobody_takes(jetstream, account, batch, items);
+            reject_all(jetstream, account, batch, items);
             continue;
         };
         // An ack that requests more messages is tracked like any other pull request.
         let remember = || {
             let asks = |item: &&InboundItem| matches!(AckKind::parse(batch.payload(item)), AckKind::Next(_));
             for item in items.iter().filter(asks) {
-                jetstream.pulls().remember(account, group, batch.reply(item));
+                jetstream.pulls().track(account, group, batch.reply(item));
             }
         };
         if arrival == Arrival::Client {
@@ -146,9 +146,9 @@ fn hand_out(
         }
         let part = || Inbound { chunk: batch.chunk.clone(), items: items.to_vec() };
         let take = || {
-            let Some(Led { leader, .. }) = jetstream.led(group) else { return false };
+            let Some(LeaderHandle { leader, .. }) = jetstream.local_leader(group) else { return false };
             if !leader.take(consumer, Request { kind: RequestKind::Ack, batch: part() }) {
-                nobody_takes(jetstream, account, batch, items);
+                reject_all(jetstream, account, batch, items);
             }
             true
         };
@@ -181,7 +181,7 @@ pub(crate) fn addressee(subject: &[u8]) -> Option<(&str, &str)> {
 /// API requests.
 struct ApiSink {
     jetstream: Arc<JetStream>,
-    calls: Calls,
+    calls: RequestLimiter,
 }
 
 impl Sink for ApiSink {
@@ -278,7 +278,7 @@ mod tests {
         take_acks(&jetstream, &account, &Inbound::one(ack), Arrival::Forwarded);
 
         assert_eq!(inbox.next(), None);
-        jetstream.pulls().tell(stream.group);
+        jetstream.pulls().notify_leader_change(stream.group);
         let told = inbox.next().expect("there is a leader again");
         assert!(told.header.starts_with(b"NATS/1.0 409 Leadership Change"), "{told:?}");
     }

@@ -37,7 +37,7 @@ const READY_WITHIN: Duration = Duration::from_secs(60);
 const STOP_WITHIN: Duration = Duration::from_secs(15);
 
 /// The delay before a node that exited is restarted.
-const RETURNS_AFTER: Duration = Duration::from_secs(10);
+const RESTART_DELAY: Duration = Duration::from_secs(10);
 /// The log line of a node that exits because it was removed. Its exit status is that of any clean stop.
 const REMOVED: &str = "this server was removed from the cluster and stops";
 
@@ -65,20 +65,20 @@ struct Member {
     /// Has no id once it was waited for.
     process: Child,
     was_removed: bool,
-    returns_at: Option<Instant>,
+    restart_at: Option<Instant>,
 }
 
 /// A node's log line, or the end of the log of the process with this id.
-enum Said {
+enum LogEvent {
     Line(usize, String),
-    Silent(usize, Option<u32>),
+    Closed(usize, Option<u32>),
 }
 
 /// Starts node processes.
 struct Launcher {
     program: PathBuf,
     debug: bool,
-    said: mpsc::Sender<Said>,
+    log_events: mpsc::Sender<LogEvent>,
 }
 
 impl Dev {
@@ -87,23 +87,23 @@ impl Dev {
         match self.request.take() {
             Some(request) => crate::run("dev", request.perform(&self.dir)),
             // One thread, this one: the nodes are bound to the thread that started them.
-            None => crate::run("dev", self.live()),
+            None => crate::run("dev", self.run_nodes()),
         }
     }
 
-    async fn live(self) -> anyhow::Result<()> {
+    async fn run_nodes(self) -> anyhow::Result<()> {
         let mut interrupt = signal(SignalKind::interrupt())?;
         let mut terminate = signal(SignalKind::terminate())?;
         let (said, mut heard) = mpsc::channel(1024);
         // Resolved once, because the binary may be rebuilt while the nodes run.
         let program = std::env::current_exe().context("can not find this program")?;
-        let launcher = Launcher { program, debug: self.debug, said };
+        let launcher = Launcher { program, debug: self.debug, log_events: said };
         let control = Control::listen(&self.dir).await?;
         let layout = if self.has_sites() { layout::two_sites } else { layout::one_cluster };
         let mut members = Vec::new();
         for (at, spec) in layout(&self.dir, self.port)?.into_iter().enumerate() {
             let process = launcher.spawn(at, &spec)?;
-            members.push(Member { spec, process, was_removed: false, returns_at: None });
+            members.push(Member { spec, process, was_removed: false, restart_at: None });
         }
         let result = tokio::select! {
             result = self.watch(&launcher, &control, &mut members, &mut heard) => result,
@@ -126,7 +126,7 @@ impl Dev {
         launcher: &Launcher,
         control: &Control,
         members: &mut [Member],
-        heard: &mut mpsc::Receiver<Said>,
+        heard: &mut mpsc::Receiver<LogEvent>,
     ) -> anyhow::Result<()> {
         let https: Vec<u16> = members.iter().map(|member| member.spec.ports.http).collect();
         let ready = timeout(READY_WITHIN, healthy(https));
@@ -134,16 +134,16 @@ impl Dev {
         let mut waiting = true;
         loop {
             let next_return =
-                members.iter().enumerate().filter_map(|(at, member)| Some((member.returns_at?, at))).min();
+                members.iter().enumerate().filter_map(|(at, member)| Some((member.restart_at?, at))).min();
             tokio::select! {
                 said = heard.recv() => match said {
-                    Some(Said::Line(at, line)) => {
+                    Some(LogEvent::Line(at, line)) => {
                         members[at].was_removed |= line.contains(REMOVED);
                         show(at, &members[at].spec.name, &line);
                     }
                     // `levee dev kill` has dealt with that process.
-                    Some(Said::Silent(at, pid)) if members[at].process.id() != pid => {}
-                    Some(Said::Silent(at, _)) => {
+                    Some(LogEvent::Closed(at, pid)) if members[at].process.id() != pid => {}
+                    Some(LogEvent::Closed(at, _)) => {
                         let status = members[at].end_status().await;
                         if waiting {
                             bail!("node {} ended by itself ({status}); its last lines are above", members[at].spec.name);
@@ -183,8 +183,8 @@ impl Dev {
         } else if self.has_sites() {
             eprintln!("levee dev: node {name} ended ({status}); `levee dev start {name}` starts it again");
         } else {
-            eprintln!("levee dev: node {name} ended ({status}); it returns in {} s", RETURNS_AFTER.as_secs());
-            member.returns_at = Some(Instant::now() + RETURNS_AFTER);
+            eprintln!("levee dev: node {name} ended ({status}); it returns in {} s", RESTART_DELAY.as_secs());
+            member.restart_at = Some(Instant::now() + RESTART_DELAY);
         }
     }
 }
@@ -204,7 +204,7 @@ async fn serve(
     }
     let mut dying = Vec::new();
     for (at, member) in members.iter_mut().enumerate().filter(|(at, _)| nodes[*at].is_among(targets)) {
-        member.returns_at = None;
+        member.restart_at = None;
         match (request, member.process.id()) {
             (Request::Start { .. }, None) => launcher.restart(at, member)?,
             (Request::Kill { .. }, Some(_)) => {
@@ -262,12 +262,12 @@ impl Launcher {
         let mut process =
             command.spawn().with_context(|| format!("can not start {}", self.program.display()))?;
         let stderr = process.stderr.take().context("a node without a log")?;
-        listen(at, process.id(), stderr, self.said.clone());
+        listen(at, process.id(), stderr, self.log_events.clone());
         Ok(process)
     }
 
     fn restart(&self, at: usize, member: &mut Member) -> anyhow::Result<()> {
-        member.returns_at = None;
+        member.restart_at = None;
         member.process = self.spawn(at, &member.spec)?;
         let pid = member.process.id().unwrap_or_default();
         eprintln!("levee dev: node {} is started again, pid {pid}", member.spec.name);
@@ -284,17 +284,17 @@ async fn sleep_until(due: Option<Instant>) {
 
 /// Reads a node's log line by line until its end.
 #[allow(clippy::disallowed_methods, reason = "the named tasks are the broker's; these only copy lines")]
-fn listen(at: usize, pid: Option<u32>, stderr: tokio::process::ChildStderr, said: mpsc::Sender<Said>) {
+fn listen(at: usize, pid: Option<u32>, stderr: tokio::process::ChildStderr, said: mpsc::Sender<LogEvent>) {
     tokio::spawn(async move {
         let mut reader = BufReader::new(stderr);
         let mut line = Vec::new();
         // Send errors are ignored: the node is being stopped, and its log must not block it.
         while matches!(reader.read_until(b'\n', &mut line).await, Ok(1..)) {
             let text = String::from_utf8_lossy(&line).trim_end().to_owned();
-            said.send(Said::Line(at, text)).await.ok();
+            said.send(LogEvent::Line(at, text)).await.ok();
             line.clear();
         }
-        said.send(Said::Silent(at, pid)).await.ok();
+        said.send(LogEvent::Closed(at, pid)).await.ok();
     });
 }
 
@@ -324,7 +324,7 @@ async fn is_healthy(port: u16) -> std::io::Result<bool> {
     Ok(answer.ends_with(b" 200"))
 }
 
-async fn stop(members: &mut [Member], heard: &mut mpsc::Receiver<Said>) {
+async fn stop(members: &mut [Member], heard: &mut mpsc::Receiver<LogEvent>) {
     for member in members.iter() {
         let pid = member.process.id().and_then(|pid| i32::try_from(pid).ok()).and_then(Pid::from_raw);
         if let Some(pid) = pid {
@@ -335,7 +335,7 @@ async fn stop(members: &mut [Member], heard: &mut mpsc::Receiver<Said>) {
     let all_ended = async {
         // Their logs end when they do.
         while let Some(said) = heard.recv().await {
-            if let Said::Line(at, line) = said {
+            if let LogEvent::Line(at, line) = said {
                 show(at, &members[at].spec.name, &line);
             }
         }

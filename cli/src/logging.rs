@@ -86,7 +86,7 @@ impl Output {
     }
 
     /// The most verbose level enabled for this program's own lines.
-    fn ours(&self) -> Level {
+    fn max_level(&self) -> Level {
         match (self.config.debug, self.config.trace) {
             (_, true) => Level::TRACE,
             (true, false) => Level::DEBUG,
@@ -100,7 +100,7 @@ impl Output {
             return level <= if debug { Level::WARN } else { Level::ERROR };
         }
         // `-V` without `-D` shows TRC lines and no DBG lines.
-        level <= self.ours() && (debug || level != Level::DEBUG)
+        level <= self.max_level() && (debug || level != Level::DEBUG)
     }
 }
 
@@ -117,7 +117,7 @@ struct Lines {
 impl<S: Subscriber> Layer<S> for Lines {
     /// Sessions check this on each operation, before they format a trace line.
     fn max_level_hint(&self) -> Option<LevelFilter> {
-        Some(LevelFilter::from_level(lock(&self.output).ours()))
+        Some(LevelFilter::from_level(lock(&self.output).max_level()))
     }
 
     fn enabled(&self, metadata: &Metadata<'_>, _: Context<'_, S>) -> bool {

@@ -60,7 +60,7 @@ pub(crate) struct Redrive {
 
 /// Counts of the dead letters handled so far.
 #[derive(Debug, Default)]
-struct Tally {
+struct RedriveCounts {
     published: u64,
     duplicates: u64,
     skipped: u64,
@@ -79,7 +79,7 @@ impl Redrive {
         let connection = self.connection.without_selected_context();
         let js = connection.jetstream(connection.connect("levee redrive").await?)?;
         let stream = js.get_stream(&self.stream).await.with_context(|| format!("stream {}", self.stream))?;
-        let mut tally = Tally::default();
+        let mut tally = RedriveCounts::default();
         let done = self.walk(&js, &stream, &mut tally, [&mut interrupt, &mut terminate]).await;
         println!("{}", self.summary(&tally));
         if tally.skipped > 0 {
@@ -93,7 +93,7 @@ impl Redrive {
         &self,
         js: &Context,
         stream: &Stream,
-        tally: &mut Tally,
+        tally: &mut RedriveCounts,
         signals: [&mut Signal; 2],
     ) -> anyhow::Result<()> {
         let info = stream.cached_info();
@@ -145,10 +145,10 @@ impl Redrive {
         (stream, home): (&Stream, Option<&Stream>),
         letter: StreamMessage,
         origin: &str,
-        tally: &mut Tally,
+        tally: &mut RedriveCounts,
     ) -> anyhow::Result<Option<String>> {
         if let Some(home) = home
-            && let Some(consumer) = lacks(home, &letter.headers).await?
+            && let Some(consumer) = missing_consumer(home, &letter.headers).await?
         {
             return Ok(Some(format!("its stream would not keep it without consumer '{consumer}'")));
         }
@@ -160,7 +160,7 @@ impl Redrive {
             tally.published += 1;
             return Ok(None);
         }
-        let mut headers = kept(&letter.headers);
+        let mut headers = original_headers(&letter.headers);
         headers.insert("Nats-Msg-Id", format!("{origin}.{}", letter.sequence));
         if let Some(home) = home {
             // Its subject there may have been made by a transform, or be that of a stream from which it was copied.
@@ -169,7 +169,7 @@ impl Redrive {
         let ack = js.publish_with_headers(subject.clone(), headers, letter.payload).await?.await;
         let ack = match ack {
             Ok(ack) => ack,
-            Err(error) => match why_it_stays(js, &subject, &error).await? {
+            Err(error) => match skip_reason(js, &subject, &error).await? {
                 Some(why) => return Ok(Some(why)),
                 None => return Err(error).with_context(|| format!("publish to {subject}")),
             },
@@ -185,7 +185,7 @@ impl Redrive {
         Ok(None)
     }
 
-    fn summary(&self, tally: &Tally) -> String {
+    fn summary(&self, tally: &RedriveCounts) -> String {
         let verb = if self.dry_run { "would be redriven" } else { "redriven" };
         format!(
             "{} {verb}, {} were there already, {} left alone",
@@ -227,7 +227,7 @@ async fn existing(js: &Context, name: &str) -> anyhow::Result<Option<Stream>> {
 
 /// The consumer that dead-lettered a message, if it was deleted and the stream has interest retention: the
 /// stream would ack the message without keeping it.
-async fn lacks(home: &Stream, letter: &HeaderMap) -> anyhow::Result<Option<String>> {
+async fn missing_consumer(home: &Stream, letter: &HeaderMap) -> anyhow::Result<Option<String>> {
     let keeps_for_consumers = home.cached_info().config.retention == RetentionPolicy::Interest;
     let Some(consumer) = letter.get(CONSUMER).filter(|_| keeps_for_consumers) else { return Ok(None) };
     let consumer = consumer.as_str();
@@ -240,7 +240,7 @@ async fn lacks(home: &Stream, letter: &HeaderMap) -> anyhow::Result<Option<Strin
 
 /// The reason why this dead letter can't be redriven, if the error is specific to it. Other errors may affect
 /// all of them.
-async fn why_it_stays(js: &Context, subject: &str, error: &PublishError) -> anyhow::Result<Option<String>> {
+async fn skip_reason(js: &Context, subject: &str, error: &PublishError) -> anyhow::Result<Option<String>> {
     if is_meant_for_another(error) {
         return Ok(Some(format!("another stream than its own captures '{subject}'")));
     }
@@ -264,7 +264,7 @@ fn is_meant_for_another(error: &PublishError) -> bool {
 }
 
 /// The message's original headers.
-fn kept(letter: &HeaderMap) -> HeaderMap {
+fn original_headers(letter: &HeaderMap) -> HeaderMap {
     let mut headers = HeaderMap::new();
     for (name, values) in letter.iter() {
         let text = name.to_string();
@@ -302,7 +302,7 @@ mod tests {
         letter.insert("Levee-Dead-Nats-Msg-Id", "mine");
         letter.insert("Nats-Msg-Id", "levee.dead.x");
 
-        let headers = kept(&letter);
+        let headers = original_headers(&letter);
 
         let traces: Vec<&str> = headers.get_all("Trace").map(|value| value.as_str()).collect();
         assert_eq!((headers.len(), traces), (1, vec!["a", "b"]));

@@ -28,7 +28,7 @@ pub(crate) enum Name {
 /// Set by `levee dev` on its nodes, so that they exit when it does, for any reason.
 pub(crate) const END_WITH_PARENT: &str = "LEVEE_END_WITH_PARENT";
 /// Most blocking threads. One exists for each blocked operation.
-const WAITING_MAX: usize = 4096;
+const BLOCKING_THREADS_MAX: usize = 4096;
 
 /// Runs a node until it is signaled to stop. `program` is the name it was started under.
 pub(crate) fn run(name: Name, program: &str, arguments: impl Iterator<Item = String>) -> ExitCode {
@@ -88,9 +88,11 @@ fn serve(name: Name, program: &str, flags: &Flags) -> anyhow::Result<()> {
     announce(name, &config);
     let pid_file = config.pid_file.clone().map(TemporaryFile::pid).transpose()?;
     // When a disk stalls, each stream blocked on it takes a thread, and the other streams need the rest.
-    let runtime =
-        tokio::runtime::Builder::new_multi_thread().enable_all().max_blocking_threads(WAITING_MAX).build()?;
-    let done = runtime.block_on(live(config, program, files, &logging, &read));
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .enable_all()
+        .max_blocking_threads(BLOCKING_THREADS_MAX)
+        .build()?;
+    let done = runtime.block_on(run_node(config, program, files, &logging, &read));
     // Threads blocked on the disk would delay the exit; everything important was stopped cleanly.
     runtime.shutdown_background();
     drop(pid_file);
@@ -137,7 +139,7 @@ fn announce(name: Name, config: &Config) {
 /// Reads the configuration of this process.
 type Read<'a> = &'a dyn Fn() -> Result<Config, ConfigError>;
 
-async fn live(
+async fn run_node(
     config: Config,
     program: &str,
     files: Files,
@@ -172,7 +174,7 @@ async fn live(
         tokio::select! {
             // Lame duck mode takes priority over the SIGTERM that systemd sends right after its signal.
             biased;
-            stopped = node.stopped() => break judge(stopped),
+            stopped = node.stopped() => break exit_result(stopped),
             _ = interrupt.recv() => {
                 trapped("interrupt");
                 node.stop().await;
@@ -180,7 +182,7 @@ async fn live(
             }
             _ = lame_duck.recv() => {
                 trapped("user defined signal 2");
-                over(node.lame_duck(), &mut interrupt, &mut terminate).await;
+                wait_for_lame_duck(node.lame_duck(), &mut interrupt, &mut terminate).await;
                 node.stop().await;
                 break Ok(());
             }
@@ -232,7 +234,7 @@ fn reload(node: &Node, files: Files, logging: &Logging, read: Read<'_>) -> anyho
 
 /// Waits for the end of lame duck mode, or for SIGINT. SIGTERM is ignored: systemd and the kubelet send it as
 /// soon as the command that started the mode exits, while clients are still connected.
-async fn over(
+async fn wait_for_lame_duck(
     lame_duck: impl Future<Output = ()>,
     interrupt: &mut unix::Signal,
     terminate: &mut unix::Signal,
@@ -249,7 +251,7 @@ async fn over(
 }
 
 /// The exit result of a node that stopped by itself. A supervisor restarts the process only on failure.
-fn judge(stopped: Stopped) -> anyhow::Result<()> {
+fn exit_result(stopped: Stopped) -> anyhow::Result<()> {
     match stopped {
         Stopped::Removed => Ok(()),
         Stopped::Failed => bail!("this server stopped by itself; the log says why"),
@@ -327,7 +329,7 @@ fn send(program: &str, target: &SignalTarget) -> anyhow::Result<()> {
                 text.trim().parse().context("the pid file does not hold a process id")?
             }
         },
-        None => the_other(program)?,
+        None => find_other_process(program)?,
     };
     let signal = match target.signal {
         Signal::Stop => rustix::process::Signal::KILL,
@@ -341,7 +343,7 @@ fn send(program: &str, target: &SignalTarget) -> anyhow::Result<()> {
     kill_process(pid, signal).with_context(|| format!("can not signal process {}", pid.as_raw_nonzero()))
 }
 
-fn the_other(program: &str) -> anyhow::Result<i32> {
+fn find_other_process(program: &str) -> anyhow::Result<i32> {
     let own = std::process::id();
     // The kernel keeps fifteen bytes of a name.
     let program: String = program.chars().take(15).collect();
@@ -455,9 +457,9 @@ mod tests {
 
     #[test]
     fn a_node_that_failed_is_a_failure_of_the_process_and_a_removal_is_not() {
-        let failure = judge(Stopped::Failed).unwrap_err().to_string();
+        let failure = exit_result(Stopped::Failed).unwrap_err().to_string();
         assert!(failure.ends_with("the log says why"), "{failure}");
-        assert!(judge(Stopped::Removed).is_ok());
+        assert!(exit_result(Stopped::Removed).is_ok());
     }
 
     #[test]

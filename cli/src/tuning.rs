@@ -5,7 +5,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// Files besides clients and messages: up to 512 tables of the store and its logs, links to other nodes,
 /// monitoring, and connections that are being rejected.
-const FILES_KEPT: u64 = 1024;
+const FILES_RESERVED: u64 = 1024;
 /// Messages are stored in files of this size, each of which is open twice.
 const SEGMENT_BYTES: u64 = 128 << 20;
 
@@ -14,7 +14,7 @@ const SEGMENT_BYTES: u64 = 128 << 20;
 pub(crate) struct Files {
     /// `None` if unlimited.
     max: Option<u64>,
-    kept: u64,
+    reserved: u64,
 }
 
 /// Tunes this process. No failure here prevents the start.
@@ -34,7 +34,7 @@ pub(crate) fn apply(config: &Config) -> Files {
     }
     Files {
         max: getrlimit(Resource::Nofile).current,
-        kept: FILES_KEPT + config.jetstream.as_ref().map_or(0, store_files),
+        reserved: FILES_RESERVED + config.jetstream.as_ref().map_or(0, store_files),
     }
 }
 
@@ -50,13 +50,13 @@ impl Files {
     /// Lowers `max_connections`, with a warning, if clients could exhaust the file descriptors: a store that
     /// can't open its next file stops the node.
     pub(crate) fn limit(self, max_connections: &mut Option<u64>) {
-        if let Some(warning) = self.leave_to(max_connections) {
+        if let Some(warning) = self.clamp_connections(max_connections) {
             tracing::warn!("{warning}");
         }
     }
 
-    fn leave_to(self, max_connections: &mut Option<u64>) -> Option<String> {
-        let Self { max: Some(max), kept } = self else { return None };
+    fn clamp_connections(self, max_connections: &mut Option<u64>) -> Option<String> {
+        let Self { max: Some(max), reserved: kept } = self else { return None };
         // Clients get a share even if the store may eventually need nearly all descriptors.
         let most = max.saturating_sub(kept).max(max / 4);
         let wanted = max_connections.replace(max_connections.map_or(most, |wanted| wanted.min(most)));
@@ -79,8 +79,8 @@ mod tests {
     fn clients_leave_the_store_the_files_that_it_may_need() {
         let left = |wanted, max, store_files| {
             let mut max_connections = wanted;
-            let files = Files { max: Some(max), kept: FILES_KEPT + store_files };
-            let warning = files.leave_to(&mut max_connections);
+            let files = Files { max: Some(max), reserved: FILES_RESERVED + store_files };
+            let warning = files.clamp_connections(&mut max_connections);
             (max_connections, warning.is_some())
         };
 

@@ -42,7 +42,7 @@ const VERSION: u8 = 2;
 const VERSION_TIMED: u8 = 3;
 const VERSION_PLACED: u8 = 4;
 /// The flag of a block that has a summary.
-const OUTLINED: u8 = 1;
+const HAS_SUMMARY: u8 = 1;
 const BLOCK_HEAD_BYTES: usize = 16;
 const BLOCK_HEAD_BYTES_PLACED: usize = 24;
 const RECORD_HEAD_BYTES: usize = 16;
@@ -188,7 +188,7 @@ impl BlockBuilder {
         let records = self.offsets.iter().map(|offset| record_at(&self.bytes, *offset as usize));
         let outline = outline::write(now, records, self.bytes.len());
         if outline.is_some() {
-            self.bytes[1] = OUTLINED;
+            self.bytes[1] = HAS_SUMMARY;
         }
         let outline = outline.unwrap_or_default();
         self.bytes.reserve_exact(outline.len() + self.offsets.len() * 4 + CHECKSUM_BYTES);
@@ -293,7 +293,7 @@ impl Block {
             return Err(DamagedBlock::Short);
         }
         let head_bytes = record_head_bytes(bytes[0]).ok_or(DamagedBlock::Version(bytes[0]))?;
-        if bytes[1] & !OUTLINED != 0 {
+        if bytes[1] & !HAS_SUMMARY != 0 {
             return Err(DamagedBlock::Flags(bytes[1]));
         }
         let body = bytes.len() - CHECKSUM_BYTES;
@@ -321,7 +321,7 @@ impl Block {
                 .filter(|end| *end <= table)
                 .ok_or(DamagedBlock::Layout)?;
         }
-        if expected != table && bytes[1] & OUTLINED == 0 {
+        if expected != table && bytes[1] & HAS_SUMMARY == 0 {
             return Err(DamagedBlock::Layout);
         }
         Ok(Self { bytes, count })
@@ -354,8 +354,8 @@ impl Block {
 
     /// The encoded summary of its records, if it has one.
     #[must_use]
-    pub fn outline(&self) -> Option<Bytes> {
-        let last = self.count.checked_sub(1).filter(|_| self.bytes[1] & OUTLINED != 0)?;
+    pub fn summary(&self) -> Option<Bytes> {
+        let last = self.count.checked_sub(1).filter(|_| self.bytes[1] & HAS_SUMMARY != 0)?;
         let (text, subject_len, header_len, payload_len) = layout(&self.bytes, self.start(last));
         Some(self.bytes.slice(text + subject_len + header_len + payload_len..self.table()))
     }

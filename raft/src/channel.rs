@@ -23,9 +23,9 @@ pub(crate) struct Channels;
 struct Channel<T> {
     messages: Mutex<VecDeque<T>>,
     /// One permit per free slot. Closed when the receiver is dropped.
-    room: Semaphore,
+    free_slots: Semaphore,
     /// Notified when a message arrives or the last sender is dropped.
-    news: Notify,
+    changed: Notify,
     senders: AtomicUsize,
 }
 
@@ -46,8 +46,8 @@ impl Mpsc for Channels {
     fn channel<T: OptionalSend>(buffer: usize) -> (Sender<T>, Receiver<T>) {
         let channel = Arc::new(Channel {
             messages: Mutex::default(),
-            room: Semaphore::new(buffer.clamp(1, Semaphore::MAX_PERMITS)),
-            news: Notify::new(),
+            free_slots: Semaphore::new(buffer.clamp(1, Semaphore::MAX_PERMITS)),
+            changed: Notify::new(),
             senders: AtomicUsize::new(1),
         });
         (Sender(Arc::clone(&channel)), Receiver(channel))
@@ -56,17 +56,17 @@ impl Mpsc for Channels {
 
 impl<T: OptionalSend> MpscSender<Channels, T> for Sender<T> {
     async fn send(&self, message: T) -> Result<(), SendError<T>> {
-        let Ok(permit) = self.0.room.acquire().await else { return Err(SendError(message)) };
+        let Ok(permit) = self.0.free_slots.acquire().await else { return Err(SendError(message)) };
         {
             let mut messages = self.0.messages.lock();
             // The receiver drains the channel when it is dropped, so a later message would never be freed.
-            if self.0.room.is_closed() {
+            if self.0.free_slots.is_closed() {
                 return Err(SendError(message));
             }
             messages.push_back(message);
         }
         permit.forget();
-        self.0.news.notify_one();
+        self.0.changed.notify_one();
         Ok(())
     }
 
@@ -85,7 +85,7 @@ impl<T> Clone for Sender<T> {
 impl<T> Drop for Sender<T> {
     fn drop(&mut self) {
         if self.0.senders.fetch_sub(1, Ordering::AcqRel) == 1 {
-            self.0.news.notify_one();
+            self.0.changed.notify_one();
         }
     }
 }
@@ -110,7 +110,7 @@ impl<T: OptionalSend> MpscReceiver<T> for Receiver<T> {
             match self.try_recv() {
                 Ok(message) => return Some(message),
                 Err(TryRecvError::Disconnected) => return None,
-                Err(TryRecvError::Empty) => self.0.news.notified().await,
+                Err(TryRecvError::Empty) => self.0.changed.notified().await,
             }
         }
     }
@@ -127,14 +127,14 @@ impl<T: OptionalSend> MpscReceiver<T> for Receiver<T> {
             *messages = VecDeque::new();
         }
         drop(messages);
-        self.0.room.add_permits(1);
+        self.0.free_slots.add_permits(1);
         Ok(message)
     }
 }
 
 impl<T> Drop for Receiver<T> {
     fn drop(&mut self) {
-        self.0.room.close();
+        self.0.free_slots.close();
         // Drop outside the lock, because a message may hold a sender.
         let left = std::mem::take(&mut *self.0.messages.lock());
         drop(left);

@@ -16,14 +16,14 @@ use tokio::time::Instant;
 
 use crate::group::{Group, Stopping};
 use crate::groups::Groups;
-use crate::state_machine::Floors;
+use crate::state_machine::PurgeBounds;
 
 /// Groups with changes that are in memory only, oldest first.
 #[derive(Debug, Default)]
-pub(crate) struct Dirty {
+pub(crate) struct DirtyGroups {
     queue: Mutex<Queue>,
     /// Notified when the queue becomes non-empty.
-    some: Notify,
+    non_empty: Notify,
 }
 
 #[derive(Debug, Default)]
@@ -32,7 +32,7 @@ struct Queue {
     members: HashSet<GroupId>,
 }
 
-impl Dirty {
+impl DirtyGroups {
     /// Marks the group as having unwritten changes. Cheap if it is already marked.
     pub(crate) fn mark(&self, group: GroupId) {
         let mut queue = self.queue.lock();
@@ -43,7 +43,7 @@ impl Dirty {
         queue.order.push_back((Instant::now(), group));
         drop(queue);
         if was_empty {
-            self.some.notify_one();
+            self.non_empty.notify_one();
         }
     }
 
@@ -62,7 +62,7 @@ impl Dirty {
         match oldest {
             Some(since) => tokio::time::sleep_until((since + age).max(Instant::now() + ROUND)).await,
             // The timeout lets the loop end when the node stops.
-            None => drop(tokio::time::timeout(IDLE_LOOK, self.some.notified()).await),
+            None => drop(tokio::time::timeout(IDLE_POLL_INTERVAL, self.non_empty.notified()).await),
         }
     }
 
@@ -85,8 +85,8 @@ impl Dirty {
 
 /// Minimum time between two rounds.
 const ROUND: Duration = Duration::from_millis(50);
-const IDLE_LOOK: Duration = Duration::from_secs(5);
-const AT_ONCE: usize = 8;
+const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(5);
+const CONCURRENT_CHECKPOINTS_MAX: usize = 8;
 /// The log is not retained for a follower that has been unresponsive for longer. It gets a snapshot if it
 /// needs one when it returns.
 const LIVE_WITHIN: Duration = Duration::from_secs(10);
@@ -98,17 +98,19 @@ pub(crate) async fn run(groups: Weak<Groups>) {
         let Some(node) = groups.upgrade() else { return };
         let (dirty, age) = (Arc::clone(&node.dirty), node.config.checkpoint_after);
         let due = dirty.due(age).into_iter().filter_map(|id| node.group(id));
-        futures::stream::iter(due).for_each_concurrent(AT_ONCE, |group| maintain(group, &dirty)).await;
+        futures::stream::iter(due)
+            .for_each_concurrent(CONCURRENT_CHECKPOINTS_MAX, |group| maintain(group, &dirty))
+            .await;
         drop(node);
         dirty.wait(age).await;
     }
 }
 
-async fn maintain(group: Group, dirty: &Dirty) {
+async fn maintain(group: Group, dirty: &DirtyGroups) {
     if *group.0.stopping.borrow() != Stopping::No {
         return;
     }
-    match group.checkpoint_behind().await {
+    match group.start_checkpoint().await {
         Ok(Some(floors)) => purge(&group, floors, dirty).await,
         Ok(None) => {}
         Err(error) => {
@@ -119,7 +121,7 @@ async fn maintain(group: Group, dirty: &Dirty) {
     }
 }
 
-async fn purge(group: &Group, floors: Floors, dirty: &Dirty) {
+async fn purge(group: &Group, floors: PurgeBounds, dirty: &DirtyGroups) {
     let purged = group.0.log.purged().map_or(0, |id| id.index);
     let (upto, needed) = purge_to(group, floors, purged);
     let config = &group.0.config;
@@ -149,7 +151,7 @@ async fn purge(group: &Group, floors: Floors, dirty: &Dirty) {
 
 /// Returns the last index that may be purged, and the last index that all live followers have. Entries that
 /// followers still need are retained, up to a bound.
-fn purge_to(group: &Group, floors: Floors, purged: u64) -> (u64, u64) {
+fn purge_to(group: &Group, floors: PurgeBounds, purged: u64) -> (u64, u64) {
     let ordinary = floors.ordinary.min(floors.checkpointed);
     let Some(raft) = group.0.instance.running() else { return (ordinary, u64::MAX) };
     let metrics = raft.metrics();
@@ -159,11 +161,11 @@ fn purge_to(group: &Group, floors: Floors, purged: u64) -> (u64, u64) {
     }
     let replicas = metrics.replication.iter().flatten();
     let followers: BTreeMap<NodeId, u64> = replicas
-        .filter(|(node, _)| **node != group.0.node && group.0.peers.silent_for(**node) < LIVE_WITHIN)
+        .filter(|(node, _)| **node != group.0.node && group.0.peers.since_contact(**node) < LIVE_WITHIN)
         .map(|(node, matched)| (*node, matched.as_ref().map_or(0, |id| id.index)))
         .collect();
     let needed = followers.values().copied().min().unwrap_or(u64::MAX);
-    let filled_to = group.0.instance.network.filled_to(floors, purged, &followers);
+    let filled_to = group.0.instance.network.catch_up_purge_limit(floors, purged, &followers);
     (ordinary.min(needed).max(floors.forced.min(filled_to).min(ordinary)), needed)
 }
 
@@ -175,7 +177,7 @@ mod tests {
 
     use super::*;
     use crate::config::Config;
-    use crate::groups::Birth;
+    use crate::groups::JoinMode;
     use crate::machine::{CommittedEntry, ReplicatedMachine, Reply};
     use crate::transport::LocalNetwork;
 
@@ -208,15 +210,15 @@ mod tests {
             ..Config::default()
         };
         let network = LocalNetwork::new(7);
-        let open = async |node: NodeId, birth: Birth| {
+        let open = async |node: NodeId, birth: JoinMode| {
             let storage = Storage::in_memory(MemoryDisk::new());
             let groups = Groups::new(node, storage, network.transport(node), config.clone());
             let group = groups.open(GroupId(16), Sync::Always, Box::new(Forgetful), birth).await.unwrap();
             (groups, group)
         };
-        let (_first, leader) = open(NodeId(1), Birth::Founding([NodeId(1)].into())).await;
+        let (_first, leader) = open(NodeId(1), JoinMode::Bootstrap([NodeId(1)].into())).await;
         drop(leader.leadership().wait_for(|now| now.leading).await.unwrap());
-        let (_second, follower) = open(NodeId(2), Birth::Joining).await;
+        let (_second, follower) = open(NodeId(2), JoinMode::Joining).await;
         leader.add_learner(NodeId(2)).await.unwrap();
 
         // The follower receives fifty entries a second, while twenty times as many are written.
@@ -242,7 +244,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_group_is_due_once_an_age_after_its_first_mark() {
-        let dirty = Dirty::default();
+        let dirty = DirtyGroups::default();
         let age = Duration::from_secs(1);
 
         dirty.mark(GroupId(1));
@@ -259,7 +261,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_group_that_wrote_by_itself_waits_for_its_next_change() {
-        let dirty = Dirty::default();
+        let dirty = DirtyGroups::default();
         dirty.mark(GroupId(1));
 
         dirty.clean(GroupId(1));

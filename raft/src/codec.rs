@@ -231,7 +231,7 @@ pub(crate) fn decode_vote(bytes: &[u8]) -> Result<Vote, Malformed> {
 pub(crate) struct LeaderView {
     /// Whether the leader counts the receiver as a voter.
     pub(crate) as_voter: bool,
-    /// The next index that the leader applies, or [`AT_REST`] if it is quiesced. The request's commit index
+    /// The next index that the leader applies, or [`LEADER_QUIESCED`] if it is quiesced. The request's commit index
     /// can be older: it dates from when openraft built the request, which may then have waited for the
     /// receiver to return.
     pub(crate) applied_next: u64,
@@ -239,7 +239,7 @@ pub(crate) struct LeaderView {
 
 /// The `applied_next` of a quiesced leader: its whole log is committed and applied, and every member has it.
 /// On the wire: never change.
-pub(crate) const AT_REST: u64 = 0;
+pub(crate) const LEADER_QUIESCED: u64 = 0;
 
 /// Encodes an append request as a head and the entries' payloads in order.
 pub(crate) fn encode_append(request: AppendRequest, leader: LeaderView) -> (Bytes, Vec<Bytes>) {

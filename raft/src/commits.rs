@@ -22,7 +22,7 @@ use tokio::time::{Instant, Sleep};
 
 use crate::types::{AppendRequest, Entry};
 
-pub(crate) struct CommitsAlong<S> {
+pub(crate) struct CommitPiggyback<S> {
     input: Fuse<S>,
     delay: Duration,
     /// Whether the last request with entries held only message blocks.
@@ -31,7 +31,7 @@ pub(crate) struct CommitsAlong<S> {
     until: Option<Pin<Box<Sleep>>>,
 }
 
-impl<S: Stream<Item = AppendRequest> + Unpin> CommitsAlong<S> {
+impl<S: Stream<Item = AppendRequest> + Unpin> CommitPiggyback<S> {
     pub(crate) fn new(input: S, delay: Duration) -> Self {
         Self { input: input.fuse(), delay, after_blocks: false, held: None, until: None }
     }
@@ -50,7 +50,7 @@ impl<S: Stream<Item = AppendRequest> + Unpin> CommitsAlong<S> {
     }
 }
 
-impl<S: Stream<Item = AppendRequest> + Unpin> Stream for CommitsAlong<S> {
+impl<S: Stream<Item = AppendRequest> + Unpin> Stream for CommitPiggyback<S> {
     type Item = AppendRequest;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<AppendRequest>> {
@@ -117,11 +117,11 @@ mod tests {
         }
     }
 
-    type Sent = CommitsAlong<mpsc::Receiver<AppendRequest>>;
+    type Sent = CommitPiggyback<mpsc::Receiver<AppendRequest>>;
 
     fn stream() -> (mpsc::Sender<AppendRequest>, Sent) {
         let (sender, receiver) = mpsc::channel(8);
-        (sender, CommitsAlong::new(receiver, DELAY))
+        (sender, CommitPiggyback::new(receiver, DELAY))
     }
 
     fn next(sent: &mut Sent) -> Option<u64> {

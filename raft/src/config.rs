@@ -21,10 +21,10 @@ pub struct Config {
     /// A leader that has had no contact with a quorum for this long stops serving, so that clients get an
     /// error instead of waiting. If the nodes respond and only the group does not, it waits two
     /// `group_heartbeat` longer. At least twice `election_max`. Default 1800 ms.
-    pub majority_lost_after: Duration,
+    pub quorum_lost_after: Duration,
     /// How long a group must be idle before its replicas quiesce. They then use a quarter of their memory or
     /// less, and the next request waits a few milliseconds for them to resume. Default 20 s.
-    pub rest_after: Duration,
+    pub quiesce_after: Duration,
     /// How long an append may wait for its response before its connection counts as stuck. Generous, because
     /// a slow disk responds late and resending the append delays it further. Default 15 s.
     pub append_timeout: Duration,
@@ -81,8 +81,8 @@ impl Default for Config {
             election_min: Duration::from_millis(600),
             election_max: Duration::from_millis(900),
             group_heartbeat: Duration::from_secs(10),
-            majority_lost_after: Duration::from_millis(1800),
-            rest_after: Duration::from_secs(20),
+            quorum_lost_after: Duration::from_millis(1800),
+            quiesce_after: Duration::from_secs(20),
             append_timeout: Duration::from_secs(15),
             candidate_stagger: Duration::from_millis(120),
             commit_delay: Duration::from_millis(100),
@@ -136,7 +136,7 @@ impl Config {
             enable_tick: false,
             // A restarted leader must win a new election, because its leadership and its followers' knowledge
             // of it ended with its process. Both survive when it was only quiesced.
-            enable_leader_restore: Some(opening == Opening::Woken),
+            enable_leader_restore: Some(opening == Opening::Resumed),
             allow_log_reversion: Some(volatile),
             backoff: "20ms 50ms 100ms ...500ms".to_owned(),
             ..openraft::Config::default()

@@ -29,13 +29,13 @@ use crate::config::Config;
 use crate::elections::fitness::{CAMPAIGN_DEFERRAL, Impairments};
 use crate::group::{GroupCore, Stopping};
 use crate::groups::Groups;
-use crate::instance::Server;
-use crate::messages::{Failure, Kind, answer};
-use crate::peers::decode_beat;
+use crate::instance::ServerMetrics;
+use crate::messages::{Failure, Kind, response_frame};
+use crate::peers::decode_heartbeat;
 use crate::suspects::Suspects;
-use crate::tasks::{at_once, spawn};
+use crate::tasks::{poll_once, spawn};
 use crate::transport::{Frame, Lane};
-use crate::types::{Vote, is_majority};
+use crate::types::{Vote, is_quorum_of};
 
 /// Interval of the election loop.
 const ROUND: Duration = Duration::from_millis(50);
@@ -43,32 +43,32 @@ const ROUND: Duration = Duration::from_millis(50);
 const LATE_ROUNDS: u32 = 3;
 /// Rounds between scans of all groups; the other rounds check only marked groups. Work for quiesced groups is
 /// batched into such rounds, so thread wakeups and packets do not grow with the number of groups.
-const ALL_EVERY: u32 = 20;
+const FULL_SCAN_EVERY: u32 = 20;
 /// Missed group heartbeats after which a leader counts as failed.
 const HEARTBEATS_MISSED: u32 = 3;
 /// Rounds between leaders' quorum checks while a node is unresponsive.
-const MAJORITY_EVERY: u32 = 5;
+const QUORUM_CHECK_EVERY: u32 = 5;
 /// The group id of node heartbeats, which belong to no group.
 const NO_GROUP: GroupId = GroupId(0);
 /// Disk shortage level in a node heartbeat response: the node proposes no messages. On the wire: never
 /// change.
 pub(crate) const PROPOSES_NONE: u8 = 1;
 /// The next shortage level: the node also rejects messages that other nodes proposed.
-pub(crate) const TAKES_NONE: u8 = 2;
+pub(crate) const ACCEPTS_NONE: u8 = 2;
 
 /// A pending election in a group that has no leader, as far as this node knows.
-struct Vacancy {
+struct PendingElection {
     raft_term: u64,
     tries: u32,
     since: Instant,
     due: Instant,
     /// Whether this voter has released the last leader's lease and no longer rejects other candidates.
-    let_go: bool,
+    lease_released: bool,
 }
 
 /// Election triggers: groups whose state has changed, and other nodes that are short of disk space.
 #[derive(Debug, Default)]
-pub(crate) struct Restless {
+pub(crate) struct ElectionTriggers {
     groups: Mutex<BTreeSet<GroupId>>,
     /// The last shortage level that each such node reported.
     full: Mutex<BTreeMap<NodeId, u8>>,
@@ -76,7 +76,7 @@ pub(crate) struct Restless {
     pub(crate) impairments: Impairments,
 }
 
-impl Restless {
+impl ElectionTriggers {
     pub(crate) fn mark(&self, group: GroupId) {
         self.groups.lock().insert(group);
     }
@@ -101,8 +101,8 @@ impl Restless {
     }
 
     /// Records a node's response to a node heartbeat.
-    fn answered(&self, node: NodeId, answer: &Frame) {
-        let report = if answer.kind == Kind::Beat as u8 { &answer.head[..] } else { &[] };
+    fn record_heartbeat_response(&self, node: NodeId, answer: &Frame) {
+        let report = if answer.kind == Kind::NodeHeartbeat as u8 { &answer.head[..] } else { &[] };
         self.impairments.record(node, report);
         let shortage = report.first().copied().filter(|shortage| *shortage > 0);
         if shortage.is_none() && !self.is_any_full() {
@@ -134,40 +134,41 @@ pub(crate) async fn run(groups: Weak<Groups>) {
         let Some(node) = groups.upgrade() else { return };
         let now = Instant::now();
         if now - last_round > ROUND * LATE_ROUNDS {
-            node.peers.slept(now - last_round);
+            node.peers.discount_pause(now - last_round);
         }
         last_round = now;
-        let turned = node.peers.look();
-        let restless = node.restless.take();
+        let turned = node.peers.poll_changes();
+        let restless = node.election_triggers.take();
         is_stale |= !restless.is_empty();
-        let is_alarmed = node.restless.impairments.take_resigned() || died || !turned.silent.is_empty();
-        if is_alarmed || (is_stale && round.is_multiple_of(ALL_EVERY)) {
+        let is_alarmed =
+            node.election_triggers.impairments.take_resigned() || died || !turned.unresponsive.is_empty();
+        if is_alarmed || (is_stale && round.is_multiple_of(FULL_SCAN_EVERY)) {
             members = node.members();
             stopped = node.stopped();
             is_stale = false;
         }
         if now >= next_beat {
             next_beat = now + node.config.heartbeat;
-            node.send_beats(&members, &stopped);
+            node.send_node_heartbeats(&members, &stopped);
             if !members.is_empty() {
                 node.step_down_impaired(&mut step_downs);
             }
         }
-        for peer in turned.heard {
+        for peer in turned.recovered {
             tracing::info!(%peer, "server is reachable again");
-            node.greet(peer);
+            node.on_peer_up(peer);
         }
-        node.send_heartbeats(round);
-        let is_calm = !is_majority_lost && members.iter().all(|member| node.peers.lives(*member));
-        let calm_every = calm_every(&node.config);
+        node.send_group_heartbeats(round);
+        let is_calm = !is_majority_lost && members.iter().all(|member| node.peers.is_alive(*member));
+        let calm_every = healthy_scan_every(&node.config);
         let (all_every, majority_every) =
-            if is_calm { (calm_every, calm_every) } else { (ALL_EVERY, MAJORITY_EVERY) };
+            if is_calm { (calm_every, calm_every) } else { (FULL_SCAN_EVERY, QUORUM_CHECK_EVERY) };
         // While the cluster is healthy, the offset keeps this out of the rounds that do other work for all
         // groups.
         if round % majority_every == majority_every / 4 {
-            is_majority_lost = node.check_majorities();
+            is_majority_lost = node.check_quorums();
         }
-        node.fill_vacancies(&mut vacancies, restless, is_alarmed || round.is_multiple_of(all_every));
+        node.run_elections(&mut vacancies, restless, is_alarmed || round.is_multiple_of(all_every));
         round = round.wrapping_add(1);
         let suspects = Arc::clone(&node.suspects);
         drop(node);
@@ -180,8 +181,8 @@ pub(crate) async fn run(groups: Weak<Groups>) {
 
 /// Rounds between scans of all groups while all nodes are alive and no group has lost its quorum. The only
 /// failure left to detect is then a single stalled group, which takes several group heartbeats anyway.
-fn calm_every(config: &Config) -> u32 {
-    rounds(config.group_heartbeat / 2).max(ALL_EVERY)
+fn healthy_scan_every(config: &Config) -> u32 {
+    rounds(config.group_heartbeat / 2).max(FULL_SCAN_EVERY)
 }
 
 fn rounds(span: Duration) -> u32 {
@@ -193,7 +194,8 @@ impl Groups {
     fn members(&self) -> BTreeSet<NodeId> {
         let mut members = BTreeSet::new();
         self.for_each(|group| {
-            let nodes = |server: &Server| server.membership_config.nodes().map(|(node, _)| *node).collect();
+            let nodes =
+                |server: &ServerMetrics| server.membership_config.nodes().map(|(node, _)| *node).collect();
             members.extend(group.0.instance.server(nodes).unwrap_or_else(Vec::new));
         });
         members.remove(&self.node());
@@ -204,95 +206,95 @@ impl Groups {
     fn stopped(&self) -> Vec<GroupId> {
         let mut stopped = Vec::new();
         self.for_each(|group| {
-            if *group.0.stopping.borrow() == Stopping::Stopped || group.0.gave_up() {
+            if *group.0.stopping.borrow() == Stopping::Stopped || group.0.has_abandoned_leadership() {
                 stopped.push(group.0.id);
             }
         });
         stopped
     }
 
-    fn send_beats(&self, members: &BTreeSet<NodeId>, stopped: &[GroupId]) {
-        let head = self.peers.own_beat(stopped);
+    fn send_node_heartbeats(&self, members: &BTreeSet<NodeId>, stopped: &[GroupId]) {
+        let head = self.peers.encode_heartbeat(stopped);
         for member in members.iter().copied() {
-            let answer = self.transport.call(member, Lane::Log, beat(head.clone()));
-            let (peers, restless) = (Arc::clone(&self.peers), Arc::clone(&self.restless));
+            let answer = self.transport.call(member, Lane::Log, heartbeat_frame(head.clone()));
+            let (peers, restless) = (Arc::clone(&self.peers), Arc::clone(&self.election_triggers));
             let limit = self.config.append_timeout;
             spawn("beat", async move {
                 if let Ok(Ok(answer)) = tokio::time::timeout(limit, answer).await {
-                    peers.heard(member);
-                    restless.answered(member, &answer);
+                    peers.record_contact(member);
+                    restless.record_heartbeat_response(member, &answer);
                 }
             });
         }
     }
 
     /// Handles a node heartbeat and returns the response.
-    pub(crate) fn beat_received(&self, from: NodeId, frame: &Frame) -> Frame {
-        let (incarnation, stopped) = match decode_beat(&frame.head) {
+    pub(crate) fn on_node_heartbeat(&self, from: NodeId, frame: &Frame) -> Frame {
+        let (incarnation, stopped) = match decode_heartbeat(&frame.head) {
             Ok(beat) => beat,
             Err(malformed) => return Failure::frame(NO_GROUP, &malformed),
         };
-        if let Some(last_heard) = self.peers.beat(from, incarnation) {
+        if let Some(last_heard) = self.peers.record_heartbeat(from, incarnation) {
             tracing::info!(peer = %from, "server restarted");
             self.for_each(|group| {
                 // Leaderships that the new process has already won remain valid.
-                if group.0.led_since.load(Ordering::Relaxed) <= last_heard {
-                    group.0.doubt(from);
+                if group.0.leader_known_since.load(Ordering::Relaxed) <= last_heard {
+                    group.0.mark_leader_lost(from);
                 }
             });
-            self.greet(from);
+            self.on_peer_up(from);
         }
         for group in stopped.into_iter().filter_map(|id| self.group(id)) {
-            group.0.doubt(from);
+            group.0.mark_leader_lost(from);
         }
-        beat(self.restless.impairments.report(&self.storage))
+        heartbeat_frame(self.election_triggers.impairments.report(&self.storage))
     }
 
     /// Sends group heartbeats after a node has returned, so that it learns which groups this node leads.
-    fn greet(&self, peer: NodeId) {
+    fn on_peer_up(&self, peer: NodeId) {
         self.for_each(|group| {
             let core = &group.0;
             if core.has_member(peer) {
-                core.ask_followers();
+                core.send_heartbeat();
             }
         });
     }
 
     /// Sends the heartbeats of the groups that this node leads, once per `group_heartbeat` for each.
-    fn send_heartbeats(&self, round: u32) {
+    fn send_group_heartbeats(&self, round: u32) {
         let rounds = rounds(self.config.group_heartbeat);
-        let every = ALL_EVERY.min(rounds).max(1);
+        let every = FULL_SCAN_EVERY.min(rounds).max(1);
         if round % every != every / 2 {
             return;
         }
         let turns = u64::from(rounds / every).max(1);
         let turn = u64::from(round / every) % turns;
         for group in self.groups_where(|id| id.0 % turns == turn) {
-            group.0.ask_followers();
+            group.0.send_heartbeat();
         }
     }
 
     /// Returns whether a group led by this node has lost its quorum. Leaders that cannot make progress step
     /// down.
-    fn check_majorities(&self) -> bool {
+    fn check_quorums(&self) -> bool {
         let mut is_lost = false;
         self.for_each(|group| {
             if group.0.closing.load(Ordering::Acquire) {
                 return;
             }
-            group.0.wake_if_alone();
-            is_lost |= group.0.check_majority();
+            group.0.resume_if_quorum_lost();
+            is_lost |= group.0.check_quorum();
             if group.0.is_stuck() {
                 tracing::warn!(
                     group = %group.0.id,
                     "most replicas lack disk space for the proposed messages; stepping down as leader"
                 );
-                group.0.give_up();
+                group.0.abandon_leadership();
             }
             // A removed leader makes one attempt in openraft to transfer leadership to one voter. If that
             // fails, the other voters must not wait for this node.
-            if !group.0.gave_up() && group.leads_from_outside() {
-                group.0.give_up();
+            if !group.0.has_abandoned_leadership() && group.is_removed_leader() {
+                group.0.abandon_leadership();
             }
         });
         is_lost
@@ -300,9 +302,9 @@ impl Groups {
 
     /// Finds leaderless groups, among all groups or only the marked ones, and campaigns in those where it is
     /// this node's turn.
-    fn fill_vacancies(
+    fn run_elections(
         &self,
-        vacancies: &mut HashMap<GroupId, Vacancy>,
+        vacancies: &mut HashMap<GroupId, PendingElection>,
         mut restless: BTreeSet<GroupId>,
         all: bool,
     ) {
@@ -312,30 +314,33 @@ impl Groups {
         let mut vacant = HashMap::new();
         for group in candidates {
             let core = &group.0;
-            let Some(gone) = self.vacancy(core) else { continue };
+            let Some(gone) = self.leader_loss(core) else { continue };
             let raft_term = core.leadership.borrow().raft_term;
             let mut vacancy = match vacancies.remove(&core.id) {
                 Some(known) if known.raft_term == raft_term => known,
                 // The term has changed, so another node is campaigning or just did. Give it time.
-                Some(known) => {
-                    Vacancy { raft_term, due: now + self.pause(core, known.tries), let_go: false, ..known }
-                }
+                Some(known) => PendingElection {
+                    raft_term,
+                    due: now + self.campaign_backoff(core, known.tries),
+                    lease_released: false,
+                    ..known
+                },
                 None => {
-                    let due = now + self.wait_for_turn(core, gone);
-                    Vacancy { raft_term, tries: 0, since: now, due, let_go: false }
+                    let due = now + self.campaign_delay(core, gone);
+                    PendingElection { raft_term, tries: 0, since: now, due, lease_released: false }
                 }
             };
-            vacancy.let_go |= gone.lets_go() && core.let_go();
+            vacancy.lease_released |= gone.releases_lease() && core.release_leader_lease();
             let defers = || now - vacancy.since < CAMPAIGN_DEFERRAL && !group.is_fit_to_lead(core.node);
-            if now >= vacancy.due && core.promised(&self.suspects).is_none() && !defers() {
+            if now >= vacancy.due && core.protected_candidate(&self.suspects).is_none() && !defers() {
                 let leader = core.leadership.borrow().leader;
                 let died = leader.is_some_and(|leader| self.suspects.contains(leader));
                 // A node that reaches no quorum may be the partitioned one. Without a pre-vote it would
                 // depose a healthy leader.
                 let is_certain = died && core.instance.server(|server| self.may_win(server)).unwrap_or(false);
-                if core.stand(if is_certain { Asking::Votes } else { Asking::First }) {
+                if core.campaign(if is_certain { CampaignKind::Vote } else { CampaignKind::PreVote }) {
                     vacancy.tries = vacancy.tries.wrapping_add(1);
-                    vacancy.due = now + self.pause(core, vacancy.tries);
+                    vacancy.due = now + self.campaign_backoff(core, vacancy.tries);
                 }
             }
             vacant.insert(core.id, vacancy);
@@ -344,58 +349,59 @@ impl Groups {
     }
 
     /// Returns why the group has no leader, if it has none and this node may campaign in it.
-    fn vacancy(&self, core: &GroupCore) -> Option<Gone> {
+    fn leader_loss(&self, core: &GroupCore) -> Option<LeaderLoss> {
         let seen = *core.leadership.borrow();
-        if seen.leading || !core.may_stand() || *core.stopping.borrow() != Stopping::No {
+        if seen.leading || !core.may_campaign() || *core.stopping.borrow() != Stopping::No {
             return None;
         }
         let gone = match seen.leader {
             Some(leader) if leader != core.node => {
-                let is_gone = !self.peers.lives(leader)
-                    || core.doubted.load(Ordering::Acquire) == seen.raft_term
+                let is_gone = !self.peers.is_alive(leader)
+                    || core.leader_lost_term.load(Ordering::Acquire) == seen.raft_term
                     || self.suspects.contains(leader);
-                if !is_gone && core.hears_leader() {
+                if !is_gone && core.has_leader_contact() {
                     return None;
                 }
-                if is_gone || core.leader_silent_for().is_some() {
-                    Gone::Known(leader)
+                if is_gone || core.since_leader_contact().is_some() {
+                    LeaderLoss::Known(leader)
                 } else {
-                    Gone::Unheard(leader)
+                    LeaderLoss::NoContact(leader)
                 }
             }
-            Some(_) | None => Gone::Unknown,
+            Some(_) | None => LeaderLoss::Unknown,
         };
-        let may_stand =
-            |server: &Server| server.state != ServerState::Leader && voters(server).contains(&core.node);
+        let may_stand = |server: &ServerMetrics| {
+            server.state != ServerState::Leader && voters(server).contains(&core.node)
+        };
         core.instance.server(may_stand).unwrap_or(false).then_some(gone)
     }
 
     /// Whether a quorum of the voters is reachable, counting this node.
-    fn may_win(&self, server: &Server) -> bool {
+    fn may_win(&self, server: &ServerMetrics) -> bool {
         let is_there =
-            |voter| voter == server.id || (self.peers.lives(voter) && !self.suspects.contains(voter));
+            |voter| voter == server.id || (self.peers.is_alive(voter) && !self.suspects.contains(voter));
         let mut configs = server.membership_config.membership().get_joint_config().iter();
-        configs.all(|voters| is_majority(voters, is_there))
+        configs.all(|voters| is_quorum_of(voters, is_there))
     }
 
     /// How long this node waits for other voters to campaign first.
-    fn wait_for_turn(&self, core: &GroupCore, gone: Gone) -> Duration {
+    fn campaign_delay(&self, core: &GroupCore, gone: LeaderLoss) -> Duration {
         let (dead, patience) = match gone {
-            Gone::Known(leader) => (Some(leader), Duration::ZERO),
+            LeaderLoss::Known(leader) => (Some(leader), Duration::ZERO),
             // This node's streams wait for contact with the meta leader, which a vote request prompts to send
             // a heartbeat.
-            Gone::Unheard(leader) if core.id == GroupId::META => (Some(leader), Duration::ZERO),
+            LeaderLoss::NoContact(leader) if core.id == GroupId::META => (Some(leader), Duration::ZERO),
             // It most likely still leads, and sends a heartbeat once it notices that this node is back.
-            Gone::Unheard(leader) => (Some(leader), self.config.election_max),
+            LeaderLoss::NoContact(leader) => (Some(leader), self.config.election_max),
             // A leader may be about to announce itself.
-            Gone::Unknown => (None, self.stagger(core)),
+            LeaderLoss::Unknown => (None, self.stagger(core)),
         };
         let mut voters = core.instance.server(voters).unwrap_or_default();
         dead.map(|dead| voters.remove(&dead));
         if voters.len() <= 1 {
             return patience;
         }
-        patience + self.stagger(core) * turn(&voters, core.id, core.node)
+        patience + self.stagger(core) * campaign_rank(&voters, core.id, core.node)
     }
 
     fn stagger(&self, core: &GroupCore) -> Duration {
@@ -404,7 +410,7 @@ impl Groups {
     }
 
     /// Time between two campaigns, different for each voter and attempt.
-    fn pause(&self, core: &GroupCore, tries: u32) -> Duration {
+    fn campaign_backoff(&self, core: &GroupCore, tries: u32) -> Duration {
         let mut hasher = DefaultHasher::new();
         (core.node.0, core.id.0, tries).hash(&mut hasher);
         // A new group has no leader to wait for, only members that have not opened it yet.
@@ -420,39 +426,39 @@ impl Groups {
 
 /// How a campaign starts.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(crate) enum Asking {
+pub(crate) enum CampaignKind {
     /// With a pre-vote.
-    First,
+    PreVote,
     /// Directly with vote requests, because the group certainly has no leader.
-    Votes,
+    Vote,
 }
 
 /// The candidate that a voter voted for, and when, in milliseconds of the `peers` clock.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Promise {
+pub(crate) struct GrantedVote {
     candidate: NodeId,
     at: u64,
 }
 
 /// Why a group has no leader.
 #[derive(Clone, Copy)]
-enum Gone {
+enum LeaderLoss {
     /// The last leader has failed or stepped down.
     Known(NodeId),
     /// Nothing was received from the leader since this node opened the group.
-    Unheard(NodeId),
+    NoContact(NodeId),
     /// No leader is known, or this node was the leader before it restarted.
     Unknown,
 }
 
-impl Gone {
-    fn lets_go(self) -> bool {
+impl LeaderLoss {
+    fn releases_lease(self) -> bool {
         matches!(self, Self::Known(_))
     }
 }
 
 /// The number of voters that campaign before this one. Each voter is first in some groups.
-pub(crate) fn turn(voters: &BTreeSet<NodeId>, group: GroupId, node: NodeId) -> u32 {
+pub(crate) fn campaign_rank(voters: &BTreeSet<NodeId>, group: GroupId, node: NodeId) -> u32 {
     let count = voters.len().max(1);
     let position = voters.iter().position(|voter| *voter == node).unwrap_or(0);
     let first = usize::try_from(group.0 % count as u64).unwrap_or(0);
@@ -460,48 +466,48 @@ pub(crate) fn turn(voters: &BTreeSet<NodeId>, group: GroupId, node: NodeId) -> u
 }
 
 /// The nodes that may campaign: the voters of the latest membership and of the committed one.
-fn voters(server: &Server) -> BTreeSet<NodeId> {
+fn voters(server: &ServerMetrics) -> BTreeSet<NodeId> {
     server.membership_config.voter_ids().chain(server.committed_membership_config.voter_ids()).collect()
 }
 
 impl GroupCore {
     /// Records that `leader` no longer leads this group. Returns false if it was not the known leader.
-    pub(crate) fn doubt(&self, leader: NodeId) -> bool {
+    pub(crate) fn mark_leader_lost(&self, leader: NodeId) -> bool {
         let seen = *self.leadership.borrow();
         let did_lead = seen.leader == Some(leader) && leader != self.node;
         if did_lead {
-            self.doubted.store(seen.raft_term, Ordering::Release);
-            self.restless.mark(self.id);
+            self.leader_lost_term.store(seen.raft_term, Ordering::Release);
+            self.election_triggers.mark(self.id);
         }
         did_lead
     }
 
     /// Handles a vote request from the current leader, which shows that it no longer leads, unless the
     /// request predates its leadership.
-    pub(crate) fn doubt_candidate(&self, vote: &Vote) -> bool {
+    pub(crate) fn mark_leader_lost_if_candidate(&self, vote: &Vote) -> bool {
         let candidate = vote.leader_id();
-        candidate.term > self.leadership.borrow().raft_term && self.doubt(candidate.node_id)
+        candidate.term > self.leadership.borrow().raft_term && self.mark_leader_lost(candidate.node_id)
     }
 
     /// Time since the leader's last request; `None` if none arrived since this node opened the group.
-    fn leader_silent_for(&self) -> Option<Duration> {
-        let heard = self.leader_heard.load(Ordering::Relaxed);
+    fn since_leader_contact(&self) -> Option<Duration> {
+        let heard = self.leader_contact_at.load(Ordering::Relaxed);
         (heard > 0).then(|| self.peers.since(heard))
     }
 
     /// Whether the leader has recently sent a request in this group. This is stronger than its node being
     /// alive.
-    pub(crate) fn hears_leader(&self) -> bool {
+    pub(crate) fn has_leader_contact(&self) -> bool {
         let limit = self.config.group_heartbeat * HEARTBEATS_MISSED;
-        self.leader_silent_for().is_some_and(|silence| silence <= limit)
+        self.since_leader_contact().is_some_and(|silence| silence <= limit)
     }
 
     /// Sends a heartbeat to all followers, if this node leads and has any.
-    pub(crate) fn ask_followers(self: &Arc<Self>) {
+    pub(crate) fn send_heartbeat(self: &Arc<Self>) {
         if self.closing.load(Ordering::Acquire) {
             return;
         }
-        let Some(raft) = self.instance.running() else { return self.call_followers() };
+        let Some(raft) = self.instance.running() else { return self.send_quiesced_heartbeat() };
         let leads = {
             let server = raft.server_metrics();
             let server = server.borrow_watched();
@@ -509,13 +515,13 @@ impl GroupCore {
         };
         if leads {
             // Skipped if the group's queue is full: the followers then get other requests anyway.
-            let _ = at_once(raft.trigger().heartbeat());
+            let _ = poll_once(raft.trigger().heartbeat());
         }
     }
 
     /// Releases the leader's lease, so that this voter no longer rejects other candidates. Returns false if
     /// the call must be retried.
-    pub(crate) fn let_go(self: &Arc<Self>) -> bool {
+    pub(crate) fn release_leader_lease(self: &Arc<Self>) -> bool {
         let Some(vote) = self.instance.server(|server| server.vote) else { return false };
         let Some(leader) = self.leadership.borrow().leader.filter(|leader| *leader != self.node) else {
             return true;
@@ -525,43 +531,45 @@ impl GroupCore {
         }
         // This is all that openraft does with a request to transfer leadership to another node.
         let request = TransferLeaderRequest::new(vote, leader, None);
-        self.ask_now(move |raft| at_once(raft.handle_transfer_leader(request)).is_some())
+        self.try_with_instance(move |raft| poll_once(raft.handle_transfer_leader(request)).is_some())
     }
 
     /// Gives up leadership for this term: the log is stuck, or a leadership transfer failed and openraft
     /// accepts no more proposals.
-    pub(crate) fn give_up(&self) {
-        self.given_up.store(self.leadership.borrow().raft_term, Ordering::Release);
-        self.restless.mark(self.id);
+    pub(crate) fn abandon_leadership(&self) {
+        self.abandoned_term.store(self.leadership.borrow().raft_term, Ordering::Release);
+        self.election_triggers.mark(self.id);
     }
 
-    pub(crate) fn gave_up(&self) -> bool {
+    pub(crate) fn has_abandoned_leadership(&self) -> bool {
         let seen = *self.leadership.borrow();
-        seen.leader == Some(self.node) && self.given_up.load(Ordering::Acquire) == seen.raft_term
+        seen.leader == Some(self.node) && self.abandoned_term.load(Ordering::Acquire) == seen.raft_term
     }
 
     /// Starts a campaign. Returns false if the call must be retried.
-    pub(crate) fn stand(self: &Arc<Self>, asking: Asking) -> bool {
-        let stands =
-            self.ask_now(move |raft| at_once(raft.trigger().elect(asking == Asking::First)).is_some());
-        if stands && asking == Asking::Votes {
-            self.promise_to(self.node);
+    pub(crate) fn campaign(self: &Arc<Self>, asking: CampaignKind) -> bool {
+        let stands = self.try_with_instance(move |raft| {
+            poll_once(raft.trigger().elect(asking == CampaignKind::PreVote)).is_some()
+        });
+        if stands && asking == CampaignKind::Vote {
+            self.record_granted_vote(self.node);
         }
         stands
     }
 
     /// Records a vote for `candidate`, which then has a grace period to announce its leadership.
-    pub(crate) fn promise_to(&self, candidate: NodeId) {
-        *self.promise.lock() = Some(Promise { candidate, at: self.peers.millis() });
+    pub(crate) fn record_granted_vote(&self, candidate: NodeId) {
+        *self.granted_vote.lock() = Some(GrantedVote { candidate, at: self.peers.millis() });
     }
 
     /// The candidate whose grace period is running. openraft also orders candidates within a term, so without
     /// it a late candidate would replace a newly elected leader whose first entries are already acknowledged.
-    pub(crate) fn promised(&self, suspects: &Suspects) -> Option<NodeId> {
-        let promise = self.promise.lock().as_ref().copied()?;
-        let Promise { candidate, at } = promise;
+    pub(crate) fn protected_candidate(&self, suspects: &Suspects) -> Option<NodeId> {
+        let promise = self.granted_vote.lock().as_ref().copied()?;
+        let GrantedVote { candidate, at } = promise;
         let holds = self.peers.since(at) < self.config.election_min / 2;
-        let lives = candidate == self.node || (self.peers.lives(candidate) && !suspects.contains(candidate));
+        let lives =
+            candidate == self.node || (self.peers.is_alive(candidate) && !suspects.contains(candidate));
         (holds && lives).then_some(candidate)
     }
 
@@ -571,6 +579,6 @@ impl GroupCore {
     }
 }
 
-pub(crate) fn beat(head: Bytes) -> Frame {
-    answer(NO_GROUP, Kind::Beat, head)
+pub(crate) fn heartbeat_frame(head: Bytes) -> Frame {
+    response_frame(NO_GROUP, Kind::NodeHeartbeat, head)
 }

@@ -29,7 +29,7 @@ pub enum Error {
     },
     /// The operation did not reach a quorum in time.
     #[error("group {group}: {attempted} found no majority in time")]
-    NoMajority {
+    NoQuorum {
         /// The group.
         group: GroupId,
         /// The operation.
@@ -87,7 +87,7 @@ pub enum ProposeError {
     Full,
     /// The disk is nearly full. The proposal was not accepted; later ones are, once space is free again.
     #[error("the disk is nearly full")]
-    NoRoom,
+    NoSpace,
     /// The group stopped on this node. If the proposal had been accepted, its outcome is unknown.
     #[error("the group stopped on this node")]
     Stopped,
@@ -100,7 +100,7 @@ impl ProposeError {
     pub fn may_be_committed(&self) -> bool {
         match self {
             Self::Unknown { .. } | Self::Stopped => true,
-            Self::NotLeader { .. } | Self::Full | Self::NoRoom => false,
+            Self::NotLeader { .. } | Self::Full | Self::NoSpace => false,
         }
     }
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use levee_protocol::ids::{GroupId, NodeId};
 use levee_storage::kind::BLOCK;
-use levee_storage::{EntryLog, LogEntry, Room, Storage};
+use levee_storage::{EntryLog, LogEntry, SpaceClass, Storage};
 use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::{ClientWriteError, RaftError};
@@ -18,25 +18,25 @@ use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 
 use crate::config::Config;
-use crate::elections::{PROPOSES_NONE, Promise, Restless, TAKES_NONE, turn};
+use crate::elections::{ACCEPTS_NONE, ElectionTriggers, GrantedVote, PROPOSES_NONE, campaign_rank};
 use crate::error::{Error, ProposeError};
-use crate::instance::{Instance, Server};
+use crate::instance::{Instance, ServerMetrics};
 use crate::leadership::Leadership;
 use crate::peers::Peers;
-use crate::proposals::{Proposal, Then, Waiting};
+use crate::proposals::{PendingProposals, Proposal, ProposalCallback};
 use crate::read_index::ReadIndex;
 use crate::receive::Transfer;
-use crate::starting_over::Overruled;
-use crate::state_machine::{Applied, Floors};
-use crate::tasks::at_once;
+use crate::starting_over::DivergedGroups;
+use crate::state_machine::{Applied, PurgeBounds};
+use crate::tasks::poll_once;
 use crate::transport::ENTRY_BYTES_MAX;
-use crate::types::{Fatal, LeaderId, LogId, Membership, Proposed, Raft, TypeConfig, Vote, is_majority};
+use crate::types::{Fatal, LeaderId, LogId, Membership, Proposed, Raft, TypeConfig, Vote, is_quorum_of};
 
 /// Maximum lag, in entries, at which a voter counts as having the log. In a busy group there is always some
 /// lag.
-const CARRIER_LAG_MAX: u64 = 1024;
+const NEW_VOTER_LAG_MAX: u64 = 1024;
 /// Maximum lag, in entries, at which a member counts as caught up.
-const NEAR: u64 = 128;
+const CAUGHT_UP_LAG_MAX: u64 = 128;
 
 /// A handle to one group of this node. Clones are the same group.
 #[derive(Clone)]
@@ -46,7 +46,7 @@ pub struct Group(pub(crate) Arc<GroupCore>);
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Stopping {
     No,
-    Asked,
+    Requested,
     Stopped,
 }
 
@@ -57,45 +57,45 @@ pub(crate) struct GroupCore {
     pub(crate) log: EntryLog,
     pub(crate) storage: Arc<Storage>,
     pub(crate) config: Arc<Config>,
-    pub(crate) waiting: Arc<Waiting>,
+    pub(crate) pending_proposals: Arc<PendingProposals>,
     pub(crate) applied: Arc<Applied>,
     pub(crate) leadership: watch::Sender<Leadership>,
-    pub(crate) majority_lost: watch::Sender<bool>,
+    pub(crate) quorum_lost: watch::Sender<bool>,
     /// When the current loss of quorum was detected.
-    pub(crate) majority_lost_since: Mutex<Option<tokio::time::Instant>>,
+    pub(crate) quorum_lost_since: Mutex<Option<tokio::time::Instant>>,
     /// The term whose leader is known to no longer lead; 0 for none.
-    pub(crate) doubted: AtomicU64,
+    pub(crate) leader_lost_term: AtomicU64,
     /// When the leader's last request arrived, in milliseconds of the `peers` clock; 0 if none has.
-    pub(crate) leader_heard: AtomicU64,
+    pub(crate) leader_contact_at: AtomicU64,
     /// The next index to apply at which this replica counts as caught up with its leader; 0 while unknown.
     pub(crate) current_from: AtomicU64,
     /// When this node learned of the current leader, in milliseconds of the `peers` clock.
-    pub(crate) led_since: AtomicU64,
+    pub(crate) leader_known_since: AtomicU64,
     /// The candidate that this voter last voted for.
-    pub(crate) promise: Mutex<Option<Promise>>,
+    pub(crate) granted_vote: Mutex<Option<GrantedVote>>,
     /// The term in which this node gave up leadership; 0 for none.
-    pub(crate) given_up: AtomicU64,
-    pub(crate) restless: Arc<Restless>,
+    pub(crate) abandoned_term: AtomicU64,
+    pub(crate) election_triggers: Arc<ElectionTriggers>,
     pub(crate) peers: Arc<Peers>,
     pub(crate) stopping: watch::Sender<Stopping>,
     /// Set until the first append or snapshot arrives from a leader that knows this node as a learner. Until
     /// then its empty log must not count in an election.
-    pub(crate) unborn: AtomicBool,
+    pub(crate) awaiting_first_append: AtomicBool,
     /// Whether a power failure may lose the log tail.
     pub(crate) is_volatile: bool,
     /// Set when a leader requested the truncation of committed entries.
-    pub(crate) taken_back: Arc<AtomicBool>,
+    pub(crate) truncated_committed: Arc<AtomicBool>,
     /// The vote of the leader from whose log this replica has diverged.
-    pub(crate) overruled_by: Mutex<Option<Vote>>,
+    pub(crate) diverged_from: Mutex<Option<Vote>>,
     /// A replica that was reset or added does not vote for logs that end before this.
     pub(crate) vote_floor: Mutex<Option<LogId>>,
-    pub(crate) overruled: Arc<Overruled>,
+    pub(crate) diverged_groups: Arc<DivergedGroups>,
     /// Aborts a log append that is waiting for disk space.
     pub(crate) closing: Arc<AtomicBool>,
     /// The snapshot that is being received.
     pub(crate) transfer: Mutex<Option<Transfer>>,
     /// Resolves when the machine is dropped.
-    pub(crate) gone: Mutex<Option<oneshot::Receiver<()>>>,
+    pub(crate) machine_dropped: Mutex<Option<oneshot::Receiver<()>>>,
 }
 
 /// A group as this node sees it.
@@ -124,7 +124,7 @@ pub struct GroupStatus {
     /// Why the group stopped on this node, if it did.
     pub stopped: Option<String>,
     /// Whether this replica is quiesced: it is idle and holds little memory until the next request.
-    pub resting: bool,
+    pub quiesced: bool,
 }
 
 impl GroupStatus {
@@ -133,9 +133,9 @@ impl GroupStatus {
             |replica: &&ReplicaStatus| self.voters.contains(&replica.node) && is_reachable(replica.node);
         let candidates: Vec<&ReplicaStatus> = self.replicas.iter().filter(may_lead).collect();
         let least = candidates.iter().map(|replica| replica.lag).min()?;
-        let near = candidates.iter().filter(|replica| replica.lag <= least + NEAR);
+        let near = candidates.iter().filter(|replica| replica.lag <= least + CAUGHT_UP_LAG_MAX);
         let near: BTreeSet<NodeId> = near.map(|replica| replica.node).collect();
-        near.iter().copied().find(|node| turn(&near, group, *node) == 0)
+        near.iter().copied().find(|node| campaign_rank(&near, group, *node) == 0)
     }
 }
 
@@ -149,7 +149,7 @@ pub struct ReplicaStatus {
     /// Entries of the leader's log that the member is not known to have.
     pub lag: u64,
     /// Time since the last contact with the member; `None` if it has never responded in this group.
-    pub silent_for: Option<Duration>,
+    pub since_contact: Option<Duration>,
 }
 
 impl Group {
@@ -181,7 +181,7 @@ impl Group {
     /// Like [`propose`](Self::propose), but calls `then` once with the outcome, in log order for applied
     /// entries. `then` must not block: it runs on the apply task, or within this call if the proposal is
     /// rejected.
-    pub fn propose_then(&self, kind: u8, payload: Bytes, then: Then) {
+    pub fn propose_then(&self, kind: u8, payload: Bytes, then: ProposalCallback) {
         if let Err((then, error)) = self.try_propose(None, kind, payload, then) {
             then(Err(error));
         }
@@ -192,18 +192,20 @@ impl Group {
         raft_term: Option<u64>,
         kind: u8,
         payload: Bytes,
-        then: Then,
-    ) -> Result<(), (Then, ProposeError)> {
+        then: ProposalCallback,
+    ) -> Result<(), (ProposalCallback, ProposeError)> {
         let core = &*self.0;
         if *core.stopping.borrow() != Stopping::No {
             return Err((then, ProposeError::Stopped));
         }
-        if *core.majority_lost.borrow() {
+        if *core.quorum_lost.borrow() {
             return Err((then, ProposeError::NotLeader { leader: None }));
         }
-        let room = if kind == BLOCK { Room::Messages } else { Room::SmallEntries };
-        if core.storage.room(room).is_err() || (kind == BLOCK && core.is_majority_full(PROPOSES_NONE)) {
-            return Err((then, ProposeError::NoRoom));
+        let room = if kind == BLOCK { SpaceClass::Messages } else { SpaceClass::SmallEntries };
+        if core.storage.check_space(room).is_err()
+            || (kind == BLOCK && core.is_quorum_short_of_space(PROPOSES_NONE))
+        {
+            return Err((then, ProposeError::NoSpace));
         }
         // A peer closes the connection on a larger entry, and all groups share that connection.
         if payload.len() > ENTRY_BYTES_MAX {
@@ -212,20 +214,22 @@ impl Group {
                 "rejected an entry of {} bytes: it exceeds the replication size limit",
                 payload.len()
             );
-            return Err((then, ProposeError::NoRoom));
+            return Err((then, ProposeError::NoSpace));
         }
-        let (answer, ticket) = core.waiting.register(then);
+        let (answer, ticket) = core.pending_proposals.register(then);
         let proposed = Proposed { kind, payload };
         let leader = raft_term.map(|term| LeaderId { term, node_id: core.node });
         let queue = move |raft: &Arc<Raft>| match leader {
-            None => at_once(raft.client_write_ff(proposed, Some(answer))),
-            Some(leader) => at_once(raft.write(proposed).responder(answer).with_leader(leader).into_future()),
+            None => poll_once(raft.client_write_ff(proposed, Some(answer))),
+            Some(leader) => {
+                poll_once(raft.write(proposed).responder(answer).with_leader(leader).into_future())
+            }
         };
-        let waiting = Arc::clone(&core.waiting);
-        self.0.ask(queue, move |queued| match queued {
+        let waiting = Arc::clone(&core.pending_proposals);
+        self.0.with_instance(queue, move |queued| match queued {
             Some(Some(Ok(()))) => waiting.queued(ticket),
-            Some(Some(Err(_))) | None => waiting.answer(ticket, Err(ProposeError::Stopped)),
-            Some(None) => waiting.answer(ticket, Err(ProposeError::Full)),
+            Some(Some(Err(_))) | None => waiting.resolve(ticket, Err(ProposeError::Stopped)),
+            Some(None) => waiting.resolve(ticket, Err(ProposeError::Full)),
         });
         Ok(())
     }
@@ -252,7 +256,7 @@ impl Group {
     /// The group as this node sees it now.
     #[must_use]
     pub fn status(&self) -> GroupStatus {
-        let Some(raft) = self.0.instance.running() else { return self.status_at_rest() };
+        let Some(raft) = self.0.instance.running() else { return self.quiesced_status() };
         let metrics = raft.metrics();
         let metrics = metrics.borrow_watched();
         let members = metrics.membership_config.membership();
@@ -277,20 +281,20 @@ impl Group {
                     lag: last
                         .map_or(0, |last| last + 1)
                         .saturating_sub(matched.as_ref().map_or(0, |id| id.index + 1)),
-                    silent_for: {
+                    since_contact: {
                         let heard = heard.and_then(|heard| heard.get(node)).and_then(|at| *at);
-                        let of_node = self.0.peers.silent_for(*node);
+                        let of_node = self.0.peers.since_contact(*node);
                         let answered = matched.is_some().then_some(of_node);
                         heard.map(|at| at.elapsed().min(of_node)).or(answered)
                     },
                 })
                 .collect(),
             stopped: metrics.running_state.as_ref().err().map(ToString::to_string),
-            resting: false,
+            quiesced: false,
         }
     }
 
-    fn status_at_rest(&self) -> GroupStatus {
+    fn quiesced_status(&self) -> GroupStatus {
         let core = &self.0;
         let last = core.log.last().map(|id| id.index);
         let status = core.instance.server(|known| GroupStatus {
@@ -305,9 +309,9 @@ impl Group {
             learners: known.membership_config.membership().learner_ids().collect(),
             replicas: Vec::new(),
             stopped: None,
-            resting: true,
+            quiesced: true,
         });
-        GroupStatus { replicas: core.resting_replicas(), ..status.unwrap_or_default() }
+        GroupStatus { replicas: core.quiesced_replicas(), ..status.unwrap_or_default() }
     }
 
     /// Whether the node is in neither the effective membership nor one that could take effect again. False
@@ -315,7 +319,7 @@ impl Group {
     /// proves nothing: its log may end before the entry that added it.
     #[must_use]
     pub fn has_left(&self, node: NodeId) -> bool {
-        let has_left = |server: &Server| {
+        let has_left = |server: &ServerMetrics| {
             let mut configs = [&server.membership_config, &server.committed_membership_config].into_iter();
             let is_known = server.membership_config.nodes().next().is_some();
             is_known && !configs.any(|members| members.nodes().any(|(member, _)| *member == node))
@@ -324,8 +328,8 @@ impl Group {
     }
 
     /// Whether this node still leads the group although it was removed from it.
-    pub(crate) fn leads_from_outside(&self) -> bool {
-        let leads = |server: &Server| server.state == ServerState::Leader;
+    pub(crate) fn is_removed_leader(&self) -> bool {
+        let leads = |server: &ServerMetrics| server.state == ServerState::Leader;
         self.0.instance.server(leads).unwrap_or(false) && self.has_left(self.0.node)
     }
 
@@ -351,12 +355,12 @@ impl Group {
         let raft = self.0.raft().await?;
         raft.trigger().transfer_leader(to).await.map_err(|fatal| self.stopped(&fatal))?;
         let seen = leadership.wait_for(|now| now.leader == Some(to));
-        match tokio::time::timeout(self.0.config.majority_lost_after, seen).await {
+        match tokio::time::timeout(self.0.config.quorum_lost_after, seen).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(_)) => Err(self.stopped(&Fatal::Stopped)),
             Err(_) => {
-                self.0.give_up();
-                Err(Error::NoMajority { group: self.0.id, attempted: "a leader transfer" })
+                self.0.abandon_leadership();
+                Err(Error::NoQuorum { group: self.0.id, attempted: "a leader transfer" })
             }
         }
     }
@@ -364,13 +368,15 @@ impl Group {
     /// Handles another node's announcement that it leads the group as of `raft_term`. No member contacts a
     /// leader that was removed from the group, so it would otherwise consider itself the leader for another
     /// heartbeat interval.
-    pub fn led_elsewhere(&self, raft_term: u64) {
-        let is_older =
-            |server: &Server| server.state == ServerState::Leader && server.vote.leader_id().term < raft_term;
+    pub fn on_leader_announced(&self, raft_term: u64) {
+        let is_older = |server: &ServerMetrics| {
+            server.state == ServerState::Leader && server.vote.leader_id().term < raft_term
+        };
         if self.0.instance.server(is_older).unwrap_or(false) {
             // A leader that is still a member is unaffected. Skipped if the group's queue is full, which
             // costs that interval.
-            self.0.ask(|raft| drop(at_once(raft.trigger().refresh_server_state(None, None))), drop);
+            self.0
+                .with_instance(|raft| drop(poll_once(raft.trigger().refresh_server_state(None, None))), drop);
         }
     }
 
@@ -381,7 +387,7 @@ impl Group {
     pub async fn add_learner(&self, node: NodeId) -> Result<(), Error> {
         let raft = self.0.raft().await?;
         // Adding it again would write a redundant entry and wait for it.
-        if is_filled(&raft.metrics().borrow_watched(), node) {
+        if is_caught_up(&raft.metrics().borrow_watched(), node) {
             return self.must_lead();
         }
         let added = raft.add_learner(node, EmptyNode::new(), true).await;
@@ -418,7 +424,7 @@ impl Group {
         for node in new {
             self.add_learner(node).await?;
         }
-        self.carried_by(&voters).await?;
+        self.wait_for_quorum_of(&voters).await?;
         match self.0.raft().await?.change_membership(voters, false).await {
             Ok(_) => Ok(()),
             Err(error) => Err(self.change_refused(error)),
@@ -426,27 +432,27 @@ impl Group {
     }
 
     /// Waits until a quorum of these nodes is alive and has nearly all of the log.
-    async fn carried_by(&self, voters: &BTreeSet<NodeId>) -> Result<(), Error> {
+    async fn wait_for_quorum_of(&self, voters: &BTreeSet<NodeId>) -> Result<(), Error> {
         let core = &self.0;
         let is_so = |metrics: &RaftMetrics<TypeConfig>| {
             // On a non-leader, the membership change that follows returns the error.
             let Some(matched) = &metrics.replication else { return metrics.state != ServerState::Leader };
-            let needed = metrics.last_log_index.unwrap_or(0).saturating_sub(CARRIER_LAG_MAX);
+            let needed = metrics.last_log_index.unwrap_or(0).saturating_sub(NEW_VOTER_LAG_MAX);
             let has_log =
                 |voter| matched.get(&voter).is_some_and(|at| at.is_some_and(|at| at.index >= needed));
-            let carries = |voter| voter == core.node || (core.peers.lives(voter) && has_log(voter));
-            is_majority(voters, carries)
+            let carries = |voter| voter == core.node || (core.peers.is_alive(voter) && has_log(voter));
+            is_quorum_of(voters, carries)
         };
-        let wait = core.raft().await?.wait(Some(core.config.majority_lost_after));
+        let wait = core.raft().await?.wait(Some(core.config.quorum_lost_after));
         let carried = wait.metrics(is_so, "a quorum of the new voters has the log").await;
-        carried.map(drop).map_err(|_| Error::NoMajority { group: core.id, attempted: "a change of members" })
+        carried.map(drop).map_err(|_| Error::NoQuorum { group: core.id, attempted: "a change of members" })
     }
 
     /// Voters of the last completed configuration: without nodes that are being added, and with those that
     /// are being removed. Until a change completes, a quorum of these is required too.
     #[must_use]
-    pub fn settled_voters(&self) -> BTreeSet<NodeId> {
-        let first = |server: &Server| {
+    pub fn stable_voters(&self) -> BTreeSet<NodeId> {
+        let first = |server: &ServerMetrics| {
             server.committed_membership_config.membership().get_joint_config().first().cloned()
         };
         self.0.instance.server(first).flatten().unwrap_or_default()
@@ -455,7 +461,7 @@ impl Group {
     /// Whether exactly these nodes are members, all of them voters, and that membership is committed.
     #[must_use]
     pub fn consists_of(&self, voters: &BTreeSet<NodeId>) -> bool {
-        let is_so = |server: &Server| {
+        let is_so = |server: &ServerMetrics| {
             let mut configs = [&server.membership_config, &server.committed_membership_config].into_iter();
             configs.all(|config| {
                 let members = config.membership();
@@ -500,9 +506,9 @@ impl Group {
     }
 
     /// Starts a checkpoint, and returns the purge bounds as of the last completed one.
-    pub(crate) async fn checkpoint_behind(&self) -> Result<Option<Floors>, Error> {
+    pub(crate) async fn start_checkpoint(&self) -> Result<Option<PurgeBounds>, Error> {
         let Some(raft) = self.0.instance.running() else { return Ok(None) };
-        let begun = raft.with_state_machine(|machine| Box::pin(ready(machine.checkpoint_behind()))).await;
+        let begun = raft.with_state_machine(|machine| Box::pin(ready(machine.start_checkpoint()))).await;
         Ok(begun.map_err(|fatal| self.stopped(&fatal))??)
     }
 
@@ -533,16 +539,16 @@ impl Group {
 
     /// Prepares the group for removal from this node: it accepts no more proposals, and writes no checkpoint
     /// when it stops.
-    pub fn let_go(&self) {
-        self.ask_to_stop();
+    pub fn prepare_removal(&self) {
+        self.request_stop();
     }
 
     /// Requests a stop. Returns true for the first request.
-    fn ask_to_stop(&self) -> bool {
+    fn request_stop(&self) -> bool {
         self.0.stopping.send_if_modified(|stopping| {
             let first = *stopping == Stopping::No;
             if first {
-                *stopping = Stopping::Asked;
+                *stopping = Stopping::Requested;
                 self.0.closing.store(true, Ordering::Release);
             }
             first
@@ -551,17 +557,17 @@ impl Group {
 
     /// Stops the group and waits until all its writes have ended.
     pub(crate) async fn stop(&self) {
-        if self.ask_to_stop() {
+        if self.request_stop() {
             // Optional: it only shortens the log replay when the group next opens.
             let _ = self.checkpoint().await;
         }
         self.0.close_instance().await;
-        let gone = self.0.gone.lock().take();
+        let gone = self.0.machine_dropped.lock().take();
         if let Some(gone) = gone {
             let _ = gone.await;
         }
         self.0.transfer.lock().take();
-        self.0.ended();
+        self.0.mark_stopped();
     }
 }
 
@@ -584,23 +590,23 @@ impl GroupCore {
             let began = now.leading && (!known.leading || other_term);
             let now = Leadership { epoch: known.epoch + u64::from(began), ..now };
             if (known.leader, known.raft_term) != (now.leader, now.raft_term) {
-                self.led_since.store(self.peers.millis(), Ordering::Relaxed);
+                self.leader_known_since.store(self.peers.millis(), Ordering::Relaxed);
             }
             let changed = *known != now;
             *known = now;
             changed
         });
-        self.restless.mark(self.id);
+        self.election_triggers.mark(self.id);
         if lost {
             // openraft resolves these proposals only when it learns their outcome, which may be never.
-            self.waiting.release_all(now.leader);
+            self.pending_proposals.release_all(now.leader);
         }
     }
 
     /// Detects when a leader loses and regains its quorum. Returns true while the quorum is lost.
-    pub(crate) fn check_majority(self: &Arc<Self>) -> bool {
-        let mut since = self.majority_lost_since.lock();
-        let lost = self.is_majority_lost(*since);
+    pub(crate) fn check_quorum(self: &Arc<Self>) -> bool {
+        let mut since = self.quorum_lost_since.lock();
+        let lost = self.is_quorum_lost(*since);
         if lost && since.is_none() {
             *since = Some(tokio::time::Instant::now());
             tracing::warn!(group = %self.id, "quorum lost; not serving until it returns");
@@ -609,9 +615,9 @@ impl GroupCore {
         }
         drop(since);
         if lost {
-            self.ask_followers();
+            self.send_heartbeat();
         }
-        self.majority_lost.send_if_modified(|known| std::mem::replace(known, lost) != lost);
+        self.quorum_lost.send_if_modified(|known| std::mem::replace(known, lost) != lost);
         lost
     }
 
@@ -619,7 +625,7 @@ impl GroupCore {
     /// in this group restore it, because returning nodes may have elected another leader. All entries that
     /// were in flight must also be applied first, so that the resumed leadership does not see them arrive
     /// unexpectedly.
-    fn is_majority_lost(&self, since: Option<tokio::time::Instant>) -> bool {
+    fn is_quorum_lost(&self, since: Option<tokio::time::Instant>) -> bool {
         let Some(raft) = self.instance.running() else { return false };
         let metrics = raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -629,40 +635,42 @@ impl GroupCore {
         if metrics.membership_config.voter_ids().all(|voter| voter == self.node) {
             return false;
         }
-        let is_silent = self.is_majority_silent(metrics.membership_config.membership());
-        let limit = self.config.majority_lost_after;
+        let is_silent = self.is_quorum_unresponsive(metrics.membership_config.membership());
+        let limit = self.config.quorum_lost_after;
         let limit = since.map_or(limit + 2 * self.config.group_heartbeat, |since| since.elapsed());
         let is_unanswered = match &metrics.last_quorum_acked {
             Some(at) => at.elapsed() > limit,
             // A resumed instance has no record of earlier responses.
-            None => since.is_some() || self.instance.woken_for(&metrics.vote).is_some_and(|at| at > limit),
+            None => {
+                since.is_some() || self.instance.since_resumed(&metrics.vote).is_some_and(|at| at > limit)
+            }
         };
         let applied_next = self.applied.next.load(Ordering::Acquire);
         let is_behind = || metrics.last_log_index.is_some_and(|last| last >= applied_next);
         is_silent || is_unanswered || (since.is_some() && is_behind())
     }
 
-    /// Whether the voters whose nodes responded within `majority_lost_after` are too few for a quorum.
-    pub(crate) fn is_majority_silent(&self, members: &Membership) -> bool {
-        let limit = self.config.majority_lost_after;
-        let is_heard = |voter| voter == self.node || self.peers.silent_for(voter) <= limit;
+    /// Whether the voters whose nodes responded within `quorum_lost_after` are too few for a quorum.
+    pub(crate) fn is_quorum_unresponsive(&self, members: &Membership) -> bool {
+        let limit = self.config.quorum_lost_after;
+        let is_heard = |voter| voter == self.node || self.peers.since_contact(voter) <= limit;
         let mut configs = members.get_joint_config().iter();
-        configs.any(|voters| !is_majority(voters, is_heard))
+        configs.any(|voters| !is_quorum_of(voters, is_heard))
     }
 
     /// Whether no quorum remains without the followers at this shortage level or worse. Ignores this node's
     /// own disk space.
-    fn is_majority_full(&self, shortage: u8) -> bool {
-        if !self.restless.is_any_full() {
+    fn is_quorum_short_of_space(&self, shortage: u8) -> bool {
+        if !self.election_triggers.is_any_full() {
             return false;
         }
-        let is_full = |voter| self.restless.is_full(voter, shortage);
+        let is_full = |voter| self.election_triggers.is_full(voter, shortage);
         // A follower that is merely unresponsive accepts the logged entries when it returns.
-        let is_there = |voter| shortage == TAKES_NONE || self.peers.lives(voter);
+        let is_there = |voter| shortage == ACCEPTS_NONE || self.peers.is_alive(voter);
         let takes = |voter| voter == self.node || (is_there(voter) && !is_full(voter));
-        let lacks_room = |server: &Server| {
+        let lacks_room = |server: &ServerMetrics| {
             let mut configs = server.membership_config.membership().get_joint_config().iter();
-            configs.any(|voters| voters.iter().any(|voter| is_full(*voter)) && !is_majority(voters, takes))
+            configs.any(|voters| voters.iter().any(|voter| is_full(*voter)) && !is_quorum_of(voters, takes))
         };
         self.instance.server(lacks_room).unwrap_or(false)
     }
@@ -671,7 +679,10 @@ impl GroupCore {
     /// could then commit, not even a purge that frees space. A leader whose log ends before those messages
     /// can make progress.
     pub(crate) fn is_stuck(&self) -> bool {
-        if *self.majority_lost.borrow() || !self.is_majority_full(TAKES_NONE) || self.gave_up() {
+        if *self.quorum_lost.borrow()
+            || !self.is_quorum_short_of_space(ACCEPTS_NONE)
+            || self.has_abandoned_leadership()
+        {
             return false;
         }
         let Some(raft) = self.instance.running() else { return false };
@@ -687,17 +698,18 @@ impl GroupCore {
     }
 
     pub(crate) fn has_member(&self, node: NodeId) -> bool {
-        let is_member = |server: &Server| server.membership_config.nodes().any(|(member, _)| *member == node);
+        let is_member =
+            |server: &ServerMetrics| server.membership_config.nodes().any(|(member, _)| *member == node);
         self.instance.server(is_member).unwrap_or(false)
     }
 }
 
 /// Whether a member is nearly caught up and has the entry that added it.
-fn is_filled(metrics: &RaftMetrics<TypeConfig>, node: NodeId) -> bool {
+fn is_caught_up(metrics: &RaftMetrics<TypeConfig>, node: NodeId) -> bool {
     let members_since = metrics.membership_config.log_id().as_ref().map_or(0, |id| id.index);
     let matched = metrics.replication.as_ref().and_then(|matched| matched.get(&node)?.as_ref());
     matched.is_some_and(|matched| {
-        let wanted = metrics.last_log_index.unwrap_or(0).saturating_sub(NEAR);
+        let wanted = metrics.last_log_index.unwrap_or(0).saturating_sub(CAUGHT_UP_LAG_MAX);
         matched.index >= members_since.max(wanted)
     })
 }
@@ -708,7 +720,7 @@ mod tests {
     use levee_storage::{Batch, MemoryDisk, Sync};
 
     use super::*;
-    use crate::groups::{Birth, Groups};
+    use crate::groups::{Groups, JoinMode};
     use crate::machine::{CommittedEntry, ReplicatedMachine, Reply};
     use crate::transport::LocalNetwork;
 
@@ -738,12 +750,13 @@ mod tests {
             let storage = Storage::in_memory(MemoryDisk::new());
             let groups = Groups::new(node, storage, LocalNetwork::new(7).transport(node), config);
             let machine = Box::new(Counting(Arc::clone(&written)));
-            let group = groups.open(id, Sync::Always, machine, Birth::Founding([node].into())).await.unwrap();
+            let group =
+                groups.open(id, Sync::Always, machine, JoinMode::Bootstrap([node].into())).await.unwrap();
             drop(group.leadership().wait_for(|now| now.leading).await.unwrap());
             group.propose(INLINE, Bytes::from_static(b"one")).await.unwrap();
 
             if is_let_go {
-                group.let_go();
+                group.prepare_removal();
             }
             groups.close(id).await;
             written.load(Ordering::Relaxed)
@@ -763,7 +776,7 @@ mod tests {
             let storage = Storage::in_memory(MemoryDisk::new());
             let groups = Groups::new(node, storage, network.transport(node), Config::default());
             let machine = Box::new(Counting(Arc::default()));
-            let birth = Birth::Founding(founders.clone());
+            let birth = JoinMode::Bootstrap(founders.clone());
             groups.open(GROUP, Sync::Always, machine, birth).await.unwrap();
             nodes.push(groups);
         }
@@ -798,19 +811,19 @@ mod tests {
 
         let refused = group.propose(INLINE, Bytes::from(vec![0_u8; ENTRY_BYTES_MAX + 1])).await;
 
-        assert!(matches!(refused, Err(ProposeError::NoRoom)), "{refused:?}");
+        assert!(matches!(refused, Err(ProposeError::NoSpace)), "{refused:?}");
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_removed_leader_steps_down_when_it_learns_of_the_new_leader() {
         let nodes = founded(&LocalNetwork::new(7), 2).await;
         let old = led(&nodes).await;
-        old.led_elsewhere(u64::MAX);
+        old.on_leader_announced(u64::MAX);
         old.propose(INLINE, Bytes::from_static(b"a member goes on")).await.unwrap();
         let left = take_out(&old, &nodes).await;
         let raft_term = led(&left).await.leadership().borrow().raft_term;
 
-        old.led_elsewhere(raft_term);
+        old.on_leader_announced(raft_term);
 
         let mut leadership = old.leadership();
         let ended = leadership.wait_for(|now| !now.leading);
@@ -833,7 +846,8 @@ mod tests {
 
     #[test]
     fn the_successor_is_nearly_caught_up_and_differs_per_group() {
-        let replica = |node, lag| ReplicaStatus { node: NodeId(node), matched: None, lag, silent_for: None };
+        let replica =
+            |node, lag| ReplicaStatus { node: NodeId(node), matched: None, lag, since_contact: None };
         let status = GroupStatus {
             voters: [1, 2, 3, 4].map(NodeId).into(),
             replicas: vec![replica(2, 3), replica(3, 0), replica(4, 2000), replica(5, 0)],

@@ -12,33 +12,33 @@ use openraft::EntryPayload;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, oneshot, watch};
 
-use crate::checkpoints::{self, Dirty};
+use crate::checkpoints::{self, DirtyGroups};
 use crate::codec;
 use crate::config::Config;
-use crate::elections::{self, Asking, Restless, turn};
+use crate::elections::{self, CampaignKind, ElectionTriggers, campaign_rank};
 use crate::error::Error;
 use crate::group::{Group, GroupCore, Stopping};
 use crate::instance::{Configs, Instance, Opening};
 use crate::leadership;
 use crate::machine::ReplicatedMachine;
-use crate::network::{Network, Turns};
+use crate::network::{Network, SnapshotPermits};
 use crate::peers::Peers;
-use crate::proposals::Waiting;
+use crate::proposals::PendingProposals;
 use crate::resting;
-use crate::starting_over::{Overruled, read_floor, stored_vote};
+use crate::starting_over::{DivergedGroups, read_floor, stored_vote};
 use crate::state_machine::{self, Applied, Parts, StateMachine};
 use crate::suspects::Suspects;
-use crate::tasks::{aside, spawn};
+use crate::tasks::{run_blocking, spawn};
 use crate::transport::{Receiver, Transport};
 use crate::types::{Membership, log_id};
 
 /// How this node joins a group. It matters only when the store has no record of the group: an empty log must
 /// not vote unless the group itself is new.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub enum Birth {
+pub enum JoinMode {
     /// The group is new, and these are its initial voters, including this node. Every founder passes the same
     /// set. An existing log is left unchanged.
-    Founding(BTreeSet<NodeId>),
+    Bootstrap(BTreeSet<NodeId>),
     /// The group is new, and this node promised a founder to be an initial voter. The founder supplies the
     /// membership.
     Promised,
@@ -57,12 +57,12 @@ pub struct Groups {
     pub(crate) config: Arc<Config>,
     openraft: Arc<Configs>,
     open: RwLock<HashMap<GroupId, Slot>>,
-    pub(crate) dirty: Arc<Dirty>,
+    pub(crate) dirty: Arc<DirtyGroups>,
     pub(crate) suspects: Arc<Suspects>,
     pub(crate) peers: Arc<Peers>,
-    pub(crate) restless: Arc<Restless>,
-    pub(crate) overruled: Arc<Overruled>,
-    turns: Arc<Turns>,
+    pub(crate) election_triggers: Arc<ElectionTriggers>,
+    pub(crate) diverged_groups: Arc<DivergedGroups>,
+    snapshot_permits: Arc<SnapshotPermits>,
     /// Notified when a group has been opened.
     opened: Notify,
     pub(crate) this: Weak<Self>,
@@ -93,9 +93,9 @@ impl Groups {
             dirty: Arc::default(),
             suspects: Arc::default(),
             peers: Arc::new(Peers::new(config.election_max)),
-            restless: Arc::default(),
-            overruled: Arc::default(),
-            turns: Arc::default(),
+            election_triggers: Arc::default(),
+            diverged_groups: Arc::default(),
+            snapshot_permits: Arc::default(),
             opened: Notify::new(),
             this: Weak::clone(this),
             transfers: Mutex::new(0),
@@ -121,7 +121,7 @@ impl Groups {
         group: GroupId,
         sync: Sync,
         machine: Box<dyn ReplicatedMachine>,
-        birth: Birth,
+        birth: JoinMode,
     ) -> Result<Group, Error> {
         match self.open.write().entry(group) {
             MapEntry::Occupied(_) => return Err(Error::AlreadyOpen(group)),
@@ -143,23 +143,23 @@ impl Groups {
         group: GroupId,
         sync: Sync,
         machine: Box<dyn ReplicatedMachine>,
-        birth: Birth,
+        birth: JoinMode,
     ) -> Result<Group, Error> {
         let volatile = matches!(sync, Sync::Never);
         let log = self.storage.entry_log(group, sync)?;
-        let unborn = self.check_birth(group, &log, &birth)?;
+        let unborn = self.check_stored_state(group, &log, &birth)?;
         let floor = read_floor(&self.storage, group)?;
         let founders = match birth {
             // A replica that was reset is empty, but its group is not new.
-            Birth::Founding(founders)
+            JoinMode::Bootstrap(founders)
                 if log.last().is_none() && log.purged().is_none() && floor.is_none() =>
             {
                 Some(founders)
             }
-            Birth::Founding(_) | Birth::Promised | Birth::Joining | Birth::Existing => None,
+            JoinMode::Bootstrap(_) | JoinMode::Promised | JoinMode::Joining | JoinMode::Existing => None,
         };
         if let Some(founders) = &founders {
-            found(&log, group, self.node, founders)?;
+            bootstrap_log(&log, group, self.node, founders)?;
         }
         let applied = Arc::new(Applied::new());
         let (gone, when_gone) = oneshot::channel();
@@ -172,7 +172,7 @@ impl Groups {
             config: Arc::clone(&self.config),
             shared: Arc::clone(&applied),
             dirty: Arc::clone(&self.dirty),
-            gone,
+            drop_signal: gone,
         })?;
         let network = Network {
             node: self.node,
@@ -183,9 +183,9 @@ impl Groups {
             peers: Arc::clone(&self.peers),
             applied: Arc::clone(&applied),
             members: RwLock::default(),
-            filling: Mutex::default(),
+            catching_up: Mutex::default(),
             sent_from: AtomicU64::new(0),
-            turns: Arc::clone(&self.turns),
+            snapshot_permits: Arc::clone(&self.snapshot_permits),
         };
         let core = Arc::new(GroupCore {
             id: group,
@@ -194,58 +194,58 @@ impl Groups {
             log,
             storage: Arc::clone(&self.storage),
             config: Arc::clone(&self.config),
-            waiting: Arc::new(Waiting::default()),
+            pending_proposals: Arc::new(PendingProposals::default()),
             applied,
             leadership: leadership::channel(),
-            majority_lost: watch::Sender::new(false),
-            majority_lost_since: Mutex::new(None),
-            doubted: AtomicU64::new(0),
-            leader_heard: AtomicU64::new(0),
+            quorum_lost: watch::Sender::new(false),
+            quorum_lost_since: Mutex::new(None),
+            leader_lost_term: AtomicU64::new(0),
+            leader_contact_at: AtomicU64::new(0),
             current_from: AtomicU64::new(0),
-            led_since: AtomicU64::new(0),
-            promise: Mutex::new(None),
-            given_up: AtomicU64::new(0),
-            restless: Arc::clone(&self.restless),
+            leader_known_since: AtomicU64::new(0),
+            granted_vote: Mutex::new(None),
+            abandoned_term: AtomicU64::new(0),
+            election_triggers: Arc::clone(&self.election_triggers),
             peers: Arc::clone(&self.peers),
             stopping: watch::Sender::new(Stopping::No),
-            unborn: AtomicBool::new(unborn),
+            awaiting_first_append: AtomicBool::new(unborn),
             is_volatile: volatile,
-            taken_back: Arc::new(AtomicBool::new(false)),
-            overruled_by: Mutex::new(None),
+            truncated_committed: Arc::new(AtomicBool::new(false)),
+            diverged_from: Mutex::new(None),
             vote_floor: Mutex::new(floor),
-            overruled: Arc::clone(&self.overruled),
+            diverged_groups: Arc::clone(&self.diverged_groups),
             closing: Arc::new(AtomicBool::new(false)),
             transfer: Mutex::new(None),
-            gone: Mutex::new(Some(when_gone)),
+            machine_dropped: Mutex::new(Some(when_gone)),
         });
         core.open(Opening::Started).await?;
-        core.look_whether_filled();
-        self.restless.mark(group);
-        if founders.is_some_and(|founders| turn(&founders, group, self.node) == 0) {
-            core.stand(Asking::Votes);
+        core.clear_vote_floor_if_reached();
+        self.election_triggers.mark(group);
+        if founders.is_some_and(|founders| campaign_rank(&founders, group, self.node) == 0) {
+            core.campaign(CampaignKind::Vote);
         }
         Ok(Group(core))
     }
 
     /// Validates the stored state, and returns whether the replica must stay out of elections for now.
-    fn check_birth(&self, group: GroupId, log: &EntryLog, birth: &Birth) -> Result<bool, Error> {
+    fn check_stored_state(&self, group: GroupId, log: &EntryLog, birth: &JoinMode) -> Result<bool, Error> {
         let vote = stored_vote(group, log)?;
         let applied = state_machine::read_applied_row(&self.storage, group)?.and_then(|row| row.last_log_id);
         let last = log.last().map(log_id);
-        let born = is_born(&self.storage, group)?;
+        let born = is_log_created(&self.storage, group)?;
         if last.is_none() && vote.is_none() && applied.is_none() {
             return match (born, birth) {
-                (true, _) | (false, Birth::Existing) => {
+                (true, _) | (false, JoinMode::Existing) => {
                     tracing::error!(%group, "the group was in this store and its log is gone; refusing to open it");
                     Err(Error::Lost(group))
                 }
-                (false, Birth::Founding(_) | Birth::Promised) => {
+                (false, JoinMode::Bootstrap(_) | JoinMode::Promised) => {
                     // Nothing of the group was ever written here, so this member never voted. The marker is
                     // stored with the first write, so a founder that crashes before it may bootstrap again.
-                    mark_born(log, group);
+                    mark_log_created(log, group);
                     Ok(false)
                 }
-                (false, Birth::Joining) => Ok(true),
+                (false, JoinMode::Joining) => Ok(true),
             };
         }
         // Votes are written before the entries of their term, and entries before the state derived from them.
@@ -278,7 +278,7 @@ impl Groups {
 
     /// Returns the group, waiting briefly for it to open. The first founder to open a group requests votes
     /// from the others, which may be just behind it.
-    pub(crate) async fn group_soon(&self, id: GroupId) -> Option<Group> {
+    pub(crate) async fn wait_for_group(&self, id: GroupId) -> Option<Group> {
         let deadline = tokio::time::Instant::now() + OPENING_WAIT;
         loop {
             let opened = self.opened.notified();
@@ -295,13 +295,13 @@ impl Groups {
         group.stop().await;
         self.open.write().remove(&id);
         // Stops node heartbeats to nodes that shared only this group with this one.
-        self.restless.mark(id);
+        self.election_triggers.mark(id);
     }
 
     /// Stops a group on this node and deletes its data. Also works when it is not open.
     pub async fn remove(&self, id: GroupId) -> Result<(), Error> {
         self.close(id).await;
-        aside(|| self.storage.remove_group_and_row(id, &birth_row(id)))?;
+        run_blocking(|| self.storage.remove_group_and_row(id, &log_marker_row(id)))?;
         Ok(())
     }
 
@@ -356,18 +356,23 @@ impl std::fmt::Debug for Groups {
 
 /// Key of the node row that records that a group's log was created in this store, and whether it was reset
 /// since. Persisted: never change.
-pub(crate) fn birth_row(group: GroupId) -> String {
+pub(crate) fn log_marker_row(group: GroupId) -> String {
     format!("raft/born/{group}")
 }
 
 /// Records, along with the log's first write, that the log was created here, so that its loss is detected.
-pub(crate) fn mark_born(log: &EntryLog, group: GroupId) {
-    log.mark_with_first_write(&birth_row(group), &[1]);
+pub(crate) fn mark_log_created(log: &EntryLog, group: GroupId) {
+    log.mark_with_first_write(&log_marker_row(group), &[1]);
 }
 
 /// Starts the log of a new group with its initial membership. All founders write the same entry, so the
 /// elected one finds it in the others' logs. It is synced with the next write.
-fn found(log: &EntryLog, group: GroupId, node: NodeId, founders: &BTreeSet<NodeId>) -> Result<(), Error> {
+fn bootstrap_log(
+    log: &EntryLog,
+    group: GroupId,
+    node: NodeId,
+    founders: &BTreeSet<NodeId>,
+) -> Result<(), Error> {
     let Some(first) = founders.first().filter(|_| founders.contains(&node)) else {
         return Err(Error::Membership { group, reason: format!("{node} is not one of its founders") });
     };
@@ -385,8 +390,8 @@ fn found(log: &EntryLog, group: GroupId, node: NodeId, founders: &BTreeSet<NodeI
     refused.try_recv().unwrap_or(Ok(())).map_err(Error::from)
 }
 
-fn is_born(storage: &Storage, group: GroupId) -> Result<bool, levee_storage::Error> {
-    Ok(storage.node_row(&birth_row(group))?.is_some_and(|row| !row.is_empty()))
+fn is_log_created(storage: &Storage, group: GroupId) -> Result<bool, levee_storage::Error> {
+    Ok(storage.node_row(&log_marker_row(group))?.is_some_and(|row| !row.is_empty()))
 }
 
 /// How long a vote request waits for its group to open on this node.

@@ -15,7 +15,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use crate::group::{GroupCore, Stopping};
-use crate::instance::Server;
+use crate::instance::ServerMetrics;
 use crate::starting_over::stored_vote;
 use crate::tasks::spawn;
 use crate::types::{Fatal, LeaderId, Raft};
@@ -30,7 +30,7 @@ pub struct Leadership {
     /// This node leads, and its machine holds everything that was committed before its term.
     pub leading: bool,
     /// This node is the leader but has lost its quorum.
-    pub majority_lost: bool,
+    pub quorum_lost: bool,
     /// The number of times this node has become leader. A watcher can otherwise miss a gap between two
     /// leaderships.
     pub epoch: u64,
@@ -41,7 +41,7 @@ pub(crate) fn follow(core: &Arc<GroupCore>, raft: &Raft) -> JoinHandle<()> {
     let mut server = raft.server_metrics();
     let all = raft.metrics();
     let mut own = core.applied.own.subscribe();
-    let mut majority = core.majority_lost.subscribe();
+    let mut majority = core.quorum_lost.subscribe();
     let core = Arc::downgrade(core);
     spawn("leadership", async move {
         loop {
@@ -74,31 +74,31 @@ fn stopped(core: &Weak<GroupCore>, fatal: Option<Fatal>) {
     }
     // The conflicting entries were not yet known to be committed when the leader's entries arrived.
     if group.is_volatile
-        && group.taken_back.load(Ordering::Acquire)
+        && group.truncated_committed.load(Ordering::Acquire)
         && let Ok(Some(vote)) = stored_vote(group.id, &group.log)
     {
-        group.overrule(&vote);
+        group.mark_diverged(&vote);
     }
-    group.ended();
+    group.mark_stopped();
 }
 
 impl GroupCore {
     /// Marks the group as stopped on this node and fails its pending proposals.
-    pub(crate) fn ended(&self) {
+    pub(crate) fn mark_stopped(&self) {
         self.stopping.send_replace(Stopping::Stopped);
         self.set_leadership(Leadership::default());
-        self.waiting.release_all(None);
+        self.pending_proposals.release_all(None);
     }
 }
 
-fn leadership(server: &Server, own: Option<&LeaderId>, majority_lost: bool) -> Leadership {
+fn leadership(server: &ServerMetrics, own: Option<&LeaderId>, majority_lost: bool) -> Leadership {
     let leader_id = server.vote.leader_id();
     let leads = server.state == ServerState::Leader;
     Leadership {
         leader: server.current_leader.filter(|_| !(leads && majority_lost)),
         raft_term: leader_id.term,
         leading: leads && !majority_lost && own == Some(leader_id),
-        majority_lost: leads && majority_lost,
+        quorum_lost: leads && majority_lost,
         epoch: 0,
     }
 }

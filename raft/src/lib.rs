@@ -39,11 +39,11 @@ mod pb {
 pub use config::Config;
 pub use error::{Error, ProposeError};
 pub use group::{Group, GroupStatus, ReplicaStatus};
-pub use groups::{Birth, Groups};
+pub use groups::{Groups, JoinMode};
 pub use leadership::Leadership;
 pub use machine::{CommittedEntry, ReplicatedMachine, Reply};
-pub use outbox::{Haste, Outbox};
-pub use proposals::{Outcome, Proposal, Then};
+pub use outbox::{Outbox, Urgency};
+pub use proposals::{Outcome, Proposal, ProposalCallback};
 pub use read_index::ReadIndex;
 pub use state_machine::APPLIED_ROW_KIND;
 pub use transport::{AddressBook, GrpcTransport, LocalNetwork, LocalTransport, RaftService, Transport};

@@ -24,8 +24,8 @@ use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use parking_lot::Mutex;
 
 use crate::codec;
-use crate::state_machine::watched;
-use crate::tasks::aside;
+use crate::state_machine::write_completion;
+use crate::tasks::run_blocking;
 use crate::types::{Entry, LogId, TypeConfig, Vote, log_id, stored_log_id};
 
 /// The log of one group. Clones share it; openraft reads through clones.
@@ -38,7 +38,7 @@ pub(crate) struct LogStore {
     read_bytes: usize,
     closing: Arc<AtomicBool>,
     /// Set when a leader requested the truncation of committed entries.
-    taken_back: Arc<AtomicBool>,
+    truncated_committed: Arc<AtomicBool>,
 }
 
 /// Called with the result of an append.
@@ -47,7 +47,7 @@ trait Written: FnOnce(Result<(), Error>) + Send + 'static {}
 impl<F: FnOnce(Result<(), Error>) + Send + 'static> Written for F {}
 
 /// Interval between retries of an append while the disk is full.
-const ROOM_RETRY: Duration = Duration::from_millis(200);
+const DISK_FULL_RETRY: Duration = Duration::from_millis(200);
 
 impl LogStore {
     pub(crate) fn new(
@@ -58,22 +58,22 @@ impl LogStore {
         closing: Arc<AtomicBool>,
         taken_back: Arc<AtomicBool>,
     ) -> Self {
-        Self { group, storage, log, read_bytes, closing, taken_back }
+        Self { group, storage, log, read_bytes, closing, truncated_committed: taken_back }
     }
 
     /// Appends, and waits first if the disk is full.
-    async fn append_when_room(
+    async fn append_when_space(
         &self,
         entries: Vec<LogEntry>,
         callback: impl Written,
     ) -> Result<(), io::Error> {
-        let Err(mut callback) = self.append_if_room(entries.clone(), callback) else { return Ok(()) };
+        let Err(mut callback) = self.append_if_space(entries.clone(), callback) else { return Ok(()) };
         // Proposals and appends from leaders are normally rejected earlier; those that slip through wait
         // here. The group stalls meanwhile, and another node takes over leadership if it can.
         tracing::warn!(group = %self.group, "the disk is full; log appends wait for space");
         while !self.closing.load(Ordering::Acquire) {
-            tokio::time::sleep(ROOM_RETRY).await;
-            match self.append_if_room(entries.clone(), callback) {
+            tokio::time::sleep(DISK_FULL_RETRY).await;
+            match self.append_if_space(entries.clone(), callback) {
                 Ok(()) => return Ok(()),
                 Err(back) => callback = back,
             }
@@ -85,26 +85,26 @@ impl LogStore {
     /// lost block, so the blocks must be durable too: an empty checkpoint syncs them, off the writer's
     /// thread.
     async fn sync(&self) -> Result<(), Error> {
-        let (done, blocks_synced) = watched();
-        aside(|| self.storage.checkpoint(self.group, Batch::new(), done));
+        let (done, blocks_synced) = write_completion();
+        run_blocking(|| self.storage.checkpoint(self.group, Batch::new(), done));
         blocks_synced.await?;
-        let (done, entries_synced) = watched();
-        aside(|| self.storage.submit(Batch::new(), Durability::Synced, done));
+        let (done, entries_synced) = write_completion();
+        run_blocking(|| self.storage.submit(Batch::new(), Durability::Synced, done));
         entries_synced.await
     }
 
     /// Appends unless the disk is full, in which case it returns the callback.
-    fn append_if_room<F: Written>(&self, entries: Vec<LogEntry>, callback: F) -> Result<(), F> {
+    fn append_if_space<F: Written>(&self, entries: Vec<LogEntry>, callback: F) -> Result<(), F> {
         let refused = Arc::new(Mutex::new(None));
         let when_refused = Arc::clone(&refused);
         // A slow disk must block only this group, not the others.
-        self.log.append_aside(
+        self.log.append_with_blocking(
             entries,
             Box::new(move |result| match result {
                 Err(Error::DiskFull { .. }) => *when_refused.lock() = Some(callback),
                 result => callback(result),
             }),
-            &|wait| aside(wait),
+            &|wait| run_blocking(wait),
         );
         // A disk-full rejection is reported before the call returns, and changes nothing.
         refused.lock().take().map_or(Ok(()), Err)
@@ -153,7 +153,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
         R: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
         let (from, to) = self.bounds(&range);
-        let pieces = Pieces { store: self.clone(), next: from, to, ready: Vec::new().into_iter() };
+        let pieces = ChunkedReader { store: self.clone(), next: from, to, ready: Vec::new().into_iter() };
         futures::stream::unfold(
             pieces,
             |mut pieces| async move { pieces.next().map(|entry| (entry, pieces)) },
@@ -188,14 +188,14 @@ impl RaftLogReader<TypeConfig> for LogStore {
 }
 
 /// Reads a range in chunks.
-struct Pieces {
+struct ChunkedReader {
     store: LogStore,
     next: u64,
     to: u64,
     ready: std::vec::IntoIter<Entry>,
 }
 
-impl Pieces {
+impl ChunkedReader {
     fn next(&mut self) -> Option<Result<Entry, io::Error>> {
         if let Some(entry) = self.ready.next() {
             return Some(Ok(entry));
@@ -236,7 +236,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
-        let (done, saved) = watched();
+        let (done, saved) = write_completion();
         self.log.save_vote(codec::encode_vote(vote), done);
         saved.await.map_err(io::Error::other)
     }
@@ -266,15 +266,15 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let changes_members = |entry: &LogEntry| entry.kind == MEMBERSHIP && entry.id.index > 0;
         if self.log.sync() == Sync::Always || !entries.iter().any(changes_members) {
             return self
-                .append_when_room(entries, move |written| {
+                .append_when_space(entries, move |written| {
                     callback.io_completed(written.map_err(io::Error::other))
                 })
                 .await;
         }
         // openraft takes a reported append to cover all earlier ones, so no later one may start before this
         // is durable.
-        let (done, written) = watched();
-        self.append_when_room(entries, done).await?;
+        let (done, written) = write_completion();
+        self.append_when_space(entries, done).await?;
         written.await.map_err(io::Error::other)?;
         self.sync().await.map_err(io::Error::other)?;
         callback.io_completed(Ok(()));
@@ -285,7 +285,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         tracing::debug!(group = %self.group, after = ?last.as_ref().map(|id| id.index), "truncating conflicting log entries");
         let truncated = self.log.truncate_after(last.map(|id| id.index));
         if matches!(truncated, Err(Error::Committed { .. })) {
-            self.taken_back.store(true, Ordering::Release);
+            self.truncated_committed.store(true, Ordering::Release);
         }
         truncated.map_err(io::Error::other)
     }

@@ -18,21 +18,21 @@ pub(crate) enum Kind {
     /// A leadership transfer to another member.
     Transfer = 4,
     /// Starts a snapshot transfer with the leader's vote, the approximate size and the snapshot metadata.
-    /// Response: a transfer id, or [`NO_ROOM`].
+    /// Response: a transfer id, or [`SNAPSHOT_DECLINED`].
     SnapshotBegin = 5,
     /// A snapshot chunk, in the payload.
     SnapshotChunk = 6,
     /// Completes and installs the snapshot. Response: the receiver's vote.
     SnapshotEnd = 7,
     /// A node heartbeat. Response: empty, or the node's disk shortage level and unreadable groups.
-    Beat = 8,
+    NodeHeartbeat = 8,
     /// The response to a failed request.
     Failed = 255,
 }
 
 /// Sent instead of a transfer id: the snapshot does not fit on the receiver's disk now, or the group has
 /// stopped there.
-pub(crate) const NO_ROOM: u64 = 0;
+pub(crate) const SNAPSHOT_DECLINED: u64 = 0;
 
 impl Kind {
     pub(crate) fn parse(kind: u8) -> Option<Self> {
@@ -44,7 +44,7 @@ impl Kind {
             Self::SnapshotBegin,
             Self::SnapshotChunk,
             Self::SnapshotEnd,
-            Self::Beat,
+            Self::NodeHeartbeat,
             Self::Failed,
         ]
         .into_iter()
@@ -69,7 +69,7 @@ impl Failure {
     }
 }
 
-pub(crate) fn answer(group: GroupId, kind: Kind, head: Bytes) -> Frame {
+pub(crate) fn response_frame(group: GroupId, kind: Kind, head: Bytes) -> Frame {
     Frame { group, kind: kind as u8, head, payloads: Vec::new() }
 }
 
@@ -92,6 +92,6 @@ mod tests {
         let frame = Failure::frame(GroupId(7), &"not open here");
 
         assert_eq!(Failure::of(&frame), Some(Failure("not open here".to_owned())));
-        assert_eq!(Failure::of(&answer(GroupId(7), Kind::Vote, Bytes::new())), None);
+        assert_eq!(Failure::of(&response_frame(GroupId(7), Kind::Vote, Bytes::new())), None);
     }
 }

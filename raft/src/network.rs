@@ -24,16 +24,16 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
-use crate::codec::{self, AT_REST, LeaderView, Malformed, Writer as _};
-use crate::commits::CommitsAlong;
+use crate::codec::{self, LEADER_QUIESCED, LeaderView, Malformed, Writer as _};
+use crate::commits::CommitPiggyback;
 use crate::config::Config;
-use crate::elections::beat;
-use crate::instance::Server;
-use crate::messages::{Failure, Kind, NO_ROOM};
+use crate::elections::heartbeat_frame;
+use crate::instance::ServerMetrics;
+use crate::messages::{Failure, Kind, SNAPSHOT_DECLINED};
 use crate::peers::Peers;
-use crate::state_machine::{Applied, Floors, SnapshotData};
+use crate::state_machine::{Applied, PurgeBounds, SnapshotData};
 use crate::suspects::Suspects;
-use crate::transport::{Answer, Frame, Lane, Transport, TransportError};
+use crate::transport::{Frame, Lane, ResponseFuture, Transport, TransportError};
 use crate::types::{
     AppendRequest, AppendResponse, LogId, SnapshotMeta, TypeConfig, Vote, VoteRequest, VoteResponse,
     has_later_commit,
@@ -54,44 +54,44 @@ pub(crate) struct Network {
     /// openraft's view of the membership; `None` until the first instance runs.
     pub(crate) members: RwLock<Option<Members>>,
     /// Followers that are far behind, or were sent a snapshot, and have not caught up since.
-    pub(crate) filling: Mutex<BTreeMap<NodeId, Filling>>,
+    pub(crate) catching_up: Mutex<BTreeMap<NodeId, CatchUp>>,
     /// Entries before this index are about to be purged and are no longer sent. Otherwise openraft would
     /// retain them for as long as a follower that needs them responds.
     pub(crate) sent_from: AtomicU64,
-    pub(crate) turns: Arc<Turns>,
+    pub(crate) snapshot_permits: Arc<SnapshotPermits>,
 }
 
 /// Limits concurrent snapshot transfers per target node, across all groups of this node: a node that returns
 /// empty needs a snapshot of each. Small snapshots, flagged in the key, have separate permits.
 #[derive(Debug, Default)]
-pub(crate) struct Turns(Mutex<BTreeMap<(NodeId, bool), Arc<Semaphore>>>);
+pub(crate) struct SnapshotPermits(Mutex<BTreeMap<(NodeId, bool), Arc<Semaphore>>>);
 
-impl Turns {
+impl SnapshotPermits {
     fn of(&self, group: GroupId, target: NodeId, bytes: u64) -> Arc<Semaphore> {
         if group == GroupId::META {
             // The meta group never waits, because only it tells the node which other groups to hold.
             return Arc::new(Semaphore::new(1));
         }
         let mut turns = self.0.lock();
-        let turn = turns.entry((target, bytes <= SHORT_BYTES));
-        Arc::clone(turn.or_insert_with(|| Arc::new(Semaphore::new(SNAPSHOTS_AT_ONCE))))
+        let turn = turns.entry((target, bytes <= SMALL_SNAPSHOT_BYTES));
+        Arc::clone(turn.or_insert_with(|| Arc::new(Semaphore::new(CONCURRENT_SNAPSHOTS_MAX))))
     }
 }
 
 /// The catch-up state of a follower that is far behind or receives a snapshot.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Filling {
+pub(crate) struct CatchUp {
     /// Last index of the snapshot; 0 if none is sent.
     snapshot: u64,
     /// Bytes of log retained when the snapshot had arrived, or when the follower was found to be far behind.
     kept: Option<u64>,
 }
 
-type Members = openraft::alias::WatchReceiverOf<TypeConfig, Server>;
+type Members = openraft::alias::WatchReceiverOf<TypeConfig, ServerMetrics>;
 
 impl Network {
     /// Sets the source of the membership for a new instance.
-    pub(crate) fn meet(&self, members: Members) {
+    pub(crate) fn watch_members(&self, members: Members) {
         *self.members.write() = Some(members);
         // The new instance starts from the log as it is now.
         self.sent_from.store(0, Ordering::Relaxed);
@@ -104,21 +104,26 @@ impl Network {
     /// `followers` maps the live followers to their matched index. One that has reached `floors.forced` needs
     /// no special treatment. One that keeps falling behind is not waited for, which bounds the log. Nor is
     /// one that needs `purged` entries, until its snapshot begins.
-    pub(crate) fn filled_to(&self, floors: Floors, purged: u64, followers: &BTreeMap<NodeId, u64>) -> u64 {
+    pub(crate) fn catch_up_purge_limit(
+        &self,
+        floors: PurgeBounds,
+        purged: u64,
+        followers: &BTreeMap<NodeId, u64>,
+    ) -> u64 {
         let (near, kept_now) = (floors.forced, floors.unpurged_bytes);
-        let mut filling = self.filling.lock();
+        let mut filling = self.catching_up.lock();
         for (node, _) in followers.iter().filter(|(_, position)| (purged..near).contains(*position)) {
-            filling.entry(*node).or_insert(Filling { snapshot: 0, kept: Some(kept_now) });
+            filling.entry(*node).or_insert(CatchUp { snapshot: 0, kept: Some(kept_now) });
         }
         let mut filled_to = u64::MAX;
-        filling.retain(|node, Filling { snapshot, kept }| {
+        filling.retain(|node, CatchUp { snapshot, kept }| {
             let Some(position) = followers.get(node).copied() else { return false };
             if position >= *snapshot {
                 if position >= near {
                     return false;
                 }
                 let kept_max = KEPT_GROWTH_MAX.saturating_mul(*kept.get_or_insert(kept_now));
-                if kept_now > kept_max.max(floors.snapshot_bytes / KEPT_PART) {
+                if kept_now > kept_max.max(floors.snapshot_bytes / SNAPSHOT_TO_LOG_RATIO) {
                     return true;
                 }
             }
@@ -152,31 +157,31 @@ pub(crate) struct Link {
     network: Arc<Network>,
     target: NodeId,
     /// A snapshot permit, held while openraft reads a fresh snapshot.
-    turn: Option<OwnedSemaphorePermit>,
+    snapshot_permit: Option<OwnedSemaphorePermit>,
     /// The backoff after the peer last rejected a snapshot.
-    pause: Duration,
-    said: Arc<Mutex<Said>>,
+    snapshot_backoff: Duration,
+    follower_acks: Arc<Mutex<FollowerAcks>>,
 }
 
 /// A follower's responses about its log during one leadership.
 #[derive(Debug, Default)]
-struct Said {
+struct FollowerAcks {
     /// The last entry that it acknowledged.
-    has: Option<LogId>,
+    acknowledged: Option<LogId>,
     /// The acknowledged entry that it last reported missing, and how many times in a row it did.
     lost: Option<(LogId, u32)>,
 }
 
-impl Said {
+impl FollowerAcks {
     /// Records a response. Returns how many times in a row the follower has reported this acknowledged entry
     /// missing.
-    fn hear(&mut self, result: &StreamAppendResult<TypeConfig>) -> u32 {
+    fn record(&mut self, result: &StreamAppendResult<TypeConfig>) -> u32 {
         match result {
             Ok(last) => {
-                *self = Self { has: self.has.max(*last), lost: None };
+                *self = Self { acknowledged: self.acknowledged.max(*last), lost: None };
                 0
             }
-            Err(StreamAppendError::Conflict(entry)) if Some(*entry) <= self.has => {
+            Err(StreamAppendError::Conflict(entry)) if Some(*entry) <= self.acknowledged => {
                 let before = self.lost.filter(|(lost, _)| lost == entry).map_or(0, |(_, times)| times);
                 let times = before.saturating_add(1);
                 self.lost = Some((*entry, times));
@@ -191,22 +196,33 @@ impl Said {
 impl Link {
     pub(crate) fn new(network: &Arc<Network>, target: NodeId) -> Self {
         let (network, said) = (Arc::clone(network), Arc::default());
-        Self { network, target, turn: None, pause: Duration::ZERO, said }
+        Self { network, target, snapshot_permit: None, snapshot_backoff: Duration::ZERO, follower_acks: said }
     }
 
     /// Clones the link for a concurrent request.
-    fn again(&self) -> Self {
-        let (network, said) = (Arc::clone(&self.network), Arc::clone(&self.said));
-        Self { network, target: self.target, turn: None, pause: Duration::ZERO, said }
+    fn share(&self) -> Self {
+        let (network, said) = (Arc::clone(&self.network), Arc::clone(&self.follower_acks));
+        Self {
+            network,
+            target: self.target,
+            snapshot_permit: None,
+            snapshot_backoff: Duration::ZERO,
+            follower_acks: said,
+        }
     }
 
-    fn call(&self, lane: Lane, kind: Kind, head: Bytes, payloads: Vec<Bytes>) -> Answer {
+    fn call(&self, lane: Lane, kind: Kind, head: Bytes, payloads: Vec<Bytes>) -> ResponseFuture {
         let frame = Frame { group: self.network.group, kind: kind as u8, head, payloads };
         self.network.transport.call(self.target, lane, frame)
     }
 
     /// Awaits the response to a call.
-    async fn answer(&self, answer: Answer, action: RPCTypes, timeout: Duration) -> Result<Bytes, RpcError> {
+    async fn await_response(
+        &self,
+        answer: ResponseFuture,
+        action: RPCTypes,
+        timeout: Duration,
+    ) -> Result<Bytes, RpcError> {
         let frame = match tokio::time::timeout(timeout, answer).await {
             Ok(Ok(frame)) => frame,
             Ok(Err(error @ (TransportError::Disconnected | TransportError::Full))) => {
@@ -216,7 +232,7 @@ impl Link {
                 return Err(Timeout { action, id: self.network.node, target: self.target, timeout }.into());
             }
         };
-        self.network.peers.heard(self.target);
+        self.network.peers.record_contact(self.target);
         match Failure::of(&frame) {
             None => Ok(frame.head),
             Some(failure) => Err(Unreachable::new(&failure).into()),
@@ -229,7 +245,7 @@ impl Link {
         &self,
         request: AppendRequest,
     ) -> impl Future<Output = Result<StreamAppendResult<TypeConfig>, RpcError>> + Send + use<> {
-        let link = self.again();
+        let link = self.share();
         let previous = request.prev_log_id;
         let last = request.entries.last().map(|entry| entry.log_id).or(previous);
         let sent_from = self.network.sent_from.load(Ordering::Relaxed);
@@ -243,7 +259,8 @@ impl Link {
                 let applied = &self.network.applied;
                 // Without a running instance, only a quiesced leader sends appends.
                 let is_running = applied.running.load(Ordering::Acquire);
-                let applied_next = if is_running { applied.next.load(Ordering::Acquire) } else { AT_REST };
+                let applied_next =
+                    if is_running { applied.next.load(Ordering::Acquire) } else { LEADER_QUIESCED };
                 let (head, payloads) = codec::encode_append(request, LeaderView { as_voter, applied_next });
                 self.call(Lane::Log, Kind::Append, head, payloads)
             })
@@ -253,11 +270,12 @@ impl Link {
                 Ok(answer) => answer,
                 Err(reason) => return Err(Unreachable::from_string(reason).into()),
             };
-            let head =
-                link.answer(answer, RPCTypes::AppendEntries, link.network.config.append_timeout).await?;
+            let head = link
+                .await_response(answer, RPCTypes::AppendEntries, link.network.config.append_timeout)
+                .await?;
             let response = codec::decode_append_response(&head).map_err(malformed)?;
             let result = append_result(response, previous, last)?;
-            link.hear(&result).await;
+            link.throttle_lost_entries(&result).await;
             Ok(result)
         }
     }
@@ -265,8 +283,8 @@ impl Link {
     /// Delays the response of a follower that lacks an entry that it had acknowledged. In unsynced groups
     /// openraft backtracks and probes an earlier entry next. In synced groups it would resend the same
     /// request in a tight loop.
-    async fn hear(&self, result: &StreamAppendResult<TypeConfig>) {
-        let times = self.said.lock().hear(result);
+    async fn throttle_lost_entries(&self, result: &StreamAppendResult<TypeConfig>) {
+        let times = self.follower_acks.lock().record(result);
         if times < 2 {
             return;
         }
@@ -278,35 +296,36 @@ impl Link {
                 self.target
             );
         }
-        tokio::time::sleep(LOST_LOOK).await;
+        tokio::time::sleep(LOST_ENTRIES_RETRY).await;
     }
 
     /// Whether the node is alive. Probes it if there was no recent contact.
-    async fn is_there(&self) -> bool {
-        if self.network.peers.lives(self.target) {
+    async fn is_reachable(&self) -> bool {
+        if self.network.peers.is_alive(self.target) {
             return true;
         }
-        let head = self.network.peers.own_beat(&[]);
-        let answer = self.network.transport.call(self.target, Lane::Log, beat(head));
+        let head = self.network.peers.encode_heartbeat(&[]);
+        let answer = self.network.transport.call(self.target, Lane::Log, heartbeat_frame(head));
         let limit = self.network.config.election_max;
-        self.answer(answer, RPCTypes::InstallSnapshot, limit).await.is_ok()
+        self.await_response(answer, RPCTypes::InstallSnapshot, limit).await.is_ok()
     }
 
     async fn request_vote(&self, kind: Kind, request: VoteRequest) -> Result<VoteResponse, RpcError> {
         let head = codec::encode_vote_request(&request, self.network.suspects.any());
         let answer = self.call(Lane::Log, kind, head, Vec::new());
-        let head = self.answer(answer, RPCTypes::Vote, self.network.config.election_max).await?;
+        let head = self.await_response(answer, RPCTypes::Vote, self.network.config.election_max).await?;
         codec::decode_vote_response(&head).map_err(malformed)
     }
 
-    /// Announces a snapshot. Returns the transfer id, or [`NO_ROOM`].
+    /// Announces a snapshot. Returns the transfer id, or [`SNAPSHOT_DECLINED`].
     async fn begin_snapshot(&self, vote: &Vote, meta: &SnapshotMeta, bytes: u64) -> Result<u64, RpcError> {
         let mut head = BytesMut::new();
         head.put_vote(vote);
         head.put_number(bytes);
         head.extend_from_slice(&codec::encode_meta(meta));
         let begun = self.call(Lane::Bulk, Kind::SnapshotBegin, head.freeze(), Vec::new());
-        let begun = self.answer(begun, RPCTypes::InstallSnapshot, self.network.config.snapshot_timeout);
+        let begun =
+            self.await_response(begun, RPCTypes::InstallSnapshot, self.network.config.snapshot_timeout);
         codec::Reader::new(&begun.await?).number().map_err(malformed)
     }
 
@@ -319,7 +338,7 @@ impl Link {
         let mut under_way = futures::stream::FuturesUnordered::new();
         let mut count = 0;
         loop {
-            let (back, chunk) = read_aside(reader, |reader| reader.next()).await?;
+            let (back, chunk) = read_blocking(reader, |reader| reader.next()).await?;
             reader = back;
             let Some(chunk) = chunk else { break };
             let chunk = chunk.map_err(|error| NetworkError::new(&error))?;
@@ -328,7 +347,7 @@ impl Link {
             head.put_number(count);
             count += 1;
             let sent = self.call(Lane::Bulk, Kind::SnapshotChunk, head.freeze(), vec![chunk]);
-            under_way.push(self.answer(sent, RPCTypes::InstallSnapshot, timeout));
+            under_way.push(self.await_response(sent, RPCTypes::InstallSnapshot, timeout));
             if under_way.len() >= self.network.config.snapshot_chunks_in_flight.max(1)
                 && let Some(acknowledged) = under_way.next().await
             {
@@ -342,13 +361,13 @@ impl Link {
         head.put_number(transfer);
         head.put_number(count);
         let installed = self.call(Lane::Bulk, Kind::SnapshotEnd, head.freeze(), Vec::new());
-        let installed = self.answer(installed, RPCTypes::InstallSnapshot, timeout).await?;
+        let installed = self.await_response(installed, RPCTypes::InstallSnapshot, timeout).await?;
         Ok(SnapshotResponse::new(codec::decode_vote(&installed).map_err(malformed)?))
     }
 }
 
 /// Reads a snapshot on the blocking pool, so that disk I/O does not stall this thread's other tasks.
-async fn read_aside<T: Send + 'static>(
+async fn read_blocking<T: Send + 'static>(
     mut reader: Box<SnapshotReader>,
     read: impl FnOnce(&mut SnapshotReader) -> T + Send + 'static,
 ) -> Result<(Box<SnapshotReader>, T), RpcError> {
@@ -361,28 +380,28 @@ async fn read_aside<T: Send + 'static>(
 
 /// Maximum concurrent snapshot transfers from this node to one other node. Each has a few chunks in flight.
 /// The chunks from all nodes must not fill the receiver's disk queue, which its log appends share.
-const SNAPSHOTS_AT_ONCE: usize = 2;
+const CONCURRENT_SNAPSHOTS_MAX: usize = 2;
 /// Snapshots up to this size do not queue behind larger ones, which may take hours.
-const SHORT_BYTES: u64 = 64 << 20;
+const SMALL_SNAPSHOT_BYTES: u64 = 64 << 20;
 /// A follower counts as not catching up once the retained log has grown by this factor since it was found to
 /// be far behind, or since its snapshot arrived. So a follower that stays behind after a snapshot gets the
 /// next one after three times as long as that one took.
 const KEPT_GROWTH_MAX: u64 = 4;
 /// A follower also gets no snapshot until the retained log reaches the snapshot size divided by this, so more
 /// log is retained for a large stream.
-const KEPT_PART: u64 = 4;
+const SNAPSHOT_TO_LOG_RATIO: u64 = 4;
 /// Interval between probes of an unreachable node that needs a snapshot.
-const AWAY_LOOK: Duration = Duration::from_millis(500);
+const UNREACHABLE_RETRY: Duration = Duration::from_millis(500);
 /// Interval between snapshot offers to a node that lacked the disk space.
-const ROOM_LOOK: Duration = Duration::from_secs(5);
+const NO_SPACE_RETRY: Duration = Duration::from_secs(5);
 /// Initial backoff after a node rejected a snapshot; its group may be about to open. Doubles each time, up to
-/// [`ROOM_LOOK`].
-const REFUSED_LOOK: Duration = Duration::from_millis(50);
+/// [`NO_SPACE_RETRY`].
+const REJECTED_RETRY: Duration = Duration::from_millis(50);
 /// Interval between resends to a node that has lost entries that it acknowledged.
-const LOST_LOOK: Duration = Duration::from_secs(5);
+const LOST_ENTRIES_RETRY: Duration = Duration::from_secs(5);
 /// Each offer reads the snapshot again to measure its size. The backoff is at least this multiple of the time
 /// that took.
-const ROOM_LOOK_SHARE: u32 = 20;
+const READ_TIME_BACKOFF_FACTOR: u32 = 20;
 
 fn malformed(error: Malformed) -> RpcError {
     NetworkError::new(&error).into()
@@ -418,9 +437,9 @@ impl RaftNetworkV2<TypeConfig> for Link {
     where
         S: Stream<Item = AppendRequest> + OptionalSend + Unpin + 'static,
     {
-        let link = self.again();
+        let link = self.share();
         let in_flight = self.network.config.appends_in_flight.max(1);
-        let input = CommitsAlong::new(input, self.network.config.commit_delay);
+        let input = CommitPiggyback::new(input, self.network.config.commit_delay);
         // `buffered` polls the requests in order and yields the results in order.
         let results: BoxStream<'s, _> =
             Box::pin(input.map(move |request| Self::append(&link, request)).buffered(in_flight));
@@ -443,16 +462,16 @@ impl RaftNetworkV2<TypeConfig> for Link {
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let end = snapshot.meta.last_log_id.map_or(0, |last| last.index);
-        self.network.filling.lock().insert(self.target, Filling { snapshot: end, kept: None });
+        self.network.catching_up.lock().insert(self.target, CatchUp { snapshot: end, kept: None });
         let sending: Pin<Box<dyn Future<Output = _> + Send + '_>> = Box::pin(async {
-            let turn = self.turn.take();
-            if !self.is_there().await {
+            let turn = self.snapshot_permit.take();
+            if !self.is_reachable().await {
                 drop(turn);
                 // An open snapshot keeps the store from deleting files. A newer one is taken when the node is
                 // back.
                 drop(snapshot);
-                while !self.is_there().await {
-                    tokio::time::sleep(AWAY_LOOK).await;
+                while !self.is_reachable().await {
+                    tokio::time::sleep(UNREACHABLE_RETRY).await;
                 }
                 return Err(Unreachable::from_string("the server was unreachable").into());
             }
@@ -460,39 +479,39 @@ impl RaftNetworkV2<TypeConfig> for Link {
             let SnapshotData::Outgoing(reader) = snapshot.snapshot else {
                 return Err(NetworkError::from_string("a snapshot without content").into());
             };
-            let (reader, bytes) = read_aside(reader, |reader| reader.bytes()).await?;
+            let (reader, bytes) = read_blocking(reader, |reader| reader.bytes()).await?;
             let bytes = bytes.map_err(|error| NetworkError::new(&error))?;
             let reading = begun.elapsed();
             let (group, target) = (self.network.group, self.target);
-            let turns = self.network.turns.of(group, target, bytes);
+            let turns = self.network.snapshot_permits.of(group, target, bytes);
             let Some(turn) = turn.or_else(|| Arc::clone(&turns).try_acquire_owned().ok()) else {
                 // While waiting for a permit, the snapshot would pin files and the log, and become stale.
                 drop(reader);
-                self.network.filling.lock().remove(&target);
+                self.network.catching_up.lock().remove(&target);
                 let since = Instant::now();
-                self.turn = turns.acquire_owned().await.ok();
+                self.snapshot_permit = turns.acquire_owned().await.ok();
                 // After a timeout openraft reads the next snapshot without a backoff.
                 let (id, action, timeout) = (self.network.node, RPCTypes::InstallSnapshot, since.elapsed());
                 return Err(RpcError::Timeout(Timeout { action, id, target, timeout }));
             };
             let (pause, error) = match self.begin_snapshot(&vote, &snapshot.meta, bytes).await {
-                Ok(NO_ROOM) => {
+                Ok(SNAPSHOT_DECLINED) => {
                     let error = Unreachable::from_string("the server cannot accept a snapshot now");
-                    (ROOM_LOOK, RpcError::Unreachable(error))
+                    (NO_SPACE_RETRY, RpcError::Unreachable(error))
                 }
                 Ok(transfer) => {
                     tracing::info!(%group, %target, meta = %snapshot.meta, "sending a snapshot");
                     return self.send_snapshot(transfer, reader).await;
                 }
                 Err(error) => {
-                    self.pause = (2 * self.pause).clamp(REFUSED_LOOK, ROOM_LOOK);
-                    (self.pause, error)
+                    self.snapshot_backoff = (2 * self.snapshot_backoff).clamp(REJECTED_RETRY, NO_SPACE_RETRY);
+                    (self.snapshot_backoff, error)
                 }
             };
             // Until the node accepts a snapshot, retain little for it and release the permit to other groups.
             drop((turn, reader));
-            self.network.filling.lock().remove(&target);
-            tokio::time::sleep(pause.max(reading * ROOM_LOOK_SHARE)).await;
+            self.network.catching_up.lock().remove(&target);
+            tokio::time::sleep(pause.max(reading * READ_TIME_BACKOFF_FACTOR)).await;
             Err(error)
         });
         match futures::future::select(sending, Box::pin(cancel)).await {
@@ -512,7 +531,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
         head.put_log_id_option(request.last_log_id());
         let answer = self.call(Lane::Log, Kind::Transfer, head.freeze(), Vec::new());
         // The target waits for its log to be flushed before it responds.
-        self.answer(answer, RPCTypes::TransferLeader, self.network.config.election_max * 2).await?;
+        self.await_response(answer, RPCTypes::TransferLeader, self.network.config.election_max * 2).await?;
         Ok(Ok(()))
     }
 }
@@ -540,9 +559,9 @@ mod tests {
             peers: Arc::new(Peers::new(Duration::from_secs(60))),
             applied: Arc::new(Applied::new()),
             members: RwLock::default(),
-            filling: Mutex::default(),
+            catching_up: Mutex::default(),
             sent_from: AtomicU64::new(0),
-            turns: Arc::default(),
+            snapshot_permits: Arc::default(),
         })
     }
 
@@ -550,14 +569,14 @@ mod tests {
     fn the_log_is_retained_for_a_lagging_follower_until_it_has_grown_fourfold() {
         let network = network(LocalNetwork::new(7).transport(NodeId(1)));
         let filled_to = |position, forced, unpurged_bytes| {
-            let floors = Floors {
+            let floors = PurgeBounds {
                 checkpointed: forced,
                 ordinary: forced,
                 forced,
                 unpurged_bytes,
                 snapshot_bytes: 1604,
             };
-            network.filled_to(floors, 10, &BTreeMap::from([(FOLLOWER, position)]))
+            network.catch_up_purge_limit(floors, 10, &BTreeMap::from([(FOLLOWER, position)]))
         };
 
         assert_eq!(filled_to(50, 40, 100), u64::MAX, "it is not far behind");
@@ -567,7 +586,7 @@ mod tests {
         assert_eq!(filled_to(90, 500, 402), u64::MAX, "it does not catch up");
 
         // It then gets a snapshot, and needs the entries after that.
-        network.filling.lock().insert(FOLLOWER, Filling { snapshot: 600, kept: None });
+        network.catching_up.lock().insert(FOLLOWER, CatchUp { snapshot: 600, kept: None });
         assert_eq!(filled_to(90, 800, 200), 600);
         assert_eq!(filled_to(600, 900, 300), 600);
         assert_eq!(filled_to(700, 1000, 1200), 700);
@@ -582,8 +601,8 @@ mod tests {
         let lacks = |index| Err(StreamAppendError::Conflict(entry(index)));
         let waits = async |result: StreamAppendResult<TypeConfig>| {
             let begun = Instant::now();
-            link.hear(&result).await;
-            begun.elapsed() >= LOST_LOOK
+            link.throttle_lost_entries(&result).await;
+            begun.elapsed() >= LOST_ENTRIES_RETRY
         };
 
         assert!(!waits(has(5)).await);
@@ -600,7 +619,7 @@ mod tests {
     impl Transport for Refusing {
         fn start(&self, _: Weak<dyn Receiver>) {}
 
-        fn call(&self, _: NodeId, _: Lane, frame: Frame) -> Answer {
+        fn call(&self, _: NodeId, _: Lane, frame: Frame) -> ResponseFuture {
             Box::pin(std::future::ready(Ok(Failure::frame(frame.group, &"not open here"))))
         }
 
@@ -622,12 +641,12 @@ mod tests {
             let option = RPCOption::new(Duration::from_secs(1));
             let sent = link.full_snapshot(vote, snapshot, std::future::pending(), option).await;
             assert!(sent.is_err());
-            assert!(network.filling.lock().is_empty(), "no more log is kept for it");
+            assert!(network.catching_up.lock().is_empty(), "no more log is kept for it");
             refused.push(begun.elapsed());
         }
 
         assert!(refused[0] < Duration::from_secs(1), "{refused:?}");
-        assert!(refused[9] - refused[8] >= ROOM_LOOK, "{refused:?}");
+        assert!(refused[9] - refused[8] >= NO_SPACE_RETRY, "{refused:?}");
     }
 
     #[tokio::test]

@@ -7,7 +7,7 @@
 //!
 //! Reports accumulate while the log accepts nothing, as on a full disk. They are never rejected, so callers
 //! apply backpressure: while the outbox [is full](Outbox::is_full) they start no new work, and wait for
-//! [capacity](Outbox::room).
+//! [capacity](Outbox::wait_for_capacity).
 
 use std::collections::VecDeque;
 use std::future::ready;
@@ -32,7 +32,7 @@ mod order;
 
 /// How long a report waits to be batched with others. Under load this is also the interval between entries:
 /// two hundred a second are enough.
-const FOLD_INTERVAL: Duration = Duration::from_millis(5);
+const BATCH_INTERVAL: Duration = Duration::from_millis(5);
 /// Delay before a rejected entry is retried.
 const RETRY: Duration = Duration::from_millis(50);
 /// Maximum reports per entry. An entry with everything that can accumulate would be too large for any log.
@@ -55,7 +55,7 @@ struct Pending<R, C> {
     full: VecDeque<Contents<R, C>>,
     /// The open batch that follows them.
     last: Contents<R, C>,
-    haste: Haste,
+    urgency: Urgency,
 }
 
 /// The contents of one entry. Its confirmations depend on its reports and on those of earlier entries.
@@ -66,7 +66,7 @@ struct Contents<R, C> {
 
 /// How long a report may wait for others.
 #[derive(Clone, Copy, Debug, Default, Eq, Ord, PartialEq, PartialOrd)]
-pub enum Haste {
+pub enum Urgency {
     /// A few milliseconds.
     #[default]
     None,
@@ -97,12 +97,12 @@ impl<R, C: Send + 'static> Outbox<R, C> {
     /// Queues a report and the confirmations that depend on it. With confirmations it is proposed at once.
     /// Otherwise it is delayed according to `haste`, so that a busy reporter costs two hundred entries a
     /// second.
-    pub fn report(&self, report: Option<R>, confirmations: Vec<C>, haste: Haste) {
+    pub fn report(&self, report: Option<R>, confirmations: Vec<C>, haste: Urgency) {
         if report.is_none() && confirmations.is_empty() {
             return;
         }
         let mut pending = self.pending.lock();
-        pending.haste = pending.haste.max(if confirmations.is_empty() { haste } else { Haste::Now });
+        pending.urgency = pending.urgency.max(if confirmations.is_empty() { haste } else { Urgency::Now });
         if pending.last.reports.len() >= ENTRY_REPORTS_MAX {
             let full = std::mem::take(&mut pending.last);
             pending.full.push_back(full);
@@ -124,7 +124,7 @@ impl<R, C: Send + 'static> Outbox<R, C> {
     }
 
     /// Waits until the outbox is not full, if only briefly. Cancel safe.
-    pub async fn room(&self) {
+    pub async fn wait_for_capacity(&self) {
         // Register before checking, so that no notification is missed.
         let emptied = self.emptied.notified();
         if self.is_full() {
@@ -160,21 +160,21 @@ impl<R, C: Send + 'static> Outbox<R, C> {
                 }
                 () = sleep(RETRY), if order.may_retry() => may_propose = true,
                 // Disabled while an entry is rejected, because each report would restart the retry delay.
-                () = self.wake.notified(), if order.has_room() => {
+                () = self.wake.notified(), if order.has_capacity() => {
                     let now = Instant::now();
-                    let at = match self.pending.lock().haste {
-                        Haste::None => now + FOLD_INTERVAL,
-                        Haste::Soon => made.map_or(now, |made| now.max(made + FOLD_INTERVAL)),
-                        Haste::Now => now,
+                    let at = match self.pending.lock().urgency {
+                        Urgency::None => now + BATCH_INTERVAL,
+                        Urgency::Soon => made.map_or(now, |made| now.max(made + BATCH_INTERVAL)),
+                        Urgency::Now => now,
                     };
                     due = Some(due.map_or(at, |due| due.min(at)));
                 }
-                () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() && order.has_room() => {}
+                () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() && order.has_capacity() => {}
             }
             if let Some(at) = due
                 && let now = Instant::now()
                 && at <= now
-                && order.has_room()
+                && order.has_capacity()
             {
                 let (Contents { reports, confirmations }, is_more_left) = self.take();
                 // The remaining reports have waited just as long.
@@ -203,7 +203,7 @@ impl<R, C: Send + 'static> Outbox<R, C> {
     /// Takes the contents of the next entry, and returns whether more is pending.
     fn take(&self) -> (Contents<R, C>, bool) {
         let mut pending = self.pending.lock();
-        pending.haste = Haste::None;
+        pending.urgency = Urgency::None;
         if let Some(first) = pending.full.pop_front() {
             return (first, true);
         }
@@ -219,7 +219,7 @@ impl<R, C: Send + 'static> Outbox<R, C> {
 
 impl<R, C> Default for Pending<R, C> {
     fn default() -> Self {
-        Self { full: VecDeque::new(), last: Contents::default(), haste: Haste::None }
+        Self { full: VecDeque::new(), last: Contents::default(), urgency: Urgency::None }
     }
 }
 
@@ -234,11 +234,11 @@ mod tests {
     use std::sync::Arc;
 
     use levee_protocol::ids::{GroupId, NodeId};
-    use levee_storage::{Batch, MemoryDisk, Room, Storage, Sync};
+    use levee_storage::{Batch, MemoryDisk, SpaceClass, Storage, Sync};
 
     use super::*;
     use crate::config::Config;
-    use crate::groups::{Birth, Groups};
+    use crate::groups::{Groups, JoinMode};
     use crate::machine::{CommittedEntry, ReplicatedMachine};
     use crate::transport::LocalNetwork;
 
@@ -272,7 +272,7 @@ mod tests {
         let storage = Storage::in_memory(disk.clone());
         let transport = LocalNetwork::new(7).transport(node);
         let groups = Groups::new(node, Arc::clone(&storage), transport, Config::default());
-        let (machine, birth) = (Box::new(applied.clone()), Birth::Founding([node].into()));
+        let (machine, birth) = (Box::new(applied.clone()), JoinMode::Bootstrap([node].into()));
         let group = groups.open(GroupId(16), Sync::Always, machine, birth).await.unwrap();
         let raft_term = group.leadership().wait_for(|now| now.leading).await.unwrap().raft_term;
         let (outbox, confirmed) = (Outbox::default(), Mutex::new(Vec::new()));
@@ -283,16 +283,16 @@ mod tests {
         };
 
         disk.set_free(Some(0));
-        while storage.has_room(Room::SmallEntries) {
+        while storage.has_space(SpaceClass::SmallEntries) {
             sleep(Duration::from_millis(1)).await;
         }
-        (0..REPORTS).for_each(|number| outbox.report(Some(number), vec![number], Haste::None));
+        (0..REPORTS).for_each(|number| outbox.report(Some(number), vec![number], Urgency::None));
         assert!(outbox.is_full());
         let space_returns = async {
             sleep(2 * RETRY).await;
             assert!(applied.0.lock().is_empty());
             disk.set_free(None);
-            outbox.room().await;
+            outbox.wait_for_capacity().await;
             while confirmed.lock().len() < REPORTS as usize {
                 sleep(Duration::from_millis(1)).await;
             }

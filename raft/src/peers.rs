@@ -21,7 +21,7 @@ use crate::codec::{Malformed, Reader, Writer as _};
 pub(crate) struct Peers {
     start: Instant,
     /// Time without contact after which a node counts as down.
-    patience: Duration,
+    timeout: Duration,
     /// A random id that changes with each start of this node.
     incarnation: u64,
     known: RwLock<HashMap<NodeId, Peer>>,
@@ -30,71 +30,71 @@ pub(crate) struct Peers {
 #[derive(Debug)]
 struct Peer {
     /// Time of the last contact, in milliseconds after `start`.
-    heard: AtomicU64,
+    contact_at: AtomicU64,
     /// The incarnation in its last heartbeat; 0 before the first.
     incarnation: AtomicU64,
     /// When that heartbeat arrived.
-    beat_at: AtomicU64,
-    was_silent: AtomicBool,
+    heartbeat_at: AtomicU64,
+    was_unresponsive: AtomicBool,
 }
 
 /// Liveness changes between two polls.
 #[derive(Debug, Default, Eq, PartialEq)]
-pub(crate) struct Turned {
-    pub(crate) silent: Vec<NodeId>,
-    pub(crate) heard: Vec<NodeId>,
+pub(crate) struct LivenessChanges {
+    pub(crate) unresponsive: Vec<NodeId>,
+    pub(crate) recovered: Vec<NodeId>,
 }
 
 impl Peers {
     pub(crate) fn new(patience: Duration) -> Self {
         let incarnation = RandomState::new().hash_one("incarnation").max(1);
-        Self { start: Instant::now(), patience, incarnation, known: RwLock::default() }
+        Self { start: Instant::now(), timeout: patience, incarnation, known: RwLock::default() }
     }
 
     /// Records contact with the node.
-    pub(crate) fn heard(&self, peer: NodeId) {
+    pub(crate) fn record_contact(&self, peer: NodeId) {
         let now = self.millis();
         if let Some(known) = self.known.read().get(&peer) {
-            known.heard.store(now, Ordering::Relaxed);
+            known.contact_at.store(now, Ordering::Relaxed);
             return;
         }
         let fresh = Peer {
-            heard: AtomicU64::new(now),
+            contact_at: AtomicU64::new(now),
             incarnation: AtomicU64::new(0),
-            beat_at: AtomicU64::new(0),
-            was_silent: AtomicBool::new(false),
+            heartbeat_at: AtomicU64::new(0),
+            was_unresponsive: AtomicBool::new(false),
         };
         self.known.write().insert(peer, fresh);
     }
 
     /// Time since the last contact with the node, or since this node started if there was none.
-    pub(crate) fn silent_for(&self, peer: NodeId) -> Duration {
-        self.since(self.known.read().get(&peer).map_or(0, |known| known.heard.load(Ordering::Relaxed)))
+    pub(crate) fn since_contact(&self, peer: NodeId) -> Duration {
+        self.since(self.known.read().get(&peer).map_or(0, |known| known.contact_at.load(Ordering::Relaxed)))
     }
 
     /// Whether there was recent contact with the node.
-    pub(crate) fn lives(&self, peer: NodeId) -> bool {
-        self.silent_for(peer) < self.patience
+    pub(crate) fn is_alive(&self, peer: NodeId) -> bool {
+        self.since_contact(peer) < self.timeout
     }
 
     /// Discounts a pause of this node: frames that peers sent meanwhile have not been read yet.
-    pub(crate) fn slept(&self, span: Duration) {
+    pub(crate) fn discount_pause(&self, span: Duration) {
         let span = u64::try_from(span.as_millis()).unwrap_or(u64::MAX);
         let now = self.millis();
         for known in self.known.read().values() {
-            let heard = known.heard.load(Ordering::Relaxed);
-            known.heard.fetch_max(heard.saturating_add(span).min(now), Ordering::Relaxed);
+            let heard = known.contact_at.load(Ordering::Relaxed);
+            known.contact_at.fetch_max(heard.saturating_add(span).min(now), Ordering::Relaxed);
         }
     }
 
     /// Returns the nodes that became unresponsive or responsive again since the last call.
-    pub(crate) fn look(&self) -> Turned {
-        let mut turned = Turned::default();
+    pub(crate) fn poll_changes(&self) -> LivenessChanges {
+        let mut turned = LivenessChanges::default();
         for (peer, known) in self.known.read().iter() {
-            let is_silent = self.since(known.heard.load(Ordering::Relaxed)) >= self.patience;
-            match (known.was_silent.swap(is_silent, Ordering::Relaxed), is_silent) {
-                (false, true) => turned.silent.push(*peer),
-                (true, false) => turned.heard.push(*peer),
+            let is_silent = self.since(known.contact_at.load(Ordering::Relaxed)) >= self.timeout;
+            match (known.was_unresponsive.swap(is_silent, Ordering::Relaxed), is_silent) {
+                (false, true) => turned.unresponsive.push(*peer),
+                (true, false) => turned.recovered.push(*peer),
                 (false, false) | (true, true) => {}
             }
         }
@@ -103,17 +103,17 @@ impl Peers {
 
     /// Records the incarnation in a node's heartbeat. If the node has restarted, returns the time of its
     /// previous process's last heartbeat, in milliseconds since this node started.
-    pub(crate) fn beat(&self, peer: NodeId, incarnation: u64) -> Option<u64> {
+    pub(crate) fn record_heartbeat(&self, peer: NodeId, incarnation: u64) -> Option<u64> {
         let now = self.millis();
         let known = self.known.read();
         let known = known.get(&peer)?;
         let before = known.incarnation.swap(incarnation, Ordering::Relaxed);
-        let last = known.beat_at.swap(now, Ordering::Relaxed);
+        let last = known.heartbeat_at.swap(now, Ordering::Relaxed);
         (before != 0 && before != incarnation).then_some(last)
     }
 
     /// Encodes this node's heartbeat, with the groups that it no longer leads.
-    pub(crate) fn own_beat(&self, stopped: &[GroupId]) -> Bytes {
+    pub(crate) fn encode_heartbeat(&self, stopped: &[GroupId]) -> Bytes {
         let mut head = BytesMut::with_capacity(8 + 5 * stopped.len());
         head.put_u64(self.incarnation);
         for group in stopped {
@@ -134,7 +134,7 @@ impl Peers {
 }
 
 /// Decodes a node heartbeat: the node's incarnation, and the groups that have stopped on it.
-pub(crate) fn decode_beat(head: &[u8]) -> Result<(u64, Vec<GroupId>), Malformed> {
+pub(crate) fn decode_heartbeat(head: &[u8]) -> Result<(u64, Vec<GroupId>), Malformed> {
     let (incarnation, rest) = head.split_first_chunk().ok_or(Malformed("beat"))?;
     let mut reader = Reader::new(rest);
     let mut stopped = Vec::new();
@@ -156,48 +156,51 @@ mod tests {
         let peers = Peers::new(PATIENCE);
         let stopped = [GroupId(3), GroupId(u64::MAX)];
 
-        assert_eq!(decode_beat(&peers.own_beat(&stopped)).unwrap(), (peers.incarnation, stopped.to_vec()));
-        assert_eq!(decode_beat(&peers.own_beat(&[])).unwrap(), (peers.incarnation, Vec::new()));
-        assert!(decode_beat(&[1, 2, 3]).is_err());
-        assert!(decode_beat(&[0, 0, 0, 0, 0, 0, 0, 1, 0x80]).is_err());
+        assert_eq!(
+            decode_heartbeat(&peers.encode_heartbeat(&stopped)).unwrap(),
+            (peers.incarnation, stopped.to_vec())
+        );
+        assert_eq!(decode_heartbeat(&peers.encode_heartbeat(&[])).unwrap(), (peers.incarnation, Vec::new()));
+        assert!(decode_heartbeat(&[1, 2, 3]).is_err());
+        assert!(decode_heartbeat(&[0, 0, 0, 0, 0, 0, 0, 1, 0x80]).is_err());
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_node_is_alive_while_in_contact_and_each_change_is_reported_once() {
         let peers = Peers::new(PATIENCE);
-        assert!(peers.lives(PEER), "a node that just started gives the others time");
-        peers.heard(PEER);
+        assert!(peers.is_alive(PEER), "a node that just started gives the others time");
+        peers.record_contact(PEER);
         tokio::time::advance(PATIENCE).await;
-        assert!(!peers.lives(PEER));
-        assert_eq!(peers.look(), Turned { silent: vec![PEER], heard: Vec::new() });
-        assert_eq!(peers.look(), Turned::default());
+        assert!(!peers.is_alive(PEER));
+        assert_eq!(peers.poll_changes(), LivenessChanges { unresponsive: vec![PEER], recovered: Vec::new() });
+        assert_eq!(peers.poll_changes(), LivenessChanges::default());
 
-        peers.heard(PEER);
+        peers.record_contact(PEER);
 
-        assert!(peers.lives(PEER));
-        assert_eq!(peers.look(), Turned { silent: Vec::new(), heard: vec![PEER] });
-        assert_eq!(peers.look(), Turned::default());
+        assert!(peers.is_alive(PEER));
+        assert_eq!(peers.poll_changes(), LivenessChanges { unresponsive: Vec::new(), recovered: vec![PEER] });
+        assert_eq!(peers.poll_changes(), LivenessChanges::default());
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_local_pause_does_not_make_peers_unresponsive() {
         let peers = Peers::new(PATIENCE);
-        peers.heard(PEER);
+        peers.record_contact(PEER);
         tokio::time::advance(PATIENCE * 3).await;
 
-        peers.slept(PATIENCE * 3 - Duration::from_millis(100));
+        peers.discount_pause(PATIENCE * 3 - Duration::from_millis(100));
 
-        assert_eq!(peers.silent_for(PEER), Duration::from_millis(100));
+        assert_eq!(peers.since_contact(PEER), Duration::from_millis(100));
     }
 
     #[test]
     fn another_process_under_the_same_name_is_noticed() {
         let peers = Peers::new(PATIENCE);
-        peers.heard(PEER);
+        peers.record_contact(PEER);
 
-        assert_eq!(peers.beat(PEER, 5), None);
-        assert_eq!(peers.beat(PEER, 5), None);
-        assert!(peers.beat(PEER, 6).is_some());
-        assert_eq!(peers.beat(PEER, 6), None);
+        assert_eq!(peers.record_heartbeat(PEER, 5), None);
+        assert_eq!(peers.record_heartbeat(PEER, 5), None);
+        assert!(peers.record_heartbeat(PEER, 6).is_some());
+        assert_eq!(peers.record_heartbeat(PEER, 6), None);
     }
 }

@@ -27,7 +27,7 @@ use crate::types::TypeConfig;
 pub type Outcome = Result<(u64, Reply), ProposeError>;
 
 /// A callback that is called once with a proposal's outcome.
-pub type Then = Box<dyn FnOnce(Outcome) + Send>;
+pub type ProposalCallback = Box<dyn FnOnce(Outcome) + Send>;
 
 /// An in-flight proposal. Dropping it does not cancel it.
 #[derive(Debug)]
@@ -35,7 +35,7 @@ pub struct Proposal(oneshot::Receiver<Outcome>);
 
 impl Proposal {
     /// Creates a callback and the future that it resolves.
-    pub(crate) fn new() -> (Then, Self) {
+    pub(crate) fn new() -> (ProposalCallback, Self) {
         let (sender, receiver) = oneshot::channel();
         let then = move |outcome| {
             let _ = sender.send(outcome);
@@ -55,7 +55,7 @@ impl Future for Proposal {
 
 /// The pending proposals of one group.
 #[derive(Default)]
-pub(crate) struct Waiting(Mutex<Tickets>);
+pub(crate) struct PendingProposals(Mutex<Tickets>);
 
 #[derive(Default)]
 struct Tickets {
@@ -64,13 +64,13 @@ struct Tickets {
 }
 
 struct Open {
-    then: Then,
-    way: Way,
+    callback: ProposalCallback,
+    stage: ProposalStage,
 }
 
 /// The progress of a proposal.
 #[derive(Clone, Copy, Eq, PartialEq)]
-enum Way {
+enum ProposalStage {
     /// The caller is still trying to queue it.
     Offered,
     /// It was dropped before being queued; the caller knows why.
@@ -79,15 +79,15 @@ enum Way {
     Queued,
 }
 
-impl Waiting {
+impl PendingProposals {
     /// Registers a proposal, and returns the responder for openraft and a ticket.
-    pub(crate) fn register<T>(self: &Arc<Self>, then: Then) -> (Answer<T>, u64) {
+    pub(crate) fn register<T>(self: &Arc<Self>, then: ProposalCallback) -> (ProposalResponder<T>, u64) {
         let mut tickets = self.0.lock();
         tickets.last += 1;
         let ticket = tickets.last;
-        tickets.open.insert(ticket, Open { then, way: Way::Offered });
+        tickets.open.insert(ticket, Open { callback: then, stage: ProposalStage::Offered });
         drop(tickets);
-        (Answer { waiting: Some(Arc::clone(self)), ticket, result: PhantomData }, ticket)
+        (ProposalResponder { waiting: Some(Arc::clone(self)), ticket, result: PhantomData }, ticket)
     }
 
     /// Whether no proposal is pending.
@@ -98,7 +98,7 @@ impl Waiting {
     /// Fails all pending proposals with "outcome unknown".
     pub(crate) fn release_all(&self, leader: Option<NodeId>) {
         let open = std::mem::take(&mut self.0.lock().open);
-        for Open { then, .. } in open.into_values() {
+        for Open { callback: then, .. } in open.into_values() {
             then(Err(ProposeError::Unknown { leader }));
         }
     }
@@ -107,42 +107,42 @@ impl Waiting {
     pub(crate) fn queued(&self, ticket: u64) {
         let mut tickets = self.0.lock();
         let Some(open) = tickets.open.get_mut(&ticket) else { return };
-        let was_dropped = open.way == Way::Dropped;
-        open.way = Way::Queued;
+        let was_dropped = open.stage == ProposalStage::Dropped;
+        open.stage = ProposalStage::Queued;
         drop(tickets);
         if was_dropped {
-            self.answer(ticket, Err(ProposeError::Stopped));
+            self.resolve(ticket, Err(ProposeError::Stopped));
         }
     }
 
     fn dropped(&self, ticket: u64) {
         let mut tickets = self.0.lock();
         let Some(open) = tickets.open.get_mut(&ticket) else { return };
-        if open.way == Way::Offered {
-            open.way = Way::Dropped;
+        if open.stage == ProposalStage::Offered {
+            open.stage = ProposalStage::Dropped;
             return;
         }
         drop(tickets);
-        self.answer(ticket, Err(ProposeError::Stopped));
+        self.resolve(ticket, Err(ProposeError::Stopped));
     }
 
     /// Resolves a proposal if it is still pending.
-    pub(crate) fn answer(&self, ticket: u64, outcome: Outcome) {
+    pub(crate) fn resolve(&self, ticket: u64, outcome: Outcome) {
         let open = self.0.lock().open.remove(&ticket);
-        if let Some(Open { then, .. }) = open {
+        if let Some(Open { callback: then, .. }) = open {
             then(outcome);
         }
     }
 }
 
 /// openraft's responder for a proposal.
-pub(crate) struct Answer<T> {
-    waiting: Option<Arc<Waiting>>,
+pub(crate) struct ProposalResponder<T> {
+    waiting: Option<Arc<PendingProposals>>,
     ticket: u64,
     result: PhantomData<fn(T)>,
 }
 
-impl<T: Send + 'static> Responder<TypeConfig, T> for Answer<T> {
+impl<T: Send + 'static> Responder<TypeConfig, T> for ProposalResponder<T> {
     fn on_complete(mut self, result: T) {
         let Some(waiting) = self.waiting.take() else { return };
         // The trait is generic over the result, but it is only used for client writes here.
@@ -151,14 +151,14 @@ impl<T: Send + 'static> Responder<TypeConfig, T> for Answer<T> {
             (&mut result as &mut dyn Any).downcast_mut::<Option<ClientWriteResult<TypeConfig>>>()
         else {
             debug_assert!(false, "a responder for something else than a client write");
-            return waiting.answer(self.ticket, Err(ProposeError::Stopped));
+            return waiting.resolve(self.ticket, Err(ProposeError::Stopped));
         };
         let Some(written) = written.take() else { return };
-        waiting.answer(self.ticket, outcome(written));
+        waiting.resolve(self.ticket, outcome(written));
     }
 }
 
-impl<T> Drop for Answer<T> {
+impl<T> Drop for ProposalResponder<T> {
     fn drop(&mut self) {
         if let Some(waiting) = self.waiting.take() {
             waiting.dropped(self.ticket);

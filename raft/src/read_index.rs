@@ -21,10 +21,10 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::error::Error;
 use crate::group::{Group, GroupCore, Stopping};
-use crate::instance::Server;
+use crate::instance::ServerMetrics;
 use crate::network::Link;
 use crate::starting_over::stored_vote;
-use crate::types::{AppendRequest, Vote, is_majority};
+use crate::types::{AppendRequest, Vote, is_quorum_of};
 
 /// How long a round waits for the preferred followers before it probes the other voters too.
 const HEDGE_AFTER: Duration = Duration::from_millis(5);
@@ -42,7 +42,7 @@ pub struct ReadIndex {
 impl ReadIndex {
     /// Returns when this node's machine is known to hold every write that any leader acknowledged before the
     /// call. Fails if this node does not lead, or no quorum confirms that within
-    /// [`majority_lost_after`](crate::Config::majority_lost_after).
+    /// [`quorum_lost_after`](crate::Config::quorum_lost_after).
     pub async fn confirm(&mut self, group: &Group) -> Result<(), Error> {
         let core = &group.0;
         let leading = core.as_leader(|server| (server.vote, server.membership_config.clone()));
@@ -53,7 +53,7 @@ impl ReadIndex {
         };
         let is_quorum = |followers: &[NodeId]| {
             let confirms = |voter| voter == core.node || followers.contains(&voter);
-            members.membership().get_joint_config().iter().all(|voters| is_majority(voters, confirms))
+            members.membership().get_joint_config().iter().all(|voters| is_quorum_of(voters, confirms))
         };
         let probe = |voter| {
             let request = AppendRequest { vote, prev_log_id: None, leader_commit: None, entries: Vec::new() };
@@ -71,7 +71,7 @@ impl ReadIndex {
 
         let (begun, mut confirmed) = (Instant::now(), Vec::new());
         while !is_quorum(&confirmed) {
-            let wait = if spare.is_empty() { core.config.majority_lost_after } else { HEDGE_AFTER };
+            let wait = if spare.is_empty() { core.config.quorum_lost_after } else { HEDGE_AFTER };
             match timeout_at(begun + wait, responses.next()).await {
                 Ok(Some((voter, Ok(Ok(_))))) => {
                     confirmed.push(voter);
@@ -79,9 +79,9 @@ impl ReadIndex {
                 }
                 // The follower has a higher vote. openraft steps down when a heartbeat of its own gets that
                 // response.
-                Ok(Some((_, Ok(Err(_))))) => core.ask_followers(),
+                Ok(Some((_, Ok(Err(_))))) => core.send_heartbeat(),
                 Ok(None) | Err(_) if spare.is_empty() => {
-                    return Err(Error::NoMajority { group: core.id, attempted: "a read barrier" });
+                    return Err(Error::NoQuorum { group: core.id, attempted: "a read barrier" });
                 }
                 Ok(Some((_, Err(_))) | None) | Err(_) => {}
             }
@@ -97,7 +97,7 @@ impl Group {
     /// round.
     #[must_use]
     pub fn is_sole_leader(&self) -> bool {
-        let is_sole = |server: &Server| {
+        let is_sole = |server: &ServerMetrics| {
             [&server.membership_config, &server.committed_membership_config].into_iter().all(|members| {
                 members.membership().get_joint_config().iter().flatten().all(|voter| *voter == self.0.node)
             })
@@ -122,12 +122,13 @@ impl GroupCore {
 
     /// Reads openraft's state if this node leads and has applied the first entry of its leadership, and so
     /// all earlier ones.
-    fn as_leader<T>(&self, read: impl FnOnce(&Server) -> T) -> Option<T> {
+    fn as_leader<T>(&self, read: impl FnOnce(&ServerMetrics) -> T) -> Option<T> {
         if *self.stopping.borrow() != Stopping::No {
             return None;
         }
         let own = (*self.applied.own.borrow())?;
-        let leads = |server: &Server| server.state == ServerState::Leader && *server.vote.leader_id() == own;
+        let leads =
+            |server: &ServerMetrics| server.state == ServerState::Leader && *server.vote.leader_id() == own;
         self.instance.server(|server| leads(server).then(|| read(server))).flatten()
     }
 }

@@ -10,20 +10,20 @@ use bytes::{Bytes, BytesMut};
 use futures::FutureExt as _;
 use levee_protocol::ids::{GroupId, NodeId};
 use levee_storage::kind::BLOCK;
-use levee_storage::{Room, SnapshotWriter};
+use levee_storage::{SnapshotWriter, SpaceClass};
 use openraft::EntryPayload;
 use openraft::errors::RaftError;
 use openraft::raft::TransferLeaderRequest;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use crate::codec::{self, AT_REST, Malformed, Reader, Writer as _};
+use crate::codec::{self, LEADER_QUIESCED, Malformed, Reader, Writer as _};
 use crate::group::{GroupCore, Stopping};
 use crate::groups::{Groups, SUSPICION_WAIT};
-use crate::messages::{Failure, Kind, NO_ROOM, answer};
-use crate::state_machine::{SnapshotData, watched};
+use crate::messages::{Failure, Kind, SNAPSHOT_DECLINED, response_frame};
+use crate::state_machine::{SnapshotData, write_completion};
 use crate::suspects::Suspects;
-use crate::transport::{Answering, Frame, PeerSign, Receiver};
+use crate::transport::{Frame, HandlerFuture, PeerTransition, Receiver};
 use crate::types::{
     AppendRequest, AppendResponse, Entry, Raft, SnapshotMeta, TypeConfig, Vote, VoteResponse,
     has_later_commit, log_id,
@@ -38,7 +38,7 @@ pub(crate) struct Transfer {
     meta: SnapshotMeta,
     next_chunk: u64,
     /// When the transfer began or its last chunk arrived.
-    heard: Instant,
+    last_chunk_at: Instant,
     writer: SnapshotWriter,
 }
 
@@ -52,11 +52,11 @@ enum Refused {
     #[error("unknown kind of message {0}")]
     UnknownKind(u8),
     #[error("vote rejected: replica has not caught up")]
-    Unborn,
+    AwaitingFirstAppend,
     #[error("vote rejected: recently voted for {0}")]
-    Promised(NodeId),
+    RecentlyVoted(NodeId),
     #[error("replica diverged from the leader and is about to be reset")]
-    Overruled,
+    Diverged,
     #[error("vote rejected: replica was reset or added after the end of the candidate's log")]
     BelowFloor,
     #[error("this member lost its log; remove it from the group and add it again")]
@@ -72,24 +72,24 @@ enum Refused {
 }
 
 impl Receiver for Groups {
-    fn receive(&self, from: NodeId, frame: Frame) -> Answering {
-        self.suspects.heard(from);
-        self.peers.heard(from);
+    fn receive(&self, from: NodeId, frame: Frame) -> HandlerFuture {
+        self.suspects.record_contact(from);
+        self.peers.record_contact(from);
         let (group, kind) = (frame.group, frame.kind);
-        if kind == Kind::Beat as u8 {
-            return ready(self.beat_received(from, &frame));
+        if kind == Kind::NodeHeartbeat as u8 {
+            return ready(self.on_node_heartbeat(from, &frame));
         }
         match self.group(group) {
-            Some(open) => self.take(&open.0, from, frame),
-            None if kind == Kind::Vote as u8 => self.take_soon(from, frame),
+            Some(open) => self.handle_frame(&open.0, from, frame),
+            None if kind == Kind::Vote as u8 => self.handle_frame_when_open(from, frame),
             None => refuse(group, from, kind, &Refused::NotOpen),
         }
     }
 
-    fn sign(&self, peer: NodeId, sign: PeerSign) {
+    fn on_peer_transition(&self, peer: NodeId, sign: PeerTransition) {
         match sign {
-            PeerSign::Up => self.suspects.clear(peer),
-            PeerSign::Died => self.peer_down(peer),
+            PeerTransition::Up => self.suspects.clear(peer),
+            PeerTransition::Died => self.peer_down(peer),
         }
     }
 }
@@ -100,30 +100,37 @@ impl Groups {
     fn drop_abandoned_transfers(&self) {
         for open in self.groups_where(|_| true) {
             let limit = self.config.snapshot_timeout;
-            let abandoned = open.0.transfer.lock().take_if(|transfer| transfer.heard.elapsed() > limit);
+            let abandoned =
+                open.0.transfer.lock().take_if(|transfer| transfer.last_chunk_at.elapsed() > limit);
             drop(abandoned);
         }
     }
 
-    fn take(&self, group: &Arc<GroupCore>, from: NodeId, frame: Frame) -> Answering {
+    fn handle_frame(&self, group: &Arc<GroupCore>, from: NodeId, frame: Frame) -> HandlerFuture {
         let kind = frame.kind;
-        self.try_take(group, from, frame).unwrap_or_else(|refused| refuse(group.id, from, kind, &refused))
+        self.try_handle_frame(group, from, frame)
+            .unwrap_or_else(|refused| refuse(group.id, from, kind, &refused))
     }
 
     /// Handles a frame after waiting briefly for its group to open.
-    fn take_soon(&self, from: NodeId, frame: Frame) -> Answering {
+    fn handle_frame_when_open(&self, from: NodeId, frame: Frame) -> HandlerFuture {
         let (group, kind) = (frame.group, frame.kind);
         let this = self.this.clone();
         Box::pin(async move {
             let Some(node) = this.upgrade() else { return Failure::frame(group, &Refused::NotOpen) };
-            match node.group_soon(group).await {
-                Some(open) => node.take(&open.0, from, frame).await,
+            match node.wait_for_group(group).await {
+                Some(open) => node.handle_frame(&open.0, from, frame).await,
                 None => refuse(group, from, kind, &Refused::NotOpen).await,
             }
         })
     }
 
-    fn try_take(&self, group: &Arc<GroupCore>, from: NodeId, frame: Frame) -> Result<Answering, Refused> {
+    fn try_handle_frame(
+        &self,
+        group: &Arc<GroupCore>,
+        from: NodeId,
+        frame: Frame,
+    ) -> Result<HandlerFuture, Refused> {
         if group.closing.load(Ordering::Acquire) {
             return Err(Refused::NotOpen);
         }
@@ -144,12 +151,12 @@ impl Groups {
             }
             Kind::SnapshotChunk => snapshot_chunk(group, from, frame),
             Kind::SnapshotEnd => snapshot_end(group, from, &frame.head),
-            Kind::Beat | Kind::Failed => Err(Refused::UnknownKind(frame.kind)),
+            Kind::NodeHeartbeat | Kind::Failed => Err(Refused::UnknownKind(frame.kind)),
         }
     }
 }
 
-fn refuse(group: GroupId, from: NodeId, kind: u8, refused: &Refused) -> Answering {
+fn refuse(group: GroupId, from: NodeId, kind: u8, refused: &Refused) -> HandlerFuture {
     tracing::debug!(%group, %from, kind, "refused: {refused}");
     ready(Failure::frame(group, refused))
 }
@@ -160,46 +167,46 @@ fn check_sender(vote: &Vote, from: NodeId) -> Result<(), Refused> {
     if named == from { Ok(()) } else { Err(Refused::ForeignVote(named)) }
 }
 
-fn append(group: &Arc<GroupCore>, from: NodeId, frame: Frame) -> Result<Answering, Refused> {
+fn append(group: &Arc<GroupCore>, from: NodeId, frame: Frame) -> Result<HandlerFuture, Refused> {
     let (request, leader) = codec::decode_append(&frame.head, frame.payloads)?;
     check_sender(&request.vote, from)?;
     // Leaders of the first release do not check this.
     if has_later_commit(&request) {
         return Err(Refused::LaterCommit);
     }
-    if group.unborn.load(Ordering::Acquire) {
+    if group.awaiting_first_append.load(Ordering::Acquire) {
         if leader.as_voter {
             tracing::error!(group = %group.id, leader = %from, "the leader counts this node as a voter, and its log is empty");
             return Err(Refused::Lost);
         }
-        group.bear(&request.vote, request.leader_commit);
+        group.initialize_log(&request.vote, request.leader_commit);
     }
     let ids = request.entries.iter().map(|entry| &entry.log_id);
-    if group.is_overruled_by(&request.vote, request.prev_log_id.iter().chain(ids)) {
-        return Err(Refused::Overruled);
+    if group.detect_divergence(&request.vote, request.prev_log_id.iter().chain(ids)) {
+        return Err(Refused::Diverged);
     }
     // The log must not reject what openraft has accepted, so check for disk space here.
     if frame_holds_blocks(&request) {
-        group.storage.room(Room::ProposedMessages)?;
+        group.storage.check_space(SpaceClass::ProposedMessages)?;
     }
-    group.leader_heard(&request, leader.applied_next);
-    let agrees_at_rest = group.agrees_at_rest(&request);
+    group.record_leader_contact(&request, leader.applied_next);
+    let agrees_at_rest = group.matches_quiesced_state(&request);
     if agrees_at_rest || group.confirms_probe(&request) {
-        if agrees_at_rest && leader.applied_next == AT_REST {
-            group.cut_log_at_rest();
+        if agrees_at_rest && leader.applied_next == LEADER_QUIESCED {
+            group.purge_quiesced_log();
         }
         let agreed = codec::encode_append_response(&AppendResponse::Success);
-        return Ok(ready(answer(group.id, Kind::Append, agreed)));
+        return Ok(ready(response_frame(group.id, Kind::Append, agreed)));
     }
     let id = group.id;
     let filling = group.vote_floor.lock().is_some().then(|| Arc::clone(group));
     Ok(in_order(group, move |raft| async move {
         let appended = raft.append_entries(request).await;
         if let Some(group) = filling {
-            group.look_whether_filled();
+            group.clear_vote_floor_if_reached();
         }
         match appended {
-            Ok(response) => answer(id, Kind::Append, codec::encode_append_response(&response)),
+            Ok(response) => response_frame(id, Kind::Append, codec::encode_append_response(&response)),
             Err(error) => Failure::frame(id, &error),
         }
     }))
@@ -216,11 +223,11 @@ fn vote(
     from: NodeId,
     head: &[u8],
     suspects: &Arc<Suspects>,
-) -> Result<Answering, Refused> {
+) -> Result<HandlerFuture, Refused> {
     let (mut request, suspected) = codec::decode_vote_request(head)?;
     check_sender(&request.vote, from)?;
-    if group.unborn.load(Ordering::Acquire) {
-        return Err(Refused::Unborn);
+    if group.awaiting_first_append.load(Ordering::Acquire) {
+        return Err(Refused::AwaitingFirstAppend);
     }
     if !group.may_vote_for(request.last_log_id.as_ref()) {
         return Err(Refused::BelowFloor);
@@ -228,8 +235,8 @@ fn vote(
     let (id, suspects) = (group.id, Arc::clone(suspects));
     let leader = group.leadership.borrow().leader;
     let candidate = request.vote.leader_id().node_id;
-    group.doubt_candidate(&request.vote);
-    request.leadership_transfer |= group.gave_up();
+    group.mark_leader_lost_if_candidate(&request.vote);
+    request.leadership_transfer |= group.has_abandoned_leadership();
     if !request.leadership_transfer {
         refuse_rivals(group, candidate, &suspects)?;
     }
@@ -249,9 +256,9 @@ fn vote(
         match raft.vote(request).await {
             Ok(response) => {
                 if response.vote_granted {
-                    group.promise_to(candidate);
+                    group.record_granted_vote(candidate);
                 }
-                answer(id, Kind::Vote, codec::encode_vote_response(&response))
+                response_frame(id, Kind::Vote, codec::encode_vote_response(&response))
             }
             Err(error) => Failure::frame(id, &error),
         }
@@ -260,8 +267,8 @@ fn vote(
 
 /// Rejects a candidate during the grace period of another one. This voter's own campaign blocks no candidate.
 fn refuse_rivals(group: &GroupCore, candidate: NodeId, suspects: &Suspects) -> Result<(), Refused> {
-    let rival = group.promised(suspects).filter(|to| ![candidate, group.node].contains(to));
-    rival.map_or(Ok(()), |rival| Err(Refused::Promised(rival)))
+    let rival = group.protected_candidate(suspects).filter(|to| ![candidate, group.node].contains(to));
+    rival.map_or(Ok(()), |rival| Err(Refused::RecentlyVoted(rival)))
 }
 
 fn pre_vote(
@@ -269,53 +276,53 @@ fn pre_vote(
     from: NodeId,
     head: &[u8],
     suspects: &Suspects,
-) -> Result<Answering, Refused> {
+) -> Result<HandlerFuture, Refused> {
     let (request, _) = codec::decode_vote_request(head)?;
     check_sender(&request.vote, from)?;
-    if group.unborn.load(Ordering::Acquire) {
-        return Err(Refused::Unborn);
+    if group.awaiting_first_append.load(Ordering::Acquire) {
+        return Err(Refused::AwaitingFirstAppend);
     }
     if !group.may_vote_for(request.last_log_id.as_ref()) {
         return Err(Refused::BelowFloor);
     }
     let candidate = request.vote.leader_id().node_id;
-    if group.doubt_candidate(&request.vote) {
-        group.let_go();
+    if group.mark_leader_lost_if_candidate(&request.vote) {
+        group.release_leader_lease();
     }
     refuse_rivals(group, candidate, suspects)?;
-    if group.gave_up() {
+    if group.has_abandoned_leadership() {
         let last = group.log.last().map(log_id);
         // openraft would reject this because of this node's own lease as leader, although it accepts no more
         // proposals.
         if request.last_log_id >= last {
             let granted = VoteResponse::new(request.vote, last, true);
-            return Ok(ready(answer(group.id, Kind::PreVote, codec::encode_vote_response(&granted))));
+            return Ok(ready(response_frame(group.id, Kind::PreVote, codec::encode_vote_response(&granted))));
         }
     } else if group.leadership.borrow().leading {
         // The candidate is evidently not receiving this leader's heartbeats.
-        group.ask_followers();
+        group.send_heartbeat();
     }
     let id = group.id;
-    Ok(awake(group, move |raft| async move {
+    Ok(respond_resumed(group, move |raft| async move {
         match raft.pre_vote(request).await {
-            Ok(response) => answer(id, Kind::PreVote, codec::encode_vote_response(&response)),
+            Ok(response) => response_frame(id, Kind::PreVote, codec::encode_vote_response(&response)),
             Err(error) => Failure::frame(id, &error),
         }
     }))
 }
 
-fn transfer(group: &Arc<GroupCore>, from: NodeId, head: &[u8]) -> Result<Answering, Refused> {
+fn transfer(group: &Arc<GroupCore>, from: NodeId, head: &[u8]) -> Result<HandlerFuture, Refused> {
     let mut reader = Reader::new(head);
     let request = TransferLeaderRequest::new(reader.vote()?, reader.node()?, reader.log_id_option()?);
     reader.end()?;
     check_sender(request.from_leader(), from)?;
-    if !group.may_stand() {
+    if !group.may_campaign() {
         return Err(Refused::BelowFloor);
     }
     let id = group.id;
-    Ok(awake(group, move |raft| async move {
+    Ok(respond_resumed(group, move |raft| async move {
         match raft.handle_transfer_leader(request).await {
-            Ok(Ok(())) => answer(id, Kind::Transfer, Bytes::new()),
+            Ok(Ok(())) => response_frame(id, Kind::Transfer, Bytes::new()),
             Ok(Err(error)) => Failure::frame(id, &error),
             Err(fatal) => Failure::frame(id, &fatal),
         }
@@ -327,30 +334,30 @@ fn snapshot_begin(
     from: NodeId,
     head: &[u8],
     number: u64,
-) -> Result<Answering, Refused> {
+) -> Result<HandlerFuture, Refused> {
     let mut reader = Reader::new(head);
     let vote = reader.vote()?;
     check_sender(&vote, from)?;
     let bytes = reader.number()?;
     let meta = reader.rest_as_meta()?;
-    if group.unborn.load(Ordering::Acquire) {
+    if group.awaiting_first_append.load(Ordering::Acquire) {
         // A node that lost its log is a voter in the snapshot's membership; a joining node is not.
         if meta.last_membership.voter_ids().any(|voter| voter == group.node) {
             return Err(Refused::Lost);
         }
-        group.bear(&vote, meta.last_log_id);
+        group.initialize_log(&vote, meta.last_log_id);
     }
-    if group.is_overruled_by(&vote, meta.last_log_id.iter()) {
-        return Err(Refused::Overruled);
+    if group.detect_divergence(&vote, meta.last_log_id.iter()) {
+        return Err(Refused::Diverged);
     }
     let answered = |begun| {
         let mut head = BytesMut::new();
         head.put_number(begun);
-        ready(answer(group.id, Kind::SnapshotBegin, head.freeze()))
+        ready(response_frame(group.id, Kind::SnapshotBegin, head.freeze()))
     };
     // The snapshot would be transferred in full and never installed.
     if *group.stopping.borrow() == Stopping::Stopped {
-        return Ok(answered(NO_ROOM));
+        return Ok(answered(SNAPSHOT_DECLINED));
     }
     let mut transfer = group.transfer.lock();
     // Drop the old writer first: there can be only one at a time.
@@ -358,17 +365,18 @@ fn snapshot_begin(
     let begun = match group.storage.import(group.id, bytes) {
         Ok(writer) => {
             tracing::info!(group = %group.id, %meta, "receiving a snapshot");
-            *transfer = Some(Transfer { number, vote, meta, next_chunk: 0, heard: Instant::now(), writer });
+            *transfer =
+                Some(Transfer { number, vote, meta, next_chunk: 0, last_chunk_at: Instant::now(), writer });
             number
         }
-        Err(levee_storage::Error::DiskFull { .. }) => NO_ROOM,
+        Err(levee_storage::Error::DiskFull { .. }) => SNAPSHOT_DECLINED,
         Err(error) => return Err(error.into()),
     };
     drop(transfer);
     Ok(answered(begun))
 }
 
-fn snapshot_chunk(group: &Arc<GroupCore>, from: NodeId, frame: Frame) -> Result<Answering, Refused> {
+fn snapshot_chunk(group: &Arc<GroupCore>, from: NodeId, frame: Frame) -> Result<HandlerFuture, Refused> {
     let (number, chunk) = transfer_position(&frame.head)?;
     let mut current = group.transfer.lock();
     let transfer =
@@ -380,14 +388,14 @@ fn snapshot_chunk(group: &Arc<GroupCore>, from: NodeId, frame: Frame) -> Result<
         return Err(Refused::NoTransfer);
     }
     transfer.next_chunk += 1;
-    transfer.heard = Instant::now();
-    let (done, written) = watched();
+    transfer.last_chunk_at = Instant::now();
+    let (done, written) = write_completion();
     transfer.writer.push(&payload, done);
     drop(current);
     let group = Arc::clone(group);
     Ok(Box::pin(async move {
         match written.await {
-            Ok(()) => answer(group.id, Kind::SnapshotChunk, Bytes::new()),
+            Ok(()) => response_frame(group.id, Kind::SnapshotChunk, Bytes::new()),
             Err(error) => {
                 drop(group.transfer.lock().take_if(|transfer| transfer.number == number));
                 Failure::frame(group.id, &Refused::from(error))
@@ -396,7 +404,7 @@ fn snapshot_chunk(group: &Arc<GroupCore>, from: NodeId, frame: Frame) -> Result<
     }))
 }
 
-fn snapshot_end(group: &Arc<GroupCore>, from: NodeId, head: &[u8]) -> Result<Answering, Refused> {
+fn snapshot_end(group: &Arc<GroupCore>, from: NodeId, head: &[u8]) -> Result<HandlerFuture, Refused> {
     let (number, count) = transfer_position(head)?;
     let transfer = group.transfer.lock().take_if(|transfer| {
         transfer.number == number
@@ -407,9 +415,9 @@ fn snapshot_end(group: &Arc<GroupCore>, from: NodeId, head: &[u8]) -> Result<Ans
     let id = group.id;
     let snapshot =
         Snapshot { meta: transfer.meta, snapshot: SnapshotData::Incoming(Box::new(transfer.writer)) };
-    Ok(awake(group, move |raft| async move {
+    Ok(respond_resumed(group, move |raft| async move {
         match install(&raft, transfer.vote, snapshot).await {
-            Ok(vote) => answer(id, Kind::SnapshotEnd, Bytes::from(codec::encode_vote(&vote))),
+            Ok(vote) => response_frame(id, Kind::SnapshotEnd, Bytes::from(codec::encode_vote(&vote))),
             Err(error) => Failure::frame(id, &error),
         }
     }))
@@ -438,12 +446,15 @@ fn transfer_position(head: &[u8]) -> Result<(u64, u64), Malformed> {
     Ok(position)
 }
 
-fn ready(frame: Frame) -> Answering {
+fn ready(frame: Frame) -> HandlerFuture {
     std::future::ready(frame).boxed()
 }
 
 /// Responds with openraft's result, resuming the group first if it is quiesced.
-fn awake<F>(group: &Arc<GroupCore>, asking: impl FnOnce(Arc<Raft>) -> F + Send + 'static) -> Answering
+fn respond_resumed<F>(
+    group: &Arc<GroupCore>,
+    asking: impl FnOnce(Arc<Raft>) -> F + Send + 'static,
+) -> HandlerFuture
 where
     F: Future<Output = Frame> + Send + 'static,
 {
@@ -459,7 +470,7 @@ where
 /// Polls the future once before returning it, or as soon as a quiesced group has resumed. On their first
 /// poll, openraft's calls enqueue their message or start waiting for queue capacity, so this keeps requests
 /// in order.
-fn in_order<F>(group: &Arc<GroupCore>, asking: impl FnOnce(Arc<Raft>) -> F + Send + 'static) -> Answering
+fn in_order<F>(group: &Arc<GroupCore>, asking: impl FnOnce(Arc<Raft>) -> F + Send + 'static) -> HandlerFuture
 where
     F: Future<Output = Frame> + Send + 'static,
 {
@@ -467,14 +478,14 @@ where
         let mut future: Pin<Box<_>> = Box::pin(tokio::task::unconstrained(asking(Arc::clone(raft))));
         match future.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
             Poll::Ready(frame) => ready(frame),
-            Poll::Pending => future as Answering,
+            Poll::Pending => future as HandlerFuture,
         }
     };
     if let Some(raft) = group.instance.running() {
         return begin(&raft);
     }
     let (sender, begun) = oneshot::channel();
-    group.ask(begin, move |answering| drop(sender.send(answering)));
+    group.with_instance(begin, move |answering| drop(sender.send(answering)));
     let id = group.id;
     Box::pin(async move {
         match begun.await {
@@ -491,7 +502,7 @@ mod tests {
 
     use super::*;
     use crate::config::Config;
-    use crate::groups::Birth;
+    use crate::groups::JoinMode;
     use crate::machine::{CommittedEntry, ReplicatedMachine, Reply};
     use crate::transport::LocalNetwork;
     use crate::types::{LeaderId, LogId};
@@ -518,7 +529,7 @@ mod tests {
         let (node, id) = (NodeId(1), GroupId(16));
         let storage = Storage::in_memory(MemoryDisk::new());
         let groups = Groups::new(node, storage, LocalNetwork::new(7).transport(node), Config::default());
-        let birth = Birth::Founding([node].into());
+        let birth = JoinMode::Bootstrap([node].into());
         let group = groups.open(id, Sync::Always, Box::new(Broken), birth).await.unwrap();
         drop(group.leadership().wait_for(|now| now.leading).await.unwrap());
         let begun = async || {
@@ -532,12 +543,12 @@ mod tests {
             assert_eq!(Failure::of(&answered), None);
             Reader::new(&answered.head).number().unwrap()
         };
-        assert_ne!(begun().await, NO_ROOM);
+        assert_ne!(begun().await, SNAPSHOT_DECLINED);
 
         assert!(group.propose(INLINE, Bytes::from_static(b"one")).await.is_err());
         drop(group.0.stopping.subscribe().wait_for(|now| *now == Stopping::Stopped).await.unwrap());
 
-        assert_eq!(begun().await, NO_ROOM);
+        assert_eq!(begun().await, SNAPSHOT_DECLINED);
     }
 
     const GROUP: GroupId = GroupId(16);
@@ -547,18 +558,18 @@ mod tests {
     async fn follower(disk: &MemoryDisk) -> Arc<Groups> {
         let (node, storage) = (NodeId(2), Storage::in_memory(disk.clone()));
         let groups = Groups::new(node, storage, LocalNetwork::new(7).transport(node), Config::default());
-        let birth = Birth::Founding([1, 2, 3].map(NodeId).into());
+        let birth = JoinMode::Bootstrap([1, 2, 3].map(NodeId).into());
         groups.open(GROUP, Sync::Always, Box::new(Broken), birth).await.unwrap();
         assert_eq!(Failure::of(&send_entries(&groups, 0, None).await), None);
         groups
     }
 
-    fn send(groups: &Groups, kind: Kind, head: Bytes, payloads: Vec<Bytes>) -> Answering {
+    fn send(groups: &Groups, kind: Kind, head: Bytes, payloads: Vec<Bytes>) -> HandlerFuture {
         groups.receive(LEADER.node_id, Frame { group: GROUP, kind: kind as u8, head, payloads })
     }
 
     /// Sends blank entries from index 1 to `last`.
-    fn send_entries(groups: &Groups, last: u64, leader_commit: Option<LogId>) -> Answering {
+    fn send_entries(groups: &Groups, last: u64, leader_commit: Option<LogId>) -> HandlerFuture {
         let blank = |index| Entry { log_id: LogId::new(LEADER, index), payload: EntryPayload::Blank };
         let request = AppendRequest {
             vote: Vote::new_committed(LEADER.term, LEADER.node_id),
@@ -615,7 +626,7 @@ mod tests {
         let meta = SnapshotMeta { last_log_id: last, ..SnapshotMeta::default() };
         let vote = Vote::new_committed(LEADER.term, LEADER.node_id);
         let mut installed =
-            Box::pin(install(&raft, vote, Snapshot { meta, snapshot: SnapshotData::Described }));
+            Box::pin(install(&raft, vote, Snapshot { meta, snapshot: SnapshotData::PositionOnly }));
 
         assert!(tokio::time::timeout(idle, &mut installed).await.is_err());
         disk.resume();

@@ -16,13 +16,13 @@ use tokio::time::Instant;
 
 use crate::group::{Group, GroupCore, ReplicaStatus, Stopping};
 use crate::groups::Groups;
-use crate::instance::Server;
+use crate::instance::ServerMetrics;
 use crate::network::Link;
 use crate::tasks::spawn;
 use crate::types::{AppendRequest, log_id};
 
 /// Idle checks per `rest_after` interval.
-const LOOKS: u32 = 4;
+const IDLE_CHECKS: u32 = 4;
 
 /// Quiesces idle groups until the node's groups are dropped.
 pub(crate) async fn run(groups: Weak<Groups>) {
@@ -30,7 +30,7 @@ pub(crate) async fn run(groups: Weak<Groups>) {
     let mut seen: BTreeMap<GroupId, (Option<StoredLogId>, Instant)> = BTreeMap::new();
     loop {
         let Some(node) = groups.upgrade() else { return };
-        let rest_after = node.config.rest_after;
+        let rest_after = node.config.quiesce_after;
         let now = Instant::now();
         let mut ends = BTreeMap::new();
         node.for_each(|group| {
@@ -48,27 +48,27 @@ pub(crate) async fn run(groups: Weak<Groups>) {
                 && !node.dirty.is_marked(*id)
                 && let Some(group) = node.group(*id)
             {
-                group.rest().await;
+                group.quiesce_if_idle().await;
             }
         }
         drop(node);
-        tokio::time::sleep(rest_after / LOOKS).await;
+        tokio::time::sleep(rest_after / IDLE_CHECKS).await;
     }
 }
 
 impl Group {
-    async fn rest(&self) {
+    async fn quiesce_if_idle(&self) {
         let core = &self.0;
         let last = core.log.last();
-        if core.may_rest() {
-            core.rest(|| core.waiting.is_empty() && core.log.last() == last).await;
+        if core.may_quiesce() {
+            core.quiesce(|| core.pending_proposals.is_empty() && core.log.last() == last).await;
         }
     }
 }
 
 impl GroupCore {
     /// Whether the group is idle, as far as this replica knows.
-    fn may_rest(&self) -> bool {
+    fn may_quiesce(&self) -> bool {
         let (Some(raft), Some(last)) = (self.instance.running(), self.log.last()) else { return false };
         let metrics = raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -89,7 +89,7 @@ impl GroupCore {
                     && replicas.all(|(_, matched)| matched.as_ref().is_some_and(|id| id.index == last.index))
             }
             ServerState::Follower | ServerState::Learner => {
-                seen.leader.is_some_and(|leader| leader != self.node) && self.hears_leader()
+                seen.leader.is_some_and(|leader| leader != self.node) && self.has_leader_contact()
             }
             ServerState::Candidate | ServerState::Shutdown => false,
         };
@@ -97,20 +97,20 @@ impl GroupCore {
         is_written
             && is_settled
             && is_led
-            && nodes.all(|node| node == self.node || self.peers.lives(node))
+            && nodes.all(|node| node == self.node || self.peers.is_alive(node))
             && *self.stopping.borrow() == Stopping::No
-            && !*self.majority_lost.borrow()
-            && !self.unborn.load(Ordering::Acquire)
-            && !self.is_overruled()
-            && !self.gave_up()
-            && self.doubted.load(Ordering::Acquire) != seen.raft_term
+            && !*self.quorum_lost.borrow()
+            && !self.awaiting_first_append.load(Ordering::Acquire)
+            && !self.is_diverged()
+            && !self.has_abandoned_leadership()
+            && self.leader_lost_term.load(Ordering::Acquire) != seen.raft_term
             && self.vote_floor.lock().is_none()
             && self.transfer.lock().is_none()
     }
 
     /// Reconstructs the leader's last heartbeat for a quiesced group. On the leader, this is also the
     /// heartbeat to send.
-    pub(crate) fn last_heartbeat(&self, known: &Server) -> AppendRequest {
+    pub(crate) fn last_heartbeat(&self, known: &ServerMetrics) -> AppendRequest {
         AppendRequest {
             vote: known.vote,
             prev_log_id: self.log.last().map(log_id),
@@ -120,27 +120,27 @@ impl GroupCore {
     }
 
     /// Whether this replica is quiesced and the request is a heartbeat that matches its vote and log.
-    pub(crate) fn agrees_at_rest(&self, request: &AppendRequest) -> bool {
+    pub(crate) fn matches_quiesced_state(&self, request: &AppendRequest) -> bool {
         if !request.entries.is_empty() {
             return false;
         }
         let last = self.log.last().map(log_id);
-        let is_same = |known: &Server| {
+        let is_same = |known: &ServerMetrics| {
             known.vote == request.vote
                 && request.prev_log_id.is_none_or(|previous| Some(previous) == last)
                 && request.leader_commit <= last
         };
-        self.instance.resting(is_same).unwrap_or(false)
+        self.instance.read_quiesced(is_same).unwrap_or(false)
     }
 
     /// Sends a quiesced leader's heartbeats. The leader resumes if a follower rejects one, or is alive and
     /// fails to respond.
-    pub(crate) fn call_followers(self: &Arc<Self>) {
-        let call = |known: &Server| {
+    pub(crate) fn send_quiesced_heartbeat(self: &Arc<Self>) {
+        let call = |known: &ServerMetrics| {
             let leads = known.state == ServerState::Leader;
             leads.then(|| (others(known, self.node), self.last_heartbeat(known)))
         };
-        let Some((followers, heartbeat)) = self.instance.resting(call).flatten() else { return };
+        let Some((followers, heartbeat)) = self.instance.read_quiesced(call).flatten() else { return };
         for target in followers {
             let answer = Link::new(&self.instance.network, target).append(heartbeat.clone());
             let core = Arc::clone(self);
@@ -149,37 +149,41 @@ impl GroupCore {
                     Ok(Ok(_)) => return,
                     Ok(Err(refused)) => format!("{refused:?}"),
                     // Node heartbeats handle a node that is down.
-                    Err(_) if !core.peers.lives(target) => return,
+                    Err(_) if !core.peers.is_alive(target) => return,
                     Err(unanswered) => unanswered.to_string(),
                 };
                 tracing::info!(group = %core.id, follower = %target, "heartbeat to a follower failed; resuming the quiesced leader: {why}");
-                core.ask(|raft| drop(crate::tasks::at_once(raft.trigger().heartbeat())), drop);
+                core.with_instance(|raft| drop(crate::tasks::poll_once(raft.trigger().heartbeat())), drop);
             });
         }
     }
 
     /// Resumes a quiesced leader whose quorum is unresponsive, so that it detects the loss.
-    pub(crate) fn wake_if_alone(self: &Arc<Self>) {
-        let is_alone = |known: &Server| {
+    pub(crate) fn resume_if_quorum_lost(self: &Arc<Self>) {
+        let is_alone = |known: &ServerMetrics| {
             known.state == ServerState::Leader
-                && self.is_majority_silent(known.membership_config.membership())
+                && self.is_quorum_unresponsive(known.membership_config.membership())
         };
-        if self.instance.resting(is_alone).unwrap_or(false) {
-            self.ask(|_| (), drop);
+        if self.instance.read_quiesced(is_alone).unwrap_or(false) {
+            self.with_instance(|_| (), drop);
         }
     }
 
     /// The other members as a quiesced leader sees them.
-    pub(crate) fn resting_replicas(&self) -> Vec<ReplicaStatus> {
+    pub(crate) fn quiesced_replicas(&self) -> Vec<ReplicaStatus> {
         let matched = self.log.last().map(|id| id.index);
-        let status =
-            |node| ReplicaStatus { node, matched, lag: 0, silent_for: Some(self.peers.silent_for(node)) };
-        let leads = |known: &Server| known.state == ServerState::Leader;
+        let status = |node| ReplicaStatus {
+            node,
+            matched,
+            lag: 0,
+            since_contact: Some(self.peers.since_contact(node)),
+        };
+        let leads = |known: &ServerMetrics| known.state == ServerState::Leader;
         let others = self.instance.server(|known| leads(known).then(|| others(known, self.node)));
         others.flatten().into_iter().flatten().map(status).collect()
     }
 }
 
-fn others(known: &Server, node: NodeId) -> Vec<NodeId> {
+fn others(known: &ServerMetrics, node: NodeId) -> Vec<NodeId> {
     known.membership_config.nodes().map(|(member, _)| *member).filter(|member| *member != node).collect()
 }

@@ -12,7 +12,7 @@ use crate::types::{AppendRequest, TypeConfig};
 
 /// Committed entries that a replica may lack and still count as keeping up. A busy group always has some in
 /// flight.
-const UNDER_WAY_MAX: u64 = 1024;
+const IN_FLIGHT_ENTRIES_MAX: u64 = 1024;
 
 impl Group {
     /// The leader, if there is recent evidence of it: this node with its quorum, or a node that recently sent
@@ -26,9 +26,9 @@ impl Group {
             if *leader == core.node {
                 return seen.leading;
             }
-            core.hears_leader()
-                && core.peers.silent_for(*leader) <= core.config.majority_lost_after
-                && core.doubted.load(Ordering::Acquire) != seen.raft_term
+            core.has_leader_contact()
+                && core.peers.since_contact(*leader) <= core.config.quorum_lost_after
+                && core.leader_lost_term.load(Ordering::Acquire) != seen.raft_term
         })
     }
 
@@ -48,12 +48,15 @@ impl Group {
     #[must_use]
     pub fn keeps_up(&self) -> bool {
         // A quiesced replica has all entries.
-        self.0.instance.running().is_none_or(|raft| lacks(&raft.metrics().borrow_watched()) <= UNDER_WAY_MAX)
+        self.0
+            .instance
+            .running()
+            .is_none_or(|raft| commit_lag(&raft.metrics().borrow_watched()) <= IN_FLIGHT_ENTRIES_MAX)
     }
 }
 
 /// Entries that are committed and not in this replica's log.
-fn lacks(metrics: &RaftMetrics<TypeConfig>) -> u64 {
+fn commit_lag(metrics: &RaftMetrics<TypeConfig>) -> u64 {
     let committed = metrics.cluster_committed.as_ref().map_or(0, |id| id.index + 1);
     committed.saturating_sub(metrics.last_log_index.map_or(0, |last| last + 1))
 }
@@ -61,11 +64,11 @@ fn lacks(metrics: &RaftMetrics<TypeConfig>) -> u64 {
 impl GroupCore {
     /// Records a request from the leader, which had applied all entries before `applied_next` when it sent
     /// it.
-    pub(crate) fn leader_heard(&self, request: &AppendRequest, applied_next: u64) {
-        if !self.hears_leader() {
+    pub(crate) fn record_leader_contact(&self, request: &AppendRequest, applied_next: u64) {
+        if !self.has_leader_contact() {
             self.current_from.store(0, Ordering::Release);
         }
-        self.leader_heard.store(self.peers.millis(), Ordering::Relaxed);
+        self.leader_contact_at.store(self.peers.millis(), Ordering::Relaxed);
         if self.current_from.load(Ordering::Relaxed) > 0 {
             return;
         }
@@ -90,14 +93,14 @@ mod tests {
     #[test]
     fn lag_counts_committed_entries_that_are_not_in_the_log() {
         let mut metrics = RaftMetrics::<TypeConfig>::new_initial(NodeId(1));
-        assert_eq!(lacks(&metrics), 0);
+        assert_eq!(commit_lag(&metrics), 0);
 
         let leader = LeaderId { term: 1, node_id: NodeId(2) };
         metrics.cluster_committed = Some(LogId::new(leader, 5000));
-        assert_eq!(lacks(&metrics), 5001);
+        assert_eq!(commit_lag(&metrics), 5001);
         metrics.last_log_index = Some(4000);
-        assert_eq!(lacks(&metrics), 1000);
+        assert_eq!(commit_lag(&metrics), 1000);
         metrics.last_log_index = Some(5003);
-        assert_eq!(lacks(&metrics), 0);
+        assert_eq!(commit_lag(&metrics), 0);
     }
 }

@@ -24,25 +24,25 @@ use tokio::sync::Notify;
 use crate::codec::{self, Reader, Writer as _};
 use crate::error::Error;
 use crate::group::{Group, GroupCore};
-use crate::groups::{Groups, birth_row, mark_born};
-use crate::tasks::aside;
+use crate::groups::{Groups, log_marker_row, mark_log_created};
+use crate::tasks::run_blocking;
 use crate::types::{LogId, Vote, log_id, stored_log_id};
 
-/// Persisted: first byte of the `birth_row` of a replica that was reset or added, until its log reaches the
+/// Persisted: first byte of the `log_marker_row` of a replica that was reset or added, until its log reaches the
 /// vote floor. The floor follows this byte.
-const STARTED_OVER: u8 = 2;
+const VOTE_FLOOR_TAG: u8 = 2;
 
 /// The diverged groups of this node, queued for the task that resets them.
 #[derive(Debug, Default)]
-pub(crate) struct Overruled {
+pub(crate) struct DivergedGroups {
     groups: Mutex<BTreeSet<GroupId>>,
-    some: Notify,
+    non_empty: Notify,
 }
 
-impl Overruled {
+impl DivergedGroups {
     fn add(&self, group: GroupId) {
         self.groups.lock().insert(group);
-        self.some.notify_one();
+        self.non_empty.notify_one();
     }
 
     async fn take(&self) -> BTreeSet<GroupId> {
@@ -51,7 +51,7 @@ impl Overruled {
             if !groups.is_empty() {
                 return groups;
             }
-            self.some.notified().await;
+            self.non_empty.notified().await;
         }
     }
 }
@@ -59,48 +59,52 @@ impl Overruled {
 impl Groups {
     /// Waits until open groups have diverged, and returns each of them once. For a single caller, which
     /// resets them. Cancel safe.
-    pub async fn overruled(&self) -> BTreeSet<GroupId> {
-        self.overruled.take().await
+    pub async fn wait_for_diverged(&self) -> BTreeSet<GroupId> {
+        self.diverged_groups.take().await
     }
 
     /// Stops a diverged group and discards its data on this node. It keeps only the vote and a vote floor,
     /// which prevent voting twice or for a log that lacks entries that this replica helped to commit. The
     /// caller then reopens the group with a machine loaded after this call. Has no effect on a group that has
     /// not diverged.
-    pub async fn start_over(&self, id: GroupId) -> Result<(), Error> {
+    pub async fn reset(&self, id: GroupId) -> Result<(), Error> {
         let Some(group) = self.group(id) else { return Ok(()) };
-        let Some(by) = *group.0.overruled_by.lock() else { return Ok(()) };
+        let Some(by) = *group.0.diverged_from.lock() else { return Ok(()) };
         self.close(id).await;
         let log = &group.0.log;
         // It may have voted since.
         let vote = stored_vote(id, log)?.filter(|vote| vote.leader_id() > by.leader_id()).unwrap_or(by);
         let row = encode_floor(&vote_floor(&by, log.last().map(log_id)));
         let vote = codec::encode_vote(&vote);
-        aside(|| self.storage.start_group_over(id, vote, &birth_row(id), &row))?;
+        run_blocking(|| self.storage.reset_group(id, vote, &log_marker_row(id), &row))?;
         Ok(())
     }
 }
 
 impl Group {
     /// Whether the leader's log conflicts with entries that are committed here, which can happen in memory
-    /// groups. Nothing is accepted from the leader until [`Groups::start_over`].
+    /// groups. Nothing is accepted from the leader until [`Groups::reset`].
     #[must_use]
-    pub fn is_overruled(&self) -> bool {
-        self.0.is_overruled()
+    pub fn is_diverged(&self) -> bool {
+        self.0.is_diverged()
     }
 }
 
 impl GroupCore {
-    pub(crate) fn is_overruled(&self) -> bool {
-        self.overruled_by.lock().is_some()
+    pub(crate) fn is_diverged(&self) -> bool {
+        self.diverged_from.lock().is_some()
     }
 
     /// Whether this replica has diverged, as shown by these entries of the leader or by earlier ones.
-    pub(crate) fn is_overruled_by<'a>(&self, vote: &Vote, ids: impl IntoIterator<Item = &'a LogId>) -> bool {
+    pub(crate) fn detect_divergence<'a>(
+        &self,
+        vote: &Vote,
+        ids: impl IntoIterator<Item = &'a LogId>,
+    ) -> bool {
         if !self.is_volatile {
             return false;
         }
-        if self.is_overruled() {
+        if self.is_diverged() {
             return true;
         }
         if !self.log.is_contradicted_by(ids.into_iter().map(stored_log_id)) {
@@ -109,7 +113,7 @@ impl GroupCore {
         // A replaced leader's log proves nothing; the response notifies it of the newer vote.
         let is_newest = self.is_newest(vote);
         if is_newest {
-            self.overrule(vote);
+            self.mark_diverged(vote);
         }
         is_newest
     }
@@ -121,8 +125,8 @@ impl GroupCore {
     }
 
     /// Marks this replica as diverged: the leader of `vote` lacks entries that are committed here.
-    pub(crate) fn overrule(&self, vote: &Vote) {
-        if self.overruled_by.lock().replace(*vote).is_some() {
+    pub(crate) fn mark_diverged(&self, vote: &Vote) {
+        if self.diverged_from.lock().replace(*vote).is_some() {
             return;
         }
         tracing::warn!(
@@ -132,32 +136,32 @@ impl GroupCore {
             "a quorum lost the log tail of this memory group, and the new leader lacks entries committed here; \
              resetting this replica and resyncing from the leader"
         );
-        self.overruled.add(self.id);
+        self.diverged_groups.add(self.id);
     }
 
     /// Whether this replica may vote for a candidate whose log ends at `last`.
     pub(crate) fn may_vote_for(&self, last: Option<&LogId>) -> bool {
-        !self.is_overruled() && self.vote_floor.lock().as_ref().is_none_or(|floor| last >= Some(floor))
+        !self.is_diverged() && self.vote_floor.lock().as_ref().is_none_or(|floor| last >= Some(floor))
     }
 
     /// Whether this replica may campaign: its log is initialized and has every entry that it helped to
     /// commit.
-    pub(crate) fn may_stand(&self) -> bool {
+    pub(crate) fn may_campaign(&self) -> bool {
         let last = self.log.last().map(log_id);
-        !self.unborn.load(Ordering::Acquire) && self.may_vote_for(last.as_ref())
+        !self.awaiting_first_append.load(Ordering::Acquire) && self.may_vote_for(last.as_ref())
     }
 
     /// Initializes a joining replica on first contact with a leader whose commit position is `committed`. The
     /// vote floor is stored with the first write.
-    pub(crate) fn bear(&self, leader: &Vote, committed: Option<LogId>) {
+    pub(crate) fn initialize_log(&self, leader: &Vote, committed: Option<LogId>) {
         let floor = vote_floor(leader, committed);
-        self.log.mark_with_first_write(&birth_row(self.id), &encode_floor(&floor));
+        self.log.mark_with_first_write(&log_marker_row(self.id), &encode_floor(&floor));
         *self.vote_floor.lock() = Some(floor);
-        self.unborn.store(false, Ordering::Release);
+        self.awaiting_first_append.store(false, Ordering::Release);
     }
 
     /// Removes the vote floor once the log reaches it. The change is stored with the next write.
-    pub(crate) fn look_whether_filled(&self) {
+    pub(crate) fn clear_vote_floor_if_reached(&self) {
         let last = self.log.last().map(log_id);
         let mut floor = self.vote_floor.lock();
         if floor.is_none() || last < *floor {
@@ -165,7 +169,7 @@ impl GroupCore {
         }
         *floor = None;
         drop(floor);
-        mark_born(&self.log, self.id);
+        mark_log_created(&self.log, self.id);
         tracing::info!(group = %self.id, "replica has caught up with the leader and votes normally");
     }
 }
@@ -178,17 +182,20 @@ fn vote_floor(leader: &Vote, reached: Option<LogId>) -> LogId {
 
 /// Reads the vote floor of this node's replica; `None` if it has none.
 pub(crate) fn read_floor(storage: &Storage, group: GroupId) -> Result<Option<LogId>, Error> {
-    let row = storage.node_row(&birth_row(group))?;
-    let Some((&STARTED_OVER, floor)) = row.as_deref().and_then(<[u8]>::split_first) else { return Ok(None) };
+    let row = storage.node_row(&log_marker_row(group))?;
+    let Some((&VOTE_FLOOR_TAG, floor)) = row.as_deref().and_then(<[u8]>::split_first) else {
+        return Ok(None);
+    };
     let mut reader = Reader::new(floor);
     let floor = reader.log_id().and_then(|floor| reader.end().map(|()| floor));
-    let corrupt =
-        |_| levee_storage::Error::Corrupt(format!("group {group}: the stored vote floor does not decode"));
+    let corrupt = |_| {
+        levee_storage::Error::Undecodable(format!("group {group}: the stored vote floor does not decode"))
+    };
     Ok(Some(floor.map_err(corrupt)?))
 }
 
 fn encode_floor(floor: &LogId) -> Vec<u8> {
-    let mut row = vec![STARTED_OVER];
+    let mut row = vec![VOTE_FLOOR_TAG];
     row.put_log_id(floor);
     row
 }
@@ -196,6 +203,6 @@ fn encode_floor(floor: &LogId) -> Vec<u8> {
 pub(crate) fn stored_vote(group: GroupId, log: &EntryLog) -> Result<Option<Vote>, Error> {
     let vote = log.vote().map(|vote| codec::decode_vote(&vote)).transpose();
     Ok(vote.map_err(|_| {
-        levee_storage::Error::Corrupt(format!("group {group}: the stored vote does not decode"))
+        levee_storage::Error::Undecodable(format!("group {group}: the stored vote does not decode"))
     })?)
 }

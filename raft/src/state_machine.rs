@@ -23,13 +23,13 @@ use openraft::{EntryPayload, OptionalSend};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedMutexGuard, oneshot, watch};
 
-use crate::checkpoints::Dirty;
+use crate::checkpoints::DirtyGroups;
 use crate::codec;
 use crate::config::Config;
 use crate::error::Error;
 use crate::machine::{CommittedEntry, ReplicatedMachine};
-use crate::tasks::aside;
-use crate::types::{Answered, LeaderId, LogId, SnapshotMeta, StoredMembership, TypeConfig, stored_log_id};
+use crate::tasks::run_blocking;
+use crate::types::{ApplyReply, LeaderId, LogId, SnapshotMeta, StoredMembership, TypeConfig, stored_log_id};
 
 /// Kind of the state row in which a group keeps its applied position. Machines must not use it.
 ///
@@ -39,7 +39,7 @@ pub const APPLIED_ROW_KIND: u8 = 0xff;
 /// The contents of a snapshot, on the sending or receiving side.
 pub(crate) enum SnapshotData {
     /// No contents: openraft requested a checkpoint and needs only its position.
-    Described,
+    PositionOnly,
     /// Being sent to a follower.
     Outgoing(Box<SnapshotReader>),
     /// Received in full and verified, but not yet installed.
@@ -74,7 +74,7 @@ impl Applied {
 
 /// The purge bounds as of the last checkpoint.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Floors {
+pub(crate) struct PurgeBounds {
     /// Last index that the checkpoint covers.
     pub(crate) checkpointed: u64,
     /// Last index that may be purged if every follower has it.
@@ -100,7 +100,7 @@ pub(crate) struct StateMachine {
     /// The position and membership of the last written checkpoint.
     checkpointed: SnapshotMeta,
     /// The checkpoint that is being written.
-    under_way: Option<UnderWay>,
+    in_flight: Option<InFlightCheckpoint>,
     /// Applied bytes that trigger an immediate checkpoint.
     checkpoint_bytes: u64,
     /// Applied bytes after which applying waits for the in-flight checkpoint.
@@ -110,18 +110,18 @@ pub(crate) struct StateMachine {
     bytes_taken: u64,
     bytes_purged: u64,
     marks: VecDeque<Mark>,
-    told_purged: Option<u64>,
+    notified_purged: Option<u64>,
     config: Arc<Config>,
     shared: Arc<Applied>,
-    dirty: Arc<Dirty>,
+    dirty: Arc<DirtyGroups>,
     /// Dropped with the machine and its last write, so that closing a group can wait for both.
-    gone: Arc<oneshot::Sender<()>>,
+    drop_signal: Arc<oneshot::Sender<()>>,
 }
 
 /// The machine, lent to openraft while an instance runs.
-pub(crate) struct Lent(pub(crate) OwnedMutexGuard<StateMachine>);
+pub(crate) struct MachineGuard(pub(crate) OwnedMutexGuard<StateMachine>);
 
-impl Deref for Lent {
+impl Deref for MachineGuard {
     type Target = StateMachine;
 
     fn deref(&self) -> &StateMachine {
@@ -129,14 +129,14 @@ impl Deref for Lent {
     }
 }
 
-impl DerefMut for Lent {
+impl DerefMut for MachineGuard {
     fn deref_mut(&mut self) -> &mut StateMachine {
         &mut self.0
     }
 }
 
 /// A checkpoint that is being written.
-struct UnderWay {
+struct InFlightCheckpoint {
     covers: SnapshotMeta,
     bytes: u64,
     written: oneshot::Receiver<Result<(), levee_storage::Error>>,
@@ -157,8 +157,8 @@ pub(crate) struct Parts {
     pub(crate) machine: Box<dyn ReplicatedMachine>,
     pub(crate) config: Arc<Config>,
     pub(crate) shared: Arc<Applied>,
-    pub(crate) dirty: Arc<Dirty>,
-    pub(crate) gone: oneshot::Sender<()>,
+    pub(crate) dirty: Arc<DirtyGroups>,
+    pub(crate) drop_signal: oneshot::Sender<()>,
 }
 
 impl StateMachine {
@@ -182,18 +182,18 @@ impl StateMachine {
             applied: meta.last_log_id,
             membership: meta.last_membership.clone(),
             checkpointed: meta,
-            under_way: None,
+            in_flight: None,
             checkpoint_bytes,
             lag_bytes,
             bytes: 0,
             bytes_taken: 0,
             bytes_purged: 0,
             marks: VecDeque::new(),
-            told_purged: None,
+            notified_purged: None,
             config: parts.config,
             shared: parts.shared,
             dirty: parts.dirty,
-            gone: Arc::new(parts.gone),
+            drop_signal: Arc::new(parts.drop_signal),
         })
     }
 
@@ -206,15 +206,15 @@ impl StateMachine {
 
     /// Starts a checkpoint unless one is in flight. Returns the purge bounds as of the last written
     /// checkpoint, or `None` before the first. The group is marked dirty again when the new one is written.
-    pub(crate) fn checkpoint_behind(&mut self) -> Result<Option<Floors>, levee_storage::Error> {
+    pub(crate) fn start_checkpoint(&mut self) -> Result<Option<PurgeBounds>, levee_storage::Error> {
         self.take_written()?;
         self.begin_checkpoint()?;
-        self.tell_purged();
-        Ok(self.floors())
+        self.notify_purged();
+        Ok(self.purge_bounds())
     }
 
     fn begin_checkpoint(&mut self) -> Result<(), levee_storage::Error> {
-        if self.under_way.is_some() {
+        if self.in_flight.is_some() {
             return Ok(());
         }
         self.dirty.clean(self.group);
@@ -226,7 +226,7 @@ impl StateMachine {
         self.machine.get_mut().checkpoint(&mut batch)?;
         batch.put_state(self.group, APPLIED_ROW_KIND, &[], &codec::encode_meta(&covers));
         let (sender, written) = oneshot::channel();
-        let (dirty, group, gone) = (Arc::clone(&self.dirty), self.group, Arc::clone(&self.gone));
+        let (dirty, group, gone) = (Arc::clone(&self.dirty), self.group, Arc::clone(&self.drop_signal));
         let done = move |result| {
             let _ = sender.send(result);
             // The log may be purged now.
@@ -235,18 +235,18 @@ impl StateMachine {
         };
         let write = || self.storage.checkpoint(self.group, batch, Box::new(done));
         if self.log.is_writer_behind() {
-            aside(write)
+            run_blocking(write)
         } else {
             write()
         }
-        self.under_way = Some(UnderWay { covers, bytes: self.bytes, written });
+        self.in_flight = Some(InFlightCheckpoint { covers, bytes: self.bytes, written });
         self.bytes_taken = self.bytes;
         Ok(())
     }
 
     /// Completes the in-flight checkpoint if it has been written.
     fn take_written(&mut self) -> Result<(), levee_storage::Error> {
-        match self.under_way.as_mut().map(|checkpoint| checkpoint.written.try_recv()) {
+        match self.in_flight.as_mut().map(|checkpoint| checkpoint.written.try_recv()) {
             None | Some(Err(oneshot::error::TryRecvError::Empty)) => Ok(()),
             Some(Ok(result)) => self.written(result),
             Some(Err(oneshot::error::TryRecvError::Closed)) => self.written(Err(writer_stopped())),
@@ -255,13 +255,13 @@ impl StateMachine {
 
     /// Waits for the writer without blocking this thread, which other groups need.
     async fn wait_until_written(&mut self) -> Result<(), levee_storage::Error> {
-        let Some(checkpoint) = &mut self.under_way else { return Ok(()) };
+        let Some(checkpoint) = &mut self.in_flight else { return Ok(()) };
         let result = (&mut checkpoint.written).await.unwrap_or_else(|_| Err(writer_stopped()));
         self.written(result)
     }
 
     fn written(&mut self, result: Result<(), levee_storage::Error>) -> Result<(), levee_storage::Error> {
-        let Some(UnderWay { covers, bytes, .. }) = self.under_way.take() else { return Ok(()) };
+        let Some(InFlightCheckpoint { covers, bytes, .. }) = self.in_flight.take() else { return Ok(()) };
         result?;
         if let Some(last) = &covers.last_log_id {
             self.marks.push_back(Mark { index: last.index, bytes });
@@ -269,18 +269,18 @@ impl StateMachine {
         }
         self.checkpointed = covers;
         // The machine may only free data that a written checkpoint records as dead, so notify it again.
-        self.told_purged = None;
-        self.tell_purged();
+        self.notified_purged = None;
+        self.notify_purged();
         Ok(())
     }
 
     /// Notifies the machine of the purge floor, if the floor or the checkpoint has changed.
-    fn tell_purged(&mut self) {
+    fn notify_purged(&mut self) {
         let Some(purged) = self.log.purged().map(|id| id.index) else { return };
-        if self.told_purged == Some(purged) {
+        if self.notified_purged == Some(purged) {
             return;
         }
-        self.told_purged = Some(purged);
+        self.notified_purged = Some(purged);
         while let Some(mark) = self.marks.front().filter(|mark| mark.index <= purged) {
             self.bytes_purged = mark.bytes;
             self.marks.pop_front();
@@ -290,7 +290,7 @@ impl StateMachine {
 
     /// Checkpoints and purges all but the last entry. Every member must have them. A resumed leader probes
     /// its followers by sending them the entries that it still has.
-    pub(crate) async fn cut_log(&mut self) {
+    pub(crate) async fn purge_all_but_last(&mut self) {
         let Some(before) = self.applied.as_ref().and_then(|last| last.index.checked_sub(1)) else { return };
         // The group was checkpointed when it began to quiesce, but openraft may have applied more before it
         // stopped.
@@ -302,13 +302,13 @@ impl StateMachine {
         if let Err(error) = cut {
             tracing::warn!(group = %self.group, "failed to purge the log of a quiesced group: {error}");
         }
-        self.tell_purged();
+        self.notify_purged();
     }
 
-    fn floors(&self) -> Option<Floors> {
+    fn purge_bounds(&self) -> Option<PurgeBounds> {
         let checkpointed = self.checkpointed.last_log_id.as_ref()?.index;
         let by_entries = checkpointed.saturating_sub(self.config.keep_entries);
-        Some(Floors {
+        Some(PurgeBounds {
             checkpointed,
             ordinary: by_entries.max(self.index_behind(self.config.keep_bytes)),
             forced: self.index_behind(self.config.keep_lagging_bytes),
@@ -359,7 +359,7 @@ impl StateMachine {
         self.applied = Some(id);
         self.shared.next.store(id.index + 1, Ordering::Release);
         if let Some(responder) = responder {
-            responder.send(Answered(reply));
+            responder.send(ApplyReply(reply));
         }
         Ok(())
     }
@@ -395,7 +395,7 @@ impl StateMachine {
     }
 }
 
-impl RaftStateMachine<TypeConfig> for Lent {
+impl RaftStateMachine<TypeConfig> for MachineGuard {
     type SnapshotData = SnapshotData;
     type SnapshotBuilder = Checkpointed;
 
@@ -440,7 +440,7 @@ impl RaftStateMachine<TypeConfig> for Lent {
         // A checkpoint of the old state must complete or fail before the snapshot replaces that state.
         let _ = self.wait_until_written().await;
         // Replaces the stored state, and the log that the snapshot covers, in one synced write.
-        let (done, installed) = watched();
+        let (done, installed) = write_completion();
         writer.finish(covered, done);
         installed.await.map_err(|error| self.broken("installing a snapshot", index, &error))?;
         let stored = read_applied_row(&self.storage, self.group)
@@ -452,7 +452,7 @@ impl RaftStateMachine<TypeConfig> for Lent {
                 &"its last log id is not the announced one",
             ));
         }
-        aside(|| self.machine.get_mut().reload())
+        run_blocking(|| self.machine.get_mut().reload())
             .map_err(|error| self.broken("loading a snapshot", index, &error))?;
         self.applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
@@ -489,7 +489,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Checkpointed {
 
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
         match &self.0 {
-            Ok(meta) => Ok(Snapshot { meta: meta.clone(), snapshot: SnapshotData::Described }),
+            Ok(meta) => Ok(Snapshot { meta: meta.clone(), snapshot: SnapshotData::PositionOnly }),
             Err(error) => Err(io::Error::other(error.to_string())),
         }
     }
@@ -500,7 +500,7 @@ fn writer_stopped() -> levee_storage::Error {
 }
 
 /// Returns a completion callback for a storage write, and a future that awaits it without blocking a thread.
-pub(crate) fn watched() -> (Done, impl Future<Output = Result<(), levee_storage::Error>> + Send) {
+pub(crate) fn write_completion() -> (Done, impl Future<Output = Result<(), levee_storage::Error>> + Send) {
     let (sender, written) = oneshot::channel();
     let done = Box::new(move |result| drop(sender.send(result)));
     (done, async move { written.await.unwrap_or_else(|_| Err(writer_stopped())) })
@@ -567,7 +567,7 @@ mod tests {
             config: Arc::new(config),
             shared: Arc::new(Applied::new()),
             dirty: Arc::default(),
-            gone: oneshot::channel().0,
+            drop_signal: oneshot::channel().0,
         })
         .unwrap()
     }
@@ -598,13 +598,13 @@ mod tests {
 
         apply_to(&mut machine, 9).await;
 
-        assert_eq!(machine.checkpoint_behind().unwrap().map(|floors| floors.checkpointed), None);
+        assert_eq!(machine.start_checkpoint().unwrap().map(|floors| floors.checkpointed), None);
         assert_eq!(stored(&storage), None);
 
         disk.resume();
         storage.step();
 
-        assert_eq!(machine.checkpoint_behind().unwrap().map(|floors| floors.checkpointed), Some(3));
+        assert_eq!(machine.start_checkpoint().unwrap().map(|floors| floors.checkpointed), Some(3));
         assert_eq!(stored(&storage), Some(9), "the next one was begun with all that was applied meanwhile");
     }
 
@@ -623,7 +623,7 @@ mod tests {
         }
 
         let installing = spawn("installs", async move {
-            let mut receiver = Lent(receiver.lock_owned().await);
+            let mut receiver = MachineGuard(receiver.lock_owned().await);
             let snapshot = SnapshotData::Incoming(Box::new(import));
             receiver.install_snapshot(&covered, snapshot).await.unwrap();
         });
@@ -667,7 +667,7 @@ mod tests {
         let mut machine = machine(&storage, Config::default());
         apply_to(&mut machine, 2).await;
 
-        machine.cut_log().await;
+        machine.purge_all_but_last().await;
 
         assert_eq!(stored(&storage), Some(2));
     }
@@ -685,6 +685,6 @@ mod tests {
         machine.apply_one((Entry { log_id: id, payload }, None)).unwrap();
         machine.checkpoint_if_much_changed().await.unwrap();
 
-        assert!(machine.checkpoint_behind().is_err());
+        assert!(machine.start_checkpoint().is_err());
     }
 }

@@ -24,7 +24,7 @@ pub(crate) struct Suspects {
 /// How long frames from a process may still arrive after it has ended.
 const LATE: Duration = Duration::from_millis(100);
 /// Suspicions expire after this long, because elections have happened by timeout by then.
-const FORGET_AFTER: Duration = Duration::from_secs(10);
+const EXPIRE_AFTER: Duration = Duration::from_secs(10);
 
 impl Suspects {
     pub(crate) fn add(&self, node: NodeId) {
@@ -39,7 +39,7 @@ impl Suspects {
 
     /// Records contact with the node. Frames that were in flight when its process ended arrive shortly after
     /// the suspicion and do not clear it.
-    pub(crate) fn heard(&self, node: NodeId) {
+    pub(crate) fn record_contact(&self, node: NodeId) {
         let mut nodes = self.nodes.lock();
         if nodes.get(&node).is_some_and(|since| since.elapsed() > LATE) {
             nodes.remove(&node);
@@ -47,11 +47,11 @@ impl Suspects {
     }
 
     pub(crate) fn contains(&self, node: NodeId) -> bool {
-        self.nodes.lock().get(&node).is_some_and(|since| since.elapsed() < FORGET_AFTER)
+        self.nodes.lock().get(&node).is_some_and(|since| since.elapsed() < EXPIRE_AFTER)
     }
 
     pub(crate) fn any(&self) -> bool {
-        self.nodes.lock().values().any(|since| since.elapsed() < FORGET_AFTER)
+        self.nodes.lock().values().any(|since| since.elapsed() < EXPIRE_AFTER)
     }
 
     /// Waits until a node has become suspect since the last call. For a single caller.

@@ -21,13 +21,13 @@ where
 /// Polls a future once. openraft's calls enqueue their message on the first poll if the group's queue has
 /// capacity, so this preserves call order. Returns `None` if the queue is full. Unconstrained, because
 /// tokio's cooperative budget would otherwise make a busy task yield although the queue has capacity.
-pub(crate) fn at_once<T>(sending: impl Future<Output = T>) -> Option<T> {
+pub(crate) fn poll_once<T>(sending: impl Future<Output = T>) -> Option<T> {
     tokio::task::unconstrained(sending).now_or_never()
 }
 
 /// Runs blocking disk work. On a multi-threaded runtime, this thread's other tasks move to another thread
 /// meanwhile.
-pub(crate) fn aside<T>(work: impl FnOnce() -> T) -> T {
+pub(crate) fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
     match Handle::current().runtime_flavor() {
         RuntimeFlavor::MultiThread => tokio::task::block_in_place(work),
         _ => work(),

@@ -15,7 +15,7 @@ use openraft::EmptyNode;
 use openraft::impls::leader_id_adv;
 
 use crate::machine::Reply;
-use crate::proposals::Answer;
+use crate::proposals::ProposalResponder;
 
 /// openraft's type parameters.
 #[derive(Clone, Copy, Debug, Default, Eq, Ord, PartialEq, PartialOrd)]
@@ -23,7 +23,7 @@ pub(crate) struct TypeConfig;
 
 impl openraft::RaftTypeConfig for TypeConfig {
     type D = Proposed;
-    type R = Answered;
+    type R = ApplyReply;
     type NodeId = NodeId;
     type Node = EmptyNode;
     type Term = u64;
@@ -33,7 +33,7 @@ impl openraft::RaftTypeConfig for TypeConfig {
     type Entry = openraft::Entry<LeaderId, Self::Payload>;
     type AsyncRuntime = crate::runtime::Runtime;
     type Responder<T>
-        = Answer<T>
+        = ProposalResponder<T>
     where
         T: openraft::OptionalSend + 'static;
     type Batch<T>
@@ -51,7 +51,7 @@ pub(crate) type Membership = openraft::Membership<NodeId, EmptyNode>;
 pub(crate) type StoredMembership = openraft::alias::StoredMembershipOf<TypeConfig>;
 pub(crate) type SnapshotMeta = openraft::alias::SnapshotMetaOf<TypeConfig>;
 pub(crate) type Fatal = openraft::errors::Fatal<TypeConfig>;
-pub(crate) type Raft = openraft::Raft<TypeConfig, crate::state_machine::Lent>;
+pub(crate) type Raft = openraft::Raft<TypeConfig, crate::state_machine::MachineGuard>;
 pub(crate) type AppendRequest = openraft::raft::AppendEntriesRequest<TypeConfig>;
 pub(crate) type AppendResponse = openraft::raft::AppendEntriesResponse<TypeConfig>;
 pub(crate) type VoteRequest = openraft::raft::VoteRequest<TypeConfig>;
@@ -77,7 +77,7 @@ impl fmt::Display for Proposed {
 }
 
 /// Whether more than half of the voters satisfy `is_so`.
-pub(crate) fn is_majority(voters: &BTreeSet<NodeId>, is_so: impl Fn(NodeId) -> bool) -> bool {
+pub(crate) fn is_quorum_of(voters: &BTreeSet<NodeId>, is_so: impl Fn(NodeId) -> bool) -> bool {
     2 * voters.iter().filter(|voter| is_so(**voter)).count() > voters.len()
 }
 
@@ -93,9 +93,9 @@ pub(crate) fn has_later_commit(request: &AppendRequest) -> bool {
 }
 
 /// The result of applying an entry, for the proposer.
-pub(crate) struct Answered(pub(crate) Reply);
+pub(crate) struct ApplyReply(pub(crate) Reply);
 
-impl fmt::Debug for Answered {
+impl fmt::Debug for ApplyReply {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         out.write_str("reply")
     }

@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use levee_protocol::ids::{GroupId, NodeId};
-use levee_raft::transport::{Answer, Frame, Lane, Receiver};
-use levee_raft::{Birth, Config, Group, LocalNetwork, LocalTransport, Transport};
+use levee_raft::transport::{Frame, Lane, Receiver, ResponseFuture};
+use levee_raft::{Config, Group, JoinMode, LocalNetwork, LocalTransport, Transport};
 use levee_storage::MemoryDisk;
 use levee_storage::kind::INLINE;
 use parking_lot::Mutex;
@@ -23,7 +23,7 @@ const GROUP: GroupId = GroupId(20);
 /// A group of which the node is the only voter.
 async fn found_alone(node: &mut Node, group: GroupId) -> Group {
     let founders = BTreeSet::from([node.id]);
-    let founder = node.open(group, Birth::Founding(founders)).await;
+    let founder = node.open(group, JoinMode::Bootstrap(founders)).await;
     founder.leadership().wait_for(|now| now.leading).await.unwrap();
     founder
 }
@@ -33,7 +33,7 @@ async fn an_absent_new_member_does_not_keep_the_next_from_catching_up() {
     let mut cluster = Cluster::new(3, quick());
     let founder = found_alone(cluster.nodes.get_mut(&1).unwrap(), GROUP).await;
     put(&founder, "one").await.unwrap();
-    cluster.nodes.get_mut(&3).unwrap().open(GROUP, Birth::Joining).await;
+    cluster.nodes.get_mut(&3).unwrap().open(GROUP, JoinMode::Joining).await;
 
     let change = tokio::spawn({
         let founder = founder.clone();
@@ -41,7 +41,7 @@ async fn an_absent_new_member_does_not_keep_the_next_from_catching_up() {
     });
     until("the third has caught up", || (cluster.nodes[&3].payloads(GROUP).len() == 1).then_some(())).await;
     assert_eq!(founder.status().voters, ids([1]), "the second has no log yet");
-    cluster.nodes.get_mut(&2).unwrap().open(GROUP, Birth::Joining).await;
+    cluster.nodes.get_mut(&2).unwrap().open(GROUP, JoinMode::Joining).await;
     change.await.unwrap().unwrap();
 
     assert_eq!(founder.status().voters, ids([1, 2, 3]));
@@ -58,7 +58,7 @@ async fn a_new_member_becomes_a_voter_once_its_log_contains_its_membership() {
         put(&founder, number.to_string()).await.unwrap();
     }
     cluster.network.set_delay(Duration::from_millis(20), Duration::from_millis(20));
-    let added = cluster.nodes.get_mut(&2).unwrap().open(GROUP, Birth::Joining).await;
+    let added = cluster.nodes.get_mut(&2).unwrap().open(GROUP, JoinMode::Joining).await;
 
     let change = tokio::spawn({
         let founder = founder.clone();
@@ -82,7 +82,7 @@ impl Transport for Watched {
         self.way.start(receiver);
     }
 
-    fn call(&self, to: NodeId, lane: Lane, frame: Frame) -> Answer {
+    fn call(&self, to: NodeId, lane: Lane, frame: Frame) -> ResponseFuture {
         let group = frame.group;
         let answer = self.way.call(to, lane, frame);
         if lane == Lane::Log {
@@ -131,7 +131,7 @@ async fn a_node_gets_snapshots_of_a_few_groups_at_a_time_and_of_all_in_the_end()
     })
     .await;
     for group in &groups {
-        empty.open(group.id(), Birth::Joining).await;
+        empty.open(group.id(), JoinMode::Joining).await;
     }
 
     network.set_delay(Duration::from_millis(20), Duration::from_millis(20));

@@ -13,7 +13,7 @@ use futures::future::join_all;
 use levee_protocol::ids::{GroupId, NodeId};
 use levee_protocol::record::BlockBuilder;
 use levee_protocol::time::Timestamp;
-use levee_raft::{Birth, Error, Group, ProposeError};
+use levee_raft::{Error, Group, JoinMode, ProposeError};
 use levee_storage::kind::{BLOCK, INLINE};
 use levee_storage::{MemoryDisk, Sync};
 use support::{Cluster, ListMachine, ids, payload, put, put_somewhere, quick, until};
@@ -31,7 +31,7 @@ async fn one_voter_applies_and_finds_everything_again_after_a_crash() {
 
     let disk = cluster.kill(1);
     cluster.start(1, disk);
-    cluster.nodes.get_mut(&1).unwrap().open(GROUP, Birth::Existing).await;
+    cluster.nodes.get_mut(&1).unwrap().open(GROUP, JoinMode::Existing).await;
     cluster.leader(GROUP).await;
 
     let expected: Vec<_> = (0..20).map(|number| payload(format!("{number}"))).collect();
@@ -50,7 +50,7 @@ async fn leading_means_that_everything_before_is_applied() {
     }
     let disk = cluster.kill(1);
     cluster.start(1, disk);
-    let group = cluster.nodes.get_mut(&1).unwrap().open(GROUP, Birth::Existing).await;
+    let group = cluster.nodes.get_mut(&1).unwrap().open(GROUP, JoinMode::Existing).await;
 
     group.leadership().wait_for(|now| now.leading).await.unwrap();
 
@@ -97,7 +97,7 @@ async fn a_killed_leader_is_replaced_quickly_and_nothing_acknowledged_is_lost() 
         put_somewhere(&cluster, GROUP, &format!("b{round}")).await;
         failovers.push(died.elapsed());
         cluster.start(leader, disk);
-        cluster.nodes.get_mut(&leader).unwrap().open(GROUP, Birth::Existing).await;
+        cluster.nodes.get_mut(&leader).unwrap().open(GROUP, JoinMode::Existing).await;
         put_somewhere(&cluster, GROUP, &format!("c{round}")).await;
 
         let held = cluster.converged(GROUP, 50 + 2 * round).await;
@@ -128,7 +128,7 @@ async fn a_partitioned_leader_is_replaced_by_timeout_and_stops_serving() {
     assert!(matches!(stuck, Err(ProposeError::Unknown { .. })), "{stuck:?}");
     assert!(matches!(refused, Err(ProposeError::NotLeader { .. })), "{refused:?}");
     assert!(!cut_off.leadership().borrow().leading);
-    assert!(matches!(cut_off.read_barrier().await, Err(Error::NoMajority { .. } | Error::NotLeader { .. })));
+    assert!(matches!(cut_off.read_barrier().await, Err(Error::NoQuorum { .. } | Error::NotLeader { .. })));
     let new = until("another leader", || {
         cluster
             .nodes
@@ -286,7 +286,7 @@ async fn messages_that_only_the_leader_has_space_for_are_rejected_and_block_noth
     let second = cluster.leader(GROUP).await;
     cluster.nodes[&second].group(GROUP).transfer(NodeId(first)).await.unwrap();
     group.leadership().wait_for(|now| now.leading).await.unwrap();
-    assert!(matches!(group.propose(BLOCK, block()).await, Err(ProposeError::NoRoom)));
+    assert!(matches!(group.propose(BLOCK, block()).await, Err(ProposeError::NoSpace)));
     put(&group, "purge again").await.unwrap();
 
     followers_have(None);
@@ -377,7 +377,7 @@ async fn a_group_grows_from_one_to_three_and_survives_its_founder() {
     }
 
     for number in [2, 3] {
-        cluster.nodes.get_mut(&number).unwrap().open(GROUP, Birth::Joining).await;
+        cluster.nodes.get_mut(&number).unwrap().open(GROUP, JoinMode::Joining).await;
         founder.add_learner(NodeId(number)).await.unwrap();
     }
     founder.change_voters(ids([1, 2, 3])).await.unwrap();
@@ -396,13 +396,13 @@ async fn a_group_grows_from_one_to_three_and_survives_its_founder() {
 async fn a_member_is_replaced_and_the_removed_one_can_be_deleted() {
     let mut cluster = Cluster::new(4, quick());
     for number in 1..=3 {
-        cluster.nodes.get_mut(&number).unwrap().open(GROUP, Birth::Founding(ids([1, 2, 3]))).await;
+        cluster.nodes.get_mut(&number).unwrap().open(GROUP, JoinMode::Bootstrap(ids([1, 2, 3]))).await;
     }
     put_somewhere(&cluster, GROUP, "one").await;
     let leader = cluster.leader(GROUP).await;
     let leaving = (1..=3).find(|number| *number != leader).unwrap();
 
-    cluster.nodes.get_mut(&4).unwrap().open(GROUP, Birth::Joining).await;
+    cluster.nodes.get_mut(&4).unwrap().open(GROUP, JoinMode::Joining).await;
     let staying = (1..=4).filter(|number| *number != leaving);
     cluster.nodes[&leader].group(GROUP).change_voters(ids(staying)).await.unwrap();
     cluster.nodes[&leaving].groups.remove(GROUP).await.unwrap();
@@ -427,14 +427,14 @@ async fn a_voter_set_without_a_live_quorum_is_rejected() {
 
     let refused = group.change_voters(ids([leader, dead])).await;
 
-    assert!(matches!(refused, Err(Error::NoMajority { .. })), "{refused:?}");
+    assert!(matches!(refused, Err(Error::NoQuorum { .. })), "{refused:?}");
     put(&group, "goes on").await.unwrap();
     assert_eq!(group.status().voters, ids([1, 2, 3]));
 }
 
 /// The group on the first node, which is its only voter and leads.
 async fn found_alone(cluster: &mut Cluster) -> Group {
-    let founder = cluster.nodes.get_mut(&1).unwrap().open(GROUP, Birth::Founding(ids([1]))).await;
+    let founder = cluster.nodes.get_mut(&1).unwrap().open(GROUP, JoinMode::Bootstrap(ids([1]))).await;
     founder.leadership().wait_for(|now| now.leading).await.unwrap();
     founder
 }
@@ -442,7 +442,7 @@ async fn found_alone(cluster: &mut Cluster) -> Group {
 #[tokio::test]
 async fn a_node_that_just_opened_a_group_has_not_left_it() {
     let mut cluster = Cluster::new(1, quick());
-    let founder = cluster.nodes.get_mut(&1).unwrap().open(GROUP, Birth::Founding(ids([1]))).await;
+    let founder = cluster.nodes.get_mut(&1).unwrap().open(GROUP, JoinMode::Bootstrap(ids([1]))).await;
     // The runtime has one thread, so no task has run yet that could publish the membership.
     assert!(!founder.has_left(NodeId(1)));
 }
@@ -462,7 +462,7 @@ async fn a_member_whose_group_opens_late_gets_its_vote_when_its_log_has_begun() 
     });
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert_eq!(founder.status().voters, ids([1]), "an empty log has no vote");
-    cluster.nodes.get_mut(&2).unwrap().open(GROUP, Birth::Joining).await;
+    cluster.nodes.get_mut(&2).unwrap().open(GROUP, JoinMode::Joining).await;
     change.await.unwrap().unwrap();
 
     assert_eq!(founder.status().voters, ids([1, 2]));
@@ -475,7 +475,7 @@ async fn a_change_of_members_that_stopped_halfway_is_seen_and_finished() {
     let mut cluster = Cluster::new(3, quick());
     let founder = found_alone(&mut cluster).await;
     for number in [2, 3] {
-        cluster.nodes.get_mut(&number).unwrap().open(GROUP, Birth::Joining).await;
+        cluster.nodes.get_mut(&number).unwrap().open(GROUP, JoinMode::Joining).await;
         founder.add_learner(NodeId(number)).await.unwrap();
     }
     let all = ids([1, 2, 3]);
@@ -491,11 +491,11 @@ async fn a_change_of_members_that_stopped_halfway_is_seen_and_finished() {
     put_somewhere(&cluster, GROUP, "one").await;
     assert_eq!(founder.status().voters, all, "all of them vote already");
     assert!(!founder.consists_of(&all), "and so does the founder alone");
-    assert_eq!(founder.settled_voters(), ids([1]), "without which nothing is committed");
+    assert_eq!(founder.stable_voters(), ids([1]), "without which nothing is committed");
     cluster.leader(GROUP).await;
     founder.set_members(all.clone()).await.unwrap();
     assert!(founder.consists_of(&all));
-    assert_eq!(founder.settled_voters(), all);
+    assert_eq!(founder.stable_voters(), all);
 
     cluster.kill(1);
     put_somewhere(&cluster, GROUP, "two").await;
@@ -568,9 +568,9 @@ async fn a_member_whose_log_is_gone_is_refused_and_does_not_vote() {
     cluster.start(lost, MemoryDisk::new());
     let storage = cluster.nodes[&lost].storage.clone();
     let (machine, _) = ListMachine::load(&storage, GROUP);
-    let refused = cluster.nodes[&lost].groups.open(GROUP, Sync::Always, machine, Birth::Existing).await;
+    let refused = cluster.nodes[&lost].groups.open(GROUP, Sync::Always, machine, JoinMode::Existing).await;
     assert!(matches!(refused, Err(Error::Lost(GROUP))), "{refused:?}");
-    cluster.nodes.get_mut(&lost).unwrap().open(GROUP, Birth::Joining).await;
+    cluster.nodes.get_mut(&lost).unwrap().open(GROUP, JoinMode::Joining).await;
 
     // With the leader gone, the other follower has one vote of three. The empty member must not vote for it.
     cluster.kill(leader);
@@ -601,7 +601,7 @@ async fn a_removed_and_readded_member_does_not_vote_for_a_node_that_missed_the_c
     }
     // One slow entry at a time, so the new member has started but not caught up when the leader dies.
     cluster.network.set_delay(Duration::from_millis(100), Duration::from_millis(100));
-    let added = cluster.nodes.get_mut(&anew).unwrap().open(GROUP, Birth::Joining).await;
+    let added = cluster.nodes.get_mut(&anew).unwrap().open(GROUP, JoinMode::Joining).await;
     let adding = tokio::spawn(async move { group.add_learner(NodeId(anew)).await });
     until("it has begun", || added.status().last_index.filter(|last| *last > 1)).await;
     let disk = cluster.kill(leader);
@@ -609,13 +609,13 @@ async fn a_removed_and_readded_member_does_not_vote_for_a_node_that_missed_the_c
     cluster.network.set_delay(Duration::ZERO, Duration::ZERO);
     assert!(added.status().last_index < Some(40), "it caught up too soon");
     cluster.start(away, missed);
-    cluster.nodes.get_mut(&away).unwrap().open(GROUP, Birth::Existing).await;
+    cluster.nodes.get_mut(&away).unwrap().open(GROUP, JoinMode::Existing).await;
 
     tokio::time::sleep(Duration::from_secs(3)).await;
     assert!(!leads(&cluster, away) && !leads(&cluster, anew), "they would lose what was acknowledged");
 
     cluster.start(leader, disk);
-    let group = cluster.nodes.get_mut(&leader).unwrap().open(GROUP, Birth::Existing).await;
+    let group = cluster.nodes.get_mut(&leader).unwrap().open(GROUP, JoinMode::Existing).await;
     until("the node with all entries leads", || leads(&cluster, leader).then_some(())).await;
     group.set_members(ids([leader, anew])).await.unwrap();
     until("the new one has everything", || (cluster.nodes[&anew].payloads(GROUP).len() == 51).then_some(()))
@@ -633,13 +633,13 @@ async fn a_store_that_remembers_a_group_without_its_log_does_not_open_it() {
     node.storage.remove_group(GROUP).unwrap();
 
     let (machine, _) = ListMachine::load(&node.storage, GROUP);
-    let opened = node.groups.open(GROUP, Sync::Always, machine, Birth::Founding(ids([1]))).await;
+    let opened = node.groups.open(GROUP, Sync::Always, machine, JoinMode::Bootstrap(ids([1]))).await;
 
     assert!(matches!(opened, Err(Error::Lost(GROUP))), "{opened:?}");
     node.groups.remove(GROUP).await.unwrap();
     let (machine, _) = ListMachine::load(&node.storage, GROUP);
     assert!(
-        node.groups.open(GROUP, Sync::Always, machine, Birth::Founding(ids([1]))).await.is_ok(),
+        node.groups.open(GROUP, Sync::Always, machine, JoinMode::Bootstrap(ids([1]))).await.is_ok(),
         "removed on purpose"
     );
 }
@@ -691,7 +691,7 @@ async fn a_leader_that_restarts_unnoticed_loses_its_lease() {
 
     let disk = cluster.kill(leader);
     cluster.start(leader, disk);
-    cluster.nodes.get_mut(&leader).unwrap().open(GROUP, Birth::Existing).await;
+    cluster.nodes.get_mut(&leader).unwrap().open(GROUP, JoinMode::Existing).await;
     let lost = Instant::now();
     put_somewhere(&cluster, GROUP, "after").await;
 
@@ -714,7 +714,7 @@ async fn all_nodes_crash_at_once_and_lose_nothing_acknowledged() {
     let disks: Vec<_> = (1..=3).map(|number| (number, cluster.kill(number))).collect();
     for (number, disk) in disks {
         cluster.start(number, disk);
-        cluster.nodes.get_mut(&number).unwrap().open(GROUP, Birth::Existing).await;
+        cluster.nodes.get_mut(&number).unwrap().open(GROUP, JoinMode::Existing).await;
     }
     cluster.leader(GROUP).await;
 
@@ -728,7 +728,7 @@ async fn two_hundred_groups_elect_and_serve_on_three_nodes() {
     let started = Instant::now();
     for group in &groups {
         for node in cluster.nodes.values_mut() {
-            node.open(*group, Birth::Founding(ids([1, 2, 3]))).await;
+            node.open(*group, JoinMode::Bootstrap(ids([1, 2, 3]))).await;
         }
     }
     println!("200 groups on 3 nodes opened in {:?}", started.elapsed());
@@ -753,7 +753,7 @@ async fn a_closed_group_opens_again_where_it_was() {
     cluster.nodes[&follower].groups.close(GROUP).await;
     assert!(cluster.nodes[&follower].groups.group(GROUP).is_none());
     put(&cluster.nodes[&leader].group(GROUP), "two").await.unwrap();
-    cluster.nodes.get_mut(&follower).unwrap().open(GROUP, Birth::Existing).await;
+    cluster.nodes.get_mut(&follower).unwrap().open(GROUP, JoinMode::Existing).await;
 
     assert_eq!(cluster.converged(GROUP, 2).await, [payload("one"), payload("two")]);
 }
@@ -764,7 +764,7 @@ async fn a_founder_that_crashes_between_any_two_writes_bootstraps_again_or_conti
         let mut cluster = Cluster::new(1, quick());
         let disk = cluster.nodes[&1].disk.clone();
         disk.pause();
-        cluster.nodes.get_mut(&1).unwrap().open(GROUP, Birth::Founding(ids([1]))).await;
+        cluster.nodes.get_mut(&1).unwrap().open(GROUP, JoinMode::Bootstrap(ids([1]))).await;
         for _ in 0..written {
             // The bootstrap may finish with fewer writes than `written`.
             for _ in 0..20 {
@@ -795,7 +795,7 @@ async fn a_member_whose_vote_is_gone_is_refused() {
     assert!(disk.lose_row(levee_storage::Table::HardState, 0));
     cluster.start(1, disk);
 
-    for birth in [Birth::Founding(ids([1])), Birth::Promised, Birth::Joining, Birth::Existing] {
+    for birth in [JoinMode::Bootstrap(ids([1])), JoinMode::Promised, JoinMode::Joining, JoinMode::Existing] {
         let node = &cluster.nodes[&1];
         let (machine, _) = ListMachine::load(&node.storage, GROUP);
         let opened = node.groups.open(GROUP, Sync::Always, machine, birth).await;
@@ -866,7 +866,7 @@ async fn majority_loses_power(config: levee_raft::Config) -> Cluster {
     }
     cluster.network.isolate(NodeId(3));
     for number in 1..=2 {
-        cluster.nodes.get_mut(&number).unwrap().open(GROUP, Birth::Existing).await;
+        cluster.nodes.get_mut(&number).unwrap().open(GROUP, JoinMode::Existing).await;
         let last = cluster.nodes[&number].group(GROUP).status().last_index;
         assert!(last < Some(20), "{last:?}");
     }
@@ -880,11 +880,11 @@ fn leads(cluster: &Cluster, number: u64) -> bool {
 /// Resets a diverged replica as the broker does.
 async fn start_over(cluster: &mut Cluster, number: u64) {
     let node = cluster.nodes.get_mut(&number).unwrap();
-    let overruled = tokio::time::timeout(Duration::from_secs(20), node.groups.overruled()).await;
+    let overruled = tokio::time::timeout(Duration::from_secs(20), node.groups.wait_for_diverged()).await;
     assert!(overruled.expect("it has diverged").contains(&GROUP));
-    assert!(node.group(GROUP).is_overruled());
-    node.groups.start_over(GROUP).await.unwrap();
-    node.open(GROUP, Birth::Founding(ids([1, 2, 3]))).await;
+    assert!(node.group(GROUP).is_diverged());
+    node.groups.reset(GROUP).await.unwrap();
+    node.open(GROUP, JoinMode::Bootstrap(ids([1, 2, 3]))).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -931,21 +931,21 @@ async fn a_reset_replica_does_not_vote_for_a_log_below_its_vote_floor() {
     put(&cluster.nodes[&leader].group(GROUP), "kept").await.unwrap();
     cluster.nodes[&leader].storage.put_node_row("now", b"synced").unwrap();
     cluster.network.heal();
-    until("node 3 has diverged", || cluster.nodes[&3].group(GROUP).is_overruled().then_some(())).await;
+    until("node 3 has diverged", || cluster.nodes[&3].group(GROUP).is_diverged().then_some(())).await;
     cluster.network.isolate(NodeId(3));
     start_over(&mut cluster, 3).await;
 
     // Only the leader still has the entry, and it is down. The other two are a quorum.
     let disk = cluster.kill(other);
     cluster.start(other, disk);
-    cluster.nodes.get_mut(&other).unwrap().open(GROUP, Birth::Existing).await;
+    cluster.nodes.get_mut(&other).unwrap().open(GROUP, JoinMode::Existing).await;
     let disk = cluster.kill(leader);
     cluster.network.heal();
     tokio::time::sleep(Duration::from_secs(2)).await;
     assert!(!leads(&cluster, other) && !leads(&cluster, 3), "they would lose what is kept");
 
     cluster.start(leader, disk);
-    cluster.nodes.get_mut(&leader).unwrap().open(GROUP, Birth::Existing).await;
+    cluster.nodes.get_mut(&leader).unwrap().open(GROUP, JoinMode::Existing).await;
     put_somewhere(&cluster, GROUP, "after").await;
     assert_eq!(cluster.converged(GROUP, 3).await, ["synced", "kept", "after"].map(payload));
 }
@@ -960,7 +960,7 @@ async fn a_founder_in_memory_that_loses_power_still_knows_the_voters_it_added() 
     block.push(b"a", b"", &[0; 4096]);
     founder.propose(BLOCK, block.finish(Timestamp(1)).as_bytes().clone()).await.unwrap();
     for number in 2..=3 {
-        cluster.nodes.get_mut(&number).unwrap().open(GROUP, Birth::Joining).await;
+        cluster.nodes.get_mut(&number).unwrap().open(GROUP, JoinMode::Joining).await;
     }
     founder.change_voters(ids([1, 2, 3])).await.unwrap();
 
@@ -968,7 +968,7 @@ async fn a_founder_in_memory_that_loses_power_still_knows_the_voters_it_added() 
     put_somewhere(&cluster, GROUP, "without the founder").await;
     cluster.start(1, disk);
     cluster.network.isolate(NodeId(1));
-    let founder = cluster.nodes.get_mut(&1).unwrap().open(GROUP, Birth::Existing).await;
+    let founder = cluster.nodes.get_mut(&1).unwrap().open(GROUP, JoinMode::Existing).await;
 
     until("it knows three voters", || (founder.status().voters == ids([1, 2, 3])).then_some(())).await;
     cluster.network.heal();
@@ -1062,7 +1062,7 @@ async fn settled(count: u64) -> Cluster {
 fn set_free(cluster: &Cluster, numbers: &[u64], free: Option<u64>) {
     for node in numbers.iter().map(|number| &cluster.nodes[number]) {
         node.disk.set_free(free);
-        while node.storage.has_room(levee_storage::Room::Messages) != free.is_none() {
+        while node.storage.has_space(levee_storage::SpaceClass::Messages) != free.is_none() {
             std::thread::sleep(Duration::from_millis(5));
         }
     }

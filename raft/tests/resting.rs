@@ -7,19 +7,19 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use levee_protocol::ids::{GroupId, NodeId};
-use levee_raft::{Birth, Config, Leadership};
+use levee_raft::{Config, JoinMode, Leadership};
 use levee_storage::kind::INLINE;
 use support::{Cluster, Node, payload, put, put_somewhere, quick, until};
 
 const GROUP: GroupId = GroupId(20);
 
 fn drowsy() -> Config {
-    Config { rest_after: Duration::from_millis(200), ..quick() }
+    Config { quiesce_after: Duration::from_millis(200), ..quick() }
 }
 
 async fn rests(cluster: &Cluster) {
     until("all replicas to quiesce", || {
-        cluster.nodes.values().all(|node| node.group(GROUP).status().resting).then_some(())
+        cluster.nodes.values().all(|node| node.group(GROUP).status().quiesced).then_some(())
     })
     .await;
 }
@@ -78,7 +78,7 @@ async fn new_groups_quiesce_despite_late_vote_requests() {
         cluster.found(*group).await;
     }
 
-    let all_rest = |node: &Node| groups.iter().all(|group| node.group(*group).status().resting);
+    let all_rest = |node: &Node| groups.iter().all(|group| node.group(*group).status().quiesced);
     until("all groups to quiesce", || cluster.nodes.values().all(all_rest).then_some(())).await;
 }
 
@@ -89,7 +89,7 @@ async fn a_memory_replica_that_loses_power_catches_up_from_a_quiesced_leader() {
 
     let disk = cluster.kill(follower);
     cluster.start(follower, disk);
-    cluster.nodes.get_mut(&follower).unwrap().open(GROUP, Birth::Existing).await;
+    cluster.nodes.get_mut(&follower).unwrap().open(GROUP, JoinMode::Existing).await;
     put_somewhere(&cluster, GROUP, "after").await;
 
     assert_eq!(cluster.converged(GROUP, 41).await.len(), 41);
@@ -120,7 +120,7 @@ async fn quiesced_followers_replace_a_quiesced_leader_that_dies() {
     put_somewhere(&cluster, GROUP, "after").await;
     println!("failover of a quiesced group: {:?}", died.elapsed());
     cluster.start(leader, disk);
-    cluster.nodes.get_mut(&leader).unwrap().open(GROUP, Birth::Existing).await;
+    cluster.nodes.get_mut(&leader).unwrap().open(GROUP, JoinMode::Existing).await;
 
     assert_eq!(cluster.converged(GROUP, 41).await.len(), 41);
     rests(&cluster).await;
@@ -140,11 +140,11 @@ async fn a_quiesced_follower_keeps_entries_that_another_one_lacks() {
     // The node is back, but its replica is not open yet when the leader dies.
     cluster.start(late, disk);
     until("the other follower to quiesce", || {
-        cluster.nodes[&other].group(GROUP).status().resting.then_some(())
+        cluster.nodes[&other].group(GROUP).status().quiesced.then_some(())
     })
     .await;
     cluster.kill(leader);
-    cluster.nodes.get_mut(&late).unwrap().open(GROUP, Birth::Existing).await;
+    cluster.nodes.get_mut(&late).unwrap().open(GROUP, JoinMode::Existing).await;
 
     assert_eq!(cluster.converged(GROUP, 43).await.len(), 43);
     let loaded = cluster.nodes[&late].reloads[&GROUP].load(Ordering::SeqCst);
@@ -176,7 +176,7 @@ async fn a_quiesced_leader_stays_leader_while_its_heartbeats_arrive() {
 
     assert_eq!(seen(&cluster), before);
     assert!(
-        cluster.nodes.values().all(|node| node.group(GROUP).status().resting),
+        cluster.nodes.values().all(|node| node.group(GROUP).status().quiesced),
         "heartbeats resume no replica"
     );
     put(&cluster.nodes[&leader].group(GROUP), "after").await.unwrap();
@@ -238,7 +238,7 @@ async fn a_quiesced_leader_detects_followers_that_are_alive_but_do_not_respond()
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_group_loses_nothing_however_often_it_quiesces() {
     let config = Config {
-        rest_after: Duration::from_millis(20),
+        quiesce_after: Duration::from_millis(20),
         checkpoint_after: Duration::from_millis(10),
         ..quick()
     };
@@ -265,7 +265,7 @@ async fn a_quiesced_group_can_be_closed_opened_and_moved() {
 
     cluster.nodes[&follower].groups.close(GROUP).await;
     assert!(cluster.nodes[&follower].groups.group(GROUP).is_none());
-    cluster.nodes.get_mut(&follower).unwrap().open(GROUP, Birth::Existing).await;
+    cluster.nodes.get_mut(&follower).unwrap().open(GROUP, JoinMode::Existing).await;
     let heir = cluster.nodes[&follower].group(GROUP);
     until("the heir to follow", || heir.leadership().borrow().leader.filter(|now| *now == NodeId(leader)))
         .await;

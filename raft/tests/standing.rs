@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use levee_protocol::ids::{GroupId, NodeId};
-use levee_raft::{Birth, Config};
+use levee_raft::{Config, JoinMode};
 use levee_storage::kind::INLINE;
 use support::{Cluster, payload, put, quick, until};
 
@@ -29,7 +29,7 @@ async fn the_leader_from_before_a_restart_is_not_reported_as_seen() {
     let disks: Vec<_> = (1..=3).map(|number| (number, cluster.kill(number))).collect();
     let (alone, disk) = disks.into_iter().find(|(number, _)| *number != leader).unwrap();
     cluster.start(alone, disk);
-    let group = cluster.nodes.get_mut(&alone).unwrap().open(GROUP, Birth::Existing).await;
+    let group = cluster.nodes.get_mut(&alone).unwrap().open(GROUP, JoinMode::Existing).await;
 
     let read = until("the vote to be read", || group.leadership().borrow().leader).await;
     assert_eq!(read, NodeId(leader));
@@ -38,7 +38,7 @@ async fn the_leader_from_before_a_restart_is_not_reported_as_seen() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replica_is_current_once_it_has_applied_earlier_commits_and_stays_so_while_quiesced() {
-    let config = Config { rest_after: Duration::from_millis(200), ..quick() };
+    let config = Config { quiesce_after: Duration::from_millis(200), ..quick() };
     let mut cluster = Cluster::new(3, config);
     cluster.found(GROUP).await;
     let leader = cluster.leader(GROUP).await;
@@ -51,12 +51,12 @@ async fn a_replica_is_current_once_it_has_applied_earlier_commits_and_stays_so_w
     }
 
     cluster.start(late, disk);
-    let group = cluster.nodes.get_mut(&late).unwrap().open(GROUP, Birth::Existing).await;
+    let group = cluster.nodes.get_mut(&late).unwrap().open(GROUP, JoinMode::Existing).await;
     until("the replica to be current", || group.is_current().then_some(())).await;
     assert_eq!(cluster.nodes[&late].payloads(GROUP).len(), 2000);
 
     until("all replicas to quiesce", || {
-        cluster.nodes.values().all(|node| node.group(GROUP).status().resting).then_some(())
+        cluster.nodes.values().all(|node| node.group(GROUP).status().quiesced).then_some(())
     })
     .await;
     for node in cluster.nodes.values() {
@@ -88,7 +88,7 @@ async fn a_leader_that_was_replaced_makes_no_replica_current() {
     cluster.network.unblock(NodeId(old), NodeId(third));
     cluster.network.unblock(NodeId(third), NodeId(old));
     cluster.start(third, disk);
-    let group = cluster.nodes.get_mut(&third).unwrap().open(GROUP, Birth::Existing).await;
+    let group = cluster.nodes.get_mut(&third).unwrap().open(GROUP, JoinMode::Existing).await;
     until("the old leader to learn the new term", || (replaced.status().raft_term > term).then_some(()))
         .await;
 
@@ -108,12 +108,12 @@ async fn a_replica_that_opens_after_its_node_reconnected_is_current_before_the_n
     let disk = cluster.kill(back);
     cluster.start(back, disk);
     let node = cluster.nodes.get_mut(&back).unwrap();
-    let first = node.open(GROUP, Birth::Existing).await;
+    let first = node.open(GROUP, JoinMode::Existing).await;
     until("the first group to be current", || first.is_current().then_some(())).await;
     // Other nodes notice the restart within a second.
     tokio::time::sleep(Duration::from_secs(2)).await;
 
-    let group = node.open(LATE, Birth::Existing).await;
+    let group = node.open(LATE, JoinMode::Existing).await;
 
     until("the second group to be current", || group.is_current().then_some(())).await;
 }

@@ -27,14 +27,14 @@ impl<T: Send + 'static> Background<T> {
     }
 
     /// Sends a best-effort request, which is dropped if the queue is full.
-    pub(crate) fn request(&self, request: T) {
+    pub(crate) fn try_send(&self, request: T) {
         if let Some(requests) = &self.requests {
             let _ = requests.try_send(request);
         }
     }
 
     /// Sends a request, blocking while the queue is full. Returns the request if the thread has exited.
-    pub(crate) fn hand_over(&self, request: T) -> Result<(), T> {
+    pub(crate) fn send(&self, request: T) -> Result<(), T> {
         match &self.requests {
             Some(requests) => requests.send(request).map_err(|SendError(request)| request),
             None => Err(request),

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use levee_protocol::ids::GroupId;
 
 use crate::engine::WriteSet;
-use crate::keys::{KeyRange, Space, Table};
+use crate::keys::{KeyRange, Keyspace, Table};
 use crate::sealed::checksum;
 
 /// Rows to be written together. Order within the batch is kept.
@@ -14,10 +14,10 @@ use crate::sealed::checksum;
 pub struct Batch {
     /// The keys and values of all changes, concatenated, so that the thousands in a checkpoint need no
     /// allocation each. Every key starts with a placeholder for its keyspace prefix.
-    text: Vec<u8>,
+    buffer: Vec<u8>,
     changes: Vec<Change>,
-    written: Vec<Box<dyn FnOnce() + Send>>,
-    made_from: Vec<Space>,
+    callbacks: Vec<Box<dyn FnOnce() + Send>>,
+    source_spaces: Vec<Keyspace>,
 }
 
 /// One change, with its key and value as ranges of `text`.
@@ -69,7 +69,7 @@ impl Batch {
     /// The approximate number of bytes this will write.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        self.text.len() + 16 * self.changes.len()
+        self.buffer.len() + 16 * self.changes.len()
     }
 
     pub(crate) fn put(&mut self, group: GroupId, table: Table, suffix: &[u8], value: &[u8]) {
@@ -87,21 +87,21 @@ impl Batch {
     /// Registers a callback that runs on the writer thread after the batch is written, before the callbacks
     /// of later jobs. It does not run if the write fails.
     pub(crate) fn on_written(&mut self, call: impl FnOnce() + Send + 'static) {
-        self.written.push(Box::new(call));
+        self.callbacks.push(Box::new(call));
     }
 
     /// Records that the batch was derived from this keyspace and must not be written to another one. A
     /// snapshot may replace the group's data between building the batch and writing it.
-    pub(crate) fn made_from(&mut self, space: Space) {
-        if self.made_from.last() != Some(&space) {
-            self.made_from.push(space);
+    pub(crate) fn require_space(&mut self, space: Keyspace) {
+        if self.source_spaces.last() != Some(&space) {
+            self.source_spaces.push(space);
         }
     }
 
     /// Returns a group whose data was replaced since the batch was built, if there is one.
-    pub(crate) fn outdated(&self, now: impl Fn(GroupId) -> Option<Space>) -> Option<GroupId> {
-        let replaced = |space: &&Space| now(space.group).is_some_and(|now| now != **space);
-        self.made_from.iter().find(replaced).map(|space| space.group)
+    pub(crate) fn stale_group(&self, now: impl Fn(GroupId) -> Option<Keyspace>) -> Option<GroupId> {
+        let replaced = |space: &&Keyspace| now(space.group).is_some_and(|now| now != **space);
+        self.source_spaces.iter().find(replaced).map(|space| space.group)
     }
 
     /// The groups this touches, each once.
@@ -118,19 +118,19 @@ impl Batch {
     pub(crate) fn resolve(
         mut self,
         set: &mut WriteSet,
-        space: impl Fn(GroupId) -> Option<Space>,
+        space: impl Fn(GroupId) -> Option<Keyspace>,
     ) -> Vec<Box<dyn FnOnce() + Send>> {
-        let spaces: Vec<Space> = self.groups().into_iter().filter_map(space).collect();
-        let text = &mut self.text;
+        let spaces: Vec<Keyspace> = self.groups().into_iter().filter_map(space).collect();
+        let text = &mut self.buffer;
         self.changes.retain(|change| {
             let Some(space) = spaces.iter().find(|space| space.group == change.group) else { return false };
-            text[change.key.start..][..Space::PREFIX_BYTES].copy_from_slice(&space.prefix());
+            text[change.key.start..][..Keyspace::PREFIX_BYTES].copy_from_slice(&space.prefix());
             if let ChangeKind::DeleteRange = change.kind {
-                text[change.other.start..][..Space::PREFIX_BYTES].copy_from_slice(&space.prefix());
+                text[change.other.start..][..Keyspace::PREFIX_BYTES].copy_from_slice(&space.prefix());
             }
             true
         });
-        let text = Bytes::from(self.text);
+        let text = Bytes::from(self.buffer);
         set.operations.reserve(self.changes.len());
         for Change { table, kind, key, other, .. } in self.changes {
             match kind {
@@ -141,7 +141,7 @@ impl Batch {
                 }
             }
         }
-        self.written
+        self.callbacks
     }
 
     fn push(&mut self, group: GroupId, table: Table, kind: ChangeKind, key: &[&[u8]], other: &[&[u8]]) {
@@ -154,17 +154,17 @@ impl Batch {
     }
 
     fn add_key(&mut self, suffix: &[&[u8]]) -> Range<usize> {
-        let start = self.text.len();
-        self.text.extend_from_slice(&[0; Space::PREFIX_BYTES]);
+        let start = self.buffer.len();
+        self.buffer.extend_from_slice(&[0; Keyspace::PREFIX_BYTES]);
         start..self.add(suffix).end
     }
 
     fn add(&mut self, parts: &[&[u8]]) -> Range<usize> {
-        let start = self.text.len();
+        let start = self.buffer.len();
         for part in parts {
-            self.text.extend_from_slice(part);
+            self.buffer.extend_from_slice(part);
         }
-        start..self.text.len()
+        start..self.buffer.len()
     }
 }
 
@@ -207,9 +207,9 @@ mod tests {
     fn a_batch_derived_from_data_that_a_snapshot_replaced_is_not_written() {
         let source = Storage::in_memory(MemoryDisk::new());
         let storage = Storage::in_memory(MemoryDisk::new());
-        let old = Space { group: GROUP, generation: 0 };
+        let old = Keyspace { group: GROUP, generation: 0 };
         let mut stale = Batch::new();
-        stale.made_from(old);
+        stale.require_space(old);
         stale.put_state(GROUP, 1, b"stale", b"");
         stale.on_written(|| panic!("it was not written"));
         let mut import = storage.import(GROUP, 0).unwrap();

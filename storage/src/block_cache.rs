@@ -10,27 +10,27 @@ use std::collections::{HashMap, VecDeque};
 
 use levee_protocol::ids::GroupId;
 use levee_protocol::record::Block;
-use levee_protocol::record::outline::Outline;
+use levee_protocol::record::outline::BlockSummary;
 use parking_lot::Mutex;
 
-use crate::keys::Space;
+use crate::keys::Keyspace;
 
 const SHARDS: usize = 8;
 /// The memory overhead of a cache entry.
 const OVERHEAD_BYTES: usize = 128;
 
 /// A value that is cached per block. Clones share the data.
-pub(crate) trait OfBlock: Clone {
+pub(crate) trait CacheValue: Clone {
     fn bytes(&self) -> usize;
 }
 
-impl OfBlock for Block {
+impl CacheValue for Block {
     fn bytes(&self) -> usize {
         self.as_bytes().len()
     }
 }
 
-impl OfBlock for Outline {
+impl CacheValue for BlockSummary {
     fn bytes(&self) -> usize {
         self.as_bytes().len()
     }
@@ -42,8 +42,8 @@ pub(crate) struct BlockCache<T> {
 }
 
 struct Shard<T> {
-    blocks: HashMap<(Space, u64), Cached<T>>,
-    order: VecDeque<(Space, u64)>,
+    blocks: HashMap<(Keyspace, u64), Cached<T>>,
+    order: VecDeque<(Keyspace, u64)>,
     bytes: usize,
 }
 
@@ -55,26 +55,26 @@ impl<T> Default for Shard<T> {
 
 struct Cached<T> {
     block: T,
-    asked: bool,
+    referenced: bool,
 }
 
-impl<T: OfBlock> BlockCache<T> {
+impl<T: CacheValue> BlockCache<T> {
     pub(crate) fn new(bytes_max: usize) -> Self {
         Self { shards: Default::default(), bytes_max: bytes_max / SHARDS }
     }
 
-    pub(crate) fn find(&self, space: Space, index: u64) -> Option<T> {
+    pub(crate) fn find(&self, space: Keyspace, index: u64) -> Option<T> {
         let mut shard = self.shard(space, index).lock();
         let cached = shard.blocks.get_mut(&(space, index))?;
-        cached.asked = true;
+        cached.referenced = true;
         Some(cached.block.clone())
     }
 
-    pub(crate) fn contains(&self, space: Space, index: u64) -> bool {
+    pub(crate) fn contains(&self, space: Keyspace, index: u64) -> bool {
         self.shard(space, index).lock().blocks.contains_key(&(space, index))
     }
 
-    pub(crate) fn keep(&self, space: Space, index: u64, block: &T) {
+    pub(crate) fn insert(&self, space: Keyspace, index: u64, block: &T) {
         let bytes = cost(block);
         if bytes > self.bytes_max {
             return;
@@ -83,14 +83,14 @@ impl<T: OfBlock> BlockCache<T> {
         if shard.blocks.contains_key(&(space, index)) {
             return;
         }
-        shard.blocks.insert((space, index), Cached { block: block.clone(), asked: false });
+        shard.blocks.insert((space, index), Cached { block: block.clone(), referenced: false });
         shard.order.push_back((space, index));
         shard.bytes += bytes;
-        shard.make_room(self.bytes_max);
+        shard.evict_to(self.bytes_max);
     }
 
     /// Removes a stale entry.
-    pub(crate) fn remove(&self, space: Space, index: u64) {
+    pub(crate) fn remove(&self, space: Keyspace, index: u64) {
         let mut shard = self.shard(space, index).lock();
         if let Some(cached) = shard.blocks.remove(&(space, index)) {
             shard.bytes -= cost(&cached.block);
@@ -99,7 +99,7 @@ impl<T: OfBlock> BlockCache<T> {
     }
 
     /// Evicts all entries of a removed group.
-    pub(crate) fn forget(&self, group: GroupId) {
+    pub(crate) fn evict_group(&self, group: GroupId) {
         for shard in &self.shards {
             let shard = &mut *shard.lock();
             shard.blocks.retain(|(space, _), _| space.group != group);
@@ -108,21 +108,21 @@ impl<T: OfBlock> BlockCache<T> {
         }
     }
 
-    fn shard(&self, space: Space, index: u64) -> &Mutex<Shard<T>> {
+    fn shard(&self, space: Keyspace, index: u64) -> &Mutex<Shard<T>> {
         // Groups and indexes are dense numbers: neighbors go to different shards.
         let mixed = index.wrapping_add(space.group.0.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 32);
         &self.shards[usize::try_from(mixed % SHARDS as u64).unwrap_or(0)]
     }
 }
 
-impl<T: OfBlock> Shard<T> {
-    fn make_room(&mut self, bytes_max: usize) {
+impl<T: CacheValue> Shard<T> {
+    fn evict_to(&mut self, bytes_max: usize) {
         while self.bytes > bytes_max
             && let Some(key) = self.order.pop_front()
         {
             match self.blocks.get_mut(&key) {
-                Some(cached) if cached.asked => {
-                    cached.asked = false;
+                Some(cached) if cached.referenced => {
+                    cached.referenced = false;
                     self.order.push_back(key);
                 }
                 Some(cached) => {
@@ -135,7 +135,7 @@ impl<T: OfBlock> Shard<T> {
     }
 }
 
-fn cost(block: &impl OfBlock) -> usize {
+fn cost(block: &impl CacheValue) -> usize {
     block.bytes() + OVERHEAD_BYTES
 }
 
@@ -151,18 +151,18 @@ mod tests {
         let mut builder = BlockBuilder::default();
         builder.push(b"subject", b"", &[7; 1000]);
         let block = builder.finish(Timestamp(1));
-        let space = Space { group: GroupId(16), generation: 0 };
+        let space = Keyspace { group: GroupId(16), generation: 0 };
         let cache = BlockCache::new(SHARDS * 10 * cost(&block));
 
         for index in 0..400 {
-            cache.keep(space, index, &block);
+            cache.insert(space, index, &block);
             assert!(cache.find(space, 0).is_some(), "block 0 is accessed constantly");
         }
 
         let held = (0..400).filter(|index| cache.find(space, *index).is_some()).count();
         assert!(held <= SHARDS * 10, "{held} blocks are held");
         assert!(cache.find(space, 399).is_some());
-        cache.forget(space.group);
+        cache.evict_group(space.group);
         assert!(cache.find(space, 399).is_none());
     }
 }

@@ -29,11 +29,11 @@ use crate::batch::Batch;
 use crate::block_row::{BlockRow, is_mostly_refused};
 use crate::engine::{Scan, View};
 use crate::error::Error;
-use crate::found_rows::FoundRows;
-use crate::keys::{self, KeyRange, Space, Table};
+use crate::found_rows::RowCache;
+use crate::keys::{self, KeyRange, Keyspace, Table};
 use crate::numbers::{Numbers, Runs};
-use crate::sealed::{Fields, seal, unseal};
-use crate::vacancies::Vacancies;
+use crate::sealed::{Fields, append_checksum, strip_checksum};
+use crate::vacancies::KnownGaps;
 
 /// Tags of keys. Persisted: never renumber, add at the end.
 pub(crate) const TAG_META: u8 = 0;
@@ -42,7 +42,7 @@ pub(crate) const TAG_DEAD: u8 = 2;
 pub(crate) const TAG_CANDIDATE: u8 = 3;
 
 const META: u64 = 0;
-pub(crate) const KEPT_BOUNDS: u64 = 1;
+pub(crate) const RELOCATED_BOUNDS: u64 = 1;
 
 /// Up to this many rows are deleted by key, because a range tombstone slows every later read of the table.
 const KEYS_BEFORE_RANGE: usize = 64;
@@ -52,31 +52,31 @@ const RECENT_ROWS: usize = 256;
 
 /// The index of one stream's blocks.
 pub(crate) struct Index {
-    pub(crate) space: Space,
+    pub(crate) space: Keyspace,
     pub(crate) meta: Meta,
     meta_dirty: bool,
-    pub(crate) kept: KeptBounds,
+    pub(crate) relocated: RelocatedBounds,
     rows: BTreeMap<u64, Slot>,
     /// Known gaps below `complete_from`. Readers add to it too.
-    vacant: Mutex<Vacancies>,
+    gaps: Mutex<KnownGaps>,
     /// Cache of rows that readers looked up or that changed a while ago. `rows` takes precedence.
-    found: Mutex<FoundRows>,
+    row_cache: Mutex<RowCache>,
     /// Every row that ends here or later is in `rows`.
     complete_from: u64,
     dirty: BTreeSet<u64>,
     /// Ranges of rows deleted since the last checkpoint, by their start. The table is stale in these ranges.
     dropped: BTreeMap<u64, Dropped>,
     /// Blocks that died since the last checkpoint, by their first log index.
-    died: BTreeMap<u64, Dead>,
+    newly_dead: BTreeMap<u64, DeadBlocks>,
     /// Sequences removed from `kept` since the last checkpoint.
-    kept_gone: Vec<Range<u64>>,
+    relocated_removed: Vec<Range<u64>>,
     candidates_new: BTreeSet<u64>,
-    candidates_gone: Vec<u64>,
+    candidates_removed: Vec<u64>,
     /// The changes of checkpoints that are queued but not yet written.
     in_flight: Vec<InFlight>,
     epoch: u64,
     /// Blocks that are dead as of a written checkpoint. They may be dropped once the log is purged.
-    pub(crate) droppable: BTreeMap<u64, Dead>,
+    pub(crate) droppable: BTreeMap<u64, DeadBlocks>,
     /// Mostly dead blocks, which are worth cleaning.
     pub(crate) candidates: BTreeSet<u64>,
 }
@@ -95,14 +95,14 @@ enum SlotState {
     /// In a checkpoint that is queued.
     Writing,
     /// Its live records are being relocated to `kept`. The row is removed once that write completes.
-    Moving,
+    Relocating,
 }
 
 struct InFlight {
     epoch: u64,
     rows: Vec<u64>,
     dropped: BTreeMap<u64, Dropped>,
-    died: BTreeMap<u64, Dead>,
+    newly_dead: BTreeMap<u64, DeadBlocks>,
 }
 
 /// A range of rows, up to `end`, deleted since the last checkpoint. A few are deleted by key, many by range.
@@ -114,7 +114,7 @@ struct Dropped {
 
 /// A run of blocks without a live record: their log indexes and the sequences they held.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(crate) struct Dead {
+pub(crate) struct DeadBlocks {
     pub(crate) from_index: u64,
     pub(crate) to_index: u64,
     pub(crate) first_seq: u64,
@@ -135,30 +135,37 @@ pub(crate) struct Meta {
 /// The sequence range in which relocated records can be. Cleaning changes it outside of checkpoints, so it
 /// has its own row: `Meta` must never be newer than the checkpoint it belongs to.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
-pub(crate) struct KeptBounds {
+pub(crate) struct RelocatedBounds {
     /// No relocated record has a lower sequence.
     pub(crate) floor: u64,
     /// No relocated record has a higher sequence. 0 if there is none.
     pub(crate) last: u64,
 }
 
-fn damaged(space: Space, what: &str) -> Error {
-    Error::damaged(space.group, Table::BlockIndex, what, "it does not decode")
+fn decode_error(space: Keyspace, what: &str) -> Error {
+    Error::corruption(space.group, Table::BlockIndex, what, "it does not decode")
 }
 
 impl Index {
     /// Loads the index as of the last checkpoint. `found_rows` counts the cached bytes of all indexes of the
     /// store.
-    pub(crate) fn load(view: &dyn View, space: Space, found_rows: &Arc<AtomicUsize>) -> Result<Self, Error> {
-        let damaged = |what| damaged(space, what);
+    pub(crate) fn load(
+        view: &dyn View,
+        space: Keyspace,
+        found_rows: &Arc<AtomicUsize>,
+    ) -> Result<Self, Error> {
+        let damaged = |what| decode_error(space, what);
         let meta = Meta::load(view, space)?;
-        let kept = match view.read(Table::BlockIndex, &space.tagged(TAG_META, KEPT_BOUNDS))? {
-            Some(value) => KeptBounds::decode(&value).ok_or_else(|| damaged("the bounds of kept records"))?,
-            None => KeptBounds::default(),
+        let kept = match view.read(Table::BlockIndex, &space.tagged(TAG_META, RELOCATED_BOUNDS))? {
+            Some(value) => {
+                RelocatedBounds::decode(&value).ok_or_else(|| damaged("the bounds of kept records"))?
+            }
+            None => RelocatedBounds::default(),
         };
         let mut droppable = BTreeMap::new();
         each(view, space, TAG_DEAD, 0, &mut |from_index, value| {
-            let dead = Dead::decode(from_index, value).ok_or_else(|| damaged("a list of dead blocks"))?;
+            let dead =
+                DeadBlocks::decode(from_index, value).ok_or_else(|| damaged("a list of dead blocks"))?;
             droppable.insert(from_index, dead);
             Ok(())
         })?;
@@ -171,17 +178,17 @@ impl Index {
             space,
             meta,
             meta_dirty: false,
-            kept,
+            relocated: kept,
             rows: BTreeMap::new(),
-            vacant: Mutex::default(),
-            found: Mutex::new(FoundRows::new(found_rows)),
+            gaps: Mutex::default(),
+            row_cache: Mutex::new(RowCache::new(found_rows)),
             complete_from: meta.last_seq + 1,
             dirty: BTreeSet::new(),
             dropped: BTreeMap::new(),
-            died: BTreeMap::new(),
-            kept_gone: Vec::new(),
+            newly_dead: BTreeMap::new(),
+            relocated_removed: Vec::new(),
             candidates_new: BTreeSet::new(),
-            candidates_gone: Vec::new(),
+            candidates_removed: Vec::new(),
             in_flight: Vec::new(),
             epoch: 0,
             droppable,
@@ -206,7 +213,7 @@ impl Index {
             log_index,
             count: block.count(),
             size: u32::try_from(block.as_bytes().len()).unwrap_or(u32::MAX),
-            outline_size: block.outline().map_or(0, |outline| u32::try_from(outline.len()).unwrap_or(0)),
+            summary_size: block.summary().map_or(0, |outline| u32::try_from(outline.len()).unwrap_or(0)),
             checksum: block.checksum(),
             holes: refused,
             dead: Numbers::default(),
@@ -231,7 +238,12 @@ impl Index {
         self.meta.next_index = log_index + 1;
         self.meta_dirty = true;
         let next_seq = self.meta.last_seq + 1;
-        self.died(Dead { from_index: log_index, to_index: log_index, first_seq: next_seq, next_seq });
+        self.add_dead(DeadBlocks {
+            from_index: log_index,
+            to_index: log_index,
+            first_seq: next_seq,
+            next_seq,
+        });
     }
 
     /// Marks these sequences as removed. Unknown or already removed ones are ignored.
@@ -244,8 +256,8 @@ impl Index {
                 return Ok(());
             }
         }
-        if self.kept.last >= first && self.kept.floor <= last {
-            push_range(&mut self.kept_gone, first..last + 1);
+        if self.relocated.last >= first && self.relocated.floor <= last {
+            push_range(&mut self.relocated_removed, first..last + 1);
         }
         let end_row = self.containing(view, last)?.filter(|row| row.first_seq >= at);
         let end = end_row.as_ref().map_or(last + 1, |row| row.first_seq);
@@ -266,12 +278,12 @@ impl Index {
         if seq >= self.complete_from || seq < self.meta.floor {
             return Ok(None);
         }
-        if let Some(row) = self.found.lock().containing(seq) {
+        if let Some(row) = self.row_cache.lock().containing(seq) {
             return Ok(Some(Arc::clone(row)));
         }
         let from = {
-            let vacant = self.vacant.lock();
-            if vacant.around(seq).is_some() {
+            let vacant = self.gaps.lock();
+            if vacant.containing(seq).is_some() {
                 return Ok(None);
             }
             vacant.end_below(seq).max(self.meta.floor)
@@ -283,29 +295,29 @@ impl Index {
                 let row = self.decode_row(key, value)?;
                 if row.contains(seq) && !self.is_dropped(row.first_seq) {
                     let row = Arc::new(row);
-                    self.found.lock().insert(Arc::clone(&row));
+                    self.row_cache.lock().insert(Arc::clone(&row));
                     return Ok(Some(row));
                 }
                 if row.contains(seq) { row.first_seq } else { row.next_seq() }
             }
             None => from,
         };
-        self.nothing_between(below, seq + 1);
+        self.add_gap_until(below, seq + 1);
         Ok(None)
     }
 
     /// Records a gap from `start` up to the first row in memory. The table must have no row in the range, and
     /// `start` must be in no block.
-    fn nothing_from(&self, start: u64, end: u64) {
+    fn add_gap_from(&self, start: u64, end: u64) {
         let known = self.rows.range(start..end).next().map_or(end, |(first_seq, _)| *first_seq);
-        self.vacant.lock().add(start..known);
+        self.gaps.lock().add(start..known);
     }
 
     /// Records a gap from the last row in memory up to `end`. The table must have no row in the range, which
     /// must be below `complete_from`.
-    fn nothing_between(&self, start: u64, end: u64) {
+    fn add_gap_until(&self, start: u64, end: u64) {
         let known = self.rows.range(..end).next_back().map_or(0, |(_, slot)| slot.row.next_seq());
-        self.vacant.lock().add(start.max(known)..end);
+        self.gaps.lock().add(start.max(known)..end);
     }
 
     /// Up to `limit` rows that hold sequences from `from` on, in order.
@@ -318,7 +330,7 @@ impl Index {
         let from = from.max(self.meta.floor);
         let start = match self.containing(view, from)? {
             Some(row) => row.first_seq,
-            None => self.vacant.lock().around(from).map_or(from, |vacant| vacant.end),
+            None => self.gaps.lock().containing(from).map_or(from, |vacant| vacant.end),
         };
         let mut newer = self.rows.range(start..).map(|(_, slot)| &slot.row).peekable();
         let mut found = Vec::new();
@@ -331,7 +343,7 @@ impl Index {
             {
                 let row = self.decode_row(key, value)?;
                 if std::mem::take(&mut is_first) {
-                    self.nothing_from(start, row.first_seq);
+                    self.add_gap_from(start, row.first_seq);
                 }
                 while let Some(known) = newer.next_if(|known| known.first_seq < row.first_seq) {
                     found.push(Arc::clone(known));
@@ -344,7 +356,7 @@ impl Index {
                 }
             }
             if is_first {
-                self.nothing_from(start, self.complete_from);
+                self.add_gap_from(start, self.complete_from);
             }
         }
         let missing = limit.saturating_sub(found.len());
@@ -356,7 +368,7 @@ impl Index {
     /// Adds the changes to a checkpoint. Returns the epoch to pass to `written` once the batch is written.
     pub(crate) fn checkpoint(&mut self, batch: &mut Batch) -> u64 {
         self.epoch += 1;
-        batch.made_from(self.space);
+        batch.require_space(self.space);
         let group = self.space.group;
         let table = Table::BlockIndex;
         for (start, dropped) in &self.dropped {
@@ -367,10 +379,10 @@ impl Index {
                 }
             }
         }
-        for first_seq in std::mem::take(&mut self.candidates_gone) {
+        for first_seq in std::mem::take(&mut self.candidates_removed) {
             batch.delete(group, table, &suffix(TAG_CANDIDATE, first_seq));
         }
-        for range in std::mem::take(&mut self.kept_gone) {
+        for range in std::mem::take(&mut self.relocated_removed) {
             if range.end - range.start <= KEYS_BEFORE_RANGE as u64 {
                 range.for_each(|seq| batch.delete(group, Table::Kept, &seq.to_be_bytes()));
             } else {
@@ -378,7 +390,7 @@ impl Index {
                 batch.delete_range(group, Table::Kept, &from, &to);
             }
         }
-        for dead in self.died.values() {
+        for dead in self.newly_dead.values() {
             batch.put(group, table, &suffix(TAG_DEAD, dead.from_index), &dead.encode());
         }
         let rows: Vec<u64> = std::mem::take(&mut self.dirty).into_iter().collect();
@@ -398,7 +410,7 @@ impl Index {
             epoch: self.epoch,
             rows,
             dropped: std::mem::take(&mut self.dropped),
-            died: std::mem::take(&mut self.died),
+            newly_dead: std::mem::take(&mut self.newly_dead),
         });
         self.epoch
     }
@@ -410,7 +422,7 @@ impl Index {
         self.in_flight = waiting;
         let done: Vec<InFlight> = done;
         for part in done {
-            self.droppable.extend(part.died);
+            self.droppable.extend(part.newly_dead);
             for first_seq in part.rows {
                 if let Some(slot) = self.rows.get_mut(&first_seq)
                     && slot.state == SlotState::Writing
@@ -420,7 +432,7 @@ impl Index {
                 }
             }
         }
-        self.forget_old_rows();
+        self.evict_old_rows();
     }
 
     /// Returns the row if it may be cleaned. It must be unchanged since the last checkpoint, so that entries
@@ -433,30 +445,36 @@ impl Index {
     }
 
     /// Marks the row's live records as being relocated to `kept` by `batch`.
-    pub(crate) fn moving(&mut self, row: &Arc<BlockRow>, batch: &mut Batch) {
-        self.found.get_mut().remove(row.first_seq);
+    pub(crate) fn begin_relocation(&mut self, row: &Arc<BlockRow>, batch: &mut Batch) {
+        self.row_cache.get_mut().remove(row.first_seq);
         self.candidates.remove(&row.first_seq);
         self.candidates_new.remove(&row.first_seq);
-        self.rows.insert(row.first_seq, Slot { row: Arc::clone(row), state: SlotState::Moving });
-        let empty = self.kept.last == 0;
+        self.rows.insert(row.first_seq, Slot { row: Arc::clone(row), state: SlotState::Relocating });
+        let empty = self.relocated.last == 0;
         for (seq, _) in row.live_from(0) {
-            self.kept.floor = if empty && self.kept.last == 0 { seq } else { self.kept.floor.min(seq) };
-            self.kept.last = self.kept.last.max(seq);
+            self.relocated.floor =
+                if empty && self.relocated.last == 0 { seq } else { self.relocated.floor.min(seq) };
+            self.relocated.last = self.relocated.last.max(seq);
         }
-        batch.put(self.space.group, Table::BlockIndex, &suffix(TAG_META, KEPT_BOUNDS), &self.kept.encode());
+        batch.put(
+            self.space.group,
+            Table::BlockIndex,
+            &suffix(TAG_META, RELOCATED_BOUNDS),
+            &self.relocated.encode(),
+        );
     }
 
     /// Removes the row after its relocation was written.
-    pub(crate) fn moved(&mut self, first_seq: u64) {
-        if self.rows.get(&first_seq).is_some_and(|slot| slot.state == SlotState::Moving)
+    pub(crate) fn finish_relocation(&mut self, first_seq: u64) {
+        if self.rows.get(&first_seq).is_some_and(|slot| slot.state == SlotState::Relocating)
             && let Some(slot) = self.rows.remove(&first_seq)
         {
-            self.vacate(first_seq..slot.row.next_seq());
+            self.add_gap(first_seq..slot.row.next_seq());
         }
     }
 
-    fn vacate(&mut self, range: Range<u64>) {
-        self.vacant.get_mut().add(range.start..range.end.min(self.complete_from));
+    fn add_gap(&mut self, range: Range<u64>) {
+        self.gaps.get_mut().add(range.start..range.end.min(self.complete_from));
     }
 
     /// Raises the floors to the first remaining row and relocated record. Costs a seek over the tombstones
@@ -468,13 +486,16 @@ impl Index {
         };
         self.meta_dirty |= floor != self.meta.floor;
         self.meta.floor = floor;
-        let moving = self.rows.values().any(|slot| slot.state == SlotState::Moving);
-        if self.kept.last > 0 && !moving {
-            let range = KeyRange { from: self.space.numbered(self.kept.floor), to: self.space.range().to };
+        let moving = self.rows.values().any(|slot| slot.state == SlotState::Relocating);
+        if self.relocated.last > 0 && !moving {
+            let range =
+                KeyRange { from: self.space.numbered(self.relocated.floor), to: self.space.range().to };
             // In memory only: the row on disk stays valid, because bounds may be too wide.
             match view.scan(Table::Kept, &range, Scan::Forward).next()? {
-                Some((key, _)) => self.kept.floor = keys::trailing_number(key).unwrap_or(self.kept.floor),
-                None => self.kept = KeptBounds::default(),
+                Some((key, _)) => {
+                    self.relocated.floor = keys::trailing_number(key).unwrap_or(self.relocated.floor)
+                }
+                None => self.relocated = RelocatedBounds::default(),
             }
         }
         Ok(())
@@ -482,28 +503,28 @@ impl Index {
 
     fn remove_within(&mut self, row: &Arc<BlockRow>, first: u64, last: u64) {
         let first_seq = row.first_seq;
-        self.found.get_mut().remove(first_seq);
+        self.row_cache.get_mut().remove(first_seq);
         let slot = self
             .rows
             .entry(first_seq)
             .or_insert_with(|| Slot { row: Arc::clone(row), state: SlotState::Clean });
-        if slot.state == SlotState::Moving {
-            push_range(&mut self.kept_gone, first..last + 1);
+        if slot.state == SlotState::Relocating {
+            push_range(&mut self.relocated_removed, first..last + 1);
             return;
         }
         let row = Arc::make_mut(&mut slot.row);
         row.remove(first, last);
         if row.live() == 0 {
-            let dead = Dead {
+            let dead = DeadBlocks {
                 from_index: row.log_index,
                 to_index: row.log_index,
                 first_seq,
                 next_seq: row.next_seq(),
             };
             self.rows.remove(&first_seq);
-            self.vacate(first_seq..dead.next_seq);
-            self.dropped_rows(first_seq..dead.next_seq, Some(first_seq));
-            self.died(dead);
+            self.add_gap(first_seq..dead.next_seq);
+            self.mark_dropped(first_seq..dead.next_seq, Some(first_seq));
+            self.add_dead(dead);
             return;
         }
         let worth_cleaning = row.is_mostly_dead();
@@ -523,13 +544,13 @@ impl Index {
     /// Removes a block that is gone or cannot be cleaned from the candidates.
     pub(crate) fn remove_candidate(&mut self, first_seq: u64) {
         if self.candidates.remove(&first_seq) && !self.candidates_new.remove(&first_seq) {
-            self.candidates_gone.push(first_seq);
+            self.candidates_removed.push(first_seq);
         }
     }
 
     /// Deletes every row that starts in `from..to`.
     fn drop_rows(&mut self, view: &dyn View, from: u64, to: u64) -> Result<(), Error> {
-        if from >= to || self.vacant.lock().around(from).is_some_and(|vacant| to <= vacant.end) {
+        if from >= to || self.gaps.lock().containing(from).is_some_and(|vacant| to <= vacant.end) {
             return Ok(());
         }
         let mut ends: Option<(BlockRow, BlockRow)> = None;
@@ -545,17 +566,22 @@ impl Index {
         }
         let mut is_vacant = true;
         for first_seq in known {
-            if self.rows.get(&first_seq).is_some_and(|slot| slot.state == SlotState::Moving) {
+            if self.rows.get(&first_seq).is_some_and(|slot| slot.state == SlotState::Relocating) {
                 is_vacant = false;
                 continue;
             }
             if let Some(Slot { row, .. }) = self.rows.remove(&first_seq) {
                 let index = row.log_index;
-                self.died(Dead { from_index: index, to_index: index, first_seq, next_seq: row.next_seq() });
+                self.add_dead(DeadBlocks {
+                    from_index: index,
+                    to_index: index,
+                    first_seq,
+                    next_seq: row.next_seq(),
+                });
             }
         }
         if let Some((lowest, highest)) = ends {
-            self.died(Dead {
+            self.add_dead(DeadBlocks {
                 from_index: lowest.log_index,
                 to_index: highest.log_index,
                 first_seq: lowest.first_seq,
@@ -563,9 +589,9 @@ impl Index {
             });
         }
         if is_vacant {
-            self.vacate(from..to);
+            self.add_gap(from..to);
         }
-        self.dropped_rows(from..to, None);
+        self.mark_dropped(from..to, None);
         Ok(())
     }
 
@@ -581,7 +607,7 @@ impl Index {
     }
 
     /// Records that every row that starts in the range is deleted. `only` is its key if there is just one.
-    fn dropped_rows(&mut self, range: Range<u64>, only: Option<u64>) {
+    fn mark_dropped(&mut self, range: Range<u64>, only: Option<u64>) {
         let gone: Vec<u64> = self.candidates.range(range.clone()).copied().collect();
         for first_seq in gone {
             self.remove_candidate(first_seq);
@@ -590,7 +616,7 @@ impl Index {
         for first_seq in gone {
             self.dirty.remove(&first_seq);
         }
-        self.found.get_mut().remove_range(range.clone());
+        self.row_cache.get_mut().remove_range(range.clone());
         let mut all = Dropped { end: range.end, keys: only.map(|first_seq| vec![first_seq]) };
         let mut start = range.start;
         if let Some((before, dropped)) = self.dropped.range(..=start).next_back()
@@ -615,29 +641,29 @@ impl Index {
 
     /// Records dead blocks and merges adjacent runs, so that a purge or the removal of the oldest messages is
     /// one range delete however many blocks it covers.
-    fn died(&mut self, mut dead: Dead) {
+    fn add_dead(&mut self, mut dead: DeadBlocks) {
         if dead.first_seq <= self.meta.floor && dead.next_seq > self.meta.floor {
             self.meta.floor = dead.next_seq;
             self.meta_dirty = true;
         }
-        if let Some((_, before)) = self.died.range(..=dead.from_index).next_back()
+        if let Some((_, before)) = self.newly_dead.range(..=dead.from_index).next_back()
             && (before.next_seq == dead.first_seq || before.to_index >= dead.from_index)
         {
             dead.from_index = before.from_index;
             dead.first_seq = dead.first_seq.min(before.first_seq);
             dead.to_index = dead.to_index.max(before.to_index);
             dead.next_seq = dead.next_seq.max(before.next_seq);
-            self.died.remove(&dead.from_index);
+            self.newly_dead.remove(&dead.from_index);
         }
-        while let Some((from, after)) = self.died.range(dead.from_index..).next()
+        while let Some((from, after)) = self.newly_dead.range(dead.from_index..).next()
             && (*from <= dead.to_index || after.first_seq == dead.next_seq)
         {
             let (from, after) = (*from, *after);
             dead.to_index = dead.to_index.max(after.to_index);
             dead.next_seq = dead.next_seq.max(after.next_seq);
-            self.died.remove(&from);
+            self.newly_dead.remove(&from);
         }
-        self.died.insert(dead.from_index, dead);
+        self.newly_dead.insert(dead.from_index, dead);
     }
 
     fn is_dropped(&self, first_seq: u64) -> bool {
@@ -647,12 +673,12 @@ impl Index {
         })
     }
 
-    fn forget_old_rows(&mut self) {
+    fn evict_old_rows(&mut self) {
         if self.rows.len() <= 2 * RECENT_ROWS {
             return;
         }
         let Some(oldest_recent) = self.rows.keys().rev().nth(RECENT_ROWS).copied() else { return };
-        let found = self.found.get_mut();
+        let found = self.row_cache.get_mut();
         self.rows.retain(|first_seq, slot| {
             let stays = *first_seq >= oldest_recent || slot.state != SlotState::Clean;
             // A block that has lost some messages is likely to lose more.
@@ -677,10 +703,10 @@ impl Index {
 }
 
 /// Decodes a row of the table.
-pub(crate) fn decode_row(space: Space, key: &[u8], value: &[u8]) -> Result<BlockRow, Error> {
+pub(crate) fn decode_row(space: Keyspace, key: &[u8], value: &[u8]) -> Result<BlockRow, Error> {
     let first_seq = keys::trailing_number(key).unwrap_or(0);
     BlockRow::decode(first_seq, value).ok_or_else(|| {
-        Error::damaged(
+        Error::corruption(
             space.group,
             Table::BlockIndex,
             format!("the row of sequence {first_seq}"),
@@ -698,7 +724,7 @@ pub(crate) fn suffix(tag: u8, number: u64) -> [u8; 9] {
 /// Visitor that receives a row's number and value.
 type EachRow<'a> = dyn FnMut(u64, &[u8]) -> Result<(), Error> + 'a;
 
-fn each(view: &dyn View, space: Space, tag: u8, from: u64, visit: &mut EachRow<'_>) -> Result<(), Error> {
+fn each(view: &dyn View, space: Keyspace, tag: u8, from: u64, visit: &mut EachRow<'_>) -> Result<(), Error> {
     let range = KeyRange { from: space.tagged(tag, from), to: space.tagged(tag + 1, 0) };
     let mut cursor = view.scan(Table::BlockIndex, &range, Scan::Forward);
     while let Some((key, value)) = cursor.next()? {
@@ -714,17 +740,17 @@ fn push_range(ranges: &mut Vec<Range<u64>>, range: Range<u64>) {
     }
 }
 
-impl Dead {
+impl DeadBlocks {
     pub(crate) fn encode(self) -> Bytes {
         let mut value = Vec::with_capacity(28);
         for number in [self.to_index, self.first_seq, self.next_seq] {
             value.extend_from_slice(&number.to_le_bytes());
         }
-        seal(value)
+        append_checksum(value)
     }
 
     fn decode(from_index: u64, value: &[u8]) -> Option<Self> {
-        let mut fields = Fields(unseal(value)?);
+        let mut fields = Fields(strip_checksum(value)?);
         let dead =
             Self { from_index, to_index: fields.u64()?, first_seq: fields.u64()?, next_seq: fields.u64()? };
         fields.end()?;
@@ -740,9 +766,9 @@ impl Default for Meta {
 
 impl Meta {
     /// Loads the value as of the last checkpoint.
-    pub(crate) fn load(view: &dyn View, space: Space) -> Result<Self, Error> {
+    pub(crate) fn load(view: &dyn View, space: Keyspace) -> Result<Self, Error> {
         match view.read(Table::BlockIndex, &space.tagged(TAG_META, META))? {
-            Some(value) => Self::decode(&value).ok_or_else(|| damaged(space, "the block index")),
+            Some(value) => Self::decode(&value).ok_or_else(|| decode_error(space, "the block index")),
             None => Ok(Self::default()),
         }
     }
@@ -753,11 +779,11 @@ impl Meta {
             value.extend_from_slice(&number.to_le_bytes());
         }
         value.extend_from_slice(&0_i64.to_le_bytes());
-        seal(value)
+        append_checksum(value)
     }
 
     fn decode(value: &[u8]) -> Option<Self> {
-        let mut fields = Fields(unseal(value)?);
+        let mut fields = Fields(strip_checksum(value)?);
         let meta = Self { floor: fields.u64()?, last_seq: fields.u64()?, next_index: fields.u64()? };
         let _unused = fields.i64()?;
         fields.end()?;
@@ -765,16 +791,16 @@ impl Meta {
     }
 }
 
-impl KeptBounds {
+impl RelocatedBounds {
     pub(crate) fn encode(self) -> Bytes {
         let mut value = Vec::with_capacity(20);
         value.extend_from_slice(&self.floor.to_le_bytes());
         value.extend_from_slice(&self.last.to_le_bytes());
-        seal(value)
+        append_checksum(value)
     }
 
     fn decode(value: &[u8]) -> Option<Self> {
-        let mut fields = Fields(unseal(value)?);
+        let mut fields = Fields(strip_checksum(value)?);
         let bounds = Self { floor: fields.u64()?, last: fields.u64()? };
         fields.end()?;
         Some(bounds)
@@ -794,7 +820,7 @@ mod tests {
     use crate::memory::MemoryDisk;
     use crate::storage::Storage;
 
-    const SPACE: Space = Space { group: GroupId(16), generation: 0 };
+    const SPACE: Keyspace = Keyspace { group: GroupId(16), generation: 0 };
     const RECORDS: u64 = 4;
     const BLOCKS: u64 = 3 * RECENT_ROWS as u64;
 
@@ -843,7 +869,7 @@ mod tests {
         let storage = Storage::in_memory(MemoryDisk::new());
         let mut index = hollow(&storage);
         // As if these messages had been relocated before their blocks were dropped.
-        index.kept = KeptBounds { floor: 1 + RECORDS, last: (BLOCKS - 1) * RECORDS };
+        index.relocated = RelocatedBounds { floor: 1 + RECORDS, last: (BLOCKS - 1) * RECORDS };
         let view = Counting(storage.engine(), AtomicUsize::new(0));
 
         let moved = 1 + RECORDS..=(BLOCKS - 1) * RECORDS;

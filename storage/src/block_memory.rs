@@ -24,18 +24,18 @@ const FILLED_BYTES_MAX: usize = 4 << 20;
 
 /// The buffer pool that all blocks of a node share.
 #[derive(Debug, Default)]
-pub struct BlockMemory {
+pub struct BufferPool {
     free: Mutex<Free>,
 }
 
 #[derive(Debug, Default)]
 struct Free {
     /// Ordered by last use. The last is the most likely to be in the CPU cache.
-    memories: Vec<Vec<u8>>,
+    buffers: Vec<Vec<u8>>,
     bytes: usize,
 }
 
-impl BlockMemory {
+impl BufferPool {
     /// Returns a builder with capacity for about `bytes` of messages.
     #[must_use]
     pub fn builder(&self, bytes: usize) -> BlockBuilder {
@@ -53,23 +53,23 @@ impl BlockMemory {
             if memory.capacity() < BYTES_MIN {
                 return Bytes::from(memory);
             }
-            self.lend(memory)
+            self.into_pooled_bytes(memory)
         })
     }
 
     /// Returns a buffer for `len` bytes that arrive in pieces.
     #[must_use]
-    pub fn room(self: &Arc<Self>, len: usize) -> Filling {
+    pub fn buffer(self: &Arc<Self>, len: usize) -> PendingBuffer {
         if !(BYTES_MIN..=FILLED_BYTES_MAX).contains(&len) {
-            return Filling { memory: Vec::with_capacity(len), home: None };
+            return PendingBuffer { memory: Vec::with_capacity(len), pool: None };
         }
-        let mut memory = self.fitting(len);
+        let mut memory = self.take_or_allocate(len);
         memory.clear();
-        Filling { memory, home: Some(Arc::clone(self)) }
+        PendingBuffer { memory, pool: Some(Arc::clone(self)) }
     }
 
     /// Returns `len` bytes written by `fill`. The slice that `fill` receives may hold stale data.
-    pub(crate) fn filled<E>(
+    pub(crate) fn fill_with<E>(
         self: &Arc<Self>,
         len: usize,
         fill: impl FnOnce(&mut [u8]) -> Result<(), E>,
@@ -79,49 +79,49 @@ impl BlockMemory {
             fill(&mut memory)?;
             return Ok(memory.into());
         }
-        let mut memory = self.fitting(len);
+        let mut memory = self.take_or_allocate(len);
         memory.resize(len, 0);
         fill(&mut memory)?;
-        Ok(self.lend(memory))
+        Ok(self.into_pooled_bytes(memory))
     }
 
     /// Returns a buffer with capacity for `len` bytes. A reused buffer keeps its old content.
-    fn fitting(&self, len: usize) -> Vec<u8> {
+    fn take_or_allocate(&self, len: usize) -> Vec<u8> {
         let size = len.next_multiple_of(FILLED_STEP);
         self.take(size, size + size / 4).unwrap_or_else(|| Vec::with_capacity(size))
     }
 
-    fn lend(self: &Arc<Self>, memory: Vec<u8>) -> Bytes {
-        Bytes::from_owner(Lent { memory, home: Arc::clone(self) })
+    fn into_pooled_bytes(self: &Arc<Self>, memory: Vec<u8>) -> Bytes {
+        Bytes::from_owner(PooledBuffer { memory, pool: Arc::clone(self) })
     }
 
     fn take(&self, size: usize, size_max: usize) -> Option<Vec<u8>> {
         let mut free = self.free.lock();
         let fits = |memory: &Vec<u8>| (size..=size_max).contains(&memory.capacity());
-        let at = free.memories.iter().rposition(fits)?;
-        let memory = free.memories.remove(at);
+        let at = free.buffers.iter().rposition(fits)?;
+        let memory = free.buffers.remove(at);
         free.bytes -= memory.capacity();
         Some(memory)
     }
 
-    fn give_back(&self, memory: Vec<u8>) {
+    fn recycle(&self, memory: Vec<u8>) {
         let mut free = self.free.lock();
         if free.bytes + memory.capacity() <= FREE_BYTES_MAX {
             free.bytes += memory.capacity();
-            free.memories.push(memory);
+            free.buffers.push(memory);
         }
     }
 }
 
 /// A buffer that is still being filled.
 #[derive(Debug)]
-pub struct Filling {
+pub struct PendingBuffer {
     memory: Vec<u8>,
     /// The pool that the buffer returns to, if it is pooled.
-    home: Option<Arc<BlockMemory>>,
+    pool: Option<Arc<BufferPool>>,
 }
 
-impl Filling {
+impl PendingBuffer {
     /// Appends the next piece.
     pub fn extend(&mut self, piece: &[u8]) {
         self.memory.extend_from_slice(piece);
@@ -130,27 +130,27 @@ impl Filling {
     /// Returns the bytes. A pooled buffer is reused when the last reference is dropped.
     #[must_use]
     pub fn finish(self) -> Bytes {
-        match self.home {
-            Some(home) => home.lend(self.memory),
+        match self.pool {
+            Some(home) => home.into_pooled_bytes(self.memory),
             None => Bytes::from(self.memory),
         }
     }
 }
 
-struct Lent {
+struct PooledBuffer {
     memory: Vec<u8>,
-    home: Arc<BlockMemory>,
+    pool: Arc<BufferPool>,
 }
 
-impl AsRef<[u8]> for Lent {
+impl AsRef<[u8]> for PooledBuffer {
     fn as_ref(&self) -> &[u8] {
         &self.memory
     }
 }
 
-impl Drop for Lent {
+impl Drop for PooledBuffer {
     fn drop(&mut self) {
-        self.home.give_back(std::mem::take(&mut self.memory));
+        self.pool.recycle(std::mem::take(&mut self.memory));
     }
 }
 
@@ -160,7 +160,7 @@ mod tests {
 
     const LARGE: usize = 1 << 20;
 
-    fn block(memory: &Arc<BlockMemory>, payload: u8) -> Block {
+    fn block(memory: &Arc<BufferPool>, payload: u8) -> Block {
         let mut builder = memory.builder(LARGE);
         builder.push(b"a", b"", &vec![payload; LARGE]);
         memory.finish(builder, Timestamp(7))
@@ -168,7 +168,7 @@ mod tests {
 
     #[test]
     fn a_block_reuses_the_buffer_of_a_dropped_one() {
-        let memory = Arc::new(BlockMemory::default());
+        let memory = Arc::new(BufferPool::default());
         let first = block(&memory, 1);
         let at = first.as_bytes().as_ptr();
         let second = block(&memory, 2);
@@ -185,9 +185,9 @@ mod tests {
 
     #[test]
     fn data_received_in_pieces_reuses_a_buffer_of_similar_size() {
-        let memory = Arc::new(BlockMemory::default());
+        let memory = Arc::new(BufferPool::default());
         let gathered = |len: usize, byte: u8| {
-            let mut filling = memory.room(len);
+            let mut filling = memory.buffer(len);
             for piece in vec![byte; len].chunks(100_000) {
                 filling.extend(piece);
             }
@@ -210,9 +210,9 @@ mod tests {
 
     #[test]
     fn a_read_reuses_a_buffer_and_returns_no_stale_data() {
-        let memory = Arc::new(BlockMemory::default());
+        let memory = Arc::new(BufferPool::default());
         let read = |len: usize, byte: u8| {
-            memory.filled(len, |bytes| {
+            memory.fill_with(len, |bytes| {
                 bytes.fill(byte);
                 Ok::<_, ()>(())
             })
@@ -230,24 +230,24 @@ mod tests {
         assert_eq!(longer.as_ptr(), at);
         assert_eq!(longer, vec![3; LARGE]);
         assert_eq!(read(10, 4).unwrap(), [4; 10][..]);
-        assert_eq!(memory.filled(LARGE, |_| Err("unreadable")), Err("unreadable"));
+        assert_eq!(memory.fill_with(LARGE, |_| Err("unreadable")), Err("unreadable"));
     }
 
     #[test]
     fn the_pool_is_bounded() {
-        let memory = Arc::new(BlockMemory::default());
+        let memory = Arc::new(BufferPool::default());
         let blocks: Vec<_> = (0..40).map(|number| block(&memory, number)).collect();
 
         drop(blocks);
 
         let free = memory.free.lock();
         assert!(free.bytes <= FREE_BYTES_MAX && free.bytes > FREE_BYTES_MAX / 2, "{}", free.bytes);
-        assert_eq!(free.bytes, free.memories.iter().map(Vec::capacity).sum::<usize>());
+        assert_eq!(free.bytes, free.buffers.iter().map(Vec::capacity).sum::<usize>());
     }
 
     #[test]
     fn small_blocks_are_left_to_the_allocator() {
-        let memory = Arc::new(BlockMemory::default());
+        let memory = Arc::new(BufferPool::default());
         let mut builder = memory.builder(100);
         builder.push(b"a", b"", b"x");
 

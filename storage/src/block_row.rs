@@ -13,9 +13,9 @@ use bytes::Bytes;
 use levee_protocol::record::{Block, RecordFlags};
 
 use crate::numbers::{Numbers, Runs};
-use crate::sealed::{Fields, seal, unseal};
+use crate::sealed::{Fields, append_checksum, strip_checksum};
 
-const VERSION_WITHOUT_OUTLINE: u8 = 1;
+const VERSION_WITHOUT_SUMMARY: u8 = 1;
 const VERSION: u8 = 2;
 
 /// Consecutive sequences and the block they are in. At least one record was accepted.
@@ -27,7 +27,7 @@ pub(crate) struct BlockRow {
     pub(crate) count: u32,
     pub(crate) size: u32,
     /// The bytes of the block that its summary takes; 0 if it has none.
-    pub(crate) outline_size: u32,
+    pub(crate) summary_size: u32,
     pub(crate) checksum: u32,
     /// Positions whose record was not accepted.
     pub(crate) holes: Runs,
@@ -102,8 +102,8 @@ impl BlockRow {
 
     /// Whether only a prefix is dead, as in the oldest block of a stream with limits, which will soon die
     /// entirely.
-    pub(crate) fn is_dying_in_order(&self) -> bool {
-        self.dead.begin_with_all()
+    pub(crate) fn has_only_dead_prefix(&self) -> bool {
+        self.dead.is_prefix()
     }
 
     /// Whether at least half of the accepted records are dead.
@@ -117,8 +117,8 @@ impl BlockRow {
     }
 
     /// The offset of the summary in the block. It precedes the record offsets and the checksum.
-    pub(crate) fn outline_at(&self) -> Option<usize> {
-        (self.size as usize).checked_sub(self.outline_size as usize + (self.count as usize + 1) * 4)
+    pub(crate) fn summary_offset(&self) -> Option<usize> {
+        (self.size as usize).checked_sub(self.summary_size as usize + (self.count as usize + 1) * 4)
     }
 
     pub(crate) fn encode(&self) -> Bytes {
@@ -127,18 +127,18 @@ impl BlockRow {
         row.extend_from_slice(&self.log_index.to_le_bytes());
         row.extend_from_slice(&self.count.to_le_bytes());
         row.extend_from_slice(&self.size.to_le_bytes());
-        row.extend_from_slice(&self.outline_size.to_le_bytes());
+        row.extend_from_slice(&self.summary_size.to_le_bytes());
         row.extend_from_slice(&self.checksum.to_le_bytes());
         row.extend_from_slice(&0_i64.to_le_bytes());
         self.holes.encode(&mut row);
         self.dead.encode(&mut row);
-        seal(row)
+        append_checksum(row)
     }
 
     pub(crate) fn decode(first_seq: u64, value: &[u8]) -> Option<Self> {
-        let mut fields = Fields(unseal(value)?);
+        let mut fields = Fields(strip_checksum(value)?);
         let version = fields.u8()?;
-        if !matches!(version, VERSION_WITHOUT_OUTLINE | VERSION) {
+        if !matches!(version, VERSION_WITHOUT_SUMMARY | VERSION) {
             return None;
         }
         let (log_index, count, size) = (fields.u64()?, fields.u32()?, fields.u32()?);
@@ -149,7 +149,7 @@ impl BlockRow {
             log_index,
             count,
             size,
-            outline_size,
+            summary_size: outline_size,
             checksum,
             holes: Runs::decode(&mut fields)?,
             dead: Numbers::decode(&mut fields)?,
@@ -158,7 +158,7 @@ impl BlockRow {
         let accepted = row.count.checked_sub(row.holes.end()?.1)?;
         let dead_end = row.dead.end()?;
         let holes_fit = row.holes.end()?.0 <= row.count;
-        let fits = accepted > 0 && holes_fit && dead_end <= accepted && row.outline_size <= row.size;
+        let fits = accepted > 0 && holes_fit && dead_end <= accepted && row.summary_size <= row.size;
         (fits && first_seq.checked_add(u64::from(accepted)).is_some()).then_some(row)
     }
 
@@ -191,7 +191,7 @@ mod tests {
             log_index: 7,
             count,
             size: 1,
-            outline_size: count % 2,
+            summary_size: count % 2,
             checksum: 2,
             holes: Runs::from_sorted(holes),
             dead: Numbers::from_sorted(dead),
@@ -216,7 +216,7 @@ mod tests {
 
     #[test]
     fn a_row_from_before_block_summaries_decodes() {
-        let mut bytes = vec![VERSION_WITHOUT_OUTLINE];
+        let mut bytes = vec![VERSION_WITHOUT_SUMMARY];
         bytes.extend_from_slice(&7_u64.to_le_bytes());
         for number in [4_u32, 1, 2] {
             bytes.extend_from_slice(&number.to_le_bytes());
@@ -226,7 +226,7 @@ mod tests {
             bytes.extend_from_slice(&number.to_le_bytes());
         }
 
-        assert_eq!(BlockRow::decode(100, &seal(bytes)), Some(row(4, &[], &[1, 2])));
+        assert_eq!(BlockRow::decode(100, &append_checksum(bytes)), Some(row(4, &[], &[1, 2])));
     }
 
     proptest! {
@@ -258,7 +258,7 @@ mod tests {
             if let Some(version) = bytes.first_mut() {
                 *version = VERSION;
             }
-            if let Some(row) = BlockRow::decode(1, &seal(bytes)) {
+            if let Some(row) = BlockRow::decode(1, &append_checksum(bytes)) {
                 prop_assert!(row.live() <= row.accepted());
                 prop_assert!(row.live_from(0).take(10).count() <= 10);
             }

@@ -8,17 +8,17 @@
 use std::sync::Arc;
 
 use crate::batch::Batch;
-use crate::block_index::{Dead, TAG_CANDIDATE, TAG_DEAD, TAG_ROW, suffix};
+use crate::block_index::{DeadBlocks, TAG_CANDIDATE, TAG_DEAD, TAG_ROW, suffix};
 use crate::block_row::BlockRow;
 use crate::engine::Durability;
 use crate::error::Error;
 use crate::kept;
-use crate::keys::{Space, Table};
+use crate::keys::{Keyspace, Table};
 use crate::messages::MessageStore;
 use crate::metrics;
-use crate::moments::{self, Moment};
+use crate::moments::{self, Failpoint};
 use crate::reclaim::DeadRange;
-use crate::space::Room;
+use crate::space::SpaceClass;
 
 /// The bytes of blocks that one call may read and relocate, so that cleaning never stalls a stream for long.
 const BYTES_PER_CALL: u64 = 8 << 20;
@@ -33,7 +33,7 @@ pub struct CleanReport {
     /// Mostly dead blocks that were dropped after their live records were relocated.
     pub cleaned_blocks: u64,
     /// Records that were relocated to `kept`.
-    pub kept_records: u64,
+    pub relocated_records: u64,
     /// There is more to do: call again soon.
     pub more: bool,
 }
@@ -50,10 +50,10 @@ impl MessageStore {
         {
             let _one_at_a_time = self.cleaning.lock();
             self.drop_dead(purged_index, &mut report)?;
-            self.empty_mostly_dead(purged_index, &mut report)?;
+            self.relocate_mostly_dead(purged_index, &mut report)?;
             self.index.write().raise_floors(self.storage.engine())?;
         }
-        metrics::cleaned(report.cleaned_blocks, report.kept_records);
+        metrics::cleaned(report.cleaned_blocks, report.relocated_records);
         if report.cleaned_blocks > 0 {
             self.storage.caught_up()?;
         }
@@ -70,7 +70,8 @@ impl MessageStore {
     fn drop_dead(&self, purged_index: u64, report: &mut CleanReport) -> Result<(), Error> {
         let (space, dropped, rest) = {
             let mut index = self.index.write();
-            let dead: Vec<Dead> = index.droppable.range(..=purged_index).map(|(_, dead)| *dead).collect();
+            let dead: Vec<DeadBlocks> =
+                index.droppable.range(..=purged_index).map(|(_, dead)| *dead).collect();
             for dead in &dead {
                 index.droppable.remove(&dead.from_index);
             }
@@ -78,7 +79,7 @@ impl MessageStore {
             let longest = dead.iter().max_by_key(|dead| dead.to_index);
             let rest = longest
                 .filter(|dead| dead.to_index > purged_index)
-                .map(|dead| Dead { from_index: purged_index + 1, ..*dead });
+                .map(|dead| DeadBlocks { from_index: purged_index + 1, ..*dead });
             if let Some(rest) = rest {
                 index.droppable.insert(rest.from_index, rest);
             }
@@ -89,7 +90,7 @@ impl MessageStore {
         }
         let group = space.group;
         let mut batch = Batch::new();
-        batch.made_from(space);
+        batch.require_space(space);
         for dead in &dropped {
             batch.delete(group, Table::BlockIndex, &suffix(TAG_DEAD, dead.from_index));
         }
@@ -118,7 +119,11 @@ impl MessageStore {
         Ok(())
     }
 
-    fn empty_mostly_dead(self: &Arc<Self>, purged_index: u64, report: &mut CleanReport) -> Result<(), Error> {
+    fn relocate_mostly_dead(
+        self: &Arc<Self>,
+        purged_index: u64,
+        report: &mut CleanReport,
+    ) -> Result<(), Error> {
         let candidates: Vec<u64> =
             self.index.read().candidates.iter().take(CANDIDATES_PER_CALL).copied().collect();
         let (before, mut bytes) = (report.cleaned_blocks, 0);
@@ -127,11 +132,11 @@ impl MessageStore {
                 report.more = true;
                 break;
             }
-            match self.empty(*first_seq, purged_index, report) {
+            match self.relocate_block(*first_seq, purged_index, report) {
                 // Relocation needs space before it frees any. It is retried after the next checkpoint.
                 Err(Error::DiskFull { .. }) => break,
                 // Continue with the other blocks. This one is retried when more of its messages are removed.
-                Err(error @ (Error::Damaged { .. } | Error::Engine(_))) => {
+                Err(error @ (Error::Corruption { .. } | Error::Engine(_))) => {
                     tracing::error!(
                         group = self.group.id.0,
                         "cannot read a block, so the space of its removed messages is not reclaimed: {error}"
@@ -147,7 +152,7 @@ impl MessageStore {
     }
 
     /// Relocates the live records of one block and drops it, if that is allowed. Returns the bytes read.
-    fn empty(
+    fn relocate_block(
         self: &Arc<Self>,
         first_seq: u64,
         purged_index: u64,
@@ -155,7 +160,7 @@ impl MessageStore {
     ) -> Result<u64, Error> {
         let engine = self.storage.engine();
         let may_go = |row: &BlockRow, floor: u64| {
-            row.log_index <= purged_index && !(row.first_seq <= floor && row.is_dying_in_order())
+            row.log_index <= purged_index && !(row.first_seq <= floor && row.has_only_dead_prefix())
         };
         let (space, row) = {
             let index = self.index.read();
@@ -164,7 +169,7 @@ impl MessageStore {
         };
         let Some(row) = row else { return Ok(0) };
         let bytes = u64::from(row.size);
-        self.storage.admit(Room::Messages, bytes)?;
+        self.storage.admit(SpaceClass::Messages, bytes)?;
         // Other streams may be cleaning too. Apply the same backpressure as to appends.
         self.storage.queue().reserve(0);
         // Read without the index lock, which would block the stream. No other thread drops this stream's
@@ -175,7 +180,7 @@ impl MessageStore {
         let row = index.cleanable(engine, first_seq)?.filter(|_| index.space == space);
         let Some(row) = row.filter(|row| may_go(row, index.meta.floor)) else { return Ok(bytes) };
         let Some(block) = block else {
-            return Err(Error::damaged(
+            return Err(Error::corruption(
                 space.group,
                 Table::Blocks,
                 format!("block {}", row.log_index),
@@ -183,19 +188,19 @@ impl MessageStore {
             ));
         };
         let mut batch = Batch::new();
-        batch.made_from(space);
+        batch.require_space(space);
         for (seq, position) in row.live_from(0) {
             let kept = kept::encode(block.record(position));
             batch.put(space.group, Table::Kept, &seq.to_be_bytes(), &kept);
-            report.kept_records += 1;
+            report.relocated_records += 1;
         }
         drop_row(&mut batch, space, &row);
-        index.moving(&row, &mut batch);
+        index.begin_relocation(&row, &mut batch);
         let store = Arc::downgrade(self);
         batch.on_written(move || {
-            moments::reached(Moment::BlockEmptied);
+            moments::reached(Failpoint::BlockRelocated);
             if let Some(store) = store.upgrade() {
-                store.index.write().moved(first_seq);
+                store.index.write().finish_relocation(first_seq);
             }
         });
         // Queued under the lock, so that a later checkpoint also comes later in the write-ahead log.
@@ -207,15 +212,15 @@ impl MessageStore {
     }
 }
 
-fn drop_row(batch: &mut Batch, space: Space, row: &BlockRow) {
+fn drop_row(batch: &mut Batch, space: Keyspace, row: &BlockRow) {
     batch.delete(space.group, Table::BlockIndex, &suffix(TAG_ROW, row.first_seq));
     batch.delete(space.group, Table::BlockIndex, &suffix(TAG_CANDIDATE, row.first_seq));
     batch.delete(space.group, Table::Blocks, &row.log_index.to_be_bytes());
 }
 
 /// Merges dead blocks with consecutive sequences into runs of log indexes that contain no live block.
-fn join_neighbors(dead: &[Dead], purged_index: u64) -> Vec<Dead> {
-    let mut runs: Vec<Dead> = Vec::new();
+fn join_neighbors(dead: &[DeadBlocks], purged_index: u64) -> Vec<DeadBlocks> {
+    let mut runs: Vec<DeadBlocks> = Vec::new();
     for dead in dead {
         let to_index = dead.to_index.min(purged_index);
         match runs.last_mut() {
@@ -225,7 +230,7 @@ fn join_neighbors(dead: &[Dead], purged_index: u64) -> Vec<Dead> {
                 run.to_index = to_index;
                 run.next_seq = dead.next_seq;
             }
-            _ => runs.push(Dead { to_index, ..*dead }),
+            _ => runs.push(DeadBlocks { to_index, ..*dead }),
         }
     }
     runs

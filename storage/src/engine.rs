@@ -9,8 +9,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::error::Error;
-use crate::keys::{KeyRange, Space, Table};
-use crate::values::{Place, Segment};
+use crate::keys::{KeyRange, Keyspace, Table};
+use crate::values::{Segment, ValuePointer};
 
 /// Read access. The engine itself shows the newest state, a snapshot the state at its creation.
 pub(crate) trait View: Send + Sync {
@@ -26,7 +26,7 @@ pub(crate) trait View: Send + Sync {
 
     /// Declares that only blocks of this keyspace will be read from now on, so that a snapshot need not pin
     /// data that other groups delete.
-    fn narrow_to(&self, _space: Space) -> Result<(), Error> {
+    fn narrow_to(&self, _space: Keyspace) -> Result<(), Error> {
         Ok(())
     }
 }
@@ -39,7 +39,7 @@ pub(crate) trait Engine: View + 'static {
 
     /// Records how far the store is synced, if the engine tracks that. The writer calls it after a synced
     /// write, once the callbacks have run.
-    fn note_synced(&self) -> Result<(), Error> {
+    fn advance_sync_mark(&self) -> Result<(), Error> {
         Ok(())
     }
 
@@ -97,14 +97,14 @@ pub(crate) enum Value {
     /// The whole value, in memory.
     Whole(Bytes),
     /// A value in a segment, which stays readable while this is held.
-    Placed(Arc<Segment>, Place),
+    InSegment(Arc<Segment>, ValuePointer),
 }
 
 impl Value {
     pub(crate) fn len(&self) -> usize {
         match self {
             Self::Whole(value) => value.len(),
-            Self::Placed(_, place) => place.len as usize,
+            Self::InSegment(_, place) => place.len as usize,
         }
     }
 
@@ -115,7 +115,7 @@ impl Value {
                 let end = from.checked_add(len).filter(|end| *end <= value.len());
                 Ok(end.map(|end| value.slice(from..end)))
             }
-            Self::Placed(segment, place) => match place.part(from, len) {
+            Self::InSegment(segment, place) => match place.part(from, len) {
                 Some(part) => match segment.read(part) {
                     Ok(bytes) => Ok(Some(bytes)),
                     // The file is truncated: treat the value as ending there.
@@ -182,7 +182,7 @@ pub(crate) enum Operation {
         table: Table,
         key: Bytes,
         value: Bytes,
-        keep: Keep,
+        keep: ValueDurability,
     },
     Delete {
         table: Table,
@@ -196,16 +196,16 @@ pub(crate) enum Operation {
     /// written state, so it must not share a set with operations that remove values.
     Move {
         key: Vec<u8>,
-        from: Place,
-        to: Place,
+        from: ValuePointer,
+        to: ValuePointer,
     },
 }
 
 /// How a value survives a machine crash.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(crate) enum Keep {
+pub(crate) enum ValueDurability {
     /// The value survives if its write does.
-    WithItsWrite,
+    Durable,
     /// Until `Engine::sync_values`, the value may be lost while its row survives. Reading it is then an
     /// error. Used for the log entries of unsynced groups.
     Volatile,
@@ -219,10 +219,16 @@ impl WriteSet {
     }
 
     pub(crate) fn put(&mut self, table: Table, key: impl Into<Bytes>, value: Bytes) {
-        self.put_kept(table, key, value, Keep::WithItsWrite);
+        self.put_with_durability(table, key, value, ValueDurability::Durable);
     }
 
-    pub(crate) fn put_kept(&mut self, table: Table, key: impl Into<Bytes>, value: Bytes, keep: Keep) {
+    pub(crate) fn put_with_durability(
+        &mut self,
+        table: Table,
+        key: impl Into<Bytes>,
+        value: Bytes,
+        keep: ValueDurability,
+    ) {
         let key = key.into();
         self.bytes += key.len() + value.len() + 16;
         self.operations.push(Operation::Put { table, key, value, keep });

@@ -9,12 +9,12 @@
 use std::sync::Arc;
 
 use crate::engine::Scan;
-use crate::entry_row::{EntryRow, is_whole_block, kind};
+use crate::entry_row::{EntryRow, has_valid_checksum, kind};
 use crate::error::Error;
 use crate::group::{Group, LogEntry, LogId, Sync};
 use crate::keys::{self, KeyRange, Table};
 use crate::metrics;
-use crate::space::Room;
+use crate::space::SpaceClass;
 use crate::storage::Storage;
 use crate::writer::{Done, Job, Work};
 
@@ -37,7 +37,7 @@ impl EntryLog {
                 entries,
                 "the end of an unsynced log was lost in a power failure"
             );
-            storage.push(Some(Arc::clone(&group)), Work::LoseEnd(lost));
+            storage.push(Some(Arc::clone(&group)), Work::DropLostSuffix(lost));
         }
         Ok(Self { storage: Arc::clone(storage), group })
     }
@@ -50,15 +50,15 @@ impl EntryLog {
     /// backpressure instead of a backlog in memory.
     ///
     /// `done` gets an error, and the log is unchanged, if the entries do not continue the log (`OutOfOrder`),
-    /// a block is corrupt (`Damaged`), or the disk is nearly full (`DiskFull`). Check `Storage::room` before
+    /// a block is corrupt (`Corruption`), or the disk is nearly full (`DiskFull`). Check `Storage::check_space` before
     /// proposing, because a Raft log store must not reject an append.
     pub fn append(&self, entries: Vec<LogEntry>, done: Done) {
-        self.append_aside(entries, done, &|wait| wait());
+        self.append_with_blocking(entries, done, &|wait| wait());
     }
 
     /// Like `append`, for a thread that must not block. If the queue is full, `aside` is called with a
     /// closure that blocks until there is capacity.
-    pub fn append_aside(&self, entries: Vec<LogEntry>, done: Done, aside: &dyn Fn(&dyn Fn())) {
+    pub fn append_with_blocking(&self, entries: Vec<LogEntry>, done: Done, aside: &dyn Fn(&dyn Fn())) {
         let bytes: usize = entries.iter().map(LogEntry::memory_bytes).sum();
         if let Err(error) = self.admit(&entries, bytes) {
             return done(Err(error));
@@ -67,7 +67,7 @@ impl EntryLog {
             aside(&|| self.storage.queue().reserve(bytes));
         }
         let mut log = self.group.log.write();
-        if let Err(error) = continues(&self.group, log.last, log.next_index(), &entries) {
+        if let Err(error) = check_contiguous(&self.group, log.last, log.next_index(), &entries) {
             drop(log);
             self.storage.queue().release(bytes);
             return done(Err(error));
@@ -162,7 +162,7 @@ impl EntryLog {
             }
             // The entry may be applied and acknowledged, so this replica would keep state that no other has.
             if let Some(committed) =
-                log.settled().filter(|settled| index.is_none_or(|index| index < settled.index))
+                log.known_committed().filter(|settled| index.is_none_or(|index| index < settled.index))
             {
                 return Err(Error::Committed { group: self.group.id, index: committed.index });
             }
@@ -175,7 +175,7 @@ impl EntryLog {
         let mut log = self.group.log.write();
         let Some(last) = log.last else { return Ok(()) };
         let from = keep.map_or(0, |keep| keep.index + 1);
-        log.cut_tail_after(index);
+        log.truncate_tail_after(index);
         log.last = keep;
         self.storage.queue().push(self.job(Work::Truncate { from, to: last.index }, 0, None));
         drop(log);
@@ -195,7 +195,7 @@ impl EntryLog {
         log.purged = Some(id);
         if log.last.is_none_or(|last| last.index <= id.index) {
             log.last = Some(id);
-            log.cut_tail_after(None);
+            log.truncate_tail_after(None);
         } else {
             while log.tail.front().is_some_and(|entry| entry.id.index <= id.index)
                 && let Some(entry) = log.tail.pop_front()
@@ -260,7 +260,7 @@ impl EntryLog {
     /// commit index, or an entry of a later term before it.
     #[must_use]
     pub fn is_contradicted_by(&self, ids: impl IntoIterator<Item = LogId>) -> bool {
-        let Some(committed) = self.group.log.read().settled() else { return false };
+        let Some(committed) = self.group.log.read().known_committed() else { return false };
         ids.into_iter().take_while(|id| id.index <= committed.index).any(|id| {
             let is_later = (id.raft_term, id.node) > (committed.raft_term, committed.node);
             is_later || (id.index == committed.index && id != committed)
@@ -275,17 +275,17 @@ impl EntryLog {
 
     fn admit(&self, entries: &[LogEntry], bytes: usize) -> Result<(), Error> {
         self.check_usable()?;
-        let mut room = Room::SmallEntries;
+        let mut room = SpaceClass::SmallEntries;
         for entry in entries {
             if u32::try_from(entry.payload.len()).is_err() {
                 let what = format!("entry {} is larger than 4 GiB", entry.id.index);
                 return Err(Error::OutOfOrder { group: self.group.id, what });
             }
             if entry.kind == kind::BLOCK {
-                room = Room::Messages;
-                if !is_whole_block(&entry.payload) {
+                room = SpaceClass::Messages;
+                if !has_valid_checksum(&entry.payload) {
                     let what = format!("block {}, not stored yet,", entry.id.index);
-                    return Err(Error::damaged(
+                    return Err(Error::corruption(
                         self.group.id,
                         Table::Blocks,
                         what,
@@ -343,7 +343,7 @@ impl EntryLog {
                         row.check_block(group, block)?;
                         LogEntry { id: row.id, kind: row.kind, payload: bytes::Bytes::copy_from_slice(block) }
                     }
-                    _ => return Err(row.lost_block(group)),
+                    _ => return Err(row.missing_block_error(group)),
                 }
             } else {
                 row.inline()
@@ -362,7 +362,12 @@ impl EntryLog {
 }
 
 /// Checks that the entries continue the log.
-fn continues(group: &Group, last: Option<LogId>, next: u64, entries: &[LogEntry]) -> Result<(), Error> {
+fn check_contiguous(
+    group: &Group,
+    last: Option<LogId>,
+    next: u64,
+    entries: &[LogEntry],
+) -> Result<(), Error> {
     let mut term = last.map_or(0, |last| last.raft_term);
     for (expected, entry) in (next..).zip(entries) {
         if entry.id.index != expected || entry.id.raft_term < term {

@@ -13,7 +13,7 @@ use levee_protocol::ids::{GroupId, NodeId};
 use crate::error::Error;
 use crate::group::{LogEntry, LogId};
 use crate::keys::Table;
-use crate::sealed::{Fields, seal, unseal};
+use crate::sealed::{Fields, append_checksum, strip_checksum};
 
 /// Payload kinds of log entries. Persisted: never renumber, add at the end.
 pub mod kind {
@@ -56,12 +56,13 @@ impl<'a> EntryRow<'a> {
         );
         row.extend_from_slice(&checksum.to_le_bytes());
         row.extend_from_slice(inline);
-        seal(row)
+        append_checksum(row)
     }
 
     pub(crate) fn decode(group: GroupId, index: u64, value: &'a [u8]) -> Result<Self, Error> {
-        let damaged = |reason: &str| Error::damaged(group, Table::Entries, format!("entry {index}"), reason);
-        let value = unseal(value).ok_or_else(|| damaged("its checksum does not match"))?;
+        let damaged =
+            |reason: &str| Error::corruption(group, Table::Entries, format!("entry {index}"), reason);
+        let value = strip_checksum(value).ok_or_else(|| damaged("its checksum does not match"))?;
         if value.first() != Some(&VERSION) {
             return Err(damaged("its version is unknown; it may come from a newer release"));
         }
@@ -86,20 +87,20 @@ impl<'a> EntryRow<'a> {
     /// Checks that `block` is intact and is the one this row describes.
     pub(crate) fn check_block(&self, group: GroupId, block: &[u8]) -> Result<(), Error> {
         let damaged = |reason: &str| {
-            Err(Error::damaged(group, Table::Blocks, format!("block {}", self.id.index), reason))
+            Err(Error::corruption(group, Table::Blocks, format!("block {}", self.id.index), reason))
         };
         if block.len() != self.size as usize {
             return damaged("its size is not the one in the log");
         }
         match block_checksum(block) {
             Some(checksum) if checksum != self.checksum => damaged("it is not the block that was logged"),
-            Some(_) if is_whole_block(block) => Ok(()),
+            Some(_) if has_valid_checksum(block) => Ok(()),
             _ => damaged("its checksum does not match"),
         }
     }
 
-    pub(crate) fn lost_block(&self, group: GroupId) -> Error {
-        Error::damaged(group, Table::Blocks, format!("block {}", self.id.index), "it is missing")
+    pub(crate) fn missing_block_error(&self, group: GroupId) -> Error {
+        Error::corruption(group, Table::Blocks, format!("block {}", self.id.index), "it is missing")
     }
 }
 
@@ -109,8 +110,8 @@ fn block_checksum(block: &[u8]) -> Option<u32> {
 }
 
 /// Whether the bytes match the checksum at their end.
-pub(crate) fn is_whole_block(block: &[u8]) -> bool {
-    unseal(block).is_some()
+pub(crate) fn has_valid_checksum(block: &[u8]) -> bool {
+    strip_checksum(block).is_some()
 }
 
 #[cfg(test)]
@@ -136,7 +137,7 @@ mod tests {
         fn a_block_row_accepts_its_block_and_no_other_bytes(
             payload in prop::collection::vec(any::<u8>(), 1..100), flip in any::<usize>(),
         ) {
-            let block = seal(payload);
+            let block = append_checksum(payload);
             let row = EntryRow::encode(&entry(kind::BLOCK, block.to_vec()));
             let row = EntryRow::decode(GroupId(1), 7, &row).unwrap();
             let mut other = block.to_vec();
@@ -155,7 +156,7 @@ mod tests {
             if let Some(first) = sealed_row.first_mut() {
                 *first = VERSION;
             }
-            let _ = EntryRow::decode(GroupId(1), 7, &seal(sealed_row));
+            let _ = EntryRow::decode(GroupId(1), 7, &append_checksum(sealed_row));
         }
     }
 

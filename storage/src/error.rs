@@ -56,7 +56,7 @@ pub enum Error {
     #[error(
         "group {group}: {what} in table {table:?} is corrupt: {reason}; restore this replica from the others"
     )]
-    Damaged {
+    Corruption {
         /// The group, or 0 for node rows.
         group: GroupId,
         /// The table.
@@ -68,7 +68,7 @@ pub enum Error {
     },
     /// A row that a caller stored does not decode, although its checksum matches.
     #[error("{0}; the store may be from a newer release")]
-    Corrupt(String),
+    Undecodable(String),
     /// The requested entry was purged. A follower that needs it requires a snapshot.
     #[error("group {group}: log entry {index} was purged, the log starts after {purged}")]
     Purged {
@@ -99,7 +99,7 @@ pub enum Error {
     /// The group was closed, but a reader or cleaning still holds its message store. Retry when they are
     /// done.
     #[error("group {0}: its message store is still in use from before it was closed")]
-    Held(GroupId),
+    MessagesInUse(GroupId),
     /// The group was removed from this node.
     #[error("group {0} was removed")]
     GroupRemoved(GroupId),
@@ -112,13 +112,13 @@ pub enum Error {
 }
 
 impl Error {
-    pub(crate) fn damaged(
+    pub(crate) fn corruption(
         group: GroupId,
         table: Table,
         what: impl Into<String>,
         reason: impl ToString,
     ) -> Self {
-        Self::Damaged { group, table, what: what.into(), reason: reason.to_string() }
+        Self::Corruption { group, table, what: what.into(), reason: reason.to_string() }
     }
 }
 

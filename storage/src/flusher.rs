@@ -39,7 +39,7 @@ impl Flusher {
 
     /// Queues a checkpoint. Blocks only if the queue is full.
     pub(crate) fn request(&self, checkpoint: Checkpoint) {
-        if let Err(Checkpoint { done, .. }) = self.0.hand_over(checkpoint) {
+        if let Err(Checkpoint { done, .. }) = self.0.send(checkpoint) {
             done(Err(closed()));
         }
     }
@@ -52,7 +52,7 @@ impl Flusher {
 
 /// Waits until everything queued so far is written, then syncs its values.
 fn flush(engine: &dyn Engine, queue: &Queue) -> Result<(), Error> {
-    queue.push_watched(None, Work::Nothing, 0)()?;
+    queue.push_watched(None, Work::Barrier, 0)()?;
     let synced = queue.flushing.during(|| engine.sync_values());
     synced.inspect_err(|error| queue.health.fail(&error.to_string()))
 }

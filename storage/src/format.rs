@@ -17,7 +17,7 @@ use std::os::unix::fs::{DirBuilderExt, FileExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use crate::error::Error;
-use crate::rocks::LOCK_PATIENCE;
+use crate::rocks::LOCK_TIMEOUT;
 use crate::space::now;
 
 const LOCK_FILE: &str = "LEVEE";
@@ -60,8 +60,8 @@ impl DirectoryLock {
             match file.try_lock() {
                 Ok(()) => break,
                 // A process that was just killed may not be gone yet.
-                Err(TryLockError::WouldBlock) if started.elapsed() < LOCK_PATIENCE => {
-                    std::thread::sleep(LOCK_PATIENCE / 10);
+                Err(TryLockError::WouldBlock) if started.elapsed() < LOCK_TIMEOUT => {
+                    std::thread::sleep(LOCK_TIMEOUT / 10);
                 }
                 Err(TryLockError::WouldBlock) => {
                     let mut holder = String::new();
@@ -102,7 +102,7 @@ pub(crate) struct Probe(File);
 impl Probe {
     /// Rewrites existing bytes and syncs them. Returns on success or failure: either shows that the disk
     /// responds.
-    pub(crate) fn ask(&self) {
+    pub(crate) fn write_and_sync(&self) {
         let _ = self.0.write_all_at(HOLDER.as_bytes(), 0).and_then(|()| self.0.sync_data());
     }
 }
@@ -145,7 +145,7 @@ mod tests {
         let holder = || std::fs::read_to_string(dir.path().join(LOCK_FILE)).unwrap();
         let before = holder();
 
-        lock.probe().unwrap().ask();
+        lock.probe().unwrap().write_and_sync();
 
         assert_eq!(holder(), before);
     }

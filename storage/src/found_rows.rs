@@ -13,14 +13,14 @@ const BYTES_MIN: usize = 512 << 10;
 const BYTES_MAX: usize = 16 << 20;
 
 /// The cached rows of one stream.
-pub(crate) struct FoundRows {
+pub(crate) struct RowCache {
     rows: BTreeMap<u64, Arc<BlockRow>>,
     bytes: usize,
     /// Bytes of all streams of the store.
     total: Arc<AtomicUsize>,
 }
 
-impl FoundRows {
+impl RowCache {
     pub(crate) fn new(total: &Arc<AtomicUsize>) -> Self {
         Self { rows: BTreeMap::new(), bytes: 0, total: Arc::clone(total) }
     }
@@ -64,7 +64,7 @@ impl FoundRows {
     }
 }
 
-impl Drop for FoundRows {
+impl Drop for RowCache {
     fn drop(&mut self) {
         self.clear();
     }
@@ -81,7 +81,7 @@ mod tests {
             log_index: first_seq,
             count: 1,
             size: 1,
-            outline_size: 0,
+            summary_size: 0,
             checksum: 0,
             holes: Runs::default(),
             dead: Numbers::default(),
@@ -93,7 +93,7 @@ mod tests {
         let total = Arc::default();
         let row_bytes = row(0).memory_bytes();
         let (all, some) = (BYTES_MAX.div_ceil(row_bytes), BYTES_MIN.div_ceil(row_bytes));
-        let (mut large, mut small) = (FoundRows::new(&total), FoundRows::new(&total));
+        let (mut large, mut small) = (RowCache::new(&total), RowCache::new(&total));
 
         (0..all as u64).for_each(|first_seq| large.insert(row(first_seq)));
         assert!(large.containing(0).is_some());

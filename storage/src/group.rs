@@ -14,9 +14,9 @@ use crate::block_index::Meta;
 use crate::engine::{Engine, Scan};
 use crate::entry_row::{EntryRow, kind};
 use crate::error::Error;
-use crate::keys::{self, HardItem, KeyRange, Space, Table};
+use crate::keys::{self, HardItem, KeyRange, Keyspace, Table};
 use crate::messages::MessageStore;
-use crate::sealed::{Fields, seal, unseal};
+use crate::sealed::{Fields, append_checksum, strip_checksum};
 
 /// Identifies an entry: two logs that agree on it agree on everything before it.
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
@@ -58,7 +58,7 @@ pub enum Sync {
 }
 
 /// The suffix of an unsynced log that a power failure lost, and the last committed entry that remains.
-pub(crate) struct LostEnd {
+pub(crate) struct LostSuffix {
     pub(crate) from: u64,
     /// The last index that has a row.
     pub(crate) to: u64,
@@ -66,14 +66,14 @@ pub(crate) struct LostEnd {
 }
 
 /// The state of a group that was opened since the store was opened.
-pub(crate) enum Known {
+pub(crate) enum GroupEntry {
     /// The group exists, or is being removed.
     Opened(Arc<Group>),
     /// The group was removed. If its id is reused, the new group gets a later generation than this.
     Removed { generation: u32 },
 }
 
-impl Known {
+impl GroupEntry {
     /// The group, unless it is removed.
     pub(crate) fn live(&self) -> Option<&Arc<Group>> {
         match self {
@@ -133,9 +133,9 @@ impl Group {
             let Some(value) = engine.read(Table::HardState, &keys::hard_state(id, item))? else {
                 return Ok(None);
             };
-            match unseal(&value) {
+            match strip_checksum(&value) {
                 Some(value) => Ok(Some(Bytes::copy_from_slice(value))),
-                None => Err(Error::damaged(
+                None => Err(Error::corruption(
                     id,
                     Table::HardState,
                     format!("{item:?}"),
@@ -147,7 +147,7 @@ impl Group {
             item(name)?
                 .map(|value| {
                     decode_log_id(&value).ok_or_else(|| {
-                        Error::damaged(id, Table::HardState, format!("{name:?}"), "it does not decode")
+                        Error::corruption(id, Table::HardState, format!("{name:?}"), "it does not decode")
                     })
                 })
                 .transpose()
@@ -155,7 +155,7 @@ impl Group {
         let generation = match item(HardItem::Generation)? {
             Some(value) => Fields(&value)
                 .u32()
-                .ok_or_else(|| Error::damaged(id, Table::HardState, "generation", "it does not decode"))?,
+                .ok_or_else(|| Error::corruption(id, Table::HardState, "generation", "it does not decode"))?,
             None => 0,
         };
         let log = LogState {
@@ -181,7 +181,7 @@ impl Group {
     ///
     /// In an unsynced log, a power failure may have lost any block that no checkpoint covers. The log then
     /// ends before the first such block, and the suffix to delete from disk is returned.
-    pub(crate) fn recover_log(&self, engine: &dyn Engine) -> Result<Option<LostEnd>, Error> {
+    pub(crate) fn recover_log(&self, engine: &dyn Engine) -> Result<Option<LostSuffix>, Error> {
         let mut log = self.log.write();
         if log.recovered {
             return Ok(None);
@@ -204,7 +204,7 @@ impl Group {
             }
             let row = EntryRow::decode(self.id, index, value)?;
             if last.is_some_and(|last| last.raft_term > row.id.raft_term) {
-                return Err(Error::damaged(
+                return Err(Error::corruption(
                     self.id,
                     Table::Entries,
                     format!("entry {index}"),
@@ -216,12 +216,12 @@ impl Group {
                     Ok(Some((key, block))) if keys::trailing_number(key) == Some(index) => {
                         row.check_block(self.id, block)
                     }
-                    Ok(_) => Err(row.lost_block(self.id)),
+                    Ok(_) => Err(row.missing_block_error(self.id)),
                     Err(error) => Err(error),
                 };
                 match found {
                     Ok(()) => {}
-                    Err(Error::Damaged { .. }) if may_lose(index) => {
+                    Err(Error::Corruption { .. }) if may_lose(index) => {
                         lost_from = Some(index);
                         break;
                     }
@@ -235,7 +235,7 @@ impl Group {
                 log.committed = log
                     .committed
                     .and_then(|id| last.map(|last| if id.index > last.index { last } else { id }));
-                Some(LostEnd { from, to: end_of(engine, self.id, from)?, committed: log.committed })
+                Some(LostSuffix { from, to: end_of(engine, self.id, from)?, committed: log.committed })
             }
             None => None,
         };
@@ -252,8 +252,8 @@ impl Group {
         Ok(lost)
     }
 
-    pub(crate) fn space(&self) -> Space {
-        Space { group: self.id, generation: self.generation.load(Ordering::Acquire) }
+    pub(crate) fn space(&self) -> Keyspace {
+        Keyspace { group: self.id, generation: self.generation.load(Ordering::Acquire) }
     }
 
     pub(crate) fn set_generation(&self, generation: u32) {
@@ -316,7 +316,7 @@ impl LogState {
     }
 
     /// The last entry that is known to be committed. Purged entries count as committed.
-    pub(crate) fn settled(&self) -> Option<LogId> {
+    pub(crate) fn known_committed(&self) -> Option<LogId> {
         self.committed.into_iter().chain(self.purged).max_by_key(|id| id.index)
     }
 
@@ -348,7 +348,7 @@ impl LogState {
     }
 
     /// Drops the tail's entries above `keep`.
-    pub(crate) fn cut_tail_after(&mut self, keep: Option<u64>) {
+    pub(crate) fn truncate_tail_after(&mut self, keep: Option<u64>) {
         while self.tail.back().is_some_and(|entry| keep.is_none_or(|keep| entry.id.index > keep))
             && let Some(entry) = self.tail.pop_back()
         {
@@ -374,7 +374,7 @@ impl LogState {
     /// Releases the excess capacity of a tail that was long. Keeps enough for twice the current entries, so
     /// that a busy log rarely reallocates.
     pub(crate) fn shrink_tail(&mut self) {
-        let needed = self.tail.len().max(TAIL_ROOM_MIN);
+        let needed = self.tail.len().max(TAIL_CAPACITY_MIN);
         if self.tail.capacity() > 4 * needed {
             self.tail.shrink_to(2 * needed);
         }
@@ -393,7 +393,7 @@ pub(crate) fn encode_log_id(id: LogId) -> Bytes {
     value.extend_from_slice(&id.raft_term.to_le_bytes());
     value.extend_from_slice(&id.node.0.to_le_bytes());
     value.extend_from_slice(&id.index.to_le_bytes());
-    seal(value)
+    append_checksum(value)
 }
 
 fn decode_log_id(value: &[u8]) -> Option<LogId> {
@@ -404,7 +404,7 @@ fn decode_log_id(value: &[u8]) -> Option<LogId> {
 }
 
 /// The minimum number of entries that a tail keeps capacity for.
-const TAIL_ROOM_MIN: usize = 64;
+const TAIL_CAPACITY_MIN: usize = 64;
 
 #[cfg(test)]
 mod tests {
@@ -422,6 +422,6 @@ mod tests {
         log.evict_through(9_989);
 
         assert_eq!((log.tail_first(), log.tail.len()), (9_990, 10));
-        assert!(log.tail.capacity() <= 4 * TAIL_ROOM_MIN, "{}", log.tail.capacity());
+        assert!(log.tail.capacity() <= 4 * TAIL_CAPACITY_MIN, "{}", log.tail.capacity());
     }
 }

@@ -10,7 +10,7 @@ use levee_protocol::ids::Seq;
 use levee_protocol::record::{Record, RecordRef};
 use levee_protocol::time::Timestamp;
 
-use crate::sealed::{Fields, seal, unseal};
+use crate::sealed::{Fields, append_checksum, strip_checksum};
 
 const VERSION: u8 = 1;
 const CHECKSUM_BYTES: usize = 4;
@@ -30,12 +30,12 @@ pub(crate) fn encode(record: RecordRef<'_>) -> Bytes {
     row.extend_from_slice(record.subject);
     row.extend_from_slice(record.header);
     row.extend_from_slice(record.payload);
-    seal(row)
+    append_checksum(row)
 }
 
 /// Decodes a record, which shares the row's bytes.
 pub(crate) fn decode(seq: Seq, row: &Bytes) -> Option<Record> {
-    let mut fields = Fields(unseal(row)?);
+    let mut fields = Fields(strip_checksum(row)?);
     if fields.u8()? != VERSION {
         return None;
     }
@@ -81,7 +81,7 @@ mod tests {
             if let Some(version) = bytes.first_mut() {
                 *version = VERSION;
             }
-            let _ = decode(Seq(1), &seal(bytes));
+            let _ = decode(Seq(1), &append_checksum(bytes));
         }
     }
 }

@@ -89,12 +89,12 @@ pub(crate) enum Scope {
 
 /// The keyspace of a group's data in one generation. Each snapshot import creates a new one.
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
-pub(crate) struct Space {
+pub(crate) struct Keyspace {
     pub(crate) group: GroupId,
     pub(crate) generation: u32,
 }
 
-impl Space {
+impl Keyspace {
     /// The length of the prefix that all keys of a keyspace share.
     pub(crate) const PREFIX_BYTES: usize = 12;
 
@@ -229,7 +229,7 @@ mod tests {
         #[test]
         fn keys_sort_as_their_numbers(a in any::<(u64, u32, u64)>(), b in any::<(u64, u32, u64)>()) {
             let key = |(group, generation, number)| {
-                Space { group: GroupId(group), generation }.numbered(number)
+                Keyspace { group: GroupId(group), generation }.numbered(number)
             };
 
             prop_assert_eq!(a.cmp(&b), key(a).cmp(&key(b)));
@@ -244,7 +244,7 @@ mod tests {
             suffix in prop::collection::vec(any::<u8>(), 0..20),
             other in any::<(u64, u32)>(),
         ) {
-            let space = Space { group: GroupId(group), generation };
+            let space = Keyspace { group: GroupId(group), generation };
             let range = space.range();
             let inside = |key: &[u8]| range.from.as_slice() <= key && key < range.to.as_slice();
             let whole = group_range(GroupId(group));
@@ -252,7 +252,7 @@ mod tests {
             prop_assert!(inside(&space.key(&suffix)));
             prop_assert!(whole.from <= space.key(&suffix) && space.key(&suffix) < whole.to);
             if other != (group, generation) {
-                let other = Space { group: GroupId(other.0), generation: other.1 };
+                let other = Keyspace { group: GroupId(other.0), generation: other.1 };
                 prop_assert!(!inside(&other.key(&suffix)));
             }
         }

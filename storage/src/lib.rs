@@ -42,7 +42,7 @@ mod watchdog;
 mod writer;
 
 pub use batch::Batch;
-pub use block_memory::BlockMemory;
+pub use block_memory::BufferPool;
 pub use cleaning::CleanReport;
 pub use engine::{DiskUsage, Durability};
 pub use entry_log::EntryLog;
@@ -55,7 +55,7 @@ pub use memory::MemoryDisk;
 pub use messages::MessageStore;
 pub use options::{Options, Payloads};
 pub use snapshot::{SnapshotReader, SnapshotWriter};
-pub use space::Room;
+pub use space::SpaceClass;
 pub use storage::{RowVisitor, Storage};
 pub use verified::VerifiedStore;
 pub use version::{FORMAT_INITIAL, FORMAT_NEWEST};

@@ -7,25 +7,25 @@ use levee_protocol::ids::Seq;
 use levee_protocol::record::Record;
 use levee_protocol::record::single::Offsets;
 
-use crate::block_cache::OfBlock;
+use crate::block_cache::CacheValue;
 use crate::engine::Value;
-use crate::values::{Place, Segment};
+use crate::values::{Segment, ValuePointer};
 
 /// A block in the value log. Cleaning may move it and delete its segment at any time.
 #[derive(Clone)]
-pub(crate) struct Located {
+pub(crate) struct BlockLocation {
     segment: Weak<Segment>,
-    place: Place,
+    pointer: ValuePointer,
     offsets: Offsets,
 }
 
-impl Located {
+impl BlockLocation {
     /// Returns `None` for a value that is not in the value log.
     pub(crate) fn new(value: &Value, offsets: Offsets) -> Option<Self> {
         match value {
             Value::Whole(_) => None,
-            Value::Placed(segment, place) => {
-                Some(Self { segment: Arc::downgrade(segment), place: *place, offsets })
+            Value::InSegment(segment, place) => {
+                Some(Self { segment: Arc::downgrade(segment), pointer: *place, offsets })
             }
         }
     }
@@ -33,12 +33,12 @@ impl Located {
     /// Returns `None` if the record can no longer be read here. The caller then looks the block up again,
     /// which reports any error.
     pub(crate) fn record(&self, position: u32, seq: Seq) -> Option<Record> {
-        let value = Value::Placed(self.segment.upgrade()?, self.place);
+        let value = Value::InSegment(self.segment.upgrade()?, self.pointer);
         self.offsets.record(position, seq, &mut |from, len| value.part(from, len)).ok()?.ok()
     }
 }
 
-impl OfBlock for Located {
+impl CacheValue for BlockLocation {
     fn bytes(&self) -> usize {
         self.offsets.bytes()
     }

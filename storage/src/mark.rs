@@ -14,7 +14,7 @@ use std::io::{self, Read};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use crate::sealed::{Fields, seal, unseal};
+use crate::sealed::{Fields, append_checksum, strip_checksum};
 
 pub(crate) struct SyncMark {
     file: File,
@@ -38,13 +38,13 @@ impl SyncMark {
         if bytes.iter().all(|byte| *byte == 0) {
             return Ok(0);
         }
-        unseal(&bytes)
+        strip_checksum(&bytes)
             .and_then(|value| Fields(value).u64())
             .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "the sync mark is corrupt"))
     }
 
     /// Records that everything up to `sequence` is on stable storage.
     pub(crate) fn advance(&self, sequence: u64) -> io::Result<()> {
-        self.file.write_all_at(&seal(sequence.to_le_bytes().to_vec()), 0)
+        self.file.write_all_at(&append_checksum(sequence.to_le_bytes().to_vec()), 0)
     }
 }

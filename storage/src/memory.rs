@@ -10,7 +10,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use crate::engine::{Cursor, DiskUsage, Durability, Engine, Keep, Operation, Scan, View, WriteSet};
+use crate::engine::{
+    Cursor, DiskUsage, Durability, Engine, Operation, Scan, ValueDurability, View, WriteSet,
+};
 use crate::error::Error;
 use crate::keys::{KeyRange, Table};
 
@@ -107,15 +109,15 @@ impl MemoryDisk {
 
     /// Flips one bit of one stored value, chosen by `choice`. False when the table is empty.
     pub fn flip_bit(&self, table: Table, choice: u64) -> bool {
-        self.damage(table, choice, |value| {
+        self.corrupt(table, choice, |value| {
             let bit = usize::try_from(choice / 7).unwrap_or(0) % (value.len() * 8);
             value[bit / 8] ^= 1 << (bit % 8);
         })
     }
 
     /// Truncates one stored value, chosen by `choice`. False when the table is empty.
-    pub fn cut_value(&self, table: Table, choice: u64) -> bool {
-        self.damage(table, choice, |value| {
+    pub fn truncate_value(&self, table: Table, choice: u64) -> bool {
+        self.corrupt(table, choice, |value| {
             value.pop();
         })
     }
@@ -140,7 +142,7 @@ impl MemoryDisk {
         self.state.lock().paused
     }
 
-    fn damage(&self, table: Table, choice: u64, change: impl Fn(&mut Vec<u8>)) -> bool {
+    fn corrupt(&self, table: Table, choice: u64, change: impl Fn(&mut Vec<u8>)) -> bool {
         let mut state = self.state.lock();
         let Some(key) = nth_key(&state.now.0[table.slot()], choice) else { return false };
         for half in [Half::Now, Half::Synced] {
@@ -257,8 +259,8 @@ impl Engine for MemEngine {
         for operation in &set.operations {
             if let Operation::Put { table: Table::Blocks, key, keep, .. } = operation {
                 match keep {
-                    Keep::Volatile => state.volatile.insert(key.to_vec()),
-                    Keep::WithItsWrite => state.volatile.remove(&key[..]),
+                    ValueDurability::Volatile => state.volatile.insert(key.to_vec()),
+                    ValueDurability::Durable => state.volatile.remove(&key[..]),
                 };
             }
         }

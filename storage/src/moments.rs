@@ -13,9 +13,9 @@ const VARIABLE: &str = "LEVEE_CRASH_AT";
 
 /// The failpoints, in the order in which they are reached.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(crate) enum Moment {
+pub(crate) enum Failpoint {
     /// A value log segment was created and holds only its header.
-    SegmentBegun,
+    SegmentCreated,
     /// Large values are on disk (volatile ones in the page cache), but their pointers are not.
     ValuesAppended,
     /// A batch with entries is on disk, and its callbacks have not run.
@@ -38,9 +38,9 @@ pub(crate) enum Moment {
     RowsWritten,
     /// The live records of a mostly dead block are relocated to `kept` and the block is deleted, not yet
     /// synced.
-    BlockEmptied,
+    BlockRelocated,
     /// The callbacks of an append have run.
-    AppendAnswered,
+    AppendAcknowledged,
     /// A block was applied in memory.
     Applied,
     /// The deletion of all blocks in some table files is durable, but the files still exist.
@@ -57,9 +57,9 @@ pub(crate) enum Moment {
     SegmentsRemoved,
 }
 
-impl Moment {
+impl Failpoint {
     const ALL: [Self; 20] = [
-        Self::SegmentBegun,
+        Self::SegmentCreated,
         Self::ValuesAppended,
         Self::AppendSynced,
         Self::VoteSynced,
@@ -70,8 +70,8 @@ impl Moment {
         Self::GroupRemoved,
         Self::ValuesSynced,
         Self::RowsWritten,
-        Self::BlockEmptied,
-        Self::AppendAnswered,
+        Self::BlockRelocated,
+        Self::AppendAcknowledged,
         Self::Applied,
         Self::FilesDead,
         Self::FilesDropped,
@@ -83,7 +83,7 @@ impl Moment {
 
     const fn name(self) -> &'static str {
         match self {
-            Self::SegmentBegun => "segment-begun",
+            Self::SegmentCreated => "segment-begun",
             Self::ValuesAppended => "values-appended",
             Self::AppendSynced => "append-synced",
             Self::VoteSynced => "vote-synced",
@@ -94,8 +94,8 @@ impl Moment {
             Self::GroupRemoved => "group-removed",
             Self::ValuesSynced => "values-synced",
             Self::RowsWritten => "rows-written",
-            Self::BlockEmptied => "block-emptied",
-            Self::AppendAnswered => "append-answered",
+            Self::BlockRelocated => "block-emptied",
+            Self::AppendAcknowledged => "append-answered",
             Self::Applied => "applied",
             Self::FilesDead => "files-dead",
             Self::FilesDropped => "files-dropped",
@@ -109,14 +109,14 @@ impl Moment {
 
 /// The set of failpoints that writing a batch reaches, which depends on its content.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Moments(u32);
+pub(crate) struct FailpointSet(u32);
 
-impl Moments {
-    pub(crate) const fn add(&mut self, moment: Moment) {
+impl FailpointSet {
+    pub(crate) const fn add(&mut self, moment: Failpoint) {
         self.0 |= 1 << moment as u32;
     }
 
-    const fn has(self, moment: Moment) -> bool {
+    const fn has(self, moment: Failpoint) -> bool {
         self.0 & (1 << moment as u32) != 0
     }
 
@@ -131,7 +131,7 @@ impl Moments {
 }
 
 struct Crash {
-    at: Moment,
+    at: Failpoint,
     /// The hits that remain until the kill.
     left: AtomicU64,
 }
@@ -139,7 +139,7 @@ struct Crash {
 static CRASH: OnceLock<Option<Crash>> = OnceLock::new();
 
 /// Kills the process with SIGKILL if this failpoint is armed. Nothing is flushed, closed or dropped.
-pub(crate) fn reached(moment: Moment) {
+pub(crate) fn reached(moment: Failpoint) {
     let Some(crash) = crash() else { return };
     if crash.at == moment && crash.left.fetch_sub(1, Ordering::Relaxed) == 1 {
         let _ = kill_process(getpid(), Signal::KILL);
@@ -147,13 +147,13 @@ pub(crate) fn reached(moment: Moment) {
 }
 
 fn crash() -> Option<&'static Crash> {
-    CRASH.get_or_init(asked).as_ref()
+    CRASH.get_or_init(crash_from_env).as_ref()
 }
 
-fn asked() -> Option<Crash> {
+fn crash_from_env() -> Option<Crash> {
     let text = std::env::var(VARIABLE).ok()?;
     let (name, times) = text.split_once(':').unwrap_or((&text, "1"));
-    let at = Moment::ALL.into_iter().find(|moment| moment.name() == name);
+    let at = Failpoint::ALL.into_iter().find(|moment| moment.name() == name);
     match (at, times.parse()) {
         (Some(at), Ok(times)) => {
             tracing::warn!("{VARIABLE}={text}: this process will kill itself");
@@ -161,7 +161,7 @@ fn asked() -> Option<Crash> {
         }
         _ => {
             // Not joined: rustc 1.95 unrolls the join and then takes hours to prove that nothing overflows.
-            let known = Moment::ALL.map(Moment::name);
+            let known = Failpoint::ALL.map(Failpoint::name);
             tracing::error!(
                 "{VARIABLE}={text} is ignored: it must be one of {known:?}, optionally followed by :n"
             );

@@ -154,7 +154,7 @@ impl Numbers {
     }
 
     /// Whether the set is exactly `0..n` for some `n`.
-    pub(crate) fn begin_with_all(&self) -> bool {
+    pub(crate) fn is_prefix(&self) -> bool {
         match self {
             Self::Runs(runs) => matches!(runs.0.as_slice(), [(0, _)]),
             Self::Bits { words, total } => {
@@ -248,7 +248,7 @@ mod tests {
 
                 prop_assert_eq!(numbers.total() as usize, model.len());
                 let is_prefix = model.iter().copied().eq(0..numbers.total());
-                prop_assert_eq!(numbers.begin_with_all(), is_prefix);
+                prop_assert_eq!(numbers.is_prefix(), is_prefix);
             }
             for number in 0..1000 {
                 prop_assert_eq!(numbers.contains(number), model.contains(&number));
@@ -267,7 +267,7 @@ mod tests {
         fn arbitrary_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..60), bits in any::<bool>()) {
             let bytes = if bits { [&BITS.to_le_bytes(), &bytes[..]].concat() } else { bytes };
             if let Some(numbers) = Numbers::decode(&mut Fields(&bytes)) {
-                let _ = (numbers.end(), numbers.begin_with_all(), numbers.total());
+                let _ = (numbers.end(), numbers.is_prefix(), numbers.total());
             }
         }
     }

@@ -18,7 +18,7 @@ pub struct Options {
     /// Cache of the summaries of recently stored or scanned blocks. Default 16 MiB, which covers ten
     /// gigabytes of 1 KiB messages on a few subjects. These can then be removed from their streams without a
     /// disk read.
-    pub outline_cache_bytes: usize,
+    pub summary_cache_bytes: usize,
     /// Cache of record offsets in large blocks, for single-message reads: 4 bytes per message. Default
     /// 16 MiB.
     pub offset_cache_bytes: usize,
@@ -61,7 +61,7 @@ impl Default for Options {
             write_buffer_bytes: 24 << 20,
             tail_bytes: 32 << 20,
             read_cache_bytes: 64 << 20,
-            outline_cache_bytes: 16 << 20,
+            summary_cache_bytes: 16 << 20,
             offset_cache_bytes: 16 << 20,
             queue_bytes: 32 << 20,
             batch_bytes: 8 << 20,

@@ -12,34 +12,34 @@ use crate::background::Background;
 use crate::block_row::BlockRow;
 use crate::error::Error;
 use crate::group::Group;
-use crate::keys::Space;
+use crate::keys::Keyspace;
 
 /// The maximum number of queued prefetch requests.
 const REQUESTS_MAX: usize = 16;
 
 pub(crate) struct ReadAhead {
-    under_way: Arc<UnderWay>,
+    in_flight: Arc<InFlightRead>,
     thread: Background<Request>,
 }
 
 /// The block that is being read now.
 #[derive(Default)]
-struct UnderWay {
-    block: Mutex<Option<(Space, u64)>>,
+struct InFlightRead {
+    block: Mutex<Option<(Keyspace, u64)>>,
     done: Condvar,
 }
 
 /// Clears the in-flight block on drop, even after a panic, so that no reader waits forever.
-struct Done<'a>(&'a UnderWay);
+struct InFlightGuard<'a>(&'a InFlightRead);
 
-impl UnderWay {
-    fn begin(&self, block: (Space, u64)) -> Done<'_> {
+impl InFlightRead {
+    fn begin(&self, block: (Keyspace, u64)) -> InFlightGuard<'_> {
         *self.block.lock() = Some(block);
-        Done(self)
+        InFlightGuard(self)
     }
 }
 
-impl Drop for Done<'_> {
+impl Drop for InFlightGuard<'_> {
     fn drop(&mut self) {
         *self.0.block.lock() = None;
         self.0.done.notify_all();
@@ -48,18 +48,18 @@ impl Drop for Done<'_> {
 
 struct Request {
     group: Arc<Group>,
-    space: Space,
+    space: Keyspace,
     row: Arc<BlockRow>,
 }
 
 impl ReadAhead {
     pub(crate) fn start() -> Result<Self, Error> {
-        let under_way = Arc::new(UnderWay::default());
+        let under_way = Arc::new(InFlightRead::default());
         let shared = Arc::clone(&under_way);
         let thread = Background::start("storage-ahead", REQUESTS_MAX, move |requests| {
             for Request { group, space, row } in requests {
                 let messages = group.messages.lock().upgrade();
-                let _done = UnderWay::begin(&shared, (space, row.log_index));
+                let _done = InFlightRead::begin(&shared, (space, row.log_index));
                 if let Some(messages) = messages
                     && let Err(error) = messages.block(space, &row)
                 {
@@ -67,22 +67,22 @@ impl ReadAhead {
                 }
             }
         })?;
-        Ok(Self { under_way, thread })
+        Ok(Self { in_flight: under_way, thread })
     }
 
     /// Waits while the block is being prefetched, after which it is in the cache. Returns whether it waited.
-    pub(crate) fn wait_for(&self, space: Space, index: u64) -> bool {
-        let mut block = self.under_way.block.lock();
+    pub(crate) fn wait_for(&self, space: Keyspace, index: u64) -> bool {
+        let mut block = self.in_flight.block.lock();
         let mut waited = false;
         while *block == Some((space, index)) {
             waited = true;
-            self.under_way.done.wait(&mut block);
+            self.in_flight.done.wait(&mut block);
         }
         waited
     }
 
-    pub(crate) fn request(&self, group: &Arc<Group>, space: Space, row: &Arc<BlockRow>) {
-        self.thread.request(Request { group: Arc::clone(group), space, row: Arc::clone(row) });
+    pub(crate) fn request(&self, group: &Arc<Group>, space: Keyspace, row: &Arc<BlockRow>) {
+        self.thread.try_send(Request { group: Arc::clone(group), space, row: Arc::clone(row) });
     }
 
     /// Stops the thread without joining it.

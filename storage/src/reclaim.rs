@@ -16,16 +16,16 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::Duration;
 
 use crate::background::Background;
-use crate::block_index::Dead;
+use crate::block_index::DeadBlocks;
 use crate::engine::{Engine, WriteSet};
 use crate::error::Error;
-use crate::keys::{KeyRange, Space, Table};
+use crate::keys::{KeyRange, Keyspace, Table};
 use crate::space::now;
 use crate::writer::{Queue, Work};
 
 /// The garbage that is left to RocksDB's automatic compaction.
-const KEPT_GARBAGE: Garbage = Garbage { bytes: 64 << 20, part: 2 };
-const KEPT_GARBAGE_QUIET: Garbage = Garbage { bytes: 16 << 20, part: 4 };
+const GARBAGE_THRESHOLD: GarbageThreshold = GarbageThreshold { bytes: 64 << 20, part: 2 };
+const GARBAGE_THRESHOLD_IDLE: GarbageThreshold = GarbageThreshold { bytes: 16 << 20, part: 4 };
 /// The maximum number of tracked dead ranges. Beyond it, the smaller half is replaced by a byte count.
 const RANGES_MAX: usize = 1024;
 /// The maximum number of queued requests. Further ones are dropped; RocksDB reclaims their space later.
@@ -36,7 +36,7 @@ const INTERVAL: Duration = Duration::from_secs(2);
 /// Cleaning values, and cleaning small rows, may each take one part in this many of the time.
 const CLEANING_SHARE: u32 = 20;
 /// A store is idle if less than this was written since the last check.
-const QUIET_BYTES_MAX: u64 = 1 << 20;
+const IDLE_BYTES_MAX: u64 = 1 << 20;
 /// The size of a table file. Smaller ranges are not searched for whole files to drop.
 const DROPPED_BYTES_MIN: u64 = 64 << 20;
 /// The pause between two steps of freeing space, which leaves the disk to other I/O.
@@ -56,10 +56,10 @@ impl Reclaimer {
         written_bytes: Arc<AtomicU64>,
         reserve_bytes: u64,
     ) -> Result<Self, Error> {
-        let mut pace = Pace { written_bytes: Arc::clone(&written_bytes), looked: 0 };
+        let mut pace = WriteRate { written_bytes: Arc::clone(&written_bytes), last_written_bytes: 0 };
         let values = {
             let (engine, queue) = (Arc::clone(&engine), Arc::clone(&queue));
-            let pace = Pace { written_bytes, looked: 0 };
+            let pace = WriteRate { written_bytes, last_written_bytes: 0 };
             Background::start("storage-values", 1, move |ends| {
                 reclaim_values(engine.as_ref(), &queue, pace, &ends)
             })?
@@ -80,10 +80,10 @@ impl Reclaimer {
                     Err(RecvTimeoutError::Disconnected) => return,
                 }
                 if now() >= next_look {
-                    dead.drop_kept_files(engine.as_ref());
-                    let is_quiet = pace.is_quiet();
+                    dead.drop_deferred_files(engine.as_ref());
+                    let is_quiet = pace.is_idle();
                     if is_quiet {
-                        dead.compact_quiet(engine.as_ref());
+                        dead.compact_when_idle(engine.as_ref());
                     }
                     let started = now();
                     // An export pins dead data.
@@ -101,7 +101,7 @@ impl Reclaimer {
     /// Reports ranges of `blocks` that were deleted.
     pub(crate) fn request(&self, ranges: Vec<DeadRange>) {
         if !ranges.is_empty() {
-            self.blocks.request(ranges);
+            self.blocks.try_send(ranges);
         }
     }
 
@@ -115,7 +115,7 @@ impl Reclaimer {
 /// A deleted key range of `blocks`.
 #[derive(Debug)]
 pub(crate) struct DeadRange {
-    space: Space,
+    space: Keyspace,
     /// The sequences that the range held.
     seqs: Range<u64>,
     /// The number of log entries that it spans.
@@ -124,14 +124,14 @@ pub(crate) struct DeadRange {
 }
 
 impl DeadRange {
-    pub(crate) fn of_blocks(space: Space, dead: &Dead) -> Self {
+    pub(crate) fn of_blocks(space: Keyspace, dead: &DeadBlocks) -> Self {
         let keys = KeyRange { from: space.numbered(dead.from_index), to: space.numbered(dead.to_index) };
         let entries = dead.to_index - dead.from_index + 1;
         Self { space, seqs: dead.first_seq..dead.next_seq, entries, keys }
     }
 
     /// A range that covers the whole keyspace.
-    pub(crate) fn all_of(space: Space, keys: KeyRange) -> Self {
+    pub(crate) fn all_of(space: Keyspace, keys: KeyRange) -> Self {
         Self { space, seqs: 0..u64::MAX, entries: u64::MAX, keys }
     }
 
@@ -141,11 +141,11 @@ impl DeadRange {
     }
 
     /// Whether `other` continues this range's sequences, so that no live block is between them.
-    fn goes_on_in(&self, other: &Self) -> bool {
+    fn is_continued_by(&self, other: &Self) -> bool {
         self.space == other.space && self.seqs.end == other.seqs.start
     }
 
-    fn holds(&self, other: &Self) -> bool {
+    fn contains(&self, other: &Self) -> bool {
         self.keys.from <= other.keys.from && other.keys.to <= self.keys.to
     }
 
@@ -158,7 +158,7 @@ impl DeadRange {
 /// The threshold below which garbage is not worth a compaction: less than `bytes`, or than `1 / part` of the
 /// table.
 #[derive(Clone, Copy)]
-struct Garbage {
+struct GarbageThreshold {
     bytes: u64,
     part: u64,
 }
@@ -172,11 +172,11 @@ struct DeadRanges {
     reserve_bytes: u64,
     ranges: Vec<DeadRange>,
     /// The bytes of ranges evicted since the last compaction. RocksDB may have reclaimed some of them.
-    forgotten_bytes: u64,
+    evicted_bytes: u64,
     /// Whether ranges were added since the last idle pass.
     is_new: bool,
     /// Whether ranges were added during an export, so that their files still exist.
-    has_kept_files: bool,
+    has_deferred_files: bool,
 }
 
 impl DeadRanges {
@@ -186,15 +186,15 @@ impl DeadRanges {
             exports,
             reserve_bytes,
             ranges: Vec::new(),
-            forgotten_bytes: 0,
+            evicted_bytes: 0,
             is_new: false,
-            has_kept_files: false,
+            has_deferred_files: false,
         }
     }
 
     fn reclaim(&mut self, engine: &dyn Engine, ranges: Vec<DeadRange>) {
         self.add(engine, ranges);
-        self.compact(engine, KEPT_GARBAGE);
+        self.compact(engine, GARBAGE_THRESHOLD);
     }
 
     /// Drops the files that hold only keys of the range.
@@ -221,9 +221,9 @@ impl DeadRanges {
     }
 
     /// Drops the files that an export needed, once none is running.
-    fn drop_kept_files(&mut self, engine: &dyn Engine) {
-        if self.has_kept_files && !self.is_exporting() {
-            self.has_kept_files = false;
+    fn drop_deferred_files(&mut self, engine: &dyn Engine) {
+        if self.has_deferred_files && !self.is_exporting() {
+            self.has_deferred_files = false;
             self.drop_large(engine);
         }
     }
@@ -235,11 +235,11 @@ impl DeadRanges {
 
     fn add(&mut self, engine: &dyn Engine, ranges: Vec<DeadRange>) {
         self.is_new = true;
-        self.has_kept_files |= self.is_exporting();
+        self.has_deferred_files |= self.is_exporting();
         for range in ranges {
             // Remove earlier ranges that the new one contains, so that they are not counted twice.
-            self.ranges.retain(|known| !range.holds(known));
-            let at = self.ranges.iter().rposition(|before| before.goes_on_in(&range));
+            self.ranges.retain(|known| !range.contains(known));
+            let at = self.ranges.iter().rposition(|before| before.is_continued_by(&range));
             match at.map(|at| &mut self.ranges[at]) {
                 Some(before) => {
                     before.seqs.end = range.seqs.end;
@@ -251,34 +251,34 @@ impl DeadRanges {
             // Ranges that died incrementally cover whole files only once merged.
             self.drop_files(engine, &self.ranges[at.unwrap_or(self.ranges.len() - 1)]);
             if self.ranges.len() > RANGES_MAX {
-                self.forget_smaller_half(engine);
+                self.evict_smaller_half(engine);
             }
         }
     }
 
-    fn forget_smaller_half(&mut self, engine: &dyn Engine) {
+    fn evict_smaller_half(&mut self, engine: &dyn Engine) {
         let ranges = std::mem::take(&mut self.ranges).into_iter();
         let mut ranges: Vec<(u64, DeadRange)> = ranges.map(|range| (range.bytes(engine), range)).collect();
         ranges.sort_by_key(|(bytes, _)| Reverse(*bytes));
         let smaller = ranges.split_off(RANGES_MAX / 2);
-        self.forgotten_bytes += smaller.iter().map(|(bytes, _)| bytes).sum::<u64>();
+        self.evicted_bytes += smaller.iter().map(|(bytes, _)| bytes).sum::<u64>();
         self.ranges = ranges.into_iter().map(|(_, range)| range).collect();
     }
 
     /// Runs the idle pass, once until more ranges arrive. Blocks that died in a memtable may have been
     /// flushed to a file since.
-    fn compact_quiet(&mut self, engine: &dyn Engine) {
+    fn compact_when_idle(&mut self, engine: &dyn Engine) {
         if self.is_new && !self.is_exporting() {
             self.drop_large(engine);
-            self.is_new = !self.compact(engine, KEPT_GARBAGE_QUIET);
+            self.is_new = !self.compact(engine, GARBAGE_THRESHOLD_IDLE);
         }
     }
 
     /// Compacts the table if it holds enough garbage. Returns whether there is nothing left to do.
-    fn compact(&mut self, engine: &dyn Engine, kept: Garbage) -> bool {
+    fn compact(&mut self, engine: &dyn Engine, kept: GarbageThreshold) -> bool {
         let keys: Vec<KeyRange> = self.ranges.iter().map(|range| range.keys.clone()).collect();
         let (known, all) = engine.file_bytes(Table::Blocks, &keys);
-        let garbage = all.min(known + self.forgotten_bytes);
+        let garbage = all.min(known + self.evicted_bytes);
         if garbage < kept.bytes || garbage * kept.part < all {
             return true;
         }
@@ -290,7 +290,7 @@ impl DeadRanges {
             return false;
         }
         engine.compact(Table::Blocks);
-        self.forgotten_bytes = 0;
+        self.evicted_bytes = 0;
         let is_done = engine.file_bytes(Table::Blocks, &keys).0 <= known / 2;
         if is_done {
             self.ranges.clear();
@@ -300,21 +300,21 @@ impl DeadRanges {
 }
 
 /// Tracks the write rate.
-struct Pace {
+struct WriteRate {
     written_bytes: Arc<AtomicU64>,
     /// The written bytes at the last check.
-    looked: u64,
+    last_written_bytes: u64,
 }
 
-impl Pace {
-    fn is_quiet(&mut self) -> bool {
+impl WriteRate {
+    fn is_idle(&mut self) -> bool {
         let written = self.written_bytes.load(Ordering::Relaxed);
-        written - std::mem::replace(&mut self.looked, written) < QUIET_BYTES_MAX
+        written - std::mem::replace(&mut self.last_written_bytes, written) < IDLE_BYTES_MAX
     }
 }
 
 /// Cleans the value log until the channel is closed.
-fn reclaim_values(engine: &dyn Engine, queue: &Queue, mut pace: Pace, ends: &Receiver<()>) {
+fn reclaim_values(engine: &dyn Engine, queue: &Queue, mut pace: WriteRate, ends: &Receiver<()>) {
     let mut next_look = now() + INTERVAL;
     let mut is_freeing = false;
     loop {
@@ -325,7 +325,7 @@ fn reclaim_values(engine: &dyn Engine, queue: &Queue, mut pace: Pace, ends: &Rec
         }
         let started = now();
         if started >= next_look {
-            clean_values(engine, queue, pace.is_quiet());
+            clean_values(engine, queue, pace.is_idle());
             next_look = now() + INTERVAL.max(started.elapsed() * CLEANING_SHARE);
         }
         is_freeing = engine.free_some().unwrap_or_else(|error| {
@@ -369,7 +369,7 @@ mod tests {
     use crate::keys;
     use crate::memory::{MemEngine, MemoryDisk};
 
-    const SPACE: Space = Space { group: GroupId(16), generation: 0 };
+    const SPACE: Keyspace = Keyspace { group: GroupId(16), generation: 0 };
     const MIB: u64 = 1 << 20;
     const BLOCKS: u64 = 1000;
 
@@ -461,7 +461,7 @@ mod tests {
 
     /// Blocks of one message each.
     fn dead(from_index: u64, to_index: u64) -> Vec<DeadRange> {
-        let dead = Dead { from_index, to_index, first_seq: from_index + 1, next_seq: to_index + 2 };
+        let dead = DeadBlocks { from_index, to_index, first_seq: from_index + 1, next_seq: to_index + 2 };
         vec![DeadRange::of_blocks(SPACE, &dead)]
     }
 
@@ -490,11 +490,11 @@ mod tests {
 
         files.free.store(410 * MIB, Ordering::Relaxed);
         let export = ExportGuard::new(&known.exports);
-        known.compact_quiet(&files);
+        known.compact_when_idle(&files);
         assert_eq!(files.compactions(), 0);
 
         drop(export);
-        known.compact_quiet(&files);
+        known.compact_when_idle(&files);
         assert_eq!((files.compactions(), known.ranges.len()), (1, 0));
     }
 
@@ -504,12 +504,12 @@ mod tests {
         let mut known = nothing_dead();
         let export = ExportGuard::new(&known.exports);
         known.add(&files, dead(0, 99));
-        known.drop_kept_files(&files);
+        known.drop_deferred_files(&files);
         assert!(files.dropped.lock().is_empty());
 
         drop(export);
-        known.drop_kept_files(&files);
-        known.drop_kept_files(&files);
+        known.drop_deferred_files(&files);
+        known.drop_deferred_files(&files);
 
         assert_eq!(*files.dropped.lock(), [Table::Blocks]);
     }
@@ -545,7 +545,7 @@ mod tests {
         known.add(&files, dead(0, 99));
 
         for group in 0..2 * RANGES_MAX as u64 {
-            let removed = Space { group: GroupId(100 + group), generation: 0 };
+            let removed = Keyspace { group: GroupId(100 + group), generation: 0 };
             known.add(&files, vec![DeadRange::all_of(removed, removed.range())]);
         }
 
@@ -575,6 +575,6 @@ mod tests {
         // Half of the table is dead, and only half of that is tracked as ranges.
         known.reclaim(&files, small);
 
-        assert_eq!((files.compactions(), known.ranges.len(), known.forgotten_bytes), (1, 0, 0));
+        assert_eq!((files.compactions(), known.ranges.len(), known.evicted_bytes), (1, 0, 0));
     }
 }

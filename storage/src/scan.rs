@@ -8,20 +8,20 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use levee_protocol::ids::Seq;
-use levee_protocol::record::outline::RecordOutline;
+use levee_protocol::record::outline::RecordSummary;
 use levee_protocol::record::{Block, RecordRef};
 
-use crate::block_index::KeptBounds;
+use crate::block_index::RelocatedBounds;
 use crate::block_row::BlockRow;
 use crate::engine::{Cursor, Scan};
 use crate::error::Error;
-use crate::keys::{self, KeyRange, Space, Table};
-use crate::messages::{LOOK_PAUSE, LOOKS, MessageStore};
+use crate::keys::{self, KeyRange, Keyspace, Table};
+use crate::messages::{MessageStore, READ_ATTEMPTS, READ_RETRY_DELAY};
 
 /// Rows that are fetched under one lock.
-const ROWS_PER_LOOK: usize = 64;
+const ROWS_PER_FETCH: usize = 64;
 /// The first fetch is small, because many scans end in their first block.
-const ROWS_FIRST_LOOK: usize = 4;
+const ROWS_FIRST_FETCH: usize = 4;
 /// A reader that scanned this many messages at once from disk probably wants the next block soon.
 const READ_AHEAD_FROM: usize = 32;
 /// The approximate number of bytes to prefetch.
@@ -32,74 +32,74 @@ const STEPS_MAX: u64 = 64;
 /// Visitor that receives a message and returns whether to continue.
 type RecordVisitor<'a> = dyn FnMut(Seq, RecordRef<'_>) -> ControlFlow<()> + 'a;
 /// Visitor that receives a message's metadata, without its payload, and returns whether to continue.
-type OutlineVisitor<'a> = dyn FnMut(Seq, RecordOutline<'_>) -> ControlFlow<()> + 'a;
+type SummaryVisitor<'a> = dyn FnMut(Seq, RecordSummary<'_>) -> ControlFlow<()> + 'a;
 
 /// The part of a scan that reads each block and calls the visitor.
-trait Look {
+trait BlockScanner {
     /// Visits the live records of a block from a sequence on. Returns `None` if the block is gone. `behind`
     /// holds the rows that follow.
     fn block(
         &mut self,
-        space: Space,
+        space: Keyspace,
         row: &BlockRow,
         from: u64,
         behind: &[Arc<BlockRow>],
     ) -> Result<Option<ControlFlow<()>>, Error>;
 
     /// Visits a record that was relocated out of its block.
-    fn kept(&mut self, seq: Seq, record: RecordRef<'_>) -> ControlFlow<()>;
+    fn relocated(&mut self, seq: Seq, record: RecordRef<'_>) -> ControlFlow<()>;
 }
 
 impl MessageStore {
     /// Visits messages from a sequence on, in order, until the visitor breaks. May still visit ones that were
     /// removed.
     pub fn scan(&self, from: Seq, visit: &mut RecordVisitor<'_>) -> Result<(), Error> {
-        self.look_through(from, &mut Records { blocks: BlockReader::new(self), visited: 0, visit })
+        self.scan_with(from, &mut RecordScanner { blocks: BlockReader::new(self), visited: 0, visit })
     }
 
     /// Like `scan`, but visits only the metadata of messages, which reads little from disk.
-    pub fn outlines(&self, from: Seq, visit: &mut OutlineVisitor<'_>) -> Result<(), Error> {
-        self.look_through(from, &mut Outlines { blocks: BlockReader::new(self), visit })
+    pub fn summaries(&self, from: Seq, visit: &mut SummaryVisitor<'_>) -> Result<(), Error> {
+        self.scan_with(from, &mut SummaryScanner { blocks: BlockReader::new(self), visit })
     }
 
-    fn look_through(&self, from: Seq, look: &mut dyn Look) -> Result<(), Error> {
+    fn scan_with(&self, from: Seq, look: &mut dyn BlockScanner) -> Result<(), Error> {
         let mut at = from.0;
-        let mut looks_left = LOOKS;
-        let mut limit = ROWS_FIRST_LOOK;
+        let mut looks_left = READ_ATTEMPTS;
+        let mut limit = ROWS_FIRST_FETCH;
         loop {
             let (rows, space, kept) = {
                 let index = self.index.read();
-                (index.rows_from(self.storage.engine(), at, limit)?, index.space, index.kept)
+                (index.rows_from(self.storage.engine(), at, limit)?, index.space, index.relocated)
             };
-            limit = ROWS_PER_LOOK;
+            limit = ROWS_PER_FETCH;
             if rows.is_empty() {
-                return self.look_at_kept(space, kept, (at, u64::MAX), look).map(drop);
+                return self.scan_relocated(space, kept, (at, u64::MAX), look).map(drop);
             }
             for (at_row, row) in rows.iter().enumerate() {
                 let start = row.first_seq.max(at);
-                if self.look_at_kept(space, kept, (at, start), look)?.0.is_break() {
+                if self.scan_relocated(space, kept, (at, start), look)?.0.is_break() {
                     return Ok(());
                 }
                 at = start;
                 match look.block(space, row, at, &rows[at_row + 1..])? {
                     Some(ControlFlow::Break(())) => return Ok(()),
                     Some(ControlFlow::Continue(())) => {
-                        looks_left = LOOKS;
+                        looks_left = READ_ATTEMPTS;
                         at = row.next_seq();
                     }
-                    None if looks_left == 0 => return Err(self.lost(Some(row))),
+                    None if looks_left == 0 => return Err(self.missing_block_error(Some(row))),
                     // The block was dropped or relocated to `kept` meanwhile: retry.
                     None => {
                         looks_left -= 1;
-                        let kept = self.index.read().kept;
-                        let (flow, visited) = self.look_at_kept(space, kept, (at, row.next_seq()), look)?;
+                        let kept = self.index.read().relocated;
+                        let (flow, visited) = self.scan_relocated(space, kept, (at, row.next_seq()), look)?;
                         if flow.is_break() {
                             return Ok(());
                         }
                         if visited > 0 {
                             at = row.next_seq();
                         } else {
-                            std::thread::sleep(LOOK_PAUSE);
+                            std::thread::sleep(READ_RETRY_DELAY);
                         }
                         break;
                     }
@@ -109,12 +109,12 @@ impl MessageStore {
     }
 
     /// Visits the relocated records in `from..to` and returns their count.
-    fn look_at_kept(
+    fn scan_relocated(
         &self,
-        space: Space,
-        kept: KeptBounds,
+        space: Keyspace,
+        kept: RelocatedBounds,
         (from, to): (u64, u64),
-        look: &mut dyn Look,
+        look: &mut dyn BlockScanner,
     ) -> Result<(ControlFlow<()>, usize), Error> {
         let from = from.max(kept.floor);
         let to = to.min(kept.last.saturating_add(1));
@@ -126,16 +126,16 @@ impl MessageStore {
         let mut cursor = self.storage.engine().scan(Table::Kept, &range, Scan::Forward);
         while let Some((key, value)) = cursor.next()? {
             let seq = Seq(keys::trailing_number(key).unwrap_or(0));
-            let record = self.decode_kept(seq, &Bytes::copy_from_slice(value))?;
+            let record = self.decode_relocated(seq, &Bytes::copy_from_slice(value))?;
             visited += 1;
-            if look.kept(seq, record.borrowed()).is_break() {
+            if look.relocated(seq, record.borrowed()).is_break() {
                 return Ok((ControlFlow::Break(()), visited));
             }
         }
         Ok((ControlFlow::Continue(()), visited))
     }
 
-    fn read_ahead(&self, space: Space, rows: &[Arc<BlockRow>]) {
+    fn read_ahead(&self, space: Keyspace, rows: &[Arc<BlockRow>]) {
         let Some(read_ahead) = self.storage.read_ahead() else { return };
         let mut bytes = 0;
         for row in rows {
@@ -151,16 +151,16 @@ impl MessageStore {
 }
 
 /// Visits whole messages.
-struct Records<'a, 'v> {
+struct RecordScanner<'a, 'v> {
     blocks: BlockReader<'a>,
     visited: usize,
     visit: &'a mut RecordVisitor<'v>,
 }
 
-impl Look for Records<'_, '_> {
+impl BlockScanner for RecordScanner<'_, '_> {
     fn block(
         &mut self,
-        space: Space,
+        space: Keyspace,
         row: &BlockRow,
         from: u64,
         behind: &[Arc<BlockRow>],
@@ -170,7 +170,7 @@ impl Look for Records<'_, '_> {
             self.visited += 1;
             if (self.visit)(Seq(seq), block.record(position)).is_break() {
                 let store = self.blocks.store;
-                store.storage.cache().keep(space, row.log_index, &block);
+                store.storage.cache().insert(space, row.log_index, &block);
                 if self.visited >= READ_AHEAD_FROM {
                     store.read_ahead(space, behind);
                 }
@@ -180,30 +180,30 @@ impl Look for Records<'_, '_> {
         Ok(Some(ControlFlow::Continue(())))
     }
 
-    fn kept(&mut self, seq: Seq, record: RecordRef<'_>) -> ControlFlow<()> {
+    fn relocated(&mut self, seq: Seq, record: RecordRef<'_>) -> ControlFlow<()> {
         (self.visit)(seq, record)
     }
 }
 
 /// Visits message metadata, from the block's summary if it has one and otherwise from the block.
-struct Outlines<'a, 'v> {
+struct SummaryScanner<'a, 'v> {
     blocks: BlockReader<'a>,
-    visit: &'a mut OutlineVisitor<'v>,
+    visit: &'a mut SummaryVisitor<'v>,
 }
 
-impl Look for Outlines<'_, '_> {
+impl BlockScanner for SummaryScanner<'_, '_> {
     fn block(
         &mut self,
-        space: Space,
+        space: Keyspace,
         row: &BlockRow,
         from: u64,
         _behind: &[Arc<BlockRow>],
     ) -> Result<Option<ControlFlow<()>>, Error> {
         let store = self.blocks.store;
-        if let Some(outline) = store.outline(space, row)? {
+        if let Some(outline) = store.summary(space, row)? {
             let mut records = outline.reader();
             for (seq, position) in row.live_from(from) {
-                let record = records.get(position).map_err(|error| store.damaged(row, error))?;
+                let record = records.get(position).map_err(|error| store.corruption_error(row, error))?;
                 if (self.visit)(Seq(seq), record).is_break() {
                     return Ok(Some(ControlFlow::Break(())));
                 }
@@ -213,14 +213,14 @@ impl Look for Outlines<'_, '_> {
         let Some(block) = self.blocks.read(space, row)? else { return Ok(None) };
         for (seq, position) in row.live_from(from) {
             if (self.visit)(Seq(seq), block.record(position).into()).is_break() {
-                store.storage.cache().keep(space, row.log_index, &block);
+                store.storage.cache().insert(space, row.log_index, &block);
                 return Ok(Some(ControlFlow::Break(())));
             }
         }
         Ok(Some(ControlFlow::Continue(())))
     }
 
-    fn kept(&mut self, seq: Seq, record: RecordRef<'_>) -> ControlFlow<()> {
+    fn relocated(&mut self, seq: Seq, record: RecordRef<'_>) -> ControlFlow<()> {
         (self.visit)(seq, record.into())
     }
 }
@@ -230,7 +230,7 @@ impl Look for Outlines<'_, '_> {
 struct BlockReader<'a> {
     store: &'a MessageStore,
     misses: u32,
-    cursor: Option<(Space, Box<dyn Cursor + 'a>, u64)>,
+    cursor: Option<(Keyspace, Box<dyn Cursor + 'a>, u64)>,
 }
 
 impl<'a> BlockReader<'a> {
@@ -238,12 +238,12 @@ impl<'a> BlockReader<'a> {
         Self { store, misses: 0, cursor: None }
     }
 
-    fn read(&mut self, space: Space, row: &BlockRow) -> Result<Option<Block>, Error> {
-        if let Some(block) = self.store.near_block(space, row)? {
+    fn read(&mut self, space: Keyspace, row: &BlockRow) -> Result<Option<Block>, Error> {
+        if let Some(block) = self.store.block_in_memory(space, row)? {
             return Ok(Some(block));
         }
         if self.store.storage.read_ahead().is_some_and(|ahead| ahead.wait_for(space, row.log_index))
-            && let Some(block) = self.store.near_block(space, row)?
+            && let Some(block) = self.store.block_in_memory(space, row)?
         {
             return Ok(Some(block));
         }
@@ -258,8 +258,8 @@ impl<'a> BlockReader<'a> {
         }
     }
 
-    fn read_ahead(&mut self, space: Space, row: &BlockRow) -> Result<Option<Block>, Error> {
-        let near = |(of, _, at): &(Space, _, u64)| {
+    fn read_ahead(&mut self, space: Keyspace, row: &BlockRow) -> Result<Option<Block>, Error> {
+        let near = |(of, _, at): &(Keyspace, _, u64)| {
             *of == space && *at <= row.log_index && row.log_index - at <= STEPS_MAX
         };
         if !self.cursor.as_ref().is_some_and(near) {

@@ -25,10 +25,10 @@ use crate::engine::{Engine, Scan, View, WriteSet};
 use crate::entry_row::EntryRow;
 use crate::error::Error;
 use crate::group::{Group, LogId, encode_log_id};
-use crate::keys::{self, HardItem, KeyRange, Scope, Space, Table};
+use crate::keys::{self, HardItem, KeyRange, Keyspace, Scope, Table};
 use crate::reclaim::DeadRange;
-use crate::sealed::{Fields, seal, unseal};
-use crate::space::Room;
+use crate::sealed::{Fields, append_checksum, strip_checksum};
+use crate::space::SpaceClass;
 use crate::storage::{Storage, read_state_row};
 use crate::writer::{Done, Work};
 
@@ -53,7 +53,7 @@ impl SnapshotReader {
     /// Starts an export. Also returns the state row with this kind and key as the export shows it.
     pub(crate) fn start(
         storage: &Arc<Storage>,
-        space: Space,
+        space: Keyspace,
         kind: u8,
         key: &[u8],
     ) -> Result<(Self, Option<Bytes>), Error> {
@@ -104,9 +104,9 @@ impl Iterator for SnapshotReader {
 pub struct SnapshotWriter {
     storage: Arc<Storage>,
     group: Arc<Group>,
-    space: Space,
+    space: Keyspace,
     /// The admission class, which determines how much of the disk reserve the import may use.
-    room: Room,
+    class: SpaceClass,
     /// Bytes that are still to come.
     expected: u64,
     pending: BytesMut,
@@ -126,12 +126,12 @@ impl SnapshotWriter {
             group.end_import();
             return Err(error);
         }
-        let space = Space { group: group.id, generation: group.new_generation() };
+        let space = Keyspace { group: group.id, generation: group.new_generation() };
         let writer = Self {
             storage: Arc::clone(storage),
             group,
             space,
-            room: Room::of_import(bytes),
+            class: SpaceClass::of_import(bytes),
             expected: bytes,
             pending: BytesMut::new(),
             chunks: 0,
@@ -153,11 +153,11 @@ impl SnapshotWriter {
     pub fn push(&mut self, chunk: &[u8], done: Done) {
         let bytes = chunk.len() as u64;
         // A rejected chunk does not advance the chunk number, so all later chunks are rejected too.
-        match self.storage.admit(self.room, bytes).and_then(|()| self.rows(chunk)) {
+        match self.storage.admit(self.class, bytes).and_then(|()| self.rows(chunk)) {
             Ok(set) => {
                 self.arrived(bytes);
                 let bytes = set.bytes;
-                self.storage.begin(Some(Arc::clone(&self.group)), Work::Raw(set), bytes, done);
+                self.storage.push_with_callback(Some(Arc::clone(&self.group)), Work::Raw(set), bytes, done);
             }
             Err(error) => done(Err(error)),
         }
@@ -204,7 +204,7 @@ impl SnapshotWriter {
             drop(self);
             done(result);
         });
-        storage.begin(Some(group), work, 0, installed);
+        storage.push_with_callback(Some(group), work, 0, installed);
     }
 
     /// Releases the space reservation for bytes that have arrived.
@@ -246,7 +246,7 @@ impl SnapshotWriter {
         let key = self.pending.split_to(key_len).freeze();
         // Copied, so that a small row does not keep a whole chunk alive.
         let value = Bytes::copy_from_slice(&self.pending.split_to(value_len));
-        if !is_undamaged(table, &key, &value) {
+        if !is_intact(table, &key, &value) {
             return Err(self.refused(&format!("a row of table {table:?} is corrupt")));
         }
         self.rows += 1;
@@ -280,7 +280,7 @@ impl Drop for SnapshotWriter {
 }
 
 /// Adds the removal of an unfinished import.
-pub(crate) fn discard(set: &mut WriteSet, space: Space) {
+pub(crate) fn discard(set: &mut WriteSet, space: Keyspace) {
     for table in data_tables() {
         set.delete_range(table, space.range());
     }
@@ -289,7 +289,7 @@ pub(crate) fn discard(set: &mut WriteSet, space: Space) {
 
 /// The entries that installing a snapshot removes from the log.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(crate) enum LogCut {
+pub(crate) enum LogTrim {
     /// None: the log is already purged at least as far as the snapshot.
     Nothing,
     /// Those that the snapshot covers: the log matches it, so later entries stay.
@@ -305,21 +305,21 @@ pub(crate) fn install(
     group: &Group,
     generation: u32,
     applied: LogId,
-) -> Result<LogCut, Error> {
-    let (old, new) = (group.space(), Space { group: group.id, generation });
-    let cut = log_cut(engine, group, applied)?;
+) -> Result<LogTrim, Error> {
+    let (old, new) = (group.space(), Keyspace { group: group.id, generation });
+    let cut = log_trim(engine, group, applied)?;
     match cut {
-        LogCut::Nothing => {}
-        LogCut::UpToApplied => {
+        LogTrim::Nothing => {}
+        LogTrim::UpToApplied => {
             let range = KeyRange {
                 from: keys::group_range(group.id).from,
                 to: keys::entry(group.id, applied.index + 1),
             };
             set.delete_range(Table::Entries, range);
         }
-        LogCut::Everything => set.delete_range(Table::Entries, keys::group_range(group.id)),
+        LogTrim::Everything => set.delete_range(Table::Entries, keys::group_range(group.id)),
     }
-    if cut != LogCut::Everything {
+    if cut != LogTrim::Everything {
         // Copy the blocks of the entries after the snapshot. A follower that needs a snapshot lags, so there
         // are few.
         let behind = KeyRange { from: old.numbered(applied.index + 1), to: old.range().to };
@@ -329,32 +329,32 @@ pub(crate) fn install(
             set.put(Table::Blocks, new.numbered(index), Bytes::copy_from_slice(block));
         }
     }
-    if cut != LogCut::Nothing {
+    if cut != LogTrim::Nothing {
         set.put(Table::HardState, keys::hard_state(group.id, HardItem::Purged), encode_log_id(applied));
     }
     for table in data_tables() {
         set.delete_range(table, old.range());
     }
-    let generation = seal(generation.to_le_bytes().to_vec());
+    let generation = append_checksum(generation.to_le_bytes().to_vec());
     set.put(Table::HardState, keys::hard_state(group.id, HardItem::Generation), generation);
     set.delete(Table::HardState, keys::hard_state(group.id, HardItem::Importing));
     Ok(cut)
 }
 
 /// Updates the in-memory state after the switch is written.
-pub(crate) fn installed(group: &Group, generation: u32, applied: LogId, cut: LogCut) {
+pub(crate) fn installed(group: &Group, generation: u32, applied: LogId, cut: LogTrim) {
     group.set_generation(generation);
     let mut log = group.log.write();
     match cut {
-        LogCut::Nothing => {}
-        LogCut::UpToApplied => {
+        LogTrim::Nothing => {}
+        LogTrim::UpToApplied => {
             log.purged = Some(applied);
             log.evict_through(applied.index);
         }
-        LogCut::Everything => {
+        LogTrim::Everything => {
             log.purged = Some(applied);
             log.last = Some(applied);
-            log.cut_tail_after(None);
+            log.truncate_tail_after(None);
         }
     }
     drop(log);
@@ -367,16 +367,16 @@ pub(crate) fn installed(group: &Group, generation: u32, applied: LogId, cut: Log
     }
 }
 
-fn log_cut(engine: &dyn Engine, group: &Group, applied: LogId) -> Result<LogCut, Error> {
+fn log_trim(engine: &dyn Engine, group: &Group, applied: LogId) -> Result<LogTrim, Error> {
     let purged = group.log.read().purged;
     if purged.is_some_and(|purged| purged.index >= applied.index) {
-        return Ok(LogCut::Nothing);
+        return Ok(LogTrim::Nothing);
     }
     let Some(value) = engine.read(Table::Entries, &keys::entry(group.id, applied.index))? else {
-        return Ok(LogCut::Everything);
+        return Ok(LogTrim::Everything);
     };
     let agrees = EntryRow::decode(group.id, applied.index, &value)?.id == applied;
-    Ok(if agrees { LogCut::UpToApplied } else { LogCut::Everything })
+    Ok(if agrees { LogTrim::UpToApplied } else { LogTrim::Everything })
 }
 
 fn data_tables() -> impl Iterator<Item = Table> {
@@ -396,7 +396,7 @@ impl From<Error> for Stop {
 }
 
 /// Estimates the size of an export: blocks from their index rows, other rows from their file sizes.
-fn export_bytes(engine: &dyn Engine, view: &dyn View, space: Space) -> Result<u64, Error> {
+fn export_bytes(engine: &dyn Engine, view: &dyn View, space: Keyspace) -> Result<u64, Error> {
     let others = [Table::BlockIndex, Table::Kept, Table::State];
     let mut bytes: u64 = others.map(|table| engine.file_bytes(table, &[space.range()]).0).iter().sum();
     let mut rows = view.scan(Table::BlockIndex, &block_rows(space), Scan::Bulk);
@@ -406,12 +406,12 @@ fn export_bytes(engine: &dyn Engine, view: &dyn View, space: Space) -> Result<u6
     Ok(bytes)
 }
 
-fn block_rows(space: Space) -> KeyRange {
+fn block_rows(space: Keyspace) -> KeyRange {
     KeyRange { from: space.tagged(TAG_ROW, 0), to: space.tagged(TAG_ROW + 1, 0) }
 }
 
 /// Sends every row of the keyspace. A new table needs a new arm here.
-fn export(view: &dyn View, space: Space, chunks: &mut ChunkWriter<'_>) -> Result<(), Stop> {
+fn export(view: &dyn View, space: Keyspace, chunks: &mut ChunkWriter<'_>) -> Result<(), Stop> {
     view.narrow_to(space)?;
     for table in data_tables() {
         match table {
@@ -426,19 +426,19 @@ fn export(view: &dyn View, space: Space, chunks: &mut ChunkWriter<'_>) -> Result
 
 fn export_rows(
     view: &dyn View,
-    space: Space,
+    space: Keyspace,
     table: Table,
     chunks: &mut ChunkWriter<'_>,
 ) -> Result<(), Stop> {
     let mut cursor = view.scan(table, &space.range(), Scan::Bulk);
     while let Some((key, value)) = cursor.next()? {
-        let suffix = &key[Space::PREFIX_BYTES..];
+        let suffix = &key[Keyspace::PREFIX_BYTES..];
         // Blocks without live records are not sent, so there is nothing to drop either.
         if table == Table::BlockIndex && suffix.first() == Some(&TAG_DEAD) {
             continue;
         }
-        if !is_undamaged(table, suffix, value) {
-            return Err(Stop::Failed(Error::damaged(
+        if !is_intact(table, suffix, value) {
+            return Err(Stop::Failed(Error::corruption(
                 space.group,
                 table,
                 "a row",
@@ -451,12 +451,13 @@ fn export_rows(
 }
 
 /// Sends the blocks that the index refers to. Dead blocks and those after the checkpoint are skipped.
-fn export_blocks(view: &dyn View, space: Space, chunks: &mut ChunkWriter<'_>) -> Result<(), Stop> {
+fn export_blocks(view: &dyn View, space: Keyspace, chunks: &mut ChunkWriter<'_>) -> Result<(), Stop> {
     let mut rows = view.scan(Table::BlockIndex, &block_rows(space), Scan::Bulk);
     while let Some((key, value)) = rows.next()? {
         let row = decode_row(space, key, value)?;
-        let damaged =
-            |why: &str| Error::damaged(space.group, Table::Blocks, format!("block {}", row.log_index), why);
+        let damaged = |why: &str| {
+            Error::corruption(space.group, Table::Blocks, format!("block {}", row.log_index), why)
+        };
         let block = view
             .read(Table::Blocks, &space.numbered(row.log_index))?
             .ok_or_else(|| damaged("it is missing"))?;
@@ -469,15 +470,15 @@ fn export_blocks(view: &dyn View, space: Space, chunks: &mut ChunkWriter<'_>) ->
     Ok(())
 }
 
-fn is_undamaged(table: Table, suffix: &[u8], value: &[u8]) -> bool {
+fn is_intact(table: Table, suffix: &[u8], value: &[u8]) -> bool {
     match table {
         Table::Blocks => Block::parse(Bytes::copy_from_slice(value)).is_ok() && suffix.len() == 8,
         Table::BlockIndex => match suffix.first() {
             Some(&TAG_CANDIDATE) => value.is_empty(),
-            Some(&(TAG_META | TAG_ROW)) => unseal(value).is_some(),
+            Some(&(TAG_META | TAG_ROW)) => strip_checksum(value).is_some(),
             _ => false,
         },
-        Table::Kept | Table::State => unseal(value).is_some(),
+        Table::Kept | Table::State => strip_checksum(value).is_some(),
         Table::Entries | Table::HardState | Table::Node => false,
     }
 }

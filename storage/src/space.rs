@@ -31,15 +31,15 @@ use crate::error::Error;
 use crate::keys::Table;
 
 /// The maximum age of a free space sample. A `statvfs` costs about a microsecond, and every append checks.
-const LOOK_INTERVAL: Duration = Duration::from_millis(100);
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 /// Imports up to this size are admitted like small entries, because they may carry removals that free space.
 const SMALL_IMPORT_BYTES: u64 = 4 << 20;
 /// The minimum interval between warnings about imports that do not fit.
-const IMPORT_REFUSALS_SAID: Duration = Duration::from_secs(60);
+const IMPORT_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The admission class of a write, which determines how much of the disk reserve it may use.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum Room {
+pub enum SpaceClass {
     /// A batch of messages that is to be proposed.
     Messages,
     /// A batch of messages that another node, which had enough space, has proposed.
@@ -48,7 +48,7 @@ pub enum Room {
     SmallEntries,
 }
 
-impl Room {
+impl SpaceClass {
     /// The admission class of an import of about this size.
     pub(crate) fn of_import(bytes: u64) -> Self {
         if bytes <= SMALL_IMPORT_BYTES { Self::SmallEntries } else { Self::Messages }
@@ -57,7 +57,7 @@ impl Room {
 
 pub(crate) struct SpaceGate {
     reserve: u64,
-    looked: Mutex<Look>,
+    sample: Mutex<SpaceSample>,
     refusing: AtomicBool,
     imports: Mutex<Imports>,
 }
@@ -67,20 +67,20 @@ struct Imports {
     /// The bytes that running imports have yet to write.
     expected: u64,
     /// The time of the last warning about an import that does not fit.
-    said: Option<Instant>,
+    warned_at: Option<Instant>,
 }
 
 #[derive(Default)]
-struct Look {
+struct SpaceSample {
     at: Option<Instant>,
     free: u64,
     /// The temporary space that a full compaction of the messages from small writes may need.
-    merge: u64,
+    compaction_bytes: u64,
     /// Bytes appended since the sample, which `free` does not reflect.
     appended: u64,
 }
 
-impl Look {
+impl SpaceSample {
     fn left(&self) -> u64 {
         self.free.saturating_sub(self.appended)
     }
@@ -90,14 +90,14 @@ impl SpaceGate {
     pub(crate) fn new(reserve: u64) -> Self {
         Self {
             reserve,
-            looked: Mutex::default(),
+            sample: Mutex::default(),
             refusing: AtomicBool::new(false),
             imports: Mutex::default(),
         }
     }
 
     /// Logs when refusing begins and ends, not every refusal.
-    fn say(&self, admitted: bool, free: u64, merge: u64) {
+    fn log_transition(&self, admitted: bool, free: u64, merge: u64) {
         if self.refusing.swap(!admitted, Ordering::Relaxed) != admitted {
             return;
         }
@@ -113,25 +113,26 @@ impl SpaceGate {
     }
 
     /// Checks whether there is space to propose an entry, or to accept it from the leader.
-    pub(crate) fn ask(&self, engine: &dyn Engine, room: Room) -> Result<(), Error> {
-        let look = self.look(engine)?;
-        let (free, merge) = (look.left(), if room == Room::Messages { look.merge } else { 0 });
+    pub(crate) fn check(&self, engine: &dyn Engine, room: SpaceClass) -> Result<(), Error> {
+        let look = self.sample(engine)?;
+        let (free, merge) =
+            (look.left(), if room == SpaceClass::Messages { look.compaction_bytes } else { 0 });
         drop(look);
-        let reserve = self.kept_from(room).saturating_add(merge);
+        let reserve = self.reserve_for(room).saturating_add(merge);
         let admitted = free >= reserve;
-        if room == Room::Messages {
-            self.say(admitted, free, merge);
+        if room == SpaceClass::Messages {
+            self.log_transition(admitted, free, merge);
         }
         if admitted { Ok(()) } else { Err(Error::DiskFull { free, reserve }) }
     }
 
     /// Checks whether `bytes` more may be appended. They were proposed when there was space.
-    pub(crate) fn admit(&self, engine: &dyn Engine, room: Room, bytes: u64) -> Result<(), Error> {
+    pub(crate) fn admit(&self, engine: &dyn Engine, room: SpaceClass, bytes: u64) -> Result<(), Error> {
         let reserve = match room {
-            Room::Messages | Room::ProposedMessages => self.reserve / 2,
-            Room::SmallEntries => self.reserve / 4,
+            SpaceClass::Messages | SpaceClass::ProposedMessages => self.reserve / 2,
+            SpaceClass::SmallEntries => self.reserve / 4,
         };
-        let mut look = self.look(engine)?;
+        let mut look = self.sample(engine)?;
         let free = look.left();
         if free < reserve.saturating_add(bytes) {
             return Err(Error::DiskFull { free, reserve });
@@ -144,16 +145,16 @@ impl SpaceGate {
     /// reserved until they have [arrived](Self::arrived).
     pub(crate) fn admit_import(&self, engine: &dyn Engine, group: GroupId, bytes: u64) -> Result<(), Error> {
         let mut imports = self.imports.lock();
-        let room = Room::of_import(bytes);
-        let others = if room == Room::Messages { imports.expected } else { 0 };
-        let needed = self.kept_from(room).saturating_add(others).saturating_add(bytes);
-        let free = self.look(engine)?.left();
+        let room = SpaceClass::of_import(bytes);
+        let others = if room == SpaceClass::Messages { imports.expected } else { 0 };
+        let needed = self.reserve_for(room).saturating_add(others).saturating_add(bytes);
+        let free = self.sample(engine)?.left();
         if free >= needed {
             imports.expected += bytes;
             return Ok(());
         }
-        if imports.said.is_none_or(|said| said.elapsed() >= IMPORT_REFUSALS_SAID) {
-            imports.said = Some(now());
+        if imports.warned_at.is_none_or(|said| said.elapsed() >= IMPORT_WARNING_INTERVAL) {
+            imports.warned_at = Some(now());
             tracing::warn!(
                 group = group.0,
                 "not enough disk space to install a snapshot: {needed} bytes needed, {free} free; free space or \
@@ -169,21 +170,21 @@ impl SpaceGate {
     }
 
     /// The free space that the check before an append requires.
-    fn kept_from(&self, room: Room) -> u64 {
+    fn reserve_for(&self, room: SpaceClass) -> u64 {
         match room {
-            Room::Messages => self.reserve,
-            Room::ProposedMessages => self.reserve / 8 * 5,
-            Room::SmallEntries => self.reserve / 8 * 3,
+            SpaceClass::Messages => self.reserve,
+            SpaceClass::ProposedMessages => self.reserve / 8 * 5,
+            SpaceClass::SmallEntries => self.reserve / 8 * 3,
         }
     }
 
     /// Returns the last free space sample, refreshing it if it is stale.
-    fn look(&self, engine: &dyn Engine) -> Result<MutexGuard<'_, Look>, Error> {
-        let mut look = self.looked.lock();
-        let is_recent = look.at.is_some_and(|at| at.elapsed() < LOOK_INTERVAL);
+    fn sample(&self, engine: &dyn Engine) -> Result<MutexGuard<'_, SpaceSample>, Error> {
+        let mut look = self.sample.lock();
+        let is_recent = look.at.is_some_and(|at| at.elapsed() < SAMPLE_INTERVAL);
         if !is_recent || look.appended >= self.reserve / 4 {
             let (free, merge) = (engine.disk_free()?, engine.file_bytes(Table::Blocks, &[]).1);
-            *look = Look { at: Some(now()), free, merge, appended: 0 };
+            *look = SpaceSample { at: Some(now()), free, compaction_bytes: merge, appended: 0 };
         }
         Ok(look)
     }
@@ -210,30 +211,32 @@ mod tests {
         let engine = MemEngine::open(&disk);
         let asked = |free, room| {
             disk.set_free(Some(free));
-            gate().ask(&engine, room).is_ok()
+            gate().check(&engine, room).is_ok()
         };
 
-        assert!(asked(1000, Room::Messages));
-        assert!(!asked(999, Room::Messages));
-        assert!(asked(625, Room::ProposedMessages), "the leader refuses first");
-        assert!(!asked(624, Room::ProposedMessages));
-        assert!(asked(375, Room::SmallEntries));
-        assert!(!asked(374, Room::SmallEntries));
-        assert!(asked(1_000_000, Room::Messages));
+        assert!(asked(1000, SpaceClass::Messages));
+        assert!(!asked(999, SpaceClass::Messages));
+        assert!(asked(625, SpaceClass::ProposedMessages), "the leader refuses first");
+        assert!(!asked(624, SpaceClass::ProposedMessages));
+        assert!(asked(375, SpaceClass::SmallEntries));
+        assert!(!asked(374, SpaceClass::SmallEntries));
+        assert!(asked(1_000_000, SpaceClass::Messages));
     }
 
     #[test]
     fn an_entry_proposed_when_there_was_space_is_stored() {
         let disk = MemoryDisk::new();
         let engine = MemEngine::open(&disk);
-        for (room, least) in
-            [(Room::Messages, 1000), (Room::ProposedMessages, 625), (Room::SmallEntries, 375)]
-        {
+        for (room, least) in [
+            (SpaceClass::Messages, 1000),
+            (SpaceClass::ProposedMessages, 625),
+            (SpaceClass::SmallEntries, 375),
+        ] {
             disk.set_free(Some(least));
             let gate = gate();
-            assert!(gate.ask(&engine, room).is_ok());
+            assert!(gate.check(&engine, room).is_ok());
             assert!(gate.admit(&engine, room, 100).is_ok());
-            assert!(gate.ask(&engine, room).is_err());
+            assert!(gate.check(&engine, room).is_err());
             assert!(gate.admit(&engine, room, least).is_err());
         }
     }
@@ -264,7 +267,7 @@ mod tests {
         let engine = MemEngine::open(&disk);
         let gate = gate();
 
-        assert!(gate.admit(&engine, Room::Messages, 200).is_ok());
-        assert!(gate.admit(&engine, Room::Messages, 200).is_err());
+        assert!(gate.admit(&engine, SpaceClass::Messages, 200).is_ok());
+        assert!(gate.admit(&engine, SpaceClass::Messages, 200).is_err());
     }
 }

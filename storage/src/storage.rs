@@ -10,29 +10,29 @@ use std::thread::JoinHandle;
 use bytes::Bytes;
 use levee_protocol::ids::GroupId;
 use levee_protocol::record::Block;
-use levee_protocol::record::outline::Outline;
+use levee_protocol::record::outline::BlockSummary;
 use parking_lot::Mutex;
 
 use crate::batch::Batch;
 use crate::block_cache::BlockCache;
-use crate::block_memory::BlockMemory;
+use crate::block_memory::BufferPool;
 use crate::engine::{DiskUsage, Durability, Engine, Scan, View, WriteSet};
 use crate::entry_log::EntryLog;
 use crate::error::Error;
 use crate::flusher::{Checkpoint, Flusher};
 use crate::format::DirectoryLock;
-use crate::group::{Group, Known, Sync};
-use crate::keys::{self, HardItem, KeyRange, Space, Table};
-use crate::located::Located;
+use crate::group::{Group, GroupEntry, Sync};
+use crate::keys::{self, HardItem, KeyRange, Keyspace, Table};
+use crate::located::BlockLocation;
 use crate::memory::{MemEngine, MemoryDisk};
 use crate::messages::MessageStore;
 use crate::metrics;
 use crate::options::{Options, RESERVE_BYTES_MIN};
 use crate::read_ahead::ReadAhead;
 use crate::reclaim::{DeadRange, ExportGuard, Reclaimer};
-use crate::sealed::{Fields, unseal};
+use crate::sealed::{Fields, strip_checksum};
 use crate::snapshot::{self, SnapshotReader, SnapshotWriter};
-use crate::space::{Room, SpaceGate};
+use crate::space::{SpaceClass, SpaceGate};
 use crate::verified::VerifiedStore;
 use crate::version::{self, FORMAT_NEWEST};
 use crate::watchdog::Watchdog;
@@ -44,16 +44,16 @@ pub type RowVisitor<'a> = dyn FnMut(u8, &[u8], &[u8]) + 'a;
 /// The store of one node, which holds the data of all its groups.
 pub struct Storage {
     queue: Arc<Queue>,
-    pump: Pump,
+    writer_mode: WriterMode,
     reclaimer: Option<Reclaimer>,
     flusher: Option<Flusher>,
     read_ahead: Option<ReadAhead>,
     watchdog: Option<Watchdog>,
     cache: BlockCache<Block>,
-    outlines: BlockCache<Outline>,
-    located: BlockCache<Located>,
-    found_rows: Arc<AtomicUsize>,
-    block_memory: Arc<BlockMemory>,
+    summaries: BlockCache<BlockSummary>,
+    locations: BlockCache<BlockLocation>,
+    row_cache_bytes: Arc<AtomicUsize>,
+    buffer_pool: Arc<BufferPool>,
     space: SpaceGate,
     exports: Arc<AtomicUsize>,
     written_bytes: Arc<AtomicU64>,
@@ -66,7 +66,7 @@ pub struct Storage {
 }
 
 /// The thread that runs the writer.
-enum Pump {
+enum WriterMode {
     /// A dedicated thread.
     Thread(Option<JoinHandle<()>>),
     /// The thread that queues a job, so that a single-threaded simulation is deterministic.
@@ -95,7 +95,7 @@ impl Storage {
     pub(crate) fn start(
         engine: Arc<dyn Engine>,
         options: &Options,
-        block_memory: Arc<BlockMemory>,
+        block_memory: Arc<BufferPool>,
         lock: Option<DirectoryLock>,
         inline: Option<MemoryDisk>,
     ) -> Result<Arc<Self>, Error> {
@@ -113,7 +113,7 @@ impl Storage {
         );
         let exports = Arc::new(AtomicUsize::new(0));
         let (pump, reclaimer, flusher, read_ahead) = match inline {
-            Some(disk) => (Pump::Inline { writer: Mutex::new(writer), disk }, None, None, None),
+            Some(disk) => (WriterMode::Inline { writer: Mutex::new(writer), disk }, None, None, None),
             None => {
                 let spawned =
                     std::thread::Builder::new().name("storage-writer".into()).spawn(|| writer.run());
@@ -126,23 +126,23 @@ impl Storage {
                     reserve_bytes,
                 )?;
                 let flusher = Flusher::start(Arc::clone(&engine), Arc::clone(&queue))?;
-                (Pump::Thread(Some(thread)), Some(reclaimer), Some(flusher), Some(ReadAhead::start()?))
+                (WriterMode::Thread(Some(thread)), Some(reclaimer), Some(flusher), Some(ReadAhead::start()?))
             }
         };
         let watch = |lock: &DirectoryLock| Watchdog::start(lock.probe()?, Arc::clone(&queue));
         let watchdog = lock.as_ref().map(watch).transpose()?;
         Ok(Arc::new(Self {
             queue,
-            pump,
+            writer_mode: pump,
             reclaimer,
             flusher,
             read_ahead,
             watchdog,
             cache: BlockCache::new(options.read_cache_bytes),
-            outlines: BlockCache::new(options.outline_cache_bytes),
-            located: BlockCache::new(options.offset_cache_bytes),
-            found_rows: Arc::default(),
-            block_memory,
+            summaries: BlockCache::new(options.summary_cache_bytes),
+            locations: BlockCache::new(options.offset_cache_bytes),
+            row_cache_bytes: Arc::default(),
+            buffer_pool: block_memory,
             space: SpaceGate::new(reserve_bytes),
             exports,
             written_bytes,
@@ -182,9 +182,9 @@ impl Storage {
     /// Reads a node row, which belongs to no group.
     pub fn node_row(&self, key: &str) -> Result<Option<Vec<u8>>, Error> {
         let Some(value) = self.engine.read(Table::Node, key.as_bytes())? else { return Ok(None) };
-        match unseal(&value) {
+        match strip_checksum(&value) {
             Some(value) => Ok(Some(value.to_vec())),
-            None => Err(Error::damaged(GroupId(0), Table::Node, key, "its checksum does not match")),
+            None => Err(Error::corruption(GroupId(0), Table::Node, key, "its checksum does not match")),
         }
     }
 
@@ -200,13 +200,13 @@ impl Storage {
         EntryLog::open(self, group, sync)
     }
 
-    /// Opens the messages of a group as of its last checkpoint. Fails with `Held` while an earlier handle
+    /// Opens the messages of a group as of its last checkpoint. Fails with `MessagesInUse` while an earlier handle
     /// exists.
     pub fn messages(self: &Arc<Self>, group: GroupId) -> Result<Arc<MessageStore>, Error> {
         let group = self.group(group)?;
         let mut known = group.messages.lock();
         if known.strong_count() > 0 {
-            return Err(Error::Held(group.id));
+            return Err(Error::MessagesInUse(group.id));
         }
         let messages = MessageStore::open(self, Arc::clone(&group))?;
         *known = Arc::downgrade(&messages);
@@ -223,10 +223,10 @@ impl Storage {
         let space = self.group(group)?.space();
         let mut cursor = self.engine.scan(Table::State, &space.range(), Scan::Bulk);
         while let Some((key, value)) = cursor.next()? {
-            let damaged = |why| Error::damaged(group, Table::State, "a row", why);
+            let damaged = |why| Error::corruption(group, Table::State, "a row", why);
             let (kind, key) =
-                key[Space::PREFIX_BYTES..].split_first().ok_or_else(|| damaged("its key is short"))?;
-            let value = unseal(value).ok_or_else(|| damaged("its checksum does not match"))?;
+                key[Keyspace::PREFIX_BYTES..].split_first().ok_or_else(|| damaged("its key is short"))?;
+            let value = strip_checksum(value).ok_or_else(|| damaged("its checksum does not match"))?;
             visit(*kind, key, value);
         }
         Ok(())
@@ -290,11 +290,11 @@ impl Storage {
 
     /// Resets a group in one synced write: removes all its data, sets its vote to `vote`, and stores a node
     /// row that refers to it. Remaining handles get `GroupRemoved`.
-    pub fn start_group_over(&self, id: GroupId, vote: Vec<u8>, row: &str, value: &[u8]) -> Result<(), Error> {
+    pub fn reset_group(&self, id: GroupId, vote: Vec<u8>, row: &str, value: &[u8]) -> Result<(), Error> {
         // A new generation keeps later writes apart from the old data, whose space is still being reclaimed.
         let generation = self.group(id)?.new_generation();
         let mark = (row.as_bytes().to_vec(), value.to_vec());
-        self.remove_by(id, Work::StartOver { vote, generation, mark })
+        self.remove_by(id, Work::Reset { vote, generation, mark })
     }
 
     fn remove_by(&self, id: GroupId, work: Work) -> Result<(), Error> {
@@ -306,11 +306,11 @@ impl Storage {
         // Keep a tombstone, so that a late checkpoint does not resurrect part of the group. The rest of its
         // memory is freed with the last handle.
         let generation = group.newest_generation();
-        self.queue.groups.write().insert(id, Known::Removed { generation });
-        let space = Space { group: id, generation };
-        self.cache.forget(id);
-        self.outlines.forget(id);
-        self.located.forget(id);
+        self.queue.groups.write().insert(id, GroupEntry::Removed { generation });
+        let space = Keyspace { group: id, generation };
+        self.cache.evict_group(id);
+        self.summaries.evict_group(id);
+        self.locations.evict_group(id);
         let keys = KeyRange { from: keys::group_range(id).from, to: space.range().to };
         self.reclaim(vec![DeadRange::all_of(space, keys)]);
         Ok(())
@@ -331,14 +331,14 @@ impl Storage {
     /// Checks whether there is disk space to append. Call it before proposing and before accepting entries
     /// from a leader: a failed append stops the Raft group, while a refused proposal is only an error to its
     /// client.
-    pub fn room(&self, room: Room) -> Result<(), Error> {
-        self.space.ask(self.engine.as_ref(), room).inspect_err(|_| metrics::disk_full())
+    pub fn check_space(&self, room: SpaceClass) -> Result<(), Error> {
+        self.space.check(self.engine.as_ref(), room).inspect_err(|_| metrics::disk_full())
     }
 
     /// Like `room`, but does not count a refusal in the metrics.
     #[must_use]
-    pub fn has_room(&self, room: Room) -> bool {
-        self.space.ask(self.engine.as_ref(), room).is_ok()
+    pub fn has_space(&self, room: SpaceClass) -> bool {
+        self.space.check(self.engine.as_ref(), room).is_ok()
     }
 
     /// Used and free disk space.
@@ -377,9 +377,9 @@ impl Storage {
     /// Writes one batch of the jobs that a paused in-memory disk holds back. Returns false if there were
     /// none.
     pub fn step(&self) -> bool {
-        match &self.pump {
-            Pump::Thread(_) => false,
-            Pump::Inline { writer, .. } => writer.lock().step(),
+        match &self.writer_mode {
+            WriterMode::Thread(_) => false,
+            WriterMode::Inline { writer, .. } => writer.lock().step(),
         }
     }
 
@@ -393,32 +393,32 @@ impl Storage {
 
     /// The buffer pool for message blocks, which all producers for this store may share.
     #[must_use]
-    pub fn block_memory(&self) -> &Arc<BlockMemory> {
-        &self.block_memory
+    pub fn buffer_pool(&self) -> &Arc<BufferPool> {
+        &self.buffer_pool
     }
 
     pub(crate) fn cache(&self) -> &BlockCache<Block> {
         &self.cache
     }
 
-    pub(crate) fn outlines(&self) -> &BlockCache<Outline> {
-        &self.outlines
+    pub(crate) fn summaries(&self) -> &BlockCache<BlockSummary> {
+        &self.summaries
     }
 
     /// The total bytes of rows that the block indexes cache.
-    pub(crate) fn found_rows(&self) -> &Arc<AtomicUsize> {
-        &self.found_rows
+    pub(crate) fn row_cache_bytes(&self) -> &Arc<AtomicUsize> {
+        &self.row_cache_bytes
     }
 
-    pub(crate) fn located(&self) -> &BlockCache<Located> {
-        &self.located
+    pub(crate) fn locations(&self) -> &BlockCache<BlockLocation> {
+        &self.locations
     }
 
     pub(crate) fn read_ahead(&self) -> Option<&ReadAhead> {
         self.read_ahead.as_ref()
     }
 
-    pub(crate) fn admit(&self, room: Room, bytes: u64) -> Result<(), Error> {
+    pub(crate) fn admit(&self, room: SpaceClass, bytes: u64) -> Result<(), Error> {
         self.space.admit(self.engine.as_ref(), room, bytes)
     }
 
@@ -428,7 +428,7 @@ impl Storage {
 
     /// Runs the writer inline if it has no thread. Must not be called under a lock that the writer takes.
     pub(crate) fn kick(&self) {
-        let Pump::Inline { writer, disk } = &self.pump else { return };
+        let WriterMode::Inline { writer, disk } = &self.writer_mode else { return };
         // The thread that holds the writer also handles jobs queued meanwhile. The outer loop covers a job
         // queued between its last check and its unlock. A callback that queues a job gets here while its own
         // thread holds the writer.
@@ -462,15 +462,15 @@ impl Storage {
     /// takes. An in-memory disk returns immediately: it has either written everything or is paused, and the
     /// caller may be the one to resume it.
     pub(crate) fn caught_up(&self) -> Result<(), Error> {
-        match self.pump {
-            Pump::Thread(_) => self.run(None, Work::Nothing, 0),
-            Pump::Inline { .. } => Ok(()),
+        match self.writer_mode {
+            WriterMode::Thread(_) => self.run(None, Work::Barrier, 0),
+            WriterMode::Inline { .. } => Ok(()),
         }
     }
 
     /// Queues work with a completion callback, without backpressure. The caller waits for `done` before
     /// sending more.
-    pub(crate) fn begin(&self, group: Option<Arc<Group>>, work: Work, bytes: usize, done: Done) {
+    pub(crate) fn push_with_callback(&self, group: Option<Arc<Group>>, work: Work, bytes: usize, done: Done) {
         self.queue.reserve_now(bytes);
         self.queue.push(Job { group, work, bytes, done: Some(done) });
         self.kick();
@@ -506,7 +506,7 @@ impl Storage {
 
     /// Returns the group, creating it if it does not exist or was removed.
     fn group(&self, id: GroupId) -> Result<Arc<Group>, Error> {
-        let known = || self.queue.groups.read().get(&id).and_then(Known::live).cloned();
+        let known = || self.queue.groups.read().get(&id).and_then(GroupEntry::live).cloned();
         if let Some(group) = known() {
             return Ok(group);
         }
@@ -520,7 +520,7 @@ impl Storage {
             // reclaimed.
             group.set_generation(group.space().generation.max(removed.newest_generation() + 1));
         }
-        self.queue.groups.write().insert(id, Known::Opened(Arc::clone(&group)));
+        self.queue.groups.write().insert(id, GroupEntry::Opened(Arc::clone(&group)));
         let value = group.space().generation.to_le_bytes().to_vec();
         // So that the group is listed after a restart, however little was written to it.
         self.push(Some(Arc::clone(&group)), Work::HardRow { item: HardItem::Generation, value });
@@ -536,8 +536,8 @@ impl Drop for Storage {
         if let Some(read_ahead) = self.read_ahead.take() {
             if hangs { read_ahead.detach() } else { drop(read_ahead) }
         }
-        let writer = match &self.pump {
-            Pump::Thread(Some(thread)) => Some(thread.thread().id()),
+        let writer = match &self.writer_mode {
+            WriterMode::Thread(Some(thread)) => Some(thread.thread().id()),
             _ => None,
         };
         // A callback may drop the last handle on the writer's own thread. The other threads may be waiting
@@ -549,8 +549,8 @@ impl Drop for Storage {
         if let Some(flusher) = self.flusher.take() {
             if waits_for_none { flusher.detach() } else { drop(flusher) }
         }
-        match &mut self.pump {
-            Pump::Thread(thread) => {
+        match &mut self.writer_mode {
+            WriterMode::Thread(thread) => {
                 if let Some(thread) = thread.take()
                     && !waits_for_none
                     && thread.join().is_err()
@@ -558,7 +558,7 @@ impl Drop for Storage {
                     tracing::error!("the storage writer panicked");
                 }
             }
-            Pump::Inline { writer, disk } => while !disk.is_paused() && writer.get_mut().step() {},
+            WriterMode::Inline { writer, disk } => while !disk.is_paused() && writer.get_mut().step() {},
         }
         // Callbacks and tails refer back to groups.
         self.queue.groups.write().clear();
@@ -568,14 +568,14 @@ impl Drop for Storage {
 /// A row of a state machine as `view` shows it.
 pub(crate) fn read_state_row(
     view: &dyn View,
-    space: Space,
+    space: Keyspace,
     kind: u8,
     key: &[u8],
 ) -> Result<Option<Bytes>, Error> {
     let key = space.key(&[&[kind], key].concat());
     let Some(row) = view.read(Table::State, &key)? else { return Ok(None) };
-    let value = unseal(&row).ok_or_else(|| {
-        Error::damaged(space.group, Table::State, format!("row {kind}"), "its checksum does not match")
+    let value = strip_checksum(&row).ok_or_else(|| {
+        Error::corruption(space.group, Table::State, format!("row {kind}"), "its checksum does not match")
     })?;
     Ok(Some(row.slice_ref(value)))
 }
@@ -592,11 +592,17 @@ fn discard_imports(engine: &dyn Engine) -> Result<(), Error> {
                 continue;
             }
             let group = GroupId(keys::leading_number(key).unwrap_or(0));
-            let generation = unseal(value).and_then(|value| Fields(value).u32()).ok_or_else(|| {
-                Error::damaged(group, Table::HardState, "the import marker", "its checksum does not match")
-            })?;
+            let generation =
+                strip_checksum(value).and_then(|value| Fields(value).u32()).ok_or_else(|| {
+                    Error::corruption(
+                        group,
+                        Table::HardState,
+                        "the import marker",
+                        "its checksum does not match",
+                    )
+                })?;
             tracing::info!(group = group.0, "discarding a snapshot import that was interrupted");
-            let space = Space { group, generation };
+            let space = Keyspace { group, generation };
             snapshot::discard(&mut set, space);
             spaces.push(space);
         }
@@ -634,8 +640,8 @@ mod tests {
         storage.remove_group(GroupId(16)).unwrap();
 
         let known = storage.queue.groups.read();
-        assert!(matches!(known.get(&GroupId(16)), Some(Known::Removed { generation: 0 })));
-        assert!(size_of::<Known>() <= 16);
+        assert!(matches!(known.get(&GroupId(16)), Some(GroupEntry::Removed { generation: 0 })));
+        assert!(size_of::<GroupEntry>() <= 16);
         drop(known);
         assert!(matches!(append(1), Err(Error::GroupRemoved(GroupId(16)))));
     }

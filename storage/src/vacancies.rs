@@ -14,9 +14,9 @@ const RANGES_MAX: usize = 4096;
 
 /// Disjoint, non-adjacent ranges, keyed by their start.
 #[derive(Debug, Default)]
-pub(crate) struct Vacancies(BTreeMap<u64, u64>);
+pub(crate) struct KnownGaps(BTreeMap<u64, u64>);
 
-impl Vacancies {
+impl KnownGaps {
     /// Records that these sequences are in no block.
     pub(crate) fn add(&mut self, range: Range<u64>) {
         if range.is_empty() {
@@ -44,7 +44,7 @@ impl Vacancies {
     }
 
     /// The gap that contains a sequence.
-    pub(crate) fn around(&self, seq: u64) -> Option<Range<u64>> {
+    pub(crate) fn containing(&self, seq: u64) -> Option<Range<u64>> {
         let (from, to) = self.0.range(..=seq).next_back()?;
         (*to > seq).then_some(*from..*to)
     }
@@ -65,20 +65,20 @@ mod tests {
 
     #[test]
     fn the_narrowest_gaps_are_evicted_when_there_are_too_many() {
-        let mut vacant = Vacancies::default();
+        let mut vacant = KnownGaps::default();
         vacant.add(0..1000);
         for at in 1..=RANGES_MAX as u64 {
             vacant.add(at * 2000..at * 2000 + 1 + at % 7);
         }
 
         assert_eq!(vacant.0.len(), RANGES_MAX / 2);
-        assert_eq!(vacant.around(500), Some(0..1000));
+        assert_eq!(vacant.containing(500), Some(0..1000));
     }
 
     proptest! {
         #[test]
         fn gaps_are_exactly_the_added_ranges(ranges in prop::collection::vec((0_u64..60, 0_u64..9), 0..20)) {
-            let mut vacant = Vacancies::default();
+            let mut vacant = KnownGaps::default();
             let mut expected = BTreeSet::new();
             for (start, width) in ranges {
                 vacant.add(start..start + width);
@@ -86,7 +86,7 @@ mod tests {
             }
 
             for seq in 0..80 {
-                let around = vacant.around(seq);
+                let around = vacant.containing(seq);
                 prop_assert_eq!(around.is_some(), expected.contains(&seq));
                 match around {
                     Some(range) => {

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::block_memory::BlockMemory;
+use crate::block_memory::BufferPool;
 use crate::error::Error;
 use crate::format::DirectoryLock;
 use crate::memory::MemoryDisk;
@@ -60,7 +60,7 @@ impl VerifiedStore {
         if let Some(gap) = gap {
             rocks::close_gap(&dir, &gap)?;
         }
-        let memory = Arc::<BlockMemory>::default();
+        let memory = Arc::<BufferPool>::default();
         let engine = Arc::new(RocksEngine::open(&dir, &options, &memory)?);
         Storage::start(engine, &options, memory, Some(lock), None)
     }

@@ -18,7 +18,7 @@ use levee_protocol::ids::GroupId;
 use crate::engine::{Durability, Engine, View, WriteSet};
 use crate::error::Error;
 use crate::keys::Table;
-use crate::sealed::{Fields, seal, unseal};
+use crate::sealed::{Fields, append_checksum, strip_checksum};
 use crate::writer::Work;
 
 /// The format version of a new store. Only [`Storage::require_format`](crate::Storage::require_format) raises
@@ -42,8 +42,8 @@ pub(crate) fn check_file(dir: &Path) -> Result<(), Error> {
 /// The version in the database, `None` in a new one. Refuses a newer format. Writes nothing.
 pub(crate) fn check_row(view: &dyn View) -> Result<Option<u32>, Error> {
     let Some(row) = view.read(Table::Node, ROW_KEY)? else { return Ok(None) };
-    let version = unseal(&row).and_then(|value| Fields(value).u32()).ok_or_else(|| {
-        Error::damaged(GroupId(0), Table::Node, "the format version", "its checksum does not match")
+    let version = strip_checksum(&row).and_then(|value| Fields(value).u32()).ok_or_else(|| {
+        Error::corruption(GroupId(0), Table::Node, "the format version", "its checksum does not match")
     })?;
     supported(version).map(Some)
 }
@@ -54,7 +54,7 @@ pub(crate) fn establish(engine: &dyn Engine, dir: Option<&Path>) -> Result<u32, 
         Some(version) if version >= FORMAT_INITIAL => version,
         _ => {
             let mut set = WriteSet::default();
-            set.put(Table::Node, ROW_KEY.to_vec(), seal(FORMAT_INITIAL.to_le_bytes().to_vec()));
+            set.put(Table::Node, ROW_KEY.to_vec(), append_checksum(FORMAT_INITIAL.to_le_bytes().to_vec()));
             engine.write(set, Durability::Synced)?;
             FORMAT_INITIAL
         }

@@ -20,11 +20,11 @@ use crate::error::Error;
 use crate::format::Probe;
 use crate::writer::Queue;
 
-const LOOK_INTERVAL: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// The number of polls for which a probe write may be outstanding.
-const LOOKS_MAX: u32 = 5;
+const POLLS_MAX: u32 = 5;
 
-const HANGS: &str =
+const HUNG_MESSAGE: &str =
     "the disk is not responding: neither a store write nor a probe write has returned for 30 seconds";
 
 /// Counts the write rounds of one thread. The value is odd while a round is in progress.
@@ -54,11 +54,11 @@ impl Watchdog {
         let hangs = Arc::new(AtomicBool::new(false));
         let found = Arc::clone(&hangs);
         let thread = Background::start("storage-watch", 1, move |ends: Receiver<()>| {
-            let mut watch = Watch::new(Arc::new(move || probe.ask()));
-            while ends.recv_timeout(LOOK_INTERVAL) != Err(RecvTimeoutError::Disconnected) {
-                if watch.finds_hanging([queue.writing.count(), queue.flushing.count()]) {
+            let mut watch = HangDetector::new(Arc::new(move || probe.write_and_sync()));
+            while ends.recv_timeout(POLL_INTERVAL) != Err(RecvTimeoutError::Disconnected) {
+                if watch.poll([queue.writing.count(), queue.flushing.count()]) {
                     found.store(true, Ordering::Release);
-                    queue.health.fail(HANGS);
+                    queue.health.fail(HUNG_MESSAGE);
                     // Otherwise threads waiting for queue capacity, including shared ones, would block
                     // forever.
                     queue.close();
@@ -77,36 +77,36 @@ impl Watchdog {
 }
 
 /// Performs a probe write and returns when the disk has responded.
-type Ask = Arc<dyn Fn() + Send + Sync>;
+type ProbeFn = Arc<dyn Fn() + Send + Sync>;
 
-struct Watch {
-    ask: Ask,
+struct HangDetector {
+    probe: ProbeFn,
     /// The round counters at the last poll.
     seen: [u64; 2],
     /// The outstanding probe write, and the number of polls it has been pending while a round was stuck.
-    asked: Option<(JoinHandle<()>, u32)>,
+    pending_probe: Option<(JoinHandle<()>, u32)>,
 }
 
-impl Watch {
-    fn new(ask: Ask) -> Self {
-        Self { ask, seen: [0; 2], asked: None }
+impl HangDetector {
+    fn new(ask: ProbeFn) -> Self {
+        Self { probe: ask, seen: [0; 2], pending_probe: None }
     }
 
     /// Polls once. Returns whether the disk is hung.
-    fn finds_hanging(&mut self, rounds: [u64; 2]) -> bool {
+    fn poll(&mut self, rounds: [u64; 2]) -> bool {
         let seen = std::mem::replace(&mut self.seen, rounds);
         let lasts = seen.iter().zip(&rounds).any(|(before, now)| before == now && now % 2 == 1);
-        match self.asked.take() {
+        match self.pending_probe.take() {
             Some((answer, looks)) if !answer.is_finished() => {
                 let looks = if lasts { looks + 1 } else { 0 };
-                self.asked = Some((answer, looks));
-                looks >= LOOKS_MAX
+                self.pending_probe = Some((answer, looks));
+                looks >= POLLS_MAX
             }
             _ if lasts => {
-                let ask = Arc::clone(&self.ask);
+                let ask = Arc::clone(&self.probe);
                 // If the spawn fails, the next poll retries.
                 let answer = Builder::new().name("storage-probe".into()).spawn(move || ask());
-                self.asked = answer.ok().map(|answer| (answer, 0));
+                self.pending_probe = answer.ok().map(|answer| (answer, 0));
                 false
             }
             _ => false,
@@ -124,13 +124,14 @@ mod tests {
     fn a_disk_is_hung_when_neither_a_write_nor_a_probe_returns() {
         let disk = Arc::new(Mutex::new(()));
         let asked = Arc::clone(&disk);
-        let ask: Ask = Arc::new(move || drop(asked.lock()));
+        let ask: ProbeFn = Arc::new(move || drop(asked.lock()));
         // Counts the polls until the hang is detected.
         let found = |answers: bool, rounds: &dyn Fn(u64) -> [u64; 2]| {
-            let mut watch = Watch::new(Arc::clone(&ask));
+            let mut watch = HangDetector::new(Arc::clone(&ask));
             (0..100).position(|look| {
-                let hangs = watch.finds_hanging(rounds(look));
-                while answers && watch.asked.as_ref().is_some_and(|(answer, _)| !answer.is_finished()) {
+                let hangs = watch.poll(rounds(look));
+                while answers && watch.pending_probe.as_ref().is_some_and(|(answer, _)| !answer.is_finished())
+                {
                     std::thread::yield_now();
                 }
                 hangs
@@ -142,7 +143,7 @@ mod tests {
         assert_eq!(found(false, &|_| [8, 0]), None, "no write is in progress");
         assert_eq!(found(false, &|look| [look / 4 * 2 + 1, 0]), None, "every round ends");
         // One poll sees the round start, and one starts the probe.
-        let hangs = Some(LOOKS_MAX as usize + 1);
+        let hangs = Some(POLLS_MAX as usize + 1);
         assert_eq!(found(false, &|_| [7, 0]), hangs);
         assert_eq!(found(false, &|_| [8, 1]), hangs);
     }

@@ -20,14 +20,14 @@ use levee_protocol::ids::GroupId;
 use parking_lot::{Condvar, Mutex, RwLock};
 
 use crate::batch::Batch;
-use crate::engine::{Durability, Engine, Keep, WriteSet};
+use crate::engine::{Durability, Engine, ValueDurability, WriteSet};
 use crate::entry_row::{EntryRow, kind};
 use crate::error::Error;
-use crate::group::{Group, Known, LogEntry, LogId, LostEnd, Sync, encode_log_id};
+use crate::group::{Group, GroupEntry, LogEntry, LogId, LostSuffix, Sync, encode_log_id};
 use crate::keys::{self, HardItem, Scope, Table};
 use crate::metrics;
-use crate::moments::{self, Moment, Moments};
-use crate::sealed::seal;
+use crate::moments::{self, Failpoint, FailpointSet};
+use crate::sealed::append_checksum;
 use crate::snapshot;
 use crate::watchdog::Rounds;
 
@@ -60,7 +60,7 @@ pub(crate) enum Work {
         to: u64,
     },
     /// Deletes the suffix of the log that a power failure lost.
-    LoseEnd(LostEnd),
+    DropLostSuffix(LostSuffix),
     /// Deletes the entries from `from` through `id` from the front of the log.
     Purge {
         from: u64,
@@ -85,7 +85,7 @@ pub(crate) enum Work {
     /// Writes the changes of cleaning: updated value pointers, or a repeated range tombstone.
     Moves(WriteSet),
     /// A barrier, which completes when all earlier jobs are written.
-    Nothing,
+    Barrier,
     /// Syncs the volatile values queued earlier. Used when there is no flusher thread.
     SyncValues,
     /// The import of `generation` becomes the group's data.
@@ -99,7 +99,7 @@ pub(crate) enum Work {
         node_row: Option<Vec<u8>>,
     },
     /// Deletes all data of the group but its vote, and records that in a node row.
-    StartOver {
+    Reset {
         vote: Vec<u8>,
         generation: u32,
         mark: Mark,
@@ -113,13 +113,13 @@ pub(crate) type Mark = (Vec<u8>, Vec<u8>);
 pub(crate) struct Queue {
     state: Mutex<QueueState>,
     work: Condvar,
-    room: Condvar,
+    capacity_freed: Condvar,
     bytes_max: usize,
     pub(crate) health: Health,
     /// The write rounds of the writer and flusher threads, for the watchdog.
     pub(crate) writing: Rounds,
     pub(crate) flushing: Rounds,
-    pub(crate) groups: RwLock<BTreeMap<GroupId, Known>>,
+    pub(crate) groups: RwLock<BTreeMap<GroupId, GroupEntry>>,
 }
 
 #[derive(Default)]
@@ -127,7 +127,7 @@ struct QueueState {
     jobs: VecDeque<Job>,
     bytes: usize,
     /// Ticket counters for FIFO order: capacity requests made, and requests granted.
-    asked: u64,
+    next_ticket: u64,
     served: u64,
     closed: bool,
 }
@@ -135,7 +135,7 @@ struct QueueState {
 impl QueueState {
     /// Whether `bytes` fit. A large job needs only half the queue to be free: some producers take capacity
     /// without waiting, so the queue may never be empty.
-    fn has_room(&self, bytes: usize, bytes_max: usize) -> bool {
+    fn has_capacity(&self, bytes: usize, bytes_max: usize) -> bool {
         self.bytes + bytes.min(bytes_max / 2) <= bytes_max
     }
 }
@@ -145,7 +145,7 @@ impl Queue {
         Self {
             state: Mutex::default(),
             work: Condvar::new(),
-            room: Condvar::new(),
+            capacity_freed: Condvar::new(),
             bytes_max,
             health: Health::default(),
             writing: Rounds::default(),
@@ -158,23 +158,24 @@ impl Queue {
     /// starved. The capacity is released when the job pushed with it is written.
     pub(crate) fn reserve(&self, bytes: usize) {
         let mut state = self.state.lock();
-        let turn = state.asked;
-        state.asked += 1;
-        while !state.closed && (state.served < turn || !state.has_room(bytes, self.bytes_max)) {
-            self.room.wait(&mut state);
+        let turn = state.next_ticket;
+        state.next_ticket += 1;
+        while !state.closed && (state.served < turn || !state.has_capacity(bytes, self.bytes_max)) {
+            self.capacity_freed.wait(&mut state);
         }
         state.served += 1;
         state.bytes += bytes;
-        if state.served < state.asked {
+        if state.served < state.next_ticket {
             // The next waiter may fit as well.
-            self.room.notify_all();
+            self.capacity_freed.notify_all();
         }
     }
 
     /// Reserves `bytes` if they fit and no other producer is waiting.
     pub(crate) fn try_reserve(&self, bytes: usize) -> bool {
         let mut state = self.state.lock();
-        let is_there = state.closed || (state.served == state.asked && state.has_room(bytes, self.bytes_max));
+        let is_there =
+            state.closed || (state.served == state.next_ticket && state.has_capacity(bytes, self.bytes_max));
         if is_there {
             state.bytes += bytes;
         }
@@ -184,7 +185,7 @@ impl Queue {
     /// Whether a reservation may block now.
     pub(crate) fn is_behind(&self) -> bool {
         let state = self.state.lock();
-        state.served < state.asked || !state.has_room(usize::MAX, self.bytes_max)
+        state.served < state.next_ticket || !state.has_capacity(usize::MAX, self.bytes_max)
     }
 
     /// Reserves capacity without waiting, even beyond the limit.
@@ -195,7 +196,7 @@ impl Queue {
     /// Releases reserved capacity.
     pub(crate) fn release(&self, bytes: usize) {
         self.state.lock().bytes -= bytes;
-        self.room.notify_all();
+        self.capacity_freed.notify_all();
     }
 
     /// Queues a job whose capacity was reserved. Never blocks. The job fails if the storage is closed.
@@ -230,15 +231,15 @@ impl Queue {
     pub(crate) fn push_rows(&self, batch: Batch, durability: Durability, done: Done) {
         let bytes = batch.bytes();
         self.reserve(bytes);
-        let committed = self.committed_news(&batch);
+        let committed = self.take_committed(&batch);
         let work = Work::Rows { batch, durability, committed };
         self.push(Job { group: None, work, bytes, done: Some(done) });
     }
 
     /// Takes the commit positions of the batch's groups that are not persisted yet.
-    fn committed_news(&self, batch: &Batch) -> Vec<(GroupId, LogId)> {
+    fn take_committed(&self, batch: &Batch) -> Vec<(GroupId, LogId)> {
         let groups = self.groups.read();
-        let known = batch.groups().into_iter().filter_map(|id| groups.get(&id).and_then(Known::live));
+        let known = batch.groups().into_iter().filter_map(|id| groups.get(&id).and_then(GroupEntry::live));
         known.filter_map(|group| Some((group.id, group.log.write().take_committed()?))).collect()
     }
 
@@ -246,7 +247,7 @@ impl Queue {
     pub(crate) fn close(&self) {
         self.state.lock().closed = true;
         self.work.notify_all();
-        self.room.notify_all();
+        self.capacity_freed.notify_all();
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -387,8 +388,7 @@ impl Writer {
     fn assemble(&self, batch: &mut Assembled, job: Job) {
         let refused = match &job.group {
             Some(group)
-                if group.is_removed()
-                    && !matches!(job.work, Work::Remove { .. } | Work::StartOver { .. }) =>
+                if group.is_removed() && !matches!(job.work, Work::Remove { .. } | Work::Reset { .. }) =>
             {
                 Some(Error::GroupRemoved(group.id))
             }
@@ -415,49 +415,54 @@ impl Writer {
                     outcome.effect = Effect::Appended { last: last.id.index, epoch, bytes };
                 }
                 let keep = match group.sync() {
-                    Sync::Always => Keep::WithItsWrite,
-                    Sync::Never => Keep::Volatile,
+                    Sync::Always => ValueDurability::Durable,
+                    Sync::Never => ValueDurability::Volatile,
                 };
                 for entry in entries {
                     set.put(Table::Entries, keys::entry(group.id, entry.id.index), EntryRow::encode(&entry));
                     if entry.kind == kind::BLOCK {
-                        set.put_kept(Table::Blocks, space.numbered(entry.id.index), entry.payload, keep);
+                        set.put_with_durability(
+                            Table::Blocks,
+                            space.numbered(entry.id.index),
+                            entry.payload,
+                            keep,
+                        );
                     }
                 }
                 put_committed(set, group.id, committed);
                 put_mark(set, mark);
                 batch.appends = true;
-                batch.moments.add(Moment::AppendSynced);
+                batch.failpoints.add(Failpoint::AppendSynced);
                 batch.sync |= group.sync() == Sync::Always;
             }
             (Work::Vote { vote, mark }, Some(group)) => {
                 put_mark(set, mark);
-                set.put(Table::HardState, keys::hard_state(group.id, HardItem::Vote), seal(vote));
-                batch.moments.add(Moment::VoteSynced);
+                set.put(Table::HardState, keys::hard_state(group.id, HardItem::Vote), append_checksum(vote));
+                batch.failpoints.add(Failpoint::VoteSynced);
                 batch.sync = true;
             }
             (Work::Truncate { from, to }, Some(group)) => {
                 truncate(set, group, from, to);
-                batch.moments.add(Moment::Truncated);
+                batch.failpoints.add(Failpoint::Truncated);
             }
-            (Work::LoseEnd(LostEnd { from, to, committed }), Some(group)) => {
+            (Work::DropLostSuffix(LostSuffix { from, to, committed }), Some(group)) => {
                 truncate(set, group, from, to);
                 // These indexes will be reused for other entries, which the commit row must not cover.
                 match committed {
                     Some(_) => put_committed(set, group.id, committed),
                     None => set.delete(Table::HardState, keys::hard_state(group.id, HardItem::Committed)),
                 }
-                batch.moments.add(Moment::Truncated);
+                batch.failpoints.add(Failpoint::Truncated);
             }
             (Work::Purge { from, id }, Some(group)) => {
                 set.put(Table::HardState, keys::hard_state(group.id, HardItem::Purged), encode_log_id(id));
                 set.delete_numbered(Table::Entries, from, id.index + 1, |index| keys::entry(group.id, index));
-                batch.moments.add(Moment::LogPurged);
+                batch.failpoints.add(Failpoint::LogPurged);
             }
             (Work::Rows { batch: rows, durability, committed }, _) => {
                 let groups = self.queue.groups.read();
-                let live = |id| groups.get(&id).and_then(Known::live);
-                if let Some(stale) = rows.outdated(|id| live(id).map(|group| group.space())) {
+                let live = |id| groups.get(&id).and_then(GroupEntry::live);
+                if let Some(stale) = rows.stale_group(|id| live(id).map(|group| group.space())) {
                     let what = "a snapshot replaced the data that these rows were derived from".to_owned();
                     return Err(Error::OutOfOrder { group: stale, what });
                 }
@@ -468,25 +473,25 @@ impl Writer {
                 }
                 let hooks = rows.resolve(set, |id| live(id).map(|group| group.space()));
                 outcome.effect = Effect::Written(hooks);
-                batch.moments.add(Moment::RowsWritten);
+                batch.failpoints.add(Failpoint::RowsWritten);
                 batch.sync |= durability == Durability::Synced;
             }
             (Work::NodeRow { key, value }, _) => {
-                set.put(Table::Node, key, seal(value));
+                set.put(Table::Node, key, append_checksum(value));
                 batch.sync = true;
             }
             (Work::HardRow { item, value }, Some(group)) => {
                 if item == HardItem::Importing {
-                    batch.moments.add(Moment::ImportWritten);
+                    batch.failpoints.add(Failpoint::ImportWritten);
                 }
-                set.put(Table::HardState, keys::hard_state(group.id, item), seal(value));
+                set.put(Table::HardState, keys::hard_state(group.id, item), append_checksum(value));
             }
             (Work::Raw(rows), _) => {
-                batch.moments.add(Moment::ImportWritten);
+                batch.failpoints.add(Failpoint::ImportWritten);
                 set.extend(rows);
             }
             (Work::Moves(rows), _) => set.extend(rows),
-            (Work::Nothing, _) => {}
+            (Work::Barrier, _) => {}
             (Work::SyncValues, _) => self.engine.sync_values()?,
             (Work::Install { generation, applied, mark }, Some(group)) => {
                 // Built in a separate set, because it reads and may fail halfway.
@@ -496,7 +501,7 @@ impl Writer {
                     snapshot::install(self.engine.as_ref(), &mut installed, group, generation, applied)?;
                 set.extend(installed);
                 outcome.effect = Effect::Installed { generation, applied, cut };
-                batch.moments.add(Moment::Installed);
+                batch.failpoints.add(Failpoint::Installed);
                 batch.sync = true;
             }
             (Work::Remove { node_row }, Some(group)) => {
@@ -504,16 +509,20 @@ impl Writer {
                 if let Some(key) = node_row {
                     set.delete(Table::Node, key);
                 }
-                batch.moments.add(Moment::GroupRemoved);
+                batch.failpoints.add(Failpoint::GroupRemoved);
                 batch.sync = true;
             }
-            (Work::StartOver { vote, generation, mark }, Some(group)) => {
+            (Work::Reset { vote, generation, mark }, Some(group)) => {
                 delete_all(set, group.id);
                 let generation = generation.to_le_bytes().to_vec();
-                set.put(Table::HardState, keys::hard_state(group.id, HardItem::Vote), seal(vote));
-                set.put(Table::HardState, keys::hard_state(group.id, HardItem::Generation), seal(generation));
+                set.put(Table::HardState, keys::hard_state(group.id, HardItem::Vote), append_checksum(vote));
+                set.put(
+                    Table::HardState,
+                    keys::hard_state(group.id, HardItem::Generation),
+                    append_checksum(generation),
+                );
                 put_mark(set, Some(mark));
-                batch.moments.add(Moment::GroupRemoved);
+                batch.failpoints.add(Failpoint::GroupRemoved);
                 batch.sync = true;
             }
             (_, None) => unreachable!("jobs about a log name their group"),
@@ -538,7 +547,7 @@ impl Writer {
         });
         self.written_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         let result = result.map_err(|error| self.failed(error));
-        batch.moments.reached();
+        batch.failpoints.reached();
         let room = batch.outcomes.iter().map(|outcome| outcome.bytes).sum();
         for outcome in batch.outcomes {
             let result = match (outcome.refused, &result) {
@@ -554,12 +563,12 @@ impl Writer {
             }
         }
         if batch.appends {
-            moments::reached(Moment::AppendAnswered);
+            moments::reached(Failpoint::AppendAcknowledged);
         }
         self.queue.release(room);
         if result.is_ok()
             && durability == Durability::Synced
-            && let Err(error) = self.engine.note_synced()
+            && let Err(error) = self.engine.advance_sync_mark()
         {
             self.failed(error);
         }
@@ -628,7 +637,7 @@ fn put_committed(set: &mut WriteSet, group: GroupId, committed: Option<LogId>) {
 
 fn put_mark(set: &mut WriteSet, mark: Option<Mark>) {
     if let Some((key, value)) = mark {
-        set.put(Table::Node, key, seal(value));
+        set.put(Table::Node, key, append_checksum(value));
     }
 }
 
@@ -639,7 +648,7 @@ struct Assembled {
     /// Whether log entries are in the set.
     appends: bool,
     /// The failpoints that writing this batch reaches.
-    moments: Moments,
+    failpoints: FailpointSet,
     outcomes: Vec<Outcome>,
 }
 
@@ -656,7 +665,7 @@ enum Effect {
     None,
     Appended { last: u64, epoch: u64, bytes: usize },
     Written(Vec<Box<dyn FnOnce() + Send>>),
-    Installed { generation: u32, applied: LogId, cut: snapshot::LogCut },
+    Installed { generation: u32, applied: LogId, cut: snapshot::LogTrim },
 }
 
 pub(crate) fn closed() -> Error {
@@ -680,7 +689,7 @@ mod tests {
                     served.lock().push(bytes);
                     queue.release(bytes);
                 });
-                while queue.state.lock().asked < asked {
+                while queue.state.lock().next_ticket < asked {
                     std::thread::yield_now();
                 }
             }
@@ -698,7 +707,7 @@ mod tests {
 
         let overtakes = std::thread::scope(|threads| {
             threads.spawn(|| queue.reserve(1000));
-            while queue.state.lock().asked < 1 {
+            while queue.state.lock().next_ticket < 1 {
                 std::thread::yield_now();
             }
             let overtakes = queue.try_reserve(10);

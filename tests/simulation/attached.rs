@@ -145,7 +145,7 @@ impl Attached {
                 Breakage::AnswersAreEarly => Reader { stored: u64::MAX, ..reader.clone() },
                 _ => reader.clone(),
             };
-            if let Some(answer) = attachment.answer(&known) {
+            if let Some(answer) = attachment.flow_reply(&known) {
                 let upto = HeaderBlock(&answer.header).get_str("Nats-Last-Stream");
                 let upto = upto.and_then(|text| text.parse().ok()).map_or(Seq::NONE, Seq);
                 self.world.trace.note(format_args!("{} is answered: {upto} is stored", self.consumer));
@@ -179,7 +179,7 @@ impl Attached {
                 Parcel::Confirmed | Parcel::Fast(_) => {}
             }
         }
-        (!attachment.is_silent(now)).then_some(())
+        (!attachment.has_timed_out(now)).then_some(())
     }
 
     /// The number of a delivery as it is expected, if this is to be a reader that overlooks gaps.

@@ -68,7 +68,9 @@ pub(crate) async fn propose(
                 Told::Nothing
             }
         },
-        Ok(Err(ProposeError::NotLeader { .. } | ProposeError::Full | ProposeError::NoRoom)) => Told::NotTaken,
+        Ok(Err(ProposeError::NotLeader { .. } | ProposeError::Full | ProposeError::NoSpace)) => {
+            Told::NotTaken
+        }
         Ok(Err(ProposeError::Unknown { .. } | ProposeError::Stopped)) | Err(_) => Told::Nothing,
     }
 }

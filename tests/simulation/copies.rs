@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use levee_broker_core::mirror::{Ask, Copied, Copier, Puller, server};
+use levee_broker_core::mirror::{Copied, Copier, FetchMode, Puller, server};
 use levee_broker_core::stream::{PublishReply, Reply};
 use levee_protocol::ids::Seq;
 use levee_protocol::mirror::{FetchAnswer, FetchRequest, Reader as Asking};
@@ -88,15 +88,15 @@ impl Reader {
             let answer = match ahead.take() {
                 Some(answer) => answer,
                 None => {
-                    let request = self.ask(Ask::Wait(WAIT_MS));
+                    let request = self.ask(FetchMode::Wait(WAIT_MS));
                     link.fetch(request).await
                 }
             };
             let stored = if answer.elsewhere || answer.refusal().is_some() {
                 Err(NotStored)
             } else {
-                self.puller.on_answer(&answer, self.leader.world.now(&self.leader.host));
-                let request = (answer.through < answer.last_seq).then(|| self.ask(Ask::AtOnce));
+                self.puller.on_response(&answer, self.leader.world.now(&self.leader.host));
+                let request = (answer.through < answer.last_seq).then(|| self.ask(FetchMode::Immediate));
                 let store = self.store(&answer, is_attached);
                 match request {
                     Some(request) => {
@@ -118,7 +118,7 @@ impl Reader {
         }
     }
 
-    fn ask(&mut self, how: Ask) -> FetchRequest {
+    fn ask(&mut self, how: FetchMode) -> FetchRequest {
         let Leader { world, host, stream, .. } = &*self.leader;
         let has = stream.replica.read(|machine, _| machine.source(self.copier.key()));
         let reader = Asking {
@@ -128,7 +128,7 @@ impl Reader {
             identity: has.identity,
             ..Asking::default()
         };
-        FetchRequest { reader: Some(reader), ..self.puller.ask(how, world.now(host)) }
+        FetchRequest { reader: Some(reader), ..self.puller.next_request(how, world.now(host)) }
     }
 
     async fn store(&mut self, answer: &FetchAnswer, is_attached: bool) -> Result<(), NotStored> {
@@ -195,7 +195,7 @@ async fn answer(world: &Arc<World>, origin: Which, mut request: FetchRequest) ->
         let now = world.now(&host);
         world.oracles[&origin].polls(Expiry { now, max_age: max_age.unwrap_or_default() });
         let mut answer =
-            replica.read(|machine, view| server::answer_at(machine, view, &request, now)).ok()?;
+            replica.read(|machine, view| server::respond_at(machine, view, &request, now)).ok()?;
         answer.from = *began.get_or_insert(answer.from);
         if !answer.seqs.is_empty() || tokio::time::Instant::now() >= until {
             if world.plan.breakage == Breakage::OriginForgets && answer.seqs.len() > 1 {

@@ -495,7 +495,7 @@ impl Deliveries {
 impl Book {
     /// Its life begins: nothing is known of what was before.
     fn begins(&mut self, ledger: &Ledger) -> Result<(), String> {
-        let marks = ledger.marks();
+        let marks = ledger.ack_state();
         let position = (0, self.start.previous());
         (self.log.delivered, self.log.floor) = (position, position);
         let delivered = (marks.delivered().consumer, marks.delivered().stream);
@@ -594,7 +594,7 @@ impl Book {
 
     /// Holds the ledger against what the log said so far.
     fn compare(&mut self, ledger: &Ledger, model: &Model, expiry: Expiry) -> Result<(), String> {
-        let marks = ledger.marks();
+        let marks = ledger.ack_state();
         let delivered = (marks.delivered().consumer, marks.delivered().stream);
         let floor = (marks.floor().consumer, marks.floor().stream);
         let before = std::mem::replace(&mut self.log.delivered, delivered);

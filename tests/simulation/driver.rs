@@ -11,7 +11,7 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use levee_broker::consumer::progress::haste;
 use levee_broker_core::consumer::{
-    AckOutcome, Advisory, Attention, Closed, Confirm, Delivery, Dispatch, Ledger, Notice, Posted, Step,
+    AckOutcome, Advisory, Closed, Confirm, DeadLetterResult, Delivery, Dispatch, Ledger, Notice, Step, WakeOn,
 };
 use levee_broker_core::stream::{Event, ReadFailed, StreamMachine};
 use levee_protocol::api::{AckKind, AckReply, PullRequest};
@@ -43,7 +43,7 @@ pub(crate) struct Driver {
     inbox: Mutex<Inbox>,
     wake: Notify,
     dispatch: Mutex<Dispatch>,
-    attention: Mutex<Attention>,
+    attention: Mutex<WakeOn>,
     /// The incarnation that it has heard of.
     heard: AtomicU64,
     /// Until when it is paused, as far as it has heard.
@@ -97,7 +97,7 @@ enum Turn {
 struct Outcome {
     seq: Seq,
     incarnation: u64,
-    posted: Posted,
+    posted: DeadLetterResult,
 }
 
 impl Driver {
@@ -131,7 +131,7 @@ impl Driver {
             inbox: Mutex::default(),
             wake: Notify::new(),
             dispatch: Mutex::new(dispatch),
-            attention: Mutex::new(Attention::All),
+            attention: Mutex::new(WakeOn::All),
             paused: Mutex::new(paused),
         }))
     }
@@ -150,7 +150,7 @@ impl Driver {
     /// an open one, and for nothing else.
     pub(crate) fn on_stream_events(&self, events: &[Event]) {
         let attention = *self.attention.lock();
-        if attention == Attention::None {
+        if attention == WakeOn::None {
             return;
         }
         let mut wakes = false;
@@ -160,7 +160,7 @@ impl Driver {
                     wakes |= self.dispatch.lock().open().any(|seq| (*first..=*last).contains(&seq));
                     self.inbox.lock().events.push(event.clone());
                 }
-                Event::Appended { first, last } if attention == Attention::All => {
+                Event::Appended { first, last } if attention == WakeOn::All => {
                     let mut inbox = self.inbox.lock();
                     if inbox.first_match.is_none() {
                         inbox.first_match = self.first_match(*first, *last);
@@ -214,7 +214,7 @@ impl Driver {
         let mut dispatch = self.dispatch.lock();
         self.leader.stream.replica.read(|machine, view| {
             let is_logged = |ledger: &Ledger| {
-                ledger.incarnation() == dispatch.incarnation() && ledger.marks().num_unacked() == 0
+                ledger.incarnation() == dispatch.incarnation() && ledger.ack_state().num_unacked() == 0
             };
             machine.consumer(&self.name).is_some_and(is_logged)
                 && dispatch.num_ack_pending() == 0
@@ -229,7 +229,7 @@ impl Driver {
             let mut interest = driver.leader.world.post.interest();
             let mut letters = FuturesUnordered::<BoxFuture<'static, Outcome>>::new();
             loop {
-                *driver.attention.lock() = Attention::All;
+                *driver.attention.lock() = WakeOn::All;
                 let inbox = std::mem::take(&mut *driver.inbox.lock());
                 let is_broken = driver.leader.world.oracle.violation().is_some();
                 if inbox.ended || is_broken || !driver.leader.is_alive() {
@@ -353,15 +353,15 @@ impl Driver {
                     // No consumer of a run has a threshold.
                     Step::Inactive => {}
                     // It goes on looking when others had their turn.
-                    Step::Sleep(_) if dispatch.searches_on() => return Ok(Turn::More),
+                    Step::Sleep(_) if dispatch.has_yielded() => return Ok(Turn::More),
                     Step::Sleep(until) => {
                         let waiting = dispatch.num_waiting();
                         if waiting > 0 && paused.is_none() {
                             let pending = dispatch.num_pending(machine, view)?;
                             world.oracle.sleeps(self.number(), pending);
                         }
-                        dispatch.listens();
-                        *self.attention.lock() = dispatch.attention();
+                        dispatch.start_listening();
+                        *self.attention.lock() = dispatch.wake_on();
                         return Ok(Turn::Sleep(until));
                     }
                 }
@@ -451,7 +451,7 @@ impl Driver {
                 confirmations.push(Confirmation { consumer, incarnation, seq, to });
             }
             Confirm::Now => world.post.send(&to, Parcel::Confirmed),
-            Confirm::No | Confirm::Nobody => {}
+            Confirm::No | Confirm::NoResponders => {}
         }
     }
 

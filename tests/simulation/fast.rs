@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use levee_broker_core::stream::fast::Said;
+use levee_broker_core::stream::fast::FastResponse;
 use levee_protocol::api::fast_batch::Gap;
 use levee_protocol::ids::Seq;
 use parking_lot::Mutex;
@@ -52,20 +52,20 @@ struct Batch {
 
 impl Told {
     /// A leader says something about a batch.
-    pub(crate) fn said(&self, id: &Bytes, said: &Said) {
+    pub(crate) fn said(&self, id: &Bytes, said: &FastResponse) {
         let mut batches = self.0.lock();
         let batch = batches.get_mut(id).expect("a batch is begun before something is said of it");
         match said {
-            Said::Ack { seq, .. } => batch.acked = batch.acked.max(*seq),
-            Said::Gap { expected, seq } => batch.missing.extend(*expected..*seq),
-            Said::Error { seq, .. } => drop(batch.missing.insert(*seq)),
+            FastResponse::Ack { seq, .. } => batch.acked = batch.acked.max(*seq),
+            FastResponse::Gap { expected, seq } => batch.missing.extend(*expected..*seq),
+            FastResponse::Error { seq, .. } => drop(batch.missing.insert(*seq)),
             // What was stored before is there by another batch.
-            Said::Ended { count, duplicate: true, .. } => batch.acked = *count,
-            Said::Ended { seq, count, .. } => {
+            FastResponse::Ended { count, duplicate: true, .. } => batch.acked = *count,
+            FastResponse::Ended { seq, count, .. } => {
                 batch.acked = *count;
                 batch.ended = Some((*count, *seq));
             }
-            Said::Refused(_) => {}
+            FastResponse::Refused(_) => {}
         }
     }
 }
@@ -217,12 +217,14 @@ impl Sending<'_> {
         let began = Instant::now();
         while !is_enough(self) {
             match tokio::time::timeout(PING_AFTER, self.inbox.recv()).await {
-                Ok(Some(Parcel::Fast(Said::Ack { seq, msgs }))) => {
+                Ok(Some(Parcel::Fast(FastResponse::Ack { seq, msgs }))) => {
                     self.acked = self.acked.max(Some(seq));
                     self.flow = u64::from(msgs);
                 }
-                Ok(Some(Parcel::Fast(Said::Ended { count, .. }))) => return Some(Ended::After(count)),
-                Ok(Some(Parcel::Fast(Said::Refused(_))) | None) => return Some(Ended::Unknown),
+                Ok(Some(Parcel::Fast(FastResponse::Ended { count, .. }))) => {
+                    return Some(Ended::After(count));
+                }
+                Ok(Some(Parcel::Fast(FastResponse::Refused(_))) | None) => return Some(Ended::Unknown),
                 Ok(Some(_)) => {}
                 Err(_) if self.gives_up.is_some_and(|patience| began.elapsed() > patience) => {
                     return Some(Ended::Unknown);

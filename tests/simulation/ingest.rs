@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use levee_broker_core::stream::fast::{FastBatches, Said, Ticket};
+use levee_broker_core::stream::fast::{FastBatches, FastResponse, Ticket};
 use levee_broker_core::stream::{PublishReply, Reply};
 use levee_protocol::api::ApiError;
 use levee_protocol::api::fast_batch::FastReply;
@@ -168,7 +168,7 @@ impl Composer {
                 }
                 Err(_) => return self.batches.abandon(),
             },
-            Err(ProposeError::NoRoom) => refused(proposed, &ApiError::insufficient_resources()),
+            Err(ProposeError::NoSpace) => refused(proposed, &ApiError::insufficient_resources()),
             Err(ProposeError::Full) => refused(proposed, &ApiError::too_many_requests()),
             Err(_) => return self.batches.abandon(),
         };
@@ -183,7 +183,7 @@ impl Composer {
         self.say(reply, said);
     }
 
-    fn say(&self, reply: &Bytes, said: Vec<Said>) {
+    fn say(&self, reply: &Bytes, said: Vec<FastResponse>) {
         let world = &self.leader.world;
         let inbox = reply.slice(..reply.iter().position(|byte| *byte == b'.').unwrap_or(reply.len()));
         for said in said {

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use levee_broker_core::consumer::{DeadLetter, Posted};
+use levee_broker_core::consumer::{DeadLetter, DeadLetterResult};
 use levee_broker_core::stream::{PublishReply, Reply};
 use levee_protocol::command::StreamCommand;
 use levee_protocol::record::BlockBuilder;
@@ -19,16 +19,16 @@ pub(crate) const SUBJECT: &str = "dead.letters";
 const PATIENCE: Duration = Duration::from_secs(5);
 
 /// Publishes one.
-pub(crate) async fn publish(world: &World, letter: &DeadLetter) -> Posted {
+pub(crate) async fn publish(world: &World, letter: &DeadLetter) -> DeadLetterResult {
     if world.plan.breakage == Breakage::LettersAreLost {
-        return Posted::Stored;
+        return DeadLetterResult::Stored;
     }
     let Some(there) = world.post.fate() else {
         tokio::time::sleep(PATIENCE).await;
-        return Posted::Failed;
+        return DeadLetterResult::Failed;
     };
     tokio::time::sleep(there).await;
-    let Some((host, process)) = world.leading(Which::Dead) else { return Posted::Failed };
+    let Some((host, process)) = world.leading(Which::Dead) else { return DeadLetterResult::Failed };
     let command = |now| {
         let mut block = BlockBuilder::default();
         block.push(&letter.subject, &letter.header, &letter.payload);
@@ -36,14 +36,14 @@ pub(crate) async fn publish(world: &World, letter: &DeadLetter) -> Posted {
     };
     let told = propose(world, &host, process.stream(Which::Dead), command, PATIENCE).await;
     // The answer may be lost although the letter is stored.
-    let Some(back) = world.post.fate() else { return Posted::Failed };
+    let Some(back) = world.post.fate() else { return DeadLetterResult::Failed };
     tokio::time::sleep(back).await;
-    let Told::Answer(reply) = told else { return Posted::Failed };
+    let Told::Answer(reply) = told else { return DeadLetterResult::Failed };
     match *reply {
         Reply::Publish(replies) => match replies.as_slice() {
-            [PublishReply::Stored { .. } | PublishReply::Duplicate { .. }] => Posted::Stored,
-            _ => Posted::Failed,
+            [PublishReply::Stored { .. } | PublishReply::Duplicate { .. }] => DeadLetterResult::Stored,
+            _ => DeadLetterResult::Failed,
         },
-        _ => Posted::Failed,
+        _ => DeadLetterResult::Failed,
     }
 }

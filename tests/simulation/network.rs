@@ -10,7 +10,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use levee_protocol::ids::NodeId;
-use levee_raft::transport::{Answer, Frame, Lane, Receiver, TransportError};
+use levee_raft::transport::{Frame, Lane, Receiver, ResponseFuture, TransportError};
 use levee_raft::{LocalTransport, Transport};
 use parking_lot::Mutex;
 
@@ -104,7 +104,7 @@ impl Transport for BadTransport {
         self.inner.start(receiver);
     }
 
-    fn call(&self, to: NodeId, lane: Lane, frame: Frame) -> Answer {
+    fn call(&self, to: NodeId, lane: Lane, frame: Frame) -> ResponseFuture {
         if self.dead.load(Ordering::Relaxed) {
             return Box::pin(std::future::ready(Err(TransportError::Disconnected)));
         }

@@ -20,7 +20,7 @@ use levee_broker::sinks::StreamServices;
 use levee_broker::stream::quota::Quota;
 use levee_protocol::api::ServerLimits;
 use levee_protocol::ids::{AccountName, GroupId, NodeId};
-use levee_raft::{Birth, Groups};
+use levee_raft::{Groups, JoinMode};
 use levee_storage::{Storage, Sync};
 
 use crate::trace::Trace;
@@ -51,7 +51,7 @@ impl Node {
         jetstream.router().attach_services(Arc::new(Alive(Arc::downgrade(&services))));
         jetstream.attach_groups(Arc::clone(groups));
         let machine = Box::new(Machine::new(Arc::clone(jetstream.meta())));
-        let group = groups.open(GroupId::META, Sync::Always, machine, Birth::Founding(voters)).await?;
+        let group = groups.open(GroupId::META, Sync::Always, machine, JoinMode::Bootstrap(voters)).await?;
         jetstream.meta().attach(group);
         let tasks = Scope::default();
         tasks.spawn("reconcile streams", reconcile::run(Arc::clone(&jetstream)));

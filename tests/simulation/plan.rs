@@ -204,7 +204,7 @@ impl Plan {
                 election_min: if quick { millis(250) } else { millis(600) },
                 election_max: if quick { millis(400) } else { millis(900) },
                 group_heartbeat: if quick { millis(500) } else { millis(5000) },
-                majority_lost_after: if quick { millis(900) } else { millis(1800) },
+                quorum_lost_after: if quick { millis(900) } else { millis(1800) },
                 append_timeout: chance.pick(&[millis(500), Duration::from_secs(3), Duration::from_secs(15)]),
                 checkpoint_after: chance.pick(&[millis(50), millis(200), millis(1000)]),
                 checkpoint_bytes: chance.pick(&[4 << 10, 16 << 20]),
@@ -265,7 +265,7 @@ impl Plan {
         self.counted = chance.pick(&[-1, 1, 5]);
         let drowsy = [Duration::from_millis(40), Duration::from_millis(400), Duration::from_secs(3)];
         if chance.percent(60) {
-            self.raft.rest_after = chance.pick(&drowsy);
+            self.raft.quiesce_after = chance.pick(&drowsy);
         }
         // The product works on other threads, too, and waits on this one for some writes.
         self.serves = chance.percent(70) && !self.repeats_exactly && self.breakage == Breakage::None;

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use levee_broker_core::stream::fast::Said;
+use levee_broker_core::stream::fast::FastResponse;
 use levee_protocol::record::Record;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
@@ -41,7 +41,7 @@ pub(crate) enum Parcel {
     /// An ack is confirmed.
     Confirmed,
     /// What is said about a fast batch.
-    Fast(Said),
+    Fast(FastResponse),
 }
 
 /// The way to a subscription: what is to arrive, and when at the earliest.

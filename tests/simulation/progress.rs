@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use levee_broker::consumer::progress::is_there;
+use levee_broker::consumer::progress::stream_existed;
 use levee_protocol::command::{ConsumerProgress, Progress, StreamCommand};
 use levee_protocol::ids::{ConsumerName, Seq};
 use levee_raft::Outbox;
@@ -33,7 +33,7 @@ pub(crate) async fn run(leader: Arc<Leader>) {
         StreamCommand::Progress(progress).encode().into_bytes()
     };
     let confirm = |confirmations: Vec<Confirmation>, reply| {
-        if is_there(reply) {
+        if stream_existed(reply) {
             confirm(&leader, &confirmations);
         }
     };

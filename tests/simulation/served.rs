@@ -119,7 +119,8 @@ pub(crate) async fn publisher(world: Arc<World>, number: u64) {
 
 /// Publishes a message once, as a client that is connected to some node. Only one that leads can take it.
 async fn publish(world: &World, chance: &mut Chance, word: &str, header: &str) -> Answer {
-    let leads = |process: &Process| process.jetstream().is_some_and(|node| node.led(STREAM).is_some());
+    let leads =
+        |process: &Process| process.jetstream().is_some_and(|node| node.local_leader(STREAM).is_some());
     let Some((host, process)) = world.target_where(leads, chance) else { return Answer::NotStored };
     let Some(router) = process.jetstream().map(|node| Arc::clone(node.router())) else {
         return Answer::NotStored;
@@ -182,13 +183,17 @@ pub(crate) async fn reader(world: Arc<World>, number: u64) {
 
 /// The node that was asked and the sequence that it returned. `None` if the get was refused or not answered in time.
 async fn get_last(world: &World, chance: &mut Chance) -> Option<(NodeId, Seq)> {
-    let leads = |process: &Process| process.jetstream().is_some_and(|node| node.led(STREAM).is_some());
+    let leads =
+        |process: &Process| process.jetstream().is_some_and(|node| node.local_leader(STREAM).is_some());
     // The process is not kept while the get waits; see `publish`.
     let (node, mut inbox) = {
         let (host, process) = world.target_where(leads, chance)?;
         let jetstream = process.jetstream()?;
         if world.plan.breakage == Breakage::LeaderReadsAlone {
-            return Some((host.id, jetstream.led(STREAM)?.replica.read(|machine, _| machine.last_seq())));
+            return Some((
+                host.id,
+                jetstream.local_leader(STREAM)?.replica.read(|machine, _| machine.last_seq()),
+            ));
         }
         let (account, reply) = (AccountName::global(), format!("_INBOX.get.{}", chance.draw()));
         let inbox = Inbox::subscribe(jetstream.router(), &account, reply.as_bytes(), 1 << 20);
@@ -220,7 +225,7 @@ async fn get_last(world: &World, chance: &mut Chance) -> Option<(NodeId, Seq)> {
 pub(crate) async fn nudge(world: &World) {
     loop {
         for node in nodes(world) {
-            let Some(led) = node.led(STREAM) else { continue };
+            let Some(led) = node.local_leader(STREAM) else { continue };
             let now = led.replica.now(node.clock());
             if led.replica.propose(&StreamCommand::Tick { now }).await.is_ok() {
                 return;
@@ -232,7 +237,7 @@ pub(crate) async fn nudge(world: &World) {
 
 /// A node that believes it leads the stream.
 pub(crate) fn leader(world: &World) -> Option<NodeId> {
-    nodes(world).iter().find(|node| node.led(STREAM).is_some()).map(|node| node.node())
+    nodes(world).iter().find(|node| node.local_leader(STREAM).is_some()).map(|node| node.node())
 }
 
 /// Whether one node leads the stream, all have applied the same, and all know what meta has decided.
@@ -242,7 +247,7 @@ pub(crate) fn is_at_rest(world: &World) -> bool {
     let applied: Option<BTreeSet<u64>> = nodes.iter().map(applied).collect();
     nodes.len() == world.hosts.len()
         && nodes.iter().all(|node| has_caught_up(node))
-        && nodes.iter().filter(|node| node.led(STREAM).is_some()).count() == 1
+        && nodes.iter().filter(|node| node.local_leader(STREAM).is_some()).count() == 1
         && applied.is_some_and(|applied| applied.len() == 1)
 }
 

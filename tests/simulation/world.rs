@@ -8,7 +8,7 @@ use std::time::Duration;
 use levee_broker::jetstream::JetStream;
 use levee_protocol::ids::NodeId;
 use levee_protocol::time::{Nanos, Timestamp};
-use levee_raft::{Birth, Groups, LocalNetwork, Transport};
+use levee_raft::{Groups, JoinMode, LocalNetwork, Transport};
 use levee_storage::{MemoryDisk, Options, Storage, Sync};
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
@@ -266,7 +266,7 @@ impl World {
         let way: Arc<dyn Transport> = Arc::<BadTransport>::clone(&transport);
         let groups = Groups::new(host.id, Arc::clone(&storage), way, self.plan.raft.clone());
         let sync = if self.plan.breakage == Breakage::AckBeforeSync { Sync::Never } else { Sync::Always };
-        let birth = if incarnation == 1 { Birth::Founding(self.voters()) } else { Birth::Existing };
+        let birth = if incarnation == 1 { JoinMode::Bootstrap(self.voters()) } else { JoinMode::Existing };
         let mut streams = BTreeMap::new();
         for (which, oracle) in &self.oracles {
             let chance =

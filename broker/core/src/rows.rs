@@ -147,7 +147,7 @@ impl<'a> RowReader<'a> {
     }
 
     pub(crate) fn bytes<const N: usize>(&mut self) -> Result<[u8; N], Undecodable> {
-        let (head, rest) = self.rest.split_first_chunk::<N>().ok_or_else(|| self.damaged())?;
+        let (head, rest) = self.rest.split_first_chunk::<N>().ok_or_else(|| self.corrupt())?;
         self.rest = rest;
         Ok(*head)
     }
@@ -155,7 +155,7 @@ impl<'a> RowReader<'a> {
     /// A length-prefixed byte string.
     pub(crate) fn text(&mut self) -> Result<&'a [u8], Undecodable> {
         let len = usize::try_from(self.number()?).unwrap_or(usize::MAX);
-        let (text, rest) = self.rest.split_at_checked(len).ok_or_else(|| self.damaged())?;
+        let (text, rest) = self.rest.split_at_checked(len).ok_or_else(|| self.corrupt())?;
         self.rest = rest;
         Ok(text)
     }
@@ -167,10 +167,10 @@ impl<'a> RowReader<'a> {
 
     /// An unsigned LEB128 number.
     pub(crate) fn number(&mut self) -> Result<u64, Undecodable> {
-        prost::encoding::decode_varint(&mut self.rest).map_err(|_| self.damaged())
+        prost::encoding::decode_varint(&mut self.rest).map_err(|_| self.corrupt())
     }
 
-    pub(crate) fn damaged(&self) -> Undecodable {
+    pub(crate) fn corrupt(&self) -> Undecodable {
         Undecodable(format!("{:?} row does not decode", self.kind))
     }
 }

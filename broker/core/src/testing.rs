@@ -253,7 +253,7 @@ impl Runner {
             }
             "tick" => self.apply(&StreamCommand::Tick { now }, out),
             "markers" => {
-                if let Some(block) = self.bench.machine.owed_markers(now) {
+                if let Some(block) = self.bench.machine.pending_markers(now) {
                     self.apply(&StreamCommand::Publish(block), out);
                 }
             }
@@ -353,7 +353,7 @@ impl Runner {
             dead: Vec::new(),
             settled: Vec::new(),
         };
-        let mut consumer_seq = ledger.map_or(0, |ledger| ledger.marks().delivered().consumer) + 1;
+        let mut consumer_seq = ledger.map_or(0, |ledger| ledger.ack_state().delivered().consumer) + 1;
         for (key, value) in words.pairs() {
             let (first, last) = value.split_once("..").unwrap_or((value, value));
             let seq = |text: &str| Seq(text.parse().expect("a sequence"));

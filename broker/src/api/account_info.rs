@@ -7,7 +7,7 @@ use levee_protocol::api::{AccountInfo, ApiStats, StorageType, StreamState, level
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::ids::GroupId;
 
-use crate::api::context::{Answer, Context};
+use crate::api::context::{ApiResult, Context};
 use crate::jetstream::ApiCalls;
 use crate::stream::known;
 
@@ -27,11 +27,11 @@ impl Counted {
     }
 }
 
-pub(super) async fn handle(cx: &Context<'_>) -> Answer {
+pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     let streams: Vec<Counted> =
         cx.jetstream.meta().read(|machine| machine.streams(cx.account).map(Counted::of).collect());
     let wanted = streams.iter().map(|stream| (stream.group, 0)).collect();
-    let mut sizes = known::sizes_at_hand(cx.jetstream, wanted).await;
+    let mut sizes = known::available_sizes(cx.jetstream, wanted).await;
     let ApiCalls { total, errors } = cx.jetstream.api_counts(Some(cx.account));
     let mut account = AccountInfo {
         limits: cx.account_limits(),
@@ -40,7 +40,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> Answer {
         ..AccountInfo::default()
     };
     for Counted { group, storage, replicas, reserved } in streams {
-        let held = sizes.remove(&group).or_else(|| held_here(cx, group)).unwrap_or_default();
+        let held = sizes.remove(&group).or_else(|| local_state(cx, group)).unwrap_or_default();
         account.streams += 1;
         account.consumers += held.consumer_count;
         match storage {
@@ -57,7 +57,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> Answer {
     Ok(cx.request.endpoint.success(&account))
 }
 
-fn held_here(cx: &Context<'_>, group: GroupId) -> Option<StreamState> {
+fn local_state(cx: &Context<'_>, group: GroupId) -> Option<StreamState> {
     let replica = cx.jetstream.replica(group)?;
     Some(replica.read(|machine, _| machine.state()))
 }

@@ -6,9 +6,9 @@ use levee_protocol::api::response::PurgeInitiated;
 use levee_protocol::command::MetaCommand;
 use levee_protocol::ids::{AccountName, StreamName};
 
-use crate::api::context::{Answer, Context, removal_failed};
+use crate::api::context::{ApiResult, Context, removal_failed};
 
-pub(super) async fn handle(cx: &Context<'_>) -> Answer {
+pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     // An account that is not configured any more may have left streams behind.
     if let Ok(account) = AccountName::parse(cx.request.account) {
         let names: Vec<StreamName> = cx.jetstream.meta().read(|machine| {

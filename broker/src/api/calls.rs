@@ -7,57 +7,57 @@ use futures::future::BoxFuture;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Most requests in execution, not counting those that wait for an unresponsive node.
-const TURNS: usize = 512;
+const EXECUTING_MAX: usize = 512;
 /// Most requests in execution or queued. The excess is dropped, as by nats-server, and an advisory reports
 /// the count.
-const PLACES: usize = 10_000;
+const SLOTS_MAX: usize = 10_000;
 /// With fewer free slots, callers' sockets are not read, which leaves room for the chunks already read.
-const PLACES_LOW: usize = PLACES / 2;
-const PLACES_LOOK_INTERVAL: Duration = Duration::from_millis(5);
+const SLOTS_LOW: usize = SLOTS_MAX / 2;
+const SLOTS_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Limits the API requests of this node's clients. Clones share the limits.
 #[derive(Clone)]
-pub struct Calls {
+pub struct RequestLimiter {
     /// One permit per pending request.
-    places: Arc<Semaphore>,
+    slots: Arc<Semaphore>,
     /// One permit per request in execution.
-    turns: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
 }
 
-impl Default for Calls {
+impl Default for RequestLimiter {
     fn default() -> Self {
-        Self { places: Arc::new(Semaphore::new(PLACES)), turns: Arc::new(Semaphore::new(TURNS)) }
+        Self { slots: Arc::new(Semaphore::new(SLOTS_MAX)), permits: Arc::new(Semaphore::new(EXECUTING_MAX)) }
     }
 }
 
-impl Calls {
+impl RequestLimiter {
     /// A slot for one more request, to be held until the response. `None` if all are taken.
-    pub(super) fn place(&self) -> Option<OwnedSemaphorePermit> {
-        Arc::clone(&self.places).try_acquire_owned().ok()
+    pub(super) fn try_acquire_slot(&self) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&self.slots).try_acquire_owned().ok()
     }
 
-    pub(super) fn turns(&self) -> Arc<Semaphore> {
-        Arc::clone(&self.turns)
+    pub(super) fn permits(&self) -> Arc<Semaphore> {
+        Arc::clone(&self.permits)
     }
 
     /// Backpressure: resolves when a client that sent requests may continue. `None` means at once.
     #[must_use]
-    pub fn relieved(&self) -> Option<BoxFuture<'static, ()>> {
-        if !self.is_crowded() && self.turns.available_permits() > 0 {
+    pub fn backpressure(&self) -> Option<BoxFuture<'static, ()>> {
+        if !self.is_congested() && self.permits.available_permits() > 0 {
             return None;
         }
         let calls = self.clone();
         Some(Box::pin(async move {
             // Polled, because waiting on the semaphore would take a slot from a request.
-            while calls.is_crowded() {
-                tokio::time::sleep(PLACES_LOOK_INTERVAL).await;
+            while calls.is_congested() {
+                tokio::time::sleep(SLOTS_POLL_INTERVAL).await;
             }
-            drop(calls.turns.acquire().await);
+            drop(calls.permits.acquire().await);
         }))
     }
 
-    fn is_crowded(&self) -> bool {
-        self.places.available_permits() < PLACES_LOW
+    fn is_congested(&self) -> bool {
+        self.slots.available_permits() < SLOTS_LOW
     }
 }
 
@@ -69,18 +69,18 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn requests_are_limited_and_callers_get_backpressure_before_the_limit() {
-        let calls = Calls::default();
-        let few: Vec<_> = (0..PLACES - PLACES_LOW).map_while(|_| calls.place()).collect();
-        assert!(calls.relieved().is_none());
+        let calls = RequestLimiter::default();
+        let few: Vec<_> = (0..SLOTS_MAX - SLOTS_LOW).map_while(|_| calls.try_acquire_slot()).collect();
+        assert!(calls.backpressure().is_none());
 
-        let many: Vec<_> = std::iter::from_fn(|| calls.place()).collect();
-        assert_eq!(many.len(), PLACES_LOW);
-        let mut relieved = calls.relieved().expect("it is crowded");
+        let many: Vec<_> = std::iter::from_fn(|| calls.try_acquire_slot()).collect();
+        assert_eq!(many.len(), SLOTS_LOW);
+        let mut relieved = calls.backpressure().expect("it is crowded");
         assert!((&mut relieved).now_or_never().is_none());
 
         drop(many);
         relieved.await;
-        assert!(calls.place().is_some());
+        assert!(calls.try_acquire_slot().is_some());
         drop(few);
     }
 }

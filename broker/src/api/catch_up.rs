@@ -8,7 +8,7 @@ use std::time::Duration;
 use levee_protocol::api::{Endpoint, RetentionPolicy};
 
 use crate::api::context::Context;
-use crate::stream::{Led, ticker};
+use crate::stream::{LeaderHandle, ticker};
 
 /// After this long a request is executed on the state as it is: a stream whose log is stuck must still be inspected, purged and
 /// moved.
@@ -17,7 +17,7 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Returns when the request may be executed.
 pub(super) async fn before(cx: &Context<'_>) {
     let group = cx.jetstream.directory().group(cx.account, cx.request.stream);
-    if let Some(led) = group.and_then(|group| cx.jetstream.led(group)) {
+    if let Some(led) = group.and_then(|group| cx.jetstream.local_leader(group)) {
         let caught_up = async {
             wait_for_acks(cx, &led).await;
             if counts_messages(cx.request.endpoint) {
@@ -29,18 +29,18 @@ pub(super) async fn before(cx: &Context<'_>) {
 }
 
 /// Whether acks have arrived that may remove messages and are not applied yet.
-pub(super) fn has_pending_removals(led: &Led) -> bool {
+pub(super) fn has_pending_removals(led: &LeaderHandle) -> bool {
     acks_remove(led) && !led.leader.progress.is_idle()
 }
 
 /// Returns when gets may be served: messages that were acked before the call are removed, if the retention policy says so.
-pub(super) async fn before_gets(led: &Led) {
+pub(super) async fn before_gets(led: &LeaderHandle) {
     if has_pending_removals(led) {
         let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, led.leader.progress.acks_applied()).await;
     }
 }
 
-async fn wait_for_acks(cx: &Context<'_>, led: &Led) {
+async fn wait_for_acks(cx: &Context<'_>, led: &LeaderHandle) {
     let must_be_applied = match cx.request.endpoint {
         // These report the drivers' own state.
         Endpoint::ConsumerInfo | Endpoint::ConsumerList => return led.leader.progress.acks_processed().await,
@@ -64,7 +64,7 @@ async fn wait_for_acks(cx: &Context<'_>, led: &Led) {
     }
 }
 
-fn acks_remove(led: &Led) -> bool {
+fn acks_remove(led: &LeaderHandle) -> bool {
     led.replica.assignment().config.retention != RetentionPolicy::Limits
 }
 

@@ -13,27 +13,27 @@ use levee_raft::ProposeError;
 use tokio::time::Instant;
 
 use crate::advisory;
-use crate::api::context::{Answer, Context, failed_once, not_again};
-use crate::api::{LEADER_PATIENCE, consumer_info, stream_create};
+use crate::api::context::{ApiResult, Context, non_idempotent_failure, non_retryable};
+use crate::api::{LEADER_TIMEOUT, consumer_info, stream_create};
 use crate::nuid;
-use crate::stream::Led;
+use crate::stream::LeaderHandle;
 use crate::stream::members::cluster_info;
 
 /// Ephemeral consumers get a name of this many characters.
 const EPHEMERAL_NAME_CHARS: usize = 8;
 
 /// Nearly the client's timeout, because counting pending messages may need a long scan.
-const DRIVER_PATIENCE: Duration = Duration::from_millis(3500);
+const DRIVER_TIMEOUT: Duration = Duration::from_millis(3500);
 /// Initial polling interval, which doubles up to the maximum.
-const DRIVER_LOOK_PAUSE: Duration = Duration::from_millis(1);
-const DRIVER_LOOK_PAUSE_MAX: Duration = Duration::from_millis(32);
+const DRIVER_POLL_INTERVAL: Duration = Duration::from_millis(1);
+const DRIVER_POLL_INTERVAL_MAX: Duration = Duration::from_millis(32);
 
-pub(super) async fn handle(cx: &Context<'_>) -> Answer {
+pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     let mut request: ConsumerCreateRequest = envelope::parse_request(cx.body, Strictness::Strict)?;
-    let led = cx.led()?;
+    let led = cx.local_leader()?;
     let given = request.bind(&cx.request)?;
     let name = given.clone().unwrap_or_else(|| {
-        ConsumerName::parse(&nuid::draw(EPHEMERAL_NAME_CHARS)).expect("letters and digits")
+        ConsumerName::parse(&nuid::generate(EPHEMERAL_NAME_CHARS)).expect("letters and digits")
     });
     let mut config = request.config;
     stream_create::check_replicas(cx, config.num_replicas)?;
@@ -88,28 +88,31 @@ pub(super) async fn handle(cx: &Context<'_>) -> Answer {
     };
     let decided = led.replica.propose(&command).await;
     drop(claim);
-    let info = match decided {
-        Ok(Reply::Consumer(consumer)) if consumer.created => {
-            advisory::consumer_action(
-                cx.jetstream,
-                cx.account,
-                cx.request.stream,
-                name.as_str(),
-                Action::Create,
-            );
-            first_info(cx, &led, &name).await
-        }
-        Ok(Reply::Consumer(_)) => {
-            let info = consumer_info::of(cx.jetstream, &led, &name);
-            info.map(|info| if is_of_this_call(&led, &name, &info) { before_deliveries(info) } else { info })
-        }
-        Ok(Reply::Rejected(error)) => return Err(error),
-        Ok(_) => return Err(ApiError::not_available()),
-        Err(error) => return Err(not_created(given.as_ref(), &error)),
-    };
+    let info =
+        match decided {
+            Ok(Reply::Consumer(consumer)) if consumer.created => {
+                advisory::consumer_action(
+                    cx.jetstream,
+                    cx.account,
+                    cx.request.stream,
+                    name.as_str(),
+                    Action::Create,
+                );
+                first_info(cx, &led, &name).await
+            }
+            Ok(Reply::Consumer(_)) => {
+                let info = consumer_info::of(cx.jetstream, &led, &name);
+                info.map(|info| {
+                    if is_from_earlier_attempt(&led, &name, &info) { before_deliveries(info) } else { info }
+                })
+            }
+            Ok(Reply::Rejected(error)) => return Err(error),
+            Ok(_) => return Err(ApiError::not_available()),
+            Err(error) => return Err(not_created(given.as_ref(), &error)),
+        };
     let mut info = info.ok_or_else(|| match given {
         Some(_) => ApiError::not_available(),
-        None => not_again(&format!("consumer '{name}' is created, but nobody can tell of it now")),
+        None => non_retryable(&format!("consumer '{name}' is created, but nobody can tell of it now")),
     })?;
     info.config = info.config.map(|config| config.shown());
     Ok(cx.request.endpoint.success(&info))
@@ -120,17 +123,17 @@ pub(super) async fn handle(cx: &Context<'_>) -> Answer {
 fn not_created(given: Option<&ConsumerName>, error: &ProposeError) -> ApiError {
     match given {
         Some(_) => ApiError::not_available(),
-        None => failed_once(error, "a consumer may have been created"),
+        None => non_idempotent_failure(error, "a consumer may have been created"),
     }
 }
 
 /// Whether an earlier attempt of this request may have created the consumer, on a leader that failed before
 /// it responded.
-fn is_of_this_call(led: &Led, name: &ConsumerName, info: &ConsumerInfo) -> bool {
-    let is_new = info.ts.since(info.created).to_std() < LEADER_PATIENCE;
+fn is_from_earlier_attempt(led: &LeaderHandle, name: &ConsumerName, info: &ConsumerInfo) -> bool {
+    let is_new = info.ts.since(info.created).to_std() < LEADER_TIMEOUT;
     let incarnation =
         led.replica.read(|machine, _| machine.consumer(name).map(|ledger| ledger.incarnation()));
-    is_new && incarnation.is_some_and(|log_index| led.leader.has_found(log_index))
+    is_new && incarnation.is_some_and(|log_index| led.leader.predates_leadership(log_index))
 }
 
 /// A consumer's info as it was before its first delivery: watchers rely on `num_pending` covering all
@@ -151,10 +154,10 @@ fn before_deliveries(info: ConsumerInfo) -> ConsumerInfo {
 
 /// The info of a new consumer before its first delivery. Its driver starts when the applied entry's events
 /// are dispatched, which may be just after the reply.
-async fn first_info(cx: &Context<'_>, led: &Led, name: &ConsumerName) -> Option<ConsumerInfo> {
+async fn first_info(cx: &Context<'_>, led: &LeaderHandle, name: &ConsumerName) -> Option<ConsumerInfo> {
     let begun = Instant::now();
-    let mut pause = DRIVER_LOOK_PAUSE;
-    while begun.elapsed() < DRIVER_PATIENCE {
+    let mut pause = DRIVER_POLL_INTERVAL;
+    while begun.elapsed() < DRIVER_TIMEOUT {
         if let Some(driver) = led.leader.driver(name) {
             let Some(mut info) = driver.take_first_info() else {
                 return consumer_info::of(cx.jetstream, led, name);
@@ -167,7 +170,7 @@ async fn first_info(cx: &Context<'_>, led: &Led, name: &ConsumerName) -> Option<
             return None;
         }
         tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(DRIVER_LOOK_PAUSE_MAX);
+        pause = (pause * 2).min(DRIVER_POLL_INTERVAL_MAX);
     }
     None
 }
@@ -189,7 +192,7 @@ mod tests {
     async fn a_concurrent_create_of_a_push_consumer_has_to_retry() {
         let jetstream = leading().await;
         let group = jetstream.directory().group(&AccountName::global(), "S").unwrap();
-        let leader = jetstream.led(group).unwrap().leader;
+        let leader = jetstream.local_leader(group).unwrap().leader;
         let create = async |deliver_subject: &str| {
             let config = json!({ "durable_name": "C", "deliver_subject": deliver_subject });
             let body = json!({ "stream_name": "S", "config": config }).to_string();
@@ -208,7 +211,7 @@ mod tests {
     async fn a_create_retried_on_the_next_leader_reports_the_initial_pending_count() {
         let (jetstream, account) = (leading().await, AccountName::global());
         let group = jetstream.directory().group(&account, "S").unwrap();
-        let Led { replica, leader } = jetstream.led(group).unwrap();
+        let LeaderHandle { replica, leader } = jetstream.local_leader(group).unwrap();
         let mut block = BlockBuilder::default();
         (0..3).for_each(|_| block.push(b"S", b"", b"x"));
         let block = block.finish(replica.now(jetstream.clock()));
@@ -223,8 +226,9 @@ mod tests {
         };
         let name = ConsumerName::parse("C").unwrap();
         let delivered = || {
-            replica
-                .read(|machine, _| machine.consumer(&name).map(|ledger| ledger.marks().delivered().consumer))
+            replica.read(|machine, _| {
+                machine.consumer(&name).map(|ledger| ledger.ack_state().delivered().consumer)
+            })
         };
 
         assert_eq!(create().await, (3, 0));
@@ -233,7 +237,7 @@ mod tests {
 
         leader.leadership_lost();
         let is_led_again = || {
-            let next = jetstream.led(group).map(|led| led.leader);
+            let next = jetstream.local_leader(group).map(|led| led.leader);
             next.is_some_and(|next| !Arc::ptr_eq(&next, &leader) && next.has_driver("C"))
         };
         wait_until("there is another leader", is_led_again).await;

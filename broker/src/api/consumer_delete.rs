@@ -5,13 +5,13 @@ use levee_protocol::api::response::Done;
 use levee_protocol::api::{ApiError, envelope};
 use levee_protocol::command::StreamCommand;
 
-use crate::api::context::{Answer, Context, removal_failed};
+use crate::api::context::{ApiResult, Context, removal_failed};
 
-pub(super) async fn handle(cx: &Context<'_>) -> Answer {
+pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     if !envelope::is_empty_request(cx.body) {
         return Err(ApiError::not_empty_request());
     }
-    let led = cx.led()?;
+    let led = cx.local_leader()?;
     let name = cx.consumer()?;
     let command = StreamCommand::DeleteConsumer { now: cx.jetstream.clock().now(), name, incarnation: None };
     match led.replica.propose(&command).await {

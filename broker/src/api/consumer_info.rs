@@ -3,16 +3,16 @@
 use levee_protocol::api::{ApiError, ConsumerInfo, envelope};
 use levee_protocol::ids::ConsumerName;
 
-use crate::api::context::{Answer, Context};
+use crate::api::context::{ApiResult, Context};
 use crate::jetstream::JetStream;
-use crate::stream::Led;
+use crate::stream::LeaderHandle;
 use crate::stream::members::cluster_info;
 
-pub(super) async fn handle(cx: &Context<'_>) -> Answer {
+pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     if !envelope::is_empty_request(cx.body) {
         return Err(ApiError::not_empty_request());
     }
-    let led = cx.led()?;
+    let led = cx.local_leader()?;
     let name = cx.consumer()?;
     let mut info = of(cx.jetstream, &led, &name).ok_or_else(|| {
         // A new leader has not started all its consumer drivers yet.
@@ -25,7 +25,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> Answer {
 
 /// A consumer's info, on its leader. Metadata is as stored.
 #[must_use]
-pub(crate) fn of(jetstream: &JetStream, led: &Led, name: &ConsumerName) -> Option<ConsumerInfo> {
+pub(crate) fn of(jetstream: &JetStream, led: &LeaderHandle, name: &ConsumerName) -> Option<ConsumerInfo> {
     let driver = led.leader.driver(name)?;
     let mut info = driver.info(jetstream, &led.replica)?;
     // A driver briefly outlives its deleted consumer.

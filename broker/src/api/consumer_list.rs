@@ -8,15 +8,15 @@ use levee_protocol::api::response::{ConsumerList, ConsumerNames, LIST_PAGE, NAME
 use levee_protocol::api::{ApiError, ConsumerInfo, NamesRequest};
 use levee_protocol::ids::ConsumerName;
 
-use crate::api::context::{Answer, Context};
+use crate::api::context::{ApiResult, Context};
 use crate::runtime::clock;
-use crate::stream::Led;
+use crate::stream::LeaderHandle;
 use crate::stream::members::cluster_info;
 
 /// How long one page may spend counting its consumers' pending messages. Clients wait five seconds.
-const READING_PATIENCE: Duration = Duration::from_secs(3);
+const PENDING_SCAN_TIMEOUT: Duration = Duration::from_secs(3);
 
-pub(super) fn names(cx: &Context<'_>) -> Answer {
+pub(super) fn names(cx: &Context<'_>) -> ApiResult {
     let (offset, _, names) = requested(cx)?;
     let consumers = names.iter().skip(offset).take(NAMES_PAGE).map(ToString::to_string).collect();
     Ok(cx.request.endpoint.success(&ConsumerNames {
@@ -27,9 +27,9 @@ pub(super) fn names(cx: &Context<'_>) -> Answer {
     }))
 }
 
-pub(super) fn infos(cx: &Context<'_>) -> Answer {
+pub(super) fn infos(cx: &Context<'_>) -> ApiResult {
     let (offset, led, names) = requested(cx)?;
-    let deadline = clock::monotonic() + READING_PATIENCE;
+    let deadline = clock::monotonic() + PENDING_SCAN_TIMEOUT;
     let cluster = cluster_info(cx.jetstream, &led.replica);
     let (mut consumers, mut missing) = (Vec::new(), Vec::new());
     for name in names.iter().skip(offset).take(LIST_PAGE) {
@@ -59,9 +59,9 @@ pub(super) fn infos(cx: &Context<'_>) -> Answer {
     }))
 }
 
-fn requested(cx: &Context<'_>) -> Result<(usize, Led, Vec<ConsumerName>), ApiError> {
+fn requested(cx: &Context<'_>) -> Result<(usize, LeaderHandle, Vec<ConsumerName>), ApiError> {
     let request: NamesRequest = envelope::parse_request(cx.body, Strictness::Strict)?;
-    let led = cx.led()?;
+    let led = cx.local_leader()?;
     let names: Vec<ConsumerName> =
         led.replica.read(|machine, _| machine.consumers().map(|(name, _)| name.clone()).collect());
     let offset = usize::try_from(request.offset).unwrap_or(0).min(names.len());

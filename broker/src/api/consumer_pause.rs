@@ -7,11 +7,11 @@ use levee_protocol::api::{ApiError, ConsumerPauseRequest};
 use levee_protocol::command::StreamCommand;
 use levee_protocol::time::{Nanos, Timestamp};
 
-use crate::api::context::{Answer, Context};
+use crate::api::context::{ApiResult, Context};
 
-pub(super) async fn handle(cx: &Context<'_>) -> Answer {
+pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     let request: ConsumerPauseRequest = envelope::parse_request(cx.body, Strictness::Strict)?;
-    let led = cx.led()?;
+    let led = cx.local_leader()?;
     let name = cx.consumer()?;
     let now = cx.jetstream.clock().now();
     let until = request.pause_until.unwrap_or(Timestamp::ZERO);
@@ -21,7 +21,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> Answer {
     let decided = led.replica.propose(&command).await;
     // The driver must observe the pause before the response reports it.
     if let Some(driver) = led.leader.driver(&name) {
-        driver.follow(&led.replica);
+        driver.apply_config(&led.replica);
     }
     match decided {
         Ok(Reply::Paused { until: kept }) if kept > now => Ok(cx.request.endpoint.success(&ConsumerPaused {
@@ -59,7 +59,7 @@ mod tests {
             json!({ "stream_name": "S", "config": { "durable_name": "C", "ack_policy": "explicit" } });
         ask(&jetstream, Endpoint::ConsumerCreate, &create.to_string()).await.unwrap();
         let group = jetstream.directory().group(&AccountName::global(), "S").unwrap();
-        let led = jetstream.led(group).unwrap();
+        let led = jetstream.local_leader(group).unwrap();
         let driver = led.leader.driver(&ConsumerName::parse("C").unwrap()).unwrap();
         driver.stop_task();
 
@@ -75,7 +75,7 @@ mod tests {
         let create = json!({ "stream_name": "S", "config": { "durable_name": "C" } });
         ask(&jetstream, Endpoint::ConsumerCreate, &create.to_string()).await.unwrap();
         let group = jetstream.directory().group(&AccountName::global(), "S").unwrap();
-        let led = jetstream.led(group).unwrap();
+        let led = jetstream.local_leader(group).unwrap();
         let (now, hour) = (jetstream.clock().now(), 3600);
         let stream_now = led.leader.clock().now_after(now.plus(Nanos::from_secs(5 * hour)));
         let until = now.plus(Nanos::from_secs(hour)).to_string();

@@ -8,11 +8,11 @@ use levee_protocol::command::StreamCommand;
 use levee_protocol::ids::Seq;
 
 use crate::api::consumer_info;
-use crate::api::context::{Answer, Context, failed_once, not_again};
+use crate::api::context::{ApiResult, Context, non_idempotent_failure, non_retryable};
 
-pub(super) async fn handle(cx: &Context<'_>) -> Answer {
+pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     let request: ConsumerResetRequest = envelope::parse_request(cx.body, Strictness::Lenient)?;
-    let led = cx.led()?;
+    let led = cx.local_leader()?;
     let name = cx.consumer()?;
     let now = cx.jetstream.clock().now();
     let command = StreamCommand::ResetConsumer { now, name: name.clone(), seq: Seq(request.seq) };
@@ -20,11 +20,11 @@ pub(super) async fn handle(cx: &Context<'_>) -> Answer {
         Ok(Reply::Reset { seq }) => seq,
         Ok(Reply::Rejected(error)) => return Err(error),
         Ok(_) => return Err(ApiError::not_available()),
-        Err(error) => return Err(failed_once(&error, "it may have been reset")),
+        Err(error) => return Err(non_idempotent_failure(&error, "it may have been reset")),
     };
     // Not retried: a second reset would redeliver what was delivered since.
     let mut info = consumer_info::of(cx.jetstream, &led, &name)
-        .ok_or_else(|| not_again("it is reset, but nobody can tell of it now"))?;
+        .ok_or_else(|| non_retryable("it is reset, but nobody can tell of it now"))?;
     info.config = info.config.map(|config| config.shown());
     Ok(cx.request.endpoint.success(&ConsumerReset { info, reset_seq }))
 }
@@ -49,6 +49,6 @@ mod tests {
 
         let answer = ask(&jetstream, Endpoint::ConsumerReset, "").await;
 
-        assert_eq!(answer, Err(not_again("it is reset, but nobody can tell of it now")));
+        assert_eq!(answer, Err(non_retryable("it is reset, but nobody can tell of it now")));
     }
 }

@@ -5,9 +5,9 @@ use levee_protocol::api::envelope::{self, Strictness};
 use levee_protocol::api::response::Unpinned;
 use levee_protocol::api::{ApiError, UnpinRequest};
 
-use crate::api::context::{Answer, Context};
+use crate::api::context::{ApiResult, Context};
 
-pub(super) fn handle(cx: &Context<'_>) -> Answer {
+pub(super) fn handle(cx: &Context<'_>) -> ApiResult {
     if cx.body.is_empty() {
         return Err(ApiError::invalid_json("unexpected end of JSON input"));
     }
@@ -16,7 +16,7 @@ pub(super) fn handle(cx: &Context<'_>) -> Answer {
         return Err(ApiError::invalid_json("consumer group not specified"));
     }
     check_group_name(&group)?;
-    let led = cx.led()?;
+    let led = cx.local_leader()?;
     let name = cx.consumer()?;
     let knows_group = led.replica.read(|machine, _| {
         machine.consumer(&name).map(|ledger| ledger.config().priority_groups.contains(&group))

@@ -8,7 +8,7 @@ use levee_protocol::ids::{AccountName, ConsumerName, StreamName};
 use levee_raft::ProposeError;
 
 use crate::jetstream::JetStream;
-use crate::stream::Led;
+use crate::stream::LeaderHandle;
 
 /// One request, on the node that handles it.
 pub struct Context<'a> {
@@ -25,7 +25,7 @@ pub struct Context<'a> {
 }
 
 /// The complete JSON response, or the error to encode in one.
-pub type Answer = Result<Vec<u8>, ApiError>;
+pub type ApiResult = Result<Vec<u8>, ApiError>;
 
 impl Context<'_> {
     /// The account's JetStream limits.
@@ -52,23 +52,23 @@ impl Context<'_> {
 
     /// The requested stream, if this node leads it. The dispatcher routed the request to the leader; if
     /// leadership has moved since, the caller retries.
-    pub fn led(&self) -> Result<Led, ApiError> {
+    pub fn local_leader(&self) -> Result<LeaderHandle, ApiError> {
         let group = self
             .jetstream
             .directory()
             .group(self.account, self.request.stream)
             .ok_or_else(|| self.unknown_stream())?;
-        self.jetstream.led(group).ok_or_else(ApiError::not_available)
+        self.jetstream.local_leader(group).ok_or_else(ApiError::not_available)
     }
 
     /// The meta state may have a stream that this node has not adopted yet; the request is then retried.
     fn unknown_stream(&self) -> ApiError {
-        if self.is_stream_there() { ApiError::not_available() } else { ApiError::stream_not_found() }
+        if self.stream_exists() { ApiError::not_available() } else { ApiError::stream_not_found() }
     }
 
     /// Whether the meta state has the requested stream. One that is being restored does not count.
     #[must_use]
-    pub fn is_stream_there(&self) -> bool {
+    pub fn stream_exists(&self) -> bool {
         StreamName::parse(self.request.stream).is_ok_and(|name| {
             self.jetstream
                 .meta()
@@ -81,18 +81,18 @@ impl Context<'_> {
 /// retry would report that there is nothing to remove.
 #[must_use]
 pub fn removal_failed(error: &ProposeError) -> ApiError {
-    failed_once(error, "it may have been removed")
+    non_idempotent_failure(error, "it may have been removed")
 }
 
 /// The error for a failed request that is not idempotent. `outcome` says what may have happened.
 #[must_use]
-pub fn failed_once(error: &ProposeError, outcome: &str) -> ApiError {
-    if error.may_be_committed() { not_again(outcome) } else { ApiError::not_available() }
+pub fn non_idempotent_failure(error: &ProposeError, outcome: &str) -> ApiError {
+    if error.may_be_committed() { non_retryable(outcome) } else { ApiError::not_available() }
 }
 
 /// An "unavailable" error that the dispatcher does not retry.
 #[must_use]
-pub fn not_again(outcome: &str) -> ApiError {
+pub fn non_retryable(outcome: &str) -> ApiError {
     let mut answer = ApiError::not_available();
     answer.description.push_str("; ");
     answer.description.push_str(outcome);

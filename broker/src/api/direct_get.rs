@@ -7,7 +7,7 @@ use std::cell::Cell;
 use std::ops::{ControlFlow, RangeInclusive};
 use std::sync::Arc;
 
-use levee_broker_core::consumer::Survey;
+use levee_broker_core::consumer::PendingScan;
 use levee_broker_core::meta::MetaMachine;
 use levee_broker_core::stream::{MessageView, ReadFailed, StreamMachine};
 use levee_protocol::api::message::{DirectGet, DirectStatus, UpTo};
@@ -25,9 +25,9 @@ use crate::api::{no_responders, parse};
 use crate::jetstream::JetStream;
 use crate::router::{Inbound, InboundItem, MessageRef, RouteBatch};
 use crate::runtime::tasks;
-use crate::stream::members::has_majority;
+use crate::stream::members::has_quorum;
 use crate::stream::reads::{Lookup, LookupFailed, filters, find, replace_expired};
-use crate::stream::{Led, Replica, aside};
+use crate::stream::{LeaderHandle, Replica, run_blocking};
 
 /// The most subjects a multi-last request may match.
 const MULTI_LAST_MAX: usize = 1024;
@@ -41,7 +41,7 @@ const READ_BYTES_MAX: usize = 1024 * 1024;
 const ENVELOPE_BYTES: usize = 512;
 /// Limits potentially long requests that run on blocking threads. The excess runs inline, which slows its
 /// sender.
-static LOOKING_BACK: Semaphore = Semaphore::const_new(8);
+static LONG_READ_PERMITS: Semaphore = Semaphore::const_new(8);
 
 /// Whether the stream or one of its mirrors serves direct gets.
 pub(super) fn is_readable(jetstream: &JetStream, account: &AccountName, stream: &str) -> bool {
@@ -59,7 +59,7 @@ pub(super) fn read_from(jetstream: &JetStream, account: &AccountName, stream: &s
     let own = jetstream.meta().read(|machine| own(machine, account, &name));
     let is_led_soon = || {
         let stream = jetstream.meta().read(|machine| machine.stream(account, &name).cloned());
-        stream.is_some_and(|stream| has_majority(jetstream, &stream))
+        stream.is_some_and(|stream| has_quorum(jetstream, &stream))
     };
     if let Some(own) = own.filter(|own| is_led(*own) || is_led_soon()) {
         return Some(own);
@@ -93,7 +93,12 @@ pub(super) fn known_mirrors<'a>(
 }
 
 /// Takes a get on the node that leads its stream. The answer follows at once, or after the next quorum round.
-pub(super) fn take(jetstream: &Arc<JetStream>, led: &Led, batch: &Inbound, item: &InboundItem) -> Load {
+pub(super) fn take(
+    jetstream: &Arc<JetStream>,
+    led: &LeaderHandle,
+    batch: &Inbound,
+    item: &InboundItem,
+) -> Load {
     let (subject, reply, payload) = (batch.subject(item), batch.reply(item), batch.payload(item));
     if reply.is_empty() {
         return Load::Low;
@@ -122,7 +127,7 @@ pub(super) fn serve(
     let to = batch.reply(item);
     let wanted = GetRequest::parse(batch.payload(item), request.rest);
     if wanted.as_ref().is_ok_and(may_take_long)
-        && let Ok(turn) = LOOKING_BACK.try_acquire()
+        && let Ok(turn) = LONG_READ_PERMITS.try_acquire()
     {
         let (jetstream, replica, to) = (Arc::clone(jetstream), Arc::clone(replica), to.to_vec());
         // Responses to earlier gets are not to be overtaken.
@@ -154,7 +159,7 @@ fn answer(
     // Other output may be pending for the client, too.
     let sent_bytes_max = SENT_BYTES_MAX.min(jetstream.limits().pending_bytes_max() / 2);
     let now = replica.now(jetstream.clock());
-    let mut answer = Answer { route, account, to, stream, now, sent_bytes_max };
+    let mut answer = GetResponder { route, account, to, stream, now, sent_bytes_max };
     let outcome = wanted.map_err(Refused::Status).and_then(|wanted| {
         let resolved = wanted.resolve()?;
         answer.send(replica, &resolved, wanted.no_hdr)
@@ -202,7 +207,7 @@ impl From<LookupFailed> for Refused {
     }
 }
 
-struct Answer<'a> {
+struct GetResponder<'a> {
     route: &'a mut RouteBatch,
     account: &'a AccountName,
     to: &'a [u8],
@@ -213,7 +218,7 @@ struct Answer<'a> {
     sent_bytes_max: usize,
 }
 
-impl Answer<'_> {
+impl GetResponder<'_> {
     fn send(&mut self, replica: &Replica, wanted: &DirectGet<'_>, no_header: bool) -> Result<(), Refused> {
         match wanted {
             DirectGet::One(selector) => {
@@ -291,7 +296,7 @@ impl Answer<'_> {
             Ok((up_to, search.ok_or(DirectStatus::TooManyResults)?))
         })?;
         while !search.is_complete() {
-            replica.read(|machine, view| search.look(machine, view))?;
+            replica.read(|machine, view| search.scan_step(machine, view))?;
         }
         let mut seqs = search.into_found();
         if seqs.is_empty() {
@@ -379,7 +384,7 @@ pub(super) fn look_up(
     now: Timestamp,
 ) -> Result<Option<Record>, LookupFailed> {
     let mut lookup = Lookup::new(*selector, now);
-    in_portions(|| match replica.read(|machine, view| lookup.step(machine, view)) {
+    run_in_steps(|| match replica.read(|machine, view| lookup.step(machine, view)) {
         Ok(step) => step.map_break(Ok),
         Err(error) => ControlFlow::Break(Err(error)),
     })
@@ -387,15 +392,15 @@ pub(super) fn look_up(
 
 /// The number of matching messages from a sequence on, and the stream's last sequence.
 fn count(replica: &Replica, filters: &Filters, from: Seq) -> Result<(u64, Seq), ReadFailed> {
-    let mut survey: Option<Survey> = None;
-    in_portions(|| {
+    let mut survey: Option<PendingScan> = None;
+    run_in_steps(|| {
         replica.read(|machine, view| {
-            match survey.as_mut().map_or(Ok(true), |survey| survey.look(machine, view)) {
+            match survey.as_mut().map_or(Ok(true), |survey| survey.advance(machine, view)) {
                 Ok(true) => {}
                 Ok(false) => return ControlFlow::Continue(()),
                 Err(error) => return ControlFlow::Break(Err(error)),
             }
-            let counted = machine.count_or_survey(filters, from, survey.as_ref(), view);
+            let counted = machine.count_or_scan(filters, from, survey.as_ref(), view);
             match counted {
                 Ok(Ok(count)) => ControlFlow::Break(Ok((count, machine.last_seq()))),
                 Ok(Err(unread)) => {
@@ -410,7 +415,7 @@ fn count(replica: &Replica, filters: &Filters, from: Seq) -> Result<(u64, Seq), 
 
 /// Runs `portion` until it is done. If one step is not enough, this thread's other tasks move to another
 /// thread.
-fn in_portions<T>(mut portion: impl FnMut() -> ControlFlow<T>) -> T {
+fn run_in_steps<T>(mut portion: impl FnMut() -> ControlFlow<T>) -> T {
     if let ControlFlow::Break(done) = portion() {
         return done;
     }
@@ -421,8 +426,8 @@ fn in_portions<T>(mut portion: impl FnMut() -> ControlFlow<T>) -> T {
             }
         }
     };
-    match LOOKING_BACK.try_acquire() {
-        Ok(_turn) => aside(rest),
+    match LONG_READ_PERMITS.try_acquire() {
+        Ok(_turn) => run_blocking(rest),
         Err(_) => rest(),
     }
 }
@@ -451,22 +456,26 @@ impl<'a> Batch<'a> {
 
     /// The next messages; empty at the end of the batch.
     fn read(&mut self, replica: &Replica) -> Result<Vec<Record>, ReadFailed> {
-        in_portions(|| match replica.read(|machine, view| self.look(machine, view)) {
+        run_in_steps(|| match replica.read(|machine, view| self.read_step(machine, view)) {
             Ok(records) if records.is_empty() && self.next.is_some() => ControlFlow::Continue(()),
             read => ControlFlow::Break(read),
         })
     }
 
     /// Reads as many messages as is possible without stalling the stream.
-    fn look(&mut self, machine: &StreamMachine, view: &dyn MessageView) -> Result<Vec<Record>, ReadFailed> {
-        let (portion, bytes_max) = (view.portion(0), self.bytes + READ_BYTES_MAX);
+    fn read_step(
+        &mut self,
+        machine: &StreamMachine,
+        view: &dyn MessageView,
+    ) -> Result<Vec<Record>, ReadFailed> {
+        let (portion, bytes_max) = (view.budgeted(0), self.bytes + READ_BYTES_MAX);
         let (mut records, mut skipped) = (Vec::new(), 0);
         while records.len() + skipped < READ_MAX
             && self.bytes < bytes_max
             && let Some(from) = self.next.take()
         {
             let found = machine.next_match(self.filters, from, &portion);
-            if let Some(next) = portion.goes_on_at() {
+            if let Some(next) = portion.resume_at() {
                 self.next = Some(next);
                 break;
             }

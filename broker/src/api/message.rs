@@ -7,19 +7,19 @@ use levee_protocol::api::{ApiError, GetRequest, MessageDeleteRequest, StoredMess
 use levee_protocol::command::StreamCommand;
 use levee_protocol::ids::Seq;
 
-use crate::api::context::{Answer, Context, removal_failed};
+use crate::api::context::{ApiResult, Context, removal_failed};
 use crate::api::direct_get::look_up;
 use crate::api::read_queue;
-use crate::stream::aside;
 use crate::stream::reads::LookupFailed;
+use crate::stream::run_blocking;
 
 /// Encoding a larger payload takes long enough to delay the other tasks of the thread.
 const INLINE_BYTES_MAX: usize = 1 << 20;
 
-pub(super) async fn get(cx: &Context<'_>) -> Answer {
+pub(super) async fn get(cx: &Context<'_>) -> ApiResult {
     let request: GetRequest = envelope::parse_request(cx.body, Strictness::Strict)?;
     let selector = request.selector()?;
-    let led = cx.led()?;
+    let led = cx.local_leader()?;
     if !read_queue::barrier(cx.jetstream, &led).await {
         return Err(ApiError::not_available());
     }
@@ -39,15 +39,15 @@ pub(super) async fn get(cx: &Context<'_>) -> Answer {
     }
     let is_large = message.payload.len() > INLINE_BYTES_MAX;
     let encode = || cx.request.endpoint.success(&MessageFound { message });
-    Ok(if is_large { aside(encode) } else { encode() })
+    Ok(if is_large { run_blocking(encode) } else { encode() })
 }
 
-pub(super) async fn delete(cx: &Context<'_>) -> Answer {
+pub(super) async fn delete(cx: &Context<'_>) -> ApiResult {
     if envelope::is_empty_request(cx.body) {
         return Err(ApiError::bad_request());
     }
     let request: MessageDeleteRequest = envelope::parse_request(cx.body, Strictness::Strict)?;
-    let led = cx.led()?;
+    let led = cx.local_leader()?;
     let command = StreamCommand::DeleteMessage { now: cx.jetstream.clock().now(), seq: Seq(request.seq) };
     match led.replica.propose(&command).await {
         Ok(Reply::Deleted) => Ok(cx.request.endpoint.success(&Done::OK)),

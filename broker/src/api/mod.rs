@@ -55,12 +55,12 @@ use levee_protocol::wire::headers::HeaderBlock;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
-pub use calls::Calls;
+pub use calls::RequestLimiter;
 pub use peer_call::answer_peer;
 pub(crate) use read_queue::ReadQueue;
 
 use crate::advisory;
-use crate::api::context::{Answer, Context, not_again};
+use crate::api::context::{ApiResult, Context, non_retryable};
 use crate::api::peer_call::call;
 use crate::api::read_queue::Load;
 use crate::jetstream::JetStream;
@@ -71,21 +71,21 @@ use crate::runtime::{clock, tasks};
 use crate::stream::{Leader, forward, unanswered};
 
 /// How long a request waits for a leader before it fails. Clients wait five seconds.
-const LEADER_PATIENCE: Duration = Duration::from_secs(4);
-const LEADER_LOOK_INTERVAL: Duration = Duration::from_millis(50);
+const LEADER_TIMEOUT: Duration = Duration::from_secs(4);
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Limits concurrent API requests waiting for a leader. The excess fails at once.
-static WAITING: Semaphore = Semaphore::const_new(2048);
+static LEADER_WAIT_PERMITS: Semaphore = Semaphore::const_new(2048);
 /// How often a pending RPC checks whether its peer is unresponsive.
-const SILENCE_LOOK: Duration = Duration::from_millis(250);
+const LIVENESS_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// A peer that is silent this long has missed a heartbeat, and requests to it release their permits.
-const SIGN_OF_LIFE_MISSED: Duration = Duration::from_millis(1500);
+const HEARTBEAT_MISSED_AFTER: Duration = Duration::from_millis(1500);
 /// The longest route is the client's node, the meta leader, the stream's leader.
 const HOPS_MAX: u8 = 2;
 
 /// Whether this subject has a responder. Clients see "no responders", as on nats-server, for an unknown
 /// endpoint, a direct get on a stream that does not allow it, and a pull or direct get in an account without
 /// JetStream.
-pub fn is_answered(jetstream: &Arc<JetStream>, account: &AccountName, subject: &[u8]) -> bool {
+pub fn has_responder(jetstream: &Arc<JetStream>, account: &AccountName, subject: &[u8]) -> bool {
     let Some(request) = parse(jetstream, subject) else { return false };
     let may_have_streams = jetstream.accounts().may_have_streams(account);
     match request.endpoint {
@@ -107,7 +107,7 @@ pub(crate) fn parse<'a>(jetstream: &JetStream, subject: &'a [u8]) -> Option<Requ
 /// resolves when the client may continue; `None` means at once.
 pub fn accept(
     jetstream: &Arc<JetStream>,
-    calls: &Calls,
+    calls: &RequestLimiter,
     from: &Arc<router::ClientInfo>,
     batch: Inbound,
 ) -> Option<BoxFuture<'static, ()>> {
@@ -120,11 +120,11 @@ pub fn accept(
             _ if !jetstream.accounts().may_call(&from.account, &request) => {}
             endpoint => {
                 has_calls = true;
-                let Some(place) = calls.place() else {
+                let Some(place) = calls.try_acquire_slot() else {
                     dropped += 1;
                     continue;
                 };
-                let (jetstream, from, turns) = (Arc::clone(jetstream), Arc::clone(from), calls.turns());
+                let (jetstream, from, turns) = (Arc::clone(jetstream), Arc::clone(from), calls.permits());
                 let call = batch.only(item);
                 let begun = clock::monotonic();
                 tasks::spawn("api call", async move {
@@ -154,12 +154,14 @@ pub fn accept(
     for item in &messages.items {
         match stream_request(jetstream, &from.account, &messages, item, None) {
             Routed::Done => {}
-            Routed::PassedOn(node) => drop(passed_on.insert(node)),
+            Routed::Forwarded(node) => drop(passed_on.insert(node)),
             Routed::Congested(leader) => congested = Some(leader),
         }
     }
-    let relieved = if has_calls { calls.relieved() } else { None };
-    relieved.or_else(|| congested.map(read_queue::relieved)).or_else(|| jetstream.peers().relieved(passed_on))
+    let relieved = if has_calls { calls.backpressure() } else { None };
+    relieved
+        .or_else(|| congested.map(read_queue::backpressure))
+        .or_else(|| jetstream.peers().wait_for_drain(passed_on))
 }
 
 /// Publishes the audit advisory, except for successful message gets, which are as frequent as messages.
@@ -216,7 +218,7 @@ struct Caller<'a> {
 }
 
 /// The execution permit of an attempt, if it needs one.
-type Turn = Option<OwnedSemaphorePermit>;
+type ExecutionPermit = Option<OwnedSemaphorePermit>;
 
 /// Routes a client's request, which arrived at `begun`, and returns the response.
 async fn answer(
@@ -244,42 +246,42 @@ async fn try_for_client(
     begun: Instant,
     subject: &[u8],
     body: &[u8],
-    turn: Turn,
-) -> Option<Answer> {
+    turn: ExecutionPermit,
+) -> Option<ApiResult> {
     let answer = try_once(jetstream, caller, subject, body, HOPS_MAX, turn).await?;
-    if !nobody_can(&answer) || begun.elapsed() < stream_info::LIST_PATIENCE {
+    if !is_unavailable(&answer) || begun.elapsed() < stream_info::LIST_TIMEOUT {
         return Some(answer);
     }
     let (request, Caller { account, client }) = (parse(jetstream, subject)?, caller);
-    let held = stream_info::without_majority(&Context { jetstream, account, client, request, body }).await;
+    let held = stream_info::without_quorum(&Context { jetstream, account, client, request, body }).await;
     Some(held.map_or(answer, Ok))
 }
 
 /// Retries while no node can respond, for as long as a client waits. The permit is released between attempts,
 /// so requests for leaderless streams do not block the others.
-async fn try_until_answered<F: Future<Output = Option<Answer>>>(
+async fn try_until_answered<F: Future<Output = Option<ApiResult>>>(
     turns: &Arc<Semaphore>,
     begun: Instant,
-    attempt: impl Fn(Turn) -> F,
-) -> Option<Answer> {
+    attempt: impl Fn(ExecutionPermit) -> F,
+) -> Option<ApiResult> {
     let mut place = None;
     loop {
         // The semaphore is never closed.
         let turn = Arc::clone(turns).acquire_owned().await.ok();
         // No attempt starts after the client may have timed out and acted on that.
-        if begun.elapsed() >= LEADER_PATIENCE {
+        if begun.elapsed() >= LEADER_TIMEOUT {
             return Some(Err(ApiError::not_available()));
         }
         let answer = attempt(turn).await?;
-        if !nobody_can(&answer) {
+        if !is_unavailable(&answer) {
             return Some(answer);
         }
         // Held until there is a response.
-        place = place.or_else(|| WAITING.try_acquire().ok());
+        place = place.or_else(|| LEADER_WAIT_PERMITS.try_acquire().ok());
         if place.is_none() {
             return Some(answer);
         }
-        tokio::time::sleep(LEADER_LOOK_INTERVAL).await;
+        tokio::time::sleep(LEADER_POLL_INTERVAL).await;
     }
 }
 
@@ -291,24 +293,24 @@ async fn try_once(
     subject: &[u8],
     body: &[u8],
     hops: u8,
-    turn: Turn,
+    turn: ExecutionPermit,
 ) -> Option<Result<Vec<u8>, ApiError>> {
     let request = parse(jetstream, subject)?;
     let Caller { account, client } = caller;
     let endpoint = request.endpoint;
-    let answer = match home(jetstream, account, &request) {
-        Home::Here => handle(&Context { jetstream, account, client, request, body }).await,
-        Home::At(node) if hops > 0 => {
-            let answer = ask(jetstream, node, caller, subject, body, hops - 1, turn).await;
-            match answered(&request, answer) {
+    let answer = match handler_node(jetstream, account, &request) {
+        HandlerNode::Here => handle(&Context { jetstream, account, client, request, body }).await,
+        HandlerNode::At(node) if hops > 0 => {
+            let answer = relay_to_peer(jetstream, node, caller, subject, body, hops - 1, turn).await;
+            match peer_outcome(&request, answer) {
                 // It was counted there.
                 Ok(answer) => return Some(Ok(answer)),
                 unanswered => unanswered,
             }
         }
-        Home::At(_) | Home::Unknown => Err(ApiError::not_available()),
+        HandlerNode::At(_) | HandlerNode::Unknown => Err(ApiError::not_available()),
     };
-    if nobody_can(&answer) {
+    if is_unavailable(&answer) {
         return Some(answer);
     }
     jetstream.count_api(account, answer.is_err());
@@ -317,29 +319,29 @@ async fn try_once(
 
 /// Sends a request to a peer. If the peer becomes unresponsive, releases the permit, and stops waiting once
 /// another node can handle the request.
-async fn ask(
+async fn relay_to_peer(
     jetstream: &JetStream,
     node: NodeId,
     caller: Caller<'_>,
     subject: &[u8],
     body: &[u8],
     hops: u8,
-    mut turn: Turn,
+    mut turn: ExecutionPermit,
 ) -> Result<Bytes, CallError> {
     let is_answered_elsewhere = || {
-        let request = parse(jetstream, subject).filter(|request| !is_done_once(request));
-        request.is_some_and(|request| match home(jetstream, caller.account, &request) {
-            Home::Here => true,
-            Home::At(leader) => leader != node,
-            Home::Unknown => false,
+        let request = parse(jetstream, subject).filter(|request| !is_non_idempotent(request));
+        request.is_some_and(|request| match handler_node(jetstream, caller.account, &request) {
+            HandlerNode::Here => true,
+            HandlerNode::At(leader) => leader != node,
+            HandlerNode::Unknown => false,
         })
     };
     let mut answer = pin!(call(jetstream, node, caller, subject, body, hops));
     loop {
-        if let Ok(answer) = tokio::time::timeout(SILENCE_LOOK, answer.as_mut()).await {
+        if let Ok(answer) = tokio::time::timeout(LIVENESS_POLL_INTERVAL, answer.as_mut()).await {
             return answer;
         }
-        if jetstream.peers().silent_for(node) < SIGN_OF_LIFE_MISSED {
+        if jetstream.peers().silent_for(node) < HEARTBEAT_MISSED_AFTER {
             continue;
         }
         drop(turn.take());
@@ -350,12 +352,12 @@ async fn ask(
 }
 
 /// Converts the outcome of a peer RPC into a response or an error.
-fn answered(request: &Request<'_>, answer: Result<Bytes, CallError>) -> Answer {
+fn peer_outcome(request: &Request<'_>, answer: Result<Bytes, CallError>) -> ApiResult {
     match answer {
         // An empty response means that the peer can't handle the request now.
         Ok(answer) if !answer.is_empty() => Ok(answer.into()),
-        Err(CallError::Lost | CallError::Timeout) if is_done_once(request) => {
-            Err(not_again("it may have been done"))
+        Err(CallError::Lost | CallError::Timeout) if is_non_idempotent(request) => {
+            Err(non_retryable("it may have been done"))
         }
         Ok(_) | Err(_) => Err(ApiError::not_available()),
     }
@@ -364,7 +366,7 @@ fn answered(request: &Request<'_>, answer: Result<Bytes, CallError>) -> Answer {
 /// Whether a request is not idempotent, and so must not be retried once executed. Removals and moves would
 /// report nothing left to do, a generated name would create a second consumer, a reset would redeliver what
 /// was delivered since, and two snapshots would arrive interleaved.
-fn is_done_once(request: &Request<'_>) -> bool {
+fn is_non_idempotent(request: &Request<'_>) -> bool {
     if request.endpoint == Endpoint::ConsumerCreate {
         return request.consumer.is_empty();
     }
@@ -386,47 +388,47 @@ fn is_done_once(request: &Request<'_>) -> bool {
 }
 
 /// Whether the request failed because there is no leader now.
-fn nobody_can(answer: &Answer) -> bool {
+fn is_unavailable(answer: &ApiResult) -> bool {
     matches!(answer, Err(error) if *error == ApiError::not_available())
 }
 
-enum Home {
+enum HandlerNode {
     Here,
     At(NodeId),
     Unknown,
 }
 
-fn home(jetstream: &JetStream, account: &AccountName, request: &Request<'_>) -> Home {
+fn handler_node(jetstream: &JetStream, account: &AccountName, request: &Request<'_>) -> HandlerNode {
     let at = |leader: Option<NodeId>| match leader {
-        Some(node) if node == jetstream.node() => Home::Here,
-        Some(node) => Home::At(node),
-        None => Home::Unknown,
+        Some(node) if node == jetstream.node() => HandlerNode::Here,
+        Some(node) => HandlerNode::At(node),
+        None => HandlerNode::Unknown,
     };
     match request.endpoint.scope() {
-        Scope::Local => Home::Here,
-        Scope::Meta => meta_home(jetstream),
+        Scope::Local => HandlerNode::Here,
+        Scope::Meta => meta_handler_node(jetstream),
         Scope::Stream | Scope::Consumer | Scope::Replica => {
             match jetstream.directory().group(account, request.stream) {
                 Some(group) => at(jetstream.directory().leader(group)),
                 // The local meta state may lag behind the response to a create; the meta leader's is
                 // authoritative.
-                None => meta_home(jetstream),
+                None => meta_handler_node(jetstream),
             }
         }
     }
 }
 
-fn meta_home(jetstream: &JetStream) -> Home {
-    let Some(group) = jetstream.meta().group() else { return Home::Unknown };
+fn meta_handler_node(jetstream: &JetStream) -> HandlerNode {
+    let Some(group) = jetstream.meta().group() else { return HandlerNode::Unknown };
     let leadership = *group.leadership().borrow();
     match leadership.leader {
-        Some(_) if leadership.leading => Home::Here,
-        Some(node) if node != jetstream.node() => Home::At(node),
-        Some(_) | None => Home::Unknown,
+        Some(_) if leadership.leading => HandlerNode::Here,
+        Some(node) if node != jetstream.node() => HandlerNode::At(node),
+        Some(_) | None => HandlerNode::Unknown,
     }
 }
 
-async fn handle(cx: &Context<'_>) -> Answer {
+async fn handle(cx: &Context<'_>) -> ApiResult {
     if cx.request.endpoint.needs_cluster() && !cx.jetstream.identity().has_cluster_name() {
         return Err(ApiError::cluster_required());
     }
@@ -506,7 +508,7 @@ pub fn stream_requests(
 /// Where a pull request or a direct get went, as far as backpressure on its client is concerned.
 enum Routed {
     Done,
-    PassedOn(NodeId),
+    Forwarded(NodeId),
     /// Into a congested read queue.
     Congested(Arc<Leader>),
 }
@@ -540,19 +542,19 @@ fn stream_request(
     };
     let is_pull = request.endpoint == Endpoint::ConsumerNext;
     if is_pull && is_from_client {
-        jetstream.pulls().remember(account, group, batch.reply(item));
+        jetstream.pulls().track(account, group, batch.reply(item));
     }
     let take = || take_here(jetstream, account, group, &request, batch, item);
     if let Some(routed) = take() {
         return routed;
     }
-    if is_from_client && let Some(leader) = pass_on(jetstream, account, group, batch, item) {
-        return Routed::PassedOn(leader);
+    if is_from_client && let Some(leader) = forward_to_leader(jetstream, account, group, batch, item) {
+        return Routed::Forwarded(leader);
     }
     if is_pull {
         // The next leader's announcement makes the client pull again. This node may have become leader
         // meanwhile.
-        jetstream.pulls().remember(account, group, batch.reply(item));
+        jetstream.pulls().track(account, group, batch.reply(item));
         take();
     } else {
         waiting_get::wait(jetstream, account, batch, item, clock::monotonic());
@@ -569,7 +571,7 @@ fn take_here(
     batch: &Inbound,
     item: &InboundItem,
 ) -> Option<Routed> {
-    let led = jetstream.led(group)?;
+    let led = jetstream.local_leader(group)?;
     if request.endpoint == Endpoint::ConsumerNext {
         consumer_next::take(jetstream, account, &led.leader, request, batch, item);
     } else if direct_get::take(jetstream, &led, batch, item) == Load::High {
@@ -579,7 +581,7 @@ fn take_here(
 }
 
 /// Sends a pull request or a direct get to the node that leads its stream. `None` if there is none that can be reached.
-fn pass_on(
+fn forward_to_leader(
     jetstream: &JetStream,
     account: &AccountName,
     group: GroupId,
@@ -650,7 +652,7 @@ mod tests {
     }
 
     /// Makes one attempt at a request for stream S or its consumer C.
-    pub(super) async fn ask(jetstream: &Arc<JetStream>, endpoint: Endpoint, body: &str) -> Answer {
+    pub(super) async fn ask(jetstream: &Arc<JetStream>, endpoint: Endpoint, body: &str) -> ApiResult {
         let request = Request { endpoint, stream: "S", consumer: "C", rest: "", account: "" };
         let (account, client) = (AccountName::global(), ClientInfo::default());
         let body = body.as_bytes();
@@ -661,21 +663,21 @@ mod tests {
     async fn a_request_that_waits_for_a_leader_blocks_no_other() {
         let turns = Arc::new(Semaphore::new(1));
         let begun = clock::monotonic();
-        let nobody: Answer = Err(ApiError::not_available());
-        let somebody: Answer = Ok(b"info".to_vec());
+        let nobody: ApiResult = Err(ApiError::not_available());
+        let somebody: ApiResult = Ok(b"info".to_vec());
 
         let waits = try_until_answered(&turns, begun, |_| ready(Some(nobody.clone())));
         let comes_later = async {
-            tokio::time::sleep(LEADER_LOOK_INTERVAL / 2).await;
+            tokio::time::sleep(LEADER_POLL_INTERVAL / 2).await;
             let answer = try_until_answered(&turns, begun, |_| ready(Some(somebody.clone()))).await;
             (answer, begun.elapsed())
         };
         let (refused, (answer, after)) = tokio::join!(waits, comes_later);
 
         assert_eq!(answer, Some(somebody));
-        assert!(after < LEADER_LOOK_INTERVAL, "it waited {after:?}");
+        assert!(after < LEADER_POLL_INTERVAL, "it waited {after:?}");
         assert_eq!(refused, Some(nobody));
-        assert!(begun.elapsed() >= LEADER_PATIENCE);
+        assert!(begun.elapsed() >= LEADER_TIMEOUT);
     }
 
     #[tokio::test(start_paused = true)]
@@ -692,7 +694,7 @@ mod tests {
 
         let waits = answer(&jetstream, &turns, caller, begun, b"$JS.API.STREAM.INFO.S", b"");
         let others = async {
-            tokio::time::sleep(SILENCE_LOOK / 2).await;
+            tokio::time::sleep(LIVENESS_POLL_INTERVAL / 2).await;
             let turn = turns.acquire().await.unwrap();
             let after = begun.elapsed();
             drop(turn);
@@ -727,7 +729,11 @@ mod tests {
     fn a_non_idempotent_request_is_not_retried_when_its_response_was_lost() {
         let check = |endpoint, error, is_tried_again| {
             let request = Request { endpoint, stream: "S", consumer: "C", rest: "", account: "" };
-            assert_eq!(nobody_can(&answered(&request, Err(error))), is_tried_again, "{endpoint:?}: {error}");
+            assert_eq!(
+                is_unavailable(&peer_outcome(&request, Err(error))),
+                is_tried_again,
+                "{endpoint:?}: {error}"
+            );
         };
 
         check(Endpoint::ConsumerDelete, CallError::Lost, false);
@@ -745,7 +751,11 @@ mod tests {
         let check = |consumer, is_tried_again| {
             let endpoint = Endpoint::ConsumerCreate;
             let request = Request { endpoint, stream: "S", consumer, rest: "", account: "" };
-            assert_eq!(nobody_can(&answered(&request, Err(CallError::Lost))), is_tried_again, "{consumer}");
+            assert_eq!(
+                is_unavailable(&peer_outcome(&request, Err(CallError::Lost))),
+                is_tried_again,
+                "{consumer}"
+            );
         };
 
         check("C", true);

@@ -9,28 +9,28 @@ use levee_protocol::command::MetaCommand;
 use levee_protocol::ids::{AccountName, NodeId, StreamName};
 
 use crate::advisory;
-use crate::api::context::{Answer, Context, failed_once, not_again};
+use crate::api::context::{ApiResult, Context, non_idempotent_failure, non_retryable};
 use crate::stream::known;
 
-pub(super) async fn begin(cx: &Context<'_>) -> Answer {
+pub(super) async fn begin(cx: &Context<'_>) -> ApiResult {
     let request: MoveRequest = envelope::parse_request(cx.body, Strictness::Strict)?;
     let (account, name) = stream(cx)?;
     let command = MetaCommand::MoveStream {
         now: cx.jetstream.clock().now(),
         account: account.clone(),
         name,
-        from: giver(cx, &request)?,
+        from: source_node(cx, &request)?,
         tags: request.tags,
         alive: cx.jetstream.reachable_nodes(),
     };
-    decide(cx, &account, &command).await
+    propose_move(cx, &account, &command).await
 }
 
-pub(super) async fn cancel(cx: &Context<'_>) -> Answer {
+pub(super) async fn cancel(cx: &Context<'_>) -> ApiResult {
     let (account, name) = stream(cx)?;
     let now = cx.jetstream.clock().now();
     let command = MetaCommand::CancelMove { now, account: account.clone(), name };
-    decide(cx, &account, &command).await
+    propose_move(cx, &account, &command).await
 }
 
 /// The requested stream, in the account that the request names or else in the caller's.
@@ -50,7 +50,7 @@ fn stream(cx: &Context<'_>) -> Result<(AccountName, StreamName), ApiError> {
 }
 
 /// The node to move the replica from, if the request names one.
-fn giver(cx: &Context<'_>, request: &MoveRequest) -> Result<Option<NodeId>, ApiError> {
+fn source_node(cx: &Context<'_>, request: &MoveRequest) -> Result<Option<NodeId>, ApiError> {
     if request.server.is_empty() {
         return Ok(None);
     }
@@ -64,18 +64,18 @@ fn giver(cx: &Context<'_>, request: &MoveRequest) -> Result<Option<NodeId>, ApiE
     named.map(Some).ok_or_else(ApiError::server_not_member)
 }
 
-async fn decide(cx: &Context<'_>, account: &AccountName, command: &MetaCommand) -> Answer {
+async fn propose_move(cx: &Context<'_>, account: &AccountName, command: &MetaCommand) -> ApiResult {
     match cx.jetstream.meta().propose(command).await {
         Ok(MetaReply::Updated { assignment, .. }) => {
             advisory::stream_action(cx.jetstream, account, cx.request.stream, Action::Modify);
             // A retry would find this move already in progress.
             let info = known::decided(cx.jetstream, &assignment).await.map_err(|_| {
-                not_again("it is decided, but the stream has no leader that carries it out now")
+                non_retryable("it is decided, but the stream has no leader that carries it out now")
             })?;
             Ok(cx.request.endpoint.success(&info))
         }
         Ok(MetaReply::Rejected(error)) => Err(error),
         Ok(_) => Err(ApiError::not_available()),
-        Err(error) => Err(failed_once(&error, "it may have been decided")),
+        Err(error) => Err(non_idempotent_failure(&error, "it may have been decided")),
     }
 }

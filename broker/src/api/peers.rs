@@ -11,10 +11,10 @@ use levee_protocol::command::meta::{NodeRegistration, StreamAssignment};
 use levee_protocol::ids::NodeId;
 
 use crate::advisory;
-use crate::api::context::{Answer, Context, removal_failed};
+use crate::api::context::{ApiResult, Context, removal_failed};
 use crate::stream::members::peer_id;
 
-pub(super) async fn stream(cx: &Context<'_>) -> Answer {
+pub(super) async fn stream(cx: &Context<'_>) -> ApiResult {
     let peer = requested_peer(cx)?;
     let name = cx.stream()?;
     let assignment = cx.jetstream.meta().read(|machine| machine.stream(cx.account, &name).cloned());
@@ -35,9 +35,9 @@ pub(super) async fn stream(cx: &Context<'_>) -> Answer {
 }
 
 /// A consumer is placed with its stream and can't move alone.
-pub(super) fn consumer(cx: &Context<'_>) -> Answer {
+pub(super) fn consumer(cx: &Context<'_>) -> ApiResult {
     let peer = requested_peer(cx)?;
-    let led = cx.led()?;
+    let led = cx.local_leader()?;
     led.leader.driver_named(cx.request.consumer).ok_or_else(ApiError::consumer_not_found)?;
     holder(cx, &led.replica.assignment(), &peer).ok_or_else(ApiError::peer_not_member)?;
     let mut error = ApiError::peer_remap_failed();
@@ -45,7 +45,7 @@ pub(super) fn consumer(cx: &Context<'_>) -> Answer {
     Err(error)
 }
 
-pub(super) async fn remove_server(cx: &Context<'_>) -> Answer {
+pub(super) async fn remove_server(cx: &Context<'_>) -> ApiResult {
     let server = requested_server(cx)?;
     let members = cx.jetstream.meta().read(|machine| machine.nodes().count());
     if members == 1 {
@@ -69,7 +69,7 @@ pub(super) async fn remove_server(cx: &Context<'_>) -> Answer {
     }
 }
 
-pub(super) async fn evacuate_server(cx: &Context<'_>) -> Answer {
+pub(super) async fn evacuate_server(cx: &Context<'_>) -> ApiResult {
     let server = requested_server(cx)?;
     let command = MetaCommand::EvacuateNode {
         now: cx.jetstream.clock().now(),

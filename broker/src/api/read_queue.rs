@@ -18,7 +18,7 @@ use crate::api::{catch_up, direct_get, waiting_get};
 use crate::jetstream::JetStream;
 use crate::router::Inbound;
 use crate::runtime::{clock, tasks};
-use crate::stream::{Leader, Led, Replica};
+use crate::stream::{Leader, LeaderHandle, Replica};
 
 /// Reads are refused while this many bytes of them are queued.
 const QUEUED_BYTES_MAX: usize = 32 << 20;
@@ -63,7 +63,7 @@ enum Read {
 }
 
 /// Whether a read may be served at once: it needs no quorum round, and it would overtake no queued read and no ack.
-pub(super) fn may_bypass(led: &Led) -> bool {
+pub(super) fn may_bypass(led: &LeaderHandle) -> bool {
     !led.leader.reads.has_task.load(Ordering::Acquire)
         && led.replica.group().is_sole_leader()
         && !catch_up::has_pending_removals(led)
@@ -71,7 +71,7 @@ pub(super) fn may_bypass(led: &Led) -> bool {
 
 /// Returns when a read that has already arrived may be served from this replica. False if it may not: the node was deposed or
 /// has no quorum, or the queue is full.
-pub(super) async fn barrier(jetstream: &Arc<JetStream>, led: &Led) -> bool {
+pub(super) async fn barrier(jetstream: &Arc<JetStream>, led: &LeaderHandle) -> bool {
     if may_bypass(led) {
         return true;
     }
@@ -80,7 +80,7 @@ pub(super) async fn barrier(jetstream: &Arc<JetStream>, led: &Led) -> bool {
 }
 
 /// Queues one direct get. If the round fails, it waits for the next leader.
-pub(super) fn push_get(jetstream: &Arc<JetStream>, led: &Led, get: Inbound) -> Result<Load, Full> {
+pub(super) fn push_get(jetstream: &Arc<JetStream>, led: &LeaderHandle, get: Inbound) -> Result<Load, Full> {
     let bytes = get.chunk.len();
     push(jetstream, led, Read::DirectGet(get), bytes)
 }
@@ -89,7 +89,7 @@ pub(super) fn push_get(jetstream: &Arc<JetStream>, led: &Led, get: Inbound) -> R
 #[derive(Clone, Copy, Eq, PartialEq)]
 pub(super) enum Load {
     Low,
-    /// The client is to wait for [`relieved`].
+    /// The client is to wait for [`backpressure`].
     High,
 }
 
@@ -97,7 +97,7 @@ pub(super) enum Load {
 pub(super) struct Full;
 
 /// Resolves when the queue's load is low again.
-pub(super) fn relieved(leader: Arc<Leader>) -> BoxFuture<'static, ()> {
+pub(super) fn backpressure(leader: Arc<Leader>) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let queue = &leader.reads;
         let taken = queue.taken.notified();
@@ -107,7 +107,7 @@ pub(super) fn relieved(leader: Arc<Leader>) -> BoxFuture<'static, ()> {
     })
 }
 
-fn push(jetstream: &Arc<JetStream>, led: &Led, read: Read, bytes: usize) -> Result<Load, Full> {
+fn push(jetstream: &Arc<JetStream>, led: &LeaderHandle, read: Read, bytes: usize) -> Result<Load, Full> {
     let queue = &led.leader.reads;
     let mut state = queue.state.lock();
     let queued = &mut state.queued;
@@ -121,14 +121,14 @@ fn push(jetstream: &Arc<JetStream>, led: &Led, read: Read, bytes: usize) -> Resu
     if !queue.has_task.swap(true, Ordering::AcqRel) {
         let index = std::mem::take(&mut state.index);
         drop(state);
-        let led = Led { replica: Arc::clone(&led.replica), leader: Arc::clone(&led.leader) };
+        let led = LeaderHandle { replica: Arc::clone(&led.replica), leader: Arc::clone(&led.leader) };
         tasks::spawn("linearizable reads", run(Arc::clone(jetstream), led, index));
     }
     Ok(load)
 }
 
 /// Confirms and serves batches until the queue is empty.
-async fn run(jetstream: Arc<JetStream>, led: Led, mut index: ReadIndex) {
+async fn run(jetstream: Arc<JetStream>, led: LeaderHandle, mut index: ReadIndex) {
     let (queue, replica) = (&led.leader.reads, &led.replica);
     let _guard = PanicGuard(queue);
     let mut confirmed = Vec::new();
@@ -163,7 +163,7 @@ async fn run(jetstream: Arc<JetStream>, led: Led, mut index: ReadIndex) {
     }
 }
 
-async fn confirm(led: &Led, index: &mut ReadIndex) -> bool {
+async fn confirm(led: &LeaderHandle, index: &mut ReadIndex) -> bool {
     catch_up::before_gets(led).await;
     index.confirm(led.replica.group()).await.is_ok()
 }

@@ -8,17 +8,17 @@ use levee_protocol::api::rebalance::ReplicaMove;
 use levee_protocol::api::response::Done;
 
 use crate::advisory;
-use crate::api::context::{Answer, Context};
+use crate::api::context::{ApiResult, Context};
 use crate::balance::replicas;
 
-pub(super) async fn plan(cx: &Context<'_>) -> Answer {
+pub(super) async fn plan(cx: &Context<'_>) -> ApiResult {
     if !envelope::is_empty_request(cx.body) {
         return Err(ApiError::not_empty_request());
     }
     Ok(cx.request.endpoint.success(&replicas::plan(cx.jetstream).await?))
 }
 
-pub(super) async fn start_move(cx: &Context<'_>) -> Answer {
+pub(super) async fn start_move(cx: &Context<'_>) -> ApiResult {
     let request: ReplicaMove = envelope::parse_request(cx.body, Strictness::Strict)?;
     if let Some(command) = replicas::command(cx.jetstream, &request).await? {
         match cx.jetstream.meta().propose(&command).await {
@@ -32,7 +32,7 @@ pub(super) async fn start_move(cx: &Context<'_>) -> Answer {
     Ok(cx.request.endpoint.success(&Done::OK))
 }
 
-pub(super) fn status(cx: &Context<'_>) -> Answer {
+pub(super) fn status(cx: &Context<'_>) -> ApiResult {
     if !envelope::is_empty_request(cx.body) {
         return Err(ApiError::not_empty_request());
     }

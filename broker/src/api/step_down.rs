@@ -9,22 +9,22 @@ use levee_protocol::api::{ApiError, Placement, StepDownRequest};
 use levee_protocol::ids::NodeId;
 use levee_raft::Group;
 
-use crate::api::context::{Answer, Context};
+use crate::api::context::{ApiResult, Context};
 use crate::balance;
 use crate::runtime::clock;
-use crate::stream::Led;
+use crate::stream::LeaderHandle;
 
 /// How long a step-down waits for its preferred server to catch up. Well within the five seconds that clients wait.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-pub(super) async fn stream(cx: &Context<'_>) -> Answer {
-    let led = cx.led()?;
-    hand_over_stream(cx, &led, placement(cx)?).await
+pub(super) async fn stream(cx: &Context<'_>) -> ApiResult {
+    let led = cx.local_leader()?;
+    transfer_stream_leadership(cx, &led, placement(cx)?).await
 }
 
-pub(super) async fn consumer(cx: &Context<'_>) -> Answer {
-    let led = cx.led()?;
+pub(super) async fn consumer(cx: &Context<'_>) -> ApiResult {
+    let led = cx.local_leader()?;
     // Checks the state machine, because a new leader may not have started the driver yet.
     let name = cx.consumer()?;
     if led.replica.read(|machine, _| machine.consumer(&name).is_none()) {
@@ -36,10 +36,10 @@ pub(super) async fn consumer(cx: &Context<'_>) -> Answer {
     if !placement.preferred.is_empty() && placement.cluster == cx.jetstream.identity().cluster {
         return Ok(cx.request.endpoint.success(&Done::OK));
     }
-    hand_over_stream(cx, &led, placement).await
+    transfer_stream_leadership(cx, &led, placement).await
 }
 
-pub(super) async fn meta(cx: &Context<'_>) -> Answer {
+pub(super) async fn meta(cx: &Context<'_>) -> ApiResult {
     let group = cx.jetstream.meta().group().ok_or_else(ApiError::not_available)?;
     let to = successor(cx, group, &placement(cx)?, None).await?;
     group.transfer(to).await.map_err(ApiError::raft_general)?;
@@ -54,7 +54,7 @@ fn placement(cx: &Context<'_>) -> Result<Placement, ApiError> {
 
 /// A single-replica stream keeps its leader without an error: balancing tools request a step-down for every
 /// stream and stop at the first errors.
-async fn hand_over_stream(cx: &Context<'_>, led: &Led, placement: Placement) -> Answer {
+async fn transfer_stream_leadership(cx: &Context<'_>, led: &LeaderHandle, placement: Placement) -> ApiResult {
     let group = led.replica.group();
     let is_moving = led.replica.assignment().moving.is_some();
     if !is_moving && group.status().voters == BTreeSet::from([cx.jetstream.node()]) {
@@ -63,7 +63,7 @@ async fn hand_over_stream(cx: &Context<'_>, led: &Led, placement: Placement) -> 
     let by_tags = balance::successor_by_tags(cx.jetstream, &led.replica);
     let to = successor(cx, group, &placement, by_tags).await?;
     balance::pin(cx.jetstream, group.id(), to);
-    led.replica.hand_over(to).await.map_err(ApiError::raft_general)?;
+    led.replica.transfer_leadership(to).await.map_err(ApiError::raft_general)?;
     Ok(cx.request.endpoint.success(&Done::OK))
 }
 

@@ -14,7 +14,7 @@ use levee_protocol::subject;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::advisory;
-use crate::api::context::{Answer, Context};
+use crate::api::context::{ApiResult, Context};
 use crate::meta::membership;
 use crate::stream::known;
 use crate::stream::quota::Quota;
@@ -24,7 +24,7 @@ const NO_SUITABLE_PEERS: u16 = 10005;
 /// Most wildcard filters of a stream or consumer: each may be compared with all others, on every replica.
 const WILDCARDS_MAX: usize = 2000;
 /// Serializes reservations against node storage limits, so that each sees the previous one.
-static PROMISING: Semaphore = Semaphore::const_new(1);
+static RESERVATION_LOCK: Semaphore = Semaphore::const_new(1);
 
 /// Reads and checks the configuration in a create or update request.
 pub(super) fn requested_config(cx: &Context<'_>) -> Result<StreamConfig, ApiError> {
@@ -125,22 +125,26 @@ pub(super) async fn check_reservation(
     cx: &Context<'_>,
     config: &StreamConfig,
 ) -> Result<Option<SemaphorePermit<'static>>, ApiError> {
-    let turn = turn_to_promise(cx.jetstream.quota(), config).await;
+    let turn = lock_reservations(cx.jetstream.quota(), config).await;
     let replicas = cx.jetstream.meta().read(|machine| {
         let name = StreamName::parse(&config.name).ok()?;
         machine.stream(cx.account, &name).map(|stream| stream.replicas.clone())
     });
     let replicas = replicas.unwrap_or_default();
-    if with_room(cx, config, &replicas) == replicas { Ok(turn) } else { Err(config.storage.exceeded()) }
+    if nodes_with_capacity(cx, config, &replicas) == replicas {
+        Ok(turn)
+    } else {
+        Err(config.storage.exceeded())
+    }
 }
 
 /// Waits until no other reservation is in progress. `None` at once if the stream reserves nothing or no limit
 /// applies.
-async fn turn_to_promise(quota: &Quota, config: &StreamConfig) -> Option<SemaphorePermit<'static>> {
+async fn lock_reservations(quota: &Quota, config: &StreamConfig) -> Option<SemaphorePermit<'static>> {
     if config.max_bytes <= 0 || !is_bounded(quota, config) {
         return None;
     }
-    PROMISING.acquire().await.ok()
+    RESERVATION_LOCK.acquire().await.ok()
 }
 
 fn is_bounded(quota: &Quota, config: &StreamConfig) -> bool {
@@ -149,7 +153,7 @@ fn is_bounded(quota: &Quota, config: &StreamConfig) -> bool {
 
 /// The nodes with capacity to reserve the stream's `max_bytes` or, without that, those that allow its storage
 /// type. Runs on the meta leader, which assumes that all nodes have its own limits.
-fn with_room(cx: &Context<'_>, config: &StreamConfig, nodes: &[NodeId]) -> Vec<NodeId> {
+fn nodes_with_capacity(cx: &Context<'_>, config: &StreamConfig, nodes: &[NodeId]) -> Vec<NodeId> {
     let wanted = u64::try_from(config.max_bytes).unwrap_or(0);
     let quota = cx.jetstream.quota();
     if !is_bounded(quota, config) {
@@ -159,7 +163,7 @@ fn with_room(cx: &Context<'_>, config: &StreamConfig, nodes: &[NodeId]) -> Vec<N
         let has_room = |node: &NodeId| {
             let reserved = match wanted {
                 0 => 1,
-                _ => machine.promised_on(*node, config.storage, (cx.account, config.name.as_str())),
+                _ => machine.reserved_on(*node, config.storage, (cx.account, config.name.as_str())),
             };
             quota.check_reserved(config.storage, reserved.saturating_add(wanted)).is_ok()
         };
@@ -173,10 +177,10 @@ pub(super) async fn propose(
     config: StreamConfig,
     restoring: bool,
 ) -> Result<MetaReply, ApiError> {
-    membership::nodes_arrive(cx.jetstream, config.replica_count()).await;
-    let _turn = turn_to_promise(cx.jetstream.quota(), &config).await;
+    membership::wait_for_nodes(cx.jetstream, config.replica_count()).await;
+    let _turn = lock_reservations(cx.jetstream.quota(), &config).await;
     let nodes = cx.jetstream.alive_nodes();
-    let alive = with_room(cx, &config, &nodes);
+    let alive = nodes_with_capacity(cx, &config, &nodes);
     let is_full = alive.len() < nodes.len();
     if is_full && !cx.jetstream.identity().has_cluster_name() {
         return Err(config.storage.exceeded());
@@ -199,7 +203,7 @@ pub(super) async fn propose(
     }
 }
 
-pub(super) async fn handle(cx: &Context<'_>) -> Answer {
+pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     let assignment = match propose(cx, requested_config(cx)?, false).await? {
         MetaReply::Created(assignment) => {
             advisory::stream_action(cx.jetstream, cx.account, cx.request.stream, Action::Create);
@@ -224,7 +228,7 @@ mod tests {
         let quota = Quota::new(Some(100), None, []);
         let turn = |storage, max_bytes| {
             let config = StreamConfig { storage, max_bytes, ..StreamConfig::default() };
-            turn_to_promise(&quota, &config).now_or_never()
+            lock_reservations(&quota, &config).now_or_never()
         };
 
         let first = turn(StorageType::File, 60).flatten();

@@ -7,10 +7,10 @@ use levee_protocol::api::{ApiError, envelope};
 use levee_protocol::command::MetaCommand;
 
 use crate::advisory;
-use crate::api::context::{Answer, Context, removal_failed};
+use crate::api::context::{ApiResult, Context, removal_failed};
 use crate::stream::known;
 
-pub(super) async fn handle(cx: &Context<'_>) -> Answer {
+pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     if !envelope::is_empty_request(cx.body) {
         return Err(ApiError::not_empty_request());
     }
@@ -22,7 +22,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> Answer {
     match cx.jetstream.meta().propose(&command).await {
         Ok(MetaReply::Rejected(error)) => Err(error),
         Ok(MetaReply::Deleted(assignment)) => {
-            known::gone(cx.jetstream, assignment.group).await;
+            known::await_deleted(cx.jetstream, assignment.group).await;
             advisory::stream_action(cx.jetstream, cx.account, cx.request.stream, Action::Delete);
             Ok(cx.request.endpoint.success(&Done::OK))
         }

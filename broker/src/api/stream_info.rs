@@ -11,7 +11,7 @@ use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::ids::{NodeId, Seq, StreamName};
 use levee_protocol::subject::Filter;
 
-use crate::api::context::{Answer, Context};
+use crate::api::context::{ApiResult, Context};
 use crate::api::direct_get;
 use crate::api::stream_info::subjects::Page;
 use crate::jetstream::JetStream;
@@ -21,18 +21,18 @@ mod subjects;
 
 /// How long a list waits for leaders before it queries the other replicas. An info request for a stream that
 /// can't elect a leader waits as long.
-pub(super) const LIST_PATIENCE: Duration = Duration::from_secs(2);
+pub(super) const LIST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Most deleted sequences that are listed; nats-server lists all. Their count is always reported.
 const DELETED_DETAILS_MAX: usize = 1_000_000;
 
-pub(super) fn handle(cx: &Context<'_>) -> Answer {
+pub(super) fn handle(cx: &Context<'_>) -> ApiResult {
     let request: StreamInfoRequest = envelope::parse_request(cx.body, Strictness::Strict)?;
-    let led = cx.led()?;
+    let led = cx.local_leader()?;
     let from = usize::try_from(request.offset).unwrap_or(0);
     // First, because the request is retried for as long as other listings hold the permits.
     let page = match Filter::parse(&request.subjects_filter) {
-        Ok(filter) => subjects::page(&subjects::TURNS, &led.replica, &filter, from, SUBJECTS_PAGE)
+        Ok(filter) => subjects::page(&subjects::LISTING_PERMITS, &led.replica, &filter, from, SUBJECTS_PAGE)
             .ok_or_else(ApiError::not_available)?,
         // A filter that no subject can match finds none, as if there was no filter.
         Err(_) => Page::default(),
@@ -58,7 +58,7 @@ fn one_by_one(runs: impl Iterator<Item = (Seq, Seq)>) -> Vec<u64> {
 
 /// The response for a stream that lost its quorum, from the surviving replicas. `None` if it may have a
 /// leader soon, or if subjects or deleted sequences are requested, which only a leader reports.
-pub(super) async fn without_majority(cx: &Context<'_>) -> Option<Vec<u8>> {
+pub(super) async fn without_quorum(cx: &Context<'_>) -> Option<Vec<u8>> {
     if cx.request.endpoint != Endpoint::StreamInfo {
         return None;
     }
@@ -70,10 +70,10 @@ pub(super) async fn without_majority(cx: &Context<'_>) -> Option<Vec<u8>> {
     cx.jetstream.meta().group()?.leader_seen()?;
     let name = StreamName::parse(cx.request.stream).ok()?;
     let stream = cx.jetstream.meta().read(|machine| machine.stream(cx.account, &name).cloned())?;
-    if members::has_majority(cx.jetstream, &stream) {
+    if members::has_quorum(cx.jetstream, &stream) {
         return None;
     }
-    let mut info = known::held(cx.jetstream, &[&stream]).await.remove(&stream.group)?;
+    let mut info = known::from_replicas(cx.jetstream, &[&stream]).await.remove(&stream.group)?;
     info.alternates = alternates(cx);
     info.config = info.config.shown();
     cx.jetstream.count_api(cx.account, false);
@@ -105,7 +105,7 @@ pub(super) fn without_leader(jetstream: &JetStream, stream: &StreamAssignment) -
     let cluster = jetstream.identity().has_cluster_name().then(|| {
         let peer = |node: &NodeId| PeerInfo {
             name: jetstream.node_name(*node),
-            offline: !members::is_here(jetstream, *node),
+            offline: !members::is_connected(jetstream, *node),
             peer: members::peer_id(*node),
             ..PeerInfo::default()
         };

@@ -11,11 +11,11 @@ use levee_protocol::api::{ApiError, NamesRequest};
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::subject::Filter;
 
-use crate::api::context::{Answer, Context};
+use crate::api::context::{ApiResult, Context};
 use crate::api::stream_info;
 use crate::stream::{known, members};
 
-pub(super) fn names(cx: &Context<'_>) -> Answer {
+pub(super) fn names(cx: &Context<'_>) -> ApiResult {
     let (offset, streams) = requested(cx)?;
     let page =
         streams.iter().skip(offset).take(NAMES_PAGE).map(|stream| stream.config.name.clone()).collect();
@@ -27,15 +27,15 @@ pub(super) fn names(cx: &Context<'_>) -> Answer {
     }))
 }
 
-pub(super) async fn infos(cx: &Context<'_>) -> Answer {
+pub(super) async fn infos(cx: &Context<'_>) -> ApiResult {
     let (offset, streams) = requested(cx)?;
     let page: Vec<&StreamAssignment> = streams.iter().skip(offset).take(LIST_PAGE).collect();
     let led = page.iter().filter(|stream| members::may_be_led(cx.jetstream, stream));
     let wanted = led.map(|stream| (stream.group, 0)).collect();
-    let mut found = known::settled(cx.jetstream, wanted, stream_info::LIST_PATIENCE).await;
+    let mut found = known::from_leaders(cx.jetstream, wanted, stream_info::LIST_TIMEOUT).await;
     let unled: Vec<&StreamAssignment> =
         page.iter().copied().filter(|stream| !found.contains_key(&stream.group)).collect();
-    found.extend(known::held(cx.jetstream, &unled).await);
+    found.extend(known::from_replicas(cx.jetstream, &unled).await);
     let mut infos = Vec::new();
     let mut missing = Vec::new();
     for stream in page {

@@ -6,22 +6,22 @@ use levee_protocol::api::response::Purged;
 use levee_protocol::api::{ApiError, PurgeRequest};
 use levee_protocol::command::StreamCommand;
 
-use crate::api::context::{Answer, Context, not_again, removal_failed};
-use crate::stream::{Replica, aside};
+use crate::api::context::{ApiResult, Context, non_retryable, removal_failed};
+use crate::stream::{Replica, run_blocking};
 
-pub(super) async fn handle(cx: &Context<'_>) -> Answer {
+pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     let request: PurgeRequest = envelope::parse_request(cx.body, Strictness::Strict)?;
     if request.seq > 0 && request.keep > 0 {
         return Err(ApiError::bad_request());
     }
-    let led = cx.led()?;
+    let led = cx.local_leader()?;
     let replica = &led.replica;
-    let portions = aside(|| replica.read(|machine, _| machine.purge_portions(&request)));
+    let portions = run_blocking(|| replica.read(|machine, _| machine.chunked_purge(&request)));
     let purged = match portions {
         None => purge(cx, replica, request).await?,
         Some(mut portions) => {
-            let looked = aside(|| -> Result<(), ReadFailed> {
-                while !replica.read(|machine, view| portions.look(machine, view))? {}
+            let looked = run_blocking(|| -> Result<(), ReadFailed> {
+                while !replica.read(|machine, view| portions.scan_step(machine, view))? {}
                 Ok(())
             });
             if let Err(error) = looked {
@@ -32,7 +32,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> Answer {
             while let Some(portion) = replica.read(|machine, _| portions.next(machine)) {
                 match purge(cx, replica, portion).await {
                     Ok(count) => purged += count,
-                    Err(_) if purged > 0 => return Err(not_again("some of the messages were removed")),
+                    Err(_) if purged > 0 => return Err(non_retryable("some of the messages were removed")),
                     Err(error) => return Err(error),
                 }
             }

@@ -5,11 +5,11 @@ use levee_protocol::api::envelope::{self, Strictness};
 use levee_protocol::api::response::RestoreBegun;
 use levee_protocol::api::{Adjust, ApiError, RestoreRequest};
 
-use crate::api::context::{Answer, Context};
+use crate::api::context::{ApiResult, Context};
 use crate::api::stream_create::{self, checked_config};
 use crate::transfer::restore;
 
-pub(super) async fn handle(cx: &Context<'_>) -> Answer {
+pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     if envelope::is_empty_request(cx.body) {
         return Err(ApiError::bad_request());
     }
@@ -19,7 +19,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> Answer {
         cx.request.stream.clone_into(&mut config.name);
     }
     let config = checked_config(cx, config, Adjust::Silently)?;
-    if cx.is_stream_there() {
+    if cx.stream_exists() {
         return Err(ApiError::restore_name_exists());
     }
     // `Exists` means that an earlier caller missed the commit. If that restore has begun, it belongs to that
@@ -33,7 +33,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> Answer {
         // A leader aborts an idle restore itself. Without a leader, the hidden stream would keep its name and
         // subjects reserved.
         if cx.jetstream.directory().leader(assignment.group).is_none() {
-            restore::give_up(cx.jetstream, assignment.group).await;
+            restore::abort(cx.jetstream, assignment.group).await;
         }
         return Err(ApiError::not_available());
     };

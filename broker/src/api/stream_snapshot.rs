@@ -7,15 +7,15 @@ use levee_protocol::api::response::SnapshotBegun;
 use levee_protocol::api::{ApiError, SnapshotRequest};
 use levee_protocol::subject::Subject;
 
-use crate::api::context::{Answer, Context};
+use crate::api::context::{ApiResult, Context};
 use crate::runtime::tasks;
 use crate::transfer::snapshot::{self, Receiver, Snapshot};
 
-pub(super) fn handle(cx: &Context<'_>) -> Answer {
+pub(super) fn handle(cx: &Context<'_>) -> ApiResult {
     if envelope::is_empty_request(cx.body) {
         return Err(ApiError::bad_request());
     }
-    let led = cx.led()?;
+    let led = cx.local_leader()?;
     let request: SnapshotRequest = envelope::parse_request(cx.body, Strictness::Strict)?;
     if Subject::parse(&request.deliver_subject).is_err() {
         return Err(ApiError::deliver_subject_not_valid());

@@ -12,15 +12,15 @@ use serde::Deserialize;
 use serde_json::json;
 
 use crate::advisory;
-use crate::api::context::{Answer, Context};
+use crate::api::context::{ApiResult, Context};
 use crate::api::{self, stream_create};
 use crate::stream::known;
 
-pub(super) async fn handle(cx: &Context<'_>) -> Answer {
+pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     let config = stream_create::requested_config(cx)?;
     check_consumers(cx, &config).await?;
     let turn =
-        if asks_for_more(cx, &config) { stream_create::check_reservation(cx, &config).await? } else { None };
+        if reserves_more(cx, &config) { stream_create::check_reservation(cx, &config).await? } else { None };
     let leader = current(cx, &config, |current| current.group)
         .and_then(|group| cx.jetstream.directory().ready_leader(group));
     let command = MetaCommand::UpdateStream {
@@ -47,7 +47,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> Answer {
 }
 
 /// Whether the update reserves more bytes. Other updates are allowed even if the limits are exceeded.
-fn asks_for_more(cx: &Context<'_>, config: &StreamConfig) -> bool {
+fn reserves_more(cx: &Context<'_>, config: &StreamConfig) -> bool {
     current(cx, config, |current| current.config.max_bytes).is_none_or(|current| config.max_bytes > current)
 }
 

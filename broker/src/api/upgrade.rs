@@ -2,10 +2,10 @@
 
 use levee_protocol::api::{ApiError, envelope};
 
-use crate::api::context::{Answer, Context};
+use crate::api::context::{ApiResult, Context};
 use crate::upgrade;
 
-pub(super) async fn status(cx: &Context<'_>) -> Answer {
+pub(super) async fn status(cx: &Context<'_>) -> ApiResult {
     if !envelope::is_empty_request(cx.body) {
         return Err(ApiError::not_empty_request());
     }
@@ -16,7 +16,7 @@ pub(super) async fn status(cx: &Context<'_>) -> Answer {
     Ok(cx.request.endpoint.success(&upgrade::status(cx.jetstream).await))
 }
 
-pub(super) async fn finalize(cx: &Context<'_>) -> Answer {
+pub(super) async fn finalize(cx: &Context<'_>) -> ApiResult {
     if !envelope::is_empty_request(cx.body) {
         return Err(ApiError::not_empty_request());
     }

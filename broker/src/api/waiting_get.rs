@@ -14,7 +14,7 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use crate::api::{
-    Caller, LEADER_LOOK_INTERVAL, LEADER_PATIENCE, call, direct_get, no_responders, parse, read_queue,
+    Caller, LEADER_POLL_INTERVAL, LEADER_TIMEOUT, call, direct_get, no_responders, parse, read_queue,
 };
 use crate::jetstream::JetStream;
 use crate::router::{Inbound, InboundItem, MessageRef};
@@ -22,9 +22,9 @@ use crate::runtime::tasks;
 use crate::stream::forward;
 
 /// Limits waiting gets. The excess is rejected at once.
-static PLACES: Semaphore = Semaphore::const_new(2048);
+static WAITING_PERMITS: Semaphore = Semaphore::const_new(2048);
 /// Limits gets in flight to a leader, because a node accepts a bounded number of RPCs from each peer.
-static TURNS: Semaphore = Semaphore::const_new(128);
+static IN_FLIGHT_PERMITS: Semaphore = Semaphore::const_new(128);
 
 /// Retries a get, which arrived at `since`, until a leader serves it.
 pub(super) fn wait(
@@ -38,13 +38,13 @@ pub(super) fn wait(
     if reply.is_empty() {
         return;
     }
-    let Ok(place) = PLACES.try_acquire() else {
+    let Ok(place) = WAITING_PERMITS.try_acquire() else {
         return no_responders(jetstream, account, reply, subject);
     };
     let get = Inbound::one(MessageRef { subject, reply, payload, ..MessageRef::default() });
     let (jetstream, account) = (Arc::clone(jetstream), account.clone());
     tasks::spawn("direct get that waits for a leader", async move {
-        if !until_taken(since, || bring(&jetstream, &account, &get)).await {
+        if !retry_until_served(since, || try_serve(&jetstream, &account, &get)).await {
             let item = &get.items[0];
             no_responders(&jetstream, &account, get.reply(item), get.subject(item));
         }
@@ -53,18 +53,18 @@ pub(super) fn wait(
 }
 
 /// Retries `attempt`. False if it did not succeed within the time that a client waits.
-async fn until_taken<F: Future<Output = bool>>(begun: Instant, attempt: impl Fn() -> F) -> bool {
+async fn retry_until_served<F: Future<Output = bool>>(begun: Instant, attempt: impl Fn() -> F) -> bool {
     while !attempt().await {
-        if begun.elapsed() >= LEADER_PATIENCE {
+        if begun.elapsed() >= LEADER_TIMEOUT {
             return false;
         }
-        tokio::time::sleep(LEADER_LOOK_INTERVAL).await;
+        tokio::time::sleep(LEADER_POLL_INTERVAL).await;
     }
     true
 }
 
 /// Serves a get here or on the leader. False if neither is possible now.
-async fn bring(jetstream: &Arc<JetStream>, account: &AccountName, get: &Inbound) -> bool {
+async fn try_serve(jetstream: &Arc<JetStream>, account: &AccountName, get: &Inbound) -> bool {
     let item = &get.items[0];
     let Some(request) = parse(jetstream, get.subject(item)) else { return false };
     let Some(group) = direct_get::read_from(jetstream, account, request.stream) else { return false };
@@ -73,7 +73,7 @@ async fn bring(jetstream: &Arc<JetStream>, account: &AccountName, get: &Inbound)
     }
     let leader = jetstream.directory().leader(group).filter(|leader| *leader != jetstream.node());
     let Some(leader) = leader else { return false };
-    let _turn = TURNS.acquire().await;
+    let _turn = IN_FLIGHT_PERMITS.acquire().await;
     let caller = Caller { account, client: &ClientInfo::default() };
     let frame = forward::encode(account, group, get);
     let answer = call(jetstream, leader, caller, get.subject(item), &frame, 0).await;
@@ -82,7 +82,7 @@ async fn bring(jetstream: &Arc<JetStream>, account: &AccountName, get: &Inbound)
 
 /// Answers a get if this node leads the group and a quorum confirms that.
 async fn serve_here(jetstream: &Arc<JetStream>, group: GroupId, get: &Inbound) -> bool {
-    let Some(led) = jetstream.led(group) else { return false };
+    let Some(led) = jetstream.local_leader(group) else { return false };
     let is_confirmed = read_queue::barrier(jetstream, &led).await;
     if is_confirmed {
         direct_get::serve(jetstream, &led.replica, &mut jetstream.router().batch(), get, &get.items[0]);
@@ -117,12 +117,12 @@ mod tests {
             ready(tried.get() == 3)
         };
 
-        assert!(until_taken(begun, third).await);
+        assert!(retry_until_served(begun, third).await);
         assert_eq!(tried.get(), 3);
-        assert!(begun.elapsed() < LEADER_PATIENCE);
+        assert!(begun.elapsed() < LEADER_TIMEOUT);
 
         let begun = clock::monotonic();
-        assert!(!until_taken(begun, || ready(false)).await);
-        assert!(begun.elapsed() >= LEADER_PATIENCE);
+        assert!(!retry_until_served(begun, || ready(false)).await);
+        assert!(begun.elapsed() >= LEADER_TIMEOUT);
     }
 }

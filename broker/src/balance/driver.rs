@@ -15,16 +15,16 @@ use levee_broker_core::balance::leaders::{self, LedStream, Transfer, improves_ba
 use levee_broker_core::balance::stability::{SETTLE_DELAY, Stability};
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::NodeId;
-use levee_storage::Room;
+use levee_storage::SpaceClass;
 
 use crate::balance::survey::Survey;
 use crate::balance::{offer, transfer};
 use crate::jetstream::JetStream;
 use crate::metrics;
 use crate::router::peers::Connection;
-use crate::runtime::chance::Chance;
+use crate::runtime::chance::Rng;
 use crate::runtime::clock;
-use crate::stream::Led;
+use crate::stream::LeaderHandle;
 
 const STEP_INTERVAL: Duration = Duration::from_secs(1);
 /// Transfers in one step. Each resumes a group on all its servers and restarts its consumers.
@@ -79,7 +79,7 @@ struct Peer {
 impl Driver {
     fn observe(&mut self, jetstream: &JetStream) {
         let balancer = jetstream.balancer();
-        self.own.observe(self.now, jetstream.storage().has_room(Room::Messages));
+        self.own.observe(self.now, jetstream.storage().has_space(SpaceClass::Messages));
         balancer.is_settled.store(self.own.is_settled(self.now), Ordering::Relaxed);
         balancer.pins.prune(jetstream);
 
@@ -161,14 +161,14 @@ impl Driver {
             self.begin_round(self.now);
         }
         // Streams that the target keeps refusing must not be the only ones that it is offered.
-        let first = Chance::new().draw().checked_rem(streams.len() as u64).unwrap_or(0);
+        let first = Rng::new().draw().checked_rem(streams.len() as u64).unwrap_or(0);
         streams.rotate_left(first as usize);
         leaders::plan(jetstream.node(), &streams, &self.survey.leaders, TRANSFERS_MAX)
     }
 
     /// The stream with the candidates that could take over now. `None` if it has to stay for the moment.
     fn movable(&self, jetstream: &JetStream, stream: &LedStream, may_balance: bool) -> Option<LedStream> {
-        let Led { replica, leader } = jetstream.led(stream.group)?;
+        let LeaderHandle { replica, leader } = jetstream.local_leader(stream.group)?;
         // Absolute, so that a wall clock that was set back does not hold the leader.
         let tenure = Duration::from_nanos(jetstream.clock().now().0.abs_diff(leader.since().0));
         if tenure < TAGS_TENURE_MIN || transfer::is_busy(jetstream, &replica) {

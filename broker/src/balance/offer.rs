@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use levee_broker_core::balance::leaders::{Reason, Transfer, improves_balance};
 use levee_protocol::ids::{GroupId, NodeId};
-use levee_storage::Room;
+use levee_storage::SpaceClass;
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::time::Instant;
@@ -95,8 +95,8 @@ fn accept(jetstream: &JetStream, offer: &Offer) -> Acceptance {
     let mut incoming = balancer.incoming.0.lock();
     let is_fit = balancer.is_settled.load(Ordering::Relaxed)
         && !balancer.is_stopping.load(Ordering::SeqCst)
-        && jetstream.storage().has_room(Room::Messages)
-        && offer.peers.iter().all(|node| members::is_here(jetstream, NodeId(*node)));
+        && jetstream.storage().has_space(SpaceClass::Messages)
+        && offer.peers.iter().all(|node| members::is_connected(jetstream, NodeId(*node)));
     if !is_fit {
         return acceptance;
     }
@@ -128,5 +128,7 @@ fn can_lead(jetstream: &JetStream, group: GroupId) -> bool {
 }
 
 fn prune(incoming: &mut BTreeMap<GroupId, Instant>, jetstream: &JetStream) {
-    incoming.retain(|group, since| since.elapsed() < INCOMING_TIMEOUT && jetstream.led(*group).is_none());
+    incoming.retain(|group, since| {
+        since.elapsed() < INCOMING_TIMEOUT && jetstream.local_leader(*group).is_none()
+    });
 }

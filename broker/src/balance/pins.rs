@@ -34,7 +34,7 @@ impl Pins {
         let leads = |group| {
             jetstream.replica(group).is_some_and(|replica| {
                 let leadership = *replica.group().leadership().borrow();
-                leadership.leader == Some(jetstream.node()) || leadership.majority_lost
+                leadership.leader == Some(jetstream.node()) || leadership.quorum_lost
             })
         };
         self.0.lock().retain(|group, since| since.elapsed() < HANDOVER_TIMEOUT || leads(*group));

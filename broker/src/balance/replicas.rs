@@ -15,12 +15,12 @@ use levee_protocol::api::{ApiError, StorageType};
 use levee_protocol::command::MetaCommand;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{AccountName, GroupId, NodeId, StreamName};
-use levee_storage::Room;
+use levee_storage::SpaceClass;
 use prost::Message;
 
 use crate::jetstream::JetStream;
 use crate::router::peers::kinds::Call;
-use crate::stream::{aside, members};
+use crate::stream::{members, run_blocking};
 
 /// Short enough for the response to reach a client that waits five seconds.
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -70,11 +70,11 @@ pub(crate) async fn answer_capacity(jetstream: Arc<JetStream>, _request: Bytes) 
         }
     }
     let storage = jetstream.storage();
-    let free = aside(|| storage.disk_usage()).map_or(0, |disk| disk.free);
+    let free = run_blocking(|| storage.disk_usage()).map_or(0, |disk| disk.free);
     let limit = |kind, physical: u64| {
         let reserved_max = jetstream.quota().max(kind).unwrap_or(u64::MAX);
         // Memory streams are written to the disk too.
-        let stored_max = if storage.has_room(Room::Messages) { physical.min(reserved_max) } else { 0 };
+        let stored_max = if storage.has_space(SpaceClass::Messages) { physical.min(reserved_max) } else { 0 };
         Some(ReportedLimit { stored_max, reserved_max })
     };
     let file = limit(StorageType::File, free.saturating_add(in_files));
@@ -84,7 +84,7 @@ pub(crate) async fn answer_capacity(jetstream: Arc<JetStream>, _request: Bytes) 
 /// The moves that would even out the cluster now.
 pub(crate) async fn plan(jetstream: &JetStream) -> Result<RebalancePlan, ApiError> {
     let measured = measure(jetstream).await?;
-    Ok(aside(|| jetstream.meta().read(|machine| plan_with(machine, &measured))))
+    Ok(run_blocking(|| jetstream.meta().read(|machine| plan_with(machine, &measured))))
 }
 
 fn plan_with(machine: &MetaMachine, measured: &Measurements) -> RebalancePlan {
@@ -140,7 +140,7 @@ pub(crate) async fn command(
         let (now, account, name) = (jetstream.clock().now(), account.clone(), name.clone());
         Ok(Some(MetaCommand::MoveStream { now, account, name, from: Some(from), tags: Vec::new(), alive }))
     };
-    aside(|| jetstream.meta().read(check))
+    run_blocking(|| jetstream.meta().read(check))
 }
 
 /// The streams that are moving.

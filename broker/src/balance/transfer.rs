@@ -10,7 +10,7 @@ use levee_raft::GroupStatus;
 
 use crate::jetstream::JetStream;
 use crate::metrics;
-use crate::stream::{Led, Replica};
+use crate::stream::{LeaderHandle, Replica};
 
 /// Log entries that a replica may lack and still take over at once: the leader of a busy stream is always a little ahead.
 pub(super) const LAG_MAX: u64 = 128;
@@ -54,7 +54,7 @@ pub(super) fn is_busy(jetstream: &JetStream, replica: &Replica) -> bool {
 
 /// Hands over a leadership that its target has accepted.
 pub(super) async fn hand_over(jetstream: &JetStream, Transfer { group, to, reason }: Transfer) {
-    let Some(Led { replica, leader }) = jetstream.led(group) else { return };
+    let Some(LeaderHandle { replica, leader }) = jetstream.local_leader(group) else { return };
     let Ok(_paused) = tokio::time::timeout(DRAIN_TIMEOUT, leader.ingest.pause()).await else { return };
     // Checked again, because no batch can open during the pause.
     if is_busy(jetstream, &replica) || !jetstream.peers().is_connected(to) {
@@ -66,7 +66,7 @@ pub(super) async fn hand_over(jetstream: &JetStream, Transfer { group, to, reaso
         Reason::Tags => metrics::REASON_TAGS,
         Reason::Balance { .. } => metrics::REASON_BALANCE,
     };
-    match replica.hand_over(to).await {
+    match replica.transfer_leadership(to).await {
         Ok(()) => {
             metrics::count_leader_transfer(reason);
             tracing::info!(

@@ -20,7 +20,7 @@ struct Attribute {
 }
 
 /// Attribute types that nats-server (Go) formats with a short name, in its order, with their OIDs.
-const WRITTEN: &[(&str, &str)] = &[
+const SHORT_NAMES: &[(&str, &str)] = &[
     ("SERIALNUMBER", "2.5.4.5"),
     ("CN", "2.5.4.3"),
     ("OU", "2.5.4.11"),
@@ -69,14 +69,14 @@ impl DistinguishedName {
 
     /// Whether the two have the same parts in the same order.
     #[must_use]
-    pub fn is(&self, other: &Self) -> bool {
+    pub fn matches(&self, other: &Self) -> bool {
         self.0.len() == other.0.len()
             && self.0.iter().zip(&other.0).all(|(one, another)| is_same(one, another))
     }
 
     /// Whether the two have the same parts in any order.
     #[must_use]
-    pub fn has_the_parts_of(&self, other: &Self) -> bool {
+    pub fn matches_unordered(&self, other: &Self) -> bool {
         let mut left: Vec<&Part> = other.0.iter().collect();
         let found = self.0.iter().all(|part| {
             let at = left.iter().position(|one| is_same(part, one));
@@ -88,8 +88,8 @@ impl DistinguishedName {
     /// The other spellings that nats-server tries when it looks up a user: with the domain components
     /// appended, if there are any, and without.
     #[must_use]
-    pub fn texts(&self) -> Vec<String> {
-        let without = self.written();
+    pub fn alternative_spellings(&self) -> Vec<String> {
+        let without = self.format_short_names();
         let domain = self.attributes().filter(|attribute| attribute.kind == DOMAIN);
         let domain: Vec<String> = domain.map(|part| format!("{DOMAIN}={}", part.value)).collect();
         if domain.is_empty() {
@@ -100,9 +100,9 @@ impl DistinguishedName {
     }
 
     /// Formats the attributes that have a short name in Go, grouped by type.
-    fn written(&self) -> String {
+    fn format_short_names(&self) -> String {
         let mut kinds = Vec::new();
-        for (kind, _) in WRITTEN {
+        for (kind, _) in SHORT_NAMES {
             let values = self.attributes().filter(|attribute| attribute.kind == *kind);
             let mut values: Vec<String> = values.map(Attribute::to_string).collect();
             if matches!(*kind, "CN" | "SERIALNUMBER") {
@@ -124,8 +124,8 @@ impl DistinguishedName {
 /// Formats the name as nats-server does.
 impl fmt::Display for DistinguishedName {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut texts = vec![self.written()];
-        let is_written = |attribute: &Attribute| WRITTEN.iter().any(|(kind, _)| attribute.kind == *kind);
+        let mut texts = vec![self.format_short_names()];
+        let is_written = |attribute: &Attribute| SHORT_NAMES.iter().any(|(kind, _)| attribute.kind == *kind);
         let others = self.attributes().rev().filter(|attribute| !is_written(attribute));
         texts.extend(others.map(Attribute::to_string));
         texts.retain(|text| !text.is_empty());
@@ -162,7 +162,7 @@ fn is_same(one: &[Attribute], other: &[Attribute]) -> bool {
 
 fn read(attribute: &AttributeTypeAndValue<'_>) -> Option<Attribute> {
     let number = attribute.attr_type().to_id_string();
-    let kind = match WRITTEN.iter().find(|(_, written)| *written == number) {
+    let kind = match SHORT_NAMES.iter().find(|(_, written)| *written == number) {
         Some((kind, _)) => (*kind).to_owned(),
         None if number == DOMAIN_NUMBER => DOMAIN.to_owned(),
         None => number,
@@ -233,25 +233,25 @@ mod tests {
         let domain = user("CN=dan,OU=eng,DC=example,DC=com");
 
         assert_eq!(plain.to_string(), "CN=\\ x#y\\+z\\ ,OU=a+OU=b,O=M\u{fc}ller\\, Inc,C=DE");
-        assert_eq!(plain.texts(), [plain.to_string()]);
+        assert_eq!(plain.alternative_spellings(), [plain.to_string()]);
         assert_eq!(
             domain.to_string(),
             "CN=dan,OU=eng,0.9.2342.19200300.100.1.25=example,0.9.2342.19200300.100.1.25=com"
         );
-        assert_eq!(domain.texts(), ["CN=dan,OU=eng,DC=com,DC=example", "CN=dan,OU=eng"]);
+        assert_eq!(domain.alternative_spellings(), ["CN=dan,OU=eng,DC=com,DC=example", "CN=dan,OU=eng"]);
     }
 
     #[test]
     fn names_match_with_their_parts_in_any_order() {
         let dan = user("CN=dan,OU=eng,DC=example,DC=com");
 
-        assert!(dan.is(&user("cn = dan , ou=eng, dc=example,dc=com ")));
+        assert!(dan.matches(&user("cn = dan , ou=eng, dc=example,dc=com ")));
         let reordered = user("DC=com,DC=example,OU=eng,CN=dan");
-        assert!(!dan.is(&reordered) && dan.has_the_parts_of(&reordered));
+        assert!(!dan.matches(&reordered) && dan.matches_unordered(&reordered));
         for other in
             ["CN=dan", "CN=dan,OU=eng,DC=example,DC=org", "CN=dan,OU=eng,DC=com,DC=com", "CN=dan+OU=eng"]
         {
-            assert!(!dan.is(&user(other)) && !dan.has_the_parts_of(&user(other)), "{other}");
+            assert!(!dan.matches(&user(other)) && !dan.matches_unordered(&user(other)), "{other}");
         }
     }
 

@@ -325,7 +325,7 @@ impl<'p, 's> Parser<'p, 's> {
             return Err(problem("include needs the name of a file".to_owned()));
         }
         self.end_of_value(inside)?;
-        let path = beside(&self.file, &name);
+        let path = resolve_include(&self.file, &name);
         if self.session.files.contains(&path) {
             return Err(problem(format!("include file '{name}' includes itself")));
         }
@@ -703,7 +703,7 @@ fn utf8(bytes: Vec<u8>, at: Position) -> Result<String, Problem> {
 }
 
 /// The path of a file named in another one.
-fn beside(including: &str, name: &str) -> String {
+fn resolve_include(including: &str, name: &str) -> String {
     if Path::new(name).is_absolute() {
         return name.to_owned();
     }

@@ -39,7 +39,7 @@ pub use self::flags::{Flags, Signal, SignalTarget};
 use self::grammar::Position;
 pub use self::grammar::{Problem, Source};
 use self::levee::Levee;
-pub use self::reload::InForce;
+pub use self::reload::ActiveConfig;
 pub use self::resources::{disk_free, memory_total};
 pub use self::routes::Route;
 use self::tls::{ClusterTls, Tls};

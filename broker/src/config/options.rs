@@ -234,7 +234,7 @@ fn top_value(draft: &mut Draft, entry: &Entry, key: &str) -> Read<()> {
         // nats-server only omits its implicit `$SYS` for this, and not with JetStream or a configured system
         // account.
         "no_system_account" | "no_system" | "no_sys_acc" => {
-            if !asks_for_nothing(key, &entry.value) && boolean(entry)? {
+            if !is_disabled(key, &entry.value) && boolean(entry)? {
                 note_no_effect(
                     config,
                     entry,
@@ -244,7 +244,7 @@ fn top_value(draft: &mut Draft, entry: &Entry, key: &str) -> Read<()> {
             }
         }
         "prof_port" => {
-            if !asks_for_nothing(key, &entry.value) && port(entry)?.is_some() {
+            if !is_disabled(key, &entry.value) && port(entry)?.is_some() {
                 note_no_effect(config, entry, key, "there is no profiling port");
             }
         }
@@ -487,7 +487,7 @@ pub(super) fn other(
         note_no_effect(config, entry, &format!("{block}{key}"), reason);
         return Ok(());
     }
-    if unsupported.contains(&key) && asks_for_nothing(key, &entry.value) {
+    if unsupported.contains(&key) && is_disabled(key, &entry.value) {
         return Ok(());
     }
     if unsupported.contains(&key) {
@@ -504,7 +504,7 @@ fn note_no_effect(config: &mut Config, entry: &Entry, option: &str, reason: &str
 }
 
 /// Whether the value leaves the feature off.
-fn asks_for_nothing(key: &str, value: &Value) -> bool {
+fn is_disabled(key: &str, value: &Value) -> bool {
     match value {
         Value::Bool(on) => !on,
         Value::Integer(number) => *number == 0,

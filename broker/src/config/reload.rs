@@ -14,7 +14,7 @@ use super::{
 
 /// The active configuration of a node.
 #[derive(Debug, Default)]
-pub struct InForce {
+pub struct ActiveConfig {
     /// The configuration.
     pub config: Arc<Config>,
     /// When it was read.
@@ -66,23 +66,23 @@ impl Config {
             warnings: _,
             notes: _,
         } = self;
-        same("ServerName", text(server_name), text(&new.server_name))?;
-        alike("Tags", server_tags, &new.server_tags)?;
-        same("Host", &listen.host, &new.listen.host)?;
-        same("Port", listen.port, new.listen.port)?;
-        same("ClientAdvertise", text(client_advertise), text(&new.client_advertise))?;
-        same("HTTPPort", text(http), text(&new.http))?;
-        same("HTTPSPort", text(https), text(&new.https))?;
-        same("HTTPBasePath", http_base_path, &new.http_base_path)?;
-        alike("TLSConfig", tls, &new.tls)?;
-        same("AllowNonTLS", allow_non_tls, new.allow_non_tls)?;
-        alike("Websocket", &without_users(websocket), &without_users(&new.websocket))?;
-        same("SystemAccount", text(system_account), text(&new.system_account))?;
-        cluster_may_become(cluster.as_ref(), new.cluster.as_ref())?;
-        jetstream_may_become(jetstream.as_ref(), new.jetstream.as_ref())?;
-        links_may_become(levee.links.as_ref(), new.levee.links.as_ref())?;
-        same("PidFile", path(pid_file), path(&new.pid_file))?;
-        same("PortsFileDir", path(ports_file_dir), path(&new.ports_file_dir))
+        require_same_text("ServerName", text(server_name), text(&new.server_name))?;
+        require_equal("Tags", server_tags, &new.server_tags)?;
+        require_same_text("Host", &listen.host, &new.listen.host)?;
+        require_same_text("Port", listen.port, new.listen.port)?;
+        require_same_text("ClientAdvertise", text(client_advertise), text(&new.client_advertise))?;
+        require_same_text("HTTPPort", text(http), text(&new.http))?;
+        require_same_text("HTTPSPort", text(https), text(&new.https))?;
+        require_same_text("HTTPBasePath", http_base_path, &new.http_base_path)?;
+        require_equal("TLSConfig", tls, &new.tls)?;
+        require_same_text("AllowNonTLS", allow_non_tls, new.allow_non_tls)?;
+        require_equal("Websocket", &without_users(websocket), &without_users(&new.websocket))?;
+        require_same_text("SystemAccount", text(system_account), text(&new.system_account))?;
+        check_cluster_reload(cluster.as_ref(), new.cluster.as_ref())?;
+        check_jetstream_reload(jetstream.as_ref(), new.jetstream.as_ref())?;
+        check_links_reload(levee.links.as_ref(), new.levee.links.as_ref())?;
+        require_same_text("PidFile", path(pid_file), path(&new.pid_file))?;
+        require_same_text("PortsFileDir", path(ports_file_dir), path(&new.ports_file_dir))
     }
 
     /// Lists the reloadable options that differ in `new`, for the log.
@@ -127,12 +127,12 @@ impl Config {
     }
 }
 
-fn cluster_may_become(old: Option<&Cluster>, new: Option<&Cluster>) -> Result<(), ConfigError> {
+fn check_cluster_reload(old: Option<&Cluster>, new: Option<&Cluster>) -> Result<(), ConfigError> {
     let listen = |cluster: Option<&Cluster>| cluster.map(|cluster| cluster.listen.clone());
     let host = |listen: Option<Listen>| listen.map(|listen| listen.host).unwrap_or_default();
     let port = |listen: Option<Listen>| text(&listen.map(|listen| listen.port));
-    same("cluster host", host(listen(old)), host(listen(new)))?;
-    same("cluster port", port(listen(old)), port(listen(new)))?;
+    require_same_text("cluster host", host(listen(old)), host(listen(new)))?;
+    require_same_text("cluster port", port(listen(old)), port(listen(new)))?;
     let Some((old, new)) = old.zip(new) else { return Ok(()) };
     let Cluster {
         name,
@@ -144,14 +144,14 @@ fn cluster_may_become(old: Option<&Cluster>, new: Option<&Cluster>) -> Result<()
         no_advertise,
         tls,
     } = old;
-    same("cluster name", text(name), text(&new.name))?;
-    alike("cluster TLSConfig", tls, &new.tls)?;
-    same("cluster advertise", text(advertise), text(&new.advertise))?;
-    same("cluster no_advertise", no_advertise, new.no_advertise)
+    require_same_text("cluster name", text(name), text(&new.name))?;
+    require_equal("cluster TLSConfig", tls, &new.tls)?;
+    require_same_text("cluster advertise", text(advertise), text(&new.advertise))?;
+    require_same_text("cluster no_advertise", no_advertise, new.no_advertise)
 }
 
-fn jetstream_may_become(old: Option<&JetStream>, new: Option<&JetStream>) -> Result<(), ConfigError> {
-    same("JetStream", old.is_some(), new.is_some())?;
+fn check_jetstream_reload(old: Option<&JetStream>, new: Option<&JetStream>) -> Result<(), ConfigError> {
+    require_same_text("JetStream", old.is_some(), new.is_some())?;
     let Some((old, new)) = old.zip(new) else { return Ok(()) };
     let JetStream {
         store_dir: _,
@@ -163,21 +163,21 @@ fn jetstream_may_become(old: Option<&JetStream>, new: Option<&JetStream>) -> Res
         batches,
         limits,
     } = old;
-    same("StoreDir", old.data_dir().display(), new.data_dir().display())?;
-    same("JetStreamMaxMemory", text(max_memory), text(&new.max_memory))?;
-    same("JetStreamMaxStore", text(max_storage), text(&new.max_storage))?;
-    same("JetStreamDomain", text(domain), text(&new.domain))?;
-    same("JetStreamUniqueTag", text(unique_tag), text(&new.unique_tag))?;
-    alike("JetStreamLimits", limits, &new.limits)?;
-    alike("JetStreamLimits", batches, &new.batches)
+    require_same_text("StoreDir", old.data_dir().display(), new.data_dir().display())?;
+    require_same_text("JetStreamMaxMemory", text(max_memory), text(&new.max_memory))?;
+    require_same_text("JetStreamMaxStore", text(max_storage), text(&new.max_storage))?;
+    require_same_text("JetStreamDomain", text(domain), text(&new.domain))?;
+    require_same_text("JetStreamUniqueTag", text(unique_tag), text(&new.unique_tag))?;
+    require_equal("JetStreamLimits", limits, &new.limits)?;
+    require_equal("JetStreamLimits", batches, &new.batches)
 }
 
-fn links_may_become(old: Option<&Links>, new: Option<&Links>) -> Result<(), ConfigError> {
-    same("levee.links", old.is_some(), new.is_some())?;
+fn check_links_reload(old: Option<&Links>, new: Option<&Links>) -> Result<(), ConfigError> {
+    require_same_text("levee.links", old.is_some(), new.is_some())?;
     let Some((old, new)) = old.zip(new) else { return Ok(()) };
     let Links { listen, tls, remotes: _ } = old;
-    same("levee.links.listen", text(listen), text(&new.listen))?;
-    alike("levee.links.tls", &(&tls.pairs, &tls.ca_file), &(&new.tls.pairs, &new.tls.ca_file))
+    require_same_text("levee.links.listen", text(listen), text(&new.listen))?;
+    require_equal("levee.links.tls", &(&tls.pairs, &tls.ca_file), &(&new.tls.pairs, &new.tls.ca_file))
 }
 
 /// The non-reloadable WebSocket settings: all but authentication and the ping interval.
@@ -193,13 +193,13 @@ fn without_users(websocket: &Option<WebSocket>) -> Option<WebSocket> {
 }
 
 /// Requires an unchanged value, compared by its displayed form.
-fn same(field: &str, old: impl Display, new: impl Display) -> Result<(), ConfigError> {
+fn require_same_text(field: &str, old: impl Display, new: impl Display) -> Result<(), ConfigError> {
     let (old, new) = (old.to_string(), new.to_string());
     if old == new { Ok(()) } else { Err(refused(field, &old, &new)) }
 }
 
 /// Requires an unchanged value, compared with `PartialEq` because its displayed form is incomplete.
-fn alike<T: Debug + PartialEq>(field: &str, old: &T, new: &T) -> Result<(), ConfigError> {
+fn require_equal<T: Debug + PartialEq>(field: &str, old: &T, new: &T) -> Result<(), ConfigError> {
     if old == new { Ok(()) } else { Err(refused(field, &format!("{old:?}"), &format!("{new:?}"))) }
 }
 

@@ -103,7 +103,7 @@ const UNSUPPORTED: &[&str] = &[
 ];
 
 /// Suites that nats-server offers and `rustls` does not have.
-const SUITES_ELSEWHERE: &[&str] = &[
+const UNSUPPORTED_SUITES: &[&str] = &[
     "TLS_ECDHE_ECDSA_WITH_AES_128_CBC_SHA",
     "TLS_ECDHE_ECDSA_WITH_AES_256_CBC_SHA",
     "TLS_ECDHE_RSA_WITH_AES_128_CBC_SHA",
@@ -127,7 +127,8 @@ const INSECURE_SUITES: &[&str] = &[
 ];
 
 /// Groups that nats-server has and `rustls` with `ring` does not.
-const CURVES_ELSEWHERE: &[&str] = &["CurveP521", "SecP256r1MLKEM768", "SecP384r1MLKEM1024", "X25519MLKEM768"];
+const UNSUPPORTED_CURVES: &[&str] =
+    &["CurveP521", "SecP256r1MLKEM768", "SecP384r1MLKEM1024", "X25519MLKEM768"];
 
 /// The group of a name in `curve_preferences`, if it is offered.
 fn curve(name: &str) -> Option<&'static dyn SupportedKxGroup> {
@@ -268,7 +269,7 @@ fn cipher_suites(config: &mut Config, insecure: &mut Vec<String>, entry: &Entry)
     for (element, name) in texts(entry)? {
         if offered.iter().any(|offered| offered == name) {
             suites.push(name.to_owned());
-        } else if INSECURE_SUITES.contains(&name) || SUITES_ELSEWHERE.contains(&name) {
+        } else if INSECURE_SUITES.contains(&name) || UNSUPPORTED_SUITES.contains(&name) {
             config.notes.push(format!("{}: the cipher suite {name} is not offered here", element.at));
             insecure.extend(INSECURE_SUITES.contains(&name).then(|| name.to_owned()));
         } else {
@@ -283,7 +284,7 @@ fn curves(config: &mut Config, entry: &Entry) -> Read<Vec<String>> {
     for (element, name) in texts(entry)? {
         if curve(name).is_some() {
             curves.push(name.to_owned());
-        } else if CURVES_ELSEWHERE.contains(&name) {
+        } else if UNSUPPORTED_CURVES.contains(&name) {
             config.notes.push(format!("{}: the curve {name} is not offered here", element.at));
         } else {
             return Err(element.problem(format!("unrecognized curve preference {name}")));

@@ -107,7 +107,7 @@ impl fmt::Display for Origin {
 const UNSUPPORTED: &[&str] = &["jwt_cookie"];
 
 /// Response headers that the server sets itself or must not send.
-const HEADERS_TAKEN: &[&str] = &["connection", "content-length", "host", "nats-no-masking", "upgrade"];
+const RESERVED_HEADERS: &[&str] = &["connection", "content-length", "host", "nats-no-masking", "upgrade"];
 
 /// Reads the block. As on nats-server, there is no port if none is named.
 pub(super) fn read(draft: &mut Draft, entry: &Entry) -> Result<(), Vec<Problem>> {
@@ -207,7 +207,7 @@ fn headers(entry: &Entry) -> Read<Vec<(String, String)>> {
     let header = |entry: &Entry| {
         let (name, value) = (&entry.key, text(entry)?);
         let known = name.to_ascii_lowercase();
-        if HEADERS_TAKEN.contains(&known.as_str()) || known.starts_with("sec-websocket-") {
+        if RESERVED_HEADERS.contains(&known.as_str()) || known.starts_with("sec-websocket-") {
             return Err(entry.problem(format!("websocket: invalid header \"{name}\" not allowed")));
         }
         if name.parse::<HeaderName>().is_err() || HeaderValue::from_str(&value).is_err() {

@@ -19,7 +19,7 @@ const LONGEST_SLEEP: Duration = Duration::from_secs(60);
 
 /// The timers of one stream's consumers, at most one per consumer.
 #[derive(Default)]
-pub(crate) struct Alarms {
+pub(crate) struct Timers {
     set: Mutex<Set>,
     sooner: Notify,
 }
@@ -50,7 +50,7 @@ impl Set {
     }
 }
 
-impl Alarms {
+impl Timers {
     /// Sets or replaces the consumer's timer, unless its driver has ended and the name may be reused. Returns
     /// true for the first timer; the caller must then spawn [`watch`](Self::watch).
     #[must_use]
@@ -90,7 +90,7 @@ impl Alarms {
             {
                 let Some(leader) = leader.upgrade() else { return };
                 for driver in due.iter().filter_map(|name| leader.driver(name)) {
-                    driver.rouse();
+                    driver.wake();
                 }
             }
             let wait = next.map_or(LONGEST_SLEEP, |next| next.since(now).max(Nanos::ZERO).to_std());
@@ -110,13 +110,13 @@ mod tests {
         ConsumerName::parse(text).expect("a valid name")
     }
 
-    fn due(alarms: &Alarms, now: i64) -> Vec<String> {
+    fn due(alarms: &Timers, now: i64) -> Vec<String> {
         alarms.set.lock().take_due(Timestamp(now)).iter().map(ToString::to_string).collect()
     }
 
     #[test]
     fn each_consumer_has_one_timer_and_the_first_starts_the_timer_task() {
-        let alarms = Alarms::default();
+        let alarms = Timers::default();
         let set = |who: &str, at: i64| alarms.set(&name(who), Some(Timestamp(at)), || false);
         assert!(set("a", 5), "no timer task yet");
         assert!(!set("b", 3));

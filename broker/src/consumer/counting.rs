@@ -1,30 +1,30 @@
 //! Runs the scans that count a consumer's pending messages: off the async workers, with limited concurrency,
 //! and in portions, so that the streams keep applying entries.
 
-use levee_broker_core::consumer::Survey;
+use levee_broker_core::consumer::PendingScan;
 use levee_broker_core::stream::ReadFailed;
 use tokio::sync::Semaphore;
 
-use crate::stream::{Replica, aside};
+use crate::stream::{Replica, run_blocking};
 
 /// Limits concurrent background scans on this node. Each occupies a thread.
-static TURNS: Semaphore = Semaphore::const_new(4);
+static BACKGROUND_SCANS: Semaphore = Semaphore::const_new(4);
 /// Limits concurrent scans for info requests, which do not queue behind background scans.
-static QUESTIONS: Semaphore = Semaphore::const_new(4);
+static INFO_SCANS: Semaphore = Semaphore::const_new(4);
 /// Number of portions read before the permit is released.
-const TURN_PORTIONS: usize = 32;
+const PORTIONS_PER_PERMIT: usize = 32;
 
 /// Completes a scan in time slices, so that short scans do not wait for long ones and the calling task can do
 /// other work in between. Returns `None` if the result is no longer wanted.
 pub(crate) async fn complete(
     replica: &Replica,
-    mut survey: Survey,
+    mut survey: PendingScan,
     is_wanted: impl Fn() -> bool,
-) -> Result<Option<Survey>, ReadFailed> {
+) -> Result<Option<PendingScan>, ReadFailed> {
     while is_wanted() {
         // The semaphore is never closed.
-        let turn = TURNS.acquire().await;
-        if read(replica, &mut survey, TURN_PORTIONS, &is_wanted)? {
+        let turn = BACKGROUND_SCANS.acquire().await;
+        if read(replica, &mut survey, PORTIONS_PER_PERMIT, &is_wanted)? {
             return Ok(Some(survey));
         }
         drop(turn);
@@ -36,26 +36,26 @@ pub(crate) async fn complete(
 /// Completes a scan synchronously. Returns `None` if no permit is free or the result is no longer wanted.
 pub(crate) fn complete_now(
     replica: &Replica,
-    mut survey: Survey,
+    mut survey: PendingScan,
     is_wanted: impl Fn() -> bool,
-) -> Result<Option<Survey>, ReadFailed> {
-    let Ok(_turn) = QUESTIONS.try_acquire() else { return Ok(None) };
+) -> Result<Option<PendingScan>, ReadFailed> {
+    let Ok(_turn) = INFO_SCANS.try_acquire() else { return Ok(None) };
     Ok(read(replica, &mut survey, usize::MAX, is_wanted)?.then_some(survey))
 }
 
 /// Reads up to `portions` portions while the result is wanted. Returns whether the scan is complete.
 fn read(
     replica: &Replica,
-    survey: &mut Survey,
+    survey: &mut PendingScan,
     portions: usize,
     is_wanted: impl Fn() -> bool,
 ) -> Result<bool, ReadFailed> {
-    aside(|| {
+    run_blocking(|| {
         for _ in 0..portions {
             if !is_wanted() {
                 return Ok(false);
             }
-            if replica.read(|machine, view| survey.look(machine, view))? {
+            if replica.read(|machine, view| survey.advance(machine, view))? {
                 return Ok(true);
             }
         }
@@ -66,7 +66,7 @@ fn read(
 /// Blocks all background scans until the returned permit is dropped.
 #[cfg(test)]
 pub(crate) async fn stop_turns() -> tokio::sync::SemaphorePermit<'static> {
-    TURNS.acquire_many(4).await.expect("it is never closed")
+    BACKGROUND_SCANS.acquire_many(4).await.expect("it is never closed")
 }
 
 #[cfg(test)]
@@ -124,7 +124,7 @@ mod tests {
             Dispatch::new(ledger, machine, view, NOW)
         });
         let mut dispatch = begun.unwrap();
-        let unread = replica.read(|machine, view| dispatch.unread(machine, view, NOW)).unwrap();
+        let unread = replica.read(|machine, view| dispatch.required_scan(machine, view, NOW)).unwrap();
         let stream = RefCell::new(stream);
 
         let goes_on = || {
@@ -132,9 +132,9 @@ mod tests {
             true
         };
         let read = complete(&replica, unread.expect("much has to be read"), goes_on).await.unwrap();
-        dispatch.surveyed(read.expect("it is wanted"));
+        dispatch.set_pending_scan(read.expect("it is wanted"));
 
-        let unread = replica.read(|machine, view| dispatch.unread(machine, view, NOW)).unwrap();
+        let unread = replica.read(|machine, view| dispatch.required_scan(machine, view, NOW)).unwrap();
         assert!(unread.is_none(), "{unread:?}");
         let info = replica.read(|machine, view| dispatch.info(machine, view, NOW)).unwrap();
         let published = replica.read(|machine, _| machine.last_seq().0) - 120_000;

@@ -18,7 +18,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::stream::{FuturesUnordered, StreamExt};
 use levee_broker_core::consumer::{
-    Advisory, Attention, Closed, Confirm, Delivery, Dispatch, Notice, Step, Survey,
+    Advisory, Closed, Confirm, Delivery, Dispatch, Notice, PendingScan, Step, WakeOn,
 };
 use levee_broker_core::stream::{Event, ReadFailed};
 use levee_protocol::api::{AckKind, AckReply, ConsumerInfo, PullRequest};
@@ -30,9 +30,9 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use self::clients::interest;
-use self::info::told;
+use self::info::info_or_scan;
 use crate::advisory;
-use crate::consumer::letters::{Letters, Outcome};
+use crate::consumer::letters::{DeadLetterPublisher, Outcome};
 use crate::consumer::progress::{AckTicket, Collector, haste};
 use crate::jetstream::JetStream;
 use crate::nuid;
@@ -51,7 +51,7 @@ const READ_RETRY: Duration = Duration::from_secs(1);
 /// After this idle time, a consumer's task exits until the consumer is used again or a timer expires.
 const LINGER: Duration = Duration::from_secs(2);
 /// The task stays alive for sleeps up to this long.
-const NAP: Duration = Duration::from_millis(100);
+const SHORT_SLEEP_MAX: Duration = Duration::from_millis(100);
 /// A consumer with more open messages keeps its task, because each would need a removal watch.
 const OPEN_MAX: usize = 1024;
 /// Maximum number of pull requests in the inbox. The task may have to count pending messages first.
@@ -83,13 +83,13 @@ pub struct Driver {
     removals_known: AtomicU64,
     clock: Clock,
     /// Whether the consumer represents a mirror's or source's reader. Nothing is delivered to it.
-    stands_for_reader: bool,
+    represents_reader: bool,
     /// The stream leader that owns the task.
     leader: Weak<Leader>,
     /// Whether the driver has a task. An idle driver has none.
     is_running: AtomicBool,
     /// Whether the driver has ended.
-    is_over: AtomicBool,
+    has_ended: AtomicBool,
     /// The deliver subject whose interest changes the router reports.
     watched: Mutex<Option<Bytes>>,
     /// The sequence range of the open messages, for filtering removals while the task runs. It is empty if
@@ -102,7 +102,7 @@ pub struct Driver {
 
 /// The event that causes a driver to be built.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum Beginning {
+pub enum StartReason {
     /// The consumer was just created.
     Created,
     /// This node became the leader.
@@ -116,7 +116,7 @@ pub enum Built {
     /// The consumer no longer exists.
     Gone,
     /// Counting the pending messages needs this scan. Complete it and build again.
-    Unread(Survey),
+    NeedsScan(PendingScan),
 }
 
 #[derive(Default)]
@@ -145,11 +145,11 @@ impl Inbox {
     }
 
     fn is_empty(&self) -> bool {
-        !self.is_use() && !self.removals && !self.ended
+        !self.has_activity() && !self.removals && !self.ended
     }
 
     /// Whether the contents count as activity, so that more is likely to follow.
-    fn is_use(&self) -> bool {
+    fn has_activity(&self) -> bool {
         let told = self.stream_moved || self.ledger_changed || self.interest_changed || self.unpinned;
         told || !self.requests.is_empty()
     }
@@ -175,8 +175,8 @@ impl Driver {
         replica: &Replica,
         leader: &Arc<Leader>,
         name: &ConsumerName,
-        beginning: Beginning,
-        known: Option<Survey>,
+        beginning: StartReason,
+        known: Option<PendingScan>,
     ) -> Result<Built, ReadFailed> {
         let (leader, clock) = (Arc::downgrade(leader), leader.clock().clone());
         let account = replica.assignment().account.clone();
@@ -184,16 +184,16 @@ impl Driver {
             let Some(ledger) = machine.consumer(name) else { return Ok(Err(Built::Gone)) };
             let now = clock.now();
             let mut dispatch = Dispatch::taking_over(ledger, machine, now);
-            dispatch.look_at_clocks(now, clock::ticks());
+            dispatch.check_clocks(now, clock::ticks());
             let interest = interest(jetstream, &account, &dispatch);
             dispatch.bind(&interest, now);
             let info = match beginning {
-                Beginning::Created => match told(&mut dispatch, known, (machine, view), now)? {
+                StartReason::Created => match info_or_scan(&mut dispatch, known, (machine, view), now)? {
                     Ok(info) => Some(Box::new(info)),
-                    Err(unread) => return Ok(Err(Built::Unread(unread))),
+                    Err(unread) => return Ok(Err(Built::NeedsScan(unread))),
                 },
                 // Pending messages are counted on demand.
-                Beginning::TakenOver => None,
+                StartReason::TakenOver => None,
             };
             let removals_known = replica.with_removals(|removals| removals.next());
             Ok(Ok((dispatch, info, ledger.config().sourcing, removals_known)))
@@ -210,10 +210,10 @@ impl Driver {
             dispatch: Mutex::new(dispatch),
             removals_known: AtomicU64::new(removals_known),
             clock,
-            stands_for_reader,
+            represents_reader: stands_for_reader,
             leader,
             is_running: AtomicBool::new(false),
-            is_over: AtomicBool::new(false),
+            has_ended: AtomicBool::new(false),
             watched: Mutex::default(),
             open: (AtomicU64::new(u64::MAX), AtomicU64::new(0)),
             first_info: Mutex::new(first_info),
@@ -222,25 +222,25 @@ impl Driver {
 
     /// Starts the task if there is work already; otherwise sets the driver's timer.
     pub fn begin(self: &Arc<Self>, replica: &Replica) {
-        if self.stands_for_reader {
+        if self.represents_reader {
             return;
         }
         let mut dispatch = lock(&self.dispatch);
         // A push consumer needs its task to start watching the deliver subject.
-        let is_busy = dispatch.deliver_subject().is_some() || dispatch.has_news();
+        let is_busy = dispatch.deliver_subject().is_some() || dispatch.has_output();
         let alarm = dispatch.next_timer(self.clock.now());
         if is_busy || !self.watch(replica, &dispatch) {
             drop(dispatch);
-            return self.rouse();
+            return self.wake();
         }
         drop(dispatch);
         if let Some(leader) = self.leader.upgrade() {
-            leader.set_alarm(self, alarm);
+            leader.set_timer(self, alarm);
         }
     }
 
     /// Wakes the driver's task, and spawns one if there is none.
-    pub(crate) fn rouse(self: &Arc<Self>) {
+    pub(crate) fn wake(self: &Arc<Self>) {
         self.wake.notify_one();
         if !self.is_running.swap(true, Ordering::SeqCst)
             && let Some(leader) = self.leader.upgrade()
@@ -251,19 +251,19 @@ impl Driver {
 
     /// Parks the driver, so that its task can exit, until `alarm` at the latest. Returns false if new work
     /// arrived and no other task has taken it.
-    fn rests(self: &Arc<Self>, replica: &Replica, alarm: Option<Timestamp>) -> bool {
+    fn park(self: &Arc<Self>, replica: &Replica, alarm: Option<Timestamp>) -> bool {
         let mut dispatch = lock(&self.dispatch);
-        if dispatch.has_news() || !self.watch(replica, &dispatch) {
+        if dispatch.has_output() || !self.watch(replica, &dispatch) {
             return false;
         }
-        dispatch.rests();
+        dispatch.release_read_ahead();
         drop(dispatch);
         // Every driver in the leader's awake set must have a task, so leave the set first.
         self.leave();
         self.is_running.store(false, Ordering::SeqCst);
         // Set the timer last: a wakeup that fires while this task counts as running would be lost.
         if let Some(leader) = self.leader.upgrade() {
-            leader.set_alarm(self, alarm);
+            leader.set_timer(self, alarm);
         }
         if self.inbox.lock().is_empty() || self.is_running.swap(true, Ordering::SeqCst) {
             return true;
@@ -283,14 +283,14 @@ impl Driver {
             if dispatch.num_open() > OPEN_MAX || !dispatch.open().all(|seq| machine.is_live(seq)) {
                 return false;
             }
-            leader.listeners().watch(&self.name, self, dispatch.open(), || self.is_over());
+            leader.listeners().watch(&self.name, self, dispatch.open(), || self.has_ended());
             true
         })
     }
 
     /// Whether the driver has ended. It must not be registered then, because its name may be reused.
-    pub(crate) fn is_over(&self) -> bool {
-        self.is_over.load(Ordering::SeqCst)
+    pub(crate) fn has_ended(&self) -> bool {
+        self.has_ended.load(Ordering::SeqCst)
     }
 
     fn leave(self: &Arc<Self>) {
@@ -307,7 +307,7 @@ impl Driver {
     /// Queues requests or acks for this consumer. Returns false if the driver has ended.
     #[must_use]
     pub(crate) fn take(self: &Arc<Self>, request: Request) -> bool {
-        if self.stands_for_reader {
+        if self.represents_reader {
             return true;
         }
         let mut inbox = self.inbox.lock();
@@ -317,7 +317,7 @@ impl Driver {
         if request.kind == RequestKind::Pull {
             if inbox.pulls == PULLS_MAX {
                 drop(inbox);
-                self.refuse(&request.batch);
+                self.reject_pulls(&request.batch);
                 return true;
             }
             inbox.pulls += 1;
@@ -326,17 +326,17 @@ impl Driver {
         }
         inbox.requests.push(request);
         drop(inbox);
-        self.rouse();
+        self.wake();
         true
     }
 
     /// Notifies the driver of the first matching message, or of the removal of an open message.
-    pub fn on_told(self: &Arc<Self>, first_match: Option<Seq>) {
+    pub fn on_notified(self: &Arc<Self>, first_match: Option<Seq>) {
         let mut inbox = self.inbox.lock();
         inbox.stream_moved = true;
         inbox.first_match = [inbox.first_match, first_match].into_iter().flatten().min();
         drop(inbox);
-        self.rouse();
+        self.wake();
     }
 
     /// Notifies a running driver of removed messages.
@@ -346,14 +346,14 @@ impl Driver {
         let concerns = |event: &Event| matches!(event, Event::Removed { first, last } if first.0 <= last_open && last.0 >= first_open);
         if events.iter().any(concerns) {
             self.inbox.lock().removals = true;
-            self.rouse();
+            self.wake();
         }
     }
 
     /// Notifies the driver that the consumer was updated, paused or resumed.
     pub fn ledger_changed(self: &Arc<Self>) {
         self.inbox.lock().ledger_changed = true;
-        self.rouse();
+        self.wake();
     }
 
     /// Releases the pinned client. The next turn pins another one.
@@ -362,13 +362,13 @@ impl Driver {
         let mut inbox = self.inbox.lock();
         inbox.unpinned = true;
         drop(inbox);
-        self.rouse();
+        self.wake();
     }
 
     /// Ends the driver. Waiting clients are notified here, because the task may not run again. A leader
     /// change is only reported once there is a new leader to pull from.
     pub fn end(self: &Arc<Self>, jetstream: &JetStream, group: GroupId, why: Ended) {
-        self.is_over.store(true, Ordering::SeqCst);
+        self.has_ended.store(true, Ordering::SeqCst);
         if let Some(subject) = self.watched.lock().take() {
             let this: Weak<Self> = Arc::downgrade(self);
             let this: Weak<dyn InterestWatcher> = this;
@@ -403,7 +403,7 @@ impl Driver {
             match why {
                 Ended::Deleted | Ended::Stopped => self.notify(&mut route, &notice),
                 // Other nodes are not notified if the same leader resumes.
-                Ended::Interrupted => jetstream.pulls().remember(&self.account, group, &notice.to),
+                Ended::Interrupted => jetstream.pulls().track(&self.account, group, &notice.to),
                 // Each node notifies its own clients.
                 Ended::LeadershipLost => {}
             }
@@ -420,21 +420,21 @@ impl Driver {
         replica: Arc<Replica>,
         progress: Arc<Collector>,
     ) {
-        if self.stands_for_reader {
+        if self.represents_reader {
             return;
         }
         let mut route = jetstream.router().batch();
         let mut scratch = Vec::with_capacity(256);
-        let mut letters = Letters::new(&jetstream, self.account.clone());
+        let mut letters = DeadLetterPublisher::new(&jetstream, self.account.clone());
         let Some(leader) = self.leader.upgrade() else { return };
-        leader.listeners().woke(&self.name, || self.is_over());
+        leader.listeners().unwatch(&self.name, || self.has_ended());
         drop(leader);
         let mut used_at = None;
         // Holds the scan of pending messages while one is running.
         let mut counts = FuturesUnordered::new();
         loop {
             while let Some(outcome) = letters.next_now() {
-                self.letter_posted(&replica, &mut letters, &outcome);
+                self.on_dead_letter_outcome(&replica, &mut letters, &outcome);
             }
             let is_used = {
                 let inbox = self.inbox.lock();
@@ -443,7 +443,7 @@ impl Driver {
                     self.leave();
                     return;
                 }
-                inbox.is_use()
+                inbox.has_activity()
             };
             if is_used {
                 used_at = Some(clock::monotonic());
@@ -453,7 +453,7 @@ impl Driver {
             let turn = self.turn(&jetstream, &replica, &progress, &mut route, &mut scratch, is_counting);
             let turn = caught_up.and(turn);
             // The turn may have withheld its progress report, whatever it returned.
-            let is_held_back = progress.is_full() || matches!(turn, Ok(Turn::HeldBack(_)));
+            let is_held_back = progress.is_full() || matches!(turn, Ok(Turn::Throttled(_)));
             route.flush();
             let pressure = route.pressure();
             let mut may_rest = false;
@@ -470,14 +470,14 @@ impl Driver {
                     self.delete_inactive(&replica);
                     continue;
                 }
-                Ok(Turn::Unread(unread)) => {
+                Ok(Turn::NeedsScan(unread)) => {
                     counts.extend(unread.map(|unread| self.count_pending(&replica, unread)));
                     None
                 }
-                Ok(Turn::Sleep(until) | Turn::HeldBack(until)) => {
+                Ok(Turn::Sleep(until) | Turn::Throttled(until)) => {
                     let wait = until.map(|until| until.since(self.clock.now()).max(Nanos::ZERO).to_std());
                     let linger = used_at.map_or(Duration::ZERO, |at| LINGER.saturating_sub(at.elapsed()));
-                    let is_long = wait.is_none_or(|wait| wait > linger.max(NAP));
+                    let is_long = wait.is_none_or(|wait| wait > linger.max(SHORT_SLEEP_MAX));
                     may_rest = is_long
                         && !is_held_back
                         && letters.is_empty()
@@ -485,24 +485,24 @@ impl Driver {
                     alarm = until;
                     if may_rest { Some(linger) } else { wait }
                 }
-                Err(error) => self.retries_reading(&replica, &error),
+                Err(error) => self.on_read_error(&replica, &error),
             };
             tokio::select! {
                 () = self.wake.notified() => {}
                 () = sleep(wait) => {
-                    if may_rest && self.rests(&replica, alarm) {
+                    if may_rest && self.park(&replica, alarm) {
                         return;
                     }
                 }
-                outcome = letters.next() => self.letter_posted(&replica, &mut letters, &outcome),
+                outcome = letters.next() => self.on_dead_letter_outcome(&replica, &mut letters, &outcome),
                 Some(()) = counts.next() => {}
-                () = progress.room(), if is_held_back => {}
+                () = progress.wait_for_capacity(), if is_held_back => {}
             }
         }
     }
 
     /// Logs a read error, and returns the retry delay.
-    fn retries_reading(&self, replica: &Replica, error: &ReadFailed) -> Option<Duration> {
+    fn on_read_error(&self, replica: &Replica, error: &ReadFailed) -> Option<Duration> {
         let stream = &replica.assignment().config.name;
         tracing::error!("consumer '{}' of stream '{stream}' failed to read: {error}", self.name);
         Some(READ_RETRY)
@@ -514,7 +514,7 @@ impl Driver {
         replica: &Replica,
         route: &mut RouteBatch,
         scratch: &mut Vec<u8>,
-        letters: &Letters,
+        letters: &DeadLetterPublisher,
     ) -> Result<(), ReadFailed> {
         let now = self.clock.now();
         let mut dispatch = lock(&self.dispatch);
@@ -556,7 +556,7 @@ impl Driver {
         let (now, ticks) = (self.clock.now(), clock::ticks());
         let stream = replica.assignment().config.name.clone();
         let mut dispatch = lock(&self.dispatch);
-        dispatch.look_at_clocks(now, ticks);
+        dispatch.check_clocks(now, ticks);
         // Taken under the dispatch lock: `end` checks the inbox, then the dispatcher, and must miss no
         // request.
         let inbox = self.inbox.lock().take();
@@ -567,11 +567,11 @@ impl Driver {
         if dispatch.is_full() && inbox.requests.iter().any(|request| request.kind == RequestKind::Pull) {
             // Free the slots of requests whose clients have left.
             let interest = interest(jetstream, &self.account, &dispatch);
-            dispatch.look_for_interest(&interest, now);
+            dispatch.check_interest(&interest, now);
         }
         if dispatch.wants_pin_id() {
             // One id suffices: no client is pinned and released within one turn.
-            dispatch.supply_pin_id(nuid::draw(PIN_ID_CHARS));
+            dispatch.supply_pin_id(nuid::generate(PIN_ID_CHARS));
         }
         for request in &inbox.requests {
             for item in &request.batch.items {
@@ -585,18 +585,18 @@ impl Driver {
                 }
             }
         }
-        self.look_for_room(jetstream, &mut dispatch, route);
+        self.check_capacity(jetstream, &mut dispatch, route);
         let is_held_back = progress.is_full();
-        dispatch.hold_back(is_held_back);
+        dispatch.set_throttled(is_held_back);
         let has_interest = interest(jetstream, &self.account, &dispatch);
         let turn = replica.read(|machine, view| {
             if is_counting {
-                return Ok(Turn::Unread(None));
+                return Ok(Turn::NeedsScan(None));
             }
             self.take_removals(&mut dispatch, replica);
-            self.take_silence(&mut dispatch, machine);
-            if let Some(unread) = dispatch.unread(machine, view, now)? {
-                return Ok(Turn::Unread(Some(unread)));
+            self.skip_unmatched(&mut dispatch, machine);
+            if let Some(unread) = dispatch.required_scan(machine, view, now)? {
+                return Ok(Turn::NeedsScan(Some(unread)));
             }
             let mut bytes = 0;
             for _ in 0..STEPS_PER_FLUSH {
@@ -611,10 +611,10 @@ impl Driver {
                     Step::Notify(notice) => self.notify(route, &notice),
                     Step::Advisory(advice) => advisories.push(advice),
                     Step::Inactive => return Ok(Turn::Inactive),
-                    Step::Sleep(_) if dispatch.searches_on() => return Ok(Turn::More),
+                    Step::Sleep(_) if dispatch.has_yielded() => return Ok(Turn::More),
                     Step::Sleep(until) => {
-                        self.attend(&mut dispatch);
-                        return Ok(if is_held_back { Turn::HeldBack(until) } else { Turn::Sleep(until) });
+                        self.register_wakeups(&mut dispatch);
+                        return Ok(if is_held_back { Turn::Throttled(until) } else { Turn::Sleep(until) });
                     }
                 }
             }
@@ -636,24 +636,29 @@ impl Driver {
     }
 
     /// Registers the driver's wakeup conditions. Call it under the same stream lock as the last poll.
-    fn attend(self: &Arc<Self>, dispatch: &mut Dispatch) {
+    fn register_wakeups(self: &Arc<Self>, dispatch: &mut Dispatch) {
         let (first_open, last_open) = dispatch.open_between();
         self.open.0.store(first_open.0, Ordering::SeqCst);
         self.open.1.store(last_open.0, Ordering::SeqCst);
         let Some(leader) = self.leader.upgrade() else { return };
-        match dispatch.attention() {
-            Attention::All => {
-                dispatch.listens();
-                leader.listeners().listen(&self.name, self, dispatch.filters(), || self.is_over());
+        match dispatch.wake_on() {
+            WakeOn::All => {
+                dispatch.start_listening();
+                leader.listeners().listen(&self.name, self, dispatch.filters(), || self.has_ended());
             }
-            Attention::Removals | Attention::None => leader.listeners().ignore(&self.name, || self.is_over()),
+            WakeOn::Removals | WakeOn::None => leader.listeners().ignore(&self.name, || self.has_ended()),
         }
     }
 
-    fn letter_posted(&self, replica: &Replica, letters: &mut Letters, outcome: &Outcome) {
-        letters.note(&replica.assignment().config.name, &self.name, outcome);
+    fn on_dead_letter_outcome(
+        &self,
+        replica: &Replica,
+        letters: &mut DeadLetterPublisher,
+        outcome: &Outcome,
+    ) {
+        letters.record_outcome(&replica.assignment().config.name, &self.name, outcome);
         let mut dispatch = lock(&self.dispatch);
-        dispatch.on_dead_letter(outcome.seq, outcome.incarnation, outcome.posted(), self.clock.now());
+        dispatch.on_dead_letter(outcome.seq, outcome.incarnation, outcome.status(), self.clock.now());
     }
 
     fn pull(
@@ -706,7 +711,7 @@ impl Driver {
         }
         match outcome.confirm {
             Confirm::No => {}
-            Confirm::Nobody => no_responders(route, &self.account, reply, subject),
+            Confirm::NoResponders => no_responders(route, &self.account, reply, subject),
             Confirm::Now => {
                 let empty = MessageRef { subject: reply, ..MessageRef::default() };
                 route.send(&self.account, reply, empty);
@@ -761,13 +766,13 @@ enum Turn {
     /// The budget ran out before the work did.
     More,
     /// This scan must complete first, and takes longer than a turn. `None` while it is running.
-    Unread(Option<Survey>),
+    NeedsScan(Option<PendingScan>),
     /// The consumer has reached its inactive threshold.
     Inactive,
     /// Nothing to do before this time.
     Sleep(Option<Timestamp>),
     /// Nothing to do before this time, or until the log has caught up with the consumers' progress.
-    HeldBack(Option<Timestamp>),
+    Throttled(Option<Timestamp>),
 }
 
 async fn sleep(wait: Option<Duration>) {

@@ -8,21 +8,21 @@ use levee_protocol::ids::ConsumerName;
 use crate::consumer::driver::Request;
 
 /// The limit for all consumers together. Further requests are rejected as if the consumer did not exist.
-const EARLY_MAX: usize = 1024;
+const BUFFERED_MAX: usize = 1024;
 
 /// Requests and acks that wait for the drivers of one stream's consumers.
 #[derive(Default)]
-pub(crate) struct Early {
+pub(crate) struct StartupBuffer {
     waiting: HashMap<ConsumerName, Vec<Request>>,
     count: usize,
-    is_over: bool,
+    is_closed: bool,
 }
 
-impl Early {
+impl StartupBuffer {
     /// Buffers a request until the driver exists. Returns false if the buffer is full or closed.
     #[must_use]
-    pub(crate) fn keep(&mut self, consumer: &ConsumerName, request: Request) -> bool {
-        let has_place = !self.is_over && self.count < EARLY_MAX;
+    pub(crate) fn push(&mut self, consumer: &ConsumerName, request: Request) -> bool {
+        let has_place = !self.is_closed && self.count < BUFFERED_MAX;
         if has_place {
             self.count += 1;
             self.waiting.entry(consumer.clone()).or_default().push(request);
@@ -39,7 +39,7 @@ impl Early {
 
     /// Closes the buffer because no more drivers will be built. Returns the remaining requests.
     pub(crate) fn close(&mut self) -> Vec<Request> {
-        let left = std::mem::replace(self, Self { is_over: true, ..Self::default() });
+        let left = std::mem::replace(self, Self { is_closed: true, ..Self::default() });
         left.waiting.into_values().flatten().collect()
     }
 }
@@ -60,26 +60,26 @@ mod tests {
 
     #[test]
     fn each_driver_gets_its_buffered_requests_once() {
-        let mut early = Early::default();
+        let mut early = StartupBuffer::default();
         for consumer in ["a", "b", "a"] {
-            assert!(early.keep(&name(consumer), ack()));
+            assert!(early.push(&name(consumer), ack()));
         }
 
         assert_eq!(early.take(&name("a")).len(), 2);
         assert_eq!(early.take(&name("a")).len(), 0);
         assert_eq!(early.close().len(), 1);
-        assert!(!early.keep(&name("a"), ack()), "no driver comes");
+        assert!(!early.push(&name("a"), ack()), "no driver comes");
     }
 
     #[test]
     fn the_buffer_is_bounded_and_taking_frees_capacity() {
-        let mut early = Early::default();
-        for number in 0..EARLY_MAX {
-            assert!(early.keep(&name(&format!("c{}", number % 2)), ack()));
+        let mut early = StartupBuffer::default();
+        for number in 0..BUFFERED_MAX {
+            assert!(early.push(&name(&format!("c{}", number % 2)), ack()));
         }
 
-        assert!(!early.keep(&name("c0"), ack()));
+        assert!(!early.push(&name("c0"), ack()));
         early.take(&name("c1"));
-        assert!(early.keep(&name("c0"), ack()));
+        assert!(early.push(&name("c0"), ack()));
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::future::{BoxFuture, FutureExt};
 use futures::stream::{FuturesUnordered, StreamExt};
-use levee_broker_core::consumer::{DeadLetter, Posted};
+use levee_broker_core::consumer::{DeadLetter, DeadLetterResult};
 use levee_protocol::ids::{AccountName, ConsumerName, Seq};
 use tokio::time::Instant;
 
@@ -16,14 +16,14 @@ use crate::runtime::clock;
 use crate::stream::single::{self, NotStored, Published};
 
 /// Minimum interval between a consumer's warnings about dead letters that cannot be stored.
-const COMPLAINT_INTERVAL: Duration = Duration::from_secs(10);
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The in-flight dead letters of one consumer.
-pub(super) struct Letters {
+pub(super) struct DeadLetterPublisher {
     jetstream: Weak<JetStream>,
     account: AccountName,
-    under_way: FuturesUnordered<BoxFuture<'static, Outcome>>,
-    complained: Option<Instant>,
+    in_flight: FuturesUnordered<BoxFuture<'static, Outcome>>,
+    last_warning: Option<Instant>,
 }
 
 /// The outcome of publishing one dead letter.
@@ -35,21 +35,21 @@ pub(super) struct Outcome {
 }
 
 impl Outcome {
-    pub(super) fn posted(&self) -> Posted {
-        if self.result.is_ok() { Posted::Stored } else { Posted::Failed }
+    pub(super) fn status(&self) -> DeadLetterResult {
+        if self.result.is_ok() { DeadLetterResult::Stored } else { DeadLetterResult::Failed }
     }
 }
 
-impl Letters {
+impl DeadLetterPublisher {
     pub(super) fn new(jetstream: &Arc<JetStream>, account: AccountName) -> Self {
         let jetstream = Arc::downgrade(jetstream);
-        Self { jetstream, account, under_way: FuturesUnordered::new(), complained: None }
+        Self { jetstream, account, in_flight: FuturesUnordered::new(), last_warning: None }
     }
 
     /// Starts publishing a dead letter.
     pub(super) fn send(&self, letter: DeadLetter) {
         let (jetstream, account) = (self.jetstream.clone(), self.account.clone());
-        self.under_way.push(Box::pin(async move {
+        self.in_flight.push(Box::pin(async move {
             let result = match jetstream.upgrade() {
                 Some(jetstream) => publish(&jetstream, &account, &letter).await,
                 None => Err(NotStored::stopping()),
@@ -61,12 +61,12 @@ impl Letters {
 
     /// Whether no dead letter is in flight.
     pub(super) fn is_empty(&self) -> bool {
-        self.under_way.is_empty()
+        self.in_flight.is_empty()
     }
 
     /// Waits for the next outcome, forever if no dead letter is in flight. Cancel safe.
     pub(super) async fn next(&mut self) -> Outcome {
-        match self.under_way.next().await {
+        match self.in_flight.next().await {
             Some(outcome) => outcome,
             None => std::future::pending().await,
         }
@@ -78,15 +78,15 @@ impl Letters {
     }
 
     /// Counts a stored dead letter, or logs a rate-limited warning for a failed one.
-    pub(super) fn note(&mut self, stream: &str, consumer: &ConsumerName, outcome: &Outcome) {
+    pub(super) fn record_outcome(&mut self, stream: &str, consumer: &ConsumerName, outcome: &Outcome) {
         let Err(error) = &outcome.result else {
-            self.complained = None;
+            self.last_warning = None;
             metrics::counter!(DEAD_LETTERS).increment(1);
             return;
         };
         let now = clock::monotonic();
-        if self.complained.is_none_or(|at| now.duration_since(at) >= COMPLAINT_INTERVAL) {
-            self.complained = Some(now);
+        if self.last_warning.is_none_or(|at| now.duration_since(at) >= WARNING_INTERVAL) {
+            self.last_warning = Some(now);
             tracing::warn!(
                 "consumer '{consumer}' of stream '{stream}' failed to store a dead letter on '{}'; retrying: {error}",
                 outcome.subject

@@ -25,28 +25,28 @@ pub(crate) struct Listeners<T> {
 }
 
 /// A notification: the listener, and the first matching message or `None` for a removal.
-pub(crate) type Told<T> = (T, Option<Seq>);
+pub(crate) type Notification<T> = (T, Option<Seq>);
 
-type Place = u32;
+type ListenerId = u32;
 
 struct Table<T> {
-    places: HashMap<ConsumerName, Place, RandomState>,
+    ids: HashMap<ConsumerName, ListenerId, RandomState>,
     listeners: Vec<Option<Listener<T>>>,
-    free: Vec<Place>,
-    by_filter: Trie<Place>,
-    unfiltered: BTreeSet<Place>,
-    by_open: BTreeSet<(Seq, Place)>,
+    free: Vec<ListenerId>,
+    by_filter: Trie<ListenerId>,
+    unfiltered: BTreeSet<ListenerId>,
+    by_open: BTreeSet<(Seq, ListenerId)>,
     /// The number of armed listeners with filters. While it is zero, no subjects are matched.
-    attentive: usize,
-    told: Vec<Told<T>>,
+    armed: usize,
+    notifications: Vec<Notification<T>>,
 }
 
 struct Listener<T> {
-    who: T,
+    handle: T,
     /// An empty list matches every message.
     filters: Vec<Filter>,
-    is_filed: bool,
-    is_attentive: bool,
+    is_indexed: bool,
+    is_armed: bool,
     open: Vec<Seq>,
 }
 
@@ -59,14 +59,14 @@ impl<T> Default for Listeners<T> {
 impl<T> Default for Table<T> {
     fn default() -> Self {
         Self {
-            places: HashMap::default(),
+            ids: HashMap::default(),
             listeners: Vec::new(),
             free: Vec::new(),
             by_filter: Trie::new(),
             unfiltered: BTreeSet::new(),
             by_open: BTreeSet::new(),
-            attentive: 0,
-            told: Vec::new(),
+            armed: 0,
+            notifications: Vec::new(),
         }
     }
 }
@@ -84,13 +84,13 @@ impl<T: Clone> Listeners<T> {
         if is_over() {
             return;
         }
-        let place = table.place(name, who);
+        let place = table.id_for(name, who);
         let Some(listener) = table.listener(place) else { return };
-        if !listener.is_filed || listener.filters != filters {
-            table.unfile(place);
-            table.file(place, filters);
+        if !listener.is_indexed || listener.filters != filters {
+            table.unindex(place);
+            table.index(place, filters);
         }
-        table.set_attentive(place, true);
+        table.set_armed(place, true);
     }
 
     /// Disarms a consumer's listener for new messages.
@@ -99,16 +99,16 @@ impl<T: Clone> Listeners<T> {
         if is_over() {
             return;
         }
-        if let Some(place) = table.places.get(name).copied() {
-            table.set_attentive(place, false);
+        if let Some(place) = table.ids.get(name).copied() {
+            table.set_armed(place, false);
         }
     }
 
     /// Whether no matching message was stored since `listen`. Call it while no entry can be applied.
-    pub(crate) fn is_silent(&self, name: &ConsumerName) -> bool {
+    pub(crate) fn is_armed(&self, name: &ConsumerName) -> bool {
         let table = self.table.lock();
-        let place = table.places.get(name).and_then(|place| table.listeners.get(*place as usize));
-        place.and_then(Option::as_ref).is_some_and(|listener| listener.is_attentive)
+        let place = table.ids.get(name).and_then(|place| table.listeners.get(*place as usize));
+        place.and_then(Option::as_ref).is_some_and(|listener| listener.is_armed)
     }
 
     /// Replaces the removal watches of a consumer whose task is about to exit.
@@ -123,18 +123,18 @@ impl<T: Clone> Listeners<T> {
         if is_over() {
             return;
         }
-        let place = table.place(name, who);
+        let place = table.id_for(name, who);
         table.watch(place, open.collect());
-        table.forget_if_silent(name, place);
+        table.prune_if_disarmed(name, place);
     }
 
     /// Clears the removal watches of a consumer that has a task, which is notified of all removals.
-    pub(crate) fn woke(&self, name: &ConsumerName, is_over: impl FnOnce() -> bool) {
+    pub(crate) fn unwatch(&self, name: &ConsumerName, is_over: impl FnOnce() -> bool) {
         let mut table = self.table.lock();
         if is_over() {
             return;
         }
-        if let Some(place) = table.places.get(name).copied() {
+        if let Some(place) = table.ids.get(name).copied() {
             table.watch(place, Vec::new());
         }
     }
@@ -142,7 +142,7 @@ impl<T: Clone> Listeners<T> {
     /// Unregisters a deleted consumer.
     pub(crate) fn remove(&self, name: &ConsumerName) {
         let mut table = self.table.lock();
-        if let Some(place) = table.places.get(name).copied() {
+        if let Some(place) = table.ids.get(name).copied() {
             table.remove(name, place);
         }
     }
@@ -158,8 +158,8 @@ impl<T: Clone> Listeners<T> {
     }
 
     /// Takes the collected notifications.
-    pub(crate) fn take_told(&self) -> Vec<Told<T>> {
-        std::mem::take(&mut self.table.lock().told)
+    pub(crate) fn take_notifications(&self) -> Vec<Notification<T>> {
+        std::mem::take(&mut self.table.lock().notifications)
     }
 
     /// Unregisters all listeners.
@@ -169,31 +169,32 @@ impl<T: Clone> Listeners<T> {
 }
 
 impl<T: Clone> Table<T> {
-    fn place(&mut self, name: &ConsumerName, who: &T) -> Place {
-        if let Some(place) = self.places.get(name) {
+    fn id_for(&mut self, name: &ConsumerName, who: &T) -> ListenerId {
+        if let Some(place) = self.ids.get(name) {
             return *place;
         }
         let listener = Listener {
-            who: who.clone(),
+            handle: who.clone(),
             filters: Vec::new(),
-            is_filed: false,
-            is_attentive: false,
+            is_indexed: false,
+            is_armed: false,
             open: Vec::new(),
         };
         let place = self.free.pop().unwrap_or_else(|| {
             self.listeners.push(None);
-            Place::try_from(self.listeners.len() - 1).expect("memory runs out before four billion consumers")
+            ListenerId::try_from(self.listeners.len() - 1)
+                .expect("memory runs out before four billion consumers")
         });
         self.listeners[place as usize] = Some(listener);
-        self.places.insert(name.clone(), place);
+        self.ids.insert(name.clone(), place);
         place
     }
 
-    fn listener(&mut self, place: Place) -> Option<&mut Listener<T>> {
+    fn listener(&mut self, place: ListenerId) -> Option<&mut Listener<T>> {
         self.listeners.get_mut(place as usize)?.as_mut()
     }
 
-    fn file(&mut self, place: Place, filters: &[Filter]) {
+    fn index(&mut self, place: ListenerId, filters: &[Filter]) {
         for filter in filters {
             self.by_filter.insert(filter.as_bytes(), place);
         }
@@ -202,34 +203,34 @@ impl<T: Clone> Table<T> {
         }
         if let Some(listener) = self.listener(place) {
             listener.filters = filters.to_vec();
-            listener.is_filed = true;
+            listener.is_indexed = true;
         }
     }
 
-    fn unfile(&mut self, place: Place) {
-        self.set_attentive(place, false);
+    fn unindex(&mut self, place: ListenerId) {
+        self.set_armed(place, false);
         let Some(listener) = self.listener(place) else { return };
-        listener.is_filed = false;
+        listener.is_indexed = false;
         for filter in std::mem::take(&mut listener.filters) {
             self.by_filter.remove(filter.as_bytes(), |other| *other == place);
         }
         self.unfiltered.remove(&place);
     }
 
-    fn set_attentive(&mut self, place: Place, is_attentive: bool) {
+    fn set_armed(&mut self, place: ListenerId, is_attentive: bool) {
         let Some(listener) = self.listener(place) else { return };
-        let was = std::mem::replace(&mut listener.is_attentive, is_attentive);
+        let was = std::mem::replace(&mut listener.is_armed, is_attentive);
         if listener.filters.is_empty() {
             return;
         }
         match (was, is_attentive) {
-            (false, true) => self.attentive += 1,
-            (true, false) => self.attentive -= 1,
+            (false, true) => self.armed += 1,
+            (true, false) => self.armed -= 1,
             (true, true) | (false, false) => {}
         }
     }
 
-    fn watch(&mut self, place: Place, open: Vec<Seq>) {
+    fn watch(&mut self, place: ListenerId, open: Vec<Seq>) {
         let Some(listener) = self.listener(place) else { return };
         for seq in std::mem::replace(&mut listener.open, open.clone()) {
             self.by_open.remove(&(seq, place));
@@ -237,30 +238,30 @@ impl<T: Clone> Table<T> {
         self.by_open.extend(open.into_iter().map(|seq| (seq, place)));
     }
 
-    fn forget_if_silent(&mut self, name: &ConsumerName, place: Place) {
+    fn prune_if_disarmed(&mut self, name: &ConsumerName, place: ListenerId) {
         let Some(listener) = self.listener(place) else { return };
-        match (listener.is_attentive, listener.open.is_empty()) {
+        match (listener.is_armed, listener.open.is_empty()) {
             (true, _) => {}
             (false, true) => self.remove(name, place),
-            (false, false) => self.unfile(place),
+            (false, false) => self.unindex(place),
         }
     }
 
-    fn remove(&mut self, name: &ConsumerName, place: Place) {
-        self.unfile(place);
+    fn remove(&mut self, name: &ConsumerName, place: ListenerId) {
+        self.unindex(place);
         self.watch(place, Vec::new());
-        self.places.remove(name);
+        self.ids.remove(name);
         self.listeners[place as usize] = None;
         self.free.push(place);
     }
 
     fn stored<'a>(&mut self, first: Seq, subjects: impl Iterator<Item = &'a [u8]>) {
-        let Self { listeners, unfiltered, by_filter, attentive, told, .. } = self;
-        let mut tell = |place: Place, seq: Seq| {
+        let Self { listeners, unfiltered, by_filter, armed: attentive, notifications: told, .. } = self;
+        let mut tell = |place: ListenerId, seq: Seq| {
             let listener = listeners.get_mut(place as usize).and_then(Option::as_mut);
-            if let Some(listener) = listener.filter(|listener| listener.is_attentive) {
-                listener.is_attentive = false;
-                told.push((listener.who.clone(), Some(seq)));
+            if let Some(listener) = listener.filter(|listener| listener.is_armed) {
+                listener.is_armed = false;
+                told.push((listener.handle.clone(), Some(seq)));
                 return true;
             }
             false
@@ -283,11 +284,13 @@ impl<T: Clone> Table<T> {
     }
 
     fn removed(&mut self, first: Seq, last: Seq) {
-        while let Some((seq, place)) = self.by_open.range((first, 0)..=(last, Place::MAX)).next().copied() {
+        while let Some((seq, place)) =
+            self.by_open.range((first, 0)..=(last, ListenerId::MAX)).next().copied()
+        {
             self.by_open.remove(&(seq, place));
             if let Some(listener) = self.listener(place) {
-                let who = listener.who.clone();
-                self.told.push((who, None));
+                let who = listener.handle.clone();
+                self.notifications.push((who, None));
             }
         }
     }
@@ -319,19 +322,22 @@ mod tests {
     }
 
     fn told(listeners: &Listeners<&'static str>) -> Vec<(&'static str, Option<u64>)> {
-        let mut told: Vec<_> =
-            listeners.take_told().into_iter().map(|(who, seq)| (who, seq.map(|seq| seq.0))).collect();
+        let mut told: Vec<_> = listeners
+            .take_notifications()
+            .into_iter()
+            .map(|(who, seq)| (who, seq.map(|seq| seq.0)))
+            .collect();
         told.sort_unstable();
         told
     }
 
     fn is_empty(listeners: &Listeners<&'static str>) -> bool {
         let table = listeners.table.lock();
-        table.places.is_empty()
+        table.ids.is_empty()
             && table.by_filter.is_empty()
             && table.unfiltered.is_empty()
             && table.by_open.is_empty()
-            && table.attentive == 0
+            && table.armed == 0
             && table.listeners.iter().all(Option::is_none)
     }
 
@@ -387,7 +393,7 @@ mod tests {
         watch("two", &[]);
         listeners.removed(Seq(4), Seq(8));
         assert!(told(&listeners).is_empty());
-        listeners.woke(&name("one"), || false);
+        listeners.unwatch(&name("one"), || false);
         listeners.removed(Seq(9), Seq(9));
         assert!(told(&listeners).is_empty());
     }

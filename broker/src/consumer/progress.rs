@@ -14,7 +14,7 @@ use levee_broker_core::stream::{Reply as Decided, StreamMachine};
 use levee_protocol::command::StreamCommand;
 use levee_protocol::command::progress::{ConsumerProgress, Progress};
 use levee_protocol::ids::AccountName;
-use levee_raft::{Haste, Outbox, Reply};
+use levee_raft::{Outbox, Reply, Urgency};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -47,7 +47,7 @@ struct Counts {
 
 impl Collector {
     /// Queues a report, and the reply subjects to confirm when it is applied. See [`Outbox::report`].
-    pub fn report(&self, report: Option<ConsumerProgress>, confirmations: Vec<Bytes>, haste: Haste) {
+    pub fn report(&self, report: Option<ConsumerProgress>, confirmations: Vec<Bytes>, haste: Urgency) {
         if report.is_some() {
             // Counted first, so that the count covers every report that is ahead of this one in the outbox.
             self.counts.lock().reported += 1;
@@ -61,9 +61,9 @@ impl Collector {
         self.outbox.is_full()
     }
 
-    /// See [`Outbox::room`].
-    pub async fn room(&self) {
-        self.outbox.room().await;
+    /// See [`Outbox::wait_for_capacity`].
+    pub async fn wait_for_capacity(&self) {
+        self.outbox.wait_for_capacity().await;
     }
 
     /// A ticket for acks that enter a driver's inbox.
@@ -140,11 +140,11 @@ impl Drop for CloseGuard<'_> {
 /// How long a consumer's progress may be delayed for batching. Held deliveries wait for its commit, and acked
 /// messages occupy space until it removes them.
 #[must_use]
-pub fn haste(machine: &StreamMachine, dispatch: &Dispatch) -> Haste {
+pub fn haste(machine: &StreamMachine, dispatch: &Dispatch) -> Urgency {
     match dispatch.waits_for_commit() {
-        true => Haste::Now,
-        false if machine.acks_remove() => Haste::Soon,
-        false => Haste::None,
+        true => Urgency::Now,
+        false if machine.acks_remove() => Urgency::Soon,
+        false => Urgency::None,
     }
 }
 
@@ -170,7 +170,7 @@ pub async fn run(
     let confirm = |confirmations: Vec<Bytes>, reply| {
         let reports = in_flight.lock().pop_front().unwrap_or(0);
         collector.advance(|counts| counts.applied += reports);
-        if is_there(reply) {
+        if stream_existed(reply) {
             confirm(&router, &account, &confirmations);
         }
     };
@@ -179,7 +179,7 @@ pub async fn run(
 
 /// Whether the stream existed when an entry was applied. If not, there is nothing to confirm.
 #[must_use]
-pub fn is_there(reply: Reply) -> bool {
+pub fn stream_existed(reply: Reply) -> bool {
     matches!(reply.downcast::<Decided>(), Ok(reply) if !matches!(*reply, Decided::Rejected(_)))
 }
 

@@ -41,7 +41,7 @@ impl Pulls {
 
     /// Records a request. Call it before looking up the leader, so that any later leader change notifies the
     /// client.
-    pub(crate) fn remember(&self, account: &AccountName, group: GroupId, reply: &[u8]) {
+    pub(crate) fn track(&self, account: &AccountName, group: GroupId, reply: &[u8]) {
         if reply.is_empty() {
             return;
         }
@@ -62,7 +62,7 @@ impl Pulls {
     }
 
     /// Notifies clients to pull again, once the stream's new leader is ready.
-    pub(crate) fn tell(&self, group: GroupId) {
+    pub(crate) fn notify_leader_change(&self, group: GroupId) {
         let Some(replies) = self.streams.lock().remove(&group) else { return };
         let notice = Notice::closed(Bytes::new(), Closed::LeadershipChange);
         let mut route = self.router.batch();
@@ -73,7 +73,7 @@ impl Pulls {
     }
 
     /// Drops the reply subjects of a deleted stream.
-    pub(crate) fn forget(&self, group: GroupId) {
+    pub(crate) fn remove_stream(&self, group: GroupId) {
         self.streams.lock().remove(&group);
     }
 }
@@ -107,15 +107,15 @@ mod tests {
         let pulls = Pulls::new(Arc::clone(&router));
         let mut inbox = Inbox::subscribe(&router, &account, b"waits", 1 << 20);
 
-        pulls.remember(&account, STREAM, b"waits");
+        pulls.track(&account, STREAM, b"waits");
         for number in 0..1000 {
-            pulls.remember(&account, STREAM, format!("served.{number}").as_bytes());
-            pulls.remember(&account, STREAM, b"waits");
+            pulls.track(&account, STREAM, format!("served.{number}").as_bytes());
+            pulls.track(&account, STREAM, b"waits");
         }
 
         assert!(pulls.streams.lock()[&STREAM].subjects.len() <= REPLIES_MIN);
-        pulls.tell(STREAM);
-        pulls.tell(STREAM);
+        pulls.notify_leader_change(STREAM);
+        pulls.notify_leader_change(STREAM);
         let told = inbox.next().expect("the client is notified");
         assert!(told.header.starts_with(b"NATS/1.0 409 Leadership Change"), "{told:?}");
         assert_eq!(inbox.next(), None);
@@ -129,7 +129,7 @@ mod tests {
         let _inbox = Inbox::subscribe(&router, &account, b"waits.*", 1 << 20);
 
         for number in 0..3 * REPLIES_MAX {
-            pulls.remember(&account, STREAM, format!("waits.{number}").as_bytes());
+            pulls.track(&account, STREAM, format!("waits.{number}").as_bytes());
         }
 
         assert!(pulls.streams.lock()[&STREAM].subjects.len() <= REPLIES_MAX);

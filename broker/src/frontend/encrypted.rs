@@ -21,17 +21,17 @@ use crate::frontend::keyring::Keyring;
 use crate::runtime::net::{self, ReadHalf, TcpStream, WriteHalf};
 use crate::runtime::{clock, tasks, tls};
 use crate::session::outbound::Delivery;
-use crate::session::{CloseReason, Encryption, SessionHandle, Sessions, Tally};
+use crate::session::{CloseReason, Encryption, SessionHandle, Sessions, TrafficCount};
 
 const SECOND: Duration = Duration::from_secs(1);
 
 /// The TLS acceptor of a client port.
 #[derive(Debug)]
-pub struct Encrypted {
+pub struct ClientTlsAcceptor {
     keyring: Arc<Keyring>,
     /// Whether plaintext clients are accepted too.
     is_optional: bool,
-    pace: Pace,
+    rate_limiter: HandshakeRateLimiter,
 }
 
 /// Halves of a connection.
@@ -41,26 +41,26 @@ pub(super) type Halves = (ReadHalf, WriteHalf);
 struct Refusal {
     reason: CloseReason,
     /// The final error, in plaintext because TLS is not established.
-    last_words: Vec<u8>,
+    final_error: Vec<u8>,
     halves: Option<Halves>,
 }
 
-impl Encrypted {
+impl ClientTlsAcceptor {
     /// Creates an acceptor that uses `keyring`'s current certificates for each handshake.
     #[must_use]
     pub fn new(keyring: Arc<Keyring>, is_optional: bool) -> Arc<Self> {
         let most = keyring.settings.connection_rate_limit;
-        let pace = Pace { most, second: Mutex::new((clock::monotonic(), 0)) };
-        Arc::new(Self { keyring, is_optional, pace })
+        let pace = HandshakeRateLimiter { per_second_max: most, second: Mutex::new((clock::monotonic(), 0)) };
+        Arc::new(Self { keyring, is_optional, rate_limiter: pace })
     }
 
     /// Serves a connection that was just accepted.
-    pub fn welcome(self: &Arc<Self>, sessions: &Arc<Sessions>, stream: TcpStream, remote: SocketAddr) {
+    pub fn accept(self: &Arc<Self>, sessions: &Arc<Sessions>, stream: TcpStream, remote: SocketAddr) {
         tasks::spawn("TLS handshake", Arc::clone(self).admit(Arc::clone(sessions), stream, remote));
     }
 
     async fn admit(self: Arc<Self>, sessions: Arc<Sessions>, mut stream: TcpStream, remote: SocketAddr) {
-        let handle = sessions.meet(None, remote);
+        let handle = sessions.new_handle(None, remote);
         if self.keyring.settings.handshake_first == HandshakeFirst::No {
             // If this write fails, the next step fails too.
             let _ = stream.write_all(&sessions.hello(&handle)).await;
@@ -69,7 +69,7 @@ impl Encrypted {
             // Cancel safe: a client disconnected meanwhile needs neither its socket nor the handshake's
             // result.
             tokio::select! {
-                agreed = self.agree(&sessions, &handle, stream) => agreed,
+                agreed = self.negotiate(&sessions, &handle, stream) => agreed,
                 () = handle.outbound.cut_off() => Err(Refusal::silent(None)),
             }
         } else {
@@ -82,10 +82,10 @@ impl Encrypted {
                 sessions.serve(handle, reader);
             }
             Err(refusal) => {
-                handle.outbound.end(refusal.reason, &refusal.last_words);
+                handle.outbound.end(refusal.reason, &refusal.final_error);
                 let (reader, writer) = refusal.halves.unzip();
                 handle.outbound.open(writer);
-                sessions.left(&handle);
+                sessions.on_closed(&handle);
                 if let Some(mut reader) = reader {
                     reader.discard().await;
                 }
@@ -94,7 +94,7 @@ impl Encrypted {
     }
 
     /// Detects whether the client starts TLS, and runs the handshake if so.
-    async fn agree(
+    async fn negotiate(
         &self,
         sessions: &Sessions,
         handle: &SessionHandle,
@@ -114,14 +114,14 @@ impl Encrypted {
                 return net::split(stream).map_err(|_| Refusal::silent(None));
             }
             let reason = CloseReason::TlsHandshakeFailure;
-            return Err(Refusal::in_the_clear(stream, reason, "Secure Connection - TLS Required"));
+            return Err(Refusal::plaintext(stream, reason, "Secure Connection - TLS Required"));
         }
-        if !self.pace.allows(clock::monotonic()) {
+        if !self.rate_limiter.allows(clock::monotonic()) {
             let error = "Connection throttling is active. Please try again later.";
-            return Err(Refusal::in_the_clear(stream, CloseReason::MaximumConnectionsExceeded, error));
+            return Err(Refusal::plaintext(stream, CloseReason::MaximumConnectionsExceeded, error));
         }
         let who = handle.label().to_string();
-        let agreed = self.shake_hands(&who, stream, is_first, until).await;
+        let agreed = self.handshake(&who, stream, is_first, until).await;
         let (halves, encryption) = agreed.map_err(Refusal::silent)?;
         handle.set_encryption(encryption);
         if is_first {
@@ -130,14 +130,14 @@ impl Encrypted {
             info.tls_required = true;
             let mut hello = Vec::with_capacity(512);
             encode::info(&mut hello, &info);
-            handle.outbound.hand_over(&mut hello, Tally::default(), Delivery::Task);
+            handle.outbound.push(&mut hello, TrafficCount::default(), Delivery::Task);
         }
         Ok(halves)
     }
 
     /// Runs the TLS handshake. On failure, logs the cause with `who` as the client's label and returns what
     /// is left of the connection.
-    pub(super) async fn shake_hands(
+    pub(super) async fn handshake(
         &self,
         who: &str,
         stream: TcpStream,
@@ -146,7 +146,7 @@ impl Encrypted {
     ) -> Result<(Halves, Encryption), Option<Halves>> {
         let config = Arc::clone(&self.keyring.current().clients);
         let (mut reader, writer) = tls::split(stream, config).map_err(|_| None)?;
-        let agreed = timeout_at(until, reader.shake_hands()).await;
+        let agreed = timeout_at(until, reader.handshake()).await;
         let halves = (ReadHalf::from(reader), WriteHalf::from(writer));
         let agreement = match agreed {
             Ok(Ok(agreement)) => agreement,
@@ -186,13 +186,13 @@ impl Encrypted {
 impl Refusal {
     /// A rejection without an error message for the client.
     fn silent(halves: Option<Halves>) -> Self {
-        Self { reason: CloseReason::TlsHandshakeFailure, last_words: Vec::new(), halves }
+        Self { reason: CloseReason::TlsHandshakeFailure, final_error: Vec::new(), halves }
     }
 
-    fn in_the_clear(stream: TcpStream, reason: CloseReason, error: &str) -> Self {
+    fn plaintext(stream: TcpStream, reason: CloseReason, error: &str) -> Self {
         let mut last_words = Vec::new();
         encode::err(&mut last_words, error);
-        Self { reason, last_words, halves: net::split(stream).ok() }
+        Self { reason, final_error: last_words, halves: net::split(stream).ok() }
     }
 }
 
@@ -205,15 +205,15 @@ async fn first_byte(stream: &TcpStream, until: Instant) -> Option<u8> {
 
 /// Limits handshakes per second.
 #[derive(Debug)]
-struct Pace {
-    most: Option<u64>,
+struct HandshakeRateLimiter {
+    per_second_max: Option<u64>,
     /// The start of the current second and its handshake count.
     second: Mutex<(Instant, u64)>,
 }
 
-impl Pace {
+impl HandshakeRateLimiter {
     fn allows(&self, now: Instant) -> bool {
-        let Some(most) = self.most else { return true };
+        let Some(most) = self.per_second_max else { return true };
         let (began, count) = &mut *self.second.lock();
         if now.duration_since(*began) >= SECOND {
             (*began, *count) = (now, 0);
@@ -245,11 +245,11 @@ mod tests {
             (file("cert", own.cert.pem()), file("key", own.signing_key.serialize_pem()));
         let patience = Duration::from_secs(60);
         let settings = Tls { pairs: vec![Pair { cert_file, key_file }], timeout: patience, ..Tls::default() };
-        let encrypted = Encrypted::new(Keyring::open(&settings).unwrap(), false);
+        let encrypted = ClientTlsAcceptor::new(Keyring::open(&settings).unwrap(), false);
         let (server, listener) = (Server::start(), net::listen("127.0.0.1:0".parse().unwrap()).unwrap());
         let _client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let (stream, remote) = listener.accept().await;
-        encrypted.welcome(&server.sessions, stream, remote);
+        encrypted.accept(&server.sessions, stream, remote);
         wait_until("it has come", || !server.sessions.connections().is_empty()).await;
 
         let began = clock::monotonic();
@@ -262,7 +262,7 @@ mod tests {
     #[test]
     fn more_handshakes_than_allowed_wait_for_the_next_second() {
         let now = clock::monotonic();
-        let pace = Pace { most: Some(2), second: Mutex::new((now, 0)) };
+        let pace = HandshakeRateLimiter { per_second_max: Some(2), second: Mutex::new((now, 0)) };
 
         assert_eq!([now, now, now, now + SECOND].map(|at| pace.allows(at)), [true, true, false, true]);
     }

@@ -33,7 +33,7 @@ use levee_protocol::time::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-pub use self::healthz::{HealthProblem, HealthQuestion};
+pub use self::healthz::{HealthProblem, HealthQuery};
 use crate::config::{Config, Listen};
 use crate::frontend::http_port::{HttpPort, track_request};
 use crate::frontend::keyring::Keyring;
@@ -62,9 +62,9 @@ pub trait MonitoringSource: Send + Sync + 'static {
     /// JetStream state at the requested level of detail. `None` if JetStream is disabled.
     fn jetstream(&self, detail: StreamDetail) -> Option<JetStreamFacts>;
     /// Whether clients are accepted: not before their streams are available, and not in lame duck mode.
-    fn lets_clients_in(&self) -> bool;
+    fn accepts_clients(&self) -> bool;
     /// The problems found by the requested health check; empty if healthy.
-    fn health(&self, question: &HealthQuestion) -> Vec<HealthProblem>;
+    fn health(&self, question: &HealthQuery) -> Vec<HealthProblem>;
     /// Metrics in Prometheus' text format.
     fn metrics(&self) -> String;
 }
@@ -364,13 +364,13 @@ pub fn router(source: Arc<dyn MonitoringSource>, base_path: &str) -> Router {
     let routes = Router::new()
         .route("/", get(index))
         .route("/varz", get(varz))
-        .route("/connz", shows("/connz", connz::document))
+        .route("/connz", document_route("/connz", connz::document))
         .route("/routez", get(routez))
-        .route("/subsz", shows("/subsz", subsz::document))
-        .route("/subscriptionsz", shows("/subsz", subsz::document))
-        .route("/jsz", shows("/jsz", jsz::document))
-        .route("/accountz", shows("/accountz", accountz::document))
-        .route("/accstatz", shows("/accstatz", accountz::statistics))
+        .route("/subsz", document_route("/subsz", subsz::document))
+        .route("/subscriptionsz", document_route("/subsz", subsz::document))
+        .route("/jsz", document_route("/jsz", jsz::document))
+        .route("/accountz", document_route("/accountz", accountz::document))
+        .route("/accstatz", document_route("/accstatz", accountz::statistics))
         .route("/gatewayz", get(gatewayz))
         .route("/leafz", get(leafz))
         .route("/healthz", get(healthz))
@@ -378,7 +378,7 @@ pub fn router(source: Arc<dyn MonitoringSource>, base_path: &str) -> Router {
         .with_state(monitoring);
     let base = base_of(base_path);
     let all: Router = if base.is_empty() { routes } else { Router::new().nest(&base, routes) };
-    all.fallback(elsewhere)
+    all.fallback(redirect_repeated_slashes)
 }
 
 /// The prefix of all paths: empty, or a slash and a name.
@@ -391,7 +391,7 @@ fn base_of(base_path: &str) -> String {
 
 /// Redirects `//varz` to `/varz`, as nats-server does: tools may append a path to a base URL that ends in a
 /// slash.
-async fn elsewhere(request: Request<Body>) -> Response {
+async fn redirect_repeated_slashes(request: Request<Body>) -> Response {
     let uri = request.uri();
     let mut path = uri.path().to_owned();
     while path.contains("//") {
@@ -458,14 +458,14 @@ fn escape(text: &str) -> String {
 
 /// A route that serves a document and counts requests under `path`. The document is built on a blocking
 /// thread: that is slow with a million subscriptions or thousands of streams, and details may require reads.
-fn shows(
+fn document_route(
     path: &'static str,
     document: fn(&dyn MonitoringSource, &Parameters) -> Result<Value, String>,
 ) -> MethodRouter<Arc<Monitoring>> {
     get(move |State(monitoring): State<Arc<Monitoring>>, Query(parameters): Query<Parameters>| async move {
         monitoring.count(path);
         let made = tokio::task::spawn_blocking(move || {
-            answer(&parameters, document(monitoring.source.as_ref(), &parameters))
+            respond(&parameters, document(monitoring.source.as_ref(), &parameters))
         });
         let lost = |error: tokio::task::JoinError| {
             (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response()
@@ -524,7 +524,7 @@ async fn metrics(State(monitoring): State<Arc<Monitoring>>) -> Response {
 }
 
 /// Responds with the document, or with 400 and the error.
-fn answer(parameters: &Parameters, document: Result<impl Serialize, String>) -> Response {
+fn respond(parameters: &Parameters, document: Result<impl Serialize, String>) -> Response {
     match document {
         Ok(document) => document_response(parameters, StatusCode::OK, &document),
         Err(message) => (StatusCode::BAD_REQUEST, message).into_response(),

@@ -10,7 +10,7 @@ use crate::config::Disk;
 use crate::config::tls::{Files, Keys, Tls};
 
 /// How often the files are read.
-pub const LOOK_INTERVAL: Duration = Duration::from_secs(5);
+pub const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The latest usable keys and certificates.
 #[derive(Debug)]
@@ -34,7 +34,7 @@ impl Keyring {
 
     /// Polls the files until dropped. New contents take effect once two consecutive polls agree, because a
     /// certificate and its key are not replaced atomically. Unusable files are logged once and ignored.
-    pub async fn follow(self: Arc<Self>, interval: Duration) {
+    pub async fn watch_files(self: Arc<Self>, interval: Duration) {
         let mut judged = Ok(self.current().files.clone());
         let mut before = judged.clone();
         loop {
@@ -43,14 +43,14 @@ impl Keyring {
             let look = tokio::task::spawn_blocking(move || keyring.settings.read(&Disk));
             let Ok(found) = look.await else { continue };
             if found != judged && found == before {
-                self.take(&found);
+                self.install(&found);
                 judged.clone_from(&found);
             }
             before = found;
         }
     }
 
-    fn take(&self, found: &Result<Files, String>) {
+    fn install(&self, found: &Result<Files, String>) {
         match found.as_ref().map_err(String::clone).and_then(|files| self.settings.keys(files)) {
             Ok(keys) => {
                 self.current.store(Arc::new(keys));
@@ -87,7 +87,7 @@ mod tests {
         let keyring = Keyring::open(&Tls { pairs: vec![pair], ..Tls::default() }).unwrap();
         let tasks = tasks::Scope::default();
         let interval = Duration::from_millis(5);
-        tasks.spawn("certificates", Arc::clone(&keyring).follow(interval));
+        tasks.spawn("certificates", Arc::clone(&keyring).watch_files(interval));
         let first = keyring.current();
 
         std::fs::write(file("key.pem"), "no key").unwrap();

@@ -51,7 +51,7 @@ pub async fn gossip_connect_urls(peers: Arc<Peers>, sessions: Arc<Sessions>) {
 }
 
 /// How often connection counts are checked for changes.
-const LOOK_INTERVAL: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Unchanged counts are resent after this many checks, in case a report was lost.
 const REPEAT_AFTER: u32 = 20;
 
@@ -59,7 +59,7 @@ const REPEAT_AFTER: u32 = 20;
 pub async fn gossip_connected(peers: Arc<Peers>, sessions: Arc<Sessions>) {
     let heard = Arc::clone(&sessions);
     let hear = move |from: NodeId, frame: Bytes| match serde_json::from_slice(&frame) {
-        Ok(connected) => heard.places().take_report(from, connected),
+        Ok(connected) => heard.quota().take_report(from, connected),
         Err(error) => tracing::error!("invalid connection counts from server {from}: {error}"),
     };
     peers.on_forward(Forward::Connected, Arc::new(hear));
@@ -68,14 +68,14 @@ pub async fn gossip_connected(peers: Arc<Peers>, sessions: Arc<Sessions>) {
     for round in 0_u32.. {
         let mut is_told = round % REPEAT_AFTER != 0;
         // Cancel safe: an event that is not received stays queued.
-        match tokio::time::timeout(LOOK_INTERVAL, events.recv()).await {
+        match tokio::time::timeout(POLL_INTERVAL, events.recv()).await {
             Err(_) | Ok(Ok(PeerEvent::Down(_) | PeerEvent::Changed(_) | PeerEvent::Refused { .. })) => {}
             Ok(Ok(PeerEvent::Up(_)) | Err(RecvError::Lagged(_))) => is_told = false,
             Ok(Err(RecvError::Closed)) => return,
         }
         // Checked every round: a report may still be in flight when its node is known to be down.
-        sessions.places().forget_unless(|node| peers.is_connected(node));
-        let connected = sessions.places().here();
+        sessions.quota().retain_nodes(|node| peers.is_connected(node));
+        let connected = sessions.quota().here();
         if connected.is_empty() && told.is_empty() {
             // No account has a limit.
             continue;
@@ -111,7 +111,7 @@ mod tests {
         let tasks = tasks::Scope::default();
         tasks.spawn("connected clients", gossip_connected(peers, Arc::clone(&server.sessions)));
 
-        let places = server.sessions.places();
+        let places = server.sessions.quota();
         places.take_report(NodeId(2), [(account.clone(), 1)].into());
 
         wait_until("the place is free", || places.take(&account).is_ok()).await;

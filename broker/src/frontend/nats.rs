@@ -3,30 +3,30 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::frontend::encrypted::Encrypted;
+use crate::frontend::encrypted::ClientTlsAcceptor;
 use crate::frontend::websocket::Upgrades;
 use crate::runtime::net::TcpListener;
 use crate::runtime::tasks;
 use crate::session::Sessions;
 
 /// The handshake that precedes a session.
-pub enum Manner {
+pub enum Handshake {
     /// Nothing.
     Plain,
     /// TLS, required or optional.
-    Encrypted(Arc<Encrypted>),
+    Encrypted(Arc<ClientTlsAcceptor>),
     /// The WebSocket upgrade, with or without TLS before it.
     WebSocket(Arc<Upgrades>),
 }
 
-/// Controls whether clients are accepted: from [`Door::let_in`] until it is closed.
+/// Controls whether clients are accepted: from [`AcceptGate::accept_clients`] until it is closed.
 #[derive(Clone, Debug, Default)]
-pub struct Door {
+pub struct AcceptGate {
     opened: Arc<AtomicBool>,
     closed: tasks::Stop,
 }
 
-impl Door {
+impl AcceptGate {
     /// Whether new clients are accepted.
     #[must_use]
     pub fn is_open(&self) -> bool {
@@ -38,8 +38,8 @@ impl Door {
         self.closed.stop();
     }
 
-    /// Accepts clients on a port until [`Door::close`]. Before this call they wait in the listen backlog.
-    pub async fn let_in(self, listener: TcpListener, manner: Manner, sessions: Arc<Sessions>) {
+    /// Accepts clients on a port until [`AcceptGate::close`]. Before this call they wait in the listen backlog.
+    pub async fn accept_clients(self, listener: TcpListener, manner: Handshake, sessions: Arc<Sessions>) {
         self.opened.store(true, Ordering::Relaxed);
         loop {
             // Cancel safe: both only wait.
@@ -48,9 +48,9 @@ impl Door {
                 () = self.closed.stopped() => return,
             };
             match &manner {
-                Manner::Plain => sessions.welcome(stream, remote),
-                Manner::Encrypted(encrypted) => encrypted.welcome(&sessions, stream, remote),
-                Manner::WebSocket(upgrades) => upgrades.welcome(&sessions, stream, remote),
+                Handshake::Plain => sessions.accept(stream, remote),
+                Handshake::Encrypted(encrypted) => encrypted.accept(&sessions, stream, remote),
+                Handshake::WebSocket(upgrades) => upgrades.accept(&sessions, stream, remote),
             }
         }
     }

@@ -13,13 +13,13 @@ use sha1_smol::Sha1;
 use tokio::time::timeout_at;
 
 use crate::config::{Origin, WebSocket};
-use crate::frontend::encrypted::{Encrypted, Halves};
-use crate::frontend::nats::Door;
+use crate::frontend::encrypted::{ClientTlsAcceptor, Halves};
+use crate::frontend::nats::AcceptGate;
 use crate::runtime::net::{self, ReadHalf, TcpStream, WriteHalf};
 use crate::runtime::websocket::Compression;
 use crate::runtime::{clock, tasks};
-use crate::session::entrance::{Cookies, Visit};
-use crate::session::{Entrance, Sessions};
+use crate::session::entrance::{Cookies, WebSocketInfo};
+use crate::session::{ListenerConfig, Sessions};
 
 /// Maximum bytes of a request, including cookies.
 const REQUEST_MAX: usize = 32 << 10;
@@ -31,9 +31,9 @@ const PROTOCOL_ID: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 /// Handles the WebSocket upgrades of a port.
 pub struct Upgrades {
     settings: WebSocket,
-    entrance: Arc<ArcSwap<Entrance>>,
-    encrypted: Option<Arc<Encrypted>>,
-    door: Door,
+    listener_config: Arc<ArcSwap<ListenerConfig>>,
+    encrypted: Option<Arc<ClientTlsAcceptor>>,
+    gate: AcceptGate,
     /// Each handshake in progress holds a clone, so the reference count tracks them.
     handshakes: Arc<()>,
     /// Handshakes allowed beyond `max_connections`, so that a client over the limit gets an error message.
@@ -42,7 +42,7 @@ pub struct Upgrades {
 
 /// The result of a valid upgrade request.
 struct Upgrade {
-    answer: String,
+    response: String,
     compression: Compression,
     cookies: Cookies,
     /// The client address that a proxy reported.
@@ -61,15 +61,15 @@ impl Upgrades {
     #[must_use]
     pub fn new(
         settings: &WebSocket,
-        entrance: Entrance,
-        encrypted: Option<Arc<Encrypted>>,
-        door: Door,
+        entrance: ListenerConfig,
+        encrypted: Option<Arc<ClientTlsAcceptor>>,
+        door: AcceptGate,
     ) -> Arc<Self> {
         Arc::new(Self {
             settings: settings.clone(),
-            entrance: Arc::new(ArcSwap::from_pointee(entrance)),
+            listener_config: Arc::new(ArcSwap::from_pointee(entrance)),
             encrypted,
-            door,
+            gate: door,
             handshakes: Arc::default(),
             handshakes_max: net::handshakes_max(),
         })
@@ -77,15 +77,15 @@ impl Upgrades {
 
     /// Replaces the authentication settings for new clients. It does not reauthorize existing ones; see
     /// [`Sessions::change`].
-    pub fn change_entrance(&self, entrance: Entrance) {
-        self.entrance.store(Arc::new(entrance));
+    pub fn set_listener_config(&self, entrance: ListenerConfig) {
+        self.listener_config.store(Arc::new(entrance));
     }
 
     /// Serves a newly accepted connection. Stalled handshakes do not delay it: beyond `handshakes_max` they
     /// count against the connection limit.
-    pub fn welcome(self: &Arc<Self>, sessions: &Arc<Sessions>, stream: TcpStream, remote: SocketAddr) {
+    pub fn accept(self: &Arc<Self>, sessions: &Arc<Sessions>, stream: TcpStream, remote: SocketAddr) {
         let others = Arc::strong_count(&self.handshakes) - 1;
-        if others >= self.handshakes_max && !sessions.has_room_beside(others - self.handshakes_max) {
+        if others >= self.handshakes_max && !sessions.has_capacity_beside(others - self.handshakes_max) {
             tracing::debug!("{remote} - websocket handshake error: {others} other handshakes are pending");
             return;
         }
@@ -101,57 +101,66 @@ impl Upgrades {
         let until = clock::monotonic() + self.settings.handshake_timeout;
         let encrypted = match &self.encrypted {
             Some(encrypted) => encrypted
-                .shake_hands(&format!("{remote} - websocket"), stream, true, until)
+                .handshake(&format!("{remote} - websocket"), stream, true, until)
                 .await
                 .map(|(halves, encryption)| (halves, Some(encryption))),
             None => net::split(stream).map(|halves| (halves, None)).map_err(|_| None),
         };
         let ((mut reader, writer), encryption) = match encrypted {
             Ok(encrypted) => encrypted,
-            Err(Some(halves)) => return turn_away(halves).await,
+            Err(Some(halves)) => return reject(halves).await,
             Err(None) => return,
         };
-        let agreed = timeout_at(until, self.agree(&mut reader, &writer, remote)).await;
-        let Some(upgrade) = agreed.ok().flatten().filter(|_| self.door.is_open()) else {
-            return turn_away((reader, writer)).await;
+        let agreed = timeout_at(until, self.negotiate(&mut reader, &writer, remote)).await;
+        let Some(upgrade) = agreed.ok().flatten().filter(|_| self.gate.is_open()) else {
+            return reject((reader, writer)).await;
         };
-        let (reader, writer) = net::by_websocket(reader, writer, upgrade.compression);
-        let handle = sessions.meet(Some(writer), remote);
+        let (reader, writer) = net::upgrade_to_websocket(reader, writer, upgrade.compression);
+        let handle = sessions.new_handle(Some(writer), remote);
         if let Some(encryption) = encryption {
             handle.set_encryption(encryption);
         }
         let Upgrade { cookies, forwarded_for, .. } = upgrade;
-        handle.set_visit(Visit { entrance: Arc::clone(&self.entrance), cookies, forwarded_for });
-        sessions.greet(handle, reader);
+        handle.set_websocket(WebSocketInfo {
+            listener: Arc::clone(&self.listener_config),
+            cookies,
+            forwarded_for,
+        });
+        sessions.start_session(handle, reader);
     }
 
     /// Reads a request and responds. `None` if the upgrade fails.
-    async fn agree(&self, reader: &mut ReadHalf, writer: &WriteHalf, remote: SocketAddr) -> Option<Upgrade> {
+    async fn negotiate(
+        &self,
+        reader: &mut ReadHalf,
+        writer: &WriteHalf,
+        remote: SocketAddr,
+    ) -> Option<Upgrade> {
         let mut request = BytesMut::new();
         let judged = loop {
             request.reserve(READ_MIN);
             if !matches!(reader.read(&mut request).await, Ok(1..)) {
                 return None;
             }
-            if let Some(judged) = self.judge(&request).transpose() {
+            if let Some(judged) = self.validate(&request).transpose() {
                 break judged;
             }
         };
         match judged {
             Ok(upgrade) => {
-                write_all(writer, upgrade.answer.as_bytes()).await?;
+                write_all(writer, upgrade.response.as_bytes()).await?;
                 Some(upgrade)
             }
             Err(refusal) => {
                 tracing::warn!("{remote} - websocket handshake error: {}", refusal.reason);
-                write_all(writer, refusal.answer().as_bytes()).await?;
+                write_all(writer, refusal.response().as_bytes()).await?;
                 None
             }
         }
     }
 
     /// Validates a request, with nats-server's error texts. `None` if it is incomplete.
-    fn judge(&self, text: &[u8]) -> Result<Option<Upgrade>, Refusal> {
+    fn validate(&self, text: &[u8]) -> Result<Option<Upgrade>, Refusal> {
         let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
         let mut request = httparse::Request::new(&mut headers);
         let refuse = |status, reason: &str| Err(Refusal { status, reason: reason.to_owned() });
@@ -210,7 +219,7 @@ impl Upgrades {
         let cookies = all("Cookie").flat_map(|value| value.split(';'));
         let forwarded_for = all("X-Forwarded-For").next().and_then(|address| address.trim().parse().ok());
         Ok(Some(Upgrade {
-            answer: self.answer(key, compression),
+            response: self.response(key, compression),
             compression,
             cookies: self.credentials(cookies),
             forwarded_for,
@@ -253,7 +262,7 @@ impl Upgrades {
         found
     }
 
-    fn answer(&self, key: &str, compression: Compression) -> String {
+    fn response(&self, key: &str, compression: Compression) -> String {
         let mut digest = Sha1::from(key);
         digest.update(PROTOCOL_ID);
         let accepted = BASE64.encode(digest.digest().bytes());
@@ -273,7 +282,7 @@ impl Upgrades {
 }
 
 impl Refusal {
-    fn answer(&self) -> String {
+    fn response(&self) -> String {
         let text = self.status.canonical_reason().unwrap_or_default();
         format!(
             "HTTP/1.1 {}\r\nContent-Type: text/plain; charset=utf-8\r\nSec-Websocket-Version: 13\r\n\
@@ -305,7 +314,7 @@ async fn write_all(writer: &WriteHalf, mut bytes: &[u8]) -> Option<()> {
 }
 
 /// Closes a connection so that the client can still read the response.
-async fn turn_away((mut reader, writer): Halves) {
+async fn reject((mut reader, writer): Halves) {
     writer.shutdown();
     reader.discard().await;
 }
@@ -318,7 +327,7 @@ mod tests {
 
     use super::*;
     use crate::config::Listen;
-    use crate::frontend::nats::Manner;
+    use crate::frontend::nats::Handshake;
     use crate::runtime::websocket::testing::{frame, masked};
     use crate::session::testing::Server;
     use crate::session::{AuthConfig, SessionLimits, WebSocketPort};
@@ -327,10 +336,10 @@ mod tests {
     const MESSAGE: u8 = 0x82;
     const CLOSE: u8 = 0x88;
 
-    fn upgrades(settings: &WebSocket, door: Door) -> Arc<Upgrades> {
+    fn upgrades(settings: &WebSocket, door: AcceptGate) -> Arc<Upgrades> {
         let minute = Duration::from_secs(60);
         let listen = Listen { host: "ws".into(), port: 443 };
-        let entrance = Entrance::new(AuthConfig::default(), minute, minute);
+        let entrance = ListenerConfig::new(AuthConfig::default(), minute, minute);
         let entrance = entrance.by_websocket(WebSocketPort { listen, is_encrypted: false });
         Upgrades::new(settings, entrance, None, door)
     }
@@ -353,24 +362,24 @@ mod tests {
 
     /// The status and reason with which a request is rejected.
     fn refusal(settings: &WebSocket, request: &str) -> Option<(u16, String)> {
-        let judged = upgrades(settings, Door::default()).judge(request.as_bytes());
+        let judged = upgrades(settings, AcceptGate::default()).validate(request.as_bytes());
         judged.err().map(|refusal| (refusal.status.as_u16(), refusal.reason))
     }
 
     #[test]
     fn a_request_is_answered_when_all_of_it_is_there() {
         let headers = vec![("X-A".to_owned(), "b".to_owned())];
-        let upgrades = upgrades(&WebSocket { headers, ..WebSocket::default() }, Door::default());
+        let upgrades = upgrades(&WebSocket { headers, ..WebSocket::default() }, AcceptGate::default());
         let request = request("Sec-WebSocket-Extensions", "permessage-deflate");
         for cut in 0..request.len() {
-            assert!(matches!(upgrades.judge(&request.as_bytes()[..cut]), Ok(None)), "cut at {cut}");
+            assert!(matches!(upgrades.validate(&request.as_bytes()[..cut]), Ok(None)), "cut at {cut}");
         }
 
-        let upgrade = upgrades.judge(request.as_bytes()).unwrap().unwrap();
+        let upgrade = upgrades.validate(request.as_bytes()).unwrap().unwrap();
 
         // The key and its answer are those of RFC 6455.
         assert_eq!(
-            upgrade.answer,
+            upgrade.response,
             "HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
              Sec-WebSocket-Accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\nX-A: b\r\n\r\n"
         );
@@ -427,9 +436,9 @@ mod tests {
             pass_cookie: named("p"),
             ..WebSocket::default()
         };
-        let upgrades = upgrades(&settings, Door::default());
+        let upgrades = upgrades(&settings, AcceptGate::default());
         let judge =
-            |name: &str, value: &str| upgrades.judge(request(name, value).as_bytes()).unwrap().unwrap();
+            |name: &str, value: &str| upgrades.validate(request(name, value).as_bytes()).unwrap().unwrap();
 
         let cookies = judge("Cookie", "other=1; u=ann; p=\"a=b\"").cookies;
         assert_eq!((cookies.user.as_str(), cookies.pass.as_str()), ("ann", "a=b"));
@@ -440,7 +449,7 @@ mod tests {
         ] {
             let upgrade = judge("Sec-WebSocket-Extensions", offer);
             assert_eq!(upgrade.compression, compression, "{offer}");
-            let agrees = upgrade.answer.contains("permessage-deflate; server_no_context_takeover");
+            let agrees = upgrade.response.contains("permessage-deflate; server_no_context_takeover");
             assert_eq!(agrees, compression == Compression::On);
         }
     }
@@ -460,14 +469,14 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn stalled_handshakes_block_no_client_while_there_is_capacity() {
         let limits = SessionLimits { max_connections: 2, ..SessionLimits::default() };
-        let (server, door) = (Server::with(limits, AuthConfig::default()), Door::default());
+        let (server, door) = (Server::with(limits, AuthConfig::default()), AcceptGate::default());
         let upgrades = upgrades(&WebSocket::default(), door.clone());
         let mut silent = vec![Arc::clone(&upgrades.handshakes); upgrades.handshakes_max];
         let listener = net::listen("127.0.0.1:0".parse().unwrap()).unwrap();
         let address = listener.local_addr().unwrap();
         let tasks = tasks::Scope::default();
-        let manner = Manner::WebSocket(Arc::clone(&upgrades));
-        tasks.spawn("port", door.let_in(listener, manner, Arc::clone(&server.sessions)));
+        let manner = Handshake::WebSocket(Arc::clone(&upgrades));
+        tasks.spawn("port", door.accept_clients(listener, manner, Arc::clone(&server.sessions)));
 
         let _client = connect(address).await;
         silent.extend([Arc::clone(&upgrades.handshakes), Arc::clone(&upgrades.handshakes)]);
@@ -479,13 +488,13 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn clients_of_websocket_are_clients_like_others() {
         let limits = SessionLimits { max_connections: 1, ..SessionLimits::default() };
-        let (server, door) = (Server::with(limits, AuthConfig::default()), Door::default());
+        let (server, door) = (Server::with(limits, AuthConfig::default()), AcceptGate::default());
         let upgrades = upgrades(&WebSocket::default(), door.clone());
         let listener = net::listen("127.0.0.1:0".parse().unwrap()).unwrap();
         let address = listener.local_addr().unwrap();
         let tasks = tasks::Scope::default();
-        let manner = Manner::WebSocket(upgrades);
-        tasks.spawn("port", door.clone().let_in(listener, manner, Arc::clone(&server.sessions)));
+        let manner = Handshake::WebSocket(upgrades);
+        tasks.spawn("port", door.clone().accept_clients(listener, manner, Arc::clone(&server.sessions)));
 
         let mut client = connect(address).await;
         let (first, info) = frame(&mut client).await.unwrap();

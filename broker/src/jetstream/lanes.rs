@@ -67,12 +67,12 @@ impl Lanes {
         };
         if needs_thread {
             let lanes = self.clone();
-            tasks::spawn_blocking("peer requests", move || lanes.work_off());
+            tasks::spawn_blocking("peer requests", move || lanes.run_worker());
         }
         true
     }
 
-    fn work_off(&self) {
+    fn run_worker(&self) {
         let mut done = None;
         while let Some((lane, work)) = self.next(done) {
             // A panic must not stop the work queued behind it.

@@ -37,15 +37,15 @@ use crate::router::peers::{Peers, Routes};
 use crate::runtime::clock;
 
 /// How long a majority waits for the remaining nodes before it bootstraps without them.
-const PATIENCE: Duration = Duration::from_secs(2);
+const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a node that knows of no other waits for one before it bootstraps alone. A node with a route to it
 /// dials at least every four seconds, and may have to resolve its name again first.
-const LONELY_PATIENCE: Duration = Duration::from_secs(10);
-const ASK_TIMEOUT: Duration = Duration::from_secs(2);
+const SOLO_BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(10);
+const PROMISE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a node keeps its uid because others may be bound to it. By then a promise that was delayed by a
 /// slow disk, or a node that gave one and went down, has most likely shown up.
-const KEPT_FOR: Duration = Duration::from_secs(30);
-const LOOK_INTERVAL: Duration = Duration::from_millis(100);
+const UID_HOLD_TIME: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const COUNT_INTERVAL: Duration = Duration::from_secs(1);
 const ROW: &str = "membership";
 
@@ -84,7 +84,7 @@ pub enum Origin {
 
 /// The sender of a request to join a cluster.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum Asker<'a> {
+pub enum JoinRequester<'a> {
     /// A node with this name that wants to bootstrap a cluster.
     Founder(&'a str),
     /// The meta leader of an existing cluster.
@@ -97,7 +97,7 @@ impl Membership {
         match storage.node_row(ROW)? {
             None => Ok(Self::Fresh),
             Some(row) => serde_json::from_slice(&row).map_err(|error| {
-                levee_storage::Error::Corrupt(format!(
+                levee_storage::Error::Undecodable(format!(
                     "the directory's membership row does not decode: {error}"
                 ))
             }),
@@ -117,7 +117,7 @@ impl Membership {
 /// The membership that a node advertises to its peers, as part of its identity. It is enough to decide which
 /// node bootstraps, which nodes to invite, and how to register them.
 #[derive(Clone, Debug, Default, Eq, PartialEq, Serialize, Deserialize)]
-pub struct Standing {
+pub struct MembershipAdvert {
     /// The cluster the node is bound to.
     #[serde(default)]
     pub uid: Option<String>,
@@ -129,7 +129,7 @@ pub struct Standing {
     pub unique_tag: String,
 }
 
-impl Standing {
+impl MembershipAdvert {
     /// Encodes the advertisement for peers.
     #[must_use]
     pub fn encode(&self) -> Bytes {
@@ -152,20 +152,20 @@ pub struct Bootstrap {
     /// Held from reading the membership until changing it.
     changing: Mutex<()>,
     /// Set while this node requests promises.
-    is_asking: AtomicBool,
+    is_requesting: AtomicBool,
     /// Until when this node adopts no other founder's uid, because a peer may have promised to adopt its own.
     kept_until: Mutex<Option<Instant>>,
 }
 
 /// A guard that is held while this node requests promises.
-struct Asking<'a> {
+struct PromiseRound<'a> {
     uid: String,
-    is_asking: &'a AtomicBool,
+    is_requesting: &'a AtomicBool,
 }
 
-impl Drop for Asking<'_> {
+impl Drop for PromiseRound<'_> {
     fn drop(&mut self) {
-        self.is_asking.store(false, Ordering::Release);
+        self.is_requesting.store(false, Ordering::Release);
     }
 }
 
@@ -185,8 +185,8 @@ impl Bootstrap {
             storage,
             current: watch::Sender::new(membership),
             changing: Mutex::new(()),
-            is_asking: AtomicBool::new(false),
-            kept_until: Mutex::new(was_asking.then(|| clock::monotonic() + KEPT_FOR)),
+            is_requesting: AtomicBool::new(false),
+            kept_until: Mutex::new(was_asking.then(|| clock::monotonic() + UID_HOLD_TIME)),
         }))
     }
 
@@ -203,28 +203,28 @@ impl Bootstrap {
     }
 
     /// Bootstraps a cluster of only this node.
-    pub fn found_alone(&self, uid: String) -> Result<(), levee_storage::Error> {
+    pub fn bootstrap_alone(&self, uid: String) -> Result<(), levee_storage::Error> {
         let founders = BTreeSet::from([self.node]);
         self.set(&mut self.changing.lock(), Membership::Member { uid, origin: Origin::Founded { founders } })
     }
 
     /// Handles a peer's request to bootstrap or join `uid`, and returns whether this node is bound to it. A
     /// binding is permanent.
-    pub fn adopt(&self, uid: &str, asker: Asker<'_>) -> Result<bool, levee_storage::Error> {
+    pub fn adopt(&self, uid: &str, asker: JoinRequester<'_>) -> Result<bool, levee_storage::Error> {
         let mut changing = self.changing.lock();
         let origin = match (self.membership(), asker) {
             (Membership::Member { uid: bound, .. }, _) => return Ok(bound == uid),
             // Otherwise peers would be bound to a cluster that is never bootstrapped.
-            (Membership::Asking { .. }, Asker::Founder(_))
-                if self.is_asking.load(Ordering::Acquire) || self.keeps_uid() =>
+            (Membership::Asking { .. }, JoinRequester::Founder(_))
+                if self.is_requesting.load(Ordering::Acquire) || self.keeps_uid() =>
             {
                 return Ok(false);
             }
-            (_, Asker::Founder(name)) => {
+            (_, JoinRequester::Founder(name)) => {
                 tracing::info!("server {name} is bootstrapping the JetStream cluster with id {uid}");
                 Origin::Promised
             }
-            (_, Asker::Leader) => Origin::Invited,
+            (_, JoinRequester::Leader) => Origin::Invited,
         };
         self.set(&mut changing, Membership::Member { uid: uid.to_owned(), origin })?;
         Ok(true)
@@ -241,7 +241,7 @@ impl Bootstrap {
 
     /// Waits until this node belongs to a cluster, bootstrapping one if the rules select this node. `port` is
     /// its cluster port.
-    pub async fn belong(
+    pub async fn wait_for_membership(
         &self,
         peers: &Peers,
         port: u16,
@@ -252,13 +252,13 @@ impl Bootstrap {
         // member.
         tokio::select! {
             biased;
-            membership = self.found_or_be_asked(peers, &configured, draw_uid) => membership,
+            membership = self.bootstrap_or_join(peers, &configured, draw_uid) => membership,
             () = keep_counting(Routes::new(peers, port), &configured) => unreachable!("counting does not end"),
         }
     }
 
     /// `configured` is the number of configured nodes, including this one; 0 until it is known.
-    async fn found_or_be_asked(
+    async fn bootstrap_or_join(
         &self,
         peers: &Peers,
         configured: &AtomicUsize,
@@ -281,10 +281,10 @@ impl Bootstrap {
             let majority = (configured / 2 + 1).max(together.min(2));
             let ready = match (configured, together) {
                 (0, _) => false,
-                (_, 1) => !has_met_cluster && lonely >= LONELY_PATIENCE,
+                (_, 1) => !has_met_cluster && lonely >= SOLO_BOOTSTRAP_TIMEOUT,
                 _ => {
                     let are_all_here = configured > 1 && together >= configured;
-                    are_all_here || (together >= majority && waited >= PATIENCE)
+                    are_all_here || (together >= majority && waited >= STRAGGLER_TIMEOUT)
                 }
             };
             if let Some(fresh) = fresh
@@ -293,17 +293,20 @@ impl Bootstrap {
                     || self.keeps_uid()
                     || self.has_promise(peers))
             {
-                if self.found(peers, &fresh, majority, draw_uid).await? {
+                if self.try_bootstrap(peers, &fresh, majority, draw_uid).await? {
                     continue;
                 }
-            } else if told != Some((configured, has_met_cluster)) && configured > 0 && waited >= PATIENCE {
+            } else if told != Some((configured, has_met_cluster))
+                && configured > 0
+                && waited >= STRAGGLER_TIMEOUT
+            {
                 told = Some((configured, has_met_cluster));
                 if has_met_cluster {
                     tracing::info!("JetStream waits to be invited to the cluster of the other servers");
                 } else if configured == 1 {
                     tracing::info!(
                         "the routes name no other server; JetStream bootstraps alone if none connects within {} s",
-                        LONELY_PATIENCE.as_secs()
+                        SOLO_BOOTSTRAP_TIMEOUT.as_secs()
                     );
                 } else {
                     tracing::info!(
@@ -311,22 +314,22 @@ impl Bootstrap {
                     );
                 }
             }
-            tokio::time::sleep(LOOK_INTERVAL).await;
-            waited += LOOK_INTERVAL;
-            lonely = if (configured, together) == (1, 1) { lonely + LOOK_INTERVAL } else { Duration::ZERO };
+            tokio::time::sleep(POLL_INTERVAL).await;
+            waited += POLL_INTERVAL;
+            lonely = if (configured, together) == (1, 1) { lonely + POLL_INTERVAL } else { Duration::ZERO };
         }
     }
 
     /// Keeps this node's uid for a while, because a peer has or may have promised to adopt it. Only the first
     /// call counts, which bounds the wait.
     fn keep_uid(&self) {
-        self.kept_until.lock().get_or_insert_with(|| clock::monotonic() + KEPT_FOR);
+        self.kept_until.lock().get_or_insert_with(|| clock::monotonic() + UID_HOLD_TIME);
     }
 
     /// Restarts that period, while there is no peer to send a request to.
     fn keep_uid_longer(&self) {
         if let Some(until) = &mut *self.kept_until.lock() {
-            *until = clock::monotonic() + KEPT_FOR;
+            *until = clock::monotonic() + UID_HOLD_TIME;
         }
     }
 
@@ -337,7 +340,7 @@ impl Bootstrap {
     /// Whether a peer is bound to this node's uid.
     fn has_promise(&self, peers: &Peers) -> bool {
         let Membership::Asking { uid } = self.membership() else { return false };
-        let standings = peers.peers().into_iter().filter_map(|peer| Standing::decode(&peer.meta));
+        let standings = peers.peers().into_iter().filter_map(|peer| MembershipAdvert::decode(&peer.meta));
         standings.filter_map(|standing| standing.uid).any(|bound| bound == uid)
     }
 
@@ -351,14 +354,14 @@ impl Bootstrap {
         };
         let mut fresh = Vec::new();
         for peer in peers.peers().into_iter().filter(|peer| peer.jetstream) {
-            match Standing::decode(&peer.meta) {
+            match MembershipAdvert::decode(&peer.meta) {
                 // It promised, but its response was lost or this node crashed before using it. It will accept
                 // again.
-                Some(Standing { uid: Some(uid), .. }) if Some(&uid) == asking.as_ref() => {
+                Some(MembershipAdvert { uid: Some(uid), .. }) if Some(&uid) == asking.as_ref() => {
                     fresh.push((peer.node, peer.name));
                 }
-                Some(Standing { uid: Some(_), .. }) => return None,
-                Some(Standing { uid: None, .. }) => fresh.push((peer.node, peer.name)),
+                Some(MembershipAdvert { uid: Some(_), .. }) => return None,
+                Some(MembershipAdvert { uid: None, .. }) => fresh.push((peer.node, peer.name)),
                 None => {}
             }
         }
@@ -367,10 +370,10 @@ impl Bootstrap {
     }
 
     /// Starts requesting promises. `None` if this node has already adopted another uid.
-    fn ask(
+    fn start_promise_round(
         &self,
         draw_uid: &(dyn Fn() -> String + Send + Sync),
-    ) -> Result<Option<Asking<'_>>, levee_storage::Error> {
+    ) -> Result<Option<PromiseRound<'_>>, levee_storage::Error> {
         let mut changing = self.changing.lock();
         let uid = match self.membership() {
             Membership::Asking { uid } => uid,
@@ -381,22 +384,22 @@ impl Bootstrap {
             }
             Membership::Member { .. } => return Ok(None),
         };
-        self.is_asking.store(true, Ordering::Release);
-        Ok(Some(Asking { uid, is_asking: &self.is_asking }))
+        self.is_requesting.store(true, Ordering::Release);
+        Ok(Some(PromiseRound { uid, is_requesting: &self.is_requesting }))
     }
 
-    async fn found(
+    async fn try_bootstrap(
         &self,
         peers: &Peers,
         fresh: &[(NodeId, String)],
         majority: usize,
         draw_uid: &(dyn Fn() -> String + Send + Sync),
     ) -> Result<bool, levee_storage::Error> {
-        let Some(asking) = self.ask(draw_uid)? else { return Ok(true) };
+        let Some(asking) = self.start_promise_round(draw_uid)? else { return Ok(true) };
         let uid = asking.uid.clone();
         let mut founders = BTreeSet::from([self.node]);
         for (node, name) in fresh {
-            match peers.call(*node, Call::Adopt, Bytes::from(uid.clone()), ASK_TIMEOUT).await {
+            match peers.call(*node, Call::Adopt, Bytes::from(uid.clone()), PROMISE_TIMEOUT).await {
                 Ok(answer) if answer.as_ref() == b"yes" => {
                     self.keep_uid();
                     founders.insert(*node);
@@ -461,7 +464,7 @@ mod tests {
             );
         }
         let standing = r#"{"uid":"u","tags":["az:1"],"unique_tag":"az:"}"#;
-        assert_eq!(Standing::decode(standing.as_bytes()).unwrap().encode(), standing);
+        assert_eq!(MembershipAdvert::decode(standing.as_bytes()).unwrap().encode(), standing);
     }
 
     #[tokio::test(start_paused = true)]
@@ -475,14 +478,14 @@ mod tests {
 
         let found = open();
         let invite = async {
-            tokio::time::sleep(PATIENCE * 2).await;
-            found.adopt("theirs", Asker::Leader).unwrap()
+            tokio::time::sleep(STRAGGLER_TIMEOUT * 2).await;
+            found.adopt("theirs", JoinRequester::Leader).unwrap()
         };
-        let (member, is_adopted) = tokio::join!(found.belong(&peers, 0, &draw_uid), invite);
+        let (member, is_adopted) = tokio::join!(found.wait_for_membership(&peers, 0, &draw_uid), invite);
         assert!(is_adopted);
         assert_eq!(member.unwrap().uid(), Some("theirs"));
 
-        let alone = open().belong(&peers, 0, &draw_uid).await.unwrap();
+        let alone = open().wait_for_membership(&peers, 0, &draw_uid).await.unwrap();
         assert_eq!(alone.uid(), Some("own"), "no other node has connected");
     }
 
@@ -495,13 +498,13 @@ mod tests {
         let draw_uid = || "own".to_owned();
 
         let learn = async {
-            tokio::time::sleep(LONELY_PATIENCE * 2).await;
+            tokio::time::sleep(SOLO_BOOTSTRAP_TIMEOUT * 2).await;
             assert_eq!(bootstrap.membership(), Membership::Fresh, "there may be another node");
             peers.answered(address, true);
-            tokio::time::sleep(LONELY_PATIENCE / 2).await;
+            tokio::time::sleep(SOLO_BOOTSTRAP_TIMEOUT / 2).await;
             assert_eq!(bootstrap.membership(), Membership::Fresh, "others may come");
         };
-        let (member, ()) = tokio::join!(bootstrap.belong(&peers, 6222, &draw_uid), learn);
+        let (member, ()) = tokio::join!(bootstrap.wait_for_membership(&peers, 6222, &draw_uid), learn);
 
         assert_eq!(member.unwrap().uid(), Some("own"));
     }
@@ -510,19 +513,19 @@ mod tests {
     fn a_node_that_requests_promises_gives_none_until_it_has_the_responses() {
         let storage = Storage::in_memory(MemoryDisk::new());
         let bootstrap = Bootstrap::open(NodeId(2), "b".to_owned(), storage).unwrap();
-        let adopt = |name| bootstrap.adopt("other", Asker::Founder(name)).unwrap();
+        let adopt = |name| bootstrap.adopt("other", JoinRequester::Founder(name)).unwrap();
 
-        let asking = bootstrap.ask(&|| "own".to_owned()).unwrap();
+        let asking = bootstrap.start_promise_round(&|| "own".to_owned()).unwrap();
         assert!(!adopt("a"), "others may be bound to its uid by now");
         drop(asking);
 
         assert!(adopt("c"), "no node is bound to it");
-        assert!(bootstrap.ask(&|| "own".to_owned()).unwrap().is_none());
+        assert!(bootstrap.start_promise_round(&|| "own".to_owned()).unwrap().is_none());
     }
 
     /// The advertisement of a node that is bound to this uid, or to none.
     fn standing(uid: Option<&str>) -> Bytes {
-        Standing { uid: uid.map(str::to_owned), ..Standing::default() }.encode()
+        MembershipAdvert { uid: uid.map(str::to_owned), ..MembershipAdvert::default() }.encode()
     }
 
     #[tokio::test(start_paused = true)]
@@ -531,22 +534,22 @@ mod tests {
         let storage = Storage::in_memory(MemoryDisk::new());
         let open = || Bootstrap::open(NodeId(2), "b".to_owned(), Arc::clone(&storage)).unwrap();
         let (configured, draw_uid) = (AtomicUsize::new(3), || "own".to_owned());
-        drop(open().ask(&draw_uid).unwrap());
+        drop(open().start_promise_round(&draw_uid).unwrap());
         peers.meet_silent(NodeId(1), "a", standing(None));
         peers.meet_silent(NodeId(3), "c", standing(Some("own")));
 
         let restarted = open();
-        tokio::time::sleep(KEPT_FOR).await;
+        tokio::time::sleep(UID_HOLD_TIME).await;
         let asks = async {
-            while !restarted.is_asking.load(Ordering::Acquire) {
-                tokio::time::sleep(LOOK_INTERVAL / 2).await;
+            while !restarted.is_requesting.load(Ordering::Acquire) {
+                tokio::time::sleep(POLL_INTERVAL / 2).await;
             }
         };
 
         tokio::select! {
-            _ = restarted.found_or_be_asked(&peers, &configured, &draw_uid) => panic!("no peer responds"),
+            _ = restarted.bootstrap_or_join(&peers, &configured, &draw_uid) => panic!("no peer responds"),
             () = asks => {}
-            () = tokio::time::sleep(LONELY_PATIENCE) => panic!("all wait for each other"),
+            () = tokio::time::sleep(SOLO_BOOTSTRAP_TIMEOUT) => panic!("all wait for each other"),
         }
     }
 
@@ -557,12 +560,12 @@ mod tests {
         let bootstrap = Bootstrap::open(NodeId(2), "b".to_owned(), storage).unwrap();
         let asked = [(NodeId(3), "c".to_owned())];
         peers.meet_silent(NodeId(3), "c", standing(None));
-        let adopt = || bootstrap.adopt("other", Asker::Founder("a")).unwrap();
+        let adopt = || bootstrap.adopt("other", JoinRequester::Founder("a")).unwrap();
 
-        assert!(!bootstrap.found(&peers, &asked, 2, &|| "own".to_owned()).await.unwrap());
+        assert!(!bootstrap.try_bootstrap(&peers, &asked, 2, &|| "own".to_owned()).await.unwrap());
 
         assert!(!adopt(), "the promise may be on its way to a slow disk");
-        tokio::time::sleep(KEPT_FOR).await;
+        tokio::time::sleep(UID_HOLD_TIME).await;
         assert!(adopt(), "it may be lost for good");
     }
 }

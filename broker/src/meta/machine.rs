@@ -10,8 +10,8 @@ use levee_raft::{CommittedEntry, ReplicatedMachine, Reply};
 use levee_storage::{Batch, Error, Storage};
 
 use crate::meta::Meta;
-use crate::stream::aside;
 use crate::stream::machine::{read_rows, write_rows};
+use crate::stream::run_blocking;
 use crate::upgrade::require_store_format;
 
 /// The meta group's replicated machine.
@@ -34,21 +34,21 @@ pub fn load(storage: &Storage) -> Result<MetaMachine, Error> {
         rows.push(StateRow::put(kind, key, value.to_vec()));
         Ok(())
     })?;
-    MetaMachine::load(rows.into_iter()).map_err(|error| Error::Corrupt(format!("meta state: {error}")))
+    MetaMachine::load(rows.into_iter()).map_err(|error| Error::Undecodable(format!("meta state: {error}")))
 }
 
 impl ReplicatedMachine for Machine {
     fn apply(&mut self, entry: CommittedEntry) -> Result<Reply, Error> {
         let command = MetaCommand::decode(&entry.payload)
-            .map_err(|error| Error::Corrupt(format!("meta log entry {}: {error}", entry.index)))?;
+            .map_err(|error| Error::Undecodable(format!("meta log entry {}: {error}", entry.index)))?;
         if let MetaCommand::RaiseLevel { level } = command {
-            aside(|| require_store_format(&self.meta.storage, level))?;
+            run_blocking(|| require_store_format(&self.meta.storage, level))?;
         }
         // These commands compare subjects with those of all streams of the account.
         let may_take_long =
             matches!(command, MetaCommand::CreateStream { .. } | MetaCommand::UpdateStream { .. });
         let applying = || self.meta.machine.write().apply(entry.index, &command);
-        let reply = if may_take_long { aside(applying) } else { applying() };
+        let reply = if may_take_long { run_blocking(applying) } else { applying() };
         Ok(Box::new(reply))
     }
 

@@ -1,6 +1,6 @@
 //! Manages cluster membership on the meta leader. It invites new nodes, registers them and makes them voters,
 //! and decommissions removed nodes once they hold no data. It runs on every node but acts only on the leader,
-//! except for [`seek`], with which every node finds the others.
+//! except for [`dial_members`], with which every node finds the others.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,32 +16,32 @@ use levee_raft::{Group, GroupStatus};
 
 use crate::advisory;
 use crate::jetstream::JetStream;
-use crate::meta::bootstrap::Standing;
+use crate::meta::bootstrap::MembershipAdvert;
 use crate::router::peers::Peers;
 use crate::router::peers::kinds::{Call, Forward};
 use crate::runtime::clock;
 use crate::upgrade;
 
-const ARRIVAL_PATIENCE: Duration = Duration::from_secs(2);
-const ARRIVAL_LOOK_INTERVAL: Duration = Duration::from_millis(20);
-const JOIN_PATIENCE: Duration = Duration::from_secs(15);
-const LOOK_INTERVAL: Duration = Duration::from_millis(250);
+const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(2);
+const REGISTRATION_POLL_INTERVAL: Duration = Duration::from_millis(20);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Interval at which the nodes to dial are read from the meta state.
 const SEEK_INTERVAL: Duration = Duration::from_secs(5);
 const INVITE_TIMEOUT: Duration = Duration::from_secs(2);
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The two [`Call::Leave`] requests to a removed node: whether it is ready to leave, and the order to leave.
-const MAY_GO: u8 = 1;
-const GO: u8 = 2;
+const CAN_LEAVE: u8 = 1;
+const LEAVE: u8 = 2;
 
 /// Interval between notifications to a node that cannot join.
-const REFUSAL_TOLD_AGAIN: Duration = Duration::from_secs(60);
+const REFUSAL_NOTICE_INTERVAL: Duration = Duration::from_secs(60);
 /// When each rejected node was last notified.
 type Refused = BTreeMap<NodeId, u64>;
 
 /// Logs the reason when the meta leader reports that this node cannot join.
-pub fn hear_refusals(peers: &Peers, name: String) {
+pub fn log_join_refusals(peers: &Peers, name: String) {
     let hear = move |_, by: Bytes| {
         tracing::error!(
             "this server can't join the cluster: the name {name} belongs to node {}, which had another store directory; if that one is lost, remove it: nats request '$JS.API.SERVER.REMOVE' '{{\"peer\": \"{name}\"}}'; if not, give this server another server_name",
@@ -52,10 +52,12 @@ pub fn hear_refusals(peers: &Peers, name: String) {
 }
 
 /// Keeps dialing the nodes in the meta state at their registered addresses, for as long as this node runs.
-pub async fn seek(jetstream: Arc<JetStream>) {
+pub async fn dial_members(jetstream: Arc<JetStream>) {
     loop {
         let address = |node: &NodeRegistration| (node.id, node.cluster_address.clone());
-        jetstream.peers().seek(jetstream.meta().read(|machine| machine.nodes().map(address).collect()));
+        jetstream
+            .peers()
+            .dial_members(jetstream.meta().read(|machine| machine.nodes().map(address).collect()));
         let name = |node: &NodeRegistration| (node.id, node.name.clone());
         jetstream
             .peers()
@@ -71,7 +73,7 @@ pub async fn run(jetstream: Arc<JetStream>, uid: String) {
     let mut led = false;
     loop {
         let Some(group) = jetstream.meta().group() else {
-            tokio::time::sleep(LOOK_INTERVAL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
             continue;
         };
         let mut leadership = group.leadership();
@@ -81,13 +83,13 @@ pub async fn run(jetstream: Arc<JetStream>, uid: String) {
         }
         led = leads;
         if leads && upgrade::start_new_cluster(&jetstream).await {
-            look_once(&jetstream, group, &uid, &mut refused).await;
-            see_off(&jetstream, group, &uid).await;
-            fill_up(&jetstream, &mut filled).await;
+            admit_nodes(&jetstream, group, &uid, &mut refused).await;
+            decommission_removed(&jetstream, group, &uid).await;
+            add_missing_replicas(&jetstream, &mut filled).await;
         }
         // A node that has just bootstrapped a cluster registers itself at once, because nothing can be
         // created before that.
-        if let Ok(Err(_)) = tokio::time::timeout(LOOK_INTERVAL, leadership.changed()).await {
+        if let Ok(Err(_)) = tokio::time::timeout(POLL_INTERVAL, leadership.changed()).await {
             return;
         }
     }
@@ -96,13 +98,13 @@ pub async fn run(jetstream: Arc<JetStream>, uid: String) {
 /// Waits on the meta leader until `wanted` nodes can hold replicas, but only while connected nodes are still
 /// being registered. This keeps a cluster that has just started from rejecting a request that it could serve
 /// a moment later.
-pub async fn nodes_arrive(jetstream: &JetStream, wanted: usize) {
+pub async fn wait_for_nodes(jetstream: &JetStream, wanted: usize) {
     let arrive = async {
         while jetstream.alive_nodes().len() < wanted {
             let on_their_way =
                 jetstream.peers().peers().into_iter().filter(|peer| peer.jetstream).any(|peer| {
                     // A node without a cluster is about to be invited.
-                    let comes = Standing::decode(&peer.meta).is_some_and(|standing| {
+                    let comes = MembershipAdvert::decode(&peer.meta).is_some_and(|standing| {
                         standing.uid.is_none() || standing.uid == jetstream.cluster_uid()
                     });
                     // A node with another node's name cannot join until that node is removed.
@@ -116,18 +118,20 @@ pub async fn nodes_arrive(jetstream: &JetStream, wanted: usize) {
             if is_here && !on_their_way {
                 return;
             }
-            tokio::time::sleep(ARRIVAL_LOOK_INTERVAL).await;
+            tokio::time::sleep(REGISTRATION_POLL_INTERVAL).await;
         }
     };
     // After the timeout, the placement rules report what is missing.
-    let _ = tokio::time::timeout(ARRIVAL_PATIENCE, arrive).await;
+    let _ = tokio::time::timeout(REGISTRATION_TIMEOUT, arrive).await;
 }
 
-async fn look_once(jetstream: &Arc<JetStream>, group: &Group, uid: &str, refused: &mut Refused) {
+async fn admit_nodes(jetstream: &Arc<JetStream>, group: &Group, uid: &str, refused: &mut Refused) {
     let mut present = vec![jetstream.registration()];
     present.retain(|node| !was_removed(jetstream, node.id));
     for peer in jetstream.peers().peers() {
-        let Some(standing) = Standing::decode(&peer.meta).filter(|_| peer.jetstream) else { continue };
+        let Some(standing) = MembershipAdvert::decode(&peer.meta).filter(|_| peer.jetstream) else {
+            continue;
+        };
         match standing.uid.as_deref() {
             Some(bound) if bound == uid && was_removed(jetstream, peer.node) => {}
             Some(bound) if bound == uid => present.push(NodeRegistration {
@@ -147,14 +151,14 @@ async fn look_once(jetstream: &Arc<JetStream>, group: &Group, uid: &str, refused
         }
         // A node whose join was interrupted already votes, but the joint configuration needs a larger quorum
         // until the change is completed.
-        if group.settled_voters().contains(&node.id) {
+        if group.stable_voters().contains(&node.id) {
             continue;
         }
         tracing::info!("server {} joins the JetStream meta group", node.name);
         let mut voters = group.status().voters;
         voters.insert(node.id);
         // Do not wait indefinitely for a node that dies while joining: others need to join, and it can retry.
-        match tokio::time::timeout(JOIN_PATIENCE, group.change_voters(voters)).await {
+        match tokio::time::timeout(JOIN_TIMEOUT, group.change_voters(voters)).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {
                 tracing::warn!("server {} could not join the meta group yet: {error}", node.name);
@@ -168,10 +172,11 @@ async fn look_once(jetstream: &Arc<JetStream>, group: &Group, uid: &str, refused
 /// the meta state names the recipients, and are then ordered to leave. A removed node that returns is only a
 /// learner: it may disappear at any moment, and losing it along with others could cost the quorum. An
 /// unreachable node is simply removed from the group.
-async fn see_off(jetstream: &Arc<JetStream>, group: &Group, uid: &str) {
+async fn decommission_removed(jetstream: &Arc<JetStream>, group: &Group, uid: &str) {
     let GroupStatus { voters, learners, .. } = group.status();
-    let bound =
-        |meta: &[u8]| Standing::decode(meta).is_some_and(|standing| standing.uid.as_deref() == Some(uid));
+    let bound = |meta: &[u8]| {
+        MembershipAdvert::decode(meta).is_some_and(|standing| standing.uid.as_deref() == Some(uid))
+    };
     let present = jetstream.peers().peers().into_iter().filter(|peer| peer.jetstream && bound(&peer.meta));
     let mut removed: BTreeSet<NodeId> =
         present.map(|peer| peer.node).chain(voters.union(&learners).copied()).collect();
@@ -189,18 +194,18 @@ async fn see_off(jetstream: &Arc<JetStream>, group: &Group, uid: &str) {
         }
         let is_here = jetstream.peers().is_connected(node);
         let has_something =
-            is_here && (holds_streams(jetstream, node) || !may_go(jetstream, node, uid).await);
+            is_here && (holds_streams(jetstream, node) || !can_leave(jetstream, node, uid).await);
         let is_member = voters.contains(&node) || learners.contains(&node);
         if is_member == has_something {
             if is_here && !is_member {
-                tell(jetstream, node, GO, uid).await;
+                call_leave(jetstream, node, LEAVE, uid).await;
             }
             continue;
         }
         let change = async {
             if has_something { group.add_learner(node).await } else { group.remove_member(node).await }
         };
-        match tokio::time::timeout(JOIN_PATIENCE, change).await {
+        match tokio::time::timeout(JOIN_TIMEOUT, change).await {
             Ok(Ok(())) if !has_something => {
                 tracing::info!("server {node} was removed and has left the meta group")
             }
@@ -223,13 +228,13 @@ async fn see_off(jetstream: &Arc<JetStream>, group: &Group, uid: &str) {
 
 /// Assigns replicas on new nodes to streams that lost one to a node removal. Does nothing if the nodes and
 /// streams are unchanged since `last`.
-async fn fill_up(jetstream: &JetStream, last: &mut (Vec<NodeId>, u64)) {
+async fn add_missing_replicas(jetstream: &JetStream, last: &mut (Vec<NodeId>, u64)) {
     let now = (jetstream.reachable_nodes(), *jetstream.meta().changes().borrow());
     if *last == now {
         return;
     }
     let alive = now.0.clone();
-    if !jetstream.meta().read(|machine| machine.can_fill_up(&alive)) {
+    if !jetstream.meta().read(|machine| machine.can_add_missing_replicas(&alive)) {
         *last = now;
         return;
     }
@@ -247,11 +252,11 @@ fn holds_streams(jetstream: &JetStream, node: NodeId) -> bool {
     jetstream.meta().read(|machine| machine.all_streams().any(|stream| stream.replicas.contains(&node)))
 }
 
-async fn may_go(jetstream: &JetStream, node: NodeId, uid: &str) -> bool {
-    tell(jetstream, node, MAY_GO, uid).await.is_some_and(|answer| answer.as_ref() == b"yes")
+async fn can_leave(jetstream: &JetStream, node: NodeId, uid: &str) -> bool {
+    call_leave(jetstream, node, CAN_LEAVE, uid).await.is_some_and(|answer| answer.as_ref() == b"yes")
 }
 
-async fn tell(jetstream: &JetStream, node: NodeId, what: u8, uid: &str) -> Option<Bytes> {
+async fn call_leave(jetstream: &JetStream, node: NodeId, what: u8, uid: &str) -> Option<Bytes> {
     let frame = [&[what], uid.as_bytes()].concat().into();
     jetstream.peers().call(node, Call::Leave, frame, LEAVE_TIMEOUT).await.ok()
 }
@@ -259,25 +264,25 @@ async fn tell(jetstream: &JetStream, node: NodeId, what: u8, uid: &str) -> Optio
 /// This node's state in its own decommissioning, after it was removed.
 #[derive(Debug, Default)]
 pub struct Leaving {
-    goes: AtomicBool,
+    is_ordered: AtomicBool,
 }
 
 impl Leaving {
     /// Handles a [`Call::Leave`] request from the meta leader. Returns the response, which is yes once all
     /// data is transferred, and whether this is the first accepted order to leave.
-    pub fn answer(&self, jetstream: &JetStream, frame: &[u8]) -> (&'static [u8], bool) {
+    pub fn handle_request(&self, jetstream: &JetStream, frame: &[u8]) -> (&'static [u8], bool) {
         let Some((what, uid)) = frame.split_first() else { return (b"no", false) };
-        if jetstream.cluster_uid().is_none_or(|own| own.as_bytes() != uid) || !jetstream.holds_nothing() {
+        if jetstream.cluster_uid().is_none_or(|own| own.as_bytes() != uid) || !jetstream.has_no_replicas() {
             return (b"no", false);
         }
-        let goes = *what == GO && !self.goes.swap(true, Ordering::AcqRel);
+        let goes = *what == LEAVE && !self.is_ordered.swap(true, Ordering::AcqRel);
         (b"yes", goes)
     }
 
     /// Whether this node was ordered to leave.
     #[must_use]
-    pub fn goes(&self) -> bool {
-        self.goes.load(Ordering::Acquire)
+    pub fn is_ordered(&self) -> bool {
+        self.is_ordered.load(Ordering::Acquire)
     }
 }
 
@@ -299,7 +304,7 @@ async fn register(jetstream: &JetStream, node: &NodeRegistration, refused: &mut 
     let command = MetaCommand::RegisterNode { now: jetstream.clock().now(), node: node.clone() };
     match jetstream.meta().propose(&command).await {
         Ok(MetaReply::NameTaken { by }) => {
-            if refused.get(&node.id).is_none_or(|told| clock::since(*told) > REFUSAL_TOLD_AGAIN) {
+            if refused.get(&node.id).is_none_or(|told| clock::since(*told) > REFUSAL_NOTICE_INTERVAL) {
                 refused.insert(node.id, clock::ticks());
                 // A lost notification is repeated later.
                 let _ = jetstream.peers().forward(node.id, Forward::NameTaken, by.to_string().into());
@@ -321,7 +326,7 @@ async fn register(jetstream: &JetStream, node: &NodeRegistration, refused: &mut 
 mod tests {
     use levee_protocol::ids::GroupId;
     use levee_protocol::time::Timestamp;
-    use levee_raft::{Birth, LocalNetwork};
+    use levee_raft::{JoinMode, LocalNetwork};
     use levee_storage::{MemoryDisk, Sync};
 
     use super::*;
@@ -336,17 +341,17 @@ mod tests {
         // These also register the nodes in meta.
         create(&jetstream, "A", here);
         create(&jetstream, "B", lost);
-        let fresh = Standing::default().encode();
+        let fresh = MembershipAdvert::default().encode();
         let waited = async || {
             let begun = clock::monotonic();
-            nodes_arrive(&jetstream, 3).await;
+            wait_for_nodes(&jetstream, 3).await;
             begun.elapsed()
         };
 
         jetstream.peers().meet_silent(NodeId(3), &jetstream.node_name(lost), fresh.clone());
-        assert!(waited().await < ARRIVAL_PATIENCE);
+        assert!(waited().await < REGISTRATION_TIMEOUT);
         jetstream.peers().meet_silent(NodeId(4), "n4", fresh);
-        assert!(waited().await >= ARRIVAL_PATIENCE);
+        assert!(waited().await >= REGISTRATION_TIMEOUT);
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -365,7 +370,7 @@ mod tests {
             jetstream.meta().machine.write().apply(3, &remove);
             let other = lonely(node, &MemoryDisk::new(), &network);
             let machine = Box::new(Machine::new(Arc::clone(other.meta())));
-            other.groups().open(GroupId::META, Sync::Always, machine, Birth::Joining).await.unwrap();
+            other.groups().open(GroupId::META, Sync::Always, machine, JoinMode::Joining).await.unwrap();
             others.push(other);
         }
         let members = || {
@@ -374,15 +379,15 @@ mod tests {
         };
         let expected = (BTreeSet::from([here]), BTreeSet::from([back]));
 
-        let standing = Standing { uid: Some("uid".to_owned()), ..Standing::default() };
+        let standing = MembershipAdvert { uid: Some("uid".to_owned()), ..MembershipAdvert::default() };
         jetstream.peers().meet_silent(back, "n2", standing.encode());
-        see_off(&jetstream, group, "uid").await;
+        decommission_removed(&jetstream, group, "uid").await;
         // The status follows a membership change a moment after the change returns.
         wait_until("the node that came back is a learner", || members() == expected).await;
 
         group.add_learner(gone).await.unwrap();
         wait_until("both are learners", || members().1.contains(&gone)).await;
-        see_off(&jetstream, group, "uid").await;
+        decommission_removed(&jetstream, group, "uid").await;
         wait_until("the absent node leaves, and no other with it", || members() == expected).await;
     }
 }

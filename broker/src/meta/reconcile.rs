@@ -15,7 +15,7 @@ use levee_broker_core::meta::Touched;
 use levee_protocol::api::StorageType;
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::ids::{GroupId, NodeId};
-use levee_raft::Birth;
+use levee_raft::JoinMode;
 use tokio::sync::Semaphore;
 use tokio::sync::mpsc::{self, Receiver, Sender};
 use tokio::time::Instant;
@@ -36,10 +36,10 @@ const RETRY_MAX: Duration = Duration::from_secs(300);
 const OPENING_MAX: usize = 8;
 /// Limits concurrent removals of deleted streams.
 static REMOVING: Semaphore = Semaphore::const_new(4);
-const PARTED_TIMEOUT: Duration = Duration::from_secs(2);
+const IS_REMOVED_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The reconciler's state across groups and passes.
-struct Look {
+struct ReconcileState {
     openings: Openings,
     /// Background tasks that remove deleted streams.
     removals: Scope,
@@ -50,7 +50,7 @@ struct Look {
     /// held them. `None` until that is certain.
     new_from: Option<GroupId>,
     /// Nodes that did not respond in this pass. Other groups do not wait for them again.
-    silent: BTreeSet<NodeId>,
+    unresponsive: BTreeSet<NodeId>,
 }
 
 /// Follows the meta state for as long as the node runs.
@@ -59,17 +59,17 @@ pub async fn run(jetstream: Arc<JetStream>) {
     let (meta, tasks) = (Arc::clone(jetstream.meta()), Scope::default());
     tasks.spawn("catch up with meta", async move { meta.catch_up().await });
     let (openings, mut opened) = Openings::new();
-    let mut look = Look {
+    let mut look = ReconcileState {
         openings,
         removals: Scope::default(),
         leftovers: stored_groups(&jetstream),
         new_from: None,
-        silent: BTreeSet::new(),
+        unresponsive: BTreeSet::new(),
     };
     // Groups to reconcile although meta did not change them: in the next pass, and after a delay.
     let (mut again, mut left) = (BTreeSet::new(), BTreeSet::new());
     loop {
-        look.silent.clear();
+        look.unresponsive.clear();
         // Read first, so that the state in this pass includes every stream that an earlier run may have held.
         let is_current = *caught_up.borrow();
         let (touched, next_group) = jetstream.meta().take_touched();
@@ -80,21 +80,21 @@ pub async fn run(jetstream: Arc<JetStream>) {
         // Update the directory for all groups before opening any, so that publishes are routed to their
         // leaders.
         for group in &touched {
-            look.openings.pauses.remove(group);
+            look.openings.backoffs.remove(group);
             let assignment = assignment_of(&jetstream, *group);
             jetstream.directory().adopt(*group, assignment.as_ref());
             if assignment.is_none() {
-                jetstream.pulls().forget(*group);
+                jetstream.pulls().remove_stream(*group);
             }
         }
         // Retries come last, so that they do not delay other groups.
         for group in touched.iter().chain(std::mem::take(&mut again).difference(&touched)) {
-            if !settle(&jetstream, *group, &mut look).await {
+            if !reconcile_group(&jetstream, *group, &mut look).await {
                 left.insert(*group);
             }
         }
         look.new_from = is_current.then_some(next_group);
-        jetstream.note_settled(left.is_empty() && look.openings.groups.is_empty());
+        jetstream.set_reconciled(left.is_empty() && look.openings.groups.is_empty());
         tokio::select! {
             () = tokio::time::sleep(RETRY), if !left.is_empty() => again.append(&mut left),
             changed = changes.changed() => match changed {
@@ -103,7 +103,7 @@ pub async fn run(jetstream: Arc<JetStream>) {
             },
             // Streams created from then on are known to be new.
             caught = caught_up.changed(), if !is_current => if caught.is_err() { return },
-            overruled = jetstream.groups().overruled() => again.extend(overruled),
+            overruled = jetstream.groups().wait_for_diverged() => again.extend(overruled),
             Some((group, is_open)) = opened.recv() => {
                 look.openings.ended(group, is_open);
                 if !is_open {
@@ -122,14 +122,14 @@ pub async fn run(jetstream: Arc<JetStream>) {
 struct Openings {
     groups: BTreeSet<GroupId>,
     /// Backoffs of streams that failed to open, until they open or meta changes them.
-    pauses: BTreeMap<GroupId, Pause>,
-    turns: Arc<Semaphore>,
+    backoffs: BTreeMap<GroupId, OpenBackoff>,
+    permits: Arc<Semaphore>,
     done: Sender<(GroupId, bool)>,
     tasks: Scope,
 }
 
 /// The backoff of a stream that failed to open.
-struct Pause {
+struct OpenBackoff {
     length: Duration,
     until: Instant,
 }
@@ -140,16 +140,16 @@ impl Openings {
         let (done, opened) = mpsc::channel(OPENING_MAX);
         let turns = Arc::new(Semaphore::new(OPENING_MAX));
         let (groups, pauses) = (BTreeSet::new(), BTreeMap::new());
-        (Self { groups, pauses, turns, done, tasks: Scope::default() }, opened)
+        (Self { groups, backoffs: pauses, permits: turns, done, tasks: Scope::default() }, opened)
     }
 
     /// Starts opening a stream. Returns false if it is in backoff and must be retried later.
     fn start(&mut self, jetstream: &Arc<JetStream>, assignment: StreamAssignment) -> bool {
         let group = assignment.group;
-        if self.is_paused(group) {
+        if self.is_backing_off(group) {
             return false;
         }
-        let (jetstream, turns, done) = (Arc::clone(jetstream), Arc::clone(&self.turns), self.done.clone());
+        let (jetstream, turns, done) = (Arc::clone(jetstream), Arc::clone(&self.permits), self.done.clone());
         self.groups.insert(group);
         self.tasks.spawn("open a stream", async move {
             let turn = turns.acquire().await;
@@ -168,15 +168,15 @@ impl Openings {
 
     fn ended(&mut self, group: GroupId, is_open: bool) {
         self.groups.remove(&group);
-        let last = self.pauses.remove(&group);
+        let last = self.backoffs.remove(&group);
         if !is_open {
             let length = last.map_or(RETRY, |last| (last.length * 2).min(RETRY_MAX));
-            self.pauses.insert(group, Pause { length, until: clock::monotonic() + length });
+            self.backoffs.insert(group, OpenBackoff { length, until: clock::monotonic() + length });
         }
     }
 
-    fn is_paused(&self, group: GroupId) -> bool {
-        self.pauses.get(&group).is_some_and(|pause| clock::monotonic() < pause.until)
+    fn is_backing_off(&self, group: GroupId) -> bool {
+        self.backoffs.get(&group).is_some_and(|pause| clock::monotonic() < pause.until)
     }
 }
 
@@ -203,12 +203,12 @@ fn all_groups(jetstream: &JetStream) -> BTreeSet<GroupId> {
 }
 
 /// Reconciles one group with the meta state. Returns false if it must be retried.
-async fn settle(jetstream: &Arc<JetStream>, group: GroupId, look: &mut Look) -> bool {
+async fn reconcile_group(jetstream: &Arc<JetStream>, group: GroupId, look: &mut ReconcileState) -> bool {
     if look.openings.groups.contains(&group) {
         // It is reconciled again once it is open.
         return true;
     }
-    if !part(jetstream, group, look).await {
+    if !close_if_moved(jetstream, group, look).await {
         return false;
     }
     let node = jetstream.node();
@@ -220,14 +220,14 @@ async fn settle(jetstream: &Arc<JetStream>, group: GroupId, look: &mut Look) -> 
     let is_new = look.new_from.is_some_and(|first| group >= first) && !look.leftovers.contains(&group);
     if is_new
         && replica.is_none()
-        && let Some(founded) = assignment.as_ref().and_then(|assignment| as_founded(node, assignment))
+        && let Some(founded) = assignment.as_ref().and_then(|assignment| initial_assignment(node, assignment))
     {
         return look.openings.start(jetstream, founded);
     }
     let elsewhere = assignment.clone().filter(|assignment| !assignment.replicas.contains(&node));
     match (assignment.filter(|assignment| assignment.replicas.contains(&node)), replica) {
         (None, None) if look.leftovers.contains(&group) => {
-            settle_leftover(jetstream, group, elsewhere, look).await
+            reconcile_leftover(jetstream, group, elsewhere, look).await
         }
         (None, None) => true,
         // Meta has just moved it.
@@ -236,9 +236,9 @@ async fn settle(jetstream: &Arc<JetStream>, group: GroupId, look: &mut Look) -> 
             close(jetstream, &deleted, &look.removals);
             true
         }
-        (Some(assignment), Some(replica)) if replica.group().is_overruled() => {
+        (Some(assignment), Some(replica)) if replica.group().is_diverged() => {
             let name = assignment.config.name.clone();
-            let started = start_over(jetstream, &replica, assignment).await;
+            let started = reset_replica(jetstream, &replica, assignment).await;
             match &started {
                 Ok(()) => tracing::warn!(
                     "stream '{name}', in memory: this server's replica diverged from the leader and was reset; resyncing"
@@ -250,7 +250,7 @@ async fn settle(jetstream: &Arc<JetStream>, group: GroupId, look: &mut Look) -> 
             started.is_ok()
         }
         (Some(assignment), Some(replica)) => {
-            hand_on(&replica, assignment);
+            update_assignment(&replica, assignment);
             true
         }
         (Some(assignment), None) => look.openings.start(jetstream, assignment),
@@ -260,7 +260,7 @@ async fn settle(jetstream: &Arc<JetStream>, group: GroupId, look: &mut Look) -> 
 /// The stream's original assignment, if this node was a founder. The stream may have been moved before this
 /// node saw it, but the new nodes wait for a member that has it. So it is still bootstrapped here, and then
 /// moves.
-fn as_founded(node: NodeId, assignment: &StreamAssignment) -> Option<StreamAssignment> {
+fn initial_assignment(node: NodeId, assignment: &StreamAssignment) -> Option<StreamAssignment> {
     assignment.founders.contains(&node).then(|| StreamAssignment {
         replicas: assignment.founders.clone(),
         added: BTreeSet::new(),
@@ -271,19 +271,19 @@ fn as_founded(node: NodeId, assignment: &StreamAssignment) -> Option<StreamAssig
 
 /// Closes a replica that is now assigned to other nodes, once its group has removed it. Its data stays.
 /// Returns false while the replica is still needed.
-async fn part(jetstream: &Arc<JetStream>, group: GroupId, look: &mut Look) -> bool {
+async fn close_if_moved(jetstream: &Arc<JetStream>, group: GroupId, look: &mut ReconcileState) -> bool {
     let Some(replica) = jetstream.replica(group) else { return true };
     let is_elsewhere = |assignment: &StreamAssignment| !assignment.replicas.contains(&jetstream.node());
     let Some(elsewhere) = assignment_of(jetstream, group).filter(is_elsewhere) else { return true };
     // If it leads, it carries out the move to the other nodes.
-    hand_on(&replica, elsewhere);
-    if !is_parted(jetstream, group, Some(&replica), look).await {
+    update_assignment(&replica, elsewhere);
+    if !is_removed_from_group(jetstream, group, Some(&replica), look).await {
         return false;
     }
     // The response may be stale: this replica may have been added back since, and acknowledged entries that
     // few others have. From here on it acknowledges nothing, so the next response stays true.
-    jetstream.note_settled(false);
-    take_out(jetstream, &replica, Leader::leadership_lost);
+    jetstream.set_reconciled(false);
+    unregister(jetstream, &replica, Leader::leadership_lost);
     jetstream.groups().close(group).await;
     look.leftovers.insert(group);
     true
@@ -291,13 +291,13 @@ async fn part(jetstream: &Arc<JetStream>, group: GroupId, look: &mut Look) -> bo
 
 /// Reconciles the stored data of a group that is now assigned to other nodes, or whose stream was deleted.
 /// Returns false if it must be retried.
-async fn settle_leftover(
+async fn reconcile_leftover(
     jetstream: &Arc<JetStream>,
     group: GroupId,
     elsewhere: Option<StreamAssignment>,
-    look: &mut Look,
+    look: &mut ReconcileState,
 ) -> bool {
-    if !jetstream.meta().read(|machine| machine.was_given(group)) {
+    if !jetstream.meta().read(|machine| machine.was_allocated(group)) {
         // This node's meta state does not have the stream yet. Its arrival triggers another pass.
         return false;
     }
@@ -307,7 +307,7 @@ async fn settle_leftover(
         return true;
     };
     let name = assignment.config.name.clone();
-    if !is_parted(jetstream, group, None, look).await {
+    if !is_removed_from_group(jetstream, group, None, look).await {
         let is_started = look.openings.start(jetstream, assignment);
         if is_started {
             tracing::info!("stream '{name}' is moving to other servers, which have not taken it over yet");
@@ -329,11 +329,11 @@ async fn settle_leftover(
 
 /// Whether this node has been removed from the group. Only the leader knows: a log that is catching up may
 /// end before the entry that added this node, and the leader relies on this node's acknowledgements.
-async fn is_parted(
+async fn is_removed_from_group(
     jetstream: &JetStream,
     group: GroupId,
     replica: Option<&Replica>,
-    look: &mut Look,
+    look: &mut ReconcileState,
 ) -> bool {
     let node = jetstream.node();
     if replica.is_some_and(|replica| replica.group().leadership().borrow().leading) {
@@ -344,34 +344,34 @@ async fn is_parted(
         tracing::debug!(%group, "the group's leader is unknown; keeping the local replica for now");
         return false;
     };
-    if look.silent.contains(&leader) {
+    if look.unresponsive.contains(&leader) {
         return false;
     }
     let mut frame = BytesMut::with_capacity(16);
     frame.put_u64_le(group.0);
     frame.put_u64_le(node.0);
-    let answer = jetstream.peers().call(leader, Call::Parted, frame.freeze(), PARTED_TIMEOUT).await;
+    let answer = jetstream.peers().call(leader, Call::IsRemoved, frame.freeze(), IS_REMOVED_TIMEOUT).await;
     tracing::debug!(%group, %leader, ?answer, "queried whether this server was removed from the group");
     if answer.is_err() {
-        look.silent.insert(leader);
+        look.unresponsive.insert(leader);
     }
     answer.is_ok_and(|answer| answer.as_ref() == b"yes")
 }
 
 /// Handles a node's query whether it has been removed from a group that this node leads.
-pub async fn answer_parted(jetstream: Arc<JetStream>, mut frame: Bytes) -> Bytes {
+pub async fn handle_is_removed(jetstream: Arc<JetStream>, mut frame: Bytes) -> Bytes {
     if frame.len() != 16 {
         return Bytes::new();
     }
     let (group, node) = (GroupId(frame.get_u64_le()), NodeId(frame.get_u64_le()));
-    let parted = jetstream.led(group).is_some_and(|led| {
+    let parted = jetstream.local_leader(group).is_some_and(|led| {
         let is_wanted = led.replica.assignment().replicas.contains(&node);
         !is_wanted && led.replica.group().has_left(node)
     });
     Bytes::from_static(if parted { b"yes" } else { b"no" })
 }
 
-fn hand_on(replica: &Replica, assignment: StreamAssignment) {
+fn update_assignment(replica: &Replica, assignment: StreamAssignment) {
     if *replica.assignment() != assignment {
         replica.assign(assignment);
         if let Some(leader) = replica.leader() {
@@ -386,7 +386,7 @@ async fn open(jetstream: &Arc<JetStream>, assignment: StreamAssignment) -> Resul
         StorageType::File => levee_storage::Sync::Always,
         StorageType::Memory => levee_storage::Sync::Never,
     };
-    let birth = birth(jetstream.node(), &assignment);
+    let birth = join_mode(jetstream.node(), &assignment);
     let storage = Arc::clone(jetstream.storage());
     let replica = tokio::task::spawn_blocking(move || Replica::load(&storage, assignment))
         .await
@@ -400,32 +400,32 @@ async fn open(jetstream: &Arc<JetStream>, assignment: StreamAssignment) -> Resul
 }
 
 /// How this node joins the group of a stream for which it has no data yet.
-fn birth(node: NodeId, assignment: &StreamAssignment) -> Birth {
+fn join_mode(node: NodeId, assignment: &StreamAssignment) -> JoinMode {
     let is_founder = assignment.founders.contains(&node) && !assignment.added.contains(&node);
     // A memory stream's log may be lost along with every record of it. It must not bootstrap a group again
     // that other nodes have taken over.
     let is_sure = assignment.config.storage == StorageType::File
         || (assignment.added.is_empty() && assignment.replicas.len() == assignment.founders.len());
     if is_founder && is_sure {
-        Birth::Founding(assignment.founders.iter().copied().collect())
+        JoinMode::Bootstrap(assignment.founders.iter().copied().collect())
     } else {
-        Birth::Joining
+        JoinMode::Joining
     }
 }
 
-async fn start_over(
+async fn reset_replica(
     jetstream: &Arc<JetStream>,
     replica: &Arc<Replica>,
     assignment: StreamAssignment,
 ) -> Result<(), OpenFailed> {
     // Unregistered until it is open again.
-    take_out(jetstream, replica, Leader::leadership_lost);
-    jetstream.groups().start_over(replica.group_id()).await?;
+    unregister(jetstream, replica, Leader::leadership_lost);
+    jetstream.groups().reset(replica.group_id()).await?;
     open(jetstream, assignment).await
 }
 
 /// Unregisters the replica and ends its leadership.
-fn take_out(jetstream: &JetStream, replica: &Replica, end: fn(&Leader)) {
+fn unregister(jetstream: &JetStream, replica: &Replica, end: fn(&Leader)) {
     jetstream.take_replica(replica.group_id());
     if let Some(leader) = replica.leader() {
         end(&leader);
@@ -434,8 +434,8 @@ fn take_out(jetstream: &JetStream, replica: &Replica, end: fn(&Leader)) {
 }
 
 fn close(jetstream: &Arc<JetStream>, replica: &Replica, removals: &Scope) {
-    take_out(jetstream, replica, Leader::stream_deleted);
-    replica.group().let_go();
+    unregister(jetstream, replica, Leader::stream_deleted);
+    replica.group().prepare_removal();
     let what = format!("stream '{}', which is deleted,", replica.assignment().config.name);
     remove_deleted(jetstream, replica.group_id(), what, removals);
 }

@@ -8,7 +8,7 @@ use levee_protocol::command::MetaCommand;
 use levee_protocol::command::meta::{NodeRegistration, StreamAssignment};
 use levee_protocol::ids::{AccountName, GroupId, NodeId};
 use levee_protocol::time::Timestamp;
-use levee_raft::{Birth, Groups, LocalNetwork};
+use levee_raft::{Groups, JoinMode, LocalNetwork};
 use levee_storage::{MemoryDisk, Storage, Sync};
 
 use crate::accounts::Accounts;
@@ -24,7 +24,7 @@ use crate::router::peers::{Peers, PeersConfig};
 use crate::runtime::clock::Clock;
 use crate::runtime::tasks;
 use crate::session::testing::wait_until;
-use crate::stream::Led;
+use crate::stream::LeaderHandle;
 use crate::stream::quota::Quota;
 
 /// The peer connections of a node that listens at `address` and dials `routes`.
@@ -96,7 +96,7 @@ pub(crate) fn lonely(node: NodeId, disk: &MemoryDisk, network: &Arc<LocalNetwork
 /// Opens the meta group on a node, with these founders.
 pub(crate) async fn open_meta(jetstream: &JetStream, founders: &[NodeId]) {
     let machine = Box::new(Machine::new(Arc::clone(jetstream.meta())));
-    let birth = Birth::Founding(founders.iter().copied().collect());
+    let birth = JoinMode::Bootstrap(founders.iter().copied().collect());
     let group = jetstream.groups().open(GroupId::META, Sync::Always, machine, birth).await.unwrap();
     jetstream.meta().attach(group);
 }
@@ -196,12 +196,12 @@ pub(crate) async fn assign(
 }
 
 /// Like [`assign`], and waits until the node leads the stream.
-pub(crate) async fn lead(jetstream: &JetStream, account: &AccountName, config: StreamConfig) -> Led {
+pub(crate) async fn lead(jetstream: &JetStream, account: &AccountName, config: StreamConfig) -> LeaderHandle {
     let group = assign(jetstream, account, config, false).await;
     let is_ready = || {
-        let led = jetstream.led(group);
+        let led = jetstream.local_leader(group);
         led.is_some_and(|led| led.replica.read(|machine, _| machine.config().is_some()))
     };
     wait_until("the stream is led", is_ready).await;
-    jetstream.led(group).unwrap()
+    jetstream.local_leader(group).unwrap()
 }

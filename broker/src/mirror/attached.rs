@@ -58,7 +58,7 @@ impl Link for Attached {
             let until = clock::monotonic() + Duration::from_millis(request.wait_ms);
             loop {
                 let now = jetstream.clock().now();
-                if self.gather(jetstream.router(), reader, inbox, &mut attachment, now).is_none() {
+                if self.drain_inbox(jetstream.router(), reader, inbox, &mut attachment, now).is_none() {
                     return unreachable();
                 }
                 if !attachment.is_empty() || clock::monotonic() >= until {
@@ -102,7 +102,7 @@ impl Attached {
     }
 
     /// Drains the inbox, up to one full response. Returns `None` if the reader must attach again.
-    fn gather(
+    fn drain_inbox(
         &self,
         router: &Arc<Router>,
         reader: &Reader,
@@ -111,8 +111,8 @@ impl Attached {
         now: Timestamp,
     ) -> Option<()> {
         loop {
-            if let Some(answer) = attachment.answer(reader)
-                && self.is_asked_by_consumer(&answer.to)
+            if let Some(answer) = attachment.flow_reply(reader)
+                && self.is_own_flow_subject(&answer.to)
             {
                 let message =
                     MessageRef { subject: &answer.to, header: &answer.header, ..MessageRef::default() };
@@ -126,13 +126,13 @@ impl Attached {
                 Delivered { subject: &subject, reply: &reply, header: &header, payload: &payload };
             attachment.on_delivered(delivered, now).ok()?;
         }
-        let is_over = inbox.has_overflowed() || attachment.is_silent(now);
+        let is_over = inbox.has_overflowed() || attachment.has_timed_out(now);
         (!is_over).then_some(())
     }
 
     /// Whether `to` is this consumer's flow control subject. Without this check, a client that publishes to
     /// the deliver subject could make this node publish to any subject.
-    fn is_asked_by_consumer(&self, to: &[u8]) -> bool {
+    fn is_own_flow_subject(&self, to: &[u8]) -> bool {
         let own = format!("$JS.FC.{}.{}.", self.cluster.stream, self.consumer.name);
         to.starts_with(own.as_bytes()) && subject::is_valid_literal(to)
     }
@@ -160,7 +160,8 @@ mod tests {
             let header = b"NATS/1.0 100 FlowControl Request\r\n\r\n";
             let request = MessageRef { subject: b"d", reply: reply.as_bytes(), header, payload: b"" };
             router.send_one(&account, b"d", request);
-            let gathered = attached.gather(&router, &Reader::default(), &mut inbox, &mut attachment, now);
+            let gathered =
+                attached.drain_inbox(&router, &Reader::default(), &mut inbox, &mut attachment, now);
 
             assert_eq!(gathered, Some(()));
             let heard: Vec<_> = std::iter::from_fn(|| answers.next()).map(|heard| heard.subject).collect();

@@ -41,7 +41,7 @@ impl Backpressure {
     }
 
     /// The stream rejected `record`, from a block of this many messages.
-    pub(super) fn on_refused(&mut self, messages: usize, record: Record, error: &ApiError) {
+    pub(super) fn on_rejected(&mut self, messages: usize, record: Record, error: &ApiError) {
         self.window = (messages / 2).max(1);
         self.blocked = (error.err_code == STREAM_FULL).then_some(record);
     }
@@ -57,7 +57,7 @@ impl Backpressure {
         let may_fit = |machine: &StreamMachine| {
             let mut blocked = self.blocked.iter();
             machine.occupancy() != refused_at
-                && blocked.all(|record| machine.may_have_room_for(&record.borrowed()))
+                && blocked.all(|record| machine.may_have_capacity_for(&record.borrowed()))
         };
         let Some(leader) = replica.leader() else {
             sleep_until(deadline).await;

@@ -26,7 +26,7 @@ pub(super) trait Link: Send + Sync {
     fn fetch(&self, request: FetchRequest) -> BoxFuture<'_, FetchAnswer>;
 
     /// Whether a fetch that waits for messages occupies one of a peer's RPC slots.
-    fn waits_in_a_call(&self) -> bool {
+    fn waits_in_rpc(&self) -> bool {
         true
     }
 
@@ -74,7 +74,7 @@ impl Link for Cluster {
             };
             let Some(leader) = jetstream.directory().leader(group) else { return unreachable() };
             if leader == jetstream.node() {
-                return origin::answer(&jetstream, request).await;
+                return origin::respond(&jetstream, request).await;
             }
             let timeout = CALL_TIMEOUT + Duration::from_millis(request.wait_ms);
             let frame = request.encode_to_vec().into();

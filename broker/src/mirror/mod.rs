@@ -23,7 +23,7 @@ mod remote;
 
 use std::sync::Arc;
 
-use levee_broker_core::mirror::{Copier, Standing};
+use levee_broker_core::mirror::{Copier, MirrorStatus};
 use levee_protocol::api::site::Lag;
 use levee_protocol::api::{StreamConfig, StreamInfo, StreamSource, StreamSourceInfo};
 use parking_lot::Mutex;
@@ -38,7 +38,7 @@ use crate::stream::Replica;
 pub struct Receivers {
     running: Mutex<Vec<Running>>,
     /// Serializes the readers of an aggregating counter stream, because each sum depends on the previous one.
-    turn: Arc<tokio::sync::Mutex<()>>,
+    counter_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
 struct Running {
@@ -79,7 +79,7 @@ impl Receivers {
             };
             match copier {
                 Ok(copier) => {
-                    let receiver = Receiver::new(jetstream, replica, copier, Arc::clone(&self.turn));
+                    let receiver = Receiver::new(jetstream, replica, copier, Arc::clone(&self.counter_lock));
                     let task = tasks::Scope::default();
                     task.spawn("read an origin", Arc::clone(&receiver).run());
                     running.push(Running { receiver, _task: task });
@@ -140,11 +140,11 @@ impl Receivers {
 }
 
 /// Builds an origin's entry in the stream info.
-pub(crate) fn with_standing(source: &StreamSource, standing: Standing) -> StreamSourceInfo {
+pub(crate) fn with_status(source: &StreamSource, standing: MirrorStatus) -> StreamSourceInfo {
     StreamSourceInfo {
         lag: standing.lag,
         // Clients would interpret 0 as never active.
-        active: standing.silent_for.map_or(-1, |span| span.0.max(1)),
+        active: standing.since_last_response.map_or(-1, |span| span.0.max(1)),
         error: standing.error,
         ..described(source)
     }

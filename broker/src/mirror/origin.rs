@@ -14,20 +14,20 @@ use prost::Message;
 
 use crate::jetstream::JetStream;
 use crate::runtime::clock;
-use crate::stream::{Led, Replica};
+use crate::stream::{LeaderHandle, Replica};
 
 /// The maximum time that a fetch waits for messages.
 const WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// Handles a peer's [`Call::Origin`](crate::router::peers::kinds::Call::Origin). The response is empty if the
 /// request does not decode.
-pub async fn answer_peer(jetstream: Arc<JetStream>, frame: Bytes) -> Bytes {
+pub async fn respond_to_peer(jetstream: Arc<JetStream>, frame: Bytes) -> Bytes {
     let Ok(request) = FetchRequest::decode(frame) else { return Bytes::new() };
-    answer(&jetstream, request).await.encode_to_vec().into()
+    respond(&jetstream, request).await.encode_to_vec().into()
 }
 
 /// Responds as soon as the stream has a matching message, or when the wait time expires.
-pub(super) async fn answer(jetstream: &Arc<JetStream>, mut request: FetchRequest) -> FetchAnswer {
+pub(super) async fn respond(jetstream: &Arc<JetStream>, mut request: FetchRequest) -> FetchAnswer {
     let elsewhere = || FetchAnswer { elsewhere: true, ..FetchAnswer::default() };
     let Ok(account) = AccountName::parse(&request.account) else { return elsewhere() };
     if !request.consumer.is_empty() {
@@ -39,8 +39,10 @@ pub(super) async fn answer(jetstream: &Arc<JetStream>, mut request: FetchRequest
         let Some(group) = jetstream.directory().group(&account, &request.stream) else {
             return FetchAnswer::refused(&ApiError::stream_not_found());
         };
-        let Some(Led { replica, leader }) = jetstream.led(group) else { return elsewhere() };
-        if let Err(error) = note_reader(jetstream, &replica, &request).await {
+        let Some(LeaderHandle { replica, leader }) = jetstream.local_leader(group) else {
+            return elsewhere();
+        };
+        if let Err(error) = track_reader(jetstream, &replica, &request).await {
             return FetchAnswer::refused(&error);
         }
         if request.reader.as_ref().is_some_and(|reader| reader.leaves) {
@@ -51,7 +53,8 @@ pub(super) async fn answer(jetstream: &Arc<JetStream>, mut request: FetchRequest
         // Registered before the read, so that a change in between is not missed.
         moved.as_mut().enable();
         let now = replica.now(jetstream.clock());
-        let mut answer = match replica.read(|machine, view| server::answer_at(machine, view, &request, now)) {
+        let mut answer = match replica.read(|machine, view| server::respond_at(machine, view, &request, now))
+        {
             Ok(answer) => answer,
             Err(error) => {
                 tracing::error!("stream '{}' can't be read: {error}", request.stream);
@@ -88,7 +91,7 @@ async fn attach(jetstream: &JetStream, account: &AccountName, request: &FetchReq
     let Some(group) = jetstream.directory().group(account, &request.stream) else {
         return Some(FetchAnswer::refused(&ApiError::stream_not_found()));
     };
-    let Led { replica, .. } = jetstream.led(group)?;
+    let LeaderHandle { replica, .. } = jetstream.local_leader(group)?;
     let name = match replica.read(|machine, _| server::attachable(machine, request)) {
         Ok(name) => name,
         Err(error) => return Some(FetchAnswer::refused(&error)),
@@ -106,24 +109,25 @@ async fn attach(jetstream: &JetStream, account: &AccountName, request: &FetchReq
 
 /// Registers the stream's readers through its log, before it switches to consumer-based retention. Returns
 /// false if the call must be retried.
-pub async fn note_readers_ahead(jetstream: &JetStream, replica: &Replica) -> bool {
+pub async fn preregister_readers(jetstream: &JetStream, replica: &Replica) -> bool {
     let assignment = replica.assignment();
     let questions: Vec<FetchRequest> = jetstream.meta().read(|meta| {
         let streams = meta.streams(&assignment.account);
         streams
-            .flat_map(|stream| readers::questions(stream, &assignment.config.name, jetstream.domain()))
+            .flat_map(|stream| readers::initial_requests(stream, &assignment.config.name, jetstream.domain()))
             .collect()
     });
     for question in questions {
         let now = replica.now(jetstream.clock());
-        let command = match replica.read(|machine, view| readers::note_ahead(machine, view, &question, now)) {
-            Ok(Some(command)) => command,
-            Ok(None) => continue,
-            Err(error) => {
-                tracing::error!("stream '{}' can't be read: {error}", assignment.config.name);
-                return false;
-            }
-        };
+        let command =
+            match replica.read(|machine, view| readers::preregister_command(machine, view, &question, now)) {
+                Ok(Some(command)) => command,
+                Ok(None) => continue,
+                Err(error) => {
+                    tracing::error!("stream '{}' can't be read: {error}", assignment.config.name);
+                    return false;
+                }
+            };
         // If the consumer is rejected, its reader gets the error on its next request.
         if replica.propose(&command).await.is_err() {
             return false;
@@ -133,7 +137,7 @@ pub async fn note_readers_ahead(jetstream: &JetStream, replica: &Replica) -> boo
 }
 
 /// Records any change in a reader's state through the stream's log.
-pub(crate) async fn note_reader(
+pub(crate) async fn track_reader(
     jetstream: &JetStream,
     replica: &Replica,
     request: &FetchRequest,
@@ -141,7 +145,7 @@ pub(crate) async fn note_reader(
     // At most four commands: delete a previous stream's consumer, create, settle and reset.
     for _ in 0..4 {
         let now = replica.now(jetstream.clock());
-        let noted = replica.read(|machine, view| readers::note(machine, view, request, now));
+        let noted = replica.read(|machine, view| readers::tracking_command(machine, view, request, now));
         let Some(command) = noted.map_err(ApiError::stream_general)? else { return Ok(()) };
         match replica.propose(&command).await {
             Ok(Reply::Rejected(error)) => return Err(error),

@@ -20,7 +20,7 @@ use crate::stream::Replica;
 const INTERVAL: Duration = Duration::from_secs(30);
 
 /// The grace period after a restore, because an origin may be restored before its readers.
-const RESTORED_PATIENCE: Nanos = Nanos::from_secs(60 * 60);
+const RESTORED_GRACE_PERIOD: Nanos = Nanos::from_secs(60 * 60);
 
 /// Checks periodically until the node stops.
 pub async fn run(jetstream: Weak<JetStream>) {
@@ -55,7 +55,7 @@ pub async fn run(jetstream: Weak<JetStream>) {
 
 fn orphans(jetstream: &JetStream, replica: &Replica) -> Vec<ConsumerName> {
     let assignment = replica.assignment();
-    let is_fresh = jetstream.clock().now().since(assignment.created) < RESTORED_PATIENCE;
+    let is_fresh = jetstream.clock().now().since(assignment.created) < RESTORED_GRACE_PERIOD;
     if is_fresh && replica.read(|machine, _| machine.restored_to() > 0) {
         return Vec::new();
     }

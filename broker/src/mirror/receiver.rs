@@ -5,7 +5,7 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use levee_broker_core::mirror::{Ask, Copied, Copier, Puller, readers};
+use levee_broker_core::mirror::{Copied, Copier, FetchMode, Puller, readers};
 use levee_broker_core::stream::mirror::{Occupancy, Origin};
 use levee_broker_core::stream::{PublishReply, Reply};
 use levee_protocol::api::site::Lag;
@@ -22,11 +22,11 @@ use crate::jetstream::JetStream;
 use crate::mirror::backpressure::Backpressure;
 use crate::mirror::link::{self, Link};
 use crate::router::RouteBatch;
-use crate::runtime::chance::Chance;
+use crate::runtime::chance::Rng;
 use crate::runtime::{clock, tasks};
 use crate::stream::Replica;
 use crate::stream::compose::republish;
-use crate::stream::ingest::for_a_while;
+use crate::stream::ingest::with_republish_timeout;
 use crate::stream::quota;
 
 /// How long an origin may wait for a message. Its response also serves as a heartbeat.
@@ -37,13 +37,13 @@ const HOLD_MAX: Duration = Duration::from_secs(1);
 /// The number and interval of attempts to deregister from an origin. If all fail, an origin that retains
 /// messages for readers keeps a consumer, which the user can delete.
 const LEAVE_ATTEMPTS: u32 = 20;
-const LEAVE_PAUSE: Duration = Duration::from_millis(500);
+const LEAVE_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Maximum number of immediate retries of a counter sum that conflicts with concurrent publishes.
 const COMPOSE_ATTEMPTS: u32 = 64;
 /// The error code for an origin that does not exist.
 const NOT_FOUND: u16 = 10059;
 /// The error codes for a work queue that already has a consumer for these messages.
-const TAKEN: [u16; 2] = [10099, 10100];
+const CONSUMER_CONFLICT: [u16; 2] = [10099, 10100];
 
 /// The reader of one origin.
 pub(super) struct Receiver {
@@ -52,7 +52,7 @@ pub(super) struct Receiver {
     copier: Copier,
     puller: Mutex<Puller>,
     link: Box<dyn Link>,
-    turn: Arc<tokio::sync::Mutex<()>>,
+    counter_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
 /// The reason why messages were not stored. `None` if there is no error to report, as on leadership loss.
@@ -68,14 +68,14 @@ enum Stored {
 /// The state that a receiver keeps between proposals.
 struct Proposer {
     route: RouteBatch,
-    chance: Chance,
-    refused: Option<Refused>,
+    rng: Rng,
+    rejected: Option<RejectedBlock>,
     backpressure: Backpressure,
 }
 
 /// A rejected block, and the stream's occupancy, which the proposal did not change. Proposing it again would
 /// only grow the log until the occupancy changes.
-struct Refused {
+struct RejectedBlock {
     /// The origin's incarnation, and the first sequence of the response.
     from: (String, Option<u64>),
     occupancy: Occupancy,
@@ -96,7 +96,7 @@ impl Receiver {
             stream: source.name.clone(),
         };
         let link = link::to(jetstream, source, cluster);
-        let has = has(replica, &copier);
+        let has = stored_position(replica, &copier);
         let puller = if copier.mirrors() {
             Puller::of_mirror(source, has.seq)
         } else {
@@ -108,7 +108,7 @@ impl Receiver {
             copier,
             puller: Mutex::new(puller),
             link,
-            turn,
+            counter_lock: turn,
         })
     }
 
@@ -135,9 +135,9 @@ impl Receiver {
         let (Some(jetstream), Some(replica)) = (self.jetstream.upgrade(), self.replica.upgrade()) else {
             return super::described(self.copier.source());
         };
-        let standing = self.puller.lock().standing(jetstream.clock().now());
-        let seq = if self.mirrors() { 0 } else { has(&replica, &self.copier).seq };
-        StreamSourceInfo { seq, ..super::with_standing(self.copier.source(), standing) }
+        let standing = self.puller.lock().status(jetstream.clock().now());
+        let seq = if self.mirrors() { 0 } else { stored_position(&replica, &self.copier).seq };
+        StreamSourceInfo { seq, ..super::with_status(self.copier.source(), standing) }
     }
 
     /// How far the stream is behind, if the origin is in another site.
@@ -150,8 +150,8 @@ impl Receiver {
         let Some(jetstream) = self.jetstream.upgrade() else { return };
         let mut proposer = Proposer {
             route: jetstream.router().batch(),
-            chance: Chance::new(),
-            refused: None,
+            rng: Rng::new(),
+            rejected: None,
             backpressure: Backpressure::new(),
         };
         drop(jetstream);
@@ -170,9 +170,13 @@ impl Receiver {
             } else if let Some(error) = answer.refusal() {
                 Err(NotStored(Some(error)))
             } else {
-                self.heard(&answer);
+                self.on_response(&answer);
                 let store = self.store_with_backpressure(&answer, is_attached, &mut proposer);
-                let next = if answer.through < answer.last_seq { self.ask(Ask::AtOnce) } else { None };
+                let next = if answer.through < answer.last_seq {
+                    self.next_request(FetchMode::Immediate)
+                } else {
+                    None
+                };
                 match next {
                     Some(request) => {
                         let (stored, next) = tokio::join!(store, self.link.fetch(request));
@@ -205,28 +209,28 @@ impl Receiver {
 
     /// Fetches the next response, which may be empty. Returns `None` when the node stops.
     async fn next(&self, is_attached: bool) -> Option<FetchAnswer> {
-        if !self.link.waits_in_a_call() {
-            return Some(self.link.fetch(self.ask(Ask::Wait(WAIT_MS))?).await);
+        if !self.link.waits_in_rpc() {
+            return Some(self.link.fetch(self.next_request(FetchMode::Wait(WAIT_MS))?).await);
         }
         let waiting = self.jetstream.upgrade()?.waiting_readers();
         let place = waiting.try_acquire();
-        let how = if place.is_ok() { Ask::Wait(WAIT_MS) } else { Ask::AtOnce };
+        let how = if place.is_ok() { FetchMode::Wait(WAIT_MS) } else { FetchMode::Immediate };
         if place.is_err() && is_attached {
             tokio::time::sleep(Duration::from_millis(WAIT_MS)).await;
         }
-        Some(self.link.fetch(self.ask(how)?).await)
+        Some(self.link.fetch(self.next_request(how)?).await)
     }
 
-    fn ask(&self, how: Ask) -> Option<FetchRequest> {
+    fn next_request(&self, how: FetchMode) -> Option<FetchRequest> {
         let now = self.jetstream.upgrade()?.clock().now();
         let replica = self.replica.upgrade()?;
         let reader = self.reader(&replica);
-        Some(FetchRequest { reader: Some(reader), ..self.puller.lock().ask(how, now) })
+        Some(FetchRequest { reader: Some(reader), ..self.puller.lock().next_request(how, now) })
     }
 
     fn reader(&self, replica: &Replica) -> Reader {
         let stream = replica.assignment().config.name.clone();
-        let has = has(replica, &self.copier);
+        let has = stored_position(replica, &self.copier);
         Reader {
             consumer: readers::consumer_name(&stream, self.copier.key()),
             stream,
@@ -239,19 +243,19 @@ impl Receiver {
         }
     }
 
-    fn heard(&self, answer: &FetchAnswer) {
+    fn on_response(&self, answer: &FetchAnswer) {
         if let Some(jetstream) = self.jetstream.upgrade() {
-            self.puller.lock().on_answer(answer, jetstream.clock().now());
+            self.puller.lock().on_response(answer, jetstream.clock().now());
         }
     }
 
     /// Records a failure, and returns the retry delay. Returns `None` when the node stops.
     fn failed(&self, error: Option<ApiError>) -> Option<Duration> {
         let replica = self.replica.upgrade()?;
-        let has = has(&replica, &self.copier);
+        let has = stored_position(&replica, &self.copier);
         let mut puller = self.puller.lock();
         if let Some(error) = &error
-            && puller.is_news(error)
+            && puller.is_new_error(error)
         {
             tracing::warn!(
                 "stream '{}' failed to copy from '{}'; retrying: {}",
@@ -278,7 +282,7 @@ impl Receiver {
                 Err(NotStored(Some(error))) if proposer.backpressure.is_blocked_by(&error) => error,
                 stored => return stored.map(|()| Stored::All),
             };
-            let has = has(&replica, &self.copier).seq;
+            let has = stored_position(&replica, &self.copier).seq;
             let unstored = answer.seqs.len() - answer.seqs.partition_point(|seq| *seq <= has);
             self.puller.lock().on_full(error.clone(), unstored as u64);
             if !proposer.backpressure.wait(&replica, occupancy, deadline).await {
@@ -294,7 +298,7 @@ impl Receiver {
         is_attached: bool,
         proposer: &mut Proposer,
     ) -> Result<(), NotStored> {
-        let Proposer { route, chance, refused, backpressure } = proposer;
+        let Proposer { route, rng: chance, rejected: refused, backpressure } = proposer;
         let messages = answer.messages().map_err(|error| NotStored(Some(ApiError::stream_general(error))))?;
         let (Some(jetstream), Some(replica)) = (self.jetstream.upgrade(), self.replica.upgrade()) else {
             return Err(NotStored(None));
@@ -327,7 +331,7 @@ impl Receiver {
             through: answer.through,
         };
         let counts = replica.read(|machine, _| machine.composition().is_some_and(|all| all.counts));
-        let _turn = if counts { Some(self.turn.lock().await) } else { None };
+        let _turn = if counts { Some(self.counter_lock.lock().await) } else { None };
         let mut attempts = 0;
         let from = (answer.identity.clone(), answer.seqs.first().copied());
         loop {
@@ -360,9 +364,10 @@ impl Receiver {
                     Ok(Ok(())) => backpressure.on_stored(messages_of(&block)),
                     Ok(Err((position, error))) => {
                         let record = block.record_owned(position, Seq::NONE);
-                        backpressure.on_refused(messages_of(&block), record, &error);
+                        backpressure.on_rejected(messages_of(&block), record, &error);
                         let is_as_before = replica.read(|machine, _| machine.occupancy()) == occupancy;
-                        *refused = is_as_before.then(|| Refused { from, occupancy, error: error.clone() });
+                        *refused =
+                            is_as_before.then(|| RejectedBlock { from, occupancy, error: error.clone() });
                         return Err(NotStored(Some(error)));
                     }
                     // A client published to the counter in between.
@@ -380,8 +385,9 @@ impl Receiver {
 
     /// Whether the origin has registered this reader, or cannot until another reader has left.
     fn is_known(&self) -> bool {
-        let standing = self.puller.lock().standing(Timestamp::ZERO);
-        standing.silent_for.is_some() || standing.error.is_some_and(|error| TAKEN.contains(&error.err_code))
+        let standing = self.puller.lock().status(Timestamp::ZERO);
+        standing.since_last_response.is_some()
+            || standing.error.is_some_and(|error| CONSUMER_CONFLICT.contains(&error.err_code))
     }
 
     /// Deregisters from the origin, which then stops retaining messages for this reader. Waits until the
@@ -402,14 +408,14 @@ impl Receiver {
                         return;
                     }
                 }
-                tokio::time::sleep(LEAVE_PAUSE).await;
+                tokio::time::sleep(LEAVE_RETRY_DELAY).await;
             }
         });
     }
 }
 
 /// The stream's stored position in the origin.
-fn has(replica: &Replica, copier: &Copier) -> Origin {
+fn stored_position(replica: &Replica, copier: &Copier) -> Origin {
     replica.read(|machine, _| machine.source(copier.key()))
 }
 
@@ -428,11 +434,11 @@ async fn propose(
     replica: &Replica,
     block: &Block,
     route: &mut RouteBatch,
-    chance: &mut Chance,
+    chance: &mut Rng,
 ) -> Result<Result<(), (u32, ApiError)>, NotStored> {
     let proposed = replica.group().propose(BLOCK, block.as_bytes().clone()).await;
     let (_, reply) = proposed.map_err(|error| {
-        NotStored(matches!(error, ProposeError::NoRoom).then(ApiError::insufficient_resources))
+        NotStored(matches!(error, ProposeError::NoSpace).then(ApiError::insufficient_resources))
     })?;
     let Ok(reply) = reply.downcast::<Reply>() else { return Err(NotStored(None)) };
     let Reply::Publish(replies) = *reply else { return Err(NotStored(None)) };
@@ -440,8 +446,8 @@ async fn propose(
         republish(route, &replica.assignment().account, (&composition, block), &replies, chance, &mut |_| {});
         route.flush();
         // Otherwise republished messages would pile up in memory, or be dropped on the way to another node.
-        if let Some(full) = route.room() {
-            for_a_while(full).await;
+        if let Some(full) = route.capacity() {
+            with_republish_timeout(full).await;
         }
     }
     for (position, reply) in (0..).zip(&replies).skip(1) {

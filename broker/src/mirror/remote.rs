@@ -58,7 +58,7 @@ impl Link for Remote {
         })
     }
 
-    fn waits_in_a_call(&self) -> bool {
+    fn waits_in_rpc(&self) -> bool {
         false
     }
 

@@ -4,21 +4,21 @@ use levee_broker_core::meta::MetaMachine;
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::ids::{AccountName, ConsumerName, GroupId, NodeId, StreamName};
 use levee_raft::Group;
-use levee_storage::Room;
+use levee_storage::SpaceClass;
 
-use crate::frontend::http::{HealthProblem, HealthQuestion};
+use crate::frontend::http::{HealthProblem, HealthQuery};
 use crate::jetstream::JetStream;
 use crate::stream::members;
 
 /// A stream to check.
-struct Asked {
+struct CheckedStream {
     group: GroupId,
     account: AccountName,
     name: String,
 }
 
 /// The problems of a node's streams and of the components they depend on.
-pub(super) fn problems(jetstream: &JetStream, question: &HealthQuestion) -> Vec<HealthProblem> {
+pub(super) fn problems(jetstream: &JetStream, question: &HealthQuery) -> Vec<HealthProblem> {
     if question.only_server {
         return Vec::new();
     }
@@ -30,52 +30,54 @@ pub(super) fn problems(jetstream: &JetStream, question: &HealthQuestion) -> Vec<
         return Vec::new();
     }
     // First, because a full disk also keeps replicas from catching up.
-    if !question.only_meta && !jetstream.storage().has_room(Room::Messages) {
+    if !question.only_meta && !jetstream.storage().has_space(SpaceClass::Messages) {
         return of_jetstream("the disk is nearly full: this server stores no new messages");
     }
     let meta = jetstream.meta().group().and_then(|group| Some((group, group.leader_seen()?)));
     let Some((meta, leader)) = meta else {
         return of_jetstream("JetStream has not established contact with a meta leader");
     };
-    if let Some(reason) = shortcoming(jetstream, meta, leader) {
+    if let Some(reason) = replica_problem(jetstream, meta, leader) {
         return of_jetstream(&format!("JetStream is not current with the meta leader: {reason}"));
     }
     if question.only_meta {
         return Vec::new();
     }
     let reachable = jetstream.reachable_nodes();
-    if question.account.is_none() && jetstream.meta().read(|machine| machine.can_fill_up(&reachable)) {
+    if question.account.is_none()
+        && jetstream.meta().read(|machine| machine.can_add_missing_replicas(&reachable))
+    {
         return of_jetstream("streams that lack replicas are about to get them");
     }
-    match jetstream.meta().read(|machine| asked(machine, jetstream, question)) {
+    match jetstream.meta().read(|machine| selected_streams(machine, jetstream, question)) {
         Ok(asked) => asked.iter().filter_map(|stream| of_stream(jetstream, stream, question)).collect(),
         Err(missing) => vec![missing],
     }
 }
 
 /// The reason why this node's replica of a group is not healthy yet, if any.
-fn shortcoming(jetstream: &JetStream, group: &Group, leader: NodeId) -> Option<&'static str> {
+fn replica_problem(jetstream: &JetStream, group: &Group, leader: NodeId) -> Option<&'static str> {
     if group.is_unreadable() {
         return Some("this replica cannot read its messages");
     }
     if !group.is_current() || !group.keeps_up() {
         return Some("this replica is catching up");
     }
-    if !group.settled_voters().contains(&jetstream.node()) {
+    if !group.stable_voters().contains(&jetstream.node()) {
         return Some("this replica does not vote yet");
     }
     // Without a link, publishes from this node's clients can't reach the leader.
-    (!members::is_here(jetstream, leader)).then_some("its leader is not connected to this server")
+    (!members::is_connected(jetstream, leader)).then_some("its leader is not connected to this server")
 }
 
 /// The local streams that the query selects, except those being restored.
-fn asked(
+fn selected_streams(
     machine: &MetaMachine,
     jetstream: &JetStream,
-    question: &HealthQuestion,
-) -> Result<Vec<Asked>, HealthProblem> {
+    question: &HealthQuery,
+) -> Result<Vec<CheckedStream>, HealthProblem> {
     let is_here = |stream: &&StreamAssignment| stream.replicas.contains(&jetstream.node());
-    let named = |stream: &StreamAssignment| Asked {
+    let named = |stream: &StreamAssignment| CheckedStream {
         group: stream.group,
         account: stream.account.clone(),
         name: stream.config.name.clone(),
@@ -103,8 +105,8 @@ fn asked(
 }
 
 /// The problem of a local stream, if any. Cheap for a healthy stream, because a node can have thousands.
-fn of_stream(jetstream: &JetStream, stream: &Asked, question: &HealthQuestion) -> Option<HealthProblem> {
-    let Asked { group, account, name } = stream;
+fn of_stream(jetstream: &JetStream, stream: &CheckedStream, question: &HealthQuery) -> Option<HealthProblem> {
+    let CheckedStream { group, account, name } = stream;
     let replica = jetstream.replica(*group);
     let leader = replica.as_ref().and_then(|replica| replica.group().leader_seen());
     let reason = match (&replica, leader) {
@@ -112,7 +114,9 @@ fn of_stream(jetstream: &JetStream, stream: &Asked, question: &HealthQuestion) -
         (Some(replica), None) => {
             Some(replica.group().status().stopped.unwrap_or_else(|| "it has no leader".to_owned()))
         }
-        (Some(replica), Some(leader)) => shortcoming(jetstream, replica.group(), leader).map(str::to_owned),
+        (Some(replica), Some(leader)) => {
+            replica_problem(jetstream, replica.group(), leader).map(str::to_owned)
+        }
     };
     if let Some(reason) = reason {
         let error = format!("JetStream stream '{account} > {name}' is not current: {reason}");
@@ -152,7 +156,7 @@ mod tests {
         let network = LocalNetwork::new(7);
         let nodes = testing::three(&network).await;
         let said = |node: &JetStream| {
-            let problems = problems(node, &HealthQuestion::default());
+            let problems = problems(node, &HealthQuery::default());
             problems.first().map(|problem| problem.error.clone()).unwrap_or_default()
         };
 

@@ -14,7 +14,7 @@ use crate::config::{
     Addresses, Authorization, Config, ConnectionTypes, LEVEE_VERSION, Listen, Login, NATS_VERSION,
 };
 use crate::runtime::net;
-use crate::session::{AuthConfig, Entrance, Identity, Secret, SessionLimits, User, WebSocketPort};
+use crate::session::{AuthConfig, Identity, ListenerConfig, Secret, SessionLimits, User, WebSocketPort};
 
 /// A write deadline that never expires in practice.
 const NEVER: Duration = Duration::from_secs(100 * 365 * 86400);
@@ -74,7 +74,7 @@ pub(super) fn session_limits(config: &Config) -> SessionLimits {
 }
 
 /// The settings of the WebSocket listener, if any, including its authentication.
-pub(super) fn websocket_entrance(config: &Config, addresses: &Addresses) -> Option<Entrance> {
+pub(super) fn websocket_listener_config(config: &Config, addresses: &Addresses) -> Option<ListenerConfig> {
     let websocket = config.websocket.as_ref()?;
     let listen = addresses.ws.as_ref().or(addresses.wss.as_ref())?.clone();
     let mut own = config.clone();
@@ -87,7 +87,7 @@ pub(super) fn websocket_entrance(config: &Config, addresses: &Addresses) -> Opti
     let auth_timeout = websocket.auth_timeout.unwrap_or(config.auth_timeout);
     let ping_interval = websocket.ping_interval.unwrap_or(config.ping_interval);
     let auth = auth(&own, websocket.tls.as_ref(), |types| types.websocket);
-    let entrance = Entrance::new(auth, auth_timeout, ping_interval);
+    let entrance = ListenerConfig::new(auth, auth_timeout, ping_interval);
     Some(entrance.by_websocket(WebSocketPort { listen, is_encrypted: websocket.tls.is_some() }))
 }
 

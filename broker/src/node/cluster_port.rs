@@ -8,13 +8,13 @@ use arc_swap::ArcSwap;
 use levee_raft::GrpcTransport;
 
 use super::StartError;
-use crate::config::{Cluster, InForce};
+use crate::config::{ActiveConfig, Cluster};
 use crate::frontend::keyring;
 use crate::router::peers::{self, Peers, RouteTls};
 use crate::runtime::{net, tasks};
 
 /// Reads the certificates of `cluster { tls }`, if there is such a block.
-pub(super) fn open_tls(in_force: &Arc<ArcSwap<InForce>>) -> Result<Option<Arc<RouteTls>>, StartError> {
+pub(super) fn open_tls(in_force: &Arc<ArcSwap<ActiveConfig>>) -> Result<Option<Arc<RouteTls>>, StartError> {
     let config = Arc::clone(&in_force.load().config);
     let settings = config.cluster.as_ref().and_then(|cluster| cluster.tls.as_ref());
     let tls = settings.map(|settings| RouteTls::open(settings, Arc::clone(in_force)));
@@ -25,7 +25,7 @@ pub(super) fn open_tls(in_force: &Arc<ArcSwap<InForce>>) -> Result<Option<Arc<Ro
 pub(super) fn serve(
     listener: net::TcpListener,
     tls: Option<Arc<RouteTls>>,
-    in_force: &Arc<ArcSwap<InForce>>,
+    in_force: &Arc<ArcSwap<ActiveConfig>>,
     peers: &Arc<Peers>,
     transport: &GrpcTransport,
     tasks: &tasks::Scope,
@@ -42,7 +42,7 @@ pub(super) fn serve(
             );
         }
         peers.require_tls(Arc::clone(tls));
-        tasks.spawn("cluster certificates", Arc::clone(tls.keyring()).follow(keyring::LOOK_INTERVAL));
+        tasks.spawn("cluster certificates", Arc::clone(tls.keyring()).watch_files(keyring::POLL_INTERVAL));
     }
     let in_force = Arc::clone(in_force);
     let patience =

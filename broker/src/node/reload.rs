@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::{Node, clients, routes};
 use crate::accounts::Accounts;
-use crate::config::{Config, ConfigError, InForce};
+use crate::config::{ActiveConfig, Config, ConfigError};
 use crate::router::peers::Credentials;
 
 /// A validated configuration that the running node can apply.
@@ -17,7 +17,7 @@ impl Node {
     /// Checks whether this configuration can be applied. The error names changed settings that are not
     /// reloadable.
     pub fn reload(&self, config: Config) -> Result<Reload<'_>, ConfigError> {
-        self.in_force.load().config.may_become(&config)?;
+        self.active_config.load().config.may_become(&config)?;
         Ok(Reload { node: self, config })
     }
 }
@@ -26,8 +26,8 @@ impl Reload<'_> {
     /// Applies the configuration and disconnects clients that are no longer authorized.
     pub fn apply(self) {
         let (node, config) = (self.node, Arc::new(self.config));
-        let in_force = InForce { config: Arc::clone(&config), since: node.sessions.now() };
-        let before = Arc::clone(&node.in_force.swap(Arc::new(in_force)).config);
+        let in_force = ActiveConfig { config: Arc::clone(&config), since: node.sessions.now() };
+        let before = Arc::clone(&node.active_config.swap(Arc::new(in_force)).config);
         for change in before.changes(&config) {
             tracing::info!("Reloaded: {change}");
         }
@@ -37,13 +37,13 @@ impl Reload<'_> {
             if let Some(links) = &config.levee.links {
                 jetstream.links().reload(links);
                 // Sessions cache whether a subject names a remote site.
-                jetstream.router().moved();
+                jetstream.router().invalidate_routes();
             }
             jetstream.balancer().configure(&config);
         }
-        let entrance = clients::websocket_entrance(&config, &node.addresses);
+        let entrance = clients::websocket_listener_config(&config, &node.addresses);
         if let Some((upgrades, entrance)) = node.upgrades.as_ref().zip(entrance) {
-            upgrades.change_entrance(entrance);
+            upgrades.set_listener_config(entrance);
         }
         let auth = clients::auth(&config, config.tls.as_ref(), |types| types.standard);
         node.sessions.change(clients::session_limits(&config), auth);
@@ -72,7 +72,10 @@ mod tests {
         assert_eq!(node.sessions.info().max_payload, 1 << 20);
         node.reload(Config { max_payload: 10, ..config }).unwrap().apply();
 
-        assert_eq!((node.sessions.info().max_payload, node.in_force.load().config.max_payload), (10, 10));
+        assert_eq!(
+            (node.sessions.info().max_payload, node.active_config.load().config.max_payload),
+            (10, 10)
+        );
         node.stop().await;
     }
 }

@@ -88,7 +88,7 @@ fn difference(
         machine.all_streams().filter(|stream| is_newer(stream) && is_served(&stream.account)).collect();
     changed.sort_unstable_by_key(|stream| stream.group);
     let is_removed = |group: &GroupId| {
-        machine.was_given(*group)
+        machine.was_allocated(*group)
             && machine.stream_of_group(*group).is_none_or(|stream| !is_served(&stream.account))
     };
     Difference {

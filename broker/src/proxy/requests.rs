@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use crate::jetstream::JetStream;
 use crate::router::{ClientInfo, Inbound};
 use crate::stream::forward::{self, Malformed};
-use crate::stream::unanswered::nobody_takes;
+use crate::stream::unanswered::reject_all;
 
 /// A client as audit advisories describe it. The field names are part of the protocol between nodes, and
 /// between sites.
@@ -66,7 +66,7 @@ pub(crate) fn take(jetstream: &JetStream, from: &Arc<ClientInfo>, batch: &Inboun
     for item in &batch.items {
         let resolved = services.resolve(&from.account, batch.subject(item));
         if !resolved.responders {
-            nobody_takes(jetstream, &from.account, batch, &[*item]);
+            reject_all(jetstream, &from.account, batch, &[*item]);
             continue;
         }
         for sink in &resolved.sinks {

@@ -49,7 +49,7 @@ pub(crate) fn serve(jetstream: &Arc<JetStream>) {
 async fn serve_channel(jetstream: Arc<JetStream>, incoming: Incoming) {
     let Incoming { site, account, channel: Channel { mut sender, mut receiver, .. } } = incoming;
     let (router, max_pending) = (jetstream.router(), jetstream.limits().pending_bytes_max());
-    let prefix = format!("_LINK.{}.", nuid::draw(INBOX_TOKEN_CHARS));
+    let prefix = format!("_LINK.{}.", nuid::generate(INBOX_TOKEN_CHARS));
     let responses = Inbox::subscribe(router, &account, format!("{prefix}r.*").as_bytes(), max_pending);
     let deliveries = Inbox::without_subscription(router, max_pending);
     // Until the channel names a client, its requests are those of the other site's server.

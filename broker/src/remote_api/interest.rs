@@ -61,7 +61,7 @@ impl Watcher {
 }
 
 impl InterestWatcher for Watcher {
-    fn interest_moved(self: Arc<Self>) {
+    fn interest_changed(self: Arc<Self>) {
         self.changes.ids.lock().insert(self.id);
         self.changes.wake.notify_one();
     }

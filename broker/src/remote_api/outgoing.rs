@@ -296,7 +296,7 @@ impl Outgoing {
             }
             route.flush();
             if route.pressure() {
-                route.relieve().await;
+                route.wait_for_drain().await;
             }
         }
     }

@@ -17,7 +17,7 @@ use crate::jetstream::JetStream;
 use crate::replication::feed::{Failed, Feed, RemoteOrigin};
 use crate::replication::store::store;
 use crate::runtime::tasks;
-use crate::stream::{Replica, aside};
+use crate::stream::{Replica, run_blocking};
 
 /// How often, and how far apart, an origin is told that its standby is gone.
 const LEAVE_ATTEMPTS: u32 = 20;
@@ -66,7 +66,7 @@ impl Follower {
                 self.follow(&jetstream, &replica).await.filter(|error| *error != ApiError::not_available());
             let pause = {
                 let mut puller = self.puller.lock();
-                if let Some(error) = error.as_ref().filter(|error| puller.is_news(error)) {
+                if let Some(error) = error.as_ref().filter(|error| puller.is_new_error(error)) {
                     tracing::warn!("standby '{}' can't follow its origin: {}", self.name, error.description);
                 }
                 puller.on_failure(&Origin::default(), error).to_std()
@@ -112,7 +112,7 @@ impl Follower {
                 update = feed.next() => update?,
                 () = self.leader_changed.notified() => return Ok(()),
             };
-            self.puller.lock().on_answer(&update.answer, jetstream.clock().now());
+            self.puller.lock().on_response(&update.answer, jetstream.clock().now());
             store(jetstream, replica, update).await?;
             self.puller.lock().on_stored();
             let confirmed = replica.read(|machine, _| standby::confirmed_seq(machine)).ok_or(None)?;
@@ -148,8 +148,8 @@ impl Follower {
     }
 
     pub(super) fn describe(&self, jetstream: &JetStream) -> StreamSourceInfo {
-        let standing = self.puller.lock().standing(jetstream.clock().now());
-        crate::mirror::with_standing(&self.source, standing)
+        let standing = self.puller.lock().status(jetstream.clock().now());
+        crate::mirror::with_status(&self.source, standing)
     }
 
     pub(super) fn lag(&self, jetstream: &JetStream) -> Lag {
@@ -164,7 +164,9 @@ fn position(jetstream: &JetStream, replica: &Replica) -> Option<StandbyPosition>
     })?;
     let seeded = replica.assignment().seed.and_then(|seed| {
         let stream = jetstream.replica(seed.group)?;
-        Some(aside(|| stream.read(|machine, _| seed::available(machine, position.last_seq, seed.through))))
+        Some(run_blocking(|| {
+            stream.read(|machine, _| seed::available(machine, position.last_seq, seed.through))
+        }))
     });
     Some(StandbyPosition { seeded: seeded.unwrap_or_default(), ..position })
 }

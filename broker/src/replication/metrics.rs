@@ -10,7 +10,7 @@ use levee_protocol::time::Nanos;
 
 use crate::jetstream::JetStream;
 use crate::replication::describe;
-use crate::stream::Led;
+use crate::stream::LeaderHandle;
 
 /// The name after `levee_mirror_` or `levee_standby_`, the help text, and the value.
 type Gauge = (&'static str, &'static str, fn(&Lag) -> Option<f64>);
@@ -38,7 +38,7 @@ pub(crate) fn render(jetstream: &JetStream, out: &mut String) {
         if config.mirror.is_none() && config.sources.is_empty() && !replica.has_standbys() {
             continue;
         }
-        let replication = describe(jetstream, &Led { replica, leader }, &InfoRequest::default());
+        let replication = describe(jetstream, &LeaderHandle { replica, leader }, &InfoRequest::default());
         let labeled = |lag: Lag| {
             let values = [assignment.account.as_str(), &config.name, &lag.site, &lag.stream].map(escaped);
             let [account, stream, site, remote] = values;

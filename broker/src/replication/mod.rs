@@ -46,7 +46,7 @@ pub(crate) use self::tunnel::answer_peer as answer_tunnel;
 use crate::jetstream::JetStream;
 use crate::runtime::{clock, tasks};
 use crate::site::Service;
-use crate::stream::Led;
+use crate::stream::LeaderHandle;
 
 /// Clients wait five seconds, and the other site answers within four if a stream has no leader.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(4500);
@@ -83,7 +83,7 @@ pub(crate) fn start(jetstream: &Arc<JetStream>) {
 /// The replication state of a stream that this server leads.
 pub(crate) fn describe(
     jetstream: &JetStream,
-    Led { replica, leader }: &Led,
+    LeaderHandle { replica, leader }: &LeaderHandle,
     request: &InfoRequest,
 ) -> Replication {
     let (replication, standbys) = replica

@@ -17,10 +17,10 @@ use prost::Message;
 use tokio::sync::{mpsc, watch};
 
 use crate::jetstream::JetStream;
-use crate::mirror::origin::note_reader;
+use crate::mirror::origin::track_reader;
 use crate::replication::tunnel;
 use crate::site::{Channel, ChannelReceiver, Incoming};
-use crate::stream::Led;
+use crate::stream::LeaderHandle;
 
 /// A reader sends its first frame with the channel.
 const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -114,7 +114,7 @@ pub(super) async fn serve(
     ends: Ends,
 ) {
     let group = jetstream.directory().group(account, &subscribe.request.stream);
-    let ended = match group.and_then(|group| jetstream.led(group)) {
+    let ended = match group.and_then(|group| jetstream.local_leader(group)) {
         Some(led) => Box::pin(stream(jetstream, &led, subscribe, &ends)).await,
         // A server that has just started may not know the stream yet.
         None if group.is_some() || !*jetstream.meta().caught_up().borrow() => Ended::NotLeader,
@@ -137,14 +137,14 @@ fn redirect(jetstream: &JetStream, group: Option<GroupId>) -> Update {
     Update { answer, leader: leader.unwrap_or_default(), ..Update::default() }
 }
 
-async fn stream(jetstream: &Arc<JetStream>, led: &Led, subscribe: Subscribe, ends: &Ends) -> Ended {
+async fn stream(jetstream: &Arc<JetStream>, led: &LeaderHandle, subscribe: Subscribe, ends: &Ends) -> Ended {
     let request = subscribe.request.clone();
     let reader = request.reader.clone().unwrap_or_default();
     let standby = RemoteStream { site: reader.site, stream: reader.stream };
     let position = subscribe.standby.as_ref().map(|position| position.last_seq);
     let registered = match position {
         Some(_) => register(jetstream, led, &subscribe, &standby).await,
-        None => note_reader(jetstream, &led.replica, &request).await,
+        None => track_reader(jetstream, &led.replica, &request).await,
     };
     if let Err(error) = registered {
         return error.into();
@@ -175,7 +175,7 @@ async fn stream(jetstream: &Arc<JetStream>, led: &Led, subscribe: Subscribe, end
 /// Records in the stream's log that a standby follows it, or no longer does.
 async fn register(
     jetstream: &JetStream,
-    Led { replica, .. }: &Led,
+    LeaderHandle { replica, .. }: &LeaderHandle,
     subscribe: &Subscribe,
     standby: &RemoteStream,
 ) -> Result<(), ApiError> {
@@ -202,7 +202,12 @@ async fn register(
     replica.propose(&command).await.map(drop).map_err(|_| ApiError::not_available())
 }
 
-async fn send_updates(jetstream: &JetStream, led: &Led, mut sender: FeedSender, ends: &Ends) -> Ended {
+async fn send_updates(
+    jetstream: &JetStream,
+    led: &LeaderHandle,
+    mut sender: FeedSender,
+    ends: &Ends,
+) -> Ended {
     let mut progress = ends.progress.clone();
     loop {
         let moved = led.leader.moved();
@@ -243,7 +248,7 @@ async fn send_updates(jetstream: &JetStream, led: &Led, mut sender: FeedSender, 
 
 /// Passes a standby's commits on to the publishes that wait for them.
 async fn confirm(
-    led: &Led,
+    led: &LeaderHandle,
     standby: RemoteStream,
     stored_seq: u64,
     mut progress: watch::Receiver<Progress>,
@@ -264,7 +269,7 @@ async fn confirm(
 /// Lets a work-queue or interest origin remove what an ordinary mirror or source has committed.
 async fn settle(
     jetstream: &JetStream,
-    led: &Led,
+    led: &LeaderHandle,
     mut request: FetchRequest,
     mut progress: watch::Receiver<Progress>,
 ) -> Ended {
@@ -273,18 +278,18 @@ async fn settle(
         if let Some(reader) = &mut request.reader {
             (reader.stored, reader.identity) = (stored_seq, identity);
         }
-        if let Err(error) = note_reader(jetstream, &led.replica, &request).await {
+        if let Err(error) = track_reader(jetstream, &led.replica, &request).await {
             return error.into();
         }
     }
     Ended::Closed
 }
 
-fn is_leading(Led { replica, leader }: &Led) -> bool {
+fn is_leading(LeaderHandle { replica, leader }: &LeaderHandle) -> bool {
     replica.leader().is_some_and(|current| Arc::ptr_eq(&current, leader))
 }
 
-async fn deposed(led: &Led) {
+async fn deposed(led: &LeaderHandle) {
     while is_leading(led) {
         tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
     }

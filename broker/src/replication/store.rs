@@ -73,7 +73,7 @@ async fn store_messages(
 
 fn failed(error: ProposeError) -> ApiError {
     match error {
-        ProposeError::NoRoom => ApiError::insufficient_resources(),
+        ProposeError::NoSpace => ApiError::insufficient_resources(),
         _ => ApiError::not_available(),
     }
 }

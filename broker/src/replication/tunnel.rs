@@ -20,7 +20,7 @@ use tokio::time::Instant;
 use crate::jetstream::JetStream;
 use crate::replication::origin::{self, Ends};
 use crate::router::peers::kinds::Call;
-use crate::runtime::chance::Chance;
+use crate::runtime::chance::Rng;
 use crate::runtime::{clock, tasks};
 
 /// How long the leader holds a poll while there is no update.
@@ -48,7 +48,7 @@ struct Tunnel {
 
 /// Has `leader` serve the feed, until either end closes it.
 pub(super) async fn carry(jetstream: &JetStream, leader: NodeId, subscribe: &Subscribe, ends: Ends) {
-    let id = Chance::new().draw();
+    let id = Rng::new().draw();
     let call = |kind: u8, body: Vec<u8>| async move {
         let mut frame = BytesMut::with_capacity(9 + body.len());
         frame.put_u8(kind);

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use futures::future::{BoxFuture, FutureExt, join_all};
 use levee_protocol::ids::AccountName;
 
-use crate::router::route::{AccountRoutes, RoutesByAccount, Viewpoint, settle_uncounted};
+use crate::router::route::{AccountRoutes, RouteScope, RoutesByAccount, settle_uncounted};
 use crate::router::sink::{ClientInfo, Inbound};
-use crate::router::stage::{Stage, Staged, Wanted};
+use crate::router::stage::{Recipients, Stage, Staged};
 use crate::router::{MessageRef, Router};
 
 /// Stages many messages and flushes them once. Keep one for its owner's lifetime, because it caches routes.
@@ -38,10 +38,10 @@ impl RouteBatch {
         let known = self.accounts.find(account.as_str().as_bytes());
         let account_at = known.unwrap_or_else(|| self.accounts.add(&self.router, account));
         let AccountRoutes { table, routes } = self.accounts.at(account_at);
-        let at = routes.find(&self.router, table, to, Viewpoint::default(), &mut self.stage);
+        let at = routes.find(&self.router, table, to, RouteScope::default(), &mut self.stage);
         let staged = Staged { message, to, tail: &[] };
         let route = routes.route(at);
-        let copies = self.stage.deliver(account, at, route, &staged, Wanted::Everybody);
+        let copies = self.stage.deliver(account, at, route, &staged, Recipients::All);
         settle_uncounted(&mut self.stage, route);
         copies
     }
@@ -52,7 +52,7 @@ impl RouteBatch {
     }
 
     /// Publishes like a client, to subscribers and to streams that capture the subject. High-volume callers
-    /// must wait for [`Self::room`].
+    /// must wait for [`Self::capacity`].
     pub fn publish(&mut self, account: &AccountName, message: MessageRef<'_>) -> usize {
         let copies = self.send(account, message.subject, message);
         let Some(services) = self.router.services() else { return copies };
@@ -82,42 +82,42 @@ impl RouteBatch {
     }
 
     /// Resolves when the streams that were full after a publish have capacity again; `None` if none was full.
-    pub fn room(&mut self) -> Option<BoxFuture<'static, ()>> {
+    pub fn capacity(&mut self) -> Option<BoxFuture<'static, ()>> {
         let full = std::mem::take(&mut self.full);
         (!full.is_empty()).then(|| join_all(full.into_values()).map(drop).boxed())
     }
 
     /// Flushes. Resolves when streams have capacity and other destinations have had a moment to drain.
-    pub fn taken(mut self) -> BoxFuture<'static, ()> {
+    pub fn flush_and_wait(mut self) -> BoxFuture<'static, ()> {
         self.flush();
         let wait = async move {
-            if let Some(room) = self.room() {
+            if let Some(room) = self.capacity() {
                 room.await;
             }
-            self.relieve().await;
+            self.wait_for_drain().await;
         };
         wait.boxed()
     }
 
     /// Whether a destination signalled backpressure at the last flush. A high-volume producer should then
-    /// wait in [`Self::relieve`].
+    /// wait in [`Self::wait_for_drain`].
     #[must_use]
     pub fn pressure(&self) -> bool {
-        self.stage.is_pressed()
+        self.stage.is_congested()
     }
 
     /// Whether that destination is near its limit. If so, it is not waited for, and the caller must stop
     /// sending to it.
-    pub(crate) fn take_hard_pressed(&mut self) -> bool {
-        self.stage.take_hard_pressed()
+    pub(crate) fn take_near_limit(&mut self) -> bool {
+        self.stage.take_near_limit()
     }
 
     /// Waits, for a bounded time, until the congested destination has drained.
-    pub async fn relieve(&mut self) {
-        self.stage.relieve().await;
+    pub async fn wait_for_drain(&mut self) {
+        self.stage.wait_for_drain().await;
     }
 
-    /// Like [`Self::relieve`], for a producer that can wait indefinitely and rechecks the pressure.
+    /// Like [`Self::wait_for_drain`], for a producer that can wait indefinitely and rechecks the pressure.
     pub async fn wait(&mut self) {
         self.stage.wait().await;
     }

@@ -8,14 +8,14 @@ use parking_lot::RwLock;
 
 /// The latest interest changes in all accounts.
 #[derive(Default)]
-pub(crate) struct Changes {
+pub(crate) struct InterestLog {
     /// The total number of changes.
     count: AtomicU64,
     /// The filters of the latest ones, the newest last.
     latest: RwLock<VecDeque<Vec<u8>>>,
 }
 
-impl Changes {
+impl InterestLog {
     /// The total number of changes. Cached routes are valid while it is unchanged.
     #[inline]
     pub(crate) fn count(&self) -> u64 {
@@ -46,7 +46,7 @@ impl Changes {
     }
 
     /// Invalidates all cached routes.
-    pub(crate) fn add_everything(&self) {
+    pub(crate) fn invalidate_all(&self) {
         let mut latest = self.latest.write();
         latest.clear();
         self.count.fetch_add(1, Ordering::AcqRel);
@@ -54,7 +54,7 @@ impl Changes {
 
     /// Returns the current count if there were at most `worth` changes since count `known`, all are still in
     /// the log, and `is_harmless` accepts each.
-    pub(crate) fn pass(
+    pub(crate) fn skip_unrelated(
         &self,
         known: u64,
         worth: usize,
@@ -77,9 +77,9 @@ mod tests {
 
     #[test]
     fn a_reader_that_missed_more_than_the_log_holds_is_invalidated() {
-        let changes = Changes::default();
+        let changes = InterestLog::default();
         let known = changes.count();
-        let since = |known| changes.pass(known, usize::MAX, |filter| filter != b"a.1");
+        let since = |known| changes.skip_unrelated(known, usize::MAX, |filter| filter != b"a.1");
 
         changes.add((2..=LATEST + 1).map(|_| &b"a.2"[..]));
         assert_eq!(since(known), Some(LATEST as u64));
@@ -89,7 +89,7 @@ mod tests {
         let known = changes.count();
         changes.add([&b"a.1"[..]]);
         assert_eq!((since(known), since(known + 1)), (None, Some(known + 1)));
-        changes.add_everything();
+        changes.invalidate_all();
         changes.add([&b"b"[..]]);
         assert_eq!((since(known + 1), since(known + 2)), (None, Some(known + 3)));
     }

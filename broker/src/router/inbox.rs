@@ -70,7 +70,7 @@ impl Inbox {
 
     /// Returns when a message may have arrived. Cancel safe.
     pub async fn arrival(&self) {
-        self.outbound.handed_over().await;
+        self.outbound.data_available().await;
     }
 
     /// Whether the pending limit was exceeded. Later messages are lost.
@@ -85,7 +85,7 @@ impl Iterator for Inbox {
 
     fn next(&mut self) -> Option<Received> {
         if self.ready.is_empty() {
-            for buffer in self.outbound.taken() {
+            for buffer in self.outbound.take_queued() {
                 split(&Bytes::from(buffer), &mut self.ready);
             }
         }

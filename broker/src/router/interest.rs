@@ -16,17 +16,17 @@ use crate::session::outbound::Pressure;
 
 /// Counts local subscriptions and announces them on links.
 #[derive(Default)]
-pub(crate) struct InterestBook {
-    book: Mutex<Book>,
+pub(crate) struct LocalInterest {
+    book: Mutex<LocalInterestState>,
 }
 
 #[derive(Default)]
-struct Book {
+struct LocalInterestState {
     counts: HashMap<AccountName, HashMap<Box<[u8]>, u32, RandomState>, RandomState>,
     links: Vec<Arc<Link>>,
 }
 
-impl InterestBook {
+impl LocalInterest {
     /// Returns a notified link that is near its limit, if any. The subscriber must wait for it.
     pub(crate) fn added(&self, account: &AccountName, filter: &[u8], queue: &[u8]) -> Option<Arc<Link>> {
         let mut book = self.book.lock();
@@ -35,7 +35,7 @@ impl InterestBook {
         *count += 1;
         // Peers need the count only to balance a queue group's messages.
         let count = *count;
-        if count == 1 || !queue.is_empty() { book.tell(account, filter, queue, count) } else { None }
+        if count == 1 || !queue.is_empty() { book.announce(account, filter, queue, count) } else { None }
     }
 
     pub(crate) fn removed(&self, account: &AccountName, filter: &[u8], queue: &[u8]) {
@@ -49,12 +49,12 @@ impl InterestBook {
             counts.remove(&key);
         }
         if count == 0 || !queue.is_empty() {
-            book.tell(account, filter, queue, count);
+            book.announce(account, filter, queue, count);
         }
     }
 
     /// Connects a link unless it is connected: it receives a full sync, then changes. The link's lock, a leaf
-    /// lock, is taken under the book's, here and in `tell`, so that no change is missed.
+    /// lock, is taken under the book's, here and in `announce`, so that no change is missed.
     pub(crate) fn attach(&self, link: &Arc<Link>, connection: u64) -> bool {
         let mut book = self.book.lock();
         if link.is_connected() {
@@ -83,9 +83,9 @@ impl InterestBook {
     }
 }
 
-impl Book {
+impl LocalInterestState {
     /// Returns a link that is near its limit, if there is one.
-    fn tell(&self, account: &AccountName, filter: &[u8], queue: &[u8], count: u32) -> Option<Arc<Link>> {
+    fn announce(&self, account: &AccountName, filter: &[u8], queue: &[u8], count: u32) -> Option<Arc<Link>> {
         if self.links.is_empty() {
             return None;
         }
@@ -101,15 +101,15 @@ impl Book {
     }
 }
 
-type Known = HashMap<Box<[u8]>, Arc<RemoteInterest>, RandomState>;
+type InterestByKey = HashMap<Box<[u8]>, Arc<RemoteInterest>, RandomState>;
 
 /// The interest that one peer has announced.
 #[derive(Default)]
-pub(crate) struct RemoteBook {
-    known: HashMap<AccountName, Known, RandomState>,
+pub(crate) struct PeerInterest {
+    known: HashMap<AccountName, InterestByKey, RandomState>,
 }
 
-impl RemoteBook {
+impl PeerInterest {
     /// Sets the peer's subscriber count; 0 removes the interest.
     pub(crate) fn set(
         &mut self,
@@ -181,7 +181,7 @@ fn parts(key: &[u8]) -> (&[u8], &[u8]) {
     (&key[..blank], key.get(blank + 1..).unwrap_or_default())
 }
 
-/// Entries removed per step of [`RemoteBook::clear_some`]: about a millisecond's work.
+/// Entries removed per step of [`PeerInterest::clear_some`]: about a millisecond's work.
 const CLEARED_MAX: usize = 1024;
 
 #[cfg(test)]
@@ -194,7 +194,7 @@ mod tests {
     fn the_interest_of_a_lost_peer_is_removed_in_steps() {
         let (router, account) = (Router::new(), AccountName::global());
         let (table, link) = (router.account(&account), Link::new(NodeId(2)));
-        let mut wants = RemoteBook::default();
+        let mut wants = PeerInterest::default();
         for client in 0..=CLEARED_MAX {
             wants.set(&router, &table, &link, format!("_INBOX.{client}.*").as_bytes(), b"", 1);
         }

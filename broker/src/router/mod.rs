@@ -42,8 +42,8 @@ pub use sink::{Arrival, ClientInfo, Inbound, InboundItem, Resolved, Services, Si
 pub use table::{AccountTable, Subscription};
 pub use watchers::InterestWatcher;
 
-use changes::Changes;
-use interest::InterestBook;
+use changes::InterestLog;
+use interest::LocalInterest;
 use peers::Link;
 use table::{Interest, RemoteInterest, unsubscribe_all};
 use watchers::Watchers;
@@ -51,9 +51,9 @@ use watchers::Watchers;
 /// The node's routing table.
 pub struct Router {
     accounts: RwLock<HashMap<AccountName, Arc<AccountTable>, RandomState>>,
-    changes: Changes,
+    changes: InterestLog,
     services: OnceLock<Arc<dyn Services>>,
-    book: InterestBook,
+    local_interest: LocalInterest,
     watchers: Watchers,
 }
 
@@ -76,9 +76,9 @@ impl Router {
     pub fn new() -> Arc<Self> {
         Arc::new(Self {
             accounts: RwLock::new(HashMap::default()),
-            changes: Changes::default(),
+            changes: InterestLog::default(),
             services: OnceLock::new(),
-            book: InterestBook::default(),
+            local_interest: LocalInterest::default(),
             watchers: Watchers::default(),
         })
     }
@@ -86,7 +86,7 @@ impl Router {
     /// Attaches the JetStream services. Call it once, before accepting clients.
     pub fn attach_services(&self, services: Arc<dyn Services>) {
         assert!(self.services.set(services).is_ok(), "services are attached once");
-        self.moved();
+        self.invalidate_routes();
     }
 
     /// Stage many messages, then flush once. Used by consumers (deliveries), acks, API replies, advisories.
@@ -161,28 +161,28 @@ impl Router {
         (self.changes.count(), services)
     }
 
-    pub(crate) fn changes(&self) -> &Changes {
+    pub(crate) fn changes(&self) -> &InterestLog {
         &self.changes
     }
 
-    pub(crate) fn book(&self) -> &InterestBook {
-        &self.book
+    pub(crate) fn local_interest(&self) -> &LocalInterest {
+        &self.local_interest
     }
 
     /// Returns a congested link, if any, to wait for before subscribing further.
     pub(crate) fn subscribe(&self, subscription: &Arc<Subscription>) -> Option<Arc<Link>> {
         subscription.table.insert(Interest::Local(Arc::clone(subscription)));
         self.changes.add([&*subscription.filter]);
-        self.watchers.moved(&subscription.table.name, &subscription.filter);
-        self.book.added(&subscription.table.name, &subscription.filter, &subscription.queue)
+        self.watchers.notify(&subscription.table.name, &subscription.filter);
+        self.local_interest.added(&subscription.table.name, &subscription.filter, &subscription.queue)
     }
 
     pub(crate) fn unsubscribe(&self, subscription: &Arc<Subscription>) {
         subscription.close();
         if subscription.table.remove_local(subscription) {
             self.changes.add([&*subscription.filter]);
-            self.watchers.moved(&subscription.table.name, &subscription.filter);
-            self.book.removed(&subscription.table.name, &subscription.filter, &subscription.queue);
+            self.watchers.notify(&subscription.table.name, &subscription.filter);
+            self.local_interest.removed(&subscription.table.name, &subscription.filter, &subscription.queue);
         }
     }
 
@@ -205,23 +205,23 @@ impl Router {
     pub(crate) fn add_remote(&self, table: &AccountTable, remote: &Arc<RemoteInterest>) {
         table.insert(Interest::Remote(Arc::clone(remote)));
         self.changes.add([&*remote.filter]);
-        self.watchers.moved(&table.name, &remote.filter);
+        self.watchers.notify(&table.name, &remote.filter);
     }
 
     pub(crate) fn remove_remote(&self, table: &AccountTable, remote: &Arc<RemoteInterest>) {
         table.remove_remote(remote);
         self.changes.add([&*remote.filter]);
-        self.watchers.moved(&table.name, &remote.filter);
+        self.watchers.notify(&table.name, &remote.filter);
     }
 
     /// A link to a peer came up or broke.
-    pub(crate) fn link_moved(&self) {
-        self.moved();
-        self.watchers.all_moved();
+    pub(crate) fn on_link_change(&self) {
+        self.invalidate_routes();
+        self.watchers.notify_all();
     }
 
     /// Invalidates all route caches.
-    pub(crate) fn moved(&self) {
-        self.changes.add_everything();
+    pub(crate) fn invalidate_routes(&self) {
+        self.changes.invalidate_all();
     }
 }

@@ -13,8 +13,8 @@ use levee_protocol::subject::{has_wildcard, matches};
 use crate::router::Router;
 use crate::router::stage::{Stage, Staged};
 use crate::router::table::{AccountTable, Interest, Subscription};
-use crate::runtime::chance::Chance;
-use crate::session::guard::{Guard, Verdict};
+use crate::runtime::chance::Rng;
+use crate::session::guard::{PermissionChecker, Verdict};
 
 /// All destinations of one subject.
 #[derive(Default)]
@@ -39,17 +39,17 @@ pub(crate) struct Target {
     /// `HMSG <subject> <sid> `; a message without headers skips the first byte. Empty in uncached routes.
     pub(crate) prefix: Box<[u8]>,
     /// Set for the few subscribers whose permissions need a check on each delivery.
-    pub(crate) guard: Option<Arc<Guard>>,
+    pub(crate) guard: Option<Arc<PermissionChecker>>,
 }
 
 impl Target {
     /// Whether permissions deny a message that is routed by a subject other than its own. Its own subject was
     /// checked when the route was built.
     #[inline]
-    pub(crate) fn is_kept_away(&self, staged: &Staged<'_>) -> bool {
+    pub(crate) fn is_denied(&self, staged: &Staged<'_>) -> bool {
         self.guard.as_ref().is_some_and(|guard| {
             let subject = staged.message.subject;
-            subject != staged.to && guard.keeps_away(subject, &self.subscription.queue)
+            subject != staged.to && guard.denies_delivery(subject, &self.subscription.queue)
         })
     }
 }
@@ -74,7 +74,7 @@ pub(crate) struct LinkTarget {
 
 /// The publisher's options that affect a route.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
-pub(crate) struct Viewpoint {
+pub(crate) struct RouteScope {
     /// The publisher's own connection, if it does not want its messages back.
     pub(crate) without: Option<u64>,
     /// The message came from a peer: it has made its one hop, and the peer has resolved its sinks.
@@ -103,8 +103,8 @@ impl Route {
         router: &Router,
         table: &AccountTable,
         subject: &[u8],
-        view: Viewpoint,
-        keep: Keep,
+        view: RouteScope,
+        keep: Cacheable,
         stage: &mut Stage,
     ) -> usize {
         self.clear();
@@ -117,20 +117,20 @@ impl Route {
                 if view.without == Some(cid) || !subscription.is_open() {
                     return;
                 }
-                let is_rejudged = subscription.owner.is_rejudged.load(Ordering::Relaxed);
+                let is_rejudged = subscription.owner.permissions_changed.load(Ordering::Relaxed);
                 let rejudged = if is_rejudged { subscription.owner.guard() } else { None };
                 let guard = if is_rejudged { rejudged.as_ref() } else { subscription.guard.as_ref() };
-                if guard.is_some_and(|guard| guard.keeps_away(subject, &subscription.queue)) {
+                if guard.is_some_and(|guard| guard.denies_delivery(subject, &subscription.queue)) {
                     return;
                 }
                 let target = Target {
-                    guard: guard.filter(|guard| guard.is_watchful()).cloned(),
+                    guard: guard.filter(|guard| guard.checks_each_delivery()).cloned(),
                     slot: stage.slot(&subscription.owner),
                     headers: subscription.owner.headers.load(Ordering::Relaxed),
                     uncounted: 0,
                     prefix: match keep {
-                        Keep::Yes => [b"HMSG ", subject, b" ", &subscription.sid, b" "].concat().into(),
-                        Keep::No => Box::default(),
+                        Cacheable::Yes => [b"HMSG ", subject, b" ", &subscription.sid, b" "].concat().into(),
+                        Cacheable::No => Box::default(),
                     },
                     subscription: Arc::clone(subscription),
                 };
@@ -169,7 +169,7 @@ impl Route {
     }
 
     /// Keeps one random member of each queue group.
-    fn choose(&mut self, chance: &mut Chance) {
+    fn choose(&mut self, chance: &mut Rng) {
         for group in &mut self.queues {
             if group.members.is_empty() {
                 let chosen = chance.below(group.remote.len());
@@ -211,7 +211,7 @@ pub(crate) fn settle(route: &mut Route) {
 }
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(crate) enum Keep {
+pub(crate) enum Cacheable {
     Yes,
     No,
 }
@@ -225,15 +225,15 @@ pub(crate) struct RouteCache {
     last_subject: Vec<u8>,
     last: u32,
     /// Hashes of subjects seen once. A route is cached only on its second use.
-    met: Box<[[u32; MET_WAYS]]>,
+    seen: Box<[[u32; SEEN_WAYS]]>,
     generations: Option<(u64, u64)>,
     is_full: bool,
     /// The number of subscriptions on cached routes.
-    kept: usize,
+    cached_subscriptions: usize,
     /// See [`Self::take_looked_up`].
     looked_up: usize,
     /// The publisher's permissions; `None` if unrestricted.
-    guard: Option<Arc<Guard>>,
+    guard: Option<Arc<PermissionChecker>>,
 }
 
 impl RouteCache {
@@ -245,28 +245,29 @@ impl RouteCache {
             routes: vec![Route::default()],
             last_subject: Vec::new(),
             last: 0,
-            met: Box::default(),
+            seen: Box::default(),
             generations: None,
             is_full: false,
-            kept: 0,
+            cached_subscriptions: 0,
             looked_up: 0,
             guard: None,
         }
     }
 
-    /// Sets the publisher's permissions. Cached routes hold the old verdicts: call [`Self::forget`].
-    pub(crate) fn judge_by(&mut self, guard: Option<Arc<Guard>>) {
+    /// Sets the publisher's permissions. Cached routes hold the old verdicts: call [`Self::clear`].
+    pub(crate) fn set_permissions(&mut self, guard: Option<Arc<PermissionChecker>>) {
         self.guard = guard;
     }
 
     /// Clears the cache if it may be stale, and returns whether it did. Staged messages keep their
     /// destinations.
     pub(crate) fn refresh(&mut self, router: &Router, stage: &mut Stage) -> bool {
-        let is_outdated = stage.is_crowded(self.kept) || self.is_outdated(router, self.kept);
+        let is_outdated = stage.has_excess_slots(self.cached_subscriptions)
+            || self.is_outdated(router, self.cached_subscriptions);
         if is_outdated {
             let generations = router.generations();
             stage.take_uncounted(|at| settle(self.route(at)));
-            self.forget(stage);
+            self.clear(stage);
             self.generations = Some(generations);
         }
         is_outdated
@@ -282,7 +283,7 @@ impl RouteCache {
             return true;
         };
         let mut compared = 0;
-        let passed = router.changes().pass(known, PASSED_AT_LEAST + kept, |filter| {
+        let passed = router.changes().skip_unrelated(known, REBUILD_BASE_COST + kept, |filter| {
             if !has_wildcard(filter) {
                 return !self.index.contains_key(filter);
             }
@@ -299,16 +300,16 @@ impl RouteCache {
     }
 
     /// Clears the cache, for a publisher whose account or options changed.
-    pub(crate) fn forget(&mut self, stage: &mut Stage) {
+    pub(crate) fn clear(&mut self, stage: &mut Stage) {
         self.index.clear();
         self.routes.truncate(1);
         self.routes[0].clear();
         self.last_subject.clear();
         self.last = 0;
         self.is_full = false;
-        self.kept = 0;
+        self.cached_subscriptions = 0;
         if !stage.holds_any() {
-            stage.forget_slots();
+            stage.clear_slots();
         }
         self.generations = None;
     }
@@ -317,12 +318,14 @@ impl RouteCache {
     /// subscribers.
     pub(crate) fn is_large(&self, stage: &Stage) -> bool {
         let unkept = self.routes[0].plain.capacity();
-        [self.routes.capacity(), self.kept, unkept, stage.capacity()].into_iter().any(|held| held > LARGE)
+        [self.routes.capacity(), self.cached_subscriptions, unkept, stage.capacity()]
+            .into_iter()
+            .any(|held| held > LARGE)
     }
 
     /// Clears the cache and frees its memory. [`Stage::drop_buffers`] frees that of the stage.
     pub(crate) fn release(&mut self, stage: &mut Stage) {
-        self.forget(stage);
+        self.clear(stage);
         self.routes = vec![Route::default()];
         self.index.shrink_to_fit();
     }
@@ -334,7 +337,7 @@ impl RouteCache {
         router: &Router,
         table: &AccountTable,
         subject: &[u8],
-        view: Viewpoint,
+        view: RouteScope,
         stage: &mut Stage,
     ) -> u32 {
         if self.last != 0 && *self.last_subject == *subject {
@@ -356,12 +359,12 @@ impl RouteCache {
         router: &Router,
         table: &AccountTable,
         subject: &[u8],
-        view: Viewpoint,
+        view: RouteScope,
         stage: &mut Stage,
     ) -> u32 {
         self.routes[0].verdict = Verdict::Allowed;
-        self.looked_up += self.routes[0].fill(router, table, subject, view, Keep::No, stage);
-        self.routes[0].choose(&mut Chance::new());
+        self.looked_up += self.routes[0].fill(router, table, subject, view, Cacheable::No, stage);
+        self.routes[0].choose(&mut Rng::new());
         0
     }
 
@@ -370,19 +373,20 @@ impl RouteCache {
         router: &Router,
         table: &AccountTable,
         subject: &[u8],
-        view: Viewpoint,
+        view: RouteScope,
         stage: &mut Stage,
     ) -> u32 {
-        self.is_full |= self.routes.len() > ROUTES_MAX || self.kept > KEPT_MAX;
-        let verdict = self.guard.as_ref().map_or(Verdict::Allowed, |guard| guard.judge(subject));
-        if self.is_full || !self.met_before(subject) {
+        self.is_full |=
+            self.routes.len() > ROUTES_MAX || self.cached_subscriptions > CACHED_SUBSCRIPTIONS_MAX;
+        let verdict = self.guard.as_ref().map_or(Verdict::Allowed, |guard| guard.authorize_publish(subject));
+        if self.is_full || !self.seen_before(subject) {
             self.routes[0].verdict = verdict;
-            self.looked_up += self.routes[0].fill(router, table, subject, view, Keep::No, stage);
+            self.looked_up += self.routes[0].fill(router, table, subject, view, Cacheable::No, stage);
             return 0;
         }
         let mut route = Route { verdict, ..Route::default() };
-        self.looked_up += route.fill(router, table, subject, view, Keep::Yes, stage);
-        self.kept += route.len();
+        self.looked_up += route.fill(router, table, subject, view, Cacheable::Yes, stage);
+        self.cached_subscriptions += route.len();
         let at = self.routes.len() as u32;
         self.routes.push(route);
         self.index.insert(subject.into(), at);
@@ -401,13 +405,13 @@ impl RouteCache {
         self.looked_up += count;
     }
 
-    fn met_before(&mut self, subject: &[u8]) -> bool {
-        if self.met.is_empty() {
-            self.met = vec![[0; MET_WAYS]; MET].into();
+    fn seen_before(&mut self, subject: &[u8]) -> bool {
+        if self.seen.is_empty() {
+            self.seen = vec![[0; SEEN_WAYS]; SEEN_BUCKETS].into();
         }
         let hash = self.hasher.hash_one(subject);
         let mark = (hash >> 32) as u32 | 1;
-        let marks = &mut self.met[hash as usize % MET];
+        let marks = &mut self.seen[hash as usize % SEEN_BUCKETS];
         if marks.contains(&mark) {
             return true;
         }
@@ -436,11 +440,12 @@ impl RoutesByAccount {
     /// Clears the caches if any may be stale. They share one stage, so they must drop its destinations
     /// together.
     pub(crate) fn refresh(&mut self, router: &Router, stage: &mut Stage) {
-        let kept = self.0.iter().map(|account| account.routes.kept).sum();
-        if stage.is_crowded(kept) || self.0.iter_mut().any(|account| account.routes.is_outdated(router, kept))
+        let kept = self.0.iter().map(|account| account.routes.cached_subscriptions).sum();
+        if stage.has_excess_slots(kept)
+            || self.0.iter_mut().any(|account| account.routes.is_outdated(router, kept))
         {
             for account in &mut self.0 {
-                account.routes.forget(stage);
+                account.routes.clear(stage);
             }
             for account in &mut self.0 {
                 account.routes.start(router);
@@ -469,17 +474,17 @@ impl RoutesByAccount {
 /// Subjects cached per publisher. Further ones are looked up for each message until the next flush.
 const ROUTES_MAX: usize = 4096;
 /// Subscriptions cached per publisher, at about a hundred bytes each.
-const KEPT_MAX: usize = 1 << 17;
+const CACHED_SUBSCRIPTIONS_MAX: usize = 1 << 17;
 /// Rebuilding the cache costs as much as checking this many changes, plus one per subscription.
-const PASSED_AT_LEAST: usize = 16;
+const REBUILD_BASE_COST: usize = 16;
 /// The limit on subjects matched against changed filters. Beyond it, rebuilding the cache is as cheap.
 const COMPARED_MAX: usize = 1024;
 /// Subjects or subscriptions that take some ten kilobytes.
 const LARGE: usize = 64;
-const MET: usize = 32;
+const SEEN_BUCKETS: usize = 32;
 /// Ways per hash bucket. With one, a third of a hundred subjects published in rotation would keep evicting
 /// each other before their second use.
-const MET_WAYS: usize = 8;
+const SEEN_WAYS: usize = 8;
 
 #[cfg(test)]
 mod tests {
@@ -500,14 +505,14 @@ mod tests {
         for _ in 0..2 {
             for number in 0..100 {
                 let subject = format!("a.{number}");
-                cache.find(&router, &table, subject.as_bytes(), Viewpoint::default(), &mut stage);
+                cache.find(&router, &table, subject.as_bytes(), RouteScope::default(), &mut stage);
             }
         }
 
         // Bucket collisions are random.
         assert!(cache.index.len() > 80, "{} of 100", cache.index.len());
         let kept = cache.index.len();
-        cache.find(&router, &table, b"never again", Viewpoint::default(), &mut stage);
+        cache.find(&router, &table, b"never again", RouteScope::default(), &mut stage);
         assert_eq!(cache.index.len(), kept);
     }
 
@@ -534,7 +539,7 @@ mod tests {
         let session = session();
         let router = Router::new();
         let table = router.account(&AccountName::global());
-        const MEMBERS: usize = KEPT_MAX / 8;
+        const MEMBERS: usize = CACHED_SUBSCRIPTIONS_MAX / 8;
         for sid in 0..MEMBERS {
             let sid = sid.to_string();
             let member = Subscription::new(&table, b"a.>", b"", sid.as_bytes(), Arc::clone(&session), None);
@@ -547,14 +552,18 @@ mod tests {
         for number in 0..20 {
             let subject = format!("a.{number}");
             for _ in 0..2 {
-                cache.find(&router, &table, subject.as_bytes(), Viewpoint::default(), &mut stage);
+                cache.find(&router, &table, subject.as_bytes(), RouteScope::default(), &mut stage);
             }
         }
 
-        assert_eq!(cache.kept, KEPT_MAX + MEMBERS, "the last one that fitted may exceed the limit");
+        assert_eq!(
+            cache.cached_subscriptions,
+            CACHED_SUBSCRIPTIONS_MAX + MEMBERS,
+            "the last one that fitted may exceed the limit"
+        );
         assert_eq!(cache.take_looked_up(), 40 * MEMBERS);
         cache.refresh(&router, &mut stage);
-        assert_eq!((cache.kept, cache.take_looked_up(), cache.routes.len()), (0, 0, 1));
+        assert_eq!((cache.cached_subscriptions, cache.take_looked_up(), cache.routes.len()), (0, 0, 1));
     }
 
     #[test]
@@ -565,7 +574,7 @@ mod tests {
         let mut subscribed = |cache: &mut RouteCache, filter: &str| {
             for subject in ["a.1", "a.1", "b", "b"] {
                 cache.refresh(&router, &mut stage);
-                cache.find(&router, &table, subject.as_bytes(), Viewpoint::default(), &mut stage);
+                cache.find(&router, &table, subject.as_bytes(), RouteScope::default(), &mut stage);
             }
             assert_eq!(cache.index.len(), 2);
             let subscription =
@@ -585,7 +594,7 @@ mod tests {
         }
 
         subscribed(&mut cache, "c");
-        router.moved();
+        router.invalidate_routes();
         cache.refresh(&router, &mut stage);
         assert_eq!(cache.index.len(), 0);
     }
@@ -598,7 +607,7 @@ mod tests {
             router.subscribe(&Subscription::new(&table, b"a", b"", sid, Arc::clone(&session), None));
         }
         let (mut stage, mut cache) = (Stage::new(None), RouteCache::new());
-        let without_echo = Viewpoint { without: Some(session.cid), ..Viewpoint::default() };
+        let without_echo = RouteScope { without: Some(session.cid), ..RouteScope::default() };
 
         let at = cache.find(&router, &table, b"a", without_echo, &mut stage);
 

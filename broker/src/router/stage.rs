@@ -17,9 +17,9 @@ use crate::router::route::{Route, Target, settle};
 use crate::router::sink::{API_SINK, ClientInfo, Inbound, InboundItem, Sink};
 use crate::router::table::{Admission, Subscription};
 use crate::router::{MessageRef, Router};
-use crate::runtime::chance::Chance;
-use crate::session::handovers::Held;
-use crate::session::outbound::{Delivery, Pressure, Tally};
+use crate::runtime::chance::Rng;
+use crate::session::handovers::FlushToken;
+use crate::session::outbound::{Delivery, Pressure, TrafficCount};
 use crate::session::{CloseReason, SessionHandle};
 
 /// One publisher's staged messages.
@@ -35,22 +35,22 @@ pub(crate) struct Stage {
     uncounted: Vec<u32>,
     ended: Vec<Arc<Subscription>>,
     /// Destinations at which a pending queue group message is registered.
-    told: Vec<u32>,
+    registered: Vec<u32>,
     /// A bitmask over the groups that a peer named: those in which a member took the last message.
     served: u64,
-    pressed: Option<Pressed>,
+    congested: Option<Congested>,
     pool: Pool,
     staged: usize,
     has_own: bool,
-    chance: Chance,
+    rng: Rng,
 }
 
 struct Slot {
     to: Arc<SessionHandle>,
     bytes: Vec<u8>,
-    tally: Tally,
+    tally: TrafficCount,
     is_dirty: bool,
-    held: Option<Held>,
+    held: Option<FlushToken>,
 }
 
 impl Slot {
@@ -74,7 +74,7 @@ impl Slot {
 struct LinkSlot {
     to: Arc<Link>,
     bytes: Vec<u8>,
-    tally: Tally,
+    tally: TrafficCount,
 }
 
 struct SinkSlot {
@@ -82,7 +82,7 @@ struct SinkSlot {
     items: Vec<InboundItem>,
 }
 
-enum Pressed {
+enum Congested {
     Session(Arc<SessionHandle>),
     Link(Arc<Link>),
 }
@@ -100,9 +100,9 @@ pub(crate) struct Staged<'a> {
 
 /// Selects among the matching subscribers.
 #[derive(Clone, Copy)]
-pub(crate) enum Wanted<'a> {
+pub(crate) enum Recipients<'a> {
     /// All plain subscriptions and one member of each group.
-    Everybody,
+    All,
     /// Those that the sending node chose.
     Named { plain: bool, queues: &'a [&'a [u8]] },
 }
@@ -121,13 +121,13 @@ impl Stage {
             dirty_sinks: false,
             uncounted: Vec::new(),
             ended: Vec::new(),
-            told: Vec::new(),
+            registered: Vec::new(),
             served: 0,
-            pressed: None,
+            congested: None,
             pool: Pool::default(),
             staged: 0,
             has_own: own.is_some(),
-            chance: Chance::new(),
+            rng: Rng::new(),
         };
         if let Some(own) = own {
             stage.slot(own);
@@ -135,13 +135,13 @@ impl Stage {
         stage
     }
 
-    /// Where messages to this session are staged. Valid until [`Self::forget_slots`].
+    /// Where messages to this session are staged. Valid until [`Self::clear_slots`].
     pub(crate) fn slot(&mut self, to: &Arc<SessionHandle>) -> u32 {
         *self.slot_of.entry(to.cid).or_insert_with(|| {
             self.slots.push(Slot {
                 to: Arc::clone(to),
                 bytes: Vec::new(),
-                tally: Tally::default(),
+                tally: TrafficCount::default(),
                 is_dirty: false,
                 held: None,
             });
@@ -151,7 +151,11 @@ impl Stage {
 
     pub(crate) fn link_slot(&mut self, to: &Arc<Link>) -> u32 {
         *self.link_of.entry(to.node()).or_insert_with(|| {
-            self.links.push(LinkSlot { to: Arc::clone(to), bytes: Vec::new(), tally: Tally::default() });
+            self.links.push(LinkSlot {
+                to: Arc::clone(to),
+                bytes: Vec::new(),
+                tally: TrafficCount::default(),
+            });
             self.links.len() as u32 - 1
         })
     }
@@ -167,11 +171,14 @@ impl Stage {
 
     /// Whether anything awaits a flush. Routes may then be evicted, but not their destinations.
     pub(crate) fn holds_any(&self) -> bool {
-        !self.dirty.is_empty() || !self.told.is_empty() || !self.dirty_links.is_empty() || self.dirty_sinks
+        !self.dirty.is_empty()
+            || !self.registered.is_empty()
+            || !self.dirty_links.is_empty()
+            || self.dirty_sinks
     }
 
     /// Drops all destinations except the publisher itself, after their routes were evicted.
-    pub(crate) fn forget_slots(&mut self) {
+    pub(crate) fn clear_slots(&mut self) {
         debug_assert!(self.dirty.is_empty() && self.dirty_links.is_empty() && !self.dirty_sinks);
         let kept = usize::from(self.has_own);
         if self.slots.len() > kept {
@@ -199,8 +206,8 @@ impl Stage {
     }
 
     /// Whether it has many destinations beyond those of the publisher's `remembered` cached subscriptions.
-    pub(crate) fn is_crowded(&self, remembered: usize) -> bool {
-        self.slots.len() > remembered + STRAYS_MAX || self.sinks.len() > SINKS_MAX
+    pub(crate) fn has_excess_slots(&self, remembered: usize) -> bool {
+        self.slots.len() > remembered + UNCACHED_SLOTS_MAX || self.sinks.len() > SINKS_MAX
     }
 
     /// Bytes that wait for the next flush.
@@ -240,12 +247,12 @@ impl Stage {
         at: u32,
         route: &mut Route,
         staged: &Staged<'_>,
-        wanted: Wanted<'_>,
+        wanted: Recipients<'_>,
     ) -> usize {
         let mut copies = 0;
-        if !matches!(wanted, Wanted::Named { plain: false, .. }) {
+        if !matches!(wanted, Recipients::Named { plain: false, .. }) {
             for target in &mut route.plain {
-                if target.is_kept_away(staged) {
+                if target.is_denied(staged) {
                     continue;
                 }
                 let Some(uncounted) = admit(&target.subscription, &mut self.ended) else { continue };
@@ -264,38 +271,40 @@ impl Stage {
         if route.queues.is_empty() && route.links.is_empty() {
             return copies;
         }
-        copies + self.deliver_apart(account, route, staged, wanted)
+        copies + self.deliver_to_groups_and_peers(account, route, staged, wanted)
     }
 
     /// Queue groups and peers.
-    fn deliver_apart(
+    fn deliver_to_groups_and_peers(
         &mut self,
         account: &AccountName,
         route: &mut Route,
         staged: &Staged<'_>,
-        wanted: Wanted<'_>,
+        wanted: Recipients<'_>,
     ) -> usize {
         let mut copies = 0;
         let mut picks: Vec<(u32, &[u8])> = Vec::new();
         for group in &mut route.queues {
             let named = match wanted {
-                Wanted::Everybody => None,
-                Wanted::Named { queues, .. } => match queues.iter().position(|name| **name == *group.name) {
-                    None => continue,
-                    named => named,
-                },
+                Recipients::All => None,
+                Recipients::Named { queues, .. } => {
+                    match queues.iter().position(|name| **name == *group.name) {
+                        None => continue,
+                        named => named,
+                    }
+                }
             };
             let count = group.members.len();
-            let first = if count > 1 { self.chance.below(count) } else { 0 };
+            let first = if count > 1 { self.rng.below(count) } else { 0 };
             let taken = (0..count).map(|step| (first + step) % count).find(|&at| {
                 let member = &group.members[at];
                 // A member that cannot take it is passed over for the next.
-                if member.is_kept_away(staged)
+                if member.is_denied(staged)
                     || self.slots[member.slot as usize].to.outbound.pressure() == Pressure::Gone
                 {
                     return false;
                 }
-                tell(&mut self.slots, &mut self.told, member.slot, self.has_own);
+                register_pending_flush(&mut self.slots, &mut self.registered, member.slot, self.has_own);
                 let Some(uncounted) = admit(&member.subscription, &mut self.ended) else { return false };
                 if uncounted > 0 {
                     member.subscription.count(uncounted);
@@ -311,7 +320,7 @@ impl Stage {
                 let weights = group.remote.iter().map(|peer| peer.weight as usize);
                 let total: usize = weights.sum();
                 if total > 0 {
-                    let mut drawn = self.chance.below(total);
+                    let mut drawn = self.rng.below(total);
                     for peer in &group.remote {
                         if drawn < peer.weight as usize {
                             picks.push((peer.slot, &group.name));
@@ -348,7 +357,7 @@ impl Stage {
         (plain, queues): (bool, &'a [&'a [u8]]),
     ) -> (usize, impl Iterator<Item = &'a [u8]> + use<'a>) {
         self.served = 0;
-        let copies = self.deliver(account, at, route, staged, Wanted::Named { plain, queues });
+        let copies = self.deliver(account, at, route, staged, Recipients::Named { plain, queues });
         let served = self.served;
         let untaken = queues
             .iter()
@@ -359,7 +368,7 @@ impl Stage {
     }
 
     /// Stages a message for one member of a group on another node, which is not to pass it on again.
-    pub(crate) fn pass_on(
+    pub(crate) fn reroute(
         &mut self,
         link: &Arc<Link>,
         account: &AccountName,
@@ -434,7 +443,7 @@ impl Stage {
             let slot = &mut self.links[at as usize];
             let pressure = slot.to.push_messages(&mut slot.bytes, std::mem::take(&mut slot.tally));
             self.pool.give_back(std::mem::take(&mut slot.bytes));
-            note(&mut self.pressed, pressure, || Pressed::Link(Arc::clone(&slot.to)));
+            track_congestion(&mut self.congested, pressure, || Congested::Link(Arc::clone(&slot.to)));
         }
         let mut direct = DIRECT_MAX;
         let mut own_waits = false;
@@ -450,10 +459,10 @@ impl Stage {
         if own_waits {
             self.dirty.push(0);
         }
-        for at in self.told.drain(..) {
+        for at in self.registered.drain(..) {
             let slot = &mut self.slots[at as usize];
             if let Some(held) = slot.held.take() {
-                slot.to.handovers.end(held);
+                slot.to.pending_flushes.end(held);
             }
         }
         if !self.ended.is_empty() {
@@ -500,52 +509,52 @@ impl Stage {
         let slot = &mut self.slots[at as usize];
         slot.is_dirty = false;
         let tally = std::mem::take(&mut slot.tally);
-        let pressure = slot.to.outbound.hand_over(&mut slot.bytes, tally, delivery);
+        let pressure = slot.to.outbound.push(&mut slot.bytes, tally, delivery);
         self.pool.give_back(std::mem::take(&mut slot.bytes));
-        note(&mut self.pressed, pressure, || Pressed::Session(Arc::clone(&slot.to)));
+        track_congestion(&mut self.congested, pressure, || Congested::Session(Arc::clone(&slot.to)));
     }
 
     /// Records a link that is near its limit after an interest update.
     pub(crate) fn note_link(&mut self, link: Arc<Link>) {
-        note(&mut self.pressed, link.pressure(), || Pressed::Link(link));
+        track_congestion(&mut self.congested, link.pressure(), || Congested::Link(link));
     }
 
     /// Whether the most congested destination still signals backpressure.
-    pub(crate) fn is_pressed(&self) -> bool {
-        self.pressed.as_ref().is_some_and(Pressed::is_pressed)
+    pub(crate) fn is_congested(&self) -> bool {
+        self.congested.as_ref().is_some_and(Congested::is_congested)
     }
 
     /// Whether that destination is near its limit. If so it is cleared, because the caller spares it in
     /// another way than by waiting.
-    pub(crate) fn take_hard_pressed(&mut self) -> bool {
-        self.pressed.take_if(|to| to.pressure() == Pressure::Hard).is_some()
+    pub(crate) fn take_near_limit(&mut self) -> bool {
+        self.congested.take_if(|to| to.pressure() == Pressure::Hard).is_some()
     }
 
     /// Waits, for a bounded time, for the most congested destination. True if NATS would call it a stall.
-    pub(crate) async fn relieve(&mut self) -> bool {
-        let Some(to) = self.pressed.take() else { return false };
+    pub(crate) async fn wait_for_drain(&mut self) -> bool {
+        let Some(to) = self.congested.take() else { return false };
         let pressure = to.pressure();
         match to {
-            Pressed::Session(session) => session.outbound.relieved(pressure).await,
-            Pressed::Link(link) => link.relieved(pressure).await,
+            Congested::Session(session) => session.outbound.wait_for_drain(pressure).await,
+            Congested::Link(link) => link.wait_for_drain(pressure).await,
         }
         pressure == Pressure::Hard
     }
 
     /// Waits briefly for that destination to drain, for a producer that can wait again.
     pub(crate) async fn wait(&self) {
-        match &self.pressed {
-            Some(Pressed::Session(session)) => session.outbound.caught_up().await,
-            Some(Pressed::Link(link)) => {
-                let relieved = link.relieved(link.pressure());
-                let _ = tokio::time::timeout(LINK_MOMENT, relieved).await;
+        match &self.congested {
+            Some(Congested::Session(session)) => session.outbound.caught_up().await,
+            Some(Congested::Link(link)) => {
+                let relieved = link.wait_for_drain(link.pressure());
+                let _ = tokio::time::timeout(LINK_WAIT_MAX, relieved).await;
             }
             None => {}
         }
     }
 }
 
-impl Pressed {
+impl Congested {
     fn pressure(&self) -> Pressure {
         match self {
             Self::Session(session) => session.outbound.pressure(),
@@ -553,15 +562,15 @@ impl Pressed {
         }
     }
 
-    fn is_pressed(&self) -> bool {
+    fn is_congested(&self) -> bool {
         matches!(self.pressure(), Pressure::Soft | Pressure::Hard)
     }
 }
 
 /// Records the most congested destination.
-fn note(worst: &mut Option<Pressed>, pressure: Pressure, to: impl FnOnce() -> Pressed) {
+fn track_congestion(worst: &mut Option<Congested>, pressure: Pressure, to: impl FnOnce() -> Congested) {
     if matches!(pressure, Pressure::Soft | Pressure::Hard)
-        && worst.as_ref().is_none_or(|known| known.pressure() < pressure || !known.is_pressed())
+        && worst.as_ref().is_none_or(|known| known.pressure() < pressure || !known.is_congested())
     {
         *worst = Some(to());
     }
@@ -589,10 +598,10 @@ fn admit(subscription: &Arc<Subscription>, ended: &mut Vec<Arc<Subscription>>) -
 /// Registers a pending flush with a queue group member before checking that it is still subscribed. The
 /// publisher's own output is ordered anyway.
 #[inline]
-fn tell(slots: &mut [Slot], told: &mut Vec<u32>, at: u32, has_own: bool) {
+fn register_pending_flush(slots: &mut [Slot], told: &mut Vec<u32>, at: u32, has_own: bool) {
     let slot = &mut slots[at as usize];
     if slot.held.is_none() && !(at == 0 && has_own) {
-        slot.held = Some(slot.to.handovers.begin());
+        slot.held = Some(slot.to.pending_flushes.begin());
         told.push(at);
     }
 }
@@ -627,7 +636,7 @@ fn write(
         && !message.reply.is_empty()
     {
         // Before the message is sent, so that the response is permitted.
-        guard.asked(message.reply);
+        guard.record_request(message.reply);
     }
     let out = touch(slot, target.slot, dirty, pool);
     let before = out.len();
@@ -650,7 +659,7 @@ fn write(
     }
     let written = out.len() - before;
     if written > MESSAGE_BYTES_USUAL {
-        slot.to.outbound.make_room_for(written);
+        slot.to.outbound.allow_large_message(written);
     }
     written
 }
@@ -685,9 +694,9 @@ const SLOT_BYTES_USUAL: usize = 4 << 20;
 /// Messages up to this size are not compared with the client's `max_pending`: any socket buffer takes them.
 const MESSAGE_BYTES_USUAL: usize = 4 << 10;
 /// The limit on destinations without a cached route: mostly reply recipients, which may have disconnected.
-const STRAYS_MAX: usize = 256;
+const UNCACHED_SLOTS_MAX: usize = 256;
 /// For how long a producer that also serves clients of other nodes waits for one.
-const LINK_MOMENT: Duration = Duration::from_millis(100);
+const LINK_WAIT_MAX: Duration = Duration::from_millis(100);
 const SINKS_MAX: usize = 1024;
 /// How many destinations a publisher writes to itself before it leaves the rest to their own tasks, which may run
 /// on other cores.
@@ -698,7 +707,7 @@ mod tests {
     use levee_protocol::time::Timestamp;
 
     use super::*;
-    use crate::router::route::{RouteCache, Viewpoint};
+    use crate::router::route::{RouteCache, RouteScope};
     use crate::session::outbound::Outbound;
 
     /// A client with so many subscriptions to `a`.
@@ -740,12 +749,12 @@ mod tests {
         let (greedy, other) = (subscriber(&router, 1, 100), subscriber(&router, 2, 3));
         let mut stage = Stage::new(None);
         let mut routes = RouteCache::new();
-        let at = routes.find(&router, &table, b"a", Viewpoint::default(), &mut stage);
+        let at = routes.find(&router, &table, b"a", RouteScope::default(), &mut stage);
         let payload = vec![b'x'; 1 << 20];
         let message = MessageRef { subject: b"a", payload: &payload, ..MessageRef::default() };
         let staged = Staged { message, to: b"a", tail: &[] };
 
-        stage.deliver(&table.name, at, routes.route(at), &staged, Wanted::Everybody);
+        stage.deliver(&table.name, at, routes.route(at), &staged, Recipients::All);
 
         assert_eq!(stage.staged() >> 20, 8 + 3);
         stage.flush_others(&router);

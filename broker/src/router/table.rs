@@ -16,7 +16,7 @@ use parking_lot::RwLock;
 use crate::router::Router;
 use crate::router::peers::Link;
 use crate::session::SessionHandle;
-use crate::session::guard::Guard;
+use crate::session::guard::PermissionChecker;
 
 /// The subjects of one account.
 pub struct AccountTable {
@@ -28,18 +28,18 @@ pub struct AccountTable {
 #[derive(Default)]
 struct Interests {
     trie: Trie<Interest>,
-    /// The number of removed entries that are still in the trie, by filter; see [`Self::taken_off`].
-    left: HashMap<Box<[u8]>, usize, RandomState>,
+    /// The number of removed entries that are still in the trie, by filter; see [`Self::record_removed`].
+    tombstones: HashMap<Box<[u8]>, usize, RandomState>,
 }
 
 impl Interests {
     /// Records the removal of `count` entries of a filter. For a large filter the trie keeps removed entries
     /// until they are a quarter, which avoids a linear search per removal. They are then moved to `swept`.
-    fn taken_off(&mut self, filter: &[u8], count: usize, swept: &mut Vec<Interest>) {
-        let left = self.left.remove(filter).unwrap_or(0) + count;
+    fn record_removed(&mut self, filter: &[u8], count: usize, swept: &mut Vec<Interest>) {
+        let left = self.tombstones.remove(filter).unwrap_or(0) + count;
         let all = self.trie.get(filter).len();
         if all > SWEPT_AT_ONCE_MAX && left < all / 4 {
-            self.left.insert(filter.into(), left);
+            self.tombstones.insert(filter.into(), left);
             return;
         }
         self.trie.remove(filter, |known| {
@@ -84,7 +84,7 @@ pub struct Subscription {
     /// Where it is registered.
     pub(crate) table: Arc<AccountTable>,
     /// The owner's permissions; `None` if unrestricted.
-    pub(crate) guard: Option<Arc<Guard>>,
+    pub(crate) guard: Option<Arc<PermissionChecker>>,
     delivered: AtomicU64,
     /// [`OPEN`], or after how many deliveries it ends, or [`CLOSED`].
     gate: AtomicU64,
@@ -148,12 +148,12 @@ impl AccountTable {
     /// Takes a closed subscription off the table. False if it was not there.
     pub(crate) fn remove_local(&self, gone: &Arc<Subscription>) -> bool {
         let mut removed = Vec::new();
-        self.remove_alike(std::slice::from_ref(gone), &mut removed);
+        self.remove_same_filter(std::slice::from_ref(gone), &mut removed);
         !removed.is_empty()
     }
 
     /// Removes subscriptions that share a filter. Those that were listed are added to `removed`.
-    fn remove_alike(&self, gone: &[Arc<Subscription>], removed: &mut Vec<Arc<Subscription>>) {
+    fn remove_same_filter(&self, gone: &[Arc<Subscription>], removed: &mut Vec<Arc<Subscription>>) {
         let Some(first) = gone.first() else { return };
         // Dropped after the lock: there may be thousands, holding the last references to their clients.
         let mut swept = Vec::new();
@@ -161,7 +161,7 @@ impl AccountTable {
         let before = removed.len();
         removed.extend(gone.iter().filter(|one| one.is_listed.swap(false, Ordering::Relaxed)).cloned());
         if removed.len() > before {
-            interests.taken_off(&first.filter, removed.len() - before, &mut swept);
+            interests.record_removed(&first.filter, removed.len() - before, &mut swept);
         }
     }
 
@@ -170,7 +170,7 @@ impl AccountTable {
         let mut swept = Vec::new();
         let mut interests = self.interests.write();
         if gone.weight.swap(0, Ordering::Relaxed) > 0 {
-            interests.taken_off(&gone.filter, 1, &mut swept);
+            interests.record_removed(&gone.filter, 1, &mut swept);
         }
     }
 
@@ -234,7 +234,7 @@ impl AccountTable {
     #[must_use]
     pub fn len(&self) -> usize {
         let interests = self.interests.read();
-        interests.trie.len() - interests.left.values().sum::<usize>()
+        interests.trie.len() - interests.tombstones.values().sum::<usize>()
     }
 
     /// Whether there is no interest at all.
@@ -253,23 +253,23 @@ pub(crate) fn unsubscribe_all(router: &Router, mut gone: Vec<Arc<Subscription>>)
     let hasher = RandomState::default();
     gone.sort_by_cached_key(|one| hasher.hash_one((Arc::as_ptr(&one.table), &one.filter)));
     let mut removed = Vec::with_capacity(gone.len());
-    for alike in gone.chunk_by(are_alike) {
-        alike[0].table.remove_alike(alike, &mut removed);
+    for alike in gone.chunk_by(have_same_filter) {
+        alike[0].table.remove_same_filter(alike, &mut removed);
     }
     if removed.is_empty() {
         return;
     }
-    router.changes().add(removed.chunk_by(are_alike).map(|alike| &*alike[0].filter));
-    for alike in removed.chunk_by(are_alike) {
+    router.changes().add(removed.chunk_by(have_same_filter).map(|alike| &*alike[0].filter));
+    for alike in removed.chunk_by(have_same_filter) {
         let (account, filter) = (&alike[0].table.name, &alike[0].filter);
-        router.watchers().moved(account, filter);
+        router.watchers().notify(account, filter);
         for subscription in alike {
-            router.book().removed(account, filter, &subscription.queue);
+            router.local_interest().removed(account, filter, &subscription.queue);
         }
     }
 }
 
-fn are_alike(one: &Arc<Subscription>, other: &Arc<Subscription>) -> bool {
+fn have_same_filter(one: &Arc<Subscription>, other: &Arc<Subscription>) -> bool {
     Arc::ptr_eq(&one.table, &other.table) && one.filter == other.filter
 }
 
@@ -282,7 +282,7 @@ impl Subscription {
         queue: &[u8],
         sid: &[u8],
         owner: Arc<SessionHandle>,
-        guard: Option<Arc<Guard>>,
+        guard: Option<Arc<PermissionChecker>>,
     ) -> Arc<Self> {
         Arc::new(Self {
             filter: filter.into(),

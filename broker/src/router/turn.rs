@@ -7,7 +7,7 @@ use crate::runtime::clock;
 
 /// The work that a task has done since it last yielded.
 #[derive(Debug, Default)]
-pub(crate) struct Turn {
+pub(crate) struct YieldBudget {
     /// Ops, message copies and subscriptions examined.
     work: usize,
     /// Ops since the last clock read.
@@ -16,17 +16,17 @@ pub(crate) struct Turn {
     timed_from: u64,
 }
 
-impl Turn {
+impl YieldBudget {
     /// Counts an op with its copies and lookups. Returns whether the task should yield.
     #[inline]
-    pub(crate) fn ends_after(&mut self, work: usize) -> bool {
+    pub(crate) fn should_yield_after(&mut self, work: usize) -> bool {
         self.work += 1 + work;
         self.untimed += 1;
-        self.work > WORK_MAX || (self.untimed >= UNTIMED_MAX && self.is_long())
+        self.work > WORK_MAX || (self.untimed >= UNTIMED_MAX && self.is_time_up())
     }
 
     /// Whether the task should yield by elapsed time alone, after a rare or possibly slow op.
-    pub(crate) fn is_long(&mut self) -> bool {
+    pub(crate) fn is_time_up(&mut self) -> bool {
         self.untimed = 0;
         let now = clock::ticks();
         if self.timed_from == 0 {
@@ -39,7 +39,7 @@ impl Turn {
 /// With many subscribers a few messages can be long work.
 const WORK_MAX: usize = 32 << 10;
 /// The cost of a rare op with unbounded work: the task yields after it.
-pub(crate) const WHOLE_TURN: usize = WORK_MAX;
+pub(crate) const FULL_BUDGET: usize = WORK_MAX;
 const LENGTH_MAX: Duration = Duration::from_millis(2);
 /// This many messages cost much more than a clock read.
 const UNTIMED_MAX: u32 = 64;
@@ -50,14 +50,14 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_task_yields_after_much_work_or_much_time() {
-        let mut turn = Turn::default();
-        assert!(!turn.ends_after(WORK_MAX - 1));
-        assert!(turn.ends_after(0));
+        let mut turn = YieldBudget::default();
+        assert!(!turn.should_yield_after(WORK_MAX - 1));
+        assert!(turn.should_yield_after(0));
 
-        let mut turn = Turn::default();
-        assert!(!turn.is_long());
+        let mut turn = YieldBudget::default();
+        assert!(!turn.is_time_up());
         tokio::time::advance(Duration::from_secs(3600)).await;
-        let until_noticed = (1..).find(|_| turn.ends_after(0));
+        let until_noticed = (1..).find(|_| turn.should_yield_after(0));
         assert_eq!(until_noticed, Some(UNTIMED_MAX));
     }
 }

@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 pub trait InterestWatcher: Send + Sync {
     /// Interest may have appeared or disappeared. Runs on the subscriber's task, so it should only record the
     /// event.
-    fn interest_moved(self: Arc<Self>);
+    fn interest_changed(self: Arc<Self>);
 }
 
 type Watching = Vec<Weak<dyn InterestWatcher>>;
@@ -65,7 +65,7 @@ impl Watchers {
     }
 
     /// Notifies watchers that interest in `filter` changed. Call it after updating the table.
-    pub(crate) fn moved(&self, account: &AccountName, filter: &[u8]) {
+    pub(crate) fn notify(&self, account: &AccountName, filter: &[u8]) {
         if self.count.load(Ordering::SeqCst) == 0 {
             return;
         }
@@ -75,28 +75,28 @@ impl Watchers {
             let Some(subjects) = accounts.get(account) else { return };
             if has_wildcard(filter) {
                 let watched =
-                    beginning_like(subjects, filter).filter(|(subject, _)| matches(filter, subject));
+                    with_literal_prefix(subjects, filter).filter(|(subject, _)| matches(filter, subject));
                 watched.for_each(|(_, watching)| told.extend(watching.iter().filter_map(Weak::upgrade)));
             } else if let Some(watching) = subjects.get(filter) {
                 told.extend(watching.iter().filter_map(Weak::upgrade));
             }
         }
-        told.into_iter().for_each(InterestWatcher::interest_moved);
+        told.into_iter().for_each(InterestWatcher::interest_changed);
     }
 
     /// Notifies all watchers, after a peer connected or disconnected.
-    pub(crate) fn all_moved(&self) {
+    pub(crate) fn notify_all(&self) {
         let told: Vec<_> = {
             let accounts = self.accounts.lock();
             let watching = accounts.values().flat_map(BTreeMap::values).flatten();
             watching.filter_map(Weak::upgrade).collect()
         };
-        told.into_iter().for_each(InterestWatcher::interest_moved);
+        told.into_iter().for_each(InterestWatcher::interest_changed);
     }
 }
 
 /// The watched subjects that start with the literal prefix of `filter`.
-fn beginning_like<'a>(
+fn with_literal_prefix<'a>(
     subjects: &'a Subjects,
     filter: &'a [u8],
 ) -> impl Iterator<Item = (&'a [u8], &'a Watching)> {
@@ -114,7 +114,7 @@ mod tests {
     struct Counter(AtomicUsize);
 
     impl InterestWatcher for Counter {
-        fn interest_moved(self: Arc<Self>) {
+        fn interest_changed(self: Arc<Self>) {
             self.0.fetch_add(1, Ordering::SeqCst);
         }
     }
@@ -129,7 +129,7 @@ mod tests {
         let (watchers, counter) = (Watchers::default(), Arc::new(Counter::default()));
         let (account, other) = (AccountName::global(), AccountName::parse("other").expect("a valid name"));
         let told = |account: &AccountName, filter: &str| {
-            watchers.moved(account, filter.as_bytes());
+            watchers.notify(account, filter.as_bytes());
             counter.0.swap(0, Ordering::SeqCst)
         };
         assert_eq!(told(&account, "push.1"), 0);
@@ -142,7 +142,7 @@ mod tests {
         assert_eq!(told(&account, "push.2"), 0);
         assert_eq!(told(&account, "push.*.x"), 0);
         assert_eq!(told(&other, "push.1"), 0);
-        watchers.all_moved();
+        watchers.notify_all();
         assert_eq!(counter.0.swap(0, Ordering::SeqCst), 1);
         watchers.remove(&account, b"push.1", &weak(&counter));
         assert_eq!(told(&account, "push.1"), 0);
@@ -154,7 +154,7 @@ mod tests {
         let watched = ["_INBOX.a", "_INBOX.a.1", "_INBOX.a.2", "_INBOX.ab.1", "_INBOX.b.1"];
         let subjects: Subjects =
             watched.iter().map(|subject| (subject.as_bytes().into(), Vec::new())).collect();
-        let looked_at = |filter: &str| beginning_like(&subjects, filter.as_bytes()).count();
+        let looked_at = |filter: &str| with_literal_prefix(&subjects, filter.as_bytes()).count();
 
         assert_eq!(looked_at("_INBOX.a.*"), 2);
         assert_eq!(looked_at("_INBOX.c.>"), 0);

@@ -5,17 +5,17 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 /// A small, fast stream of random numbers (splitmix64). Each task has its own.
 #[derive(Clone, Debug)]
-pub struct Chance(u64);
+pub struct Rng(u64);
 
 static SEED: AtomicU64 = AtomicU64::new(0);
 const STEP: u64 = 0x9E37_79B9_7F4A_7C15;
 
-/// Seeds every `Chance` of this process, for reproducible runs.
+/// Seeds every `Rng` of this process, for reproducible runs.
 pub fn seed(seed: u64) {
     SEED.store(seed | 1, Ordering::Relaxed);
 }
 
-impl Chance {
+impl Rng {
     /// Creates an independent generator, seeded by the operating system unless [`seed`] was called.
     #[must_use]
     pub fn new() -> Self {
@@ -48,7 +48,7 @@ impl Chance {
     }
 }
 
-impl Default for Chance {
+impl Default for Rng {
     fn default() -> Self {
         Self::new()
     }
@@ -60,7 +60,7 @@ mod tests {
 
     #[test]
     fn numbers_stay_below_their_bound_and_reach_all_of_it() {
-        let mut chance = Chance::new();
+        let mut chance = Rng::new();
         let mut seen = [false; 5];
 
         for _ in 0..1000 {

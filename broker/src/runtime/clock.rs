@@ -16,13 +16,13 @@ use tokio::time::Instant;
 
 /// A larger backward step is taken as the correction of a wrong clock: time jumps back and timers are
 /// delayed.
-const BEHIND_MAX: Nanos = Nanos::from_secs(3600);
+const BACKWARD_STEP_MAX: Nanos = Nanos::from_secs(3600);
 /// Of two clocks further apart than this, one is wrong. Network latency is small in comparison.
-const APART_MAX: Nanos = Nanos::from_secs(60);
+const SKEW_MAX: Nanos = Nanos::from_secs(60);
 /// How long a peer's reported time stays valid. The peer may be restarting meanwhile.
-pub(crate) const TOLD_MAX: Duration = Duration::from_secs(3600);
+pub(crate) const PEER_TIME_TTL: Duration = Duration::from_secs(3600);
 /// The clock runs slower by one part in this many while the system clock catches up.
-const LOST_PART: u64 = 10;
+const SLEW_DIVISOR: u64 = 10;
 
 /// A source of wall-clock time. Clones share their state.
 #[derive(Clone)]
@@ -32,7 +32,7 @@ pub struct Clock {
 
 #[derive(Clone)]
 enum Source {
-    System(Arc<Mutex<Steady>>),
+    System(Arc<Mutex<SlewedClock>>),
     Scripted(Arc<dyn Fn() -> Timestamp + Send + Sync>),
 }
 
@@ -59,13 +59,13 @@ impl Clock {
     /// goes back before `seen`, however the system clock is set: anything stamped with an older time would be
     /// due too early.
     #[must_use]
-    pub fn going_on_from(&self, seen: Timestamp) -> Self {
+    pub fn continuing_from(&self, seen: Timestamp) -> Self {
         match &self.source {
             Source::System(steady) => {
                 let mut steady = steady.lock();
-                steady.others.stored.fetch_max(seen.0, Ordering::Relaxed);
+                steady.references.stored.fetch_max(seen.0, Ordering::Relaxed);
                 let shown = steady.now().max(seen);
-                Self::steady(shown, seen, Arc::clone(&steady.others))
+                Self::steady(shown, seen, Arc::clone(&steady.references))
             }
             Source::Scripted(_) => self.clone(),
         }
@@ -77,10 +77,10 @@ impl Clock {
         match &self.source {
             Source::System(steady) => {
                 let mut steady = steady.lock();
-                steady.others.stored.fetch_max(seen.0, Ordering::Relaxed);
+                steady.references.stored.fetch_max(seen.0, Ordering::Relaxed);
                 steady.seen = steady.seen.max(seen);
-                steady.shown = steady.now().max(seen);
-                steady.shown
+                steady.last_reading = steady.now().max(seen);
+                steady.last_reading
             }
             Source::Scripted(read) => read().max(seen),
         }
@@ -93,7 +93,7 @@ impl Clock {
             Source::System(steady) => {
                 let mut steady = steady.lock();
                 let now = steady.now();
-                now.since(steady.others.correct(wall(), uptime()))
+                now.since(steady.references.correct(wall(), uptime()))
             }
             Source::Scripted(_) => Nanos::ZERO,
         }
@@ -108,35 +108,40 @@ impl Clock {
         if left <= 0 {
             return time;
         }
-        now.plus(Nanos(left - left / LOST_PART.cast_signed())).max(time)
+        now.plus(Nanos(left - left / SLEW_DIVISOR.cast_signed())).max(time)
     }
 
     /// Whether stored timestamps are well ahead of a clock with this setting. If so, that clock is behind or
     /// the data was stamped by a clock that was ahead.
-    pub(crate) fn refutes(&self, other: Setting) -> bool {
+    pub(crate) fn refutes(&self, other: ClockOffset) -> bool {
         let Source::System(steady) = &self.source else { return false };
-        let stored = Timestamp(steady.lock().others.stored.load(Ordering::Relaxed));
-        stored.since(other.time(uptime())) > APART_MAX
+        let stored = Timestamp(steady.lock().references.stored.load(Ordering::Relaxed));
+        stored.since(other.time(uptime())) > SKEW_MAX
     }
 
     /// Sets the reference time to use if the system clock is wrong, usually the one that most other nodes
     /// agree on. Derived clocks use it too.
-    pub(crate) fn hear(&self, others: Option<Setting>) {
+    pub(crate) fn set_peer_time(&self, others: Option<ClockOffset>) {
         let Source::System(steady) = &self.source else { return };
         let mut steady = steady.lock();
-        steady.others.tell(others, uptime());
+        steady.references.set_peer_time(others, uptime());
         let shown = steady.now();
         // A new leader continues from this clock's time, so it must be corrected at once.
         if let Some(others) = others
-            && Setting::of(shown, steady.uptime).is_wrongly_ahead_of(others)
+            && ClockOffset::of(shown, steady.uptime).is_wrongly_ahead_of(others)
         {
-            steady.shown = others.time(steady.uptime);
+            steady.last_reading = others.time(steady.uptime);
         }
     }
 
-    fn steady(shown: Timestamp, seen: Timestamp, others: Arc<Others>) -> Self {
+    fn steady(shown: Timestamp, seen: Timestamp, others: Arc<TimeReferences>) -> Self {
         Self {
-            source: Source::System(Arc::new(Mutex::new(Steady { shown, uptime: uptime(), seen, others }))),
+            source: Source::System(Arc::new(Mutex::new(SlewedClock {
+                last_reading: shown,
+                uptime: uptime(),
+                seen,
+                references: others,
+            }))),
         }
     }
 
@@ -153,38 +158,38 @@ impl Clock {
 
 /// The last reported time and the uptime at which it was read.
 #[derive(Debug)]
-struct Steady {
-    shown: Timestamp,
+struct SlewedClock {
+    last_reading: Timestamp,
     uptime: u64,
     /// A time already observed; the clock never goes back before it.
     seen: Timestamp,
-    others: Arc<Others>,
+    references: Arc<TimeReferences>,
 }
 
-impl Steady {
+impl SlewedClock {
     fn now(&mut self) -> Timestamp {
         let uptime = uptime();
-        let time = self.others.correct(wall(), uptime);
+        let time = self.references.correct(wall(), uptime);
         self.read(time, uptime)
     }
 
     fn read(&mut self, wall: Timestamp, uptime: u64) -> Timestamp {
         let passed = uptime.saturating_sub(self.uptime);
-        let kept = i64::try_from(passed - passed / LOST_PART).unwrap_or(i64::MAX);
-        let goes_on = self.shown.plus(Nanos(kept));
-        let is_behind = wall < goes_on && (wall < self.seen || goes_on.since(wall) <= BEHIND_MAX);
-        self.shown = if is_behind { goes_on } else { wall };
+        let kept = i64::try_from(passed - passed / SLEW_DIVISOR).unwrap_or(i64::MAX);
+        let goes_on = self.last_reading.plus(Nanos(kept));
+        let is_behind = wall < goes_on && (wall < self.seen || goes_on.since(wall) <= BACKWARD_STEP_MAX);
+        self.last_reading = if is_behind { goes_on } else { wall };
         self.uptime = uptime.max(self.uptime);
-        self.shown
+        self.last_reading
     }
 }
 
 /// A clock's offset: its wall-clock time at this machine's boot, according to [`uptime`]. Constant until the
 /// clock is set.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
-pub(crate) struct Setting(Timestamp);
+pub(crate) struct ClockOffset(Timestamp);
 
-impl Setting {
+impl ClockOffset {
     /// The setting of a clock that reads `time` at `uptime`.
     pub(crate) fn of(time: Timestamp, uptime: u64) -> Self {
         Self(time.plus(Nanos(-uptime.cast_signed())))
@@ -201,36 +206,37 @@ impl Setting {
 
     /// Whether one of the two clocks is wrong.
     pub(crate) fn contradicts(self, other: Self) -> bool {
-        self.ahead_of(other).0.unsigned_abs() > APART_MAX.0.unsigned_abs()
+        self.ahead_of(other).0.unsigned_abs() > SKEW_MAX.0.unsigned_abs()
     }
 
     fn is_wrongly_ahead_of(self, others: Self) -> bool {
-        self.ahead_of(others) > APART_MAX
+        self.ahead_of(others) > SKEW_MAX
     }
 }
 
 /// Time references other than the system clock, shared by all clocks of a node.
 #[derive(Debug, Default)]
-struct Others {
-    /// The peers' [`Setting`]; 0 if there is none.
-    setting: AtomicI64,
+struct TimeReferences {
+    /// The peers' [`ClockOffset`]; 0 if there is none.
+    peer_offset: AtomicI64,
     /// The [`uptime`] at which `setting` was reported.
-    told: AtomicU64,
+    reported_at: AtomicU64,
     /// The latest timestamp seen in stored data.
     stored: AtomicI64,
 }
 
-impl Others {
-    fn tell(&self, setting: Option<Setting>, uptime: u64) {
-        self.told.store(uptime, Ordering::Relaxed);
-        self.setting.store(setting.map_or(0, |setting| setting.0.0), Ordering::Relaxed);
+impl TimeReferences {
+    fn set_peer_time(&self, setting: Option<ClockOffset>, uptime: u64) {
+        self.reported_at.store(uptime, Ordering::Relaxed);
+        self.peer_offset.store(setting.map_or(0, |setting| setting.0.0), Ordering::Relaxed);
     }
 
     /// Returns the system time `own`, or the peers' time if `own` is wrong.
     fn correct(&self, own: Timestamp, uptime: u64) -> Timestamp {
-        let others = Setting(Timestamp(self.setting.load(Ordering::Relaxed)));
-        let age = Duration::from_nanos(uptime.saturating_sub(self.told.load(Ordering::Relaxed)));
-        let is_wrong = others.0.0 != 0 && age < TOLD_MAX && Setting::of(own, uptime).contradicts(others);
+        let others = ClockOffset(Timestamp(self.peer_offset.load(Ordering::Relaxed)));
+        let age = Duration::from_nanos(uptime.saturating_sub(self.reported_at.load(Ordering::Relaxed)));
+        let is_wrong =
+            others.0.0 != 0 && age < PEER_TIME_TTL && ClockOffset::of(own, uptime).contradicts(others);
         if is_wrong { others.time(uptime) } else { own }
     }
 }
@@ -302,12 +308,17 @@ mod tests {
     const SECOND: i64 = 1_000_000_000;
     const START: i64 = 1_000_000 * SECOND;
 
-    fn steady() -> Steady {
-        Steady { shown: Timestamp(START), uptime: 0, seen: Timestamp::ZERO, others: Arc::default() }
+    fn steady() -> SlewedClock {
+        SlewedClock {
+            last_reading: Timestamp(START),
+            uptime: 0,
+            seen: Timestamp::ZERO,
+            references: Arc::default(),
+        }
     }
 
     /// Reads the clock, given monotonic and wall-clock seconds since the start.
-    fn read(steady: &mut Steady, passed: i64, wall: i64) -> i64 {
+    fn read(steady: &mut SlewedClock, passed: i64, wall: i64) -> i64 {
         let uptime = (passed * SECOND).cast_unsigned();
         (steady.read(Timestamp(START + wall * SECOND), uptime).0 - START) / SECOND
     }
@@ -331,7 +342,7 @@ mod tests {
 
     #[test]
     fn the_clock_of_a_leader_does_not_go_back_however_far_the_other_is_set() {
-        let mut steady = Steady { seen: Timestamp(START), ..steady() };
+        let mut steady = SlewedClock { seen: Timestamp(START), ..steady() };
         assert_eq!(read(&mut steady, 10, 10), 10);
         assert_eq!(read(&mut steady, 20, 20 - 7200), 19);
         assert_eq!(read(&mut steady, 30, 30 - 86_400), 28);
@@ -349,29 +360,29 @@ mod tests {
     #[test]
     fn a_clock_that_most_peers_contradict_uses_their_time() {
         let clock = Clock::system();
-        let others = |ahead| Setting::of(wall().plus(Nanos::from_secs(ahead)), uptime());
+        let others = |ahead| ClockOffset::of(wall().plus(Nanos::from_secs(ahead)), uptime());
 
         for (told, shown) in [(-1800, -1800), (-86_400, -86_400), (7200, 7200), (30, 0), (-30, 0)] {
-            clock.hear(Some(others(told)));
+            clock.set_peer_time(Some(others(told)));
             assert_eq!(ahead(&clock), shown, "{told}");
         }
-        clock.hear(Some(others(-7200)));
-        clock.hear(None);
+        clock.set_peer_time(Some(others(-7200)));
+        clock.set_peer_time(None);
         assert_eq!(ahead(&clock), 0, "they don't agree any more");
     }
 
     #[test]
     fn leader_clocks_follow_corrections_but_never_go_back() {
         let clock = Clock::system();
-        let others = |ahead| Setting::of(wall().plus(Nanos::from_secs(ahead)), uptime());
-        let leader = clock.going_on_from(wall());
+        let others = |ahead| ClockOffset::of(wall().plus(Nanos::from_secs(ahead)), uptime());
+        let leader = clock.continuing_from(wall());
 
-        clock.hear(Some(others(-86_400)));
+        clock.set_peer_time(Some(others(-86_400)));
         assert_eq!((ahead(&leader), rounded(leader.ahead())), (0, 86_400), "it was there already");
-        assert_eq!(ahead(&clock.going_on_from(Timestamp(0))), -86_400, "the next one begins right");
-        clock.hear(None);
+        assert_eq!(ahead(&clock.continuing_from(Timestamp(0))), -86_400, "the next one begins right");
+        clock.set_peer_time(None);
         assert_eq!(rounded(leader.ahead()), 0, "they don't agree any more");
-        clock.hear(Some(others(7200)));
+        clock.set_peer_time(Some(others(7200)));
         assert_eq!((ahead(&leader), rounded(leader.ahead())), (7200, 0), "it goes forward");
     }
 
@@ -390,10 +401,10 @@ mod tests {
     #[test]
     fn a_clock_that_shows_less_than_what_is_stored_is_refuted() {
         let clock = Clock::system();
-        let other = |ahead| Setting::of(wall().plus(Nanos::from_secs(ahead)), uptime());
+        let other = |ahead| ClockOffset::of(wall().plus(Nanos::from_secs(ahead)), uptime());
         assert!(!clock.refutes(other(-86_400)));
 
-        let leader = clock.going_on_from(wall().plus(Nanos::from_secs(-3600)));
+        let leader = clock.continuing_from(wall().plus(Nanos::from_secs(-3600)));
         assert_eq!([-7200, -3630, -1800].map(|ahead| clock.refutes(other(ahead))), [true, false, false]);
 
         let _ = leader.now_after(wall());
@@ -402,8 +413,9 @@ mod tests {
 
     #[test]
     fn an_expired_peer_time_is_ignored() {
-        let (others, now, hour) = (Others::default(), Timestamp(START), 3600 * SECOND.cast_unsigned());
-        others.tell(Some(Setting::of(now.plus(Nanos::from_secs(-7200)), 5)), 5);
+        let (others, now, hour) =
+            (TimeReferences::default(), Timestamp(START), 3600 * SECOND.cast_unsigned());
+        others.set_peer_time(Some(ClockOffset::of(now.plus(Nanos::from_secs(-7200)), 5)), 5);
 
         assert_eq!(others.correct(now, 5), now.plus(Nanos::from_secs(-7200)));
         assert_eq!(others.correct(now, 5 + hour), now);
@@ -414,15 +426,15 @@ mod tests {
         let clock = Clock::system();
         let ahead = clock.now().plus(Nanos::from_secs(60));
 
-        let shown = clock.going_on_from(ahead).now();
+        let shown = clock.continuing_from(ahead).now();
 
         assert!((0..SECOND).contains(&shown.since(ahead).0), "{shown} {ahead}");
         assert!(clock.now() < ahead);
         let far_ahead = ahead.plus(Nanos::from_secs(8 * 3600));
-        assert!(clock.going_on_from(far_ahead).now() >= far_ahead);
+        assert!(clock.continuing_from(far_ahead).now() >= far_ahead);
         assert!(clock.now_after(far_ahead) >= far_ahead && clock.now() >= far_ahead, "it goes on from there");
         let clock = Clock::system();
         let behind = clock.now().plus(Nanos::from_secs(-60));
-        assert!(clock.going_on_from(behind).now().since(behind) >= Nanos::from_secs(60));
+        assert!(clock.continuing_from(behind).now().since(behind) >= Nanos::from_secs(60));
     }
 }

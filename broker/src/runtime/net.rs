@@ -161,7 +161,7 @@ fn source_to(ip: IpAddr) -> Option<IpAddr> {
 }
 
 /// Resolves `host:port`, omitting this machine's addresses.
-pub async fn others_at(name: &str) -> Vec<SocketAddr> {
+pub async fn resolve_non_local(name: &str) -> Vec<SocketAddr> {
     let found = tokio::net::lookup_host(name).await.into_iter().flatten();
     found.filter(|at| !is_local(at.ip())).collect()
 }
@@ -187,7 +187,11 @@ pub fn split(stream: TcpStream) -> io::Result<(ReadHalf, WriteHalf)> {
 
 /// Adds WebSocket framing to both halves of a connection.
 #[must_use]
-pub fn by_websocket(reader: ReadHalf, writer: WriteHalf, compression: Compression) -> (ReadHalf, WriteHalf) {
+pub fn upgrade_to_websocket(
+    reader: ReadHalf,
+    writer: WriteHalf,
+    compression: Compression,
+) -> (ReadHalf, WriteHalf) {
     match (reader.0, writer.0) {
         (Reader::Bytes(reader), Writer::Bytes(writer)) => {
             let (reader, writer) = websocket::split(reader, writer, compression);
@@ -232,7 +236,7 @@ impl ReadHalf {
             Reader::Frames(half) => half.socket(),
         };
         let discard = async {
-            while socket.readable().await.is_ok() && goes_on(socket) {
+            while socket.readable().await.is_ok() && discard_once(socket) {
                 tokio::task::consume_budget().await;
             }
         };
@@ -265,7 +269,7 @@ impl ByteReader {
 }
 
 /// Reads once and returns whether the connection is still open.
-fn goes_on(socket: &TcpStream) -> bool {
+fn discard_once(socket: &TcpStream) -> bool {
     match socket.try_read(&mut [0; 16 << 10]) {
         Ok(count) => count > 0,
         Err(error) => error.kind() == io::ErrorKind::WouldBlock,
@@ -315,9 +319,9 @@ impl WriteHalf {
     }
 
     /// Sends a close frame on a WebSocket connection. Does nothing on others.
-    pub fn farewell(&self, status: u16, reason: &str) {
+    pub fn send_close(&self, status: u16, reason: &str) {
         if let Writer::Frames(half) = &self.0 {
-            half.farewell(status, reason);
+            half.send_close(status, reason);
         }
     }
 
@@ -370,7 +374,11 @@ impl ByteWriter {
 
 /// Fills `parts` with the first `room` bytes of `buffers`, or fewer if `parts` runs out. Returns the number
 /// of parts used.
-pub(super) fn first_of<'a>(buffers: &'a [IoSlice<'_>], mut room: usize, parts: &mut [IoSlice<'a>]) -> usize {
+pub(super) fn take_prefix<'a>(
+    buffers: &'a [IoSlice<'_>],
+    mut room: usize,
+    parts: &mut [IoSlice<'a>],
+) -> usize {
     let mut count = 0;
     for (part, buffer) in parts.iter_mut().zip(buffers) {
         let bytes = &buffer[..buffer.len().min(room)];

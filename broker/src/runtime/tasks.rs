@@ -79,31 +79,31 @@ impl Drop for Scope {
 /// A signal for many tasks to stop gracefully.
 #[derive(Clone, Debug)]
 pub struct Stop {
-    told: Arc<tokio::sync::watch::Sender<bool>>,
+    signal: Arc<tokio::sync::watch::Sender<bool>>,
 }
 
 impl Stop {
     /// Creates an unset signal.
     #[must_use]
     pub fn new() -> Self {
-        Self { told: Arc::new(tokio::sync::watch::Sender::new(false)) }
+        Self { signal: Arc::new(tokio::sync::watch::Sender::new(false)) }
     }
 
     /// Sets the signal permanently.
     pub fn stop(&self) {
-        self.told.send_replace(true);
+        self.signal.send_replace(true);
     }
 
     /// Whether the signal is set.
     #[must_use]
     pub fn is_stopped(&self) -> bool {
-        *self.told.borrow()
+        *self.signal.borrow()
     }
 
     /// Waits until the signal is set. Cancel safe.
     pub async fn stopped(&self) {
         // The sender lives as long as self: waiting can't fail.
-        let _ = self.told.subscribe().wait_for(|told| *told).await;
+        let _ = self.signal.subscribe().wait_for(|told| *told).await;
     }
 }
 

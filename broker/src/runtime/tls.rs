@@ -20,7 +20,7 @@ use socket2::SockRef;
 use tokio::io::Interest;
 use tokio::net::TcpStream;
 
-use crate::runtime::net::first_of;
+use crate::runtime::net::take_prefix;
 
 /// The first byte of a TLS handshake, which never starts a NATS operation.
 pub const FIRST_BYTE: u8 = 0x16;
@@ -32,20 +32,20 @@ const PARTS_MAX: usize = 64;
 /// Read from the socket at once: about a record.
 const RECEIVED_MAX: usize = 16 << 10;
 
-/// Splits a connection on which the client starts TLS. Call [`ReadHalf::shake_hands`] first.
+/// Splits a connection on which the client starts TLS. Call [`ReadHalf::handshake`] first.
 pub fn split(stream: TcpStream, config: Arc<ServerConfig>) -> io::Result<(ReadHalf, WriteHalf)> {
     stream.set_nodelay(true)?;
     let mut tls = ServerConnection::new(config).map_err(io::Error::other)?;
     // `ENCRYPTED_MAX` bounds the buffer instead.
     tls.set_buffer_limit(None);
-    let link = Arc::new(Link { socket: stream, channel: Mutex::new(Channel { tls, untold: 0 }) });
-    let reader = ReadHalf { link: Arc::clone(&link), early: BytesMut::new(), is_over: false };
+    let link = Arc::new(Link { socket: stream, channel: Mutex::new(Channel { tls, unreported: 0 }) });
+    let reader = ReadHalf { link: Arc::clone(&link), early: BytesMut::new(), is_eof: false };
     Ok((reader, WriteHalf(link)))
 }
 
 /// The parameters negotiated in a handshake.
 #[derive(Debug)]
-pub struct Agreement {
+pub struct NegotiatedTls {
     /// `1.2` or `1.3`.
     pub version: &'static str,
     /// Its name, see [`cipher_suite_name`].
@@ -54,7 +54,7 @@ pub struct Agreement {
     pub certificates: Vec<CertificateDer<'static>>,
 }
 
-impl Agreement {
+impl NegotiatedTls {
     fn of(tls: &ServerConnection) -> Self {
         Self {
             version: if tls.protocol_version() == Some(ProtocolVersion::TLSv1_2) { "1.2" } else { "1.3" },
@@ -81,7 +81,7 @@ struct Channel {
     tls: ServerConnection,
     /// Bytes that are encrypted but not yet reported as written, because the kernel does not have all of
     /// them.
-    untold: usize,
+    unreported: usize,
 }
 
 /// The half that a session reads.
@@ -91,19 +91,19 @@ pub struct ReadHalf {
     /// Plaintext that arrived with the end of the handshake.
     early: BytesMut,
     /// Whether the input has ended.
-    is_over: bool,
+    is_eof: bool,
 }
 
 impl ReadHalf {
     /// Runs the handshake, verifying the client's certificate if one is required.
-    pub async fn shake_hands(&mut self) -> io::Result<Agreement> {
+    pub async fn handshake(&mut self) -> io::Result<NegotiatedTls> {
         let link = Arc::clone(&self.link);
         loop {
             let has_to_wait = {
                 let mut channel = link.channel.lock();
-                let has_to_wait = has_to_wait(send(&link.socket, &mut channel.tls))?;
+                let has_to_wait = would_block(send(&link.socket, &mut channel.tls))?;
                 if !channel.tls.is_handshaking() {
-                    return Ok(Agreement::of(&channel.tls));
+                    return Ok(NegotiatedTls::of(&channel.tls));
                 }
                 has_to_wait
             };
@@ -119,7 +119,7 @@ impl ReadHalf {
                 received?;
             }
             // A client may send all its data and close together with the end of the handshake.
-            if self.is_over && link.channel.lock().tls.is_handshaking() {
+            if self.is_eof && link.channel.lock().tls.is_handshaking() {
                 return Err(ErrorKind::UnexpectedEof.into());
             }
         }
@@ -136,7 +136,7 @@ impl ReadHalf {
             return Ok(into.len() - before);
         }
         loop {
-            while !self.is_over {
+            while !self.is_eof {
                 let received = self.receive(into);
                 if is_blocked(&received) {
                     break;
@@ -150,7 +150,7 @@ impl ReadHalf {
                     break;
                 }
             }
-            if self.is_over || into.len() > before {
+            if self.is_eof || into.len() > before {
                 return Ok(into.len() - before);
             }
             self.wait().await?;
@@ -177,7 +177,7 @@ impl ReadHalf {
             if (1..RECEIVED_MAX).contains(&count) { Err(ErrorKind::WouldBlock.into()) } else { Ok(()) }
         });
         let Some(decrypted) = decrypted else { return read };
-        self.is_over = !matches!(decrypted, Ok(Flow::GoesOn));
+        self.is_eof = !matches!(decrypted, Ok(Flow::Open));
         if decrypted.is_err() {
             // Sends the TLS alert, if the socket accepts it.
             let _ = send(socket, &mut channel.lock().tls);
@@ -191,7 +191,7 @@ impl ReadHalf {
         let has_more_to_say = {
             let mut channel = self.link.channel.lock();
             // A writer with an unreported write will retry and flush this too.
-            channel.untold == 0 && has_to_wait(send(socket, &mut channel.tls))?
+            channel.unreported == 0 && would_block(send(socket, &mut channel.tls))?
         };
         if !has_more_to_say {
             return socket.readable().await;
@@ -213,7 +213,7 @@ impl WriteHalf {
     /// socket is writable; more may follow them.
     pub(super) fn try_write_vectored(&self, buffers: &[IoSlice<'_>]) -> io::Result<usize> {
         let mut channel = self.0.channel.lock();
-        let Channel { tls, untold } = &mut *channel;
+        let Channel { tls, unreported: untold } = &mut *channel;
         if *untold == 0 {
             *untold = encrypt(tls, buffers)?;
         }
@@ -239,7 +239,7 @@ impl WriteHalf {
 /// Whether the client's stream is still open.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum Flow {
-    GoesOn,
+    Open,
     Ended,
 }
 
@@ -262,13 +262,13 @@ fn decrypt(tls: &mut ServerConnection, mut ciphertext: &[u8], into: &mut BytesMu
             return Ok(Flow::Ended);
         }
     }
-    Ok(Flow::GoesOn)
+    Ok(Flow::Open)
 }
 
 /// Encrypts a prefix of `buffers`, at most `ENCRYPTED_MAX` bytes, and returns its length.
 fn encrypt(tls: &mut ServerConnection, buffers: &[IoSlice<'_>]) -> io::Result<usize> {
     let mut parts = [IoSlice::new(&[]); PARTS_MAX];
-    let count = first_of(buffers, ENCRYPTED_MAX, &mut parts);
+    let count = take_prefix(buffers, ENCRYPTED_MAX, &mut parts);
     tls.writer().write_vectored(&parts[..count])
 }
 
@@ -286,7 +286,7 @@ fn send(socket: &TcpStream, tls: &mut ServerConnection) -> io::Result<()> {
 }
 
 /// Whether a send would block. Other errors are passed on.
-pub(super) fn has_to_wait(sent: io::Result<()>) -> io::Result<bool> {
+pub(super) fn would_block(sent: io::Result<()>) -> io::Result<bool> {
     if is_blocked(&sent) { Ok(true) } else { sent.map(|()| false) }
 }
 
@@ -357,7 +357,7 @@ mod tests {
         });
         let (stream, _) = listener.accept().await;
         let (mut reader, writer) = split(stream, Arc::new(server)).unwrap();
-        let agreement = reader.shake_hands().await.unwrap();
+        let agreement = reader.handshake().await.unwrap();
         assert_eq!(agreement.version, if version == &TLS12 { "1.2" } else { "1.3" });
         assert!(agreement.cipher_suite.starts_with("TLS_"), "{}", agreement.cipher_suite);
         (connecting.await.unwrap().unwrap(), reader, writer)
@@ -417,7 +417,7 @@ mod tests {
         let (mut client, mut reader, writer) = pair(&TLS13).await;
         let told = fill(&writer, &much());
         // Treats the rest as TLS control data: no writer retries.
-        let left = std::mem::take(&mut writer.0.channel.lock().untold);
+        let left = std::mem::take(&mut writer.0.channel.lock().unreported);
         assert!(left > 0);
 
         let waiting = tasks::spawn("reader", async move { reader.read(&mut BytesMut::new()).await.unwrap() });

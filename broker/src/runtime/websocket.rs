@@ -22,8 +22,8 @@ use tokio::net::TcpStream;
 
 use self::deflate::{Inflater, deflate};
 use self::frames::{BINARY, COMPRESSED_BINARY, Form, Frames, Piece};
-use crate::runtime::net::{ByteReader, ByteWriter, first_of};
-use crate::runtime::tls::has_to_wait;
+use crate::runtime::net::{ByteReader, ByteWriter, take_prefix};
+use crate::runtime::tls::would_block;
 
 /// Whether messages may be compressed. A client has to offer it.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -54,9 +54,9 @@ pub(super) fn split(
 ) -> (ReadHalf, WriteHalf) {
     let channel = Channel {
         waiting: BytesMut::new(),
-        untold: 0,
+        unreported: 0,
         ping: None,
-        farewell: None,
+        close_payload: None,
         compresses: compression == Compression::On,
     };
     let link = Arc::new(Link { writer, channel: Mutex::new(channel) });
@@ -66,7 +66,7 @@ pub(super) fn split(
         received: BytesMut::new(),
         frames: Frames::new(compression == Compression::On),
         inflater: None,
-        is_over: false,
+        is_eof: false,
     };
     (reader, WriteHalf(link))
 }
@@ -82,11 +82,11 @@ struct Channel {
     /// Frames that the socket did not take yet.
     waiting: BytesMut,
     /// Bytes that are framed but not yet reported as written.
-    untold: usize,
+    unreported: usize,
     /// The latest unanswered ping. Earlier ones need no pong.
     ping: Option<Vec<u8>>,
     /// The close frame's payload, if the client closed or violated the protocol.
-    farewell: Option<Vec<u8>>,
+    close_payload: Option<Vec<u8>>,
     compresses: bool,
 }
 
@@ -113,7 +113,7 @@ impl Link {
     /// buffered.
     fn begin(&self, channel: &mut Channel, buffers: &[IoSlice<'_>]) -> io::Result<usize> {
         let mut parts = [IoSlice::new(&[]); PARTS_MAX];
-        let count = 1 + first_of(buffers, FRAME_MAX, &mut parts[1..]);
+        let count = 1 + take_prefix(buffers, FRAME_MAX, &mut parts[1..]);
         let len: usize = parts[1..count].iter().map(|part| part.len()).sum();
         if len == 0 {
             return Ok(0);
@@ -144,10 +144,10 @@ impl Link {
     }
 
     /// Flushes control frames. Returns whether the caller must wait for the socket because no writer does.
-    fn speak(&self) -> io::Result<bool> {
+    fn flush_control(&self) -> io::Result<bool> {
         let channel = &mut *self.channel.lock();
         // A writer with an unreported write will retry and flush this too.
-        Ok(channel.untold == 0 && has_to_wait(self.send(channel))?)
+        Ok(channel.unreported == 0 && would_block(self.send(channel))?)
     }
 }
 
@@ -162,7 +162,7 @@ pub(super) struct ReadHalf {
     /// The decompressor of the current message, if it is compressed.
     inflater: Option<Inflater>,
     /// Whether the input has ended.
-    is_over: bool,
+    is_eof: bool,
 }
 
 impl ReadHalf {
@@ -173,9 +173,9 @@ impl ReadHalf {
         let room = (into.capacity() - before).max(1);
         let mut came = 0;
         loop {
-            while !self.is_over && into.len() - before < room && self.take(into)? {}
+            while !self.is_eof && into.len() - before < room && self.take(into)? {}
             match into.len() - before {
-                0 if self.is_over => return Ok(0),
+                0 if self.is_eof => return Ok(0),
                 0 => {}
                 taken => return Ok(taken.max(came)),
             }
@@ -187,7 +187,7 @@ impl ReadHalf {
             }
             self.received.reserve(room);
             came = self.receive().await?;
-            self.is_over = came == 0;
+            self.is_eof = came == 0;
         }
     }
 
@@ -214,8 +214,8 @@ impl ReadHalf {
             Ok(Some(Piece::Ping(said))) => self.link.channel.lock().ping = Some(said),
             Ok(Some(Piece::Pong)) => {}
             Ok(Some(Piece::Close(farewell))) => {
-                self.link.channel.lock().farewell = Some(farewell);
-                self.is_over = true;
+                self.link.channel.lock().close_payload = Some(farewell);
+                self.is_eof = true;
             }
         }
         Ok(true)
@@ -234,7 +234,7 @@ impl ReadHalf {
 
     /// Records a protocol violation, which the close frame reports to the client.
     fn refuse(&self, violation: &'static str) -> io::Error {
-        self.link.channel.lock().farewell = Some(frames::refusing(violation));
+        self.link.channel.lock().close_payload = Some(frames::violation_payload(violation));
         io::Error::new(ErrorKind::InvalidData, violation)
     }
 
@@ -244,7 +244,7 @@ impl ReadHalf {
             // Decompressing the previous input may have taken long. This yields before any read.
             tokio::task::yield_now().await;
         }
-        while self.link.speak()? {
+        while self.link.flush_control()? {
             // Cancel safe: what was read is in the buffer, and the other only waits.
             tokio::select! {
                 read = self.reader.read(&mut self.received) => return read,
@@ -265,11 +265,11 @@ impl WriteHalf {
     pub(super) fn try_write_vectored(&self, buffers: &[IoSlice<'_>]) -> io::Result<usize> {
         let channel = &mut *self.0.channel.lock();
         self.0.send(channel)?;
-        if channel.untold == 0 {
-            channel.untold = self.0.begin(channel, buffers)?;
+        if channel.unreported == 0 {
+            channel.unreported = self.0.begin(channel, buffers)?;
             self.0.send(channel)?;
         }
-        Ok(std::mem::take(&mut channel.untold))
+        Ok(std::mem::take(&mut channel.unreported))
     }
 
     /// Waits until a write may succeed. Cancel safe.
@@ -278,9 +278,9 @@ impl WriteHalf {
     }
 
     /// Sends a close frame, if the socket accepts it. A status caused by the client takes precedence.
-    pub(super) fn farewell(&self, status: u16, reason: &str) {
+    pub(super) fn send_close(&self, status: u16, reason: &str) {
         let channel = &mut *self.0.channel.lock();
-        let farewell = channel.farewell.take().unwrap_or_else(|| frames::closing(status, reason));
+        let farewell = channel.close_payload.take().unwrap_or_else(|| frames::close_payload(status, reason));
         channel.ping = None;
         frames::close(&mut channel.waiting, &farewell);
         let _ = self.0.send(channel);

@@ -119,14 +119,14 @@ impl AuthConfig {
 
     /// Whether a client without credentials is rejected.
     #[must_use]
-    pub fn turns_strangers_away(&self) -> bool {
+    pub fn rejects_anonymous(&self) -> bool {
         self.is_required() && self.guest.is_none()
     }
 
     /// Whether INFO announces `auth_required`, without which some clients send no credentials. False if
     /// anonymous clients map to a configured user.
     #[must_use]
-    pub fn asks_for_credentials(&self) -> bool {
+    pub fn advertises_auth_required(&self) -> bool {
         self.is_required() && self.guest.as_ref().is_none_or(|guest| guest.user.is_empty())
     }
 
@@ -145,7 +145,7 @@ pub(crate) struct Credentials {
     pub(crate) config: AuthConfig,
     by_name: HashMap<String, usize>,
     /// Verified plaintexts by configured hash, so that they are not hashed again.
-    right: Mutex<HashMap<String, Secret>>,
+    verified: Mutex<HashMap<String, Secret>>,
 }
 
 impl Credentials {
@@ -155,7 +155,7 @@ impl Credentials {
         for (at, user) in config.users.iter().enumerate() {
             by_name.entry(user.name.clone()).or_insert(at);
         }
-        Self { config, by_name, right: Mutex::default() }
+        Self { config, by_name, verified: Mutex::default() }
     }
 
     pub(crate) fn user(&self, name: &str) -> Option<&User> {
@@ -170,7 +170,7 @@ impl Credentials {
 
     /// The current identity of a client that `before` authenticated as `user`. `None` if its secret must be
     /// verified again, because it changed or was not needed then.
-    pub(crate) fn still_knows(
+    pub(crate) fn reauthenticate_unchanged(
         &self,
         before: &Self,
         user: &str,
@@ -189,12 +189,12 @@ impl Credentials {
 
     /// Checks the credentials of a CONNECT. `None` is a violation, whatever is wrong with them.
     pub(crate) fn identify(&self, options: &ConnectOptions) -> Option<Identity> {
-        self.identify_by(options, |secret, given| self.is_right(secret, given))
+        self.identify_by(options, |secret, given| self.verify(secret, given))
     }
 
     /// Like [`Self::identify`], but never slow: a secret that would need hashing is rejected.
-    pub(crate) fn recall(&self, options: &ConnectOptions) -> Option<Identity> {
-        self.identify_by(options, |secret, given| self.is_known(secret, given))
+    pub(crate) fn identify_cached(&self, options: &ConnectOptions) -> Option<Identity> {
+        self.identify_by(options, |secret, given| self.verify_cached(secret, given))
     }
 
     fn identify_by(&self, options: &ConnectOptions, is: impl Fn(&Secret, &str) -> bool) -> Option<Identity> {
@@ -217,24 +217,24 @@ impl Credentials {
         known.filter(|_| believed).map(User::identity)
     }
 
-    fn is_right(&self, secret: &Secret, given: &str) -> bool {
-        if self.is_known(secret, given) {
+    fn verify(&self, secret: &Secret, given: &str) -> bool {
+        if self.verify_cached(secret, given) {
             return true;
         }
         let is_right = secret.is_hash() && secret.is(given);
         let given = Secret::new(given);
         // A plaintext that looks like a hash would be treated as one.
         if is_right && !given.is_hash() {
-            self.right.lock().insert(secret.0.clone(), given);
+            self.verified.lock().insert(secret.0.clone(), given);
         }
         is_right
     }
 
-    fn is_known(&self, secret: &Secret, given: &str) -> bool {
+    fn verify_cached(&self, secret: &Secret, given: &str) -> bool {
         if !secret.is_hash() {
             return secret.is(given);
         }
-        self.right.lock().get(&secret.0).is_some_and(|right| right.is(given))
+        self.verified.lock().get(&secret.0).is_some_and(|right| right.is(given))
     }
 }
 
@@ -310,7 +310,7 @@ mod tests {
 
         assert_eq!(auth.identify(&connect("", "", "")).unwrap().user, "guest");
         assert_eq!(auth.identify(&connect("guest", "wrong", "")), None);
-        assert!(!auth.config.asks_for_credentials());
+        assert!(!auth.config.advertises_auth_required());
     }
 
     #[test]
@@ -319,8 +319,8 @@ mod tests {
         let auth =
             AuthConfig { users: vec![user("tooling", "t", "SYS")], guest: nobody, ..AuthConfig::default() };
 
-        assert!(auth.asks_for_credentials() && !auth.turns_strangers_away());
-        assert!(!AuthConfig::default().asks_for_credentials());
+        assert!(auth.advertises_auth_required() && !auth.rejects_anonymous());
+        assert!(!AuthConfig::default().advertises_auth_required());
     }
 
     #[test]
@@ -345,14 +345,14 @@ mod tests {
         let hash = |password: &str| bcrypt::hash(password, 4).unwrap();
         let auth = users(vec![user("ann", &hash("secret"), "A"), user("bob", &hash(like_a_hash), "B")]);
         let (ann, bob) = (connect("ann", "secret", ""), connect("bob", like_a_hash, ""));
-        assert_eq!(auth.recall(&ann), None);
+        assert_eq!(auth.identify_cached(&ann), None);
 
         assert!(auth.identify(&ann).is_some() && auth.identify(&bob).is_some());
 
-        assert_eq!(auth.recall(&ann).unwrap().account.as_str(), "A");
-        assert_eq!(auth.recall(&connect("ann", "Secret", "")), None);
-        assert_eq!(auth.recall(&connect("bob", "secret", "")), None);
-        assert_eq!(auth.recall(&bob), None);
+        assert_eq!(auth.identify_cached(&ann).unwrap().account.as_str(), "A");
+        assert_eq!(auth.identify_cached(&connect("ann", "Secret", "")), None);
+        assert_eq!(auth.identify_cached(&connect("bob", "secret", "")), None);
+        assert_eq!(auth.identify_cached(&bob), None);
         assert!(auth.identify(&bob).is_some() && auth.identify(&connect("ann", "Secret", "")).is_none());
     }
 
@@ -361,7 +361,7 @@ mod tests {
         let before = users(vec![user("ann", "hash", "A"), user("bob", "hash", "B")]);
         let now = users(vec![user("ann", "hash", "C"), user("bob", "other", "B")]);
         let account = |name: &str, given: &str| {
-            let identity = now.still_knows(&before, name, &connect(given, "whatever", ""))?;
+            let identity = now.reauthenticate_unchanged(&before, name, &connect(given, "whatever", ""))?;
             Some(identity.account.to_string())
         };
 
@@ -374,7 +374,7 @@ mod tests {
             Credentials::new(AuthConfig { token: Some(Secret::new(text)), ..AuthConfig::default() })
         };
         let is_known = |now: &str, given: &str| {
-            token(now).still_knows(&token("t0k"), TOKEN_USER, &connect("", "", given)).is_some()
+            token(now).reauthenticate_unchanged(&token("t0k"), TOKEN_USER, &connect("", "", given)).is_some()
         };
         assert!(is_known("t0k", "t0k") && !is_known("other", "t0k") && !is_known("t0k", ""));
     }

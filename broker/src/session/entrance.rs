@@ -13,14 +13,14 @@ use levee_protocol::wire::{ConnectOptions, ServerInfo};
 use crate::config::Listen;
 use crate::runtime::clock;
 use crate::session::auth::Credentials;
-use crate::session::owners::Owners;
+use crate::session::owners::CertUserMap;
 use crate::session::{AuthConfig, Identity, SessionHandle};
 
 /// The settings of a client listener.
-pub struct Entrance {
+pub struct ListenerConfig {
     pub(crate) credentials: Arc<Credentials>,
     /// Set if users are identified by their certificates.
-    owners: Option<Owners>,
+    cert_users: Option<CertUserMap>,
     /// How long a client may take to authenticate, if it has to.
     pub(crate) auth_timeout: Duration,
     /// The interval between PINGs to an idle client.
@@ -37,12 +37,12 @@ pub struct WebSocketPort {
     pub is_encrypted: bool,
 }
 
-impl Entrance {
+impl ListenerConfig {
     /// The settings of the client port.
     #[must_use]
     pub fn new(auth: AuthConfig, auth_timeout: Duration, ping_interval: Duration) -> Self {
         Self {
-            owners: auth.maps_certificates.then(|| Owners::new(&auth.users)),
+            cert_users: auth.maps_certificates.then(|| CertUserMap::new(&auth.users)),
             credentials: Arc::new(Credentials::new(auth)),
             auth_timeout,
             ping_interval,
@@ -57,7 +57,7 @@ impl Entrance {
     }
 
     /// Adapts `info` to the clients of this port.
-    pub(crate) fn tell(&self, info: &mut ServerInfo) {
+    pub(crate) fn adapt_info(&self, info: &mut ServerInfo) {
         let websocket_urls = std::mem::take(&mut info.ws_connect_urls);
         if let Some(WebSocketPort { listen, is_encrypted }) = &self.websocket {
             (info.host, info.port) = (listen.host.clone(), listen.port);
@@ -70,41 +70,41 @@ impl Entrance {
     /// Sets the authentication deadline of a new client, if it must authenticate.
     pub(crate) fn await_credentials(&self, handle: &SessionHandle) {
         let mut due = 0;
-        if self.credentials.config.turns_strangers_away() {
+        if self.credentials.config.rejects_anonymous() {
             let patience = u64::try_from(self.auth_timeout.as_nanos()).unwrap_or(u64::MAX);
             due = clock::ticks().saturating_add(patience);
         }
-        handle.pulse.auth_due.store(due, Ordering::Relaxed);
+        handle.liveness.auth_due.store(due, Ordering::Relaxed);
     }
 
     /// The identity of a client that sends an operation before CONNECT.
     pub(crate) fn guest(&self, handle: &SessionHandle) -> Option<Identity> {
         let guest = self.credentials.config.anonymous()?;
-        if self.owners.is_none() {
+        if self.cert_users.is_none() {
             return Some(guest);
         }
         let nothing = ConnectOptions::default();
-        let options = self.with_owner(&nothing, handle)?;
+        let options = self.with_cert_user(&nothing, handle)?;
         // No password was given, and an empty one is not checked against a hash.
         if self.credentials.is_slow(&options) { None } else { self.credentials.identify(&options) }
     }
 
     /// The client's options, with the user from its certificate. `None` if a mapping is required and fails.
-    pub(crate) fn with_owner<'a>(
+    pub(crate) fn with_cert_user<'a>(
         &self,
         options: &'a ConnectOptions,
         handle: &SessionHandle,
     ) -> Option<Cow<'a, ConnectOptions>> {
-        let Some(owners) = &self.owners else { return Some(Cow::Borrowed(options)) };
+        let Some(owners) = &self.cert_users else { return Some(Cow::Borrowed(options)) };
         let user = owners.find(handle.encryption()?.certificates.first()?)?.to_owned();
         Some(Cow::Owned(ConnectOptions { user, ..options.clone() }))
     }
 }
 
 /// Details of a WebSocket connection.
-pub(crate) struct Visit {
+pub(crate) struct WebSocketInfo {
     /// The listener's current settings.
-    pub(crate) entrance: Arc<ArcSwap<Entrance>>,
+    pub(crate) listener: Arc<ArcSwap<ListenerConfig>>,
     pub(crate) cookies: Cookies,
     /// The client's address according to a reverse proxy.
     pub(crate) forwarded_for: Option<IpAddr>,
@@ -151,7 +151,7 @@ mod tests {
     #[test]
     fn each_port_advertises_ports_of_its_own_kind() {
         let timeout = Duration::from_secs(2);
-        let port = Entrance::new(AuthConfig::default(), timeout, timeout);
+        let port = ListenerConfig::new(AuthConfig::default(), timeout, timeout);
         let told = || ServerInfo {
             host: "10.0.0.1".into(),
             port: 4222,
@@ -161,11 +161,11 @@ mod tests {
         };
 
         let mut info = told();
-        port.tell(&mut info);
+        port.adapt_info(&mut info);
         assert_eq!(info, ServerInfo { ws_connect_urls: Vec::new(), ..told() });
 
         let listen = Listen { host: "0.0.0.0".into(), port: 443 };
-        port.by_websocket(WebSocketPort { listen, is_encrypted: true }).tell(&mut info);
+        port.by_websocket(WebSocketPort { listen, is_encrypted: true }).adapt_info(&mut info);
         let (host, urls) = ("0.0.0.0".to_owned(), Vec::<String>::new());
         assert_eq!((&info.host, info.port, info.tls_required, &info.connect_urls), (&host, 443, true, &urls));
     }

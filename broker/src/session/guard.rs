@@ -20,14 +20,14 @@ pub(crate) enum Verdict {
     #[default]
     Allowed,
     /// Only as a response to a request that it received.
-    AnswersOnly,
+    ResponsesOnly,
     /// No.
     Denied,
 }
 
 /// The permissions of one connection, until its next CONNECT or a change of its user's permissions.
 #[derive(Debug)]
-pub(crate) struct Guard {
+pub(crate) struct PermissionChecker {
     permissions: Arc<Permissions>,
     /// The prefix of API requests that name this server's domain.
     domain_prefix: Option<Box<[u8]>>,
@@ -38,7 +38,7 @@ pub(crate) struct Guard {
     replies: Option<Mutex<Replies>>,
 }
 
-impl Guard {
+impl PermissionChecker {
     pub(crate) fn new(permissions: Arc<Permissions>, domain_prefix: Option<&[u8]>) -> Self {
         let replies = permissions.grant().responses.map(|responses| Mutex::new(Replies::new(responses)));
         let domain_prefix = domain_prefix.map(Into::into);
@@ -52,42 +52,42 @@ impl Guard {
     /// Call before adding a permitted subscription. Returns whether it turns delivery filtering on, which
     /// makes cached routes to the client's other subscriptions stale.
     pub(crate) fn prepare(&self, filter: &[u8], queue: &[u8]) -> bool {
-        self.permissions.narrows(filter, queue) && !self.narrows.swap(true, Ordering::Relaxed)
+        self.permissions.needs_delivery_check(filter, queue) && !self.narrows.swap(true, Ordering::Relaxed)
     }
 
     /// Whether a message on `subject` is denied to a subscription with this queue group, which may be empty.
-    pub(crate) fn keeps_away(&self, subject: &[u8], queue: &[u8]) -> bool {
+    pub(crate) fn denies_delivery(&self, subject: &[u8], queue: &[u8]) -> bool {
         self.narrows.load(Ordering::Relaxed) && self.permissions.denies_delivery(subject, queue)
     }
 
     /// Whether each delivery must be checked or recorded.
-    pub(crate) fn is_watchful(&self) -> bool {
+    pub(crate) fn checks_each_delivery(&self) -> bool {
         self.replies.is_some() || self.narrows.load(Ordering::Relaxed)
     }
 
     /// The cacheable verdict on a subject. An API request gets the same verdict with and without the domain.
-    pub(crate) fn judge(&self, subject: &[u8]) -> Verdict {
+    pub(crate) fn authorize_publish(&self, subject: &[u8]) -> Verdict {
         let call = self.domain_prefix.as_ref().and_then(|prefix| subject.strip_prefix(&**prefix));
         let call = call.map(|call| [b"$JS.API.", call].concat());
         let subject = call.as_deref().unwrap_or(subject);
         match &self.replies {
             _ if self.permissions.may_publish(subject) => Verdict::Allowed,
-            Some(_) => Verdict::AnswersOnly,
+            Some(_) => Verdict::ResponsesOnly,
             None => Verdict::Denied,
         }
     }
 
     /// Records the reply subject of a delivered request.
-    pub(crate) fn asked(&self, reply: &[u8]) {
+    pub(crate) fn record_request(&self, reply: &[u8]) {
         if let Some(replies) = &self.replies
             && !self.permissions.may_publish(reply)
         {
-            replies.lock().note(reply, now());
+            replies.lock().insert(reply, now());
         }
     }
 
     /// Whether a publish on a denied subject is a permitted response. If so, it is counted as one.
-    pub(crate) fn answers(&self, subject: &[u8]) -> bool {
+    pub(crate) fn take_response(&self, subject: &[u8]) -> bool {
         self.replies.as_ref().is_some_and(|replies| replies.lock().take(subject, now()))
     }
 }

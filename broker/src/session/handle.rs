@@ -14,11 +14,11 @@ use parking_lot::Mutex;
 use crate::certificate::Certificate;
 use crate::router::{ClientInfo, Subscription};
 use crate::runtime::clock;
-use crate::session::entrance::Visit;
-use crate::session::guard::Guard;
-use crate::session::handovers::Handovers;
-use crate::session::outbound::{Outbound, Tally};
-use crate::session::summons::Summons;
+use crate::session::entrance::WebSocketInfo;
+use crate::session::guard::PermissionChecker;
+use crate::session::handovers::PendingFlushes;
+use crate::session::outbound::{Outbound, TrafficCount};
+use crate::session::summons::ReloadSignal;
 
 /// The shared part of a session. It outlives the session in the router's table and in caches of publishers, and is small by
 /// then.
@@ -31,32 +31,32 @@ pub struct SessionHandle {
     pub remote: SocketAddr,
     /// When it connected.
     pub started: Timestamp,
-    pub(crate) pulse: Pulse,
-    pub(crate) handovers: Handovers,
-    pub(crate) summons: Summons,
+    pub(crate) liveness: Liveness,
+    pub(crate) pending_flushes: PendingFlushes,
+    pub(crate) reload_signal: ReloadSignal,
     /// Whether the client takes headers.
     pub(crate) headers: AtomicBool,
     /// Whether the user's permissions changed, so that the guards stored in its subscriptions are stale.
-    pub(crate) is_rejudged: AtomicBool,
+    pub(crate) permissions_changed: AtomicBool,
     pub(crate) takes_info: AtomicBool,
     pub(crate) subscriptions: Mutex<HashMap<Box<[u8]>, Arc<Subscription>>>,
     client: Mutex<Arc<ClientInfo>>,
-    guard: Mutex<Option<Arc<Guard>>>,
+    guard: Mutex<Option<Arc<PermissionChecker>>>,
     encryption: OnceLock<Arc<Encryption>>,
-    visit: OnceLock<Visit>,
+    websocket: OnceLock<WebSocketInfo>,
     received: [AtomicU64; 2],
     stalls: AtomicU64,
 }
 
 /// Liveness timestamps, as atomics that the session stores and the keep-alive task reads.
 #[derive(Debug, Default)]
-pub(crate) struct Pulse {
+pub(crate) struct Liveness {
     /// [`clock::ticks`] of the accept.
     pub(crate) accepted: AtomicU64,
     /// When the client last did anything but answer a PING.
     pub(crate) active: AtomicU64,
     /// When the last bytes arrived from it.
-    pub(crate) heard: AtomicU64,
+    pub(crate) last_received: AtomicU64,
     /// When the next PING is due.
     pub(crate) next_ping: AtomicU64,
     /// When the last PING was sent; 0 before the first one.
@@ -75,24 +75,24 @@ impl SessionHandle {
     /// The handle of a connection that was just accepted.
     #[must_use]
     pub fn new(cid: u64, outbound: Arc<Outbound>, remote: SocketAddr, started: Timestamp) -> Arc<Self> {
-        let pulse = Pulse::default();
-        pulse.heard.store(clock::ticks(), Ordering::Relaxed);
+        let pulse = Liveness::default();
+        pulse.last_received.store(clock::ticks(), Ordering::Relaxed);
         Arc::new(Self {
             cid,
             outbound,
             remote,
             started,
-            pulse,
-            handovers: Handovers::default(),
-            summons: Summons::default(),
+            liveness: pulse,
+            pending_flushes: PendingFlushes::default(),
+            reload_signal: ReloadSignal::default(),
             headers: AtomicBool::new(false),
-            is_rejudged: AtomicBool::new(false),
+            permissions_changed: AtomicBool::new(false),
             takes_info: AtomicBool::new(false),
             subscriptions: Mutex::new(HashMap::new()),
             client: Mutex::new(Arc::new(ClientInfo::unnamed(cid, remote))),
             guard: Mutex::new(None),
             encryption: OnceLock::new(),
-            visit: OnceLock::new(),
+            websocket: OnceLock::new(),
             received: [AtomicU64::new(0), AtomicU64::new(0)],
             stalls: AtomicU64::new(0),
         })
@@ -114,11 +114,11 @@ impl SessionHandle {
     }
 
     /// Its user's current permissions; `None` if unrestricted.
-    pub(crate) fn guard(&self) -> Option<Arc<Guard>> {
+    pub(crate) fn guard(&self) -> Option<Arc<PermissionChecker>> {
         self.guard.lock().clone()
     }
 
-    pub(crate) fn set_guard(&self, guard: Option<Arc<Guard>>) {
+    pub(crate) fn set_guard(&self, guard: Option<Arc<PermissionChecker>>) {
         *self.guard.lock() = guard;
     }
 
@@ -134,18 +134,18 @@ impl SessionHandle {
     }
 
     /// The WebSocket details, if it is a WebSocket connection.
-    pub(crate) fn visit(&self) -> Option<&Visit> {
-        self.visit.get()
+    pub(crate) fn websocket(&self) -> Option<&WebSocketInfo> {
+        self.websocket.get()
     }
 
     /// Call once, before the session begins.
-    pub(crate) fn set_visit(&self, visit: Visit) {
+    pub(crate) fn set_websocket(&self, visit: WebSocketInfo) {
         // There is one upgrade.
-        let _ = self.visit.set(visit);
+        let _ = self.websocket.set(visit);
     }
 
     /// Counts the messages of one read. Only the session itself calls it, so loads and stores need no lock.
-    pub(crate) fn count_received(&self, tally: Tally) {
+    pub(crate) fn count_received(&self, tally: TrafficCount) {
         let [msgs, bytes] = &self.received;
         msgs.store(msgs.load(Ordering::Relaxed) + tally.msgs, Ordering::Relaxed);
         bytes.store(bytes.load(Ordering::Relaxed) + tally.bytes, Ordering::Relaxed);
@@ -157,17 +157,17 @@ impl SessionHandle {
 
     /// Messages published by the client.
     #[must_use]
-    pub fn received(&self) -> Tally {
+    pub fn received(&self) -> TrafficCount {
         let [msgs, bytes] = &self.received;
-        Tally { msgs: msgs.load(Ordering::Relaxed), bytes: bytes.load(Ordering::Relaxed) }
+        TrafficCount { msgs: msgs.load(Ordering::Relaxed), bytes: bytes.load(Ordering::Relaxed) }
     }
 
     /// Everything that monitoring shows of it.
     #[must_use]
     pub fn view(&self) -> ConnectionView {
         let client = self.client();
-        let round_trip = self.pulse.round_trip.load(Ordering::Relaxed);
-        let heard = self.pulse.heard.load(Ordering::Relaxed);
+        let round_trip = self.liveness.round_trip.load(Ordering::Relaxed);
+        let heard = self.liveness.last_received.load(Ordering::Relaxed);
         ConnectionView {
             cid: self.cid,
             remote: self.remote,
@@ -182,7 +182,7 @@ impl SessionHandle {
             stopped: None,
             reason: None,
             encryption: self.encryption().cloned(),
-            is_websocket: self.visit().is_some(),
+            is_websocket: self.websocket().is_some(),
             client,
         }
     }
@@ -214,7 +214,7 @@ pub(crate) struct Label<'a>(&'a SessionHandle);
 impl fmt::Display for Label<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self(handle) = self;
-        if let Some(client) = handle.visit().and_then(|visit| visit.forwarded_for) {
+        if let Some(client) = handle.websocket().and_then(|visit| visit.forwarded_for) {
             write!(f, "{client}/")?;
         }
         write!(f, "{} - cid:{}", handle.remote, handle.cid)
@@ -260,9 +260,9 @@ pub struct ConnectionView {
     /// Bytes queued for it.
     pub pending_bytes: usize,
     /// Messages published by it.
-    pub received: Tally,
+    pub received: TrafficCount,
     /// Messages delivered to it.
-    pub sent: Tally,
+    pub sent: TrafficCount,
     /// How often it was stalled for being faster than a subscriber.
     pub stalls: u64,
     /// How many subscriptions it has.

@@ -10,34 +10,34 @@ use tokio::sync::{Notify, Semaphore};
 /// The pool of hashing permits.
 pub(crate) struct Hashing {
     free: Semaphore,
-    given_back: Notify,
+    released: Notify,
 }
 
 /// A permit, released on drop.
-pub(crate) struct HashingTurn(Arc<Hashing>);
+pub(crate) struct HashingPermit(Arc<Hashing>);
 
-impl Drop for HashingTurn {
+impl Drop for HashingPermit {
     fn drop(&mut self) {
         self.0.free.add_permits(1);
-        self.0.given_back.notify_last();
+        self.0.released.notify_last();
     }
 }
 
 impl Hashing {
     pub(crate) fn new(turns: usize) -> Arc<Self> {
-        Arc::new(Self { free: Semaphore::new(turns), given_back: Notify::new() })
+        Arc::new(Self { free: Semaphore::new(turns), released: Notify::new() })
     }
 
     /// Waits for a permit. Cancel safe: the next waiter is notified instead.
-    pub(crate) async fn turn(self: &Arc<Self>) -> HashingTurn {
+    pub(crate) async fn acquire(self: &Arc<Self>) -> HashingPermit {
         loop {
-            let given_back = self.given_back.notified();
+            let given_back = self.released.notified();
             tokio::pin!(given_back);
             // Register before the check, so that no release is missed.
             given_back.as_mut().enable();
             if let Ok(free) = self.free.try_acquire() {
                 free.forget();
-                return HashingTurn(Arc::clone(self));
+                return HashingPermit(Arc::clone(self));
             }
             given_back.await;
         }
@@ -53,8 +53,8 @@ mod tests {
     #[tokio::test]
     async fn a_free_permit_goes_to_the_newest_remaining_waiter() {
         let hashing = Hashing::new(1);
-        let taken = hashing.turn().await;
-        let [mut first, mut second, mut third] = std::array::from_fn(|_| Box::pin(hashing.turn()));
+        let taken = hashing.acquire().await;
+        let [mut first, mut second, mut third] = std::array::from_fn(|_| Box::pin(hashing.acquire()));
         for waiting in [&mut first, &mut second, &mut third] {
             assert!(waiting.as_mut().now_or_never().is_none());
         }

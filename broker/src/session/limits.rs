@@ -65,7 +65,7 @@ impl SessionLimits {
     }
 
     /// How many connections there may be, by account, where that is limited.
-    pub(crate) fn places(&self) -> impl Iterator<Item = (AccountName, u64)> {
+    pub(crate) fn connection_quotas(&self) -> impl Iterator<Item = (AccountName, u64)> {
         self.accounts.iter().filter_map(|(name, limits)| Some((name.clone(), limits.max_connections?)))
     }
 }

@@ -8,7 +8,7 @@ use levee_protocol::wire::headers::HeaderBlock;
 use levee_protocol::wire::{PublishOp, quoted};
 use serde_json::{Map, Value, json};
 
-use crate::advisory::TOLD_BYTES_MAX;
+use crate::advisory::REPORT_BYTES_MAX;
 use crate::router::route::{Route, Target};
 use crate::router::{MessageRef, turn};
 use crate::session::Session;
@@ -25,7 +25,7 @@ pub(super) struct Trace<'a> {
 impl<'a> Trace<'a> {
     /// `None` for a message that is to be delivered and not traced.
     #[inline]
-    pub(super) fn asked(header: &'a [u8]) -> Option<Self> {
+    pub(super) fn from_header(header: &'a [u8]) -> Option<Self> {
         let header = HeaderBlock(header);
         let to = header.get("Nats-Trace-Dest")?.trim_ascii();
         let only = header.get("Nats-Trace-Only").unwrap_or_default().trim_ascii();
@@ -46,7 +46,7 @@ impl Session {
         buf: &BytesMut,
     ) -> usize {
         let Some(account) = self.account.clone() else { return 0 };
-        if self.guard.as_ref().is_some_and(|guard| guard.judge(trace.to) != Verdict::Allowed) {
+        if self.guard.as_ref().is_some_and(|guard| guard.authorize_publish(trace.to) != Verdict::Allowed) {
             self.violation("Publish to", trace.to);
             return 0;
         }
@@ -54,11 +54,11 @@ impl Session {
         let at = self.routes.find_for_one(router, &account, subject, self.view, &mut self.stage);
         let events = self.events(at, subject, trace.is_only);
         if !trace.is_only {
-            self.hand_on(at, subject, op, buf);
+            self.stage_publish(at, subject, op, buf);
         }
         if !subject::is_valid_literal(trace.to) {
             tracing::warn!("invalid `Nats-Trace-Dest` subject {}", quoted(trace.to));
-            return turn::WHOLE_TURN;
+            return turn::FULL_BUDGET;
         }
         let told = json!({
             "server": self.server(),
@@ -71,8 +71,8 @@ impl Session {
         let message = MessageRef { subject: trace.to, payload: told.as_bytes(), ..MessageRef::default() };
         let mut batch = self.sessions.router().batch();
         batch.publish(&account.name, message);
-        self.told.push(batch.taken());
-        turn::WHOLE_TURN
+        self.trace_backpressure.push(batch.flush_and_wait());
+        turn::FULL_BUDGET
     }
 
     /// The ingress and egress events of a message, in nats-server's format.
@@ -84,7 +84,7 @@ impl Session {
             "acc": self.client.account.as_str(), "subj": subject,
         })];
         let route = self.routes.route(at);
-        let mut room = TOLD_BYTES_MAX;
+        let mut room = REPORT_BYTES_MAX;
         for (told, target) in targets(route).enumerate() {
             let subscription = &target.subscription;
             let mut event = json!({
@@ -104,7 +104,7 @@ impl Session {
             events.push(event);
         }
         for peer in self.stage.peers(route) {
-            let error = if is_only { PEER_NOT_ASKED } else { PEER_TELLS_NOTHING };
+            let error = if is_only { PEER_NOT_DELIVERED } else { PEER_NOT_TRACED };
             events.push(
                 json!({ "type": "eg", "ts": now, "kind": ROUTER, "cid": 0, "name": peer, "error": error }),
             );
@@ -128,7 +128,7 @@ fn targets(route: &Route) -> impl Iterator<Item = &Target> {
 /// JSON.
 fn shown(header: &[u8]) -> Value {
     let mut names = Map::new();
-    if header.len() > TOLD_BYTES_MAX / 8 {
+    if header.len() > REPORT_BYTES_MAX / 8 {
         return names.into();
     }
     for (name, value) in HeaderBlock(header).iter() {
@@ -146,8 +146,8 @@ const DISABLED: &[u8] = b"trace disabled";
 const CLIENT: u8 = 0;
 const ROUTER: u8 = 1;
 /// The texts of nats-server for servers that do not support tracing.
-const PEER_NOT_ASKED: &str = "Not delivered because remote does not support message tracing";
-const PEER_TELLS_NOTHING: &str =
+const PEER_NOT_DELIVERED: &str = "Not delivered because remote does not support message tracing";
+const PEER_NOT_TRACED: &str =
     "Message delivered but remote does not support message tracing so no trace event generated from there";
 
 #[cfg(test)]
@@ -165,7 +165,7 @@ mod tests {
     fn check(header: &str, expected: Option<(&str, bool)>) {
         let block = format!("NATS/1.0\r\n{header}\r\n\r\n");
         let expected = expected.map(|(to, is_only)| Trace { to: to.as_bytes(), is_only });
-        assert_eq!(Trace::asked(block.as_bytes()), expected, "{header:?}");
+        assert_eq!(Trace::from_header(block.as_bytes()), expected, "{header:?}");
     }
 
     #[test]
@@ -185,7 +185,7 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_trace_of_very_many_subscriptions_is_truncated() {
         const COUNT: usize = 100;
-        let (server, subject) = (Server::start(), "x".repeat(TOLD_BYTES_MAX / COUNT));
+        let (server, subject) = (Server::start(), "x".repeat(REPORT_BYTES_MAX / COUNT));
         let mut client = server.client().await;
         client.send("SUB told told\r\n").await;
         for sid in 0..COUNT {
@@ -197,7 +197,7 @@ mod tests {
 
         assert!(client.line().await.starts_with("MSG told told "));
         let text = client.line().await;
-        assert!(text.len() < TOLD_BYTES_MAX * 3 / 2, "{} bytes", text.len());
+        assert!(text.len() < REPORT_BYTES_MAX * 3 / 2, "{} bytes", text.len());
         let told: Value = serde_json::from_str(&text).unwrap();
         let events = told["events"].as_array().unwrap();
         // The first event is the ingress.

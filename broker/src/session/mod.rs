@@ -56,20 +56,20 @@ use tokio::time::Sleep;
 
 pub use auth::{AuthConfig, Identity, Secret, User};
 pub use closing::CloseReason;
-pub use entrance::{Entrance, WebSocketPort};
+pub use entrance::{ListenerConfig, WebSocketPort};
 pub use handle::{ConnectionView, Encryption, SessionHandle, SubscriptionView};
 pub use limits::{ConnectionLimits, SessionLimits};
-pub use outbound::Tally;
+pub use outbound::TrafficCount;
 pub use registry::{Sessions, Totals};
 
-use crate::router::route::{RouteCache, Viewpoint, settle};
+use crate::router::route::{RouteCache, RouteScope, settle};
 use crate::router::stage::Stage;
-use crate::router::turn::Turn;
+use crate::router::turn::YieldBudget;
 use crate::router::{AccountTable, ClientInfo};
 use crate::runtime::clock;
 use crate::runtime::net::ReadHalf;
-use crate::session::guard::Guard;
-use crate::session::places::Place;
+use crate::session::guard::PermissionChecker;
+use crate::session::places::ConnectionPermit;
 
 /// The task's half of a session.
 pub(crate) struct Session {
@@ -88,27 +88,27 @@ pub(crate) struct Session {
     /// Its account; `None` before its first operation, and until it authenticates if it must.
     account: Option<Arc<AccountTable>>,
     /// Its permissions; `None` if unrestricted.
-    guard: Option<Arc<Guard>>,
+    guard: Option<Arc<PermissionChecker>>,
     /// Its permit in the account's connection quota, if there is one.
-    place: Option<Place>,
+    permit: Option<ConnectionPermit>,
     max_subscriptions: Option<u64>,
     violations: Violations,
     /// The limits and listener settings in effect until the next reload signal.
     limits: Arc<SessionLimits>,
-    entrance: Arc<Entrance>,
+    listener: Arc<ListenerConfig>,
     /// Whether a reload may have been signalled while the session was busy.
-    may_be_called: bool,
-    view: Viewpoint,
+    may_have_reload: bool,
+    view: RouteScope,
     routes: RouteCache,
     stage: Stage,
     /// Backpressure from trace reports, awaited before the next chunk.
-    told: Vec<BoxFuture<'static, ()>>,
+    trace_backpressure: Vec<BoxFuture<'static, ()>>,
     /// While the route cache is large: the earlier value of `heard`, and a timer to check whether the client
     /// is idle.
     pause: Option<(u64, Pin<Box<Sleep>>)>,
-    received: Tally,
+    received: TrafficCount,
     /// [`clock::ticks`] when the last bytes arrived.
-    heard: u64,
+    last_received: u64,
     is_active: bool,
     /// Whether it left a queue group in this chunk.
     has_left_group: bool,
@@ -149,7 +149,7 @@ impl Ending {
         Self::with(CloseReason::AuthenticationFailure, "Authorization Violation")
     }
 
-    fn crowded_out() -> Self {
+    fn account_full() -> Self {
         let error = "maximum account active connections exceeded";
         Self::with(CloseReason::MaximumAccountConnectionsExceeded, error)
     }
@@ -182,10 +182,10 @@ impl Session {
         Self {
             stage: Stage::new(Some(&handle)),
             client: handle.client(),
-            entrance: sessions.entrance_of(&handle),
-            heard: handle.pulse.heard.load(Ordering::Relaxed),
+            listener: sessions.listener_of(&handle),
+            last_received: handle.liveness.last_received.load(Ordering::Relaxed),
             limits,
-            may_be_called: false,
+            may_have_reload: false,
             sessions,
             handle,
             reader,
@@ -199,14 +199,14 @@ impl Session {
             ponged: false,
             account: None,
             guard: None,
-            place: None,
+            permit: None,
             max_subscriptions: None,
             violations: Violations::default(),
-            view: Viewpoint::default(),
+            view: RouteScope::default(),
             routes: RouteCache::new(),
-            told: Vec::new(),
+            trace_backpressure: Vec::new(),
             pause: None,
-            received: Tally::default(),
+            received: TrafficCount::default(),
             is_active: false,
             has_left_group: false,
         }
@@ -214,17 +214,17 @@ impl Session {
 
     /// Serves the client until it disconnects or is closed.
     pub(crate) async fn run(mut self) {
-        self.handle.summons.attend().await;
+        self.handle.reload_signal.register_task().await;
         let ending = self.serve().await;
-        self.handle.summons.leave();
+        self.handle.reload_signal.unregister_task();
         let mut last_words = Vec::new();
         if let Some(text) = ending.error {
             encode::err(&mut last_words, text);
         }
         self.handle.outbound.end(ending.reason, &last_words);
         self.drop_subscriptions();
-        self.place = None;
-        self.sessions.left(&self.handle);
+        self.permit = None;
+        self.sessions.on_closed(&self.handle);
         self.reader.discard().await;
     }
 
@@ -234,16 +234,16 @@ impl Session {
                 return ending;
             }
             let now = clock::ticks();
-            let silence = Duration::from_nanos(now.saturating_sub(self.heard));
-            self.heard = now;
-            self.handle.pulse.heard.store(now, Ordering::Relaxed);
+            let silence = Duration::from_nanos(now.saturating_sub(self.last_received));
+            self.last_received = now;
+            self.handle.liveness.last_received.store(now, Ordering::Relaxed);
             if silence > QUIET {
                 self.drop_buffers();
             }
             loop {
                 self.refresh();
-                if self.may_be_called
-                    && let Err(ending) = self.come_if_called().await
+                if self.may_have_reload
+                    && let Err(ending) = self.apply_pending_reload().await
                 {
                     return ending;
                 }
@@ -252,13 +252,13 @@ impl Session {
                     // Publishers may hold unflushed queue group messages for it. They must precede the PONG,
                     // which a draining client takes as the end.
                     self.flush_messages();
-                    self.handle.handovers.settled().await;
+                    self.handle.pending_flushes.settled().await;
                 }
                 let full = self.flush();
                 for room in full {
-                    wait_for_room(&self.handle, room).await;
+                    wait_for_capacity(&self.handle, room).await;
                 }
-                if self.stage.is_pressed() && self.stage.relieve().await {
+                if self.stage.is_congested() && self.stage.wait_for_drain().await {
                     self.handle.count_stall();
                     self.sessions.count_stall();
                 }
@@ -281,11 +281,11 @@ impl Session {
         self.buf.reserve(needed.max(self.read_size));
         let spare = self.buf.capacity() - self.buf.len();
         let count = loop {
-            match self.hear().await {
+            match self.read_or_reload().await {
                 Some(Ok(0)) => return Err(Ending::silently(CloseReason::ClientClosed)),
                 Some(Ok(count)) => break count,
                 Some(Err(_)) => return Err(Ending::silently(CloseReason::ReadError)),
-                None => self.come_if_called().await?,
+                None => self.apply_pending_reload().await?,
             }
         };
         // A busy client gets a large buffer, for fewer and larger batches; a quiet client's buffer shrinks.
@@ -304,16 +304,16 @@ impl Session {
 
     /// Reads more input; `None` if a reload is signalled first. An idle client releases a large route cache,
     /// because each of its many subscribers may hold an equally large one.
-    async fn hear(&mut self) -> Option<std::io::Result<usize>> {
+    async fn read_or_reload(&mut self) -> Option<std::io::Result<usize>> {
         while self.routes.is_large(&self.stage) {
-            let heard = self.heard;
+            let heard = self.last_received;
             // One timer for all reads of a second: a busy client does not pay for it.
             let (before, over) =
                 self.pause.get_or_insert_with(|| (heard, Box::pin(tokio::time::sleep(PAUSE))));
             // Cancel safe: what was read is in the buffer.
             tokio::select! {
                 biased;
-                read = self.handle.summons.unless_given(self.reader.read(&mut self.buf)) => return read,
+                read = self.handle.reload_signal.unless_signalled(self.reader.read(&mut self.buf)) => return read,
                 () = over => {}
             }
             let is_quiet = *before == heard;
@@ -323,13 +323,13 @@ impl Session {
                 self.drop_buffers();
             }
         }
-        self.handle.summons.unless_given(self.reader.read(&mut self.buf)).await
+        self.handle.reload_signal.unless_signalled(self.reader.read(&mut self.buf)).await
     }
 
     /// Clears the route cache if it may be stale. The cause may be a reload, which can change the client's
     /// identity.
     fn refresh(&mut self) {
-        self.may_be_called |= self.routes.refresh(self.sessions.router(), &mut self.stage);
+        self.may_have_reload |= self.routes.refresh(self.sessions.router(), &mut self.stage);
     }
 
     /// Frees the buffers of a busy period. The read buffer follows once it is consumed.
@@ -344,13 +344,13 @@ impl Session {
     /// Processes the buffer for at most one time slice.
     fn step(&mut self) -> Step {
         let buf = std::mem::take(&mut self.buf);
-        let step = self.work_off(&buf);
+        let step = self.process_ops(&buf);
         self.buf = buf;
         step
     }
 
-    fn work_off(&mut self, buf: &BytesMut) -> Step {
-        let mut turn = Turn::default();
+    fn process_ops(&mut self, buf: &BytesMut) -> Step {
+        let mut turn = YieldBudget::default();
         loop {
             // A client that must authenticate is rejected at the first byte of anything but CONNECT. Other
             // clients become guests at that byte and not before, so that an idle connection uses none of the
@@ -376,14 +376,14 @@ impl Session {
                 };
                 self.at = next;
                 let looked_up = self.routes.take_looked_up();
-                if self.stage.staged() > STAGED_MAX || turn.ends_after(copies + looked_up) {
+                if self.stage.staged() > STAGED_MAX || turn.should_yield_after(copies + looked_up) {
                     return Step::Pause;
                 }
                 continue;
             }
             self.at = next;
             match self.operate(op, buf) {
-                Ok(None) if turn.is_long() => return Step::Pause,
+                Ok(None) if turn.is_time_up() => return Step::Pause,
                 Ok(None) => {}
                 Ok(Some(options)) => return Step::Connect(options),
                 Err(ending) => return Step::Close(ending),
@@ -415,10 +415,10 @@ impl Session {
 
     /// Flushes everything that is staged. Returns the futures to await before the next chunk.
     fn flush(&mut self) -> Vec<BoxFuture<'static, ()>> {
-        let mut full = std::mem::take(&mut self.told);
+        let mut full = std::mem::take(&mut self.trace_backpressure);
         self.flush_messages();
         if self.at > 0 {
-            self.handle.pulse.first_op_due.store(0, Ordering::Relaxed);
+            self.handle.liveness.first_op_due.store(0, Ordering::Relaxed);
         }
         if self.stage.has_sinks() {
             let chunk = self.buf.split_to(self.at).freeze();
@@ -440,7 +440,7 @@ impl Session {
         self.stage.flush_own();
         if self.received.msgs > 0 || self.is_active {
             self.is_active = false;
-            self.handle.pulse.active.store(self.heard, Ordering::Relaxed);
+            self.handle.liveness.active.store(self.last_received, Ordering::Relaxed);
             self.handle.count_received(std::mem::take(&mut self.received));
         }
         full
@@ -456,9 +456,9 @@ impl Session {
 
 /// Stops reading from a client until a full sink has capacity, the client is closed, or a reload is
 /// signalled.
-async fn wait_for_room(client: &SessionHandle, mut room: BoxFuture<'static, ()>) {
-    while client.outbound.ended().is_none() && !client.summons.is_given() {
-        if tokio::time::timeout(ROOM_LOOK, &mut room).await.is_ok() {
+async fn wait_for_capacity(client: &SessionHandle, mut room: BoxFuture<'static, ()>) {
+    while client.outbound.ended().is_none() && !client.reload_signal.is_pending() {
+        if tokio::time::timeout(CAPACITY_POLL_INTERVAL, &mut room).await.is_ok() {
             return;
         }
     }
@@ -475,4 +475,4 @@ const QUIET: Duration = Duration::from_secs(10);
 const PAUSE: Duration = Duration::from_secs(1);
 /// Staged bytes after which a chunk is interrupted by a flush.
 const STAGED_MAX: usize = 1 << 20;
-const ROOM_LOOK: Duration = Duration::from_millis(250);
+const CAPACITY_POLL_INTERVAL: Duration = Duration::from_millis(250);

@@ -10,11 +10,11 @@ use levee_protocol::subject;
 use levee_protocol::wire::{ClientOp, ConnectOptions, PublishOp, Span, encode, quoted};
 use serde_json::{Value, json};
 
-use crate::router::stage::{Staged, Wanted};
+use crate::router::stage::{Recipients, Staged};
 use crate::router::table::unsubscribe_all;
 use crate::router::{ClientInfo, InboundItem, MessageRef, Subscription, turn};
 use crate::runtime::clock;
-use crate::session::guard::{Guard, Verdict};
+use crate::session::guard::{PermissionChecker, Verdict};
 use crate::session::message_trace::Trace;
 use crate::session::{CloseReason, Ending, Identity, READ_MAX, READ_MIN, Session};
 
@@ -71,22 +71,22 @@ impl Session {
             self.stage.own().extend_from_slice(encode::OK);
         }
         if !op.header.is_empty()
-            && let Some(trace) = Trace::asked(op.header.of(buf))
+            && let Some(trace) = Trace::from_header(op.header.of(buf))
         {
             return Ok(self.publish_traced(&trace, subject, op, buf));
         }
-        Ok(self.hand_on(at, subject, op, buf))
+        Ok(self.stage_publish(at, subject, op, buf))
     }
 
     /// Stages a message for all destinations of its route. Returns the number of copies.
     #[inline]
-    pub(super) fn hand_on(&mut self, at: u32, subject: &[u8], op: &PublishOp, buf: &BytesMut) -> usize {
+    pub(super) fn stage_publish(&mut self, at: u32, subject: &[u8], op: &PublishOp, buf: &BytesMut) -> usize {
         let Some(account) = &self.account else { return 0 };
         let route = self.routes.route(at);
         let reply = op.reply.of(buf);
         let message = MessageRef { subject, reply, header: op.header.of(buf), payload: op.payload.of(buf) };
         let staged = Staged { message, to: subject, tail: tail(op, buf) };
-        let copies = self.stage.deliver(&account.name, at, route, &staged, Wanted::Everybody);
+        let copies = self.stage.deliver(&account.name, at, route, &staged, Recipients::All);
         // A client retries after "no responders", so this publish must have no effect, even if a stream has a
         // leader by now.
         let is_for_nobody =
@@ -98,9 +98,9 @@ impl Session {
         }
         if subject == USER_INFO && !reply.is_empty() {
             // The server answers this itself, regardless of subscribers.
-            self.tell_who_you_are(reply);
+            self.send_user_info(reply);
         } else if is_for_nobody {
-            self.nobody_responds(subject, reply);
+            self.send_no_responders(subject, reply);
         }
         copies
     }
@@ -143,7 +143,7 @@ impl Session {
 
     #[cold]
     fn is_answer(&self, subject: &[u8]) -> bool {
-        self.guard.as_ref().is_some_and(|guard| guard.answers(subject))
+        self.guard.as_ref().is_some_and(|guard| guard.take_response(subject))
     }
 
     /// This server, as it introduces itself in answers and events.
@@ -168,7 +168,7 @@ impl Session {
     }
 
     #[cold]
-    fn tell_who_you_are(&mut self, reply: &[u8]) {
+    fn send_user_info(&mut self, reply: &[u8]) {
         let account = &self.client.account;
         let mut who = json!({
             "user": self.client.user, "account": account.as_str(), "account_name": account.as_str(),
@@ -179,12 +179,12 @@ impl Session {
         let answer = json!({ "server": self.server(), "data": who }).to_string();
         let message = MessageRef { subject: reply, payload: answer.as_bytes(), ..MessageRef::default() };
         self.sessions.router().send_one(account, reply, message);
-        self.routes.add_looked_up(turn::WHOLE_TURN);
+        self.routes.add_looked_up(turn::FULL_BUDGET);
     }
 
     /// Sends "no responders" on the requester's own subscription.
     #[cold]
-    fn nobody_responds(&mut self, subject: &[u8], reply: &[u8]) {
+    fn send_no_responders(&mut self, subject: &[u8], reply: &[u8]) {
         let Some(account) = &self.account else { return };
         let (cid, mut looked_up) = (self.handle.cid, 0);
         let own = account.find_match(reply, |subscription| {
@@ -253,7 +253,7 @@ impl Session {
         };
         if let Some((subscription, narrows)) = subscription {
             if narrows {
-                self.sessions.router().moved();
+                self.sessions.router().invalidate_routes();
             }
             if let Some(link) = self.sessions.router().subscribe(&subscription) {
                 self.stage.note_link(link);
@@ -298,7 +298,7 @@ impl Session {
     }
 
     fn pong(&mut self) {
-        let pulse = &self.handle.pulse;
+        let pulse = &self.handle.liveness;
         if pulse.unanswered.swap(0, Ordering::Relaxed) > 0 {
             let round_trip = clock::since(pulse.pinged.load(Ordering::Relaxed)).as_nanos();
             pulse.round_trip.store(u64::try_from(round_trip).unwrap_or(u64::MAX).max(1), Ordering::Relaxed);
@@ -316,9 +316,9 @@ impl Session {
             return Err(Ending::with(reason, text));
         }
         // CONNECT arrived in time, however long verifying it takes.
-        self.handle.pulse.auth_due.store(0, Ordering::Relaxed);
+        self.handle.liveness.auth_due.store(0, Ordering::Relaxed);
         let Some(identity) = self.identify(&options).await? else {
-            return Err(self.not_believed(&options.user));
+            return Err(self.authentication_failed(&options.user));
         };
         if self.connected || identity.account != self.client.account {
             // This includes subscriptions made as a guest of another account.
@@ -326,9 +326,9 @@ impl Session {
         }
         if !self.connected {
             // The first estimate of the round trip: from INFO to CONNECT.
-            let round_trip = clock::since(self.handle.pulse.accepted.load(Ordering::Relaxed)).as_nanos();
+            let round_trip = clock::since(self.handle.liveness.accepted.load(Ordering::Relaxed)).as_nanos();
             let round_trip = u64::try_from(round_trip).unwrap_or(u64::MAX).max(1);
-            self.handle.pulse.round_trip.store(round_trip, Ordering::Relaxed);
+            self.handle.liveness.round_trip.store(round_trip, Ordering::Relaxed);
         }
         self.connected = true;
         self.handle.headers.store(options.headers, Ordering::Relaxed);
@@ -337,9 +337,9 @@ impl Session {
         self.become_user(identity)?;
         if !self.handle.subscriptions.lock().is_empty() {
             // Publishers' routes cache whether this client accepts headers.
-            self.sessions.router().moved();
+            self.sessions.router().invalidate_routes();
         }
-        self.routes.forget(&mut self.stage);
+        self.routes.clear(&mut self.stage);
         self.ok();
         self.stage.flush_own();
         Ok(())
@@ -348,8 +348,8 @@ impl Session {
     /// Authenticates the client. If it disconnects during a slow check, it stops waiting for a hashing
     /// permit.
     async fn identify(&mut self, options: &ConnectOptions) -> Result<Option<Identity>, Ending> {
-        self.entrance = self.sessions.entrance_of(&self.handle);
-        let identify = self.sessions.identify(&self.entrance, None, options, &self.handle);
+        self.listener = self.sessions.listener_of(&self.handle);
+        let identify = self.sessions.identify(&self.listener, None, options, &self.handle);
         tokio::pin!(identify);
         while self.buf.len() < READ_MAX {
             self.buf.reserve(READ_MIN);
@@ -372,7 +372,7 @@ impl Session {
 
     /// Closes the connection after authentication failed, for any reason.
     #[cold]
-    pub(super) fn not_believed(&self, user: &str) -> Ending {
+    pub(super) fn authentication_failed(&self, user: &str) -> Ending {
         if let Some(reason) = self.handle.outbound.ended() {
             // It was closed while it waited, so its credentials were never checked.
             return Ending::silently(reason);
@@ -386,36 +386,37 @@ impl Session {
     /// Treats a client that sends an operation without credentials as a guest.
     #[cold]
     pub(super) fn become_guest(&mut self) -> Result<(), Ending> {
-        self.entrance = self.sessions.entrance_of(&self.handle);
-        let identity = self.entrance.guest(&self.handle).ok_or_else(Ending::unauthorized)?;
+        self.listener = self.sessions.listener_of(&self.handle);
+        let identity = self.listener.guest(&self.handle).ok_or_else(Ending::unauthorized)?;
         self.become_user(identity)
     }
 
     /// Fails if the account is at its connection limit.
     fn become_user(&mut self, identity: Identity) -> Result<(), Ending> {
         let permissions = identity.permissions.clone();
-        self.settle_in(identity)?;
-        self.judge_by(permissions);
+        self.join_account(identity)?;
+        self.set_permissions(permissions);
         Ok(())
     }
 
     /// Sets the user's permissions. Existing subscriptions and routes are not updated.
-    pub(super) fn judge_by(&mut self, permissions: Option<Arc<Permissions>>) {
+    pub(super) fn set_permissions(&mut self, permissions: Option<Arc<Permissions>>) {
         let domain_prefix = self.sessions.domain_prefix();
-        self.guard = permissions.map(|permissions| Arc::new(Guard::new(permissions, domain_prefix)));
+        self.guard =
+            permissions.map(|permissions| Arc::new(PermissionChecker::new(permissions, domain_prefix)));
         self.handle.set_guard(self.guard.clone());
-        self.routes.judge_by(self.guard.clone());
+        self.routes.set_permissions(self.guard.clone());
     }
 
     /// Acquires a permit in the account, applies its limits and publishes the client's identity.
-    pub(super) fn settle_in(&mut self, identity: Identity) -> Result<(), Ending> {
-        self.place = None;
-        let Ok(place) = self.sessions.places().take(&identity.account) else {
+    pub(super) fn join_account(&mut self, identity: Identity) -> Result<(), Ending> {
+        self.permit = None;
+        let Ok(place) = self.sessions.quota().take(&identity.account) else {
             let (label, account) = (self.handle.label(), &identity.account);
             tracing::warn!("{label} - maximum connections of account {account} exceeded");
-            return Err(Ending::crowded_out());
+            return Err(Ending::account_full());
         };
-        self.place = place;
+        self.permit = place;
         let limits = self.limits.of(&identity.account);
         self.max_subscriptions = limits.max_subscriptions;
         if let Some(max) = limits.max_payload {
@@ -425,7 +426,7 @@ impl Session {
             account: identity.account.clone(),
             cid: self.handle.cid,
             remote: Some(self.handle.remote),
-            is_websocket: self.handle.visit().is_some(),
+            is_websocket: self.handle.websocket().is_some(),
             user: identity.user,
             name: self.options.name.clone(),
             lang: self.options.lang.clone(),

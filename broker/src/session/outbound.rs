@@ -13,8 +13,8 @@
 //! pays, and coalescing continues as long as it does.
 //!
 //! The queue is bounded by `max_pending` bytes; beyond that the client is a slow consumer and is
-//! disconnected. A large message raises the bound by its own size (see [`Outbound::make_room_for`]). Well
-//! before that, producers are briefly stalled (see [`Outbound::relieved`]).
+//! disconnected. A large message raises the bound by its own size (see [`Outbound::allow_large_message`]). Well
+//! before that, producers are briefly stalled (see [`Outbound::wait_for_drain`]).
 
 use std::collections::VecDeque;
 use std::io::{ErrorKind, IoSlice};
@@ -42,7 +42,7 @@ pub struct Outbound {
     stalled: AtomicBool,
     lagging: AtomicBool,
     /// There is no socket: messages are consumed in process.
-    is_taken_here: bool,
+    is_internal: bool,
     state: Mutex<State>,
     wake: Notify,
     drained: Notify,
@@ -51,26 +51,26 @@ pub struct Outbound {
 struct State {
     socket: Option<WriteHalf>,
     for_task: Option<WriteHalf>,
-    gathering: Gathering,
+    coalescing: Coalescing,
     queue: VecDeque<Segment>,
     spare: Vec<Vec<u8>>,
     ended: Option<CloseReason>,
     closed: bool,
-    tally: Tally,
-    /// [`LOOKED_AT`] when messages were last flushed.
+    tally: TrafficCount,
+    /// [`COARSE_TICKS`] when messages were last flushed.
     delivered_at: u64,
 }
 
 /// Write coalescing: whether small flushes arrive close enough together to share a write.
 #[derive(Default)]
-struct Gathering {
+struct Coalescing {
     is_on: bool,
     /// Consecutive attempts that coalesced nothing.
-    in_vain: u32,
+    misses: u32,
     /// The writer task must yield before its next write.
-    lets_others_run: bool,
+    should_yield: bool,
     /// Flushes since the attempt began.
-    handovers: u32,
+    flushes: u32,
     /// Direct writes since the last try.
     direct: u32,
 }
@@ -82,14 +82,14 @@ struct Segment {
 
 /// Messages and their bytes (header and body), as the monitoring documents count them.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
-pub struct Tally {
+pub struct TrafficCount {
     /// Messages.
     pub msgs: u64,
     /// Bytes of header and body.
     pub bytes: u64,
 }
 
-impl std::ops::AddAssign for Tally {
+impl std::ops::AddAssign for TrafficCount {
     fn add_assign(&mut self, other: Self) {
         self.msgs += other.msgs;
         self.bytes += other.bytes;
@@ -133,16 +133,16 @@ impl Outbound {
             ended: AtomicBool::new(false),
             stalled: AtomicBool::new(false),
             lagging: AtomicBool::new(false),
-            is_taken_here: false,
+            is_internal: false,
             state: Mutex::new(State {
                 socket,
                 for_task: None,
-                gathering: Gathering::default(),
+                coalescing: Coalescing::default(),
                 queue: VecDeque::new(),
                 spare: Vec::new(),
                 ended: None,
                 closed: false,
-                tally: Tally::default(),
+                tally: TrafficCount::default(),
                 delivered_at: 0,
             }),
             wake: Notify::new(),
@@ -150,10 +150,10 @@ impl Outbound {
         }
     }
 
-    /// The outbound side of an internal subscriber, which consumes with [`Outbound::taken`].
+    /// The outbound side of an internal subscriber, which consumes with [`Outbound::take_queued`].
     #[must_use]
     pub fn without_socket(max_pending: usize) -> Self {
-        Self { is_taken_here: true, ..Self::new(None, max_pending, Duration::MAX) }
+        Self { is_internal: true, ..Self::new(None, max_pending, Duration::MAX) }
     }
 
     /// Gives a connection that began without a socket the one it writes to; `None` if there will be none.
@@ -167,19 +167,19 @@ impl Outbound {
     }
 
     /// Takes the queued buffers, each of whole messages. Empty if there are none.
-    pub fn taken(&self) -> Vec<Vec<u8>> {
+    pub fn take_queued(&self) -> Vec<Vec<u8>> {
         let segments = std::mem::take(&mut self.state.lock().queue);
-        self.moved(segments.iter().map(|segment| segment.bytes.len()).sum());
+        self.record_written(segments.iter().map(|segment| segment.bytes.len()).sum());
         segments.into_iter().map(|segment| segment.bytes).collect()
     }
 
     /// Returns when data may have arrived since it last returned. Cancel safe.
-    pub async fn handed_over(&self) {
+    pub async fn data_available(&self) {
         self.wake.notified().await;
     }
 
     /// Writes or queues a buffer of whole protocol lines, and empties it.
-    pub fn hand_over(&self, staged: &mut Vec<u8>, tally: Tally, delivery: Delivery) -> Pressure {
+    pub fn push(&self, staged: &mut Vec<u8>, tally: TrafficCount, delivery: Delivery) -> Pressure {
         let len = staged.len();
         let mut state = self.state.lock();
         if state.ended.is_some() {
@@ -188,7 +188,7 @@ impl Outbound {
         }
         state.tally += tally;
         if tally.msgs > 0 {
-            state.delivered_at = LOOKED_AT.load(Ordering::Relaxed);
+            state.delivered_at = COARSE_TICKS.load(Ordering::Relaxed);
         }
         let pending = self.pending.fetch_add(len, Ordering::SeqCst) + len;
         // Only bytes that the socket does not accept at once count, so that a burst does not penalize a
@@ -198,9 +198,9 @@ impl Outbound {
             self.end_locked(&mut state, CloseReason::SlowConsumerPendingBytes, &[]);
             return Pressure::Gone;
         }
-        state.gathering.handovers += 1;
+        state.coalescing.flushes += 1;
         match state.socket.take() {
-            Some(socket) if delivery == Delivery::Direct && !state.gathering.begins_with(len) => {
+            Some(socket) if delivery == Delivery::Direct && !state.coalescing.begins_with(len) => {
                 drop(state);
                 self.write_direct(socket, staged);
             }
@@ -213,7 +213,7 @@ impl Outbound {
             None => {
                 state.enqueue(staged);
                 drop(state);
-                if self.is_taken_here {
+                if self.is_internal {
                     self.wake.notify_one();
                 }
             }
@@ -238,7 +238,7 @@ impl Outbound {
 
     /// Waits until the queue has drained, for at most the stall limit. A client that reads nothing is not
     /// waited for again until it makes progress, unless it is near its limit.
-    pub async fn relieved(&self, pressure: Pressure) {
+    pub async fn wait_for_drain(&self, pressure: Pressure) {
         let (patience, mark) = match pressure {
             Pressure::None | Pressure::Gone => return,
             Pressure::Soft => (SOFT_STALL, self.soft_mark / 2),
@@ -251,7 +251,7 @@ impl Outbound {
         }
     }
 
-    /// Like [`Self::relieved`], for a producer that can wait indefinitely: it waits each time, even for a
+    /// Like [`Self::wait_for_drain`], for a producer that can wait indefinitely: it waits each time, even for a
     /// client that reads nothing.
     pub async fn caught_up(&self) {
         self.drained_to(self.soft_mark / 2, SOFT_STALL).await;
@@ -306,7 +306,7 @@ impl Outbound {
     /// Returns when the connection has ended and all was written that the client takes. Cancel safe.
     pub async fn closed(&self) {
         while !self.is_closed() {
-            tokio::time::sleep(CLOSED_LOOK).await;
+            tokio::time::sleep(CLOSED_POLL_INTERVAL).await;
         }
     }
 
@@ -322,7 +322,7 @@ impl Outbound {
 
     /// Messages delivered so far.
     #[must_use]
-    pub fn tally(&self) -> Tally {
+    pub fn tally(&self) -> TrafficCount {
         self.state.lock().tally
     }
 
@@ -338,7 +338,7 @@ impl Outbound {
 
     /// Announces a message of this size on the wire. One message does not make a slow consumer, although it may exceed
     /// `max_pending` with its headers, or in base64. Smaller ones fit above the mark at which producers stop.
-    pub(crate) fn make_room_for(&self, message_bytes: usize) {
+    pub(crate) fn allow_large_message(&self, message_bytes: usize) {
         if message_bytes > self.max_pending / 4 {
             self.largest_message.fetch_max(message_bytes, Ordering::Relaxed);
         }
@@ -360,10 +360,10 @@ impl Outbound {
                 if state.closed {
                     return;
                 }
-                (state.for_task.take(), std::mem::take(&mut state.gathering.lets_others_run))
+                (state.for_task.take(), std::mem::take(&mut state.coalescing.should_yield))
             };
             if lets_others_run {
-                self.let_others_run().await;
+                self.yield_for_coalescing().await;
             }
             if let Some(socket) = socket
                 && self.drain(socket).await == Drained::Closed
@@ -374,16 +374,16 @@ impl Outbound {
     }
 
     /// Yields until a round of the other tasks adds nothing for this client.
-    async fn let_others_run(&self) {
+    async fn yield_for_coalescing(&self) {
         let mut handovers = 1;
-        for _ in 0..GATHERING_TURNS_MAX {
+        for _ in 0..COALESCING_YIELDS_MAX {
             tokio::task::yield_now().await;
-            let now = self.state.lock().gathering.handovers;
+            let now = self.state.lock().coalescing.flushes;
             if std::mem::replace(&mut handovers, now) == now {
                 break;
             }
         }
-        self.state.lock().gathering.ends(handovers > 1);
+        self.state.lock().coalescing.ends(handovers > 1);
     }
 
     fn write_direct(&self, socket: WriteHalf, staged: &mut Vec<u8>) {
@@ -402,7 +402,7 @@ impl Outbound {
             }
             break;
         }
-        self.moved(done);
+        self.record_written(done);
 
         let mut state = self.state.lock();
         if failed {
@@ -480,7 +480,7 @@ impl Outbound {
             match socket.try_write_vectored(&slices[..count]) {
                 Ok(0) => return Err(CloseReason::WriteError),
                 Ok(written) => {
-                    self.moved(written);
+                    self.record_written(written);
                     self.advance(batch, written);
                     taken += written;
                     if taken >= DEADLINE_BYTES && !self.ended.load(Ordering::Relaxed) {
@@ -492,7 +492,7 @@ impl Outbound {
                 }
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {
                     if self.ended().is_some() {
-                        until = until.min(clock::monotonic() + LAST_WORDS_MAX);
+                        until = until.min(clock::monotonic() + FINAL_WRITE_TIMEOUT);
                     }
                     // Cancel safe: readiness and permits are not lost by dropping either future.
                     tokio::select! {
@@ -537,7 +537,7 @@ impl Outbound {
     }
 
     /// Bytes went to the socket.
-    fn moved(&self, count: usize) {
+    fn record_written(&self, count: usize) {
         if count == 0 {
             return;
         }
@@ -575,23 +575,23 @@ impl Outbound {
     }
 }
 
-impl Gathering {
+impl Coalescing {
     /// Whether a small flush to an idle socket waits for others.
     fn begins_with(&mut self, bytes: usize) -> bool {
         self.direct += 1;
-        let is_tried = self.is_on || self.direct >= GATHERING_TRIED_EVERY;
-        if bytes > GATHERED_BYTES_MAX || !is_tried {
+        let is_tried = self.is_on || self.direct >= COALESCING_PROBE_INTERVAL;
+        if bytes > COALESCING_BYTES_MAX || !is_tried {
             return false;
         }
         self.direct = 0;
-        self.handovers = 1;
-        self.lets_others_run = true;
+        self.flushes = 1;
+        self.should_yield = true;
         true
     }
 
     fn ends(&mut self, somebody_came: bool) {
-        self.in_vain = if somebody_came { 0 } else { self.in_vain + 1 };
-        self.is_on = somebody_came || (self.is_on && self.in_vain < GATHERING_IN_VAIN_MAX);
+        self.misses = if somebody_came { 0 } else { self.misses + 1 };
+        self.is_on = somebody_came || (self.is_on && self.misses < COALESCING_MISSES_MAX);
     }
 }
 
@@ -618,7 +618,7 @@ impl State {
 
     fn close(&mut self, socket: &WriteHalf) {
         let reason = self.ended.unwrap_or(CloseReason::ClientClosed);
-        socket.farewell(reason.status(), reason.text());
+        socket.send_close(reason.status(), reason.text());
         socket.shutdown();
         self.closed = true;
         self.queue = VecDeque::new();
@@ -634,16 +634,16 @@ enum Drained {
 
 /// [`clock::ticks`] at the last run of the keep-alive task, which runs several times a second. Precise enough
 /// for idle times, and cheaper to read at every flush than a clock.
-pub(crate) static LOOKED_AT: AtomicU64 = AtomicU64::new(0);
+pub(crate) static COARSE_TICKS: AtomicU64 = AtomicU64::new(0);
 
 /// Copying that much costs less than a system call.
-const GATHERED_BYTES_MAX: usize = 4 << 10;
+const COALESCING_BYTES_MAX: usize = 4 << 10;
 /// A write is deferred for at most this many yields.
-const GATHERING_TURNS_MAX: usize = 8;
+const COALESCING_YIELDS_MAX: usize = 8;
 /// Coalescing stops after this many consecutive attempts that gained nothing.
-const GATHERING_IN_VAIN_MAX: u32 = 16;
+const COALESCING_MISSES_MAX: u32 = 16;
 /// One write in this many probes whether coalescing pays.
-const GATHERING_TRIED_EVERY: u32 = 64;
+const COALESCING_PROBE_INTERVAL: u32 = 64;
 /// Above this, the backlog no longer fits CPU caches, and producers pause briefly.
 const SOFT_MARK: usize = 1 << 20;
 /// How long a producer waits for a client that takes its messages, but slower than they come.
@@ -654,8 +654,8 @@ const HARD_STALL: Duration = Duration::from_millis(10);
 /// a thousand small buffers.
 const DEADLINE_BYTES: usize = 512 << 10;
 /// The time limit for writing queued data after a connection ends.
-const LAST_WORDS_MAX: Duration = Duration::from_secs(5);
-const CLOSED_LOOK: Duration = Duration::from_millis(1);
+const FINAL_WRITE_TIMEOUT: Duration = Duration::from_secs(5);
+const CLOSED_POLL_INTERVAL: Duration = Duration::from_millis(1);
 const SLICES_MAX: usize = 64;
 const SPARES_MAX: usize = 4;
 const SPARE_BYTES_MAX: usize = 1 << 20;
@@ -690,7 +690,11 @@ mod tests {
     }
 
     fn hand(outbound: &Outbound, text: &[u8]) -> Pressure {
-        outbound.hand_over(&mut text.to_vec(), Tally { msgs: 1, bytes: text.len() as u64 }, Delivery::Direct)
+        outbound.push(
+            &mut text.to_vec(),
+            TrafficCount { msgs: 1, bytes: text.len() as u64 },
+            Delivery::Direct,
+        )
     }
 
     #[tokio::test]
@@ -698,7 +702,7 @@ mod tests {
         let (outbound, mut client) = pair().await;
 
         for (text, delivery) in [("a", Delivery::Direct), ("b", Delivery::Task), ("c", Delivery::Direct)] {
-            outbound.hand_over(&mut text.as_bytes().to_vec(), Tally::default(), delivery);
+            outbound.push(&mut text.as_bytes().to_vec(), TrafficCount::default(), delivery);
         }
         outbound.end(CloseReason::ServerShutdown, b"bye");
 
@@ -719,23 +723,23 @@ mod tests {
             }
         };
 
-        for _ in 0..2 * GATHERING_TRIED_EVERY {
+        for _ in 0..2 * COALESCING_PROBE_INTERVAL {
             round(1).await;
         }
-        assert!(!outbound.state.lock().gathering.is_on);
-        for _ in 0..GATHERING_TRIED_EVERY {
+        assert!(!outbound.state.lock().coalescing.is_on);
+        for _ in 0..COALESCING_PROBE_INTERVAL {
             round(3).await;
         }
-        assert!(outbound.state.lock().gathering.is_on);
-        for _ in 0..GATHERING_IN_VAIN_MAX {
+        assert!(outbound.state.lock().coalescing.is_on);
+        for _ in 0..COALESCING_MISSES_MAX {
             round(1).await;
         }
-        assert!(!outbound.state.lock().gathering.is_on);
+        assert!(!outbound.state.lock().coalescing.is_on);
 
         outbound.end(CloseReason::ServerShutdown, &[]);
         let mut all = Vec::new();
         client.read_to_end(&mut all).await.unwrap();
-        let expected = 5 * GATHERING_TRIED_EVERY + GATHERING_IN_VAIN_MAX;
+        let expected = 5 * COALESCING_PROBE_INTERVAL + COALESCING_MISSES_MAX;
         assert_eq!(all.len(), expected as usize);
     }
 
@@ -745,10 +749,10 @@ mod tests {
         for _ in 0..100 {
             let mut staged = Vec::with_capacity(1 << 20);
             staged.resize(40_000, b'x');
-            outbound.hand_over(&mut staged, Tally::default(), Delivery::Direct);
+            outbound.push(&mut staged, TrafficCount::default(), Delivery::Direct);
         }
 
-        let held: usize = outbound.taken().iter().map(Vec::capacity).sum();
+        let held: usize = outbound.take_queued().iter().map(Vec::capacity).sum();
         assert!(held < 8 << 20, "{held} bytes for 4 MB");
     }
 
@@ -775,9 +779,9 @@ mod tests {
         const LEN: usize = 16 << 20;
         let (reader, writer, _client) = halves().await;
         writer.writable().await.unwrap();
-        let (_reader, writer) = net::by_websocket(reader, writer, Compression::On);
+        let (_reader, writer) = net::upgrade_to_websocket(reader, writer, Compression::On);
         let outbound = Arc::new(Outbound::new(Some(writer), 2 * LEN, Duration::from_secs(5)));
-        outbound.hand_over(&mut vec![0; LEN], Tally::default(), Delivery::Task);
+        outbound.push(&mut vec![0; LEN], TrafficCount::default(), Delivery::Task);
 
         let writing = Arc::clone(&outbound).write_when_needed();
         tokio::pin!(writing);
@@ -806,7 +810,7 @@ mod tests {
 
         outbound.end(CloseReason::ClientClosed, &[]);
 
-        let closed = tokio::time::timeout(LAST_WORDS_MAX / 2, outbound.closed()).await;
+        let closed = tokio::time::timeout(FINAL_WRITE_TIMEOUT / 2, outbound.closed()).await;
         assert!(closed.is_ok(), "its socket says at once that nobody is there");
     }
 
@@ -854,14 +858,14 @@ mod tests {
     async fn one_large_message_may_wait_beside_max_pending_and_two_may_not() {
         let outbound = Outbound::without_socket(1000);
         let hand_large = || {
-            outbound.make_room_for(1500);
+            outbound.allow_large_message(1500);
             hand(&outbound, &[b'x'; 1500])
         };
 
         assert_eq!(hand(&outbound, &[b'x'; 900]), Pressure::Hard);
         assert_eq!(hand_large(), Pressure::Hard);
         assert_eq!(hand(&outbound, &[b'x'; 100]), Pressure::Hard);
-        outbound.taken();
+        outbound.take_queued();
 
         assert_eq!([hand_large(), hand_large()], [Pressure::Hard, Pressure::Gone]);
     }
@@ -910,7 +914,7 @@ mod tests {
             }
             outbound.end(reason, &[b'x'; 20_000_000]);
 
-            tokio::time::sleep(LAST_WORDS_MAX + Duration::from_secs(1)).await;
+            tokio::time::sleep(FINAL_WRITE_TIMEOUT + Duration::from_secs(1)).await;
 
             assert!(outbound.is_closed(), "full before: {is_full_before}");
         }
@@ -923,10 +927,10 @@ mod tests {
 
         outbound.caught_up().await;
         assert_eq!(outbound.pressure(), Pressure::Soft, "who can wait does so again");
-        outbound.relieved(Pressure::Soft).await;
+        outbound.wait_for_drain(Pressure::Soft).await;
         assert_eq!(outbound.pressure(), Pressure::None, "who takes nothing is not waited for twice");
         outbound.end(CloseReason::ClientClosed, &[]);
-        outbound.relieved(Pressure::Hard).await;
+        outbound.wait_for_drain(Pressure::Hard).await;
         drop(client);
     }
 }

@@ -6,13 +6,13 @@ use crate::certificate::{Certificate, DistinguishedName};
 use crate::session::User;
 
 /// The user names that a certificate can map to.
-pub(crate) struct Owners {
+pub(crate) struct CertUserMap {
     names: HashSet<String>,
     /// Users whose names are distinguished names.
     distinguished: Vec<(DistinguishedName, String)>,
 }
 
-impl Owners {
+impl CertUserMap {
     pub(crate) fn new(users: &[User]) -> Self {
         let distinguished = users.iter().filter_map(|user| {
             let name = DistinguishedName::parse(&user.name)?;
@@ -33,13 +33,13 @@ impl Owners {
         }
         let subject = &certificate.subject;
         let mut distinguished = self.distinguished.iter();
-        let same = distinguished.find(|(name, _)| subject.is(name));
+        let same = distinguished.find(|(name, _)| subject.matches(name));
         if let Some((_, user)) =
-            same.or_else(|| self.distinguished.iter().find(|(name, _)| subject.has_the_parts_of(name)))
+            same.or_else(|| self.distinguished.iter().find(|(name, _)| subject.matches_unordered(name)))
         {
             return Some(user);
         }
-        subject.texts().iter().find_map(|text| self.names.get(text)).map(String::as_str)
+        subject.alternative_spellings().iter().find_map(|text| self.names.get(text)).map(String::as_str)
     }
 }
 
@@ -51,14 +51,14 @@ mod tests {
     use super::*;
     use crate::session::Secret;
 
-    fn owners(names: &[&str]) -> Owners {
+    fn owners(names: &[&str]) -> CertUserMap {
         let users = names.iter().map(|name| User {
             name: (*name).to_owned(),
             password: Secret::new(""),
             account: AccountName::global(),
             permissions: None,
         });
-        Owners::new(&users.collect::<Vec<_>>())
+        CertUserMap::new(&users.collect::<Vec<_>>())
     }
 
     #[test]

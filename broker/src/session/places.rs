@@ -15,22 +15,22 @@ pub type Connected = BTreeMap<AccountName, u64>;
 
 /// The connection quotas of all accounts.
 #[derive(Debug, Default)]
-pub struct Places {
-    accounts: RwLock<BTreeMap<AccountName, Arc<Room>>>,
+pub struct ConnectionQuota {
+    accounts: RwLock<BTreeMap<AccountName, Arc<AccountQuota>>>,
     elsewhere: Mutex<BTreeMap<NodeId, Connected>>,
 }
 
 #[derive(Debug, Default)]
-struct Room {
+struct AccountQuota {
     max: AtomicU64,
     taken: AtomicU64,
 }
 
 /// A connection's permit, released on drop.
 #[derive(Debug)]
-pub(crate) struct Place(Arc<Room>);
+pub(crate) struct ConnectionPermit(Arc<AccountQuota>);
 
-impl Drop for Place {
+impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         self.0.taken.fetch_sub(1, Ordering::Relaxed);
     }
@@ -40,7 +40,7 @@ impl Drop for Place {
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) struct Full;
 
-impl Places {
+impl ConnectionQuota {
     /// Creates quotas for the accounts that have a limit.
     #[must_use]
     pub fn new(limits: impl IntoIterator<Item = (AccountName, u64)>) -> Self {
@@ -62,14 +62,14 @@ impl Places {
     }
 
     /// Acquires a permit in an account; `None` if it has no limit.
-    pub(crate) fn take(&self, account: &AccountName) -> Result<Option<Place>, Full> {
+    pub(crate) fn take(&self, account: &AccountName) -> Result<Option<ConnectionPermit>, Full> {
         let Some(room) = self.accounts.read().get(account).cloned() else { return Ok(None) };
         let elsewhere: u64 = self.elsewhere.lock().values().filter_map(|there| there.get(account)).sum();
         let taken = room.taken.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |taken| {
             (taken + elsewhere < room.max.load(Ordering::Relaxed)).then_some(taken + 1)
         });
         match taken {
-            Ok(_) => Ok(Some(Place(room))),
+            Ok(_) => Ok(Some(ConnectionPermit(room))),
             Err(_) => Err(Full),
         }
     }
@@ -77,7 +77,7 @@ impl Places {
     /// How many are connected to this node.
     #[must_use]
     pub fn here(&self) -> Connected {
-        let count = |room: &Room| room.taken.load(Ordering::Relaxed);
+        let count = |room: &AccountQuota| room.taken.load(Ordering::Relaxed);
         self.accounts.read().iter().map(|(name, room)| (name.clone(), count(room))).collect()
     }
 
@@ -87,7 +87,7 @@ impl Places {
     }
 
     /// Drops the counts of nodes that are gone.
-    pub fn forget_unless(&self, is_there: impl Fn(NodeId) -> bool) {
+    pub fn retain_nodes(&self, is_there: impl Fn(NodeId) -> bool) {
         self.elsewhere.lock().retain(|node, _| is_there(*node));
     }
 }
@@ -102,7 +102,7 @@ mod tests {
 
     #[test]
     fn a_permit_is_acquired_and_released() {
-        let places = Places::new([(account("A"), 2), (account("NOBODY"), 0)]);
+        let places = ConnectionQuota::new([(account("A"), 2), (account("NOBODY"), 0)]);
 
         let one = places.take(&account("A")).unwrap();
         let _two = places.take(&account("A")).unwrap();
@@ -116,7 +116,7 @@ mod tests {
 
     #[test]
     fn a_changed_limit_counts_existing_connections() {
-        let places = Places::new([(account("A"), 2)]);
+        let places = ConnectionQuota::new([(account("A"), 2)]);
         let one = places.take(&account("A")).unwrap();
         let _two = places.take(&account("A")).unwrap();
 
@@ -132,13 +132,13 @@ mod tests {
 
     #[test]
     fn remote_connections_count_while_their_node_is_up() {
-        let places = Places::new([(account("A"), 3)]);
+        let places = ConnectionQuota::new([(account("A"), 3)]);
         let _one = places.take(&account("A")).unwrap();
 
         places.take_report(NodeId(2), [(account("A"), 1)].into());
         places.take_report(NodeId(3), [(account("A"), 1), (account("B"), 5)].into());
         assert!(places.take(&account("A")).is_err());
-        places.forget_unless(|node| node != NodeId(2));
+        places.retain_nodes(|node| node != NodeId(2));
 
         assert!(places.take(&account("A")).is_ok());
         assert_eq!(places.here(), [(account("A"), 1)].into());

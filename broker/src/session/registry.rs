@@ -16,17 +16,17 @@ use levee_protocol::wire::{ConnectOptions, ServerInfo, encode};
 use parking_lot::{Mutex, RwLock};
 
 use crate::router::Router;
-use crate::runtime::chance::Chance;
+use crate::runtime::chance::Rng;
 use crate::runtime::clock::{self, Clock};
 use crate::runtime::net::{self, ReadHalf, TcpStream, WriteHalf};
 use crate::runtime::tasks;
-use crate::session::entrance::Entrance;
+use crate::session::entrance::ListenerConfig;
 use crate::session::hashing::Hashing;
-use crate::session::outbound::{Delivery, LOOKED_AT, Outbound};
-use crate::session::places::Places;
+use crate::session::outbound::{COARSE_TICKS, Delivery, Outbound};
+use crate::session::places::ConnectionQuota;
 use crate::session::{
     AuthConfig, CloseReason, ConnectionView, Identity, Session, SessionHandle, SessionLimits,
-    SubscriptionView, Tally,
+    SubscriptionView, TrafficCount,
 };
 
 /// The sessions of a node.
@@ -35,8 +35,8 @@ pub struct Sessions {
     clock: Clock,
     limits: ArcSwap<SessionLimits>,
     /// The settings of the client port. WebSocket connections carry their own.
-    entrance: ArcSwap<Entrance>,
-    places: Places,
+    listener: ArcSwap<ListenerConfig>,
+    quota: ConnectionQuota,
     domain_prefix: Option<Box<[u8]>>,
     hashing: Arc<Hashing>,
     info: RwLock<ServerInfo>,
@@ -53,8 +53,8 @@ pub struct Sessions {
 }
 
 /// The user as which a client authenticated, and the listener settings at that time.
-pub(crate) struct Known<'a> {
-    pub(crate) before: &'a Entrance,
+pub(crate) struct PreviousAuth<'a> {
+    pub(crate) before: &'a ListenerConfig,
     pub(crate) user: &'a str,
 }
 
@@ -75,9 +75,9 @@ pub struct Totals {
     /// Subscriptions of open connections.
     pub subscriptions: usize,
     /// Messages published by clients.
-    pub received: Tally,
+    pub received: TrafficCount,
     /// Messages delivered to clients.
-    pub sent: Tally,
+    pub sent: TrafficCount,
     /// Clients cut off for being slow.
     pub slow_consumers: u64,
     /// Clients cut off for not answering PING.
@@ -97,17 +97,17 @@ impl Sessions {
         mut info: ServerInfo,
     ) -> Arc<Self> {
         info.max_payload = limits.max_payload as u64;
-        let places = Places::new(limits.places());
-        info.auth_required = auth.asks_for_credentials();
-        let entrance = Entrance::new(auth, limits.auth_timeout, limits.ping_interval);
+        let places = ConnectionQuota::new(limits.connection_quotas());
+        info.auth_required = auth.advertises_auth_required();
+        let entrance = ListenerConfig::new(auth, limits.auth_timeout, limits.ping_interval);
         let sessions = Arc::new(Self {
             router,
             clock,
             limits: ArcSwap::from_pointee(limits),
-            places,
+            quota: places,
             domain_prefix: (!info.domain.is_empty())
                 .then(|| format!("$JS.{}.API.", info.domain).into_bytes().into()),
-            entrance: ArcSwap::from_pointee(entrance),
+            listener: ArcSwap::from_pointee(entrance),
             hashing: Hashing::new(hashing_max()),
             info: RwLock::new(info),
             other_urls: RwLock::new(Vec::new()),
@@ -121,13 +121,13 @@ impl Sessions {
             lame_duck: AtomicBool::new(false),
             tasks: tasks::Scope::default(),
         });
-        let keeper = keep(Arc::downgrade(&sessions), sessions.look_interval());
+        let keeper = keep_alive(Arc::downgrade(&sessions), sessions.check_interval());
         sessions.tasks.spawn("keep sessions alive", keeper);
         sessions
     }
 
     /// Serves a connection that was just accepted.
-    pub fn welcome(self: &Arc<Self>, stream: TcpStream, remote: SocketAddr) {
+    pub fn accept(self: &Arc<Self>, stream: TcpStream, remote: SocketAddr) {
         let (reader, writer) = match net::split(stream) {
             Ok(halves) => halves,
             Err(error) => {
@@ -135,12 +135,12 @@ impl Sessions {
                 return;
             }
         };
-        self.greet(self.meet(Some(writer), remote), reader);
+        self.start_session(self.new_handle(Some(writer), remote), reader);
     }
 
     /// Sends INFO to a client, and serves it if it is admitted.
-    pub(crate) fn greet(self: &Arc<Self>, handle: Arc<SessionHandle>, reader: ReadHalf) {
-        handle.outbound.hand_over(&mut self.hello(&handle), Tally::default(), Delivery::Direct);
+    pub(crate) fn start_session(self: &Arc<Self>, handle: Arc<SessionHandle>, reader: ReadHalf) {
+        handle.outbound.push(&mut self.hello(&handle), TrafficCount::default(), Delivery::Direct);
         if self.admit(&handle) {
             self.serve(handle, reader);
         }
@@ -148,13 +148,13 @@ impl Sessions {
 
     /// Creates the handle of a new client, without registering it. Without a writer, its output waits for
     /// [`Outbound::open`].
-    pub(crate) fn meet(&self, writer: Option<WriteHalf>, remote: SocketAddr) -> Arc<SessionHandle> {
+    pub(crate) fn new_handle(&self, writer: Option<WriteHalf>, remote: SocketAddr) -> Arc<SessionHandle> {
         let cid = self.next_cid.fetch_add(1, Ordering::Relaxed);
         let limits = self.limits.load();
         let outbound = Arc::new(Outbound::new(writer, limits.max_pending, limits.write_deadline));
         let handle = SessionHandle::new(cid, Arc::clone(&outbound), remote, self.clock.now());
         // No PING before the session reads.
-        handle.pulse.next_ping.store(u64::MAX, Ordering::Relaxed);
+        handle.liveness.next_ping.store(u64::MAX, Ordering::Relaxed);
         tasks::spawn("session write", outbound.write_when_needed());
         handle
     }
@@ -180,7 +180,7 @@ impl Sessions {
     }
 
     /// Whether another client could be admitted in addition to `others` unregistered ones.
-    pub(crate) fn has_room_beside(&self, others: usize) -> bool {
+    pub(crate) fn has_capacity_beside(&self, others: usize) -> bool {
         let max = self.limits.load().max_connections;
         max == 0 || self.alive.read().len() + others < max
     }
@@ -188,12 +188,12 @@ impl Sessions {
     /// Serves an admitted client until it disconnects.
     pub(crate) fn serve(self: &Arc<Self>, handle: Arc<SessionHandle>, reader: ReadHalf) {
         let now = clock::ticks();
-        handle.pulse.accepted.store(now, Ordering::Relaxed);
-        let entrance = self.entrance_of(&handle);
+        handle.liveness.accepted.store(now, Ordering::Relaxed);
+        let entrance = self.listener_of(&handle);
         let timeout = entrance.auth_timeout.max(net::HANDSHAKE_TIMEOUT);
-        handle.pulse.first_op_due.store(now.saturating_add(nanos(timeout)), Ordering::Relaxed);
+        handle.liveness.first_op_due.store(now.saturating_add(nanos(timeout)), Ordering::Relaxed);
         entrance.await_credentials(&handle);
-        handle.pulse.next_ping.store(now + until_first_ping(&entrance), Ordering::Relaxed);
+        handle.liveness.next_ping.store(now + until_first_ping(&entrance), Ordering::Relaxed);
         tasks::spawn("session read", Session::new(Arc::clone(self), handle, reader).run());
     }
 
@@ -258,14 +258,14 @@ impl Sessions {
     /// Sets the client URLs of this node and the others, and notifies clients if they changed.
     pub fn set_connect_urls(&self, own: Vec<String>, others: Vec<String>) {
         self.other_urls.write().clone_from(&others);
-        let is_told = |client: &SessionHandle| client.visit().is_none();
+        let is_told = |client: &SessionHandle| client.websocket().is_none();
         self.change_urls(|info| &mut info.connect_urls, [own, others].concat(), is_told);
     }
 
     /// Like [`Self::set_connect_urls`], for WebSocket ports and clients.
     pub fn set_websocket_urls(&self, own: Vec<String>, others: Vec<String>) {
         self.other_websocket_urls.write().clone_from(&others);
-        let is_told = |client: &SessionHandle| client.visit().is_some();
+        let is_told = |client: &SessionHandle| client.websocket().is_some();
         self.change_urls(|info| &mut info.ws_connect_urls, [own, others].concat(), is_told);
     }
 
@@ -283,13 +283,13 @@ impl Sessions {
             }
             *known = urls;
         }
-        self.tell_info(is_told);
+        self.broadcast_info(is_told);
     }
 
     /// Changes the INFO template and notifies connected clients.
     pub fn change_info(&self, change: impl FnOnce(&mut ServerInfo)) {
         change(&mut self.info.write());
-        self.tell_info(|_| true);
+        self.broadcast_info(|_| true);
     }
 
     /// The INFO template, without the per-client fields.
@@ -310,10 +310,10 @@ impl Sessions {
             info.connect_urls = others;
             info.ws_connect_urls = others_by_websocket;
         }
-        self.tell_info(|_| true);
+        self.broadcast_info(|_| true);
         tokio::time::sleep(grace).await;
         let handles = self.handles();
-        let (mut chance, mut next) = (Chance::new(), clock::monotonic());
+        let (mut chance, mut next) = (Rng::new(), clock::monotonic());
         let between =
             (spread / u32::try_from(handles.len().max(1)).unwrap_or(u32::MAX)).min(CLOSE_SPACING_MAX);
         for handle in handles {
@@ -359,9 +359,9 @@ impl Sessions {
     /// reauthorize.
     pub fn change(&self, limits: SessionLimits, auth: AuthConfig) {
         let (max_connections, max_payload) = (limits.max_connections, limits.max_payload as u64);
-        let auth_required = auth.asks_for_credentials();
-        self.places.change(limits.places());
-        self.entrance.store(Arc::new(Entrance::new(auth, limits.auth_timeout, limits.ping_interval)));
+        let auth_required = auth.advertises_auth_required();
+        self.quota.change(limits.connection_quotas());
+        self.listener.store(Arc::new(ListenerConfig::new(auth, limits.auth_timeout, limits.ping_interval)));
         self.limits.store(Arc::new(limits));
         let told = self.info();
         if (told.max_payload, told.auth_required) != (max_payload, auth_required) {
@@ -369,10 +369,10 @@ impl Sessions {
         }
         let mut handles = self.handles();
         for handle in &handles {
-            handle.summons.give();
+            handle.reload_signal.signal();
         }
         // Busy sessions notice the signal through this invalidation.
-        self.router.moved();
+        self.router.invalidate_routes();
         if max_connections > 0 && handles.len() > max_connections {
             handles.sort_unstable_by_key(|handle| Reverse(handle.cid));
             handles.truncate(handles.len() - max_connections);
@@ -391,8 +391,8 @@ impl Sessions {
 
     /// The connection quotas of accounts.
     #[must_use]
-    pub fn places(&self) -> &Places {
-        &self.places
+    pub fn quota(&self) -> &ConnectionQuota {
+        &self.quota
     }
 
     /// The subject prefix of JetStream requests for this server's domain, if it has one.
@@ -414,29 +414,31 @@ impl Sessions {
     /// authentication timeout.
     pub(crate) async fn identify(
         &self,
-        entrance: &Entrance,
-        known: Option<Known<'_>>,
+        entrance: &ListenerConfig,
+        known: Option<PreviousAuth<'_>>,
         options: &ConnectOptions,
         handle: &SessionHandle,
     ) -> Option<Identity> {
-        let options = handle.visit().map_or(Cow::Borrowed(options), |visit| visit.cookies.complete(options));
-        let options = entrance.with_owner(&options, handle)?;
+        let options =
+            handle.websocket().map_or(Cow::Borrowed(options), |visit| visit.cookies.complete(options));
+        let options = entrance.with_cert_user(&options, handle)?;
         if !entrance.credentials.is_slow(&options) {
             return entrance.credentials.identify(&options);
         }
         let is_in = known.is_some() || !handle.subscriptions.lock().is_empty();
-        if let Some(Known { before, user }) = known
-            && let Some(identity) = entrance.credentials.still_knows(&before.credentials, user, &options)
+        if let Some(PreviousAuth { before, user }) = known
+            && let Some(identity) =
+                entrance.credentials.reauthenticate_unchanged(&before.credentials, user, &options)
         {
             return Some(identity);
         }
-        if let Some(identity) = entrance.credentials.recall(&options) {
+        if let Some(identity) = entrance.credentials.identify_cached(&options) {
             return Some(identity);
         }
         // A client that awaits the response to its CONNECT would mistake a PING for it.
-        handle.pulse.next_ping.store(u64::MAX, Ordering::Relaxed);
+        handle.liveness.next_ping.store(u64::MAX, Ordering::Relaxed);
         let patience = if is_in { entrance.auth_timeout } else { Duration::MAX };
-        let Ok(turn) = tokio::time::timeout(patience, self.hashing.turn()).await else {
+        let Ok(turn) = tokio::time::timeout(patience, self.hashing.acquire()).await else {
             // The secret may be right, and a client that receives a violation may not reconnect.
             handle.outbound.end(CloseReason::AuthenticationTimeout, &[]);
             return None;
@@ -445,7 +447,7 @@ impl Sessions {
             return None;
         }
         // Another client of the same user may have verified the secret meanwhile.
-        let mut identity = entrance.credentials.recall(&options);
+        let mut identity = entrance.credentials.identify_cached(&options);
         if identity.is_none() {
             let (auth, options) = (Arc::clone(&entrance.credentials), options.into_owned());
             let hashed = tokio::task::spawn_blocking(move || {
@@ -456,13 +458,13 @@ impl Sessions {
             });
             identity = hashed.await.ok()?;
         }
-        handle.pulse.next_ping.store(clock::ticks() + until_first_ping(entrance), Ordering::Relaxed);
+        handle.liveness.next_ping.store(clock::ticks() + until_first_ping(entrance), Ordering::Relaxed);
         identity
     }
 
     /// The current settings of a client's listener.
-    pub(crate) fn entrance_of(&self, handle: &SessionHandle) -> Arc<Entrance> {
-        handle.visit().map_or(&self.entrance, |visit| &*visit.entrance).load_full()
+    pub(crate) fn listener_of(&self, handle: &SessionHandle) -> Arc<ListenerConfig> {
+        handle.websocket().map_or(&self.listener, |visit| &*visit.listener).load_full()
     }
 
     pub(crate) fn info_for(&self, handle: &SessionHandle) -> ServerInfo {
@@ -472,7 +474,7 @@ impl Sessions {
         if let Some(max) = self.limits.load().of(&handle.client().account).max_payload {
             info.max_payload = info.max_payload.min(max);
         }
-        self.entrance_of(handle).tell(&mut info);
+        self.listener_of(handle).adapt_info(&mut info);
         info
     }
 
@@ -481,7 +483,7 @@ impl Sessions {
     }
 
     /// A session ended.
-    pub(crate) fn left(&self, handle: &Arc<SessionHandle>) {
+    pub(crate) fn on_closed(&self, handle: &Arc<SessionHandle>) {
         let reason = handle.outbound.ended().unwrap_or(CloseReason::ClientClosed);
         // Locked before `alive`, as when computing totals, and held until the client is recorded.
         let mut closed = self.closed.lock();
@@ -513,25 +515,25 @@ impl Sessions {
         self.alive.read().values().cloned().collect()
     }
 
-    fn tell_info(&self, is_told: fn(&SessionHandle) -> bool) {
+    fn broadcast_info(&self, is_told: fn(&SessionHandle) -> bool) {
         for handle in self.handles() {
             if handle.takes_info.load(Ordering::Relaxed) && is_told(&handle) {
                 let mut line = Vec::with_capacity(512);
                 encode::info(&mut line, &self.info_for(&handle));
-                handle.outbound.hand_over(&mut line, Tally::default(), Delivery::Task);
+                handle.outbound.push(&mut line, TrafficCount::default(), Delivery::Task);
             }
         }
     }
 
-    fn look_interval(&self) -> Duration {
+    fn check_interval(&self) -> Duration {
         let limits = self.limits.load();
         let shortest = limits.ping_interval.min(limits.auth_timeout);
         (shortest / 8).clamp(Duration::from_millis(5), Duration::from_millis(250))
     }
 
     /// Pings the client if due, or closes it if it did not respond or authenticate in time.
-    fn look_at(&self, handle: &SessionHandle, now: u64) {
-        let pulse = &handle.pulse;
+    fn check_liveness(&self, handle: &SessionHandle, now: u64) {
+        let pulse = &handle.liveness;
         let auth_due = pulse.auth_due.load(Ordering::Relaxed);
         // A client that needs no credentials has a deadline, too: silent connections must not use up `max_connections`.
         let first_op_due = pulse.first_op_due.load(Ordering::Relaxed);
@@ -543,7 +545,7 @@ impl Sessions {
         if auth_due != 0 || pulse.next_ping.load(Ordering::Relaxed) > now {
             return;
         }
-        let interval = nanos(self.entrance_of(handle).ping_interval);
+        let interval = nanos(self.listener_of(handle).ping_interval);
         pulse.next_ping.store(now + interval, Ordering::Relaxed);
         let since = |then: &AtomicU64| now.saturating_sub(then.load(Ordering::Relaxed));
         let needs_round_trip =
@@ -559,28 +561,28 @@ impl Sessions {
         }
         pulse.pinged.store(now, Ordering::Relaxed);
         pulse.unanswered.fetch_add(1, Ordering::Relaxed);
-        handle.outbound.hand_over(&mut encode::PING.to_vec(), Tally::default(), Delivery::Task);
+        handle.outbound.push(&mut encode::PING.to_vec(), TrafficCount::default(), Delivery::Task);
     }
 }
 
-async fn keep(sessions: std::sync::Weak<Sessions>, interval: Duration) {
+async fn keep_alive(sessions: std::sync::Weak<Sessions>, interval: Duration) {
     let mut ticker = tokio::time::interval(interval);
     ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         ticker.tick().await;
         let Some(sessions) = sessions.upgrade() else { return };
         let now = clock::ticks();
-        LOOKED_AT.store(now, Ordering::Relaxed);
+        COARSE_TICKS.store(now, Ordering::Relaxed);
         for handle in sessions.handles() {
-            sessions.look_at(&handle, now);
+            sessions.check_liveness(&handle, now);
         }
     }
 }
 
 /// The delay until the first PING, in nanoseconds, with jitter.
-fn until_first_ping(entrance: &Entrance) -> u64 {
+fn until_first_ping(entrance: &ListenerConfig) -> u64 {
     let first_ping = entrance.ping_interval.min(FIRST_PING);
-    let jitter = first_ping.mul_f64(Chance::new().below(1000) as f64 / 5000.0);
+    let jitter = first_ping.mul_f64(Rng::new().below(1000) as f64 / 5000.0);
     nanos(first_ping + jitter)
 }
 
@@ -629,7 +631,7 @@ mod tests {
         let server = Server::with(limits, AuthConfig { users: vec![ann], ..AuthConfig::default() });
         let mut others = Vec::new();
         for _ in 0..hashing_max() {
-            others.push(server.sessions.hashing.turn().await);
+            others.push(server.sessions.hashing.acquire().await);
         }
         let connect = "CONNECT {\"user\":\"ann\",\"pass\":\"pw\",\"verbose\":false}\r\nPING\r\n";
         let mut stays = server.dial().await;
@@ -663,7 +665,7 @@ mod tests {
         bob.expect_nothing().await;
         let mut others = Vec::new();
         for _ in 0..hashing_max() {
-            others.push(server.sessions.hashing.turn().await);
+            others.push(server.sessions.hashing.acquire().await);
         }
 
         let limits = SessionLimits { auth_timeout: Duration::from_millis(50), ..SessionLimits::default() };
@@ -688,7 +690,7 @@ mod tests {
         server.client_with(options).await;
         let mut others = Vec::new();
         for _ in 0..hashing_max() {
-            others.push(server.sessions.hashing.turn().await);
+            others.push(server.sessions.hashing.acquire().await);
         }
 
         server.client_with(options).await.expect_nothing().await;
@@ -715,14 +717,14 @@ mod tests {
         let server = Server::start();
         let outbound = Arc::new(Outbound::without_socket(1 << 20));
         let handle = SessionHandle::new(1, outbound, server.address, Timestamp(1));
-        handle.count_received(Tally { msgs: 1, bytes: 1 });
+        handle.count_received(TrafficCount { msgs: 1, bytes: 1 });
         let sessions = &server.sessions;
         sessions.alive.write().insert(1, Arc::clone(&handle));
 
         let counted = std::thread::scope(|scope| {
             // Blocks it from reporting its totals.
             let held_up = handle.subscriptions.lock();
-            scope.spawn(|| sessions.left(&handle));
+            scope.spawn(|| sessions.on_closed(&handle));
             while !sessions.alive.read().is_empty() {
                 std::thread::yield_now();
             }

@@ -11,22 +11,22 @@ use levee_protocol::wire::quoted;
 
 use crate::router::Subscription;
 use crate::router::table::unsubscribe_all;
-use crate::session::registry::Known;
+use crate::session::registry::PreviousAuth;
 use crate::session::{CloseReason, Ending, Identity, Session};
 
 impl Session {
     /// Applies a pending reload, if one was signalled.
-    pub(super) async fn come_if_called(&mut self) -> Result<(), Ending> {
-        self.may_be_called = false;
-        if self.handle.summons.take() {
+    pub(super) async fn apply_pending_reload(&mut self) -> Result<(), Ending> {
+        self.may_have_reload = false;
+        if self.handle.reload_signal.take() {
             // Boxed, because it is rare and would enlarge every session's future.
-            Box::pin(self.review()).await?;
+            Box::pin(self.reauthorize()).await?;
         }
         Ok(())
     }
 
-    async fn review(&mut self) -> Result<(), Ending> {
-        let entrance = self.sessions.entrance_of(&self.handle);
+    async fn reauthorize(&mut self) -> Result<(), Ending> {
+        let entrance = self.sessions.listener_of(&self.handle);
         self.limits = self.sessions.limits();
         self.parser.set_limits(Limits {
             max_control_line: self.limits.max_control_line,
@@ -35,48 +35,48 @@ impl Session {
         if self.account.is_none() {
             // It has sent nothing yet.
             entrance.await_credentials(&self.handle);
-            self.entrance = entrance;
+            self.listener = entrance;
             return Ok(());
         }
         let identity = if self.connected {
-            let known = Known { before: &self.entrance, user: &self.client.user };
+            let known = PreviousAuth { before: &self.listener, user: &self.client.user };
             self.sessions.identify(&entrance, Some(known), &self.options, &self.handle).await
         } else {
             entrance.guest(&self.handle)
         };
-        self.entrance = entrance;
-        let Some(identity) = identity else { return Err(self.not_believed_any_more()) };
+        self.listener = entrance;
+        let Some(identity) = identity else { return Err(self.reauthentication_failed()) };
         if identity.account != self.client.account {
             return Err(Ending::silently(CloseReason::ClientClosed));
         }
-        self.stay_as(identity)?;
+        self.update_identity(identity)?;
         self.stage.flush_own();
         Ok(())
     }
 
     /// Closes a client that failed reauthorization. A removed user gets no error until it reconnects.
-    fn not_believed_any_more(&self) -> Ending {
+    fn reauthentication_failed(&self) -> Ending {
         let user = &self.options.user;
-        if user.is_empty() || self.entrance.credentials.user(user).is_some() {
-            self.not_believed(user)
+        if user.is_empty() || self.listener.credentials.user(user).is_some() {
+            self.authentication_failed(user)
         } else {
             Ending::silently(CloseReason::ClientClosed)
         }
     }
 
-    fn stay_as(&mut self, identity: Identity) -> Result<(), Ending> {
+    fn update_identity(&mut self, identity: Identity) -> Result<(), Ending> {
         let permissions = identity.permissions.clone();
-        self.settle_in(identity)?;
+        self.join_account(identity)?;
         if self.guard.as_ref().map(|guard| guard.permissions()) != permissions.as_deref() {
-            self.rejudge(permissions);
+            self.apply_permissions(permissions);
         }
         Ok(())
     }
 
     /// Applies changed permissions: removes subscriptions that are now denied, and filters deliveries to the
     /// others.
-    fn rejudge(&mut self, permissions: Option<Arc<Permissions>>) {
-        self.judge_by(permissions);
+    fn apply_permissions(&mut self, permissions: Option<Arc<Permissions>>) {
+        self.set_permissions(permissions);
         let mut forbidden: Vec<Arc<Subscription>> = Vec::new();
         if let Some(guard) = &self.guard {
             self.handle.subscriptions.lock().retain(|_, subscription| {
@@ -90,17 +90,17 @@ impl Session {
                 is_allowed
             });
         }
-        self.handle.is_rejudged.store(true, Ordering::Relaxed);
+        self.handle.permissions_changed.store(true, Ordering::Relaxed);
         for subscription in &forbidden {
-            self.tell_of_removal(subscription);
+            self.report_removal(subscription);
         }
         unsubscribe_all(self.sessions.router(), forbidden);
         // Routes to and from the client cache its old permissions.
-        self.sessions.router().moved();
-        self.routes.forget(&mut self.stage);
+        self.sessions.router().invalidate_routes();
+        self.routes.clear(&mut self.stage);
     }
 
-    fn tell_of_removal(&mut self, subscription: &Subscription) {
+    fn report_removal(&mut self, subscription: &Subscription) {
         let (subject, sid) = (quoted(&subscription.filter), quoted(&subscription.sid));
         let mut queue = String::new();
         if !subscription.queue.is_empty() {

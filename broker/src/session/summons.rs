@@ -10,16 +10,16 @@ use parking_lot::Mutex;
 
 /// Interrupts one session's wait on its socket.
 #[derive(Debug, Default)]
-pub(crate) struct Summons {
-    is_given: AtomicBool,
+pub(crate) struct ReloadSignal {
+    is_pending: AtomicBool,
     /// Wakes the session's task, while there is one.
     task: Mutex<Option<Waker>>,
 }
 
-impl Summons {
+impl ReloadSignal {
     /// Signals the session. It sees all earlier changes when it takes the signal.
-    pub(crate) fn give(&self) {
-        self.is_given.store(true, Ordering::Release);
+    pub(crate) fn signal(&self) {
+        self.is_pending.store(true, Ordering::Release);
         let task = self.task.lock().clone();
         if let Some(task) = task {
             task.wake();
@@ -27,17 +27,17 @@ impl Summons {
     }
 
     /// Whether a signal is pending.
-    pub(crate) fn is_given(&self) -> bool {
-        self.is_given.load(Ordering::Relaxed)
+    pub(crate) fn is_pending(&self) -> bool {
+        self.is_pending.load(Ordering::Relaxed)
     }
 
     /// Clears the signal and returns whether it was pending.
     pub(crate) fn take(&self) -> bool {
-        self.is_given() && self.is_given.swap(false, Ordering::AcqRel)
+        self.is_pending() && self.is_pending.swap(false, Ordering::AcqRel)
     }
 
-    /// Registers the calling task as the session's, until it [leaves](Self::leave).
-    pub(crate) async fn attend(&self) {
+    /// Registers the calling task as the session's, until it [leaves](Self::unregister_task).
+    pub(crate) async fn register_task(&self) {
         poll_fn(|context| {
             *self.task.lock() = Some(context.waker().clone());
             Poll::Ready(())
@@ -47,16 +47,16 @@ impl Summons {
 
     /// Drops the waker when the session ends, so that holders of its handle do not keep the task's memory
     /// alive.
-    pub(crate) fn leave(&self) {
+    pub(crate) fn unregister_task(&self) {
         *self.task.lock() = None;
     }
 
     /// Awaits a cancel-safe future. `None` if the session is signalled first.
-    pub(crate) async fn unless_given<T>(&self, awaited: impl Future<Output = T>) -> Option<T> {
+    pub(crate) async fn unless_signalled<T>(&self, awaited: impl Future<Output = T>) -> Option<T> {
         let mut awaited = pin!(awaited);
         poll_fn(|context| match awaited.as_mut().poll(context) {
             Poll::Ready(came) => Poll::Ready(Some(came)),
-            Poll::Pending if self.is_given() => Poll::Ready(None),
+            Poll::Pending if self.is_pending() => Poll::Ready(None),
             Poll::Pending => Poll::Pending,
         })
         .await
@@ -73,20 +73,20 @@ mod tests {
 
     #[tokio::test]
     async fn the_signal_interrupts_only_a_pending_wait() {
-        let summons = Arc::new(Summons::default());
+        let summons = Arc::new(ReloadSignal::default());
         let waiting = Arc::clone(&summons);
         let task = tasks::spawn("waits", async move {
-            waiting.attend().await;
-            waiting.unless_given(pending::<()>()).await
+            waiting.register_task().await;
+            waiting.unless_signalled(pending::<()>()).await
         });
         while summons.task.lock().is_none() {
             tokio::task::yield_now().await;
         }
 
-        summons.give();
+        summons.signal();
 
         assert_eq!(task.await.unwrap(), Some(None));
-        assert_eq!(summons.unless_given(ready(1)).await, Some(1));
+        assert_eq!(summons.unless_signalled(ready(1)).await, Some(1));
         assert!(summons.take() && !summons.take());
     }
 }

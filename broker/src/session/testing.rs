@@ -8,7 +8,7 @@ use levee_protocol::ids::AccountName;
 use levee_protocol::wire::ServerInfo;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::frontend::nats::{Door, Manner};
+use crate::frontend::nats::{AcceptGate, Handshake};
 use crate::router::Router;
 use crate::runtime::clock::Clock;
 use crate::runtime::net::{self, TcpStream};
@@ -46,7 +46,10 @@ impl Server {
         };
         let sessions = Sessions::new(Arc::clone(&router), Clock::system(), limits, auth, info);
         let tasks = tasks::Scope::default();
-        tasks.spawn("listener", Door::default().let_in(listener, Manner::Plain, Arc::clone(&sessions)));
+        tasks.spawn(
+            "listener",
+            AcceptGate::default().accept_clients(listener, Handshake::Plain, Arc::clone(&sessions)),
+        );
         Self { router, sessions, address, _tasks: tasks }
     }
 

@@ -21,7 +21,7 @@ use crate::session::outbound::Outbound;
 use crate::session::testing::{Client, Server, wait_until};
 use crate::session::{
     AuthConfig, ConnectionLimits, Identity, PAUSE, Secret, Session, SessionHandle, SessionLimits, Step,
-    Tally, User,
+    TrafficCount, User,
 };
 
 /// Checks all that a typical client receives after sending `sent`.
@@ -580,7 +580,7 @@ async fn the_nodes_own_messages_go_to_an_inbox_under_their_own_subject() {
 struct Told(AtomicU64);
 
 impl InterestWatcher for Told {
-    fn interest_moved(self: Arc<Self>) {
+    fn interest_changed(self: Arc<Self>) {
         self.0.fetch_add(1, Ordering::Relaxed);
     }
 }
@@ -959,16 +959,16 @@ async fn a_subscriber_waits_for_a_peer_that_is_near_its_limit() {
     let server = Server::start();
     let mut session = by_hand(&server).await;
     let link = Link::new(NodeId(2));
-    assert!(server.router.book().attach(&link, 1));
+    assert!(server.router.local_interest().attach(&link, 1));
     let mut subscribe = |ops: &str| {
         session.buf.extend_from_slice(ops.as_bytes());
         while !matches!(session.step(), Step::NeedMore) {}
         session.flush();
-        session.stage.is_pressed()
+        session.stage.is_congested()
     };
 
     assert!(!subscribe("SUB a 1\r\n"));
-    link.push_messages(&mut vec![0; 60 << 20], Tally::default());
+    link.push_messages(&mut vec![0; 60 << 20], TrafficCount::default());
     assert!(subscribe("SUB b 2\r\n"));
 }
 

@@ -31,7 +31,7 @@ use crate::jetstream::JetStream;
 use crate::router::peers::kinds::{Call, Forward};
 use crate::router::peers::{Connection, Peers};
 use crate::router::{Arrival, ClientInfo, Inbound, Resolved, Router, Sink};
-use crate::runtime::chance::Chance;
+use crate::runtime::chance::Rng;
 use crate::runtime::{clock, tasks};
 use crate::sinks::forwarder::pending::{Batch, Destination, Effects, Pending, Sent};
 use crate::stream::directory::Directory;
@@ -103,7 +103,7 @@ impl Forwarder {
             directory,
             jetstream,
             streams: RwLock::default(),
-            last_token: AtomicU64::new(Chance::new().draw() >> 1),
+            last_token: AtomicU64::new(Rng::new().draw() >> 1),
             wake: Arc::default(),
             is_stopping: AtomicBool::new(false),
             stopping_peers: ArcSwap::default(),
@@ -199,7 +199,7 @@ impl Forwarder {
         }
         let leader_has_room = match route {
             Some(Route::Local(ingest)) => ingest.proceed(by_node),
-            Some(Route::Tracked(node) | Route::Untracked(node)) => self.peers.relieved([node]),
+            Some(Route::Tracked(node) | Route::Untracked(node)) => self.peers.wait_for_drain([node]),
             None => None,
         };
         if !by_node && self.is_stopping.load(Ordering::SeqCst) {
@@ -211,7 +211,7 @@ impl Forwarder {
 
     /// The current leader of a stream, if publishes can be sent to it.
     fn route(&self, group: GroupId) -> Option<(Destination, Route)> {
-        if let Some(led) = self.jetstream.upgrade().and_then(|jetstream| jetstream.led(group)) {
+        if let Some(led) = self.jetstream.upgrade().and_then(|jetstream| jetstream.local_leader(group)) {
             let ingest = Arc::clone(&led.leader.ingest);
             let destination =
                 Destination { node: self.node, raft_term: ingest.raft_term(), connection: None };

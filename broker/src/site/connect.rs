@@ -14,7 +14,7 @@ use super::remote::Remote;
 use super::status::RECONNECTS;
 use super::{Links, Service, Transport, connection};
 use crate::config::Listen;
-use crate::runtime::chance::Chance;
+use crate::runtime::chance::Rng;
 use crate::runtime::{clock, net, tasks, udp};
 
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
@@ -63,7 +63,7 @@ struct Dialer {
 
 impl Dialer {
     async fn run(mut self) {
-        let (mut backoff, mut chance, mut was_connected) = (BACKOFF_MIN, Chance::new(), false);
+        let (mut backoff, mut chance, mut was_connected) = (BACKOFF_MIN, Rng::new(), false);
         loop {
             let started = clock::monotonic();
             match self.attempt().await {

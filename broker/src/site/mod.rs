@@ -43,7 +43,7 @@ use self::remote::Remote;
 pub use self::transport::Transport;
 use crate::config;
 use crate::router::peers::Peers;
-use crate::runtime::chance::Chance;
+use crate::runtime::chance::Rng;
 
 /// How long a stopping server waits for its close packets to leave.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(250);
@@ -107,7 +107,7 @@ impl Links {
         Arc::new(Self {
             site: site.to_owned(),
             server: server.to_owned(),
-            incarnation: Chance::new().draw(),
+            incarnation: Rng::new().draw(),
             peers: Arc::clone(peers),
             transport: OnceLock::new(),
             remotes: RwLock::default(),

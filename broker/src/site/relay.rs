@@ -29,7 +29,7 @@ use super::stream::{Reader, Writer};
 use super::{Links, Service};
 use crate::router::peers::Peers;
 use crate::router::peers::kinds::Forward;
-use crate::runtime::chance::Chance;
+use crate::runtime::chance::Rng;
 use crate::runtime::{clock, tasks};
 
 /// A peer that sent nothing for this long, not even an advert, counts as gone.
@@ -77,7 +77,7 @@ impl Relay {
             neighbors: Mutex::default(),
             pipes: Mutex::default(),
             // Random, so that messages for the pipes of an earlier process match none.
-            next_id: AtomicU64::new(Chance::new().draw() & !1),
+            next_id: AtomicU64::new(Rng::new().draw() & !1),
         })
     }
 
@@ -91,7 +91,7 @@ impl Relay {
             routes.extend(fitting.map(|(_, name)| Route { node: *node, server: name.clone() }));
         }
         routes.retain(|route| self.peers.is_connected(route.node));
-        (!routes.is_empty()).then(|| routes.swap_remove(Chance::new().below(routes.len())))
+        (!routes.is_empty()).then(|| routes.swap_remove(Rng::new().below(routes.len())))
     }
 
     /// Opens a channel's byte stream through a peer.
@@ -151,7 +151,7 @@ impl Relay {
     fn send(&self, node: NodeId, id: u64, message: &Message) -> Result<(), Failure> {
         let mut encoded = message.encode(id);
         let mut sequences = self.sequences.lock();
-        let next = sequences.entry(node).or_insert_with(|| Chance::new().draw());
+        let next = sequences.entry(node).or_insert_with(|| Rng::new().draw());
         message::set_sequence(&mut encoded, *next);
         // A failed forward uses up its number too, so the peer sees the gap.
         *next = next.wrapping_add(1);

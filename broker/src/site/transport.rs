@@ -87,7 +87,7 @@ impl Transport {
 
     /// Picks up renewed certificates, until dropped.
     pub(super) async fn follow_files(&self) {
-        Arc::clone(&self.keyring).follow(keyring::LOOK_INTERVAL).await;
+        Arc::clone(&self.keyring).watch_files(keyring::POLL_INTERVAL).await;
     }
 
     pub(super) fn close(&self, reason: &str) {

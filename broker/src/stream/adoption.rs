@@ -23,11 +23,11 @@ use crate::stream::Replica;
 /// Delay before a failed change is retried.
 const RETRY: Duration = Duration::from_secs(1);
 /// How long new replicas may take to catch up before a warning is logged.
-const PATIENCE: Duration = Duration::from_secs(30);
-const ARRIVED_TIMEOUT: Duration = Duration::from_secs(2);
+const CATCH_UP_WARN_AFTER: Duration = Duration::from_secs(30);
+const MOVE_COMPLETE_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Serialize, Deserialize)]
-struct Arrival {
+struct MoveCompleteRequest {
     group: GroupId,
     replicas: Vec<NodeId>,
 }
@@ -63,7 +63,7 @@ pub(super) async fn run(jetstream: Arc<JetStream>, replica: Arc<Replica>, change
                     tracing::warn!("replicas of stream '{name}' can't be changed yet: {error}");
                     tokio::time::sleep(RETRY).await;
                 },
-                () = tokio::time::sleep(PATIENCE) => {
+                () = tokio::time::sleep(CATCH_UP_WARN_AFTER) => {
                     tracing::warn!("new replicas of stream '{name}' take long to catch up");
                 }
                 // The assignment may have changed.
@@ -71,7 +71,7 @@ pub(super) async fn run(jetstream: Arc<JetStream>, replica: Arc<Replica>, change
             }
             continue;
         }
-        if has_arrived && !Box::pin(tell_arrived(&jetstream, &assignment)).await {
+        if has_arrived && !Box::pin(report_move_complete(&jetstream, &assignment)).await {
             tokio::select! {
                 () = tokio::time::sleep(RETRY) => {}
                 () = changed.notified() => {}
@@ -95,7 +95,7 @@ async fn configure(jetstream: &JetStream, replica: &Replica, assignment: &Stream
         && assignment.config.retention == RetentionPolicy::Interest;
     // Interest retention at once removes what no consumer needs, including messages that mirrors and sourcing
     // streams have not copied yet.
-    if begins && !origin::note_readers_ahead(jetstream, replica).await {
+    if begins && !origin::preregister_readers(jetstream, replica).await {
         return false;
     }
     let command = StreamCommand::Configure {
@@ -116,27 +116,31 @@ async fn configure(jetstream: &JetStream, replica: &Replica, assignment: &Stream
 }
 
 /// Reports a completed move to the meta leader. False if it was not recorded.
-async fn tell_arrived(jetstream: &Arc<JetStream>, assignment: &StreamAssignment) -> bool {
-    let arrival = Arrival { group: assignment.group, replicas: assignment.replicas.clone() };
+async fn report_move_complete(jetstream: &Arc<JetStream>, assignment: &StreamAssignment) -> bool {
+    let arrival = MoveCompleteRequest { group: assignment.group, replicas: assignment.replicas.clone() };
     let leader = jetstream.meta().group().and_then(|meta| meta.leadership().borrow().leader);
     match leader {
-        Some(leader) if leader == jetstream.node() => note(jetstream, arrival).await,
+        Some(leader) if leader == jetstream.node() => propose_end_move(jetstream, arrival).await,
         Some(leader) => {
             let frame = serde_json::to_vec(&arrival).expect("plain data encodes");
-            let answer = jetstream.peers().call(leader, Call::Arrived, frame.into(), ARRIVED_TIMEOUT).await;
+            let answer =
+                jetstream.peers().call(leader, Call::MoveComplete, frame.into(), MOVE_COMPLETE_TIMEOUT).await;
             answer.is_ok_and(|answer| answer.as_ref() == b"yes")
         }
         None => false,
     }
 }
 
-/// Handles a peer's [`Call::Arrived`]. The response is empty if this node cannot record it.
-pub async fn answer_arrived(jetstream: Arc<JetStream>, frame: Bytes) -> Bytes {
+/// Handles a peer's [`Call::MoveComplete`]. The response is empty if this node cannot record it.
+pub async fn answer_move_complete(jetstream: Arc<JetStream>, frame: Bytes) -> Bytes {
     let Ok(arrival) = serde_json::from_slice(&frame) else { return Bytes::new() };
-    Bytes::from_static(if note(&jetstream, arrival).await { b"yes" } else { b"" })
+    Bytes::from_static(if propose_end_move(&jetstream, arrival).await { b"yes" } else { b"" })
 }
 
-async fn note(jetstream: &JetStream, Arrival { group, replicas }: Arrival) -> bool {
+async fn propose_end_move(
+    jetstream: &JetStream,
+    MoveCompleteRequest { group, replicas }: MoveCompleteRequest,
+) -> bool {
     let command = MetaCommand::EndMove { now: jetstream.clock().now(), group, replicas };
     matches!(jetstream.meta().propose(&command).await, Ok(MetaReply::MoveEnded))
 }
@@ -151,7 +155,7 @@ mod tests {
         let arrival = r#"{"group":16,"replicas":[1,2]}"#;
 
         assert_eq!(
-            serde_json::to_string(&serde_json::from_str::<Arrival>(arrival).unwrap()).unwrap(),
+            serde_json::to_string(&serde_json::from_str::<MoveCompleteRequest>(arrival).unwrap()).unwrap(),
             arrival
         );
     }

@@ -11,7 +11,7 @@ use crate::runtime::tasks;
 use crate::stream::Replica;
 
 /// Consumer advisories published between yields to other tasks.
-const TURN: usize = 256;
+const ADVISORIES_PER_YIELD: usize = 256;
 
 /// Announces that this node leads the stream, or has stepped down for lack of a quorum.
 pub(super) fn leadership(jetstream: &Arc<JetStream>, replica: &Arc<Replica>, leads: bool) {
@@ -29,7 +29,7 @@ pub(super) fn leadership(jetstream: &Arc<JetStream>, replica: &Arc<Replica>, lea
     }
     let (jetstream, replica) = (Arc::clone(jetstream), Arc::clone(replica));
     tasks::spawn("advisories of consumers", async move {
-        for names in names.chunks(TURN) {
+        for names in names.chunks(ADVISORIES_PER_YIELD) {
             for name in names {
                 advisory::consumer_leadership(&jetstream, &replica, name.as_str(), leads);
             }

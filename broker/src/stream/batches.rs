@@ -13,7 +13,7 @@ use levee_protocol::api::{ApiError, RareIntent};
 use tokio::time::Instant;
 
 use crate::limits::BatchLimits;
-use crate::stream::compose::Piece;
+use crate::stream::compose::ComposerMessage;
 
 /// Limit on the bytes of a stream's open batches: a commit has to fit into one log entry.
 const BYTES_MAX: usize = 64 << 20;
@@ -31,24 +31,24 @@ pub(super) struct Batches {
 
 #[derive(Debug)]
 struct Batch {
-    pieces: Vec<Piece>,
+    pieces: Vec<ComposerMessage>,
     bytes: usize,
     touched: Instant,
     /// Counts the batch as open until dropped.
-    _place: Place,
+    _permit: BatchPermit,
 }
 
 /// A permit for one open batch on a node.
 #[derive(Debug)]
-pub(super) struct Place(Arc<AtomicUsize>);
+pub(super) struct BatchPermit(Arc<AtomicUsize>);
 
 /// The result of offering a message to its batch.
 #[derive(Debug)]
 pub(super) enum Offer {
     /// The message is buffered.
-    Waits,
+    Buffered,
     /// The batch is complete.
-    Commits(Vec<Piece>),
+    Commits(Vec<ComposerMessage>),
     /// The message is rejected. Includes the reason if that aborts a batch.
     Refused(ApiError, Option<Abandoned>),
 }
@@ -69,7 +69,7 @@ impl Batches {
     }
 
     /// Takes a message with a batch id.
-    pub(super) fn offer(&mut self, rare: &RareIntent<'_>, piece: Piece, now: Instant) -> Offer {
+    pub(super) fn offer(&mut self, rare: &RareIntent<'_>, piece: ComposerMessage, now: Instant) -> Offer {
         let id = rare.batch_id.unwrap_or_default();
         if id.chars().count() > ID_CHARS_MAX {
             return Offer::Refused(ApiError::atomic_id_invalid(), None);
@@ -100,11 +100,11 @@ impl Batches {
             return Offer::Commits(pieces);
         }
         if seq == 1 {
-            let place = Place::take(&self.on_node, self.limits.atomic_on_node_max);
+            let place = BatchPermit::take(&self.on_node, self.limits.atomic_on_node_max);
             let Some(_place) = place.filter(|_| self.open.len() < self.limits.atomic_per_stream_max) else {
                 return Offer::Refused(ApiError::atomic_too_many_inflight(), None);
             };
-            let batch = Batch { pieces: Vec::new(), bytes: 0, touched: now, _place };
+            let batch = Batch { pieces: Vec::new(), bytes: 0, touched: now, _permit: _place };
             self.open.insert(id.to_owned(), batch);
         }
         let bytes = piece.bytes();
@@ -119,7 +119,7 @@ impl Batches {
         }
         match commit {
             Commit::Inclusive => Offer::Commits(self.take(id).map(|batch| batch.pieces).unwrap_or_default()),
-            Commit::No | Commit::Exclusive => Offer::Waits,
+            Commit::No | Commit::Exclusive => Offer::Buffered,
         }
     }
 
@@ -152,7 +152,7 @@ impl Batches {
     }
 }
 
-impl Place {
+impl BatchPermit {
     /// Acquires a permit if fewer than `max` are taken.
     pub(super) fn take(on_node: &Arc<AtomicUsize>, max: usize) -> Option<Self> {
         let place = Self(Arc::clone(on_node));
@@ -161,7 +161,7 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for BatchPermit {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::AcqRel);
     }
@@ -176,10 +176,10 @@ mod tests {
     use super::*;
     use crate::router::InboundItem;
 
-    fn piece(size: u32) -> Piece {
+    fn piece(size: u32) -> ComposerMessage {
         let payload = Span { start: 0, end: size };
         let item = InboundItem { payload, ..InboundItem::default() };
-        Piece::new(AccountName::global(), Bytes::from(vec![0; size as usize]), item)
+        ComposerMessage::new(AccountName::global(), Bytes::from(vec![0; size as usize]), item)
     }
 
     const LIMITS: BatchLimits = BatchLimits::DEFAULT;
@@ -200,7 +200,7 @@ mod tests {
             ..Default::default()
         };
         match batches.offer(&rare, piece(10), crate::runtime::clock::monotonic()) {
-            Offer::Waits => Ok(None),
+            Offer::Buffered => Ok(None),
             Offer::Commits(pieces) => Ok(Some(pieces.len())),
             Offer::Refused(error, _) => Err(error.err_code),
         }
@@ -274,8 +274,8 @@ mod tests {
         let now = crate::runtime::clock::monotonic();
         let half = u32::try_from(BYTES_MAX / 2).unwrap();
 
-        assert!(matches!(batches.offer(&rare("1"), piece(half), now), Offer::Waits));
-        assert!(matches!(batches.offer(&rare("2"), piece(half), now), Offer::Waits));
+        assert!(matches!(batches.offer(&rare("1"), piece(half), now), Offer::Buffered));
+        assert!(matches!(batches.offer(&rare("2"), piece(half), now), Offer::Buffered));
         let more = batches.offer(&rare("3"), piece(1), now);
         assert!(matches!(more, Offer::Refused(error, Some(Abandoned::Large)) if error.err_code == 10210));
         assert_eq!(batches.bytes, 0);

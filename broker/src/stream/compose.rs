@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use levee_broker_core::stream::counter::{self, PendingSums};
-use levee_broker_core::stream::fast::{FastBatches, Said, Ticket};
+use levee_broker_core::stream::fast::{FastBatches, FastResponse, Ticket};
 use levee_broker_core::stream::{Composition, MessageView, PublishReply, StreamMachine};
 use levee_protocol::api::advisory::Abandoned;
 use levee_protocol::api::fast_batch::FastReply;
@@ -21,11 +21,11 @@ use tokio::time::Instant;
 use crate::advisory;
 use crate::jetstream::JetStream;
 use crate::router::{Inbound, InboundItem, MessageRef, RouteBatch};
-use crate::runtime::chance::Chance;
+use crate::runtime::chance::Rng;
 use crate::runtime::clock;
 use crate::stream::Replica;
-use crate::stream::batches::{Batches, Offer, Place};
-use crate::stream::held::{Answer, Held};
+use crate::stream::batches::{BatchPermit, Batches, Offer};
+use crate::stream::held::{Answer, DeferredAcks};
 use crate::stream::ingest::PubAckStream;
 use crate::stream::told;
 
@@ -39,7 +39,7 @@ const CHAINS_MAX: usize = u8::MAX as usize;
 
 /// One message, with the data needed to store it and respond to its publisher.
 #[derive(Clone, Debug)]
-pub(super) struct Piece {
+pub(super) struct ComposerMessage {
     account: AccountName,
     chunk: Bytes,
     item: InboundItem,
@@ -47,7 +47,7 @@ pub(super) struct Piece {
     pub(super) commits: bool,
 }
 
-impl Piece {
+impl ComposerMessage {
     pub(super) fn new(account: AccountName, chunk: Bytes, item: InboundItem) -> Self {
         Self { account, chunk, item, commits: false }
     }
@@ -97,12 +97,12 @@ impl Piece {
 }
 
 /// A publisher awaiting the outcome of records in a block.
-struct Asker {
+struct PendingAck {
     /// The account of the reply subject.
     account: AccountName,
     reply: Bytes,
     /// The messages written for this publish; more than one only for a batch.
-    pieces: Vec<Piece>,
+    pieces: Vec<ComposerMessage>,
     /// The position of the last of them.
     last: u32,
     /// A counter's new sum. A fast batch message that has one is recomposed if the sum is outdated.
@@ -119,18 +119,18 @@ pub(super) struct Composed {
     /// How many read chunks it was made of.
     pub(super) batches: usize,
     composition: Arc<Composition>,
-    askers: Vec<Asker>,
+    pending_acks: Vec<PendingAck>,
 }
 
 /// The composing half of an ingest.
 pub(super) struct Composer {
     jetstream: Arc<JetStream>,
     batches: Batches,
-    fast: FastBatches<Place>,
+    fast: FastBatches<BatchPermit>,
     /// The epoch for the fast batches' timestamps.
     since: Instant,
-    chance: Chance,
-    pub(super) held: Held,
+    rng: Rng,
+    pub(super) deferred_acks: DeferredAcks,
     /// Messages up to this sequence were stored by earlier leaders, which may have failed before republishing
     /// them.
     inherited: Seq,
@@ -138,7 +138,7 @@ pub(super) struct Composer {
 
 /// Results of composing that do not wait for the log.
 #[derive(Default)]
-pub(super) struct AtOnce {
+pub(super) struct ImmediateResults {
     /// Confirmations and rejections.
     answers: Vec<(AccountName, Bytes, Option<ApiError>)>,
     /// Responses to fast batches.
@@ -149,7 +149,7 @@ pub(super) struct AtOnce {
     pub(super) left: VecDeque<(AccountName, Inbound)>,
 }
 
-impl AtOnce {
+impl ImmediateResults {
     /// Publishes advisories for aborted batches. The caller must hold neither the replica's lock nor the
     /// response lock: a stream that captures advisories, possibly this one, takes both.
     pub(super) fn advise(&mut self, jetstream: &JetStream, stream: &PubAckStream) {
@@ -203,8 +203,8 @@ impl Composer {
             batches,
             fast,
             since,
-            chance: Chance::new(),
-            held: Held::default(),
+            rng: Rng::new(),
+            deferred_acks: DeferredAcks::default(),
             inherited,
         }
     }
@@ -217,12 +217,12 @@ impl Composer {
         (machine, view): (&StreamMachine, &dyn MessageView),
         arrived: impl Iterator<Item = (AccountName, Inbound)>,
         now: Timestamp,
-    ) -> (Option<Composed>, AtOnce) {
+    ) -> (Option<Composed>, ImmediateResults) {
         let block = BlockBuilder::default();
         let mut draft =
             Draft { composition, block, sums: PendingSums::new(), machine, view, chains: BTreeMap::new() };
         let mut askers = Vec::new();
-        let mut at_once = AtOnce::default();
+        let mut at_once = ImmediateResults::default();
         let mut batches = 0;
         for (account, inbound) in arrived {
             batches += 1;
@@ -232,7 +232,7 @@ impl Composer {
                     at_once.left.push_back((account, Inbound { chunk, items }));
                     break;
                 }
-                let piece = Piece::new(account.clone(), inbound.chunk.clone(), *item);
+                let piece = ComposerMessage::new(account.clone(), inbound.chunk.clone(), *item);
                 self.one(stream, piece, &mut draft, &mut askers, &mut at_once);
             }
         }
@@ -240,7 +240,7 @@ impl Composer {
             block: draft.block.finish(now),
             batches,
             composition: Arc::clone(composition),
-            askers,
+            pending_acks: askers,
         });
         (composed, at_once)
     }
@@ -248,10 +248,10 @@ impl Composer {
     fn one(
         &mut self,
         stream: &PubAckStream,
-        piece: Piece,
+        piece: ComposerMessage,
         draft: &mut Draft<'_>,
-        askers: &mut Vec<Asker>,
-        at_once: &mut AtOnce,
+        askers: &mut Vec<PendingAck>,
+        at_once: &mut ImmediateResults,
     ) {
         let reply = piece.item.reply;
         let reply = piece.chunk.slice(reply.start as usize..reply.end as usize);
@@ -271,9 +271,9 @@ impl Composer {
         let intent = PublishIntent::parse(&header).unwrap_or_default();
         let batch = intent.rare.as_ref().filter(|rare| draft.composition.batches && rare.batch_id.is_some());
         let Some(rare) = batch else {
-            let (last, sum) = draft.push(&piece, &intent, RecordFlags::PUBLISHED, &mut self.chance);
+            let (last, sum) = draft.push(&piece, &intent, RecordFlags::PUBLISHED, &mut self.rng);
             let batch = String::new();
-            askers.push(Asker { account, reply, pieces: vec![piece], last, sum, batch, fast: None });
+            askers.push(PendingAck { account, reply, pieces: vec![piece], last, sum, batch, fast: None });
             return;
         };
         let id = rare.batch_id.unwrap_or_default();
@@ -288,8 +288,8 @@ impl Composer {
             Err(error) => self.batches.refuse(id, error, Abandoned::Unsupported),
         };
         match offer {
-            Offer::Waits if reply.is_empty() => {}
-            Offer::Waits => at_once.answers.push((account, reply, None)),
+            Offer::Buffered if reply.is_empty() => {}
+            Offer::Buffered => at_once.answers.push((account, reply, None)),
             Offer::Refused(error, abandoned) => {
                 if let Some(why) = abandoned {
                     at_once.abandoned.push((account.clone(), id.to_owned(), why));
@@ -305,10 +305,18 @@ impl Composer {
                     let flags = if ends { RecordFlags::ENDS_BATCH } else { RecordFlags::PUBLISHED };
                     let intent = PublishIntent::parse(piece.header()).unwrap_or_default();
                     let flags = RecordFlags::IN_BATCH.and(flags);
-                    (last, _) = draft.push(piece, &intent, flags, &mut self.chance);
+                    (last, _) = draft.push(piece, &intent, flags, &mut self.rng);
                 }
                 let batch = id.to_owned();
-                askers.push(Asker { account, reply, pieces, last, sum: String::new(), batch, fast: None });
+                askers.push(PendingAck {
+                    account,
+                    reply,
+                    pieces,
+                    last,
+                    sum: String::new(),
+                    batch,
+                    fast: None,
+                });
             }
         }
     }
@@ -317,11 +325,11 @@ impl Composer {
     fn one_fast(
         &mut self,
         stream: &PubAckStream,
-        piece: Piece,
+        piece: ComposerMessage,
         reply: Bytes,
         draft: &mut Draft<'_>,
-        askers: &mut Vec<Asker>,
-        at_once: &mut AtOnce,
+        askers: &mut Vec<PendingAck>,
+        at_once: &mut ImmediateResults,
     ) {
         let account = piece.account.clone();
         let header = piece.header().to_vec();
@@ -335,13 +343,13 @@ impl Composer {
             Ok(fast) => {
                 let (open, max) =
                     (self.jetstream.open_fast_batches(), self.jetstream.limits().batches.fast_on_node_max);
-                let place = || Place::take(&open, max);
+                let place = || BatchPermit::take(&open, max);
                 let ticket = self.fast.offer(&fast, place, self.since.elapsed(), &mut said);
                 self.fast.note_reply(fast.id, &reply);
                 (fast.id, ticket)
             }
             Err(error) => {
-                said.push(Said::Refused(error));
+                said.push(FastResponse::Refused(error));
                 ("", None)
             }
         };
@@ -349,7 +357,7 @@ impl Composer {
             at_once.fast.push((account.clone(), reply.clone(), stream.encode_fast(id, &said)));
         }
         let Some(ticket) = ticket else { return };
-        let (last, sum) = draft.push(&piece, &intent, RecordFlags::PUBLISHED, &mut self.chance);
+        let (last, sum) = draft.push(&piece, &intent, RecordFlags::PUBLISHED, &mut self.rng);
         if ticket.is_chained {
             draft.chain(ticket.id());
         }
@@ -357,13 +365,13 @@ impl Composer {
         let names_batch = intent.rare.as_ref().is_some_and(|rare| rare.batch_id.is_some());
         let sum = if names_batch { String::new() } else { sum };
         let batch = String::new();
-        askers.push(Asker { account, reply, pieces: vec![piece], last, sum, batch, fast: Some(ticket) });
+        askers.push(PendingAck { account, reply, pieces: vec![piece], last, sum, batch, fast: Some(ticket) });
     }
 
     /// Validates a fast batch message, in the order of nats-server's checks.
     fn checked_fast<'a>(
         &self,
-        piece: &Piece,
+        piece: &ComposerMessage,
         reply: &'a Bytes,
         header: &[u8],
         draft: &Draft<'_>,
@@ -394,7 +402,7 @@ impl Composer {
     }
 
     /// Handles a block with unknown outcome: the results that gapless batches await will never arrive.
-    pub(super) fn lost_count(&mut self) {
+    pub(super) fn on_unknown_outcome(&mut self) {
         self.fast.abandon();
     }
 
@@ -425,7 +433,7 @@ impl Composer {
         let mut again = VecDeque::new();
         let mut text = Vec::with_capacity(128);
         let mut answers = Vec::new();
-        let may_wait = composed.composition.republishes() || !self.held.is_empty();
+        let may_wait = composed.composition.republishes() || !self.deferred_acks.is_empty();
         let mut tell = |route: &mut RouteBatch, account: &AccountName, to: &Bytes, text: &[u8]| {
             if may_wait {
                 answers.push(Answer { account: account.clone(), to: to.clone(), text: text.to_vec() });
@@ -435,28 +443,28 @@ impl Composer {
         };
         // Gapless batches in which a message is recomposed, and therefore all later ones too.
         let mut outdated = BTreeSet::new();
-        for asker in &composed.askers {
+        for asker in &composed.pending_acks {
             let Some(reply) = replies.get(asker.last as usize) else { break };
             if let Some(ticket) = &asker.fast {
                 let does_not_follow = *reply == PublishReply::Outdated && !asker.sum.is_empty();
                 if does_not_follow || (*reply == PublishReply::Skipped && outdated.contains(ticket.id())) {
                     outdated.insert(ticket.id());
-                    self.fast.put_back(ticket, self.since.elapsed());
-                    again.extend(asker.again());
+                    self.fast.mark_for_rewrite(ticket, self.since.elapsed());
+                    again.extend(asker.to_requeue());
                     continue;
                 }
                 let mut said = Vec::new();
                 let final_reply = self.fast.settle(ticket, reply, &mut said);
                 self.fast.note_reply(ticket.id(), &asker.reply);
                 for said in said.iter().filter(|_| acks == Acks::Sent) {
-                    let to = final_reply.as_ref().filter(|_| matches!(said, Said::Ended { .. }));
+                    let to = final_reply.as_ref().filter(|_| matches!(said, FastResponse::Ended { .. }));
                     let text = stream.encode_fast(ticket.id(), said);
                     tell(route, &asker.account, to.unwrap_or(&asker.reply), &text);
                 }
                 continue;
             }
             if *reply == PublishReply::Outdated {
-                again.extend(asker.again());
+                again.extend(asker.to_requeue());
                 continue;
             }
             if asker.reply.is_empty() || acks == Acks::None {
@@ -469,7 +477,7 @@ impl Composer {
         }
         let missed = self.missed(replica, composed, replies);
         let mut into = BTreeSet::new();
-        if let Some(asker) = composed.askers.first() {
+        if let Some(asker) = composed.pending_acks.first() {
             let (account, composition) = (&asker.account, &*composed.composition);
             let mut published = |subject: &[u8]| {
                 into.extend(self.jetstream.directory().capturing(account, subject));
@@ -477,15 +485,15 @@ impl Composer {
             for record in &missed {
                 // The previous sequence on its subject is no longer known.
                 let stored = (&record.borrowed(), record.seq, Seq::NONE);
-                publish_copy(route, account, composition, stored, &mut self.chance, &mut published);
+                publish_copy(route, account, composition, stored, &mut self.rng, &mut published);
             }
             let stored = (composition, &composed.block);
-            republish(route, account, stored, replies, &mut self.chance, &mut published);
+            republish(route, account, stored, replies, &mut self.rng, &mut published);
         }
         route.flush();
         if may_wait {
-            let waits = || into.iter().filter_map(|group| told::ask(&self.jetstream, *group)).collect();
-            self.held.send_after(waits, answers, route);
+            let waits = || into.iter().filter_map(|group| told::request(&self.jetstream, *group)).collect();
+            self.deferred_acks.send_after(waits, answers, route);
         }
         again
     }
@@ -510,12 +518,12 @@ impl Composer {
             })
         });
         let now = composed.block.timestamp();
-        records.filter(|record| now.since(record.timestamp) <= SENT_AGAIN_WITHIN).collect()
+        records.filter(|record| now.since(record.timestamp) <= RETRY_WINDOW).collect()
     }
 }
 
 /// Publishers without an ack retry sooner than this. It is also the destinations' default duplicate window.
-const SENT_AGAIN_WITHIN: Nanos = Nanos::from_secs(120);
+const RETRY_WINDOW: Nanos = Nanos::from_secs(120);
 
 /// Whether publishers get acks.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -532,7 +540,7 @@ pub(crate) fn republish(
     account: &AccountName,
     (composition, block): (&Composition, &Block),
     replies: &[PublishReply],
-    chance: &mut Chance,
+    chance: &mut Rng,
     published: &mut dyn FnMut(&[u8]),
 ) {
     if !composition.republishes() {
@@ -551,7 +559,7 @@ fn publish_copy(
     account: &AccountName,
     composition: &Composition,
     (record, seq, before): (&RecordRef<'_>, Seq, Seq),
-    chance: &mut Chance,
+    chance: &mut Rng,
     published: &mut dyn FnMut(&[u8]),
 ) {
     let Some(again) = composition.republished(record, (seq, before), &mut || chance.draw()) else { return };
@@ -561,9 +569,9 @@ fn publish_copy(
     published(subject);
 }
 
-impl Asker {
+impl PendingAck {
     /// The original publishes, for requeueing. Buffered batch messages were already confirmed.
-    fn again(&self) -> impl Iterator<Item = (AccountName, Inbound)> {
+    fn to_requeue(&self) -> impl Iterator<Item = (AccountName, Inbound)> {
         let last = self.pieces.len() - 1;
         self.pieces.iter().enumerate().map(move |(index, piece)| {
             let reply = if index == last { &self.reply[..] } else { b"" };
@@ -589,10 +597,10 @@ impl Draft<'_> {
     /// Writes one record. Returns its position and, for a counter, the sum.
     fn push(
         &mut self,
-        piece: &Piece,
+        piece: &ComposerMessage,
         intent: &PublishIntent<'_>,
         flags: RecordFlags,
-        chance: &mut Chance,
+        chance: &mut Rng,
     ) -> (u32, String) {
         let subject = self.composition.subject(piece.subject(), &mut || chance.draw());
         let header = self.composition.header(piece.composed_header(), intent);
@@ -625,7 +633,7 @@ impl Draft<'_> {
     }
 
     /// The sum to store for an increment. Errors are reported when the block is applied.
-    fn sum(&self, subject: &[u8], piece: &Piece, intent: &PublishIntent<'_>) -> Option<String> {
+    fn sum(&self, subject: &[u8], piece: &ComposerMessage, intent: &PublishIntent<'_>) -> Option<String> {
         let increment = intent.rare.as_ref()?.increment?;
         if !self.composition.counts || !piece.payload().is_empty() {
             return None;

@@ -10,13 +10,13 @@ use std::time::Duration;
 
 use levee_broker_core::stream::{MessageView, ReadFailed};
 use levee_protocol::ids::Seq;
-use levee_protocol::record::outline::RecordOutline;
+use levee_protocol::record::outline::RecordSummary;
 use levee_protocol::record::{Record, RecordRef};
 use levee_raft::Group;
 use levee_storage::MessageStore;
 
 use crate::runtime::tasks;
-use crate::stream::{Replica, StoredMessages, aside};
+use crate::stream::{Replica, StoredMessages, run_blocking};
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -53,7 +53,7 @@ impl MessageView for MonitoredMessages<'_> {
     fn outlines(
         &self,
         from: Seq,
-        visit: &mut dyn FnMut(Seq, RecordOutline<'_>) -> ControlFlow<()>,
+        visit: &mut dyn FnMut(Seq, RecordSummary<'_>) -> ControlFlow<()>,
     ) -> Result<(), ReadFailed> {
         let mut next = from;
         let scanned = StoredMessages(&self.0.messages).outlines(from, &mut |seq, outline| {
@@ -84,7 +84,7 @@ async fn retry(read: FailedRead, messages: Weak<MessageStore>, group: Group, str
     loop {
         tokio::time::sleep(RETRY_INTERVAL).await;
         let Some(messages) = messages.upgrade() else { break };
-        if aside(|| read.succeeds(&messages)) {
+        if run_blocking(|| read.succeeds(&messages)) {
             tracing::info!("this server's replica of stream '{stream}' reads its messages again");
             break;
         }
@@ -97,7 +97,7 @@ impl FailedRead {
         match self {
             Self::Record(seq) => messages.record(seq).is_ok(),
             Self::Scan(from) => messages.scan(from, &mut |_, _| ControlFlow::Break(())).is_ok(),
-            Self::Outlines(from) => messages.outlines(from, &mut |_, _| ControlFlow::Break(())).is_ok(),
+            Self::Outlines(from) => messages.summaries(from, &mut |_, _| ControlFlow::Break(())).is_ok(),
         }
     }
 }

@@ -18,7 +18,7 @@ use parking_lot::RwLock;
 pub struct Directory {
     streams: RwLock<Streams>,
     /// Read, like the accounts, for every message whose publisher has no cached route.
-    leaders: RwLock<HashMap<GroupId, Belief, RandomState>>,
+    leaders: RwLock<HashMap<GroupId, LeaderEntry, RandomState>>,
     /// Incremented when cached lookups may be stale.
     generation: AtomicU64,
 }
@@ -26,13 +26,13 @@ pub struct Directory {
 #[derive(Default)]
 struct Streams {
     by_account: HashMap<AccountName, AccountStreams, RandomState>,
-    by_group: HashMap<GroupId, Known>,
+    by_group: HashMap<GroupId, StreamEntry>,
     /// The newest group adopted. Meta numbers groups in order, and they are adopted in that order.
     newest: Option<GroupId>,
 }
 
 /// One stream, as last adopted.
-struct Known {
+struct StreamEntry {
     revision: u64,
     account: AccountName,
     subjects: Vec<String>,
@@ -55,7 +55,7 @@ struct AccountStreams {
 }
 
 #[derive(Clone, Copy)]
-struct Belief {
+struct LeaderEntry {
     raft_term: u64,
     /// The highest node that is known to have led in this term. Kept when it stops leading, so that a late announcement
     /// of the leader it replaced is still ignored.
@@ -74,7 +74,7 @@ enum LeaderState {
     Ready,
 }
 
-impl Belief {
+impl LeaderEntry {
     fn leader(&self) -> Option<NodeId> {
         self.node.filter(|_| self.state != LeaderState::Absent)
     }
@@ -100,16 +100,16 @@ impl Directory {
     /// Applies a stream's meta assignment; `None` for a deleted stream.
     pub fn adopt(&self, group: GroupId, assignment: Option<&StreamAssignment>) {
         let mut streams = self.streams.write();
-        let was_known = streams.forget(group);
+        let was_known = streams.remove(group);
         if let Some(assignment) = assignment {
-            streams.learn(assignment);
+            streams.insert(assignment);
         }
         drop(streams);
         // Evict only streams known to be deleted: a leader's announcement may arrive before its assignment.
         if was_known && assignment.is_none() {
             self.leaders.write().remove(&group);
         }
-        self.moved();
+        self.bump_generation();
     }
 
     /// The groups of all adopted streams.
@@ -160,7 +160,7 @@ impl Directory {
     /// A group's last known leader.
     #[must_use]
     pub fn leader(&self, group: GroupId) -> Option<NodeId> {
-        self.leaders.read().get(&group).and_then(Belief::leader)
+        self.leaders.read().get(&group).and_then(LeaderEntry::leader)
     }
 
     /// A group's last known leader, with its term.
@@ -177,12 +177,15 @@ impl Directory {
 
     /// Records a leader's announcement. True if it changed the directory.
     pub fn leads(&self, group: GroupId, raft_term: u64, leader: NodeId) -> bool {
-        self.believe(group, Belief { raft_term, node: Some(leader), state: LeaderState::Ready })
+        self.update_if_newer(group, LeaderEntry { raft_term, node: Some(leader), state: LeaderState::Ready })
     }
 
     /// A group has elected a leader, which will be ready soon.
     pub fn elected(&self, group: GroupId, raft_term: u64, leader: NodeId) {
-        self.believe(group, Belief { raft_term, node: Some(leader), state: LeaderState::Elected });
+        self.update_if_newer(
+            group,
+            LeaderEntry { raft_term, node: Some(leader), state: LeaderState::Elected },
+        );
     }
 
     /// Records that the local `node` sees no ready leader. Another node's announcement in the same term takes
@@ -191,21 +194,25 @@ impl Directory {
         self.update(group, |known| {
             let known = known?;
             if raft_term > known.raft_term {
-                return Some(Belief { raft_term, node: None, state: LeaderState::Absent });
+                return Some(LeaderEntry { raft_term, node: None, state: LeaderState::Absent });
             }
             let is_led_elsewhere = known.state == LeaderState::Ready && known.node != Some(node);
             let ends = raft_term == known.raft_term && known.leader().is_some() && !is_led_elsewhere;
-            ends.then_some(Belief { state: LeaderState::Absent, ..known })
+            ends.then_some(LeaderEntry { state: LeaderState::Absent, ..known })
         });
     }
 
-    fn believe(&self, group: GroupId, belief: Belief) -> bool {
-        let rank = |belief: Belief| (belief.raft_term, belief.node, belief.state);
+    fn update_if_newer(&self, group: GroupId, belief: LeaderEntry) -> bool {
+        let rank = |belief: LeaderEntry| (belief.raft_term, belief.node, belief.state);
         self.update(group, |known| known.is_none_or(|known| rank(belief) > rank(known)).then_some(belief))
     }
 
     /// Replaces a group's leader entry if `replacement` returns one. True if it did.
-    fn update(&self, group: GroupId, replacement: impl FnOnce(Option<Belief>) -> Option<Belief>) -> bool {
+    fn update(
+        &self,
+        group: GroupId,
+        replacement: impl FnOnce(Option<LeaderEntry>) -> Option<LeaderEntry>,
+    ) -> bool {
         // A deleted stream's replica closes after the eviction, and may report a leader until then.
         if self.streams.read().is_deleted(group) {
             return false;
@@ -214,7 +221,7 @@ impl Directory {
         let Some(belief) = replacement(leaders.get(&group).copied()) else { return false };
         leaders.insert(group, belief);
         drop(leaders);
-        self.moved();
+        self.bump_generation();
         true
     }
 
@@ -223,7 +230,7 @@ impl Directory {
         for belief in self.leaders.write().values_mut().filter(|belief| belief.node == Some(node)) {
             belief.state = LeaderState::Absent;
         }
-        self.moved();
+        self.bump_generation();
     }
 
     /// A counter that changes when earlier lookups may be stale.
@@ -232,7 +239,7 @@ impl Directory {
         self.generation.load(Ordering::Acquire)
     }
 
-    fn moved(&self) {
+    fn bump_generation(&self) {
         self.generation.fetch_add(1, Ordering::Release);
     }
 }
@@ -242,7 +249,7 @@ impl Streams {
         Some(group) <= self.newest && !self.by_group.contains_key(&group)
     }
 
-    fn forget(&mut self, group: GroupId) -> bool {
+    fn remove(&mut self, group: GroupId) -> bool {
         let Some(known) = self.by_group.remove(&group) else { return false };
         if let Some(account) = self.by_account.get_mut(&known.account) {
             // Its name may have gone to a newer stream already.
@@ -256,7 +263,7 @@ impl Streams {
         true
     }
 
-    fn learn(&mut self, assignment: &StreamAssignment) {
+    fn insert(&mut self, assignment: &StreamAssignment) {
         // A stream that is being restored is hidden from lookups, but its leader is tracked.
         if !assignment.restoring {
             let account = self.by_account.entry(assignment.account.clone()).or_default();
@@ -265,7 +272,7 @@ impl Streams {
                 account.captures.insert(subject.as_bytes(), assignment.group);
             }
         }
-        let known = Known {
+        let known = StreamEntry {
             revision: assignment.revision,
             account: assignment.account.clone(),
             subjects: assignment.config.subjects.clone(),

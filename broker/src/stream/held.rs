@@ -14,9 +14,9 @@ use crate::router::RouteBatch;
 use crate::runtime::clock;
 
 /// The longest an ack is deferred. Clients wait five seconds.
-const PATIENCE: Duration = Duration::from_secs(1);
+const DEFER_TIMEOUT: Duration = Duration::from_secs(1);
 /// After a timeout, acks are not deferred for this long: a stream that is down must not slow down another.
-const IMPATIENCE: Duration = Duration::from_secs(10);
+const BYPASS_AFTER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A response to one publisher.
 pub(super) struct Answer {
@@ -27,18 +27,18 @@ pub(super) struct Answer {
 
 /// Deferred responses, one set per block.
 #[derive(Default)]
-pub(super) struct Held {
+pub(super) struct DeferredAcks {
     blocks: FuturesOrdered<BoxFuture<'static, Released>>,
-    impatient_until: Option<Instant>,
+    bypass_until: Option<Instant>,
 }
 
 struct Released {
     answers: Vec<Answer>,
-    in_vain: bool,
+    timed_out: bool,
     then: Option<Box<dyn FnOnce() + Send>>,
 }
 
-impl Held {
+impl DeferredAcks {
     /// Whether anything waits.
     pub(super) fn is_empty(&self) -> bool {
         self.blocks.is_empty()
@@ -52,30 +52,30 @@ impl Held {
         route: &mut RouteBatch,
     ) {
         let now = clock::monotonic();
-        let is_impatient = self.impatient_until.is_some_and(|until| now < until);
+        let is_impatient = self.bypass_until.is_some_and(|until| now < until);
         let waits = if is_impatient || answers.is_empty() { Vec::new() } else { waits() };
         if waits.is_empty() && self.is_empty() {
             return send(answers, route);
         }
         self.blocks.push_back(Box::pin(async move {
-            let in_vain = tokio::time::timeout_at(now + PATIENCE, join_all(waits)).await.is_err();
-            Released { answers, in_vain, then: None }
+            let in_vain = tokio::time::timeout_at(now + DEFER_TIMEOUT, join_all(waits)).await.is_err();
+            Released { answers, timed_out: in_vain, then: None }
         }));
     }
 
     /// Calls `then` once the answers that wait now are sent. Drops it if they never are.
     pub(super) fn after_all(&mut self, then: impl FnOnce() + Send + 'static) {
-        let released = Released { answers: Vec::new(), in_vain: false, then: Some(Box::new(then)) };
+        let released = Released { answers: Vec::new(), timed_out: false, then: Some(Box::new(then)) };
         self.blocks.push_back(Box::pin(std::future::ready(released)));
     }
 
     /// The next responses to send. Stays pending while there are none. Cancel safe.
     pub(super) async fn next(&mut self) -> Vec<Answer> {
-        let Some(Released { answers, in_vain, then }) = self.blocks.next().await else {
+        let Some(Released { answers, timed_out: in_vain, then }) = self.blocks.next().await else {
             return std::future::pending().await;
         };
         if in_vain {
-            self.impatient_until = Some(clock::monotonic() + IMPATIENCE);
+            self.bypass_until = Some(clock::monotonic() + BYPASS_AFTER_TIMEOUT);
         }
         if let Some(then) = then {
             then();
@@ -120,7 +120,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn answers_wait_in_their_order() {
         let mut route = Router::new().batch();
-        let mut held = Held::default();
+        let mut held = DeferredAcks::default();
         let ((tell_first, first), (tell_second, second)) = (oneshot::channel(), oneshot::channel());
 
         held.send_after(Vec::new, answer("at once"), &mut route);
@@ -141,17 +141,17 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn acks_are_not_deferred_for_a_while_after_a_timeout() {
         let mut route = Router::new().batch();
-        let mut held = Held::default();
+        let mut held = DeferredAcks::default();
         let (never, told) = oneshot::channel();
         let begun = clock::monotonic();
 
         held.send_after(|| after(told), answer("late"), &mut route);
         assert_eq!(text(Some(held.next().await)).as_deref(), Some("late"));
-        assert_eq!(begun.elapsed(), PATIENCE);
+        assert_eq!(begun.elapsed(), DEFER_TIMEOUT);
         held.send_after(|| unreachable!("it is not asked"), answer("at once"), &mut route);
         assert!(held.is_empty());
 
-        tokio::time::advance(IMPATIENCE).await;
+        tokio::time::advance(BYPASS_AFTER_TIMEOUT).await;
         let (tell, told) = oneshot::channel();
         held.send_after(|| after(told), answer("again"), &mut route);
         assert!(!held.is_empty());

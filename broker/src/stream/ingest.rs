@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::{BoxFuture, Fuse, FusedFuture, FutureExt};
-use levee_broker_core::stream::fast::Said;
+use levee_broker_core::stream::fast::FastResponse;
 use levee_broker_core::stream::{Composition, PublishReply, Reply};
 use levee_protocol::api::{ApiError, PubAck, StreamConfig, fast_batch, stored_header};
 use levee_protocol::ids::{AccountName, GroupId};
@@ -51,11 +51,11 @@ const ANSWERED_AT_ONCE_MAX: usize = 4;
 /// completing together do not cause a pause.
 const UNANSWERED_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Approximate overhead of a message in a composed block until it is acked.
-const ASKER_BYTES: usize = 256;
+const PENDING_ACK_BYTES: usize = 256;
 /// How long a stream waits for full republish destinations. It then continues, up to the in-flight limit.
-const COPIES_PATIENCE: Duration = Duration::from_secs(5);
+const REPUBLISH_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval at which an idle stream's response buffers are freed.
-const ANSWERS_KEPT: Duration = Duration::from_secs(if cfg!(test) { 1 } else { 10 });
+const RESPONSE_BUFFER_IDLE: Duration = Duration::from_secs(if cfg!(test) { 1 } else { 10 });
 
 /// The queue of publishes in front of a stream's log, on its leader.
 pub struct Ingest {
@@ -83,13 +83,13 @@ pub struct Ingest {
 
 /// Completes when the republish destinations have capacity or the wait times out. Terminated if none was
 /// full.
-pub(crate) type RoomForCopies = Fuse<BoxFuture<'static, ()>>;
+pub(crate) type RepublishCapacity = Fuse<BoxFuture<'static, ()>>;
 
 /// A block's outcome: its log index and the reply from apply.
 type Outcome = Result<(u64, levee_raft::Reply), Refused>;
 
 /// The publishes that a block was built from.
-enum Asked {
+enum BlockSource {
     /// Unchanged messages, one record each.
     Plain(Vec<Arrived>),
     /// Messages transformed by the composer.
@@ -101,13 +101,13 @@ enum Asked {
     },
 }
 
-impl Asked {
+impl BlockSource {
     /// Approximate memory use.
     fn bytes(&self) -> usize {
         match self {
             Self::Plain(batches) => batches.iter().map(|arrived| arrived.batch.chunk.len()).sum(),
             Self::Composed { composed, .. } => {
-                composed.block.as_bytes().len() + composed.block.count() as usize * ASKER_BYTES
+                composed.block.as_bytes().len() + composed.block.count() as usize * PENDING_ACK_BYTES
             }
         }
     }
@@ -117,7 +117,7 @@ impl Asked {
 #[derive(Default)]
 struct Answering {
     /// Blocks whose outcome is known, in order.
-    known: VecDeque<(Asked, Outcome)>,
+    known: VecDeque<(BlockSource, Outcome)>,
     /// Later blocks, which wait for a standby in zero-loss mode.
     unconfirmed: VecDeque<Unconfirmed>,
     /// Created on demand: most streams of a large node are idle.
@@ -128,9 +128,9 @@ struct Answering {
 /// Why a publish can't be answered with a PubAck of its own.
 enum Refused {
     /// Leadership ended or the group stopped. The block may still be in the log.
-    Silently,
+    OutcomeUnknown,
     /// This node is no longer the leader, and the block is in no log.
-    Untaken,
+    NotLeader,
     /// The node can't take it now: every message of the block gets this error.
     With(ApiError),
 }
@@ -138,10 +138,10 @@ enum Refused {
 impl From<ProposeError> for Refused {
     fn from(error: ProposeError) -> Self {
         match error {
-            ProposeError::NoRoom => Self::With(ApiError::insufficient_resources()),
+            ProposeError::NoSpace => Self::With(ApiError::insufficient_resources()),
             ProposeError::Full => Self::With(ApiError::too_many_requests()),
-            ProposeError::NotLeader { .. } => Self::Untaken,
-            ProposeError::Unknown { .. } | ProposeError::Stopped => Self::Silently,
+            ProposeError::NotLeader { .. } => Self::NotLeader,
+            ProposeError::Unknown { .. } | ProposeError::Stopped => Self::OutcomeUnknown,
         }
     }
 }
@@ -208,11 +208,11 @@ impl Ingest {
     }
 
     /// A barrier that completes when all publishes queued so far are acked or have failed.
-    pub fn told(&self) -> oneshot::Receiver<()> {
-        self.queue.lock().ask()
+    pub fn barrier(&self) -> oneshot::Receiver<()> {
+        self.queue.lock().barrier()
     }
 
-    fn wait_for_room(self: &Arc<Self>, by_node: bool) -> BoxFuture<'static, ()> {
+    fn wait_for_capacity(self: &Arc<Self>, by_node: bool) -> BoxFuture<'static, ()> {
         // Not every caller awaits the future, and holding it must not keep the ingest alive.
         let ingest = Arc::downgrade(self);
         Box::pin(async move {
@@ -239,12 +239,12 @@ impl Ingest {
         };
         let mut composer = Composer::new(&jetstream, replica.read(|machine, _| machine.last_seq()));
         drop((jetstream, replica));
-        let mut room = RoomForCopies::terminated();
+        let mut room = RepublishCapacity::terminated();
         let mut kept: Fuse<BoxFuture<'static, ()>> = Fuse::terminated();
         let mut unconfirmed_until = None;
         loop {
             if kept.is_terminated() && self.answering.lock().route.is_some() {
-                kept = tokio::time::sleep(ANSWERS_KEPT).boxed().fuse();
+                kept = tokio::time::sleep(RESPONSE_BUFFER_IDLE).boxed().fuse();
             }
             let expiry = composer.next_expiry();
             let is_waiting = !room.is_terminated();
@@ -259,15 +259,15 @@ impl Ingest {
                     composer.expire(&replica.assignment().account, &self.stream.name);
                 }
                 () = tokio::time::sleep_until(unconfirmed_until.unwrap_or_else(monotonic)), if unconfirmed_until.is_some() => {}
-                answers = composer.held.next() => self.send(answers),
+                answers = composer.deferred_acks.next() => self.send(answers),
                 () = &mut room => {}
-                () = &mut kept => self.forget_answered(),
+                () = &mut kept => self.free_response_buffers(),
             }
             unconfirmed_until = self.release_confirmed(&mut self.answering.lock());
             // Propose first: the fsync takes longer than sending acks.
             loop {
                 while room.is_terminated() && self.propose_next(&mut composer) {}
-                while let Some(answers) = composer.held.next_now() {
+                while let Some(answers) = composer.deferred_acks.next_now() {
                     self.send(answers);
                 }
                 if !self.answer_next(&mut composer, &mut room) {
@@ -361,9 +361,9 @@ impl Ingest {
         let Some(jetstream) = self.jetstream.upgrade() else { return };
         let charge = match self.admit(&jetstream, replica, &batches) {
             Ok(charge) => charge,
-            Err(error) => return self.done(Asked::Plain(batches), Err(Refused::With(error))),
+            Err(error) => return self.done(BlockSource::Plain(batches), Err(Refused::With(error))),
         };
-        let memory = jetstream.storage().block_memory();
+        let memory = jetstream.storage().buffer_pool();
         // Not the length of the chunks: those have messages of other streams, too, and the block stays for a while.
         let mut block = memory.builder(batches.iter().map(|arrived| stored_bytes(&arrived.batch)).sum());
         for Arrived { batch, .. } in &batches {
@@ -372,7 +372,7 @@ impl Ingest {
             }
         }
         let block = memory.finish(block, replica.now(jetstream.clock()));
-        self.propose_block(replica, block.as_bytes().clone(), Asked::Plain(batches), charge);
+        self.propose_block(replica, block.as_bytes().clone(), BlockSource::Plain(batches), charge);
     }
 
     fn propose_composed(
@@ -385,7 +385,7 @@ impl Ingest {
         let Some(jetstream) = self.jetstream.upgrade() else { return };
         let charge = match self.admit(&jetstream, replica, &batches) {
             Ok(charge) => charge,
-            Err(error) => return self.done(Asked::Plain(batches), Err(Refused::With(error))),
+            Err(error) => return self.done(BlockSource::Plain(batches), Err(Refused::With(error))),
         };
         let now = replica.now(jetstream.clock());
         let charged: usize = batches.iter().map(|arrived| stored_bytes(&arrived.batch)).sum();
@@ -403,7 +403,7 @@ impl Ingest {
         match composed {
             Some(composed) => {
                 let block = composed.block.as_bytes().clone();
-                let asked = Asked::Composed { composed: Box::new(composed), batches, is_partial };
+                let asked = BlockSource::Composed { composed: Box::new(composed), batches, is_partial };
                 // Earlier messages of atomic batches, whose quota charge was released when they were
                 // buffered.
                 let waited = block.len().saturating_sub(charged);
@@ -417,8 +417,8 @@ impl Ingest {
             None => {
                 self.release(&batches, Fate::Answered);
                 let mut queue = self.queue.lock();
-                queue.landed();
-                queue.are_answered(batches.len());
+                queue.finish_proposal();
+                queue.mark_answered(batches.len());
             }
         }
     }
@@ -428,7 +428,7 @@ impl Ingest {
         self: &Arc<Self>,
         replica: &Replica,
         block: Bytes,
-        asked: Asked,
+        asked: BlockSource,
         charge: impl Send + 'static,
     ) {
         let ingest = Arc::clone(self);
@@ -440,9 +440,9 @@ impl Ingest {
     }
 
     /// Handles a block's outcome. Called in block order.
-    fn done(&self, asked: Asked, outcome: Outcome) {
-        if matches!(outcome, Err(Refused::Untaken | Refused::Silently)) {
-            self.give_back();
+    fn done(&self, asked: BlockSource, outcome: Outcome) {
+        if matches!(outcome, Err(Refused::NotLeader | Refused::OutcomeUnknown)) {
+            self.return_queued();
         }
         let mut answering = self.answering.lock();
         let (left_to_task, answered) = match asked {
@@ -451,7 +451,9 @@ impl Ingest {
                 answering.unconfirmed.push_back(Unconfirmed::new(asked, outcome));
                 (true, 0)
             }
-            Asked::Plain(batches) if batches.len() <= ANSWERED_AT_ONCE_MAX && answering.known.is_empty() => {
+            BlockSource::Plain(batches)
+                if batches.len() <= ANSWERED_AT_ONCE_MAX && answering.known.is_empty() =>
+            {
                 self.answer(&mut answering, &batches, outcome);
                 (false, batches.len())
             }
@@ -463,8 +465,8 @@ impl Ingest {
         };
         drop(answering);
         let mut queue = self.queue.lock();
-        queue.landed();
-        queue.are_answered(answered);
+        queue.finish_proposal();
+        queue.mark_answered(answered);
         if queue.is_closed() {
             drop(queue);
             self.answer_without_task();
@@ -475,17 +477,17 @@ impl Ingest {
     }
 
     /// Acks the next block; false if there is none. Sets `room` if a republish destination is full.
-    fn answer_next(self: &Arc<Self>, composer: &mut Composer, room: &mut RoomForCopies) -> bool {
+    fn answer_next(self: &Arc<Self>, composer: &mut Composer, room: &mut RepublishCapacity) -> bool {
         let mut answering = self.answering.lock();
         let Some((asked, outcome)) = answering.known.pop_front() else { return false };
         self.unanswered.fetch_sub(asked.bytes(), Ordering::Relaxed);
         match asked {
-            Asked::Plain(batches) => {
+            BlockSource::Plain(batches) => {
                 self.answer(&mut answering, &batches, outcome);
                 drop(answering);
-                self.queue.lock().are_answered(batches.len());
+                self.queue.lock().mark_answered(batches.len());
             }
-            Asked::Composed { composed, batches, is_partial } => {
+            BlockSource::Composed { composed, batches, is_partial } => {
                 let (Some(replica), Some(jetstream)) = (self.replica.upgrade(), self.jetstream.upgrade())
                 else {
                     return false;
@@ -494,29 +496,29 @@ impl Ingest {
                 let replies = match replies_or_fate(outcome, composed.block.count()) {
                     Ok(replies) => replies,
                     Err(fate) => {
-                        composer.lost_count();
+                        composer.on_unknown_outcome();
                         self.release(&batches, if is_partial { Fate::Unknown } else { fate });
-                        self.queue.lock().are_answered(composed.batches);
+                        self.queue.lock().mark_answered(composed.batches);
                         return true;
                     }
                 };
                 let route = answering.route.get_or_insert_with(|| jetstream.router().batch());
                 let again = composer.answer(&replica, &self.stream, route, &composed, &replies, acks);
-                let full = route.room();
+                let full = route.capacity();
                 drop(answering);
                 if let Some(full) = full {
-                    *room = for_a_while(full);
+                    *room = with_republish_timeout(full);
                 }
                 self.put_back(again);
-                self.release_after(&mut composer.held, batches);
-                self.queue.lock().are_answered(composed.batches);
+                self.release_after(&mut composer.deferred_acks, batches);
+                self.queue.lock().mark_answered(composed.batches);
             }
         }
         true
     }
 
     /// Frees the response buffers and cached routes, unless responses are pending.
-    fn forget_answered(&self) {
+    fn free_response_buffers(&self) {
         let is_idle = self.queue.lock().is_idle();
         let mut answering = self.answering.lock();
         if is_idle && answering.known.is_empty() && answering.unconfirmed.is_empty() {
@@ -575,8 +577,8 @@ impl Ingest {
 }
 
 /// Waits for full republish destinations, with a timeout.
-pub(crate) fn for_a_while(full: BoxFuture<'static, ()>) -> RoomForCopies {
-    tokio::time::timeout(COPIES_PATIENCE, full).map(drop).boxed().fuse()
+pub(crate) fn with_republish_timeout(full: BoxFuture<'static, ()>) -> RepublishCapacity {
+    tokio::time::timeout(REPUBLISH_WAIT_TIMEOUT, full).map(drop).boxed().fuse()
 }
 
 /// Guard that excludes other proposers.
@@ -635,18 +637,18 @@ impl PubAckStream {
     }
 
     /// Encodes a response to a fast batch's publisher.
-    pub(super) fn encode_fast(&self, batch: &str, said: &Said) -> Vec<u8> {
+    pub(super) fn encode_fast(&self, batch: &str, said: &FastResponse) -> Vec<u8> {
         let mut text = Vec::new();
         match said {
-            Said::Ack { seq, msgs } => return fast_batch::flow_ack(*seq, *msgs),
-            Said::Gap { expected, seq } => return fast_batch::flow_gap(*expected, *seq),
-            Said::Error { seq, error } => return fast_batch::flow_error(*seq, error),
-            Said::Ended { seq, count, duplicate } => {
+            FastResponse::Ack { seq, msgs } => return fast_batch::flow_ack(*seq, *msgs),
+            FastResponse::Gap { expected, seq } => return fast_batch::flow_gap(*expected, *seq),
+            FastResponse::Error { seq, error } => return fast_batch::flow_error(*seq, error),
+            FastResponse::Ended { seq, count, duplicate } => {
                 let (stream, domain) = (self.name.as_str(), self.domain.as_str());
                 let (seq, count, duplicate) = (*seq, *count, *duplicate);
                 PubAck { stream, seq, domain, duplicate, value: "", batch, count }.encode(&mut text);
             }
-            Said::Refused(error) => PubAck::encode_rejection(&self.name, error, &mut text),
+            FastResponse::Refused(error) => PubAck::encode_rejection(&self.name, error, &mut text),
         }
         text
     }
@@ -683,8 +685,8 @@ fn no_acks(replica: &Replica) -> bool {
 fn replies_or_fate(outcome: Outcome, count: u32) -> Result<Vec<PublishReply>, Fate> {
     match replies_of(outcome) {
         Ok(replies) => Ok(replies),
-        Err(Refused::Silently) => Err(Fate::Unknown),
-        Err(Refused::Untaken) => Err(Fate::Returned),
+        Err(Refused::OutcomeUnknown) => Err(Fate::Unknown),
+        Err(Refused::NotLeader) => Err(Fate::Returned),
         Err(Refused::With(error)) => Ok(vec![PublishReply::Rejected(error); count as usize]),
     }
 }
@@ -694,7 +696,7 @@ fn replies_of(outcome: Outcome) -> Result<Vec<PublishReply>, Refused> {
     match reply.downcast::<Reply>().map(|reply| *reply) {
         Ok(Reply::Publish(replies)) => Ok(replies),
         Ok(Reply::Rejected(error)) => Err(Refused::With(error)),
-        Ok(_) | Err(_) => Err(Refused::Silently),
+        Ok(_) | Err(_) => Err(Refused::OutcomeUnknown),
     }
 }
 
@@ -714,9 +716,9 @@ mod tests {
     use crate::session::testing::wait_until;
     use crate::sinks::StreamServices;
     use crate::stream::forward::receipt::Origin;
-    use crate::stream::{Led, forward};
+    use crate::stream::{LeaderHandle, forward};
 
-    async fn leading(jetstream: &JetStream, subject: &str, republish: Option<Republish>) -> Led {
+    async fn leading(jetstream: &JetStream, subject: &str, republish: Option<Republish>) -> LeaderHandle {
         let config = StreamConfig {
             name: subject.to_uppercase(),
             subjects: vec![subject.to_owned()],
@@ -753,9 +755,10 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn nothing_is_proposed_while_too_much_waits_to_be_answered() {
         let (jetstream, _replica, ingest) = idle().await;
-        let (mut composer, mut room) = (Composer::new(&jetstream, Seq::NONE), RoomForCopies::terminated());
+        let (mut composer, mut room) =
+            (Composer::new(&jetstream, Seq::NONE), RepublishCapacity::terminated());
         for _ in 0..=UNANSWERED_BYTES_MAX / 1_000_000 {
-            ingest.done(Asked::Plain(large_block()), Err(Refused::Silently));
+            ingest.done(BlockSource::Plain(large_block()), Err(Refused::OutcomeUnknown));
         }
 
         ingest.queue.lock().push(&AccountName::global(), message(b"s"), Arrival::Client, Origin::Untracked);
@@ -770,7 +773,7 @@ mod tests {
         let jetstream = serving().await;
         let leader = leading(&jetstream, "s", None).await.leader;
         assert!(leader.ingest.accept_untracked(&AccountName::global(), message(b"s")).is_ok());
-        leader.ingest.told().await.unwrap();
+        leader.ingest.barrier().await.unwrap();
         let remembers = || leader.ingest.answering.lock().route.is_some();
         assert!(remembers());
 
@@ -851,7 +854,7 @@ mod tests {
         let (_jetstream, _replica, ingest) = idle().await;
         let batch = Inbound { chunk: vec![0; 32 << 20].into(), ..message(b"s") };
         ingest.queue.lock().push(&AccountName::global(), batch, Arrival::Client, Origin::Untracked);
-        let (mut client, mut copier) = (ingest.wait_for_room(false), ingest.wait_for_room(true));
+        let (mut client, mut copier) = (ingest.wait_for_capacity(false), ingest.wait_for_capacity(true));
         assert!(futures::poll!(&mut client).is_pending() && futures::poll!(&mut copier).is_pending());
 
         ingest.is_waiting.store(true, Ordering::SeqCst);
@@ -864,8 +867,8 @@ mod tests {
     async fn a_stream_that_stays_full_holds_up_others_for_a_while() {
         let begun = monotonic();
 
-        for_a_while(Box::pin(std::future::pending())).await;
+        with_republish_timeout(Box::pin(std::future::pending())).await;
 
-        assert!(begun.elapsed() >= COPIES_PATIENCE);
+        assert!(begun.elapsed() >= REPUBLISH_WAIT_TIMEOUT);
     }
 }

@@ -16,21 +16,21 @@ use serde_json::json;
 
 use crate::jetstream::JetStream;
 use crate::router::peers::kinds::Call;
-use crate::stream::members::{cluster_info, holders, is_here};
-use crate::stream::{Led, Replica, ticker};
+use crate::stream::members::{cluster_info, holders, is_connected};
+use crate::stream::{LeaderHandle, Replica, ticker};
 
 /// How long a create or update waits for the stream's leader. Clients wait five seconds.
-const SETTLE_PATIENCE: Duration = Duration::from_millis(4500);
+const LEADER_INFO_TIMEOUT: Duration = Duration::from_millis(4500);
 /// How long a leader that is queried only once may take to adopt a new assignment.
-const ADOPTION_PATIENCE: Duration = Duration::from_millis(100);
+const ADOPTION_TIMEOUT: Duration = Duration::from_millis(100);
 /// Time allowed for a response, on top of the requested wait.
-const ANSWER_PATIENCE: Duration = Duration::from_secs(1);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a create or update waits for nodes that do not know of it yet.
-const REACHABLE_PATIENCE: Duration = Duration::from_secs(1);
-/// How long a list of infos waits for acks and expiry to be applied. Well within [`ANSWER_PATIENCE`].
+const REACHABLE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a list of infos waits for acks and expiry to be applied. Well within [`RESPONSE_TIMEOUT`].
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
-const LOOK_INTERVAL: Duration = Duration::from_millis(10);
-const REACHABLE_LOOK_INTERVAL: Duration = Duration::from_millis(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+const REACHABLE_POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// Sentinel revision for a deleted stream.
 const DELETED: u64 = u64::MAX;
 
@@ -64,7 +64,7 @@ pub async fn decided(
     assignment: &StreamAssignment,
 ) -> Result<StreamInfo, ApiError> {
     let StreamAssignment { group, revision, .. } = *assignment;
-    let mut infos = settled(jetstream, BTreeMap::from([(group, revision)]), SETTLE_PATIENCE).await;
+    let mut infos = from_leaders(jetstream, BTreeMap::from([(group, revision)]), LEADER_INFO_TIMEOUT).await;
     let mut info = infos.remove(&group).ok_or_else(ApiError::not_available)?;
     reachable(jetstream, group, revision).await;
     info.config = info.config.shown();
@@ -72,7 +72,7 @@ pub async fn decided(
 }
 
 #[derive(Serialize, Deserialize)]
-struct SettledRequest {
+struct StreamInfosRequest {
     wanted: Vec<(GroupId, u64)>,
     patience_ms: u64,
     /// Query any replica instead of the leader.
@@ -119,7 +119,7 @@ impl Detail {
 
 /// Infos of streams, each from its leader, once it has adopted at least the given revision of its assignment.
 /// Streams whose leader can't be reached in time are missing.
-pub async fn settled(
+pub async fn from_leaders(
     jetstream: &Arc<JetStream>,
     mut wanted: BTreeMap<GroupId, u64>,
     patience: Duration,
@@ -127,12 +127,12 @@ pub async fn settled(
     let mut found = BTreeMap::new();
     let gather = async {
         loop {
-            ask_leaders(jetstream, &wanted, (patience, Detail::All), &mut found).await;
+            query_leaders(jetstream, &wanted, (patience, Detail::All), &mut found).await;
             wanted.retain(|group, _| !found.contains_key(group));
             if wanted.is_empty() {
                 return;
             }
-            tokio::time::sleep(LOOK_INTERVAL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
     // On timeout, `found` has the partial results.
@@ -142,28 +142,32 @@ pub async fn settled(
 
 /// Best-effort bytes and consumer counts of streams, with no other state. Queries each currently known leader
 /// once.
-pub async fn sizes_at_hand(
+pub async fn available_sizes(
     jetstream: &Arc<JetStream>,
     wanted: BTreeMap<GroupId, u64>,
 ) -> BTreeMap<GroupId, StreamState> {
     let mut found = BTreeMap::new();
-    ask_leaders(jetstream, &wanted, (ADOPTION_PATIENCE, Detail::Size), &mut found).await;
+    query_leaders(jetstream, &wanted, (ADOPTION_TIMEOUT, Detail::Size), &mut found).await;
     found.into_iter().map(|(group, info)| (group, info.state)).collect()
 }
 
 /// Infos of leaderless streams, each from the most advanced replica. The latest messages may be missing.
-pub async fn held(
+pub async fn from_replicas(
     jetstream: &Arc<JetStream>,
     streams: &[&StreamAssignment],
 ) -> BTreeMap<GroupId, StreamInfo> {
     let mut by_node: BTreeMap<NodeId, Vec<(GroupId, u64)>> = BTreeMap::new();
     for stream in streams {
-        for node in holders(stream).filter(|node| is_here(jetstream, **node)) {
+        for node in holders(stream).filter(|node| is_connected(jetstream, **node)) {
             by_node.entry(*node).or_default().push((stream.group, 0));
         }
     }
     let calls = by_node.into_iter().map(|(node, wanted)| {
-        ask(jetstream, node, SettledRequest { wanted, patience_ms: 0, held: true, detail: Detail::All })
+        query_node(
+            jetstream,
+            node,
+            StreamInfosRequest { wanted, patience_ms: 0, held: true, detail: Detail::All },
+        )
     });
     let mut found: BTreeMap<GroupId, StreamInfo> = BTreeMap::new();
     for (group, info) in futures::future::join_all(calls).await.into_iter().flatten() {
@@ -175,7 +179,7 @@ pub async fn held(
 }
 
 /// Adds each leader's response to `found` as it arrives, because another leader may time out.
-async fn ask_leaders(
+async fn query_leaders(
     jetstream: &Arc<JetStream>,
     wanted: &BTreeMap<GroupId, u64>,
     (patience, detail): (Duration, Detail),
@@ -189,7 +193,7 @@ async fn ask_leaders(
     }
     let patience_ms = patience.as_millis().try_into().unwrap_or(u64::MAX);
     let calls = by_node.into_iter().map(|(node, wanted)| {
-        ask(jetstream, node, SettledRequest { wanted, patience_ms, held: false, detail })
+        query_node(jetstream, node, StreamInfosRequest { wanted, patience_ms, held: false, detail })
     });
     let mut answers: FuturesUnordered<_> = calls.collect();
     while let Some(infos) = answers.next().await {
@@ -197,24 +201,24 @@ async fn ask_leaders(
     }
 }
 
-async fn ask(
+async fn query_node(
     jetstream: &Arc<JetStream>,
     node: NodeId,
-    request: SettledRequest,
+    request: StreamInfosRequest,
 ) -> Vec<(GroupId, StreamInfo)> {
     if node == jetstream.node() {
-        return known_here(jetstream, &request).await;
+        return local_infos(jetstream, &request).await;
     }
     let patience = Duration::from_millis(request.patience_ms);
     let frame = serde_json::to_vec(&request).expect("plain data encodes");
-    match jetstream.peers().call(node, Call::Settled, frame.into(), patience + ANSWER_PATIENCE).await {
+    match jetstream.peers().call(node, Call::StreamInfos, frame.into(), patience + RESPONSE_TIMEOUT).await {
         Ok(answer) => serde_json::from_slice(&answer).unwrap_or_default(),
         Err(_) => Vec::new(),
     }
 }
 
 /// Waits until no connected node serves a deleted stream any more, or the requests time out.
-pub async fn gone(jetstream: &Arc<JetStream>, group: GroupId) {
+pub async fn await_deleted(jetstream: &Arc<JetStream>, group: GroupId) {
     reachable(jetstream, group, DELETED).await;
 }
 
@@ -225,15 +229,15 @@ pub async fn reachable(jetstream: &Arc<JetStream>, group: GroupId, revision: u64
     frame.put_u64_le(group.0);
     frame.put_u64_le(revision);
     let frame = frame.freeze();
-    let others = told_by_meta(jetstream)
+    let others = meta_followers(jetstream)
         .into_iter()
         .chain(proxies(jetstream))
-        .map(|node| jetstream.peers().call(node, Call::Reachable, frame.clone(), REACHABLE_PATIENCE));
+        .map(|node| jetstream.peers().call(node, Call::Reachable, frame.clone(), REACHABLE_TIMEOUT));
     futures::join!(reachable_here(jetstream, group, revision), futures::future::join_all(others));
 }
 
 /// Connected peers that follow the meta log. A removed node does so until its replicas have moved.
-fn told_by_meta(jetstream: &JetStream) -> Vec<NodeId> {
+fn meta_followers(jetstream: &JetStream) -> Vec<NodeId> {
     let mut nodes = jetstream.reachable_nodes();
     jetstream.meta().read(|machine| {
         nodes.retain(|node| machine.node(*node).is_some() || machine.was_removed(*node));
@@ -252,14 +256,14 @@ fn proxies(jetstream: &JetStream) -> Vec<NodeId> {
 async fn reachable_here(jetstream: &JetStream, group: GroupId, revision: u64) {
     let mut waited = Duration::ZERO;
     // Two nodes that just joined may not be connected to each other yet.
-    let is_near = |node| is_here(jetstream, node);
+    let is_near = |node| is_connected(jetstream, node);
     let has_come = || match revision {
         DELETED => jetstream.directory().is_gone(group),
         revision => jetstream.directory().leader_as_of(group, revision).is_some_and(is_near),
     };
-    while !has_come() && waited < REACHABLE_PATIENCE {
-        tokio::time::sleep(REACHABLE_LOOK_INTERVAL).await;
-        waited += REACHABLE_LOOK_INTERVAL;
+    while !has_come() && waited < REACHABLE_TIMEOUT {
+        tokio::time::sleep(REACHABLE_POLL_INTERVAL).await;
+        waited += REACHABLE_POLL_INTERVAL;
     }
 }
 
@@ -272,21 +276,24 @@ pub async fn answer_reachable(jetstream: Arc<JetStream>, mut frame: Bytes) -> By
     Bytes::new()
 }
 
-/// Answers a peer's [`Call::Settled`]. Empty when it does not decode.
-pub async fn answer_settled(jetstream: Arc<JetStream>, frame: Bytes) -> Bytes {
-    let Ok(request) = serde_json::from_slice::<SettledRequest>(&frame) else { return Bytes::new() };
-    request.detail.encode(&known_here(&jetstream, &request).await)
+/// Answers a peer's [`Call::StreamInfos`]. Empty when it does not decode.
+pub async fn answer_stream_infos(jetstream: Arc<JetStream>, frame: Bytes) -> Bytes {
+    let Ok(request) = serde_json::from_slice::<StreamInfosRequest>(&frame) else { return Bytes::new() };
+    request.detail.encode(&local_infos(&jetstream, &request).await)
 }
 
-async fn known_here(jetstream: &Arc<JetStream>, request: &SettledRequest) -> Vec<(GroupId, StreamInfo)> {
+async fn local_infos(jetstream: &Arc<JetStream>, request: &StreamInfosRequest) -> Vec<(GroupId, StreamInfo)> {
     if !request.held {
-        return led_here(jetstream, request).await;
+        return local_leader_infos(jetstream, request).await;
     }
     let replicas = request.wanted.iter().filter_map(|(group, _)| jetstream.replica(*group));
     replicas.map(|replica| (replica.group_id(), request.detail.of(jetstream, &replica))).collect()
 }
 
-async fn led_here(jetstream: &Arc<JetStream>, request: &SettledRequest) -> Vec<(GroupId, StreamInfo)> {
+async fn local_leader_infos(
+    jetstream: &Arc<JetStream>,
+    request: &StreamInfosRequest,
+) -> Vec<(GroupId, StreamInfo)> {
     let wanted = &request.wanted;
     // Adoption takes milliseconds, and there is no point in waiting if another node leads.
     let patience = Duration::from_millis(request.patience_ms.min(500));
@@ -299,7 +306,7 @@ async fn led_here(jetstream: &Arc<JetStream>, request: &SettledRequest) -> Vec<(
         let found: Vec<(GroupId, StreamInfo)> = wanted
             .iter()
             .filter_map(|(group, revision)| {
-                let Led { replica, .. } = jetstream.led(*group)?;
+                let LeaderHandle { replica, .. } = jetstream.local_leader(*group)?;
                 let assignment = replica.assignment();
                 let adopted = assignment.revision >= *revision
                     && replica.read(|machine, _| {
@@ -314,15 +321,15 @@ async fn led_here(jetstream: &Arc<JetStream>, request: &SettledRequest) -> Vec<(
         if found.len() == wanted.len() || is_last {
             return found;
         }
-        tokio::time::sleep(LOOK_INTERVAL).await;
-        waited += LOOK_INTERVAL;
+        tokio::time::sleep(POLL_INTERVAL).await;
+        waited += POLL_INTERVAL;
     }
 }
 
 /// Has earlier acks applied and expired messages removed in the streams that this node leads, so that they are not counted.
 async fn catch_up(jetstream: &JetStream, wanted: &[(GroupId, u64)]) {
-    let streams = wanted.iter().filter_map(|(group, _)| jetstream.led(*group));
-    let streams = streams.map(|Led { replica, leader }| async move {
+    let streams = wanted.iter().filter_map(|(group, _)| jetstream.local_leader(*group));
+    let streams = streams.map(|LeaderHandle { replica, leader }| async move {
         if replica.read(|machine, _| machine.acks_remove()) {
             leader.progress.acks_applied().await;
         }
@@ -346,7 +353,7 @@ mod tests {
         for detail in ["All", "Size"] {
             let text = format!(r#"{{"wanted":[[16,1]],"patience_ms":2,"held":true,"detail":"{detail}"}}"#);
 
-            let request: SettledRequest = serde_json::from_str(&text).unwrap();
+            let request: StreamInfosRequest = serde_json::from_str(&text).unwrap();
 
             assert_eq!(serde_json::to_string(&request).unwrap(), text);
         }
@@ -371,13 +378,13 @@ mod tests {
         jetstream.peers().meet_silent(other, "n2", Bytes::new());
         let waited = async || {
             let begun = clock::monotonic();
-            gone(&jetstream, GroupId(1000)).await;
+            await_deleted(&jetstream, GroupId(1000)).await;
             begun.elapsed()
         };
 
-        assert!(waited().await < REACHABLE_PATIENCE);
+        assert!(waited().await < REACHABLE_TIMEOUT);
         // With that, meta knows the node.
         create(&jetstream, "S", other);
-        assert!(waited().await >= REACHABLE_PATIENCE);
+        assert!(waited().await >= REACHABLE_TIMEOUT);
     }
 }

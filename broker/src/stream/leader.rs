@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use levee_broker_core::consumer::Survey;
+use levee_broker_core::consumer::PendingScan;
 use levee_broker_core::stream::{Event, ReadFailed, Reply};
 use levee_protocol::api::advisory::Action;
 use levee_protocol::command::StreamCommand;
@@ -23,10 +23,10 @@ use tokio::sync::{Notify, watch};
 
 use crate::advisory;
 use crate::api::ReadQueue;
-use crate::consumer::alarms::Alarms;
+use crate::consumer::alarms::Timers;
 use crate::consumer::counting;
-use crate::consumer::driver::{Beginning, Built, Driver, Ended, Request, RequestKind};
-use crate::consumer::early::Early;
+use crate::consumer::driver::{Built, Driver, Ended, Request, RequestKind, StartReason};
+use crate::consumer::early::StartupBuffer;
 use crate::consumer::listeners::Listeners;
 use crate::consumer::progress::{self, Collector};
 use crate::jetstream::JetStream;
@@ -35,8 +35,8 @@ use crate::replication::Duties;
 use crate::runtime::clock::Clock;
 use crate::runtime::tasks;
 use crate::stream::ingest::{Ingest, PubAckStream};
-use crate::stream::leader::handover::unless_still;
-use crate::stream::{Replica, SHORT_WAIT, adoption, announce, aside, lock, ticker, unanswered};
+use crate::stream::leader::handover::unless_paused;
+use crate::stream::{Replica, SHORT_WAIT, adoption, announce, lock, run_blocking, ticker, unanswered};
 use crate::transfer::restore;
 
 /// Delay before the leader state is rebuilt within one leadership.
@@ -55,8 +55,8 @@ pub struct Leader {
     since: Timestamp,
     clock: Clock,
     /// Set when the outcome of one of its proposals is unknown, or an essential task failed.
-    in_doubt: AtomicBool,
-    doubt: Arc<Notify>,
+    needs_rebuild: AtomicBool,
+    rebuild_requested: Arc<Notify>,
     /// The queue for publishes.
     pub ingest: Arc<Ingest>,
     /// Batches consumers' deliveries and acks for the log.
@@ -65,17 +65,17 @@ pub struct Leader {
     pub(crate) reads: ReadQueue,
     drivers: RwLock<BTreeMap<ConsumerName, Arc<Driver>>>,
     /// Requests for drivers that are not built yet.
-    early: Mutex<Early>,
+    startup_buffer: Mutex<StartupBuffer>,
     /// Consumers that a request is creating or updating exclusively.
     claimed: Mutex<BTreeSet<ConsumerName>>,
     /// Drivers with a running task.
-    awake: Mutex<BTreeMap<ConsumerName, Arc<Driver>>>,
+    running: Mutex<BTreeMap<ConsumerName, Arc<Driver>>>,
     /// Consumers whose task is paused for a leadership transfer.
-    still: watch::Sender<BTreeSet<ConsumerName>>,
+    paused_consumers: watch::Sender<BTreeSet<ConsumerName>>,
     /// Drivers to notify of stored messages and, if they have no task, of removals.
     listeners: Listeners<Arc<Driver>>,
     /// Wake-up timers of drivers without a task.
-    alarms: Arc<Alarms>,
+    timers: Arc<Timers>,
     /// The readers of the streams that this one mirrors or sources.
     receivers: Receivers,
     /// The tasks of the stream's role between sites.
@@ -111,7 +111,7 @@ pub fn watch(jetstream: &Arc<JetStream>, replica: Arc<Replica>) {
                     now.leading && leader.is_none() && !jetstream.meta().may_serve(replica.group_id());
                 now.leading &= !is_held_back;
                 let stays = leader.as_ref().is_some_and(|leader| {
-                    now.leading && leader.epoch == now.epoch && !leader.in_doubt.load(Ordering::Acquire)
+                    now.leading && leader.epoch == now.epoch && !leader.needs_rebuild.load(Ordering::Acquire)
                 });
                 if !stays {
                     // The failure may recur at once while leadership is being transferred or lost.
@@ -120,7 +120,7 @@ pub fn watch(jetstream: &Arc<JetStream>, replica: Arc<Replica>) {
                     }
                     if let Some(leader) = leader {
                         replica.set_leader(None);
-                        if now.leading || now.majority_lost {
+                        if now.leading || now.quorum_lost {
                             leader.interrupted();
                         } else {
                             leader.leadership_lost();
@@ -128,22 +128,22 @@ pub fn watch(jetstream: &Arc<JetStream>, replica: Arc<Replica>) {
                         // The next leader may have announced itself before this node noticed the loss.
                         let next = jetstream.directory().ready_leader(replica.group_id());
                         if next.is_some_and(|next| next != jetstream.node()) {
-                            jetstream.pulls().tell(replica.group_id());
+                            jetstream.pulls().notify_leader_change(replica.group_id());
                         }
-                        if now.majority_lost {
+                        if now.quorum_lost {
                             announce::leadership(&jetstream, &replica, false);
                         }
                     }
                     if now.leading && pause.is_none() {
                         Leader::start(&jetstream, &replica, &now, &doubt);
-                        jetstream.pulls().tell(replica.group_id());
+                        jetstream.pulls().notify_leader_change(replica.group_id());
                         // A rebuild within one leadership is not announced.
                         if std::mem::replace(&mut told, now.epoch) != now.epoch {
                             announce::leadership(&jetstream, &replica, true);
                         }
                     }
                 }
-                jetstream.leadership_moved(replica.group_id(), &now);
+                jetstream.on_leadership_change(replica.group_id(), &now);
             }
             tokio::select! {
                 changed = leadership.changed() => if changed.is_err() { return },
@@ -162,26 +162,26 @@ impl Leader {
             domain: jetstream.domain().to_owned(),
         };
         // The previous leader's clock may have been ahead of this node's.
-        let clock = jetstream.clock().going_on_from(replica.read(|machine, _| machine.clock()));
+        let clock = jetstream.clock().continuing_from(replica.read(|machine, _| machine.clock()));
         let leader = Arc::new(Self {
             clock: clock.clone(),
             epoch: now.epoch,
             first_index: replica.group().applied_next(),
             since: jetstream.clock().now(),
-            in_doubt: AtomicBool::new(false),
-            doubt: Arc::clone(doubt),
+            needs_rebuild: AtomicBool::new(false),
+            rebuild_requested: Arc::clone(doubt),
             replica: Arc::downgrade(replica),
             jetstream: Arc::downgrade(jetstream),
             ingest: Ingest::new(acks, now.raft_term, replica, jetstream),
             progress: Arc::default(),
             reads: ReadQueue::default(),
             drivers: RwLock::new(BTreeMap::new()),
-            early: Mutex::default(),
+            startup_buffer: Mutex::default(),
             claimed: Mutex::default(),
-            awake: Mutex::new(BTreeMap::new()),
-            still: watch::Sender::new(BTreeSet::new()),
+            running: Mutex::new(BTreeMap::new()),
+            paused_consumers: watch::Sender::new(BTreeSet::new()),
             listeners: Listeners::default(),
-            alarms: Arc::default(),
+            timers: Arc::default(),
             receivers: Receivers::default(),
             duties: Duties::default(),
             moved: Notify::new(),
@@ -189,7 +189,7 @@ impl Leader {
             assignment_changed: Arc::new(Notify::new()),
             tasks: tasks::Scope::default(),
         });
-        leader.spawn_vital("stream ingest", Arc::clone(&leader.ingest).run());
+        leader.spawn_essential("stream ingest", Arc::clone(&leader.ingest).run());
         // Data of an account that lost JetStream is left untouched.
         if jetstream.accounts().may_have_streams(&replica.assignment().account) {
             let (jetstream, replica) = (Arc::clone(jetstream), Arc::clone(replica));
@@ -204,9 +204,9 @@ impl Leader {
             clock,
         );
         // If this task ends, the drivers' state may differ from the log.
-        leader.spawn_vital("consumer progress", progress);
+        leader.spawn_essential("consumer progress", progress);
         if replica.assignment().restoring {
-            let abandoned = restore::look_for_abandoned(Arc::clone(jetstream), replica.group_id());
+            let abandoned = restore::delete_if_abandoned(Arc::clone(jetstream), replica.group_id());
             leader.tasks.spawn("abandoned restore", abandoned);
         }
         leader.duties.announce(jetstream, replica, &leader);
@@ -228,13 +228,17 @@ impl Leader {
             if machine.is_restoring() { Vec::new() } else { names.collect() }
         });
         for name in consumers {
-            self.start_driver(&name, Beginning::TakenOver);
+            self.start_driver(&name, StartReason::TakenOver);
         }
     }
 
     /// Spawns an essential task. If it ends unexpectedly or panics, the leader state is rebuilt from the log.
-    fn spawn_vital(self: &Arc<Self>, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
-        let guard = Vital(Arc::downgrade(self));
+    fn spawn_essential(
+        self: &Arc<Self>,
+        name: &'static str,
+        task: impl Future<Output = ()> + Send + 'static,
+    ) {
+        let guard = RestartGuard(Arc::downgrade(self));
         self.tasks.spawn(name, async move {
             let _guard = guard;
             task.await;
@@ -242,8 +246,8 @@ impl Leader {
     }
 
     /// Requests a rebuild of the leader state, for example when the account gains or loses JetStream.
-    pub(crate) fn build_again(self: &Arc<Self>) {
-        drop(Vital(Arc::downgrade(self)));
+    pub(crate) fn rebuild(self: &Arc<Self>) {
+        drop(RestartGuard(Arc::downgrade(self)));
     }
 
     /// The clock used by the stream and its consumers.
@@ -264,13 +268,13 @@ impl Leader {
 
     /// Whether an entry of the log was applied before this leader began.
     #[must_use]
-    pub(crate) fn has_found(&self, log_index: u64) -> bool {
+    pub(crate) fn predates_leadership(&self, log_index: u64) -> bool {
         log_index < self.first_index
     }
 
     /// Whether any consumer has a running task, and so tracks the stream's removals.
-    pub(super) fn is_anybody_awake(&self) -> bool {
-        !self.awake.lock().is_empty()
+    pub(super) fn has_running_driver(&self) -> bool {
+        !self.running.lock().is_empty()
     }
 
     /// Handles the events of one batch of applied entries.
@@ -278,7 +282,7 @@ impl Leader {
         for event in events {
             match event {
                 Event::ConsumerCreated { name } => {
-                    self.start_driver(name, Beginning::Created);
+                    self.start_driver(name, StartReason::Created);
                     self.announce_consumer(name);
                 }
                 Event::ConsumerUpdated { name } => {
@@ -291,21 +295,21 @@ impl Leader {
                     if let Some(driver) = driver {
                         self.end_drivers([(name.clone(), driver)], Ended::Deleted);
                     }
-                    let early = self.early.lock().take(name);
-                    self.turn_away(&early, Ended::Deleted);
+                    let early = self.startup_buffer.lock().take(name);
+                    self.reject_buffered(&early, Ended::Deleted);
                     // An ended driver never registers with either again.
-                    self.alarms.remove(name);
+                    self.timers.remove(name);
                     self.listeners.remove(name);
                 }
                 Event::Configured => self.configure_receivers(),
                 Event::Appended { .. } | Event::Removed { .. } => {}
             }
         }
-        for (driver, first) in self.listeners.take_told() {
-            driver.on_told(first);
+        for (driver, first) in self.listeners.take_notifications() {
+            driver.on_notified(first);
         }
         if events.iter().any(|event| matches!(event, Event::Removed { .. })) {
-            for driver in self.awake.lock().values() {
+            for driver in self.running.lock().values() {
                 driver.on_removals(events);
             }
         }
@@ -343,7 +347,8 @@ impl Leader {
 
     /// The driver of a consumer, if there is such a consumer.
     pub fn driver(&self, name: &ConsumerName) -> Option<Arc<Driver>> {
-        let drivers = self.drivers.try_read_for(SHORT_WAIT).unwrap_or_else(|| aside(|| self.drivers.read()));
+        let drivers =
+            self.drivers.try_read_for(SHORT_WAIT).unwrap_or_else(|| run_blocking(|| self.drivers.read()));
         drivers.get(name).cloned()
     }
 
@@ -374,13 +379,13 @@ impl Leader {
         if let Some(driver) = self.driver(&name) {
             return driver.take(request);
         }
-        let mut early = lock(&self.early);
+        let mut early = lock(&self.startup_buffer);
         // A driver built meanwhile has already drained the buffer.
         if let Some(driver) = self.driver(&name) {
             drop(early);
             return driver.take(request);
         }
-        self.will_drive(&name) && early.keep(&name, request)
+        self.will_drive(&name) && early.push(&name, request)
     }
 
     /// Whether there is such a consumer, so that a driver is built for it.
@@ -401,7 +406,7 @@ impl Leader {
     }
 
     /// Rejects buffered requests that no driver will handle, so that their clients need not wait.
-    fn turn_away(&self, early: &[Request], why: Ended) {
+    fn reject_buffered(&self, early: &[Request], why: Ended) {
         let (Some(jetstream), Some(replica)) = (self.jetstream.upgrade(), self.replica.upgrade()) else {
             return;
         };
@@ -411,9 +416,9 @@ impl Leader {
                 // As with pulls held by a driver, the clients are prompted to retry at the next leader.
                 (RequestKind::Pull, Ended::LeadershipLost) => {}
                 (RequestKind::Pull, Ended::Interrupted) => batch.items.iter().for_each(|item| {
-                    jetstream.pulls().remember(account, replica.group_id(), batch.reply(item));
+                    jetstream.pulls().track(account, replica.group_id(), batch.reply(item));
                 }),
-                _ => unanswered::nobody_takes(&jetstream, account, batch, &batch.items),
+                _ => unanswered::reject_all(&jetstream, account, batch, &batch.items),
             }
         }
     }
@@ -424,7 +429,7 @@ impl Leader {
         if let Some(replica) = self.replica.upgrade() {
             if replica.assignment().config.name != self.ingest.stream_name() {
                 // A rejoin has set the stream aside under another name.
-                self.build_again();
+                self.rebuild();
             }
             self.start_drivers(&replica);
         }
@@ -470,10 +475,10 @@ impl Leader {
     }
 
     fn take_drivers(&self, why: Ended) -> BTreeMap<ConsumerName, Arc<Driver>> {
-        self.awake.lock().clear();
+        self.running.lock().clear();
         self.listeners.clear();
-        let early = self.early.lock().close();
-        self.turn_away(&early, why);
+        let early = self.startup_buffer.lock().close();
+        self.reject_buffered(&early, why);
         std::mem::take(&mut *self.drivers.write())
     }
 
@@ -504,16 +509,16 @@ impl Leader {
 
     /// Registers a driver to be notified of all removals.
     pub(crate) fn enter(&self, driver: &Arc<Driver>) {
-        let mut awake = self.awake.lock();
+        let mut awake = self.running.lock();
         // An ended driver needs no notifications, and its name may have been reused.
-        if !driver.is_over() {
+        if !driver.has_ended() {
             awake.insert(driver.name().clone(), Arc::clone(driver));
         }
     }
 
     /// A consumer has no task any more.
     pub(crate) fn leave(&self, driver: &Arc<Driver>) {
-        let mut awake = self.awake.lock();
+        let mut awake = self.running.lock();
         // Its name may have been reused.
         if awake.get(driver.name()).is_some_and(|known| Arc::ptr_eq(known, driver)) {
             awake.remove(driver.name());
@@ -521,9 +526,9 @@ impl Leader {
     }
 
     /// Schedules an idle driver to wake at `due`, or with `None` only on an event.
-    pub(crate) fn set_alarm(self: &Arc<Self>, driver: &Driver, due: Option<Timestamp>) {
-        if self.alarms.set(driver.name(), due, || driver.is_over()) {
-            let watch = Arc::clone(&self.alarms).watch(Arc::downgrade(self), self.clock.clone());
+    pub(crate) fn set_timer(self: &Arc<Self>, driver: &Driver, due: Option<Timestamp>) {
+        if self.timers.set(driver.name(), due, || driver.has_ended()) {
+            let watch = Arc::clone(&self.timers).watch(Arc::downgrade(self), self.clock.clone());
             self.tasks.spawn("consumer alarms", watch);
         }
     }
@@ -534,16 +539,16 @@ impl Leader {
             return;
         };
         self.enter(driver);
-        let (guard, driver) = (Vital(Arc::downgrade(self)), Arc::clone(driver));
-        let (progress, still) = (Arc::clone(&self.progress), self.still.subscribe());
+        let (guard, driver) = (RestartGuard(Arc::downgrade(self)), Arc::clone(driver));
+        let (progress, still) = (Arc::clone(&self.progress), self.paused_consumers.subscribe());
         self.tasks.spawn("consumer driver", async move {
             let name = driver.name().clone();
-            unless_still(still, &name, driver.run(jetstream, replica, progress)).await;
+            unless_paused(still, &name, driver.run(jetstream, replica, progress)).await;
             guard.disarm();
         });
     }
 
-    fn start_driver(self: &Arc<Self>, name: &ConsumerName, beginning: Beginning) {
+    fn start_driver(self: &Arc<Self>, name: &ConsumerName, beginning: StartReason) {
         self.build_driver(name, beginning, Ok(None));
     }
 
@@ -551,8 +556,8 @@ impl Leader {
     fn build_driver(
         self: &Arc<Self>,
         name: &ConsumerName,
-        beginning: Beginning,
-        read: Result<Option<Survey>, ReadFailed>,
+        beginning: StartReason,
+        read: Result<Option<PendingScan>, ReadFailed>,
     ) {
         let (Some(jetstream), Some(replica)) = (self.jetstream.upgrade(), self.replica.upgrade()) else {
             return;
@@ -570,7 +575,7 @@ impl Leader {
                 drivers.insert(name.clone(), Arc::clone(&driver));
                 drop(drivers);
                 driver.begin(&replica);
-                let early = self.early.lock().take(name);
+                let early = self.startup_buffer.lock().take(name);
                 for request in early {
                     // A driver that has already ended was deleted, or ends with this leader.
                     let _ = driver.take(request);
@@ -579,7 +584,7 @@ impl Leader {
             // Created and deleted within one batch of entries.
             Ok(Built::Gone) => {}
             // The stream keeps running during the scan, and the consumer's requests are buffered.
-            Ok(Built::Unread(survey)) => {
+            Ok(Built::NeedsScan(survey)) => {
                 let (leader, name) = (Arc::downgrade(self), name.clone());
                 self.tasks.spawn("count pending messages", async move {
                     let is_wanted = || {
@@ -623,19 +628,19 @@ impl Drop for Claim<'_> {
 }
 
 /// Guard that triggers a rebuild of the leader state when dropped.
-struct Vital(Weak<Leader>);
+struct RestartGuard(Weak<Leader>);
 
-impl Vital {
+impl RestartGuard {
     fn disarm(mut self) {
         self.0 = Weak::new();
     }
 }
 
-impl Drop for Vital {
+impl Drop for RestartGuard {
     fn drop(&mut self) {
         if let Some(leader) = self.0.upgrade() {
-            leader.in_doubt.store(true, Ordering::Release);
-            leader.doubt.notify_one();
+            leader.needs_rebuild.store(true, Ordering::Release);
+            leader.rebuild_requested.notify_one();
         }
     }
 }
@@ -660,10 +665,10 @@ mod tests {
     use crate::router::inbox::Inbox;
     use crate::router::{Inbound, MessageRef};
     use crate::session::testing::wait_until;
-    use crate::stream::Led;
+    use crate::stream::LeaderHandle;
 
     /// A node that leads stream S.
-    pub(super) async fn leading() -> (Arc<JetStream>, Led) {
+    pub(super) async fn leading() -> (Arc<JetStream>, LeaderHandle) {
         let jetstream = serving().await;
         let config = StreamConfig { name: "S".into(), subjects: vec!["S".into()], ..StreamConfig::default() };
         let led = lead(&jetstream, &AccountName::global(), config).await;
@@ -672,7 +677,7 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
     async fn forwarded_requests_without_a_driver_do_not_block_the_link() {
-        let (jetstream, Led { replica, .. }) = leading().await;
+        let (jetstream, LeaderHandle { replica, .. }) = leading().await;
         let (account, group) = (AccountName::global(), replica.group_id());
         let mut client = Inbox::subscribe(jetstream.router(), &account, b"client", 1 << 20);
         let (tell, done) = channel();

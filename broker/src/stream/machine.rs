@@ -11,17 +11,17 @@ use levee_broker_core::rows::{RowKind, StateRow};
 use levee_broker_core::stream::{Change, Loading, MessageView, ReadFailed, StreamMachine};
 use levee_protocol::command::{StreamCommand, Undecodable};
 use levee_protocol::ids::{GroupId, Seq};
-use levee_protocol::record::outline::RecordOutline;
+use levee_protocol::record::outline::RecordSummary;
 use levee_protocol::record::{Record, RecordRef};
 use levee_raft::{APPLIED_ROW_KIND, CommittedEntry, ReplicatedMachine, Reply};
 use levee_storage::{Batch, Error, MessageStore, Storage};
 
 use crate::runtime::tasks;
-use crate::stream::{Replica, StoredMessages, aside};
+use crate::stream::{Replica, StoredMessages, run_blocking};
 use crate::upgrade::require_store_format;
 
 /// Number of messages that can be scanned in under a millisecond.
-const READ_SOON: u64 = 4096;
+const INLINE_SCAN_MAX: u64 = 4096;
 
 /// The replicated half of a stream.
 pub struct Machine {
@@ -35,21 +35,21 @@ struct Cleaner {
     /// The index up to which the log is purged.
     purged: AtomicU64,
     /// Set when there may be new garbage since the current pass began.
-    told: AtomicBool,
+    requested: AtomicBool,
     running: AtomicBool,
 }
 
 impl Cleaner {
     /// Records the purge index. True if the caller must `run` the cleaner.
-    fn tell(&self, purged: u64) -> bool {
+    fn request(&self, purged: u64) -> bool {
         self.purged.fetch_max(purged, Ordering::SeqCst);
-        self.told.store(true, Ordering::SeqCst);
+        self.requested.store(true, Ordering::SeqCst);
         !self.running.swap(true, Ordering::SeqCst)
     }
 
     fn run(&self, messages: &Arc<MessageStore>) {
         loop {
-            self.told.store(false, Ordering::SeqCst);
+            self.requested.store(false, Ordering::SeqCst);
             let cleaned = loop {
                 match messages.clean(self.purged.load(Ordering::SeqCst)) {
                     Ok(report) if report.more => {}
@@ -61,7 +61,7 @@ impl Cleaner {
             }
             self.running.store(false, Ordering::SeqCst);
             // A caller of `tell` in between saw `running` set and relies on this run.
-            if !self.told.load(Ordering::SeqCst) || self.running.swap(true, Ordering::SeqCst) {
+            if !self.requested.load(Ordering::SeqCst) || self.running.swap(true, Ordering::SeqCst) {
                 return;
             }
         }
@@ -100,7 +100,7 @@ pub fn read_rows(
 }
 
 fn undecodable(group: GroupId, error: &Undecodable) -> Error {
-    Error::Corrupt(format!("state of group {group}: {error}"))
+    Error::Undecodable(format!("state of group {group}: {error}"))
 }
 
 /// Adds rows to a checkpoint.
@@ -115,9 +115,9 @@ pub fn write_rows(batch: &mut Batch, group: GroupId, rows: Vec<StateRow>) {
 }
 
 /// A command's view of the messages. Most commands read few; a long scan continues as blocking work.
-struct Aside<'a>(&'a dyn MessageView);
+struct BlockingScanView<'a>(&'a dyn MessageView);
 
-impl MessageView for Aside<'_> {
+impl MessageView for BlockingScanView<'_> {
     fn record(&self, seq: Seq) -> Result<Option<Record>, ReadFailed> {
         self.0.record(seq)
     }
@@ -133,11 +133,11 @@ impl MessageView for Aside<'_> {
     fn outlines(
         &self,
         from: Seq,
-        visit: &mut dyn FnMut(Seq, RecordOutline<'_>) -> ControlFlow<()>,
+        visit: &mut dyn FnMut(Seq, RecordSummary<'_>) -> ControlFlow<()>,
     ) -> Result<(), ReadFailed> {
         let (mut read, mut next) = (0, None);
         self.0.outlines(from, &mut |seq, record| {
-            if read == READ_SOON {
+            if read == INLINE_SCAN_MAX {
                 next = Some(seq);
                 return ControlFlow::Break(());
             }
@@ -145,7 +145,7 @@ impl MessageView for Aside<'_> {
             visit(seq, record)
         })?;
         match next {
-            Some(next) => aside(|| self.0.outlines(next, visit)),
+            Some(next) => run_blocking(|| self.0.outlines(next, visit)),
             None => Ok(()),
         }
     }
@@ -158,9 +158,9 @@ fn apply(replica: &Replica, log_index: u64, command: &StreamCommand) -> Result<R
     }
     let mut machine = replica.machine.write();
     let outcome = machine
-        .apply(log_index, command, &Aside(&StoredMessages(&replica.messages)))
-        .map_err(|error| Error::Corrupt(error.to_string()))?;
-    let readings = replica.readings();
+        .apply(log_index, command, &BlockingScanView(&StoredMessages(&replica.messages)))
+        .map_err(|error| Error::Undecodable(error.to_string()))?;
+    let readings = replica.archive_cursors();
     let mut is_stored = false;
     for change in outcome.changes {
         match change {
@@ -174,7 +174,7 @@ fn apply(replica: &Replica, log_index: u64, command: &StreamCommand) -> Result<R
             }
             Change::Removed { first, last } => {
                 for reading in &readings {
-                    reading.keep(first, last, &StoredMessages(&replica.messages));
+                    reading.copy_before_removal(first, last, &StoredMessages(&replica.messages));
                 }
                 replica.messages.removed(first, last)?;
             }
@@ -187,8 +187,8 @@ fn apply(replica: &Replica, log_index: u64, command: &StreamCommand) -> Result<R
     if !outcome.events.is_empty() {
         replica.note_removals(&outcome.events);
     }
-    replica.note_known(&machine);
-    let forgotten = machine.take_forgotten();
+    replica.update_cached(&machine);
+    let forgotten = machine.take_discarded_index();
     drop(machine);
     if let Some(forgotten) = forgotten {
         tasks::spawn_blocking("drop evicted stream state", move || drop(forgotten));
@@ -203,7 +203,7 @@ impl ReplicatedMachine for Machine {
     fn apply(&mut self, entry: CommittedEntry) -> Result<Reply, Error> {
         let replica = &*self.replica;
         let command = StreamCommand::decode(entry.payload).map_err(|error| {
-            Error::Corrupt(format!("log entry {} of group {}: {error}", entry.index, replica.group_id))
+            Error::Undecodable(format!("log entry {} of group {}: {error}", entry.index, replica.group_id))
         })?;
         // These are frequent and fast. Others may scan the whole stream.
         let is_short = matches!(
@@ -211,7 +211,7 @@ impl ReplicatedMachine for Machine {
             StreamCommand::Publish(_) | StreamCommand::Progress(_) | StreamCommand::Tick { .. }
         );
         let applying = || apply(replica, entry.index, &command);
-        if is_short { applying() } else { aside(applying) }
+        if is_short { applying() } else { run_blocking(applying) }
     }
 
     fn flushed(&mut self) {
@@ -238,7 +238,7 @@ impl ReplicatedMachine for Machine {
         if !self.replica.messages.has_garbage(index) {
             return;
         }
-        if self.cleaner.tell(index) {
+        if self.cleaner.request(index) {
             let (cleaner, messages) = (Arc::clone(&self.cleaner), Arc::clone(&self.replica.messages));
             tasks::spawn_blocking("clean stored messages", move || cleaner.run(&messages));
         }
@@ -251,8 +251,8 @@ impl ReplicatedMachine for Machine {
     fn reload(&mut self) -> Result<(), Error> {
         let replica = &*self.replica;
         let give_up_readings = || {
-            for reading in replica.readings() {
-                reading.give_up("the stream was replaced by what another node has of it: begin again");
+            for reading in replica.archive_cursors() {
+                reading.abort("the stream was replaced by what another node has of it: begin again");
             }
         };
         replica.messages.reload()?;
@@ -264,7 +264,7 @@ impl ReplicatedMachine for Machine {
         let mut machine = replica.machine.write();
         // Abort the archives that began since.
         give_up_readings();
-        replica.note_known(&loaded);
+        replica.update_cached(&loaded);
         let before = std::mem::replace(&mut *machine, loaded);
         drop(machine);
         drop(before);
@@ -319,7 +319,7 @@ mod tests {
     async fn other_tasks_go_on_while_a_command_reads_over_many_messages() {
         let mut stream = Logged::new(StreamConfig { subjects: vec!["*".into()], ..StreamConfig::default() });
         let mut block = BlockBuilder::default();
-        (0..=READ_SOON).for_each(|_| block.push(b"a", b"", b"x"));
+        (0..=INLINE_SCAN_MAX).for_each(|_| block.push(b"a", b"", b"x"));
         stream.apply(&StreamCommand::Publish(block.finish(Timestamp(1))));
         let replica = Arc::clone(&stream.replica);
         let (go_on, wait) = channel::<()>();
@@ -327,8 +327,8 @@ mod tests {
 
         assert!(others_go_on_beside(move || {
             let view = StoredMessages(&replica.messages);
-            let read = Aside(&view).outlines(Seq(1), &mut |seq, _| {
-                if seq.0 > READ_SOON {
+            let read = BlockingScanView(&view).outlines(Seq(1), &mut |seq, _| {
+                if seq.0 > INLINE_SCAN_MAX {
                     let _ = wait.recv();
                 }
                 tell.send(seq.0).unwrap();
@@ -338,7 +338,7 @@ mod tests {
         }));
 
         drop(go_on);
-        assert!(seen.iter().eq(1..=READ_SOON + 1), "each is seen once");
+        assert!(seen.iter().eq(1..=INLINE_SCAN_MAX + 1), "each is seen once");
     }
 
     #[test]

@@ -92,7 +92,7 @@ pub fn others(jetstream: &JetStream, group: &Group) -> Vec<PeerInfo> {
 #[must_use]
 pub fn followers(jetstream: &JetStream, group: &Group) -> Vec<PeerInfo> {
     let status = group.status();
-    let voters = group.settled_voters();
+    let voters = group.stable_voters();
     let mut followers: Vec<PeerInfo> = status
         .replicas
         .iter()
@@ -104,7 +104,7 @@ pub fn followers(jetstream: &JetStream, group: &Group) -> Vec<PeerInfo> {
                 // A caught-up learner cannot replace a voter yet.
                 current: online && voters.contains(&follower.node) && follower.matched >= status.committed,
                 offline: !online,
-                active: follower.silent_for.map_or(0, nanos_ago),
+                active: follower.since_contact.map_or(0, nanos_ago),
                 lag: follower.lag,
                 peer: peer_id(follower.node),
                 pending: false,
@@ -129,17 +129,17 @@ pub fn peer_id(node: NodeId) -> String {
 /// Whether any node that could lead the stream is connected.
 #[must_use]
 pub fn may_be_led(jetstream: &JetStream, stream: &StreamAssignment) -> bool {
-    holders(stream).any(|node| is_here(jetstream, *node))
+    holders(stream).any(|node| is_connected(jetstream, *node))
 }
 
 /// Whether a quorum of the stream's nodes is connected.
 #[must_use]
-pub fn has_majority(jetstream: &JetStream, stream: &StreamAssignment) -> bool {
+pub fn has_quorum(jetstream: &JetStream, stream: &StreamAssignment) -> bool {
     let voters = match &stream.moving {
         Some(moving) if !moving.held_by.is_empty() => &moving.held_by,
         _ => &stream.replicas,
     };
-    let here = voters.iter().filter(|node| is_here(jetstream, **node)).count();
+    let here = voters.iter().filter(|node| is_connected(jetstream, **node)).count();
     2 * here > voters.len()
 }
 
@@ -150,7 +150,7 @@ pub fn holders(stream: &StreamAssignment) -> impl Iterator<Item = &NodeId> {
 
 /// Whether a node takes part now: this one, or one that is connected.
 #[must_use]
-pub fn is_here(jetstream: &JetStream, node: NodeId) -> bool {
+pub fn is_connected(jetstream: &JetStream, node: NodeId) -> bool {
     node == jetstream.node() || jetstream.peers().is_connected(node)
 }
 

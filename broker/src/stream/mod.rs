@@ -37,7 +37,7 @@ use arc_swap::{ArcSwap, ArcSwapOption};
 use levee_broker_core::stream::{Event, MessageView, ReadFailed, StreamMachine};
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::ids::{GroupId, Seq};
-use levee_protocol::record::outline::RecordOutline;
+use levee_protocol::record::outline::RecordSummary;
 use levee_protocol::record::{Block, Record, RecordRef};
 use levee_protocol::time::Timestamp;
 use levee_raft::Group;
@@ -46,7 +46,7 @@ use parking_lot::{Mutex, MutexGuard, RwLock};
 use tokio::runtime::{Handle, RuntimeFlavor};
 
 use crate::runtime::clock::Clock;
-use crate::transfer::reading::Reading;
+use crate::transfer::reading::ArchiveCursor;
 
 pub use leader::Leader;
 use removals::Removals;
@@ -73,7 +73,7 @@ pub struct Replica {
     /// Recent removals, kept while a consumer tracks them.
     removals: Mutex<Removals>,
     /// The cursors of archives in progress.
-    readings: Mutex<Vec<Weak<Reading>>>,
+    archive_cursors: Mutex<Vec<Weak<ArchiveCursor>>>,
     leader: ArcSwapOption<Leader>,
 }
 
@@ -97,7 +97,7 @@ impl Replica {
             storage: Arc::clone(storage),
             events: Mutex::new(Vec::new()),
             removals: Mutex::default(),
-            readings: Mutex::default(),
+            archive_cursors: Mutex::default(),
             leader: ArcSwapOption::empty(),
         }))
     }
@@ -145,7 +145,7 @@ impl Replica {
     pub fn set_leader(&self, leader: Option<Arc<Leader>>) {
         if leader.is_none() {
             self.events.lock().clear();
-            self.removals.lock().forget();
+            self.removals.lock().clear();
         }
         self.leader.store(leader);
     }
@@ -163,7 +163,7 @@ impl Replica {
     }
 
     /// Updates the values that are readable without the lock.
-    fn note_known(&self, machine: &StreamMachine) {
+    fn update_cached(&self, machine: &StreamMachine) {
         self.bytes.store(machine.bytes(), Ordering::Release);
         self.clock.store(machine.clock().0, Ordering::Release);
         self.has_standbys.store(!machine.standbys().is_empty(), Ordering::Relaxed);
@@ -184,7 +184,7 @@ impl Replica {
     fn note_stored(&self, log_index: u64, block: &Block, first_seq: Seq, holes: &[u32]) {
         let Some(leader) = self.leader() else { return };
         // A replica that does not lead reads little: what it removes.
-        self.messages.keep(log_index, block);
+        self.messages.cache_block(log_index, block);
         let mut holes = holes.iter().copied().peekable();
         let stored = (0..block.count()).filter(|position| holes.next_if_eq(position).is_none());
         leader.listeners().stored(first_seq, stored.map(|position| block.record(position).subject));
@@ -199,8 +199,8 @@ impl Replica {
             }
         }
         let mut removals = self.removals.lock();
-        if !leader.is_anybody_awake() {
-            return removals.forget();
+        if !leader.has_running_driver() {
+            return removals.clear();
         }
         for event in events {
             if let Event::Removed { first, last } = event {
@@ -210,25 +210,26 @@ impl Replica {
     }
 
     /// Registers an archive's cursor to be notified before each removal, until it is dropped.
-    pub(crate) fn keep_for(&self, reading: &Arc<Reading>) {
-        self.readings.lock().push(Arc::downgrade(reading));
+    pub(crate) fn register_cursor(&self, reading: &Arc<ArchiveCursor>) {
+        self.archive_cursors.lock().push(Arc::downgrade(reading));
     }
 
-    fn readings(&self) -> Vec<Arc<Reading>> {
-        let mut readings = self.readings.lock();
+    fn archive_cursors(&self) -> Vec<Arc<ArchiveCursor>> {
+        let mut readings = self.archive_cursors.lock();
         readings.retain(|reading| reading.strong_count() > 0);
         readings.iter().filter_map(Weak::upgrade).collect()
     }
 
     /// Runs `look` on a consistent view of the state machine and the stored messages.
     pub fn read<T>(&self, look: impl FnOnce(&StreamMachine, &dyn MessageView) -> T) -> T {
-        let machine = self.machine.try_read_for(SHORT_WAIT).unwrap_or_else(|| aside(|| self.machine.read()));
+        let machine =
+            self.machine.try_read_for(SHORT_WAIT).unwrap_or_else(|| run_blocking(|| self.machine.read()));
         look(&machine, &damage::MonitoredMessages(self))
     }
 }
 
 /// Runs blocking work. On a multi-threaded runtime, this thread's other tasks move to another worker.
-pub(crate) fn aside<T>(work: impl FnOnce() -> T) -> T {
+pub(crate) fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
     match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
         Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
         _ => work(),
@@ -237,11 +238,11 @@ pub(crate) fn aside<T>(work: impl FnOnce() -> T) -> T {
 
 /// Takes a lock whose holder may be waiting for a stream.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.try_lock_for(SHORT_WAIT).unwrap_or_else(|| aside(|| mutex.lock()))
+    mutex.try_lock_for(SHORT_WAIT).unwrap_or_else(|| run_blocking(|| mutex.lock()))
 }
 
 /// A stream on the node that leads it.
-pub struct Led {
+pub struct LeaderHandle {
     /// The replica.
     pub replica: Arc<Replica>,
     /// Its leader state.
@@ -267,9 +268,9 @@ impl MessageView for StoredMessages<'_> {
     fn outlines(
         &self,
         from: Seq,
-        visit: &mut dyn FnMut(Seq, RecordOutline<'_>) -> ControlFlow<()>,
+        visit: &mut dyn FnMut(Seq, RecordSummary<'_>) -> ControlFlow<()>,
     ) -> Result<(), ReadFailed> {
-        self.0.outlines(from, visit).map_err(read_failed)
+        self.0.summaries(from, visit).map_err(read_failed)
     }
 }
 

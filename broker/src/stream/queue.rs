@@ -50,10 +50,10 @@ pub(super) struct Queue {
     /// The token of the last batch that was accepted from each node.
     last_tokens: BTreeMap<NodeId, u64>,
     /// Read chunks received, and how many of them are answered.
-    came: u64,
+    received: u64,
     answered: u64,
     /// Barriers, each with the `answered` count it waits for.
-    asked: VecDeque<(u64, oneshot::Sender<()>)>,
+    barriers: VecDeque<(u64, oneshot::Sender<()>)>,
 }
 
 /// A read chunk's publishes.
@@ -78,10 +78,10 @@ impl Queue {
 
     /// Removes all waiting batches because an earlier one missed the log: storing them would break their publishers'
     /// order. Batches that are still in transit behind them fail [`Self::follows`].
-    pub(super) fn give_back(&mut self) -> VecDeque<Arrived> {
+    pub(super) fn take_all_waiting(&mut self) -> VecDeque<Arrived> {
         self.last_tokens.clear();
         (self.messages, self.bytes, self.forwarded_messages, self.forwarded_bytes) = (0, 0, 0, 0);
-        self.are_answered(self.waiting.len());
+        self.mark_answered(self.waiting.len());
         std::mem::take(&mut self.waiting)
     }
 
@@ -99,7 +99,7 @@ impl Queue {
         if self.closed || batch.items.is_empty() {
             return;
         }
-        self.came += 1;
+        self.received += 1;
         self.messages += batch.items.len();
         self.bytes += batch.chunk.len();
         if arrival == Arrival::Forwarded {
@@ -114,8 +114,8 @@ impl Queue {
         if self.closed {
             return;
         }
-        self.came += 1;
-        for (came, _) in &mut self.asked {
+        self.received += 1;
+        for (came, _) in &mut self.barriers {
             *came += 1;
         }
         self.messages += batch.items.len();
@@ -162,7 +162,7 @@ impl Queue {
 
     /// Whether everything is answered, except the batches that a pause keeps out of the log.
     pub(super) fn is_drained(&self) -> bool {
-        self.closed || (!self.has_next() && self.answered + self.waiting.len() as u64 >= self.came)
+        self.closed || (!self.has_next() && self.answered + self.waiting.len() as u64 >= self.received)
     }
 
     /// Nothing is in flight.
@@ -194,10 +194,10 @@ impl Queue {
     }
 
     /// A barrier that completes when everything received so far is answered.
-    pub(super) fn ask(&mut self) -> oneshot::Receiver<()> {
+    pub(super) fn barrier(&mut self) -> oneshot::Receiver<()> {
         let (tell, told) = oneshot::channel();
-        if self.answered < self.came {
-            self.asked.push_back((self.came, tell));
+        if self.answered < self.received {
+            self.barriers.push_back((self.received, tell));
         } else {
             let _ = tell.send(());
         }
@@ -206,17 +206,17 @@ impl Queue {
 
     /// Counts read chunks as answered. They are answered in arrival order, except those of atomic batches,
     /// which count once buffered.
-    pub(super) fn are_answered(&mut self, batches: usize) {
+    pub(super) fn mark_answered(&mut self, batches: usize) {
         self.answered += batches as u64;
-        while self.asked.front().is_some_and(|(came, _)| *came <= self.answered)
-            && let Some((_, tell)) = self.asked.pop_front()
+        while self.barriers.front().is_some_and(|(came, _)| *came <= self.answered)
+            && let Some((_, tell)) = self.barriers.pop_front()
         {
             let _ = tell.send(());
         }
     }
 
     /// Removes the oldest proposal in flight. Those from before the queue closed are not tracked.
-    pub(super) fn landed(&mut self) {
+    pub(super) fn finish_proposal(&mut self) {
         self.in_flight.pop_front();
     }
 
@@ -287,34 +287,34 @@ mod tests {
     #[test]
     fn a_barrier_completes_when_earlier_batches_are_answered() {
         let mut queue = queue(2);
-        let mut told = queue.ask();
+        let mut told = queue.barrier();
         let (account, batch) = arrived();
         queue.push(&account, batch, Arrival::Client, Origin::Untracked);
 
-        queue.are_answered(1);
+        queue.mark_answered(1);
         assert!(told.try_recv().is_err());
-        queue.are_answered(1);
+        queue.mark_answered(1);
         assert_eq!(told.try_recv(), Ok(()));
-        queue.are_answered(1);
-        assert_eq!(queue.ask().try_recv(), Ok(()), "nothing is left");
+        queue.mark_answered(1);
+        assert_eq!(queue.barrier().try_recv(), Ok(()), "nothing is left");
     }
 
     #[test]
     fn a_barrier_waits_for_requeued_batches() {
         let mut queue = queue(2);
-        let mut told = queue.ask();
+        let mut told = queue.barrier();
 
         // Both came back, one of them to be proposed again.
         assert_eq!(queue.take().unwrap().len(), 2);
         let (account, batch) = arrived();
         queue.put_back(account, batch);
-        queue.are_answered(2);
-        queue.landed();
-        let mut late = queue.ask();
+        queue.mark_answered(2);
+        queue.finish_proposal();
+        let mut late = queue.barrier();
         assert!(told.try_recv().is_err() && late.try_recv().is_err());
 
         assert_eq!(queue.take().unwrap().len(), 1);
-        queue.are_answered(1);
+        queue.mark_answered(1);
         assert_eq!((told.try_recv(), late.try_recv()), (Ok(()), Ok(())));
     }
 
@@ -328,7 +328,7 @@ mod tests {
         assert!(queue.follows(node, ticket(4, None)) && queue.follows(node, ticket(5, Some(4))));
         assert!(!queue.follows(NodeId(3), ticket(6, Some(5))));
 
-        queue.give_back();
+        queue.take_all_waiting();
         assert!(!queue.follows(node, ticket(6, Some(5))));
     }
 
@@ -342,12 +342,12 @@ mod tests {
         queue.pauses += 1;
         assert!(queue.take().is_none() && !queue.is_drained());
         queue.put_back(account, batch);
-        queue.landed();
-        queue.are_answered(1);
+        queue.finish_proposal();
+        queue.mark_answered(1);
         assert!(!queue.is_drained());
         assert_eq!(queue.take().unwrap().len(), 1, "only what was put back");
-        queue.landed();
-        queue.are_answered(1);
+        queue.finish_proposal();
+        queue.mark_answered(1);
 
         assert!(queue.is_drained() && !queue.may_propose());
         queue.pauses -= 1;
@@ -376,6 +376,6 @@ mod tests {
         queue.put_back(account, batch);
 
         assert!(queue.is_empty() && queue.take().is_none());
-        assert_eq!(queue.ask().try_recv(), Ok(()));
+        assert_eq!(queue.barrier().try_recv(), Ok(()));
     }
 }

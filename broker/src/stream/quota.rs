@@ -20,7 +20,7 @@ use levee_broker_core::meta::MetaMachine;
 use levee_protocol::api::{AccountLimits, ApiError, StorageType};
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::ids::{AccountName, GroupId, NodeId};
-use levee_storage::Room;
+use levee_storage::SpaceClass;
 use parking_lot::Mutex;
 
 use crate::advisory;
@@ -29,13 +29,13 @@ use crate::router::Inbound;
 use crate::router::peers::kinds::Forward;
 use crate::runtime::clock;
 
-const LOOK_INTERVAL: Duration = Duration::from_millis(250);
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 /// A rejection triggers a new sample. This divisor limits the share of time spent on those.
-const LOOK_AGAIN_SHARE: u64 = 20;
+const RESAMPLE_TIME_DIVISOR: u64 = 20;
 /// After this many rounds without writes, everything written is also applied, and sampling is skipped.
-const QUIET_AFTER: u32 = 2;
+const IDLE_AFTER_ROUNDS: u32 = 2;
 /// An idle node still samples once in this many rounds, to include other nodes' reports.
-const LOOK_AFTER: u32 = 20;
+const IDLE_SAMPLE_ROUNDS: u32 = 20;
 /// Per-message overhead in nats-server's byte accounting.
 const MESSAGE_BYTES: usize = 30;
 
@@ -47,11 +47,11 @@ pub struct Quota {
     /// Of accounts that have bounds.
     accounts: ArcSwap<Allowances>,
     /// Rejections trigger no new sample before this time, in clock ticks.
-    look_again_at: AtomicU64,
+    resample_at: AtomicU64,
     /// Cluster-wide usage of these accounts' streams.
-    holdings: Mutex<Holdings>,
+    usage: Mutex<UsageByStream>,
     /// Nodes that need a full report instead of a delta.
-    newcomers: Mutex<BTreeSet<NodeId>>,
+    needs_full_report: Mutex<BTreeSet<NodeId>>,
 }
 
 /// A bound of this node.
@@ -105,11 +105,11 @@ struct Landed {
 }
 
 /// Usage of the streams of accounts with quotas.
-type Holdings = BTreeMap<GroupId, Holding>;
+type UsageByStream = BTreeMap<GroupId, StreamUsage>;
 
 /// One stream's usage.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-struct Holding {
+struct StreamUsage {
     /// The reporting leader's term. 0 for a second-hand report, which any other overrides.
     raft_term: u64,
     /// Bytes per replica.
@@ -135,7 +135,7 @@ struct Full {
 
 impl Full {
     /// Whether something is full that was not `before`.
-    fn is_news(self, before: Self) -> bool {
+    fn is_newly_full(self, before: Self) -> bool {
         (self.file && !before.file) || (self.memory && !before.memory)
     }
 }
@@ -153,9 +153,9 @@ impl Quota {
             file: bound("max_file", file_max),
             memory: bound("max_mem", memory_max),
             accounts: ArcSwap::default(),
-            look_again_at: AtomicU64::new(0),
-            holdings: Mutex::default(),
-            newcomers: Mutex::default(),
+            resample_at: AtomicU64::new(0),
+            usage: Mutex::default(),
+            needs_full_report: Mutex::default(),
         };
         quota.bound_accounts(accounts);
         quota
@@ -221,24 +221,24 @@ impl Quota {
 
     /// Applies another node's usage report.
     pub fn take_report(&self, mut report: Bytes) {
-        let mut holdings = self.holdings.lock();
+        let mut holdings = self.usage.lock();
         while report.remaining() >= HOLDING_BYTES {
             let group = GroupId(report.get_u64_le());
             let (raft_term, bytes) = (report.get_u64_le(), report.get_u64_le());
-            note(&mut holdings, group, Holding { raft_term, bytes });
+            record_usage(&mut holdings, group, StreamUsage { raft_term, bytes });
         }
     }
 
     /// Schedules a full usage report for a node that may have missed some.
-    pub fn greet(&self, node: NodeId) {
-        self.newcomers.lock().insert(node);
+    pub fn schedule_full_report(&self, node: NodeId) {
+        self.needs_full_report.lock().insert(node);
     }
 
     /// A full report. Streams not `led` here are marked as second-hand, because the receiver may know better.
-    fn everything(&self, led: &Holdings) -> Holdings {
-        let holdings = self.holdings.lock();
-        let hearsay = holdings.iter().map(|(group, known)| (*group, Holding { raft_term: 0, ..*known }));
-        let mut all: Holdings = hearsay.collect();
+    fn full_report(&self, led: &UsageByStream) -> UsageByStream {
+        let holdings = self.usage.lock();
+        let hearsay = holdings.iter().map(|(group, known)| (*group, StreamUsage { raft_term: 0, ..*known }));
+        let mut all: UsageByStream = hearsay.collect();
         all.extend(led);
         all
     }
@@ -251,22 +251,22 @@ impl Quota {
     }
 
     /// Records the total usage of this node's replicas.
-    fn look_here(&self, here: Used) {
-        self.file.look(here.file);
-        self.memory.look(here.memory);
+    fn record_node_usage(&self, here: Used) {
+        self.file.record(here.file);
+        self.memory.record(here.memory);
     }
 
     /// Records the usage of the streams `led` here, and sums each account's cluster-wide usage.
-    fn look_everywhere(&self, led: &Holdings, landed: &Landed, meta: &MetaMachine) {
+    fn record_account_usage(&self, led: &UsageByStream, landed: &Landed, meta: &MetaMachine) {
         let mut used: BTreeMap<&AccountName, Used> = BTreeMap::new();
-        let mut holdings = self.holdings.lock();
+        let mut holdings = self.usage.lock();
         for (group, holding) in led {
-            note(&mut holdings, *group, *holding);
+            record_usage(&mut holdings, *group, *holding);
         }
         holdings.retain(|group, holding| {
             let Some(stream) = meta.stream_of_group(*group) else {
                 // Its leader may have learned of a new stream before this node.
-                return !meta.was_given(*group);
+                return !meta.was_allocated(*group);
             };
             let all = holding.bytes * stream.config.replica_count() as u64;
             used.entry(&stream.account).or_default().add(stream.config.storage, all);
@@ -275,14 +275,14 @@ impl Quota {
         drop(holdings);
         for ((account, allowance), landed) in landed.accounts.iter().zip(&landed.bytes) {
             let used = used.get(account).copied().unwrap_or_default();
-            allowance.file.look(used.file, landed.0);
-            allowance.memory.look(used.memory, landed.1);
+            allowance.file.record(used.file, landed.0);
+            allowance.memory.record(used.memory, landed.1);
         }
     }
 }
 
 /// Records a stream's usage, ignoring late reports from earlier leaders.
-fn note(holdings: &mut Holdings, group: GroupId, holding: Holding) {
+fn record_usage(holdings: &mut UsageByStream, group: GroupId, holding: StreamUsage) {
     if holdings.get(&group).is_none_or(|known| known.raft_term <= holding.raft_term) {
         holdings.insert(group, holding);
     }
@@ -297,7 +297,7 @@ impl Bound {
         self.reached.load(Ordering::Relaxed)
     }
 
-    fn look(&self, used: u64) {
+    fn record(&self, used: u64) {
         let is_reached = !self.is_off() && self.max.is_some_and(|max| used >= max);
         if self.reached.swap(is_reached, Ordering::Relaxed) == is_reached {
             return;
@@ -354,7 +354,7 @@ impl Share {
         self.count.landed.load(Ordering::Acquire)
     }
 
-    fn look(&self, used: u64, landed: i64) {
+    fn record(&self, used: u64, landed: i64) {
         let used = i64::try_from(used).unwrap_or(i64::MAX);
         self.count.found.store(used.saturating_sub(landed), Ordering::Release);
     }
@@ -375,12 +375,12 @@ pub fn admit(jetstream: &JetStream, stream: &StreamAssignment, bytes: usize) -> 
     quota.admit(stream, bytes).or_else(|refused| {
         // Space may have been freed since the last sample.
         let begun = clock::ticks();
-        if begun < quota.look_again_at.load(Ordering::Relaxed) {
+        if begun < quota.resample_at.load(Ordering::Relaxed) {
             return Err(refused);
         }
-        look(jetstream);
+        sample(jetstream);
         let ended = clock::ticks();
-        quota.look_again_at.store(ended + (ended - begun) * LOOK_AGAIN_SHARE, Ordering::Relaxed);
+        quota.resample_at.store(ended + (ended - begun) * RESAMPLE_TIME_DIVISOR, Ordering::Relaxed);
         quota.admit(stream, bytes)
     })
 }
@@ -408,14 +408,14 @@ pub fn change_accounts(
     accounts: impl IntoIterator<Item = (AccountName, AccountLimits)>,
 ) {
     jetstream.quota().bound_accounts(accounts);
-    look(jetstream);
+    sample(jetstream);
 }
 
 /// Samples usage. Returns that of the streams that this node leads.
-fn look(jetstream: &JetStream) -> Holdings {
+fn sample(jetstream: &JetStream) -> UsageByStream {
     let quota = jetstream.quota();
     let landed = quota.landed();
-    let (mut here, mut led) = (Used::default(), Holdings::new());
+    let (mut here, mut led) = (Used::default(), UsageByStream::new());
     for replica in jetstream.replicas() {
         // As of the last command: a stream may be locked for long, and sampling must not block.
         let bytes = replica.bytes.load(Ordering::Acquire);
@@ -424,13 +424,13 @@ fn look(jetstream: &JetStream) -> Holdings {
         if landed.accounts.contains_key(&assignment.account) {
             let leadership = *replica.group().leadership().borrow();
             if leadership.leading {
-                led.insert(replica.group_id(), Holding { raft_term: leadership.raft_term, bytes });
+                led.insert(replica.group_id(), StreamUsage { raft_term: leadership.raft_term, bytes });
             }
         }
     }
-    quota.look_here(here);
+    quota.record_node_usage(here);
     if !landed.accounts.is_empty() {
-        jetstream.meta().read(|meta| quota.look_everywhere(&led, &landed, meta));
+        jetstream.meta().read(|meta| quota.record_account_usage(&led, &landed, meta));
     }
     led
 }
@@ -438,54 +438,54 @@ fn look(jetstream: &JetStream) -> Holdings {
 /// Samples usage and reports it to peers for as long as the node runs.
 pub async fn watch(jetstream: Arc<JetStream>) {
     let quota = jetstream.quota();
-    let (mut led, mut was_full) = (Holdings::new(), Full::default());
+    let (mut led, mut was_full) = (UsageByStream::new(), Full::default());
     let (mut written, mut quiet) = (0, 0);
     for round in 0_u32.. {
         // Every change in usage involves a write, synced or not.
         let written_now = jetstream.storage().written_bytes();
         quiet = if written == written_now { quiet + 1 } else { 0 };
         written = written_now;
-        let mut news = Holdings::new();
-        if quiet <= QUIET_AFTER || round.is_multiple_of(LOOK_AFTER) {
-            let before = std::mem::replace(&mut led, look(&jetstream));
+        let mut news = UsageByStream::new();
+        if quiet <= IDLE_AFTER_ROUNDS || round.is_multiple_of(IDLE_SAMPLE_ROUNDS) {
+            let before = std::mem::replace(&mut led, sample(&jetstream));
             news = changes(&before, &led);
         }
         let mut full = quota.full();
-        full.file |= !jetstream.storage().has_room(Room::Messages);
-        if full.is_news(was_full) {
+        full.file |= !jetstream.storage().has_space(SpaceClass::Messages);
+        if full.is_newly_full(was_full) {
             advisory::out_of_storage(&jetstream);
         }
         was_full = full;
-        tell(&jetstream, &led, &news);
-        tokio::time::sleep(LOOK_INTERVAL).await;
+        send_reports(&jetstream, &led, &news);
+        tokio::time::sleep(SAMPLE_INTERVAL).await;
     }
 }
 
-fn changes(before: &Holdings, now: &Holdings) -> Holdings {
+fn changes(before: &UsageByStream, now: &UsageByStream) -> UsageByStream {
     let changed = now.iter().filter(|(group, holding)| before.get(*group) != Some(*holding));
     changed.map(|(group, holding)| (*group, *holding)).collect()
 }
 
 /// Sends changes to all peers, and a full report to new ones.
-fn tell(jetstream: &JetStream, led: &Holdings, news: &Holdings) {
+fn send_reports(jetstream: &JetStream, led: &UsageByStream, news: &UsageByStream) {
     let quota = jetstream.quota();
-    let newcomers = std::mem::take(&mut *quota.newcomers.lock());
+    let newcomers = std::mem::take(&mut *quota.needs_full_report.lock());
     if news.is_empty() && newcomers.is_empty() {
         return;
     }
     let news = report(news);
-    let all = if newcomers.is_empty() { Bytes::new() } else { report(&quota.everything(led)) };
+    let all = if newcomers.is_empty() { Bytes::new() } else { report(&quota.full_report(led)) };
     for peer in jetstream.peers().peers() {
         let report = if newcomers.contains(&peer.node) { &all } else { &news };
         if !report.is_empty() && jetstream.peers().forward(peer.node, Forward::Usage, report.clone()).is_err()
         {
             // The peer is too far behind and the report was dropped.
-            quota.greet(peer.node);
+            quota.schedule_full_report(peer.node);
         }
     }
 }
 
-fn report(holdings: &Holdings) -> Bytes {
+fn report(holdings: &UsageByStream) -> Bytes {
     let mut report = BytesMut::with_capacity(holdings.len() * HOLDING_BYTES);
     for (group, holding) in holdings {
         report.put_u64_le(group.0);
@@ -521,7 +521,7 @@ mod tests {
     impl Quota {
         /// Forces file storage to be full or not, regardless of usage.
         pub(crate) fn fill(&self, is_full: bool) {
-            self.look_again_at.store(u64::MAX, Ordering::Relaxed);
+            self.resample_at.store(u64::MAX, Ordering::Relaxed);
             self.file.reached.store(is_full, Ordering::Relaxed);
         }
     }
@@ -571,12 +571,12 @@ mod tests {
         meta
     }
 
-    fn holds(group: GroupId, raft_term: u64, bytes: u64) -> Holdings {
-        Holdings::from([(group, Holding { raft_term, bytes })])
+    fn holds(group: GroupId, raft_term: u64, bytes: u64) -> UsageByStream {
+        UsageByStream::from([(group, StreamUsage { raft_term, bytes })])
     }
 
-    fn look(quota: &Quota, led: &Holdings, meta: &MetaMachine) {
-        quota.look_everywhere(led, &quota.landed(), meta);
+    fn look(quota: &Quota, led: &UsageByStream, meta: &MetaMachine) {
+        quota.record_account_usage(led, &quota.landed(), meta);
     }
 
     /// The last sample, provided that nothing was admitted.
@@ -600,11 +600,11 @@ mod tests {
             Some(10047)
         );
         assert!(quota.check_reserved(StorageType::Memory, u64::MAX).is_ok());
-        quota.look_here(Used { file: 99, memory: u64::MAX });
+        quota.record_node_usage(Used { file: 99, memory: u64::MAX });
         assert_eq!((admits(StorageType::File), admits(StorageType::Memory)), (None, None));
-        quota.look_here(Used { file: 100, memory: 0 });
+        quota.record_node_usage(Used { file: 100, memory: 0 });
         assert_eq!((admits(StorageType::File), admits(StorageType::Memory)), (Some(10023), None));
-        quota.look_here(Used { file: 50, memory: 0 });
+        quota.record_node_usage(Used { file: 50, memory: 0 });
         assert_eq!(admits(StorageType::File), None);
     }
 
@@ -614,16 +614,19 @@ mod tests {
         let admits = |storage| code(quota.admit(&stream("A", storage, 1), 0));
 
         assert_eq!(admits(StorageType::Memory), Some(10023));
-        quota.look_here(Used::default());
+        quota.record_node_usage(Used::default());
         let before = quota.full();
         assert_eq!(before, Full::default());
-        quota.look_here(Used { file: 100, memory: 0 });
-        assert!(quota.full().is_news(before));
-        assert!(!quota.full().is_news(quota.full()));
+        quota.record_node_usage(Used { file: 100, memory: 0 });
+        assert!(quota.full().is_newly_full(before));
+        assert!(!quota.full().is_newly_full(quota.full()));
         assert_eq!((admits(StorageType::File), admits(StorageType::Memory)), (Some(10023), Some(10023)));
 
         let both = Full { file: true, memory: true };
-        assert!(both.is_news(Full { memory: true, ..Full::default() }), "memory has been full for long");
+        assert!(
+            both.is_newly_full(Full { memory: true, ..Full::default() }),
+            "memory has been full for long"
+        );
     }
 
     #[test]
@@ -653,10 +656,10 @@ mod tests {
         look(&quota, &holds(ONE, 2, 310), &meta);
         assert_eq!(found(&quota), [310]);
         quota.take_report(report(&holds(ONE, 1, 305)));
-        look(&quota, &Holdings::new(), &meta);
+        look(&quota, &UsageByStream::new(), &meta);
         assert_eq!(found(&quota), [310], "the leader before said it, and it came late");
         quota.take_report(report(&holds(ONE, 3, 320)));
-        look(&quota, &Holdings::new(), &meta);
+        look(&quota, &UsageByStream::new(), &meta);
         assert_eq!(found(&quota), [320]);
     }
 
@@ -665,17 +668,17 @@ mod tests {
         let quota = bounded();
         quota.take_report(report(&holds(TWO, 1, 300)));
 
-        look(&quota, &Holdings::new(), &meta(&[1]));
+        look(&quota, &UsageByStream::new(), &meta(&[1]));
         assert_eq!(found(&quota), [0]);
         let mut meta = meta(&[1, 1]);
-        look(&quota, &Holdings::new(), &meta);
+        look(&quota, &UsageByStream::new(), &meta);
         assert_eq!(found(&quota), [300]);
 
         let (account, name) = (AccountName::parse("A").unwrap(), StreamName::parse("S1").unwrap());
         meta.apply(5, &MetaCommand::DeleteStream { now: Timestamp(2), account, name });
-        look(&quota, &Holdings::new(), &meta);
+        look(&quota, &UsageByStream::new(), &meta);
         assert_eq!(found(&quota), [0]);
-        assert!(quota.holdings.lock().is_empty());
+        assert!(quota.usage.lock().is_empty());
     }
 
     #[test]
@@ -689,7 +692,7 @@ mod tests {
         // It lands during a sample, which may or may not include it.
         let begun = quota.landed();
         drop(first);
-        quota.look_everywhere(&holds(ONE, 1, 0), &begun, &meta);
+        quota.record_account_usage(&holds(ONE, 1, 0), &begun, &meta);
         assert_eq!(code(admit(600)), Some(10002));
         look(&quota, &holds(ONE, 1, 600), &meta);
         assert_eq!(code(admit(600)), Some(10002));
@@ -730,13 +733,14 @@ mod tests {
         quota.take_report(report(&holds(TWO, 7, 200)));
         look(&quota, &led, &meta);
 
-        let all = report(&quota.everything(&led));
-        for (known, expected) in [(Holdings::new(), 350), (holds(TWO, 7, 210), 360), (holds(ONE, 3, 9), 350)]
+        let all = report(&quota.full_report(&led));
+        for (known, expected) in
+            [(UsageByStream::new(), 350), (holds(TWO, 7, 210), 360), (holds(ONE, 3, 9), 350)]
         {
             let other = bounded();
             other.take_report(report(&known));
             other.take_report(all.clone());
-            look(&other, &Holdings::new(), &meta);
+            look(&other, &UsageByStream::new(), &meta);
             assert_eq!(found(&other), [expected], "{known:?}");
         }
     }
@@ -747,6 +751,6 @@ mod tests {
 
         quota.take_report(Bytes::from_static(b"{\"A\":"));
 
-        assert!(quota.holdings.lock().is_empty());
+        assert!(quota.usage.lock().is_empty());
     }
 }

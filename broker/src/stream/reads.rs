@@ -55,9 +55,9 @@ impl<'a> Lookup<'a> {
             let step = machine.last_unexpired_before(&Filter::parse(filter)?, before, self.now, view)?;
             return Ok(step.map_continue(|before| self.before = Some(before)));
         }
-        let portion = view.portion(0);
+        let portion = view.budgeted(0);
         let found = find(machine, &portion, &self.selector);
-        if let Some(next) = portion.goes_on_at()
+        if let Some(next) = portion.resume_at()
             && self.continue_from(next)
         {
             return Ok(ControlFlow::Continue(()));

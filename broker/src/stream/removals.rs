@@ -30,7 +30,7 @@ impl Removals {
     }
 
     /// Discards all retained ranges.
-    pub fn forget(&mut self) {
+    pub fn clear(&mut self) {
         self.first = self.next();
         self.runs.clear();
     }
@@ -78,7 +78,7 @@ mod tests {
         assert_eq!(firsts(&removals, 0).len(), RUNS_MAX);
         assert_eq!(firsts(&removals, 0)[0], 10);
         assert_eq!(removals.next(), RUNS_MAX as u64 + 10);
-        removals.forget();
+        removals.clear();
         assert!(firsts(&removals, 0).is_empty());
         assert_eq!(removals.next(), RUNS_MAX as u64 + 10);
     }

@@ -17,9 +17,9 @@ use levee_storage::kind::BLOCK;
 use crate::jetstream::JetStream;
 use crate::router::peers::kinds::Call;
 use crate::router::{Inbound, InboundItem, MessageRef};
-use crate::runtime::chance::Chance;
+use crate::runtime::chance::Rng;
 use crate::stream::compose::republish;
-use crate::stream::{Led, forward, quota};
+use crate::stream::{LeaderHandle, forward, quota};
 
 /// How long to wait for the outcome. After that it is unknown whether the message is stored.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -89,13 +89,13 @@ async fn store(
     group: GroupId,
     batch: &Inbound,
 ) -> Result<Published, NotStored> {
-    let led = jetstream.led(group);
-    let Led { replica, .. } =
+    let led = jetstream.local_leader(group);
+    let LeaderHandle { replica, .. } =
         led.ok_or_else(|| NotStored::because("the stream is led by another server now"))?;
     let [item] = batch.items[..] else { return Err(NotStored::because("not one message")) };
     let admitted = quota::admit_messages(jetstream, &replica.assignment(), [batch]);
     let charge = admitted.map_err(|error| NotStored(error.to_string()))?;
-    let mut chance = Chance::new();
+    let mut chance = Rng::new();
     let composition = replica.read(|machine, _| machine.composition().cloned());
     let now = replica.now(jetstream.clock());
     let block = block(composition.as_deref(), batch, &item, &mut chance).finish(now);
@@ -107,7 +107,7 @@ async fn store(
     let replies = match outcome.map(|(_, reply)| reply.downcast::<Reply>().map(|reply| *reply)) {
         Ok(Ok(Reply::Publish(replies))) => replies,
         Ok(Ok(Reply::Rejected(error))) => return Err(NotStored(error.to_string())),
-        Err(ProposeError::NoRoom) => return Err(NotStored(ApiError::insufficient_resources().to_string())),
+        Err(ProposeError::NoSpace) => return Err(NotStored(ApiError::insufficient_resources().to_string())),
         Ok(_) | Err(_) => return Err(NotStored::because("the outcome is unknown")),
     };
     if let Some(composition) = composition {
@@ -137,7 +137,7 @@ fn block(
     composition: Option<&Composition>,
     batch: &Inbound,
     item: &InboundItem,
-    chance: &mut Chance,
+    chance: &mut Rng,
 ) -> BlockBuilder {
     let (subject, header, payload) = (batch.subject(item), batch.header(item), batch.payload(item));
     let mut block = BlockBuilder::with_capacity(batch.chunk.len());

@@ -7,13 +7,13 @@ use levee_broker_core::stream::{PublishReply, Reply};
 use levee_protocol::command::StreamCommand;
 use levee_protocol::record::Block;
 use levee_protocol::time::Nanos;
-use levee_storage::Room;
+use levee_storage::SpaceClass;
 use levee_storage::kind::BLOCK;
 use tokio::sync::Notify;
 
 use crate::jetstream::JetStream;
 use crate::router::RouteBatch;
-use crate::runtime::chance::Chance;
+use crate::runtime::chance::Rng;
 use crate::runtime::clock::Clock;
 use crate::stream::compose::republish;
 use crate::stream::{Replica, quota};
@@ -42,7 +42,7 @@ pub async fn run(jetstream: Arc<JetStream>, replica: Arc<Replica>, clock: Clock,
         );
     }
     let mut route = jetstream.router().batch();
-    let mut chance = Chance::new();
+    let mut chance = Rng::new();
     let mut has_more = false;
     // First, so that no schedule fires that expired while the stream had no leader.
     remove_overdue(&replica, &clock).await;
@@ -95,7 +95,7 @@ pub(crate) async fn remove_expired(replica: &Replica, clock: &Clock) {
 
 /// Sleeps until something may be due.
 async fn wait(replica: &Replica, clock: &Clock, changed: &Notify) {
-    let (due, owes) = replica.read(|machine, _| (machine.next_tick(), machine.owes_markers()));
+    let (due, owes) = replica.read(|machine, _| (machine.next_tick(), machine.has_pending_markers()));
     let wait = match due {
         // Retry markers that could not be proposed.
         _ if owes => TICK_SPACING,
@@ -118,7 +118,7 @@ async fn publish_scheduled(
     replica: &Replica,
     clock: &Clock,
     route: &mut RouteBatch,
-    chance: &mut Chance,
+    chance: &mut Rng,
 ) -> bool {
     loop {
         let (now, ahead) = (replica.now(clock), clock.ahead());
@@ -139,18 +139,18 @@ async fn publish_scheduled(
         // Held until the block's outcome is known.
         let Ok(_charge) = admitted else { return false };
         if !propose(replica, &block, route, chance).await {
-            return jetstream.storage().has_room(Room::Messages);
+            return jetstream.storage().has_space(SpaceClass::Messages);
         }
     }
 }
 
 fn owed_markers(replica: &Replica, clock: &Clock) -> Option<Block> {
     let now = replica.now(clock);
-    replica.read(|machine, _| machine.owed_markers(now))
+    replica.read(|machine, _| machine.pending_markers(now))
 }
 
 /// Proposes messages that the stream generated. True if that made progress, so more may follow.
-async fn propose(replica: &Replica, block: &Block, route: &mut RouteBatch, chance: &mut Chance) -> bool {
+async fn propose(replica: &Replica, block: &Block, route: &mut RouteBatch, chance: &mut Rng) -> bool {
     // A rejection means that leadership is ending or the disk is full.
     let Ok((_, reply)) = replica.group().propose(BLOCK, block.as_bytes().clone()).await else { return false };
     let Ok(reply) = reply.downcast::<Reply>() else { return false };

@@ -17,45 +17,47 @@ use tokio::sync::oneshot;
 use crate::jetstream::JetStream;
 use crate::router::peers::kinds::Forward;
 use crate::runtime::tasks;
-use crate::stream::Led;
+use crate::stream::LeaderHandle;
 
 /// Barrier requests that await a reply.
 #[derive(Default)]
-pub struct Questions {
+pub struct PendingBarriers {
     last: AtomicU64,
     open: Mutex<HashMap<u64, oneshot::Sender<()>>>,
 }
 
 /// Completes when the stream has processed all earlier publishes; never if a remote leader is lost. `None` if
 /// the stream has no leader.
-pub(crate) fn ask(jetstream: &Arc<JetStream>, group: GroupId) -> Option<BoxFuture<'static, ()>> {
+pub(crate) fn request(jetstream: &Arc<JetStream>, group: GroupId) -> Option<BoxFuture<'static, ()>> {
     // The request must not overtake publishes that are held for the next leader.
-    let Some(sent) = jetstream.forwarder().held_are_sent(group) else { return ask_leader(jetstream, group) };
+    let Some(sent) = jetstream.forwarder().held_are_sent(group) else {
+        return request_from_leader(jetstream, group);
+    };
     let jetstream = Arc::downgrade(jetstream);
     Some(Box::pin(async move {
         sent.await;
-        if let Some(told) = jetstream.upgrade().and_then(|jetstream| ask_leader(&jetstream, group)) {
+        if let Some(told) = jetstream.upgrade().and_then(|jetstream| request_from_leader(&jetstream, group)) {
             told.await;
         }
     }))
 }
 
-fn ask_leader(jetstream: &Arc<JetStream>, group: GroupId) -> Option<BoxFuture<'static, ()>> {
-    if let Some(Led { leader, .. }) = jetstream.led(group) {
-        let told = leader.ingest.told();
+fn request_from_leader(jetstream: &Arc<JetStream>, group: GroupId) -> Option<BoxFuture<'static, ()>> {
+    if let Some(LeaderHandle { leader, .. }) = jetstream.local_leader(group) {
+        let told = leader.ingest.barrier();
         // A leader that steps down has processed as much as it can.
         return Some(Box::pin(async move { told.await.unwrap_or(()) }));
     }
     let leader = jetstream.directory().leader(group).filter(|leader| *leader != jetstream.node())?;
-    let questions = jetstream.questions();
+    let questions = jetstream.pending_barriers();
     let token = questions.last.fetch_add(1, Ordering::Relaxed) + 1;
     let (tell, told) = oneshot::channel();
     questions.open.lock().insert(token, tell);
-    let open = Open { jetstream: Arc::clone(jetstream), token };
+    let open = BarrierGuard { jetstream: Arc::clone(jetstream), token };
     let mut frame = BytesMut::with_capacity(16);
     frame.put_u64_le(token);
     frame.put_u64_le(group.0);
-    jetstream.peers().forward(leader, Forward::Asked, frame.freeze()).ok()?;
+    jetstream.peers().forward(leader, Forward::BarrierRequest, frame.freeze()).ok()?;
     Some(Box::pin(async move {
         let _ = told.await;
         drop(open);
@@ -63,39 +65,39 @@ fn ask_leader(jetstream: &Arc<JetStream>, group: GroupId) -> Option<BoxFuture<'s
 }
 
 /// Unregisters a barrier request when its waiter is dropped.
-struct Open {
+struct BarrierGuard {
     jetstream: Arc<JetStream>,
     token: u64,
 }
 
-impl Drop for Open {
+impl Drop for BarrierGuard {
     fn drop(&mut self) {
-        self.jetstream.questions().open.lock().remove(&self.token);
+        self.jetstream.pending_barriers().open.lock().remove(&self.token);
     }
 }
 
-/// Handles a peer's [`Forward::Asked`].
-pub fn on_asked(jetstream: &Arc<JetStream>, node: NodeId, mut frame: Bytes) {
+/// Handles a peer's [`Forward::BarrierRequest`].
+pub fn on_request(jetstream: &Arc<JetStream>, node: NodeId, mut frame: Bytes) {
     if frame.remaining() < 16 {
         return;
     }
     let (token, group) = (frame.get_u64_le(), GroupId(frame.get_u64_le()));
-    let Some(Led { leader, .. }) = jetstream.led(group) else { return };
-    let told = leader.ingest.told();
+    let Some(LeaderHandle { leader, .. }) = jetstream.local_leader(group) else { return };
+    let told = leader.ingest.barrier();
     let jetstream = Arc::downgrade(jetstream);
     tasks::spawn("reply to a publish barrier", async move {
         let _ = told.await;
         if let Some(jetstream) = jetstream.upgrade() {
             let token = Bytes::copy_from_slice(&token.to_le_bytes());
-            let _ = jetstream.peers().forward(node, Forward::Told, token);
+            let _ = jetstream.peers().forward(node, Forward::BarrierReply, token);
         }
     });
 }
 
-/// Handles a peer's [`Forward::Told`].
-pub fn on_told(jetstream: &JetStream, mut frame: Bytes) {
+/// Handles a peer's [`Forward::BarrierReply`].
+pub fn on_reply(jetstream: &JetStream, mut frame: Bytes) {
     if frame.remaining() >= 8
-        && let Some(tell) = jetstream.questions().open.lock().remove(&frame.get_u64_le())
+        && let Some(tell) = jetstream.pending_barriers().open.lock().remove(&frame.get_u64_le())
     {
         let _ = tell.send(());
     }

@@ -8,7 +8,7 @@ use crate::jetstream::JetStream;
 use crate::router::{Inbound, InboundItem, MessageRef, RouteBatch};
 
 /// Sends "no responders" for each of these dropped messages that has a reply subject.
-pub fn nobody_takes(jetstream: &JetStream, account: &AccountName, batch: &Inbound, items: &[InboundItem]) {
+pub fn reject_all(jetstream: &JetStream, account: &AccountName, batch: &Inbound, items: &[InboundItem]) {
     let mut route = jetstream.router().batch();
     for item in items.iter().filter(|item| !batch.reply(item).is_empty()) {
         no_responders(&mut route, account, batch.reply(item), batch.subject(item));

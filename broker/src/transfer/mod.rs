@@ -34,7 +34,7 @@ use crate::router::peers::kinds::Forward;
 use crate::router::sink::TRANSFER_SINK;
 use crate::router::{ClientInfo, Inbound, Resolved, Sink};
 use crate::stream::{forward, unanswered};
-use crate::transfer::shares::{Place, Places};
+use crate::transfer::shares::{TransferPermit, TransferPermits};
 
 const PREFIX: &[u8] = b"$JS.SNAPSHOT.";
 const ID_CHARS: usize = 22;
@@ -56,10 +56,10 @@ const ENTRY_BYTES_MAX: usize = 144 << 20;
 pub struct Transfers {
     open: Mutex<HashMap<String, Arc<Inbox>>>,
     /// Permits for snapshots. Each may need memory for messages removed from its stream meanwhile.
-    sending: Arc<Places>,
+    snapshot_permits: Arc<TransferPermits>,
     /// Permits for restores. Each may buffer an entry of [`ENTRY_BYTES_MAX`], however small its compressed
     /// form.
-    taking: Arc<Places>,
+    restore_permits: Arc<TransferPermits>,
 }
 
 /// The queue of a client's messages to one transfer.
@@ -90,16 +90,16 @@ pub(crate) struct Message {
 }
 
 /// Keeps a transfer registered with the message path until dropped.
-pub(crate) struct Open {
+pub(crate) struct TransferRegistration {
     jetstream: Arc<JetStream>,
     pub(crate) id: String,
     pub(crate) inbox: Arc<Inbox>,
 }
 
-impl Open {
+impl TransferRegistration {
     /// Registers a new transfer.
     pub(crate) fn new(jetstream: &Arc<JetStream>, account: &AccountName, group: GroupId) -> Self {
-        let id = format!("{}{}", nuid::draw(ID_CHARS), jetstream.node());
+        let id = format!("{}{}", nuid::generate(ID_CHARS), jetstream.node());
         let inbox = Arc::new(Inbox {
             account: account.clone(),
             group,
@@ -112,7 +112,7 @@ impl Open {
     }
 }
 
-impl Drop for Open {
+impl Drop for TransferRegistration {
     fn drop(&mut self) {
         self.jetstream.transfers().open.lock().remove(&self.id);
         {
@@ -125,8 +125,8 @@ impl Drop for Open {
 
 impl Transfers {
     /// Acquires a permit, to be held while a snapshot is sent.
-    fn begin_to_send(&self, account: &AccountName) -> Result<Place, ApiError> {
-        self.sending.take(account).ok_or_else(|| {
+    fn acquire_snapshot_permit(&self, account: &AccountName) -> Result<TransferPermit, ApiError> {
+        self.snapshot_permits.take(account).ok_or_else(|| {
             let why = "this server sends enough snapshots already, try again when one is complete";
             ApiError::stream_snapshot_failed(why)
         })
@@ -143,7 +143,7 @@ impl Transfers {
     }
 
     /// Ends the stream's earlier transfers that have received nothing yet.
-    pub(crate) fn supersede(&self, by: &Open) {
+    pub(crate) fn supersede(&self, by: &TransferRegistration) {
         let is_former = |inbox: &Arc<Inbox>| inbox.group == by.inbox.group && !Arc::ptr_eq(inbox, &by.inbox);
         self.open.lock().retain(|_, inbox| !is_former(inbox) || !inbox.close_unbegun());
     }
@@ -215,7 +215,7 @@ impl Inbox {
     }
 
     /// A future that waits for capacity, if the inbox is full.
-    fn relieved(self: &Arc<Self>) -> Option<BoxFuture<'static, ()>> {
+    fn wait_for_capacity(self: &Arc<Self>) -> Option<BoxFuture<'static, ()>> {
         let is_full = |inbox: &Self| inbox.waiting.lock().bytes >= WAITING_BYTES_SOFT;
         if !is_full(self) {
             return None;
@@ -286,12 +286,12 @@ impl Sink for TransferSink {
             let Some((id, node)) = addressee(batch.subject(item)) else { continue };
             if node == self.jetstream.node() {
                 let inbox = take(&self.jetstream, &from.account, id, &batch, item);
-                wait = inbox.and_then(|inbox| inbox.relieved()).or(wait);
+                wait = inbox.and_then(|inbox| inbox.wait_for_capacity()).or(wait);
             } else {
                 let frame = forward::encode(&from.account, GroupId::META, &batch.only(item));
                 // If the node is down, its transfer has ended.
                 let _ = self.jetstream.peers().forward(node, Forward::Transfer, frame);
-                wait = self.jetstream.peers().relieved([node]).or(wait);
+                wait = self.jetstream.peers().wait_for_drain([node]).or(wait);
             }
         }
         wait

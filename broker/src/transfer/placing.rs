@@ -12,12 +12,12 @@ const GAP_WRITTEN_MAX: u64 = 32;
 
 /// The block that is being filled.
 #[derive(Default)]
-pub(super) struct Placing {
+pub(super) struct BlockPacker {
     block: Option<BlockBuilder>,
     next: u64,
 }
 
-impl Placing {
+impl BlockPacker {
     /// Adds a message. Returns the previous block if the message does not fit into it.
     pub(super) fn put(&mut self, seq: Seq, record: &RecordRef<'_>, now: Timestamp) -> Option<Bytes> {
         let gap = seq.0.saturating_sub(self.next);
@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     fn blocks(messages: &[(u64, usize)]) -> Vec<(u64, u32)> {
-        let mut placing = Placing::default();
+        let mut placing = BlockPacker::default();
         let mut blocks = Vec::new();
         for (seq, size) in messages {
             let payload = vec![0; *size];

@@ -28,9 +28,9 @@ const TOO_MUCH_REMOVED: &str = "too much was removed from the stream before it w
                                 overwritten or purged, or over a faster connection";
 
 /// The part of a stream that an archive has yet to read.
-pub(crate) struct Reading(Mutex<Rest>);
+pub(crate) struct ArchiveCursor(Mutex<CursorState>);
 
-struct Rest {
+struct CursorState {
     /// The next message to be read.
     next: Seq,
     /// The last one that belongs to the archive.
@@ -39,7 +39,7 @@ struct Rest {
     copies: BTreeMap<Seq, Record>,
     copied_bytes: usize,
     /// Why the archive was aborted.
-    given_up: Option<String>,
+    aborted: Option<String>,
 }
 
 /// The messages read in one step.
@@ -50,17 +50,17 @@ struct Slice<'a> {
     next: Option<Seq>,
 }
 
-impl Reading {
+impl ArchiveCursor {
     /// Starts reading the stream. `state` must be current: nothing may be applied until this returns.
     pub(crate) fn begin(replica: &Replica, state: &StreamState) -> Arc<Self> {
-        let reading = Arc::new(Self(Mutex::new(Rest {
+        let reading = Arc::new(Self(Mutex::new(CursorState {
             next: state.first_seq,
             last: state.last_seq,
             copies: BTreeMap::new(),
             copied_bytes: 0,
-            given_up: None,
+            aborted: None,
         })));
-        replica.keep_for(&reading);
+        replica.register_cursor(&reading);
         reading
     }
 
@@ -70,31 +70,31 @@ impl Reading {
     }
 
     /// Copies the unread messages of an inclusive range that is still in the store and about to be removed.
-    pub(crate) fn keep(&self, first: Seq, last: Seq, view: &dyn MessageView) {
+    pub(crate) fn copy_before_removal(&self, first: Seq, last: Seq, view: &dyn MessageView) {
         let mut rest = self.0.lock();
         let (first, last) = (first.max(rest.next), last.min(rest.last));
-        if first > last || rest.given_up.is_some() {
+        if first > last || rest.aborted.is_some() {
             return;
         }
         if let Err(why) = rest.copy(first, last, view) {
-            rest.give_up(why);
+            rest.abort(why);
         }
     }
 
     /// Aborts the archive.
-    pub(crate) fn give_up(&self, why: &str) {
-        self.0.lock().give_up(why.to_owned());
+    pub(crate) fn abort(&self, why: &str) {
+        self.0.lock().abort(why.to_owned());
     }
 }
 
-impl Rest {
+impl CursorState {
     fn slice(
         &mut self,
         machine: &StreamMachine,
         view: &dyn MessageView,
         writer: &mut Writer,
     ) -> Result<bool, String> {
-        if let Some(why) = &self.given_up {
+        if let Some(why) = &self.aborted {
             return Err(why.clone());
         }
         let (last, end) = (self.last, self.last.next());
@@ -174,10 +174,10 @@ impl Rest {
         self.copies.insert(seq, copy);
     }
 
-    fn give_up(&mut self, why: String) {
+    fn abort(&mut self, why: String) {
         self.copies = BTreeMap::new();
         self.copied_bytes = 0;
-        self.given_up = Some(why);
+        self.aborted = Some(why);
     }
 }
 
@@ -237,8 +237,8 @@ mod tests {
             }
         }
 
-        fn begin(&self) -> Arc<Reading> {
-            self.0.replica.read(|machine, _| Reading::begin(&self.0.replica, &machine.state()))
+        fn begin(&self) -> Arc<ArchiveCursor> {
+            self.0.replica.read(|machine, _| ArchiveCursor::begin(&self.0.replica, &machine.state()))
         }
     }
 

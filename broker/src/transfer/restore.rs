@@ -42,29 +42,29 @@ use crate::jetstream::JetStream;
 use crate::router::peers::{CallError, kinds};
 use crate::runtime::{clock, tasks};
 use crate::stream::quota::{self, Charge};
-use crate::stream::{Led, Replica, known};
-use crate::transfer::placing::Placing;
-use crate::transfer::shares::Patience;
-use crate::transfer::{ENTRY_BYTES_MAX, Message, Open};
+use crate::stream::{LeaderHandle, Replica, known};
+use crate::transfer::placing::BlockPacker;
+use crate::transfer::shares::WaitBudget;
+use crate::transfer::{ENTRY_BYTES_MAX, Message, TransferRegistration};
 
 /// How long to wait for a new stream's leader. Clients wait five seconds for the response.
-const LEADER_PATIENCE: Duration = Duration::from_secs(4);
+const LEADER_TIMEOUT: Duration = Duration::from_secs(4);
 /// Sent instead of a subject when a client is already sending the archive.
-const UNDER_WAY: &[u8] = b"under way";
+const IN_PROGRESS: &[u8] = b"under way";
 /// How long a restore waits for a permit. Its client waits five seconds for the first chunk's ack.
-const PLACE_PATIENCE: Duration = Duration::from_secs(4);
+const PERMIT_TIMEOUT: Duration = Duration::from_secs(4);
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a leader waits for a restore to begin before it treats the stream as abandoned.
-const BEGIN_PATIENCE: Duration = Duration::from_secs(10);
+const BEGIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to retry reporting a restore's outcome to the meta group.
-const END_PATIENCE: Duration = Duration::from_secs(30);
-const LOOK_INTERVAL: Duration = Duration::from_millis(20);
+const END_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// Limit on blocks in flight. Messages with large sequence gaps get a block each, and a client waits five
 /// seconds for a chunk that may hold many thousands of them.
-const UNDER_WAY_MAX: usize = 256;
+const IN_FLIGHT_MAX: usize = 256;
 /// Limit on bytes in flight.
-const UNDER_WAY_BYTES_MAX: usize = 8 << 20;
+const IN_FLIGHT_BYTES_MAX: usize = 8 << 20;
 
 #[derive(Serialize, Deserialize)]
 enum Call {
@@ -82,28 +82,28 @@ pub async fn begin(
 ) -> Option<Result<String, ApiError>> {
     let call = Call::Begin { group, client: Box::new(client.clone()) };
     let started = clock::monotonic();
-    while started.elapsed() < LEADER_PATIENCE {
+    while started.elapsed() < LEADER_TIMEOUT {
         if let Some(leader) = jetstream.directory().leader(group)
-            && let Ok(answer) = ask(jetstream, leader, &call).await
+            && let Ok(answer) = call_node(jetstream, leader, &call).await
             && let Ok(subject) = String::from_utf8(answer.into())
         {
             match subject.as_bytes() {
                 b"" => {}
-                UNDER_WAY => return Some(Err(ApiError::restore_name_exists())),
+                IN_PROGRESS => return Some(Err(ApiError::restore_name_exists())),
                 _ => return Some(Ok(subject)),
             }
         }
-        tokio::time::sleep(LOOK_INTERVAL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     None
 }
 
 /// Deletes a stream whose archive will never be sent.
-pub async fn give_up(jetstream: &Arc<JetStream>, group: GroupId) {
+pub async fn abort(jetstream: &Arc<JetStream>, group: GroupId) {
     end(jetstream, group, false).await;
 }
 
-async fn ask(jetstream: &Arc<JetStream>, node: NodeId, call: &Call) -> Result<Bytes, CallError> {
+async fn call_node(jetstream: &Arc<JetStream>, node: NodeId, call: &Call) -> Result<Bytes, CallError> {
     let frame = serde_json::to_vec(call).expect("plain data encodes");
     jetstream.peers().call(node, kinds::Call::Restore, frame.into(), CALL_TIMEOUT).await
 }
@@ -112,7 +112,7 @@ async fn ask(jetstream: &Arc<JetStream>, node: NodeId, call: &Call) -> Result<By
 pub async fn answer(jetstream: Arc<JetStream>, frame: Bytes) -> Bytes {
     match serde_json::from_slice(&frame) {
         Ok(Call::Begin { group, .. }) if jetstream.transfers().is_begun(group) => {
-            Bytes::from_static(UNDER_WAY)
+            Bytes::from_static(IN_PROGRESS)
         }
         Ok(Call::Begin { group, client }) => start(&jetstream, group, *client).unwrap_or_default().into(),
         Ok(Call::End { group, complete }) => match end_here(&jetstream, group, complete).await {
@@ -127,10 +127,10 @@ pub async fn answer(jetstream: Arc<JetStream>, frame: Bytes) -> Bytes {
 /// Reports a restore's outcome to the meta group. True if the stream exists afterwards.
 async fn end(jetstream: &Arc<JetStream>, group: GroupId, complete: bool) -> bool {
     let started = clock::monotonic();
-    while started.elapsed() < END_PATIENCE {
+    while started.elapsed() < END_TIMEOUT {
         let leader = jetstream.meta().group().and_then(|meta| meta.leadership().borrow().leader);
         if let Some(leader) = leader
-            && let Ok(answer) = ask(jetstream, leader, &Call::End { group, complete }).await
+            && let Ok(answer) = call_node(jetstream, leader, &Call::End { group, complete }).await
         {
             match &answer[..] {
                 b"yes" => return true,
@@ -159,9 +159,9 @@ async fn end_here(jetstream: &JetStream, group: GroupId, complete: bool) -> Opti
 
 /// Deletes a restoring stream whose leader has no restore task, because the node that ran it is or was down.
 /// Polls until the stream is no longer restoring.
-pub async fn look_for_abandoned(jetstream: Arc<JetStream>, group: GroupId) {
+pub async fn delete_if_abandoned(jetstream: Arc<JetStream>, group: GroupId) {
     loop {
-        tokio::time::sleep(BEGIN_PATIENCE).await;
+        tokio::time::sleep(BEGIN_TIMEOUT).await;
         let is_restoring = jetstream
             .meta()
             .read(|machine| machine.stream_of_group(group).is_some_and(|stream| stream.restoring));
@@ -177,7 +177,7 @@ pub async fn look_for_abandoned(jetstream: Arc<JetStream>, group: GroupId) {
 
 /// Starts a restore task if this node leads the stream. Returns the subject it listens on.
 fn start(jetstream: &Arc<JetStream>, group: GroupId, client: advisory::ClientInfo) -> Option<String> {
-    let Led { replica, .. } = jetstream.led(group)?;
+    let LeaderHandle { replica, .. } = jetstream.local_leader(group)?;
     let assignment = replica.assignment();
     let is_ready = assignment.restoring
         && replica.read(|machine, _| machine.config() == Some(&assignment.config) && !machine.is_restoring());
@@ -185,7 +185,7 @@ fn start(jetstream: &Arc<JetStream>, group: GroupId, client: advisory::ClientInf
         return None;
     }
     tracing::info!("restore of stream '{}' begins", assignment.config.name);
-    let open = Open::new(jetstream, &assignment.account, group);
+    let open = TransferRegistration::new(jetstream, &assignment.account, group);
     jetstream.transfers().supersede(&open);
     let subject = format!("$JS.SNAPSHOT.RESTORE.{}.{}", assignment.config.name, open.id);
     let restore = Restore {
@@ -195,8 +195,8 @@ fn start(jetstream: &Arc<JetStream>, group: GroupId, client: advisory::ClientInf
         jetstream: Arc::clone(jetstream),
         replica,
         open,
-        placing: Placing::default(),
-        under_way: VecDeque::new(),
+        packer: BlockPacker::default(),
+        in_flight: VecDeque::new(),
         bytes: 0,
     };
     tasks::spawn("restore a stream", restore.run(client));
@@ -234,19 +234,19 @@ impl Failed {
 struct Restore {
     jetstream: Arc<JetStream>,
     replica: Arc<Replica>,
-    open: Open,
+    open: TransferRegistration,
     account: AccountName,
     name: String,
     storage: StorageType,
-    placing: Placing,
+    packer: BlockPacker,
     /// Blocks in flight, in log order.
-    under_way: VecDeque<UnderWay>,
+    in_flight: VecDeque<InFlightBlock>,
     /// Archive bytes received so far.
     bytes: u64,
 }
 
 /// A block in flight, with its quota charge.
-struct UnderWay {
+struct InFlightBlock {
     proposal: Proposal,
     bytes: usize,
     _charge: Charge,
@@ -268,7 +268,7 @@ impl Restore {
         publish_one(&self.jetstream, &self.account, &begun);
 
         let mut reply = Bytes::new();
-        let mut result = self.fill(&mut reply).await;
+        let mut result = self.receive_archive(&mut reply).await;
         if matches!(result, Err(Failed::Superseded)) {
             return;
         }
@@ -281,7 +281,7 @@ impl Restore {
             Ok(()) => self.restored(group).await,
             Err(why) => {
                 tracing::warn!("restore of stream '{}' failed: {why}", self.name);
-                known::gone(&self.jetstream, group).await;
+                known::await_deleted(&self.jetstream, group).await;
                 Err(match why {
                     Failed::Refused(error) => error.clone(),
                     other => ApiError::stream_restore_failed(other),
@@ -297,9 +297,9 @@ impl Restore {
     }
 
     /// Receives chunks until the client signals the end. Sets `reply` to the last chunk's reply subject.
-    async fn fill(&mut self, reply: &mut Bytes) -> Result<(), Failed> {
-        let taking = Arc::clone(&self.jetstream.transfers().taking);
-        let Ok(_place) = tokio::time::timeout(PLACE_PATIENCE, taking.wait(&self.account)).await else {
+    async fn receive_archive(&mut self, reply: &mut Bytes) -> Result<(), Failed> {
+        let taking = Arc::clone(&self.jetstream.transfers().restore_permits);
+        let Ok(_place) = tokio::time::timeout(PERMIT_TIMEOUT, taking.wait(&self.account)).await else {
             match self.open.inbox.next().now_or_never() {
                 // Its client is about to time out.
                 Some(Some(first)) => *reply = first.reply,
@@ -310,7 +310,7 @@ impl Restore {
         };
         let bounds = Bounds { message_bytes_max: ENTRY_BYTES_MAX, document_bytes_max: ENTRY_BYTES_MAX };
         let mut reader = Reader::new(bounds);
-        let (mut expected, mut patience) = (Expected::State, Patience::default());
+        let (mut expected, mut patience) = (Expected::State, WaitBudget::default());
         loop {
             let Message { reply: to, payload } = match patience.wait(self.open.inbox.next()).await {
                 Some(Some(message)) => message,
@@ -339,13 +339,13 @@ impl Restore {
         }
         reader.finish()?;
         let Expected::Nothing { state } = expected else { return Err(BadArchive::Truncated.into()) };
-        if let Some(block) = self.placing.take(self.now()) {
-            self.place(block).await?;
+        if let Some(block) = self.packer.take(self.now()) {
+            self.propose_block(block).await?;
         }
-        self.all_placed().await?;
+        self.await_all_blocks().await?;
         let (last, last_time) = (state.last_seq, state.last_ts);
         let end = StreamCommand::RestoreEnd { now: self.now(), last, last_time };
-        self.decide(end.encode().into_bytes(), INLINE).await
+        self.propose_and_wait(end.encode().into_bytes(), INLINE).await
     }
 
     async fn take(&mut self, expected: Expected, entry: Entry) -> Result<Expected, Failed> {
@@ -353,7 +353,7 @@ impl Restore {
             (Expected::State, Name::State) => {
                 let state = checked_state(&entry.payload)?;
                 let begin = StreamCommand::RestoreBegin { now: self.now(), first: state.first_seq };
-                self.decide(begin.encode().into_bytes(), INLINE).await?;
+                self.propose_and_wait(begin.encode().into_bytes(), INLINE).await?;
                 Ok(Expected::Consumers { left: state.consumer_count, state }.settled())
             }
             (Expected::State, _) => Err(Failed::content("expected state.json first")),
@@ -381,8 +381,8 @@ impl Restore {
                     header: &entry.header,
                     payload: &entry.payload,
                 };
-                if let Some(full) = self.placing.put(Seq(seq), &record, self.now()) {
-                    self.place(full).await?;
+                if let Some(full) = self.packer.put(Seq(seq), &record, self.now()) {
+                    self.propose_block(full).await?;
                 }
                 Ok(Expected::Messages { next: seq + 1, left: left - 1, state })
             }
@@ -400,7 +400,7 @@ impl Restore {
             .map_err(|error| Failed::Content(format!("failed to add consumer {name:?}: {error}")))?;
         let consumer = Box::new(consumer);
         let command = StreamCommand::RestoreConsumer { now: self.now(), name: parsed, consumer };
-        match self.decide(command.encode().into_bytes(), INLINE).await {
+        match self.propose_and_wait(command.encode().into_bytes(), INLINE).await {
             Err(Failed::Refused(error)) => {
                 Err(Failed::Content(format!("failed to add consumer {name:?}: {}", error.description)))
             }
@@ -409,49 +409,49 @@ impl Restore {
     }
 
     /// Proposes a block after those in flight.
-    async fn place(&mut self, block: Bytes) -> Result<(), Failed> {
-        while self.under_way.len() >= UNDER_WAY_MAX
-            || self.under_way.iter().map(|block| block.bytes).sum::<usize>() >= UNDER_WAY_BYTES_MAX
+    async fn propose_block(&mut self, block: Bytes) -> Result<(), Failed> {
+        while self.in_flight.len() >= IN_FLIGHT_MAX
+            || self.in_flight.iter().map(|block| block.bytes).sum::<usize>() >= IN_FLIGHT_BYTES_MAX
         {
-            self.placed().await?;
+            self.await_oldest_block().await?;
         }
         let admitted = quota::admit(&self.jetstream, &self.replica.assignment(), block.len());
         let charge = admitted.map_err(|_| Failed::Refused(self.storage.exceeded()))?;
         let mut proposal = self.replica.group().propose(BLOCK, block.clone());
         match unconstrained(&mut proposal).now_or_never() {
             None => {
-                self.under_way.push_back(UnderWay { proposal, bytes: block.len(), _charge: charge });
+                self.in_flight.push_back(InFlightBlock { proposal, bytes: block.len(), _charge: charge });
                 Ok(())
             }
             // The block was not queued, and later blocks must not overtake it.
             Some(Err(ProposeError::Full)) => {
-                self.all_placed().await?;
-                self.decide(block, BLOCK).await
+                self.await_all_blocks().await?;
+                self.propose_and_wait(block, BLOCK).await
             }
             Some(outcome) => applied(outcome),
         }
     }
 
     /// Waits until the oldest block in flight is applied.
-    async fn placed(&mut self) -> Result<(), Failed> {
-        match self.under_way.pop_front() {
+    async fn await_oldest_block(&mut self) -> Result<(), Failed> {
+        match self.in_flight.pop_front() {
             Some(first) => applied(first.proposal.await),
             None => Ok(()),
         }
     }
 
-    async fn all_placed(&mut self) -> Result<(), Failed> {
-        while !self.under_way.is_empty() {
-            self.placed().await?;
+    async fn await_all_blocks(&mut self) -> Result<(), Failed> {
+        while !self.in_flight.is_empty() {
+            self.await_oldest_block().await?;
         }
         Ok(())
     }
 
     /// Proposes a command and waits for it, retrying while the group's queue is full.
-    async fn decide(&self, command: Bytes, kind: u8) -> Result<(), Failed> {
+    async fn propose_and_wait(&self, command: Bytes, kind: u8) -> Result<(), Failed> {
         loop {
             match self.replica.group().propose(kind, command.clone()).await {
-                Err(ProposeError::Full) => tokio::time::sleep(LOOK_INTERVAL).await,
+                Err(ProposeError::Full) => tokio::time::sleep(POLL_INTERVAL).await,
                 outcome => return applied(outcome),
             }
         }
@@ -501,7 +501,7 @@ impl Expected {
 
 fn applied(outcome: levee_raft::Outcome) -> Result<(), Failed> {
     let (_, reply) = outcome.map_err(|error| match error {
-        ProposeError::NoRoom => Failed::Refused(ApiError::storage_exceeded()),
+        ProposeError::NoSpace => Failed::Refused(ApiError::storage_exceeded()),
         _ => Failed::Leadership,
     })?;
     match reply.downcast::<Reply>().map(|reply| *reply) {
@@ -667,7 +667,7 @@ mod tests {
         expect_restored(&replica, 1).await;
         let name = ConsumerName::parse("c").unwrap();
         let unacked =
-            replica.read(|machine, _| machine.consumer(&name).map(|known| known.marks().num_unacked()));
+            replica.read(|machine, _| machine.consumer(&name).map(|known| known.ack_state().num_unacked()));
         assert_eq!(unacked, Some(UNACKED));
     }
 

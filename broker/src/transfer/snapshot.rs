@@ -18,13 +18,13 @@ use crate::advisory::publish_one;
 use crate::jetstream::JetStream;
 use crate::router::{MessageRef, RouteBatch, Router};
 use crate::stream::Replica;
-use crate::transfer::reading::Reading;
-use crate::transfer::shares::{Patience, Place};
-use crate::transfer::{ENTRY_BYTES_MAX, Open};
+use crate::transfer::reading::ArchiveCursor;
+use crate::transfer::shares::{TransferPermit, WaitBudget};
+use crate::transfer::{ENTRY_BYTES_MAX, TransferRegistration};
 
 /// How long the client may take to subscribe to the deliver subject.
-const INTEREST_PATIENCE: Duration = Duration::from_secs(2);
-const INTEREST_LOOK_INTERVAL: Duration = Duration::from_millis(5);
+const INTEREST_TIMEOUT: Duration = Duration::from_secs(2);
+const INTEREST_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Delay before the first chunk, so that the API response arrives first.
 const HEAD_START: Duration = Duration::from_millis(10);
 
@@ -35,10 +35,10 @@ pub struct Snapshot {
     /// Its state.
     pub state: StreamState,
     consumers: Vec<(String, ArchivedConsumer)>,
-    reading: Arc<Reading>,
+    cursor: Arc<ArchiveCursor>,
     created: i64,
     /// The transfer permit.
-    _place: Place,
+    _permit: TransferPermit,
 }
 
 /// The client that receives an archive.
@@ -53,7 +53,7 @@ pub struct Receiver {
 
 /// Why a snapshot was aborted.
 #[derive(Debug, thiserror::Error)]
-enum GivenUp {
+enum SnapshotAborted {
     #[error("no interest")]
     NoInterest,
     #[error("no flow response")]
@@ -65,7 +65,7 @@ enum GivenUp {
 impl Snapshot {
     /// Captures the stream's state and consumers. Fails if this node is at its snapshot limit.
     pub fn of(jetstream: &JetStream, replica: &Replica, request: &SnapshotRequest) -> Result<Self, ApiError> {
-        let place = jetstream.transfers().begin_to_send(&replica.assignment().account)?;
+        let place = jetstream.transfers().acquire_snapshot_permit(&replica.assignment().account)?;
         Ok(replica.read(|machine, _| {
             let mut state = machine.state();
             let consumers: Vec<(String, ArchivedConsumer)> = machine
@@ -80,16 +80,16 @@ impl Snapshot {
             state.consumer_count = consumers.len() as u64;
             Self {
                 config: machine.config().cloned().unwrap_or_default(),
-                reading: Reading::begin(replica, &state),
+                cursor: ArchiveCursor::begin(replica, &state),
                 state,
                 consumers,
                 created: jetstream.clock().now().0,
-                _place: place,
+                _permit: place,
             }
         }))
     }
 
-    fn head(&self) -> Result<Writer, GivenUp> {
+    fn head(&self) -> Result<Writer, SnapshotAborted> {
         let mut writer = Writer::new();
         writer.document(archive::STATE, self.created, &json(&self.state));
         for (name, consumer) in &self.consumers {
@@ -102,12 +102,12 @@ impl Snapshot {
 }
 
 /// Rejects a consumer document that is too large to be restored.
-fn check_document(consumer: &str, bytes: usize) -> Result<(), GivenUp> {
+fn check_document(consumer: &str, bytes: usize) -> Result<(), SnapshotAborted> {
     if bytes <= ENTRY_BYTES_MAX {
         return Ok(());
     }
     let why = format!("consumer '{consumer}' has too many unacked messages: back up without consumers");
-    Err(GivenUp::Failed(why))
+    Err(SnapshotAborted::Failed(why))
 }
 
 fn json(document: &impl serde::Serialize) -> Vec<u8> {
@@ -124,7 +124,7 @@ pub async fn send(jetstream: Arc<JetStream>, replica: Arc<Replica>, to: Receiver
     publish_one(&jetstream, &to.account, &begun);
     tokio::time::sleep(HEAD_START).await;
 
-    let open = Open::new(&jetstream, &to.account, replica.group_id());
+    let open = TransferRegistration::new(&jetstream, &to.account, replica.group_id());
     let mut sending = Sending {
         router: Arc::clone(jetstream.router()),
         route: jetstream.router().batch(),
@@ -132,7 +132,7 @@ pub async fn send(jetstream: Arc<JetStream>, replica: Arc<Replica>, to: Receiver
         open,
         waiting: BytesMut::new(),
         in_flight: 0,
-        patience: Patience::default(),
+        wait_budget: WaitBudget::default(),
         index: 0,
         to,
     };
@@ -141,9 +141,9 @@ pub async fn send(jetstream: Arc<JetStream>, replica: Arc<Replica>, to: Receiver
         // As in nats-server, an archive smaller than a chunk ends without a status.
         Ok(()) if sending.index == 0 => Vec::new(),
         Ok(()) => HeaderBuilder::status(204, "").finish(),
-        Err(GivenUp::NoInterest) => HeaderBuilder::status(408, "No Interest").finish(),
-        Err(GivenUp::NoFlowResponse) => HeaderBuilder::status(408, "No Flow Response").finish(),
-        Err(GivenUp::Failed(why)) => HeaderBuilder::status(500, why).finish(),
+        Err(SnapshotAborted::NoInterest) => HeaderBuilder::status(408, "No Interest").finish(),
+        Err(SnapshotAborted::NoFlowResponse) => HeaderBuilder::status(408, "No Flow Response").finish(),
+        Err(SnapshotAborted::Failed(why)) => HeaderBuilder::status(500, why).finish(),
     };
     sending.send(b"", &header, b"");
     sending.route.flush();
@@ -159,13 +159,13 @@ pub async fn send(jetstream: Arc<JetStream>, replica: Arc<Replica>, to: Receiver
 struct Sending {
     router: Arc<Router>,
     route: RouteBatch,
-    open: Open,
+    open: TransferRegistration,
     ack_prefix: String,
     /// Bytes of the archive that were not sent yet.
     waiting: BytesMut,
     in_flight: usize,
     /// The time budget for the client's acks.
-    patience: Patience,
+    wait_budget: WaitBudget,
     /// Chunks that were sent.
     index: usize,
     to: Receiver,
@@ -177,22 +177,22 @@ impl Sending {
         jetstream: &Arc<JetStream>,
         replica: &Arc<Replica>,
         snapshot: Snapshot,
-    ) -> Result<(), GivenUp> {
+    ) -> Result<(), SnapshotAborted> {
         let mut writer = snapshot.head()?;
         loop {
             self.chunks(&mut writer).await?;
-            let (replica, reading) = (Arc::clone(replica), Arc::clone(&snapshot.reading));
+            let (replica, reading) = (Arc::clone(replica), Arc::clone(&snapshot.cursor));
             let read = tokio::task::spawn_blocking(move || {
                 let more = reading.slice(&replica, &mut writer);
                 (writer, more)
             });
-            let (read, more) = read.await.map_err(|error| GivenUp::Failed(error.to_string()))?;
+            let (read, more) = read.await.map_err(|error| SnapshotAborted::Failed(error.to_string()))?;
             writer = read;
-            if !more.map_err(GivenUp::Failed)? {
+            if !more.map_err(SnapshotAborted::Failed)? {
                 break;
             }
             if jetstream.replica(self.open.inbox.group).is_none() {
-                return Err(GivenUp::Failed("stream was deleted".into()));
+                return Err(SnapshotAborted::Failed("stream was deleted".into()));
             }
         }
         writer.finish();
@@ -208,7 +208,7 @@ impl Sending {
     }
 
     /// Sends the buffered data that fills whole chunks.
-    async fn chunks(&mut self, writer: &mut Writer) -> Result<(), GivenUp> {
+    async fn chunks(&mut self, writer: &mut Writer) -> Result<(), SnapshotAborted> {
         self.waiting.extend_from_slice(&writer.take());
         let chunk_bytes = self.to.request.chunk_bytes();
         while self.waiting.len() >= chunk_bytes {
@@ -220,13 +220,13 @@ impl Sending {
             self.index += 1;
             let reply = format!("{}.{}.{}", self.ack_prefix, chunk.len(), self.index);
             if self.send(reply.as_bytes(), b"", &chunk) == 0 {
-                return Err(GivenUp::NoInterest);
+                return Err(SnapshotAborted::NoInterest);
             }
             self.in_flight += 1;
-            self.patience.earn(chunk.len());
+            self.wait_budget.earn(chunk.len());
             self.route.flush();
             if self.route.pressure() {
-                self.route.relieve().await;
+                self.route.wait_for_drain().await;
             }
             if self.waiting.is_empty() {
                 self.waiting = BytesMut::new();
@@ -236,34 +236,34 @@ impl Sending {
     }
 
     /// Waits until the flow-control window allows another chunk.
-    async fn slot(&mut self) -> Result<(), GivenUp> {
+    async fn slot(&mut self) -> Result<(), SnapshotAborted> {
         self.in_flight = self.in_flight.saturating_sub(self.open.inbox.take_all());
         if self.in_flight < self.to.request.in_flight_max() {
             return Ok(());
         }
-        match self.patience.wait(self.open.inbox.next()).await {
+        match self.wait_budget.wait(self.open.inbox.next()).await {
             Some(Some(_)) => {
                 self.in_flight -= 1;
                 Ok(())
             }
-            Some(None) => Err(GivenUp::Failed("more acks than chunks".into())),
-            None => Err(GivenUp::NoFlowResponse),
+            Some(None) => Err(SnapshotAborted::Failed("more acks than chunks".into())),
+            None => Err(SnapshotAborted::NoFlowResponse),
         }
     }
 
     /// Waits for a literal subscription to the deliver subject. Clients subscribe after the API response, and
     /// may already have a matching wildcard on which nothing is waiting yet; that is accepted only after the
     /// timeout.
-    async fn interested(&mut self) -> Result<(), GivenUp> {
+    async fn interested(&mut self) -> Result<(), SnapshotAborted> {
         let subject = self.to.request.deliver_subject.as_bytes();
         let mut waited = Duration::ZERO;
         while !self.router.has_literal_interest(&self.to.account, subject) {
-            if waited >= INTEREST_PATIENCE {
+            if waited >= INTEREST_TIMEOUT {
                 let any = self.router.has_interest(&self.to.account, subject);
-                return if any { Ok(()) } else { Err(GivenUp::NoInterest) };
+                return if any { Ok(()) } else { Err(SnapshotAborted::NoInterest) };
             }
-            tokio::time::sleep(INTEREST_LOOK_INTERVAL).await;
-            waited += INTEREST_LOOK_INTERVAL;
+            tokio::time::sleep(INTEREST_POLL_INTERVAL).await;
+            waited += INTEREST_POLL_INTERVAL;
         }
         Ok(())
     }

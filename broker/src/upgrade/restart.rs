@@ -87,13 +87,13 @@ async fn seen_by_leaders(jetstream: &Arc<JetStream>, nodes: &[NodeId]) -> Vec<St
         served.map(|stream| (stream.group, format!("{} > {}", stream.account, stream.config.name))).collect()
     });
     let wanted = streams.keys().map(|group| (*group, 0)).collect();
-    let infos = known::settled(jetstream, wanted, CHECK_TIMEOUT).await;
-    let blocker = |(group, name)| Some(format!("stream '{name}' {}", shortcoming(infos.get(group))?));
+    let infos = known::from_leaders(jetstream, wanted, CHECK_TIMEOUT).await;
+    let blocker = |(group, name)| Some(format!("stream '{name}' {}", restart_risk(infos.get(group))?));
     streams.iter().filter_map(blocker).collect()
 }
 
 /// A condition reported by a stream's leader that a restart could turn into an outage.
-fn shortcoming(info: Option<&StreamInfo>) -> Option<String> {
+fn restart_risk(info: Option<&StreamInfo>) -> Option<String> {
     let Some(info) = info else { return Some("has no leader".to_owned()) };
     let cluster = info.cluster.as_ref()?;
     if cluster.desired.is_some() {

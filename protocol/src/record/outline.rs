@@ -94,12 +94,12 @@ pub(super) fn write<'a>(
 
 /// The summary of one block. Cloning shares the bytes.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub struct Outline {
+pub struct BlockSummary {
     bytes: Bytes,
     count: u32,
 }
 
-impl Outline {
+impl BlockSummary {
     /// The summary of a block of `count` records. Verifies the checksum; entries are validated as they are
     /// read.
     pub fn parse(bytes: Bytes, count: u32) -> Result<Self, DamagedBlock> {
@@ -123,10 +123,10 @@ impl Outline {
 
     /// A reader of the record summaries. Fastest in ascending order.
     #[must_use]
-    pub fn reader(&self) -> OutlineReader<'_> {
+    pub fn reader(&self) -> SummaryReader<'_> {
         let starts = self.bytes.len() - CHECKSUM_BYTES - self.count.div_ceil(STRIDE) as usize * 4;
         let block_time = Timestamp(u64_at(&self.bytes, 0).cast_signed());
-        OutlineReader {
+        SummaryReader {
             entries: &self.bytes[..starts],
             starts: &self.bytes[starts..],
             count: self.count,
@@ -143,7 +143,7 @@ impl Outline {
 
 /// A cursor over a block summary.
 #[derive(Debug)]
-pub struct OutlineReader<'a> {
+pub struct SummaryReader<'a> {
     entries: &'a [u8],
     starts: &'a [u8],
     count: u32,
@@ -158,9 +158,9 @@ pub struct OutlineReader<'a> {
     timestamp: Timestamp,
 }
 
-impl OutlineReader<'_> {
+impl SummaryReader<'_> {
     /// The record at `position`.
-    pub fn get(&mut self, position: u32) -> Result<RecordOutline<'_>, DamagedBlock> {
+    pub fn get(&mut self, position: u32) -> Result<RecordSummary<'_>, DamagedBlock> {
         if position >= self.count {
             return Err(DamagedBlock::Layout);
         }
@@ -172,11 +172,11 @@ impl OutlineReader<'_> {
         while self.read <= position {
             self.step().ok_or(DamagedBlock::Layout)?;
         }
-        let header = HeaderOutline::Known {
+        let header = HeaderSummary::Known {
             is_empty: self.what & HAS_HEADER == 0,
             is_marker: self.what & IS_MARKER != 0,
         };
-        Ok(RecordOutline {
+        Ok(RecordSummary {
             timestamp: self.timestamp,
             subject: &self.subject,
             text_bytes: self.text_bytes,
@@ -217,29 +217,29 @@ impl OutlineReader<'_> {
 
 /// A stored message's metadata, without its contents.
 #[derive(Clone, Copy, Debug)]
-pub struct RecordOutline<'a> {
+pub struct RecordSummary<'a> {
     /// When the leader accepted it.
     pub timestamp: Timestamp,
     /// The subject it was published on.
     pub subject: &'a [u8],
     /// Bytes of subject, header and payload.
     text_bytes: usize,
-    header: HeaderOutline<'a>,
+    header: HeaderSummary<'a>,
 }
 
 #[derive(Clone, Copy, Debug)]
-enum HeaderOutline<'a> {
+enum HeaderSummary<'a> {
     Text(&'a [u8]),
     Known { is_empty: bool, is_marker: bool },
 }
 
-impl RecordOutline<'_> {
+impl RecordSummary<'_> {
     /// The bytes this message counts for against limits.
     #[must_use]
     pub fn stored_bytes(&self, storage: StorageType) -> u64 {
         let has_header = match self.header {
-            HeaderOutline::Text(header) => !header.is_empty(),
-            HeaderOutline::Known { is_empty, .. } => !is_empty,
+            HeaderSummary::Text(header) => !header.is_empty(),
+            HeaderSummary::Known { is_empty, .. } => !is_empty,
         };
         stored_text_bytes(storage, self.text_bytes, has_header)
     }
@@ -248,19 +248,19 @@ impl RecordOutline<'_> {
     #[must_use]
     pub fn is_delete_marker(&self) -> bool {
         match self.header {
-            HeaderOutline::Text(header) => is_delete_marker(header),
-            HeaderOutline::Known { is_marker, .. } => is_marker,
+            HeaderSummary::Text(header) => is_delete_marker(header),
+            HeaderSummary::Known { is_marker, .. } => is_marker,
         }
     }
 }
 
-impl<'a> From<RecordRef<'a>> for RecordOutline<'a> {
+impl<'a> From<RecordRef<'a>> for RecordSummary<'a> {
     fn from(record: RecordRef<'a>) -> Self {
         Self {
             timestamp: record.timestamp,
             subject: record.subject,
             text_bytes: record.text_bytes(),
-            header: HeaderOutline::Text(record.header),
+            header: HeaderSummary::Text(record.header),
         }
     }
 }
@@ -299,8 +299,8 @@ mod tests {
         builder.finish(Timestamp(7))
     }
 
-    fn is_same(outlined: &RecordOutline<'_>, whole: &RecordOutline<'_>) -> bool {
-        let told = |outline: &RecordOutline<'_>| {
+    fn is_same(outlined: &RecordSummary<'_>, whole: &RecordSummary<'_>) -> bool {
+        let told = |outline: &RecordSummary<'_>| {
             let bytes = [StorageType::File, StorageType::Memory].map(|storage| outline.stored_bytes(storage));
             (outline.timestamp, outline.subject.to_vec(), bytes, outline.is_delete_marker())
         };
@@ -321,13 +321,13 @@ mod tests {
             told in told(), timed in any::<bool>(), order in prop::collection::vec(any::<u32>(), 0..20),
         ) {
             let block = block(&told, timed);
-            let outline = block.outline().expect("a large block has one");
-            let outline = Outline::parse(outline, block.count()).expect("just written");
+            let outline = block.summary().expect("a large block has one");
+            let outline = BlockSummary::parse(outline, block.count()).expect("just written");
 
             let mut reader = outline.reader();
             let order = order.iter().map(|position| position % block.count());
             for position in (0..block.count()).chain(order) {
-                let whole = RecordOutline::from(block.record(position));
+                let whole = RecordSummary::from(block.record(position));
                 prop_assert!(is_same(&reader.get(position).expect("just written"), &whole), "{position}");
             }
             prop_assert!(reader.get(block.count()).is_err());
@@ -338,15 +338,15 @@ mod tests {
             told in told(), flip in any::<usize>(), cut in any::<usize>(), position in any::<u32>(),
         ) {
             let block = block(&told, true);
-            let whole = block.outline().expect("a large block has one");
+            let whole = block.summary().expect("a large block has one");
             let mut flipped = whole.to_vec();
             let at = flip % (whole.len() * 8);
             flipped[at / 8] ^= 1 << (at % 8);
 
-            prop_assert!(Outline::parse(flipped.clone().into(), block.count()).is_err());
-            prop_assert!(Outline::parse(whole.slice(..cut % whole.len()), block.count()).is_err());
+            prop_assert!(BlockSummary::parse(flipped.clone().into(), block.count()).is_err());
+            prop_assert!(BlockSummary::parse(whole.slice(..cut % whole.len()), block.count()).is_err());
             // As if the checksum had been right.
-            let outline = Outline { bytes: flipped.into(), count: block.count() };
+            let outline = BlockSummary { bytes: flipped.into(), count: block.count() };
             let mut reader = outline.reader();
             let _ = reader.get(position % block.count());
             let _ = (0..block.count()).all(|position| reader.get(position).is_ok());
@@ -357,12 +357,12 @@ mod tests {
     fn a_summary_is_small_or_left_out() {
         let same: Vec<Told> = vec![(1, 0, 1000, 0); 1000];
         let same = block(&same, false);
-        assert!(same.outline().unwrap().len() < 1300);
+        assert!(same.summary().unwrap().len() < 1300);
         assert_eq!(Block::parse(same.as_bytes().clone()).as_ref(), Ok(&same));
 
         let few: Vec<Told> = vec![(1, 0, 1000, 0); 10];
-        assert_eq!(block(&few, false).outline(), None, "it is read as quickly without");
+        assert_eq!(block(&few, false).summary(), None, "it is read as quickly without");
         let short: Vec<Told> = (0..3000).map(|subject| (subject * 7, 0, 0, 0)).collect();
-        assert_eq!(block(&short, false).outline(), None, "it would be a large part of the block");
+        assert_eq!(block(&short, false).summary(), None, "it would be a large part of the block");
     }
 }

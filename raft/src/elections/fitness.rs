@@ -10,20 +10,20 @@ use std::time::Duration;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use levee_protocol::ids::{GroupId, NodeId};
-use levee_storage::{Room, Storage};
+use levee_storage::{SpaceClass, Storage};
 use openraft::ServerState;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::codec::{Reader, Writer as _};
-use crate::elections::{PROPOSES_NONE, TAKES_NONE};
+use crate::elections::{ACCEPTS_NONE, PROPOSES_NONE};
 use crate::group::{Group, GroupCore};
 use crate::groups::Groups;
-use crate::instance::Server;
+use crate::instance::ServerMetrics;
 use crate::tasks::spawn;
-use crate::types::is_majority;
+use crate::types::is_quorum_of;
 
-/// The shortage of a node that proposes no entries of any kind. The first release reads it as [`TAKES_NONE`].
+/// The shortage of a node that proposes no entries of any kind. The first release reads it as [`ACCEPTS_NONE`].
 /// On the wire: never change.
 const WRITES_NONE: u8 = 3;
 /// Maximum number of unreadable groups that a node reports.
@@ -76,10 +76,14 @@ impl Impairments {
 }
 
 fn shortage(storage: &Storage) -> u8 {
-    [(Room::Messages, 0), (Room::ProposedMessages, PROPOSES_NONE), (Room::SmallEntries, TAKES_NONE)]
-        .into_iter()
-        .find(|(room, _)| storage.has_room(*room))
-        .map_or(WRITES_NONE, |(_, shortage)| shortage)
+    [
+        (SpaceClass::Messages, 0),
+        (SpaceClass::ProposedMessages, PROPOSES_NONE),
+        (SpaceClass::SmallEntries, ACCEPTS_NONE),
+    ]
+    .into_iter()
+    .find(|(room, _)| storage.has_space(*room))
+    .map_or(WRITES_NONE, |(_, shortage)| shortage)
 }
 
 /// A replica's ability to serve as leader.
@@ -103,7 +107,7 @@ impl Writes {
     fn of(shortage: u8) -> Self {
         match shortage {
             0 => Self::Everything,
-            PROPOSES_NONE | TAKES_NONE => Self::SmallEntries,
+            PROPOSES_NONE | ACCEPTS_NONE => Self::SmallEntries,
             _ => Self::Nothing,
         }
     }
@@ -120,7 +124,7 @@ fn fitter_voters(
     configs: &[BTreeSet<NodeId>],
 ) -> BTreeSet<NodeId> {
     let writes_more = |voter| others.get(&voter).is_some_and(|other| other.writes < own.writes);
-    let quorum_writes_more = configs.iter().all(|voters| is_majority(voters, writes_more));
+    let quorum_writes_more = configs.iter().all(|voters| is_quorum_of(voters, writes_more));
     let is_fitter = |other: &Fitness| {
         if quorum_writes_more {
             other.writes < own.writes
@@ -134,14 +138,14 @@ fn fitter_voters(
 
 impl GroupCore {
     fn fitness(&self, node: NodeId) -> Fitness {
-        let impairments = &self.restless.impairments;
+        let impairments = &self.election_triggers.impairments;
         if node == self.node {
             let is_unreadable = impairments.own.lock().contains(&self.id);
             return Fitness { writes: Writes::of(shortage(&self.storage)), is_unreadable };
         }
         let is_unreadable =
             impairments.reported.lock().get(&node).is_some_and(|groups| groups.contains(&self.id));
-        Fitness { writes: Writes::of(self.restless.shortage(node)), is_unreadable }
+        Fitness { writes: Writes::of(self.election_triggers.shortage(node)), is_unreadable }
     }
 
     /// The voters that would lead better than `node`.
@@ -150,10 +154,12 @@ impl GroupCore {
         if fitness == Fitness::default() {
             return BTreeSet::new();
         }
-        let configs = |server: &Server| server.membership_config.membership().get_joint_config().clone();
+        let configs =
+            |server: &ServerMetrics| server.membership_config.membership().get_joint_config().clone();
         let configs = self.instance.server(configs).unwrap_or_default();
         let suspects = &self.instance.network.suspects;
-        let is_alive = |voter| voter == self.node || (self.peers.lives(voter) && !suspects.contains(voter));
+        let is_alive =
+            |voter| voter == self.node || (self.peers.is_alive(voter) && !suspects.contains(voter));
         let others = configs.iter().flatten().copied().filter(|voter| *voter != node && is_alive(*voter));
         fitter_voters(fitness, &others.map(|voter| (voter, self.fitness(voter))).collect(), &configs)
     }
@@ -165,10 +171,10 @@ impl GroupCore {
             return;
         }
         self.instance.resigned.store(raft_term, Ordering::Release);
-        self.give_up();
-        self.restless.impairments.has_resigned.store(true, Ordering::Release);
+        self.abandon_leadership();
+        self.election_triggers.impairments.has_resigned.store(true, Ordering::Release);
         // Wakes the task that publishes the leadership.
-        self.majority_lost.send_modify(|_| ());
+        self.quorum_lost.send_modify(|_| ());
     }
 }
 
@@ -176,14 +182,14 @@ impl Group {
     /// Records whether this replica fails to read its stored data. While it does, it leaves leadership to a
     /// replica that can. Returns whether that changed.
     pub fn set_unreadable(&self, is_unreadable: bool) -> bool {
-        let mut own = self.0.restless.impairments.own.lock();
+        let mut own = self.0.election_triggers.impairments.own.lock();
         if is_unreadable { own.insert(self.0.id) } else { own.remove(&self.0.id) }
     }
 
     /// Whether this replica is recorded as failing to read its stored data.
     #[must_use]
     pub fn is_unreadable(&self) -> bool {
-        self.0.restless.impairments.own.lock().contains(&self.0.id)
+        self.0.election_triggers.impairments.own.lock().contains(&self.0.id)
     }
 
     /// Whether `node` would keep the leadership, and not pass it on because its disk is full or its data
@@ -196,7 +202,7 @@ impl Group {
     /// A fitter voter that can take over now, if this node leads.
     fn fitter_successor(&self) -> Option<NodeId> {
         let core = &self.0;
-        let leads = |server: &Server| {
+        let leads = |server: &ServerMetrics| {
             server.state == ServerState::Leader
                 && server.vote.leader_id().term != core.instance.resigned.load(Ordering::Acquire)
         };
@@ -232,7 +238,7 @@ impl Groups {
     pub(crate) fn step_down_impaired(&self, due: &mut BTreeMap<GroupId, Instant>) {
         let earlier = std::mem::take(due);
         let is_short = shortage(&self.storage) > 0;
-        let unreadable = self.restless.impairments.own.lock().clone();
+        let unreadable = self.election_triggers.impairments.own.lock().clone();
         if !is_short && unreadable.is_empty() {
             return;
         }

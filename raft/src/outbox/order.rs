@@ -37,7 +37,7 @@ impl<T> Default for Order<T> {
 impl<T> Order<T> {
     /// Whether a new entry may be created. Reports accumulate while an entry is rejected or too many are in
     /// flight.
-    pub(super) fn has_room(&self) -> bool {
+    pub(super) fn has_capacity(&self) -> bool {
         self.waiting.is_empty() && self.in_flight < IN_FLIGHT_MAX
     }
 
@@ -117,16 +117,16 @@ mod tests {
         assert_eq!(order.settle(entries.pop_front().unwrap(), APPLIED), Ok(Some((1, ()))));
         assert_eq!(order.settle(entries.pop_front().unwrap(), APPLIED), Ok(Some((2, ()))));
 
-        assert!(order.has_room() && !order.may_retry());
+        assert!(order.has_capacity() && !order.may_retry());
     }
 
     #[test]
     fn at_most_four_entries_are_in_flight() {
         let (mut order, mut entries) = proposed(4);
 
-        assert!(!order.has_room());
+        assert!(!order.has_capacity());
         order.settle(entries.pop_front().unwrap(), APPLIED).unwrap();
-        assert!(order.has_room());
+        assert!(order.has_capacity());
     }
 
     #[test]
@@ -135,7 +135,7 @@ mod tests {
 
         assert_eq!(order.settle(entries.pop_front().unwrap(), APPLIED), Ok(Some((1, ()))));
         assert_eq!(order.settle(entries.pop_front().unwrap(), NOT_TAKEN), Ok(None));
-        assert!(!order.has_room(), "nothing overtakes it");
+        assert!(!order.has_capacity(), "nothing overtakes it");
         assert!(!order.may_retry(), "the next one may be in the log");
         assert_eq!(order.settle(entries.pop_front().unwrap(), NOT_TAKEN), Ok(None));
 

@@ -21,7 +21,7 @@ use futures::stream::FuturesUnordered;
 use http::header::{self, HeaderMap, HeaderValue};
 use levee_protocol::feature_level::LevelRange;
 use levee_protocol::ids::{GroupId, NodeId};
-use levee_storage::BlockMemory;
+use levee_storage::BufferPool;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{mpsc, oneshot, watch};
 use tonic::body::Body;
@@ -32,7 +32,7 @@ use tonic::{Code, Request, Status};
 use tower_service::Service;
 
 use super::wire::{self, Inbound, Outbound};
-use super::{Answer, Frame, Lane, PeerSign, Receiver, Transport, TransportError};
+use super::{Frame, Lane, PeerTransition, Receiver, ResponseFuture, Transport, TransportError};
 use crate::pb;
 use crate::tasks::spawn;
 
@@ -69,7 +69,7 @@ struct Shared {
     format: u32,
     cluster_uid: RwLock<String>,
     addresses: Arc<dyn AddressBook>,
-    memory: Arc<BlockMemory>,
+    memory: Arc<BufferPool>,
     receiver: OnceLock<Weak<dyn Receiver>>,
     peers: Mutex<HashMap<(NodeId, Lane), Arc<Peer>>>,
     stopped: watch::Sender<bool>,
@@ -87,7 +87,7 @@ struct Peer {
 
 struct Outgoing {
     frame: Frame,
-    answer: oneshot::Sender<Result<Frame, TransportError>>,
+    responder: oneshot::Sender<Result<Frame, TransportError>>,
 }
 
 /// Maximum frames queued for one peer; further calls are rejected.
@@ -98,7 +98,7 @@ const QUEUE_BYTES: usize = 64 << 20;
 const BATCH_BYTES: usize = 1 << 20;
 const BATCH_FRAMES: usize = 1024;
 /// Maximum requests of one connection whose responses are pending. At the limit the connection is not read.
-const ANSWERING_MAX: usize = 8192;
+const PENDING_RESPONSES_MAX: usize = 8192;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 const BACKOFF_FIRST: Duration = Duration::from_millis(20);
@@ -120,7 +120,7 @@ impl GrpcTransport {
         format: u32,
         cluster_uid: String,
         addresses: Arc<dyn AddressBook>,
-        memory: Arc<BlockMemory>,
+        memory: Arc<BufferPool>,
     ) -> Arc<Self> {
         Arc::new(Self(Arc::new(Shared {
             node,
@@ -165,7 +165,7 @@ impl Transport for GrpcTransport {
         let _ = self.0.receiver.set(receiver);
     }
 
-    fn call(&self, to: NodeId, lane: Lane, frame: Frame) -> Answer {
+    fn call(&self, to: NodeId, lane: Lane, frame: Frame) -> ResponseFuture {
         let peer = self.0.peer(to, lane);
         let size = frame.size();
         peer.wanted.store(true, Ordering::Relaxed);
@@ -177,7 +177,7 @@ impl Transport for GrpcTransport {
         }
         let (answer, answered) = oneshot::channel();
         peer.queued_bytes.fetch_add(size, Ordering::Relaxed);
-        if peer.queue.try_send(Outgoing { frame, answer }).is_err() {
+        if peer.queue.try_send(Outgoing { frame, responder: answer }).is_err() {
             peer.queued_bytes.fetch_sub(size, Ordering::Relaxed);
             return refused(TransportError::Full);
         }
@@ -190,7 +190,7 @@ impl Transport for GrpcTransport {
     }
 }
 
-fn refused(error: TransportError) -> Answer {
+fn refused(error: TransportError) -> ResponseFuture {
     Box::pin(ready(Err(error)))
 }
 
@@ -218,9 +218,9 @@ impl Shared {
         self.receiver.get().and_then(Weak::upgrade)
     }
 
-    fn sign(&self, node: NodeId, sign: PeerSign) {
+    fn report_transition(&self, node: NodeId, sign: PeerTransition) {
         if let Some(receiver) = self.receiver() {
-            receiver.sign(node, sign);
+            receiver.on_peer_transition(node, sign);
         }
     }
 }
@@ -243,7 +243,7 @@ enum DialError {
     /// The host refused the connection: nothing listens on the port.
     Refused,
     /// The peer rejected the handshake.
-    Stranger(Status),
+    Rejected(Status),
     /// Anything else.
     Failed(String),
 }
@@ -274,7 +274,7 @@ impl Dialer {
                         tracing::debug!(peer = %self.node, lane = ?self.lane, "connected");
                     }
                     (was_up, complained, backoff) = (true, false, BACKOFF_FIRST);
-                    self.shared.sign(self.node, PeerSign::Up);
+                    self.shared.report_transition(self.node, PeerTransition::Up);
                     self.exchange(outbound, inbound).await;
                     tracing::debug!(peer = %self.node, lane = ?self.lane, "connection lost");
                     // Redial at once: the result distinguishes a dead process from a network fault.
@@ -290,12 +290,12 @@ impl Dialer {
                 DialError::Refused if was_up => {
                     was_up = false;
                     if self.lane == Lane::Log {
-                        self.shared.sign(self.node, PeerSign::Died);
+                        self.shared.report_transition(self.node, PeerTransition::Died);
                     }
                 }
                 DialError::NoAddress | DialError::Refused => {}
-                DialError::Stranger(_) if !self.peer.wanted.swap(false, Ordering::Relaxed) => return,
-                DialError::Stranger(status) => {
+                DialError::Rejected(_) if !self.peer.wanted.swap(false, Ordering::Relaxed) => return,
+                DialError::Rejected(status) => {
                     wait = BACKOFF_REFUSED;
                     if !complained {
                         complained = true;
@@ -351,7 +351,7 @@ impl Dialer {
         };
         match Status::from_header_map(response.headers()) {
             Some(status) if matches!(status.code(), Code::PermissionDenied | Code::Unauthenticated) => {
-                Err(DialError::Stranger(status))
+                Err(DialError::Rejected(status))
             }
             Some(status) if status.code() != Code::Ok => {
                 Err(DialError::Failed(format!("{address}: {status}")))
@@ -409,7 +409,7 @@ impl Dialer {
         let mut frames = Vec::new();
         let mut bytes = 0;
         let mut waiting = under_way.lock();
-        while let Some(Outgoing { frame, answer }) = next.take() {
+        while let Some(Outgoing { frame, responder: answer }) = next.take() {
             let size = frame.size();
             self.peer.queued_bytes.fetch_sub(size, Ordering::Relaxed);
             bytes += size;
@@ -428,7 +428,7 @@ impl Dialer {
     fn fail_queued(&mut self) {
         let first = self.first.take();
         let queued = std::iter::from_fn(|| self.queued.try_recv().ok());
-        for Outgoing { frame, answer } in first.into_iter().chain(queued) {
+        for Outgoing { frame, responder: answer } in first.into_iter().chain(queued) {
             self.peer.queued_bytes.fetch_sub(frame.size(), Ordering::Relaxed);
             let _ = answer.send(Err(TransportError::Disconnected));
         }
@@ -661,7 +661,7 @@ async fn serve(
     let mut answering = FuturesUnordered::new();
     loop {
         tokio::select! {
-            frames = requests.next(), if answering.len() < ANSWERING_MAX => {
+            frames = requests.next(), if answering.len() < PENDING_RESPONSES_MAX => {
                 let Some(frames) = frames else { return };
                 let Some(receiver) = receiver.upgrade() else { return };
                 for frame in frames {

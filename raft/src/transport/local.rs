@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
-use super::{Answer, Frame, Lane, PeerSign, Receiver, Transport, TransportError};
+use super::{Frame, Lane, PeerTransition, Receiver, ResponseFuture, Transport, TransportError};
 use crate::tasks::spawn;
 
 /// The network that [`LocalTransport`]s of one test share.
@@ -26,14 +26,14 @@ pub struct LocalNetwork {
 struct State {
     receivers: HashMap<NodeId, Weak<dyn Receiver>>,
     blocked: HashSet<(NodeId, NodeId)>,
-    ways: HashMap<Way, Arc<Connection>>,
+    connections: HashMap<ConnectionKey, Arc<Connection>>,
     delay: Option<(Duration, Duration)>,
     resets_per_million: u32,
-    chance: u64,
+    rng_state: u64,
 }
 
 #[derive(Clone, Copy, Eq, Hash, PartialEq)]
-struct Way {
+struct ConnectionKey {
     from: NodeId,
     to: NodeId,
     lane: Lane,
@@ -49,7 +49,7 @@ struct Connection {
 struct Queued {
     arrives: Instant,
     frame: Frame,
-    answer: oneshot::Sender<Frame>,
+    responder: oneshot::Sender<Frame>,
 }
 
 /// Maximum delayed calls per connection; further calls are rejected.
@@ -59,7 +59,7 @@ impl LocalNetwork {
     /// A network without faults. Everything random in it comes from `seed`.
     #[must_use]
     pub fn new(seed: u64) -> Arc<Self> {
-        Arc::new(Self { state: Mutex::new(State { chance: seed, ..State::default() }) })
+        Arc::new(Self { state: Mutex::new(State { rng_state: seed, ..State::default() }) })
     }
 
     /// Creates a node's transport. A node that was killed restarts with a new one.
@@ -98,8 +98,9 @@ impl LocalNetwork {
     pub fn heal(&self) {
         let mut state = self.state.lock();
         let blocked = std::mem::take(&mut state.blocked);
-        state
-            .break_ways(|way| blocked.contains(&(way.from, way.to)) || blocked.contains(&(way.to, way.from)));
+        state.break_connections(|way| {
+            blocked.contains(&(way.from, way.to)) || blocked.contains(&(way.to, way.from))
+        });
     }
 
     /// Delays every frame by between `min` and `max` from now on. Order is preserved.
@@ -115,7 +116,7 @@ impl LocalNetwork {
     /// Breaks the connections between two nodes. They connect again at once.
     pub fn reset(&self, one: NodeId, other: NodeId) {
         let pair = [one, other];
-        self.state.lock().break_ways(|way| pair.contains(&way.from) && pair.contains(&way.to));
+        self.state.lock().break_connections(|way| pair.contains(&way.from) && pair.contains(&way.to));
     }
 
     /// Simulates the end of a node's process: its connections break, and the others see that its address
@@ -126,18 +127,18 @@ impl LocalNetwork {
             if state.receivers.remove(&node).is_none() {
                 return;
             }
-            state.break_ways(|way| way.from == node || way.to == node);
+            state.break_connections(|way| way.from == node || way.to == node);
             let reachable = |other: &NodeId| !state.blocked.contains(&(node, *other));
             let others = state.receivers.iter().filter(|(other, _)| reachable(other));
             others.filter_map(|(_, receiver)| receiver.upgrade()).collect()
         };
         for other in others {
-            other.sign(node, PeerSign::Died);
+            other.on_peer_transition(node, PeerTransition::Died);
         }
     }
 
-    fn connection(self: &Arc<Self>, state: &mut State, way: Way) -> Arc<Connection> {
-        if let Some(connection) = state.ways.get(&way) {
+    fn connection(self: &Arc<Self>, state: &mut State, way: ConnectionKey) -> Arc<Connection> {
+        if let Some(connection) = state.connections.get(&way) {
             return Arc::clone(connection);
         }
         let (queue, queued) = mpsc::channel(QUEUE);
@@ -146,12 +147,12 @@ impl LocalNetwork {
             queue,
             last_arrival: Mutex::new(Instant::now()),
         });
-        state.ways.insert(way, Arc::clone(&connection));
+        state.connections.insert(way, Arc::clone(&connection));
         spawn("local link", deliver_late(Arc::downgrade(self), way, queued));
         connection
     }
 
-    fn receiver(&self, way: Way) -> Option<Arc<dyn Receiver>> {
+    fn receiver(&self, way: ConnectionKey) -> Option<Arc<dyn Receiver>> {
         let state = self.state.lock();
         if state.blocked.contains(&(way.from, way.to)) {
             return None;
@@ -169,16 +170,16 @@ impl LocalNetwork {
 }
 
 impl State {
-    fn break_ways(&self, broken: impl Fn(&Way) -> bool) {
-        for (_, connection) in self.ways.iter().filter(|(way, _)| broken(way)) {
+    fn break_connections(&self, broken: impl Fn(&ConnectionKey) -> bool) {
+        for (_, connection) in self.connections.iter().filter(|(way, _)| broken(way)) {
             connection.breaks.send_modify(|breaks| *breaks += 1);
         }
     }
 
     /// splitmix64: enough for delays, and the same on every machine.
     fn draw(&mut self) -> u64 {
-        self.chance = self.chance.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut mixed = self.chance;
+        self.rng_state = self.rng_state.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let mut mixed = self.rng_state;
         mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
         mixed ^ (mixed >> 31)
@@ -212,12 +213,12 @@ impl Transport for LocalTransport {
             others.filter_map(|(_, receiver)| receiver.upgrade()).collect()
         };
         for other in others {
-            other.sign(self.node, PeerSign::Up);
+            other.on_peer_transition(self.node, PeerTransition::Up);
         }
     }
 
-    fn call(&self, to: NodeId, lane: Lane, frame: Frame) -> Answer {
-        let way = Way { from: self.node, to, lane };
+    fn call(&self, to: NodeId, lane: Lane, frame: Frame) -> ResponseFuture {
+        let way = ConnectionKey { from: self.node, to, lane };
         let mut state = self.network.state.lock();
         if !state.receivers.contains_key(&self.node) || !state.receivers.contains_key(&to) {
             return refused(TransportError::Disconnected);
@@ -256,7 +257,7 @@ impl Transport for LocalTransport {
             *last
         };
         let (answer, answered) = oneshot::channel();
-        if connection.queue.try_send(Queued { arrives, frame, answer }).is_err() {
+        if connection.queue.try_send(Queued { arrives, frame, responder: answer }).is_err() {
             return refused(TransportError::Full);
         }
         until_broken(breaks, async move {
@@ -277,14 +278,14 @@ impl Transport for LocalTransport {
     }
 }
 
-fn refused(error: TransportError) -> Answer {
+fn refused(error: TransportError) -> ResponseFuture {
     Box::pin(std::future::ready(Err(error)))
 }
 
 fn until_broken(
     mut breaks: watch::Receiver<u64>,
     answer: impl Future<Output = Frame> + Send + 'static,
-) -> Answer {
+) -> ResponseFuture {
     Box::pin(async move {
         tokio::select! {
             biased;
@@ -294,8 +295,8 @@ fn until_broken(
     })
 }
 
-async fn deliver_late(network: Weak<LocalNetwork>, way: Way, mut queued: mpsc::Receiver<Queued>) {
-    while let Some(Queued { arrives, frame, answer }) = queued.recv().await {
+async fn deliver_late(network: Weak<LocalNetwork>, way: ConnectionKey, mut queued: mpsc::Receiver<Queued>) {
+    while let Some(Queued { arrives, frame, responder: answer }) = queued.recv().await {
         tokio::time::sleep_until(arrives).await;
         let Some(network) = network.upgrade() else { return };
         // Lost in a partition: the caller keeps waiting.

@@ -64,14 +64,14 @@ pub enum TransportError {
 }
 
 /// The future response to a call.
-pub type Answer = Pin<Box<dyn Future<Output = Result<Frame, TransportError>> + Send>>;
+pub type ResponseFuture = Pin<Box<dyn Future<Output = Result<Frame, TransportError>> + Send>>;
 
 /// The future response to a received request.
-pub type Answering = Pin<Box<dyn Future<Output = Frame> + Send>>;
+pub type HandlerFuture = Pin<Box<dyn Future<Output = Frame> + Send>>;
 
 /// A connection event for a peer.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum PeerSign {
+pub enum PeerTransition {
     /// Connected.
     Up,
     /// An established connection broke, and the address refuses new ones: the process has ended.
@@ -82,10 +82,10 @@ pub enum PeerSign {
 pub trait Receiver: Send + Sync + 'static {
     /// Handles a request. Calls for one peer and lane are made in the order in which the peer sent them, so
     /// work done before this returns is in that order too. Responses may become ready in any order.
-    fn receive(&self, from: NodeId, frame: Frame) -> Answering;
+    fn receive(&self, from: NodeId, frame: Frame) -> HandlerFuture;
 
     /// Reports a connection event for a peer.
-    fn sign(&self, peer: NodeId, sign: PeerSign);
+    fn on_peer_transition(&self, peer: NodeId, sign: PeerTransition);
 }
 
 /// Sends requests to other nodes.
@@ -94,7 +94,7 @@ pub trait Transport: Send + Sync + 'static {
     fn start(&self, receiver: Weak<dyn Receiver>);
 
     /// Sends a request. The order of calls per peer and lane is the order of delivery; it never blocks.
-    fn call(&self, to: NodeId, lane: Lane, frame: Frame) -> Answer;
+    fn call(&self, to: NodeId, lane: Lane, frame: Frame) -> ResponseFuture;
 
     /// Drops all connections. Calls fail from now on.
     fn stop(&self);

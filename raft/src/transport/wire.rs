@@ -15,7 +15,7 @@ use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use futures::stream::{self, BoxStream};
 use http::HeaderMap;
 use http_body::{Body as _, Frame as Part};
-use levee_storage::BlockMemory;
+use levee_storage::BufferPool;
 use prost::{Message as _, encode_length_delimiter};
 use tokio::sync::mpsc;
 use tonic::body::Body;
@@ -119,7 +119,7 @@ fn put_length(field: u64, len: usize, to: &mut BytesMut) {
 pub(super) type Inbound = BoxStream<'static, Vec<pb::Frame>>;
 
 /// Decodes the messages in `body`. Payloads are allocated from `memory`.
-pub(super) fn inbound(body: Body, memory: Arc<BlockMemory>) -> Inbound {
+pub(super) fn inbound(body: Body, memory: Arc<BufferPool>) -> Inbound {
     let reader = Reader { body, memory, chunk: Bytes::new(), left: 0 };
     Box::pin(stream::unfold(reader, |mut reader| async move {
         match reader.batch().await {
@@ -145,7 +145,7 @@ const BEYOND: Ended = Ended::Malformed(Malformed("message: a length leads beyond
 
 struct Reader {
     body: Body,
-    memory: Arc<BlockMemory>,
+    memory: Arc<BufferPool>,
     /// Received bytes that are not read yet.
     chunk: Bytes,
     /// Bytes that are left of the message.
@@ -205,7 +205,7 @@ impl Reader {
     async fn bytes(&mut self) -> Result<Bytes, Ended> {
         let mut missing = self.number().await? as usize;
         self.left = self.left.checked_sub(missing).ok_or(BEYOND)?;
-        let mut own = self.memory.room(missing);
+        let mut own = self.memory.buffer(missing);
         while missing > 0 {
             self.arrive().await?;
             let piece = self.chunk.split_to(missing.min(self.chunk.len()));

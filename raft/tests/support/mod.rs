@@ -9,8 +9,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use levee_protocol::ids::{GroupId, NodeId};
 use levee_raft::{
-    APPLIED_ROW_KIND, Birth, CommittedEntry, Config, Group, Groups, LocalNetwork, ReplicatedMachine, Reply,
-    Transport,
+    APPLIED_ROW_KIND, CommittedEntry, Config, Group, Groups, JoinMode, LocalNetwork, ReplicatedMachine,
+    Reply, Transport,
 };
 use levee_storage::kind::INLINE;
 use levee_storage::{Batch, MemoryDisk, Storage, Sync};
@@ -154,7 +154,7 @@ impl Node {
         }
     }
 
-    pub async fn open(&mut self, group: GroupId, birth: Birth) -> Group {
+    pub async fn open(&mut self, group: GroupId, birth: JoinMode) -> Group {
         let (machine, items) = ListMachine::load(&self.storage, group);
         self.items.insert(group, items);
         self.told_purged.insert(group, Arc::clone(&machine.told_purged));
@@ -202,7 +202,7 @@ impl Cluster {
     pub async fn found(&mut self, group: GroupId) {
         let founders: BTreeSet<_> = self.nodes.keys().copied().map(NodeId).collect();
         for node in self.nodes.values_mut() {
-            node.open(group, Birth::Founding(founders.clone())).await;
+            node.open(group, JoinMode::Bootstrap(founders.clone())).await;
         }
     }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use rocksdb::{DBRawIterator, ReadOptions};
 
-use super::place_of;
+use super::decode_pointer;
 use crate::engine::{Cursor, Row, Scan};
 use crate::error::Error;
 use crate::keys::KeyRange;
@@ -65,7 +65,7 @@ pub(super) fn read_options(range: &KeyRange, how: Scan) -> ReadOptions {
 /// Merges, in key order, the blocks stored in the table and those stored in the value log.
 pub(super) struct BlocksCursor<'a> {
     inline: RocksCursor<'a>,
-    places: RocksCursor<'a>,
+    pointers: RocksCursor<'a>,
     reader: ValueReader<'a>,
     at: At,
     value: Bytes,
@@ -76,27 +76,27 @@ pub(super) struct BlocksCursor<'a> {
 enum At {
     Start,
     Inline,
-    Places,
+    Pointers,
 }
 
 impl<'a> BlocksCursor<'a> {
     /// `reader` must have been created before the iterators.
     pub(super) fn new(inline: RocksCursor<'a>, places: RocksCursor<'a>, reader: ValueReader<'a>) -> Self {
-        Self { inline, places, reader, at: At::Start, value: Bytes::new() }
+        Self { inline, pointers: places, reader, at: At::Start, value: Bytes::new() }
     }
 
     fn advance(&mut self) -> Result<(), Error> {
-        if self.at != At::Places {
+        if self.at != At::Pointers {
             self.inline.advance()?;
         }
         if self.at != At::Inline {
-            self.places.advance()?;
+            self.pointers.advance()?;
         }
         let backward = self.inline.how == Scan::Backward;
-        self.at = match (self.inline.iterator.key(), self.places.iterator.key()) {
+        self.at = match (self.inline.iterator.key(), self.pointers.iterator.key()) {
             (Some(inline), Some(place)) if (inline < place) != backward => At::Inline,
             (Some(_), None) => At::Inline,
-            _ => At::Places,
+            _ => At::Pointers,
         };
         Ok(())
     }
@@ -108,7 +108,7 @@ impl Cursor for BlocksCursor<'_> {
         if self.at == At::Inline {
             return Ok(self.inline.iterator.item());
         }
-        let Some((key, row)) = self.places.iterator.item() else { return Ok(None) };
+        let Some((key, row)) = self.pointers.iterator.item() else { return Ok(None) };
         self.value = self.reader.read(key, row)?;
         Ok(Some((key, &self.value)))
     }
@@ -137,12 +137,13 @@ impl<'a> ValueReader<'a> {
     }
 
     pub(super) fn read(&self, key: &[u8], row: &[u8]) -> Result<Bytes, Error> {
-        let place = place_of(key, row)?;
+        let place = decode_pointer(key, row)?;
         let value = match self.segments.get(&place.segment) {
             Some(segment) => segment.read(place).map(Some),
             // The segment was created after the view's segments were captured.
             None => self.values.read(place),
         };
-        super::found(key, place, value)?.ok_or_else(|| super::lost(key, place, "the file is missing"))
+        super::map_read_error(key, place, value)?
+            .ok_or_else(|| super::lost_value_error(key, place, "the file is missing"))
     }
 }

@@ -25,20 +25,22 @@ use self::cursor::{BlocksCursor, RocksCursor, ValueReader, read_options};
 use self::setup::{database_options, families};
 pub(crate) use self::verify::{Verdict, close_gap, verify};
 pub(crate) use self::wal::Gap;
-use crate::block_memory::BlockMemory;
-use crate::engine::{Cursor, DiskUsage, Durability, Engine, Keep, Operation, Scan, Value, View, WriteSet};
+use crate::block_memory::BufferPool;
+use crate::engine::{
+    Cursor, DiskUsage, Durability, Engine, Operation, Scan, Value, ValueDurability, View, WriteSet,
+};
 use crate::error::Error;
-use crate::keys::{self, KeyRange, Space, Table};
+use crate::keys::{self, KeyRange, Keyspace, Table};
 use crate::mark::SyncMark;
-use crate::moments::{self, Moment};
+use crate::moments::{self, Failpoint};
 use crate::options::{Options, Payloads, RESERVE_BYTES_MIN};
-use crate::values::{Census, Place, ValueLog, Writes};
+use crate::values::{Census, ValueLog, ValuePointer, WriteMode};
 
 const DATABASE_DIR: &str = "db";
 const VALUES_DIR: &str = "values";
 const MARK_FILE: &str = "synced";
 /// The column family of pointers into the value log, with the keys of `blocks`.
-const PLACES: &str = "places";
+const POINTERS: &str = "places";
 /// A write with fewer bytes of synced values stays entirely in RocksDB: the value log costs a second fsync.
 const BULK_BYTES_MIN: usize = 16 << 10;
 /// The bytes that cleaning copies between two writes.
@@ -55,7 +57,7 @@ const FILLER_KEY: &[u8] = b"filler";
 /// The deleted bytes that make a range worth compacting, which may write several times as much. Smaller
 /// ranges are left to RocksDB, which compacts only while it is written to.
 const DEAD_ROW_BYTES_MIN: u64 = 64 << 20;
-const DEAD_ROW_BYTES_MIN_QUIET: u64 = 4 << 20;
+const DEAD_ROW_BYTES_MIN_IDLE: u64 = 4 << 20;
 /// The maximum number of tracked deleted ranges of small rows.
 const DEAD_ROWS_MAX: usize = 4096;
 /// The number of attempts a reader makes when cleaning moves a value concurrently.
@@ -65,7 +67,7 @@ const RESTORE: &str =
     "if this server's streams have replicas elsewhere, move the directory away and let them restore it";
 
 /// Visitor that receives a key of `blocks` and its value pointer.
-type PlaceVisitor<'a> = dyn FnMut(&[u8], Place) -> Result<(), Error> + 'a;
+type PointerVisitor<'a> = dyn FnMut(&[u8], ValuePointer) -> Result<(), Error> + 'a;
 
 pub(crate) struct RocksEngine {
     db: DB,
@@ -77,7 +79,7 @@ pub(crate) struct RocksEngine {
     /// Ranges of small rows that were deleted, and may still take space.
     dead_rows: Mutex<Vec<(Table, KeyRange)>>,
     /// Held from appending values until their pointers are in the database.
-    placing: Mutex<()>,
+    pointer_lock: Mutex<()>,
     dir: PathBuf,
     /// `None` while the store is only verified.
     mark: Option<SyncMark>,
@@ -85,7 +87,7 @@ pub(crate) struct RocksEngine {
 
 impl RocksEngine {
     /// Opens or creates the database in `dir`, which the caller has locked and [verified](verify()).
-    pub(crate) fn open(dir: &Path, options: &Options, memory: &Arc<BlockMemory>) -> Result<Self, Error> {
+    pub(crate) fn open(dir: &Path, options: &Options, memory: &Arc<BufferPool>) -> Result<Self, Error> {
         let broken = |reason: String| Error::Open { dir: dir.to_path_buf(), reason };
         let database = dir.join(DATABASE_DIR);
         std::fs::create_dir_all(&database).map_err(|error| broken(error.to_string()))?;
@@ -107,7 +109,7 @@ impl RocksEngine {
             reserve_bytes: options.reserve_bytes.max(RESERVE_BYTES_MIN),
             removed: AtomicBool::new(true),
             dead_rows: Mutex::default(),
-            placing: Mutex::default(),
+            pointer_lock: Mutex::default(),
             dir: dir.to_path_buf(),
             mark,
         }
@@ -138,18 +140,21 @@ impl RocksEngine {
 
     /// Checks that every pointer refers to an existing segment of sufficient size. Volatile values lost in a
     /// crash are detected when their Raft log is opened.
-    fn check_places(&self) -> Result<(), Error> {
+    fn check_pointers(&self) -> Result<(), Error> {
         let segments = self.values.segments();
-        self.each_place(&mut |key, place| match segments.get(&place.segment) {
-            Some(segment) if segment.writes == Writes::Volatile || segment.holds(place) => Ok(()),
-            Some(_) => Err(lost(key, place, "the file is truncated")),
-            None => Err(lost(key, place, "the file is missing")),
+        self.each_pointer(&mut |key, place| match segments.get(&place.segment) {
+            Some(segment) if segment.writes == WriteMode::Volatile || segment.holds(place) => Ok(()),
+            Some(_) => Err(lost_value_error(key, place, "the file is truncated")),
+            None => Err(lost_value_error(key, place, "the file is missing")),
         })
     }
 
-    fn each_place(&self, visit: &mut PlaceVisitor<'_>) -> Result<(), Error> {
+    fn each_pointer(&self, visit: &mut PointerVisitor<'_>) -> Result<(), Error> {
         let options = read_options(&KeyRange::all(), Scan::Bulk);
-        visit_places(RocksCursor::new(self.db.raw_iterator_cf_opt(self.places(), options), Scan::Bulk), visit)
+        visit_pointers(
+            RocksCursor::new(self.db.raw_iterator_cf_opt(self.pointers(), options), Scan::Bulk),
+            visit,
+        )
     }
 
     fn family(&self, table: Table) -> &ColumnFamily {
@@ -168,30 +173,33 @@ impl RocksEngine {
         Ok(self.db.live_files()?.iter().any(is_within))
     }
 
-    fn places(&self) -> &ColumnFamily {
-        self.db.cf_handle(PLACES).expect("it was opened with the tables")
+    fn pointers(&self) -> &ColumnFamily {
+        self.db.cf_handle(POINTERS).expect("it was opened with the tables")
     }
 
     /// Appends the large values of a set to the value log.
-    fn append_bulk(&self, set: &WriteSet) -> Result<BulkPlaces, Error> {
-        let append = |wanted: Keep| {
+    fn append_bulk(&self, set: &WriteSet) -> Result<BulkPointers, Error> {
+        let append = |wanted: ValueDurability| {
             let large = set.operations.iter().filter_map(large_value);
             let bulk: Vec<&[u8]> =
                 large.filter(|(keep, _)| *keep == wanted).map(|(_, value)| value).collect();
             let bytes: usize = bulk.iter().map(|value| value.len()).sum();
             match wanted {
                 _ if self.payloads != Payloads::ValueLog || bulk.is_empty() => Ok(Vec::new()),
-                Keep::WithItsWrite if bytes < BULK_BYTES_MIN => Ok(Vec::new()),
-                Keep::WithItsWrite => self.values.append(&bulk),
-                Keep::Volatile => self.values.append_volatile(&bulk),
+                ValueDurability::Durable if bytes < BULK_BYTES_MIN => Ok(Vec::new()),
+                ValueDurability::Durable => self.values.append(&bulk),
+                ValueDurability::Volatile => self.values.append_volatile(&bulk),
             }
         };
         let places = |wanted| append(wanted).map(Vec::into_iter).map_err(value_log);
-        Ok(BulkPlaces { kept: places(Keep::WithItsWrite)?, volatile: places(Keep::Volatile)? })
+        Ok(BulkPointers {
+            durable: places(ValueDurability::Durable)?,
+            volatile: places(ValueDurability::Volatile)?,
+        })
     }
 
     /// Converts the set to a RocksDB batch, and reports what it deletes.
-    fn rocks_batch(&self, set: &WriteSet, mut places: BulkPlaces) -> Result<(WriteBatch, Removed), Error> {
+    fn rocks_batch(&self, set: &WriteSet, mut places: BulkPointers) -> Result<(WriteBatch, Removed), Error> {
         // Looking up a column family by name costs as much as a put, so do it lazily and once.
         let mut families = [None; Table::ALL.len()];
         let mut family = |table: Table| *families[table.slot()].get_or_insert_with(|| self.family(table));
@@ -202,14 +210,14 @@ impl RocksEngine {
             match operation {
                 Operation::Put { table, key, value, .. } => {
                     match large_value(operation).and_then(|(keep, _)| places.next(keep)) {
-                        Some(place) => batch.put_cf(self.places(), key, place.encode()),
+                        Some(place) => batch.put_cf(self.pointers(), key, place.encode()),
                         None => batch.put_cf(family(*table), key, value),
                     }
                 }
                 Operation::Delete { table, key } => {
                     batch.delete_cf(family(*table), key);
                     if *table == Table::Blocks {
-                        batch.delete_cf(self.places(), key);
+                        batch.delete_cf(self.pointers(), key);
                         removed.blocks = true;
                     }
                 }
@@ -217,7 +225,7 @@ impl RocksEngine {
                     batch.delete_range_cf(family(*table), &range.from, &range.to);
                     match table {
                         Table::Blocks => {
-                            batch.delete_range_cf(self.places(), &range.from, &range.to);
+                            batch.delete_range_cf(self.pointers(), &range.from, &range.to);
                             removed.blocks = true;
                         }
                         Table::BlockIndex | Table::Kept | Table::State => {
@@ -227,8 +235,8 @@ impl RocksEngine {
                     }
                 }
                 Operation::Move { key, from, to } => {
-                    if self.place(key)? == Some(*from) {
-                        batch.put_cf(self.places(), key, to.encode());
+                    if self.pointer(key)? == Some(*from) {
+                        batch.put_cf(self.pointers(), key, to.encode());
                     }
                 }
             }
@@ -236,23 +244,23 @@ impl RocksEngine {
         Ok((batch, removed))
     }
 
-    fn place(&self, key: &[u8]) -> Result<Option<Place>, Error> {
-        let row = self.db.get_pinned_cf(self.places(), key)?;
-        row.map(|row| place_of(key, &row)).transpose()
+    fn pointer(&self, key: &[u8]) -> Result<Option<ValuePointer>, Error> {
+        let row = self.db.get_pinned_cf(self.pointers(), key)?;
+        row.map(|row| decode_pointer(key, &row)).transpose()
     }
 
     fn open_block(&self, key: &[u8]) -> Result<Option<Value>, Error> {
         for _ in 0..MOVES_MAX {
-            let Some(place) = self.place(key)? else {
+            let Some(place) = self.pointer(key)? else {
                 let value = self.db.get_pinned_cf(self.family(Table::Blocks), key)?;
                 return Ok(value.map(|value| Value::Whole(Bytes::copy_from_slice(&value))));
             };
             if let Some(segment) = self.values.segment(place) {
-                return Ok(Some(Value::Placed(segment, place)));
+                return Ok(Some(Value::InSegment(segment, place)));
             }
         }
-        match self.place(key)? {
-            Some(place) => Err(lost(key, place, "the file is missing")),
+        match self.pointer(key)? {
+            Some(place) => Err(lost_value_error(key, place, "the file is missing")),
             None => Ok(None),
         }
     }
@@ -263,9 +271,9 @@ impl RocksEngine {
         is_victim: impl Fn(u64) -> bool,
         write: &mut dyn FnMut(WriteSet) -> Result<(), Error>,
     ) -> Result<(), Error> {
-        let mut survivors: Vec<(Vec<u8>, Place)> = Vec::new();
+        let mut survivors: Vec<(Vec<u8>, ValuePointer)> = Vec::new();
         let mut bytes = 0;
-        self.each_place(&mut |key, place| {
+        self.each_pointer(&mut |key, place| {
             if is_victim(place.segment) {
                 bytes += place.len as usize;
                 survivors.push((key.to_vec(), place));
@@ -287,8 +295,8 @@ impl RocksEngine {
         write: &mut dyn FnMut(WriteSet) -> Result<(), Error>,
     ) -> Result<bool, Error> {
         {
-            let _nothing_in_between = self.placing.lock();
-            self.values.leave_full();
+            let _nothing_in_between = self.pointer_lock.lock();
+            self.values.seal_full();
         }
         let census = self.count_values()?;
         // Removal shrinks the log and thus the segment size, so an active segment may now count as full.
@@ -305,14 +313,14 @@ impl RocksEngine {
             return Ok(true);
         }
         self.move_survivors(|segment| victims.contains(&segment), write)?;
-        moments::reached(Moment::ValuesMoved);
+        moments::reached(Failpoint::ValuesMoved);
         self.remove_dead(&self.count_values()?)?;
         Ok(true)
     }
 
     fn count_values(&self) -> Result<Census, Error> {
         let mut census = self.values.census();
-        self.each_place(&mut |_, place| {
+        self.each_pointer(&mut |_, place| {
             census.count(place);
             Ok(())
         })?;
@@ -326,20 +334,20 @@ impl RocksEngine {
         }
         // The deletion of their pointers may not be durable yet, and a pointer must never dangle.
         self.db.flush_wal(true)?;
-        moments::reached(Moment::SegmentsEmpty);
+        moments::reached(Failpoint::SegmentsEmpty);
         self.values.remove_dead(census).map_err(value_log)?;
-        moments::reached(Moment::SegmentsRemoved);
+        moments::reached(Failpoint::SegmentsRemoved);
         Ok(true)
     }
 
     fn move_values(
         &self,
-        survivors: Vec<(Vec<u8>, Place)>,
+        survivors: Vec<(Vec<u8>, ValuePointer)>,
         write: &mut dyn FnMut(WriteSet) -> Result<(), Error>,
     ) -> Result<(), Error> {
-        let places: Vec<Place> = survivors.iter().map(|(_, place)| *place).collect();
+        let places: Vec<ValuePointer> = survivors.iter().map(|(_, place)| *place).collect();
         let copies = self.values.copy(&places).map_err(value_log)?;
-        moments::reached(Moment::ValuesCopied);
+        moments::reached(Failpoint::ValuesCopied);
         let mut set = WriteSet::default();
         for ((key, from), to) in survivors.into_iter().zip(copies) {
             if let Some(to) = to {
@@ -354,7 +362,9 @@ impl View for RocksEngine {
     fn read(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Error> {
         if table == Table::Blocks {
             return match self.open_block(key)? {
-                Some(Value::Placed(segment, place)) => found(key, place, segment.read(place).map(Some)),
+                Some(Value::InSegment(segment, place)) => {
+                    map_read_error(key, place, segment.read(place).map(Some))
+                }
                 Some(Value::Whole(value)) => Ok(Some(value)),
                 None => Ok(None),
             };
@@ -379,7 +389,7 @@ impl View for RocksEngine {
             // Two separate views, of which the second may be newer. Both show everything written before the
             // call.
             let inline = cursor(self.family(table));
-            return Box::new(BlocksCursor::new(inline, cursor(self.places()), reader));
+            return Box::new(BlocksCursor::new(inline, cursor(self.pointers()), reader));
         }
         Box::new(cursor(self.family(table)))
     }
@@ -387,10 +397,10 @@ impl View for RocksEngine {
 
 impl Engine for RocksEngine {
     fn write(&self, set: WriteSet, durability: Durability) -> Result<(), Error> {
-        let placing = self.placing.lock();
+        let placing = self.pointer_lock.lock();
         let places = self.append_bulk(&set)?;
         if !places.is_empty() {
-            moments::reached(Moment::ValuesAppended);
+            moments::reached(Failpoint::ValuesAppended);
         }
         let mut how = WriteOptions::default();
         how.set_sync(durability == Durability::Synced);
@@ -409,7 +419,7 @@ impl Engine for RocksEngine {
         Ok(())
     }
 
-    fn note_synced(&self) -> Result<(), Error> {
+    fn advance_sync_mark(&self) -> Result<(), Error> {
         let Some(mark) = &self.mark else { return Ok(()) };
         mark.advance(self.db.latest_sequence_number())
             .map_err(|error| Error::Engine(format!("sync mark: {error}")))
@@ -449,14 +459,14 @@ impl Engine for RocksEngine {
         // The files are deleted immediately, but the writes that made them obsolete may not be durable yet.
         // Recovery with an older checkpoint or purge floor would need the files.
         self.db.flush_wal(true)?;
-        moments::reached(Moment::FilesDead);
+        moments::reached(Failpoint::FilesDead);
         self.db.delete_file_in_range_cf(self.family(table), &range.from, &range.to)?;
-        moments::reached(Moment::FilesDropped);
+        moments::reached(Failpoint::FilesDropped);
         Ok(())
     }
 
     fn clean_rows(&self, is_quiet: bool) {
-        let worth = if is_quiet { DEAD_ROW_BYTES_MIN_QUIET } else { DEAD_ROW_BYTES_MIN };
+        let worth = if is_quiet { DEAD_ROW_BYTES_MIN_IDLE } else { DEAD_ROW_BYTES_MIN };
         let ranges = std::mem::take(&mut *self.dead_rows.lock());
         let mut later = Vec::new();
         for (table, range) in ranges {
@@ -465,7 +475,7 @@ impl Engine for RocksEngine {
                 continue;
             }
             let (dead, all) = self.file_bytes(table, std::slice::from_ref(&range));
-            if dead < DEAD_ROW_BYTES_MIN_QUIET {
+            if dead < DEAD_ROW_BYTES_MIN_IDLE {
                 continue;
             }
             // At worst, all live data of the table is rewritten.
@@ -501,7 +511,7 @@ impl Engine for RocksEngine {
 
     fn sync_values(&self) -> Result<(), Error> {
         self.values.sync().map_err(value_log)?;
-        moments::reached(Moment::ValuesSynced);
+        moments::reached(Failpoint::ValuesSynced);
         Ok(())
     }
 
@@ -539,7 +549,7 @@ struct RocksSnapshot<'db> {
 impl View for RocksSnapshot<'_> {
     fn read(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Error> {
         if table == Table::Blocks
-            && let Some(row) = self.snapshot.get_pinned_cf(self.engine.places(), key)?
+            && let Some(row) = self.snapshot.get_pinned_cf(self.engine.pointers(), key)?
         {
             return self.reader.read().read(key, &row).map(Some);
         }
@@ -554,16 +564,16 @@ impl View for RocksSnapshot<'_> {
         if table == Table::Blocks {
             let inline = cursor(self.engine.family(table));
             let reader = self.reader.read().clone();
-            return Box::new(BlocksCursor::new(inline, cursor(self.engine.places()), reader));
+            return Box::new(BlocksCursor::new(inline, cursor(self.engine.pointers()), reader));
         }
         Box::new(cursor(self.engine.family(table)))
     }
 
-    fn narrow_to(&self, space: Space) -> Result<(), Error> {
+    fn narrow_to(&self, space: Keyspace) -> Result<(), Error> {
         let options = read_options(&space.range(), Scan::Bulk);
-        let places = self.snapshot.raw_iterator_cf_opt(self.engine.places(), options);
+        let places = self.snapshot.raw_iterator_cf_opt(self.engine.pointers(), options);
         let mut needed = BTreeSet::new();
-        visit_places(RocksCursor::new(places, Scan::Bulk), &mut |_, place| {
+        visit_pointers(RocksCursor::new(places, Scan::Bulk), &mut |_, place| {
             needed.insert(place.segment);
             Ok(())
         })?;
@@ -583,56 +593,60 @@ struct Removed {
 
 /// The pointers to the large values of a set, per kind and in set order. Empty for a kind that stays in
 /// RocksDB.
-struct BulkPlaces {
-    kept: std::vec::IntoIter<Place>,
-    volatile: std::vec::IntoIter<Place>,
+struct BulkPointers {
+    durable: std::vec::IntoIter<ValuePointer>,
+    volatile: std::vec::IntoIter<ValuePointer>,
 }
 
-impl BulkPlaces {
+impl BulkPointers {
     fn is_empty(&self) -> bool {
-        self.kept.len() + self.volatile.len() == 0
+        self.durable.len() + self.volatile.len() == 0
     }
 
-    fn next(&mut self, keep: Keep) -> Option<Place> {
+    fn next(&mut self, keep: ValueDurability) -> Option<ValuePointer> {
         match keep {
-            Keep::WithItsWrite => self.kept.next(),
-            Keep::Volatile => self.volatile.next(),
+            ValueDurability::Durable => self.durable.next(),
+            ValueDurability::Volatile => self.volatile.next(),
         }
     }
 }
 
 /// Smaller values stay in RocksDB, because a pointer is not worth its cost.
-const fn value_bytes_min(keep: Keep) -> usize {
+const fn value_bytes_min(keep: ValueDurability) -> usize {
     match keep {
-        Keep::WithItsWrite => 4 << 10,
+        ValueDurability::Durable => 4 << 10,
         // These need no fsync, so anything larger than a few pointers is cheaper in the value log.
-        Keep::Volatile => 512,
+        ValueDurability::Volatile => 512,
     }
 }
 
 /// The value of a put that may go to the value log.
-fn large_value(operation: &Operation) -> Option<(Keep, &[u8])> {
+fn large_value(operation: &Operation) -> Option<(ValueDurability, &[u8])> {
     let Operation::Put { table: Table::Blocks, value, keep, .. } = operation else { return None };
     (value.len() >= value_bytes_min(*keep)).then_some((*keep, value))
 }
 
-fn visit_places(mut places: RocksCursor<'_>, visit: &mut PlaceVisitor<'_>) -> Result<(), Error> {
+fn visit_pointers(mut places: RocksCursor<'_>, visit: &mut PointerVisitor<'_>) -> Result<(), Error> {
     while let Some((key, row)) = places.next()? {
-        visit(key, place_of(key, row)?)?;
+        visit(key, decode_pointer(key, row)?)?;
     }
     Ok(())
 }
 
-fn place_of(key: &[u8], row: &[u8]) -> Result<Place, Error> {
-    Place::decode(row).ok_or_else(|| block_error(key, "its value pointer does not decode".into()))
+fn decode_pointer(key: &[u8], row: &[u8]) -> Result<ValuePointer, Error> {
+    ValuePointer::decode(row).ok_or_else(|| block_error(key, "its value pointer does not decode".into()))
 }
 
 /// Converts the error of a value read into one that names the block or segment.
-fn found(key: &[u8], place: Place, read: io::Result<Option<Bytes>>) -> Result<Option<Bytes>, Error> {
+fn map_read_error(
+    key: &[u8],
+    place: ValuePointer,
+    read: io::Result<Option<Bytes>>,
+) -> Result<Option<Bytes>, Error> {
     match read {
         Ok(value) => Ok(value),
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
-            Err(lost(key, place, "the file is truncated"))
+            Err(lost_value_error(key, place, "the file is truncated"))
         }
         Err(error) => Err(Error::Engine(format!("value segment {}: {error}", place.segment))),
     }
@@ -646,18 +660,18 @@ fn value_log(error: io::Error) -> Error {
     Error::Engine(format!("value log: {error}"))
 }
 
-fn lost(key: &[u8], place: Place, reason: &str) -> Error {
+fn lost_value_error(key: &[u8], place: ValuePointer, reason: &str) -> Error {
     block_error(key, format!("it is stored in value segment {}: {reason}", place.segment))
 }
 
 fn block_error(key: &[u8], reason: String) -> Error {
     let group = GroupId(keys::leading_number(key).unwrap_or(0));
     let index = keys::trailing_number(key).unwrap_or(0);
-    Error::damaged(group, Table::Blocks, format!("block {index}"), reason)
+    Error::corruption(group, Table::Blocks, format!("block {index}"), reason)
 }
 
 /// How long opening waits for the lock of a process that is exiting.
-pub(crate) const LOCK_PATIENCE: Duration = Duration::from_millis(500);
+pub(crate) const LOCK_TIMEOUT: Duration = Duration::from_millis(500);
 
 #[cfg(test)]
 mod tests {
@@ -670,7 +684,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let options = Options { prepared_log_bytes: 0, value_segment_bytes: 1 << 20, ..Options::default() };
         let engine = RocksEngine::open(dir.path(), &options, &Arc::default()).unwrap();
-        let [exported, other] = [16, 17].map(|group| Space { group: GroupId(group), generation: 0 });
+        let [exported, other] = [16, 17].map(|group| Keyspace { group: GroupId(group), generation: 0 });
         // Each fills a segment.
         let value = Bytes::from(vec![7; 200 << 10]);
         for space in [exported, other] {
@@ -678,8 +692,8 @@ mod tests {
             set.put(Table::Blocks, space.numbered(1), value.clone());
             engine.write(set, Durability::Synced).unwrap();
         }
-        let segment = |space: Space| {
-            let place = engine.place(&space.numbered(1)).unwrap().unwrap();
+        let segment = |space: Keyspace| {
+            let place = engine.pointer(&space.numbered(1)).unwrap().unwrap();
             File::open(dir.path().join(format!("values/{:020}.values", place.segment))).unwrap()
         };
         let segments = [exported, other].map(segment);
@@ -705,7 +719,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let options = Options { prepared_log_bytes: 0, ..Options::default() };
         let engine = RocksEngine::open(dir.path(), &options, &Arc::default()).unwrap();
-        let range = Space { group: GroupId(16), generation: 0 }.range();
+        let range = Keyspace { group: GroupId(16), generation: 0 }.range();
         let mut set = WriteSet::default();
         set.put(Table::Blocks, range.from.clone(), Bytes::from_static(b"dead"));
         engine.write(set, Durability::Ordered).unwrap();

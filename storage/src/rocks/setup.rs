@@ -11,7 +11,7 @@ use rocksdb::{
 };
 use rustix::fs::OFlags;
 
-use super::PLACES;
+use super::POINTERS;
 use crate::keys::Table;
 use crate::options::{Options, Payloads};
 use crate::space::now;
@@ -115,7 +115,7 @@ pub(super) fn families(options: &Options) -> Vec<ColumnFamilyDescriptor> {
     let table =
         |table: Table| ColumnFamilyDescriptor::new(table.name(), family_options(table, options, &cache));
     let mut families = Vec::from(Table::ALL.map(table));
-    families.push(ColumnFamilyDescriptor::new(PLACES, places_options(options, &cache)));
+    families.push(ColumnFamilyDescriptor::new(POINTERS, places_options(options, &cache)));
     families.push(ColumnFamilyDescriptor::new(DEFAULT_COLUMN_FAMILY_NAME, default_options(options)));
     families
 }

@@ -57,7 +57,7 @@ pub(crate) fn verify(dir: &Path, options: &Options) -> Result<Verdict, Error> {
         .map_err(|error| refused(dir, error))?;
     let engine = RocksEngine::new(dir, options, db, values, None);
     engine
-        .check_places()
+        .check_pointers()
         .map_err(|error| Error::Open { dir: dir.to_path_buf(), reason: error.to_string() })?;
     crate::version::check_row(&engine)?;
     Ok(match prefix.gap {

@@ -7,13 +7,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::block_memory::BlockMemory;
+use crate::block_memory::BufferPool;
 
 /// The alignment of offsets, lengths and addresses in direct I/O. 4 KiB suits every disk in use.
 pub(crate) const ALIGNMENT: usize = 4096;
 
 /// The buffer grows to the largest write and retains its capacity, up to this many bytes.
-const KEPT_BYTES_MAX: usize = 16 << 20;
+const RETAINED_BYTES_MAX: usize = 16 << 20;
 
 #[derive(Default)]
 pub(crate) struct AlignedBuffer {
@@ -26,7 +26,7 @@ impl AlignedBuffer {
         let bytes: usize = values.iter().map(|value| value.len()).sum();
         let padded = bytes.next_multiple_of(ALIGNMENT);
         if self.memory.capacity() < padded + ALIGNMENT
-            || self.memory.capacity() > KEPT_BYTES_MAX.max(padded * 2)
+            || self.memory.capacity() > RETAINED_BYTES_MAX.max(padded * 2)
         {
             self.memory = Vec::with_capacity((padded + ALIGNMENT).next_power_of_two());
         }
@@ -46,12 +46,12 @@ pub(crate) fn read_aligned(
     file: &File,
     offset: u64,
     len: usize,
-    memory: &Arc<BlockMemory>,
+    memory: &Arc<BufferPool>,
 ) -> io::Result<Bytes> {
     let before = (offset % ALIGNMENT as u64) as usize;
     let padded = (before + len).next_multiple_of(ALIGNMENT);
     let mut start = 0;
-    let bytes = memory.filled(padded + ALIGNMENT, |bytes| {
+    let bytes = memory.fill_with(padded + ALIGNMENT, |bytes| {
         start = bytes.as_ptr().align_offset(ALIGNMENT);
         file.read_exact_at(&mut bytes[start..start + padded], offset - before as u64)
     })?;

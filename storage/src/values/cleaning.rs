@@ -14,7 +14,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::segment::Segment;
-use super::{Place, ValueLog, Writes};
+use super::{ValueLog, ValuePointer, WriteMode};
 
 /// The garbage, in full segments, below which copying is not worthwhile.
 const GARBAGE_SEGMENTS_MIN: u64 = 2;
@@ -35,7 +35,7 @@ pub(crate) struct Census {
 }
 
 impl Census {
-    pub(crate) fn count(&mut self, place: Place) {
+    pub(crate) fn count(&mut self, place: ValuePointer) {
         if let Some(live) = self.live.get_mut(&place.segment) {
             *live += u64::from(place.len);
         }
@@ -68,9 +68,9 @@ impl Sealed {
 impl ValueLog {
     /// Seals full segments, so that they can be cleaned. The pointers to all appended values must be in the
     /// database.
-    pub(crate) fn leave_full(&self) {
+    pub(crate) fn seal_full(&self) {
         for appender in [&self.active, &self.volatile, &self.copies] {
-            self.leave_if_full(&mut appender.lock());
+            self.seal_if_full(&mut appender.lock());
         }
     }
 
@@ -150,8 +150,8 @@ impl ValueLog {
 
     /// Durably copies values to the segment for survivors and returns the new pointers. `None` stands for a
     /// value that is gone or unreadable; an unreadable one stays where it is, and so does its segment.
-    pub(crate) fn copy(&self, places: &[Place]) -> io::Result<Vec<Option<Place>>> {
-        let read = |place: &Place| {
+    pub(crate) fn copy(&self, places: &[ValuePointer]) -> io::Result<Vec<Option<ValuePointer>>> {
+        let read = |place: &ValuePointer| {
             self.read(*place).unwrap_or_else(|error| {
                 tracing::error!(segment = place.segment, offset = place.offset, %error, "a value cannot be read");
                 None
@@ -159,7 +159,7 @@ impl ValueLog {
         };
         let values: Vec<Option<Bytes>> = places.iter().map(read).collect();
         let present: Vec<&[u8]> = values.iter().flatten().map(|value| &value[..]).collect();
-        let mut moved = self.append_to(&self.copies, Writes::Synced, &present)?.into_iter();
+        let mut moved = self.append_to(&self.copies, WriteMode::Synced, &present)?.into_iter();
         Ok(values.iter().map(|value| value.as_ref().and_then(|_| moved.next())).collect())
     }
 }

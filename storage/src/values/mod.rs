@@ -2,7 +2,7 @@
 //!
 //! RocksDB writes a large value three times: to the write-ahead log, when its memtable is flushed, and in
 //! compactions. Here it is written once, bypassing the page cache, and the database holds a pointer to it
-//! ([`Place`]). The write order keeps the database the source of truth. A pointer is written only after its
+//! ([`ValuePointer`]). The write order keeps the database the source of truth. A pointer is written only after its
 //! value is on stable storage, so it never dangles, and unreferenced bytes are garbage that recovery need not
 //! find. Volatile values are the exception: writes do not wait for them, so a machine crash before they are
 //! synced may leave dangling pointers (decision 35).
@@ -24,32 +24,32 @@ use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 
 use self::segment::Appender;
-use crate::block_memory::BlockMemory;
-use crate::moments::{self, Moment};
-use crate::sealed::{Fields, seal, unseal};
+use crate::block_memory::BufferPool;
+use crate::moments::{self, Failpoint};
+use crate::sealed::{Fields, append_checksum, strip_checksum};
 
 pub(crate) use self::buffer::AlignedBuffer;
 pub(crate) use self::cleaning::Census;
-pub(crate) use self::segment::{Segment, Writes};
+pub(crate) use self::segment::{Segment, WriteMode};
 
 /// The target number of segments in a small log, and the ratio of the largest segment size to the smallest.
 const SEGMENTS_WANTED: u64 = 8;
 
 /// A pointer to a value in the value log.
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
-pub(crate) struct Place {
+pub(crate) struct ValuePointer {
     pub(crate) segment: u64,
     pub(crate) offset: u64,
     pub(crate) len: u32,
 }
 
-impl Place {
+impl ValuePointer {
     pub(crate) fn encode(self) -> Bytes {
         let mut row = Vec::with_capacity(24);
         row.extend_from_slice(&self.segment.to_le_bytes());
         row.extend_from_slice(&self.offset.to_le_bytes());
         row.extend_from_slice(&self.len.to_le_bytes());
-        seal(row)
+        append_checksum(row)
     }
 
     /// A pointer to a part of the value. `None` if the range is out of bounds.
@@ -60,7 +60,7 @@ impl Place {
     }
 
     pub(crate) fn decode(row: &[u8]) -> Option<Self> {
-        let mut fields = Fields(unseal(row)?);
+        let mut fields = Fields(strip_checksum(row)?);
         let place = Self { segment: fields.u64()?, offset: fields.u64()?, len: fields.u32()? };
         fields.end()?;
         Some(place)
@@ -88,21 +88,21 @@ pub(crate) struct ValueLog {
     /// Unlinked segments whose space is still to be freed.
     removed: Mutex<Vec<(Arc<Segment>, File)>>,
     /// The buffer pool for reads.
-    memory: Arc<BlockMemory>,
+    memory: Arc<BufferPool>,
     /// Serializes syncs, so that a second caller finds little left to do.
     syncing: Mutex<()>,
 }
 
 impl ValueLog {
     /// Opens or creates the log in `dir`. A segment that is not full and not volatile is continued.
-    pub(crate) fn open(dir: &Path, segment_bytes_max: u64, memory: Arc<BlockMemory>) -> io::Result<Self> {
+    pub(crate) fn open(dir: &Path, segment_bytes_max: u64, memory: Arc<BufferPool>) -> io::Result<Self> {
         std::fs::create_dir_all(dir)?;
         if let Some(parent) = dir.parent() {
             File::open(parent)?.sync_all()?;
         }
         let mut log = Self::open_read_only(dir, segment_bytes_max, memory)?;
         let segments = log.segments();
-        let newest = segments.values().rfind(|segment| segment.writes == Writes::Synced);
+        let newest = segments.values().rfind(|segment| segment.writes == WriteMode::Synced);
         if let Some(newest) = newest.filter(|newest| newest.bytes() < log.segment_bytes()) {
             *log.active.get_mut() = Some(Appender::resume(Arc::clone(newest))?);
         }
@@ -113,7 +113,7 @@ impl ValueLog {
     pub(crate) fn open_read_only(
         dir: &Path,
         segment_bytes_max: u64,
-        memory: Arc<BlockMemory>,
+        memory: Arc<BufferPool>,
     ) -> io::Result<Self> {
         let files = match std::fs::read_dir(dir) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
@@ -122,11 +122,11 @@ impl ValueLog {
         let mut segments = BTreeMap::new();
         for file in files.into_iter().flatten() {
             let path = file?.path();
-            let Some((number, writes)) = segment::named(&path) else { continue };
+            let Some((number, writes)) = segment::parse_file_name(&path) else { continue };
             segments.insert(number, Arc::new(Segment::open(&path, number, writes, &memory)?));
         }
         let next_segment = segments.last_key_value().map_or(1, |(newest, _)| newest + 1);
-        let segment_bytes = fitting(&segments, segment_bytes_max);
+        let segment_bytes = segment_bytes_for(&segments, segment_bytes_max);
         Ok(Self {
             dir: dir.to_path_buf(),
             segment_bytes_max,
@@ -147,13 +147,13 @@ impl ValueLog {
     /// All values of a call go to one segment, and a full segment is sealed only at the start of a call. By
     /// then the pointers of every earlier call are in the database, so a value that cleaning finds
     /// unreferenced in a sealed segment stays unreferenced.
-    pub(crate) fn append(&self, values: &[&[u8]]) -> io::Result<Vec<Place>> {
-        self.append_to(&self.active, Writes::Synced, values)
+    pub(crate) fn append(&self, values: &[&[u8]]) -> io::Result<Vec<ValuePointer>> {
+        self.append_to(&self.active, WriteMode::Synced, values)
     }
 
     /// Appends volatile values, which are on stable storage after the next [`sync`](Self::sync).
-    pub(crate) fn append_volatile(&self, values: &[&[u8]]) -> io::Result<Vec<Place>> {
-        self.append_to(&self.volatile, Writes::Volatile, values)
+    pub(crate) fn append_volatile(&self, values: &[&[u8]]) -> io::Result<Vec<ValuePointer>> {
+        self.append_to(&self.volatile, WriteMode::Volatile, values)
     }
 
     /// Returns once all volatile values of earlier calls are on stable storage.
@@ -165,11 +165,11 @@ impl ValueLog {
     fn append_to(
         &self,
         appender: &Mutex<Option<Appender>>,
-        writes: Writes,
+        writes: WriteMode,
         values: &[&[u8]],
-    ) -> io::Result<Vec<Place>> {
+    ) -> io::Result<Vec<ValuePointer>> {
         let mut appender = appender.lock();
-        self.leave_if_full(&mut appender);
+        self.seal_if_full(&mut appender);
         if appender.is_none() {
             *appender = Some(self.begin_segment(writes)?);
         }
@@ -177,7 +177,7 @@ impl ValueLog {
         appender.append(values)
     }
 
-    fn leave_if_full(&self, appender: &mut Option<Appender>) {
+    fn seal_if_full(&self, appender: &mut Option<Appender>) {
         if appender.as_ref().is_some_and(|appender| appender.segment().bytes() >= self.segment_bytes()) {
             *appender = None;
         }
@@ -195,12 +195,12 @@ impl ValueLog {
     }
 
     /// The segment that a pointer refers to, or `None` if it is gone.
-    pub(crate) fn segment(&self, place: Place) -> Option<Arc<Segment>> {
+    pub(crate) fn segment(&self, place: ValuePointer) -> Option<Arc<Segment>> {
         self.segments.read().get(&place.segment).cloned()
     }
 
     /// Reads a value. Returns `None` if its segment is gone because the value was moved or removed meanwhile.
-    pub(crate) fn read(&self, place: Place) -> io::Result<Option<Bytes>> {
+    pub(crate) fn read(&self, place: ValuePointer) -> io::Result<Option<Bytes>> {
         self.segment(place).map(|segment| segment.read(place)).transpose()
     }
 
@@ -209,10 +209,10 @@ impl ValueLog {
         bytes_of(&self.segments.read())
     }
 
-    fn begin_segment(&self, writes: Writes) -> io::Result<Appender> {
+    fn begin_segment(&self, writes: WriteMode) -> io::Result<Appender> {
         let number = self.next_segment.fetch_add(1, Ordering::Relaxed);
         let appender = Appender::create(&self.dir, number, writes, &self.memory)?;
-        moments::reached(Moment::SegmentBegun);
+        moments::reached(Failpoint::SegmentCreated);
         let segment = Arc::clone(appender.segment());
         self.change_segments(|segments| segments.insert(number, segment));
         Ok(appender)
@@ -222,7 +222,7 @@ impl ValueLog {
     fn change_segments<T>(&self, change: impl FnOnce(&mut BTreeMap<u64, Arc<Segment>>) -> T) {
         let mut segments = self.segments.write();
         change(Arc::make_mut(&mut segments));
-        self.segment_bytes.store(fitting(&segments, self.segment_bytes_max), Ordering::Relaxed);
+        self.segment_bytes.store(segment_bytes_for(&segments, self.segment_bytes_max), Ordering::Relaxed);
     }
 
     /// Removes a segment and unlinks its file. Readers that hold the segment can still read it;
@@ -241,7 +241,7 @@ fn bytes_of(segments: &BTreeMap<u64, Arc<Segment>>) -> u64 {
 }
 
 /// The segment size for a log with these segments.
-fn fitting(segments: &BTreeMap<u64, Arc<Segment>>, bytes_max: u64) -> u64 {
+fn segment_bytes_for(segments: &BTreeMap<u64, Arc<Segment>>, bytes_max: u64) -> u64 {
     (bytes_of(segments) / SEGMENTS_WANTED).clamp(bytes_max / SEGMENTS_WANTED, bytes_max)
 }
 

@@ -27,32 +27,32 @@ use bytes::Bytes;
 use rustix::fs::{Advice, OFlags, fadvise};
 use rustix::io::{ReadWriteFlags, preadv2};
 
-use super::Place;
+use super::ValuePointer;
 use super::buffer::{ALIGNMENT, AlignedBuffer, read_aligned};
-use crate::block_memory::BlockMemory;
-use crate::sealed::{Fields, seal, unseal};
+use crate::block_memory::BufferPool;
+use crate::sealed::{Fields, append_checksum, strip_checksum};
 
 const MAGIC: &[u8; 12] = b"levee values";
 const VERSION: u8 = 1;
-const HEAD_BYTES: usize = 12 + 1 + 8 + 4;
+const HEADER_BYTES: usize = 12 + 1 + 8 + 4;
 /// Values of at least this size are read with direct I/O.
 const DIRECT_BYTES_MIN: u32 = 64 << 10;
 /// The minimum read from disk when a small part misses the page cache.
-const AROUND_BYTES: u64 = 64 << 10;
+const PREFETCH_BYTES: u64 = 64 << 10;
 
 /// How a file is written, which determines what survives a machine crash.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(crate) enum Writes {
+pub(crate) enum WriteMode {
     /// A write is on stable storage when it returns.
     Synced,
     /// A write is on stable storage only after a later sync.
     Volatile,
 }
 
-impl Writes {
+impl WriteMode {
     const ALL: [Self; 2] = [Self::Synced, Self::Volatile];
 
-    const fn ending(self) -> &'static str {
+    const fn extension(self) -> &'static str {
         match self {
             Self::Synced => "values",
             Self::Volatile => "volatile",
@@ -63,7 +63,7 @@ impl Writes {
 /// A file to read from.
 pub(crate) struct Segment {
     pub(crate) number: u64,
-    pub(crate) writes: Writes,
+    pub(crate) writes: WriteMode,
     path: PathBuf,
     file: File,
     /// A second handle for direct I/O, opened on first use. `None` if the file system does not support it.
@@ -72,7 +72,7 @@ pub(crate) struct Segment {
     /// The prefix of a volatile file known to be on stable storage. 0 for a file from an earlier process.
     synced: AtomicU64,
     /// The buffer pool for reads.
-    memory: Arc<BlockMemory>,
+    memory: Arc<BufferPool>,
 }
 
 impl Segment {
@@ -80,15 +80,15 @@ impl Segment {
     pub(crate) fn open(
         path: &Path,
         number: u64,
-        writes: Writes,
-        memory: &Arc<BlockMemory>,
+        writes: WriteMode,
+        memory: &Arc<BufferPool>,
     ) -> io::Result<Self> {
         let file = File::open(path)?;
         let bytes = file.metadata()?.len();
-        let mut head = [0; HEAD_BYTES];
+        let mut head = [0; HEADER_BYTES];
         if bytes > 0 {
             file.read_exact_at(&mut head, 0)
-                .and_then(|()| check_head(&head, number))
+                .and_then(|()| check_header(&head, number))
                 .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))?;
         }
         Ok(Self::new(path, number, writes, file, bytes, memory))
@@ -97,10 +97,10 @@ impl Segment {
     fn new(
         path: &Path,
         number: u64,
-        writes: Writes,
+        writes: WriteMode,
         file: File,
         bytes: u64,
-        memory: &Arc<BlockMemory>,
+        memory: &Arc<BufferPool>,
     ) -> Self {
         let (path, direct, memory) = (path.to_path_buf(), OnceLock::new(), Arc::clone(memory));
         let (bytes, synced) = (AtomicU64::new(bytes), AtomicU64::new(0));
@@ -113,15 +113,15 @@ impl Segment {
     }
 
     /// Whether the pointer is within the file's bounds.
-    pub(crate) fn holds(&self, place: Place) -> bool {
+    pub(crate) fn holds(&self, place: ValuePointer) -> bool {
         place.offset >= ALIGNMENT as u64
             && place.offset.checked_add(u64::from(place.len)).is_some_and(|end| end <= self.bytes())
     }
 
-    pub(crate) fn read(&self, place: Place) -> io::Result<Bytes> {
+    pub(crate) fn read(&self, place: ValuePointer) -> io::Result<Bytes> {
         // Not for volatile files: a direct read would first write back their dirty pages.
         if place.len >= DIRECT_BYTES_MIN
-            && self.writes == Writes::Synced
+            && self.writes == WriteMode::Synced
             && let Some(direct) = self.direct.get_or_init(|| open_direct(&self.path).ok())
         {
             match read_aligned(direct, place.offset, place.len as usize, &self.memory) {
@@ -129,7 +129,7 @@ impl Segment {
                 read => return read,
             }
         }
-        self.memory.filled(place.len as usize, |value| self.read_cached(value, place.offset))
+        self.memory.fill_with(place.len as usize, |value| self.read_cached(value, place.offset))
     }
 
     /// Reads through the page cache. A miss also prefetches the surrounding range, so that random reads of
@@ -143,8 +143,8 @@ impl Segment {
         // Only advice: without it the read below takes longer.
         let _ = fadvise(
             &self.file,
-            offset / AROUND_BYTES * AROUND_BYTES,
-            NonZero::new(AROUND_BYTES),
+            offset / PREFETCH_BYTES * PREFETCH_BYTES,
+            NonZero::new(PREFETCH_BYTES),
             Advice::WillNeed,
         );
         self.file.read_exact_at(value, offset)
@@ -153,7 +153,7 @@ impl Segment {
     /// Syncs a volatile file.
     pub(crate) fn sync(&self) -> io::Result<()> {
         let bytes = self.bytes();
-        if self.writes == Writes::Volatile && self.synced.load(Ordering::Acquire) < bytes {
+        if self.writes == WriteMode::Volatile && self.synced.load(Ordering::Acquire) < bytes {
             self.file.sync_data()?;
             self.synced.fetch_max(bytes, Ordering::Release);
         }
@@ -181,13 +181,13 @@ impl Appender {
     pub(crate) fn create(
         dir: &Path,
         number: u64,
-        writes: Writes,
-        memory: &Arc<BlockMemory>,
+        writes: WriteMode,
+        memory: &Arc<BufferPool>,
     ) -> io::Result<Self> {
-        let path = dir.join(format!("{number:020}.{}", writes.ending()));
+        let path = dir.join(format!("{number:020}.{}", writes.extension()));
         let mut buffer = AlignedBuffer::default();
         let mut file = open_synced(&path, &mut buffer, number)?;
-        if writes == Writes::Volatile {
+        if writes == WriteMode::Volatile {
             file = OpenOptions::new().write(true).open(&path)?;
         }
         File::open(dir)?.sync_all()?;
@@ -209,22 +209,22 @@ impl Appender {
         &self.segment
     }
 
-    pub(crate) fn append(&mut self, values: &[&[u8]]) -> io::Result<Vec<Place>> {
+    pub(crate) fn append(&mut self, values: &[&[u8]]) -> io::Result<Vec<ValuePointer>> {
         let start = self.segment.bytes();
         let mut offset = start;
         let mut places = Vec::with_capacity(values.len());
         for value in values {
             let len = u32::try_from(value.len()).map_err(|_| io::ErrorKind::FileTooLarge)?;
-            places.push(Place { segment: self.segment.number, offset, len });
+            places.push(ValuePointer { segment: self.segment.number, offset, len });
             offset += u64::from(len);
         }
         let end = match self.segment.writes {
-            Writes::Synced => {
+            WriteMode::Synced => {
                 let filled = self.buffer.fill(values);
                 self.file.write_all_at(filled, start)?;
                 start + filled.len() as u64
             }
-            Writes::Volatile => {
+            WriteMode::Volatile => {
                 for (value, place) in values.iter().zip(&places) {
                     self.file.write_all_at(value, place.offset)?;
                 }
@@ -237,16 +237,17 @@ impl Appender {
 }
 
 /// Parses the number and kind from a segment's file name. Returns `None` for other files.
-pub(crate) fn named(path: &Path) -> Option<(u64, Writes)> {
-    let writes =
-        Writes::ALL.into_iter().find(|writes| path.extension().is_some_and(|end| end == writes.ending()))?;
+pub(crate) fn parse_file_name(path: &Path) -> Option<(u64, WriteMode)> {
+    let writes = WriteMode::ALL
+        .into_iter()
+        .find(|writes| path.extension().is_some_and(|end| end == writes.extension()))?;
     Some((path.file_stem()?.to_str()?.parse().ok()?, writes))
 }
 
 /// Opens or creates a file and writes its header. Falls back to the page cache on file systems that reject
 /// direct I/O, on open or on the first write.
 fn open_synced(path: &Path, buffer: &mut AlignedBuffer, number: u64) -> io::Result<File> {
-    let head = head(number);
+    let head = encode_header(number);
     let mut open = |flags: OFlags| -> io::Result<File> {
         let flags = i32::try_from((flags | OFlags::DSYNC).bits()).unwrap_or(0);
         let file =
@@ -269,17 +270,17 @@ fn is_refused(error: &io::Error) -> bool {
     error.raw_os_error() == Some(rustix::io::Errno::INVAL.raw_os_error())
 }
 
-fn head(number: u64) -> Bytes {
-    let mut head = Vec::with_capacity(HEAD_BYTES);
+fn encode_header(number: u64) -> Bytes {
+    let mut head = Vec::with_capacity(HEADER_BYTES);
     head.extend_from_slice(MAGIC);
     head.push(VERSION);
     head.extend_from_slice(&number.to_le_bytes());
-    seal(head)
+    append_checksum(head)
 }
 
-fn check_head(head: &[u8], number: u64) -> io::Result<()> {
+fn check_header(head: &[u8], number: u64) -> io::Result<()> {
     let damaged = |reason: &str| Err(io::Error::new(io::ErrorKind::InvalidData, reason.to_owned()));
-    let Some(fields) = unseal(head) else { return damaged("its header does not match its checksum") };
+    let Some(fields) = strip_checksum(head) else { return damaged("its header does not match its checksum") };
     let Some(rest) = fields.strip_prefix(MAGIC) else { return damaged("it is not a value segment") };
     let mut fields = Fields(rest);
     match (fields.u8(), fields.u64()) {

@@ -11,11 +11,11 @@ fn value(number: u8, bytes: usize) -> Vec<u8> {
     vec![number; bytes]
 }
 
-fn append(log: &ValueLog, number: u8, bytes: usize) -> Place {
+fn append(log: &ValueLog, number: u8, bytes: usize) -> ValuePointer {
     log.append(&[&value(number, bytes)]).unwrap()[0]
 }
 
-fn read(log: &ValueLog, place: Place) -> Option<Vec<u8>> {
+fn read(log: &ValueLog, place: ValuePointer) -> Option<Vec<u8>> {
     log.read(place).unwrap().map(|value| value.to_vec())
 }
 
@@ -23,7 +23,7 @@ fn read(log: &ValueLog, place: Place) -> Option<Vec<u8>> {
 fn values_are_read_back_also_after_the_log_was_opened_again() {
     let dir = tempfile::tempdir().unwrap();
     let sizes = [1, 4096, 100_000, 5000, 12_345];
-    let places: Vec<Place> = {
+    let places: Vec<ValuePointer> = {
         let log = ValueLog::open(dir.path(), SEGMENT_BYTES, Arc::default()).unwrap();
         let values: Vec<Vec<u8>> = sizes.iter().map(|bytes| value(7, *bytes)).collect();
         let together: Vec<&[u8]> = values.iter().map(Vec::as_slice).collect();
@@ -121,7 +121,7 @@ fn space_of_a_removed_segment_is_freed_in_steps_once_it_has_no_readers() {
 fn survivors_of_the_emptiest_segments_are_copied_when_most_of_the_log_is_garbage() {
     let dir = tempfile::tempdir().unwrap();
     let log = ValueLog::open(dir.path(), SEGMENT_BYTES, Arc::default()).unwrap();
-    let rows: Vec<Vec<Place>> = (0..6_u8)
+    let rows: Vec<Vec<ValuePointer>> = (0..6_u8)
         .map(|number| {
             let values: Vec<Vec<u8>> = (0..10).map(|_| value(number, 8192)).collect();
             log.append(&values.iter().map(Vec::as_slice).collect::<Vec<_>>()).unwrap()
@@ -167,7 +167,7 @@ fn segments_of_a_small_log_are_small_and_of_a_large_one_large() {
     let appended_to = append(&log, 2, 200_000);
     let mut census = log.census();
     log.remove_dead(&census).unwrap();
-    log.leave_full();
+    log.seal_full();
     census = log.census();
     assert!(census.counts(appended_to.segment) && log.has_dead(&census));
     assert!(append(&log, 3, 10).segment > appended_to.segment);
@@ -177,7 +177,7 @@ fn segments_of_a_small_log_are_small_and_of_a_large_one_large() {
 fn little_garbage_is_left_where_it_is() {
     let dir = tempfile::tempdir().unwrap();
     let log = ValueLog::open(dir.path(), SEGMENT_BYTES, Arc::default()).unwrap();
-    let places: Vec<Place> = (0..8).map(|number| append(&log, number, 80_000)).collect();
+    let places: Vec<ValuePointer> = (0..8).map(|number| append(&log, number, 80_000)).collect();
     let mut census = log.census();
     places.iter().skip(2).for_each(|place| census.count(*place));
 

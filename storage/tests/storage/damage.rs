@@ -51,7 +51,7 @@ proptest! {
 
         match read_all(&disk) {
             Ok(found) => prop_assert_eq!(found, expected),
-            Err(error) => prop_assert!(matches!(error, Error::Damaged { .. }), "{}", error),
+            Err(error) => prop_assert!(matches!(error, Error::Corruption { .. }), "{}", error),
         }
     }
 
@@ -62,11 +62,11 @@ proptest! {
     ) {
         let disk = MemoryDisk::new();
         let expected = filled(&disk);
-        prop_assume!(disk.cut_value(table, choice));
+        prop_assume!(disk.truncate_value(table, choice));
 
         match read_all(&disk) {
             Ok(found) => prop_assert_eq!(found, expected),
-            Err(error) => prop_assert!(matches!(error, Error::Damaged { .. }), "{}", error),
+            Err(error) => prop_assert!(matches!(error, Error::Corruption { .. }), "{}", error),
         }
     }
 

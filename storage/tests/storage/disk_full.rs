@@ -1,6 +1,6 @@
 //! On a full disk the store refuses messages, stays healthy, and accepts them again when space is freed.
 
-use levee_storage::{Error, MemoryDisk, Room, Storage, Sync, Table};
+use levee_storage::{Error, MemoryDisk, SpaceClass, Storage, Sync, Table};
 
 use crate::stream::{GROUP, Stream, append, block, block_entry, inline, vote, written};
 
@@ -19,16 +19,16 @@ fn a_full_disk_refuses_messages_lets_small_entries_pass_and_recovers() {
 
     disk.set_free(Some(200 << 20));
     settle();
-    assert!(storage.room(Room::Messages).is_err());
-    assert!(storage.room(Room::ProposedMessages).is_ok());
+    assert!(storage.check_space(SpaceClass::Messages).is_err());
+    assert!(storage.check_space(SpaceClass::ProposedMessages).is_ok());
     // Proposed when there was space: a log that refused it would stall.
     append(&log, message(1)).unwrap();
 
     disk.set_free(Some(100 << 20));
     settle();
     assert!(matches!(append(&log, message(2)), Err(Error::DiskFull { .. })));
-    assert!(storage.room(Room::ProposedMessages).is_err());
-    assert!(storage.room(Room::SmallEntries).is_ok());
+    assert!(storage.check_space(SpaceClass::ProposedMessages).is_err());
+    assert!(storage.check_space(SpaceClass::SmallEntries).is_ok());
     append(&log, vec![inline(2, b"purge")]).unwrap();
 
     disk.set_free(Some(10 << 20));

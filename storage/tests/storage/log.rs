@@ -118,7 +118,7 @@ fn a_corrupt_block_is_refused_before_it_is_stored() {
     bytes[20] ^= 1;
     entry.payload = bytes.into();
 
-    assert!(matches!(append(&log, vec![entry]), Err(Error::Damaged { .. })));
+    assert!(matches!(append(&log, vec![entry]), Err(Error::Corruption { .. })));
 
     assert_eq!(log.last(), None);
 }

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use levee_protocol::api::StorageType;
 use levee_protocol::ids::Seq;
-use levee_protocol::record::outline::RecordOutline;
+use levee_protocol::record::outline::RecordSummary;
 use levee_protocol::record::{Block, BlockBuilder, RecordFlags, RecordRef};
 use levee_protocol::time::Timestamp;
 use levee_storage::{Options, Storage};
@@ -18,7 +18,7 @@ const MESSAGES: u64 = 300;
 
 /// Options with all caches disabled.
 fn forgetful() -> Options {
-    Options { tail_bytes: 0, read_cache_bytes: 0, outline_cache_bytes: 0, ..Options::default() }
+    Options { tail_bytes: 0, read_cache_bytes: 0, summary_cache_bytes: 0, ..Options::default() }
 }
 
 /// A block large enough for a summary, in which every message differs from the previous one.
@@ -44,14 +44,14 @@ fn large_block(first: u64, timed: bool) -> Block {
 /// Sequence, subject, counted bytes, time and whether it is a marker.
 type Told = (u64, Vec<u8>, u64, Timestamp, bool);
 
-fn told(seq: Seq, record: RecordOutline<'_>) -> Told {
+fn told(seq: Seq, record: RecordSummary<'_>) -> Told {
     let bytes = record.stored_bytes(StorageType::File);
     (seq.0, record.subject.to_vec(), bytes, record.timestamp, record.is_delete_marker())
 }
 
 fn outlines(stream: &Stream, from: u64) -> Result<Vec<Told>, levee_storage::Error> {
     let mut found = Vec::new();
-    stream.messages.outlines(Seq(from), &mut |seq, record| {
+    stream.messages.summaries(Seq(from), &mut |seq, record| {
         found.push(told(seq, record));
         ControlFlow::Continue(())
     })?;
@@ -124,7 +124,7 @@ fn payloads_are_not_read_for_summaries() {
     assert!(stream.messages.record(Seq(71)).is_ok());
 
     // A corrupt summary must yield an error, not wrong data.
-    damage(dir.path(), &block.outline().unwrap(), 20);
+    damage(dir.path(), &block.summary().unwrap(), 20);
     let error = outlines(&stream, 0).unwrap_err().to_string();
     assert!(error.contains("checksum"), "{error}");
 }

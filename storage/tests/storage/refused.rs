@@ -128,10 +128,10 @@ fn writes_during_verification_are_discarded_and_the_caller_may_refuse() {
     let verified = VerifiedStore::verify(dir.path(), options(), |storage| {
         assert_eq!(storage.entry_log(GROUP, Sync::Always)?.last().unwrap().index, 100);
         storage.put_node_row("written", b"and discarded")?;
-        Err(Error::Corrupt("refused by the caller".into()))
+        Err(Error::Undecodable("refused by the caller".into()))
     });
 
-    assert!(matches!(verified, Err(Error::Corrupt(_))));
+    assert!(matches!(verified, Err(Error::Undecodable(_))));
     assert_eq!(fingerprint(dir.path()), before);
 }
 

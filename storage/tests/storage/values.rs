@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use levee_protocol::ids::Seq;
-use levee_storage::{Batch, Durability, Error, Options, Payloads, Room, Storage, Sync};
+use levee_storage::{Batch, Durability, Error, Options, Payloads, SpaceClass, Storage, Sync};
 
 use crate::stream::{GROUP, Stream, written};
 
@@ -145,7 +145,7 @@ fn survivors_are_moved_even_when_the_disk_is_nearly_full() {
     };
     // The reserve exceeds the free space, but by less than a factor of two.
     let storage = Storage::open(dir.path(), Options { reserve_bytes: free / 2 * 3, ..options() }).unwrap();
-    assert!(storage.room(Room::Messages).is_err());
+    assert!(storage.check_space(SpaceClass::Messages).is_err());
     let stream = Stream::open(&storage);
     for seq in (1..=200).filter(|seq| seq % 10 != 0) {
         stream.remove(seq, seq);
@@ -313,7 +313,7 @@ fn a_flipped_bit_in_a_segment_is_an_error_and_never_other_data() {
     let storage = Storage::open(dir.path(), options()).unwrap();
     let refused = storage.entry_log(GROUP, Sync::Always).err().unwrap();
 
-    assert!(matches!(refused, Error::Damaged { group: GROUP, .. }), "{refused}");
+    assert!(matches!(refused, Error::Corruption { group: GROUP, .. }), "{refused}");
 }
 
 #[test]

@@ -142,7 +142,7 @@ fn a_lost_block_that_a_checkpoint_covers_is_refused() {
 
     let storage = Storage::open(dir.path(), Options::default()).unwrap();
     let refused = storage.entry_log(GROUP, Sync::Never).map(drop);
-    assert!(matches!(refused, Err(Error::Damaged { .. })), "{refused:?}");
+    assert!(matches!(refused, Err(Error::Corruption { .. })), "{refused:?}");
 }
 
 #[test]
@@ -154,7 +154,7 @@ fn a_lost_block_of_a_synced_log_is_refused() {
 
     let storage = Storage::open(dir.path(), Options::default()).unwrap();
     let refused = storage.entry_log(GROUP, Sync::Always).map(drop);
-    assert!(matches!(refused, Err(Error::Damaged { .. })), "{refused:?}");
+    assert!(matches!(refused, Err(Error::Corruption { .. })), "{refused:?}");
 }
 
 #[derive(Clone, Debug)]

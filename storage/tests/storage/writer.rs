@@ -238,7 +238,7 @@ fn a_reset_group_has_its_vote_and_nothing_else() {
     batch.put_state(GROUP, 1, b"key", b"value");
     storage.write(batch, Durability::Ordered).unwrap();
 
-    storage.start_group_over(GROUP, b"vote".to_vec(), "begun", b"again").unwrap();
+    storage.reset_group(GROUP, b"vote".to_vec(), "begun", b"again").unwrap();
 
     assert!(matches!(append(&log, vec![inline(2, b"late")]), Err(Error::GroupRemoved(GROUP))));
     disk.crash();

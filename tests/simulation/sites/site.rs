@@ -92,7 +92,7 @@ impl Site {
     /// Delivers a consumer's next message, and acknowledges it or leaves it pending.
     pub(super) fn consume(&mut self, name: &ConsumerName, acks: bool) {
         let Some(ledger) = self.machine().consumer(name) else { return };
-        let delivered = ledger.marks().delivered();
+        let delivered = ledger.ack_state().delivered();
         let is_next = |record: &Record| record.seq > delivered.stream && ledger.wants(&record.subject);
         let Some(seq) = self.messages().into_values().find(is_next).map(|record| record.seq) else { return };
         let run = DeliveredRun {

@@ -8,14 +8,14 @@ use levee_protocol::ids::Seq;
 use levee_protocol::time::Timestamp;
 
 use crate::consumer::ledger::Ledger;
-use crate::consumer::settle::{Chosen, Marks, Position, Unacked};
+use crate::consumer::settle::{AckState, InitialSelection, Position, Unacked};
 use crate::stream::SEQ_MAX;
 
 impl Ledger {
     /// Returns the ack state for an archive whose last message is `last`.
     #[must_use]
     pub fn archived(&self, last: Seq) -> ConsumerState {
-        let marks = &self.marks;
+        let marks = &self.ack_state;
         // These positions can exceed `last`, if the consumer was created with a later start sequence.
         let pair = |position: Position| SequencePair {
             consumer_seq: position.consumer,
@@ -25,7 +25,7 @@ impl Ledger {
         // The archive format has no field for deferred messages, so they are stored as pending, which also
         // gets them delivered. A zero timestamp distinguishes them from delivered messages.
         let passed = marks
-            .passed
+            .deferred
             .range(..=last)
             .map(|seq| (seq.0, Pending { sequence: marks.delivered.consumer, ts: 0 }));
         let pending: BTreeMap<u64, Pending> = unacked()
@@ -44,7 +44,7 @@ impl Ledger {
             .collect();
         // A KV watcher has every key selected, and its consumer is deleted when it leaves. A client that does
         // return to the restored consumer also gets overwritten values, each before the newest.
-        let chosen = marks.chosen.as_ref().filter(|_| self.config.is_durable());
+        let chosen = marks.selection.as_ref().filter(|_| self.config.is_durable());
         ConsumerState {
             delivered: pair(marks.delivered),
             ack_floor: pair(marks.floor),
@@ -59,7 +59,10 @@ impl Ledger {
 }
 
 /// Builds the ack state from an archive, or returns why the archived state is invalid.
-pub(crate) fn restored_marks(config: &ConsumerConfig, state: &ConsumerState) -> Result<Marks, &'static str> {
+pub(crate) fn restored_ack_state(
+    config: &ConsumerConfig,
+    state: &ConsumerState,
+) -> Result<AckState, &'static str> {
     let position = |pair: SequencePair| Position { consumer: pair.consumer_seq, stream: pair.stream_seq };
     let (delivered, floor) = (position(state.delivered), position(state.ack_floor));
     if delivered.stream.0 > SEQ_MAX {
@@ -72,7 +75,7 @@ pub(crate) fn restored_marks(config: &ConsumerConfig, state: &ConsumerState) -> 
         let again = state.redelivered.as_ref().and_then(|redelivered| redelivered.get(&seq));
         u32::try_from(again.copied().unwrap_or(0).saturating_add(1)).unwrap_or(u32::MAX)
     };
-    let mut marks = Marks::default();
+    let mut marks = AckState::default();
     (marks.delivered, marks.floor) = (delivered, floor);
     let has_keys = config.extensions().is_ok_and(|extensions| extensions.key.is_some());
     for (seq, pending) in state.pending.iter().flatten() {
@@ -80,7 +83,7 @@ pub(crate) fn restored_marks(config: &ConsumerConfig, state: &ConsumerState) -> 
             return Err("a message is pending that was not delivered");
         }
         if has_keys && pending.ts == 0 {
-            marks.passed.insert(Seq(*seq));
+            marks.deferred.insert(Seq(*seq));
             continue;
         }
         let unacked =
@@ -100,7 +103,8 @@ pub(crate) fn restored_marks(config: &ConsumerConfig, state: &ConsumerState) -> 
         if !ascending || chosen.seqs.last().is_some_and(|last| *last > chosen.resume) {
             return Err("the messages that were chosen for it are out of order");
         }
-        marks.chosen = Some(Chosen { seqs: chosen.seqs.iter().copied().collect(), resume: chosen.resume });
+        marks.selection =
+            Some(InitialSelection { seqs: chosen.seqs.iter().copied().collect(), resume: chosen.resume });
     }
     marks.recount();
     Ok(marks)
@@ -115,7 +119,7 @@ mod tests {
     use super::*;
     use crate::consumer::settle::Sent;
 
-    fn ledger(marks: Marks) -> Ledger {
+    fn ledger(marks: AckState) -> Ledger {
         Ledger {
             name: ConsumerName::parse("c").unwrap(),
             config: ConsumerConfig { durable_name: "c".into(), max_deliver: 3, ..ConsumerConfig::default() },
@@ -123,13 +127,13 @@ mod tests {
             created: Timestamp(1),
             began: Timestamp(1),
             incarnation: 1,
-            marks,
+            ack_state: marks,
         }
     }
 
     #[test]
     fn ack_state_round_trips_through_an_archive() {
-        let mut marks = Marks::default();
+        let mut marks = AckState::default();
         for (seq, consumer_seq, attempt) in
             [(1, 1_u64, 1), (2, 2, 1), (4, 3, 1), (2, 4, 2), (4, 5, 2), (4, 6, 3), (6, 7, 1)]
         {
@@ -140,13 +144,13 @@ mod tests {
         marks.exhaust(Seq(4));
         marks.delivered_at = None;
         marks.settled_at = None;
-        marks.chosen = Some(Chosen { seqs: [Seq(8), Seq(9)].into(), resume: Seq(20) });
+        marks.selection = Some(InitialSelection { seqs: [Seq(8), Seq(9)].into(), resume: Seq(20) });
         let ledger = ledger(marks);
 
         let text = serde_json::to_string(&ledger.archived(Seq(30))).unwrap();
         let state = serde_json::from_str(&text).unwrap();
 
-        assert_eq!(restored_marks(&ledger.config, &state).as_ref(), Ok(&ledger.marks), "{text}");
+        assert_eq!(restored_ack_state(&ledger.config, &state).as_ref(), Ok(&ledger.ack_state), "{text}");
         let cut = ledger.archived(Seq(3));
         assert_eq!(cut.delivered.stream_seq, Seq(6));
         assert_eq!(cut.pending.unwrap().keys().copied().collect::<Vec<_>>(), [2]);
@@ -154,8 +158,8 @@ mod tests {
 
     #[test]
     fn a_watchers_undelivered_keys_are_not_archived() {
-        let chosen = Some(Chosen { seqs: [Seq(8), Seq(9)].into(), resume: Seq(20) });
-        let mut ledger = ledger(Marks::starting_after(Seq(7), chosen));
+        let chosen = Some(InitialSelection { seqs: [Seq(8), Seq(9)].into(), resume: Seq(20) });
+        let mut ledger = ledger(AckState::starting_after(Seq(7), chosen));
         assert!(ledger.archived(Seq(30)).chosen.is_some());
 
         ledger.config.durable_name.clear();
@@ -166,18 +170,18 @@ mod tests {
 
     #[test]
     fn deferred_messages_are_restored_as_undelivered() {
-        let mut marks = Marks::default();
+        let mut marks = AckState::default();
         let sent = Sent { seq: Seq(1), consumer_seq: 1, attempt: 1, at: Timestamp(5) };
         marks.deliver(AckPolicy::Explicit, sent);
-        marks.pass(Seq(2));
+        marks.defer(Seq(2));
         marks.advance(Seq(2));
         marks.delivered_at = None;
         let mut ledger = ledger(marks);
         ledger.config.metadata = [("levee.key".to_owned(), "token:2".to_owned())].into();
 
-        let restored = restored_marks(&ledger.config, &ledger.archived(Seq(2)));
+        let restored = restored_ack_state(&ledger.config, &ledger.archived(Seq(2)));
 
-        assert_eq!(restored.as_ref(), Ok(&ledger.marks));
+        assert_eq!(restored.as_ref(), Ok(&ledger.ack_state));
     }
 
     #[test]
@@ -186,13 +190,15 @@ mod tests {
         let pair = |consumer_seq, seq| SequencePair { consumer_seq, stream_seq: Seq(seq) };
         let state = |delivered, ack_floor| ConsumerState { delivered, ack_floor, ..Default::default() };
 
-        assert!(restored_marks(&config, &state(pair(1, 5), pair(1, 6))).is_err());
-        assert!(restored_marks(&config, &state(pair(1, 5), pair(2, 5))).is_err());
+        assert!(restored_ack_state(&config, &state(pair(1, 5), pair(1, 6))).is_err());
+        assert!(restored_ack_state(&config, &state(pair(1, 5), pair(2, 5))).is_err());
         let pending = Some([(6, Pending::default())].into());
         assert!(
-            restored_marks(&config, &ConsumerState { pending, ..state(pair(1, 5), pair(0, 0)) }).is_err()
+            restored_ack_state(&config, &ConsumerState { pending, ..state(pair(1, 5), pair(0, 0)) }).is_err()
         );
         let chosen = Some(consumer::Chosen { seqs: vec![Seq(9), Seq(8)], resume: Seq(9) });
-        assert!(restored_marks(&config, &ConsumerState { chosen, ..state(pair(1, 5), pair(0, 0)) }).is_err());
+        assert!(
+            restored_ack_state(&config, &ConsumerState { chosen, ..state(pair(1, 5), pair(0, 0)) }).is_err()
+        );
     }
 }

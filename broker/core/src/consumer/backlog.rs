@@ -20,8 +20,8 @@ use levee_protocol::record::{Record, RecordRef};
 use levee_protocol::subject::Filters;
 use levee_protocol::time::Timestamp;
 
-use crate::consumer::settle::{Marks, Run};
-use crate::consumer::survey::{Survey, live};
+use crate::consumer::settle::{AckState, Run};
+use crate::consumer::survey::{PendingScan, live};
 use crate::stream::{MessageView, ReadFailed, StreamMachine};
 
 /// Records read by one scan.
@@ -33,19 +33,19 @@ const SHARE_BYTES_MIN: usize = 4 * 1024;
 /// After this many consecutive non-matching records, the stream's own lookup finds the next match faster.
 const MISSES_MAX: usize = 256;
 /// After this many non-matching records in total, the scan yields.
-const PASSED_MAX: usize = 8192;
+const SKIPPED_MAX: usize = 8192;
 /// Maximum number of reported removals buffered until the next `sync`.
 const REMOVED_RUNS_MAX: usize = 4096;
 
 /// A consistent view of the stream, with the consumer's filters.
 #[derive(Clone, Copy)]
-pub(crate) struct Reading<'a> {
+pub(crate) struct ReadContext<'a> {
     pub(crate) stream: &'a StreamMachine,
     pub(crate) view: &'a dyn MessageView,
     pub(crate) filters: &'a Filters,
 }
 
-impl Reading<'_> {
+impl ReadContext<'_> {
     fn matches(&self, subject: &[u8]) -> bool {
         self.filters.is_empty() || self.filters.matches(subject)
     }
@@ -58,7 +58,7 @@ pub(crate) struct Backlog {
     /// Live matching messages after the delivered position, including those settled early.
     count: u64,
     /// The counted messages that were settled early.
-    early: BTreeSet<Seq>,
+    settled_early: BTreeSet<Seq>,
     /// Messages settled early since the last `sync`. Whether `count` includes them is not known yet.
     settled: Vec<Seq>,
     removed: Vec<Run>,
@@ -71,15 +71,15 @@ pub(crate) struct Backlog {
     ahead: VecDeque<Record>,
     read_to: Seq,
     /// The stream's last sequence when match notifications were enabled.
-    listens_from: Option<Seq>,
+    listening_from: Option<Seq>,
     /// A range known to contain no matching message.
-    silence: Option<Run>,
+    unmatched: Option<Run>,
     /// The start sequence of the most recent count.
     counted_from: Seq,
     /// The scan result for the next `sync`.
-    survey: Option<Survey>,
+    pending_scan: Option<PendingScan>,
     /// Messages examined since a search last yielded.
-    looked_at: u64,
+    examined: u64,
     /// Whether the search yielded before it found the next message.
     is_interrupted: bool,
 }
@@ -120,19 +120,19 @@ impl Backlog {
         }
     }
 
-    /// Records that matches since the last `sync` will be reported through `heard`.
-    pub(crate) fn listens(&mut self) {
-        self.listens_from = self.last_seq();
+    /// Records that matches since the last `sync` will be reported through `on_first_match`.
+    pub(crate) fn start_listening(&mut self) {
+        self.listening_from = self.last_seq();
     }
 
-    /// Records the first matching message appended since `listens`. The messages in between need not be read.
-    pub(crate) fn heard(&mut self, first: Seq) {
-        let Some(from) = self.listens_from.filter(|from| *from < first) else { return };
+    /// Records the first matching message appended since `start_listening`. The messages in between need not be read.
+    pub(crate) fn on_first_match(&mut self, first: Seq) {
+        let Some(from) = self.listening_from.filter(|from| *from < first) else { return };
         let silence = Run { first: from.next(), last: first.previous() };
         if self.read_to >= from {
             self.read_to = self.read_to.max(silence.last);
         }
-        self.silence = Some(silence);
+        self.unmatched = Some(silence);
     }
 
     /// Returns the sequences removed since the last `sync`, or the whole stream if a report may be missing.
@@ -151,7 +151,7 @@ impl Backlog {
     }
 
     /// Synchronizes the count and the read-ahead buffer with the stream. Call it before the other methods.
-    pub(crate) fn sync(&mut self, reading: Reading<'_>, marks: &Marks) -> Result<(), ReadFailed> {
+    pub(crate) fn sync(&mut self, reading: ReadContext<'_>, marks: &AckState) -> Result<(), ReadFailed> {
         let now = Stamp::of(reading.stream);
         if self.stamp == Some(now) && self.removed.is_empty() && self.settled.is_empty() {
             return Ok(());
@@ -171,35 +171,35 @@ impl Backlog {
             removed.clear();
         }
         let in_line = match old {
-            Some(old) => self.follow(old.last, &removed, reading, marks)?,
+            Some(old) => self.apply_changes(old.last, &removed, reading, marks)?,
             None => false,
         };
         if in_line {
             self.count += appended;
         } else {
-            self.count_again(reading, marks)?;
+            self.recount(reading, marks)?;
         }
-        self.survey = None;
+        self.pending_scan = None;
         self.remaining = None;
         self.stamp = Some(now);
         Ok(())
     }
 
     /// Returns the scan to complete before retrying a `sync` that exceeded its scan budget.
-    pub(crate) fn survey(&mut self, filters: &Filters, stream: &StreamMachine) -> Survey {
+    pub(crate) fn required_scan(&mut self, filters: &Filters, stream: &StreamMachine) -> PendingScan {
         let from = self.counted_from;
-        let known = self.survey.take().and_then(|survey| survey.moved_to(filters, from, stream));
-        known.unwrap_or_else(|| Survey::new(filters.clone(), from, stream))
+        let known = self.pending_scan.take().and_then(|survey| survey.moved_to(filters, from, stream));
+        known.unwrap_or_else(|| PendingScan::new(filters.clone(), from, stream))
     }
 
     /// Stores a completed scan for the next `sync`.
-    pub(crate) fn surveyed(&mut self, survey: Survey) {
-        self.survey = Some(survey);
+    pub(crate) fn set_pending_scan(&mut self, survey: PendingScan) {
+        self.pending_scan = Some(survey);
     }
 
     /// The number of undelivered messages.
     pub(crate) fn undelivered(&self) -> u64 {
-        self.count.saturating_sub(self.early.len() as u64)
+        self.count.saturating_sub(self.settled_early.len() as u64)
     }
 
     /// Records that an undelivered message was settled, so that it is skipped.
@@ -216,13 +216,13 @@ impl Backlog {
     pub(crate) fn peek(
         &mut self,
         appetite: u64,
-        reading: Reading<'_>,
-        marks: &Marks,
+        reading: ReadContext<'_>,
+        marks: &AckState,
     ) -> Result<Option<&Record>, ReadFailed> {
         self.read_to = self.read_to.max(marks.delivered.stream);
         while self.ahead.is_empty() && self.read_to < reading.stream.last_seq() {
             let appetite = usize::try_from(appetite).unwrap_or(usize::MAX).clamp(1, READ_RECORDS_MAX);
-            match &marks.chosen {
+            match &marks.selection {
                 Some(chosen) if self.read_to < chosen.resume => self.read_chosen(appetite, reading, marks)?,
                 _ => self.read(appetite, reading, marks)?,
             }
@@ -236,7 +236,7 @@ impl Backlog {
     }
 
     /// Frees the read-ahead buffer. `peek` reads the records again.
-    pub(crate) fn rests(&mut self) {
+    pub(crate) fn release_read_ahead(&mut self) {
         if let Some(first) = self.ahead.front() {
             self.read_to = first.seq.previous();
             self.ahead = VecDeque::new();
@@ -247,8 +247,8 @@ impl Backlog {
     pub(crate) fn take(&mut self) {
         let Some(record) = self.ahead.pop_front() else { return };
         let mut gone = 1;
-        while self.early.first().is_some_and(|first| *first < record.seq) {
-            self.early.pop_first();
+        while self.settled_early.first().is_some_and(|first| *first < record.seq) {
+            self.settled_early.pop_first();
             gone += 1;
         }
         self.count = self.count.saturating_sub(gone);
@@ -259,7 +259,7 @@ impl Backlog {
     pub(crate) fn take_rest(&mut self) -> Option<Seq> {
         debug_assert!(self.ahead.is_empty(), "messages would be skipped");
         self.count = 0;
-        self.early.clear();
+        self.settled_early.clear();
         self.stamp.map(|stamp| stamp.last)
     }
 
@@ -277,18 +277,24 @@ impl Backlog {
     }
 
     /// Counts the matching messages after `last`.
-    fn count_appended(&mut self, last: Seq, reading: Reading<'_>, marks: &Marks) -> Result<u64, ReadFailed> {
+    fn count_appended(
+        &mut self,
+        last: Seq,
+        reading: ReadContext<'_>,
+        marks: &AckState,
+    ) -> Result<u64, ReadFailed> {
         self.count_from(last.max(marks.delivered.stream).next(), reading)
     }
 
     /// Counts the matching messages starting at `from`, skipping the range known to have no match.
-    fn count_from(&mut self, from: Seq, reading: Reading<'_>) -> Result<u64, ReadFailed> {
-        let Reading { stream, view, filters } = reading;
-        let silence = self.silence.filter(|silence| silence.first <= from);
+    fn count_from(&mut self, from: Seq, reading: ReadContext<'_>) -> Result<u64, ReadFailed> {
+        let ReadContext { stream, view, filters } = reading;
+        let silence = self.unmatched.filter(|silence| silence.first <= from);
         let from = silence.map_or(from, |silence| from.max(silence.last.next()));
         self.counted_from = from;
-        self.survey = self.survey.take().and_then(|survey| survey.moved_to(filters, from, stream));
-        match &self.survey {
+        self.pending_scan =
+            self.pending_scan.take().and_then(|survey| survey.moved_to(filters, from, stream));
+        match &self.pending_scan {
             Some(survey) => survey.count(stream, view),
             None => stream.count_matching(filters, from, view),
         }
@@ -296,28 +302,34 @@ impl Backlog {
 
     /// Applies the removals and early settlements since the count up to `counted_to`. Returns false if a
     /// recount is needed.
-    fn follow(
+    fn apply_changes(
         &mut self,
         counted_to: Seq,
         removed: &[Run],
-        reading: Reading<'_>,
-        marks: &Marks,
+        reading: ReadContext<'_>,
+        marks: &AckState,
     ) -> Result<bool, ReadFailed> {
         for run in removed {
-            if !self.forget(*run, counted_to, reading, marks) {
+            if !self.subtract_removed(*run, counted_to, reading, marks) {
                 return Ok(false);
             }
         }
         for seq in std::mem::take(&mut self.settled) {
             if is_counted(seq, reading, marks)? {
-                self.early.insert(seq);
+                self.settled_early.insert(seq);
             }
         }
         Ok(true)
     }
 
     /// Subtracts removed messages from the count. Returns false if a recount is needed.
-    fn forget(&mut self, run: Run, counted_to: Seq, reading: Reading<'_>, marks: &Marks) -> bool {
+    fn subtract_removed(
+        &mut self,
+        run: Run,
+        counted_to: Seq,
+        reading: ReadContext<'_>,
+        marks: &AckState,
+    ) -> bool {
         let first = run.first.max(marks.delivered.stream.next());
         let last = run.last.min(counted_to);
         if first > last {
@@ -331,14 +343,14 @@ impl Backlog {
         self.ahead.drain(start..end);
         self.count = self.count.saturating_sub((end - start) as u64);
         // Messages settled early are in the count but not in the read-ahead buffer.
-        let early: Vec<Seq> = self.early.range(first..=last).copied().collect();
+        let early: Vec<Seq> = self.settled_early.range(first..=last).copied().collect();
         for seq in early {
-            self.early.remove(&seq);
+            self.settled_early.remove(&seq);
             self.count = self.count.saturating_sub(u64::from(seq <= self.read_to));
         }
 
         let mut first = first.max(self.read_to.next());
-        if let Some(chosen) = &marks.chosen {
+        if let Some(chosen) = &marks.selection {
             let start = chosen.seqs.partition_point(|seq| *seq < first);
             let end = chosen.seqs.partition_point(|seq| *seq <= last);
             self.count = self.count.saturating_sub(end.saturating_sub(start) as u64);
@@ -352,17 +364,17 @@ impl Backlog {
             return true;
         }
         for seq in (first.0..=last.0).map(Seq) {
-            let Some(subject) = reading.stream.subject_of_gone(seq) else { return false };
+            let Some(subject) = reading.stream.subject_of_removed(seq) else { return false };
             self.count = self.count.saturating_sub(u64::from(reading.matches(subject)));
         }
         true
     }
 
-    fn count_again(&mut self, reading: Reading<'_>, marks: &Marks) -> Result<(), ReadFailed> {
+    fn recount(&mut self, reading: ReadContext<'_>, marks: &AckState) -> Result<(), ReadFailed> {
         let stream = reading.stream;
         self.ahead.retain(|record| stream.is_live(record.seq));
         let position = marks.delivered.stream;
-        let (chosen, from) = match &marks.chosen {
+        let (chosen, from) = match &marks.selection {
             None => (0, position.next()),
             Some(chosen) => {
                 let live = chosen.seqs.iter().filter(|seq| stream.is_live(**seq)).count() as u64;
@@ -371,10 +383,10 @@ impl Backlog {
         };
         self.count = chosen + self.count_from(from, reading)?;
         self.settled.clear();
-        self.early.clear();
-        for seq in &marks.early {
+        self.settled_early.clear();
+        for seq in &marks.settled_early {
             if is_counted(*seq, reading, marks)? {
-                self.early.insert(*seq);
+                self.settled_early.insert(*seq);
             }
         }
         Ok(())
@@ -383,17 +395,17 @@ impl Backlog {
     fn read_chosen(
         &mut self,
         appetite: usize,
-        reading: Reading<'_>,
-        marks: &Marks,
+        reading: ReadContext<'_>,
+        marks: &AckState,
     ) -> Result<(), ReadFailed> {
-        let Some(chosen) = &marks.chosen else { return Ok(()) };
+        let Some(chosen) = &marks.selection else { return Ok(()) };
         let start = chosen.seqs.partition_point(|seq| *seq <= self.read_to);
         let mut bytes = 0;
         for seq in chosen.seqs.range(start..) {
             if self.ahead.len() == appetite || bytes >= READ_BYTES_MAX {
                 return Ok(());
             }
-            if reading.stream.is_live(*seq) && !marks.early.contains(seq) {
+            if reading.stream.is_live(*seq) && !marks.settled_early.contains(seq) {
                 let record = reading.view.record(*seq)?.ok_or_else(|| ReadFailed::missing(*seq))?;
                 bytes += record.header.len() + record.payload.len();
                 self.ahead.push_back(record);
@@ -404,15 +416,20 @@ impl Backlog {
         Ok(())
     }
 
-    fn read(&mut self, appetite: usize, reading: Reading<'_>, marks: &Marks) -> Result<(), ReadFailed> {
-        let Reading { stream, view, filters } = reading;
+    fn read(
+        &mut self,
+        appetite: usize,
+        reading: ReadContext<'_>,
+        marks: &AckState,
+    ) -> Result<(), ReadFailed> {
+        let ReadContext { stream, view, filters } = reading;
         let from = self.read_to.next();
-        let portion = view.portion(self.looked_at);
+        let portion = view.budgeted(self.examined);
         let first = stream.next_match(filters, from, &portion);
-        self.looked_at = portion.looked_at();
-        if let Some(next) = portion.goes_on_at() {
+        self.examined = portion.spent();
+        if let Some(next) = portion.resume_at() {
             self.read_to = self.read_to.max(next.previous());
-            (self.looked_at, self.is_interrupted) = (0, true);
+            (self.examined, self.is_interrupted) = (0, true);
         }
         let Some(first) = first? else {
             self.read_to = stream.last_seq();
@@ -421,7 +438,7 @@ impl Backlog {
         self.read_to = first.seq;
         // A distant match rarely has others nearby, unless the messages in between were removed.
         let is_near = first.seq.0 - from.0 < MISSES_MAX as u64 || !stream.is_live(first.seq.previous());
-        if !marks.early.contains(&first.seq) {
+        if !marks.settled_early.contains(&first.seq) {
             self.ahead.push_back(first);
         }
         if is_near && self.ahead.len() < appetite && self.read_to < stream.last_seq() {
@@ -431,10 +448,15 @@ impl Backlog {
     }
 
     /// Scans forward from `read_to` until it has enough records or too few match.
-    fn scan(&mut self, appetite: usize, reading: Reading<'_>, marks: &Marks) -> Result<(), ReadFailed> {
-        let Reading { stream, view, .. } = reading;
+    fn scan(
+        &mut self,
+        appetite: usize,
+        reading: ReadContext<'_>,
+        marks: &AckState,
+    ) -> Result<(), ReadFailed> {
+        let ReadContext { stream, view, .. } = reading;
         let last = stream.last_seq();
-        let mut found = Found::default();
+        let mut found = ScanBuffer::default();
         let room = appetite - self.ahead.len();
         let (mut misses, mut passed) = (0, 0);
         let mut stopped = false;
@@ -444,17 +466,18 @@ impl Backlog {
                 return ControlFlow::Break(());
             }
             read_to = seq;
-            if !stream.is_live(seq) || !reading.matches(record.subject) || marks.early.contains(&seq) {
+            if !stream.is_live(seq) || !reading.matches(record.subject) || marks.settled_early.contains(&seq)
+            {
                 (misses, passed) = (misses + 1, passed + 1);
             } else {
                 misses = 0;
                 found.push(seq, record);
             }
             let is_enough = found.layout.len() >= room || found.bytes.len() + found.shared >= READ_BYTES_MAX;
-            stopped = is_enough || misses >= MISSES_MAX || passed >= PASSED_MAX;
+            stopped = is_enough || misses >= MISSES_MAX || passed >= SKIPPED_MAX;
             if stopped { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         })?;
-        self.looked_at += passed as u64;
+        self.examined += passed as u64;
         if let Err(error) = found.records(view, &mut self.ahead) {
             // The next call retries after the last record that could be read.
             self.read_to = self.ahead.back().map_or(self.read_to, |record| record.seq);
@@ -466,11 +489,11 @@ impl Backlog {
 }
 
 /// Whether a message that was settled without being delivered is in the count.
-fn is_counted(seq: Seq, reading: Reading<'_>, marks: &Marks) -> Result<bool, ReadFailed> {
+fn is_counted(seq: Seq, reading: ReadContext<'_>, marks: &AckState) -> Result<bool, ReadFailed> {
     if !reading.stream.is_live(seq) {
         return Ok(false);
     }
-    Ok(match &marks.chosen {
+    Ok(match &marks.selection {
         Some(chosen) if seq <= chosen.resume => chosen.seqs.binary_search(&seq).is_ok(),
         _ if reading.filters.is_empty() => true,
         _ => reading.view.record(seq)?.is_some_and(|record| reading.matches(&record.subject)),
@@ -479,7 +502,7 @@ fn is_counted(seq: Seq, reading: Reading<'_>, marks: &Marks) -> Result<bool, Rea
 
 /// Records found by one scan, stored contiguously in one buffer.
 #[derive(Default)]
-struct Found {
+struct ScanBuffer {
     bytes: BytesMut,
     /// Total size of the records that are shared instead of copied into `bytes`.
     shared: usize,
@@ -496,7 +519,7 @@ struct Layout {
     shared: bool,
 }
 
-impl Found {
+impl ScanBuffer {
     fn push(&mut self, seq: Seq, record: RecordRef<'_>) {
         let shared = record.payload.len() >= SHARE_BYTES_MIN;
         self.layout.push(Layout {
@@ -585,7 +608,7 @@ mod tests {
             assert!(matches!(step, Step::Deliver(_)));
             view.reads.set(0);
 
-            dispatch.rests();
+            dispatch.release_read_ahead();
 
             assert_eq!(world.run().len(), 4);
             assert!(world.view.reads.get() > 0);
@@ -633,15 +656,15 @@ mod tests {
 
         // Requests still expire on time during the search.
         assert_eq!(world.pull(request()), [""; 0]);
-        assert!(world.dispatch().searches_on());
+        assert!(world.dispatch().has_yielded());
         world.now = world.now.plus(Nanos::from_secs(2));
         let timeout = "mine 408 Request Timeout, Nats-Pending-Messages: 1, Nats-Pending-Bytes: 0";
         assert_eq!(world.run(), [timeout]);
-        assert!(!world.dispatch().searches_on());
+        assert!(!world.dispatch().has_yielded());
 
         let mut turns = 1;
         let mut sent = world.pull(request());
-        while world.dispatch().searches_on() {
+        while world.dispatch().has_yielded() {
             assert_eq!(sent, [""; 0]);
             world.view.reads.set(0);
             sent = world.run();

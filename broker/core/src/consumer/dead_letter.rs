@@ -1,7 +1,7 @@
 //! Dead letters: messages that failed for the last time and are published to the consumer's dead-letter
 //! subject.
 //!
-//! The ledger records that a message is dead ([`Marks::give_up`](super::settle::Marks)), after which no
+//! The ledger records that a message is dead ([`AckState::mark_dead`](super::settle::AckState)), after which no
 //! leader redelivers it. The leader publishes the dead letter only when that is committed. Every leader
 //! derives the same message id, so the dead-letter stream stores it once. The message is then settled.
 //!
@@ -18,17 +18,17 @@ use levee_protocol::time::{Nanos, Timestamp};
 use levee_protocol::wire::headers::{HeaderBlock, HeaderBuilder};
 
 use crate::consumer::ledger::Ledger;
-use crate::consumer::settle::Death;
+use crate::consumer::settle::DeadLetterReason;
 
 /// Maximum number of dead-letter publishes in flight per consumer.
-const UNDER_WAY_MAX: usize = 16;
+const IN_FLIGHT_MAX: usize = 16;
 /// Interval for polling whether the decision to dead-letter a message is committed.
-pub(crate) const COMMIT_LOOK: Nanos = Nanos::from_millis(5);
+pub(crate) const COMMIT_POLL_INTERVAL: Nanos = Nanos::from_millis(5);
 /// The delay after the first failed attempt. It doubles with each further failure.
-const PAUSE_FIRST: Nanos = Nanos::from_millis(250);
+const RETRY_DELAY_FIRST: Nanos = Nanos::from_millis(250);
 /// The maximum delay. Well below a duplicate window, so that the retry of a publish with unknown outcome is
 /// deduplicated.
-const PAUSE_MAX: Nanos = Nanos::from_secs(15);
+const RETRY_DELAY_MAX: Nanos = Nanos::from_secs(15);
 /// A client's termination reason is truncated to this many bytes.
 const DETAIL_BYTES_MAX: usize = 256;
 
@@ -52,21 +52,21 @@ pub struct DeadLetter {
 
 /// The publish schedule of a consumer's dead letters.
 #[derive(Debug, Default)]
-pub(crate) struct Outgoing {
+pub(crate) struct DeadLetterSchedule {
     queue: BTreeSet<(Timestamp, Seq)>,
     /// The number of failed attempts of each dead letter that is being retried.
-    tries: BTreeMap<Seq, u32>,
-    under_way: usize,
+    failures: BTreeMap<Seq, u32>,
+    in_flight: usize,
 }
 
-impl Outgoing {
+impl DeadLetterSchedule {
     pub(crate) fn add(&mut self, seq: Seq, at: Timestamp) {
         self.queue.insert((at, seq));
     }
 
     /// When the next dead letter is due; `None` while the in-flight limit is reached.
     pub(crate) fn next(&self) -> Option<Timestamp> {
-        self.queue.first().filter(|_| self.under_way < UNDER_WAY_MAX).map(|(at, _)| *at)
+        self.queue.first().filter(|_| self.in_flight < IN_FLIGHT_MAX).map(|(at, _)| *at)
     }
 
     /// Takes the next dead letter that is due and committed in the ledger.
@@ -79,33 +79,33 @@ impl Outgoing {
         while self.next().is_some_and(|at| at <= now) {
             let (_, seq) = self.queue.pop_first()?;
             if !unacked(seq) {
-                self.tries.remove(&seq);
-            } else if ledger.marks.dead.contains_key(&seq) {
-                self.under_way += 1;
+                self.failures.remove(&seq);
+            } else if ledger.ack_state.dead.contains_key(&seq) {
+                self.in_flight += 1;
                 return Some(seq);
             } else {
-                self.queue.insert((now.plus(COMMIT_LOOK), seq));
+                self.queue.insert((now.plus(COMMIT_POLL_INTERVAL), seq));
             }
         }
         None
     }
 
     pub(crate) fn stored(&mut self, seq: Seq) {
-        self.under_way = self.under_way.saturating_sub(1);
-        self.tries.remove(&seq);
+        self.in_flight = self.in_flight.saturating_sub(1);
+        self.failures.remove(&seq);
     }
 
     pub(crate) fn failed(&mut self, seq: Seq, now: Timestamp) {
-        self.under_way = self.under_way.saturating_sub(1);
-        let tries = self.tries.entry(seq).or_default();
+        self.in_flight = self.in_flight.saturating_sub(1);
+        let tries = self.failures.entry(seq).or_default();
         *tries = tries.saturating_add(1);
-        self.queue.insert((now.plus(pause_after(*tries)), seq));
+        self.queue.insert((now.plus(retry_delay(*tries)), seq));
     }
 }
 
-fn pause_after(tries: u32) -> Nanos {
+fn retry_delay(tries: u32) -> Nanos {
     let doubled = 1_i64.checked_shl(tries.saturating_sub(1)).filter(|factor| *factor > 0).unwrap_or(i64::MAX);
-    Nanos(PAUSE_FIRST.0.saturating_mul(doubled)).min(PAUSE_MAX)
+    Nanos(RETRY_DELAY_FIRST.0.saturating_mul(doubled)).min(RETRY_DELAY_MAX)
 }
 
 /// Truncates a client's termination reason at a character boundary.
@@ -124,9 +124,9 @@ pub(crate) fn compose(
     (stream, ledger): (&str, &Ledger),
     subject: &str,
     record: Record,
-    (death, deliveries): (&Death, u32),
+    (death, deliveries): (&DeadLetterReason, u32),
 ) -> DeadLetter {
-    let mut header = kept(&record.header);
+    let mut header = copied_headers(&record.header);
     header.push("Levee-Dead-Stream", stream);
     header.push("Levee-Dead-Subject", &record.subject);
     header.push_number("Levee-Dead-Sequence", record.seq.0);
@@ -160,7 +160,7 @@ pub(crate) fn compose(
 
 /// Copies the message's headers, except earlier dead-letter headers. `Nats-*` headers are renamed, because
 /// they would affect how the dead letter is stored (message id, expectations, TTL).
-fn kept(header: &[u8]) -> HeaderBuilder {
+fn copied_headers(header: &[u8]) -> HeaderBuilder {
     let mut kept = HeaderBuilder::new();
     for (name, value) in HeaderBlock(header).iter() {
         let name = String::from_utf8_lossy(name);
@@ -185,7 +185,7 @@ mod tests {
     use levee_protocol::subject::Filters;
 
     use super::*;
-    use crate::consumer::settle::Marks;
+    use crate::consumer::settle::AckState;
 
     fn ledger() -> Ledger {
         Ledger {
@@ -195,7 +195,7 @@ mod tests {
             created: Timestamp(7),
             began: Timestamp(7),
             incarnation: 3,
-            marks: Marks::default(),
+            ack_state: AckState::default(),
         }
     }
 
@@ -207,7 +207,7 @@ mod tests {
             header: Bytes::from_static(header),
             payload: Bytes::from_static(b"body"),
         };
-        let death = Death { cause: DeathCause::Terminated, detail: detail.to_owned() };
+        let death = DeadLetterReason { cause: DeathCause::Terminated, detail: detail.to_owned() };
         let letter = compose(("S", &ledger()), "dead", record, (&death, 4));
         assert_eq!((&letter.subject[..], &letter.payload[..]), (&b"dead"[..], &b"body"[..]));
         String::from_utf8(letter.header.to_vec()).unwrap()
@@ -255,15 +255,15 @@ mod tests {
 
     #[test]
     fn a_dead_letter_waits_for_its_commit_and_retries_back_off() {
-        let mut outgoing = Outgoing::default();
+        let mut outgoing = DeadLetterSchedule::default();
         let mut ledger = ledger();
         outgoing.add(Seq(9), Timestamp(0));
 
         assert_eq!(outgoing.take_due(&ledger, |_| true, Timestamp(0)), None);
-        assert_eq!(outgoing.next(), Some(Timestamp(0).plus(COMMIT_LOOK)));
+        assert_eq!(outgoing.next(), Some(Timestamp(0).plus(COMMIT_POLL_INTERVAL)));
 
-        let death = Death { cause: DeathCause::MaxDeliver, detail: String::new() };
-        ledger.marks.dead.insert(Seq(9), death);
+        let death = DeadLetterReason { cause: DeathCause::MaxDeliver, detail: String::new() };
+        ledger.ack_state.dead.insert(Seq(9), death);
         let mut pauses = Vec::new();
         for _ in 0..9 {
             let now = outgoing.next().unwrap();
@@ -281,16 +281,19 @@ mod tests {
 
     #[test]
     fn dead_letters_in_flight_are_bounded() {
-        let mut outgoing = Outgoing::default();
+        let mut outgoing = DeadLetterSchedule::default();
         let mut ledger = ledger();
         for seq in (1..=20).map(Seq) {
-            ledger.marks.dead.insert(seq, Death { cause: DeathCause::MaxDeliver, detail: String::new() });
+            ledger
+                .ack_state
+                .dead
+                .insert(seq, DeadLetterReason { cause: DeathCause::MaxDeliver, detail: String::new() });
             outgoing.add(seq, Timestamp(0));
         }
 
         let taken = std::iter::from_fn(|| outgoing.take_due(&ledger, |_| true, Timestamp(0))).count();
 
-        assert_eq!(taken, UNDER_WAY_MAX);
+        assert_eq!(taken, IN_FLIGHT_MAX);
         assert_eq!(outgoing.next(), None);
         outgoing.stored(Seq(1));
         assert_eq!(outgoing.take_due(&ledger, |_| true, Timestamp(0)), Some(Seq(17)));

@@ -10,38 +10,38 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use foldhash::HashMap;
 
 /// At least this many recent removals are cached. A consumer that is further behind recounts.
-const NOTED_MIN: usize = if cfg!(test) { 4 } else { 4096 };
+const CACHED_MIN: usize = if cfg!(test) { 4 } else { 4096 };
 
 /// The subjects of recently removed messages, by sequence.
 #[derive(Debug, Default)]
-pub(crate) struct Departures {
+pub(crate) struct RemovedSubjects {
     /// Whether a consumer has done a lookup since `newer` was started.
-    is_asked: AtomicBool,
+    is_in_use: AtomicBool,
     newer: HashMap<u64, Box<[u8]>>,
     older: HashMap<u64, Box<[u8]>>,
 }
 
-impl Departures {
+impl RemovedSubjects {
     /// Records a removal. Costs almost nothing while no consumer does lookups.
     #[inline]
-    pub(crate) fn note(&mut self, seq: u64, subject: &[u8]) {
-        if *self.is_asked.get_mut() || !self.older.is_empty() {
+    pub(crate) fn record(&mut self, seq: u64, subject: &[u8]) {
+        if *self.is_in_use.get_mut() || !self.older.is_empty() {
             self.add(seq, subject);
         }
     }
 
     /// The subject of a removed message, if it is cached.
     pub(crate) fn subject(&self, seq: u64) -> Option<&[u8]> {
-        self.is_asked.store(true, Ordering::Relaxed);
+        self.is_in_use.store(true, Ordering::Relaxed);
         self.newer.get(&seq).or_else(|| self.older.get(&seq)).map(|subject| &**subject)
     }
 
     fn add(&mut self, seq: u64, subject: &[u8]) {
         self.newer.insert(seq, subject.into());
-        if self.newer.len() < NOTED_MIN {
+        if self.newer.len() < CACHED_MIN {
             return;
         }
-        if std::mem::take(self.is_asked.get_mut()) {
+        if std::mem::take(self.is_in_use.get_mut()) {
             self.older = std::mem::take(&mut self.newer);
         } else {
             *self = Self::default();
@@ -55,22 +55,22 @@ mod tests {
 
     #[test]
     fn subjects_are_cached_while_lookups_continue() {
-        let mut departures = Departures::default();
+        let mut departures = RemovedSubjects::default();
         let mut seqs = 1..;
-        let mut leave = |departures: &mut Departures| {
+        let mut leave = |departures: &mut RemovedSubjects| {
             let seq = seqs.next().unwrap();
-            departures.note(seq, b"a");
+            departures.record(seq, b"a");
             seq
         };
         let unasked = leave(&mut departures);
         assert_eq!(departures.subject(unasked), None);
 
-        for _ in 0..3 * NOTED_MIN {
+        for _ in 0..3 * CACHED_MIN {
             let noted = leave(&mut departures);
             assert_eq!(departures.subject(noted), Some(&b"a"[..]));
-            assert!(departures.newer.len() + departures.older.len() < 2 * NOTED_MIN);
+            assert!(departures.newer.len() + departures.older.len() < 2 * CACHED_MIN);
         }
-        for _ in 0..3 * NOTED_MIN {
+        for _ in 0..3 * CACHED_MIN {
             leave(&mut departures);
         }
 

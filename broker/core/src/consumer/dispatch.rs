@@ -24,33 +24,33 @@ use levee_protocol::subject::Filters;
 use levee_protocol::time::{Nanos, Timestamp};
 
 use self::acks::{Samples, is_last};
-pub use self::committed::Posted;
-use self::committed::{Held, put_behind};
+pub use self::committed::DeadLetterResult;
+use self::committed::{HeldDelivery, queue_after_held};
 use self::deliver::{Next, Replay};
-use self::room::ROOM_LOOK;
+use self::room::CAPACITY_POLL_INTERVAL;
 pub use self::step::{AckOutcome, Advisory, Confirm, Delivery, Step, UnpinReason};
-use crate::consumer::backlog::{Backlog, Reading};
+use crate::consumer::backlog::{Backlog, ReadContext};
 use crate::consumer::backoff::{Deadlines, wait_after};
-use crate::consumer::dead_letter::Outgoing;
-use crate::consumer::fold::Fold;
+use crate::consumer::dead_letter::DeadLetterSchedule;
+use crate::consumer::fold::ProgressBatch;
 use crate::consumer::keyed::Keyed;
 use crate::consumer::ledger::Ledger;
 use crate::consumer::notice::{Closed, Notice};
-use crate::consumer::priority::{Priority, Standing};
+use crate::consumer::priority::{Priority, RequestRank};
 use crate::consumer::push::Push;
-use crate::consumer::settle::{Marks, Run};
+use crate::consumer::settle::{AckState, Run};
 use crate::consumer::slots::Slots;
-use crate::consumer::survey::Survey;
+use crate::consumer::survey::PendingScan;
 use crate::consumer::waiting::{Waiter, Waiting};
 use crate::stream::{MessageView, ReadFailed, StreamMachine};
 
 /// How long after a takeover acks for the previous leader's deliveries are accepted.
-const INHERITANCE: Nanos = Nanos::from_secs(60);
+const INHERITED_ACK_WINDOW: Nanos = Nanos::from_secs(60);
 /// How long stray acks may arrive from before a reset, or for an earlier consumer of the same name. They are
 /// indistinguishable from acks for the previous leader's deliveries.
-const STRAYS: Nanos = INHERITANCE;
+const STRAY_ACK_WINDOW: Nanos = INHERITED_ACK_WINDOW;
 /// A consumer younger than this is assumed to have had no previous leader.
-const NEWBORN: Nanos = Nanos::from_secs(1);
+const NEW_CONSUMER_AGE_MAX: Nanos = Nanos::from_secs(1);
 /// The limit on waiting requests if the configuration sets none.
 const MAX_WAITING_DEFAULT: usize = 512;
 
@@ -65,18 +65,18 @@ pub struct Dispatch {
     extensions: Extensions,
     filters: Filters,
     /// A working copy of the ledger's ack state that runs ahead of the log.
-    marks: Marks,
-    fold: Fold,
+    ack_state: AckState,
+    progress: ProgressBatch,
     backlog: Backlog,
     /// Messages to redeliver.
     ready: BTreeSet<Seq>,
     slots: Slots,
     keyed: Option<Keyed>,
     /// Deliveries that are held until they are committed.
-    held: VecDeque<Held>,
+    held: VecDeque<HeldDelivery>,
     /// Total size of `held`.
     held_bytes: u64,
-    dead_letters: Outgoing,
+    dead_letters: DeadLetterSchedule,
     deadlines: Deadlines,
     /// Pull requests that `poll` has not processed yet.
     arrived: VecDeque<Waiter>,
@@ -87,11 +87,11 @@ pub struct Dispatch {
     samples: Samples,
     outbox: VecDeque<Step>,
     /// The last `poll` yielded in the middle of a search.
-    searches_on: bool,
+    has_yielded: bool,
     /// A client that waits for messages is under backpressure.
-    lacks_room: bool,
+    has_backpressure: bool,
     /// Delivery is throttled because the log is far behind.
-    is_held_back: bool,
+    is_throttled: bool,
     /// Length of the constant part of an ack subject, for computing message sizes.
     ack_subject_base: usize,
     interest_changed: bool,
@@ -101,9 +101,9 @@ pub struct Dispatch {
     used_at: Timestamp,
     inactive_at: Option<Timestamp>,
     /// The last readings of the wall clock and the monotonic clock.
-    looked_at: Option<(Timestamp, u64)>,
+    last_clock_check: Option<(Timestamp, u64)>,
     /// The end of the pause last announced by an advisory. The resume is announced too.
-    told_paused: Option<Timestamp>,
+    announced_pause: Option<Timestamp>,
     /// The stream's last sequence when this leader took over.
     began_at: Seq,
 }
@@ -111,7 +111,7 @@ pub struct Dispatch {
 /// The stream changes that must wake a consumer. It discovers the others at its next poll.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 #[repr(u8)]
-pub enum Attention {
+pub enum WakeOn {
     /// No changes: no client is waiting.
     None,
     /// Removals, because some messages are unacked.
@@ -147,15 +147,15 @@ impl Dispatch {
             config: ConsumerConfig::default(),
             extensions: Extensions::default(),
             filters: Filters::default(),
-            marks: ledger.marks.clone(),
-            fold: Fold::default(),
+            ack_state: ledger.ack_state.clone(),
+            progress: ProgressBatch::default(),
             backlog: Backlog::default(),
             ready: BTreeSet::new(),
             slots: Slots::default(),
             keyed: None,
             held: VecDeque::new(),
             held_bytes: 0,
-            dead_letters: Outgoing::default(),
+            dead_letters: DeadLetterSchedule::default(),
             deadlines: Deadlines::default(),
             arrived: VecDeque::new(),
             waiting: Waiting::default(),
@@ -164,29 +164,33 @@ impl Dispatch {
             replay: None,
             samples: Samples::default(),
             outbox: VecDeque::new(),
-            searches_on: false,
-            lacks_room: false,
-            is_held_back: false,
+            has_yielded: false,
+            has_backpressure: false,
+            is_throttled: false,
             interest_changed: true,
-            inherits_until: if now.since(ledger.began) > STRAYS {
-                now.plus(INHERITANCE)
+            inherits_until: if now.since(ledger.began) > STRAY_ACK_WINDOW {
+                now.plus(INHERITED_ACK_WINDOW)
             } else {
                 Timestamp::ZERO
             },
             used_at: now,
             inactive_at: None,
-            looked_at: None,
+            last_clock_check: None,
             // The previous leader has already announced an existing pause.
             began_at: stream.last_seq(),
-            told_paused: if now.since(ledger.created) > NEWBORN { ledger.paused_until(now) } else { None },
+            announced_pause: if now.since(ledger.created) > NEW_CONSUMER_AGE_MAX {
+                ledger.paused_until(now)
+            } else {
+                None
+            },
         };
         if ledger.config.replay_policy == ReplayPolicy::Original {
             dispatch.replay = Some(Replay { until: stream.last_seq(), before: None });
         }
         dispatch.configure(ledger, now);
-        dispatch.drop_dead(stream);
+        dispatch.drop_removed(stream);
         dispatch.take_over_keys();
-        for seq in dispatch.marks.dead.keys() {
+        for seq in dispatch.ack_state.dead.keys() {
             dispatch.dead_letters.add(*seq, now);
         }
         dispatch
@@ -220,14 +224,15 @@ impl Dispatch {
             Err((code, text)) => return vec![Notice::status(reply, code, text)],
         };
         if request.expires < Nanos::ZERO {
-            return vec![Waiter::new(request, Standing::default(), reply, now).timeout()];
+            return vec![Waiter::new(request, RequestRank::default(), reply, now).timeout()];
         }
         self.used_at = now;
         let mut notices = Vec::new();
         if self.is_full() {
             let held = &mut self.held;
-            self.waiting
-                .due(self.marks.delivered, None, now, |notice| notices.extend(put_behind(held, notice)));
+            self.waiting.due(self.ack_state.delivered, None, now, |notice| {
+                notices.extend(queue_after_held(held, notice))
+            });
             // Many requests can arrive before the next `poll` if pending messages must be counted first.
             self.arrived.retain(|waiter| {
                 let is_late = waiter.expired(now);
@@ -247,18 +252,18 @@ impl Dispatch {
 
     /// Records that the caller will call [`on_match`](Self::on_match) when a stored message matches the
     /// [`filters`](Self::filters). The stream must not have changed since the last `poll`.
-    pub fn listens(&mut self) {
-        self.backlog.listens();
+    pub fn start_listening(&mut self) {
+        self.backlog.start_listening();
     }
 
-    /// Reports the first message that matched since `listens`.
+    /// Reports the first message that matched since `start_listening`.
     pub fn on_match(&mut self, first: Seq) {
-        self.backlog.heard(first);
+        self.backlog.on_first_match(first);
     }
 
     /// Frees the read-ahead buffer before the consumer goes idle. The records are read again later.
-    pub fn rests(&mut self) {
-        self.backlog.rests();
+    pub fn release_read_ahead(&mut self) {
+        self.backlog.release_read_ahead();
     }
 
     /// The consumer's filters. An empty set matches every message.
@@ -269,13 +274,13 @@ impl Dispatch {
 
     /// The open messages, whose removal must be reported: those unacked or deferred for their key.
     pub fn open(&self) -> impl Iterator<Item = Seq> {
-        self.marks.unacked.keys().chain(&self.marks.passed).copied()
+        self.ack_state.unacked.keys().chain(&self.ack_state.deferred).copied()
     }
 
     /// The first and last open message. If there is none, the first is greater than the last.
     #[must_use]
     pub fn open_between(&self) -> (Seq, Seq) {
-        let Marks { unacked, passed, .. } = &self.marks;
+        let AckState { unacked, deferred: passed, .. } = &self.ack_state;
         let firsts = [unacked.keys().next(), passed.first()].into_iter().flatten();
         let lasts = [unacked.keys().next_back(), passed.last()].into_iter().flatten();
         (firsts.min().copied().unwrap_or(Seq(u64::MAX)), lasts.max().copied().unwrap_or(Seq::NONE))
@@ -284,7 +289,7 @@ impl Dispatch {
     /// The number of open messages.
     #[must_use]
     pub fn num_open(&self) -> usize {
-        self.marks.unacked.len() + self.marks.passed.len()
+        self.ack_state.unacked.len() + self.ack_state.deferred.len()
     }
 
     /// Reports removed messages. Call it before the next `poll` that could see the removal; a late report
@@ -346,9 +351,9 @@ impl Dispatch {
     }
 
     /// Drops requests whose inbox has no subscriber, and checks the deliver subject for one.
-    pub fn look_for_interest(&mut self, interest: &dyn Fn(&[u8]) -> bool, now: Timestamp) {
+    pub fn check_interest(&mut self, interest: &dyn Fn(&[u8]) -> bool, now: Timestamp) {
         self.interest_changed = true;
-        self.look_at_interest(interest, now);
+        self.check_interest_if_changed(interest, now);
     }
 
     /// Whether the `max_waiting` limit is reached.
@@ -359,18 +364,18 @@ impl Dispatch {
 
     /// The stream changes that require a `poll`.
     #[must_use]
-    pub fn attention(&self) -> Attention {
+    pub fn wake_on(&self) -> WakeOn {
         let is_waited_for = self.push.as_ref().is_some_and(|push| push.bound)
             || !self.waiting.is_empty()
             || !self.arrived.is_empty()
             || !self.held.is_empty()
             || !self.outbox.is_empty();
         if is_waited_for {
-            Attention::All
+            WakeOn::All
         } else if self.num_open() > 0 {
-            Attention::Removals
+            WakeOn::Removals
         } else {
-            Attention::None
+            WakeOn::None
         }
     }
 
@@ -384,29 +389,29 @@ impl Dispatch {
 
     /// Whether `poll` or `take_progress` has queued output.
     #[must_use]
-    pub fn has_news(&self) -> bool {
-        !self.outbox.is_empty() || self.fold.events() > 0
+    pub fn has_output(&self) -> bool {
+        !self.outbox.is_empty() || self.progress.events() > 0
     }
 
     /// The time of the next timer that requires a `poll`, if any.
     pub fn next_timer(&mut self, now: Timestamp) -> Option<Timestamp> {
         let timers = [
             self.next_deadline(),
-            self.look_for_commits(now),
+            self.next_commit_poll(now),
             self.dead_letters.next(),
             self.waiting.wake(),
             self.priority.wake(),
             self.push.as_ref().and_then(Push::next_timer),
             self.inactive_at,
-            self.told_paused,
-            self.lacks_room.then(|| now.plus(ROOM_LOOK)),
+            self.announced_pause,
+            self.has_backpressure.then(|| now.plus(CAPACITY_POLL_INTERVAL)),
         ];
         timers.into_iter().flatten().min()
     }
 
     /// Whether the dispatcher has this ledger's configuration and has not missed a reset.
     #[must_use]
-    pub fn follows(&self, ledger: &Ledger) -> bool {
+    pub fn is_current(&self, ledger: &Ledger) -> bool {
         self.config == ledger.config && self.incarnation == ledger.incarnation
     }
 
@@ -434,20 +439,20 @@ impl Dispatch {
         }
         self.sync(stream, view, now)?;
         self.expire_acks(now);
-        self.look_at_interest(interest, now);
+        self.check_interest_if_changed(interest, now);
         self.admit(interest, now);
         self.run_timers(interest, now);
         if let Some(step) = self.outbox.pop_front() {
             return Ok(step);
         }
-        self.searches_on = false;
+        self.has_yielded = false;
         let resume_at = loop {
             match self.next_delivery(stream, view, interest, now) {
                 Ok(Next::Deliver(delivery)) => return Ok(Step::Deliver(delivery)),
                 Ok(Next::Held) => {}
-                Ok(Next::Nothing { look_again }) => break look_again,
+                Ok(Next::Nothing { retry_at: look_again }) => break look_again,
                 Err(_) if self.backlog.was_interrupted() => {
-                    self.searches_on = true;
+                    self.has_yielded = true;
                     break Some(now);
                 }
                 Err(error) => return Err(error),
@@ -463,44 +468,44 @@ impl Dispatch {
     /// Whether the last `Sleep` was only a yield: the scan budget ran out, and there may be more to deliver.
     /// Poll again after other tasks have had access to the stream.
     #[must_use]
-    pub fn searches_on(&self) -> bool {
-        self.searches_on
+    pub fn has_yielded(&self) -> bool {
+        self.has_yielded
     }
 
     /// Takes the progress since the last call, for the caller to propose; `None` if there is none.
     pub fn take_progress(&mut self) -> Option<ConsumerProgress> {
-        self.fold.take(&self.name, self.incarnation)
+        self.progress.take(&self.name, self.incarnation)
     }
 
     /// Returns a scan if counting the pending messages exceeds the scan budget. Call it right before
     /// [`poll`](Self::poll) and [`info`](Self::info), which would read everything at once. Pass the completed
-    /// scan to [`surveyed`](Self::surveyed).
-    pub fn unread(
+    /// scan to [`set_pending_scan`](Self::set_pending_scan).
+    pub fn required_scan(
         &mut self,
         stream: &StreamMachine,
         view: &dyn MessageView,
         now: Timestamp,
-    ) -> Result<Option<Survey>, ReadFailed> {
+    ) -> Result<Option<PendingScan>, ReadFailed> {
         if self.filters.is_empty() {
             return Ok(None);
         }
-        let portion = view.portion(0);
+        let portion = view.budgeted(0);
         let synced = self.sync(stream, &portion, now);
-        if portion.goes_on_at().is_some() {
-            return Ok(Some(self.backlog.survey(&self.filters, stream)));
+        if portion.resume_at().is_some() {
+            return Ok(Some(self.backlog.required_scan(&self.filters, stream)));
         }
         synced.map(|()| None)
     }
 
     /// Accepts a completed scan.
-    pub fn surveyed(&mut self, survey: Survey) {
-        self.backlog.surveyed(survey);
+    pub fn set_pending_scan(&mut self, survey: PendingScan) {
+        self.backlog.set_pending_scan(survey);
     }
 
     /// The current number of matching messages that are not delivered yet.
     pub fn num_pending(&mut self, stream: &StreamMachine, view: &dyn MessageView) -> Result<u64, ReadFailed> {
-        let reading = Reading { stream, view, filters: &self.filters };
-        self.backlog.sync(reading, &self.marks)?;
+        let reading = ReadContext { stream, view, filters: &self.filters };
+        self.backlog.sync(reading, &self.ack_state)?;
         Ok(self.undelivered())
     }
 
@@ -513,7 +518,7 @@ impl Dispatch {
     /// The number of messages that are delivered and not settled.
     #[must_use]
     pub fn num_ack_pending(&self) -> u64 {
-        self.marks.num_unacked()
+        self.ack_state.num_unacked()
     }
 
     /// The consumer's current info. The caller adds the stream's leader and the display-only metadata.
@@ -539,38 +544,38 @@ impl Dispatch {
             pause_remaining: paused_until.map_or(Nanos::ZERO, |until| until.since(now)),
             ts: now,
             priority_groups: self.priority.state(),
-            ..self.marks.info()
+            ..self.ack_state.info()
         })
     }
 
     /// Messages that were settled before this leader delivered them.
     #[cfg(test)]
-    pub(crate) fn early(&self) -> Vec<Seq> {
-        self.marks.early.iter().copied().collect()
+    pub(crate) fn settled_early(&self) -> Vec<Seq> {
+        self.ack_state.settled_early.iter().copied().collect()
     }
 
     /// The messages that reached `max_deliver` and that this leader still tracks.
     #[cfg(test)]
     pub(crate) fn exhausted(&self) -> Vec<Seq> {
-        self.marks.exhausted.keys().copied().collect()
+        self.ack_state.exhausted.keys().copied().collect()
     }
 
     /// Discards the delivery state after a reset. Pull requests keep waiting.
-    fn begin_again(&mut self, ledger: &Ledger) {
+    fn restart(&mut self, ledger: &Ledger) {
         self.incarnation = ledger.incarnation;
-        self.marks = ledger.marks.clone();
-        self.fold = Fold::default();
+        self.ack_state = ledger.ack_state.clone();
+        self.progress = ProgressBatch::default();
         self.backlog.reset();
         self.ready.clear();
         self.slots.clear();
-        self.leave_out_all();
-        self.dead_letters = Outgoing::default();
+        self.drop_all_held();
+        self.dead_letters = DeadLetterSchedule::default();
         if let Some(keyed) = &mut self.keyed {
             keyed.clear();
         }
         self.deadlines.clear();
         if let Some(push) = &mut self.push {
-            push.start_over();
+            push.reset_flow();
         }
         // Acks from before the reset refer to deliveries that no longer count.
         self.inherits_until = Timestamp::ZERO;
@@ -578,13 +583,13 @@ impl Dispatch {
 
     fn configure(&mut self, ledger: &Ledger, now: Timestamp) {
         if self.incarnation != ledger.incarnation {
-            self.begin_again(ledger);
+            self.restart(ledger);
         }
         let released = self.priority.configure(&ledger.config);
         self.outbox.extend(released.map(Step::Advisory));
         let filters_changed = self.filters != ledger.filters;
         let old = std::mem::replace(&mut self.config, ledger.config.clone());
-        self.tell_pause(now);
+        self.announce_pause(now);
         let config = &self.config;
         // The configuration was validated when the consumer was created.
         self.extensions = config.extensions().unwrap_or_default();
@@ -596,20 +601,21 @@ impl Dispatch {
         }
         self.filters = ledger.filters.clone();
         if filters_changed {
-            let known = ledger.marks.delivered.stream;
-            self.marks.advance(known);
-            if self.marks.delivered.stream > known {
-                self.fold.through(self.marks.delivered.stream);
+            let known = ledger.ack_state.delivered.stream;
+            self.ack_state.advance(known);
+            if self.ack_state.delivered.stream > known {
+                self.progress.through(self.ack_state.delivered.stream);
             }
             self.backlog.reset();
         }
         if config.is_push() && old.is_push() && old.deliver_subject != config.deliver_subject {
             // Redeliver, because no client reads the old subject any more. Messages on their last attempt
             // keep waiting for an ack: a client may be processing them.
-            let unacked = self.marks.unacked.iter().filter(|(_, unacked)| !is_last(config, unacked.attempt));
-            let open = unacked.map(|(seq, _)| *seq).filter(|seq| !self.marks.dead.contains_key(seq));
+            let unacked =
+                self.ack_state.unacked.iter().filter(|(_, unacked)| !is_last(config, unacked.attempt));
+            let open = unacked.map(|(seq, _)| *seq).filter(|seq| !self.ack_state.dead.contains_key(seq));
             self.ready.extend(open);
-            for Held { delivery, .. } in &mut self.held {
+            for HeldDelivery { delivery, .. } in &mut self.held {
                 // A held delivery was never sent, so it needs no redelivery.
                 self.ready.remove(&delivery.record.seq);
                 delivery.to = Bytes::copy_from_slice(config.deliver_subject.as_bytes());
@@ -636,7 +642,7 @@ impl Dispatch {
         }
         if old.ack_wait != config.ack_wait || old.backoff != config.backoff {
             self.deadlines.clear();
-            for (seq, unacked) in &self.marks.unacked {
+            for (seq, unacked) in &self.ack_state.unacked {
                 self.deadlines.add(unacked.at.plus(wait_after(&self.config, unacked.attempt)), *seq);
             }
         }
@@ -644,17 +650,17 @@ impl Dispatch {
             self.end_dead(now);
         }
         if old.max_deliver != self.config.max_deliver {
-            self.give_up_late(now);
+            self.enforce_max_deliver(now);
         }
     }
 
     /// Queues an advisory when a pause starts, changes or ends.
-    fn tell_pause(&mut self, now: Timestamp) {
+    fn announce_pause(&mut self, now: Timestamp) {
         let paused = self.paused_until(now);
-        if paused == self.told_paused {
+        if paused == self.announced_pause {
             return;
         }
-        let before = std::mem::replace(&mut self.told_paused, paused);
+        let before = std::mem::replace(&mut self.announced_pause, paused);
         let ended = before.filter(|until| *until <= now).unwrap_or(Timestamp::ZERO);
         let advisory = Advisory::Paused { paused: paused.is_some(), until: paused.unwrap_or(ended) };
         self.outbox.push_back(Step::Advisory(advisory));
@@ -677,11 +683,11 @@ impl Dispatch {
         now: Timestamp,
     ) -> Result<(), ReadFailed> {
         let gone = self.backlog.gone(stream);
-        let reading = Reading { stream, view, filters: &self.filters };
-        self.backlog.sync(reading, &self.marks)?;
-        if !self.marks.exhausted.is_empty() {
+        let reading = ReadContext { stream, view, filters: &self.filters };
+        self.backlog.sync(reading, &self.ack_state)?;
+        if !self.ack_state.exhausted.is_empty() {
             let retention = stream.config().map(|config| config.retention).unwrap_or_default();
-            self.marks.forget_exhausted(stream.first_seq(), retention);
+            self.ack_state.evict_exhausted(stream.first_seq(), retention);
         }
         for run in gone {
             self.drop_unacked(run, stream, now);
@@ -692,35 +698,35 @@ impl Dispatch {
     /// Only filtered consumers need this: without filters, a recount reads nothing.
     fn note_remaining(&mut self, stream: &StreamMachine) {
         if !self.filters.is_empty() {
-            self.backlog.note_remaining(stream, self.marks.delivered.stream);
+            self.backlog.note_remaining(stream, self.ack_state.delivered.stream);
         }
     }
 
     /// The number of matching messages that are not delivered yet, including deferred ones.
     fn undelivered(&self) -> u64 {
-        self.backlog.undelivered() + self.marks.passed.len() as u64
+        self.backlog.undelivered() + self.ack_state.deferred.len() as u64
     }
 
     /// Queues a status. One that ends a request is sent after that request's held deliveries.
     fn notify(&mut self, notice: Notice) {
-        self.outbox.extend(put_behind(&mut self.held, notice).map(Step::Notify));
+        self.outbox.extend(queue_after_held(&mut self.held, notice).map(Step::Notify));
     }
 
-    fn look_at_interest(&mut self, interest: &dyn Fn(&[u8]) -> bool, now: Timestamp) {
+    fn check_interest_if_changed(&mut self, interest: &dyn Fn(&[u8]) -> bool, now: Timestamp) {
         if !std::mem::take(&mut self.interest_changed) {
             return;
         }
         self.bind(interest, now);
-        self.look_at_requests(interest, now);
+        self.check_requests(interest, now);
     }
 
     /// Sends heartbeats, and ends requests that have expired or lost their subscriber.
-    fn look_at_requests(&mut self, interest: &dyn Fn(&[u8]) -> bool, now: Timestamp) {
-        let Self { waiting, marks, held, outbox, used_at, .. } = self;
+    fn check_requests(&mut self, interest: &dyn Fn(&[u8]) -> bool, now: Timestamp) {
+        let Self { waiting, ack_state: marks, held, outbox, used_at, .. } = self;
         waiting.due(marks.delivered, Some(interest), now, |notice| {
             // The client has used the consumer until now, and may pull again.
             *used_at = now;
-            outbox.extend(put_behind(held, notice).map(Step::Notify));
+            outbox.extend(queue_after_held(held, notice).map(Step::Notify));
         });
     }
 
@@ -732,7 +738,7 @@ impl Dispatch {
                 let available = self.undelivered() + again as u64;
                 if available > 0 && available < self.wanted() {
                     // Do not count the requests of clients that have left.
-                    self.look_for_interest(interest, now);
+                    self.check_interest(interest, now);
                 }
                 if available > 0 && available < self.wanted() {
                     self.notify(Notice::requests_pending(waiter.into_inbox()));
@@ -756,23 +762,23 @@ impl Dispatch {
 
     /// The number of messages that waiting requests can take now.
     fn wanted(&self) -> u64 {
-        if self.lacks_room { self.waiting.wanted_now() } else { self.waiting.wanted() }
+        if self.has_backpressure { self.waiting.wanted_now() } else { self.waiting.wanted() }
     }
 
     fn run_timers(&mut self, interest: &dyn Fn(&[u8]) -> bool, now: Timestamp) {
-        let last = self.marks.delivered;
+        let last = self.ack_state.delivered;
         if self.waiting.wake().is_some_and(|at| at <= now) {
-            self.look_at_requests(interest, now);
+            self.check_requests(interest, now);
         }
         self.outbox.extend(self.priority.expire(now).map(Step::Advisory));
-        if self.told_paused.is_some_and(|until| until <= now) {
-            self.tell_pause(now);
+        if self.announced_pause.is_some_and(|until| until <= now) {
+            self.announce_pause(now);
         }
         if let Some(notice) = self.push.as_mut().and_then(|push| push.due(last, now)) {
             self.bind(interest, now);
             if self.push.as_ref().is_some_and(|push| push.bound) {
                 self.outbox.push_back(Step::Notify(notice));
-                self.ask_at_rest();
+                self.request_flow_when_idle();
             }
         }
         if self.inactive_at.is_some_and(|at| at <= now) {

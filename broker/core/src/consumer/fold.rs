@@ -17,8 +17,8 @@ const SAME_TIME: Nanos = Nanos::from_millis(10);
 
 /// The progress since the last report.
 #[derive(Debug, Default)]
-pub(crate) struct Fold {
-    passed: Vec<Seq>,
+pub(crate) struct ProgressBatch {
+    deferred: Vec<Seq>,
     delivered: Vec<DeliveredRun>,
     through: Seq,
     waits: BTreeMap<Seq, Timestamp>,
@@ -27,7 +27,7 @@ pub(crate) struct Fold {
     events: u64,
 }
 
-impl Fold {
+impl ProgressBatch {
     pub(crate) fn delivered(&mut self, sent: Sent) {
         self.events += 1;
         if !self.waits.is_empty() {
@@ -74,12 +74,12 @@ impl Fold {
         self.waits.insert(seq, at);
     }
 
-    pub(crate) fn passed(&mut self, seq: Seq) {
+    pub(crate) fn deferred(&mut self, seq: Seq) {
         self.events += 1;
-        self.passed.push(seq);
+        self.deferred.push(seq);
     }
 
-    pub(crate) fn given_up(&mut self, message: DeadMessage) {
+    pub(crate) fn mark_dead(&mut self, message: DeadMessage) {
         self.events += 1;
         self.dead.push(message);
     }
@@ -109,7 +109,7 @@ impl Fold {
         Some(ConsumerProgress {
             name: name.clone(),
             incarnation,
-            passed: std::mem::take(&mut self.passed),
+            passed: std::mem::take(&mut self.deferred),
             delivered: std::mem::take(&mut self.delivered),
             through: std::mem::take(&mut self.through),
             waits: std::mem::take(&mut self.waits).into_iter().collect(),

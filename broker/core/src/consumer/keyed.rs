@@ -1,7 +1,7 @@
 //! Per-key ordering: at most one message of a key is in flight, in stream order.
 //!
 //! A message is open from when the delivered position reaches it until it is settled. Only the first open
-//! message of a key is delivered. The others are deferred ([`Marks::pass`](super::settle::Marks)), so that
+//! message of a key is delivered. The others are deferred ([`AckState::defer`](super::remove::AckState)), so that
 //! they do not block other keys. The ledger stores which messages are open but not their keys, which a new
 //! leader reads again.
 //!
@@ -16,7 +16,7 @@ use levee_protocol::record::Record;
 use levee_protocol::wire::headers::HeaderBlock;
 
 /// Maximum number of deferred messages. At the limit, later messages wait too.
-pub(crate) const PASSED_MAX: usize = 4096;
+pub(crate) const DEFERRED_MAX: usize = 4096;
 /// Number of messages whose keys a new leader reads before it yields.
 pub(crate) const KEYS_AT_ONCE: usize = 128;
 

@@ -11,7 +11,7 @@ use levee_protocol::ids::{ConsumerName, Seq};
 use levee_protocol::subject::{Filter, Filters};
 use levee_protocol::time::{Nanos, Timestamp};
 
-use crate::consumer::settle::{Marks, Run, Sent, push_run};
+use crate::consumer::settle::{AckState, Run, Sent, push_run};
 
 /// The messages that a progress report settled.
 #[derive(Debug, Default)]
@@ -32,7 +32,7 @@ pub struct Ledger {
     /// When it was created or last reset.
     pub(crate) began: Timestamp,
     pub(crate) incarnation: u64,
-    pub(crate) marks: Marks,
+    pub(crate) ack_state: AckState,
 }
 
 impl Ledger {
@@ -68,8 +68,8 @@ impl Ledger {
 
     /// The ack state as applied on this replica.
     #[must_use]
-    pub fn marks(&self) -> &Marks {
-        &self.marks
+    pub fn ack_state(&self) -> &AckState {
+        &self.ack_state
     }
 
     /// The consumer info available on every replica. Only the leader knows the waiting and pending counts.
@@ -83,7 +83,7 @@ impl Ledger {
             paused: self.paused_until(now).is_some(),
             pause_remaining: self.pause_remaining(now),
             ts: now,
-            ..self.marks.info()
+            ..self.ack_state.info()
         }
     }
 
@@ -101,9 +101,9 @@ impl Ledger {
             return done;
         }
         let policy = self.config.ack_policy;
-        let before = self.marks.delivered.stream;
+        let before = self.ack_state.delivered.stream;
         for seq in &progress.passed {
-            self.marks.pass(*seq);
+            self.ack_state.defer(*seq);
         }
         for run in &progress.delivered {
             for offset in 0..u64::from(run.count) {
@@ -113,54 +113,55 @@ impl Ledger {
                     attempt: run.attempt,
                     at: run.at,
                 };
-                if policy == AckPolicy::None && sent.seq > self.marks.delivered.stream {
+                if policy == AckPolicy::None && sent.seq > self.ack_state.delivered.stream {
                     push_run(&mut done.spanned, sent.seq);
                 }
-                self.marks.deliver(policy, sent);
+                self.ack_state.deliver(policy, sent);
             }
         }
         if let Some(last) = progress.passed.last() {
-            self.marks.advance(*last);
+            self.ack_state.advance(*last);
         }
         if progress.through > before {
             // New filters may match skipped messages. A work queue keeps those for a future consumer.
             if retention == RetentionPolicy::Interest {
                 done.spanned.push(Run { first: before.next(), last: progress.through });
             }
-            self.marks.advance(progress.through);
+            self.ack_state.advance(progress.through);
         }
         for (seq, at) in &progress.waits {
-            self.marks.wait_from(*seq, *at);
+            self.ack_state.wait_from(*seq, *at);
         }
         for message in &progress.dead {
-            self.marks.give_up(message);
+            self.ack_state.mark_dead(message);
         }
         for run in &progress.settled {
             if run.how != Settlement::Exhausted {
-                self.marks.settled_at = Some(now);
+                self.ack_state.settled_at = Some(now);
             }
             match run.how {
                 Settlement::AckedAll => {
-                    let sent = self.marks.delivered.stream;
-                    for part in self.marks.settle_all(run.last) {
+                    let sent = self.ack_state.delivered.stream;
+                    for part in self.ack_state.settle_all(run.last) {
                         let runs = if part.last <= sent { &mut done.delivered } else { &mut done.spanned };
                         runs.push(part);
                     }
                 }
                 Settlement::Acked | Settlement::Terminated => {
                     for seq in (run.first.0..=run.last.0).map(Seq) {
-                        let was_delivered = self.marks.settle(seq) && seq <= self.marks.delivered.stream;
+                        let was_delivered =
+                            self.ack_state.settle(seq) && seq <= self.ack_state.delivered.stream;
                         push_run(if was_delivered { &mut done.delivered } else { &mut done.spanned }, seq);
                     }
                 }
                 Settlement::Exhausted => {
                     for seq in (run.first.0..=run.last.0).map(Seq) {
-                        self.marks.exhaust(seq);
+                        self.ack_state.exhaust(seq);
                     }
                 }
             }
         }
-        self.marks.forget_exhausted(first_live, retention);
+        self.ack_state.evict_exhausted(first_live, retention);
         done
     }
 
@@ -179,7 +180,7 @@ impl Ledger {
     /// Restarts at `seq`, or after the ack floor, as if nothing had been delivered. Progress reported for
     /// earlier incarnations is ignored from now on.
     pub fn reset(&mut self, seq: Seq, incarnation: u64, now: Timestamp) {
-        self.marks.reset(seq);
+        self.ack_state.reset(seq);
         self.incarnation = incarnation;
         self.began = now;
     }
@@ -211,27 +212,27 @@ impl Ledger {
 
     /// Like [`Ledger::needs`], for a message known to match the filters.
     pub(crate) fn needs_if_wanted(&self, seq: Seq) -> bool {
-        let marks = &self.marks;
+        let marks = &self.ack_state;
         if seq <= marks.delivered.stream {
             return marks.unacked.contains_key(&seq)
                 || marks.exhausted.contains_key(&seq)
-                || marks.passed.contains(&seq);
+                || marks.deferred.contains(&seq);
         }
-        match &marks.chosen {
+        match &marks.selection {
             Some(chosen) if seq <= chosen.resume => {
-                chosen.seqs.binary_search(&seq).is_ok() && !marks.early.contains(&seq)
+                chosen.seqs.binary_search(&seq).is_ok() && !marks.settled_early.contains(&seq)
             }
-            _ => !marks.early.contains(&seq),
+            _ => !marks.settled_early.contains(&seq),
         }
     }
 
     /// The lowest sequence for which [`Ledger::needs`] can be true.
     #[must_use]
     pub fn first_needed(&self) -> Seq {
-        let marks = &self.marks;
+        let marks = &self.ack_state;
         let unacked = marks.unacked.keys().next().copied();
         let exhausted = marks.exhausted.keys().next().copied();
-        let passed = marks.passed.first().copied();
+        let passed = marks.deferred.first().copied();
         let next = marks.delivered.stream.next();
         [unacked, exhausted, passed].into_iter().flatten().fold(next, Seq::min)
     }
@@ -239,8 +240,9 @@ impl Ledger {
     /// The sequence from which [`Ledger::needs`] is always true, if that is known without checking subjects.
     #[must_use]
     pub fn needs_all_from(&self) -> Option<Seq> {
-        let marks = &self.marks;
-        let needs_all = self.filters.is_empty() && marks.chosen.is_none() && marks.early.is_empty();
+        let marks = &self.ack_state;
+        let needs_all =
+            self.filters.is_empty() && marks.selection.is_none() && marks.settled_early.is_empty();
         needs_all.then(|| marks.delivered.stream.next())
     }
 

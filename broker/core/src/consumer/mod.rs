@@ -59,12 +59,14 @@ mod waiting;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use archived::restored_marks;
+pub(crate) use archived::restored_ack_state;
 pub use dead_letter::DeadLetter;
-pub(crate) use departures::Departures;
-pub use dispatch::{AckOutcome, Advisory, Attention, Confirm, Delivery, Dispatch, Posted, Step, UnpinReason};
+pub(crate) use departures::RemovedSubjects;
+pub use dispatch::{
+    AckOutcome, Advisory, Confirm, DeadLetterResult, Delivery, Dispatch, Step, UnpinReason, WakeOn,
+};
 pub use ledger::Ledger;
 pub use notice::{Closed, Notice};
 pub use settle::Run;
-pub use survey::Survey;
+pub use survey::PendingScan;
 pub use update::{CreateRequest, Creation, create_or_update};

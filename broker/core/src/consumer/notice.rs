@@ -77,23 +77,23 @@ impl Notice {
         Self::status(to, 408, "Requests Pending")
     }
 
-    pub(crate) fn request_timeout(to: Bytes, left: Left) -> Self {
+    pub(crate) fn request_timeout(to: Bytes, left: Unfilled) -> Self {
         Self::ended(to, "408 Request Timeout", left)
     }
 
-    pub(crate) fn message_too_large(to: Bytes, left: Left) -> Self {
+    pub(crate) fn message_too_large(to: Bytes, left: Unfilled) -> Self {
         Self::ended(to, "409 Message Size Exceeds MaxBytes", left)
     }
 
-    pub(crate) fn wrong_pin(to: Bytes, left: Left) -> Self {
+    pub(crate) fn wrong_pin(to: Bytes, left: Unfilled) -> Self {
         Self::ended(to, "423 Nats-Wrong-Pin-Id", left)
     }
 
-    pub(crate) fn batch_completed(to: Bytes, left: Left) -> Self {
+    pub(crate) fn batch_completed(to: Bytes, left: Unfilled) -> Self {
         Self::ended(to, "409 Batch Completed", left)
     }
 
-    pub(crate) fn server_shutdown(to: Bytes, left: Left) -> Self {
+    pub(crate) fn server_shutdown(to: Bytes, left: Unfilled) -> Self {
         Self::ended(to, "409 Server Shutdown", left)
     }
 
@@ -123,7 +123,7 @@ impl Notice {
         !self.header.starts_with(b"NATS/1.0 100")
     }
 
-    fn ended(to: Bytes, status: &str, left: Left) -> Self {
+    fn ended(to: Bytes, status: &str, left: Unfilled) -> Self {
         let header = format!(
             "NATS/1.0 {status}\r\nNats-Pending-Messages: {}\r\nNats-Pending-Bytes: {}\r\n\r\n",
             left.messages, left.bytes
@@ -134,7 +134,7 @@ impl Notice {
 
 /// The unfilled remainder of a request.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(crate) struct Left {
+pub(crate) struct Unfilled {
     pub(crate) messages: u64,
     pub(crate) bytes: u64,
 }
@@ -146,7 +146,7 @@ mod tests {
     #[test]
     fn status_messages_are_those_of_nats() {
         let inbox = Bytes::from_static(b"mine");
-        let left = Left { messages: 5, bytes: 0 };
+        let left = Unfilled { messages: 5, bytes: 0 };
         let last = Position { consumer: 8, stream: levee_protocol::ids::Seq(6) };
         let text = |notice: Notice| String::from_utf8(notice.header).unwrap();
 

@@ -1,6 +1,6 @@
 //! Priority groups: decides which waiting pull request may take the next message.
 //!
-//! There is one function per policy, selected in [`Priority::judge`]. As in NATS, a consumer has one pin
+//! There is one function per policy, selected in [`Priority::evaluate`]. As in NATS, a consumer has one pin
 //! regardless of its number of groups. The pin is not replicated: a new leader pins the first client that
 //! pulls.
 
@@ -38,7 +38,7 @@ struct Pin {
 
 /// The conditions under which a request takes messages. Only stored for consumers with a policy.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
-pub(crate) struct Terms {
+pub(crate) struct RequestConditions {
     group: String,
     /// Overflow threshold for pending messages; 0 means unset.
     min_pending: u64,
@@ -50,11 +50,11 @@ pub(crate) struct Terms {
 
 /// The rank and conditions of a request.
 #[derive(Debug, Default)]
-pub(crate) struct Standing {
+pub(crate) struct RequestRank {
     /// Lower ranks are served first.
     pub(crate) rank: u8,
     /// `None` without a policy, and for plain requests, which cannot name a group and are served normally.
-    pub(crate) terms: Option<Box<Terms>>,
+    pub(crate) conditions: Option<Box<RequestConditions>>,
 }
 
 /// The consumer's load, for the overflow policy.
@@ -72,7 +72,7 @@ pub(crate) enum Verdict {
     /// The request may take the message.
     Serve,
     /// The request keeps waiting.
-    Pass,
+    Skip,
     /// The request ends, because it claims a pin that it does not hold.
     WrongPin,
 }
@@ -95,7 +95,7 @@ impl Priority {
         &mut self,
         request: &PullRequest,
         now: Timestamp,
-    ) -> Result<Standing, (u16, &'static str)> {
+    ) -> Result<RequestRank, (u16, &'static str)> {
         let policy = self.policy;
         if (request.min_pending != 0 || request.min_ack_pending != 0) && policy != PriorityPolicy::Overflow {
             return Err((400, "Bad Request - Not a Overflow Priority consumer"));
@@ -107,10 +107,10 @@ impl Priority {
             return Err((400, "Bad Request - Priority must be between 0 and 9"));
         }
         if policy == PriorityPolicy::None {
-            return Ok(Standing::default());
+            return Ok(RequestRank::default());
         }
         if request.is_plain {
-            return Ok(Standing { rank: self.rank(None), terms: None });
+            return Ok(RequestRank { rank: self.rank(None), conditions: None });
         }
         if request.group.is_empty() {
             return Err((400, "Bad Request - Priority Group missing"));
@@ -125,17 +125,17 @@ impl Priority {
                 return Err((423, "Nats-Pin-Id mismatch"));
             }
         }
-        let terms = Terms {
+        let terms = RequestConditions {
             group: request.group.clone(),
             min_pending: u64::try_from(request.min_pending).unwrap_or(0),
             min_ack_pending: u64::try_from(request.min_ack_pending).unwrap_or(0),
             pin_id: request.id.chars().take(PIN_ID_CHARS_MAX).collect(),
         };
-        Ok(Standing { rank: self.rank(Some(request.priority)), terms: Some(Box::new(terms)) })
+        Ok(RequestRank { rank: self.rank(Some(request.priority)), conditions: Some(Box::new(terms)) })
     }
 
     /// Decides whether a request may take the current message.
-    pub(crate) fn judge(&self, terms: Option<&Terms>, load: Load) -> Verdict {
+    pub(crate) fn evaluate(&self, terms: Option<&RequestConditions>, load: Load) -> Verdict {
         match self.policy {
             PriorityPolicy::None => Verdict::Serve,
             PriorityPolicy::Overflow => overflow(terms, load),
@@ -145,7 +145,11 @@ impl Priority {
     }
 
     /// Records that a request is served, and pins its client if no client is pinned.
-    pub(crate) fn served(&mut self, terms: Option<&mut Terms>, now: Timestamp) -> Option<Advisory> {
+    pub(crate) fn served(
+        &mut self,
+        terms: Option<&mut RequestConditions>,
+        now: Timestamp,
+    ) -> Option<Advisory> {
         if self.policy != PriorityPolicy::PinnedClient || self.pin.is_some() {
             return None;
         }
@@ -171,7 +175,7 @@ impl Priority {
     }
 
     /// Extends the pin by a wall clock jump, so that its remaining time is unchanged.
-    pub(crate) fn leapt(&mut self, leap: Nanos) {
+    pub(crate) fn on_clock_jump(&mut self, leap: Nanos) {
         if let Some(pin) = &mut self.pin {
             pin.until = pin.until.plus(leap);
         }
@@ -216,29 +220,29 @@ impl Priority {
     }
 
     /// The first client gets the pin, and then all messages.
-    fn pinned_client(&self, terms: Option<&Terms>) -> Verdict {
+    fn pinned_client(&self, terms: Option<&RequestConditions>) -> Verdict {
         let claimed = terms.map_or("", |terms| terms.pin_id.as_str());
         match &self.pin {
             Some(pin) if claimed == pin.id => Verdict::Serve,
             None if terms.is_none() => Verdict::Serve,
             _ if !claimed.is_empty() => Verdict::WrongPin,
             None if self.next_id.is_some() => Verdict::Serve,
-            Some(_) | None => Verdict::Pass,
+            Some(_) | None => Verdict::Skip,
         }
     }
 }
 
 /// Reaching either threshold suffices. A request without thresholds is always served.
-fn overflow(terms: Option<&Terms>, load: Load) -> Verdict {
-    let Some(&Terms { min_pending, min_ack_pending, .. }) = terms else { return Verdict::Serve };
+fn overflow(terms: Option<&RequestConditions>, load: Load) -> Verdict {
+    let Some(&RequestConditions { min_pending, min_ack_pending, .. }) = terms else { return Verdict::Serve };
     let is_unbounded = min_pending == 0 && min_ack_pending == 0;
     // The current message is pending too.
     let is_behind = min_pending > 0 && min_pending <= load.pending.saturating_add(1);
     let is_busy = min_ack_pending > 0 && min_ack_pending <= load.ack_pending;
-    if is_unbounded || is_behind || is_busy { Verdict::Serve } else { Verdict::Pass }
+    if is_unbounded || is_behind || is_busy { Verdict::Serve } else { Verdict::Skip }
 }
 
-/// Serves the first request: the queue is already sorted by [`Standing::rank`].
+/// Serves the first request: the queue is already sorted by [`RequestRank::rank`].
 fn prioritized() -> Verdict {
     Verdict::Serve
 }
@@ -270,8 +274,8 @@ mod tests {
         PullRequest { group: "g".into(), ..PullRequest::default() }
     }
 
-    fn terms(priority: &mut Priority, request: PullRequest) -> Option<Box<Terms>> {
-        priority.admit(&request, NOW).unwrap().terms
+    fn terms(priority: &mut Priority, request: PullRequest) -> Option<Box<RequestConditions>> {
+        priority.admit(&request, NOW).unwrap().conditions
     }
 
     #[test]
@@ -279,19 +283,19 @@ mod tests {
         let check = |min_pending, min_ack_pending, pending, ack_pending, expected| {
             let mut priority = priority(PriorityPolicy::Overflow);
             let terms = terms(&mut priority, PullRequest { min_pending, min_ack_pending, ..ask() });
-            let verdict = priority.judge(terms.as_deref(), Load { pending, ack_pending });
+            let verdict = priority.evaluate(terms.as_deref(), Load { pending, ack_pending });
             assert_eq!(verdict, expected, "{min_pending} {min_ack_pending} {pending} {ack_pending}");
         };
 
         check(0, 0, 0, 0, Verdict::Serve);
         check(-1, 0, 0, 0, Verdict::Serve);
         check(5, 0, 4, 0, Verdict::Serve);
-        check(5, 0, 3, 99, Verdict::Pass);
-        check(0, 5, 99, 4, Verdict::Pass);
+        check(5, 0, 3, 99, Verdict::Skip);
+        check(0, 5, 99, 4, Verdict::Skip);
         check(0, 5, 0, 5, Verdict::Serve);
         check(5, 5, 0, 5, Verdict::Serve);
         check(5, 5, 4, 0, Verdict::Serve);
-        check(5, 5, 3, 4, Verdict::Pass);
+        check(5, 5, 3, 4, Verdict::Skip);
     }
 
     #[test]
@@ -322,7 +326,7 @@ mod tests {
 
         let (plain, least) = (priority.admit(&plain, NOW).unwrap(), priority.admit(&least, NOW).unwrap());
 
-        assert_eq!(plain.terms, None);
+        assert_eq!(plain.conditions, None);
         assert!(plain.rank > least.rank);
     }
 
@@ -330,14 +334,14 @@ mod tests {
     fn the_first_client_is_pinned_and_others_wait_until_the_pin_expires() {
         let mut priority = priority(PriorityPolicy::PinnedClient);
         let (mut one, other) = (terms(&mut priority, ask()), terms(&mut priority, ask()));
-        assert_eq!(priority.judge(one.as_deref(), Load::default()), Verdict::Serve);
+        assert_eq!(priority.evaluate(one.as_deref(), Load::default()), Verdict::Serve);
 
         let advisory = priority.served(one.as_deref_mut(), NOW);
 
         assert_eq!(advisory, Some(Advisory::Pinned { group: "g".into(), id: "first".into() }));
         assert_eq!(priority.pin_header(), Some("first"));
-        assert_eq!(priority.judge(one.as_deref(), Load::default()), Verdict::Serve);
-        assert_eq!(priority.judge(other.as_deref(), Load::default()), Verdict::Pass);
+        assert_eq!(priority.evaluate(one.as_deref(), Load::default()), Verdict::Serve);
+        assert_eq!(priority.evaluate(other.as_deref(), Load::default()), Verdict::Skip);
         assert_eq!(priority.served(one.as_deref_mut(), NOW), None, "it is pinned already");
 
         let later = NOW.plus(Nanos::from_secs(1));
@@ -347,8 +351,8 @@ mod tests {
         let timeout = Advisory::Unpinned { group: "g".into(), reason: UnpinReason::Timeout };
         assert_eq!(priority.expire(later.plus(TIMEOUT)), Some(timeout));
         priority.supply_id("second".into());
-        assert_eq!(priority.judge(one.as_deref(), Load::default()), Verdict::WrongPin);
-        assert_eq!(priority.judge(other.as_deref(), Load::default()), Verdict::Serve);
+        assert_eq!(priority.evaluate(one.as_deref(), Load::default()), Verdict::WrongPin);
+        assert_eq!(priority.evaluate(other.as_deref(), Load::default()), Verdict::Serve);
     }
 
     #[test]
@@ -358,7 +362,7 @@ mod tests {
         priority.served(one.as_deref_mut(), NOW);
         let leap = Nanos::from_secs(3600);
 
-        priority.leapt(leap);
+        priority.on_clock_jump(leap);
 
         assert_eq!(priority.expire(NOW.plus(leap)), None);
         assert_eq!(priority.wake(), Some(NOW.plus(leap).plus(TIMEOUT)));
@@ -369,7 +373,7 @@ mod tests {
         let mut priority = priority(PriorityPolicy::PinnedClient);
         let wrong = || PullRequest { id: "wrong".repeat(100), ..ask() };
         let early = terms(&mut priority, wrong());
-        assert_eq!(priority.judge(early.as_deref(), Load::default()), Verdict::WrongPin);
+        assert_eq!(priority.evaluate(early.as_deref(), Load::default()), Verdict::WrongPin);
 
         let mut one = terms(&mut priority, ask());
         priority.served(one.as_deref_mut(), NOW);
@@ -384,7 +388,7 @@ mod tests {
         let one = terms(&mut priority, ask());
 
         assert!(priority.wants_id());
-        assert_eq!(priority.judge(one.as_deref(), Load::default()), Verdict::Pass);
+        assert_eq!(priority.evaluate(one.as_deref(), Load::default()), Verdict::Skip);
     }
 
     #[test]

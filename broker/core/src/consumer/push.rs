@@ -17,9 +17,9 @@ const BURST_BYTES_MIN: u64 = 1024 * 1024;
 
 /// Whether more may be sent after a message without waiting for an ack.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(crate) enum Room {
+pub(crate) enum AckCapacity {
     /// The ack limit allows more messages.
-    Left,
+    Available,
     /// The ack limit is reached, and a flow control reply serves as the ack.
     None,
 }
@@ -31,11 +31,11 @@ pub(crate) struct Push {
     /// Whether the deliver subject has a subscriber.
     pub(crate) bound: bool,
     /// Whether the subscribers have capacity for more messages.
-    pub(crate) has_room: bool,
+    pub(crate) has_capacity: bool,
     heartbeat: Nanos,
     heartbeat_at: Timestamp,
     flow: Option<Flow>,
-    pace: Option<Pace>,
+    rate_limit: Option<TokenBucket>,
 }
 
 impl Push {
@@ -43,11 +43,11 @@ impl Push {
         Self {
             subject: Bytes::copy_from_slice(config.deliver_subject.as_bytes()),
             bound: false,
-            has_room: true,
+            has_capacity: true,
             heartbeat: config.idle_heartbeat,
             heartbeat_at: now.plus(config.idle_heartbeat),
             flow: config.flow_control.then(|| Flow::new(reply_prefix, now)),
-            pace: (config.rate_limit_bps > 0).then(|| Pace::new(config.rate_limit_bps / 8, now)),
+            rate_limit: (config.rate_limit_bps > 0).then(|| TokenBucket::new(config.rate_limit_bps / 8, now)),
         }
     }
 
@@ -56,48 +56,50 @@ impl Push {
     pub(crate) fn bind(&mut self, bound: bool, now: Timestamp) {
         if bound && !self.bound {
             self.heartbeat_at = now.plus(self.heartbeat);
-            self.start_over();
+            self.reset_flow();
         }
         self.bound = bound;
     }
 
     /// Whether a message may be sent at all, before its size is known.
     pub(crate) fn open(&self) -> bool {
-        self.bound && self.has_room && self.flow.as_ref().is_none_or(|flow| flow.outstanding <= flow.window)
+        self.bound
+            && self.has_capacity
+            && self.flow.as_ref().is_none_or(|flow| flow.outstanding <= flow.window)
     }
 
     /// The time until which the rate limit delays the next message.
     pub(crate) fn held_until(&mut self, now: Timestamp) -> Option<Timestamp> {
-        self.pace.as_mut().and_then(|pace| pace.held_until(now))
+        self.rate_limit.as_mut().and_then(|pace| pace.held_until(now))
     }
 
     /// Accounts for a sent message. Returns the flow control request to send after it, if one is due.
-    pub(crate) fn sent(&mut self, size: u64, room: Room, now: Timestamp) -> Option<Notice> {
+    pub(crate) fn sent(&mut self, size: u64, room: AckCapacity, now: Timestamp) -> Option<Notice> {
         self.heartbeat_at = now.plus(self.heartbeat);
-        if let Some(pace) = &mut self.pace {
+        if let Some(pace) = &mut self.rate_limit {
             pace.spend(size);
         }
         let flow = self.flow.as_mut()?;
         flow.sent(size);
-        let is_due = room == Room::None || flow.outstanding > flow.window / 2;
-        if is_due { self.ask() } else { None }
+        let is_due = room == AckCapacity::None || flow.outstanding > flow.window / 2;
+        if is_due { self.request_flow() } else { None }
     }
 
     /// Creates a flow control request, unless one is outstanding.
-    pub(crate) fn ask(&mut self) -> Option<Notice> {
-        let reply = self.flow.as_mut()?.ask()?;
+    pub(crate) fn request_flow(&mut self) -> Option<Notice> {
+        let reply = self.flow.as_mut()?.next_request()?;
         Some(Notice::flow_control(self.subject.clone(), reply))
     }
 
     /// Handles a flow control reply. Returns false if it does not match the outstanding request.
-    pub(crate) fn answered(&mut self, reply: &[u8]) -> bool {
-        self.flow.as_mut().is_some_and(|flow| flow.answered(reply))
+    pub(crate) fn on_flow_reply(&mut self, reply: &[u8]) -> bool {
+        self.flow.as_mut().is_some_and(|flow| flow.on_reply(reply))
     }
 
     /// Resets the flow control window.
-    pub(crate) fn start_over(&mut self) {
+    pub(crate) fn reset_flow(&mut self) {
         if let Some(flow) = &mut self.flow {
-            flow.start_over();
+            flow.reset();
         }
     }
 
@@ -107,7 +109,7 @@ impl Push {
             return None;
         }
         self.heartbeat_at = now.plus(self.heartbeat);
-        let stalled = self.flow.as_ref().and_then(|flow| flow.asked.as_ref()).map(|asked| &asked.reply[..]);
+        let stalled = self.flow.as_ref().and_then(|flow| flow.request.as_ref()).map(|asked| &asked.reply[..]);
         Some(Notice::heartbeat(self.subject.clone(), last, stalled))
     }
 
@@ -121,7 +123,7 @@ struct Flow {
     prefix: String,
     window: u64,
     outstanding: u64,
-    asked: Option<Asked>,
+    request: Option<FlowRequest>,
     /// The number of the last request. Some clients ignore a request with the same number as the last one
     /// they answered, even from a previous leader. So the counter starts at the time in microseconds, which
     /// advances faster than any client replies.
@@ -130,7 +132,7 @@ struct Flow {
 
 /// The outstanding flow control request.
 #[derive(Debug)]
-struct Asked {
+struct FlowRequest {
     reply: Bytes,
     /// The bytes that the reply releases: those outstanding when the request was sent, plus later messages
     /// that would keep the window closed.
@@ -140,38 +142,38 @@ struct Asked {
 impl Flow {
     fn new(prefix: &str, now: Timestamp) -> Self {
         let count = (now.0 / 1_000) as u32;
-        Self { prefix: prefix.to_owned(), window: WINDOW_BYTES_FIRST, outstanding: 0, asked: None, count }
+        Self { prefix: prefix.to_owned(), window: WINDOW_BYTES_FIRST, outstanding: 0, request: None, count }
     }
 
-    fn start_over(&mut self) {
+    fn reset(&mut self) {
         self.window = WINDOW_BYTES_FIRST;
         self.outstanding = 0;
-        self.asked = None;
+        self.request = None;
     }
 
     /// Accounts for a sent message. The reply must reopen the window, because only a send triggers the next
     /// request, so it also covers messages that would keep the window closed.
     fn sent(&mut self, size: u64) {
         self.outstanding += size;
-        if let Some(asked) = &mut self.asked
+        if let Some(asked) = &mut self.request
             && self.outstanding - asked.covers >= self.window
         {
             asked.covers += size;
         }
     }
 
-    fn ask(&mut self) -> Option<Bytes> {
-        if self.asked.is_some() {
+    fn next_request(&mut self) -> Option<Bytes> {
+        if self.request.is_some() {
             return None;
         }
         self.count = self.count.wrapping_add(1);
         let reply = Bytes::from(format!("{}{}", self.prefix, four_digits(self.count)));
-        self.asked = Some(Asked { reply: reply.clone(), covers: self.outstanding });
+        self.request = Some(FlowRequest { reply: reply.clone(), covers: self.outstanding });
         Some(reply)
     }
 
-    fn answered(&mut self, reply: &[u8]) -> bool {
-        let Some(asked) = self.asked.take_if(|asked| asked.reply == reply) else { return false };
+    fn on_reply(&mut self, reply: &[u8]) -> bool {
+        let Some(asked) = self.request.take_if(|asked| asked.reply == reply) else { return false };
         self.outstanding = self.outstanding.saturating_sub(asked.covers);
         self.window = (self.window * 2).min(WINDOW_BYTES_MAX);
         true
@@ -190,7 +192,7 @@ fn four_digits(mut number: u32) -> String {
 
 /// A token bucket of bytes.
 #[derive(Debug)]
-struct Pace {
+struct TokenBucket {
     bytes_per_second: u64,
     burst: u64,
     /// May be below zero after a large message.
@@ -198,7 +200,7 @@ struct Pace {
     filled_at: Timestamp,
 }
 
-impl Pace {
+impl TokenBucket {
     fn new(bytes_per_second: u64, now: Timestamp) -> Self {
         let bytes_per_second = bytes_per_second.max(1);
         let burst = bytes_per_second.min(BURST_BYTES_MIN);
@@ -244,16 +246,16 @@ mod tests {
     fn flow_control_is_requested_at_half_the_window_which_closes_when_full() {
         let mut push = push(ConsumerConfig { flow_control: true, ..ConsumerConfig::default() });
 
-        assert_eq!(push.sent(MIB, Room::Left, NOW), None);
-        let asked = push.sent(1, Room::Left, NOW).expect("over half of 2 MiB");
+        assert_eq!(push.sent(MIB, AckCapacity::Available, NOW), None);
+        let asked = push.sent(1, AckCapacity::Available, NOW).expect("over half of 2 MiB");
         assert_eq!(asked.header, b"NATS/1.0 100 FlowControl Request\r\n\r\n");
         assert_eq!(asked.reply.as_deref(), Some(&b"$JS.FC.S.C.LFLT"[..]));
-        assert_eq!(push.sent(MIB, Room::Left, NOW), None, "one request at a time");
+        assert_eq!(push.sent(MIB, AckCapacity::Available, NOW), None, "one request at a time");
         assert!(!push.open());
 
-        assert!(!push.answered(b"$JS.FC.S.C.0000"), "not the answer");
+        assert!(!push.on_flow_reply(b"$JS.FC.S.C.0000"), "not the answer");
         assert!(!push.open());
-        assert!(push.answered(b"$JS.FC.S.C.LFLT"));
+        assert!(push.on_flow_reply(b"$JS.FC.S.C.LFLT"));
         assert!(push.open());
         assert_eq!(push.flow.as_ref().map(|flow| (flow.window, flow.outstanding)), Some((4 * MIB, MIB)));
     }
@@ -261,7 +263,8 @@ mod tests {
     #[test]
     fn a_new_leader_uses_different_flow_control_numbers() {
         let config = ConsumerConfig { flow_control: true, ..ConsumerConfig::default() };
-        let asked = |now| Push::new(&config, "$JS.FC.S.C.", now).ask().and_then(|request| request.reply);
+        let asked =
+            |now| Push::new(&config, "$JS.FC.S.C.", now).request_flow().and_then(|request| request.reply);
 
         assert_eq!(asked(NOW).as_deref(), Some(&b"$JS.FC.S.C.LFLT"[..]));
         assert_eq!(asked(NOW.plus(Nanos::from_millis(1))).as_deref(), Some(&b"$JS.FC.S.C.LGDL"[..]));
@@ -270,12 +273,12 @@ mod tests {
     #[test]
     fn a_message_larger_than_the_window_does_not_keep_it_closed_after_the_answer() {
         let mut push = push(ConsumerConfig { flow_control: true, ..ConsumerConfig::default() });
-        assert!(push.sent(3 * MIB / 2, Room::Left, NOW).is_some());
+        assert!(push.sent(3 * MIB / 2, AckCapacity::Available, NOW).is_some());
         assert!(push.open());
-        assert_eq!(push.sent(5 * MIB, Room::Left, NOW), None, "one request at a time");
+        assert_eq!(push.sent(5 * MIB, AckCapacity::Available, NOW), None, "one request at a time");
         assert!(!push.open());
 
-        assert!(push.answered(b"$JS.FC.S.C.LFLT"));
+        assert!(push.on_flow_reply(b"$JS.FC.S.C.LFLT"));
 
         assert!(push.open());
     }
@@ -287,7 +290,7 @@ mod tests {
             idle_heartbeat: Nanos::from_secs(1),
             ..ConsumerConfig::default()
         });
-        push.sent(3 * MIB, Room::Left, NOW);
+        push.sent(3 * MIB, AckCapacity::Available, NOW);
 
         assert_eq!(push.due(Position::default(), NOW), None);
         let heartbeat = push.due(Position::default(), NOW.plus(Nanos::from_secs(1))).expect("due");
@@ -306,7 +309,7 @@ mod tests {
                 assert!(at > now);
                 now = at;
             }
-            push.sent(500, Room::Left, now);
+            push.sent(500, AckCapacity::Available, now);
         }
 
         let seconds = now.since(NOW).0 as f64 / 1e9;

@@ -13,7 +13,7 @@ use levee_protocol::time::Timestamp;
 
 /// Maximum number of exhausted messages tracked under limits retention. There they are only counted, and they
 /// are rewritten whenever the consumer makes progress.
-pub(crate) const GIVEN_UP_MAX: usize = 4096;
+pub(crate) const EXHAUSTED_MAX: usize = 4096;
 
 /// Consecutive stream sequences, both ends inclusive.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -67,7 +67,7 @@ pub struct Unacked {
 
 /// The reason why an unacked message becomes a dead letter.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub struct Death {
+pub struct DeadLetterReason {
     /// The cause.
     pub cause: DeathCause,
     /// The reason given by the client that terminated the message, or empty.
@@ -76,7 +76,7 @@ pub struct Death {
 
 /// The messages selected at creation by `last_per_subject`. Up to `resume`, only these are delivered.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub(crate) struct Chosen {
+pub(crate) struct InitialSelection {
     /// The selected messages that are not delivered yet; ascending, never empty.
     pub(crate) seqs: VecDeque<Seq>,
     /// The stream's last sequence at selection time. Normal delivery resumes after it.
@@ -85,40 +85,40 @@ pub(crate) struct Chosen {
 
 /// The ack state of a consumer: its delivered and settled messages.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
-pub struct Marks {
+pub struct AckState {
     pub(crate) delivered: Position,
     pub(crate) delivered_at: Option<Timestamp>,
     pub(crate) floor: Position,
     pub(crate) settled_at: Option<Timestamp>,
     pub(crate) unacked: BTreeMap<Seq, Unacked>,
     /// The messages in `unacked` that wait to be stored as dead letters. They are not redelivered.
-    pub(crate) dead: BTreeMap<Seq, Death>,
+    pub(crate) dead: BTreeMap<Seq, DeadLetterReason>,
     /// Deferred messages: below the delivered position, but undelivered because their key was in flight.
-    pub(crate) passed: BTreeSet<Seq>,
+    pub(crate) deferred: BTreeSet<Seq>,
     /// Messages that reached `max_deliver`, with the number of attempts. They stay in the stream, and a late
     /// ack still settles them.
     pub(crate) exhausted: BTreeMap<Seq, u32>,
     /// Messages that were acked although the log has no delivery for them: the leader failed before
     /// committing it.
-    pub(crate) early: BTreeSet<Seq>,
-    pub(crate) chosen: Option<Chosen>,
+    pub(crate) settled_early: BTreeSet<Seq>,
+    pub(crate) selection: Option<InitialSelection>,
     /// The number of messages in `unacked` that were redelivered.
-    repeated: u64,
+    redelivered: u64,
 }
 
-impl Marks {
+impl AckState {
     /// The state of a consumer that starts after `position`.
-    pub(crate) fn starting_after(position: Seq, chosen: Option<Chosen>) -> Self {
+    pub(crate) fn starting_after(position: Seq, chosen: Option<InitialSelection>) -> Self {
         let place = Position { consumer: 0, stream: position };
-        Self { delivered: place, floor: place, chosen, ..Self::default() }
+        Self { delivered: place, floor: place, selection: chosen, ..Self::default() }
     }
 
     /// Discards all deliveries and restarts at `seq`, or after the ack floor. Selected messages above the new
     /// floor that are not settled stay selected.
     pub(crate) fn reset(&mut self, seq: Seq) {
         let before = if seq == Seq::NONE { self.floor.stream } else { seq.previous() };
-        let unsettled: BTreeSet<Seq> = self.unacked.keys().chain(&self.passed).copied().collect();
-        let chosen = self.chosen.take().map(|chosen| Chosen {
+        let unsettled: BTreeSet<Seq> = self.unacked.keys().chain(&self.deferred).copied().collect();
+        let chosen = self.selection.take().map(|chosen| InitialSelection {
             seqs: unsettled.into_iter().chain(chosen.seqs).filter(|seq| *seq > before).collect(),
             resume: chosen.resume,
         });
@@ -142,7 +142,7 @@ impl Marks {
     #[must_use]
     pub fn num_redelivered(&self) -> u64 {
         let given_up = self.exhausted.range(self.floor.stream.next()..);
-        self.repeated + given_up.filter(|(_, attempts)| **attempts > 1).count() as u64
+        self.redelivered + given_up.filter(|(_, attempts)| **attempts > 1).count() as u64
     }
 
     /// The delivered position: the highest consumer and stream sequences.
@@ -175,10 +175,10 @@ impl Marks {
 
     /// Records a delivery. A late record for a message that is already settled only updates the counters.
     pub(crate) fn deliver(&mut self, policy: AckPolicy, sent: Sent) {
-        let first_time = sent.seq > self.delivered.stream || self.passed.remove(&sent.seq);
+        let first_time = sent.seq > self.delivered.stream || self.deferred.remove(&sent.seq);
         self.delivered.consumer = self.delivered.consumer.max(sent.consumer_seq);
         self.delivered_at = self.delivered_at.max(Some(sent.at));
-        let settled_early = self.early.contains(&sent.seq);
+        let settled_early = self.settled_early.contains(&sent.seq);
         self.advance(sent.seq);
         if policy == AckPolicy::None {
             self.floor = self.floor.max(self.delivered);
@@ -190,35 +190,35 @@ impl Marks {
         match self.unacked.get_mut(&sent.seq) {
             Some(unacked) => {
                 if unacked.attempt == 1 && sent.attempt > 1 {
-                    self.repeated += 1;
+                    self.redelivered += 1;
                 }
                 unacked.attempt = unacked.attempt.max(sent.attempt);
                 unacked.at = sent.at;
             }
             None if first_time => {
                 let Sent { consumer_seq, attempt, at, .. } = sent;
-                self.repeated += u64::from(attempt > 1);
+                self.redelivered += u64::from(attempt > 1);
                 self.unacked.insert(sent.seq, Unacked { consumer_seq, attempt, at });
             }
             None => {}
         }
     }
 
-    /// Defers a message until its key is free. The delivered position does not move here: [`Marks::advance`]
+    /// Defers a message until its key is free. The delivered position does not move here: [`AckState::advance`]
     /// raises it after the earlier deliveries are recorded.
-    pub(crate) fn pass(&mut self, seq: Seq) {
-        if seq > self.delivered.stream && !self.early.contains(&seq) {
-            self.passed.insert(seq);
+    pub(crate) fn defer(&mut self, seq: Seq) {
+        if seq > self.delivered.stream && !self.settled_early.contains(&seq) {
+            self.deferred.insert(seq);
         }
     }
 
     /// Marks a message as dead: it is not redelivered, and is settled when its dead letter is stored. Returns
     /// whether it was unacked.
-    pub(crate) fn give_up(&mut self, message: &DeadMessage) -> bool {
+    pub(crate) fn mark_dead(&mut self, message: &DeadMessage) -> bool {
         if !self.unacked.contains_key(&message.seq) {
             return false;
         }
-        let death = Death { cause: message.cause, detail: message.detail.clone() };
+        let death = DeadLetterReason { cause: message.cause, detail: message.detail.clone() };
         self.dead.entry(message.seq).or_insert(death);
         true
     }
@@ -236,27 +236,27 @@ impl Marks {
             return;
         }
         self.delivered.stream = seq;
-        if let Some(chosen) = &mut self.chosen {
+        if let Some(chosen) = &mut self.selection {
             while chosen.seqs.front().is_some_and(|first| *first <= seq) {
                 chosen.seqs.pop_front();
             }
             if chosen.seqs.is_empty() {
                 self.delivered.stream = seq.max(chosen.resume);
-                self.chosen = None;
+                self.selection = None;
             }
         }
-        while self.early.first().is_some_and(|first| *first <= self.delivered.stream) {
-            self.early.pop_first();
+        while self.settled_early.first().is_some_and(|first| *first <= self.delivered.stream) {
+            self.settled_early.pop_first();
         }
     }
 
     /// Settles one message. Returns false if it was already settled.
     pub(crate) fn settle(&mut self, seq: Seq) -> bool {
         if seq > self.delivered.stream {
-            return self.early.insert(seq);
+            return self.settled_early.insert(seq);
         }
         let was_first = self.first_open() == Some(seq);
-        if !self.forget_unacked(seq) && !self.passed.remove(&seq) {
+        if !self.remove_unacked(seq) && !self.deferred.remove(&seq) {
             return self.exhausted.remove(&seq).is_some();
         }
         if was_first {
@@ -270,7 +270,7 @@ impl Marks {
         let last_numbered = self.unacked.get(&seq).map_or(0, |unacked| unacked.consumer_seq);
         let later = self.unacked.split_off(&seq.next());
         let unacked = std::mem::replace(&mut self.unacked, later);
-        self.repeated -= unacked.values().filter(|unacked| unacked.attempt > 1).count() as u64;
+        self.redelivered -= unacked.values().filter(|unacked| unacked.attempt > 1).count() as u64;
         let later = self.exhausted.split_off(&seq.next());
         let exhausted = std::mem::replace(&mut self.exhausted, later);
         let mut seqs: Vec<Seq> = unacked.into_keys().chain(exhausted.into_keys()).collect();
@@ -297,16 +297,16 @@ impl Marks {
     /// Marks a message that reached `max_deliver`: neither unacked nor settled. The next ack moves the floor.
     pub(crate) fn exhaust(&mut self, seq: Seq) -> bool {
         let Some(attempt) = self.unacked.get(&seq).map(|unacked| unacked.attempt) else { return false };
-        self.forget_unacked(seq);
+        self.remove_unacked(seq);
         self.exhausted.insert(seq, attempt);
         true
     }
 
     /// Evicts exhausted messages that no longer matter: those before the stream's first sequence and, under
     /// limits retention, those up to the ack floor and all but the newest.
-    pub(crate) fn forget_exhausted(&mut self, first_live: Seq, retention: RetentionPolicy) {
+    pub(crate) fn evict_exhausted(&mut self, first_live: Seq, retention: RetentionPolicy) {
         let (first, max) = match retention {
-            RetentionPolicy::Limits => (first_live.max(self.floor.stream.next()), GIVEN_UP_MAX),
+            RetentionPolicy::Limits => (first_live.max(self.floor.stream.next()), EXHAUSTED_MAX),
             RetentionPolicy::Interest | RetentionPolicy::WorkQueue => (first_live, usize::MAX),
         };
         while let Some((seq, _)) = self.exhausted.first_key_value()
@@ -318,13 +318,13 @@ impl Marks {
 
     /// Recomputes the derived counter after decoding.
     pub(crate) fn recount(&mut self) {
-        self.repeated = self.unacked.values().filter(|unacked| unacked.attempt > 1).count() as u64;
+        self.redelivered = self.unacked.values().filter(|unacked| unacked.attempt > 1).count() as u64;
     }
 
-    fn forget_unacked(&mut self, seq: Seq) -> bool {
+    fn remove_unacked(&mut self, seq: Seq) -> bool {
         let removed = self.unacked.remove(&seq);
         self.dead.remove(&seq);
-        self.repeated -= u64::from(removed.is_some_and(|unacked| unacked.attempt > 1));
+        self.redelivered -= u64::from(removed.is_some_and(|unacked| unacked.attempt > 1));
         removed.is_some()
     }
 
@@ -335,7 +335,7 @@ impl Marks {
                 Position { consumer: unacked.consumer_seq.saturating_sub(1), stream: seq.previous() }
             }
         };
-        if let Some(seq) = self.passed.first() {
+        if let Some(seq) = self.deferred.first() {
             floor.stream = floor.stream.min(seq.previous());
         }
         self.floor = self.floor.max(floor);
@@ -344,6 +344,6 @@ impl Marks {
     /// The first unacked or deferred message.
     fn first_open(&self) -> Option<Seq> {
         let unacked = self.unacked.first_key_value().map(|(seq, _)| seq);
-        unacked.into_iter().chain(self.passed.first()).min().copied()
+        unacked.into_iter().chain(self.deferred.first()).min().copied()
     }
 }

@@ -24,7 +24,7 @@ pub(crate) struct Slots {
 impl Slots {
     /// The number of free slots, given the limit, the unacked messages and the dead letters among them. A
     /// limit that is not positive means unlimited.
-    pub(crate) fn room(&self, max: i64, unacked: u64, dead: usize) -> u64 {
+    pub(crate) fn available(&self, max: i64, unacked: u64, dead: usize) -> u64 {
         let Some(max) = u64::try_from(max).ok().filter(|max| *max > 0) else { return u64::MAX };
         let freed = self.delayed.len() + self.due.len() + dead.min(FREED_MAX);
         max.saturating_sub(unacked.saturating_sub(freed as u64))
@@ -47,7 +47,7 @@ impl Slots {
     }
 
     /// Removes a message that occupies a slot again or needs no further delivery.
-    pub(crate) fn forget(&mut self, seq: Seq) {
+    pub(crate) fn remove(&mut self, seq: Seq) {
         self.delayed.remove(&seq);
         self.due.remove(&seq);
     }
@@ -71,17 +71,17 @@ mod tests {
     #[test]
     fn delayed_and_dead_messages_occupy_no_slot() {
         let mut slots = Slots::default();
-        assert_eq!(slots.room(-1, 9, 0), u64::MAX);
-        assert_eq!(slots.room(5, 9, 0), 0);
-        assert_eq!(slots.room(5, 9, 6), 2);
+        assert_eq!(slots.available(-1, 9, 0), u64::MAX);
+        assert_eq!(slots.available(5, 9, 0), 0);
+        assert_eq!(slots.available(5, 9, 6), 2);
 
         slots.delay(Seq(1));
         slots.delay(Seq(2));
-        assert_eq!(slots.room(5, 5, 0), 2);
+        assert_eq!(slots.available(5, 5, 0), 2);
         assert!(slots.is_due(Seq(1)) && !slots.is_due(Seq(3)));
-        assert_eq!(slots.room(5, 5, 0), 2, "it waits for a slot");
-        slots.forget(Seq(1));
-        assert_eq!(slots.room(5, 5, 0), 1);
+        assert_eq!(slots.available(5, 5, 0), 2, "it waits for a slot");
+        slots.remove(Seq(1));
+        assert_eq!(slots.available(5, 5, 0), 1);
     }
 
     #[test]
@@ -92,7 +92,7 @@ mod tests {
         }
 
         assert_eq!(slots.delayed.len(), FREED_MAX);
-        assert_eq!(slots.room(5, FREED_MAX as u64 + 5, 0), 0);
-        assert_eq!(Slots::default().room(5, FREED_MAX as u64 + 5, FREED_MAX + 5), 0);
+        assert_eq!(slots.available(5, FREED_MAX as u64 + 5, 0), 0);
+        assert_eq!(Slots::default().available(5, FREED_MAX as u64 + 5, FREED_MAX + 5), 0);
     }
 }

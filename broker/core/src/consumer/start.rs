@@ -4,17 +4,17 @@ use levee_protocol::api::{ConsumerConfig, DeliverPolicy};
 use levee_protocol::ids::Seq;
 use levee_protocol::subject::Filter;
 
-use crate::consumer::settle::{Chosen, Marks};
+use crate::consumer::settle::{AckState, InitialSelection};
 use crate::stream::{MessageView, ReadFailed, StreamMachine};
 
 /// The ack state of a new consumer; earlier messages are never delivered. A start before the stream moves to
 /// its first message. A start sequence after its last message is kept, and messages before it are skipped.
-pub(crate) fn starting_marks(
+pub(crate) fn initial_ack_state(
     config: &ConsumerConfig,
     filters: &[Filter],
     stream: &StreamMachine,
     view: &dyn MessageView,
-) -> Result<Marks, ReadFailed> {
+) -> Result<AckState, ReadFailed> {
     let last = stream.last_seq();
     let after_last = last.next();
     let mut chosen = None;
@@ -33,13 +33,13 @@ pub(crate) fn starting_marks(
             let seqs = stream.last_per_subject(filters);
             let first = seqs.first().copied().unwrap_or(after_last);
             if !seqs.is_empty() {
-                chosen = Some(Chosen { seqs: seqs.into(), resume: last });
+                chosen = Some(InitialSelection { seqs: seqs.into(), resume: last });
             }
             first
         }
     };
     let lowest = stream.first_seq().max(Seq(1));
-    Ok(Marks::starting_after(first_wanted.max(lowest).previous(), chosen))
+    Ok(AckState::starting_after(first_wanted.max(lowest).previous(), chosen))
 }
 
 /// Whether the stream keeps only the newest message of each subject, like a KV bucket without history. The
@@ -71,8 +71,8 @@ mod tests {
         let deliver_policy = DeliverPolicy::LastPerSubject;
         world.consumer(ConsumerConfig { deliver_policy, filter_subject: "c1.>".into(), ..no_acks() });
 
-        let marks = world.machine.consumer(&world.name).unwrap().marks();
-        assert_eq!((marks.chosen.as_ref(), marks.delivered().stream), (None, Seq(3)));
+        let marks = world.machine.consumer(&world.name).unwrap().ack_state();
+        assert_eq!((marks.selection.as_ref(), marks.delivered().stream), (None, Seq(3)));
         assert_eq!(world.next(1), ["mine c1.0 1.4.1.2 3"]);
 
         keep(&mut world, 5, 3);
@@ -88,8 +88,8 @@ mod tests {
         let deliver_policy = DeliverPolicy::LastPerSubject;
         world.consumer(ConsumerConfig { deliver_policy, filter_subject: "c1.1".into(), ..no_acks() });
 
-        let marks = world.machine.consumer(&world.name).unwrap().marks();
-        assert_eq!(marks.chosen, Some(Chosen { seqs: [Seq(5)].into(), resume: Seq(6) }));
+        let marks = world.machine.consumer(&world.name).unwrap().ack_state();
+        assert_eq!(marks.selection, Some(InitialSelection { seqs: [Seq(5)].into(), resume: Seq(6) }));
         assert_eq!(world.next(9), ["mine c1.1 1.5.1.0 4"]);
     }
 
@@ -102,7 +102,7 @@ mod tests {
             (100..40_100).map(|number| Filter::parse(&format!("c1.*.k{number}")).unwrap()).collect();
         let start = |deliver_policy| {
             let config = ConsumerConfig { deliver_policy, ..no_acks() };
-            starting_marks(&config, &filters, &world.machine, &world.view).unwrap()
+            initial_ack_state(&config, &filters, &world.machine, &world.view).unwrap()
         };
 
         // Comparing every subject with every filter would take two billion comparisons per consumer.
@@ -110,6 +110,6 @@ mod tests {
 
         assert_eq!(last.delivered().stream, Seq(40_099));
         let seqs = (101..=40_100).map(Seq).collect();
-        assert_eq!(per_subject.chosen, Some(Chosen { seqs, resume: Seq(50_000) }));
+        assert_eq!(per_subject.selection, Some(InitialSelection { seqs, resume: Seq(50_000) }));
     }
 }

@@ -2,13 +2,13 @@
 //!
 //! The subject index gives the pending count, unless a subject has messages on both sides of the consumer's
 //! position. Then one side must be read, which may be most of the stream and blocks applying entries. So the
-//! driver first checks whether the scan is long ([`Dispatch::unread`](super::Dispatch::unread)). A [`Survey`]
+//! driver first checks whether the scan is long ([`Dispatch::required_scan`](super::Dispatch::required_scan)). A [`PendingScan`]
 //! reads the range in portions, and the stream applies entries in between.
 //!
 //! Messages are only removed from a scanned range, never inserted. Each portion records its number of
 //! messages, and is only recounted if that number changes.
 //!
-//! A scan always makes progress. Once it is complete, [`Survey::count`] reads only the sequences after its
+//! A scan always makes progress. Once it is complete, [`PendingScan::count`] reads only the sequences after its
 //! last portion, which fit into any scan budget. If new messages exceed the budget before the count, the scan
 //! continues from there.
 
@@ -25,22 +25,22 @@ const PORTION: u64 = if cfg!(test) { 4 } else { 4096 };
 
 /// An incremental scan that counts the matching messages starting at a sequence.
 #[derive(Debug)]
-pub struct Survey {
+pub struct PendingScan {
     filters: Filters,
     /// The sequence to count from. It can move forward without discarding any portion.
     from: Seq,
     /// Whether the messages before `from` are scanned, and their count subtracted from the total.
     is_before: bool,
     /// A range known to contain no matching message.
-    silence: Option<Run>,
+    unmatched: Option<Run>,
     /// The start of the next portion.
     next: Seq,
-    portions: Vec<Counted>,
+    portions: Vec<ScannedPortion>,
 }
 
 /// The result of scanning one portion.
 #[derive(Debug)]
-struct Counted {
+struct ScannedPortion {
     run: Run,
     /// The number of messages at scan time.
     live: u64,
@@ -50,7 +50,7 @@ struct Counted {
     bits: Vec<u64>,
 }
 
-impl Survey {
+impl PendingScan {
     /// Creates a scan that counts the matching messages starting at `from`.
     pub(crate) fn new(filters: Filters, from: Seq, stream: &StreamMachine) -> Self {
         let last = stream.last_seq();
@@ -70,7 +70,7 @@ impl Survey {
             filters,
             from,
             is_before,
-            silence: (!is_before && newest < last).then(|| Run { first: newest.next(), last }),
+            unmatched: (!is_before && newest < last).then(|| Run { first: newest.next(), last }),
             next: if is_before { first } else { from },
             portions: Vec::new(),
         }
@@ -87,28 +87,28 @@ impl Survey {
 
     /// Reads the next portion; the stream may have changed since the last one. Returns whether the scan is
     /// complete.
-    pub fn look(&mut self, stream: &StreamMachine, view: &dyn MessageView) -> Result<bool, ReadFailed> {
+    pub fn advance(&mut self, stream: &StreamMachine, view: &dyn MessageView) -> Result<bool, ReadFailed> {
         if !self.is_before && self.next < self.from {
             // The position has passed everything that was read.
             self.portions.clear();
             self.next = self.from;
-            self.silence = self.silence.filter(|silence| silence.first >= self.from);
+            self.unmatched = self.unmatched.filter(|silence| silence.first >= self.from);
         }
         let (next, end) = (self.next, self.end(stream));
         if next > end {
             return Ok(true);
         }
-        let portion = match self.silence.take_if(|silence| silence.first == next) {
-            Some(run) => Counted { run, live: live(run, stream), matching: 0, bits: Vec::new() },
+        let portion = match self.unmatched.take_if(|silence| silence.first == next) {
+            Some(run) => ScannedPortion { run, live: live(run, stream), matching: 0, bits: Vec::new() },
             None => {
-                let before_silence = self.silence.map_or(end, |silence| silence.first.previous());
+                let before_silence = self.unmatched.map_or(end, |silence| silence.first.previous());
                 self.read(Run { first: next, last: end.min(before_silence) }, stream, view)?
             }
         };
         self.next = portion.run.last.next();
         self.portions.push(portion);
         // `count` reads the remainder, and also the first outline after it.
-        Ok(self.silence.is_none() && end.next().0 < self.next.0 + portion_len(view))
+        Ok(self.unmatched.is_none() && end.next().0 < self.next.0 + portion_len(view))
     }
 
     /// Returns the count of a complete scan, after reading the messages appended since.
@@ -136,7 +136,7 @@ impl Survey {
         mut run: Run,
         stream: &StreamMachine,
         view: &dyn MessageView,
-    ) -> Result<Counted, ReadFailed> {
+    ) -> Result<ScannedPortion, ReadFailed> {
         let (mut live, mut matching, mut bits): (u64, u64, Vec<u64>) = (0, 0, Vec::new());
         let len = portion_len(view);
         view.outlines(run.first, &mut |seq, record| {
@@ -147,7 +147,7 @@ impl Survey {
             if stream.is_live(seq) {
                 live += 1;
                 if self.filters.matches(record.subject) {
-                    let (word, bit) = place(run, seq);
+                    let (word, bit) = bit_position(run, seq);
                     bits.resize(WORDS, 0);
                     bits[word] |= bit;
                     matching += 1;
@@ -155,16 +155,16 @@ impl Survey {
             }
             ControlFlow::Continue(())
         })?;
-        Ok(Counted { run, live, matching, bits })
+        Ok(ScannedPortion { run, live, matching, bits })
     }
 }
 
-impl Counted {
+impl ScannedPortion {
     /// Counts the matching messages up to `last` that are still live.
     fn recount(&self, last: Seq, stream: &StreamMachine) -> u64 {
         let seqs = (self.run.first.0..=last.0).take(PORTION as usize).map(Seq);
         let matched = seqs.filter(|seq| {
-            let (word, bit) = place(self.run, *seq);
+            let (word, bit) = bit_position(self.run, *seq);
             self.bits.get(word).is_some_and(|bits| bits & bit != 0)
         });
         matched.filter(|seq| stream.is_live(*seq)).count() as u64
@@ -172,7 +172,7 @@ impl Counted {
 }
 
 /// Counts the matching messages that still exist. Only portions that lost messages are recounted.
-fn matching(portions: &[Counted], stream: &StreamMachine) -> u64 {
+fn matching(portions: &[ScannedPortion], stream: &StreamMachine) -> u64 {
     let (Some(first), Some(last)) = (portions.first(), portions.last()) else { return 0 };
     let run = Run { first: first.run.first, last: last.run.last };
     if live(run, stream) == portions.iter().map(|portion| portion.live).sum::<u64>() {
@@ -197,7 +197,7 @@ fn portion_len(view: &dyn MessageView) -> u64 {
 
 const WORDS: usize = PORTION.div_ceil(64) as usize;
 
-fn place(run: Run, seq: Seq) -> (usize, u64) {
+fn bit_position(run: Run, seq: Seq) -> (usize, u64) {
     let at = seq.0 - run.first.0;
     ((at / 64) as usize, 1 << (at % 64))
 }

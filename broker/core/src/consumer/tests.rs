@@ -219,7 +219,7 @@ impl World {
                 Step::Advisory(advisory) => lines.push(format!("{advisory:?}")),
                 Step::Inactive => lines.push("inactive".into()),
                 Step::Sleep(until) => {
-                    dispatch.listens();
+                    dispatch.start_listening();
                     self.has_heard = false;
                     return (lines, until);
                 }

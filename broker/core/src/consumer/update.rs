@@ -13,7 +13,7 @@ use levee_protocol::subject::{Filter, Trie};
 use levee_protocol::time::Timestamp;
 
 use crate::consumer::ledger::{Ledger, parse_filters};
-use crate::consumer::start::starting_marks;
+use crate::consumer::start::initial_ack_state;
 use crate::stream::{MessageView, ReadFailed, StreamMachine};
 
 /// A request to create or update a consumer.
@@ -63,7 +63,7 @@ pub fn create_or_update(
         return Ok(if unchanged { Creation::Unchanged } else { Creation::Updated(Box::new(config)) });
     }
     let filters = parse_filters(&config);
-    let marks = starting_marks(&config, &filters, stream, view)?;
+    let marks = initial_ack_state(&config, &filters, stream, view)?;
     Ok(Creation::Created(Box::new(Ledger {
         name: request.name.clone(),
         config,
@@ -71,7 +71,7 @@ pub fn create_or_update(
         created: request.now,
         began: request.now,
         incarnation: request.log_index,
-        marks,
+        ack_state: marks,
     })))
 }
 
@@ -115,7 +115,7 @@ fn check(
             check_extensions(existing, &config)?;
         }
         (None, ConsumerCreateAction::Update) => return Err(ApiError::consumer_does_not_exist()),
-        (None, _) => check_room(&config, consumers, stream_config, request.default_max)?,
+        (None, _) => check_consumer_limit(&config, consumers, stream_config, request.default_max)?,
     }
     if stream_config.retention == RetentionPolicy::WorkQueue && !config.direct {
         check_work_queue(request.name, &config, consumers)?;
@@ -175,7 +175,7 @@ fn check_extensions(existing: &Ledger, new: &ConsumerConfig) -> Result<(), ApiEr
         let why = "metadata levee.key can not be updated: create another consumer";
         return Err(ApiError::consumer_extension_invalid(why));
     }
-    let waiting = existing.marks.num_dead();
+    let waiting = existing.ack_state.num_dead();
     if new.dead_letter.is_none() && waiting > 0 {
         return Err(ApiError::consumer_extension_invalid(format_args!(
             "metadata levee.dead_letter can not be removed while {waiting} dead letters wait to be stored: give them a \
@@ -185,7 +185,7 @@ fn check_extensions(existing: &Ledger, new: &ConsumerConfig) -> Result<(), ApiEr
     Ok(())
 }
 
-fn check_room(
+fn check_consumer_limit(
     config: &ConsumerConfig,
     consumers: &BTreeMap<ConsumerName, Ledger>,
     stream: &StreamConfig,
@@ -228,7 +228,7 @@ mod tests {
     use levee_protocol::subject::Filters;
 
     use super::*;
-    use crate::consumer::settle::Marks;
+    use crate::consumer::settle::AckState;
 
     #[test]
     fn a_readers_consumer_does_not_count_against_the_limit() {
@@ -243,9 +243,9 @@ mod tests {
                 created: Timestamp::ZERO,
                 began: Timestamp::ZERO,
                 incarnation: 1,
-                marks: Marks::default(),
+                ack_state: AckState::default(),
             };
-            check_room(&config(new), &BTreeMap::from([(name, ledger)]), &stream, 0).is_ok()
+            check_consumer_limit(&config(new), &BTreeMap::from([(name, ledger)]), &stream, 0).is_ok()
         };
 
         assert!(has_room(true, false) && has_room(false, true) && has_room(true, true));

@@ -11,12 +11,12 @@ use levee_protocol::api::PullRequest;
 use levee_protocol::time::{Nanos, Timestamp};
 
 use crate::consumer::dispatch::Advisory;
-use crate::consumer::notice::{Closed, Left, Notice};
-use crate::consumer::priority::{Load, Priority, Standing, Verdict};
+use crate::consumer::notice::{Closed, Notice, Unfilled};
+use crate::consumer::priority::{Load, Priority, RequestRank, Verdict};
 use crate::consumer::settle::Position;
 
 /// How long a successful interest check of an inbox is cached while messages are sent to it.
-const INTEREST_HOLDS: Nanos = Nanos::from_millis(1);
+const INTEREST_CACHE_TTL: Nanos = Nanos::from_millis(1);
 
 /// Reports whether a subject has a subscriber.
 pub(crate) type Interest<'a> = &'a dyn Fn(&[u8]) -> bool;
@@ -34,8 +34,8 @@ pub(crate) struct Waiter {
     heartbeat_at: Timestamp,
     interest_at: Timestamp,
     /// Whether the client has capacity for more messages.
-    has_room: bool,
-    standing: Standing,
+    has_capacity: bool,
+    rank: RequestRank,
 }
 
 /// The requests of one consumer, by rank, and within a rank in the order in which they are served.
@@ -59,7 +59,7 @@ pub(crate) struct Grant {
 }
 
 impl Waiter {
-    pub(crate) fn new(request: &PullRequest, standing: Standing, inbox: Bytes, now: Timestamp) -> Self {
+    pub(crate) fn new(request: &PullRequest, standing: RequestRank, inbox: Bytes, now: Timestamp) -> Self {
         Self {
             inbox,
             left: u64::try_from(request.batch).unwrap_or(1).max(1),
@@ -70,8 +70,8 @@ impl Waiter {
             heartbeat: request.idle_heartbeat,
             heartbeat_at: now.plus(request.idle_heartbeat),
             interest_at: Timestamp::ZERO,
-            has_room: true,
-            standing,
+            has_capacity: true,
+            rank: standing,
         }
     }
 
@@ -103,9 +103,9 @@ impl Waiter {
     }
 
     /// Checks whether the client has capacity. While it has none, other requests are served.
-    pub(crate) fn look_for_room(&mut self, has_room: &dyn Fn(&[u8]) -> bool) -> bool {
-        self.has_room = has_room(&self.inbox);
-        self.has_room
+    pub(crate) fn check_capacity(&mut self, has_room: &dyn Fn(&[u8]) -> bool) -> bool {
+        self.has_capacity = has_room(&self.inbox);
+        self.has_capacity
     }
 
     pub(crate) fn expired(&self, now: Timestamp) -> bool {
@@ -117,8 +117,8 @@ impl Waiter {
         Notice::request_timeout(self.inbox.clone(), self.unserved())
     }
 
-    fn unserved(&self) -> Left {
-        Left { messages: self.left, bytes: self.bytes_left.unwrap_or(0) }
+    fn unserved(&self) -> Unfilled {
+        Unfilled { messages: self.left, bytes: self.bytes_left.unwrap_or(0) }
     }
 
     fn next_timer(&self) -> Option<Timestamp> {
@@ -126,8 +126,8 @@ impl Waiter {
         [self.expires_at, heartbeat].into_iter().flatten().min()
     }
 
-    fn listens(&mut self, interest: Interest<'_>, now: Timestamp) -> bool {
-        if now.since(self.interest_at) < INTEREST_HOLDS {
+    fn has_interest(&mut self, interest: Interest<'_>, now: Timestamp) -> bool {
+        if now.since(self.interest_at) < INTEREST_CACHE_TTL {
             return true;
         }
         self.interest_at = now;
@@ -149,7 +149,7 @@ impl Waiting {
     }
 
     /// Refunds a dropped delivery to the request with this inbox. Returns false if no such request waits.
-    pub(crate) fn give_back(&mut self, inbox: &[u8], size: u64) -> bool {
+    pub(crate) fn refund(&mut self, inbox: &[u8], size: u64) -> bool {
         let Some(waiter) = self.queue.iter_mut().find(|waiter| waiter.inbox == inbox) else { return false };
         waiter.left += 1;
         waiter.served = waiter.served.saturating_sub(1);
@@ -165,7 +165,7 @@ impl Waiting {
 
     /// The number of messages wanted by requests whose clients have capacity.
     pub(crate) fn wanted_now(&self) -> u64 {
-        let left = self.queue.iter().filter(|waiter| waiter.has_room).map(|waiter| waiter.left);
+        let left = self.queue.iter().filter(|waiter| waiter.has_capacity).map(|waiter| waiter.left);
         left.fold(0, u64::saturating_add)
     }
 
@@ -197,9 +197,9 @@ impl Waiting {
                 notify(waiter.timeout());
                 continue;
             }
-            match priority.judge(waiter.standing.terms.as_deref(), load) {
+            match priority.evaluate(waiter.rank.conditions.as_deref(), load) {
                 Verdict::Serve => {}
-                Verdict::Pass => {
+                Verdict::Skip => {
                     passed += 1;
                     self.enqueue(waiter);
                     continue;
@@ -215,10 +215,10 @@ impl Waiting {
                 notify(Notice::message_too_large(waiter.inbox, left));
                 continue;
             }
-            if !waiter.listens(interest, now) {
+            if !waiter.has_interest(interest, now) {
                 continue;
             }
-            let pinned = priority.served(waiter.standing.terms.as_deref_mut(), now);
+            let pinned = priority.served(waiter.rank.conditions.as_deref_mut(), now);
             return Some(Grant { pinned, ..self.serve(waiter, size, now) });
         }
         None
@@ -257,7 +257,7 @@ impl Waiting {
             return;
         }
         self.retain(|waiter, _| {
-            let ends = waiter.has_room && (waiter.is_one_shot() || (waiter.no_wait && waiter.served > 0));
+            let ends = waiter.has_capacity && (waiter.is_one_shot() || (waiter.no_wait && waiter.served > 0));
             if ends {
                 notify(Notice::no_messages(waiter.inbox.clone()));
             }
@@ -275,11 +275,11 @@ impl Waiting {
     /// Inserts a request after all requests of equal or lower rank.
     fn enqueue(&mut self, waiter: Waiter) {
         self.wanted = self.wanted.saturating_add(waiter.left);
-        let rank = waiter.standing.rank;
-        if self.queue.back().is_none_or(|last| last.standing.rank <= rank) {
+        let rank = waiter.rank.rank;
+        if self.queue.back().is_none_or(|last| last.rank.rank <= rank) {
             self.queue.push_back(waiter);
         } else {
-            let place = self.queue.partition_point(|other| other.standing.rank <= rank);
+            let place = self.queue.partition_point(|other| other.rank.rank <= rank);
             self.queue.insert(place, waiter);
         }
     }
@@ -298,7 +298,7 @@ impl Waiting {
 
     /// Removes the first request whose client has capacity.
     fn take_first(&mut self) -> Option<Waiter> {
-        let at = self.queue.iter().position(|waiter| waiter.has_room)?;
+        let at = self.queue.iter().position(|waiter| waiter.has_capacity)?;
         let waiter = self.queue.remove(at)?;
         self.wanted = self.wanted.saturating_sub(waiter.left);
         Some(waiter)
@@ -332,7 +332,7 @@ mod tests {
     const NOW: Timestamp = Timestamp(1_000_000_000);
 
     fn waiter(inbox: &'static str, request: PullRequest) -> Waiter {
-        Waiter::new(&request, Standing::default(), Bytes::from_static(inbox.as_bytes()), NOW)
+        Waiter::new(&request, RequestRank::default(), Bytes::from_static(inbox.as_bytes()), NOW)
     }
 
     fn batch(batch: i64) -> PullRequest {
@@ -372,7 +372,7 @@ mod tests {
 
     fn ranked(inbox: &'static [u8], messages: i64, rank: u8) -> Waiter {
         let request = PullRequest { expires: Nanos::from_secs(9), ..batch(messages) };
-        Waiter::new(&request, Standing { rank, terms: None }, Bytes::from_static(inbox), NOW)
+        Waiter::new(&request, RequestRank { rank, conditions: None }, Bytes::from_static(inbox), NOW)
     }
 
     #[test]
@@ -380,7 +380,7 @@ mod tests {
         let mut waiting = Waiting::default();
         waiting.add(ranked(b"full", 5, 0));
         waiting.add(ranked(b"b", 2, 1));
-        waiting.iter_mut().for_each(|waiter| _ = waiter.look_for_room(&|inbox| inbox != b"full"));
+        waiting.iter_mut().for_each(|waiter| _ = waiter.check_capacity(&|inbox| inbox != b"full"));
 
         let served = [(); 3].map(|()| offer(&mut waiting, 1).0);
 

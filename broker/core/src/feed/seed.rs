@@ -12,7 +12,7 @@ use levee_protocol::mirror::{FetchAnswer, FetchRequest};
 use levee_protocol::record::{Block, BlockBuilder, RecordFlags, RecordRef};
 use levee_protocol::time::Timestamp;
 
-use crate::mirror::server::{BYTES_MAX, MESSAGES_MAX, answer_at, empty_answer};
+use crate::mirror::server::{BYTES_MAX, MESSAGES_MAX, empty_response, respond_at};
 use crate::stream::{MessageView, ReadFailed, StreamMachine};
 
 /// Runs that a standby lists, about 8 MiB. Later messages are transferred.
@@ -59,16 +59,16 @@ impl Seeded {
     ) -> Result<(), ReadFailed> {
         let Some(next) = self.next_from(request.from) else {
             self.0 = Vec::new();
-            update.answer = answer_at(machine, view, request, BEFORE_EXPIRY)?;
+            update.answer = respond_at(machine, view, request, BEFORE_EXPIRY)?;
             return Ok(());
         };
         let until = if request.until == 0 { u64::MAX } else { request.until };
         if next - request.from >= SCANNED_MIN {
             let request = FetchRequest { until: until.min(next - 1), ..request.clone() };
-            update.answer = answer_at(machine, view, &request, BEFORE_EXPIRY)?;
+            update.answer = respond_at(machine, view, &request, BEFORE_EXPIRY)?;
             return Ok(());
         }
-        let mut answer = empty_answer(machine, request.from);
+        let mut answer = empty_response(machine, request.from);
         answer.through = answer.through.min(until).min(self.0.last().map_or(0, |(_, last)| *last));
         let (mut block, mut listed) = (BlockBuilder::timed(0), Vec::new());
         let live = machine.live_runs(request.from, answer.through).flat_map(|(first, last)| first..=last);

@@ -9,7 +9,7 @@ use prost::Message;
 
 use super::changes::ChangeTracker;
 use super::seed::Seeded;
-use crate::mirror::server::{BYTES_MAX, answer_at};
+use crate::mirror::server::{BYTES_MAX, respond_at};
 use crate::stream::{MessageView, ReadFailed, StreamMachine};
 
 /// An idle feed sends an empty update this often, and a busy one counts what is pending this often.
@@ -140,7 +140,7 @@ impl FeedSender {
         now: Timestamp,
     ) -> Result<(), ReadFailed> {
         let Some((_, seeded)) = &mut self.standby else {
-            update.answer = answer_at(machine, view, &self.request, now)?;
+            update.answer = respond_at(machine, view, &self.request, now)?;
             return Ok(());
         };
         let from = self.request.from;

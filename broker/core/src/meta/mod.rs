@@ -52,7 +52,7 @@ pub enum MetaReply {
     /// The stream's move is complete, or its target has changed meanwhile.
     MoveEnded,
     /// Under-replicated streams were assigned the replicas that are available.
-    FilledUp,
+    ReplicasAdded,
     /// The cluster is at the requested feature level, or beyond.
     LevelRaised,
     /// The rule for a site is as requested.
@@ -108,7 +108,7 @@ impl MetaMachine {
             }
             MetaCommand::FillUp { now, alive } => {
                 let now = self.advance_clock(*now);
-                Ok(self.fill_up(now, alive))
+                Ok(self.add_missing_replicas(now, alive))
             }
             MetaCommand::CreateStream { now, account, config, alive, limits, restoring } => {
                 let now = self.advance_clock(*now);

@@ -21,7 +21,7 @@ impl MetaMachine {
         from: NodeId,
         alive: &[NodeId],
     ) -> Result<MetaReply, ApiError> {
-        let existing = self.whole_stream(account, name)?.clone();
+        let existing = self.visible_stream(account, name)?.clone();
         if !existing.replicas.contains(&from) {
             return Err(ApiError::peer_not_member());
         }
@@ -38,7 +38,7 @@ impl MetaMachine {
         tags: &[String],
         alive: &[NodeId],
     ) -> Result<MetaReply, ApiError> {
-        let existing = self.whole_stream(account, name)?;
+        let existing = self.visible_stream(account, name)?;
         let from = from.or_else(|| existing.replicas.last().copied());
         let from =
             from.filter(|from| existing.replicas.contains(from)).ok_or_else(ApiError::peer_not_member)?;
@@ -48,10 +48,10 @@ impl MetaMachine {
         let candidates = self.candidates(Some(&placement), &others);
         let refused = no_suitable_peers(&candidates);
         let replicas = placement::replace(&existing.replicas, from, candidates, &self.load);
-        let replicas = replicas.filter(|_| has_majority(existing, alive)).ok_or(refused)?;
-        check_settled(existing)?;
+        let replicas = replicas.filter(|_| has_live_quorum(existing, alive)).ok_or(refused)?;
+        check_not_moving(existing)?;
         let mut assignment = existing.clone();
-        assignment.moving = Some(asked_for(now, existing));
+        assignment.moving = Some(requested_move(now, existing));
         assignment.replicas = replicas;
         Ok(self.changed(existing.replicas.clone(), assignment))
     }
@@ -61,7 +61,7 @@ impl MetaMachine {
         account: &AccountName,
         name: &StreamName,
     ) -> Result<MetaReply, ApiError> {
-        let existing = self.whole_stream(account, name)?;
+        let existing = self.visible_stream(account, name)?;
         let origin = existing.moving.as_ref().and_then(|moving| moving.origin.clone());
         let origin = origin.ok_or_else(ApiError::reconfiguration_not_in_progress)?;
         let mut assignment = existing.clone();
@@ -103,11 +103,11 @@ impl MetaMachine {
         for assignment in self.held_by(node) {
             if let Some(replicas) = self.replacement(&assignment, node, alive) {
                 self.place(now, assignment, replicas);
-            } else if assignment.replicas.len() > 1 && has_majority(&assignment, alive) {
+            } else if assignment.replicas.len() > 1 && has_live_quorum(&assignment, alive) {
                 let others = assignment.replicas.iter().copied().filter(|other| *other != node).collect();
                 self.place(now, assignment, others);
             } else {
-                self.lacking.insert(assignment.group);
+                self.under_replicated.insert(assignment.group);
             }
         }
         MetaReply::Removed
@@ -115,17 +115,17 @@ impl MetaMachine {
 
     /// Whether a [`FillUp`](levee_protocol::command::MetaCommand::FillUp) would change something.
     #[must_use]
-    pub fn can_fill_up(&self, alive: &[NodeId]) -> bool {
-        self.lacking.iter().any(|group| self.filled(*group, alive).is_some())
+    pub fn can_add_missing_replicas(&self, alive: &[NodeId]) -> bool {
+        self.under_replicated.iter().any(|group| self.with_missing_replicas(*group, alive).is_some())
     }
 
-    pub(super) fn fill_up(&mut self, now: Timestamp, alive: &[NodeId]) -> MetaReply {
-        for group in self.lacking.clone() {
-            if let Some((assignment, replicas)) = self.filled(group, alive) {
+    pub(super) fn add_missing_replicas(&mut self, now: Timestamp, alive: &[NodeId]) -> MetaReply {
+        for group in self.under_replicated.clone() {
+            if let Some((assignment, replicas)) = self.with_missing_replicas(group, alive) {
                 self.place(now, assignment, replicas);
             }
         }
-        MetaReply::FilledUp
+        MetaReply::ReplicasAdded
     }
 
     /// Whether the stream has fewer replicas than it should, or one on a node that was removed.
@@ -134,8 +134,13 @@ impl MetaMachine {
             || assignment.replicas.iter().any(|node| self.removed.contains(node))
     }
 
-    fn filled(&self, group: GroupId, alive: &[NodeId]) -> Option<(StreamAssignment, Vec<NodeId>)> {
-        let assignment = self.stream_of_group(group).filter(|assignment| has_majority(assignment, alive))?;
+    fn with_missing_replicas(
+        &self,
+        group: GroupId,
+        alive: &[NodeId],
+    ) -> Option<(StreamAssignment, Vec<NodeId>)> {
+        let assignment =
+            self.stream_of_group(group).filter(|assignment| has_live_quorum(assignment, alive))?;
         let candidates = self.candidates(assignment.config.placement.as_ref(), alive);
         let is_here = |node: &NodeId| !self.removed.contains(node);
         let stay: Vec<NodeId> = assignment.replicas.iter().copied().filter(is_here).collect();
@@ -152,7 +157,7 @@ impl MetaMachine {
     ) -> Option<Vec<NodeId>> {
         let candidates = self.candidates(assignment.config.placement.as_ref(), alive);
         let replicas = placement::replace(&assignment.replicas, goes, candidates, &self.load)?;
-        has_majority(assignment, alive).then_some(replicas)
+        has_live_quorum(assignment, alive).then_some(replicas)
     }
 
     fn held_by(&self, node: NodeId) -> Vec<StreamAssignment> {
@@ -160,7 +165,7 @@ impl MetaMachine {
     }
 
     /// Returns a stream that is visible to clients, that is, not being restored.
-    pub(super) fn whole_stream(
+    pub(super) fn visible_stream(
         &self,
         account: &AccountName,
         name: &StreamName,
@@ -196,7 +201,7 @@ impl MetaMachine {
 }
 
 /// A user-requested move. Cancelling it restores the current assignment.
-pub(super) fn asked_for(now: Timestamp, assignment: &StreamAssignment) -> Move {
+pub(super) fn requested_move(now: Timestamp, assignment: &StreamAssignment) -> Move {
     let origin = MoveOrigin {
         replicas: assignment.replicas.clone(),
         num_replicas: assignment.config.num_replicas,
@@ -207,7 +212,7 @@ pub(super) fn asked_for(now: Timestamp, assignment: &StreamAssignment) -> Move {
 
 /// Rejects a move while a user-requested move or scaling is in progress. The replacement of a lost replica
 /// does not block requests.
-pub(super) fn check_settled(assignment: &StreamAssignment) -> Result<(), ApiError> {
+pub(super) fn check_not_moving(assignment: &StreamAssignment) -> Result<(), ApiError> {
     match assignment.moving.as_ref().and_then(|moving| moving.origin.as_ref()) {
         None => Ok(()),
         Some(origin) if origin.num_replicas != assignment.config.num_replicas => {
@@ -218,7 +223,7 @@ pub(super) fn check_settled(assignment: &StreamAssignment) -> Result<(), ApiErro
 }
 
 /// Whether a quorum is alive, either of the stream's assigned nodes or, during a move, of its previous nodes.
-pub(super) fn has_majority(assignment: &StreamAssignment, alive: &[NodeId]) -> bool {
+pub(super) fn has_live_quorum(assignment: &StreamAssignment, alive: &[NodeId]) -> bool {
     let is_carried =
         |nodes: &[NodeId]| 2 * nodes.iter().filter(|node| alive.contains(node)).count() > nodes.len();
     is_carried(&assignment.replicas) || is_carried(holders(assignment))

@@ -6,8 +6,8 @@ use levee_protocol::command::meta::{RoleChange, Seed, StreamAssignment};
 use levee_protocol::ids::AccountName;
 use levee_protocol::time::Timestamp;
 
-use super::moves::check_settled;
-use super::streams::{parse_name, promised};
+use super::moves::check_not_moving;
+use super::streams::{parse_name, reserved_bytes};
 use super::{MetaMachine, MetaReply};
 
 impl MetaMachine {
@@ -34,14 +34,14 @@ impl MetaMachine {
         change: &RoleChange,
     ) -> Result<MetaReply, ApiError> {
         let name = parse_name(config)?;
-        let existing = self.whole_stream(account, &name)?.clone();
+        let existing = self.visible_stream(account, &name)?.clone();
         if existing.revision != revision {
             // The configuration was derived from an older one. The request is retried.
             return Err(ApiError::not_available());
         }
         self.check_cycle(account, config, "")?;
         self.check_overlap(account, &name, config)?;
-        if promised(config) > promised(&existing.config) {
+        if reserved_bytes(config) > reserved_bytes(&existing.config) {
             self.check_reserved(account, &name, config, limits)?;
         }
         let (diverged, common_seq) = match change {
@@ -52,7 +52,7 @@ impl MetaMachine {
             }
             RoleChange::Rebuild { diverged, common_seq } => (diverged, *common_seq),
         };
-        check_settled(&existing)?;
+        check_not_moving(&existing)?;
         let diverged_name = parse_name(diverged)?;
         if self.stream(account, &diverged_name).is_some() {
             return Err(ApiError::replication_refused(format_args!(
@@ -60,7 +60,7 @@ impl MetaMachine {
             )));
         }
         limits.check_count(self.streams_of(account).count())?;
-        let (group, created) = (self.take_group(), self.stamp(now));
+        let (group, created) = (self.allocate_group(), self.stamp(now));
         let replicas = existing.replicas.clone();
         let founded = StreamAssignment::founded(account.clone(), group, config.clone(), created, replicas);
         let seed = Some(Seed { group: existing.group, through: common_seq });

@@ -40,7 +40,7 @@ pub struct MetaMachine {
     pub(super) load: Load,
     /// Streams that have fewer replicas than configured, or one on a removed node. Derived from `streams` and
     /// `removed`.
-    pub(super) lacking: BTreeSet<GroupId>,
+    pub(super) under_replicated: BTreeSet<GroupId>,
     touched: Touched,
     pub(super) dirty_counters: bool,
     dirty_nodes: BTreeSet<NodeId>,
@@ -89,7 +89,7 @@ impl MetaMachine {
             groups: BTreeMap::new(),
             mirrors: BTreeMap::new(),
             load: Load::default(),
-            lacking: BTreeSet::new(),
+            under_replicated: BTreeSet::new(),
             touched: Touched::All,
             dirty_counters: false,
             dirty_nodes: BTreeSet::new(),
@@ -168,7 +168,7 @@ impl MetaMachine {
 
     /// Whether this group id was ever allocated. If it has no stream now, that stream was deleted.
     #[must_use]
-    pub fn was_given(&self, group: GroupId) -> bool {
+    pub fn was_allocated(&self, group: GroupId) -> bool {
         group < self.next_group
     }
 
@@ -209,7 +209,7 @@ impl MetaMachine {
     pub(super) fn take_stream(&mut self, key: &StreamKey) -> Option<StreamAssignment> {
         let assignment = self.streams.get_mut(&key.0)?.remove(&key.1)?;
         self.groups.remove(&assignment.group);
-        self.lacking.remove(&assignment.group);
+        self.under_replicated.remove(&assignment.group);
         if let Some(origin) = mirrored(&assignment) {
             let origin = (key.0.clone(), origin);
             if let Some(names) = self.mirrors.get_mut(&origin) {
@@ -247,7 +247,7 @@ impl MetaMachine {
     }
 
     /// Allocates the group id of a new stream. Ids are never reused.
-    pub(super) fn take_group(&mut self) -> GroupId {
+    pub(super) fn allocate_group(&mut self) -> GroupId {
         let group = self.next_group;
         self.next_group = GroupId(group.0 + 1);
         self.dirty_counters = true;
@@ -332,7 +332,7 @@ impl MetaMachine {
             }
         }
         let lacking = machine.all_streams().filter(|stream| machine.lacks_replicas(stream));
-        machine.lacking = lacking.map(|stream| stream.group).collect();
+        machine.under_replicated = lacking.map(|stream| stream.group).collect();
         let highest = machine.groups.last_key_value().map_or(GroupId(0), |(group, _)| *group);
         if highest >= machine.next_group {
             return Err(Undecodable(format!("group {highest} is in use and would be given out again")));
@@ -347,7 +347,7 @@ impl MetaMachine {
         }
         self.load.add(&assignment.replicas);
         if self.lacks_replicas(assignment) {
-            self.lacking.insert(assignment.group);
+            self.under_replicated.insert(assignment.group);
         }
         let captures = self.captures.entry(key.0.clone()).or_default();
         for subject in &assignment.config.subjects {

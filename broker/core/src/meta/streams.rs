@@ -9,7 +9,7 @@ use levee_protocol::ids::{AccountName, GroupId, NodeId, StreamName};
 use levee_protocol::subject::Trie;
 use levee_protocol::time::Timestamp;
 
-use super::moves::{asked_for, check_settled, has_majority};
+use super::moves::{check_not_moving, has_live_quorum, requested_move};
 use super::placement::{self, Candidates};
 use super::{MetaMachine, MetaReply};
 use crate::stream::check_update;
@@ -50,7 +50,7 @@ impl MetaMachine {
         let candidates = self.candidates(config.placement.as_ref(), alive);
         let replicas = placement::choose(count, &candidates, &self.load);
         let replicas = replicas.ok_or_else(|| no_suitable_peers(&candidates))?;
-        let (group, created) = (self.take_group(), self.stamp(now));
+        let (group, created) = (self.allocate_group(), self.stamp(now));
         let founded = StreamAssignment::founded(account.clone(), group, config, created, replicas);
         let assignment = StreamAssignment { restoring, level: self.level, ..founded };
         self.put_stream(assignment.clone(), &name);
@@ -65,14 +65,14 @@ impl MetaMachine {
         (alive, leader, limits): (&[NodeId], Option<NodeId>, &AccountLimits),
     ) -> Result<MetaReply, ApiError> {
         let name = parse_name(config)?;
-        let existing = self.whole_stream(account, &name)?;
+        let existing = self.visible_stream(account, &name)?;
         let mut config = config.clone();
         check_update(&existing.config, &mut config)?;
         config.store_metadata();
         self.check_cycle(account, &config, "")?;
         self.check_overlap(account, &name, &config)?;
         limits.check_consumers(&config)?;
-        if promised(&config) > promised(&existing.config) {
+        if reserved_bytes(&config) > reserved_bytes(&existing.config) {
             self.check_reserved(account, &name, &config, limits)?;
         }
         let replicas_before = existing.replicas.clone();
@@ -89,13 +89,13 @@ impl MetaMachine {
             let stay: Vec<NodeId> = replicas_before.iter().copied().filter(fits).collect();
             let resized = placement::resize((&stay, leader), count, &candidates, &self.load);
             assignment.replicas = resized.ok_or_else(|| no_suitable_peers(&candidates))?;
-            check_settled(existing)?;
+            check_not_moving(existing)?;
         }
         if assignment.replicas != replicas_before {
-            if !has_majority(existing, alive) {
+            if !has_live_quorum(existing, alive) {
                 return Err(ApiError::stream_offline());
             }
-            assignment.moving = Some(asked_for(now, existing));
+            assignment.moving = Some(requested_move(now, existing));
         }
         if assignment.config == config && assignment.replicas == replicas_before {
             let assignment = Box::new(assignment);
@@ -179,7 +179,7 @@ impl MetaMachine {
         let captures = self.captures.get(account);
         let of_captures =
             captures.map_or(0, |captures| captures.comparisons_with(added(captures, &name, config)));
-        if of_captures.saturating_add(self.comparisons_on_the_way(account, config)) <= COMPARISONS_MAX {
+        if of_captures.saturating_add(self.cycle_check_comparisons(account, config)) <= COMPARISONS_MAX {
             return Ok(());
         }
         let why = "too many subjects have wildcards, here or in what the account's streams capture and read";
@@ -188,12 +188,12 @@ impl MetaMachine {
 
     /// The number of comparisons that wildcards add to the cycle check, which compares each visited stream's
     /// subjects with its source filters.
-    fn comparisons_on_the_way(&self, account: &AccountName, config: &StreamConfig) -> usize {
+    fn cycle_check_comparisons(&self, account: &AccountName, config: &StreamConfig) -> usize {
         let (mut ahead, mut steps) = (vec![config], 0_usize);
         let mut visited = BTreeSet::from([config.name.as_str()]);
         while let Some(stream) = ahead.pop() {
             let subjects = stream.subjects.iter().map(String::as_bytes);
-            steps = steps.saturating_add(sought(stream).comparisons_with(subjects));
+            steps = steps.saturating_add(source_filters(stream).comparisons_with(subjects));
             // An external origin counts as the local stream of the same name. That is rare and can only
             // overestimate.
             let origins = stream.mirror.iter().chain(&stream.sources);
@@ -219,16 +219,16 @@ impl MetaMachine {
         limits: &AccountLimits,
     ) -> Result<(), ApiError> {
         let others = self.others(account, name).filter(|other| other.config.storage == config.storage);
-        let others = others.map(|other| promised(&other.config));
+        let others = others.map(|other| reserved_bytes(&other.config));
         // A stream without a reservation uses some space too.
-        let reserved = others.fold(promised(config).max(1), i64::saturating_add);
+        let reserved = others.fold(reserved_bytes(config).max(1), i64::saturating_add);
         limits.check_reserved(config.storage, reserved)
     }
 
     /// Bytes that the streams of this storage type reserve on a node with `max_bytes`, excluding the named
     /// stream.
     #[must_use]
-    pub fn promised_on(
+    pub fn reserved_on(
         &self,
         node: NodeId,
         storage: StorageType,
@@ -309,10 +309,11 @@ fn added<'a>(
 fn origins<'a>(config: &'a StreamConfig, domain: &str) -> Vec<(&'a str, bool)> {
     let mut own = BTreeSet::from(["", ">"]);
     // Always returning false visits every collision.
-    let _ = sought(config).has_collision_with(config.subjects.iter().map(String::as_bytes), |filter| {
-        own.insert(*filter);
-        false
-    });
+    let _ =
+        source_filters(config).has_collision_with(config.subjects.iter().map(String::as_bytes), |filter| {
+            own.insert(*filter);
+            false
+        });
     let mirrored = config.mirror.iter().map(|origin| (origin, true));
     let sourced = config.sources.iter().map(|origin| (origin, own.contains(origin.filter_subject.as_str())));
     let near = mirrored.chain(sourced).filter(|(origin, _)| origin.is_near(domain));
@@ -320,7 +321,7 @@ fn origins<'a>(config: &'a StreamConfig, domain: &str) -> Vec<(&'a str, bool)> {
 }
 
 /// The filters of a stream's sources, each once.
-fn sought(config: &StreamConfig) -> Trie<&str> {
+fn source_filters(config: &StreamConfig) -> Trie<&str> {
     let filters: BTreeSet<&str> =
         config.sources.iter().map(|origin| origin.filter_subject.as_str()).collect();
     let mut sought = Trie::new();
@@ -329,7 +330,7 @@ fn sought(config: &StreamConfig) -> Trie<&str> {
 }
 
 /// Bytes that a stream reserves with `max_bytes`, across all replicas.
-pub(super) fn promised(config: &StreamConfig) -> i64 {
+pub(super) fn reserved_bytes(config: &StreamConfig) -> i64 {
     config.max_bytes.max(0).saturating_mul(config.num_replicas.max(1).into())
 }
 

@@ -337,7 +337,7 @@ fn a_node_reserves_the_max_bytes_of_its_streams() {
         created(create(&mut meta, &limited(name, max_bytes), &[1, 2]));
     }
     let promised =
-        |node, storage, but_for| meta.promised_on(NodeId(node), storage, (&AccountName::global(), but_for));
+        |node, storage, but_for| meta.reserved_on(NodeId(node), storage, (&AccountName::global(), but_for));
 
     assert_eq!((replicas(&meta, "a"), replicas(&meta, "b")), (vec![1], vec![2]));
     assert_eq!((promised(1, StorageType::File, ""), promised(2, StorageType::File, "")), (100, 11));
@@ -425,7 +425,10 @@ fn evacuate(meta: &mut MetaMachine, node: u64, nodes: &[u64]) -> MetaReply {
 }
 
 fn fill_up(meta: &mut MetaMachine, nodes: &[u64]) {
-    assert_eq!(meta.apply(9, &MetaCommand::FillUp { now: NOW, alive: alive(nodes) }), MetaReply::FilledUp);
+    assert_eq!(
+        meta.apply(9, &MetaCommand::FillUp { now: NOW, alive: alive(nodes) }),
+        MetaReply::ReplicasAdded
+    );
 }
 
 fn move_replica(meta: &mut MetaMachine, stream: &str, from: u64, nodes: &[u64]) -> MetaReply {
@@ -538,7 +541,7 @@ fn scaling_and_placement_changes_can_be_cancelled_but_not_a_removal() {
     assert!(matches!(cancel_move(&mut meta, "A"), MetaReply::Updated { .. }));
     let back = assignment(&meta, "A").replicas;
     assert!(back.contains(&stays) && !back.contains(&goes), "{back:?}");
-    assert!(meta.can_fill_up(&alive(&all)), "it lacks one");
+    assert!(meta.can_add_missing_replicas(&alive(&all)), "it lacks one");
 }
 
 #[test]
@@ -565,7 +568,7 @@ fn an_evacuation_moves_what_other_nodes_can_take_and_keeps_the_node() {
     assert_eq!(replicas(&meta, "ALL"), [1, 2, 3, 4], "no node is left to take it");
     assert_ne!(replicas(&meta, "ONE"), [3]);
     assert!(meta.node(NodeId(3)).is_some());
-    assert!(!meta.can_fill_up(&alive(&[1, 2, 3, 4])));
+    assert!(!meta.can_add_missing_replicas(&alive(&[1, 2, 3, 4])));
 }
 
 #[test]
@@ -577,14 +580,14 @@ fn a_removed_node_has_its_replicas_reassigned_and_missing_ones_are_added_later()
     remove(&mut meta, 3, &[1, 2]);
     assert_eq!(replicas(&meta, "THREE"), [1, 2], "one less");
     assert_eq!(replicas(&meta, "ONE"), [3], "no other node has its data");
-    assert!(!meta.can_fill_up(&alive(&[1, 2])));
+    assert!(!meta.can_add_missing_replicas(&alive(&[1, 2])));
 
     meta.apply(9, &register(4, "n3", "x:1"));
-    assert!(meta.can_fill_up(&alive(&[1, 2, 4])));
+    assert!(meta.can_add_missing_replicas(&alive(&[1, 2, 4])));
     fill_up(&mut meta, &[1, 2, 4]);
     assert_eq!(replicas(&meta, "THREE"), [1, 2, 4]);
     assert_eq!(replicas(&meta, "ONE"), [3], "node 3 is down and has the only copy");
-    assert!(!meta.can_fill_up(&alive(&[1, 2, 4])));
+    assert!(!meta.can_add_missing_replicas(&alive(&[1, 2, 4])));
 
     fill_up(&mut meta, &[1, 2, 3, 4]);
     assert_ne!(replicas(&meta, "ONE"), [3], "it came back with its disk, though it is no member any more");
@@ -663,7 +666,7 @@ proptest! {
         all.sort();
         prop_assert_eq!(&rows, &all);
         let loaded = MetaMachine::load(rows.into_iter()).unwrap();
-        prop_assert_eq!(&loaded.lacking, &meta.lacking);
+        prop_assert_eq!(&loaded.under_replicated, &meta.under_replicated);
         let mut again = loaded.all_rows();
         again.sort();
         prop_assert_eq!(&again, &all);

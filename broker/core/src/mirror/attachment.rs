@@ -16,9 +16,9 @@ use levee_protocol::wire::headers::{HeaderBlock, HeaderBuilder};
 use super::server::{BYTES_MAX, MESSAGES_MAX};
 
 /// How long deliveries from before the reset may still arrive.
-const STRAYS: Nanos = Nanos::from_secs(1);
+const STRAY_DELIVERY_WINDOW: Nanos = Nanos::from_secs(1);
 /// The heartbeat timeout. The consumer sends a heartbeat every second.
-const SILENCE_MAX: Nanos = Nanos::from_secs(10);
+const HEARTBEAT_TIMEOUT: Nanos = Nanos::from_secs(10);
 
 /// The state of a reader that receives its messages from a consumer of the origin.
 #[derive(Debug)]
@@ -28,14 +28,14 @@ pub struct Attachment {
     /// The origin's incarnation and restored range, as reported by its leader.
     origin: FetchAnswer,
     attached: Timestamp,
-    heard: Timestamp,
+    last_received: Timestamp,
     /// The consumer sequence of the last accepted delivery; 0 if there is none.
     consumer_seq: u64,
     /// The stream sequence of the last accepted delivery; initially the ack floor.
     stream_seq: Seq,
     pending: u64,
-    asked: Option<Asked>,
-    gathered: Gathered,
+    pending_reply: Option<PendingFlowReply>,
+    buffered: BufferedMessages,
     /// The sequence at which the next response starts.
     next: u64,
 }
@@ -55,7 +55,7 @@ pub struct Delivered<'a> {
 
 /// A flow control reply.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub struct FlowAnswer {
+pub struct FlowReply {
     /// The subject to publish to.
     pub to: Bytes,
     /// The header block, with the sequences up to which everything is stored.
@@ -64,23 +64,23 @@ pub struct FlowAnswer {
 
 /// A delivery was lost or the consumer was replaced, so the reader must attach again.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub struct Broken;
+pub struct AttachmentBroken;
 
 #[derive(Debug)]
-struct Asked {
+struct PendingFlowReply {
     to: Bytes,
     consumer_seq: u64,
     stream_seq: Seq,
 }
 
 #[derive(Debug)]
-struct Gathered {
+struct BufferedMessages {
     seqs: Vec<u64>,
     block: BlockBuilder,
 }
 
-impl Gathered {
-    fn nothing() -> Self {
+impl BufferedMessages {
+    fn empty() -> Self {
         Self { seqs: Vec::new(), block: BlockBuilder::timed(0) }
     }
 }
@@ -93,12 +93,12 @@ impl Attachment {
             stream: stream.to_owned(),
             consumer: consumer.to_owned(),
             attached: now,
-            heard: now,
+            last_received: now,
             consumer_seq: 0,
             stream_seq: Seq(origin.through),
             pending: origin.pending.unwrap_or(0),
-            asked: None,
-            gathered: Gathered::nothing(),
+            pending_reply: None,
+            buffered: BufferedMessages::empty(),
             next: origin.from,
             origin,
         }
@@ -113,12 +113,12 @@ impl Attachment {
 
     /// Whether heartbeats have timed out, which means that the consumer is deleted or delivers elsewhere.
     #[must_use]
-    pub fn is_silent(&self, now: Timestamp) -> bool {
-        now.since(self.heard) > SILENCE_MAX
+    pub fn has_timed_out(&self, now: Timestamp) -> bool {
+        now.since(self.last_received) > HEARTBEAT_TIMEOUT
     }
 
     /// Handles a message or status from the consumer.
-    pub fn on_delivered(&mut self, message: Delivered<'_>, now: Timestamp) -> Result<(), Broken> {
+    pub fn on_delivered(&mut self, message: Delivered<'_>, now: Timestamp) -> Result<(), AttachmentBroken> {
         if message.payload.is_empty() && message.header.starts_with(b"NATS/1.0 100 ") {
             return self.on_status(message, now);
         }
@@ -130,21 +130,21 @@ impl Attachment {
         if !is_next || ack.attempt != 1 {
             return self.unexpected(now);
         }
-        self.heard = now;
+        self.last_received = now;
         self.consumer_seq = ack.consumer_seq;
         self.stream_seq = ack.stream_seq;
         self.pending = ack.pending;
         let Delivered { subject, header, payload, .. } = message;
         let record = RecordRef { timestamp: ack.timestamp, subject, header, payload };
-        self.gathered.block.push_timed(RecordFlags::COPIED, &record);
-        self.gathered.seqs.push(ack.stream_seq.0);
+        self.buffered.block.push_timed(RecordFlags::COPIED, &record);
+        self.buffered.seqs.push(ack.stream_seq.0);
         Ok(())
     }
 
-    fn on_status(&mut self, status: Delivered<'_>, now: Timestamp) -> Result<(), Broken> {
+    fn on_status(&mut self, status: Delivered<'_>, now: Timestamp) -> Result<(), AttachmentBroken> {
         if !status.reply.is_empty() {
-            self.heard = now;
-            self.ask(status.reply);
+            self.last_received = now;
+            self.on_flow_request(status.reply);
             return Ok(());
         }
         let header = HeaderBlock(status.header);
@@ -152,55 +152,57 @@ impl Attachment {
         if sent.is_some_and(|sent| sent > 0 && sent != self.consumer_seq) {
             return self.unexpected(now);
         }
-        self.heard = now;
+        self.last_received = now;
         // The consumer waits for a reply that was lost, or that a previous reader owed.
         if let Some(stalled) = header.get("Nats-Consumer-Stalled")
-            && self.asked.as_ref().is_none_or(|asked| asked.to != stalled)
+            && self.pending_reply.as_ref().is_none_or(|asked| asked.to != stalled)
         {
-            self.ask(stalled);
+            self.on_flow_request(stalled);
         }
         Ok(())
     }
 
-    fn ask(&mut self, to: &[u8]) {
+    fn on_flow_request(&mut self, to: &[u8]) {
         let to = Bytes::copy_from_slice(to);
-        self.asked = Some(Asked { to, consumer_seq: self.consumer_seq, stream_seq: self.stream_seq });
+        self.pending_reply =
+            Some(PendingFlowReply { to, consumer_seq: self.consumer_seq, stream_seq: self.stream_seq });
     }
 
     /// Handles an out-of-order message. Shortly after the reset, strays before the first delivery are
     /// ignored.
-    fn unexpected(&self, now: Timestamp) -> Result<(), Broken> {
-        let may_be_stray = self.consumer_seq == 0 && now.since(self.attached) <= STRAYS;
-        if may_be_stray { Ok(()) } else { Err(Broken) }
+    fn unexpected(&self, now: Timestamp) -> Result<(), AttachmentBroken> {
+        let may_be_stray = self.consumer_seq == 0 && now.since(self.attached) <= STRAY_DELIVERY_WINDOW;
+        if may_be_stray { Ok(()) } else { Err(AttachmentBroken) }
     }
 
     /// Returns the flow control reply if the reader has stored all messages before the request.
-    pub fn answer(&mut self, reader: &Reader) -> Option<FlowAnswer> {
+    pub fn flow_reply(&mut self, reader: &Reader) -> Option<FlowReply> {
         let stored = stored_of(reader, &self.origin.identity, self.origin.restored_to);
-        let is_due = |asked: &mut Asked| asked.consumer_seq == 0 || asked.stream_seq.0 <= stored;
-        let asked = self.asked.take_if(is_due)?;
+        let is_due = |asked: &mut PendingFlowReply| asked.consumer_seq == 0 || asked.stream_seq.0 <= stored;
+        let asked = self.pending_reply.take_if(is_due)?;
         let mut header = HeaderBuilder::new();
         header.push_number("Nats-Last-Consumer", asked.consumer_seq);
         header.push_number("Nats-Last-Stream", asked.stream_seq.0);
-        Some(FlowAnswer { to: asked.to, header: header.finish() })
+        Some(FlowReply { to: asked.to, header: header.finish() })
     }
 
     /// Whether the buffered messages fill a response.
     #[must_use]
     pub fn is_full(&self) -> bool {
-        self.gathered.seqs.len() >= MESSAGES_MAX || self.gathered.block.bytes() as u64 >= BYTES_MAX
+        self.buffered.seqs.len() >= MESSAGES_MAX || self.buffered.block.bytes() as u64 >= BYTES_MAX
     }
 
     /// Whether no messages are buffered.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.gathered.seqs.is_empty()
+        self.buffered.seqs.is_empty()
     }
 
     /// Takes the buffered messages as a response. A full response indicates that there may be more.
     pub fn take(&mut self, now: Timestamp) -> FetchAnswer {
         let has_more = self.is_full();
-        let Gathered { seqs, block } = std::mem::replace(&mut self.gathered, Gathered::nothing());
+        let BufferedMessages { seqs, block } =
+            std::mem::replace(&mut self.buffered, BufferedMessages::empty());
         let from = self.next;
         let through = seqs.last().copied().unwrap_or(from - 1);
         self.next = through + 1;
@@ -253,13 +255,13 @@ mod tests {
 
     impl Attachment {
         /// `attempt.stream seq.consumer seq`, as in ack subjects.
-        fn message(&mut self, numbers: &str, now: Timestamp) -> Result<(), Broken> {
+        fn message(&mut self, numbers: &str, now: Timestamp) -> Result<(), AttachmentBroken> {
             let reply = format!("$JS.ACK.S.C.{numbers}.77.4");
             let payload = b"body";
             self.on_delivered(Delivered { subject: b"a", reply: reply.as_bytes(), header: b"", payload }, now)
         }
 
-        fn status(&mut self, header: &str, reply: &str, now: Timestamp) -> Result<(), Broken> {
+        fn status(&mut self, header: &str, reply: &str, now: Timestamp) -> Result<(), AttachmentBroken> {
             let header = format!("NATS/1.0 100 {header}\r\n\r\n");
             let (header, reply) = (header.as_bytes(), reply.as_bytes());
             self.on_delivered(Delivered { header, reply, ..Delivered::default() }, now)
@@ -306,13 +308,13 @@ mod tests {
             let mut attached = attached(3);
             attached.message("1.5.1", NOW).unwrap();
 
-            assert_eq!(attached.message(next, NOW), Err(Broken), "{next}");
+            assert_eq!(attached.message(next, NOW), Err(AttachmentBroken), "{next}");
         }
         let mut attached = attached(3);
         attached.message("1.5.1", NOW).unwrap();
         let heartbeat = |count| format!("Idle Heartbeat\r\nNats-Last-Consumer: {count}");
         assert_eq!(attached.status(&heartbeat(1), "", NOW), Ok(()));
-        assert_eq!(attached.status(&heartbeat(2), "", NOW), Err(Broken));
+        assert_eq!(attached.status(&heartbeat(2), "", NOW), Err(AttachmentBroken));
     }
 
     #[test]
@@ -322,7 +324,7 @@ mod tests {
         assert_eq!(attached.message("1.90.57", NOW), Ok(()));
         assert_eq!(attached.message("1.3.1", NOW), Ok(()), "acked");
         assert!(attached.is_empty());
-        assert_eq!(attached.message("1.90.57", later(2)), Err(Broken));
+        assert_eq!(attached.message("1.90.57", later(2)), Err(AttachmentBroken));
         assert_eq!(attached.message("1.5.1", later(2)), Ok(()));
         assert!(!attached.is_empty());
     }
@@ -344,13 +346,13 @@ mod tests {
         attached.status("FlowControl Request", "fc", NOW).unwrap();
         attached.message("1.6.2", NOW).unwrap();
 
-        assert_eq!(attached.answer(&reader(4)), None);
+        assert_eq!(attached.flow_reply(&reader(4)), None);
         let of_another = Reader { identity: "other".into(), ..reader(100) };
-        assert_eq!(attached.answer(&of_another), None);
-        let answer = attached.answer(&reader(5)).unwrap();
+        assert_eq!(attached.flow_reply(&of_another), None);
+        let answer = attached.flow_reply(&reader(5)).unwrap();
         assert_eq!(answer.to, "fc");
         assert_eq!(answer.header, b"NATS/1.0\r\nNats-Last-Consumer: 1\r\nNats-Last-Stream: 5\r\n\r\n");
-        assert_eq!(attached.answer(&reader(6)), None, "once");
+        assert_eq!(attached.flow_reply(&reader(6)), None, "once");
     }
 
     #[test]
@@ -358,22 +360,22 @@ mod tests {
         let stalled = "Idle Heartbeat\r\nNats-Consumer-Stalled: fc";
         let mut attached = attached(3);
         attached.status(stalled, "", NOW).unwrap();
-        assert_eq!(attached.answer(&reader(0)).unwrap().to, "fc", "nothing was delivered yet");
+        assert_eq!(attached.flow_reply(&reader(0)).unwrap().to, "fc", "nothing was delivered yet");
 
         attached.message("1.5.1", NOW).unwrap();
         attached.status("FlowControl Request", "again", NOW).unwrap();
         attached.message("1.6.2", NOW).unwrap();
         attached.status("Idle Heartbeat\r\nNats-Consumer-Stalled: again", "", NOW).unwrap();
-        assert!(attached.answer(&reader(5)).is_some(), "it is the one that is known");
+        assert!(attached.flow_reply(&reader(5)).is_some(), "it is the one that is known");
     }
 
     #[test]
     fn missing_heartbeats_end_the_attachment() {
         let mut attached = attached(3);
-        assert!(!attached.is_silent(later(10)));
-        assert!(attached.is_silent(later(11)));
+        assert!(!attached.has_timed_out(later(10)));
+        assert!(attached.has_timed_out(later(11)));
 
         attached.status("Idle Heartbeat", "", later(11)).unwrap();
-        assert!(!attached.is_silent(later(21)));
+        assert!(!attached.has_timed_out(later(21)));
     }
 }

@@ -12,7 +12,7 @@ use levee_protocol::subject::{InvalidTransform, Transform};
 use levee_protocol::time::Timestamp;
 use levee_protocol::wire::headers::{HeaderBlock, HeaderBuilder};
 
-use crate::stream::counter::GatheredSums;
+use crate::stream::counter::AggregatedSums;
 use crate::stream::mirror::{ORIGIN_CLAIM, SOURCE_HEADER};
 use crate::stream::{Composition, MessageView, ReadFailed, SEQ_MAX, StreamMachine};
 
@@ -189,7 +189,7 @@ impl Copier {
             return Ok(Ok(None));
         }
         let counts = machine.composition().is_some_and(|composition| composition.counts);
-        let mut sums = GatheredSums::default();
+        let mut sums = AggregatedSums::default();
         let mut records = Vec::with_capacity(seqs.len());
         let (mut refused, mut bytes) = (None, 0);
         for (position, seq) in (0..copied.block.count()).zip(copied.seqs).skip(first) {
@@ -205,7 +205,12 @@ impl Copier {
                 continue;
             }
             let arrived = RecordRef { subject: &subject, header: &header, ..record };
-            match machine.gather(&mut sums, (self.header.origin(), record.subject), &arrived, view)? {
+            match machine.aggregate_counter(
+                &mut sums,
+                (self.header.origin(), record.subject),
+                &arrived,
+                view,
+            )? {
                 Ok((header, body)) => {
                     let flags = RecordFlags::COPIED.and(RecordFlags::COUNTED);
                     bytes += header.len() + body.len();
@@ -255,7 +260,7 @@ impl Copier {
         draw: &mut dyn FnMut() -> u64,
     ) -> Cow<'a, [u8]> {
         let changed = self.transforms.iter().find_map(|transform| transform.apply(subject, draw));
-        let changed = changed.filter(|changed| crate::stream::is_sound(changed));
+        let changed = changed.filter(|changed| crate::stream::is_valid_subject(changed));
         let subject = changed.map_or(Cow::Borrowed(subject), Cow::Owned);
         let Some(composition) = composition else { return subject };
         match composition.subject(&subject, draw) {

@@ -16,6 +16,6 @@ pub mod server;
 #[cfg(test)]
 mod tests;
 
-pub use attachment::{Attachment, Broken, Delivered, FlowAnswer};
+pub use attachment::{Attachment, AttachmentBroken, Delivered, FlowReply};
 pub use copier::{Copied, Copier};
-pub use puller::{Ask, Puller, Standing};
+pub use puller::{FetchMode, MirrorStatus, Puller};

@@ -20,12 +20,12 @@ pub struct Puller {
     start_time: Option<Timestamp>,
     filters: Vec<String>,
     /// Sources detect a recreated origin. A mirror keeps its position, as in nats-server.
-    notices_identity: bool,
+    tracks_identity: bool,
     identity: String,
     /// The next sequence to fetch; 0 means the configured start.
     next: u64,
     failures: u32,
-    heard: Option<Timestamp>,
+    last_response: Option<Timestamp>,
     counted: Option<Timestamp>,
     /// The number of messages at the origin after the last response.
     lag: u64,
@@ -38,20 +38,20 @@ pub struct Puller {
 
 /// Whether a fetch waits if there are no messages.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum Ask {
+pub enum FetchMode {
     /// The origin responds immediately.
-    AtOnce,
+    Immediate,
     /// The origin waits up to this many milliseconds for a message.
     Wait(u64),
 }
 
 /// The status of a reader.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Standing {
+pub struct MirrorStatus {
     /// The number of messages that the reader is behind.
     pub lag: u64,
     /// The time since the origin's last response; `None` if it has never responded.
-    pub silent_for: Option<Nanos>,
+    pub since_last_response: Option<Nanos>,
     /// The error that stalls the reader.
     pub error: Option<ApiError>,
 }
@@ -74,23 +74,23 @@ impl Puller {
             start_seq: origin.opt_start_seq,
             start_time: origin.opt_start_time,
             filters: origin.filters().iter().map(|filter| filter.as_str().to_owned()).collect(),
-            notices_identity,
+            tracks_identity: notices_identity,
             identity: String::new(),
             next: 0,
             failures: 0,
-            heard: None,
+            last_response: None,
             counted: None,
             lag: 0,
             unstored: 0,
             error: None,
             full: None,
         };
-        puller.go_on(has);
+        puller.resume_from(has);
         puller
     }
 
     /// Builds the next request. The caller fills in the account, the stream and the reader.
-    pub fn ask(&mut self, how: Ask, now: Timestamp) -> FetchRequest {
+    pub fn next_request(&mut self, how: FetchMode, now: Timestamp) -> FetchRequest {
         let count = self.counted.is_none_or(|counted| now.since(counted) >= COUNT_INTERVAL);
         FetchRequest {
             from: self.next,
@@ -99,8 +99,8 @@ impl Puller {
             filters: self.filters.clone(),
             bytes_max: BYTES_MAX,
             wait_ms: match how {
-                Ask::AtOnce => 0,
-                Ask::Wait(millis) => millis,
+                FetchMode::Immediate => 0,
+                FetchMode::Wait(millis) => millis,
             },
             count,
             identity: self.identity.clone(),
@@ -109,9 +109,9 @@ impl Puller {
     }
 
     /// Handles a response, and advances the fetch position past it.
-    pub fn on_answer(&mut self, answer: &FetchAnswer, now: Timestamp) {
-        self.heard = Some(now);
-        if self.notices_identity {
+    pub fn on_response(&mut self, answer: &FetchAnswer, now: Timestamp) {
+        self.last_response = Some(now);
+        if self.tracks_identity {
             self.identity.clone_from(&answer.identity);
         }
         self.next = (answer.through + 1).max(answer.from);
@@ -143,7 +143,7 @@ impl Puller {
     /// Rewinds to the stored position after a failure, and returns the retry delay. `error` is `None` if
     /// there is nothing to report.
     pub fn on_failure(&mut self, has: &Origin, error: Option<ApiError>) -> Nanos {
-        self.go_on(has);
+        self.resume_from(has);
         self.error = error;
         self.full = None;
         // The lag may now exceed the last count.
@@ -155,23 +155,23 @@ impl Puller {
 
     /// Whether this error differs from the previous one.
     #[must_use]
-    pub fn is_news(&self, error: &ApiError) -> bool {
+    pub fn is_new_error(&self, error: &ApiError) -> bool {
         self.error.as_ref() != Some(error)
     }
 
     /// The reader's current status.
     #[must_use]
-    pub fn standing(&self, now: Timestamp) -> Standing {
-        Standing {
+    pub fn status(&self, now: Timestamp) -> MirrorStatus {
+        MirrorStatus {
             lag: self.lag + self.unstored,
-            silent_for: self.heard.map(|heard| now.since(heard).max(Nanos::ZERO)),
+            since_last_response: self.last_response.map(|heard| now.since(heard).max(Nanos::ZERO)),
             error: self.full.clone().or_else(|| self.error.clone()),
         }
     }
 
-    fn go_on(&mut self, has: &Origin) {
+    fn resume_from(&mut self, has: &Origin) {
         self.next = if has.seq == 0 { 0 } else { has.seq + 1 };
-        if self.notices_identity {
+        if self.tracks_identity {
             self.identity.clone_from(&has.identity);
         }
     }

@@ -17,7 +17,7 @@ use levee_protocol::ids::{ConsumerName, Seq};
 use levee_protocol::mirror::{FetchRequest, Reader};
 use levee_protocol::time::{Nanos, Timestamp};
 
-use super::{Ask, Puller, server};
+use super::{FetchMode, Puller, server};
 use crate::consumer::Ledger;
 use crate::stream::{MessageView, ReadFailed, StreamMachine};
 
@@ -44,7 +44,7 @@ pub fn remote_consumer_name(site: &str, name: &str, mirrors: bool) -> String {
 
 /// Returns the next command that the origin must apply to track a reader before it responds, or `None` if it
 /// is up to date. Applying the command can make another one necessary.
-pub fn note(
+pub fn tracking_command(
     machine: &StreamMachine,
     view: &dyn MessageView,
     request: &FetchRequest,
@@ -69,7 +69,7 @@ pub fn note(
     if reader.leaves {
         let Some(known) = known.filter(|known| group_of(known) <= reader.group) else { return Ok(None) };
         // Settle first: a work queue keeps unsettled messages when the consumer is deleted.
-        let is_behind = group_of(known) == reader.group && known.marks().floor().stream < stored;
+        let is_behind = group_of(known) == reader.group && known.ack_state().floor().stream < stored;
         return Ok(Some(if is_behind {
             settle(known, name, stored, now)
         } else {
@@ -87,12 +87,12 @@ pub fn note(
     };
     let group = group_of(known);
     if group < reader.group {
-        return Ok(Some(succeed(retention, known, reader, name, now)));
+        return Ok(Some(replace_reader(retention, known, reader, name, now)));
     }
     if group > reader.group {
         return Ok(None);
     }
-    let floor = known.marks().floor().stream;
+    let floor = known.ack_state().floor().stream;
     if stored <= floor {
         // A mirror resumes after its last message from the previous incarnation, and never copies the new
         // messages with those sequences.
@@ -122,7 +122,7 @@ fn settle(known: &Ledger, name: ConsumerName, stored: Seq, now: Timestamp) -> St
 /// Returns the initial fetch requests that `stream` would send to this origin in its account, if it reads it.
 /// `domain` is the cluster's JetStream domain, or empty.
 #[must_use]
-pub fn questions(stream: &StreamAssignment, origin: &str, domain: &str) -> Vec<FetchRequest> {
+pub fn initial_requests(stream: &StreamAssignment, origin: &str, domain: &str) -> Vec<FetchRequest> {
     let config = &stream.config;
     let mirror = config.mirror.iter().map(|source| (source, String::new()));
     let sources = config.sources.iter().map(|source| (source, source.key()));
@@ -140,7 +140,7 @@ pub fn questions(stream: &StreamAssignment, origin: &str, domain: &str) -> Vec<F
         FetchRequest {
             account: stream.account.as_str().to_owned(),
             reader: Some(reader),
-            ..Puller::of_mirror(source, 0).ask(Ask::AtOnce, Timestamp::ZERO)
+            ..Puller::of_mirror(source, 0).next_request(FetchMode::Immediate, Timestamp::ZERO)
         }
     };
     mirror.chain(sources).filter(|(source, _)| reads(source)).map(question).collect()
@@ -149,7 +149,7 @@ pub fn questions(stream: &StreamAssignment, origin: &str, domain: &str) -> Vec<F
 /// Returns the command that registers a reader before the origin leaves limits retention, under which it
 /// tracks no readers. The consumer starts at the reader's configured start, and the reader's next request
 /// settles what it has stored.
-pub fn note_ahead(
+pub fn preregister_command(
     machine: &StreamMachine,
     view: &dyn MessageView,
     question: &FetchRequest,
@@ -184,7 +184,7 @@ fn from_its_start(request: &FetchRequest) -> FetchRequest {
 /// Handles a consumer whose reader stream was deleted and recreated under the same name. A work queue keeps
 /// its messages when the consumer is deleted, so the new stream gets a new consumer. Under interest retention
 /// they would be removed, so the new stream takes over the existing one.
-fn succeed(
+fn replace_reader(
     retention: RetentionPolicy,
     known: &Ledger,
     reader: &Reader,

@@ -18,26 +18,26 @@ pub(crate) const MESSAGES_MAX: usize = 2048;
 pub(crate) const BYTES_MAX: u64 = 1 << 20;
 /// Limits on the number and size of the messages skipped for one response, because the scan holds the
 /// stream's lock.
-const STEPPED_OVER_MAX: usize = 8192;
-const STEPPED_OVER_BYTES_MAX: usize = 8 << 20;
+const SKIPPED_MAX: usize = 8192;
+const SKIPPED_BYTES_MAX: usize = 8 << 20;
 
 /// Builds the response to a fetch. `through` is less than `from` if there is nothing new, and less than the
 /// last sequence if there may be more; a scan can also end early without a match. Messages that have expired
 /// at `now` are omitted.
-pub fn answer_at(
+pub fn respond_at(
     machine: &StreamMachine,
     view: &dyn MessageView,
     request: &FetchRequest,
     now: Timestamp,
 ) -> Result<FetchAnswer, ReadFailed> {
     let filters: Filters = request.filters.iter().filter_map(|text| Filter::parse(text).ok()).collect();
-    let mut answer = empty_answer(machine, 0);
+    let mut answer = empty_response(machine, 0);
     let from = first_wanted(machine, view, request, &answer.identity)?;
     answer.from = from.0;
     if request.until > 0 {
         answer.through = answer.through.min(request.until);
     }
-    let span = machine.span_of(&filters, from, STEPPED_OVER_MAX);
+    let span = machine.span_of(&filters, from, SKIPPED_MAX);
     if let Some((first, last)) = span.filter(|(first, _)| first.0 <= answer.through) {
         let span = (first, last.min(Seq(answer.through)));
         fill(&mut answer, machine, view, &filters, (span, request.bytes_max), now)?;
@@ -49,7 +49,7 @@ pub fn answer_at(
 }
 
 /// A response that covers all sequences starting at `from`, and has no messages yet.
-pub(crate) fn empty_answer(machine: &StreamMachine, from: u64) -> FetchAnswer {
+pub(crate) fn empty_response(machine: &StreamMachine, from: u64) -> FetchAnswer {
     let (lineage, last_seq) = (machine.lineage(), machine.last_seq().0);
     FetchAnswer {
         identity: lineage.identity,
@@ -63,13 +63,13 @@ pub(crate) fn empty_answer(machine: &StreamMachine, from: u64) -> FetchAnswer {
     }
 }
 
-/// [`answer_at`] the time of the stream's last command.
-pub fn answer(
+/// [`respond_at`] the time of the stream's last command.
+pub fn respond(
     machine: &StreamMachine,
     view: &dyn MessageView,
     request: &FetchRequest,
 ) -> Result<FetchAnswer, ReadFailed> {
-    answer_at(machine, view, request, machine.clock())
+    respond_at(machine, view, request, machine.clock())
 }
 
 /// Validates the consumer that a reader wants to attach to, and returns its name. The caller then resets it.
@@ -86,7 +86,7 @@ pub fn attachable(machine: &StreamMachine, request: &FetchRequest) -> Result<Con
     }
     // The mirror would skip the new incarnation's messages, and ack them without storing them.
     let skips = stored_of(&reader, &identity(machine), machine.restored_to()) < reader.stored
-        && ledger.marks().floor().stream < Seq(reader.stored);
+        && ledger.ack_state().floor().stream < Seq(reader.stored);
     if reader.mirrors && skips {
         return Err(ApiError::stream_general(format_args!(
             "the origin was created again and the mirror has messages of the one before: let the consumer begin at {}",
@@ -110,7 +110,7 @@ pub fn attached(
         through: from.0 - 1,
         pending: Some(pending(machine, view, &filters, from)?),
         attached: ledger.is_some(),
-        ..empty_answer(machine, from.0)
+        ..empty_response(machine, from.0)
     })
 }
 
@@ -149,9 +149,9 @@ fn pending(
     filters: &Filters,
     from: Seq,
 ) -> Result<u64, ReadFailed> {
-    let portion = view.portion(0);
+    let portion = view.budgeted(0);
     let count = machine.count_matching(filters, from, &portion);
-    if portion.goes_on_at().is_none() {
+    if portion.resume_at().is_none() {
         return count;
     }
     // Assumes that matches are evenly distributed. These totals need no reads.
@@ -186,8 +186,8 @@ fn fill(
         }
         let is_full = answer.seqs.len() >= MESSAGES_MAX
             || block.bytes() as u64 >= bytes_max
-            || stepped_over >= STEPPED_OVER_MAX
-            || stepped_over_bytes >= STEPPED_OVER_BYTES_MAX;
+            || stepped_over >= SKIPPED_MAX
+            || stepped_over_bytes >= SKIPPED_BYTES_MAX;
         if is_full {
             answer.through = seq.0;
             return ControlFlow::Break(());
@@ -230,7 +230,7 @@ mod tests {
         let request = FetchRequest { from: 1, filters, bytes_max: BYTES_MAX, ..FetchRequest::default() };
 
         // Comparing every message with every filter would take 800 million comparisons.
-        let answer = answer(&bench.machine, &bench.view, &request).unwrap();
+        let answer = respond(&bench.machine, &bench.view, &request).unwrap();
 
         assert_eq!(answer.seqs, [8001]);
     }

@@ -14,7 +14,7 @@ use levee_protocol::record::{Block, BlockBuilder, RecordFlags, RecordRef};
 use levee_protocol::time::{Nanos, Timestamp};
 use levee_protocol::wire::headers::HeaderBlock;
 
-use super::{Ask, Copied, Copier, Puller, readers, server};
+use super::{Copied, Copier, FetchMode, Puller, readers, server};
 use crate::stream::mirror::Origin;
 use crate::stream::{Change, Outcome, PublishReply, Reply};
 use crate::testing::Bench;
@@ -65,9 +65,9 @@ impl Stream {
     }
 
     fn ask(&self, puller: &mut Puller) -> FetchAnswer {
-        let request = puller.ask(Ask::AtOnce, Timestamp(self.now));
-        let answer = server::answer(&self.bench.machine, &self.bench.view, &request).unwrap();
-        puller.on_answer(&answer, Timestamp(self.now));
+        let request = puller.next_request(FetchMode::Immediate, Timestamp(self.now));
+        let answer = server::respond(&self.bench.machine, &self.bench.view, &request).unwrap();
+        puller.on_response(&answer, Timestamp(self.now));
         answer
     }
 
@@ -607,7 +607,7 @@ fn restored_mirrors_and_sources_resume_at_their_positions() {
 }
 
 fn gathering_of(origin: &Stream, seq: u64) -> Origin {
-    Origin { identity: server::identity(&origin.bench.machine), born: 1, seq }
+    Origin { identity: server::identity(&origin.bench.machine), created: 1, seq }
 }
 
 #[test]
@@ -722,13 +722,13 @@ fn invalid_totals_do_not_block_counter_aggregation() {
 fn a_reader_backs_off_and_resumes_from_the_stored_position() {
     let mut puller = Puller::of_mirror(&StreamSource { opt_start_seq: 7, ..source("O") }, 0);
     let ask = |puller: &mut Puller| {
-        let request = puller.ask(Ask::Wait(9), Timestamp(0));
+        let request = puller.next_request(FetchMode::Wait(9), Timestamp(0));
         (request.from, request.start_seq, request.wait_ms)
     };
     assert_eq!(ask(&mut puller), (0, 7, 9));
 
     let answer = FetchAnswer { from: 7, through: 20, last_seq: 30, seqs: vec![8], ..FetchAnswer::default() };
-    puller.on_answer(&answer, Timestamp(0));
+    puller.on_response(&answer, Timestamp(0));
     assert_eq!(ask(&mut puller), (21, 7, 9));
 
     let has = Origin { seq: 8, ..Origin::default() };
@@ -767,7 +767,9 @@ fn reader(stored: u64, identity: &str) -> Reader {
 fn note(origin: &mut Stream, request: &FetchRequest, reader: Reader) -> (Vec<String>, usize) {
     let request = FetchRequest { reader: Some(reader), ..request.clone() };
     let bench = &mut origin.bench;
-    while let Some(command) = readers::note(&bench.machine, &bench.view, &request, Timestamp(9)).unwrap() {
+    while let Some(command) =
+        readers::tracking_command(&bench.machine, &bench.view, &request, Timestamp(9)).unwrap()
+    {
         let outcome = bench.apply(&command);
         assert!(!matches!(outcome.reply, Reply::Rejected(_)), "{:?}", outcome.reply);
     }
@@ -819,12 +821,16 @@ fn an_origin_that_switches_to_interest_retention_knows_its_readers() {
     let account = AccountName::parse("A").unwrap();
     let reads = StreamAssignment::founded(account, GroupId(7), reads, Timestamp(1), Vec::new());
 
-    let questions = readers::questions(&reads, "O", "");
+    let questions = readers::initial_requests(&reads, "O", "");
     assert_eq!(questions.len(), 1);
     let bench = &mut origin.bench;
-    let ahead = readers::note_ahead(&bench.machine, &bench.view, &questions[0], Timestamp(9)).unwrap();
+    let ahead =
+        readers::preregister_command(&bench.machine, &bench.view, &questions[0], Timestamp(9)).unwrap();
     bench.apply(&ahead.unwrap());
-    assert_eq!(readers::note_ahead(&bench.machine, &bench.view, &questions[0], Timestamp(9)), Ok(None));
+    assert_eq!(
+        readers::preregister_command(&bench.machine, &bench.view, &questions[0], Timestamp(9)),
+        Ok(None)
+    );
     let config = bench.machine.config().unwrap().clone();
     origin.configure(StreamConfig { retention: RetentionPolicy::Interest, ..config }, 1);
     origin.publish("o.a", "", "4");
@@ -843,7 +849,7 @@ fn a_reader_that_calls_its_origin_by_the_clusters_own_prefix_is_known() {
         let reads = StreamConfig { name: "G".into(), sources, ..limitless() };
         let account = AccountName::global();
         let reads = StreamAssignment::founded(account, GroupId(7), reads, Timestamp(1), Vec::new());
-        readers::questions(&reads, "O", "hub").len()
+        readers::initial_requests(&reads, "O", "hub").len()
     };
 
     assert_eq!(["", "$JS.API", "$JS.hub.API", "$JS.leaf.API"].map(questions), [1, 1, 1, 0]);

@@ -8,7 +8,7 @@
 //! Authorization happens at three points. A publish is checked once per subject, because the result cannot
 //! change while the client's identity stays the same. A subscription is checked when it is created, against
 //! its filter as a whole. If the filter is wider than a deny entry, each subject is checked again before
-//! delivery ([`Permissions::narrows`], [`Permissions::denies_delivery`]).
+//! delivery ([`Permissions::needs_delivery_check`], [`Permissions::denies_delivery`]).
 //!
 //! The results match nats-server with one exception: a subscription that could receive more than is allowed
 //! (`foo.>` where `foo.*` is allowed) is rejected here, but accepted by nats-server.
@@ -80,7 +80,7 @@ impl Default for Responses {
 
 impl GroupFilter {
     /// Whether the entry's queue filter matches `group`. False if there is no queue filter or no group.
-    fn names(&self, group: &[u8]) -> bool {
+    fn matches_queue(&self, group: &[u8]) -> bool {
         let queue = self.queue.as_ref().filter(|_| !group.is_empty());
         queue.is_some_and(|queue| subject::is_subset(group, queue.as_bytes()))
     }
@@ -146,7 +146,7 @@ impl Permissions {
     ///
     /// If any allow entry for the filter names queue groups, only those groups may be joined. A plain
     /// subscription needs an entry without a group. A filter that is wider than a deny entry may pass; see
-    /// [`Self::narrows`].
+    /// [`Self::needs_delivery_check`].
     #[must_use]
     pub fn may_subscribe(&self, filter: &[u8], queue: &[u8]) -> bool {
         let allowed = self.subscribe_allow.as_ref().is_none_or(|allow| {
@@ -158,7 +158,7 @@ impl Permissions {
                 }
                 plain |= entry.queue.is_none();
                 grouped |= entry.queue.is_some();
-                named |= entry.names(queue);
+                named |= entry.matches_queue(queue);
             });
             if grouped && !queue.is_empty() { named } else { plain }
         });
@@ -167,7 +167,7 @@ impl Permissions {
 
     /// Whether an allowed subscription could receive denied subjects, so that each delivery must be checked.
     #[must_use]
-    pub fn narrows(&self, filter: &[u8], queue: &[u8]) -> bool {
+    pub fn needs_delivery_check(&self, filter: &[u8], queue: &[u8]) -> bool {
         (!queue.is_empty() || subject::has_wildcard(filter))
             && self.subscribe_deny.has_collision(filter, |_| true)
     }
@@ -178,7 +178,7 @@ impl Permissions {
     pub fn denies_delivery(&self, subject: &[u8], queue: &[u8]) -> bool {
         let mut denied = false;
         self.subscribe_deny.for_each_match(subject, |entry| {
-            denied |= entry.queue.is_none() || entry.names(queue);
+            denied |= entry.queue.is_none() || entry.matches_queue(queue);
         });
         denied
     }

@@ -20,14 +20,14 @@ pub struct Replies {
     /// Oldest first, each with a generation number that identifies stale entries.
     order: VecDeque<(u64, Arc<[u8]>)>,
     bytes: usize,
-    noted: u64,
+    generation: u64,
 }
 
 #[derive(Debug)]
 struct Open {
-    number: u64,
+    generation: u64,
     left: u64,
-    noted_at: Duration,
+    received_at: Duration,
 }
 
 impl Replies {
@@ -40,14 +40,14 @@ impl Replies {
             open: HashMap::default(),
             order: VecDeque::new(),
             bytes: 0,
-            noted: 0,
+            generation: 0,
         }
     }
 
     /// Records the reply subject of a received request. If it is already open, its count and TTL are reset.
-    pub fn note(&mut self, reply: &[u8], now: Duration) {
-        self.noted += 1;
-        let open = Open { number: self.noted, left: self.max, noted_at: now };
+    pub fn insert(&mut self, reply: &[u8], now: Duration) {
+        self.generation += 1;
+        let open = Open { generation: self.generation, left: self.max, received_at: now };
         let key = match self.open.get_key_value(reply) {
             Some((known, _)) => Arc::clone(known),
             None => {
@@ -55,16 +55,16 @@ impl Replies {
                 Arc::from(reply)
             }
         };
-        self.order.push_back((open.number, Arc::clone(&key)));
+        self.order.push_back((open.generation, Arc::clone(&key)));
         self.open.insert(key, open);
-        self.forget(now);
+        self.evict(now);
     }
 
     /// Whether one more message may be published to `reply`. If so, the message counts against the limit.
     pub fn take(&mut self, reply: &[u8], now: Duration) -> bool {
         let expires = self.expires;
         let Some(open) = self.open.get_mut(reply) else { return false };
-        let allowed = open.left > 0 && !is_over(open, expires, now);
+        let allowed = open.left > 0 && !is_expired(open, expires, now);
         open.left = open.left.saturating_sub(1);
         if !allowed || open.left == 0 {
             self.close(reply);
@@ -85,10 +85,10 @@ impl Replies {
     }
 
     /// Evicts entries that have expired, were answered, or exceed the byte limit.
-    fn forget(&mut self, now: Duration) {
+    fn evict(&mut self, now: Duration) {
         while let Some((number, reply)) = self.order.front() {
-            match self.open.get(reply).filter(|open| open.number == *number) {
-                Some(open) if self.bytes <= BYTES_MAX && !is_over(open, self.expires, now) => break,
+            match self.open.get(reply).filter(|open| open.generation == *number) {
+                Some(open) if self.bytes <= BYTES_MAX && !is_expired(open, self.expires, now) => break,
                 Some(_) => {
                     let reply = Arc::clone(reply);
                     self.close(&reply);
@@ -99,8 +99,9 @@ impl Replies {
         }
         // Compacts answered entries that are stuck behind one that is never answered.
         if self.order.len() > 2 * self.open.len() + ORDER_SLACK {
-            self.order
-                .retain(|(number, reply)| self.open.get(reply).is_some_and(|open| open.number == *number));
+            self.order.retain(|(number, reply)| {
+                self.open.get(reply).is_some_and(|open| open.generation == *number)
+            });
         }
     }
 
@@ -111,8 +112,8 @@ impl Replies {
     }
 }
 
-fn is_over(open: &Open, expires: Option<Duration>, now: Duration) -> bool {
-    expires.is_some_and(|expires| now.saturating_sub(open.noted_at) > expires)
+fn is_expired(open: &Open, expires: Option<Duration>, now: Duration) -> bool {
+    expires.is_some_and(|expires| now.saturating_sub(open.received_at) > expires)
 }
 
 /// The memory cost of an open reply subject: its text plus its table and queue entries.
@@ -140,8 +141,8 @@ mod tests {
     fn a_request_is_answered_as_often_as_allowed_and_in_time() {
         let mut replies = replies(2, 100);
 
-        replies.note(b"a", MS);
-        replies.note(b"b", MS);
+        replies.insert(b"a", MS);
+        replies.insert(b"b", MS);
 
         assert!(replies.take(b"a", 50 * MS));
         assert!(replies.take(b"a", 101 * MS));
@@ -155,12 +156,12 @@ mod tests {
     fn a_reused_reply_subject_resets_its_limits() {
         let mut replies = replies(1, 100);
 
-        replies.note(b"a", MS);
-        replies.note(b"a", 90 * MS);
+        replies.insert(b"a", MS);
+        replies.insert(b"a", 90 * MS);
         assert!(replies.take(b"a", 150 * MS));
         assert!(!replies.take(b"a", 150 * MS));
 
-        replies.note(b"a", 160 * MS);
+        replies.insert(b"a", 160 * MS);
         assert!(replies.take(b"a", 200 * MS));
     }
 
@@ -168,7 +169,7 @@ mod tests {
     fn without_limits_it_stays_open() {
         let mut replies = replies(-1, -1);
 
-        replies.note(b"a", MS);
+        replies.insert(b"a", MS);
 
         assert!((0..1000).all(|day| replies.take(b"a", day * Duration::from_secs(86_400))));
     }
@@ -179,7 +180,7 @@ mod tests {
         let reply = |number: u32| number.to_string().into_bytes();
 
         for number in 0..200_000 {
-            replies.note(&reply(number), MS);
+            replies.insert(&reply(number), MS);
         }
 
         assert!(replies.bytes <= BYTES_MAX && replies.len() > 50_000);
@@ -189,10 +190,10 @@ mod tests {
     #[test]
     fn an_unanswered_request_does_not_pin_answered_queue_entries() {
         let mut replies = replies(1, -1);
-        replies.note(b"never", MS);
+        replies.insert(b"never", MS);
 
         for number in 0..10_000_u32 {
-            replies.note(&number.to_le_bytes(), MS);
+            replies.insert(&number.to_le_bytes(), MS);
             assert!(replies.take(&number.to_le_bytes(), MS));
         }
 
@@ -212,7 +213,7 @@ mod tests {
             for (name, is_request, later) in steps {
                 now += later * MS;
                 if is_request {
-                    replies.note(&[name], now);
+                    replies.insert(&[name], now);
                     model.push((name, max, now));
                     continue;
                 }

@@ -35,7 +35,7 @@ fn an_empty_grant_allows_everything() {
 
     assert!(all.may_publish(b"a") && all.may_publish(b"a..b") && all.may_publish(b"$JS.ACK.x"));
     assert!(all.may_subscribe(b">", b"") && all.may_subscribe(b"a", b"q"));
-    assert!(!all.narrows(b">", b"") && !all.denies_delivery(b"a", b""));
+    assert!(!all.needs_delivery_check(b">", b"") && !all.denies_delivery(b"a", b""));
 }
 
 #[test]
@@ -125,9 +125,13 @@ fn groups_that_are_named_for_a_subject_are_the_only_ones() {
 fn wider_subscriptions_receive_all_but_denied_subjects() {
     let some = subscribing(&[], &["foo.bar", "x.*", "q q9"]);
 
-    assert!(some.narrows(b"foo.*", b"") && some.narrows(b">", b"") && some.narrows(b"*.y", b""));
-    assert!(!some.narrows(b"other.>", b"") && !some.narrows(b"foo.baz", b""));
-    assert!(some.narrows(b"q", b"q1") && !some.narrows(b"r", b"q1"));
+    assert!(
+        some.needs_delivery_check(b"foo.*", b"")
+            && some.needs_delivery_check(b">", b"")
+            && some.needs_delivery_check(b"*.y", b"")
+    );
+    assert!(!some.needs_delivery_check(b"other.>", b"") && !some.needs_delivery_check(b"foo.baz", b""));
+    assert!(some.needs_delivery_check(b"q", b"q1") && !some.needs_delivery_check(b"r", b"q1"));
     assert!(some.denies_delivery(b"foo.bar", b"") && some.denies_delivery(b"x.y", b"q1"));
     assert!(some.denies_delivery(b"q", b"q9") && !some.denies_delivery(b"q", b"q1"));
     assert!(!some.denies_delivery(b"q", b"") && !some.denies_delivery(b"foo.baz", b""));
@@ -207,7 +211,7 @@ proptest! {
         let (allow, deny) = (entries(&allow), entries(&deny));
         let is_in = |list: &[GroupFilter], subject: &[u8]| {
             list.iter().any(|entry| {
-                entry.filter.matches(subject) && (entry.queue.is_none() || entry.names(queue))
+                entry.filter.matches(subject) && (entry.queue.is_none() || entry.matches_queue(queue))
             })
         };
         for wanted in up_to_three(&["a", "b", "*"], &["a", "b", "*", ">"]) {
@@ -215,7 +219,7 @@ proptest! {
             if !some.may_subscribe(wanted, queue) {
                 continue;
             }
-            let narrows = some.narrows(wanted, queue);
+            let narrows = some.needs_delivery_check(wanted, queue);
             for subject in up_to_three(&["a", "b", "c"], &["a", "b", "c"]) {
                 let subject = subject.as_bytes();
                 let is_heard = subject::matches(wanted, subject)
@@ -241,7 +245,7 @@ proptest! {
         let has_groups = within.iter().any(|entry| entry.queue.is_some());
         let expected = within.iter().any(|entry| {
             if has_groups && !queue.is_empty() {
-                entry.names(queue.as_bytes())
+                entry.matches_queue(queue.as_bytes())
             } else {
                 entry.queue.is_none()
             }

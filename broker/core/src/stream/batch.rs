@@ -21,7 +21,7 @@ use super::view::ReadFailed;
 
 /// The pending effects of the messages of a batch that have been validated so far.
 #[derive(Debug, Default)]
-pub(crate) struct Ahead<'a> {
+pub(crate) struct BatchEffects<'a> {
     pub(crate) count: u64,
     pub(crate) bytes: u64,
     pub(crate) subjects: BTreeMap<&'a [u8], u64>,
@@ -29,7 +29,7 @@ pub(crate) struct Ahead<'a> {
     pub(crate) sums: PendingSums,
 }
 
-impl<'a> Ahead<'a> {
+impl<'a> BatchEffects<'a> {
     /// Whether the subject of an earlier message in the batch matches `filter`.
     pub(crate) fn touches(&self, filter: &[u8]) -> bool {
         if self.subjects.contains_key(filter) {
@@ -52,7 +52,13 @@ impl<'a> Ahead<'a> {
         }
     }
 
-    fn note(&mut self, record: &RecordRef<'a>, intent: &PublishIntent<'a>, bytes: u64, sum: Option<String>) {
+    fn record(
+        &mut self,
+        record: &RecordRef<'a>,
+        intent: &PublishIntent<'a>,
+        bytes: u64,
+        sum: Option<String>,
+    ) {
         self.count += 1;
         self.bytes += bytes;
         *self.subjects.entry(record.subject).or_default() += 1;
@@ -79,7 +85,7 @@ impl StreamMachine {
         removals: &mut Removals,
         replies: &mut Vec<PublishReply>,
     ) -> Result<(), ReadFailed> {
-        let mut ahead = Ahead::default();
+        let mut ahead = BatchEffects::default();
         let mut admitted: Vec<Admitted<'_>> = Vec::new();
         for position in first..=last {
             let record = block.record(position);
@@ -90,11 +96,15 @@ impl StreamMachine {
                     return Ok(());
                 }
             };
-            let offered =
-                Offered { record, intent: &intent, flags: block.flags(position), ahead: Some(&ahead) };
+            let offered = Offered {
+                record,
+                intent: &intent,
+                flags: block.flags(position),
+                batch_effects: Some(&ahead),
+            };
             match self.admit(settings, &offered, reads, removals)? {
                 Ok(message) => {
-                    ahead.note(&record, &intent, message.bytes(), message.sum().map(str::to_owned));
+                    ahead.record(&record, &intent, message.bytes(), message.sum().map(str::to_owned));
                     admitted.push(message);
                 }
                 Err(reply) => {

@@ -18,13 +18,13 @@ use levee_protocol::subject::{Filter, tokens};
 /// A token gets a branch when this many of the examined subjects share it.
 const BRANCH_MIN: u32 = 16;
 /// A branch with fewer subjects is not split.
-const DIVIDE_MIN: usize = 256;
+const SPLIT_MIN: usize = 256;
 /// A split examines at most this many of the newest subjects, because it blocks the stream for some
 /// milliseconds.
-const LOOK_MAX: usize = 1 << 16;
+const SPLIT_SAMPLE_MAX: usize = 1 << 16;
 /// After each fruitless split attempt, the number of new subjects before the next attempt doubles, up to
 /// this.
-const WAIT_MAX: usize = 1 << 20;
+const SPLIT_BACKOFF_MAX: usize = 1 << 20;
 /// Deeper tokens create no branches, because a subject may have thousands.
 const DEPTH_MAX: u32 = 16;
 
@@ -36,7 +36,7 @@ pub(crate) struct Branches {
     branches: Vec<Branch>,
     vacant: Vec<u32>,
     /// The location of each subject, indexed by its number.
-    places: Vec<Place>,
+    slots: Vec<MemberSlot>,
     hasher: RandomState,
 }
 
@@ -50,28 +50,28 @@ struct Branch {
     children: HashTable<u32>,
     members: Vec<u32>,
     /// Members added since the last split attempt.
-    arrived: usize,
+    added_since_split: usize,
     /// The number of new members that triggers the next split attempt.
-    wait: usize,
+    split_threshold: usize,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct Place {
+struct MemberSlot {
     branch: u32,
     at: u32,
 }
 
 impl Default for Branches {
     fn default() -> Self {
-        let root = Branch { wait: DIVIDE_MIN, ..Branch::default() };
-        Self { branches: vec![root], vacant: Vec::new(), places: Vec::new(), hasher: RandomState::default() }
+        let root = Branch { split_threshold: SPLIT_MIN, ..Branch::default() };
+        Self { branches: vec![root], vacant: Vec::new(), slots: Vec::new(), hasher: RandomState::default() }
     }
 }
 
 impl Branches {
     /// Reserves capacity for `count` more subjects.
-    pub(crate) fn expect(&mut self, count: usize) {
-        self.places.reserve(count);
+    pub(crate) fn reserve(&mut self, count: usize) {
+        self.slots.reserve(count);
     }
 
     /// Adds a subject. `text` must resolve the number of every indexed subject, including this one.
@@ -83,21 +83,21 @@ impl Branches {
         {
             (branch, rest) = (child, behind);
         }
-        self.place(number, branch);
-        self.divide(branch, &text);
+        self.add_member(number, branch);
+        self.try_split(branch, &text);
     }
 
     /// Removes a subject.
     pub(crate) fn remove(&mut self, number: u32) {
-        let Place { branch, at } = self.places[number as usize];
+        let MemberSlot { branch, at } = self.slots[number as usize];
         let members = &mut self.branches[branch as usize].members;
         members.swap_remove(at as usize);
         if let Some(moved) = members.get(at as usize) {
-            self.places[*moved as usize].at = at;
+            self.slots[*moved as usize].at = at;
         }
         if members.is_empty() {
             let branch = &mut self.branches[branch as usize];
-            (branch.arrived, branch.wait) = (0, DIVIDE_MIN);
+            (branch.added_since_split, branch.split_threshold) = (0, SPLIT_MIN);
         }
         self.prune(branch);
     }
@@ -144,25 +144,28 @@ impl Branches {
         children.find(hash, |child| *self.branches[*child as usize].token == *token).copied()
     }
 
-    fn place(&mut self, number: u32, branch: u32) {
+    fn add_member(&mut self, number: u32, branch: u32) {
         let home = &mut self.branches[branch as usize];
         let at = u32::try_from(home.members.len()).expect("subject numbers are u32");
         home.members.push(number);
-        home.arrived += 1;
-        if self.places.len() <= number as usize {
-            self.places.resize(number as usize + 1, Place::default());
+        home.added_since_split += 1;
+        if self.slots.len() <= number as usize {
+            self.slots.resize(number as usize + 1, MemberSlot::default());
         }
-        self.places[number as usize] = Place { branch, at };
+        self.slots[number as usize] = MemberSlot { branch, at };
     }
 
     /// Once enough members were added, moves those that share a frequent token into child branches.
-    fn divide<'a>(&mut self, number: u32, text: &dyn Fn(u32) -> &'a [u8]) {
+    fn try_split<'a>(&mut self, number: u32, text: &dyn Fn(u32) -> &'a [u8]) {
         let branch = &mut self.branches[number as usize];
-        if branch.arrived < branch.wait || branch.members.len() < DIVIDE_MIN || branch.depth == DEPTH_MAX {
+        if branch.added_since_split < branch.split_threshold
+            || branch.members.len() < SPLIT_MIN
+            || branch.depth == DEPTH_MAX
+        {
             return;
         }
         let (depth, count) = (branch.depth, branch.members.len());
-        let looked_at = branch.members.split_off(count.saturating_sub(LOOK_MAX));
+        let looked_at = branch.members.split_off(count.saturating_sub(SPLIT_SAMPLE_MAX));
         // The last token of a subject never creates a branch.
         let next_token = |member: u32| {
             let mut ahead = tokens(text(member)).skip(depth as usize);
@@ -182,23 +185,24 @@ impl Branches {
                 }
                 _ => number,
             };
-            self.place(member, home);
+            self.add_member(member, home);
         }
         let branch = &mut self.branches[number as usize];
-        branch.arrived = 0;
-        branch.wait = if children.is_empty() {
-            (2 * branch.wait).min(WAIT_MAX)
+        branch.added_since_split = 0;
+        branch.split_threshold = if children.is_empty() {
+            (2 * branch.split_threshold).min(SPLIT_BACKOFF_MAX)
         } else {
-            branch.members.len().clamp(DIVIDE_MIN, LOOK_MAX)
+            branch.members.len().clamp(SPLIT_MIN, SPLIT_SAMPLE_MAX)
         };
         for child in children {
-            self.divide(child, text);
+            self.try_split(child, text);
         }
     }
 
     fn grow(&mut self, parent: u32, token: &[u8]) -> u32 {
         let depth = self.branches[parent as usize].depth + 1;
-        let branch = Branch { token: token.into(), parent, depth, wait: DIVIDE_MIN, ..Branch::default() };
+        let branch =
+            Branch { token: token.into(), parent, depth, split_threshold: SPLIT_MIN, ..Branch::default() };
         let number = match self.vacant.pop() {
             Some(number) => {
                 self.branches[number as usize] = branch;

@@ -96,7 +96,7 @@ impl Composition {
             .transform
             .as_ref()
             .and_then(|transform| transform.apply(subject, draw))
-            .filter(|changed| is_sound(changed));
+            .filter(|changed| is_valid_subject(changed));
         changed.map_or(Cow::Borrowed(subject), Cow::Owned)
     }
 
@@ -138,7 +138,7 @@ impl Composition {
         draw: &mut dyn FnMut() -> u64,
     ) -> Option<Republished> {
         let (transform, body) = self.republish.as_ref()?;
-        let subject = transform.apply(record.subject, draw).filter(|subject| is_sound(subject))?;
+        let subject = transform.apply(record.subject, draw).filter(|subject| is_valid_subject(subject))?;
         let mut header = HeaderBuilder::from_block(record.header);
         header
             // These headers were meant for this stream. A stream that captures the copy would reject it.
@@ -159,7 +159,7 @@ impl Composition {
 }
 
 /// Whether a generated subject is valid.
-pub(crate) fn is_sound(subject: &[u8]) -> bool {
+pub(crate) fn is_valid_subject(subject: &[u8]) -> bool {
     subject.len() <= SUBJECT_BYTES_MAX && Subject::parse(subject).is_ok()
 }
 

@@ -35,7 +35,7 @@ impl StreamMachine {
                 if let Some(before) = self.consumers.update(&name, *config) {
                     let store = (&mut self.messages, &reads, &mut removals);
                     retention::released(settings.config.retention, &self.consumers, &before, store)?;
-                    self.messages.settle(&reads)?;
+                    self.messages.resolve_bounds(&reads)?;
                 }
             }
         }
@@ -70,7 +70,7 @@ impl StreamMachine {
         let mut removals = Removals::default();
         let store = (&mut self.messages, &reads, &mut removals);
         retention::released(settings.config.retention, &self.consumers, &ledger, store)?;
-        self.messages.settle(&reads)?;
+        self.messages.resolve_bounds(&reads)?;
         let mut outcome = Outcome::removed(removals, Reply::ConsumerDeleted);
         let config = Box::new(ledger.config().clone());
         outcome.events.insert(0, Event::ConsumerDeleted { name: name.clone(), config });
@@ -107,11 +107,11 @@ impl StreamMachine {
         let before = ledger.clone();
         let ledger = self.consumers.get_mut(name).expect("the consumer was looked up above");
         ledger.reset(seq, log_index, self.clock);
-        let seq = ledger.marks().floor().stream.next();
+        let seq = ledger.ack_state().floor().stream.next();
         let mut removals = Removals::default();
         let store = (&mut self.messages, &reads, &mut removals);
         retention::released(settings.config.retention, &self.consumers, &before, store)?;
-        self.messages.settle(&reads)?;
+        self.messages.resolve_bounds(&reads)?;
         self.dirty_consumers.insert(name.clone());
         let mut outcome = Outcome::removed(removals, Reply::Reset { seq });
         outcome.events.push(Event::ConsumerUpdated { name: name.clone() });

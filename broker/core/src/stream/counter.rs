@@ -31,10 +31,10 @@ type Totals = BTreeMap<String, BTreeMap<String, String>>;
 
 /// Aggregated counters by subject, as they will be once all messages aggregated so far are stored.
 #[derive(Debug, Default)]
-pub struct GatheredSums(BTreeMap<Box<[u8]>, Gathered>);
+pub struct AggregatedSums(BTreeMap<Box<[u8]>, Aggregate>);
 
 #[derive(Clone, Debug, Default)]
-struct Gathered {
+struct Aggregate {
     sum: Integer,
     totals: Totals,
 }
@@ -80,9 +80,9 @@ impl StreamMachine {
 impl StreamMachine {
     /// Converts a message of another counter for storage in this one. It records the origin's new total and
     /// derives the increment from it, so nothing is counted twice, however often an origin is reread.
-    pub fn gather(
+    pub fn aggregate_counter(
         &self,
-        sums: &mut GatheredSums,
+        sums: &mut AggregatedSums,
         (origin, origin_subject): (&str, &[u8]),
         record: &RecordRef<'_>,
         view: &dyn MessageView,
@@ -92,7 +92,7 @@ impl StreamMachine {
         }
         let known = match sums.0.get(record.subject) {
             Some(gathered) => Some(gathered.clone()),
-            None => self.gathered(record.subject, view)?,
+            None => self.stored_aggregate(record.subject, view)?,
         };
         let (Some(mut gathered), Some(total)) = (known, sum_of(record.payload)) else {
             return Ok(Err(ApiError::counter_broken()));
@@ -123,11 +123,15 @@ impl StreamMachine {
     }
 
     /// The stored sum and totals of a subject; `None` if its last message is not a counter.
-    fn gathered(&self, subject: &[u8], view: &dyn MessageView) -> Result<Option<Gathered>, ReadFailed> {
-        let Some(entry) = self.messages.subjects.get(subject) else { return Ok(Some(Gathered::default())) };
+    fn stored_aggregate(
+        &self,
+        subject: &[u8],
+        view: &dyn MessageView,
+    ) -> Result<Option<Aggregate>, ReadFailed> {
+        let Some(entry) = self.messages.subjects.get(subject) else { return Ok(Some(Aggregate::default())) };
         let last = Reads::stored_only(view).record(entry.last)?;
         let totals = HeaderBlock(&last.header).get(SOURCES_HEADER).map(totals_of).unwrap_or_default();
-        Ok(sum_of(&last.payload).map(|sum| Gathered { sum, totals }))
+        Ok(sum_of(&last.payload).map(|sum| Aggregate { sum, totals }))
     }
 }
 

@@ -18,7 +18,7 @@ use crate::rows::{RowKind, RowReader, StateRow, number_of_key};
 /// Ids per row.
 const PAGE: u64 = 256;
 /// A capacity of up to this many ids is retained after they expire.
-const ROOM_MIN: usize = 4096;
+const CAPACITY_MIN: usize = 4096;
 
 /// The ids of one stream, oldest first.
 #[derive(Debug, Default)]
@@ -49,7 +49,7 @@ impl DuplicateWindow {
     }
 
     /// Inserts an id that is not in the window. `at` must not decrease between calls.
-    pub(crate) fn remember(&mut self, MsgId(id): MsgId, seq: Seq, at: Timestamp) {
+    pub(crate) fn insert(&mut self, MsgId(id): MsgId, seq: Seq, at: Timestamp) {
         let ordinal = self.next();
         self.seen.push_back(Seen { id, seq, at });
         let (seen, head) = (&self.seen, self.head);
@@ -70,7 +70,7 @@ impl DuplicateWindow {
             self.head += 1;
         }
         let len = self.seen.len();
-        if self.seen.capacity() > ROOM_MIN.max(4 * len) {
+        if self.seen.capacity() > CAPACITY_MIN.max(4 * len) {
             self.seen.shrink_to(2 * len);
             let (seen, head) = (&self.seen, self.head);
             self.table.shrink_to(2 * len, |ordinal| table_hash(seen[index(*ordinal, head)].id));
@@ -166,7 +166,7 @@ impl DuplicateWindow {
             let at = Timestamp(i64::from_le_bytes(reader.bytes()?));
             if ordinal >= self.head {
                 if ordinal != self.next() {
-                    return Err(reader.damaged());
+                    return Err(reader.corrupt());
                 }
                 self.seen.push_back(Seen { id, seq, at });
             }
@@ -232,8 +232,8 @@ mod tests {
     #[test]
     fn an_id_expires_when_it_is_as_old_as_the_window() {
         let mut window = DuplicateWindow::default();
-        window.remember(MsgId::of("a"), Seq(1), Timestamp(0));
-        window.remember(MsgId::of("b"), Seq(2), Timestamp(5));
+        window.insert(MsgId::of("a"), Seq(1), Timestamp(0));
+        window.insert(MsgId::of("b"), Seq(2), Timestamp(5));
 
         window.expire(Timestamp(9), Nanos(10));
         assert_eq!((window.find(MsgId::of("a")), window.find(MsgId::of("b"))), (Some(Seq(1)), Some(Seq(2))));
@@ -247,7 +247,7 @@ mod tests {
         let id = |number: u64| MsgId::of(&format!("id-{number}"));
         let mut window = DuplicateWindow::default();
         for number in 0..20_000_u64 {
-            window.remember(id(number), Seq(number), Timestamp(number.cast_signed()));
+            window.insert(id(number), Seq(number), Timestamp(number.cast_signed()));
         }
 
         window.expire(Timestamp(19_999), Nanos(100));
@@ -263,7 +263,7 @@ mod tests {
         let mut window = DuplicateWindow::default();
         let mut rows = std::collections::BTreeMap::new();
         for step in 0..2000_u64 {
-            window.remember(id(step), Seq(step + 1), Timestamp(step.cast_signed()));
+            window.insert(id(step), Seq(step + 1), Timestamp(step.cast_signed()));
             if step % 7 == 0 {
                 window.expire(Timestamp(step.cast_signed()), Nanos(300));
             }

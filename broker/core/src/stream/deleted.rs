@@ -39,7 +39,7 @@ pub(crate) struct DeletedSet {
     /// Pages and runs that differ from their rows.
     dirty: Vec<u64>,
     /// Rows of dropped pages and runs, to be deleted unless their key is in use again.
-    gone: BTreeSet<u64>,
+    obsolete_rows: BTreeSet<u64>,
 }
 
 #[derive(Debug, Default)]
@@ -70,7 +70,13 @@ impl Default for DeletedSet {
 impl DeletedSet {
     /// An empty set whose rows are of this kind.
     pub(crate) fn of_kind(kind: RowKind) -> Self {
-        Self { kind, pages: BTreeMap::new(), runs: BTreeMap::new(), dirty: Vec::new(), gone: BTreeSet::new() }
+        Self {
+            kind,
+            pages: BTreeMap::new(),
+            runs: BTreeMap::new(),
+            dirty: Vec::new(),
+            obsolete_rows: BTreeSet::new(),
+        }
     }
 
     /// Adds a sequence that is not in the set.
@@ -102,7 +108,7 @@ impl DeletedSet {
         add(page);
         if page.count == PAGE_COUNT {
             if page.has_row {
-                self.gone.insert(number);
+                self.obsolete_rows.insert(number);
             }
             self.pages.remove(&number);
             return self.add_whole(number, Run::new(number));
@@ -120,7 +126,7 @@ impl DeletedSet {
         let next = run.last + 1;
         if let Some(behind) = self.runs.remove(&next) {
             if behind.has_row {
-                self.gone.insert(next);
+                self.obsolete_rows.insert(next);
             }
             (run.last, run.is_dirty) = (behind.last, true);
         }
@@ -128,7 +134,7 @@ impl DeletedSet {
             && before.last + 1 == first
         {
             if run.has_row {
-                self.gone.insert(first);
+                self.obsolete_rows.insert(first);
             }
             before.last = run.last;
             if !before.is_dirty {
@@ -144,13 +150,13 @@ impl DeletedSet {
     }
 
     /// Removes the sequences `from..to`. The set must contain nothing below `from`.
-    pub(crate) fn forget(&mut self, from: u64, to: u64) {
+    pub(crate) fn remove_range(&mut self, from: u64, to: u64) {
         let number = to / PAGE;
         while self.runs.first_key_value().is_some_and(|(first, _)| first * PAGE < to)
             && let Some((first, run)) = self.runs.pop_first()
         {
             if run.has_row {
-                self.gone.insert(first);
+                self.obsolete_rows.insert(first);
             }
             if run.last >= number {
                 self.insert_run(to, run.last * PAGE + (PAGE - 1));
@@ -161,7 +167,7 @@ impl DeletedSet {
         {
             let (number, page) = first.remove_entry();
             if page.has_row {
-                self.gone.insert(number);
+                self.obsolete_rows.insert(number);
             }
         }
         let Some(mut first) = self.pages.first_entry() else { return };
@@ -173,7 +179,7 @@ impl DeletedSet {
         page.clear(from.saturating_sub(number * PAGE).min(to % PAGE), to % PAGE);
         if page.count == 0 {
             if first.remove().has_row {
-                self.gone.insert(number);
+                self.obsolete_rows.insert(number);
             }
         } else if page.count != before && !page.is_dirty {
             page.is_dirty = true;
@@ -298,11 +304,11 @@ impl DeletedSet {
 
     /// The approximate number of rows that `dirty_rows` would produce.
     pub(crate) fn unwritten_rows(&self) -> usize {
-        self.dirty.len() + self.gone.len()
+        self.dirty.len() + self.obsolete_rows.len()
     }
 
     pub(crate) fn dirty_rows(&mut self, rows: &mut Vec<StateRow>) {
-        for number in std::mem::take(&mut self.gone) {
+        for number in std::mem::take(&mut self.obsolete_rows) {
             if !self.pages.contains_key(&number) && !self.runs.contains_key(&number) {
                 rows.push(StateRow::delete(self.kind, &number.to_be_bytes()));
             }
@@ -336,14 +342,14 @@ impl DeletedSet {
         let [tag] = reader.bytes()?;
         let last = if tag == RUN_TAG { u64::from_le_bytes(reader.bytes()?) } else { first };
         if last < first || last >= PAGES_END || self.has_any(first, last) {
-            return Err(reader.damaged());
+            return Err(reader.corrupt());
         }
         if tag != PAGE_TAG && tag != RUN_TAG {
             self.pages.insert(first, Page::from_row(tag, reader)?);
         } else if reader.is_empty() {
             self.add_whole(first, Run { last, is_dirty: false, has_row: true });
         } else {
-            return Err(reader.damaged());
+            return Err(reader.corrupt());
         }
         Ok(())
     }
@@ -547,7 +553,7 @@ impl Page {
                 while !reader.is_empty() {
                     let offset = u16::from_le_bytes(reader.bytes()?);
                     if offset >= PAGE_COUNT {
-                        return Err(reader.damaged());
+                        return Err(reader.corrupt());
                     }
                     let (word, bit) = place(offset.into());
                     bits[word] |= bit;
@@ -556,11 +562,11 @@ impl Page {
                     bits.iter_mut().for_each(|word| *word = !*word);
                 }
             }
-            _ => return Err(reader.damaged()),
+            _ => return Err(reader.corrupt()),
         }
         let count = small(bits.iter().map(|word| u64::from(word.count_ones())).sum());
         if count == 0 || count == PAGE_COUNT || !reader.is_empty() {
-            return Err(reader.damaged());
+            return Err(reader.corrupt());
         }
         let mut page = Self { bits: Some(bits), count, has_row: true, ..Self::default() };
         page.list_lacking();
@@ -658,7 +664,7 @@ mod tests {
         }
 
         assert_eq!((set.next_outside(2), set.previous_outside(end - 1)), (end, 1));
-        set.forget(1, end);
+        set.remove_range(1, end);
         assert!(checkpoint(&mut set, &mut stored) <= 3 && stored.is_empty() && set.is_empty());
     }
 
@@ -731,7 +737,7 @@ mod tests {
                         }
                     }
                     Step::Forget { to } => {
-                        set.forget(0, to);
+                        set.remove_range(0, to);
                         model[..to as usize].fill(false);
                     }
                     Step::Checkpoint => {
@@ -797,7 +803,7 @@ mod tests {
             order.sort_by_key(|seq| seq.wrapping_mul(0x9e37_79b9) % 61);
             order.into_iter().for_each(|seq| set.insert(seq));
             let forget = set.next_outside(forget);
-            set.forget(1, forget);
+            set.remove_range(1, forget);
             model.retain(|seq| *seq >= forget);
 
             let end = 4 * PAGE;

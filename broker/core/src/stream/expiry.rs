@@ -34,7 +34,7 @@ pub(crate) struct Expiries {
     count: u64,
     dirty: BTreeSet<i64>,
     /// Slot and page of rows that may be obsolete because their slot was removed or shrank.
-    gone: BTreeSet<(i64, u32)>,
+    obsolete_rows: BTreeSet<(i64, u32)>,
 }
 
 /// The messages that are due at the same time.
@@ -43,7 +43,7 @@ struct Slot {
     /// Ascending. A sequence may appear twice, loaded from a row that was left behind when the slot shrank.
     seqs: Vec<u64>,
     /// The number of leading entries already expired. They stay listed until the whole slot has expired.
-    departed: usize,
+    expired: usize,
     /// The number of entries whose rows are up to date.
     written: usize,
 }
@@ -71,21 +71,21 @@ impl Expiries {
     /// already. The caller reports how many it processed to [`departed`](Self::departed).
     pub(crate) fn due(&self, now: Timestamp) -> Option<&[u64]> {
         let (number, slot) = self.slots.first_key_value()?;
-        (due_of(*number) <= now).then(|| &slot.seqs[slot.departed..])
+        (due_of(*number) <= now).then(|| &slot.seqs[slot.expired..])
     }
 
     /// Marks the next `count` messages of the earliest slot as removed.
-    pub(crate) fn departed(&mut self, count: usize) {
+    pub(crate) fn mark_expired(&mut self, count: usize) {
         let Some(mut first) = self.slots.first_entry() else { return };
         let slot = first.get_mut();
-        slot.departed += count;
-        if slot.departed < slot.seqs.len() {
+        slot.expired += count;
+        if slot.expired < slot.seqs.len() {
             return;
         }
         let (number, slot) = first.remove_entry();
         self.count -= slot.seqs.len() as u64;
         self.dirty.remove(&number);
-        self.gone.extend((0..pages(slot.written)).map(|page| (number, page)));
+        self.obsolete_rows.extend((0..pages(slot.written)).map(|page| (number, page)));
     }
 
     /// Drops stale entries once there are at least twice as many entries as live messages.
@@ -97,11 +97,11 @@ impl Expiries {
         for (number, slot) in &mut self.slots {
             let before = slot.seqs.len();
             slot.seqs.retain(|seq| messages.is_live(*seq));
-            slot.departed = 0;
+            slot.expired = 0;
             count += slot.seqs.len() as u64;
             if slot.seqs.len() < before {
                 // Lists all pages, because the slot's length at the next checkpoint is not known yet.
-                self.gone.extend((0..pages(slot.written)).map(|page| (*number, page)));
+                self.obsolete_rows.extend((0..pages(slot.written)).map(|page| (*number, page)));
                 slot.written = 0;
                 self.dirty.insert(*number);
             }
@@ -111,7 +111,7 @@ impl Expiries {
     }
 
     pub(crate) fn dirty_rows(&mut self, rows: &mut Vec<StateRow>) {
-        for (number, page) in std::mem::take(&mut self.gone) {
+        for (number, page) in std::mem::take(&mut self.obsolete_rows) {
             if self.slots.get(&number).is_none_or(|slot| pages(slot.seqs.len()) <= page) {
                 rows.push(StateRow::delete(RowKind::Expiry, &key(number, page)));
             }
@@ -135,7 +135,7 @@ impl Expiries {
         let slot = self.slots.entry(number).or_default();
         let mut seq = 0_u64;
         while !reader.is_empty() {
-            seq = seq.checked_add(reader.number()?).ok_or_else(|| reader.damaged())?;
+            seq = seq.checked_add(reader.number()?).ok_or_else(|| reader.corrupt())?;
             slot.seqs.push(seq);
             self.count += 1;
         }
@@ -216,7 +216,7 @@ mod tests {
     fn take(expiries: &mut Expiries, now: i64) -> Vec<Vec<u64>> {
         let next = || {
             let due = expiries.due(Timestamp(now))?.to_vec();
-            expiries.departed(due.len());
+            expiries.mark_expired(due.len());
             Some(due)
         };
         std::iter::from_fn(next).collect()
@@ -233,7 +233,7 @@ mod tests {
         assert_eq!(expiries.next_due(), Some(Timestamp(1250 * 1_000_000)));
         assert!(take(&mut expiries, 1249 * 1_000_000).is_empty());
         assert_eq!(take(&mut expiries, 1250 * 1_000_000), [[3, 6, 9]]);
-        expiries.departed(3);
+        expiries.mark_expired(3);
         assert_eq!(expiries.due(Timestamp(i64::MAX)), Some(&[10][..]), "the rest of a slot");
         assert_eq!(take(&mut expiries, i64::MAX), [vec![10], vec![2, 5, 8]]);
         assert_eq!((expiries.count, expiries.next_due()), (0, None));

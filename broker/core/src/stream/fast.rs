@@ -24,13 +24,13 @@ const FLOW_MAX: u16 = 500;
 /// Times are durations since an arbitrary instant that precedes them all.
 #[derive(Debug)]
 pub struct FastBatches<P> {
-    open: BTreeMap<String, Fast<P>>,
+    open: BTreeMap<String, FastBatch<P>>,
     open_max: usize,
     idle_max: Duration,
 }
 
 #[derive(Debug)]
-struct Fast<P> {
+struct FastBatch<P> {
     gap: Gap,
     /// The largest ack interval that the client allows, in messages.
     flow_max: u16,
@@ -48,13 +48,13 @@ struct Fast<P> {
     pending: usize,
     /// Pending messages that must be rewritten, each with its ticket until it is offered again. Later
     /// messages are not acked before these are stored.
-    again: BTreeMap<u64, Option<Ticket>>,
+    rewrites: BTreeMap<u64, Option<Ticket>>,
     /// The batch accepts no more messages.
     committing: bool,
     /// The reply subject of the message that ended the batch, while earlier messages are still in flight.
     final_reply: Option<Bytes>,
     touched: Duration,
-    _place: P,
+    _permit: P,
 }
 
 /// Tracks a batch message that is in flight through the log.
@@ -77,7 +77,7 @@ impl Ticket {
 
 /// A response to the publisher of a fast batch.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub enum Said {
+pub enum FastResponse {
     /// A flow-control ack: all messages up to `seq` are stored, except those reported otherwise.
     Ack {
         /// The batch sequence.
@@ -126,12 +126,12 @@ impl<P> FastBatches<P> {
         fast: &FastReply<'_>,
         place: impl FnOnce() -> Option<P>,
         now: Duration,
-        said: &mut Vec<Said>,
+        said: &mut Vec<FastResponse>,
     ) -> Option<Ticket> {
         if !self.open.contains_key(fast.id)
             && let Err(error) = self.begin(fast, place, now)
         {
-            said.push(Said::Refused(error));
+            said.push(FastResponse::Refused(error));
             return None;
         }
         let batch = self.open.get_mut(fast.id)?;
@@ -140,7 +140,7 @@ impl<P> FastBatches<P> {
             self.ping(fast, said);
             return None;
         }
-        if let Some(ticket) = batch.again.get_mut(&fast.seq).and_then(Option::take) {
+        if let Some(ticket) = batch.rewrites.get_mut(&fast.seq).and_then(Option::take) {
             if ticket.seq <= batch.last {
                 return Some(ticket);
             }
@@ -148,10 +148,10 @@ impl<P> FastBatches<P> {
             self.settle(&ticket, &PublishReply::Skipped, said);
             return None;
         }
-        let batch = if batch.again.is_empty() {
+        let batch = if batch.rewrites.is_empty() {
             batch
         } else {
-            self.leave_out_lost(fast.id, said);
+            self.skip_lost_rewrites(fast.id, said);
             self.open.get_mut(fast.id)?
         };
         // The batch is ending because of an error, which will be reported to the publisher.
@@ -160,7 +160,7 @@ impl<P> FastBatches<P> {
         }
         let expected = batch.last + 1;
         if fast.seq != expected {
-            said.push(Said::Gap { expected, seq: fast.seq });
+            said.push(FastResponse::Gap { expected, seq: fast.seq });
             if batch.gap == Gap::Fail || fast.seq < expected {
                 batch.committing = true;
                 self.finish(fast.id, said);
@@ -177,7 +177,7 @@ impl<P> FastBatches<P> {
             }
             Op::Commit => batch.committing = true,
             Op::Start | Op::Append | Op::Ping if fast.seq == 1 => {
-                said.push(Said::Ack { seq: 0, msgs: batch.flow });
+                said.push(FastResponse::Ack { seq: 0, msgs: batch.flow });
             }
             Op::Start | Op::Append | Op::Ping => {}
         }
@@ -192,9 +192,9 @@ impl<P> FastBatches<P> {
 
     /// Skips messages that await a rewrite. They are offered before all others, so if another message arrives
     /// first, they were rejected.
-    fn leave_out_lost(&mut self, id: &str, said: &mut Vec<Said>) {
+    fn skip_lost_rewrites(&mut self, id: &str, said: &mut Vec<FastResponse>) {
         while let Some(batch) = self.open.get_mut(id)
-            && let Some(ticket) = batch.again.values_mut().find_map(Option::take)
+            && let Some(ticket) = batch.rewrites.values_mut().find_map(Option::take)
         {
             self.settle(&ticket, &PublishReply::Skipped, said);
         }
@@ -215,7 +215,7 @@ impl<P> FastBatches<P> {
         let _place = place().ok_or_else(ApiError::batch_too_many_inflight)?;
         // A single batch gets the ack interval it requests; concurrent batches use slow start.
         let flow = if self.open.is_empty() { fast.flow.min(FLOW_MAX) } else { 1 };
-        let batch = Fast {
+        let batch = FastBatch {
             gap: fast.gap,
             flow_max: fast.flow,
             flow,
@@ -224,21 +224,21 @@ impl<P> FastBatches<P> {
             acked: 0,
             stored: Seq::NONE,
             pending: 0,
-            again: BTreeMap::new(),
+            rewrites: BTreeMap::new(),
             committing: false,
             final_reply: None,
             touched: now,
-            _place,
+            _permit: _place,
         };
         self.open.insert(fast.id.to_owned(), batch);
         Ok(())
     }
 
-    fn ping(&mut self, fast: &FastReply<'_>, said: &mut Vec<Said>) {
+    fn ping(&mut self, fast: &FastReply<'_>, said: &mut Vec<FastResponse>) {
         let open = self.open.len();
         let Some(batch) = self.open.get_mut(fast.id) else { return };
         if fast.seq > batch.last {
-            said.push(Said::Gap { expected: batch.last + 1, seq: fast.seq + 1 });
+            said.push(FastResponse::Gap { expected: batch.last + 1, seq: fast.seq + 1 });
             if batch.gap == Gap::Ok {
                 batch.last = fast.seq;
                 if batch.pending == 0 {
@@ -255,16 +255,16 @@ impl<P> FastBatches<P> {
             }
         }
         if let Some(batch) = self.open.get(fast.id) {
-            said.push(Said::Ack { seq: batch.acked, msgs: batch.flow });
+            said.push(FastResponse::Ack { seq: batch.acked, msgs: batch.flow });
         }
     }
 
     /// Marks a message for rewriting. The caller must offer it again ahead of all messages that it has not
     /// offered yet.
-    pub fn put_back(&mut self, ticket: &Ticket, now: Duration) {
+    pub fn mark_for_rewrite(&mut self, ticket: &Ticket, now: Duration) {
         if let Some(batch) = self.open.get_mut(&ticket.id) {
             batch.touched = now;
-            batch.again.insert(ticket.seq, Some(ticket.clone()));
+            batch.rewrites.insert(ticket.seq, Some(ticket.clone()));
         }
     }
 
@@ -276,18 +276,23 @@ impl<P> FastBatches<P> {
         }
     }
 
-    /// Records the outcome of a message. Returns the subject for [`Said::Ended`] if another message ended the
+    /// Records the outcome of a message. Returns the subject for [`FastResponse::Ended`] if another message ended the
     /// batch.
-    pub fn settle(&mut self, ticket: &Ticket, reply: &PublishReply, said: &mut Vec<Said>) -> Option<Bytes> {
+    pub fn settle(
+        &mut self,
+        ticket: &Ticket,
+        reply: &PublishReply,
+        said: &mut Vec<FastResponse>,
+    ) -> Option<Bytes> {
         let open = self.open.len();
         let batch = self.open.get_mut(&ticket.id)?;
         batch.pending = batch.pending.saturating_sub(1);
-        batch.again.remove(&ticket.seq);
+        batch.rewrites.remove(&ticket.seq);
         let ends_with_it = batch.gap == Gap::Fail && ticket.seq == 1;
         match reply {
             PublishReply::Stored { seq, .. } => {
                 batch.stored = *seq;
-                if batch.again.is_empty() {
+                if batch.rewrites.is_empty() {
                     batch.settled = ticket.seq;
                 }
             }
@@ -298,13 +303,13 @@ impl<P> FastBatches<P> {
                     batch.flow_ack(open, said);
                 }
                 if ends_with_it && ticket.commits {
-                    said.push(Said::Ended { seq: *seq, count: 1, duplicate: true });
+                    said.push(FastResponse::Ended { seq: *seq, count: 1, duplicate: true });
                     self.open.remove(&ticket.id);
                     return None;
                 }
             }
             // An earlier message was rejected.
-            PublishReply::Skipped => batch.leave_out(ticket),
+            PublishReply::Skipped => batch.skip(ticket),
             PublishReply::Rejected(_) | PublishReply::Outdated => {
                 let error = match reply {
                     PublishReply::Rejected(error) => error.clone(),
@@ -312,12 +317,12 @@ impl<P> FastBatches<P> {
                     _ => ApiError::not_available(),
                 };
                 if ends_with_it {
-                    said.push(Said::Refused(error));
+                    said.push(FastResponse::Refused(error));
                     self.open.remove(&ticket.id);
                     return None;
                 }
-                said.push(Said::Error { seq: ticket.seq, error });
-                batch.leave_out(ticket);
+                said.push(FastResponse::Error { seq: ticket.seq, error });
+                batch.skip(ticket);
             }
         }
         let final_reply = batch.final_reply.clone();
@@ -329,7 +334,7 @@ impl<P> FastBatches<P> {
     }
 
     /// Ends a committing batch once all outcomes are known. Returns whether it ended.
-    fn finish(&mut self, id: &str, said: &mut Vec<Said>) -> bool {
+    fn finish(&mut self, id: &str, said: &mut Vec<FastResponse>) -> bool {
         let Some(batch) = self.open.get_mut(id) else { return false };
         if batch.pending == 0 {
             batch.settled = batch.last;
@@ -337,7 +342,7 @@ impl<P> FastBatches<P> {
         if !batch.committing || batch.pending > 0 {
             return false;
         }
-        said.push(Said::Ended { seq: batch.stored, count: batch.last, duplicate: false });
+        said.push(FastResponse::Ended { seq: batch.stored, count: batch.last, duplicate: false });
         self.open.remove(id);
         true
     }
@@ -351,32 +356,32 @@ impl<P> FastBatches<P> {
     /// Whether chained messages are in flight. If so, only one block may be in flight at a time.
     #[must_use]
     pub fn is_chained(&self) -> bool {
-        self.open.values().any(|batch| batch.gap == Gap::Fail && batch.under_way() > 0)
+        self.open.values().any(|batch| batch.gap == Gap::Fail && batch.in_flight() > 0)
     }
 
     /// Drops batches that have been idle for too long, without notifying their publishers.
     pub fn expire(&mut self, now: Duration) {
         let idle_max = self.idle_max;
-        self.open.retain(|_, batch| batch.under_way() > 0 || now.saturating_sub(batch.touched) < idle_max);
+        self.open.retain(|_, batch| batch.in_flight() > 0 || now.saturating_sub(batch.touched) < idle_max);
     }
 
     /// When the next idle batch expires, unless it receives a message first.
     #[must_use]
     pub fn next_expiry(&self) -> Option<Duration> {
-        let idle = self.open.values().filter(|batch| batch.under_way() == 0);
+        let idle = self.open.values().filter(|batch| batch.in_flight() == 0);
         idle.map(|batch| batch.touched + self.idle_max).min()
     }
 }
 
-impl<P> Fast<P> {
+impl<P> FastBatch<P> {
     /// The number of messages that are in a block in flight.
-    fn under_way(&self) -> usize {
-        self.pending.saturating_sub(self.again.values().flatten().count())
+    fn in_flight(&self) -> usize {
+        self.pending.saturating_sub(self.rewrites.values().flatten().count())
     }
 
     /// Handles a message that was not stored. This ends the batch if it forbids gaps or the message was its
     /// commit.
-    fn leave_out(&mut self, ticket: &Ticket) {
+    fn skip(&mut self, ticket: &Ticket) {
         if self.gap == Gap::Fail || ticket.commits {
             if ticket.seq <= self.last {
                 // This message ends the batch, even if a later one has already committed it.
@@ -387,7 +392,7 @@ impl<P> Fast<P> {
     }
 
     /// Acks the settled messages if an ack is due. Returns whether it was.
-    fn flow_ack(&mut self, open: usize, said: &mut Vec<Said>) -> bool {
+    fn flow_ack(&mut self, open: usize, said: &mut Vec<FastResponse>) -> bool {
         let flow = u64::from(self.flow);
         if self.settled < self.acked + flow {
             return false;
@@ -400,7 +405,7 @@ impl<P> Fast<P> {
         } else {
             (self.flow / 2).max(share).min(self.flow)
         };
-        said.push(Said::Ack { seq: self.acked, msgs: self.flow });
+        said.push(FastResponse::Ack { seq: self.acked, msgs: self.flow });
         true
     }
 }
@@ -434,13 +439,13 @@ mod tests {
         }
     }
 
-    fn text(said: &[Said]) -> String {
-        let line = |said: &Said| match said {
-            Said::Ack { seq, msgs } => format!("ack {seq} every {msgs}"),
-            Said::Gap { expected, seq } => format!("gap {expected} to {seq}"),
-            Said::Error { seq, error } => format!("error {seq} {}", error.err_code),
-            Said::Ended { seq, count, .. } => format!("end {count} at {seq}"),
-            Said::Refused(error) => format!("refused {}", error.err_code),
+    fn text(said: &[FastResponse]) -> String {
+        let line = |said: &FastResponse| match said {
+            FastResponse::Ack { seq, msgs } => format!("ack {seq} every {msgs}"),
+            FastResponse::Gap { expected, seq } => format!("gap {expected} to {seq}"),
+            FastResponse::Error { seq, error } => format!("error {seq} {}", error.err_code),
+            FastResponse::Ended { seq, count, .. } => format!("end {count} at {seq}"),
+            FastResponse::Refused(error) => format!("refused {}", error.err_code),
         };
         said.iter().map(line).collect::<Vec<_>>().join(", ")
     }
@@ -510,7 +515,7 @@ mod tests {
                 batches.note_reply("b", &subject);
             }
 
-            assert!(matches!(said.last(), Some(Said::Ended { .. })), "{messages:?}: {said:?}");
+            assert!(matches!(said.last(), Some(FastResponse::Ended { .. })), "{messages:?}: {said:?}");
             assert_eq!(to, format!("i.b.9.fail.{expected}.$FI"), "{messages:?}");
         }
     }
@@ -568,7 +573,7 @@ mod tests {
         let [first, second, third] = [1, 2, 3].map(|seq| bench.send("b", 1, "ok", seq, u8::from(seq > 1)).0);
 
         assert_eq!(bench.settle(first, stored(1)), "ack 1 every 1");
-        bench.0.put_back(&second.unwrap(), Duration::ZERO);
+        bench.0.mark_for_rewrite(&second.unwrap(), Duration::ZERO);
         assert_eq!(bench.settle(third, stored(2)), "");
         let (second, said) = bench.send("b", 1, "ok", 2, 1);
         assert_eq!(said, "");
@@ -584,7 +589,7 @@ mod tests {
         bench.settle(first, stored(1));
         assert!(bench.0.is_chained());
         for ticket in [second, third] {
-            bench.0.put_back(&ticket.unwrap(), Duration::ZERO);
+            bench.0.mark_for_rewrite(&ticket.unwrap(), Duration::ZERO);
         }
         assert!(!bench.0.is_chained(), "the next block has to take them");
         let (second, _) = bench.send("b", 9, "fail", 2, 1);
@@ -601,7 +606,7 @@ mod tests {
         let [first, second] = [1, 2].map(|seq| bench.send("b", 9, "fail", seq, u8::from(seq > 1)).0);
 
         bench.settle(first, stored(1));
-        bench.0.put_back(&second.unwrap(), Duration::ZERO);
+        bench.0.mark_for_rewrite(&second.unwrap(), Duration::ZERO);
 
         let (third, said) = bench.send("b", 9, "fail", 3, 1);
         assert!(third.is_none());

@@ -38,14 +38,14 @@ impl Consumers {
     /// Adds a consumer.
     pub(crate) fn insert(&mut self, name: ConsumerName, ledger: Ledger) {
         self.remove(&name);
-        self.file(&name, &ledger.filters);
+        self.index_filters(&name, &ledger.filters);
         self.ledgers.insert(name, ledger);
     }
 
     /// Removes a consumer.
     pub(crate) fn remove(&mut self, name: &ConsumerName) -> Option<Ledger> {
         let ledger = self.ledgers.remove(name)?;
-        self.unfile(name, &ledger.filters);
+        self.unindex_filters(name, &ledger.filters);
         Some(ledger)
     }
 
@@ -63,8 +63,8 @@ impl Consumers {
         if filters == before.filters {
             return None;
         }
-        self.unfile(name, &before.filters);
-        self.file(name, &filters);
+        self.unindex_filters(name, &before.filters);
+        self.index_filters(name, &filters);
         Some(before)
     }
 
@@ -81,14 +81,14 @@ impl Consumers {
         by_filter.filtered.find_match(subject, needs).is_some() || by_filter.unfiltered.iter().any(needs)
     }
 
-    fn file(&mut self, name: &ConsumerName, filters: &Filters) {
+    fn index_filters(&mut self, name: &ConsumerName, filters: &Filters) {
         self.filters += filters.len();
         if let Some(by_filter) = self.by_filter.get_mut() {
             by_filter.add(name, filters);
         }
     }
 
-    fn unfile(&mut self, name: &ConsumerName, filters: &Filters) {
+    fn unindex_filters(&mut self, name: &ConsumerName, filters: &Filters) {
         self.filters -= filters.len();
         if self.filters <= FILTERS_FEW {
             self.by_filter = OnceLock::new();

@@ -4,8 +4,8 @@ use levee_protocol::api::{ApiError, DiscardPolicy, StreamConfig};
 use levee_protocol::record::RecordRef;
 use levee_protocol::time::{Nanos, Timestamp};
 
-use super::batch::Ahead;
-use super::messages::{Appended, Messages, PORTION_BYTES, PORTION_COUNT, Removals};
+use super::batch::BatchEffects;
+use super::messages::{Appended, Messages, REMOVAL_CHUNK_BYTES, REMOVAL_CHUNK_COUNT, Removals};
 use super::purge::remove_all_but_newest;
 use super::reads::Reads;
 use super::subjects::HISTORY_MAX;
@@ -15,12 +15,12 @@ use super::view::ReadFailed;
 const HEADER_BYTES_MAX: usize = 65_535;
 
 /// The capacity that one more message requires.
-pub(crate) struct Wanted<'a> {
+pub(crate) struct CapacityRequest<'a> {
     pub(crate) record: &'a RecordRef<'a>,
     pub(crate) bytes: u64,
     pub(crate) rolls_up: bool,
     /// The capacity taken by earlier messages of its atomic batch.
-    pub(crate) ahead: Option<&'a Ahead<'a>>,
+    pub(crate) batch_effects: Option<&'a BatchEffects<'a>>,
 }
 
 /// A limit that one more message would exceed.
@@ -76,10 +76,10 @@ impl Limits {
     /// Under discard policy `new`, returns the error for a message that does not fit. A message that evicts
     /// an older one of its subject takes over that one's capacity, and a rollup takes over that of all of
     /// them.
-    pub(crate) fn check_room(
+    pub(crate) fn check_capacity(
         &self,
         messages: &mut Messages,
-        wanted: &Wanted<'_>,
+        wanted: &CapacityRequest<'_>,
         reads: &Reads<'_>,
     ) -> Result<Option<ApiError>, ReadFailed> {
         let Some(Shortage { reason, replaces }) = self.shortage(messages, wanted) else { return Ok(None) };
@@ -91,19 +91,19 @@ impl Limits {
         Ok(Some(ApiError::stream_store_failed(reason)))
     }
 
-    /// Predicts [`check_room`](Self::check_room) without reading the store; true if the result depends on a
+    /// Predicts [`check_capacity`](Self::check_capacity) without reading the store; true if the result depends on a
     /// read.
-    pub(crate) fn may_have_room(&self, messages: &Messages, wanted: &Wanted<'_>) -> bool {
+    pub(crate) fn may_have_capacity(&self, messages: &Messages, wanted: &CapacityRequest<'_>) -> bool {
         let Some(Shortage { replaces, .. }) = self.shortage(messages, wanted) else { return true };
         let oldest = replaces.map(|subject| messages.subjects.at(subject).oldest());
         oldest.is_some_and(|oldest| oldest.is_none_or(|oldest| u64::from(oldest.bytes) >= wanted.bytes))
     }
 
-    fn shortage(&self, messages: &Messages, wanted: &Wanted<'_>) -> Option<Shortage> {
+    fn shortage(&self, messages: &Messages, wanted: &CapacityRequest<'_>) -> Option<Shortage> {
         if self.discard == DiscardPolicy::Old {
             return None;
         }
-        let Wanted { record, bytes, rolls_up, ahead } = *wanted;
+        let CapacityRequest { record, bytes, rolls_up, batch_effects: ahead } = *wanted;
         let full = |reason| Some(Shortage { reason, replaces: None });
         let (count, stored) = ahead.map_or((0, 0), |ahead| (ahead.count, ahead.bytes));
         let own = ahead.and_then(|ahead| ahead.subjects.get(record.subject)).copied().unwrap_or(0);
@@ -142,12 +142,12 @@ impl Limits {
         if limit == 1
             && let Some(before) = appended.only_before
         {
-            messages.remove_held(appended.subject, before, removals);
+            messages.remove_indexed(appended.subject, before, removals);
             return Ok(());
         }
         while messages.subjects.at(appended.subject).count > limit {
             let oldest = messages.oldest_of(appended.subject, reads)?;
-            messages.remove_held(appended.subject, oldest, removals);
+            messages.remove_indexed(appended.subject, oldest, removals);
         }
         Ok(())
     }
@@ -179,13 +179,13 @@ impl Limits {
             max_age = None;
         }
         let most_leave = messages.count_before > max_msgs && messages.count / 2 >= max_msgs;
-        let kept_bytes = messages.bytes / messages.count.max(1) * max_msgs.min(PORTION_COUNT);
-        if most_leave && max_msgs <= PORTION_COUNT && kept_bytes <= 16 * PORTION_BYTES {
+        let kept_bytes = messages.bytes / messages.count.max(1) * max_msgs.min(REMOVAL_CHUNK_COUNT);
+        if most_leave && max_msgs <= REMOVAL_CHUNK_COUNT && kept_bytes <= 16 * REMOVAL_CHUNK_BYTES {
             // Reads only the messages that remain.
             remove_all_but_newest(messages, max_msgs, reads, removals)?;
         }
         let mut over = |messages: &Messages, removals: &Removals, first_time: Timestamp| {
-            let is_portion = removals.is_portion();
+            let is_portion = removals.is_chunk_full();
             let exceeds = |size: u64, max: u64, before: u64| size > max && (size > before || !is_portion);
             exceeds(messages.count, max_msgs, messages.count_before)
                 || exceeds(messages.bytes, max_bytes, messages.bytes_before)
@@ -258,7 +258,7 @@ mod tests {
                 let mut block = BlockBuilder::default();
                 block.push(format!("s.{subject}").as_bytes(), b"", &vec![0; bytes]);
                 let block = block.finish(now);
-                let (predicted, last) = (bench.machine.may_have_room_for(&block.record(0)), bench.machine.last_seq());
+                let (predicted, last) = (bench.machine.may_have_capacity_for(&block.record(0)), bench.machine.last_seq());
 
                 bench.apply(&StreamCommand::Publish(block));
 

@@ -21,18 +21,18 @@ const MARKERS_MAX: usize = 1024;
 
 /// Subjects with a pending delete marker.
 #[derive(Debug, Default)]
-pub(crate) struct OwedMarkers {
+pub(crate) struct PendingMarkers {
     /// The sequence of each subject's last removed message.
     subjects: BTreeMap<Box<[u8]>, u64>,
     dirty: BTreeSet<Box<[u8]>>,
 }
 
-impl OwedMarkers {
+impl PendingMarkers {
     pub(crate) fn is_empty(&self) -> bool {
         self.subjects.is_empty()
     }
 
-    pub(crate) fn owe(&mut self, subject: Box<[u8]>, last: u64) {
+    pub(crate) fn insert(&mut self, subject: Box<[u8]>, last: u64) {
         if self.subjects.insert(subject.clone(), last) != Some(last) {
             self.dirty.insert(subject);
         }
@@ -40,7 +40,7 @@ impl OwedMarkers {
 
     /// Clears the subject's pending marker. If there was one, returns the sequence of the last removed
     /// message.
-    pub(crate) fn settle(&mut self, subject: &[u8]) -> Option<u64> {
+    pub(crate) fn remove(&mut self, subject: &[u8]) -> Option<u64> {
         let (subject, last) = self.subjects.remove_entry(subject)?;
         self.dirty.insert(subject);
         Some(last)
@@ -79,20 +79,20 @@ impl OwedMarkers {
 impl StreamMachine {
     /// Whether any delete marker is pending.
     #[must_use]
-    pub fn owes_markers(&self) -> bool {
-        !self.owed.is_empty()
+    pub fn has_pending_markers(&self) -> bool {
+        !self.pending_markers.is_empty()
     }
 
     /// A block of pending markers for the leader to propose, not necessarily all. `None` if none are pending.
     #[must_use]
-    pub fn owed_markers(&self, now: Timestamp) -> Option<Block> {
+    pub fn pending_markers(&self, now: Timestamp) -> Option<Block> {
         let ttl = self.config()?.subject_delete_marker_ttl;
-        if self.owed.is_empty() {
+        if self.pending_markers.is_empty() {
             return None;
         }
         let header = marker_header(ttl);
         let mut block = BlockBuilder::default();
-        for subject in self.owed.subjects.keys().take(MARKERS_MAX) {
+        for subject in self.pending_markers.subjects.keys().take(MARKERS_MAX) {
             block.push_flagged(RecordFlags::MARKER, subject, &header, b"");
         }
         Some(block.finish(now))

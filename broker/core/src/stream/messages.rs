@@ -1,6 +1,6 @@
 //! The state machine's view of a stream's messages: counters, live sequences and the subject index.
 //!
-//! Every removal ends in [`Messages::forget`]. The caller supplies the subject and size, from the index if
+//! Every removal ends in [`Messages::apply_removal`]. The caller supplies the subject and size, from the index if
 //! possible and otherwise from the store. The store is read once per run, not once per message.
 
 use std::collections::BTreeMap;
@@ -10,16 +10,16 @@ use foldhash::HashMap;
 use levee_protocol::api::StorageType;
 use levee_protocol::ids::Seq;
 use levee_protocol::record::RecordRef;
-use levee_protocol::record::outline::RecordOutline;
+use levee_protocol::record::outline::RecordSummary;
 use levee_protocol::subject::Filter;
 use levee_protocol::time::{Nanos, Timestamp};
 
 use super::deleted::DeletedSet;
 use super::reads::Reads;
-use super::reads::spans::{SPAN, Spans};
-use super::subjects::{AfterRemoval, Held, SubjectIndex};
+use super::reads::spans::{SPAN, SubjectBloomFilters};
+use super::subjects::{AfterRemoval, IndexedMessage, SubjectIndex};
 use super::view::ReadFailed;
-use crate::consumer::Departures;
+use crate::consumer::RemovedSubjects;
 use crate::rows::RowKind;
 
 /// The live messages and their totals.
@@ -36,9 +36,9 @@ pub(crate) struct Messages {
     pub(crate) deleted: DeletedSet,
     pub(crate) subjects: SubjectIndex,
     /// Bloom filters of the subjects in ranges that searches have scanned.
-    pub(crate) spans: Spans,
+    pub(crate) bloom_filters: SubjectBloomFilters,
     /// The subjects of individually removed messages.
-    pub(crate) departures: Departures,
+    pub(crate) departures: RemovedSubjects,
     /// Progress of chunked purges: no message below the sequence matches the filter. This is only a hint that
     /// shortens scans, and is neither replicated nor persisted.
     purged: BTreeMap<Filter, u64>,
@@ -74,8 +74,8 @@ impl Default for Messages {
             last_time: Timestamp::ZERO,
             deleted: DeletedSet::default(),
             subjects: SubjectIndex::default(),
-            spans: Spans::default(),
-            departures: Departures::default(),
+            bloom_filters: SubjectBloomFilters::default(),
+            departures: RemovedSubjects::default(),
             purged: BTreeMap::new(),
             storage: StorageType::File,
             keep_history: false,
@@ -95,9 +95,9 @@ impl Default for Messages {
 /// stream and reads small blocks in full. The value is twice the target block size, so that publishing cannot
 /// outrun expiry, and no larger, so that a publish never waits for much more than its own size to be read. A
 /// larger message is removed on its own.
-pub(crate) const PORTION_BYTES: u64 = 2 << 20;
+pub(crate) const REMOVAL_CHUNK_BYTES: u64 = 2 << 20;
 /// The messages that one command removes. Bounds a chunk of small messages.
-pub(crate) const PORTION_COUNT: u64 = 50_000;
+pub(crate) const REMOVAL_CHUNK_COUNT: u64 = 50_000;
 
 /// Sequences that a command removed, as runs in the order of removal.
 #[derive(Debug, Default)]
@@ -113,8 +113,8 @@ pub(crate) struct Removals {
 
 impl Removals {
     /// Whether a full chunk was removed, so that further removals are deferred to the next command.
-    pub(crate) fn is_portion(&self) -> bool {
-        self.count >= PORTION_COUNT || self.bytes >= PORTION_BYTES
+    pub(crate) fn is_chunk_full(&self) -> bool {
+        self.count >= REMOVAL_CHUNK_COUNT || self.bytes >= REMOVAL_CHUNK_BYTES
     }
 
     pub(crate) fn push(&mut self, first: u64, last: u64) {
@@ -134,7 +134,7 @@ pub(crate) struct Appended {
     /// The subject's previous last sequence, or 0 if it had none.
     pub(crate) before: u64,
     /// The subject's previous message, if it had exactly one.
-    pub(crate) only_before: Option<Held>,
+    pub(crate) only_before: Option<IndexedMessage>,
 }
 
 impl Messages {
@@ -197,7 +197,7 @@ impl Messages {
         }
         self.count += 1;
         self.bytes += bytes;
-        let held = Held { seq, bytes: held_bytes(bytes) };
+        let held = IndexedMessage { seq, bytes: indexed_bytes(bytes) };
         let (subject, before, only_before) = self.subjects.stored(record.subject, held, self.keep_history);
         Appended { seq, subject, before, only_before }
     }
@@ -237,15 +237,15 @@ impl Messages {
         removals: &mut Removals,
     ) -> Result<(), ReadFailed> {
         let record = reads.record(seq)?;
-        self.forget_record(seq, &record.borrowed().into(), removals);
+        self.remove_record(seq, &record.borrowed().into(), removals);
         Ok(())
     }
 
     /// Removes a live message, given the position of its subject's entry.
-    pub(crate) fn remove_held(&mut self, subject: u32, held: Held, removals: &mut Removals) {
-        self.departures.note(held.seq, self.subjects.at(subject).subject());
+    pub(crate) fn remove_indexed(&mut self, subject: u32, held: IndexedMessage, removals: &mut Removals) {
+        self.departures.record(held.seq, self.subjects.at(subject).subject());
         let after = self.subjects.removed_at(subject, held.seq);
-        self.forget(held.seq, u64::from(held.bytes), after, removals);
+        self.apply_removal(held.seq, u64::from(held.bytes), after, removals);
     }
 
     /// Removes the live messages of a run that `unwanted` selects by sequence and subject.
@@ -262,7 +262,7 @@ impl Messages {
             if from == Some(run.0) {
                 let record = reads.record(run.0)?;
                 if unwanted(run.0, &record.subject) {
-                    self.forget_record(run.0, &record.borrowed().into(), removals);
+                    self.remove_record(run.0, &record.borrowed().into(), removals);
                 }
             }
             return Ok(());
@@ -276,7 +276,7 @@ impl Messages {
             }
             if from == Some(seq) {
                 if unwanted(seq, record.subject) {
-                    self.forget_record(seq, &record, removals);
+                    self.remove_record(seq, &record, removals);
                 }
                 from = self.next_live(seq + 1);
             }
@@ -313,7 +313,7 @@ impl Messages {
                 missing = false;
                 return ControlFlow::Break(());
             }
-            self.forget_record(seq, &record, removals);
+            self.remove_record(seq, &record, removals);
             missing = self.count > 0;
             if missing { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         })?;
@@ -334,7 +334,7 @@ impl Messages {
     }
 
     /// Evicts one chunk of messages older than `age`, from the head up to the first younger one, skipping
-    /// exempt messages. Older messages of a subject may thus outlive newer ones, so this calls `settle`
+    /// exempt messages. Older messages of a subject may thus outlive newer ones, so this calls `resolve_bounds`
     /// immediately.
     pub(crate) fn evict_aged(
         &mut self,
@@ -356,7 +356,7 @@ impl Messages {
                     Some(next) if seq == next => {}
                     _ => return ControlFlow::Break(()),
                 }
-                if record.timestamp.plus(age) > now || removals.is_portion() {
+                if record.timestamp.plus(age) > now || removals.is_chunk_full() {
                     stays = Some(record.timestamp);
                     return ControlFlow::Break(());
                 }
@@ -370,7 +370,7 @@ impl Messages {
         }
         self.aged = next.unwrap_or(self.last + 1);
         self.aged_time = stays.unwrap_or(now);
-        self.settle(reads)
+        self.resolve_bounds(reads)
     }
 
     /// The first live message not below `from` that is not exempt.
@@ -390,8 +390,8 @@ impl Messages {
         reads: &Reads<'_>,
         removals: &mut Removals,
     ) -> Result<usize, ReadFailed> {
-        let mut done = self.skip_gone(due, 0);
-        while let Some(first) = due.get(done).filter(|_| !removals.is_portion()) {
+        let mut done = self.skip_removed(due, 0);
+        while let Some(first) = due.get(done).filter(|_| !removals.is_chunk_full()) {
             // One scan covers messages that are close together.
             let mut wanted = Some(*first);
             reads.scan(*first, &mut |seq, record| {
@@ -401,8 +401,8 @@ impl Messages {
                     _ => return ControlFlow::Break(()),
                 }
                 self.expire_record(seq, &record, removals);
-                done = self.skip_gone(due, done + 1);
-                let next = due.get(done).copied().filter(|_| !removals.is_portion());
+                done = self.skip_removed(due, done + 1);
+                let next = due.get(done).copied().filter(|_| !removals.is_chunk_full());
                 wanted = next.filter(|next| *next - seq <= SCANNED_GAP_MAX);
                 if wanted.is_some() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
             })?;
@@ -410,17 +410,17 @@ impl Messages {
                 return Err(ReadFailed::missing(Seq(wanted)));
             }
         }
-        self.settle(reads)?;
+        self.resolve_bounds(reads)?;
         Ok(done)
     }
 
     /// The index of the first live message in `due`, starting at `from`.
-    fn skip_gone(&self, due: &[u64], from: usize) -> usize {
+    fn skip_removed(&self, due: &[u64], from: usize) -> usize {
         from + due[from..].iter().take_while(|seq| !self.is_live(**seq)).count()
     }
 
-    fn expire_record(&mut self, seq: u64, record: &RecordOutline<'_>, removals: &mut Removals) {
-        self.forget_record(seq, record, removals);
+    fn expire_record(&mut self, seq: u64, record: &RecordSummary<'_>, removals: &mut Removals) {
+        self.remove_record(seq, record, removals);
         if self.leaves_markers
             && !record.is_delete_marker()
             && self.subjects.position(record.subject).is_none()
@@ -447,12 +447,12 @@ impl Messages {
             removals.push(first, last);
         }
         self.advance_to(target.min(self.last + 1));
-        self.index_again(remaining, reads)
+        self.rebuild_index(remaining, reads)
     }
 
     /// Rebuilds the counters and the subject index from the stored messages. Used when a purge removes more
     /// than it keeps, and when the indexing mode changes.
-    pub(crate) fn index_again(&mut self, count: u64, reads: &Reads<'_>) -> Result<(), ReadFailed> {
+    pub(crate) fn rebuild_index(&mut self, count: u64, reads: &Reads<'_>) -> Result<(), ReadFailed> {
         self.subjects.clear();
         self.last_unknown.clear();
         self.count = 0;
@@ -476,7 +476,11 @@ impl Messages {
             let bytes = record.stored_bytes(self.storage);
             self.count += 1;
             self.bytes += bytes;
-            self.subjects.stored(record.subject, Held { seq, bytes: held_bytes(bytes) }, self.keep_history);
+            self.subjects.stored(
+                record.subject,
+                IndexedMessage { seq, bytes: indexed_bytes(bytes) },
+                self.keep_history,
+            );
             expected = self.deleted.next_outside(seq + 1);
             if self.count == count { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         })?;
@@ -492,9 +496,9 @@ impl Messages {
         removals: &mut Removals,
     ) -> Result<(), ReadFailed> {
         let entry = self.subjects.at(subject);
-        if let Some(held) = entry.held() {
+        if let Some(held) = entry.known_messages() {
             for held in held.into_iter().filter(|held| held.seq < below) {
-                self.remove_held(subject, held, removals);
+                self.remove_indexed(subject, held, removals);
             }
             return Ok(());
         }
@@ -511,11 +515,11 @@ impl Messages {
             from = last.seq + 1;
             left -= found.len() as u64;
             for held in found {
-                self.remove_held(subject, held, removals);
+                self.remove_indexed(subject, held, removals);
             }
         }
         for held in newest {
-            self.remove_held(subject, held, removals);
+            self.remove_indexed(subject, held, removals);
         }
         Ok(())
     }
@@ -527,13 +531,13 @@ impl Messages {
         run: (u64, u64),
         count: u64,
         reads: &Reads<'_>,
-    ) -> Result<Vec<Held>, ReadFailed> {
+    ) -> Result<Vec<IndexedMessage>, ReadFailed> {
         let entry = self.subjects.at(subject);
-        let sought = [self.spans.hash(entry.subject())];
+        let sought = [self.bloom_filters.hash(entry.subject())];
         let mut found = Vec::new();
-        self.look_for(&sought, run, reads, &mut |seq, record| {
+        self.scan_for_subjects(&sought, run, reads, &mut |seq, record| {
             if record.subject == entry.subject() && self.is_live(seq) {
-                found.push(Held { seq, bytes: held_bytes(record.stored_bytes(self.storage)) });
+                found.push(IndexedMessage { seq, bytes: indexed_bytes(record.stored_bytes(self.storage)) });
             }
             if found.len() as u64 == count { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         })?;
@@ -564,17 +568,17 @@ impl Messages {
         }
         let known: Option<Vec<_>> = matching
             .iter()
-            .map(|entry| entry.held().map(|held| (self.subjects.position(entry.subject()), held)))
+            .map(|entry| entry.known_messages().map(|held| (self.subjects.position(entry.subject()), held)))
             .collect();
         if let Some(known) = known {
-            let mut messages: Vec<(u32, Held)> = known
+            let mut messages: Vec<(u32, IndexedMessage)> = known
                 .into_iter()
                 .flat_map(|(subject, held)| held.into_iter().filter_map(move |held| Some((subject?, held))))
                 .filter(|(_, held)| held.seq < below)
                 .collect();
             messages.sort_unstable_by_key(|(_, held)| held.seq);
             for (subject, held) in messages.into_iter().take(usize::try_from(left).unwrap_or(usize::MAX)) {
-                self.remove_held(subject, held, removals);
+                self.remove_indexed(subject, held, removals);
             }
             return Ok(());
         }
@@ -593,14 +597,18 @@ impl Messages {
     }
 
     /// The oldest message of a subject.
-    pub(crate) fn oldest_of(&mut self, subject: u32, reads: &Reads<'_>) -> Result<Held, ReadFailed> {
+    pub(crate) fn oldest_of(
+        &mut self,
+        subject: u32,
+        reads: &Reads<'_>,
+    ) -> Result<IndexedMessage, ReadFailed> {
         let entry = self.subjects.at(subject);
         if let Some(held) = entry.oldest() {
             return Ok(held);
         }
         if entry.first_is_exact() {
             let bytes = reads.record(entry.first)?.borrowed().stored_bytes(self.storage);
-            return Ok(Held { seq: entry.first, bytes: held_bytes(bytes) });
+            return Ok(IndexedMessage { seq: entry.first, bytes: indexed_bytes(bytes) });
         }
         let from = entry.first.max(self.first);
         let found = self.oldest_within(subject, (from, entry.last), 1, reads)?;
@@ -612,19 +620,22 @@ impl Messages {
     /// Resolves the index state that this command's removals left unknown: the new last message of each
     /// subject that lost its newest. All subjects share one backward search in growing chunks, because the
     /// messages are usually near but may be arbitrarily far back.
-    pub(crate) fn settle(&mut self, reads: &Reads<'_>) -> Result<(), ReadFailed> {
+    pub(crate) fn resolve_bounds(&mut self, reads: &Reads<'_>) -> Result<(), ReadFailed> {
         // Per subject: its entry's position, and its newest message in the current chunk.
-        let mut wanted: HashMap<Box<[u8]>, (u32, Option<Held>)> = HashMap::default();
+        let mut wanted: HashMap<Box<[u8]>, (u32, Option<IndexedMessage>)> = HashMap::default();
         for subject in std::mem::take(&mut self.last_unknown) {
             let entry = self.subjects.at(subject);
             if entry.count > 0 && !self.is_live(entry.last) {
                 wanted.insert(entry.subject().into(), (subject, None));
             }
         }
-        let (mut last, mut portion) = (self.last, LOOK_MIN);
+        let (mut last, mut portion) = (self.last, BACKWARD_SCAN_MIN);
         while !wanted.is_empty() {
-            let to =
-                wanted.values().map(|(subject, _)| self.may_be_newest(*subject, last)).max().unwrap_or(0);
+            let to = wanted
+                .values()
+                .map(|(subject, _)| self.newest_upper_bound(*subject, last))
+                .max()
+                .unwrap_or(0);
             if to < self.first {
                 return Err(ReadFailed::missing(Seq(self.first)));
             }
@@ -633,15 +644,16 @@ impl Messages {
             if portion > SPAN {
                 // Farther back, earlier searches may have left Bloom filters.
                 from -= from % SPAN;
-                sought = self.spans.hashes(wanted.keys().map(|subject| &**subject));
+                sought = self.bloom_filters.hashes(wanted.keys().map(|subject| &**subject));
             }
             let from = self.first.max(from);
-            self.look_for(&sought, (from, to), reads, &mut |seq, record| {
+            self.scan_for_subjects(&sought, (from, to), reads, &mut |seq, record| {
                 if seq <= to
                     && self.is_live(seq)
                     && let Some((_, newest)) = wanted.get_mut(record.subject)
                 {
-                    *newest = Some(Held { seq, bytes: held_bytes(record.stored_bytes(self.storage)) });
+                    *newest =
+                        Some(IndexedMessage { seq, bytes: indexed_bytes(record.stored_bytes(self.storage)) });
                 }
                 if seq < to || portion > SPAN { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
             })?;
@@ -652,13 +664,13 @@ impl Messages {
                 newest.is_none()
             });
             last = from - 1;
-            portion = (2 * portion).min(LOOK_MAX);
+            portion = (2 * portion).min(BACKWARD_SCAN_MAX);
         }
         self.read_first_time(reads)
     }
 
     /// An upper bound, at most `last`, for the newest remaining message of a subject that lost its last one.
-    fn may_be_newest(&self, subject: u32, last: u64) -> u64 {
+    fn newest_upper_bound(&self, subject: u32, last: u64) -> u64 {
         let entry = self.subjects.at(subject);
         let is_only = entry.count == 1 && entry.first_is_exact();
         let end = if is_only { entry.first } else { entry.last - 1 };
@@ -674,13 +686,13 @@ impl Messages {
         Ok(())
     }
 
-    fn forget_record(&mut self, seq: u64, record: &RecordOutline<'_>, removals: &mut Removals) {
-        self.departures.note(seq, record.subject);
+    fn remove_record(&mut self, seq: u64, record: &RecordSummary<'_>, removals: &mut Removals) {
+        self.departures.record(seq, record.subject);
         let after = self.subjects.removed(record.subject, seq);
-        self.forget(seq, record.stored_bytes(self.storage), after, removals);
+        self.apply_removal(seq, record.stored_bytes(self.storage), after, removals);
     }
 
-    fn forget(&mut self, seq: u64, bytes: u64, after: AfterRemoval, removals: &mut Removals) {
+    fn apply_removal(&mut self, seq: u64, bytes: u64, after: AfterRemoval, removals: &mut Removals) {
         debug_assert!(self.is_live(seq), "message {seq} was already removed");
         removals.push(seq, seq);
         removals.bytes += bytes;
@@ -704,16 +716,16 @@ impl Messages {
     /// Advances the head to the first live sequence not below `target`, which is at most one past the last.
     pub(crate) fn advance_to(&mut self, target: u64) {
         let before = self.first;
-        self.spans.head_moved(before, target);
+        self.bloom_filters.head_moved(before, target);
         if !self.exempt.is_empty() {
-            self.exempt.forget(0, target);
+            self.exempt.remove_range(0, target);
         }
         if self.deleted.is_empty() {
             self.first = target;
             return;
         }
         self.first = self.deleted.next_outside(target);
-        self.deleted.forget(before, self.first);
+        self.deleted.remove_range(before, self.first);
     }
 }
 
@@ -724,10 +736,10 @@ const FOUND_MAX: u64 = if cfg!(test) { 4 } else { 16 * 1024 };
 /// The most filters whose purge progress is cached.
 const PURGED_MAX: usize = 64;
 /// The first chunk of a backward search, in sequences. Each further chunk is twice as large.
-const LOOK_MIN: u64 = 8;
-const LOOK_MAX: u64 = 16 * 1024;
+const BACKWARD_SCAN_MIN: u64 = 8;
+const BACKWARD_SCAN_MAX: u64 = 16 * 1024;
 
-fn held_bytes(bytes: u64) -> u32 {
+fn indexed_bytes(bytes: u64) -> u32 {
     u32::try_from(bytes).expect("a message is far below 4 GiB")
 }
 

@@ -21,7 +21,7 @@ use levee_protocol::wire::headers::{HeaderBlock, HeaderBuilder};
 use super::StreamMachine;
 use super::counter;
 use super::dedup::MsgId;
-use super::limits::Wanted;
+use super::limits::CapacityRequest;
 use super::messages::Removals;
 use super::outcome::{Event, Outcome, PublishReply, Reply};
 use super::publish::Admitted;
@@ -54,7 +54,7 @@ pub struct Origin {
     /// The incarnation of the origin. Empty matches any, as when an archive did not record it.
     pub identity: String,
     /// The creation time of that incarnation, in nanoseconds since the epoch.
-    pub born: i64,
+    pub created: i64,
     /// All messages up to this origin sequence were stored or permanently rejected.
     pub seq: u64,
 }
@@ -69,23 +69,23 @@ pub struct Occupancy {
 }
 
 impl Sources {
-    fn has_reached(&mut self, claim: &OriginClaim, seq: u64) {
-        let origin = Origin { identity: claim.identity.clone(), born: claim.born, seq };
+    fn advance(&mut self, claim: &OriginClaim, seq: u64) {
+        let origin = Origin { identity: claim.identity.clone(), created: claim.born, seq };
         self.origins.insert(claim.source.clone(), origin);
         self.dirty.insert(claim.source.clone());
     }
 
     /// Records the incarnation of the mirrored origin.
-    fn mirrors(&mut self, claim: &OriginClaim) {
+    fn set_mirror_origin(&mut self, claim: &OriginClaim) {
         let is_known =
             self.origins.get(&claim.source).is_some_and(|origin| origin.identity == claim.identity);
         if !is_known {
-            self.has_reached(claim, 0);
+            self.advance(claim, 0);
         }
     }
 
     /// Records that mirroring ended at `last`.
-    fn ends_mirror(&mut self, last: u64) {
+    fn end_mirror(&mut self, last: u64) {
         self.origins.entry(String::new()).or_default().seq = last;
         self.dirty.insert(String::new());
     }
@@ -112,14 +112,14 @@ impl Sources {
 
     /// Recovers the position of one of these sources from a stored message's header. Messages are visited in
     /// order, so the last one is correct even if the origin was recreated.
-    pub(super) fn put_back(&mut self, keys: &[String], header: &[u8]) {
+    pub(super) fn recover_from_header(&mut self, keys: &[String], header: &[u8]) {
         if keys.is_empty() || header.is_empty() {
             return;
         }
         let Some(value) = HeaderBlock(header).get_str(SOURCE_HEADER) else { return };
         for key in keys {
             if let Some((seq, identity)) = sourced(key, value).filter(|(seq, _)| *seq <= SEQ_MAX) {
-                let origin = Origin { identity: identity.to_owned(), born: 0, seq };
+                let origin = Origin { identity: identity.to_owned(), created: 0, seq };
                 self.origins.insert(key.clone(), origin);
                 self.dirty.insert(key.clone());
             }
@@ -133,7 +133,7 @@ impl Sources {
             .origins
             .iter()
             .filter(|(source, _)| is_former(source))
-            .map(|(source, origin)| (origin.born, source.clone()))
+            .map(|(source, origin)| (origin.created, source.clone()))
             .collect();
         former.sort_unstable();
         former.truncate(former.len().saturating_sub(FORMER_MAX));
@@ -162,9 +162,9 @@ impl Sources {
         let mut reader = RowReader::new(RowKind::Source, value);
         let seq = u64::from_le_bytes(reader.bytes()?);
         let born = i64::from_le_bytes(reader.bytes()?);
-        let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).map_err(|_| reader.damaged());
+        let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).map_err(|_| reader.corrupt());
         let (source, identity) = (text(key)?, text(reader.rest())?);
-        self.origins.insert(source, Origin { identity, born, seq });
+        self.origins.insert(source, Origin { identity, created: born, seq });
         Ok(())
     }
 }
@@ -181,7 +181,7 @@ impl Origin {
     }
 
     fn encode(&self) -> Vec<u8> {
-        [&self.seq.to_le_bytes(), &self.born.to_le_bytes(), self.identity.as_bytes()].concat()
+        [&self.seq.to_le_bytes(), &self.created.to_le_bytes(), self.identity.as_bytes()].concat()
     }
 }
 
@@ -203,12 +203,17 @@ impl StreamMachine {
 
     /// False if the stream's limits would certainly reject this copied message now.
     #[must_use]
-    pub fn may_have_room_for(&self, record: &RecordRef<'_>) -> bool {
+    pub fn may_have_capacity_for(&self, record: &RecordRef<'_>) -> bool {
         let Some(Settings { config, limits, .. }) = self.settings.as_deref() else { return false };
         let intent = PublishIntent::parse(record.header).unwrap_or_default();
         let rolls_up = intent.rollup.is_some() && config.allow_rollup_hdrs && !config.deny_purge;
-        let wanted = Wanted { record, bytes: record.stored_bytes(config.storage), rolls_up, ahead: None };
-        limits.may_have_room(&self.messages, &wanted)
+        let wanted = CapacityRequest {
+            record,
+            bytes: record.stored_bytes(config.storage),
+            rolls_up,
+            batch_effects: None,
+        };
+        limits.may_have_capacity(&self.messages, &wanted)
     }
 
     /// The stream's current fill level and configuration revision.
@@ -220,7 +225,7 @@ impl StreamMachine {
     /// Rescans copied messages when a new configuration gives effect to their headers: TTLs, schedules and,
     /// in mirrored messages, the origin's positions in sources that now belong to this stream. Published
     /// messages need no rescan, because they were rejected if they used a disabled feature.
-    pub(super) fn heed_copied(
+    pub(super) fn rescan_copied(
         &mut self,
         before: &Settings,
         settings: &Settings,
@@ -228,7 +233,7 @@ impl StreamMachine {
     ) -> Result<(), ReadFailed> {
         let (old, new) = (&before.config, &settings.config);
         if old.mirror.is_some() && new.mirror.is_none() {
-            self.sources.ends_mirror(self.messages.last);
+            self.sources.end_mirror(self.messages.last);
         }
         let first = self.messages.first;
         let has_copies = !self.sources.origins.is_empty() || first <= self.restored_to;
@@ -248,13 +253,13 @@ impl StreamMachine {
             if !self.messages.is_live(seq.0) {
                 return ControlFlow::Continue(());
             }
-            self.sources.put_back(&sources, record.header);
+            self.sources.recover_from_header(&sources, record.header);
             let intent = PublishIntent::parse(record.header).unwrap_or_default();
             if expire {
-                self.heed_ttl(settings, seq.0, record.timestamp, intent.ttl);
+                self.register_ttl(settings, seq.0, record.timestamp, intent.ttl);
             }
             if schedule {
-                self.heed_schedule(settings, seq.0, &record, &intent);
+                self.register_schedule(settings, seq.0, &record, &intent);
             }
             ControlFlow::Continue(())
         })
@@ -296,9 +301,9 @@ impl StreamMachine {
         }
         self.remember_removed(settings, &mut removed_ids, self.messages.last + 1);
         if settings.config.mirror.is_none() {
-            self.sources.has_reached(&claim, reached);
+            self.sources.advance(&claim, reached);
         } else {
-            self.sources.mirrors(&claim);
+            self.sources.set_mirror_origin(&claim);
         }
         self.enforce(settings, &reads, &mut removals)?;
         self.expiries.sweep(&self.messages);
@@ -336,7 +341,7 @@ impl StreamMachine {
         match self.sources.origins.get(&claim.source) {
             // A different incarnation means that the origin was recreated or restored.
             Some(origin) => {
-                let is_current = origin.is_of(&claim.identity) || claim.born > origin.born;
+                let is_current = origin.is_of(&claim.identity) || claim.born > origin.created;
                 is_current && claim.after == origin.seq_of(&claim.identity, claim.restored_to)
             }
             None => claim.after == 0,
@@ -367,7 +372,7 @@ impl StreamMachine {
                     self.end_copied_schedule(settings, &intent, reads, removals)?;
                 } else if let Some(id) = intent.msg_id {
                     // Uses the origin's timestamp, so that the id expires when it does at the origin.
-                    self.remember(settings, MsgId::of(id), self.messages.last, &record);
+                    self.record_msg_id(settings, MsgId::of(id), self.messages.last, &record);
                 }
                 Ok(reply)
             }
@@ -405,8 +410,8 @@ impl StreamMachine {
         let may_roll_up = config.allow_rollup_hdrs && !config.deny_purge && !settings.is_frozen;
         let rollup = intent.rollup.filter(|_| may_roll_up);
         let bytes = record.stored_bytes(config.storage);
-        let wanted = Wanted { record, bytes, rolls_up: rollup.is_some(), ahead: None };
-        if let Some(error) = settings.limits.check_room(&mut self.messages, &wanted, reads)? {
+        let wanted = CapacityRequest { record, bytes, rolls_up: rollup.is_some(), batch_effects: None };
+        if let Some(error) = settings.limits.check_capacity(&mut self.messages, &wanted, reads)? {
             return Ok(Err(PublishReply::Rejected(error)));
         }
         // A mirror stores everything that its origin has, even messages with duplicate ids.

@@ -40,7 +40,7 @@ use levee_protocol::time::{Nanos, Timestamp};
 use self::dedup::{DuplicateWindow, MsgId};
 use self::expiry::Expiries;
 use self::interest::Consumers;
-use self::markers::OwedMarkers;
+use self::markers::PendingMarkers;
 use self::messages::{Messages, Removals};
 use self::mirror::Sources;
 use self::purge::Purge;
@@ -83,7 +83,7 @@ pub mod view;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use compose::is_sound;
+pub(crate) use compose::is_valid_subject;
 pub use compose::{Composition, Republished};
 pub use outcome::{Change, ConsumerCreated, Event, Outcome, PublishReply, Reply};
 pub(crate) use purge::SEQ_MAX;
@@ -114,7 +114,7 @@ pub struct StreamMachine {
     /// Messages with a per-message TTL.
     expiries: Expiries,
     /// Subjects with a pending delete marker.
-    owed: OwedMarkers,
+    pending_markers: PendingMarkers,
     /// Active schedules.
     schedules: Schedules,
     window: DuplicateWindow,
@@ -287,7 +287,7 @@ impl StreamMachine {
         self.messages.storage = config.storage;
         self.messages.leaves_markers = settings.leaves_markers();
         if !settings.leaves_markers() {
-            self.owed.clear();
+            self.pending_markers.clear();
         }
         let Some(before) = before else {
             self.created = created;
@@ -309,17 +309,17 @@ impl StreamMachine {
             let store = (&mut self.messages, &reads, &mut removals);
             retention::interest_begins(&self.consumers, store)?;
         }
-        self.heed_copied(&before, &settings, view)?;
+        self.rescan_copied(&before, &settings, view)?;
         settings.limits.enforce_all_subjects(&mut self.messages, &reads, &mut removals)?;
         // Build the history only now, because there may have been far more messages than the limit keeps.
         if keep_history && !self.messages.keep_history {
             self.messages.keep_history = true;
-            self.messages.index_again(self.messages.count, &reads)?;
+            self.messages.rebuild_index(self.messages.count, &reads)?;
         }
         self.enforce(&settings, &reads, &mut removals)?;
         self.window.expire(self.clock, settings.duplicate_window);
         if before.config.mirror.is_some() && config.mirror.is_none() && self.window.len() == 0 {
-            self.remember_stored(&settings, view)?;
+            self.rebuild_duplicate_window(&settings, view)?;
         }
         self.sources.prune(&settings);
         let mut outcome = Outcome::configured(removals);
@@ -330,13 +330,17 @@ impl StreamMachine {
     /// Adds the ids of recent messages to the duplicate window, which was not in use when they were stored.
     /// When a mirror becomes a regular stream, publishers resend the messages that its origin did not ack in
     /// time.
-    fn remember_stored(&mut self, settings: &Settings, view: &dyn MessageView) -> Result<(), ReadFailed> {
+    fn rebuild_duplicate_window(
+        &mut self,
+        settings: &Settings,
+        view: &dyn MessageView,
+    ) -> Result<(), ReadFailed> {
         let since = self.clock.plus(Nanos(-settings.duplicate_window.0));
         let from = self.first_since(since, view)?;
         view.scan(from, &mut |seq, record| {
             let id = PublishIntent::parse(record.header).ok().and_then(|intent| intent.msg_id);
             if let Some(id) = id.filter(|_| self.messages.is_live(seq.0)) {
-                self.remember(settings, MsgId::of(id), seq.0, &record);
+                self.record_msg_id(settings, MsgId::of(id), seq.0, &record);
             }
             ControlFlow::Continue(())
         })
@@ -355,7 +359,7 @@ impl StreamMachine {
         let reads = Reads::stored_only(view);
         let mut removals = Removals::default();
         purge.run(&mut self.messages, &reads, &mut removals)?;
-        self.messages.settle(&reads)?;
+        self.messages.resolve_bounds(&reads)?;
         let count = removals.count;
         Ok(Outcome::removed(removals, Reply::Purged(count)))
     }
@@ -372,7 +376,7 @@ impl StreamMachine {
         let reads = Reads::stored_only(view);
         let mut removals = Removals::default();
         self.messages.remove(seq.0, &reads, &mut removals)?;
-        self.messages.settle(&reads)?;
+        self.messages.resolve_bounds(&reads)?;
         Ok(Outcome::removed(removals, Reply::Deleted))
     }
 
@@ -382,18 +386,18 @@ impl StreamMachine {
         let reads = Reads::stored_only(view);
         let mut removals = Removals::default();
         if !settings.ignores_time() {
-            while !removals.is_portion()
+            while !removals.is_chunk_full()
                 && let Some(due) = self.expiries.due(self.clock)
             {
                 let departed = self.messages.expire(due, &reads, &mut removals)?;
-                self.expiries.departed(departed);
+                self.expiries.mark_expired(departed);
             }
         }
-        self.schedules.forget_gone(self.clock, |seq| self.messages.is_live(seq));
+        self.schedules.drop_stale_due(self.clock, |seq| self.messages.is_live(seq));
         self.enforce(settings, &reads, &mut removals)?;
         self.expiries.sweep(&self.messages);
         self.schedules.sweep(&self.messages);
-        self.left_some_due = removals.is_portion();
+        self.left_some_due = removals.is_chunk_full();
         Ok(Outcome::removed(removals, Reply::None))
     }
 
@@ -405,16 +409,16 @@ impl StreamMachine {
         removals: &mut Removals,
     ) -> Result<(), ReadFailed> {
         settings.limits.enforce(&mut self.messages, self.clock, reads, removals)?;
-        self.messages.settle(reads)?;
-        self.owe_markers(removals);
+        self.messages.resolve_bounds(reads)?;
+        self.queue_markers(removals);
         Ok(())
     }
 
     /// Records pending markers for subjects that expired in this command, unless they have messages again.
-    fn owe_markers(&mut self, removals: &mut Removals) {
+    fn queue_markers(&mut self, removals: &mut Removals) {
         for (subject, last) in removals.expired.drain(..) {
             if self.messages.subjects.position(&subject).is_none() {
-                self.owed.owe(subject, last);
+                self.pending_markers.insert(subject, last);
             }
         }
     }
@@ -438,7 +442,7 @@ impl StreamMachine {
             let store = (&mut self.messages, &reads, &mut removals);
             retention::settled((retention, may_hold), &self.consumers, &row.name, &settled, store)?;
         }
-        self.messages.settle(&reads)?;
+        self.messages.resolve_bounds(&reads)?;
         Ok(Outcome::removed(removals, Reply::None))
     }
 }

@@ -14,10 +14,10 @@ use levee_protocol::subject::Filter;
 use levee_protocol::wire::headers::HeaderBlock;
 
 use super::StreamMachine;
-use super::batch::{self, Ahead};
+use super::batch::{self, BatchEffects};
 use super::counter::{self, PendingSums};
 use super::dedup::MsgId;
-use super::limits::Wanted;
+use super::limits::CapacityRequest;
 use super::messages::Removals;
 use super::mirror::ORIGIN_CLAIM;
 use super::outcome::{Outcome, PublishReply, Reply};
@@ -70,7 +70,7 @@ impl StreamMachine {
                 continue;
             }
             let record = block.record(position);
-            let offered = |intent| Offered { record, intent, flags, ahead: None };
+            let offered = |intent| Offered { record, intent, flags, batch_effects: None };
             let admitted = if flags == RecordFlags::MARKER {
                 self.admit_marker(settings, &record, &reads)?
             } else if flags == RecordFlags::CLAIM || flags == RecordFlags::FIRED {
@@ -130,7 +130,7 @@ impl StreamMachine {
         reads: &Reads<'_>,
         removals: &mut Removals,
     ) -> Result<Result<Admitted<'a>, PublishReply>, ReadFailed> {
-        let Offered { record, intent, flags, ahead } = offered;
+        let Offered { record, intent, flags, batch_effects: ahead } = offered;
         let config = &settings.config;
         let refuse = |error| Ok(Err(PublishReply::Rejected(error)));
         if config.sealed {
@@ -210,8 +210,8 @@ impl StreamMachine {
             return Ok(Err(PublishReply::Outdated));
         }
         let rolls_up = admitted.rollup.is_some();
-        let wanted = Wanted { record, bytes, rolls_up, ahead: *ahead };
-        match settings.limits.check_room(&mut self.messages, &wanted, reads)? {
+        let wanted = CapacityRequest { record, bytes, rolls_up, batch_effects: *ahead };
+        match settings.limits.check_capacity(&mut self.messages, &wanted, reads)? {
             Some(error) => refuse(error),
             None => Ok(Ok(admitted)),
         }
@@ -227,21 +227,21 @@ impl StreamMachine {
             return Ok(Err(PublishReply::Rejected(ApiError::counter_increment_missing())));
         };
         let none = PendingSums::new();
-        let pending = offered.ahead.map_or(&none, |ahead| &ahead.sums);
+        let pending = offered.batch_effects.map_or(&none, |ahead| &ahead.sums);
         let sum = match self.sum_on(offered.record.subject, increment, pending, reads)? {
             Ok(sum) => sum,
             Err(error) => return Ok(Err(PublishReply::Rejected(error))),
         };
         let follows = offered.flags.contains(RecordFlags::COUNTED)
             && counter::body(&sum) == offered.record.payload
-            && self.carries_totals_on(&offered.record, reads)?;
+            && self.has_current_totals(&offered.record, reads)?;
         Ok(if follows { Ok(sum) } else { Err(PublishReply::Outdated) })
     }
 
     /// Whether an increment carries the same source totals as the previous message. Increments from other
     /// counters may have arrived in between and left the sum unchanged. Without their totals they would be
     /// counted again.
-    fn carries_totals_on(&self, record: &RecordRef<'_>, reads: &Reads<'_>) -> Result<bool, ReadFailed> {
+    fn has_current_totals(&self, record: &RecordRef<'_>, reads: &Reads<'_>) -> Result<bool, ReadFailed> {
         let Some(entry) = self.messages.subjects.get(record.subject) else { return Ok(true) };
         let last = reads.record(entry.last)?;
         Ok(totals(&last.header).eq(totals(record.header)))
@@ -254,23 +254,24 @@ impl StreamMachine {
         record: &RecordRef<'a>,
         reads: &Reads<'_>,
     ) -> Result<Result<Admitted<'a>, PublishReply>, ReadFailed> {
-        let Some(gone) = self.owed.settle(record.subject).filter(|_| !settings.config.sealed) else {
+        let Some(gone) = self.pending_markers.remove(record.subject).filter(|_| !settings.config.sealed)
+        else {
             return Ok(Err(PublishReply::Outdated));
         };
         let bytes = record.stored_bytes(settings.config.storage);
-        let wanted = Wanted { record, bytes, rolls_up: true, ahead: None };
-        if settings.limits.check_room(&mut self.messages, &wanted, reads)?.is_some() {
+        let wanted = CapacityRequest { record, bytes, rolls_up: true, batch_effects: None };
+        if settings.limits.check_capacity(&mut self.messages, &wanted, reads)?.is_some() {
             return Ok(Err(PublishReply::Outdated));
         }
         let ttl = PublishIntent::parse(record.header).ok().and_then(|intent| intent.ttl);
-        Ok(Ok(Admitted { ttl, gone, ..Admitted::sized(bytes) }))
+        Ok(Ok(Admitted { ttl, expired_seq: gone, ..Admitted::sized(bytes) }))
     }
 
     fn duplicate(
         &self,
         id: Option<MsgId>,
         text: Option<&str>,
-        ahead: Option<&Ahead<'_>>,
+        ahead: Option<&BatchEffects<'_>>,
     ) -> Option<PublishReply> {
         let seq = self.window.find(id?);
         match ahead {
@@ -284,7 +285,7 @@ impl StreamMachine {
         &mut self,
         record: &RecordRef<'_>,
         intent: &PublishIntent<'_>,
-        ahead: Option<&Ahead<'_>>,
+        ahead: Option<&BatchEffects<'_>>,
     ) -> Result<(), ApiError> {
         if let Some(ahead) = ahead {
             let last = self.messages.last + ahead.count;
@@ -338,7 +339,7 @@ impl StreamMachine {
         reads: &Reads<'_>,
         removals: &mut Removals,
     ) -> Result<PublishReply, ReadFailed> {
-        let Admitted { bytes, msg_id, id, rollup, ttl, sum: _, scheduling, gone } = admitted;
+        let Admitted { bytes, msg_id, id, rollup, ttl, sum: _, scheduling, expired_seq: gone } = admitted;
         let mut before = None;
         let retention = settings.config.retention;
         let seq = if retention != RetentionPolicy::Interest
@@ -348,15 +349,15 @@ impl StreamMachine {
             // A mirror keeps its origin's timestamps.
             let now = if settings.config.mirror.is_some() { record.timestamp } else { self.clock };
             let appended = self.messages.append(record, bytes, now);
-            self.heed_ttl(settings, appended.seq, record.timestamp, ttl);
-            if !self.owed.is_empty() {
-                self.owed.settle(record.subject);
+            self.register_ttl(settings, appended.seq, record.timestamp, ttl);
+            if !self.pending_markers.is_empty() {
+                self.pending_markers.remove(record.subject);
             }
             match rollup {
                 None => settings.limits.enforce_subject(&mut self.messages, &appended, reads, removals)?,
                 Some(Scope::Stream) => self.messages.remove_below(appended.seq, reads, removals)?,
                 Some(Scope::Subject) => match appended.only_before {
-                    Some(before) => self.messages.remove_held(appended.subject, before, removals),
+                    Some(before) => self.messages.remove_indexed(appended.subject, before, removals),
                     None => {
                         self.messages.remove_older(appended.subject, appended.before + 1, reads, removals)?;
                     }
@@ -378,7 +379,7 @@ impl StreamMachine {
             Seq(seq)
         };
         if let Some(id) = id {
-            self.window.remember(id, seq, self.clock);
+            self.window.insert(id, seq, self.clock);
         }
         self.last_msg_id.clear();
         self.last_msg_id.push_str(msg_id.unwrap_or_default());
@@ -392,7 +393,7 @@ pub(crate) struct Offered<'a, 'b> {
     pub(crate) intent: &'b PublishIntent<'a>,
     pub(crate) flags: RecordFlags,
     /// The pending effects of earlier messages in its atomic batch, if it is in one.
-    pub(crate) ahead: Option<&'b Ahead<'a>>,
+    pub(crate) batch_effects: Option<&'b BatchEffects<'a>>,
 }
 
 /// A message that will be stored.
@@ -407,7 +408,7 @@ pub(crate) struct Admitted<'a> {
     sum: Option<String>,
     scheduling: Scheduling,
     /// For a delete marker, the sequence of the expired message.
-    gone: u64,
+    expired_seq: u64,
 }
 
 impl<'a> Admitted<'a> {
@@ -420,7 +421,7 @@ impl<'a> Admitted<'a> {
             ttl: None,
             sum: None,
             scheduling: Scheduling::None,
-            gone: 0,
+            expired_seq: 0,
         }
     }
 

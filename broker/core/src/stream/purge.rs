@@ -78,7 +78,7 @@ impl Purge {
 /// chunks, oldest messages first. Each chunk is a purge up to some sequence. Messages published in the
 /// meantime are kept.
 #[derive(Debug)]
-pub struct PurgePortions {
+pub struct ChunkedPurge {
     filter: Filter,
     /// The first sequence of the next chunk.
     next: u64,
@@ -93,7 +93,7 @@ pub struct PurgePortions {
 impl StreamMachine {
     /// Splits a purge into chunks. `None` if it is short enough for one command, or will be rejected.
     #[must_use]
-    pub fn purge_portions(&self, request: &PurgeRequest) -> Option<PurgePortions> {
+    pub fn chunked_purge(&self, request: &PurgeRequest) -> Option<ChunkedPurge> {
         let Purge { filter, below, keep } = Purge::check(self.config()?, request).ok()?;
         if filter == Filter::everything() {
             return None;
@@ -106,29 +106,29 @@ impl StreamMachine {
         let count: u64 = matching.iter().map(|entry| entry.count).sum();
         // Each chunk also scans the subject index, so its removals or reads are scaled to amortize that cost.
         let subjects = messages.subjects.candidates(std::slice::from_ref(&filter)) as u64;
-        let (removed, read) = (PORTION.max(subjects / 16), (8 * PORTION).max(subjects / 4));
+        let (removed, read) = (PURGE_CHUNK.max(subjects / 16), (8 * PURGE_CHUNK).max(subjects / 4));
         if count <= keep || (count <= removed && matching.iter().all(|entry| entry.oldest().is_some())) {
             return None;
         }
         let live = messages.count_from(first).saturating_sub(messages.count_from(end));
-        if live <= PORTION {
+        if live <= PURGE_CHUNK {
             return None;
         }
         let len = (removed.saturating_mul(live) / count).clamp(removed, read);
-        Some(PurgePortions { filter, next: first, end, keep, len })
+        Some(ChunkedPurge { filter, next: first, end, keep, len })
     }
 }
 
-impl PurgePortions {
+impl ChunkedPurge {
     /// Runs one step of the search for the oldest message to keep, so that the stream can proceed between
     /// steps. Returns true when the search is complete.
-    pub fn look(&mut self, machine: &StreamMachine, view: &dyn MessageView) -> Result<bool, ReadFailed> {
+    pub fn scan_step(&mut self, machine: &StreamMachine, view: &dyn MessageView) -> Result<bool, ReadFailed> {
         if self.keep == 0 || self.next >= self.end {
             return Ok(true);
         }
         let messages = &machine.messages;
         let last = messages.deleted.previous_outside(self.end - 1);
-        let first = last.saturating_sub(PORTION - 1).max(self.next);
+        let first = last.saturating_sub(PURGE_CHUNK - 1).max(self.next);
         let mut matching = Vec::new();
         Reads::stored_only(view).scan(first, &mut |seq, record| {
             if seq > last {
@@ -148,21 +148,21 @@ impl PurgePortions {
         Ok(true)
     }
 
-    /// The next chunk, once `look` has completed. `None` after the last one.
+    /// The next chunk, once `scan_step` has completed. `None` after the last one.
     pub fn next(&mut self, machine: &StreamMachine) -> Option<PurgeRequest> {
         if self.next >= self.end {
             return None;
         }
-        self.next = behind(&machine.messages, self.next, self.len).min(self.end);
+        self.next = seq_after(&machine.messages, self.next, self.len).min(self.end);
         Some(PurgeRequest { filter: self.filter.as_str().into(), seq: self.next, keep: 0 })
     }
 }
 
 /// A purge by subject that removes or scans at most this many messages runs as one command.
-const PORTION: u64 = if cfg!(test) { 8 } else { 16 << 10 };
+const PURGE_CHUNK: u64 = if cfg!(test) { 8 } else { 16 << 10 };
 
 /// The sequence after the next `count` live messages, starting at `from`.
-fn behind(messages: &Messages, from: u64, count: u64) -> u64 {
+fn seq_after(messages: &Messages, from: u64, count: u64) -> u64 {
     let mut left = count;
     for (first, last) in messages.deleted.gaps(from.max(messages.first), messages.last) {
         if last - first >= left {
@@ -300,17 +300,17 @@ mod tests {
             let mut expected: Vec<u64> = (1..=MESSAGES).filter(is_asked).collect();
             expected.truncate(expected.len() - keep as usize);
 
-            let portions = replicas.0.machine.purge_portions(&request(filter, seq, keep));
+            let portions = replicas.0.machine.chunked_purge(&request(filter, seq, keep));
             let mut portions = portions.expect("it is long");
-            while !portions.look(&replicas.0.machine, &replicas.0.view).unwrap() {}
+            while !portions.scan_step(&replicas.0.machine, &replicas.0.view).unwrap() {}
             let (mut purged, mut commands) = (0, 0);
             while let Some(request) = portions.next(&replicas.0.machine) {
                 replicas.0.view.reads.set(0);
                 let reply = replicas.apply(&StreamCommand::Purge { now: NOW, request });
                 let reads = replicas.0.view.reads.get();
-                assert!(reads < 10 * PORTION, "{filter}: {reads} messages were read at one time");
+                assert!(reads < 10 * PURGE_CHUNK, "{filter}: {reads} messages were read at one time");
                 let Reply::Purged(count) = reply else { panic!("{filter}: {reply:?}") };
-                assert!(count <= 8 * PORTION, "{filter}: one command removed {count} messages");
+                assert!(count <= 8 * PURGE_CHUNK, "{filter}: one command removed {count} messages");
                 purged += count;
                 commands += 1;
                 replicas.publish(["s.a", "s.b.1", "s.c"].map(str::to_owned).into_iter());
@@ -333,14 +333,14 @@ mod tests {
             request(">", 0, 1),
             request("s.b.1", 0, 0),
             request("*.b.5", 0, 0),
-            request("s.a", PORTION, 0),
+            request("s.a", PURGE_CHUNK, 0),
             request("s.a", 0, 100),
             request("s.a", 5, 5),
             request("s.none", 0, 0),
             request("s..", 0, 0),
         ];
         for request in requests {
-            assert!(replicas.0.machine.purge_portions(&request).is_none(), "{request:?}");
+            assert!(replicas.0.machine.chunked_purge(&request).is_none(), "{request:?}");
         }
     }
 }

@@ -15,7 +15,7 @@ use super::StreamMachine;
 use super::reads::Reads;
 use super::subjects::SubjectEntry;
 use super::view::{MessageView, ReadFailed};
-use crate::consumer::{Ledger, Survey};
+use crate::consumer::{Ledger, PendingScan};
 
 impl StreamMachine {
     /// The active configuration; `None` before the first command.
@@ -107,7 +107,7 @@ impl StreamMachine {
     }
 
     /// The subject of a recently removed message, if it was recorded.
-    pub(crate) fn subject_of_gone(&self, seq: Seq) -> Option<&[u8]> {
+    pub(crate) fn subject_of_removed(&self, seq: Seq) -> Option<&[u8]> {
         self.messages.departures.subject(seq.0)
     }
 
@@ -219,24 +219,24 @@ impl StreamMachine {
             && filter.is_literal()
         {
             let Some(entry) = self.messages.subjects.get(filter.as_bytes()) else { return Ok(None) };
-            if let Some(held) = entry.held() {
+            if let Some(held) = entry.known_messages() {
                 let next = held.into_iter().find(|held| held.seq >= from);
                 return next.map(|held| reads.record(held.seq)).transpose();
             }
             if from == entry.last || (from <= entry.first && entry.first_is_exact()) {
                 return reads.record(from.max(entry.first)).map(Some);
             }
-            let sought = [self.messages.spans.hash(filter.as_bytes())];
+            let sought = [self.messages.bloom_filters.hash(filter.as_bytes())];
             self.read_match(filters, &sought, (from.max(entry.first), entry.last), &reads)?
         } else {
-            self.look_for_match(filters, from, &reads)?
+            self.search_match(filters, from, &reads)?
         };
         found.map(|seq| reads.record(seq)).transpose()
     }
 
     /// Scans forward for a nearby match. Once the scan has cost as much as an index lookup would, the subject
     /// index supplies the remaining range and the subjects to search for, or shows that there is no match.
-    fn look_for_match(
+    fn search_match(
         &self,
         filters: &Filters,
         from: u64,
@@ -248,7 +248,7 @@ impl StreamMachine {
             return Ok(Some(found));
         }
         let cost = self.messages.subjects.candidates(filters) as u64 / READ_COST;
-        reads.allow(2 * cost);
+        reads.raise_scan_budget(2 * cost);
         let far = near.saturating_add(cost).min(last);
         if let Some(found) = self.read_match(filters, &[], (near + 1, far), reads)? {
             return Ok(Some(found));
@@ -256,7 +256,7 @@ impl StreamMachine {
         let Some(first) = self.messages.next_live(far + 1) else { return Ok(None) };
         let matching = self.reaching(filters, first);
         let Some(run) = run_of(&matching, first) else { return Ok(None) };
-        let sought = self.messages.spans.hashes(matching.iter().map(|entry| entry.subject()));
+        let sought = self.messages.bloom_filters.hashes(matching.iter().map(|entry| entry.subject()));
         self.read_match(filters, &sought, run, reads)
     }
 
@@ -273,7 +273,7 @@ impl StreamMachine {
             return Ok(None);
         }
         let mut found = None;
-        self.messages.look_for(sought, (first, last), reads, &mut |seq, record| {
+        self.messages.scan_for_subjects(sought, (first, last), reads, &mut |seq, record| {
             if filters.matches(record.subject) && self.messages.is_live(seq) {
                 found = Some(seq);
                 return ControlFlow::Break(());
@@ -329,13 +329,13 @@ impl StreamMachine {
             if entry.first >= from || from <= self.messages.first {
                 count += entry.count;
             } else if entry.last >= from {
-                match entry.held() {
+                match entry.known_messages() {
                     Some(held) => count += held.iter().filter(|held| held.seq >= from).count() as u64,
                     None => cut.push(entry),
                 }
             }
         }
-        Ok(count + self.count_cut(&cut, from, view)?)
+        Ok(count + self.count_straddling(&cut, from, view)?)
     }
 
     /// How many live messages match one of `filters`. Uses only the subject index, so it needs no scan
@@ -346,22 +346,22 @@ impl StreamMachine {
 
     /// Like [`count_matching`](Self::count_matching), but returns a scan to run first if counting would
     /// exceed the scan budget. `known` is that scan once it has run.
-    pub fn count_or_survey(
+    pub fn count_or_scan(
         &self,
         filters: &Filters,
         from: Seq,
-        known: Option<&Survey>,
+        known: Option<&PendingScan>,
         view: &dyn MessageView,
-    ) -> Result<Result<u64, Survey>, ReadFailed> {
+    ) -> Result<Result<u64, PendingScan>, ReadFailed> {
         if let Some(known) = known {
             return known.count(self, view).map(Ok);
         }
-        let portion = view.portion(0);
+        let portion = view.budgeted(0);
         let count = self.count_matching(filters, from, &portion);
-        if portion.goes_on_at().is_none() {
+        if portion.resume_at().is_none() {
             return count.map(Ok);
         }
-        Ok(Err(Survey::new(filters.clone(), from, self)))
+        Ok(Err(PendingScan::new(filters.clone(), from, self)))
     }
 
     /// Counts the live messages from `first` to `last` that match one of `filters` by reading that range and
@@ -389,7 +389,12 @@ impl StreamMachine {
 
     /// Counts the messages at or after `from` for subjects that straddle it, by scanning the side with fewer
     /// messages.
-    fn count_cut(&self, cut: &[&SubjectEntry], from: u64, view: &dyn MessageView) -> Result<u64, ReadFailed> {
+    fn count_straddling(
+        &self,
+        cut: &[&SubjectEntry],
+        from: u64,
+        view: &dyn MessageView,
+    ) -> Result<u64, ReadFailed> {
         let bounds = |entry: &&SubjectEntry| (entry.first, entry.last);
         let Some((lowest, highest)) =
             cut.iter().map(bounds).reduce(|one, other| (one.0.min(other.0), one.1.max(other.1)))
@@ -467,6 +472,6 @@ fn first_from(entry: &SubjectEntry, from: u64) -> u64 {
     if entry.first >= from {
         return entry.first;
     }
-    let held = entry.held().unwrap_or_default();
+    let held = entry.known_messages().unwrap_or_default();
     held.into_iter().map(|held| held.seq).find(|seq| *seq >= from).unwrap_or(from)
 }

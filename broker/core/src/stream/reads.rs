@@ -3,7 +3,7 @@
 use std::ops::ControlFlow;
 
 use levee_protocol::ids::Seq;
-use levee_protocol::record::outline::RecordOutline;
+use levee_protocol::record::outline::RecordSummary;
 use levee_protocol::record::{Block, Record};
 
 use super::view::{MessageView, ReadFailed};
@@ -36,9 +36,9 @@ impl<'a> Reads<'a> {
         Self { view, fresh: Some(Fresh { block, first_seq, accepted }) }
     }
 
-    /// See [`MessageView::allow`].
-    pub(crate) fn allow(&self, messages: u64) {
-        self.view.allow(messages);
+    /// See [`MessageView::raise_scan_budget`].
+    pub(crate) fn raise_scan_budget(&self, messages: u64) {
+        self.view.raise_scan_budget(messages);
     }
 
     /// Records that the record at `position` was assigned the next sequence.
@@ -70,7 +70,7 @@ impl<'a> Reads<'a> {
     pub(crate) fn scan(
         &self,
         from: u64,
-        visit: &mut dyn FnMut(u64, RecordOutline<'_>) -> ControlFlow<()>,
+        visit: &mut dyn FnMut(u64, RecordSummary<'_>) -> ControlFlow<()>,
     ) -> Result<(), ReadFailed> {
         let fresh_from = self.fresh.as_ref().map_or(u64::MAX, |fresh| fresh.first_seq);
         if from < fresh_from {

@@ -27,7 +27,7 @@ use super::retention;
 use super::schedules::Scheduling;
 use super::state::Settings;
 use super::view::{MessageView, ReadFailed};
-use crate::consumer::{CreateRequest, Creation, create_or_update, restored_marks};
+use crate::consumer::{CreateRequest, Creation, create_or_update, restored_ack_state};
 use crate::mirror::readers;
 
 /// The most sequences without a message that may follow an archive's first message: all that can be assigned.
@@ -104,7 +104,7 @@ impl StreamMachine {
         if self.consumers.contains_key(name) {
             return Ok(refused("a consumer is there twice"));
         }
-        let marks = match restored_marks(&config, &consumer.state) {
+        let marks = match restored_ack_state(&config, &consumer.state) {
             Ok(marks) => marks,
             Err(why) => return Ok(refused(&format!("consumer {:?}: {why}", name.as_str()))),
         };
@@ -117,7 +117,7 @@ impl StreamMachine {
             Creation::Rejected(error) => return Ok(Outcome::reply(Reply::Rejected(error))),
             Creation::Updated(_) | Creation::Unchanged => unreachable!("there is no such consumer yet"),
         };
-        ledger.marks = marks;
+        ledger.ack_state = marks;
         if let Some(until) = config.pause_until {
             ledger.pause(until, self.clock);
         }
@@ -146,7 +146,7 @@ impl StreamMachine {
             if record.subject.is_empty() {
                 self.messages.skip(self.messages.last_time, &mut removals);
             } else {
-                self.put_back(settings, &record);
+                self.restore_message(settings, &record);
             }
         }
         let accepted = reads.into_accepted();
@@ -186,23 +186,29 @@ impl StreamMachine {
     }
 
     /// Stores an archived message unchanged and rebuilds the state derived from its headers.
-    fn put_back(&mut self, settings: &Settings, record: &RecordRef<'_>) {
+    fn restore_message(&mut self, settings: &Settings, record: &RecordRef<'_>) {
         let bytes = record.stored_bytes(settings.config.storage);
         let appended = self.messages.append(record, bytes, record.timestamp);
         self.last_msg_id.clear();
-        self.sources.put_back(&settings.sources, record.header);
+        self.sources.recover_from_header(&settings.sources, record.header);
         let intent = PublishIntent::parse(record.header).unwrap_or_default();
         let ttl = intent.ttl.filter(|_| settings.config.allow_msg_ttl);
-        self.heed_ttl(settings, appended.seq, record.timestamp, ttl);
+        self.register_ttl(settings, appended.seq, record.timestamp, ttl);
         if let Some(id) = intent.msg_id {
             self.last_msg_id.push_str(id);
-            self.remember(settings, MsgId::of(id), appended.seq, record);
+            self.record_msg_id(settings, MsgId::of(id), appended.seq, record);
         }
-        self.heed_schedule(settings, appended.seq, record, &intent);
+        self.register_schedule(settings, appended.seq, record, &intent);
     }
 
     /// Registers the TTL of a stored message.
-    pub(super) fn heed_ttl(&mut self, settings: &Settings, seq: u64, timestamp: Timestamp, ttl: Option<Ttl>) {
+    pub(super) fn register_ttl(
+        &mut self,
+        settings: &Settings,
+        seq: u64,
+        timestamp: Timestamp,
+        ttl: Option<Ttl>,
+    ) {
         match ttl {
             None | Some(Ttl::Invalid) => {}
             Some(Ttl::Never) => self.messages.exempt_from_age(seq),
@@ -214,7 +220,7 @@ impl StreamMachine {
     }
 
     /// Updates the schedules for a stored message. Must be called in sequence order.
-    pub(super) fn heed_schedule(
+    pub(super) fn register_schedule(
         &mut self,
         settings: &Settings,
         seq: u64,
@@ -232,7 +238,7 @@ impl StreamMachine {
                 let next = schedule.and_then(|schedule| schedule.next(next, self.clock)).unwrap_or(next);
                 return self.schedules.set(record.subject, seq, next);
             }
-            Some(Scheduling::At(next)) => return self.schedules.set_named(record.subject, seq, next),
+            Some(Scheduling::At(next)) => return self.schedules.set_absolute(record.subject, seq, next),
             Some(Scheduling::Ends(scheduler)) => {
                 self.schedules.remove(&scheduler);
             }
@@ -242,15 +248,15 @@ impl StreamMachine {
     }
 
     /// Adds a stored message's id to the duplicate window if it is recent enough.
-    pub(super) fn remember(&mut self, settings: &Settings, id: MsgId, seq: u64, record: &RecordRef<'_>) {
-        self.remember_at(settings, id, Seq(seq), record.timestamp);
+    pub(super) fn record_msg_id(&mut self, settings: &Settings, id: MsgId, seq: u64, record: &RecordRef<'_>) {
+        self.record_msg_id_at(settings, id, Seq(seq), record.timestamp);
     }
 
     /// Adds the id of a message stored at `at` to the duplicate window if it is recent enough.
-    pub(super) fn remember_at(&mut self, settings: &Settings, id: MsgId, seq: Seq, at: Timestamp) {
+    pub(super) fn record_msg_id_at(&mut self, settings: &Settings, id: MsgId, seq: Seq, at: Timestamp) {
         let window = settings.duplicate_window;
         if !window.is_zero() && self.clock.since(at) < window && self.window.find(id).is_none() {
-            self.window.remember(id, seq, self.window.newest().max(at.min(self.clock)));
+            self.window.insert(id, seq, self.window.newest().max(at.min(self.clock)));
         }
     }
 }
@@ -494,7 +500,7 @@ mod tests {
 
         assert_eq!(seqs(&bench), [2, 5], "one is pending, one was not delivered");
         let (_, ledger) = bench.machine.consumers().next().unwrap();
-        let marks = ledger.marks();
+        let marks = ledger.ack_state();
         assert_eq!((marks.num_unacked(), marks.num_redelivered()), (1, 1));
         assert_eq!((marks.delivered().consumer, marks.floor().stream), (6, Seq(1)));
         bench.checkpoint();

@@ -17,7 +17,7 @@ use levee_protocol::time::Timestamp;
 use levee_protocol::wire::headers::{HeaderBlock, HeaderBuilder};
 
 use super::StreamMachine;
-use super::limits::Wanted;
+use super::limits::CapacityRequest;
 use super::messages::{Messages, Removals};
 use super::outcome::PublishReply;
 use super::publish::Admitted;
@@ -59,7 +59,7 @@ struct Pending {
     claimed: Option<Timestamp>,
     next: Timestamp,
     /// Whether `next` is an absolute wall-clock time (`@at`) rather than derived from the stream's clock.
-    is_named: bool,
+    is_absolute: bool,
 }
 
 impl Schedules {
@@ -74,13 +74,13 @@ impl Schedules {
     /// Activates a stored schedule that follows the stream's clock.
     pub(crate) fn set(&mut self, subject: &[u8], seq: u64, next: Timestamp) {
         self.remove(subject);
-        self.put(subject.into(), Pending { seq, claimed: None, next, is_named: false });
+        self.put(subject.into(), Pending { seq, claimed: None, next, is_absolute: false });
     }
 
     /// Activates a stored schedule with an absolute wall-clock time.
-    pub(crate) fn set_named(&mut self, subject: &[u8], seq: u64, next: Timestamp) {
+    pub(crate) fn set_absolute(&mut self, subject: &[u8], seq: u64, next: Timestamp) {
         self.remove(subject);
-        self.put(subject.into(), Pending { seq, claimed: None, next, is_named: true });
+        self.put(subject.into(), Pending { seq, claimed: None, next, is_absolute: true });
     }
 
     /// Deactivates the subject's schedule and returns its sequence.
@@ -94,7 +94,7 @@ impl Schedules {
     }
 
     /// Drops due schedules whose message was removed.
-    pub(crate) fn forget_gone(&mut self, now: Timestamp, is_live: impl Fn(u64) -> bool) {
+    pub(crate) fn drop_stale_due(&mut self, now: Timestamp, is_live: impl Fn(u64) -> bool) {
         let (mut gone, mut waiting) = (Vec::new(), 0);
         for (_, subject) in self.due.iter().take_while(|(next, _)| *next <= now) {
             if self.subjects.get(subject).is_none_or(|pending| !is_live(pending.seq)) {
@@ -145,12 +145,12 @@ impl Schedules {
 
     fn put(&mut self, subject: Box<[u8]>, pending: Pending) {
         self.dirty.insert(subject.clone());
-        self.file(subject, pending);
+        self.index(subject, pending);
     }
 
-    fn file(&mut self, subject: Box<[u8]>, pending: Pending) {
+    fn index(&mut self, subject: Box<[u8]>, pending: Pending) {
         let place = (pending.next, subject.clone());
-        if !pending.is_named {
+        if !pending.is_absolute {
             self.by_clock.insert(place.clone());
         }
         self.due.insert(place);
@@ -180,7 +180,7 @@ impl Schedules {
         let next = Timestamp(i64::from_le_bytes(reader.bytes()?));
         // Older rows end here.
         let is_named = !reader.is_empty();
-        self.file(key.into(), Pending { seq, claimed, next, is_named });
+        self.index(key.into(), Pending { seq, claimed, next, is_absolute: is_named });
         Ok(())
     }
 }
@@ -190,13 +190,13 @@ impl Pending {
         // Only `@at` can be due at `ZERO`, and such a schedule is removed once claimed.
         let claimed = self.claimed.unwrap_or(Timestamp::ZERO);
         let mut row = [self.seq.to_le_bytes(), claimed.0.to_le_bytes(), self.next.0.to_le_bytes()].concat();
-        row.extend(self.is_named.then_some(1_u8));
+        row.extend(self.is_absolute.then_some(1_u8));
         row
     }
 }
 
 /// The exclusive upper bound for the keys of all schedules due at `at`.
-fn behind(at: Timestamp) -> (Timestamp, Box<[u8]>) {
+fn key_after(at: Timestamp) -> (Timestamp, Box<[u8]>) {
     (Timestamp(at.0.saturating_add(1)), Box::default())
 }
 
@@ -321,7 +321,7 @@ impl StreamMachine {
             Scheduling::None if self.schedules.is_empty() => {}
             Scheduling::None => drop(self.schedules.remove(subject)),
             Scheduling::Next(next) => self.schedules.set(subject, seq, next),
-            Scheduling::At(next) => self.schedules.set_named(subject, seq, next),
+            Scheduling::At(next) => self.schedules.set_absolute(subject, seq, next),
             Scheduling::Ends(scheduler) => {
                 self.schedules.remove(subject);
                 self.end_schedule(&scheduler, reads, removals)?;
@@ -340,7 +340,7 @@ impl StreamMachine {
             && self.messages.is_live(seq)
         {
             self.messages.remove(seq, reads, removals)?;
-            self.messages.settle(reads)?;
+            self.messages.resolve_bounds(reads)?;
         }
         Ok(())
     }
@@ -360,7 +360,7 @@ impl StreamMachine {
         let subject = scheduler.and_then(|subject| self.messages.subjects.position(subject.as_bytes()));
         let Some(subject) = subject else { return Ok(()) };
         self.messages.remove_older(subject, self.messages.last, reads, removals)?;
-        self.messages.settle(reads)
+        self.messages.resolve_bounds(reads)
     }
 
     /// Stores a scheduled message if the preceding claim is valid.
@@ -381,10 +381,11 @@ impl StreamMachine {
         }
         let bytes = record.stored_bytes(settings.config.storage);
         let intent = PublishIntent::parse(record.header).unwrap_or_default();
-        let wanted = Wanted { record, bytes, rolls_up: intent.rollup.is_some(), ahead: None };
+        let wanted =
+            CapacityRequest { record, bytes, rolls_up: intent.rollup.is_some(), batch_effects: None };
         let refused = match settings.limits.check_size(record) {
             Err(error) => Some(error),
-            Ok(()) => settings.limits.check_room(&mut self.messages, &wanted, reads)?,
+            Ok(()) => settings.limits.check_capacity(&mut self.messages, &wanted, reads)?,
         };
         let reply = match refused {
             Some(error) => PublishReply::Rejected(error),
@@ -397,7 +398,7 @@ impl StreamMachine {
         };
         if claimed.next.is_none() && self.messages.is_live(claimed.seq) {
             self.messages.remove(claimed.seq, reads, removals)?;
-            self.messages.settle(reads)?;
+            self.messages.resolve_bounds(reads)?;
         }
         Ok(reply)
     }
@@ -423,8 +424,8 @@ impl StreamMachine {
         let reads = Reads::stored_only(view);
         let mut block = BlockBuilder::default();
         // Past the wall-clock time, only schedules that follow the stream's clock are due.
-        let today = behind(day.min(now));
-        let ahead = self.schedules.by_clock.range(today.clone()..behind(now));
+        let today = key_after(day.min(now));
+        let ahead = self.schedules.by_clock.range(today.clone()..key_after(now));
         let mut due = self.schedules.due.range(..today).chain(ahead);
         let (mut fired, mut unreadable, mut failure) = (0, 0, None);
         while fired < FIRED_MAX && unreadable < 2 * UNREADABLE_MAX && block.bytes() < FIRED_BYTES_MAX {
@@ -451,7 +452,7 @@ impl StreamMachine {
     #[must_use]
     pub fn has_early_schedules(&self, now: Timestamp, day: Timestamp) -> bool {
         let Schedules { due, by_clock, .. } = &self.schedules;
-        let ahead = behind(day.min(now))..behind(now);
+        let ahead = key_after(day.min(now))..key_after(now);
         due.range(ahead.clone()).ne(by_clock.range(ahead))
     }
 
@@ -626,11 +627,11 @@ mod tests {
     fn a_tick_checks_a_bounded_number_of_waiting_schedules() {
         let mut schedules = Schedules::default();
         for seq in 0..2 * WAITING_MAX {
-            schedules.set_named(format!("s.{seq}").as_bytes(), seq as u64, Timestamp(1));
+            schedules.set_absolute(format!("s.{seq}").as_bytes(), seq as u64, Timestamp(1));
         }
 
         let looked_at = Cell::new(0);
-        schedules.forget_gone(Timestamp(2), |seq| {
+        schedules.drop_stale_due(Timestamp(2), |seq| {
             looked_at.update(|looked_at| looked_at + 1);
             seq > 0
         });

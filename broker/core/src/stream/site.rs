@@ -152,7 +152,7 @@ impl StreamMachine {
         // An ordinary mirror that was made a standby knows only its origin's identity.
         let mirrored = || {
             let origin = self.source("");
-            let lineage = Lineage { identity: origin.identity, born: origin.born, promotions: Vec::new() };
+            let lineage = Lineage { identity: origin.identity, born: origin.created, promotions: Vec::new() };
             (!lineage.identity.is_empty()).then_some(lineage)
         };
         self.site.state.lineage.clone().or_else(mirrored)

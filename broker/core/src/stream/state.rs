@@ -17,7 +17,7 @@ use super::dedup::DuplicateWindow;
 use super::expiry::Expiries;
 use super::interest::Consumers;
 use super::limits::Limits;
-use super::markers::OwedMarkers;
+use super::markers::PendingMarkers;
 use super::mirror::Sources;
 use super::schedules::Schedules;
 use super::site::Site;
@@ -177,7 +177,7 @@ impl StreamMachine {
         self.messages.deleted.dirty_rows(&mut rows);
         self.messages.exempt.dirty_rows(&mut rows);
         self.expiries.dirty_rows(&mut rows);
-        self.owed.dirty_rows(&mut rows);
+        self.pending_markers.dirty_rows(&mut rows);
         self.schedules.dirty_rows(&mut rows);
         self.sources.dirty_rows(&mut rows);
         self.site.dirty_rows(&mut rows);
@@ -202,7 +202,7 @@ impl StreamMachine {
         self.messages.deleted.all_rows(&mut rows);
         self.messages.exempt.all_rows(&mut rows);
         self.expiries.all_rows(&mut rows);
-        self.owed.all_rows(&mut rows);
+        self.pending_markers.all_rows(&mut rows);
         self.schedules.all_rows(&mut rows);
         self.sources.all_rows(&mut rows);
         self.site.all_rows(&mut rows);
@@ -311,7 +311,7 @@ impl Loading {
                 let state = StateValue::decode(value);
                 let state = state.map_err(|error| Undecodable(format!("State row: {error}")))?;
                 let subjects = usize::try_from(state.subjects).unwrap_or(usize::MAX);
-                machine.messages.subjects.expect(subjects.min(EXPECTED_MAX));
+                machine.messages.subjects.reserve(subjects.min(EXPECTED_MAX));
                 self.state = Some(state);
             }
             RowKind::Level => machine.level = level_of_row(value)?,
@@ -322,7 +322,7 @@ impl Loading {
             RowKind::Deleted => machine.messages.deleted.load_row(key, value)?,
             RowKind::Exempt => machine.messages.exempt.load_row(key, value)?,
             RowKind::Expiry => machine.expiries.load_row(key, value)?,
-            RowKind::Marker => machine.owed.load_row(key, value)?,
+            RowKind::Marker => machine.pending_markers.load_row(key, value)?,
             RowKind::Schedule => machine.schedules.load_row(key, value)?,
             RowKind::Source => machine.sources.load_row(key, value)?,
             RowKind::Site => machine.site.load_state(value)?,
@@ -370,7 +370,7 @@ impl Default for StreamMachine {
             left_some_due: false,
             messages: super::messages::Messages::default(),
             expiries: Expiries::default(),
-            owed: OwedMarkers::default(),
+            pending_markers: PendingMarkers::default(),
             schedules: Schedules::default(),
             window: DuplicateWindow::default(),
             sources: Sources::default(),

@@ -12,7 +12,7 @@ use std::hash::BuildHasher;
 use levee_protocol::command::Undecodable;
 use prost::encoding::encode_varint;
 
-use super::subjects::{DIRTY, FIRST_IS_BOUND, HAS_ROW, Held, IN_PAGE, SubjectEntry, SubjectIndex};
+use super::subjects::{DIRTY, FIRST_IS_BOUND, HAS_ROW, IN_PAGE, IndexedMessage, SubjectEntry, SubjectIndex};
 use crate::rows::{RowKind, RowReader, StateRow, number_of_key};
 
 /// The minimum number of changed subjects that starts paging. Small in tests, so that they use pages with few
@@ -21,7 +21,7 @@ const PAGED_MIN: usize = if cfg!(test) { 3 } else { 512 };
 /// The most subjects per page. A checkpoint under load has 8,000 to 16,000.
 const PAGE_LEN: usize = if cfg!(test) { 4 } else { 16_384 };
 /// If more subjects were removed than this, and more than remain, all subject rows are deleted at once.
-pub(super) const GONE_MAX: usize = if cfg!(test) { 3 } else { 32_768 };
+pub(super) const BULK_DELETE_THRESHOLD: usize = if cfg!(test) { 3 } else { 32_768 };
 /// The most pages kept. All are read when the stream is loaded.
 const PAGES_MAX: usize = if cfg!(test) { 3 } else { 32 };
 /// The approximate size limit of all pages; the newest is always kept. Subjects with a history take more
@@ -79,13 +79,13 @@ impl Pages {
 impl SubjectIndex {
     /// The approximate number of subjects that `dirty_rows` would write or delete.
     pub(crate) fn unwritten_rows(&self) -> usize {
-        self.dirty.len() + self.gone.len()
+        self.dirty.len() + self.removed_on_disk.len()
     }
 
     pub(crate) fn dirty_rows(&mut self, rows: &mut Vec<StateRow>) {
         let from = rows.len();
-        if self.gone.len() > self.len().max(GONE_MAX) {
-            self.begin_anew();
+        if self.removed_on_disk.len() > self.len().max(BULK_DELETE_THRESHOLD) {
+            self.rewrite_all();
         }
         if std::mem::take(&mut self.are_rows_stale) {
             rows.push(StateRow::delete_subjects());
@@ -98,7 +98,7 @@ impl SubjectIndex {
             entry.flags &= !DIRTY;
             is_first
         });
-        let gone = self.take_gone(rows);
+        let gone = self.take_removed(rows);
         if self.pages.kept.is_empty() && changed.len() < PAGED_MIN {
             rows.extend(changed.into_iter().map(|position| self.row(position)));
         } else if changed.len() + gone.len() > 0 {
@@ -111,9 +111,9 @@ impl SubjectIndex {
     }
 
     /// Schedules the deletion of all subject rows and pages, and a rewrite of the remaining subjects.
-    fn begin_anew(&mut self) {
+    fn rewrite_all(&mut self) {
         self.are_rows_stale = true;
-        self.gone.clear();
+        self.removed_on_disk.clear();
         self.pages.clear();
         self.dirty.clear();
         for (position, entry) in (0..).zip(&mut self.entries).filter(|(_, entry)| entry.count > 0) {
@@ -123,9 +123,9 @@ impl SubjectIndex {
     }
 
     /// Deletes the rows of subjects without messages, and returns those that are still in pages.
-    fn take_gone(&mut self, rows: &mut Vec<StateRow>) -> Vec<Box<[u8]>> {
+    fn take_removed(&mut self, rows: &mut Vec<StateRow>) -> Vec<Box<[u8]>> {
         let mut in_pages = Vec::new();
-        for (subject, flags) in std::mem::take(&mut self.gone) {
+        for (subject, flags) in std::mem::take(&mut self.removed_on_disk) {
             if let Some(position) = self.position(&subject) {
                 self.entries[position as usize].flags |= flags & HAS_ROW;
                 continue;
@@ -205,9 +205,9 @@ impl SubjectIndex {
     }
 
     /// Reserves capacity for `count` more subjects.
-    pub(crate) fn expect(&mut self, count: usize) {
+    pub(crate) fn reserve(&mut self, count: usize) {
         self.entries.reserve(count);
-        self.branches.expect(count);
+        self.branches.reserve(count);
         self.table.reserve(count, |position| self.hasher.hash_one(&*self.entries[*position as usize].text));
     }
 
@@ -254,7 +254,7 @@ impl SubjectIndex {
             let (subject, value) = (reader.text()?, reader.text()?);
             if value.is_empty() {
                 if let Some(position) = self.position(subject) {
-                    self.take_out(position);
+                    self.take_entry(position);
                 }
                 continue;
             }
@@ -306,18 +306,18 @@ impl SubjectEntry {
     /// Decodes all fields except the subject and its location on disk.
     fn decode(&mut self, value: &[u8]) -> Result<(), Undecodable> {
         let mut reader = RowReader::new(RowKind::Subject, value);
-        let flags = u8::try_from(reader.number()?).map_err(|_| reader.damaged())?;
+        let flags = u8::try_from(reader.number()?).map_err(|_| reader.corrupt())?;
         self.flags = (self.flags & !FIRST_IS_BOUND) | (flags & FIRST_IS_BOUND);
         self.count = reader.number()?;
         self.first = reader.number()?;
-        self.last = self.first.checked_add(reader.number()?).ok_or_else(|| reader.damaged())?;
-        self.last_bytes = u32::try_from(reader.number()?).map_err(|_| reader.damaged())?;
+        self.last = self.first.checked_add(reader.number()?).ok_or_else(|| reader.corrupt())?;
+        self.last_bytes = u32::try_from(reader.number()?).map_err(|_| reader.corrupt())?;
         let mut history = VecDeque::new();
         let mut seq = 0_u64;
         while !reader.is_empty() {
-            seq = seq.checked_add(reader.number()?).ok_or_else(|| reader.damaged())?;
-            let bytes = u32::try_from(reader.number()?).map_err(|_| reader.damaged())?;
-            history.push_back(Held { seq, bytes });
+            seq = seq.checked_add(reader.number()?).ok_or_else(|| reader.corrupt())?;
+            let bytes = u32::try_from(reader.number()?).map_err(|_| reader.corrupt())?;
+            history.push_back(IndexedMessage { seq, bytes });
         }
         self.history = (!history.is_empty()).then(|| Box::new(history));
         Ok(())
@@ -335,7 +335,7 @@ mod tests {
 
     fn publish(index: &mut SubjectIndex, subjects: &[&str], seq: u64) {
         for (subject, seq) in subjects.iter().zip(seq..) {
-            index.stored(subject.as_bytes(), Held { seq, bytes: 1 }, false);
+            index.stored(subject.as_bytes(), IndexedMessage { seq, bytes: 1 }, false);
         }
     }
 
@@ -465,7 +465,7 @@ mod tests {
         checkpoint(&mut index, &mut disk);
         // Removes a few at a time, to avoid the bulk deletion of all subject rows.
         let gone: Vec<(&String, u64)> = many.iter().zip(1..).skip(1).take(37).collect();
-        for some in gone.chunks(GONE_MAX) {
+        for some in gone.chunks(BULK_DELETE_THRESHOLD) {
             for (subject, seq) in some {
                 index.removed(subject.as_bytes(), *seq);
             }

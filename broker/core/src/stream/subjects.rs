@@ -16,7 +16,7 @@ use levee_protocol::subject::{Filter, Trie};
 use crate::stream::StreamMachine;
 use crate::stream::branches::Branches;
 use crate::stream::prefixes::Prefixes;
-use crate::stream::subject_rows::{GONE_MAX, Pages};
+use crate::stream::subject_rows::{BULK_DELETE_THRESHOLD, Pages};
 
 /// With a per-subject limit up to this, the index tracks the sequence of every message of a subject, so that
 /// eviction needs no read. With a higher limit, the store is searched.
@@ -35,7 +35,7 @@ pub(crate) struct SubjectEntry {
         clippy::box_collection,
         reason = "most streams keep no history, and boxing saves 24 bytes per subject"
     )]
-    pub(super) history: Option<Box<VecDeque<Held>>>,
+    pub(super) history: Option<Box<VecDeque<IndexedMessage>>>,
     /// Stored bytes of the last message.
     pub(super) last_bytes: u32,
     /// The low bits of the number of the newest page that contains the entry. Valid if `IN_PAGE` is set.
@@ -50,13 +50,13 @@ pub(super) const DIRTY: u8 = 2;
 /// Has a row of its own.
 pub(super) const HAS_ROW: u8 = 4;
 /// The current command removed the last message and will look up the new one before it ends. Not persisted.
-const LAST_IS_GONE: u8 = 8;
+const LAST_IS_REMOVED: u8 = 8;
 /// The entry is in a page, which supersedes its row.
 pub(super) const IN_PAGE: u8 = 16;
 
 /// One message of a subject.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(crate) struct Held {
+pub(crate) struct IndexedMessage {
     pub(crate) seq: u64,
     pub(crate) bytes: u32,
 }
@@ -72,7 +72,7 @@ impl SubjectEntry {
     }
 
     /// Every message of the subject, oldest first, when that is known without reading.
-    pub(crate) fn held(&self) -> Option<Vec<Held>> {
+    pub(crate) fn known_messages(&self) -> Option<Vec<IndexedMessage>> {
         match &self.history {
             Some(history) => Some(history.iter().copied().collect()),
             None => self.only().map(|held| vec![held]),
@@ -80,7 +80,7 @@ impl SubjectEntry {
     }
 
     /// The oldest message, when that is known without reading.
-    pub(crate) fn oldest(&self) -> Option<Held> {
+    pub(crate) fn oldest(&self) -> Option<IndexedMessage> {
         match &self.history {
             Some(history) => history.front().copied(),
             None => self.only(),
@@ -88,9 +88,9 @@ impl SubjectEntry {
     }
 
     /// The only message, if there is one and it is known.
-    fn only(&self) -> Option<Held> {
-        let is_known = self.count == 1 && self.flags & LAST_IS_GONE == 0;
-        is_known.then_some(Held { seq: self.last, bytes: self.last_bytes })
+    fn only(&self) -> Option<IndexedMessage> {
+        let is_known = self.count == 1 && self.flags & LAST_IS_REMOVED == 0;
+        is_known.then_some(IndexedMessage { seq: self.last, bytes: self.last_bytes })
     }
 }
 
@@ -133,7 +133,7 @@ pub(crate) struct SubjectIndex {
     pub(super) dirty: Vec<u32>,
     /// Removed subjects that are still on disk, with the flags that say where. Some may have been added
     /// again.
-    pub(super) gone: BTreeMap<Box<[u8]>, u8>,
+    pub(super) removed_on_disk: BTreeMap<Box<[u8]>, u8>,
     /// All subject rows on disk must be deleted. No current entry has a row.
     pub(super) are_rows_stale: bool,
     pub(super) pages: Pages,
@@ -141,7 +141,7 @@ pub(crate) struct SubjectIndex {
     /// that is never completed would cause a scan back to it each time a later job on its subject completes.
     gaps: BTreeMap<u32, (u64, u64)>,
     /// The previous index after a bulk removal, kept so that it can be dropped in the background.
-    forgotten: Option<Box<Self>>,
+    discarded: Option<Box<Self>>,
 }
 
 impl SubjectIndex {
@@ -274,9 +274,9 @@ impl SubjectIndex {
     pub(crate) fn stored(
         &mut self,
         subject: &[u8],
-        message: Held,
+        message: IndexedMessage,
         keep_history: bool,
-    ) -> (u32, u64, Option<Held>) {
+    ) -> (u32, u64, Option<IndexedMessage>) {
         let position = match self.entries.get(self.newest as usize) {
             // Consecutive messages often have the same subject.
             Some(entry) if entry.count > 0 && *entry.text == *subject => self.newest,
@@ -286,7 +286,7 @@ impl SubjectIndex {
         let entry = &mut self.entries[position as usize];
         let only_before = entry.only();
         let before = entry.last;
-        entry.flags &= !LAST_IS_GONE;
+        entry.flags &= !LAST_IS_REMOVED;
         entry.count += 1;
         entry.last = message.seq;
         entry.last_bytes = message.bytes;
@@ -344,7 +344,7 @@ impl SubjectIndex {
         let entry = &mut self.entries[position as usize];
         entry.count -= 1;
         if entry.count == 0 {
-            self.forget(position);
+            self.remove_subject(position);
             return AfterRemoval::Settled;
         }
         let mut after = AfterRemoval::Settled;
@@ -363,7 +363,7 @@ impl SubjectIndex {
                 entry.flags |= FIRST_IS_BOUND;
             }
             if seq == entry.last {
-                entry.flags |= LAST_IS_GONE;
+                entry.flags |= LAST_IS_REMOVED;
                 after = AfterRemoval::LastUnknown(position);
             } else if entry.only().is_some() {
                 entry.first = entry.last;
@@ -384,7 +384,7 @@ impl SubjectIndex {
     }
 
     /// Records the result of a search for a subject's newest message.
-    pub(crate) fn found_last(&mut self, position: u32, newest: Held) {
+    pub(crate) fn found_last(&mut self, position: u32, newest: IndexedMessage) {
         let entry = &mut self.entries[position as usize];
         if entry.last - newest.seq > GAP_MIN {
             if self.gaps.len() >= GAPS_MAX {
@@ -394,7 +394,7 @@ impl SubjectIndex {
         }
         entry.last = newest.seq;
         entry.last_bytes = newest.bytes;
-        entry.flags &= !LAST_IS_GONE;
+        entry.flags &= !LAST_IS_REMOVED;
         if entry.count == 1 {
             entry.first = newest.seq;
             entry.flags &= !FIRST_IS_BOUND;
@@ -413,10 +413,10 @@ impl SubjectIndex {
     /// Removes all subjects.
     pub(crate) fn clear(&mut self) {
         self.pages.clear();
-        if self.entries.len() + self.gone.len() > GONE_MAX {
+        if self.entries.len() + self.removed_on_disk.len() > BULK_DELETE_THRESHOLD {
             let pages = std::mem::take(&mut self.pages);
             let before = std::mem::replace(self, Self { are_rows_stale: true, pages, ..Self::default() });
-            self.forgotten = Some(Box::new(Self { forgotten: None, ..before }));
+            self.discarded = Some(Box::new(Self { discarded: None, ..before }));
             return;
         }
         self.table.clear();
@@ -425,24 +425,25 @@ impl SubjectIndex {
         self.gaps.clear();
         self.branches = Branches::default();
         self.prefixes.clear();
-        self.gone.retain(|_, flags| *flags & HAS_ROW != 0);
+        self.removed_on_disk.retain(|_, flags| *flags & HAS_ROW != 0);
         let with_rows =
             std::mem::take(&mut self.entries).into_iter().filter(|entry| entry.flags & HAS_ROW != 0);
-        self.gone.extend(with_rows.map(|entry| (entry.text, HAS_ROW)));
+        self.removed_on_disk.extend(with_rows.map(|entry| (entry.text, HAS_ROW)));
     }
 
     /// Moves the subjects to a smaller index if at most a quarter of a large one is in use.
     pub(super) fn shrink(&mut self) {
         let room = self.entries.len();
-        if room <= GONE_MAX || self.len() > MOVED_MAX.min(room / 4) {
+        if room <= BULK_DELETE_THRESHOLD || self.len() > MOVED_MAX.min(room / 4) {
             return;
         }
         // Pages refer to subjects by their old positions.
         self.pages.clear();
-        self.gone.retain(|_, flags| *flags & HAS_ROW != 0);
-        let (gone, pages) = (std::mem::take(&mut self.gone), std::mem::take(&mut self.pages));
-        let mut small = Self { are_rows_stale: self.are_rows_stale, gone, pages, ..Self::default() };
-        small.expect(self.len());
+        self.removed_on_disk.retain(|_, flags| *flags & HAS_ROW != 0);
+        let (gone, pages) = (std::mem::take(&mut self.removed_on_disk), std::mem::take(&mut self.pages));
+        let mut small =
+            Self { are_rows_stale: self.are_rows_stale, removed_on_disk: gone, pages, ..Self::default() };
+        small.reserve(self.len());
         for (position, old) in (0..).zip(&self.table) {
             let mut entry = std::mem::take(&mut self.entries[*old as usize]);
             if entry.flags & IN_PAGE != 0 {
@@ -453,7 +454,7 @@ impl SubjectIndex {
             }
             small.add(position, entry);
         }
-        self.forgotten = Some(Box::new(std::mem::replace(self, small)));
+        self.discarded = Some(Box::new(std::mem::replace(self, small)));
     }
 
     /// Drops the message history of all subjects, keeping only first and last.
@@ -470,14 +471,14 @@ impl SubjectIndex {
         self.table.find(hash, |position| *self.entries[*position as usize].text == *subject).copied()
     }
 
-    fn forget(&mut self, position: u32) {
-        let entry = self.take_out(position);
+    fn remove_subject(&mut self, position: u32) {
+        let entry = self.take_entry(position);
         if entry.flags & (HAS_ROW | IN_PAGE) != 0 {
-            *self.gone.entry(entry.text).or_default() |= entry.flags;
+            *self.removed_on_disk.entry(entry.text).or_default() |= entry.flags;
         }
     }
 
-    pub(super) fn take_out(&mut self, position: u32) -> SubjectEntry {
+    pub(super) fn take_entry(&mut self, position: u32) -> SubjectEntry {
         for prefixes in &mut self.prefixes {
             prefixes.remove(position, |position| &self.entries[position as usize].text);
         }
@@ -504,9 +505,9 @@ impl SubjectIndex {
 impl StreamMachine {
     /// Takes a large index that recent commands discarded, so that the caller can drop it without blocking
     /// the stream.
-    pub fn take_forgotten(&mut self) -> Option<impl Send + 'static + use<>> {
+    pub fn take_discarded_index(&mut self) -> Option<impl Send + 'static + use<>> {
         self.messages.subjects.shrink();
-        self.messages.subjects.forgotten.take()
+        self.messages.subjects.discarded.take()
     }
 
     /// The stored bytes of all messages. Called after every command, so it must take constant time.

@@ -167,7 +167,7 @@ fn command(
             *now = now.plus(Nanos::from_millis(i64::from(*later_ms)));
             StreamCommand::Tick { now: *now }
         }
-        Step::Markers => match machine.owed_markers(*now) {
+        Step::Markers => match machine.pending_markers(*now) {
             Some(block) => StreamCommand::Publish(block),
             None => StreamCommand::Tick { now: *now },
         },
@@ -233,7 +233,7 @@ fn delivering(
     now: Timestamp,
     deliver: u64,
 ) -> (Seq, u64, ConsumerProgress) {
-    let position = ledger.marks().delivered();
+    let position = ledger.ack_state().delivered();
     let first = position.stream.next().max(machine.first_seq());
     let count = deliver.min((machine.last_seq().0 + 1).saturating_sub(first.0));
     let delivered = DeliveredRun {
@@ -473,7 +473,7 @@ fn a_marker_follows_the_message_that_it_stands_for() {
     bench.checkpoint();
     bench.machine = bench.loaded();
 
-    let block = bench.machine.owed_markers(now).unwrap();
+    let block = bench.machine.pending_markers(now).unwrap();
     let reply = bench.apply(&StreamCommand::Publish(block)).reply;
 
     assert_eq!(reply, Reply::Publish(vec![PublishReply::Stored { seq: Seq(3), before: Some(Seq(2)) }]));
@@ -481,7 +481,7 @@ fn a_marker_follows_the_message_that_it_stands_for() {
         let value = if *kind == RowKind::Marker { Vec::new() } else { value.clone() };
         StateRow::put(*kind, key, value)
     });
-    assert!(load(older).unwrap().owes_markers(), "older rows do not say which message expired");
+    assert!(load(older).unwrap().has_pending_markers(), "older rows do not say which message expired");
 }
 
 #[test]

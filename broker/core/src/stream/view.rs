@@ -3,7 +3,7 @@
 use std::ops::ControlFlow;
 
 use levee_protocol::ids::Seq;
-use levee_protocol::record::outline::RecordOutline;
+use levee_protocol::record::outline::RecordSummary;
 use levee_protocol::record::{Record, RecordRef};
 
 /// Outlines per time slice: some milliseconds, if they are in memory.
@@ -25,14 +25,14 @@ pub trait MessageView {
     fn outlines(
         &self,
         from: Seq,
-        visit: &mut dyn FnMut(Seq, RecordOutline<'_>) -> ControlFlow<()>,
+        visit: &mut dyn FnMut(Seq, RecordSummary<'_>) -> ControlFlow<()>,
     ) -> Result<(), ReadFailed> {
         self.scan(from, &mut |seq, record| visit(seq, record.into()))
     }
 
     /// Raises the scan budget to at least this many messages, to match the cost of a subject index lookup
     /// that the search makes.
-    fn allow(&self, _messages: u64) {}
+    fn raise_scan_budget(&self, _messages: u64) {}
 
     /// How many outlines a budgeted scan may read before it releases the stream. At least one.
     fn scan_budget(&self) -> u64 {

@@ -16,11 +16,11 @@ use levee_protocol::command::meta::{RoleChange, StreamAssignment};
 use levee_protocol::feature_level::FeatureLevel;
 
 use crate::advisory;
-use crate::api::context::{Answer, Context};
+use crate::api::context::{ApiResult, Context};
 use crate::api::internal;
 use crate::stream::known;
 
-pub(super) async fn handle(cx: &Context<'_>) -> Answer {
+pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     let endpoint = cx.request.endpoint;
     if !matches!(endpoint, Endpoint::SiteStatus | Endpoint::SiteInfo) {
         require_level(cx)?;

@@ -4,12 +4,12 @@ use levee_protocol::api::site::{InfoRequest, PromoteRequest, Promoted, Replicati
 use levee_protocol::api::{ApiError, Endpoint};
 use levee_protocol::command::meta::{RoleChange, StreamAssignment};
 
-use crate::api::context::{Answer, Context};
+use crate::api::context::{ApiResult, Context};
 use crate::api::internal;
 use crate::api::site::{assignment, body, change_role, replication};
 use crate::stream::known;
 
-pub(super) async fn handle(cx: &Context<'_>) -> Answer {
+pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     let (request, current) = (body::<PromoteRequest>(cx)?, assignment(cx)?);
     let before = replication(cx, InfoRequest { config: true, ..InfoRequest::default() }).await?;
     let (name, from) = (cx.request.stream, &request.from);

@@ -6,11 +6,11 @@ use levee_protocol::command::meta::{RoleChange, Seed};
 use serde::de::IgnoredAny;
 use serde_json::json;
 
-use crate::api::context::{Answer, Context};
+use crate::api::context::{ApiResult, Context};
 use crate::api::internal::request;
 use crate::api::site::{assignment, change_role, replication};
 
-pub(super) async fn handle(cx: &Context<'_>) -> Answer {
+pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     let current = assignment(cx)?;
     let standby = replication(cx, InfoRequest { config: true, ..InfoRequest::default() }).await?;
     if let Some(site) = current.config.standby_of() {

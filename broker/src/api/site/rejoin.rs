@@ -7,12 +7,12 @@ use levee_protocol::api::site::{
 use levee_protocol::api::{ApiError, Endpoint};
 use levee_protocol::command::meta::RoleChange;
 
-use crate::api::context::{Answer, Context};
+use crate::api::context::{ApiResult, Context};
 use crate::api::internal;
 use crate::api::site::{assignment, body, change_role, replication, require_link};
 use crate::replication::request_at;
 
-pub(super) async fn handle(cx: &Context<'_>) -> Answer {
+pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     let (RejoinRequest { from, dry_run }, current) = (body(cx)?, assignment(cx)?);
     require_link(cx, &from)?;
     let name = cx.request.stream;

@@ -8,14 +8,14 @@ use levee_protocol::api::stream_check::REPLICAS_MAX;
 use levee_protocol::api::{ApiError, Endpoint, StreamConfig};
 use levee_protocol::command::MetaCommand;
 
-use crate::api::context::{Answer, Context};
+use crate::api::context::{ApiResult, Context};
 use crate::api::site::{body, require_link};
 use crate::api::{internal, stream_create};
 
 /// A stream without a leader must not make the whole status time out.
 const STREAM_TIMEOUT: Duration = Duration::from_secs(2);
 
-pub(super) async fn status(cx: &Context<'_>) -> Answer {
+pub(super) async fn status(cx: &Context<'_>) -> ApiResult {
     let StatusRequest { offset } = body(cx)?;
     let (status, page) = cx.jetstream.meta().read(|meta| {
         let rules = meta.protect_rules().filter(|(account, _)| account == cx.account);
@@ -54,7 +54,7 @@ async fn reported(cx: &Context<'_>, configured: Replication) -> Replication {
     }
 }
 
-pub(super) async fn protect(cx: &Context<'_>) -> Answer {
+pub(super) async fn protect(cx: &Context<'_>) -> ApiResult {
     let rule: ProtectRule = body(cx)?;
     if !rule.remove {
         require_link(cx, &rule.from)?;

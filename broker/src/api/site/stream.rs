@@ -5,24 +5,24 @@ use levee_protocol::api::site::{FenceRequest, InfoRequest, LeaderNotice};
 use levee_protocol::command::StreamCommand;
 use levee_protocol::command::site::SiteCommand;
 
-use crate::api::context::{Answer, Context};
+use crate::api::context::{ApiResult, Context};
 use crate::api::site::{body, require_link};
 use crate::replication::{self, fencing, import};
-use crate::stream::Led;
+use crate::stream::LeaderHandle;
 
-pub(super) fn info(cx: &Context<'_>) -> Answer {
-    respond(cx, &cx.led()?, &body(cx)?)
+pub(super) fn info(cx: &Context<'_>) -> ApiResult {
+    respond(cx, &cx.local_leader()?, &body(cx)?)
 }
 
-pub(super) async fn fence(cx: &Context<'_>) -> Answer {
-    let (request, led) = (body::<FenceRequest>(cx)?, cx.led()?);
+pub(super) async fn fence(cx: &Context<'_>) -> ApiResult {
+    let (request, led) = (body::<FenceRequest>(cx)?, cx.local_leader()?);
     require_link(cx, &request.site)?;
     fencing::accept(cx.jetstream, &led.replica, request).await?;
     respond(cx, &led, &InfoRequest::default())
 }
 
-pub(super) async fn reclaim(cx: &Context<'_>) -> Answer {
-    let led = cx.led()?;
+pub(super) async fn reclaim(cx: &Context<'_>) -> ApiResult {
+    let led = cx.local_leader()?;
     if led.replica.read(|machine, _| machine.fenced_by().is_some()) {
         let (now, command) = (led.replica.now(cx.jetstream.clock()), SiteCommand::Reclaim(true));
         led.replica
@@ -33,17 +33,17 @@ pub(super) async fn reclaim(cx: &Context<'_>) -> Answer {
     respond(cx, &led, &InfoRequest::default())
 }
 
-pub(super) fn leader(cx: &Context<'_>) -> Answer {
-    let led = cx.led()?;
+pub(super) fn leader(cx: &Context<'_>) -> ApiResult {
+    let led = cx.local_leader()?;
     led.leader.duties().on_origin_leader(&body::<LeaderNotice>(cx)?.server);
     respond(cx, &led, &InfoRequest::default())
 }
 
-pub(super) async fn import(cx: &Context<'_>) -> Answer {
-    Ok(cx.request.endpoint.success(&import::take(cx.jetstream, &cx.led()?.replica, cx.body).await?))
+pub(super) async fn import(cx: &Context<'_>) -> ApiResult {
+    Ok(cx.request.endpoint.success(&import::take(cx.jetstream, &cx.local_leader()?.replica, cx.body).await?))
 }
 
-fn respond(cx: &Context<'_>, led: &Led, request: &InfoRequest) -> Answer {
+fn respond(cx: &Context<'_>, led: &LeaderHandle, request: &InfoRequest) -> ApiResult {
     let replication = replication::describe(cx.jetstream, led, request);
     // A new stream has a leader a moment before it has a configuration.
     if replication.stream.is_empty() {

@@ -13,11 +13,11 @@ use levee_protocol::subject::Filter;
 use tokio::sync::Semaphore;
 
 use crate::api::json_bytes;
-use crate::runtime::chance::Chance;
-use crate::stream::{Replica, aside};
+use crate::runtime::chance::Rng;
+use crate::stream::{Replica, run_blocking};
 
 /// Subjects scanned before the stream's lock is released: about a millisecond.
-const PORTION: usize = if cfg!(test) { 32 } else { 8 << 10 };
+const CHUNK_SUBJECTS: usize = if cfg!(test) { 32 } else { 8 << 10 };
 /// Most subject names in memory at once, besides the page.
 const SORTED_MAX: usize = if cfg!(test) { 64 } else { 64 << 10 };
 /// Sample size for estimating the median.
@@ -25,7 +25,7 @@ const SAMPLE: usize = 16;
 /// Most bytes of subject names in a page.
 const TEXT_BYTES_MAX: usize = 16 << 20;
 /// Limits concurrent long listings. Each takes about 8 bytes per subject of the stream.
-pub(super) static TURNS: Semaphore = Semaphore::const_new(2);
+pub(super) static LISTING_PERMITS: Semaphore = Semaphore::const_new(2);
 
 /// One page of matching subjects.
 #[derive(Debug, Default, PartialEq)]
@@ -48,7 +48,7 @@ pub(super) fn page(
     len: usize,
 ) -> Option<Page> {
     let few = replica.read(|machine, _| {
-        (machine.subject_candidates(filter) <= PORTION).then(|| {
+        (machine.subject_candidates(filter) <= CHUNK_SUBJECTS).then(|| {
             let (total, subjects) = machine.subjects(filter, 0, usize::MAX);
             let longest = subjects.iter().map(|(subject, _)| json_bytes(subject)).max();
             let limit = limit_for(longest.unwrap_or(0), len);
@@ -60,8 +60,8 @@ pub(super) fn page(
         return few;
     }
     let _turn = turns.try_acquire().ok()?;
-    Some(aside(|| {
-        let listing = Listing { filter, lend: &|look| replica.read(|machine, _| look(machine)) };
+    Some(run_blocking(|| {
+        let listing = Listing { filter, with_machine: &|look| replica.read(|machine, _| look(machine)) };
         listing.page(from, len)
     }))
 }
@@ -77,19 +77,21 @@ fn shown(subject: &[u8]) -> String {
 }
 
 /// Locks the stream for one read.
-type Lend<'a> = &'a dyn Fn(&mut dyn FnMut(&StreamMachine));
+type WithMachine<'a> = &'a dyn Fn(&mut dyn FnMut(&StreamMachine));
 
 /// Lists many subjects.
 struct Listing<'a> {
     filter: &'a Filter,
-    lend: Lend<'a>,
+    with_machine: WithMachine<'a>,
 }
 
 impl Listing<'_> {
     fn page(&self, from: usize, len: usize) -> Page {
         let (mut candidates, mut matching, mut longest) = (Vec::new(), Vec::new(), 0);
-        (self.lend)(&mut |machine: &StreamMachine| candidates = machine.subject_positions(self.filter));
-        self.look_at(&candidates, |position, subject, _| {
+        (self.with_machine)(&mut |machine: &StreamMachine| {
+            candidates = machine.subject_positions(self.filter)
+        });
+        self.visit(&candidates, |position, subject, _| {
             longest = longest.max(json_bytes(subject));
             matching.push(position);
         });
@@ -101,9 +103,9 @@ impl Listing<'_> {
     }
 
     /// Visits the subjects at `positions` that match and still exist.
-    fn look_at(&self, positions: &[u32], mut see: impl FnMut(u32, &[u8], u64)) {
-        for portion in positions.chunks(PORTION) {
-            (self.lend)(&mut |machine: &StreamMachine| {
+    fn visit(&self, positions: &[u32], mut see: impl FnMut(u32, &[u8], u64)) {
+        for portion in positions.chunks(CHUNK_SUBJECTS) {
+            (self.with_machine)(&mut |machine: &StreamMachine| {
                 for position in portion {
                     if let Some((subject, count)) = machine.subject_at(*position)
                         && self.filter.matches(subject)
@@ -121,17 +123,17 @@ impl Listing<'_> {
         if from >= positions.len() || to == 0 {
             return;
         }
-        let middle = if positions.len() > SORTED_MAX { self.middle(&positions) } else { None };
+        let middle = if positions.len() > SORTED_MAX { self.pivot(&positions) } else { None };
         let Some(middle) = middle else {
             let mut subjects = Vec::new();
-            self.look_at(&positions, |_, subject, count| subjects.push((subject.to_vec(), count)));
+            self.visit(&positions, |_, subject, count| subjects.push((subject.to_vec(), count)));
             subjects.sort_unstable();
             let subjects = subjects.into_iter().take(to).skip(from);
             page.extend(subjects.map(|(subject, count)| (shown(&subject), count)));
             return;
         };
         let (mut before, mut behind) = (Vec::new(), Vec::new());
-        self.look_at(&positions, |position, subject, _| {
+        self.visit(&positions, |position, subject, _| {
             let side = if *subject < *middle { &mut before } else { &mut behind };
             side.push(position);
         });
@@ -142,12 +144,12 @@ impl Listing<'_> {
     }
 
     /// A pivot near the median; `None` if hardly any subjects are left.
-    fn middle(&self, positions: &[u32]) -> Option<Vec<u8>> {
+    fn pivot(&self, positions: &[u32]) -> Option<Vec<u8>> {
         // Sampled at random: clients choose the order of subjects, and could force lopsided partitions.
-        let mut chance = Chance::new();
+        let mut chance = Rng::new();
         let sample: Vec<u32> = (0..SAMPLE).map(|_| positions[chance.below(positions.len())]).collect();
         let mut subjects = Vec::new();
-        self.look_at(&sample, |_, subject, _| subjects.push(subject.to_vec()));
+        self.visit(&sample, |_, subject, _| subjects.push(subject.to_vec()));
         subjects.sort_unstable();
         let middle = subjects.len() / 2;
         (middle > 0).then(|| subjects.swap_remove(middle))
@@ -230,7 +232,7 @@ mod tests {
         let (stream, looks) = (RefCell::new(stream), Cell::new(0));
         let listing = Listing {
             filter: &filter,
-            lend: &|look| {
+            with_machine: &|look| {
                 looks.set(looks.get() + 1);
                 publish(&mut stream.borrow_mut(), std::iter::once(format!("other.{}", looks.get())));
                 replica.read(|machine, _| look(machine));
@@ -243,6 +245,6 @@ mod tests {
             assert_eq!(listing.page(from, 150), expected, "from {from}");
             assert_eq!(page(&Semaphore::new(1), &replica, &filter, from, 150), Some(expected));
         }
-        assert!(looks.get() > 8 * 1000 / PORTION, "{} looks", looks.get());
+        assert!(looks.get() > 8 * 1000 / CHUNK_SUBJECTS, "{} looks", looks.get());
     }
 }

@@ -13,22 +13,22 @@ impl Driver {
     /// Suspends delivery to clients whose outbound buffers are nearly full: more would disconnect them, or
     /// drop messages to their node. A client that reads nothing is disconnected anyway, which ends its
     /// interest.
-    pub(super) fn look_for_room(
+    pub(super) fn check_capacity(
         &self,
         jetstream: &JetStream,
         dispatch: &mut Dispatch,
         route: &mut RouteBatch,
     ) {
-        if route.take_hard_pressed() || dispatch.lacks_room() {
+        if route.take_near_limit() || dispatch.has_backpressure() {
             let table = jetstream.router().account(&self.account);
-            dispatch.look_for_room(&|subject| has_room(&table, subject));
+            dispatch.check_capacity(&|subject| subject_has_capacity(&table, subject));
         }
     }
 }
 
 /// Whether a subscriber of the subject has capacity, or there is none to wait for. Subscriptions that start
 /// with a wildcard, which monitor a whole account, are ignored.
-fn has_room(table: &AccountTable, subject: &[u8]) -> bool {
+fn subject_has_capacity(table: &AccountTable, subject: &[u8]) -> bool {
     let (mut some_have, mut some_lack) = (false, false);
     table.for_each_match(subject, |interest| {
         let (filter, is_there, has_room) = match interest {
@@ -36,7 +36,7 @@ fn has_room(table: &AccountTable, subject: &[u8]) -> bool {
                 let pressure = one.owner.outbound.pressure();
                 (&one.filter, one.is_open() && pressure != Pressure::Gone, pressure != Pressure::Hard)
             }
-            Interest::Remote(one) => (&one.filter, one.link.is_connected(), one.link.has_room()),
+            Interest::Remote(one) => (&one.filter, one.link.is_connected(), one.link.has_capacity()),
         };
         if is_there && !matches!(filter.first(), Some(b'>' | b'*')) {
             some_have |= has_room;

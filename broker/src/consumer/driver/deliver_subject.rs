@@ -21,15 +21,15 @@ impl Driver {
             watchers.remove(&self.account, &before, &this);
         }
         let Some(subject) = dispatch.deliver_subject() else { return false };
-        watchers.add(&self.account, subject, this, || self.is_over());
+        watchers.add(&self.account, subject, this, || self.has_ended());
         *watched = Some(subject.clone());
         true
     }
 }
 
 impl InterestWatcher for Driver {
-    fn interest_moved(self: Arc<Self>) {
+    fn interest_changed(self: Arc<Self>) {
         self.inbox.lock().interest_changed = true;
-        self.rouse();
+        self.wake();
     }
 }

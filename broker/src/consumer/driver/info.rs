@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use levee_broker_core::consumer::{Dispatch, Survey};
+use levee_broker_core::consumer::{Dispatch, PendingScan};
 use levee_broker_core::stream::{MessageView, ReadFailed, StreamMachine};
 use levee_protocol::api::ConsumerInfo;
 use levee_protocol::time::Timestamp;
@@ -46,16 +46,16 @@ impl Driver {
     ) -> Result<Option<ConsumerInfo>, ReadFailed> {
         let mut known = None;
         loop {
-            let unread = match self.look(jetstream, replica, known)? {
+            let unread = match self.try_info(jetstream, replica, known)? {
                 Ok(info) => return Ok(Some(info)),
                 Err(unread) => unread,
             };
             let is_in_time = || deadline.is_none_or(|deadline| clock::monotonic() < deadline);
-            known = counting::complete_now(replica, unread, || !self.is_over() && is_in_time())?;
+            known = counting::complete_now(replica, unread, || !self.has_ended() && is_in_time())?;
             if known.is_none() {
                 // The task completes the count before it delivers anything.
-                if !self.stands_for_reader && !self.is_over() {
-                    self.rouse();
+                if !self.represents_reader && !self.has_ended() {
+                    self.wake();
                 }
                 return Ok(None);
             }
@@ -63,59 +63,64 @@ impl Driver {
     }
 
     /// Returns the consumer info, or the scan that it requires. `known` is a previously completed scan.
-    fn look(
+    fn try_info(
         self: &Arc<Self>,
         jetstream: &JetStream,
         replica: &Replica,
-        known: Option<Survey>,
-    ) -> Result<Result<ConsumerInfo, Survey>, ReadFailed> {
+        known: Option<PendingScan>,
+    ) -> Result<Result<ConsumerInfo, PendingScan>, ReadFailed> {
         let now = self.clock.now();
         // Same lock order as in `turn`: first the dispatcher, then the state machine.
         let mut dispatch = lock(&self.dispatch);
         let info = replica.read(|machine, view| {
-            self.keep_up(&mut dispatch, machine, now);
-            if self.stands_for_reader
+            self.sync_config(&mut dispatch, machine, now);
+            if self.represents_reader
                 && let Some(ledger) = machine.consumer(&self.name)
             {
                 // A reader bypasses this dispatcher, so only the ledger is current.
-                return told(&mut Dispatch::new(ledger, machine, view, now)?, known, (machine, view), now);
+                return info_or_scan(
+                    &mut Dispatch::new(ledger, machine, view, now)?,
+                    known,
+                    (machine, view),
+                    now,
+                );
             }
             self.take_removals(&mut dispatch, replica);
-            self.take_silence(&mut dispatch, machine);
+            self.skip_unmatched(&mut dispatch, machine);
             // Interest may not have been checked since the last message or request.
             let interest = interest(jetstream, &self.account, &dispatch);
-            dispatch.look_for_interest(&interest, now);
-            told(&mut dispatch, known, (machine, view), now)
+            dispatch.check_interest(&interest, now);
+            info_or_scan(&mut dispatch, known, (machine, view), now)
         });
-        let has_news = dispatch.has_news();
+        let has_news = dispatch.has_output();
         drop(dispatch);
         if has_news {
             self.inbox.lock().stream_moved = true;
-            self.rouse();
+            self.wake();
         }
         info
     }
 
     /// Completes the scan that the pending count requires.
-    pub(super) async fn count_pending(&self, replica: &Replica, unread: Survey) {
-        match counting::complete(replica, unread, || !self.is_over()).await {
-            Ok(Some(read)) => lock(&self.dispatch).surveyed(read),
+    pub(super) async fn count_pending(&self, replica: &Replica, unread: PendingScan) {
+        match counting::complete(replica, unread, || !self.has_ended()).await {
+            Ok(Some(read)) => lock(&self.dispatch).set_pending_scan(read),
             Ok(None) => {}
-            Err(error) => sleep(self.retries_reading(replica, &error)).await,
+            Err(error) => sleep(self.on_read_error(replica, &error)).await,
         }
     }
 
     /// Adopts the applied configuration now, so that no delivery starts after a pause is applied.
-    pub(crate) fn follow(&self, replica: &Replica) {
+    pub(crate) fn apply_config(&self, replica: &Replica) {
         let now = self.clock.now();
         let mut dispatch = lock(&self.dispatch);
-        replica.read(|machine, _| self.keep_up(&mut dispatch, machine, now));
+        replica.read(|machine, _| self.sync_config(&mut dispatch, machine, now));
     }
 
     /// Adopts an applied update that the task has not processed yet.
-    fn keep_up(&self, dispatch: &mut Dispatch, machine: &StreamMachine, now: Timestamp) {
+    fn sync_config(&self, dispatch: &mut Dispatch, machine: &StreamMachine, now: Timestamp) {
         if let Some(ledger) = machine.consumer(&self.name)
-            && !dispatch.follows(ledger)
+            && !dispatch.is_current(ledger)
         {
             dispatch.on_configured(ledger, now);
         }
@@ -123,16 +128,16 @@ impl Driver {
 }
 
 /// Returns the consumer info, or the scan that it requires. `known` is a previously completed scan.
-pub(super) fn told(
+pub(super) fn info_or_scan(
     dispatch: &mut Dispatch,
-    known: Option<Survey>,
+    known: Option<PendingScan>,
     (machine, view): (&StreamMachine, &dyn MessageView),
     now: Timestamp,
-) -> Result<Result<ConsumerInfo, Survey>, ReadFailed> {
+) -> Result<Result<ConsumerInfo, PendingScan>, ReadFailed> {
     if let Some(known) = known {
-        dispatch.surveyed(known);
+        dispatch.set_pending_scan(known);
     }
-    match dispatch.unread(machine, view, now)? {
+    match dispatch.required_scan(machine, view, now)? {
         Some(unread) => Ok(Err(unread)),
         None => dispatch.info(machine, view, now).map(Ok),
     }
@@ -146,12 +151,12 @@ mod tests {
     use levee_storage::kind::BLOCK;
 
     use super::*;
-    use crate::consumer::driver::{Beginning, Built, Request, RequestKind};
+    use crate::consumer::driver::{Built, Request, RequestKind, StartReason};
     use crate::meta::testing::{lead, serving};
     use crate::router::inbox::Inbox;
     use crate::router::{Inbound, MessageRef};
     use crate::session::testing::wait_until;
-    use crate::stream::Led;
+    use crate::stream::LeaderHandle;
     use crate::stream::testing::create_consumer;
 
     /// A consumer that matches half of the messages, in the middle of a stream too long to scan at once.
@@ -159,7 +164,7 @@ mod tests {
         let jetstream = serving().await;
         let (subjects, max_msgs) = (vec!["s.*".into()], -1);
         let config = StreamConfig { name: "S".into(), subjects, max_msgs, ..StreamConfig::default() };
-        let Led { replica, leader } = lead(&jetstream, &AccountName::global(), config).await;
+        let LeaderHandle { replica, leader } = lead(&jetstream, &AccountName::global(), config).await;
         for _ in 0..60 {
             let mut block = BlockBuilder::default();
             for _ in 0..1000 {
@@ -180,7 +185,7 @@ mod tests {
         };
         let command = create_consumer(replica.now(jetstream.clock()), &name, config);
         replica.propose(&command).await.unwrap();
-        let built = Driver::build(&jetstream, &replica, &leader, &name, Beginning::TakenOver, None);
+        let built = Driver::build(&jetstream, &replica, &leader, &name, StartReason::TakenOver, None);
         let Ok(Built::Driver(driver)) = built else { panic!("there is no such consumer") };
         (jetstream, replica, driver)
     }

@@ -26,10 +26,10 @@ impl Driver {
 
     /// Lets the dispatcher skip the messages appended since it began to listen, if none matched. Call it
     /// under the stream lock, like `take_removals`.
-    pub(super) fn take_silence(&self, dispatch: &mut Dispatch, machine: &StreamMachine) {
+    pub(super) fn skip_unmatched(&self, dispatch: &mut Dispatch, machine: &StreamMachine) {
         if !dispatch.filters().is_empty()
-            && !self.is_over()
-            && self.leader.upgrade().is_some_and(|leader| leader.listeners().is_silent(&self.name))
+            && !self.has_ended()
+            && self.leader.upgrade().is_some_and(|leader| leader.listeners().is_armed(&self.name))
         {
             dispatch.on_match(machine.last_seq().next());
         }

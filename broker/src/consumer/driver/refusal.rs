@@ -10,7 +10,7 @@ use crate::router::Inbound;
 impl Driver {
     /// Rejects requests as if `max_waiting` were reached. A request with heartbeats gets no status; its
     /// client notices the missing heartbeats.
-    pub(super) fn refuse(&self, batch: &Inbound) {
+    pub(super) fn reject_pulls(&self, batch: &Inbound) {
         let Some(jetstream) = self.leader.upgrade().and_then(|leader| leader.jetstream()) else { return };
         let mut route = jetstream.router().batch();
         for item in &batch.items {

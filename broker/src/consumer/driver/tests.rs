@@ -3,7 +3,7 @@
 use levee_protocol::api::{ConsumerConfig, ConsumerCreateAction, StreamConfig};
 use levee_protocol::command::ConsumerProgress;
 use levee_protocol::record::BlockBuilder;
-use levee_raft::Haste;
+use levee_raft::Urgency;
 use levee_storage::kind::BLOCK;
 
 use super::*;
@@ -12,7 +12,7 @@ use crate::meta::testing::{lead, serving};
 use crate::router::inbox;
 use crate::runtime::tasks;
 use crate::session::testing::wait_until;
-use crate::stream::Led;
+use crate::stream::LeaderHandle;
 use crate::stream::testing::create_consumer;
 
 /// Time for a woken task to start running.
@@ -27,7 +27,8 @@ impl Driver {
     /// Whether the dispatcher has the applied configuration.
     pub(crate) fn is_up_to_date(&self, replica: &Replica) -> bool {
         let dispatch = self.dispatch.lock();
-        replica.read(|machine, _| machine.consumer(&self.name).is_some_and(|ledger| dispatch.follows(ledger)))
+        replica
+            .read(|machine, _| machine.consumer(&self.name).is_some_and(|ledger| dispatch.is_current(ledger)))
     }
 }
 
@@ -35,7 +36,7 @@ impl Driver {
 async fn driver(deliver_subject: &str) -> (Arc<JetStream>, Arc<Replica>, Arc<Driver>) {
     let jetstream = serving().await;
     let config = StreamConfig { name: "S".into(), subjects: vec!["S".into()], ..StreamConfig::default() };
-    let Led { replica, leader } = lead(&jetstream, &AccountName::global(), config).await;
+    let LeaderHandle { replica, leader } = lead(&jetstream, &AccountName::global(), config).await;
     let name = ConsumerName::parse("C").unwrap();
     let config = ConsumerConfig {
         durable_name: "C".into(),
@@ -44,7 +45,7 @@ async fn driver(deliver_subject: &str) -> (Arc<JetStream>, Arc<Replica>, Arc<Dri
     };
     let command = create_consumer(replica.now(jetstream.clock()), &name, config);
     replica.propose(&command).await.unwrap();
-    let built = Driver::build(&jetstream, &replica, &leader, &name, Beginning::TakenOver, None);
+    let built = Driver::build(&jetstream, &replica, &leader, &name, StartReason::TakenOver, None);
     let Ok(Built::Driver(driver)) = built else { panic!("there is no such consumer") };
     (jetstream, replica, driver)
 }
@@ -138,7 +139,7 @@ async fn a_clock_that_is_set_forward_deletes_no_consumer_in_use() {
         default_max: 0,
     };
     replica.propose(&command).await.unwrap();
-    driver.follow(&replica);
+    driver.apply_config(&replica);
     assert!(driver.dispatch.lock().next_timer(driver.clock.now()).is_some(), "it has a threshold");
     let (mut route, mut scratch) = (jetstream.router().batch(), Vec::new());
     let mut turn =
@@ -170,7 +171,7 @@ async fn a_consumer_waits_while_the_log_is_far_behind_and_resumes_by_itself() {
             dead: Vec::new(),
             settled: Vec::new(),
         };
-        collector.report(Some(report), Vec::new(), Haste::None);
+        collector.report(Some(report), Vec::new(), Urgency::None);
     }
     let mut client = inbox::Inbox::subscribe(jetstream.router(), &AccountName::global(), b"waits", 1 << 20);
     let request = MessageRef { reply: b"waits", payload: b"1", ..MessageRef::default() };

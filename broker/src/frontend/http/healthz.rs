@@ -8,7 +8,7 @@ use super::{MonitoringSource, Parameters, boolean};
 
 /// The scope of a health check.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
-pub struct HealthQuestion {
+pub struct HealthQuery {
     /// Listeners are ready and JetStream, if it is on, runs. For liveness probes.
     pub only_enabled: bool,
     /// Listeners are ready: clients are served, if not their streams. For readiness probes.
@@ -65,7 +65,7 @@ pub(super) fn document(
 ) -> Result<(StatusCode, Value), String> {
     let flag = |name: &str| boolean(parameters, name);
     let named = |name: &str| parameters.get(name).cloned();
-    let question = HealthQuestion {
+    let question = HealthQuery {
         only_enabled: flag("js-enabled-only")? || flag("js-enabled")?,
         only_server: flag("js-server-only")?,
         only_meta: flag("js-meta-only")?,
@@ -75,8 +75,8 @@ pub(super) fn document(
     };
     let details = flag("details")?;
     let lacks = match &question {
-        HealthQuestion { account: None, stream: Some(_), .. } => Some(("account", "stream")),
-        HealthQuestion { stream: None, consumer: Some(_), .. } => Some(("stream", "consumer")),
+        HealthQuery { account: None, stream: Some(_), .. } => Some(("account", "stream")),
+        HealthQuery { stream: None, consumer: Some(_), .. } => Some(("stream", "consumer")),
         _ => None,
     };
     if let Some((missing, kind)) = lacks {
@@ -85,7 +85,7 @@ pub(super) fn document(
         return Ok((StatusCode::BAD_REQUEST, shown("error", &[problem], details)));
     }
     // Every check requires that clients can connect.
-    if !source.lets_clients_in() {
+    if !source.accepts_clients() {
         let error = "failed to be ready for connections".to_owned();
         let problem = HealthProblem::new("CONNECTION", error);
         return Ok((StatusCode::INTERNAL_SERVER_ERROR, shown("error", &[problem], details)));

@@ -3,7 +3,7 @@ use std::sync::atomic::AtomicBool;
 use std::thread::{self, ThreadId};
 
 use super::*;
-use crate::session::Tally;
+use crate::session::TrafficCount;
 
 #[derive(Default)]
 struct Fixed {
@@ -44,8 +44,8 @@ impl MonitoringSource for Fixed {
         let traffic = Totals {
             connections: 2,
             subscriptions: 2,
-            received: Tally { msgs: 2, bytes: 0 },
-            sent: Tally { msgs: 30, bytes: 0 },
+            received: TrafficCount { msgs: 2, bytes: 0 },
+            sent: TrafficCount { msgs: 30, bytes: 0 },
             ..Totals::default()
         };
         BTreeMap::from([(AccountName::global(), traffic)])
@@ -139,11 +139,11 @@ impl MonitoringSource for Fixed {
         })
     }
 
-    fn lets_clients_in(&self) -> bool {
+    fn accepts_clients(&self) -> bool {
         self.lets_clients_in
     }
 
-    fn health(&self, question: &HealthQuestion) -> Vec<HealthProblem> {
+    fn health(&self, question: &HealthQuery) -> Vec<HealthProblem> {
         if question.only_enabled {
             return Vec::new();
         }

@@ -24,24 +24,24 @@ fn a_late_founder_bootstraps_unless_it_was_replaced_meanwhile() {
         let founded = StreamAssignment::founded(account, GroupId(16), config, created, founders);
         StreamAssignment { replicas: nodes(replicas), added: nodes(added).into_iter().collect(), ..founded }
     };
-    let founding = Birth::Founding(nodes(&[1, 2, 3]).into_iter().collect());
+    let founding = JoinMode::Bootstrap(nodes(&[1, 2, 3]).into_iter().collect());
     let (file, memory) = (StorageType::File, StorageType::Memory);
 
     for storage in [file, memory] {
-        assert_eq!(birth(NodeId(3), &assigned(storage, &[1, 2, 3], &[])), founding);
-        assert_eq!(birth(NodeId(4), &assigned(storage, &[1, 4, 3], &[4])), Birth::Joining);
-        assert_eq!(birth(NodeId(3), &assigned(storage, &[1, 2, 3], &[3])), Birth::Joining);
+        assert_eq!(join_mode(NodeId(3), &assigned(storage, &[1, 2, 3], &[])), founding);
+        assert_eq!(join_mode(NodeId(4), &assigned(storage, &[1, 4, 3], &[4])), JoinMode::Joining);
+        assert_eq!(join_mode(NodeId(3), &assigned(storage, &[1, 2, 3], &[3])), JoinMode::Joining);
         let born_as_founded = |node| {
-            let founded = as_founded(node, &assigned(storage, &[1, 4, 3], &[3, 4]));
-            founded.map(|founded| birth(node, &founded))
+            let founded = initial_assignment(node, &assigned(storage, &[1, 4, 3], &[3, 4]));
+            founded.map(|founded| join_mode(node, &founded))
         };
         assert_eq!(born_as_founded(NodeId(2)), Some(founding.clone()));
         assert_eq!(born_as_founded(NodeId(3)), Some(founding.clone()));
         assert_eq!(born_as_founded(NodeId(4)), None);
     }
-    assert_eq!(birth(NodeId(3), &assigned(file, &[1, 4, 3], &[4])), founding);
-    assert_eq!(birth(NodeId(3), &assigned(memory, &[1, 4, 3], &[4])), Birth::Joining);
-    assert_eq!(birth(NodeId(1), &assigned(memory, &[1], &[])), Birth::Joining);
+    assert_eq!(join_mode(NodeId(3), &assigned(file, &[1, 4, 3], &[4])), founding);
+    assert_eq!(join_mode(NodeId(3), &assigned(memory, &[1, 4, 3], &[4])), JoinMode::Joining);
+    assert_eq!(join_mode(NodeId(1), &assigned(memory, &[1], &[])), JoinMode::Joining);
 }
 
 #[tokio::test(start_paused = true)]
@@ -51,7 +51,7 @@ async fn a_stream_that_fails_to_open_is_retried_with_exponential_backoff() {
     let mut pause_after = async |is_open| {
         openings.ended(group, is_open);
         let ended = clock::monotonic();
-        while openings.is_paused(group) {
+        while openings.is_backing_off(group) {
             tokio::time::advance(RETRY).await;
         }
         (clock::monotonic() - ended).as_secs()
@@ -78,9 +78,9 @@ fn connected(node: u64, routes: Vec<String>) -> (Arc<Peers>, String, Scope) {
     (peers, address, tasks)
 }
 
-fn look(openings: Openings) -> Look {
+fn look(openings: Openings) -> ReconcileState {
     let (leftovers, silent) = (BTreeSet::new(), BTreeSet::new());
-    Look { openings, removals: Scope::default(), leftovers, new_from: None, silent }
+    ReconcileState { openings, removals: Scope::default(), leftovers, new_from: None, unresponsive: silent }
 }
 
 fn delete(jetstream: &JetStream, stream: &str) {
@@ -96,7 +96,7 @@ async fn left_after(answers: [&'static str; 2]) -> (bool, bool) {
     let (peers, _, _port) = connected(2, vec![address]);
     let answers = Mutex::new(answers.into_iter());
     leader.on_call(
-        Call::Parted,
+        Call::IsRemoved,
         Arc::new(move |_, _| {
             let answer = answers.lock().next().unwrap_or_default();
             Box::pin(std::future::ready(Bytes::from_static(answer.as_bytes())))
@@ -112,7 +112,7 @@ async fn left_after(answers: [&'static str; 2]) -> (bool, bool) {
     let (openings, _opened) = Openings::new();
     let mut look = look(openings);
 
-    assert!(settle(&jetstream, group, &mut look).await);
+    assert!(reconcile_group(&jetstream, group, &mut look).await);
 
     let has_data = jetstream.storage().groups().unwrap().contains(&group);
     (has_data, look.openings.groups.contains(&group))
@@ -133,7 +133,8 @@ async fn a_stream_is_served_only_when_meta_is_known_to_have_it_still() {
         replica.is_some_and(|replica| replica.group().leadership().borrow().leading)
     };
     let serves = |stream: &StreamAssignment| {
-        jetstream.led(stream.group).is_some() && jetstream.directory().ready_leader(stream.group).is_some()
+        jetstream.local_leader(stream.group).is_some()
+            && jetstream.directory().ready_leader(stream.group).is_some()
     };
     for stream in [&kept, &deleted] {
         open(&jetstream, stream.clone()).await.unwrap();
@@ -160,7 +161,7 @@ async fn other_streams_do_not_wait_until_a_deleted_one_is_removed() {
     let (openings, _opened) = Openings::new();
     let mut look = look(openings);
 
-    let settled = settle(&jetstream, group, &mut look).now_or_never();
+    let settled = reconcile_group(&jetstream, group, &mut look).now_or_never();
 
     assert_eq!(settled, Some(true));
     let is_removed = || !jetstream.storage().groups().unwrap().contains(&group);
@@ -193,7 +194,7 @@ async fn a_stream_that_was_created_and_moved_between_two_passes_gets_a_leader() 
     let group = create_moved(&jetstream);
     jetstream.meta().changed.send_modify(|count| *count += 1);
 
-    wait_until("it is led where it was created", || jetstream.led(group).is_some()).await;
+    wait_until("it is led where it was created", || jetstream.local_leader(group).is_some()).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -205,7 +206,7 @@ async fn a_stream_that_may_have_moved_off_this_node_is_not_bootstrapped_here_aga
 
     for (new_from, begins) in [(None, false), (Some(GroupId(group.0 + 1)), false), (Some(group), true)] {
         look.new_from = new_from;
-        assert!(settle(&jetstream, group, &mut look).await);
+        assert!(reconcile_group(&jetstream, group, &mut look).await);
         assert_eq!(look.openings.groups.contains(&group), begins, "{new_from:?}");
     }
 }

@@ -40,21 +40,23 @@ impl Peers {
         connection.bind(node).map_err(Status::permission_denied)
     }
 
-    /// [`Self::vet`], for a node whose connection may have a certificate.
-    pub(super) fn vet_certified(
+    /// [`Self::validate_peer`], for a node whose connection may have a certificate.
+    pub(super) fn validate_certified_peer(
         &self,
         other: &Identity,
         certificate: Option<&PeerCertificate>,
     ) -> Result<Option<NodeId>, String> {
-        let Some((tls, certificate)) = self.tls.get().zip(certificate) else { return self.vet(other) };
-        let Some(node) = self.vet(other)? else { return Ok(None) };
+        let Some((tls, certificate)) = self.tls.get().zip(certificate) else {
+            return self.validate_peer(other);
+        };
+        let Some(node) = self.validate_peer(other)? else { return Ok(None) };
         certificate.check_name(&other.server_name)?;
         if let Some(known) = self.known_name(node) {
             certificate.check_name(&known).map_err(|reason| {
                 format!("server {:?} has the node id of server {known:?}: {reason}", other.server_name)
             })?;
         }
-        tls.remember(node, certificate);
+        tls.record_key(node, certificate);
         Ok(Some(node))
     }
 

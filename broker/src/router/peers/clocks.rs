@@ -17,13 +17,13 @@ use levee_protocol::ids::NodeId;
 use levee_protocol::time::{Nanos, Timestamp};
 use parking_lot::Mutex;
 
-use crate::runtime::clock::{self, Clock, Setting, TOLD_MAX};
+use crate::runtime::clock::{self, Clock, ClockOffset, PEER_TIME_TTL};
 
 /// The times that other nodes report.
 #[derive(Default)]
 pub(super) struct Clocks {
     own: OnceLock<Clock>,
-    told: Mutex<Told>,
+    reports: Mutex<ClockReports>,
 }
 
 impl Clocks {
@@ -33,19 +33,20 @@ impl Clocks {
     }
 
     /// Records the time that a node reported.
-    pub(super) fn hear(&self, node: NodeId, time: Timestamp) {
+    pub(super) fn record(&self, node: NodeId, time: Timestamp) {
         let Some(own) = self.own.get() else { return };
         let uptime = clock::uptime();
-        let machine = Setting::of(clock::wall(), uptime);
+        let machine = ClockOffset::of(clock::wall(), uptime);
         let news = {
-            let mut told = self.told.lock();
-            let others = told.hear(node, Setting::of(time, uptime), uptime);
+            let mut told = self.reports.lock();
+            let others = told.record(node, ClockOffset::of(time, uptime), uptime);
             let agreed = agreed(&others, matches!(told.verdict, Verdict::Wrong(_)));
-            let verdict = judge(machine, &others, agreed);
-            let earlier = told.in_doubt(machine, &others, verdict).filter(|earlier| !own.refutes(*earlier));
+            let verdict = assess_clock(machine, &others, agreed);
+            let earlier =
+                told.fallback_time(machine, &others, verdict).filter(|earlier| !own.refutes(*earlier));
             // Under the lock, so that reports apply in order.
-            own.hear(agreed.or(earlier));
-            told.news(verdict, uptime)
+            own.set_peer_time(agreed.or(earlier));
+            told.verdict_to_log(verdict, uptime)
         };
         if let Some(verdict) = news {
             verdict.log();
@@ -56,32 +57,38 @@ impl Clocks {
     /// doing so for a while: with a fast clock, streams would otherwise delete too early whenever a link
     /// breaks.
     pub(super) fn lost(&self, node: NodeId) {
-        self.told.lock().clocks.remove(&node);
+        self.reports.lock().clocks.remove(&node);
     }
 }
 
 #[derive(Default)]
-struct Told {
+struct ClockReports {
     /// The other nodes' clock settings, and when each was reported.
-    clocks: BTreeMap<NodeId, (Setting, u64)>,
+    clocks: BTreeMap<NodeId, (ClockOffset, u64)>,
     /// How this machine's clock was set when others last agreed with it.
-    confirmed: Option<Setting>,
+    confirmed: Option<ClockOffset>,
     verdict: Verdict,
     /// When that began to be the verdict.
     since: u64,
     logged: Verdict,
 }
 
-impl Told {
+impl ClockReports {
     /// Records a report and returns all recent ones.
-    fn hear(&mut self, node: NodeId, setting: Setting, uptime: u64) -> Vec<Setting> {
+    fn record(&mut self, node: NodeId, setting: ClockOffset, uptime: u64) -> Vec<ClockOffset> {
         self.clocks.insert(node, (setting, uptime));
-        self.clocks.retain(|_, (_, heard)| Duration::from_nanos(uptime.saturating_sub(*heard)) < TOLD_MAX);
+        self.clocks
+            .retain(|_, (_, heard)| Duration::from_nanos(uptime.saturating_sub(*heard)) < PEER_TIME_TTL);
         self.clocks.values().map(|(setting, _)| *setting).collect()
     }
 
     /// The earlier time to use while it is undecided whether this machine's clock is wrong.
-    fn in_doubt(&mut self, own: Setting, others: &[Setting], verdict: Verdict) -> Option<Setting> {
+    fn fallback_time(
+        &mut self,
+        own: ClockOffset,
+        others: &[ClockOffset],
+        verdict: Verdict,
+    ) -> Option<ClockOffset> {
         match verdict {
             Verdict::Right => self.confirmed = Some(own),
             Verdict::Wrong(_) => self.confirmed = None,
@@ -96,12 +103,12 @@ impl Told {
 
     /// The verdict to log, if it is new. It must persist first, because a node that was paused reads stale
     /// heartbeats.
-    fn news(&mut self, verdict: Verdict, uptime: u64) -> Option<Verdict> {
+    fn verdict_to_log(&mut self, verdict: Verdict, uptime: u64) -> Option<Verdict> {
         if !verdict.is_like(self.verdict) {
             self.since = uptime;
         }
         self.verdict = verdict;
-        let lasts = Duration::from_nanos(uptime.saturating_sub(self.since)) >= LASTING;
+        let lasts = Duration::from_nanos(uptime.saturating_sub(self.since)) >= LOG_DELAY;
         (lasts && !std::mem::replace(&mut self.logged, verdict).is_like(verdict)).then_some(verdict)
     }
 }
@@ -145,7 +152,7 @@ impl Verdict {
 /// The time that a majority of the reporting nodes agrees on, without this node's vote. This node counts
 /// toward the total unless its clock was found wrong, so that another node's absence does not make it trusted
 /// again.
-fn agreed(others: &[Setting], was_wrong: bool) -> Option<Setting> {
+fn agreed(others: &[ClockOffset], was_wrong: bool) -> Option<ClockOffset> {
     let mut sorted = others.to_vec();
     sorted.sort_unstable();
     let median = *sorted.get(sorted.len() / 2)?;
@@ -153,7 +160,7 @@ fn agreed(others: &[Setting], was_wrong: bool) -> Option<Setting> {
     (2 * agree > others.len() + usize::from(!was_wrong)).then_some(median)
 }
 
-fn judge(own: Setting, others: &[Setting], agreed: Option<Setting>) -> Verdict {
+fn assess_clock(own: ClockOffset, others: &[ClockOffset], agreed: Option<ClockOffset>) -> Verdict {
     if let Some(agreed) = agreed {
         return if own.contradicts(agreed) { Verdict::Wrong(own.ahead_of(agreed)) } else { Verdict::Right };
     }
@@ -167,7 +174,7 @@ fn judge(own: Setting, others: &[Setting], agreed: Option<Setting>) -> Verdict {
 }
 
 /// How long a verdict must persist before it is logged.
-const LASTING: Duration = Duration::from_secs(10);
+const LOG_DELAY: Duration = Duration::from_secs(10);
 
 #[cfg(test)]
 mod tests {
@@ -180,15 +187,19 @@ mod tests {
     }
 
     /// A clock that is so many seconds ahead of the right time.
-    fn ahead(by: i64) -> Setting {
-        Setting::of(Timestamp(0).plus(secs(by)), 0)
+    fn ahead(by: i64) -> ClockOffset {
+        ClockOffset::of(Timestamp(0).plus(secs(by)), 0)
     }
 
     #[test]
     fn a_clock_is_wrong_when_most_nodes_agree_on_another_time() {
         let check = |own: i64, others: &[i64], expected: Verdict| {
-            let others: Vec<Setting> = others.iter().map(|by| ahead(*by)).collect();
-            assert_eq!(judge(ahead(own), &others, agreed(&others, false)), expected, "{own} {others:?}");
+            let others: Vec<ClockOffset> = others.iter().map(|by| ahead(*by)).collect();
+            assert_eq!(
+                assess_clock(ahead(own), &others, agreed(&others, false)),
+                expected,
+                "{own} {others:?}"
+            );
         };
 
         check(DAY, &[], Verdict::Right);
@@ -213,10 +224,10 @@ mod tests {
     fn in_doubt_the_earlier_time_counts_unless_others_agreed_with_this_clock() {
         let check = |before: Option<i64>, own: i64, others: &[i64], expected: Option<i64>| {
             let settings = |times: &[i64]| times.iter().map(|by| ahead(*by)).collect::<Vec<_>>();
-            let mut told = Told::default();
+            let mut told = ClockReports::default();
             let mut hear = |own: i64, others: &[i64]| {
                 let (own, others) = (ahead(own), settings(others));
-                told.in_doubt(own, &others, judge(own, &others, agreed(&others, false)))
+                told.fallback_time(own, &others, assess_clock(own, &others, agreed(&others, false)))
             };
             if let Some(before) = before {
                 assert_eq!(hear(before, &[before]), None);
@@ -237,14 +248,14 @@ mod tests {
     /// behind.
     fn days_behind(clocks: &Clocks, own: &Clock) -> i64 {
         clocks.set_own(own.clone());
-        clocks.hear(NodeId(2), clock::wall().plus(secs(-DAY)));
+        clocks.record(NodeId(2), clock::wall().plus(secs(-DAY)));
         (clock::wall().since(own.now()).0 + secs(DAY / 2).0).div_euclid(secs(DAY).0)
     }
 
     #[test]
     fn a_node_with_recent_data_does_not_follow_a_new_node_that_is_behind() {
         let own = Clock::system();
-        let leader = own.going_on_from(clock::wall().plus(secs(-7 * DAY)));
+        let leader = own.continuing_from(clock::wall().plus(secs(-7 * DAY)));
         let _ = leader.now_after(clock::wall());
 
         assert_eq!(days_behind(&Clocks::default(), &own), 0);
@@ -263,24 +274,28 @@ mod tests {
     #[test]
     fn a_persistent_verdict_is_logged_once() {
         let second = 1_000_000_000;
-        let (mut told, wrong) = (Told::default(), |by| Verdict::Wrong(secs(by)));
+        let (mut told, wrong) = (ClockReports::default(), |by| Verdict::Wrong(secs(by)));
 
-        assert_eq!(told.news(wrong(100), 100 * second), None);
-        assert_eq!(told.news(Verdict::Right, 101 * second), None, "it was a message that came late");
-        assert_eq!(told.news(wrong(100), 102 * second), None);
-        assert_eq!(told.news(wrong(101), 112 * second), Some(wrong(101)));
-        assert_eq!(told.news(wrong(102), 200 * second), None);
-        assert_eq!(told.news(Verdict::Right, 201 * second), None);
-        assert_eq!(told.news(Verdict::Right, 211 * second), Some(Verdict::Right));
-        assert_eq!(told.news(Verdict::Right, 300 * second), None);
+        assert_eq!(told.verdict_to_log(wrong(100), 100 * second), None);
+        assert_eq!(
+            told.verdict_to_log(Verdict::Right, 101 * second),
+            None,
+            "it was a message that came late"
+        );
+        assert_eq!(told.verdict_to_log(wrong(100), 102 * second), None);
+        assert_eq!(told.verdict_to_log(wrong(101), 112 * second), Some(wrong(101)));
+        assert_eq!(told.verdict_to_log(wrong(102), 200 * second), None);
+        assert_eq!(told.verdict_to_log(Verdict::Right, 201 * second), None);
+        assert_eq!(told.verdict_to_log(Verdict::Right, 211 * second), Some(Verdict::Right));
+        assert_eq!(told.verdict_to_log(Verdict::Right, 300 * second), None);
     }
 
     #[test]
     fn the_report_of_an_unresponsive_node_expires() {
-        let (mut told, hour) = (Told::default(), 3600 * 1_000_000_000);
+        let (mut told, hour) = (ClockReports::default(), 3600 * 1_000_000_000);
 
-        assert_eq!(told.hear(NodeId(2), ahead(0), 0).len(), 1);
-        assert_eq!(told.hear(NodeId(3), ahead(0), hour / 2).len(), 2);
-        assert_eq!(told.hear(NodeId(3), ahead(0), hour).len(), 1);
+        assert_eq!(told.record(NodeId(2), ahead(0), 0).len(), 1);
+        assert_eq!(told.record(NodeId(3), ahead(0), hour / 2).len(), 2);
+        assert_eq!(told.record(NodeId(3), ahead(0), hour).len(), 1);
     }
 }

@@ -52,8 +52,8 @@ impl AddressBook for Peers {
 
     fn credentials(&self, address: &str) -> MetadataMap {
         let mut metadata = MetadataMap::new();
-        if let Some(badge) = self.badge(address) {
-            badge.show(&mut metadata);
+        if let Some(badge) = self.credentials_for(address) {
+            badge.insert_into(&mut metadata);
         }
         metadata
     }

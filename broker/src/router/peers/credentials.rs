@@ -27,33 +27,33 @@ use crate::session::hashing::Hashing;
 /// The credentials required from and presented to other nodes. The default accepts all and presents none.
 #[derive(Default)]
 pub struct Credentials {
-    asked: Option<Asked>,
+    required: Option<RequiredLogin>,
     /// By address, as the configuration has it.
-    routes: HashMap<String, Badge>,
+    routes: HashMap<String, PeerCredentials>,
     /// For nodes without a route, or whose route has no user, while the required password is not known.
-    any: Option<Badge>,
+    any: Option<PeerCredentials>,
 }
 
 impl Credentials {
     /// Builds them from the configured `authorization` and routes.
     #[must_use]
     pub fn new(authorization: Option<&Login>, routes: &[Route]) -> Self {
-        let badge = |route: &Route| Some((route.to_string(), Badge::new(route.login.as_ref()?)));
+        let badge = |route: &Route| Some((route.to_string(), PeerCredentials::new(route.login.as_ref()?)));
         Self {
-            asked: authorization.map(Asked::new),
+            required: authorization.map(RequiredLogin::new),
             routes: routes.iter().filter_map(badge).collect(),
-            any: routes.iter().find_map(|route| route.login.as_ref()).map(Badge::new),
+            any: routes.iter().find_map(|route| route.login.as_ref()).map(PeerCredentials::new),
         }
     }
 
     /// The default credentials to present: those that this node requires.
-    fn usual(&self) -> Option<Badge> {
-        let right = self.asked.as_ref().and_then(|asked| asked.right.get());
+    fn default_credentials(&self) -> Option<PeerCredentials> {
+        let right = self.required.as_ref().and_then(|asked| asked.verified.get());
         right.or(self.any.as_ref()).cloned()
     }
 
     async fn admit(&self, given: Option<&BinaryMetadataValue>) -> bool {
-        match (&self.asked, given) {
+        match (&self.required, given) {
             (None, _) => true,
             (Some(_), None) => false,
             (Some(asked), Some(given)) => asked.is(given).await,
@@ -63,9 +63,9 @@ impl Credentials {
 
 /// User and password in wire form. They are redacted in logs.
 #[derive(Clone)]
-pub(super) struct Badge(BinaryMetadataValue);
+pub(super) struct PeerCredentials(BinaryMetadataValue);
 
-impl Badge {
+impl PeerCredentials {
     fn new(login: &Login) -> Self {
         let text = format!("{}\0{}", login.user, login.password);
         Self::given(BinaryMetadataValue::from_bytes(text.as_bytes()))
@@ -80,43 +80,43 @@ impl Badge {
         Secret::new(encoded(&self.0)).is(&encoded(given))
     }
 
-    pub(super) fn show(&self, metadata: &mut MetadataMap) {
-        metadata.insert_bin(BADGE, self.0.clone());
+    pub(super) fn insert_into(&self, metadata: &mut MetadataMap) {
+        metadata.insert_bin(LOGIN_HEADER, self.0.clone());
     }
 }
 
 /// `cluster { authorization {} }`
-struct Asked {
+struct RequiredLogin {
     user: String,
     password: Secret,
     /// User and password in wire form. With a configured hash, this is set when the first node authenticates,
     /// and nothing is hashed afterwards.
-    right: Arc<OnceLock<Badge>>,
+    verified: Arc<OnceLock<PeerCredentials>>,
     hashing: Arc<Hashing>,
 }
 
-impl Asked {
+impl RequiredLogin {
     fn new(login: &Login) -> Self {
         let password = Secret::new(login.password.clone());
         let right = OnceLock::new();
         if !password.is_hash() {
-            let _ = right.set(Badge::new(login));
+            let _ = right.set(PeerCredentials::new(login));
         }
-        Self { user: login.user.clone(), password, right: Arc::new(right), hashing: Hashing::new(1) }
+        Self { user: login.user.clone(), password, verified: Arc::new(right), hashing: Hashing::new(1) }
     }
 
     async fn is(&self, given: &BinaryMetadataValue) -> bool {
-        if let Some(right) = self.right.get() {
+        if let Some(right) = self.verified.get() {
             return right.is(given);
         }
-        let turn = self.hashing.turn().await;
-        if let Some(right) = self.right.get() {
+        let turn = self.hashing.acquire().await;
+        if let Some(right) = self.verified.get() {
             return right.is(given);
         }
         let Some((user, password)) = decoded(given) else { return false };
         let is_user = user == self.user;
         let (hash, right, badge) =
-            (self.password.clone(), Arc::clone(&self.right), Badge::given(given.clone()));
+            (self.password.clone(), Arc::clone(&self.verified), PeerCredentials::given(given.clone()));
         let hashed = tokio::task::spawn_blocking(move || {
             let is_right = hash.is(&password) && is_user;
             // Hashing continues, and holds the permit, if the node disconnects. Its next attempt finds the
@@ -144,14 +144,14 @@ fn decoded(badge: &BinaryMetadataValue) -> Option<(String, String)> {
 impl Peers {
     /// Replaces the required and presented credentials. Existing links stay open.
     pub fn set_credentials(&self, mut credentials: Credentials) {
-        if credentials.asked.is_some() && credentials.usual().is_none() {
+        if credentials.required.is_some() && credentials.default_credentials().is_none() {
             // Only a hash is configured. The password may be unchanged.
-            credentials.any = self.credentials.load().usual();
+            credentials.any = self.credentials.load().default_credentials();
         }
         self.credentials.store(Arc::new(credentials));
         for peer in self.state.lock().peers.values_mut() {
             // The credentials that the peer accepted may soon change there too.
-            peer.badge = None;
+            peer.credentials = None;
         }
     }
 
@@ -171,17 +171,17 @@ impl Peers {
 
     /// The credentials to present at an address: those of its route, or those that the node there last
     /// accepted.
-    pub(super) fn badge(&self, address: &str) -> Option<Badge> {
+    pub(super) fn credentials_for(&self, address: &str) -> Option<PeerCredentials> {
         let credentials = self.credentials.load();
         let taken = || {
             let state = self.state.lock();
             let peer = state.peers.values().find(|peer| peer.address == address);
-            peer.and_then(|peer| peer.badge.clone())
+            peer.and_then(|peer| peer.credentials.clone())
         };
-        credentials.routes.get(address).cloned().or_else(taken).or_else(|| credentials.usual())
+        credentials.routes.get(address).cloned().or_else(taken).or_else(|| credentials.default_credentials())
     }
 
-    fn tell_of_violation(&self, request: &Request, has_badge: bool) {
+    fn log_auth_failure(&self, request: &Request, has_badge: bool) {
         let what = if has_badge { "another user or password" } else { "no user and password" };
         let reason =
             format!("{VIOLATION}: it has {what}; all servers need the same `cluster {{ authorization }}`");
@@ -191,7 +191,7 @@ impl Peers {
     fn log_refusal(&self, request: &Request, reason: &str) {
         let remote = request.extensions().get::<TcpConnectInfo>().and_then(TcpConnectInfo::remote_addr);
         let remote = remote.map(net::canonical);
-        if self.refusals.is_news(&format!("{:?} {reason}", remote.map(|remote| remote.ip()))) {
+        if self.refusals.should_log(&format!("{:?} {reason}", remote.map(|remote| remote.ip()))) {
             let at = remote.map_or_else(|| "an unknown address".to_owned(), |remote| remote.to_string());
             tracing::error!("cluster port: refused a server at {at}: {reason}");
         }
@@ -212,10 +212,10 @@ async fn admit(State(peers): State<Arc<Peers>>, mut request: Request, next: Next
         }
         return status.into_http();
     }
-    let badge = metadata.get_bin(BADGE);
+    let badge = metadata.get_bin(LOGIN_HEADER);
     let is_mapped = peers.tls.get().is_some_and(|tls| tls.maps_user());
     if !is_mapped && !peers.credentials.load_full().admit(badge).await {
-        peers.tell_of_violation(&request, badge.is_some());
+        peers.log_auth_failure(&request, badge.is_some());
         return Status::unauthenticated(VIOLATION).into_http();
     }
     let response = next.run(request).await;
@@ -229,7 +229,7 @@ async fn admit(State(peers): State<Arc<Peers>>, mut request: Request, next: Next
     response
 }
 
-const BADGE: &str = "levee-login-bin";
+const LOGIN_HEADER: &str = "levee-login-bin";
 /// The text that nats-server uses.
 const VIOLATION: &str = "Authorization Violation";
 
@@ -251,15 +251,17 @@ mod tests {
     #[tokio::test]
     async fn a_hashed_password_is_hashed_until_a_node_authenticates() {
         let hash = bcrypt::hash("secret", 4).unwrap();
-        let asked = Asked::new(&login("node", &hash));
-        let is = async |user: &str, password: &str| asked.is(&Badge::new(&login(user, password)).0).await;
+        let asked = RequiredLogin::new(&login("node", &hash));
+        let is = async |user: &str, password: &str| {
+            asked.is(&PeerCredentials::new(&login(user, password)).0).await
+        };
 
         for (user, password) in [("node", "wrong"), ("other", "secret"), ("node", hash.as_str())] {
             assert!(!is(user, password).await, "{user} {password}");
         }
-        assert!(asked.right.get().is_none());
+        assert!(asked.verified.get().is_none());
         assert!(is("node", "secret").await);
-        assert!(asked.right.get().is_some());
+        assert!(asked.verified.get().is_some());
         assert!(is("node", "secret").await && !is("node", "wrong").await);
     }
 
@@ -270,11 +272,12 @@ mod tests {
             Credentials::new(Some(&login("node", &hash)), &[])
         };
         let peers = testing::peers(NodeId(1), "", Vec::new());
-        let brings = || peers.badge("a:1").and_then(|badge| decoded(&badge.0));
+        let brings = || peers.credentials_for("a:1").and_then(|badge| decoded(&badge.0));
         peers.set_credentials(hashed());
         assert_eq!(brings(), None);
 
-        let (credentials, first) = (peers.credentials.load_full(), Badge::new(&login("node", "secret")));
+        let (credentials, first) =
+            (peers.credentials.load_full(), PeerCredentials::new(&login("node", "secret")));
         // The node disconnects before the result.
         let _ = credentials.admit(Some(&first.0)).now_or_never();
 
@@ -290,7 +293,7 @@ mod tests {
         let routes = [route("a", None), route("b", Some(login("routed", "1")))];
         let (own, hashed) = (login("own", "2"), login("own", "$2a$04$hash"));
         let peers = testing::peers(NodeId(1), "", Vec::new());
-        let user_at = |address| Some(decoded(&peers.badge(address)?.0)?.0);
+        let user_at = |address| Some(decoded(&peers.credentials_for(address)?.0)?.0);
         assert_eq!(user_at("b:1"), None);
 
         for (authorization, others) in [(Some(&own), "own"), (Some(&hashed), "routed"), (None, "routed")] {
@@ -300,8 +303,9 @@ mod tests {
             assert_eq!(user_at("c:1").as_deref(), Some(others));
         }
 
-        peers.meet(Identity { node: 2, cluster_address: "c:1".into(), ..Identity::default() }, None);
-        peers.state.lock().peers.get_mut(&NodeId(2)).unwrap().badge = Some(Badge::new(&login("let in", "3")));
+        peers.register_peer(Identity { node: 2, cluster_address: "c:1".into(), ..Identity::default() }, None);
+        peers.state.lock().peers.get_mut(&NodeId(2)).unwrap().credentials =
+            Some(PeerCredentials::new(&login("let in", "3")));
         assert_eq!(user_at("c:1").as_deref(), Some("let in"));
     }
 }

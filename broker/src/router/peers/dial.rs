@@ -18,7 +18,7 @@ use crate::router::peers::link::{Link, Outgoing};
 use crate::router::peers::proto::peer_client::PeerClient;
 use crate::router::peers::tls::TlsError;
 use crate::router::peers::{FRAME_BYTES_MAX, PeerEvent, Peers, frames, reachable};
-use crate::runtime::chance::Chance;
+use crate::runtime::chance::Rng;
 use crate::runtime::{clock, net};
 
 enum Ended {
@@ -35,17 +35,17 @@ enum Ended {
 impl Peers {
     /// Dials these cluster members whenever they have no link, until the list changes. All configured nodes
     /// may be gone, and with them the gossip about the others.
-    pub(crate) fn seek(&self, mut members: Vec<(NodeId, String)>) {
+    pub(crate) fn dial_members(&self, mut members: Vec<(NodeId, String)>) {
         // A node that advertised only a wildcard address has to dial the others.
         members.retain(|(_, address)| reachable(address, None).is_some());
         self.state.lock().members.clone_from(&members);
-        self.learn(members);
+        self.dial_discovered(members);
     }
 }
 
 /// Maintains a link to the node at `address`.
 pub(super) async fn dial(peers: Arc<Peers>, address: String) {
-    let mut chance = Chance::new();
+    let mut chance = Rng::new();
     let mut backoff = BACKOFF_MIN;
     let mut useless_since: Option<Instant> = None;
     let mut told: Option<String> = None;
@@ -57,7 +57,7 @@ pub(super) async fn dial(peers: Arc<Peers>, address: String) {
             Ended::Linked(node) => {
                 useless_since.get_or_insert_with(clock::monotonic);
                 while peers.link(node).is_some_and(|link| link.is_connected()) {
-                    if is_given_up(&peers, &address, useless_since) {
+                    if should_stop_dialing(&peers, &address, useless_since) {
                         return;
                     }
                     tokio::time::sleep(BACKOFF_MAX).await;
@@ -65,11 +65,11 @@ pub(super) async fn dial(peers: Arc<Peers>, address: String) {
                 backoff = BACKOFF_MIN;
             }
             // It stays in the set of dialed addresses, so that it is not dialed again.
-            Ended::Ourselves if dialed_address(&address).is_some() && !peers.may_found() => return,
+            Ended::Ourselves if dialed_address(&address).is_some() && !peers.may_bootstrap() => return,
             // It may be a load balancer for several nodes, and a node that thinks it is alone bootstraps a
             // cluster.
             Ended::Ourselves if dialed_address(&address).is_some() => {
-                (backoff, useless_since, told) = (ASKED_AGAIN, None, None);
+                (backoff, useless_since, told) = (SELF_REDIAL_INTERVAL, None, None);
             }
             Ended::Ourselves => return dial_others(&peers, &address).await,
             Ended::Refused(reason) => {
@@ -91,7 +91,7 @@ pub(super) async fn dial(peers: Arc<Peers>, address: String) {
                 }
             }
         }
-        if is_given_up(&peers, &address, useless_since) {
+        if should_stop_dialing(&peers, &address, useless_since) {
             return;
         }
         // Nodes that started together should not keep dialing together.
@@ -108,27 +108,27 @@ pub(super) async fn dial(peers: Arc<Peers>, address: String) {
 async fn dial_others(peers: &Peers, name: &str) {
     let since = Some(clock::monotonic());
     loop {
-        for address in net::others_at(name).await.iter().map(ToString::to_string) {
+        for address in net::resolve_non_local(name).await.iter().map(ToString::to_string) {
             if peers.state.lock().dialed.insert(address.clone()) {
                 peers.spawn_dial(address);
             }
         }
         tokio::time::sleep(LOOKUP_INTERVAL).await;
-        if is_given_up(peers, name, since) {
+        if should_stop_dialing(peers, name, since) {
             return;
         }
     }
 }
 
-fn is_given_up(peers: &Peers, address: &str, useless_since: Option<Instant>) -> bool {
+fn should_stop_dialing(peers: &Peers, address: &str, useless_since: Option<Instant>) -> bool {
     let useless_for = useless_since.map_or(Duration::ZERO, |since| since.elapsed());
-    useless_for > USELESS_MAX && forget(peers, address, useless_for)
+    useless_for > USELESS_MAX && remove_address(peers, address, useless_for)
 }
 
 /// Stops dialing an address, unless it is configured or is the last known or gossiped address of a node
 /// without a link: it may not be gossiped again once it is reachable. After a long time only cluster members
 /// and the gossip of connected nodes count.
-fn forget(peers: &Peers, address: &str, useless_for: Duration) -> bool {
+fn remove_address(peers: &Peers, address: &str, useless_for: Duration) -> bool {
     let is_long = useless_for > MISSED_MAX;
     let mut state = peers.state.lock();
     // Under the lock, so that a reload either finds the address in the set or dials it anew.
@@ -186,9 +186,9 @@ async fn connect(peers: &Arc<Peers>, address: &str) -> Ended {
     let connection = peers.next_connection.fetch_add(1, Ordering::Relaxed);
     let (admit, admitted) = oneshot::channel();
     let mut request = Request::new(Outgoing::new(peers.identity(), admitted, connection));
-    let badge = peers.badge(address);
+    let badge = peers.credentials_for(address);
     if let Some(badge) = &badge {
-        badge.show(request.metadata_mut());
+        badge.insert_into(request.metadata_mut());
     }
     let welcome = async {
         let mut incoming = client.link(request).await?.into_inner();
@@ -205,7 +205,7 @@ async fn connect(peers: &Arc<Peers>, address: &str) -> Ended {
             peers.answered(address, false);
             // Drop the cached credentials: they are outdated, or were accepted during a reload here.
             for peer in peers.state.lock().peers.values_mut().filter(|peer| peer.address == address) {
-                peer.badge = None;
+                peer.credentials = None;
             }
             let wants = if badge.is_some() { "takes another" } else { "asks for a" };
             return Ended::Refused(format!(
@@ -220,7 +220,7 @@ async fn connect(peers: &Arc<Peers>, address: &str) -> Ended {
         Err(_) => return Ended::Failed("no welcome in time".into()),
     };
     let Some(identity) = welcome.identity else { return Ended::Failed("a welcome without a name".into()) };
-    let vetted = peers.vet_certified(&identity, certificate.as_ref());
+    let vetted = peers.validate_certified_peer(&identity, certificate.as_ref());
     peers.answered(address, matches!(vetted, Ok(None)));
     let node = match vetted {
         Ok(None) => return Ended::Ourselves,
@@ -232,36 +232,36 @@ async fn connect(peers: &Arc<Peers>, address: &str) -> Ended {
     }
     let known: Vec<_> =
         identity.known.iter().map(|known| (NodeId(known.node), known.cluster_address.clone())).collect();
-    let link = peers.meet(identity, dialed_address(address));
+    let link = peers.register_peer(identity, dialed_address(address));
     if let Some(peer) = peers.state.lock().peers.get_mut(&node) {
-        peer.badge = badge;
+        peer.credentials = badge;
     }
-    if !peers.router.book().attach(&link, connection) {
+    if !peers.router.local_interest().attach(&link, connection) {
         return Ended::Linked(node);
     }
     // The hello was written before the link was connected.
-    peers.introduce(|other| other == node);
-    // If the stream is gone already, `hold` finds out at once.
+    peers.send_identity(|other| other == node);
+    // If the stream is gone already, `send_heartbeats` finds out at once.
     let _ = admit.send(Arc::clone(&link));
-    peers.router.link_moved();
-    peers.look(node);
-    peers.learn(known);
+    peers.router.on_link_change();
+    peers.update_peer_status(node);
+    peers.dial_discovered(known);
 
-    hold(&link, incoming).await;
+    send_heartbeats(&link, incoming).await;
 
     if link.disconnect(connection) {
-        peers.router.book().detach(&link);
+        peers.router.local_interest().detach(&link);
     }
-    peers.router.link_moved();
-    peers.look(node);
+    peers.router.on_link_change();
+    peers.update_peer_status(node);
     // The peer may have since connected from another address, which was not dialed while this link existed.
-    peers.learn(peers.address(node).map(|address| (node, address)));
+    peers.dial_discovered(peers.address(node).map(|address| (node, address)));
     Ended::Broke
 }
 
 /// Sends heartbeats with the wall-clock time until the other side ends the stream or is lost.
-async fn hold(link: &Link, mut incoming: tonic::Streaming<crate::router::peers::proto::Welcome>) {
-    let mut beat = tokio::time::interval(BEAT);
+async fn send_heartbeats(link: &Link, mut incoming: tonic::Streaming<crate::router::peers::proto::Welcome>) {
+    let mut beat = tokio::time::interval(HEARTBEAT_INTERVAL);
     while link.is_connected() {
         // Cancel safe: both only wait.
         tokio::select! {
@@ -285,14 +285,14 @@ const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// The redial interval for an address that led to this node: some thirty attempts before a node bootstraps a
 /// cluster alone.
-const ASKED_AGAIN: Duration = Duration::from_millis(250);
+const SELF_REDIAL_INTERVAL: Duration = Duration::from_millis(250);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const USELESS_MAX: Duration = Duration::from_secs(120);
 /// A non-member that no node has been connected to for this long is no longer dialed. It dials the others
 /// when it returns.
 const MISSED_MAX: Duration = Duration::from_secs(3600);
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(5);
-const BEAT: Duration = Duration::from_secs(1);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// The keep-alive interval and timeout, which together bound the detection of a vanished peer.
 const KEEP_ALIVE: Duration = Duration::from_secs(3);
 const WINDOW_BYTES: u32 = 8 << 20;
@@ -308,14 +308,14 @@ mod tests {
         let (cluster_name, cluster_address) = ("C".to_owned(), address.to_owned());
         let identity =
             Identity { node: 2, instance, cluster_name, cluster_address, known, ..Identity::default() };
-        peers.meet(identity, None);
+        peers.register_peer(identity, None);
     }
 
     #[tokio::test]
     async fn an_address_is_not_forgotten_while_a_node_is_missed_there() {
         let peers = testing::peers(NodeId(1), "10.0.0.1:1", Vec::new());
         let meet = |instance, address, known| meet(&peers, instance, address, known);
-        let is_forgotten = |address| forget(&peers, address, USELESS_MAX);
+        let is_forgotten = |address| remove_address(&peers, address, USELESS_MAX);
 
         meet(1, "10.0.0.2:1", vec![KnownNode { node: 3, cluster_address: "10.0.0.3:1".to_owned() }]);
         assert!(!is_forgotten("10.0.0.2:1"), "the node was met there");
@@ -348,12 +348,17 @@ mod tests {
         let dialed = || peers.state.lock().dialed.iter().cloned().collect::<Vec<_>>();
         let own = member(1, "127.0.0.1:1");
 
-        peers.seek(vec![own.clone(), member(2, "127.0.0.2:1"), member(3, "0.0.0.0:1"), member(4, "")]);
+        peers.dial_members(vec![
+            own.clone(),
+            member(2, "127.0.0.2:1"),
+            member(3, "0.0.0.0:1"),
+            member(4, ""),
+        ]);
         assert_eq!(dialed(), ["127.0.0.2:1"]);
-        assert!(!forget(&peers, "127.0.0.2:1", 2 * MISSED_MAX));
+        assert!(!remove_address(&peers, "127.0.0.2:1", 2 * MISSED_MAX));
 
-        peers.seek(vec![own]);
-        assert!(forget(&peers, "127.0.0.2:1", USELESS_MAX), "it was removed");
+        peers.dial_members(vec![own]);
+        assert!(remove_address(&peers, "127.0.0.2:1", USELESS_MAX), "it was removed");
     }
 
     #[tokio::test]
@@ -363,7 +368,7 @@ mod tests {
         meet(&peers, 1, "10.0.0.2:1", vec![known]);
         let is_forgotten = |address, is_up| {
             peers.state.lock().peers.get_mut(&NodeId(2)).expect("it was met").is_up = is_up;
-            forget(&peers, address, 2 * MISSED_MAX)
+            remove_address(&peers, address, 2 * MISSED_MAX)
         };
 
         assert!(!is_forgotten("10.0.0.3:1", true), "the other one is connected to it");

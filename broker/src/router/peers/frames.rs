@@ -38,7 +38,7 @@ pub(crate) const PING: u8 = 8;
 
 /// Response statuses of calls.
 pub(crate) const ANSWERED: u8 = 0;
-pub(crate) const NOBODY_ANSWERS: u8 = 1;
+pub(crate) const NO_HANDLER: u8 = 1;
 pub(crate) const TOO_MANY_CALLS: u8 = 2;
 
 const HEAD_BYTES: usize = 5;

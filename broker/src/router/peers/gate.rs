@@ -49,7 +49,7 @@ pub fn accept(
             let (pass, told, tls) = (pass.clone(), Arc::clone(&told), tls.clone());
             let patience = patience().max(tls_timeout);
             tasks::spawn("classify cluster connection", async move {
-                if let Some(stream) = look(stream, remote, tls.as_deref(), patience, &told).await {
+                if let Some(stream) = classify(stream, remote, tls.as_deref(), patience, &told).await {
                     let _ = pass.send(Ok(stream)).await;
                 }
             });
@@ -67,7 +67,7 @@ pub(crate) fn incoming(
     accept(listener, None, patience)
 }
 
-async fn look(
+async fn classify(
     mut stream: CappedStream,
     remote: SocketAddr,
     tls: Option<&RouteTls>,
@@ -91,7 +91,7 @@ async fn look(
         Ok(Ok(count)) => count,
         Ok(Err(_)) => return None,
         Err(_) => {
-            if told.is_news(&format!("{} is silent", remote.ip())) {
+            if told.should_log(&format!("{} is silent", remote.ip())) {
                 tracing::warn!(
                     "cluster port: {remote} sent nothing; a NATS client that waits for INFO? Clients connect to the client port. Closed"
                 );
@@ -106,7 +106,7 @@ async fn look(
         return Some(ClusterStream::new(ClusterConnection::of(&stream), stream));
     }
     if let Some(tls) = tls.filter(|_| head.first() == Some(&FIRST_BYTE)) {
-        return shake_hands(tls, stream, remote, told).await;
+        return tls_handshake(tls, stream, remote, told).await;
     }
     if head.is_empty() {
         tracing::debug!("cluster port: {remote} connected and left");
@@ -124,7 +124,7 @@ async fn look(
         }
         _ => "not a Levee node",
     };
-    if told.is_news(&format!("{} is {what}", remote.ip())) {
+    if told.should_log(&format!("{} is {what}", remote.ip())) {
         tracing::warn!("cluster port: {remote} is {what} (it sent \"{}\"). Closed", head.escape_ascii());
     }
     refuse(stream).await;
@@ -132,7 +132,7 @@ async fn look(
 }
 
 /// The handshake runs on the capped socket, so it holds a slot and ends at the slot's deadline or eviction.
-async fn shake_hands(
+async fn tls_handshake(
     tls: &RouteTls,
     stream: CappedStream,
     remote: SocketAddr,
@@ -154,7 +154,7 @@ async fn shake_hands(
         }
         Err(error) => error.to_string(),
     };
-    if told.is_news(&format!("{} {reason}", remote.ip())) {
+    if told.should_log(&format!("{} {reason}", remote.ip())) {
         tracing::error!("cluster port: closed the connection from {remote}: {reason}");
     }
     None

@@ -16,9 +16,9 @@ pub enum Forward {
     /// Per-account usage of the streams that the sender leads.
     Usage = 7,
     /// Barrier request, answered when a stream has processed the earlier publishes: `token u64 | group u64`.
-    Asked = 8,
+    BarrierRequest = 8,
     /// Barrier reply: `token u64`.
-    Told = 9,
+    BarrierReply = 9,
     /// Archive chunks and their acks, for the node that runs the transfer.
     Transfer = 16,
     /// How many clients of accounts with a limit are connected to the sender.
@@ -49,7 +49,7 @@ pub enum Call {
     Invite = 3,
     /// Infos of the streams that the peer leads, once they have applied the meta group's decisions, or of
     /// those that it holds.
-    Settled = 4,
+    StreamInfos = 4,
     /// Answered when the peer can route publishes to a stream, or has removed the stream entirely.
     Reachable = 5,
     /// Messages of a stream that the peer leads, for one that mirrors or sources it.
@@ -57,11 +57,11 @@ pub enum Call {
     /// One message for a stream that the peer leads, answered with its outcome.
     Publish = 7,
     /// To a group's leader: whether the caller has been removed from the group.
-    Parted = 9,
+    IsRemoved = 9,
     /// To a removed node: its cluster, and whether it may or must leave.
     Leave = 10,
     /// To the meta leader: a stream's move is complete.
-    Arrived = 11,
+    MoveComplete = 11,
     /// The leader of a new stream begins to listen for its archive, or the meta leader ends a restore.
     Restore = 16,
     /// The caller is about to stop. Answered when the peer has no publishes in flight to it. Feature level 2.

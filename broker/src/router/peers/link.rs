@@ -22,7 +22,7 @@ use tokio::sync::{Notify, oneshot};
 use crate::router::peers::proto::{Frame, Identity, frame};
 use crate::router::peers::{FRAME_BYTES_MAX, frames};
 use crate::runtime::clock;
-use crate::session::outbound::{Pressure, Tally};
+use crate::session::outbound::{Pressure, TrafficCount};
 
 /// The outgoing link to a peer. It survives reconnects, and accepts nothing while disconnected.
 pub struct Link {
@@ -32,7 +32,7 @@ pub struct Link {
     pending: AtomicUsize,
     stalled: AtomicBool,
     connected_at: AtomicU64,
-    heard_at: AtomicU64,
+    last_received_at: AtomicU64,
     sent: Counter,
     received: Counter,
     dropped: AtomicU64,
@@ -46,16 +46,16 @@ struct State {
     connection: u64,
     /// The frames of the initial sync, sent before the queue. They are exempt from its bounds: there may be
     /// any number of subscriptions, and a link that failed to send them would reconnect forever.
-    first: VecDeque<Vec<u8>>,
+    initial_sync: VecDeque<Vec<u8>>,
     queue: VecDeque<Vec<u8>>,
     /// [`clock::ticks`] when a frame was last sent during a backlog, or when the backlog began.
-    moved_at: u64,
+    progress_at: u64,
     waker: Option<Waker>,
     /// Only the first dropped message of a connection is logged.
     has_dropped: bool,
 }
 
-/// An atomic [`Tally`], updated once per flush or frame.
+/// An atomic [`TrafficCount`], updated once per flush or frame.
 #[derive(Default)]
 struct Counter {
     msgs: AtomicU64,
@@ -63,13 +63,13 @@ struct Counter {
 }
 
 impl Counter {
-    fn add(&self, tally: Tally) {
+    fn add(&self, tally: TrafficCount) {
         self.msgs.fetch_add(tally.msgs, Ordering::Relaxed);
         self.bytes.fetch_add(tally.bytes, Ordering::Relaxed);
     }
 
-    fn read(&self) -> Tally {
-        Tally { msgs: self.msgs.load(Ordering::Relaxed), bytes: self.bytes.load(Ordering::Relaxed) }
+    fn read(&self) -> TrafficCount {
+        TrafficCount { msgs: self.msgs.load(Ordering::Relaxed), bytes: self.bytes.load(Ordering::Relaxed) }
     }
 }
 
@@ -87,7 +87,7 @@ impl Link {
             pending: AtomicUsize::new(0),
             stalled: AtomicBool::new(false),
             connected_at: AtomicU64::new(0),
-            heard_at: AtomicU64::new(0),
+            last_received_at: AtomicU64::new(0),
             sent: Counter::default(),
             received: Counter::default(),
             dropped: AtomicU64::new(0),
@@ -130,25 +130,25 @@ impl Link {
     }
 
     /// Records that a frame arrived from the peer.
-    pub(crate) fn hear(&self) {
-        self.heard_at.store(clock::ticks(), Ordering::Relaxed);
+    pub(crate) fn mark_received(&self) {
+        self.last_received_at.store(clock::ticks(), Ordering::Relaxed);
     }
 
     /// The time since the last frame from the peer.
     #[must_use]
     pub fn silent_for(&self) -> Duration {
-        clock::since(self.heard_at.load(Ordering::Relaxed))
+        clock::since(self.last_received_at.load(Ordering::Relaxed))
     }
 
     /// Messages sent to the peer.
     #[must_use]
-    pub fn sent(&self) -> Tally {
+    pub fn sent(&self) -> TrafficCount {
         self.sent.read()
     }
 
     /// Messages that came from the peer.
     #[must_use]
-    pub fn received(&self) -> Tally {
+    pub fn received(&self) -> TrafficCount {
         self.received.read()
     }
 
@@ -159,7 +159,7 @@ impl Link {
     }
 
     /// Counts messages received from the peer.
-    pub(crate) fn count_received(&self, tally: Tally) {
+    pub(crate) fn count_received(&self, tally: TrafficCount) {
         self.received.add(tally);
     }
 
@@ -175,7 +175,7 @@ impl Link {
         self.empty(&mut state);
         state.connection = connection;
         state.has_dropped = false;
-        state.first = first.into();
+        state.initial_sync = first.into();
         self.connected_at.store(clock::ticks(), Ordering::Relaxed);
         self.connected.store(true, Ordering::SeqCst);
     }
@@ -196,7 +196,7 @@ impl Link {
     }
 
     /// Queues routed messages and empties the buffer.
-    pub(crate) fn push_messages(&self, staged: &mut Vec<u8>, tally: Tally) -> Pressure {
+    pub(crate) fn push_messages(&self, staged: &mut Vec<u8>, tally: TrafficCount) -> Pressure {
         let mut state = self.state.lock();
         if state.connection == 0 {
             staged.clear();
@@ -267,22 +267,22 @@ impl Link {
 
     /// Whether a producer that only polls may send more. Waiting producers refill the link as soon as it
     /// falls below its mark, so pollers get extra capacity while frames are being sent.
-    pub(crate) fn has_room(&self) -> bool {
+    pub(crate) fn has_capacity(&self) -> bool {
         let pending = self.pending();
         pending <= HARD_MARK
             || (pending <= PENDING_MOVING_MAX / 2
-                && clock::since(self.state.lock().moved_at) <= STANDSTILL_MAX)
+                && clock::since(self.state.lock().progress_at) <= NO_PROGRESS_TIMEOUT)
     }
 
     /// Whether messages are dropped.
     fn is_full(&self, state: &State) -> bool {
         let pending = self.pending();
         pending > PENDING_MAX
-            && (pending > PENDING_MOVING_MAX || clock::since(state.moved_at) > STANDSTILL_MAX)
+            && (pending > PENDING_MOVING_MAX || clock::since(state.progress_at) > NO_PROGRESS_TIMEOUT)
     }
 
     /// Waits, for a bounded time, until the queue has drained.
-    pub(crate) async fn relieved(&self, pressure: Pressure) {
+    pub(crate) async fn wait_for_drain(&self, pressure: Pressure) {
         if pressure == Pressure::Soft {
             self.drained_to(SOFT_MARK / 2, SOFT_STALL).await;
         }
@@ -305,7 +305,7 @@ impl Link {
                 return;
             }
             // Each sent frame notifies. A stuck peer is waited for less long than a slow one.
-            let standstill = clock::monotonic() + STANDSTILL_MAX;
+            let standstill = clock::monotonic() + NO_PROGRESS_TIMEOUT;
             if tokio::time::timeout_at(until.min(standstill), drained).await.is_err() {
                 return;
             }
@@ -333,7 +333,7 @@ impl Link {
     fn enqueue(&self, state: &mut State, staged: &mut Vec<u8>) {
         let before = self.pending.fetch_add(staged.len(), Ordering::SeqCst);
         if before <= SOFT_MARK && before + staged.len() > SOFT_MARK {
-            state.moved_at = clock::ticks();
+            state.progress_at = clock::ticks();
         }
         match state.queue.back_mut() {
             Some(last) if last.len() + staged.len() <= FRAME_BYTES => last.append(staged),
@@ -354,14 +354,14 @@ impl Link {
         if state.connection != connection {
             return Poll::Ready(None);
         }
-        let is_first = !state.first.is_empty();
-        let taken = if is_first { state.first.pop_front() } else { state.queue.pop_front() };
+        let is_first = !state.initial_sync.is_empty();
+        let taken = if is_first { state.initial_sync.pop_front() } else { state.queue.pop_front() };
         let Some(records) = taken else {
             state.waker = Some(cx.waker().clone());
             return Poll::Pending;
         };
         if self.pending() > SOFT_MARK {
-            state.moved_at = clock::ticks();
+            state.progress_at = clock::ticks();
         }
         drop(state);
         if !is_first {
@@ -380,7 +380,7 @@ impl Link {
     }
 
     fn empty(&self, state: &mut State) {
-        state.first.clear();
+        state.initial_sync.clear();
         for records in state.queue.drain(..) {
             self.pending.fetch_sub(records.len(), Ordering::SeqCst);
         }
@@ -424,7 +424,7 @@ impl Stream for Outgoing {
 }
 
 /// Messages are dropped when this many bytes are queued for a peer and no frame was sent for
-/// [`STANDSTILL_MAX`].
+/// [`NO_PROGRESS_TIMEOUT`].
 const PENDING_MAX: usize = 64 << 20;
 /// The limit while frames are being sent.
 const PENDING_MOVING_MAX: usize = 4 * PENDING_MAX;
@@ -432,7 +432,7 @@ const SOFT_MARK: usize = 4 << 20;
 const SOFT_STALL: Duration = Duration::from_millis(2);
 const HARD_MARK: usize = PENDING_MAX / 4 * 3;
 const HARD_STALL: Duration = Duration::from_secs(5);
-const STANDSTILL_MAX: Duration = Duration::from_millis(250);
+const NO_PROGRESS_TIMEOUT: Duration = Duration::from_millis(250);
 /// The usual frame size. A single larger flush makes a larger frame.
 pub(crate) const FRAME_BYTES: usize = 256 << 10;
 /// Leaves space for the frame's envelope.
@@ -451,11 +451,11 @@ mod tests {
         const COUNT: usize = 30_000;
         let (router, link) = (Router::new(), Link::new(NodeId(2)));
         for at in 0..COUNT {
-            router.book().added(&AccountName::global(), format!("a.subject.{at}").as_bytes(), b"");
+            router.local_interest().added(&AccountName::global(), format!("a.subject.{at}").as_bytes(), b"");
         }
         let (admit, admitted) = oneshot::channel();
 
-        assert!(router.book().attach(&link, 1));
+        assert!(router.local_interest().attach(&link, 1));
         assert!(admit.send(Arc::clone(&link)).is_ok());
 
         let mut outgoing = Outgoing::new(Identity::default(), admitted, 1).skip(1);
@@ -477,7 +477,7 @@ mod tests {
     }
 
     fn push(link: &Link, bytes: usize) -> Pressure {
-        link.push_messages(&mut vec![0; bytes], Tally { msgs: 1, bytes: 0 })
+        link.push_messages(&mut vec![0; bytes], TrafficCount { msgs: 1, bytes: 0 })
     }
 
     #[tokio::test(start_paused = true)]
@@ -491,7 +491,7 @@ mod tests {
         };
 
         assert!((0..4).all(|_| takes_more()));
-        tokio::time::advance(STANDSTILL_MAX * 2).await;
+        tokio::time::advance(NO_PROGRESS_TIMEOUT * 2).await;
         assert!(!takes_more(), "it hangs");
 
         assert!(link.poll_take(1, &Context::from_waker(Waker::noop())).is_ready());
@@ -519,9 +519,9 @@ mod tests {
         let began = clock::monotonic();
 
         let others = async { push(&link, 1) };
-        let ((), pressure) = tokio::join!(link.relieved(Pressure::Soft), others);
+        let ((), pressure) = tokio::join!(link.wait_for_drain(Pressure::Soft), others);
 
         assert_eq!(pressure, Pressure::Hard);
-        assert!(began.elapsed() >= STANDSTILL_MAX, "{:?}", began.elapsed());
+        assert!(began.elapsed() >= NO_PROGRESS_TIMEOUT, "{:?}", began.elapsed());
     }
 }

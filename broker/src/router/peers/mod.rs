@@ -76,12 +76,12 @@ pub use tls::RouteTls;
 pub(crate) use tls::client_config_by_name;
 
 use crate::router::Router;
-use crate::runtime::chance::Chance;
+use crate::runtime::chance::Rng;
 use crate::runtime::clock::Clock;
 use crate::runtime::{clock, tasks};
-use crate::session::outbound::{Pressure, Tally};
+use crate::session::outbound::{Pressure, TrafficCount};
 use clocks::Clocks;
-use credentials::Badge;
+use credentials::PeerCredentials;
 use proto::{Identity, KnownNode};
 
 /// The identity that a node advertises to its peers.
@@ -130,9 +130,9 @@ pub struct PeerView {
     /// How long it has been connected.
     pub connected_for: Duration,
     /// Messages routed to it.
-    pub sent: Tally,
+    pub sent: TrafficCount,
     /// Messages it routed here.
-    pub received: Tally,
+    pub received: TrafficCount,
     /// Messages not routed to it because it was too far behind.
     pub dropped: u64,
     /// Bytes queued for it.
@@ -174,7 +174,7 @@ pub enum CallError {
     Busy,
     /// The peer has no handler for this kind of call; it may be starting or stopping.
     #[error("the peer has no handler for this call")]
-    NobodyAnswers,
+    NoHandler,
 }
 
 type ForwardHandler = Arc<dyn Fn(NodeId, Bytes) + Send + Sync>;
@@ -211,9 +211,9 @@ struct Refusals(Mutex<HashMap<String, u64>>);
 
 impl Refusals {
     /// Whether `reason` is to be logged: the first time, and once in a while as long as it goes on.
-    fn is_news(&self, reason: &str) -> bool {
+    fn should_log(&self, reason: &str) -> bool {
         let mut told = self.0.lock();
-        told.retain(|_, at| clock::since(*at) < REFUSAL_TOLD_AGAIN);
+        told.retain(|_, at| clock::since(*at) < REFUSAL_LOG_INTERVAL);
         if told.contains_key(reason) || told.len() >= REFUSALS_MAX {
             return false;
         }
@@ -225,7 +225,7 @@ impl Refusals {
 #[derive(Default)]
 struct State {
     peers: BTreeMap<NodeId, Peer>,
-    /// The cluster's members and their last addresses; see [`Peers::seek`].
+    /// The cluster's members and their last addresses; see [`Peers::dial_members`].
     members: Vec<(NodeId, String)>,
     dialed: HashSet<String>,
     answers: routes::Answers,
@@ -245,12 +245,12 @@ struct Peer {
     is_configured: bool,
     subscriptions: usize,
     /// The credentials that it accepted.
-    badge: Option<Badge>,
+    credentials: Option<PeerCredentials>,
 }
 
 impl Peer {
     /// Keeps the newest identity, which can arrive on either connection. Returns whether it is newer.
-    fn introduced(&mut self, identity: Identity) -> bool {
+    fn update_identity(&mut self, identity: Identity) -> bool {
         let known = (self.identity.instance, self.identity.revision);
         let is_newer = identity.instance != known.0 || identity.revision > known.1;
         // Its known nodes can change without a new revision.
@@ -270,7 +270,7 @@ impl Peers {
     /// Starts without peers. [`Self::start`] begins to dial, and [`Self::services`] accepts links.
     #[must_use]
     pub fn new(router: Arc<Router>, config: PeersConfig) -> Arc<Self> {
-        let instance = Chance::new().draw();
+        let instance = Rng::new().draw();
         let cluster_name_made_up = config.cluster_name.is_none();
         let own = Identity {
             format: frames::FORMAT,
@@ -325,7 +325,7 @@ impl Peers {
         let links: Vec<Arc<Link>> =
             self.state.lock().peers.values().map(|peer| Arc::clone(&peer.link)).collect();
         for link in links {
-            self.router.book().detach(&link);
+            self.router.local_interest().detach(&link);
             link.close();
         }
     }
@@ -393,12 +393,12 @@ impl Peers {
     /// Waits, for a bounded time, until the links to `nodes` have drained; `None` if they keep up. For
     /// callers that forward a client's messages and can stop reading from it.
     #[must_use]
-    pub fn relieved(&self, nodes: impl IntoIterator<Item = NodeId>) -> Option<BoxFuture<'static, ()>> {
+    pub fn wait_for_drain(&self, nodes: impl IntoIterator<Item = NodeId>) -> Option<BoxFuture<'static, ()>> {
         let behind = nodes.into_iter().filter_map(|node| {
             let link = self.link(node)?;
             let pressure = link.pressure();
             matches!(pressure, Pressure::Soft | Pressure::Hard)
-                .then(|| async move { link.relieved(pressure).await })
+                .then(|| async move { link.wait_for_drain(pressure).await })
         });
         let behind: Vec<_> = behind.collect();
         (!behind.is_empty()).then(|| join_all(behind).map(drop).boxed())
@@ -414,7 +414,7 @@ impl Peers {
     ) -> Result<Bytes, CallError> {
         if node == self.node {
             let handler =
-                self.call_handlers.load().get(&(kind as u8)).cloned().ok_or(CallError::NobodyAnswers)?;
+                self.call_handlers.load().get(&(kind as u8)).cloned().ok_or(CallError::NoHandler)?;
             return tokio::time::timeout(timeout, handler(node, payload))
                 .await
                 .map_err(|_| CallError::Timeout);
@@ -423,7 +423,7 @@ impl Peers {
         let id = self.next_call.fetch_add(1, Ordering::Relaxed);
         let (answer, answered) = oneshot::channel();
         self.calls.lock().insert(id, Call { node, answer });
-        let forget = Forget { peers: self, id };
+        let forget = UnregisterOnDrop { peers: self, id };
         // Checked after registering the call, so that a later disconnect fails it.
         if !self.is_connected(node) {
             return Err(CallError::Gone);
@@ -487,11 +487,11 @@ impl Peers {
             change(&mut own);
             own.revision += 1;
         }
-        self.introduce(|_| true);
+        self.send_identity(|_| true);
     }
 
     /// Sends the current identity and known nodes to peers.
-    fn introduce(&self, to: impl Fn(NodeId) -> bool) {
+    fn send_identity(&self, to: impl Fn(NodeId) -> bool) {
         let record = self.identity().encode_to_vec();
         let links: Vec<Arc<Link>> = {
             let state = self.state.lock();
@@ -530,7 +530,7 @@ impl Peers {
     }
 
     /// Validates a node's identity. `Err` is a human-readable reason; `None` means it is this node.
-    fn vet(&self, other: &Identity) -> Result<Option<NodeId>, String> {
+    fn validate_peer(&self, other: &Identity) -> Result<Option<NodeId>, String> {
         if other.format != frames::FORMAT {
             return Err(format!(
                 "server '{}' (version {}) speaks another format of the cluster protocol ({} instead of {}); upgrade one release at a time",
@@ -617,7 +617,7 @@ impl Peers {
     }
 
     /// Records a node's identity. `seen_at` is its observed address, in case it advertises a wildcard.
-    fn meet(&self, other: Identity, seen_at: Option<SocketAddr>) -> Arc<Link> {
+    fn register_peer(&self, other: Identity, seen_at: Option<SocketAddr>) -> Arc<Link> {
         self.agree_on_cluster_name(&other);
         let node = NodeId(other.node);
         let address = reachable(&other.cluster_address, seen_at);
@@ -631,19 +631,19 @@ impl Peers {
             expects_disconnect: false,
             is_configured: false,
             subscriptions: 0,
-            badge: None,
+            credentials: None,
         });
         if let Some(address) = address {
             peer.is_configured = self.is_configured(&address);
             peer.address = address;
         }
         peer.link.set_name(&other.server_name);
-        peer.introduced(other);
+        peer.update_identity(other);
         Arc::clone(&peer.link)
     }
 
     /// Dials gossiped nodes, and the peer itself, unless a link exists.
-    fn learn(&self, known: impl IntoIterator<Item = (NodeId, String)>) {
+    fn dial_discovered(&self, known: impl IntoIterator<Item = (NodeId, String)>) {
         for (node, address) in known {
             if node == self.node
                 || address.is_empty()
@@ -666,7 +666,7 @@ impl Peers {
     }
 
     /// Updates whether the peer is up, after a stream in either direction opened or closed.
-    fn look(&self, node: NodeId) {
+    fn update_peer_status(&self, node: NodeId) {
         let mut state = self.state.lock();
         let Some(peer) = state.peers.get_mut(&node) else { return };
         let is_up = peer.incoming != 0 && peer.link.is_connected();
@@ -683,7 +683,7 @@ impl Peers {
         if is_up {
             tracing::info!("server '{name}' ({node}) is connected");
             // Gossip: all nodes find all nodes from any one route.
-            self.introduce(|other| other != node);
+            self.send_identity(|other| other != node);
         } else {
             if is_expected {
                 tracing::info!("server '{name}' ({node}) is disconnected by an orderly stop");
@@ -691,7 +691,7 @@ impl Peers {
                 tracing::warn!("server '{name}' ({node}) is disconnected");
             }
             // Other nodes keep dialing a node while any peer gossips it.
-            self.introduce(|other| other != node);
+            self.send_identity(|other| other != node);
             let lost: Vec<Call> = {
                 let mut calls = self.calls.lock();
                 let ids: Vec<u64> =
@@ -731,12 +731,12 @@ impl Peer {
 }
 
 /// Unregisters a call when its caller stops waiting.
-struct Forget<'a> {
+struct UnregisterOnDrop<'a> {
     peers: &'a Peers,
     id: u64,
 }
 
-impl Drop for Forget<'_> {
+impl Drop for UnregisterOnDrop<'_> {
     fn drop(&mut self) {
         self.peers.calls.lock().remove(&self.id);
     }
@@ -758,7 +758,7 @@ fn reachable(advertised: &str, seen_at: Option<SocketAddr>) -> Option<String> {
 }
 
 /// How often the log repeats a refusal.
-const REFUSAL_TOLD_AGAIN: Duration = Duration::from_secs(60);
+const REFUSAL_LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// The number of distinct reasons logged in that time.
 const REFUSALS_MAX: usize = 64;
 /// A frame holds at least one whole message; this bounds what a peer may make us allocate.

@@ -13,25 +13,25 @@ use prost::Message;
 use tokio::time::Instant;
 use tonic::Streaming;
 
-use crate::router::interest::RemoteBook;
+use crate::router::interest::PeerInterest;
 use crate::router::peers::frames::{self, Hop, Malformed};
 use crate::router::peers::proto::{Frame, Identity, frame};
 use crate::router::peers::{CallError, Link, Peer, PeerEvent, Peers};
-use crate::router::route::{AccountRoutes, RoutesByAccount, Viewpoint, settle_uncounted};
+use crate::router::route::{AccountRoutes, RouteScope, RoutesByAccount, settle_uncounted};
 use crate::router::stage::{Stage, Staged};
 use crate::router::table::{AccountTable, Interest};
-use crate::router::turn::Turn;
-use crate::runtime::chance::Chance;
+use crate::router::turn::YieldBudget;
+use crate::runtime::chance::Rng;
 use crate::runtime::{clock, tasks};
-use crate::session::outbound::Tally;
+use crate::session::outbound::TrafficCount;
 
 /// Reads from a peer until it ends, stays silent for too long, or sends garbage.
 pub(super) async fn receive(receiver: &mut Receiver, connection: u64, mut frames: Streaming<Frame>) {
     let (peers, node) = (Arc::clone(&receiver.peers), receiver.node);
-    let mut patience = Patience::new(clock::monotonic());
+    let mut patience = StallBudget::new(clock::monotonic());
     let mut has_begun = false;
     loop {
-        let frame = match tokio::time::timeout(SILENCE_MAX, frames.message()).await {
+        let frame = match tokio::time::timeout(IDLE_TIMEOUT, frames.message()).await {
             Ok(Ok(Some(Frame { body: Some(frame::Body::Records(records)) }))) => records,
             Ok(Ok(Some(_))) => {
                 tracing::error!("server {node}: a second hello on a link, closing it");
@@ -41,25 +41,25 @@ pub(super) async fn receive(receiver: &mut Receiver, connection: u64, mut frames
             Err(_) => {
                 tracing::warn!(
                     "server {node}: unresponsive for {} s, closing the link",
-                    SILENCE_MAX.as_secs()
+                    IDLE_TIMEOUT.as_secs()
                 );
                 break;
             }
         };
-        receiver.link.hear();
+        receiver.link.mark_received();
         if !std::mem::replace(&mut has_begun, true) {
-            begun(&peers, node, connection);
+            on_stream_start(&peers, node, connection);
         }
         if peers.state.lock().peers.get(&node).is_none_or(|peer| peer.incoming != connection) {
             break;
         }
-        if let Err(malformed) = receiver.work_off(frame).await {
+        if let Err(malformed) = receiver.process_frame(frame).await {
             tracing::error!("server {node} sent {malformed}, closing the link");
             break;
         }
         if patience.is_left(clock::monotonic()) {
             let began = clock::monotonic();
-            receiver.stage.relieve().await;
+            receiver.stage.wait_for_drain().await;
             patience.used(clock::monotonic() - began);
         }
     }
@@ -67,7 +67,7 @@ pub(super) async fn receive(receiver: &mut Receiver, connection: u64, mut frames
 
 /// The first records came, so the peer keeps this stream. It opens one for each address it knows of us, and drops those
 /// that lead where it has a link already.
-fn begun(peers: &Peers, node: NodeId, connection: u64) {
+fn on_stream_start(peers: &Peers, node: NodeId, connection: u64) {
     {
         let mut state = peers.state.lock();
         // A newer stream replaces an older one, whose end may not have been noticed yet.
@@ -79,11 +79,11 @@ fn begun(peers: &Peers, node: NodeId, connection: u64) {
             }
         }
     }
-    peers.look(node);
+    peers.update_peer_status(node);
 }
 
 /// Updates the peer's state after its stream ended.
-pub(super) fn ended(peers: &Peers, node: NodeId, connection: u64) {
+pub(super) fn on_stream_end(peers: &Peers, node: NodeId, connection: u64) {
     {
         let mut state = peers.state.lock();
         if let Some(peer) = state.peers.get_mut(&node).filter(|peer| peer.incoming == connection) {
@@ -92,25 +92,25 @@ pub(super) fn ended(peers: &Peers, node: NodeId, connection: u64) {
             peers.clocks.lost(node);
         }
     }
-    peers.look(node);
+    peers.update_peer_status(node);
 }
 
 /// The budget for stalling the link on slow clients. It smooths bursts. A persistently slow client would
 /// delay all messages, so it is left to reach its limit and be disconnected.
-struct Patience {
+struct StallBudget {
     used: Duration,
     at: Instant,
 }
 
-impl Patience {
+impl StallBudget {
     fn new(now: Instant) -> Self {
         Self { used: Duration::ZERO, at: now }
     }
 
     fn is_left(&mut self, now: Instant) -> bool {
-        self.used = self.used.saturating_sub((now - self.at) / PATIENCE_RETURNS);
+        self.used = self.used.saturating_sub((now - self.at) / STALL_REFILL_DIVISOR);
         self.at = now;
-        self.used < PATIENCE_MAX
+        self.used < STALL_BUDGET_MAX
     }
 
     fn used(&mut self, waited: Duration) {
@@ -123,16 +123,16 @@ pub(super) struct Receiver {
     peers: Arc<Peers>,
     node: NodeId,
     link: Arc<Link>,
-    wants: RemoteBook,
+    interest: PeerInterest,
     stage: Stage,
     accounts: RoutesByAccount,
     calls: Arc<AtomicUsize>,
-    received: Tally,
+    received: TrafficCount,
 }
 
 impl Drop for Receiver {
     fn drop(&mut self) {
-        self.wants.clear(&self.peers.router);
+        self.interest.clear(&self.peers.router);
     }
 }
 
@@ -142,23 +142,23 @@ impl Receiver {
             peers: Arc::clone(peers),
             node,
             link: Arc::clone(link),
-            wants: RemoteBook::default(),
+            interest: PeerInterest::default(),
             stage: Stage::new(None),
             accounts: RoutesByAccount::default(),
             calls: Arc::new(AtomicUsize::new(0)),
-            received: Tally::default(),
+            received: TrafficCount::default(),
         }
     }
 
     /// Removes the peer's interest, yielding in between, because it may have had very many clients.
     pub(super) async fn end(mut self) {
-        while self.wants.clear_some(&self.peers.router) {
+        while self.interest.clear_some(&self.peers.router) {
             tokio::task::yield_now().await;
         }
     }
 
     /// Processes a frame, yielding in between, because each message may have thousands of subscribers.
-    async fn work_off(&mut self, mut frame: Bytes) -> Result<(), Malformed> {
+    async fn process_frame(&mut self, mut frame: Bytes) -> Result<(), Malformed> {
         while !frame.is_empty() {
             let taken = self.take(&frame)?;
             bytes::Buf::advance(&mut frame, taken);
@@ -174,7 +174,7 @@ impl Receiver {
     /// Processes records for at most one time slice. Returns the bytes consumed.
     fn take(&mut self, frame: &Bytes) -> Result<usize, Malformed> {
         self.accounts.refresh(&self.peers.router, &mut self.stage);
-        let mut turn = Turn::default();
+        let mut turn = YieldBudget::default();
         let mut interest_changed = false;
         let mut taken = 0;
         for record in frames::records(frame) {
@@ -188,7 +188,7 @@ impl Receiver {
             match kind {
                 frames::MESSAGE => work = self.message(&frame[range])?,
                 frames::SYNC => {
-                    self.wants.clear(&self.peers.router);
+                    self.interest.clear(&self.peers.router);
                     interest_changed = true;
                 }
                 frames::INTEREST => {
@@ -209,18 +209,18 @@ impl Receiver {
                 frames::IDENTITY => self.identity(&frame[range])?,
                 frames::PING => {
                     let time = i64::from_le_bytes(frames::take::<8>(&mut &frame[range])?);
-                    self.peers.clocks.hear(self.node, Timestamp(time));
+                    self.peers.clocks.record(self.node, Timestamp(time));
                 }
                 _ => return Err(Malformed),
             }
-            if turn.ends_after(work) {
+            if turn.should_yield_after(work) {
                 break;
             }
         }
         self.flush();
         self.link.count_received(std::mem::take(&mut self.received));
         if interest_changed && let Some(peer) = self.peers.state.lock().peers.get_mut(&self.node) {
-            peer.subscriptions = self.wants.len();
+            peer.subscriptions = self.interest.len();
         }
         Ok(taken)
     }
@@ -238,7 +238,7 @@ impl Receiver {
             None => self.accounts.add(&self.peers.router, &account_name(routed.account)?),
         };
         let AccountRoutes { table, routes } = self.accounts.at(at);
-        let view = Viewpoint { without: None, local_only: true };
+        let view = RouteScope { without: None, local_only: true };
         let route_at = routes.find(&self.peers.router, table, routed.to, view, &mut self.stage);
         let looked_up = routes.take_looked_up();
         let staged = Staged { message: routed.message, to: routed.to, tail: &[] };
@@ -247,7 +247,7 @@ impl Receiver {
         let (copies, untaken) = self.stage.deliver_routed(&table.name, route_at, route, &staged, named);
         settle_uncounted(&mut self.stage, route);
         if routed.hop == Hop::First {
-            untaken.for_each(|queue| pass_on(&mut self.stage, table, &staged, queue, self.node));
+            untaken.for_each(|queue| reroute(&mut self.stage, table, &staged, queue, self.node));
         }
         Ok(copies + looked_up)
     }
@@ -260,7 +260,7 @@ impl Receiver {
             return Err(Malformed);
         }
         let table = self.peers.router.account(&account_name(wanted.account)?);
-        self.wants.set(&self.peers.router, &table, &self.link, wanted.filter, wanted.queue, wanted.count);
+        self.interest.set(&self.peers.router, &table, &self.link, wanted.filter, wanted.queue, wanted.count);
         Ok(())
     }
 
@@ -273,7 +273,7 @@ impl Receiver {
             let _ = self.link.push(frames::ANSWER, &[&id, &[status]]);
         };
         let Some(handler) = self.peers.call_handlers.load().get(&kind).cloned() else {
-            refuse(frames::NOBODY_ANSWERS);
+            refuse(frames::NO_HANDLER);
             return Ok(());
         };
         if self.calls.fetch_add(1, Ordering::Relaxed) >= CALLS_MAX {
@@ -298,7 +298,7 @@ impl Receiver {
         let [status] = frames::take::<1>(&mut body)?;
         let answer = match status {
             frames::ANSWERED => Ok(record.slice_ref(body)),
-            frames::NOBODY_ANSWERS => Err(CallError::NobodyAnswers),
+            frames::NO_HANDLER => Err(CallError::NoHandler),
             frames::TOO_MANY_CALLS => Err(CallError::Busy),
             _ => return Err(Malformed),
         };
@@ -328,12 +328,12 @@ impl Receiver {
         {
             let mut state = self.peers.state.lock();
             if let Some(peer) = state.peers.get_mut(&self.node)
-                && peer.introduced(identity)
+                && peer.update_identity(identity)
             {
                 let _ = self.peers.events.send(PeerEvent::Changed(self.node));
             }
         }
-        self.peers.learn(known);
+        self.peers.dial_discovered(known);
         Ok(())
     }
 
@@ -346,7 +346,7 @@ impl Receiver {
 /// Forwards a message to a queue group member on another node, because the last local member left before the
 /// sender learned of it.
 #[cold]
-fn pass_on(stage: &mut Stage, table: &AccountTable, staged: &Staged<'_>, queue: &[u8], from: NodeId) {
+fn reroute(stage: &mut Stage, table: &AccountTable, staged: &Staged<'_>, queue: &[u8], from: NodeId) {
     let mut links = Vec::new();
     table.for_each_match(staged.to, |interest| {
         if let Interest::Remote(remote) = interest
@@ -358,8 +358,8 @@ fn pass_on(stage: &mut Stage, table: &AccountTable, staged: &Staged<'_>, queue: 
         }
     });
     if !links.is_empty() {
-        let chosen = &links[Chance::new().below(links.len())];
-        stage.pass_on(chosen, &table.name, staged, queue);
+        let chosen = &links[Rng::new().below(links.len())];
+        stage.reroute(chosen, &table.name, staged, queue);
     }
 }
 
@@ -377,13 +377,13 @@ fn account_name(name: &[u8]) -> Result<AccountName, Malformed> {
 }
 
 /// A peer sends a heartbeat every second.
-const SILENCE_MAX: Duration = Duration::from_secs(10);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 const STAGED_MAX: usize = 1 << 20;
 /// A larger payload is shared, since its frame is not many times its size.
 const COPIED_MAX: usize = 64 << 10;
-const PATIENCE_MAX: Duration = Duration::from_secs(5);
+const STALL_BUDGET_MAX: Duration = Duration::from_secs(5);
 /// The stall budget refills this many times slower than time passes.
-const PATIENCE_RETURNS: u32 = 5;
+const STALL_REFILL_DIVISOR: u32 = 5;
 /// Calls of one peer that run at the same time.
 const CALLS_MAX: usize = 1024;
 
@@ -427,7 +427,7 @@ mod tests {
         assert!(taken < frame.len(), "{taken} of {}", frame.len());
         assert!(outbound.tally().msgs > 0, "others are not kept waiting for what was taken");
 
-        receiver.work_off(frame.slice(taken..)).await.unwrap();
+        receiver.process_frame(frame.slice(taken..)).await.unwrap();
         assert_eq!(outbound.tally().msgs, (SUBSCRIPTIONS * MESSAGES) as u64);
     }
 
@@ -454,22 +454,22 @@ mod tests {
     #[tokio::test]
     async fn a_peer_whose_stream_is_replaced_before_its_end_was_noticed_is_up_again() {
         let (node, peers) = (NodeId(2), testing::peers(NodeId(1), "", Vec::new()));
-        let link = peers.meet(Identity { node: node.0, ..Identity::default() }, None);
+        let link = peers.register_peer(Identity { node: node.0, ..Identity::default() }, None);
         link.connect(1, Vec::new());
         let mut events = peers.events();
 
-        begun(&peers, node, 2);
+        on_stream_start(&peers, node, 2);
         assert_eq!(events.try_recv().unwrap(), PeerEvent::Up(node));
-        begun(&peers, node, 3);
+        on_stream_start(&peers, node, 3);
         assert_eq!(events.try_recv().unwrap(), PeerEvent::Up(node));
 
-        begun(&peers, node, 2);
+        on_stream_start(&peers, node, 2);
         assert!(events.try_recv().is_err(), "an older stream replaces nothing");
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_link_waits_through_a_burst_and_not_for_ever() {
-        let mut patience = Patience::new(clock::monotonic());
+        let mut patience = StallBudget::new(clock::monotonic());
         let mut waited = async |share: u32| {
             let (mut waited, step) = (0, Duration::from_millis(10));
             for _ in 0..10_000 {

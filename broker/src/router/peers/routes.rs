@@ -134,7 +134,7 @@ impl Peers {
     }
 
     /// Whether this node may still bootstrap a cluster, and so must know the other nodes.
-    pub(super) fn may_found(&self) -> bool {
+    pub(super) fn may_bootstrap(&self) -> bool {
         let own = self.own.lock();
         own.jetstream && own.cluster_uid.is_empty()
     }
@@ -142,7 +142,7 @@ impl Peers {
     /// Records which node responded at a dialed address. Matters only while this node may bootstrap a
     /// cluster.
     pub(crate) fn answered(&self, address: &str, is_this_node: bool) {
-        if !self.may_found() {
+        if !self.may_bootstrap() {
             return;
         }
         // Normalize it to the form that a lookup returns.

@@ -47,10 +47,11 @@ impl peer_server::Peer for PeerService {
         let (say, says) = mpsc::channel(1);
         let answer = |refusal: String| Ok(Welcome { identity: Some(peers.identity()), refusal });
         let certificate = socket.as_ref().and_then(|socket| socket.certificate.as_deref());
-        let vetted = peers.vet_certified(&hello, certificate).and_then(|node| match (node, &socket) {
-            (Some(node), Some(socket)) => socket.bind(node).map(|()| Some(node)),
-            _ => Ok(node),
-        });
+        let vetted =
+            peers.validate_certified_peer(&hello, certificate).and_then(|node| match (node, &socket) {
+                (Some(node), Some(socket)) => socket.bind(node).map(|()| Some(node)),
+                _ => Ok(node),
+            });
         let node = match vetted {
             Ok(Some(node)) => node,
             Ok(None) => {
@@ -59,7 +60,7 @@ impl peer_server::Peer for PeerService {
                 return Ok(Response::new(Box::pin(ReceiverStream::new(says))));
             }
             Err(reason) => {
-                if peers.refusals.is_news(&reason) {
+                if peers.refusals.should_log(&reason) {
                     let at =
                         remote.map_or_else(|| "an unknown address".to_owned(), |remote| remote.to_string());
                     tracing::error!("cluster port: refused a server at {at}: {reason}");
@@ -74,10 +75,10 @@ impl peer_server::Peer for PeerService {
         let connection = peers.next_connection.fetch_add(1, Ordering::Relaxed);
         let mut known: Vec<_> =
             hello.known.iter().map(|known| (NodeId(known.node), known.cluster_address.clone())).collect();
-        let link = peers.meet(hello, remote);
+        let link = peers.register_peer(hello, remote);
         known.extend(peers.address(node).map(|address| (node, address)));
         let _ = say.try_send(answer(String::new()));
-        peers.learn(known);
+        peers.dial_discovered(known);
         peers.arrived.notify_waiters();
         let stop = peers.stop.clone();
         // Holding `say` keeps the answering half open: the other side sees the link end when this task does.
@@ -89,7 +90,7 @@ impl peer_server::Peer for PeerService {
                 () = say.closed() => {}
             }
             receiver.end().await;
-            receive::ended(&peers, node, connection);
+            receive::on_stream_end(&peers, node, connection);
         });
         Ok(Response::new(Box::pin(ReceiverStream::new(says))))
     }

@@ -35,13 +35,13 @@ impl Peers {
     pub(crate) fn meet_silent(&self, node: NodeId, name: &str, meta: Bytes) {
         let identity =
             Identity { node: node.0, server_name: name.into(), jetstream: true, meta, ..Identity::default() };
-        let link = self.meet(identity, None);
+        let link = self.register_peer(identity, None);
         link.connect(1, Vec::new());
-        link.hear();
+        link.mark_received();
         if let Some(peer) = self.state.lock().peers.get_mut(&node) {
             peer.incoming = 1;
         }
-        self.look(node);
+        self.update_peer_status(node);
     }
 }
 
@@ -399,8 +399,8 @@ async fn a_node_that_has_moved_is_dialed_where_it_is_when_its_link_breaks() {
     let (one, two) = pair().await;
     let elsewhere = "127.0.0.1:1".to_owned();
     let is_dialed = || one.peers.state.lock().dialed.contains(&elsewhere);
-    one.peers.meet(Identity { cluster_address: elsewhere.clone(), ..two.peers.identity() }, None);
-    one.peers.learn([(NodeId(2), elsewhere.clone())]);
+    one.peers.register_peer(Identity { cluster_address: elsewhere.clone(), ..two.peers.identity() }, None);
+    one.peers.dial_discovered([(NodeId(2), elsewhere.clone())]);
     assert!(!is_dialed(), "there is a link still");
 
     one.peers.link(NodeId(2)).unwrap().push_interest(b"\xFFnot a record at all");
@@ -456,7 +456,7 @@ async fn forwards_arrive_in_order_and_calls_are_answered() {
     assert_eq!(call("slow", 20).await, Err(CallError::Timeout));
     assert_eq!(
         one.peers.call(NodeId(2), Call::Leave, Bytes::new(), Duration::from_secs(5)).await,
-        Err(CallError::NobodyAnswers)
+        Err(CallError::NoHandler)
     );
     assert_eq!(
         one.peers.call(NodeId(8), Call::Api, Bytes::new(), Duration::from_secs(5)).await,
@@ -710,9 +710,9 @@ async fn garbage_from_a_peer_ends_its_link_and_harms_nothing() {
 fn refusals_are_logged_once_and_few_at_a_time() {
     let told = super::Refusals::default();
 
-    assert!(told.is_news("one") && !told.is_news("one") && told.is_news("two"));
+    assert!(told.should_log("one") && !told.should_log("one") && told.should_log("two"));
     for more in 0..1000 {
-        told.is_news(&more.to_string());
+        told.should_log(&more.to_string());
     }
     assert!(told.0.lock().len() <= super::REFUSALS_MAX);
 }

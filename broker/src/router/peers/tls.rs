@@ -32,7 +32,7 @@ use self::policy::Policy;
 use self::verifier::Expected;
 pub(crate) use self::verifier::client_config_by_name;
 use crate::certificate::Certificate;
-use crate::config::InForce;
+use crate::config::ActiveConfig;
 use crate::config::tls::{ClusterTls, Keys};
 use crate::frontend::keyring::Keyring;
 use crate::runtime::admission::CappedStream;
@@ -50,7 +50,7 @@ pub struct RouteTls {
     keyring: Arc<Keyring>,
     /// The active configuration, for settings that a reload can change: routes, the mapped user and the
     /// remote sites.
-    in_force: Arc<ArcSwap<InForce>>,
+    active_config: Arc<ArcSwap<ActiveConfig>>,
     /// The key digest with which each node last authenticated a link.
     keys: Mutex<HashMap<NodeId, String>>,
     /// The server names that the meta group has registered.
@@ -59,10 +59,10 @@ pub struct RouteTls {
 
 impl RouteTls {
     /// Reads the certificate files. The error says which one can't be used.
-    pub fn open(settings: &ClusterTls, in_force: Arc<ArcSwap<InForce>>) -> Result<Arc<Self>, String> {
+    pub fn open(settings: &ClusterTls, in_force: Arc<ArcSwap<ActiveConfig>>) -> Result<Arc<Self>, String> {
         let keyring = Keyring::open(&settings.common)?;
         let (keys, members) = (Mutex::default(), Mutex::default());
-        Ok(Arc::new(Self { settings: settings.clone(), keyring, in_force, keys, members }))
+        Ok(Arc::new(Self { settings: settings.clone(), keyring, active_config: in_force, keys, members }))
     }
 
     /// The certificates, which the caller has to keep up to date.
@@ -143,7 +143,7 @@ impl RouteTls {
     }
 
     /// Records the key with which `node` authenticated a link, so that it can be dialed at an address that its certificate lacks.
-    pub(super) fn remember(&self, node: NodeId, certificate: &PeerCertificate) {
+    pub(super) fn record_key(&self, node: NodeId, certificate: &PeerCertificate) {
         self.keys.lock().insert(node, certificate.key_digest.clone());
     }
 
@@ -156,7 +156,7 @@ impl RouteTls {
     }
 
     fn expected(&self, address: &str, name: &ServerName<'_>) -> Expected {
-        let in_force = self.in_force.load();
+        let in_force = self.active_config.load();
         let routes = in_force.config.cluster.as_ref().map_or(&[][..], |cluster| &cluster.routes);
         let hosts = routes.iter().filter_map(|route| ServerName::try_from(route.address.host.clone()).ok());
         let is_ip = |name: &ServerName<'_>| matches!(name, ServerName::IpAddress(_));
@@ -168,7 +168,7 @@ impl RouteTls {
     }
 
     fn with_policy<T>(&self, keys: &Keys, check: impl FnOnce(&Policy<'_>) -> T) -> T {
-        let (in_force, own) = (self.in_force.load(), own_certificates(keys));
+        let (in_force, own) = (self.active_config.load(), own_certificates(keys));
         check(&Policy { settings: &self.settings, config: &in_force.config, own: &own })
     }
 }

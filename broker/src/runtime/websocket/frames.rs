@@ -24,7 +24,7 @@ const COMPRESSED_AT_ONCE: usize = 1 << 10;
 
 /// The close status for a protocol violation.
 const PROTOCOL_ERROR: u16 = 1002;
-const NO_TEXT: u16 = 1007;
+const INVALID_UTF8: u16 = 1007;
 
 /// An incremental parser for client frames, which may be split at any byte.
 #[derive(Debug)]
@@ -177,14 +177,14 @@ fn control(head: &Head, received: &mut BytesMut) -> Result<Option<Piece>, &'stat
     received.advance(head.size + len);
     unmask(&mut payload, head.mask);
     Ok(Some(match opcode {
-        CLOSE => Piece::Close(farewell(payload)?),
+        CLOSE => Piece::Close(close_reply(payload)?),
         PING => Piece::Ping(payload),
         _ => Piece::Pong,
     }))
 }
 
 /// The reply to a client's close frame: the same payload, if it is valid.
-fn farewell(said: Vec<u8>) -> Result<Vec<u8>, &'static str> {
+fn close_reply(said: Vec<u8>) -> Result<Vec<u8>, &'static str> {
     let (status, text) = match said.split_first_chunk() {
         Some((status, text)) => (u16::from_be_bytes(*status), text),
         None if said.is_empty() => return Ok(said),
@@ -195,19 +195,19 @@ fn farewell(said: Vec<u8>) -> Result<Vec<u8>, &'static str> {
         return Err("invalid close status code");
     }
     if std::str::from_utf8(text).is_err() {
-        return Ok(closing(NO_TEXT, "invalid utf8 body in close frame"));
+        return Ok(close_payload(INVALID_UTF8, "invalid utf8 body in close frame"));
     }
     Ok(said)
 }
 
 /// The payload of a close frame. The reason must be short.
-pub(super) fn closing(status: u16, reason: &str) -> Vec<u8> {
+pub(super) fn close_payload(status: u16, reason: &str) -> Vec<u8> {
     [&status.to_be_bytes()[..], reason.as_bytes()].concat()
 }
 
 /// The payload of a close frame for a protocol violation.
-pub(super) fn refusing(violation: &str) -> Vec<u8> {
-    closing(PROTOCOL_ERROR, violation)
+pub(super) fn violation_payload(violation: &str) -> Vec<u8> {
+    close_payload(PROTOCOL_ERROR, violation)
 }
 
 /// Writes a frame that closes the connection.
@@ -280,7 +280,7 @@ mod tests {
             masked(FINAL, &long),
             masked(FINAL | PONG, b""),
             masked(FINAL | 1, b"text"),
-            masked(FINAL | CLOSE, &closing(1000, "bye")),
+            masked(FINAL | CLOSE, &close_payload(1000, "bye")),
         ];
         let bytes = frames.concat();
         let expected = [&b"PUB a 3"[..], &long, b"text"].concat();
@@ -289,7 +289,7 @@ mod tests {
             let (payload, others) = take(&bytes, cut).unwrap();
             assert_eq!(payload, expected, "cut at {cut}");
             let ping = Piece::Ping(b"are you there".to_vec());
-            assert_eq!(others, [ping, Piece::Pong, Piece::Close(closing(1000, "bye"))], "cut at {cut}");
+            assert_eq!(others, [ping, Piece::Pong, Piece::Close(close_payload(1000, "bye"))], "cut at {cut}");
         }
     }
 
@@ -315,7 +315,7 @@ mod tests {
         let long = "control frame length bigger than maximum allowed of 125 bytes";
         check(&[masked(FINAL | PING, &[b'x'; 126])], long);
         check(&[masked(FINAL | CLOSE, b"x")], "close frame payload cannot be 1 byte");
-        check(&[masked(FINAL | CLOSE, &closing(1005, ""))], "invalid close status code");
+        check(&[masked(FINAL | CLOSE, &close_payload(1005, ""))], "invalid close status code");
         let endless = [&[BINARY, MASKED | 127][..], &[0xFF; 12]].concat();
         check(&[endless], "invalid 64-bit payload length");
     }
@@ -337,8 +337,8 @@ mod tests {
         };
 
         check(b"", b"");
-        check(&closing(3000, "moved"), &closing(3000, "moved"));
-        check(b"\x03\xE8\xFF", &closing(1007, "invalid utf8 body in close frame"));
+        check(&close_payload(3000, "moved"), &close_payload(3000, "moved"));
+        check(b"\x03\xE8\xFF", &close_payload(1007, "invalid utf8 body in close frame"));
     }
 
     #[test]

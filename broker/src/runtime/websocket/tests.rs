@@ -162,7 +162,7 @@ async fn a_waiting_reader_flushes_pending_output() {
     let (mut client, mut reader, writer) = pair(Compression::Off).await;
     let told = fill(&writer, &much());
     // Treats the rest as control frames: no writer retries.
-    let left = std::mem::take(&mut writer.0.channel.lock().untold);
+    let left = std::mem::take(&mut writer.0.channel.lock().unreported);
     assert!(left > 0);
     client.send(PING, b"there?").await;
 
@@ -197,7 +197,7 @@ async fn a_client_may_close_cleanly_or_abruptly() {
         assert_eq!(read_all(&mut reader).await.unwrap(), expected);
         assert_eq!(reader.read(&mut BytesMut::new()).await.unwrap(), 0);
 
-        writer.farewell(1001, "Server Shutdown");
+        writer.send_close(1001, "Server Shutdown");
         writer.shutdown();
         let answer = if says_so { &b"\x03\xE8bye"[..] } else { b"\x03\xE9Server Shutdown" };
         assert_eq!(client.frame().await, (CLOSE, answer.to_vec()));
@@ -215,7 +215,7 @@ async fn a_protocol_violation_is_reported_to_the_client() {
         client.write.write_all(&frame).await.unwrap();
 
         let refused = read_all(&mut reader).await.unwrap_err();
-        writer.farewell(1001, "Read Error");
+        writer.send_close(1001, "Read Error");
 
         assert_eq!((refused.kind(), refused.to_string()), (ErrorKind::InvalidData, refusal.to_owned()));
         let told = [&1002_u16.to_be_bytes()[..], refusal.as_bytes()].concat();

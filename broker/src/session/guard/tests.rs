@@ -8,7 +8,7 @@ use levee_protocol::ids::AccountName;
 use levee_protocol::subject::Filter;
 use levee_protocol::time::Nanos;
 
-use super::{Guard, Verdict};
+use super::{PermissionChecker, Verdict};
 use crate::router::MessageRef;
 use crate::session::testing::{Client, Server};
 use crate::session::{AuthConfig, Secret, SessionLimits, User};
@@ -59,7 +59,7 @@ fn refused(subject: &str) -> String {
 #[test]
 fn an_api_request_is_authorized_alike_with_and_without_the_domain() {
     let permissions = Arc::new(Permissions::new(publish(&[], &["$JS.API.STREAM.DELETE.>"])));
-    let guard = Guard::new(permissions, Some(b"$JS.hub.API."));
+    let guard = PermissionChecker::new(permissions, Some(b"$JS.hub.API."));
 
     let verdicts = [
         "$JS.API.STREAM.DELETE.S",
@@ -67,7 +67,7 @@ fn an_api_request_is_authorized_alike_with_and_without_the_domain() {
         "$JS.hub.API.INFO",
         "$JS.far.API.STREAM.DELETE.S",
     ]
-    .map(|subject| guard.judge(subject.as_bytes()));
+    .map(|subject| guard.authorize_publish(subject.as_bytes()));
 
     assert_eq!(verdicts, [Verdict::Denied, Verdict::Denied, Verdict::Allowed, Verdict::Allowed]);
 }

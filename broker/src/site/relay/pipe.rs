@@ -108,7 +108,7 @@ impl PipeWriter {
         let End { relay, node, pipe, .. } = &*self.end;
         while !data.is_empty() {
             // Many pipes together could overflow the queue to the peer.
-            if let Some(relieved) = relay.peers.relieved([*node]) {
+            if let Some(relieved) = relay.peers.wait_for_drain([*node]) {
                 relieved.await;
             }
             match self.take_credit(data.len().min(DATA_BYTES_MAX))? {

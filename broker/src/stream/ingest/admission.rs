@@ -29,7 +29,7 @@ pub(crate) enum Admission {
 pub(crate) fn take_tracked(jetstream: &JetStream, node: NodeId, mut frame: Bytes) -> Result<(), Malformed> {
     let ticket = Ticket::split_from(&mut frame)?;
     let (account, group, batch) = forward::decode(frame)?;
-    let admission = jetstream.led(group).map_or(Admission::Returned, |led| {
+    let admission = jetstream.local_leader(group).map_or(Admission::Returned, |led| {
         let ingest = &led.leader.ingest;
         let admission = ingest.enqueue(&account, batch, (node, ticket), Arrival::Forwarded);
         ingest.propose_or_wake(ingest.queue.lock());
@@ -51,7 +51,7 @@ pub(crate) fn take_tracked(jetstream: &JetStream, node: NodeId, mut frame: Bytes
 /// where they would overtake it.
 pub(crate) fn take_forwarded(jetstream: &JetStream, frame: Bytes) -> Result<(), Malformed> {
     let (account, group, batch) = forward::decode(frame)?;
-    let accepted = match jetstream.led(group) {
+    let accepted = match jetstream.local_leader(group) {
         Some(led) => led.leader.ingest.accept_untracked(&account, batch),
         None => Err(batch),
     };
@@ -99,7 +99,7 @@ impl Ingest {
         let queue = self.queue.lock();
         let full = queue.is_full();
         self.propose_or_wake(queue);
-        full.then(|| self.wait_for_room(by_node))
+        full.then(|| self.wait_for_capacity(by_node))
     }
 
     /// Queues a batch of a peer that expects no receipt. Returns the batch if the leader is gone.

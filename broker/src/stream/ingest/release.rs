@@ -12,8 +12,8 @@ use crate::router::Inbound;
 use crate::router::peers::kinds::Forward;
 use crate::runtime::clock::monotonic;
 use crate::stream::forward::receipt::{self, Fate, Origin};
-use crate::stream::held::Held;
-use crate::stream::ingest::{Asked, Ingest, Refused};
+use crate::stream::held::DeferredAcks;
+use crate::stream::ingest::{BlockSource, Ingest, Refused};
 use crate::stream::queue::Arrived;
 
 /// A handover goes ahead after this long even if proposals are still in flight. Their outcome is then unknown.
@@ -83,8 +83,8 @@ impl Ingest {
     }
 
     /// Returns the queued batches to their senders, because a proposal before them failed.
-    pub(super) fn give_back(&self) {
-        let mut left = self.queue.lock().give_back();
+    pub(super) fn return_queued(&self) {
+        let mut left = self.queue.lock().take_all_waiting();
         self.room.notify_waiters();
         self.release(left.make_contiguous(), Fate::Returned);
     }
@@ -96,18 +96,18 @@ impl Ingest {
         while let Some((asked, outcome)) = answering.known.pop_front() {
             self.unanswered.fetch_sub(asked.bytes(), Ordering::Relaxed);
             match (asked, outcome) {
-                (Asked::Plain(batches), outcome) => self.answer(&mut answering, &batches, outcome),
-                (Asked::Composed { batches, is_partial: false, .. }, Err(Refused::Untaken)) => {
+                (BlockSource::Plain(batches), outcome) => self.answer(&mut answering, &batches, outcome),
+                (BlockSource::Composed { batches, is_partial: false, .. }, Err(Refused::NotLeader)) => {
                     self.release(&batches, Fate::Returned);
                 }
                 // Only the composer could write the acks and republish the messages.
-                (Asked::Composed { batches, .. }, _) => self.release(&batches, Fate::Unknown),
+                (BlockSource::Composed { batches, .. }, _) => self.release(&batches, Fate::Unknown),
             }
         }
     }
 
     /// Sends the receipt for answered batches, behind their acks.
-    pub(super) fn release_after(self: &Arc<Self>, acks: &mut Held, batches: Vec<Arrived>) {
+    pub(super) fn release_after(self: &Arc<Self>, acks: &mut DeferredAcks, batches: Vec<Arrived>) {
         if acks.is_empty() {
             return self.release(&batches, Fate::Answered);
         }

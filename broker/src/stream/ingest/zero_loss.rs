@@ -10,14 +10,14 @@ use tokio::time::Instant;
 
 use crate::runtime::clock::monotonic;
 use crate::stream::Replica;
-use crate::stream::ingest::{Answering, Asked, Ingest, Outcome, Refused};
+use crate::stream::ingest::{Answering, BlockSource, Ingest, Outcome, Refused};
 
 /// After this long a publisher gets an error, before its own timeout of five seconds.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A block that is committed here and waits for the standby.
 pub(super) struct Unconfirmed {
-    asked: Asked,
+    source: BlockSource,
     outcome: Outcome,
     /// The highest sequence in its PubAcks.
     seq: u64,
@@ -25,7 +25,7 @@ pub(super) struct Unconfirmed {
 }
 
 impl Unconfirmed {
-    pub(super) fn new(asked: Asked, outcome: Outcome) -> Self {
+    pub(super) fn new(asked: BlockSource, outcome: Outcome) -> Self {
         // A duplicate counts: its first attempt may be the one that was never confirmed.
         let acked = |reply: &PublishReply| match reply {
             PublishReply::Stored { seq, .. } | PublishReply::Duplicate { seq } => seq.0,
@@ -35,7 +35,7 @@ impl Unconfirmed {
             Some(Reply::Publish(replies)) => replies.iter().map(acked).max().unwrap_or(0),
             Some(_) | None => 0,
         };
-        Self { asked, outcome, seq, deadline: monotonic() + CONFIRM_TIMEOUT }
+        Self { source: asked, outcome, seq, deadline: monotonic() + CONFIRM_TIMEOUT }
     }
 }
 
@@ -87,7 +87,7 @@ impl Ingest {
                 answering.unconfirmed.push_front(block);
                 return Some(deadline);
             };
-            answering.known.push_back((block.asked, outcome));
+            answering.known.push_back((block.source, outcome));
         }
         None
     }
@@ -95,8 +95,8 @@ impl Ingest {
     /// Leadership has ended. The next leader has the unconfirmed blocks, and acknowledges their retries once they are confirmed.
     pub(super) fn abandon_unconfirmed(&self, answering: &mut Answering) {
         self.release_confirmed(answering);
-        for Unconfirmed { asked, outcome, seq, .. } in std::mem::take(&mut answering.unconfirmed) {
-            answering.known.push_back((asked, if seq == 0 { outcome } else { Err(Refused::Silently) }));
+        for Unconfirmed { source: asked, outcome, seq, .. } in std::mem::take(&mut answering.unconfirmed) {
+            answering.known.push_back((asked, if seq == 0 { outcome } else { Err(Refused::OutcomeUnknown) }));
         }
     }
 }

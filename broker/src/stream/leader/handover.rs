@@ -14,7 +14,7 @@ use bytes::Bytes;
 use futures::future::try_join_all;
 use levee_protocol::api::AckPolicy;
 use levee_protocol::ids::{ConsumerName, NodeId};
-use levee_raft::{Group, Haste};
+use levee_raft::{Group, Urgency};
 use tokio::sync::watch;
 
 use crate::jetstream::JetStream;
@@ -26,7 +26,7 @@ use crate::stream::leader::Leader;
 /// Time for a paused driver to finish its current step.
 const STEP_MAX: Duration = Duration::from_millis(5);
 /// How long a transfer waits for a busy stream, and again for consumer progress to be committed.
-const REPORT_PATIENCE: Duration = Duration::from_millis(500);
+const PROGRESS_COMMIT_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a leader that removed itself keeps its ingest paused while it waits to step down.
 const STEP_DOWN_TIMEOUT: Duration = Duration::from_secs(3);
 const MEMBERSHIP_RETRY: Duration = Duration::from_millis(20);
@@ -38,10 +38,10 @@ const INBOX_BYTES_MAX: usize = 4096;
 impl Replica {
     /// Transfers leadership. The new leader continues from the delivery sequences in the log; a client
     /// reading without acks would restart if any were repeated.
-    pub(crate) async fn hand_over(&self, to: NodeId) -> Result<(), levee_raft::Error> {
+    pub(crate) async fn transfer_leadership(&self, to: NodeId) -> Result<(), levee_raft::Error> {
         let leader = self.leader();
         let (_paused, still) = match &leader {
-            Some(leader) => (Some(leader.ingest.pause().await), leader.stand_still(self).await),
+            Some(leader) => (Some(leader.ingest.pause().await), leader.pause_consumers(self).await),
             None => (None, None),
         };
         self.group().transfer(to).await?;
@@ -88,27 +88,27 @@ async fn catch_up(group: &Group, node: NodeId) -> Result<(), levee_raft::Error> 
 impl Leader {
     /// Pauses consumers without acks, and waits until their deliveries are committed or a timeout passes.
     /// Consumers with acks keep running, or they would lose some.
-    async fn stand_still(&self, replica: &Replica) -> Option<StandStill<'_>> {
-        let without_acks = tokio::time::timeout(REPORT_PATIENCE, without_acks(replica)).await.ok()?;
+    async fn pause_consumers(&self, replica: &Replica) -> Option<PausedConsumers<'_>> {
+        let without_acks = tokio::time::timeout(PROGRESS_COMMIT_TIMEOUT, without_acks(replica)).await.ok()?;
         if without_acks.is_empty() {
             return None;
         }
-        self.still.send_replace(without_acks);
-        let still = StandStill(&self.still);
+        self.paused_consumers.send_replace(without_acks);
+        let still = PausedConsumers(&self.paused_consumers);
         tokio::time::sleep(STEP_MAX).await;
-        if tokio::time::timeout(REPORT_PATIENCE, self.reported(replica)).await.is_err() {
+        if tokio::time::timeout(PROGRESS_COMMIT_TIMEOUT, self.progress_committed(replica)).await.is_err() {
             tracing::debug!("consumer progress of group {} is not committed yet", replica.group_id());
         }
         Some(still)
     }
 
     /// Waits until all reported consumer progress is committed, using the mechanism of a confirmed ack.
-    async fn reported(&self, replica: &Replica) {
+    async fn progress_committed(&self, replica: &Replica) {
         let Some(jetstream) = self.jetstream.upgrade() else { return };
-        let subject = Bytes::from(format!("_INBOX.{}", nuid::draw(INBOX_CHARS)));
+        let subject = Bytes::from(format!("_INBOX.{}", nuid::generate(INBOX_CHARS)));
         let account = &replica.assignment().account;
         let mut inbox = Inbox::subscribe(jetstream.router(), account, &subject, INBOX_BYTES_MAX);
-        self.progress.report(None, vec![subject], Haste::Now);
+        self.progress.report(None, vec![subject], Urgency::Now);
         while inbox.next().is_none() {
             inbox.arrival().await;
         }
@@ -128,7 +128,7 @@ async fn without_acks(replica: &Replica) -> BTreeSet<ConsumerName> {
 }
 
 /// Runs a consumer's future, without polling it while the consumer is paused.
-pub(super) async fn unless_still(
+pub(super) async fn unless_paused(
     mut still: watch::Receiver<BTreeSet<ConsumerName>>,
     consumer: &ConsumerName,
     work: impl Future<Output = ()>,
@@ -150,9 +150,9 @@ pub(super) async fn unless_still(
 
 /// Keeps consumers paused until dropped.
 #[must_use]
-struct StandStill<'a>(&'a watch::Sender<BTreeSet<ConsumerName>>);
+struct PausedConsumers<'a>(&'a watch::Sender<BTreeSet<ConsumerName>>);
 
-impl Drop for StandStill<'_> {
+impl Drop for PausedConsumers<'_> {
     fn drop(&mut self) {
         self.0.send_replace(BTreeSet::new());
     }
@@ -171,13 +171,13 @@ mod tests {
     use super::*;
     use crate::runtime::tasks;
     use crate::session::testing::wait_until;
-    use crate::stream::Led;
+    use crate::stream::LeaderHandle;
     use crate::stream::leader::tests::leading;
     use crate::stream::testing::create_consumer;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn consumers_without_acks_pause_during_a_leadership_transfer() {
-        let (jetstream, Led { replica, leader }) = leading().await;
+        let (jetstream, LeaderHandle { replica, leader }) = leading().await;
         let mut client = Inbox::subscribe(jetstream.router(), &AccountName::global(), b"client", 1 << 20);
         let (name, deliver_subject) = (ConsumerName::parse("C").unwrap(), "client".into());
         let config =
@@ -193,8 +193,9 @@ mod tests {
         publish().await;
         wait_until("the first message is delivered", || client.next().is_some()).await;
 
-        let still = leader.stand_still(&replica).await;
-        let in_log = replica.read(|machine, _| machine.consumer(&name).unwrap().marks().delivered().consumer);
+        let still = leader.pause_consumers(&replica).await;
+        let in_log =
+            replica.read(|machine, _| machine.consumer(&name).unwrap().ack_state().delivered().consumer);
         assert_eq!(in_log, 1, "the next leader knows of it");
         publish().await;
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -206,7 +207,7 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
     async fn a_busy_stream_does_not_hold_up_those_that_are_handed_over_with_it() {
-        let (_jetstream, Led { replica, leader }) = leading().await;
+        let (_jetstream, LeaderHandle { replica, leader }) = leading().await;
         let (tell, done) = channel();
         let stream = Arc::clone(&replica);
 
@@ -215,7 +216,7 @@ mod tests {
             let another = async move {
                 let _ = tell.send(());
             };
-            let _ = futures::future::join(leader.stand_still(&stream), another).await;
+            let _ = futures::future::join(leader.pause_consumers(&stream), another).await;
         });
 
         assert_eq!(done.recv_timeout(Duration::from_secs(10)), Ok(()));

@@ -30,7 +30,7 @@ pub(super) fn check_mirror(config: &StreamConfig) -> Result<(), ApiError> {
     if config.allow_batched {
         return Err(ApiError::mirror_with_batch());
     }
-    if !consumer_is_sound(mirror) {
+    if !consumer_is_valid(mirror) {
         return Err(ApiError::mirror_consumer_invalid());
     }
     if !config.subject_delete_marker_ttl.is_zero() {
@@ -40,9 +40,9 @@ pub(super) fn check_mirror(config: &StreamConfig) -> Result<(), ApiError> {
         return Err(ApiError::mirror_filter_and_transforms());
     }
     check_transforms(mirror).map_err(|wrong| match wrong {
-        Wrong::Source(error) => ApiError::mirror_transform_source(error),
-        Wrong::Destination(error) => ApiError::mirror_transform(words(&error)),
-        Wrong::Overlap => ApiError::mirror_filters_overlap(),
+        TransformFault::Source(error) => ApiError::mirror_transform_source(error),
+        TransformFault::Destination(error) => ApiError::mirror_transform(describe_transform_error(&error)),
+        TransformFault::Overlap => ApiError::mirror_filters_overlap(),
     })?;
     if mirror.external.is_none() && StreamName::parse(&mirror.name).is_err() {
         return Err(ApiError::mirror_name_invalid());
@@ -68,11 +68,13 @@ pub(super) fn check_sources(config: &StreamConfig) -> Result<(), ApiError> {
             return Err(ApiError::source_filter_and_transforms());
         }
         check_transforms(source).map_err(|wrong| match wrong {
-            Wrong::Source(error) => ApiError::source_transform_source(error),
-            Wrong::Destination(error) => ApiError::source_transform(words(&error)),
-            Wrong::Overlap => ApiError::source_filters_overlap(),
+            TransformFault::Source(error) => ApiError::source_transform_source(error),
+            TransformFault::Destination(error) => {
+                ApiError::source_transform(describe_transform_error(&error))
+            }
+            TransformFault::Overlap => ApiError::source_filters_overlap(),
         })?;
-        if !consumer_is_sound(source) {
+        if !consumer_is_valid(source) {
             return Err(ApiError::source_consumer_invalid());
         }
         // A consumer has one reader.
@@ -89,7 +91,7 @@ pub(super) fn check_sources(config: &StreamConfig) -> Result<(), ApiError> {
 }
 
 /// The error text for a destination. Here nats-server omits the number that is out of range.
-fn words(error: &InvalidTransform) -> String {
+fn describe_transform_error(error: &InvalidTransform) -> String {
     match error {
         InvalidTransform::OutOfRange(token, _) => {
             format!("invalid mapping destination: wildcard index out of range in {token}")
@@ -99,24 +101,24 @@ fn words(error: &InvalidTransform) -> String {
 }
 
 /// An error in the transforms of an origin.
-enum Wrong {
+enum TransformFault {
     Source(InvalidTransform),
     Destination(InvalidTransform),
     Overlap,
 }
 
-fn check_transforms(origin: &StreamSource) -> Result<(), Wrong> {
+fn check_transforms(origin: &StreamSource) -> Result<(), TransformFault> {
     for one in &origin.subject_transforms {
         if !one.src.is_empty() && !subject::is_valid_filter(one.src.as_bytes()) {
-            return Err(Wrong::Source(InvalidTransform::Source(one.src.clone())));
+            return Err(TransformFault::Source(InvalidTransform::Source(one.src.clone())));
         }
         if !one.dest.is_empty() {
-            Transform::parse(&one.src, &one.dest).map_err(Wrong::Destination)?;
+            Transform::parse(&one.src, &one.dest).map_err(TransformFault::Destination)?;
         }
     }
     let sources = origin.subject_transforms.iter().map(|one| one.src.clone());
     let sources: Vec<String> = sources.filter(|source| !source.is_empty()).collect();
-    if subject::find_collision(&sources).is_some() { Err(Wrong::Overlap) } else { Ok(()) }
+    if subject::find_collision(&sources).is_some() { Err(TransformFault::Overlap) } else { Ok(()) }
 }
 
 fn check_cycle(config: &StreamConfig, origin: &StreamSource) -> Result<(), ApiError> {
@@ -155,7 +157,7 @@ fn check_filter(origin: &StreamSource, whose: &str) -> Result<(), ApiError> {
 
 /// A user-created consumer defines its own start position and filters. Subject transforms are independent of
 /// it.
-fn consumer_is_sound(origin: &StreamSource) -> bool {
+fn consumer_is_valid(origin: &StreamSource) -> bool {
     let Some(SourceConsumer { name, deliver_subject }) = &origin.consumer else { return true };
     ConsumerName::parse(name).is_ok()
         && subject::Subject::parse(deliver_subject).is_ok()

@@ -10,11 +10,11 @@ use levee_protocol::time::{Nanos, Timestamp};
 use super::{AckOutcome, Advisory, Confirm, Dispatch, Step};
 use crate::consumer::backoff::wait_after;
 use crate::consumer::dead_letter;
-use crate::consumer::settle::{Marks, Run};
+use crate::consumer::settle::{AckState, Run};
 use crate::stream::StreamMachine;
 
 /// Upper bound on the uncommitted deliveries that a leader can lose: no more are proposed at a time.
-const LOST_MAX: u64 = 16_384;
+const UNCOMMITTED_MAX: u64 = 16_384;
 
 const DELETED_BY_LIMITS: &str = "Message deleted by stream limits";
 const DELETED_UNACKED: &str = "Unacknowledged message was deleted";
@@ -25,7 +25,7 @@ impl Dispatch {
         let mut outcome = AckOutcome::default();
         let seq = ack.stream_seq;
         if !self.config.ack_policy.is_of_messages() {
-            outcome.confirm = Confirm::Nobody;
+            outcome.confirm = Confirm::NoResponders;
             return outcome;
         }
         if seq == Seq::NONE {
@@ -34,20 +34,20 @@ impl Dispatch {
         }
         outcome.confirm = confirm_of_stray(kind);
         let is_stray = seq > self.last_known()
-            || (seq > self.marks.delivered.stream && !self.is_of_former_leader(ack, now));
+            || (seq > self.ack_state.delivered.stream && !self.is_from_previous_leader(ack, now));
         if is_stray {
-            return answer_only(kind, outcome.confirm);
+            return reply_only(kind, outcome.confirm);
         }
         self.used_at = now;
-        if self.marks.dead.contains_key(&seq) {
-            return answer_only(kind, Confirm::AfterProgress);
+        if self.ack_state.dead.contains_key(&seq) {
+            return reply_only(kind, Confirm::AfterProgress);
         }
-        if self.marks.passed.contains(&seq) || self.is_held_first(seq) {
+        if self.ack_state.deferred.contains(&seq) || self.is_held_first(seq) {
             // No client has this message yet, so the ack predates a reset or is for an earlier consumer of
             // the same name. The message must still be delivered.
-            return answer_only(kind, outcome.confirm);
+            return reply_only(kind, outcome.confirm);
         }
-        if seq > self.marks.delivered.stream
+        if seq > self.ack_state.delivered.stream
             && self.extensions.dead_letter.is_some()
             && matches!(kind, AckKind::Terminate(_))
         {
@@ -68,7 +68,7 @@ impl Dispatch {
                 outcome.next = Some(Bytes::copy_from_slice(request));
             }
             AckKind::Terminate(reason) => {
-                if self.marks.unacked.contains_key(&seq) {
+                if self.ack_state.unacked.contains_key(&seq) {
                     outcome.advisories.push(Advisory::Terminated {
                         consumer_seq: ack.consumer_seq,
                         stream_seq: seq,
@@ -76,14 +76,14 @@ impl Dispatch {
                         reason: String::from_utf8_lossy(reason).into_owned(),
                     });
                 }
-                if !self.give_up(seq, DeathCause::Terminated, reason, now) {
+                if !self.mark_dead(seq, DeathCause::Terminated, reason, now) {
                     self.settle(seq, Settlement::Terminated, now);
                 }
                 outcome.confirm = Confirm::AfterProgress;
             }
             AckKind::Nak(delay) => self.nak(ack, delay, now, &mut outcome.advisories),
             AckKind::InProgress => {
-                self.slots.forget(seq);
+                self.slots.remove(seq);
                 self.wait_from(seq, now);
             }
             AckKind::Unknown => {}
@@ -94,29 +94,29 @@ impl Dispatch {
     /// The last sequence that the stream is known to have. After a filter change the backlog is not
     /// synchronized until the next `poll`, and acks can arrive before that.
     pub(super) fn last_known(&self) -> Seq {
-        self.backlog.last_seq().unwrap_or_else(|| self.began_at.max(self.marks.delivered.stream))
+        self.backlog.last_seq().unwrap_or_else(|| self.began_at.max(self.ack_state.delivered.stream))
     }
 
     /// Whether an ack of an undelivered message can belong to a delivery that the previous leader did not
     /// commit. Other such acks are strays, perhaps from before a reset or for an earlier consumer of the same
     /// name, and accepting them would lose messages. A cumulative ack never qualifies: the messages that it
     /// covers are redelivered.
-    fn is_of_former_leader(&self, ack: &AckReply<'_>, now: Timestamp) -> bool {
-        let delivered = self.marks.delivered;
+    fn is_from_previous_leader(&self, ack: &AckReply<'_>, now: Timestamp) -> bool {
+        let delivered = self.ack_state.delivered;
         let Some(later) = ack.consumer_seq.checked_sub(delivered.consumer).filter(|later| *later > 0) else {
             return false;
         };
         now <= self.inherits_until
             && self.config.ack_policy == AckPolicy::Explicit
-            && later <= LOST_MAX
+            && later <= UNCOMMITTED_MAX
             && ack.stream_seq.0 - delivered.stream.0 >= later
     }
 
     /// Stops tracking the unacked, deferred and exhausted messages in `run` that the stream has removed.
     pub(super) fn drop_unacked(&mut self, run: Run, stream: &StreamMachine, now: Timestamp) {
-        let unacked = self.marks.unacked.range(run.first..=run.last).map(|(seq, _)| seq);
-        let passed = self.marks.passed.range(run.first..=run.last);
-        let exhausted = self.marks.exhausted.range(run.first..=run.last).map(|(seq, _)| seq);
+        let unacked = self.ack_state.unacked.range(run.first..=run.last).map(|(seq, _)| seq);
+        let passed = self.ack_state.deferred.range(run.first..=run.last);
+        let exhausted = self.ack_state.exhausted.range(run.first..=run.last).map(|(seq, _)| seq);
         let there = unacked.chain(passed).chain(exhausted).copied();
         let lost: Vec<Seq> = there.filter(|seq| !stream.is_live(*seq)).collect();
         for seq in lost {
@@ -131,7 +131,7 @@ impl Dispatch {
     }
 
     fn drop_open(&mut self, seq: Seq, reason: &str, now: Timestamp) {
-        if let Some(unacked) = self.marks.unacked.get(&seq) {
+        if let Some(unacked) = self.ack_state.unacked.get(&seq) {
             self.outbox.push_back(Step::Advisory(Advisory::Terminated {
                 consumer_seq: unacked.consumer_seq,
                 stream_seq: seq,
@@ -143,12 +143,12 @@ impl Dispatch {
     }
 
     /// After a takeover, settles the open messages that were removed while no leader tracked them.
-    pub(super) fn drop_dead(&mut self, stream: &StreamMachine) {
-        let open = self.marks.unacked.keys().chain(&self.marks.passed).copied();
+    pub(super) fn drop_removed(&mut self, stream: &StreamMachine) {
+        let open = self.ack_state.unacked.keys().chain(&self.ack_state.deferred).copied();
         let dead: Vec<Seq> = open.filter(|seq| !stream.is_live(*seq)).collect();
         for seq in dead {
-            self.marks.settle(seq);
-            self.fold.settled(seq, Settlement::Terminated);
+            self.ack_state.settle(seq);
+            self.progress.settled(seq, Settlement::Terminated);
         }
     }
 
@@ -161,27 +161,27 @@ impl Dispatch {
     }
 
     pub(super) fn settle_through(&mut self, seq: Seq, now: Timestamp) {
-        if seq <= self.marks.floor.stream {
+        if seq <= self.ack_state.floor.stream {
             return;
         }
-        let unheard = seq > self.marks.delivered.stream;
-        self.marks.settle_all(seq);
-        self.marks.settled_at = Some(now);
+        let unheard = seq > self.ack_state.delivered.stream;
+        self.ack_state.settle_all(seq);
+        self.ack_state.settled_at = Some(now);
         self.ready = self.ready.split_off(&seq.next());
-        self.fold.settled(seq, Settlement::AckedAll);
+        self.progress.settled(seq, Settlement::AckedAll);
         if unheard {
             self.backlog.reset();
         }
     }
 
     fn settle_one(&mut self, seq: Seq, how: Settlement, now: Timestamp) {
-        let unheard = seq > self.marks.delivered.stream;
-        if !self.marks.settle(seq) {
+        let unheard = seq > self.ack_state.delivered.stream;
+        if !self.ack_state.settle(seq) {
             return;
         }
-        self.marks.settled_at = Some(now);
-        self.let_go(seq);
-        self.fold.settled(seq, how);
+        self.ack_state.settled_at = Some(now);
+        self.untrack(seq);
+        self.progress.settled(seq, how);
         if unheard {
             self.backlog.settled_early(seq);
         }
@@ -189,7 +189,7 @@ impl Dispatch {
 
     fn nak(&mut self, ack: &AckReply<'_>, delay: Nanos, now: Timestamp, advisories: &mut Vec<Advisory>) {
         let seq = ack.stream_seq;
-        let Some(attempt) = self.marks.unacked.get(&seq).map(|unacked| unacked.attempt) else { return };
+        let Some(attempt) = self.ack_state.unacked.get(&seq).map(|unacked| unacked.attempt) else { return };
         advisories.push(Advisory::Naked {
             consumer_seq: ack.consumer_seq,
             stream_seq: seq,
@@ -205,78 +205,78 @@ impl Dispatch {
             }
             let wait = wait_after(&self.config, attempt);
             self.wait_from(seq, now.plus(delay).plus(Nanos(-wait.0)));
-        } else if let Some(advisory) = self.deliver_again(seq, attempt, now) {
+        } else if let Some(advisory) = self.redeliver(seq, attempt, now) {
             advisories.push(advisory);
         }
     }
 
     /// Restarts the ack wait, as if the message had been sent at `at`.
     fn wait_from(&mut self, seq: Seq, at: Timestamp) {
-        let Some(unacked) = self.marks.unacked.get_mut(&seq) else { return };
+        let Some(unacked) = self.ack_state.unacked.get_mut(&seq) else { return };
         let was_ready = self.ready.remove(&seq);
         if unacked.at != at || was_ready {
             unacked.at = at;
             let attempt = unacked.attempt;
-            self.fold.waits(seq, at);
+            self.progress.waits(seq, at);
             self.wait_for_ack(seq, at, attempt);
         }
     }
 
     pub(super) fn wait_for_ack(&mut self, seq: Seq, from: Timestamp, attempt: u32) {
-        let (config, marks) = (&self.config, &self.marks);
+        let (config, marks) = (&self.config, &self.ack_state);
         self.deadlines.sweep(marks.unacked.len(), |at, seq| is_due_at(config, marks, seq, at));
         self.deadlines.add(from.plus(wait_after(config, attempt)), seq);
     }
 
     /// Queues a message for redelivery, or gives up on it if it has reached `max_deliver`.
-    fn deliver_again(&mut self, seq: Seq, attempt: u32, now: Timestamp) -> Option<Advisory> {
+    fn redeliver(&mut self, seq: Seq, attempt: u32, now: Timestamp) -> Option<Advisory> {
         if !is_last(&self.config, attempt) {
             if !self.slots.is_due(seq) {
                 self.ready.insert(seq);
             }
             return None;
         }
-        if !self.give_up(seq, DeathCause::MaxDeliver, b"", now) {
+        if !self.mark_dead(seq, DeathCause::MaxDeliver, b"", now) {
             self.exhaust(seq);
         }
         Some(Advisory::MaxDeliveries { stream_seq: seq, deliveries: attempt.into() })
     }
 
     fn exhaust(&mut self, seq: Seq) {
-        self.marks.exhaust(seq);
-        self.let_go(seq);
-        self.fold.settled(seq, Settlement::Exhausted);
+        self.ack_state.exhaust(seq);
+        self.untrack(seq);
+        self.progress.settled(seq, Settlement::Exhausted);
     }
 
     /// Gives up on messages queued for redelivery that have reached a lowered `max_deliver`.
-    pub(super) fn give_up_late(&mut self, now: Timestamp) {
+    pub(super) fn enforce_max_deliver(&mut self, now: Timestamp) {
         let ready: Vec<Seq> = self.ready.union(self.slots.due()).copied().collect();
         for seq in ready {
-            let attempt = self.marks.unacked.get(&seq).map_or(0, |unacked| unacked.attempt);
-            if let Some(advisory) = self.deliver_again(seq, attempt, now) {
+            let attempt = self.ack_state.unacked.get(&seq).map_or(0, |unacked| unacked.attempt);
+            if let Some(advisory) = self.redeliver(seq, attempt, now) {
                 self.outbox.push_back(Step::Advisory(advisory));
             }
         }
     }
 
     /// Marks an unacked message as dead if a dead-letter subject is configured. Returns whether it is dead.
-    fn give_up(&mut self, seq: Seq, cause: DeathCause, words: &[u8], now: Timestamp) -> bool {
+    fn mark_dead(&mut self, seq: Seq, cause: DeathCause, words: &[u8], now: Timestamp) -> bool {
         if self.extensions.dead_letter.is_none() {
             return false;
         }
         let message = DeadMessage { seq, cause, detail: dead_letter::detail(words) };
-        if !self.marks.give_up(&message) {
+        if !self.ack_state.mark_dead(&message) {
             return false;
         }
-        self.let_go(seq);
-        self.fold.given_up(message);
-        self.dead_letters.add(seq, now.plus(dead_letter::COMMIT_LOOK));
+        self.untrack(seq);
+        self.progress.mark_dead(message);
+        self.dead_letters.add(seq, now.plus(dead_letter::COMMIT_POLL_INTERVAL));
         true
     }
 
     /// Settles a message whose dead letter is stored, even if it was marked exhausted in the meantime.
-    pub(super) fn bury(&mut self, seq: Seq, now: Timestamp) {
-        if self.marks.dead.contains_key(&seq) || self.marks.exhausted.contains_key(&seq) {
+    pub(super) fn settle_dead_letter(&mut self, seq: Seq, now: Timestamp) {
+        if self.ack_state.dead.contains_key(&seq) || self.ack_state.exhausted.contains_key(&seq) {
             self.settle_one(seq, Settlement::Terminated, now);
         }
     }
@@ -284,9 +284,9 @@ impl Dispatch {
     /// Ends dead messages without a dead letter, because the dead-letter subject was removed. The ledger can
     /// accept that removal before it learns of these messages.
     pub(super) fn end_dead(&mut self, now: Timestamp) {
-        self.dead_letters = dead_letter::Outgoing::default();
+        self.dead_letters = dead_letter::DeadLetterSchedule::default();
         let dead: Vec<(Seq, DeathCause)> =
-            self.marks.dead.iter().map(|(seq, death)| (*seq, death.cause)).collect();
+            self.ack_state.dead.iter().map(|(seq, death)| (*seq, death.cause)).collect();
         for (seq, cause) in dead {
             match cause {
                 DeathCause::MaxDeliver => self.exhaust(seq),
@@ -296,11 +296,11 @@ impl Dispatch {
     }
 
     /// Removes the message from the redelivery queue, the slots and the key index.
-    pub(super) fn let_go(&mut self, seq: Seq) {
+    pub(super) fn untrack(&mut self, seq: Seq) {
         self.ready.remove(&seq);
-        self.slots.forget(seq);
+        self.slots.remove(seq);
         if let Some(keyed) = &mut self.keyed {
-            keyed.close(seq, &self.marks.passed);
+            keyed.close(seq, &self.ack_state.deferred);
         }
     }
 
@@ -314,8 +314,8 @@ impl Dispatch {
                 self.wait_from(seq, now);
                 continue;
             }
-            let attempt = self.marks.unacked.get(&seq).map_or(1, |unacked| unacked.attempt);
-            if let Some(advisory) = self.deliver_again(seq, attempt, now) {
+            let attempt = self.ack_state.unacked.get(&seq).map_or(1, |unacked| unacked.attempt);
+            if let Some(advisory) = self.redeliver(seq, attempt, now) {
                 self.outbox.push_back(Step::Advisory(advisory));
             }
         }
@@ -334,12 +334,12 @@ impl Dispatch {
     fn is_awaited(&self, at: Timestamp, seq: Seq) -> bool {
         let is_queued = self.ready.contains(&seq)
             || self.slots.due().contains(&seq)
-            || self.marks.dead.contains_key(&seq);
-        !is_queued && is_due_at(&self.config, &self.marks, seq, at)
+            || self.ack_state.dead.contains_key(&seq);
+        !is_queued && is_due_at(&self.config, &self.ack_state, seq, at)
     }
 
     fn sample(&mut self, seq: Seq, ack: &AckReply<'_>, now: Timestamp, advisories: &mut Vec<Advisory>) {
-        let Some(unacked) = self.marks.unacked.get(&seq) else { return };
+        let Some(unacked) = self.ack_state.unacked.get(&seq) else { return };
         if self.samples.choose() {
             advisories.push(Advisory::Sampled {
                 consumer_seq: ack.consumer_seq,
@@ -361,7 +361,7 @@ fn confirm_of_stray(kind: AckKind<'_>) -> Confirm {
 }
 
 /// The outcome of an ack that changes nothing. `+NXT` gets no reply other than that of its pull request.
-fn answer_only(kind: AckKind<'_>, confirm: Confirm) -> AckOutcome {
+fn reply_only(kind: AckKind<'_>, confirm: Confirm) -> AckOutcome {
     match kind {
         AckKind::Next(request) => {
             AckOutcome { next: Some(Bytes::copy_from_slice(request)), ..AckOutcome::default() }
@@ -396,6 +396,6 @@ pub(super) fn is_last(config: &ConsumerConfig, attempt: u32) -> bool {
 }
 
 /// Whether `at` is still the message's ack deadline. It may have been settled, or its wait restarted.
-fn is_due_at(config: &ConsumerConfig, marks: &Marks, seq: Seq, at: Timestamp) -> bool {
+fn is_due_at(config: &ConsumerConfig, marks: &AckState, seq: Seq, at: Timestamp) -> bool {
     marks.unacked.get(&seq).is_some_and(|unacked| unacked.at.plus(wait_after(config, unacked.attempt)) == at)
 }

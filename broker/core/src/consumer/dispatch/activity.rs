@@ -6,23 +6,23 @@ use super::{Dispatch, Step};
 use crate::consumer::backoff::wait_after;
 
 /// Interval between requests to delete an inactive consumer.
-const INACTIVE_AGAIN: Nanos = Nanos::from_secs(1);
+const INACTIVE_RETRY: Nanos = Nanos::from_secs(1);
 /// The wall clock has jumped if it gains more than this on the monotonic clock between two checks.
-const LEAP_MIN: Nanos = Nanos::from_secs(1);
+const CLOCK_JUMP_MIN: Nanos = Nanos::from_secs(1);
 
 impl Dispatch {
     /// Detects wall clock jumps. `ticks` is a monotonic clock in nanoseconds that stops while the machine is
     /// suspended. Call it before `poll`: no client could use the consumer during a jump, so the jump must not
     /// count as inactivity.
-    pub fn look_at_clocks(&mut self, now: Timestamp, ticks: u64) {
-        let Some((before, ticks_before)) = self.looked_at.replace((now, ticks)) else { return };
+    pub fn check_clocks(&mut self, now: Timestamp, ticks: u64) {
+        let Some((before, ticks_before)) = self.last_clock_check.replace((now, ticks)) else { return };
         let passed = i64::try_from(ticks.saturating_sub(ticks_before)).unwrap_or(i64::MAX);
         let leap = Nanos(now.since(before).0.saturating_sub(passed));
-        if leap > LEAP_MIN {
+        if leap > CLOCK_JUMP_MIN {
             // A use recorded after the jump must not be shifted.
             self.used_at = self.used_at.min(now.plus(Nanos(-leap.0)));
             self.used_at = self.used_until().plus(leap);
-            self.priority.leapt(leap);
+            self.priority.on_clock_jump(leap);
         }
     }
 
@@ -31,7 +31,7 @@ impl Dispatch {
         let in_use = match &self.push {
             Some(push) => push.bound,
             None => {
-                self.look_at_requests(interest, now);
+                self.check_requests(interest, now);
                 !self.waiting.is_empty()
             }
         };
@@ -43,7 +43,7 @@ impl Dispatch {
             self.inactive_at = Some(at);
         } else {
             self.outbox.push_back(Step::Inactive);
-            self.inactive_at = Some(now.plus(INACTIVE_AGAIN));
+            self.inactive_at = Some(now.plus(INACTIVE_RETRY));
         }
     }
 
@@ -52,7 +52,7 @@ impl Dispatch {
         if self.push.is_some() {
             return self.used_at;
         }
-        let unacked = self.marks.unacked.values();
+        let unacked = self.ack_state.unacked.values();
         let waits = unacked.map(|unacked| unacked.at.plus(wait_after(&self.config, unacked.attempt)));
         waits.fold(self.used_at, Timestamp::max)
     }
@@ -72,12 +72,12 @@ mod tests {
         let mut world = World::with_six_messages();
         world.consumer(ConsumerConfig { inactive_threshold: HOUR, ..explicit() });
         let before = world.now;
-        world.dispatch().look_at_clocks(before, 0);
+        world.dispatch().check_clocks(before, 0);
         assert_eq!(world.next(1).len(), 1);
 
         world.now = before.plus(Nanos(5 * HOUR.0));
         let now = world.now;
-        world.dispatch().look_at_clocks(now, 0);
+        world.dispatch().check_clocks(now, 0);
 
         assert_eq!(world.run(), [""; 0], "the client is at work");
         // The ack was due within 30 seconds.

@@ -14,17 +14,17 @@ use super::{Delivery, Dispatch, Step};
 use crate::consumer::dead_letter::{self, DeadLetter};
 use crate::consumer::keyed::KEYS_AT_ONCE;
 use crate::consumer::ledger::Ledger;
-use crate::consumer::notice::{Left, Notice};
+use crate::consumer::notice::{Notice, Unfilled};
 use crate::consumer::settle::Unacked;
 use crate::stream::{MessageView, ReadFailed, StreamMachine};
 
 /// Bounds of the commit polling interval, which is a quarter of the time that a delivery has waited.
-const COMMIT_LOOK: Nanos = Nanos::from_millis(1);
-const COMMIT_LOOK_MAX: Nanos = Nanos::from_millis(100);
+const COMMIT_POLL_MIN: Nanos = Nanos::from_millis(1);
+const COMMIT_POLL_MAX: Nanos = Nanos::from_millis(100);
 
 /// A delivery that is held until it is committed, and the statuses to send after it.
 #[derive(Debug)]
-pub(super) struct Held {
+pub(super) struct HeldDelivery {
     pub(super) delivery: Delivery,
     /// The message size as counted against a request's `max_bytes`.
     pub(super) size: u64,
@@ -35,7 +35,7 @@ pub(super) struct Held {
 
 /// Queues a status that ends a request behind the last held delivery to its inbox. Returns the status if it
 /// can be sent now.
-pub(super) fn put_behind(held: &mut VecDeque<Held>, notice: Notice) -> Option<Notice> {
+pub(super) fn queue_after_held(held: &mut VecDeque<HeldDelivery>, notice: Notice) -> Option<Notice> {
     match held.iter_mut().rfind(|held| held.delivery.to == notice.to) {
         Some(last) if notice.ends_request() => {
             last.follows.push(notice);
@@ -47,7 +47,7 @@ pub(super) fn put_behind(held: &mut VecDeque<Held>, notice: Notice) -> Option<No
 
 /// The result of publishing a dead letter.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum Posted {
+pub enum DeadLetterResult {
     /// A stream has stored it.
     Stored,
     /// No stream is known to have stored it.
@@ -73,16 +73,17 @@ impl Dispatch {
         loop {
             let first = self.held.front()?;
             if ledger.incarnation != self.incarnation
-                || first.delivery.consumer_seq > ledger.marks.delivered.consumer
+                || first.delivery.consumer_seq > ledger.ack_state.delivered.consumer
             {
                 return None;
             }
-            let Held { delivery, size, follows, .. } = self.held.pop_front()?;
+            let HeldDelivery { delivery, size, follows, .. } = self.held.pop_front()?;
             self.held_bytes -= size;
             let seq = delivery.record.seq;
-            let is_open = self.marks.unacked.contains_key(&seq) && !self.marks.dead.contains_key(&seq);
+            let is_open =
+                self.ack_state.unacked.contains_key(&seq) && !self.ack_state.dead.contains_key(&seq);
             if !is_open && follows.is_empty() && self.push.is_none() {
-                self.leave_out(delivery.to, size);
+                self.refund_delivery(delivery.to, size);
                 continue;
             }
             self.outbox.extend(follows.into_iter().map(Step::Notify));
@@ -94,31 +95,31 @@ impl Dispatch {
 
     /// Refunds a dropped delivery to its request, which waits for another message. If the request is already
     /// filled, it ends with one message pending, after its other held deliveries.
-    fn leave_out(&mut self, to: Bytes, size: u64) {
-        if self.waiting.give_back(&to, size) {
+    fn refund_delivery(&mut self, to: Bytes, size: u64) {
+        if self.waiting.refund(&to, size) {
             return;
         }
         let last = self.held.iter().rfind(|held| held.delivery.to == to);
         if last.is_none_or(|last| last.follows.is_empty()) {
-            self.notify(Notice::request_timeout(to, Left { messages: 1, bytes: 0 }));
+            self.notify(Notice::request_timeout(to, Unfilled { messages: 1, bytes: 0 }));
         }
     }
 
     /// Drops all held deliveries. Requests that still wait are refunded; the others get a final status.
-    pub(super) fn leave_out_all(&mut self) {
+    pub(super) fn drop_all_held(&mut self) {
         let mut unserved: BTreeMap<Bytes, u64> = BTreeMap::new();
         self.held_bytes = 0;
-        for Held { delivery, size, follows, .. } in std::mem::take(&mut self.held) {
+        for HeldDelivery { delivery, size, follows, .. } in std::mem::take(&mut self.held) {
             if !follows.is_empty() {
                 // The queued status ends the request.
                 unserved.remove(&delivery.to);
                 self.outbox.extend(follows.into_iter().map(Step::Notify));
-            } else if self.push.is_none() && !self.waiting.give_back(&delivery.to, size) {
+            } else if self.push.is_none() && !self.waiting.refund(&delivery.to, size) {
                 *unserved.entry(delivery.to).or_default() += 1;
             }
         }
         for (inbox, messages) in unserved {
-            let left = Left { messages, bytes: 0 };
+            let left = Unfilled { messages, bytes: 0 };
             self.outbox.push_back(Step::Notify(Notice::request_timeout(inbox, left)));
         }
     }
@@ -132,7 +133,7 @@ impl Dispatch {
     /// always have the highest consumer sequences.
     pub(super) fn is_held_first(&self, seq: Seq) -> bool {
         let Some(held) = self.held.front() else { return false };
-        let unacked = self.marks.unacked.get(&seq);
+        let unacked = self.ack_state.unacked.get(&seq);
         unacked.is_some_and(|it| it.attempt == 1 && it.consumer_seq >= held.delivery.consumer_seq)
     }
 
@@ -150,9 +151,9 @@ impl Dispatch {
         if ledger.incarnation != self.incarnation || self.dead_letters.next().is_none_or(|at| at > now) {
             return Ok(letters);
         }
-        while let Some(seq) = self.next_letter(ledger, now) {
+        while let Some(seq) = self.next_dead_letter(ledger, now) {
             let (Some(death), Some(Unacked { attempt, .. })) =
-                (ledger.marks.dead.get(&seq), self.marks.unacked.get(&seq))
+                (ledger.ack_state.dead.get(&seq), self.ack_state.unacked.get(&seq))
             else {
                 continue;
             };
@@ -176,26 +177,28 @@ impl Dispatch {
 
     /// Handles the result of a dead-letter publish. Success settles the message; a failure is retried if the
     /// message is still dead.
-    pub fn on_dead_letter(&mut self, seq: Seq, incarnation: u64, posted: Posted, now: Timestamp) {
+    pub fn on_dead_letter(&mut self, seq: Seq, incarnation: u64, posted: DeadLetterResult, now: Timestamp) {
         if incarnation != self.incarnation {
             return;
         }
         match posted {
-            Posted::Stored => {
+            DeadLetterResult::Stored => {
                 self.dead_letters.stored(seq);
-                self.bury(seq, now);
+                self.settle_dead_letter(seq, now);
             }
-            Posted::Failed if self.marks.dead.contains_key(&seq) => self.dead_letters.failed(seq, now),
-            Posted::Failed => self.dead_letters.stored(seq),
+            DeadLetterResult::Failed if self.ack_state.dead.contains_key(&seq) => {
+                self.dead_letters.failed(seq, now)
+            }
+            DeadLetterResult::Failed => self.dead_letters.stored(seq),
         }
     }
 
     /// After a takeover, schedules reading the keys of open messages, which the ledger does not store.
     pub(super) fn take_over_keys(&mut self) {
         let Some(keyed) = &mut self.keyed else { return };
-        let marks = &self.marks;
+        let marks = &self.ack_state;
         let in_flight = marks.unacked.keys().filter(|seq| !marks.dead.contains_key(seq));
-        keyed.take_over(in_flight.chain(&marks.passed).copied());
+        keyed.take_over(in_flight.chain(&marks.deferred).copied());
     }
 
     /// Reads the next batch of open messages' keys. Returns whether all are read.
@@ -204,19 +207,19 @@ impl Dispatch {
         for _ in 0..KEYS_AT_ONCE {
             let Some(seq) = keyed.next_unread() else { return Ok(true) };
             let key = view.record(seq)?.and_then(|record| keyed.key(&record));
-            keyed.reopen(seq, key, &self.marks.passed);
+            keyed.reopen(seq, key, &self.ack_state.deferred);
         }
         Ok(keyed.next_unread().is_none())
     }
 
     /// When to poll for commits again. The interval grows with the age of the oldest held delivery.
-    pub(super) fn look_for_commits(&self, now: Timestamp) -> Option<Timestamp> {
+    pub(super) fn next_commit_poll(&self, now: Timestamp) -> Option<Timestamp> {
         let waited = now.since(self.held.front()?.since);
-        Some(now.plus(Nanos(waited.0 / 4).clamp(COMMIT_LOOK, COMMIT_LOOK_MAX)))
+        Some(now.plus(Nanos(waited.0 / 4).clamp(COMMIT_POLL_MIN, COMMIT_POLL_MAX)))
     }
 
-    fn next_letter(&mut self, ledger: &Ledger, now: Timestamp) -> Option<Seq> {
-        let marks = &self.marks;
+    fn next_dead_letter(&mut self, ledger: &Ledger, now: Timestamp) -> Option<Seq> {
+        let marks = &self.ack_state;
         self.dead_letters.take_due(ledger, |seq| marks.unacked.contains_key(&seq), now)
     }
 }

@@ -11,10 +11,10 @@ use levee_protocol::record::Record;
 use levee_protocol::time::{Nanos, Timestamp};
 use levee_protocol::wire::headers::HeaderBuilder;
 
-use super::committed::{Held, put_behind};
+use super::committed::{HeldDelivery, queue_after_held};
 use super::{Delivery, Dispatch, Step};
-use crate::consumer::backlog::Reading;
-use crate::consumer::keyed::{Key, PASSED_MAX};
+use crate::consumer::backlog::ReadContext;
+use crate::consumer::keyed::{DEFERRED_MAX, Key};
 use crate::consumer::notice::Notice;
 use crate::consumer::priority::Load;
 use crate::consumer::settle::{Run, Sent};
@@ -39,27 +39,27 @@ impl Dispatch {
     ) -> Result<Next, ReadFailed> {
         if let Some(until) = self.paused_until(now) {
             self.end_one_shots();
-            return Ok(Next::Nothing { look_again: Some(until) });
+            return Ok(Next::Nothing { retry_at: Some(until) });
         }
-        if self.is_held_back {
+        if self.is_throttled {
             self.end_one_shots();
-            return Ok(Next::Nothing { look_again: None });
+            return Ok(Next::Nothing { retry_at: None });
         }
         if self.held.len() >= HELD_MAX || self.held_bytes >= HELD_BYTES_MAX {
-            return Ok(Next::Nothing { look_again: None });
+            return Ok(Next::Nothing { retry_at: None });
         }
         let appetite = match &mut self.push {
-            None if self.waiting.is_empty() => return Ok(Next::Nothing { look_again: None }),
+            None if self.waiting.is_empty() => return Ok(Next::Nothing { retry_at: None }),
             None => self.waiting.wanted(),
-            Some(push) if !push.open() => return Ok(Next::Nothing { look_again: None }),
+            Some(push) if !push.open() => return Ok(Next::Nothing { retry_at: None }),
             Some(push) => match push.held_until(now) {
-                Some(at) => return Ok(Next::Nothing { look_again: Some(at) }),
+                Some(at) => return Ok(Next::Nothing { retry_at: Some(at) }),
                 None => u64::MAX,
             },
         };
         if !self.read_keys(view)? {
-            self.searches_on = true;
-            return Ok(Next::Nothing { look_again: Some(now) });
+            self.has_yielded = true;
+            return Ok(Next::Nothing { retry_at: Some(now) });
         }
         while let Some(seq) = self.next_ready() {
             if let Some(next) = self.deliver_open(seq, stream, view, interest, now)? {
@@ -69,12 +69,12 @@ impl Dispatch {
         let room = match self.config.ack_policy {
             AckPolicy::None => u64::MAX,
             _ => {
-                let dead = self.marks.dead.len();
-                self.slots.room(self.config.max_ack_pending, self.marks.num_unacked(), dead)
+                let dead = self.ack_state.dead.len();
+                self.slots.available(self.config.max_ack_pending, self.ack_state.num_unacked(), dead)
             }
         };
         if room == 0 {
-            return Ok(Next::Nothing { look_again: None });
+            return Ok(Next::Nothing { retry_at: None });
         }
         while let Some(seq) = self.next_waiting() {
             if let Some(next) = self.deliver_open(seq, stream, view, interest, now)? {
@@ -108,12 +108,12 @@ impl Dispatch {
         interest: &dyn Fn(&[u8]) -> bool,
         now: Timestamp,
     ) -> Result<Option<Next>, ReadFailed> {
-        let is_passed = self.marks.passed.contains(&seq);
-        let attempt = match self.marks.unacked.get(&seq) {
+        let is_passed = self.ack_state.deferred.contains(&seq);
+        let attempt = match self.ack_state.unacked.get(&seq) {
             Some(unacked) => unacked.attempt.saturating_add(1),
             None if is_passed => 1,
             None => {
-                self.let_go(seq);
+                self.untrack(seq);
                 return Ok(None);
             }
         };
@@ -127,12 +127,12 @@ impl Dispatch {
             return Ok(None);
         }
         let pending = self.undelivered().saturating_sub(u64::from(is_passed));
-        let record = self.shown(record);
+        let record = self.client_record(record);
         let Some(to) = self.recipient(&record, attempt, pending, interest, now) else {
-            return Ok(Some(Next::Nothing { look_again: None }));
+            return Ok(Some(Next::Nothing { retry_at: None }));
         };
         self.ready.remove(&seq);
-        self.slots.forget(seq);
+        self.slots.remove(seq);
         if let Some(keyed) = &mut self.keyed {
             keyed.delivered(seq);
         }
@@ -149,38 +149,38 @@ impl Dispatch {
     ) -> Result<Next, ReadFailed> {
         let mut skipped = 0;
         let record = loop {
-            let reading = Reading { stream, view, filters: &self.filters };
-            let Some(record) = self.backlog.peek(appetite, reading, &self.marks)?.cloned() else {
+            let reading = ReadContext { stream, view, filters: &self.filters };
+            let Some(record) = self.backlog.peek(appetite, reading, &self.ack_state)?.cloned() else {
                 if let Some(last) = self.backlog.take_rest() {
-                    self.marks.advance(last);
+                    self.ack_state.advance(last);
                 }
                 self.end_one_shots();
-                return Ok(Next::Nothing { look_again: None });
+                return Ok(Next::Nothing { retry_at: None });
             };
             if !stream.is_expired(record.seq, &record.borrowed(), now) {
                 break record;
             }
             self.backlog.take();
-            self.marks.advance(record.seq);
+            self.ack_state.advance(record.seq);
             skipped += 1;
             if skipped == EXPIRED_MAX {
-                self.searches_on = true;
-                return Ok(Next::Nothing { look_again: Some(now) });
+                self.has_yielded = true;
+                return Ok(Next::Nothing { retry_at: Some(now) });
             }
         };
         let key = self.keyed.as_ref().and_then(|keyed| keyed.key(&record));
         if key.is_some_and(|key| self.is_taken(key)) {
-            return Ok(self.pass(&record, key));
+            return Ok(self.defer(&record, key));
         }
         if let Some(at) = self.replay_pause(&record, now) {
-            return Ok(Next::Nothing { look_again: Some(at) });
+            return Ok(Next::Nothing { retry_at: Some(at) });
         }
         let timestamp = record.timestamp;
         let seq = record.seq;
         let pending = self.undelivered().saturating_sub(1);
-        let record = self.shown(record);
+        let record = self.client_record(record);
         let Some(to) = self.recipient(&record, 1, pending, interest, now) else {
-            return Ok(Next::Nothing { look_again: None });
+            return Ok(Next::Nothing { retry_at: None });
         };
         self.backlog.take();
         if let Some(replay) = &mut self.replay {
@@ -200,15 +200,15 @@ impl Dispatch {
     }
 
     /// Defers the message just peeked, because another message of its key is open.
-    fn pass(&mut self, record: &Record, key: Option<Key>) -> Next {
-        if self.marks.passed.len() >= PASSED_MAX {
+    fn defer(&mut self, record: &Record, key: Option<Key>) -> Next {
+        if self.ack_state.deferred.len() >= DEFERRED_MAX {
             self.end_one_shots();
-            return Next::Nothing { look_again: None };
+            return Next::Nothing { retry_at: None };
         }
         self.backlog.take();
-        self.marks.pass(record.seq);
-        self.marks.advance(record.seq);
-        self.fold.passed(record.seq);
+        self.ack_state.defer(record.seq);
+        self.ack_state.advance(record.seq);
+        self.progress.deferred(record.seq);
         if let (Some(keyed), Some(key)) = (&mut self.keyed, key) {
             keyed.open(record.seq, key);
         }
@@ -216,7 +216,7 @@ impl Dispatch {
     }
 
     /// The record as this consumer's clients receive it.
-    fn shown(&self, mut record: Record) -> Record {
+    fn client_record(&self, mut record: Record) -> Record {
         if self.config.headers_only {
             let mut header = HeaderBuilder::from_block(&record.header);
             header.push_number("Nats-Msg-Size", record.payload.len() as u64);
@@ -238,7 +238,7 @@ impl Dispatch {
         let numbers = [
             u64::from(attempt),
             record.seq.0,
-            self.marks.delivered.consumer + 1,
+            self.ack_state.delivered.consumer + 1,
             record.timestamp.0.unsigned_abs(),
             pending,
         ];
@@ -249,16 +249,16 @@ impl Dispatch {
             + record.header.len()
             + record.payload.len();
         let size = size as u64;
-        let room = self.room_after_next();
+        let room = self.ack_capacity_after_next();
         if let Some(push) = &mut self.push {
             let follows = push.sent(size, room, now);
             return Some(Recipient { to: push.subject.clone(), size, follows });
         }
-        let load = Load { pending, ack_pending: self.marks.num_unacked() };
+        let load = Load { pending, ack_pending: self.ack_state.num_unacked() };
         let (held, outbox, used_at) = (&mut self.held, &mut self.outbox, &mut self.used_at);
         let notify = |notice| {
             *used_at = now;
-            outbox.extend(put_behind(held, notice).map(Step::Notify));
+            outbox.extend(queue_after_held(held, notice).map(Step::Notify));
         };
         let Some(grant) = self.waiting.offer(size, &mut self.priority, load, interest, now, notify) else {
             // The priority policy rules out the remaining requests, so there is no message for them now.
@@ -283,14 +283,14 @@ impl Dispatch {
             header.push("Nats-Pin-Id", pin_id);
             record.header = header.finish().into();
         }
-        let consumer_seq = self.marks.delivered.consumer + 1;
+        let consumer_seq = self.ack_state.delivered.consumer + 1;
         let sent = Sent { seq: record.seq, consumer_seq, attempt, at: now };
         self.used_at = now;
-        self.marks.deliver(self.config.ack_policy, sent);
+        self.ack_state.deliver(self.config.ack_policy, sent);
         if self.config.ack_policy == AckPolicy::None && !stream.acks_remove() {
-            self.fold.delivered_last(sent);
+            self.progress.delivered_last(sent);
         } else {
-            self.fold.delivered(sent);
+            self.progress.delivered(sent);
         }
         if self.config.ack_policy.is_of_messages() {
             self.wait_for_ack(record.seq, now, attempt);
@@ -300,7 +300,7 @@ impl Dispatch {
         if self.keyed.is_some() {
             let follows = follows.into_iter().collect();
             self.held_bytes += size;
-            self.held.push_back(Held { delivery, size, follows, since: now });
+            self.held.push_back(HeldDelivery { delivery, size, follows, since: now });
             return Next::Held;
         }
         self.outbox.extend(follows.map(Step::Notify));
@@ -319,7 +319,7 @@ impl Dispatch {
     /// Ends the `no_wait` requests, because no message is available.
     fn end_one_shots(&mut self) {
         let Self { waiting, held, outbox, .. } = self;
-        waiting.nothing_left(|notice| outbox.extend(put_behind(held, notice).map(Step::Notify)));
+        waiting.nothing_left(|notice| outbox.extend(queue_after_held(held, notice).map(Step::Notify)));
     }
 }
 
@@ -328,7 +328,7 @@ pub(super) enum Next {
     /// Progress was made, but there is nothing to send yet.
     Held,
     Nothing {
-        look_again: Option<Timestamp>,
+        retry_at: Option<Timestamp>,
     },
 }
 

@@ -10,13 +10,13 @@ use levee_protocol::time::Timestamp;
 use levee_protocol::wire::headers::HeaderBlock;
 
 use super::{Dispatch, Step};
-use crate::consumer::push::Room;
+use crate::consumer::push::AckCapacity;
 
 impl Dispatch {
     /// Handles a flow control reply that was published to `subject`.
     pub fn on_flow_reply(&mut self, subject: &[u8], header: &[u8], now: Timestamp) {
         self.used_at = now;
-        let is_answer = self.push.as_mut().is_some_and(|push| push.answered(subject));
+        let is_answer = self.push.as_mut().is_some_and(|push| push.on_flow_reply(subject));
         if !is_answer || self.config.ack_policy != AckPolicy::FlowControl {
             return;
         }
@@ -29,16 +29,20 @@ impl Dispatch {
     }
 
     /// Whether more messages may follow the next one before a flow control reply.
-    pub(super) fn room_after_next(&self) -> Room {
+    pub(super) fn ack_capacity_after_next(&self) -> AckCapacity {
         let max = u64::try_from(self.config.max_ack_pending).unwrap_or(0);
-        let is_last = max > 0 && self.marks.num_unacked() + 1 >= max;
-        if is_last && self.config.ack_policy == AckPolicy::FlowControl { Room::None } else { Room::Left }
+        let is_last = max > 0 && self.ack_state.num_unacked() + 1 >= max;
+        if is_last && self.config.ack_policy == AckPolicy::FlowControl {
+            AckCapacity::None
+        } else {
+            AckCapacity::Available
+        }
     }
 
     /// Sends a flow control request for the unacked messages when the consumer is idle.
-    pub(super) fn ask_at_rest(&mut self) {
-        if self.config.ack_policy == AckPolicy::FlowControl && self.marks.num_unacked() > 0 {
-            let request = self.push.as_mut().and_then(|push| push.ask());
+    pub(super) fn request_flow_when_idle(&mut self) {
+        if self.config.ack_policy == AckPolicy::FlowControl && self.ack_state.num_unacked() > 0 {
+            let request = self.push.as_mut().and_then(|push| push.request_flow());
             self.outbox.extend(request.map(Step::Notify));
         }
     }

@@ -117,7 +117,7 @@ pub enum Confirm {
     #[default]
     No,
     /// Reply with "no responders", because the consumer takes no acks.
-    Nobody,
+    NoResponders,
     /// Reply immediately, because nothing needs to be persisted.
     Now,
     /// Reply when all progress up to and including the next `take_progress` is applied.

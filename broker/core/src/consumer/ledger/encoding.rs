@@ -26,7 +26,7 @@ use levee_protocol::time::Timestamp;
 use prost::encoding::{decode_varint, encode_varint};
 
 use crate::consumer::ledger::{Ledger, parse_filters};
-use crate::consumer::settle::{Chosen, Death, Marks, Position, Run, Unacked};
+use crate::consumer::settle::{AckState, DeadLetterReason, InitialSelection, Position, Run, Unacked};
 
 const VERSION: u8 = 4;
 /// The version with one entry per exhausted message.
@@ -40,7 +40,7 @@ const VERSION_PLAIN: u8 = 1;
 const RUN_MAX: u64 = 4096;
 
 pub(super) fn encode(ledger: &Ledger) -> Vec<u8> {
-    let marks = &ledger.marks;
+    let marks = &ledger.ack_state;
     let version = match (marks.exhausted.is_empty(), ledger.began == ledger.created) {
         (false, _) => VERSION,
         (true, false) => VERSION_SINGLE,
@@ -67,8 +67,8 @@ pub(super) fn encode(ledger: &Ledger) -> Vec<u8> {
         before = (*seq, unacked.consumer_seq, unacked.at.0);
     }
     put_exhausted(&mut out, &marks.exhausted);
-    put_ascending(&mut out, marks.early.len(), marks.early.iter());
-    match &marks.chosen {
+    put_ascending(&mut out, marks.settled_early.len(), marks.settled_early.iter());
+    match &marks.selection {
         None => put_ascending(&mut out, 0, std::iter::empty()),
         Some(chosen) => {
             put_ascending(&mut out, chosen.seqs.len(), chosen.seqs.iter());
@@ -83,7 +83,7 @@ pub(super) fn encode(ledger: &Ledger) -> Vec<u8> {
         put_bytes(&mut out, death.detail.as_bytes());
         before = *seq;
     }
-    put_ascending(&mut out, marks.passed.len(), marks.passed.iter());
+    put_ascending(&mut out, marks.deferred.len(), marks.deferred.iter());
     if version >= VERSION_SINGLE {
         put_time(&mut out, ledger.began);
     }
@@ -102,12 +102,12 @@ pub(super) fn decode(bytes: &[u8]) -> Result<Ledger, Undecodable> {
         }
     }
     let name = std::str::from_utf8(reader.bytes()?).ok().and_then(|name| ConsumerName::parse(name).ok());
-    let name = name.ok_or_else(damaged)?;
+    let name = name.ok_or_else(corrupt)?;
     let created = reader.time()?;
     let incarnation = reader.number()?;
     let config: ConsumerConfig = serde_json::from_slice(reader.bytes()?)
         .map_err(|error| Undecodable(format!("configuration of consumer {name} does not decode: {error}")))?;
-    let mut marks = Marks::default();
+    let mut marks = AckState::default();
     marks.delivered = reader.position()?;
     marks.delivered_at = reader.optional_time()?;
     marks.floor = reader.position()?;
@@ -116,38 +116,38 @@ pub(super) fn decode(bytes: &[u8]) -> Result<Ledger, Undecodable> {
     let mut unacked = BTreeMap::new();
     let mut before = (0_u64, 0_u64, 0_i64);
     for _ in 0..reader.number()? {
-        let seq = before.0.checked_add(reader.number()?).ok_or_else(damaged)?;
+        let seq = before.0.checked_add(reader.number()?).ok_or_else(corrupt)?;
         let consumer_seq = before.1.wrapping_add(reader.signed()?.cast_unsigned());
         let at = before.2.wrapping_add(reader.signed()?);
-        let attempt = u32::try_from(reader.number()?).map_err(|_| damaged())?;
+        let attempt = u32::try_from(reader.number()?).map_err(|_| corrupt())?;
         unacked.insert(Seq(seq), Unacked { consumer_seq, attempt, at: Timestamp(at) });
         before = (seq, consumer_seq, at);
     }
     marks.unacked = unacked;
     marks.exhausted = if version >= VERSION { reader.exhausted()? } else { reader.exhausted_singly()? };
-    marks.early = reader.ascending::<BTreeSet<Seq>>()?;
+    marks.settled_early = reader.ascending::<BTreeSet<Seq>>()?;
     let seqs = reader.ascending::<VecDeque<Seq>>()?;
     if !seqs.is_empty() {
-        marks.chosen = Some(Chosen { seqs, resume: Seq(reader.number()?) });
+        marks.selection = Some(InitialSelection { seqs, resume: Seq(reader.number()?) });
     }
     if version >= VERSION_NOT_RESET {
         let mut before = 0_u64;
         for _ in 0..reader.number()? {
-            before = before.checked_add(reader.number()?).ok_or_else(damaged)?;
-            let cause = u32::try_from(reader.number()?).map_err(|_| damaged())?;
+            before = before.checked_add(reader.number()?).ok_or_else(corrupt)?;
+            let cause = u32::try_from(reader.number()?).map_err(|_| corrupt())?;
             let cause = DeathCause::from_number(cause)?;
-            let detail = std::str::from_utf8(reader.bytes()?).map_err(|_| damaged())?.to_owned();
-            marks.dead.insert(Seq(before), Death { cause, detail });
+            let detail = std::str::from_utf8(reader.bytes()?).map_err(|_| corrupt())?.to_owned();
+            marks.dead.insert(Seq(before), DeadLetterReason { cause, detail });
         }
-        marks.passed = reader.ascending::<BTreeSet<Seq>>()?;
+        marks.deferred = reader.ascending::<BTreeSet<Seq>>()?;
     }
     let began = if version >= VERSION_SINGLE { reader.time()? } else { created };
     if !reader.rest.is_empty() {
-        return Err(damaged());
+        return Err(corrupt());
     }
     marks.recount();
     let filters = parse_filters(&config);
-    Ok(Ledger { name, config, filters, created, began, incarnation, marks })
+    Ok(Ledger { name, config, filters, created, began, incarnation, ack_state: marks })
 }
 
 fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
@@ -208,7 +208,7 @@ fn put_exhausted(out: &mut Vec<u8>, exhausted: &BTreeMap<Seq, u32>) {
     }
 }
 
-fn damaged() -> Undecodable {
+fn corrupt() -> Undecodable {
     Undecodable("consumer state is corrupt".into())
 }
 
@@ -218,13 +218,13 @@ struct Reader<'a> {
 
 impl<'a> Reader<'a> {
     fn byte(&mut self) -> Result<u8, Undecodable> {
-        let (first, rest) = self.rest.split_first().ok_or_else(damaged)?;
+        let (first, rest) = self.rest.split_first().ok_or_else(corrupt)?;
         self.rest = rest;
         Ok(*first)
     }
 
     fn number(&mut self) -> Result<u64, Undecodable> {
-        decode_varint(&mut self.rest).map_err(|_| damaged())
+        decode_varint(&mut self.rest).map_err(|_| corrupt())
     }
 
     fn signed(&mut self) -> Result<i64, Undecodable> {
@@ -233,14 +233,14 @@ impl<'a> Reader<'a> {
     }
 
     fn bytes(&mut self) -> Result<&'a [u8], Undecodable> {
-        let len = usize::try_from(self.number()?).map_err(|_| damaged())?;
-        let (bytes, rest) = self.rest.split_at_checked(len).ok_or_else(damaged)?;
+        let len = usize::try_from(self.number()?).map_err(|_| corrupt())?;
+        let (bytes, rest) = self.rest.split_at_checked(len).ok_or_else(corrupt)?;
         self.rest = rest;
         Ok(bytes)
     }
 
     fn time(&mut self) -> Result<Timestamp, Undecodable> {
-        let (bytes, rest) = self.rest.split_first_chunk().ok_or_else(damaged)?;
+        let (bytes, rest) = self.rest.split_first_chunk().ok_or_else(corrupt)?;
         self.rest = rest;
         Ok(Timestamp(i64::from_le_bytes(*bytes)))
     }
@@ -256,7 +256,7 @@ impl<'a> Reader<'a> {
     fn exhausted(&mut self) -> Result<BTreeMap<Seq, u32>, Undecodable> {
         let mut exhausted = BTreeMap::new();
         for _ in 0..self.number()? {
-            let attempts = u32::try_from(self.number()?).map_err(|_| damaged())?;
+            let attempts = u32::try_from(self.number()?).map_err(|_| corrupt())?;
             let mut before = 0_u64;
             for _ in 0..self.number()? {
                 let (behind, distance) = match self.number()? {
@@ -264,10 +264,10 @@ impl<'a> Reader<'a> {
                     distance => (0, distance),
                 };
                 if behind >= RUN_MAX {
-                    return Err(damaged());
+                    return Err(corrupt());
                 }
-                let first = before.checked_add(distance).ok_or_else(damaged)?;
-                before = first.checked_add(behind).ok_or_else(damaged)?;
+                let first = before.checked_add(distance).ok_or_else(corrupt)?;
+                before = first.checked_add(behind).ok_or_else(corrupt)?;
                 exhausted.extend((first..=before).map(|seq| (Seq(seq), attempts)));
             }
         }
@@ -278,8 +278,8 @@ impl<'a> Reader<'a> {
         let mut exhausted = BTreeMap::new();
         let mut before = 0_u64;
         for _ in 0..self.number()? {
-            before = before.checked_add(self.number()?).ok_or_else(damaged)?;
-            let attempts = u32::try_from(self.number()?).map_err(|_| damaged())?;
+            before = before.checked_add(self.number()?).ok_or_else(corrupt)?;
+            let attempts = u32::try_from(self.number()?).map_err(|_| corrupt())?;
             exhausted.insert(Seq(before), attempts);
         }
         Ok(exhausted)
@@ -289,7 +289,7 @@ impl<'a> Reader<'a> {
         let mut seqs = C::default();
         let mut before = 0_u64;
         for _ in 0..self.number()? {
-            before = before.checked_add(self.number()?).ok_or_else(damaged)?;
+            before = before.checked_add(self.number()?).ok_or_else(corrupt)?;
             seqs.extend([Seq(before)]);
         }
         Ok(seqs)
@@ -303,7 +303,7 @@ mod tests {
     use super::*;
 
     fn ledger(exhausted: impl IntoIterator<Item = (u64, u32)>) -> Ledger {
-        let mut marks = Marks::default();
+        let mut marks = AckState::default();
         marks.exhausted = exhausted.into_iter().map(|(seq, attempts)| (Seq(seq), attempts)).collect();
         Ledger {
             name: ConsumerName::parse("c").unwrap(),
@@ -312,7 +312,7 @@ mod tests {
             created: Timestamp(1),
             began: Timestamp(1),
             incarnation: 1,
-            marks,
+            ack_state: marks,
         }
     }
 

@@ -3,7 +3,7 @@
 use levee_protocol::api::{DeliverPolicy, RetentionPolicy};
 
 use super::*;
-use crate::consumer::settle::GIVEN_UP_MAX;
+use crate::consumer::settle::EXHAUSTED_MAX;
 
 const WAIT: Nanos = Nanos::from_secs(1);
 
@@ -100,7 +100,7 @@ fn without_acks_deliveries_are_settled_and_acks_get_no_responders() {
     world.consumer(no_acks());
     world.next(2);
 
-    assert_eq!(world.ack(1, AckKind::Ack).confirm, Confirm::Nobody);
+    assert_eq!(world.ack(1, AckKind::Ack).confirm, Confirm::NoResponders);
     assert_eq!(world.numbers(), [2, 2, 2, 2, 0, 0, 4]);
     assert_eq!(world.dispatch().take_progress().unwrap().settled, []);
 }
@@ -206,7 +206,7 @@ fn progress_of_an_earlier_consumer_of_the_same_name_is_dropped() {
 
     world.apply(StreamCommand::Progress(Progress { now, consumers: vec![progress] }));
 
-    assert_eq!(world.machine.consumer(&world.name).unwrap().marks().delivered().consumer, 0);
+    assert_eq!(world.machine.consumer(&world.name).unwrap().ack_state().delivered().consumer, 0);
 }
 
 #[test]
@@ -322,7 +322,7 @@ fn an_exhausted_message_is_tracked_only_while_it_is_retained_for_its_consumer() 
         world.run();
         world.commit();
 
-        let marks = world.machine.consumer(&world.name).unwrap().marks();
+        let marks = world.machine.consumer(&world.name).unwrap().ack_state();
         let exhausted: Vec<Seq> = marks.exhausted.keys().copied().collect();
         assert_eq!(exhausted.len(), remembered, "{retention:?}");
         assert_eq!(world.dispatch().exhausted(), exhausted, "{retention:?}");
@@ -333,7 +333,7 @@ fn an_exhausted_message_is_tracked_only_while_it_is_retained_for_its_consumer() 
 fn a_consumer_without_acks_tracks_only_the_newest_exhausted_messages() {
     let mut world = World::empty(StreamConfig::default());
     world.consumer(ConsumerConfig { ack_wait: WAIT, max_deliver: 2, max_ack_pending: 1000, ..explicit() });
-    for _ in 0..=GIVEN_UP_MAX / 1000 {
+    for _ in 0..=EXHAUSTED_MAX / 1000 {
         world.publish_all(&[("c1.0", "fails"); 1000]);
         for _ in 0..2 {
             assert_eq!(world.next(1000).len(), 1000);
@@ -343,12 +343,12 @@ fn a_consumer_without_acks_tracks_only_the_newest_exhausted_messages() {
         world.commit();
     }
 
-    let marks = world.machine.consumer(&world.name).unwrap().marks();
+    let marks = world.machine.consumer(&world.name).unwrap().ack_state();
     let exhausted: Vec<Seq> = marks.exhausted.keys().copied().collect();
     let last = world.machine.last_seq();
-    assert_eq!((exhausted.len(), exhausted.last()), (GIVEN_UP_MAX, Some(&last)));
+    assert_eq!((exhausted.len(), exhausted.last()), (EXHAUSTED_MAX, Some(&last)));
     assert_eq!(world.dispatch().exhausted(), exhausted);
-    assert_eq!(world.numbers()[4..6], [0, GIVEN_UP_MAX as u64]);
+    assert_eq!(world.numbers()[4..6], [0, EXHAUSTED_MAX as u64]);
 }
 
 #[test]

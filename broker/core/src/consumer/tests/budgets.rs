@@ -122,8 +122,8 @@ impl Scan {
         self.model.range(from..).filter(|(_, subject)| matches(subject)).map(|(seq, _)| *seq).collect()
     }
 
-    fn complete(&mut self, mut survey: Survey) -> Survey {
-        while !survey.look(&self.world.machine, &self.world.view).unwrap() {
+    fn complete(&mut self, mut survey: PendingScan) -> PendingScan {
+        while !survey.advance(&self.world.machine, &self.world.view).unwrap() {
             self.pause();
         }
         self.pause();
@@ -134,11 +134,11 @@ impl Scan {
     fn count_pending(&mut self) -> u64 {
         loop {
             let World { machine, view, now, dispatch, .. } = &mut self.world;
-            let Some(survey) = dispatch.as_mut().unwrap().unread(machine, view, *now).unwrap() else {
+            let Some(survey) = dispatch.as_mut().unwrap().required_scan(machine, view, *now).unwrap() else {
                 return self.world.info().num_pending;
             };
             let survey = self.complete(survey);
-            self.world.dispatch().surveyed(survey);
+            self.world.dispatch().set_pending_scan(survey);
         }
     }
 }
@@ -186,18 +186,18 @@ proptest! {
     fn a_pending_scan_stays_exact_when_its_start_advances(case in case(), step in 0_u64..4) {
         let mut scan = Scan::new(&case);
         let (filters, mut from) = (scan.filters.clone(), Seq(case.from));
-        let mut survey = Survey::new(filters.clone(), from, &scan.world.machine);
+        let mut survey = PendingScan::new(filters.clone(), from, &scan.world.machine);
 
         let count = loop {
             survey = scan.complete(survey);
             let World { machine, view, .. } = &scan.world;
             from = Seq(from.0 + step).min(machine.last_seq().next());
             let Some(moved) = survey.moved_to(&filters, from, machine) else {
-                survey = Survey::new(filters.clone(), from, machine);
+                survey = PendingScan::new(filters.clone(), from, machine);
                 continue;
             };
             survey = moved;
-            let portion = (view as &dyn MessageView).portion(0);
+            let portion = (view as &dyn MessageView).budgeted(0);
             if let Ok(count) = survey.count(machine, &portion) {
                 break count;
             }
@@ -213,7 +213,7 @@ proptest! {
 
         let count = loop {
             let World { machine, view, .. } = &scan.world;
-            match machine.count_or_survey(&scan.filters, from, known.as_ref(), view).unwrap() {
+            match machine.count_or_scan(&scan.filters, from, known.as_ref(), view).unwrap() {
                 Ok(count) => break count,
                 Err(survey) => known = Some(scan.complete(survey)),
             }
@@ -223,9 +223,9 @@ proptest! {
         // `from` is where the scan resumes, `wanted` the start that the client requested.
         let mut wanted = from.0;
         loop {
-            let portion = (&scan.world.view as &dyn MessageView).portion(0);
+            let portion = (&scan.world.view as &dyn MessageView).budgeted(0);
             let found = scan.world.machine.next_match(&scan.filters, from, &portion);
-            if let Some(next) = portion.goes_on_at() {
+            if let Some(next) = portion.resume_at() {
                 prop_assert!(next > from, "it resumes at {next} after beginning at {from}");
                 from = next;
             } else {
@@ -251,7 +251,7 @@ proptest! {
 
         let mut search = scan.world.machine.last_up_to(&scan.filters, Seq(case.from), usize::MAX).unwrap();
         while !search.is_complete() {
-            search.look(&scan.world.machine, &scan.world.view).unwrap();
+            search.scan_step(&scan.world.machine, &scan.world.view).unwrap();
             scan.pause();
         }
 
@@ -268,10 +268,10 @@ proptest! {
         let request = PurgeRequest { filter: case.filters[0].clone(), seq: 0, keep };
         let now = scan.world.now;
 
-        match scan.world.machine.purge_portions(&request) {
+        match scan.world.machine.chunked_purge(&request) {
             None => drop(scan.world.apply(StreamCommand::Purge { now, request })),
             Some(mut portions) => {
-                while !portions.look(&scan.world.machine, &scan.world.view).unwrap() {
+                while !portions.scan_step(&scan.world.machine, &scan.world.view).unwrap() {
                     scan.pause();
                 }
                 while let Some(request) = portions.next(&scan.world.machine) {
@@ -295,7 +295,7 @@ proptest! {
         let mut fetched = Vec::new();
 
         while request.from <= scan.world.machine.last_seq().0 {
-            let answer = server::answer(&scan.world.machine, &scan.world.view, &request).unwrap();
+            let answer = server::respond(&scan.world.machine, &scan.world.view, &request).unwrap();
             request.from = answer.through + 1;
             // It may be an estimate, but never hides that more is to come.
             prop_assert!(answer.pending > Some(0) || scan.expected(request.from).is_empty());

@@ -31,7 +31,7 @@ impl World {
         letters.iter().map(of).collect()
     }
 
-    fn posted(&mut self, seq: u64, posted: Posted) {
+    fn posted(&mut self, seq: u64, posted: DeadLetterResult) {
         let (now, incarnation) = (self.now, self.machine.consumer(&self.name).unwrap().incarnation());
         self.dispatch().on_dead_letter(Seq(seq), incarnation, posted, now);
     }
@@ -55,10 +55,10 @@ fn the_last_failure_is_published_when_it_is_committed_and_settled_when_it_is_sto
     assert_eq!(world.letters(), [(1, "1 max_deliver".into())]);
     assert_eq!(world.numbers(), [1, 1, 0, 0, 1, 0, 5], "unacked until it is stored");
 
-    world.posted(1, Posted::Stored);
+    world.posted(1, DeadLetterResult::Stored);
     world.commit();
     assert_eq!(world.numbers(), [1, 1, 1, 1, 0, 0, 5]);
-    assert_eq!(world.machine.consumer(&world.name).unwrap().marks().num_dead(), 0);
+    assert_eq!(world.machine.consumer(&world.name).unwrap().ack_state().num_dead(), 0);
 }
 
 #[test]
@@ -93,7 +93,7 @@ fn a_new_leader_publishes_the_dead_letter_and_does_not_redeliver() {
     assert_eq!(world.letters(), [], "it is in flight");
     world.now = world.now.plus(WAIT);
     assert_eq!(world.next(1), ["mine c1.1 1.2.2.4 1"]);
-    world.posted(1, Posted::Failed);
+    world.posted(1, DeadLetterResult::Failed);
     assert_eq!(world.letters(), [], "it waits");
     world.now = world.now.plus(WAIT);
     assert_eq!(world.letters(), [(1, "1 max_deliver".into())]);
@@ -129,7 +129,7 @@ fn a_work_queue_keeps_the_message_until_its_dead_letter_is_stored() {
     assert_eq!(world.letters().len(), 1);
     assert!(world.machine.is_live(Seq(1)));
 
-    world.posted(1, Posted::Stored);
+    world.posted(1, DeadLetterResult::Stored);
     world.commit();
 
     assert!(!world.machine.is_live(Seq(1)));
@@ -178,7 +178,7 @@ fn a_reset_discards_dead_letters_in_flight() {
 
     world.apply(StreamCommand::ResetConsumer { now: world.now, name: world.name.clone(), seq: Seq(1) });
     let now = world.now;
-    world.dispatch().on_dead_letter(Seq(1), before, Posted::Stored, now);
+    world.dispatch().on_dead_letter(Seq(1), before, DeadLetterResult::Stored, now);
 
     assert_eq!(world.next(1), ["mine c1.0 1.1.1.5 0"]);
 }
@@ -227,7 +227,7 @@ fn removing_the_subject_ends_uncommitted_dead_messages_without_a_dead_letter() {
     world.commit();
     assert_eq!(world.pass(Nanos::from_secs(60)), [""; 0]);
     assert_eq!([1, 2].map(|seq| world.machine.is_live(Seq(seq))), [true, false]);
-    let marks = world.machine.consumer(&world.name).unwrap().marks();
+    let marks = world.machine.consumer(&world.name).unwrap().ack_state();
     assert_eq!((marks.num_dead(), marks.num_unacked()), (0, 0));
 }
 
@@ -250,8 +250,8 @@ fn two_under_way() -> World {
 fn a_dead_letter_in_flight_when_the_subject_is_removed_settles_its_message() {
     let mut world = two_under_way();
 
-    world.posted(1, Posted::Stored);
-    world.posted(2, Posted::Stored);
+    world.posted(1, DeadLetterResult::Stored);
+    world.posted(2, DeadLetterResult::Stored);
     world.commit();
 
     assert_eq!(world.machine.messages(), 0);
@@ -261,8 +261,8 @@ fn a_dead_letter_in_flight_when_the_subject_is_removed_settles_its_message() {
 fn a_dead_letter_in_flight_when_the_subject_is_removed_is_not_retried() {
     let mut world = two_under_way();
 
-    world.posted(1, Posted::Failed);
-    world.posted(2, Posted::Failed);
+    world.posted(1, DeadLetterResult::Failed);
+    world.posted(2, DeadLetterResult::Failed);
     world.commit();
 
     assert_eq!(world.run_until_sleep(), (Vec::new(), None));
@@ -282,7 +282,7 @@ fn a_ledger_with_dead_letters_round_trips_and_an_older_version_decodes() {
     assert_eq!(&Ledger::decode(&bytes).unwrap(), ledger);
 
     let mut plain = ledger.clone();
-    plain.marks.dead.clear();
+    plain.ack_state.dead.clear();
     let mut bytes = plain.encode();
     assert_eq!(bytes.split_off(bytes.len() - 2), [0, 0], "no dead letters, nothing deferred");
     bytes[0] = 1;

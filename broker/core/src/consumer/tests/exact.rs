@@ -103,8 +103,8 @@ fn check(choice: u8, first_filter: u8, keeps_removed: bool, actions: &[Action]) 
     world.consumer(config.clone());
     // Makes the consumer old enough to accept acks for a previous leader's uncommitted deliveries.
     world.now = world.now.plus(Nanos::from_secs(61));
-    let marks = world.machine.consumer(&world.name).unwrap().marks().clone();
-    let chosen = marks.chosen.map(|chosen| (Vec::from(chosen.seqs), chosen.resume));
+    let marks = world.machine.consumer(&world.name).unwrap().ack_state().clone();
+    let chosen = marks.selection.map(|chosen| (Vec::from(chosen.seqs), chosen.resume));
     let mut unacked: BTreeMap<u64, u64> = BTreeMap::new();
 
     for action in actions {
@@ -125,7 +125,7 @@ fn check(choice: u8, first_filter: u8, keeps_removed: bool, actions: &[Action]) 
                     _ => (1, 0),
                 };
                 let position = world.info().delivered.stream_seq;
-                let early = world.dispatch().early();
+                let early = world.dispatch().settled_early();
                 for line in
                     world.pull(PullRequest { batch, max_bytes, no_wait: true, ..PullRequest::default() })
                 {
@@ -175,7 +175,7 @@ fn check(choice: u8, first_filter: u8, keeps_removed: bool, actions: &[Action]) 
         }
         world.run();
         let info = world.info();
-        let early = world.dispatch().early();
+        let early = world.dispatch().settled_early();
         let expected = brute_force(&world, chosen.as_ref(), &early, info.delivered.stream_seq);
         prop_assert_eq!(info.num_pending, expected, "after {:?}", action);
         prop_assert!(info.num_ack_pending <= 6 || config.ack_policy == AckPolicy::None);
@@ -189,7 +189,7 @@ fn check(choice: u8, first_filter: u8, keeps_removed: bool, actions: &[Action]) 
     world.run();
     world.commit();
     let info = world.info();
-    let marks = world.machine.consumer(&world.name).unwrap().marks();
+    let marks = world.machine.consumer(&world.name).unwrap().ack_state();
     prop_assert_eq!(marks.num_unacked(), info.num_ack_pending);
     prop_assert_eq!(marks.num_redelivered(), info.num_redelivered);
     prop_assert_eq!(marks.delivered().consumer, info.delivered.consumer_seq);

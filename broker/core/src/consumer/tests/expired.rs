@@ -24,7 +24,7 @@ fn expired_messages_are_skipped_in_bounded_steps() {
     wait(&mut world, 1);
 
     assert_eq!(world.next(1), [""; 0]);
-    assert!(world.dispatch().searches_on());
+    assert!(world.dispatch().has_yielded());
 
     assert_eq!(world.run(), ["mine c1.a 1.601.1.0 new"]);
     assert_eq!(world.info().num_pending, 0);

@@ -63,7 +63,7 @@ fn a_flow_control_reply_removes_stored_messages_from_a_work_queue() {
 
     assert_eq!(world.machine.first_seq(), Seq(4));
     let ledger = world.machine.consumer(&world.name).unwrap();
-    assert_eq!((ledger.marks().floor().stream, ledger.marks().num_unacked()), (Seq(3), 3));
+    assert_eq!((ledger.ack_state().floor().stream, ledger.ack_state().num_unacked()), (Seq(3), 3));
 }
 
 #[test]
@@ -106,7 +106,7 @@ fn only_the_reply_to_the_outstanding_request_counts() {
     world.run();
 
     assert_eq!(world.answer(b"$JS.FC.S.C.0000", 4), [""; 0]);
-    assert_eq!(world.ack(1, AckKind::Ack).confirm, Confirm::Nobody, "messages are not acked");
+    assert_eq!(world.ack(1, AckKind::Ack).confirm, Confirm::NoResponders, "messages are not acked");
     assert_eq!(world.answer(REPLY, 7), [""; 0], "the stream has no such message");
     assert_eq!(world.numbers(), [4, 4, 0, 0, 4, 0, 2]);
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::*;
-use crate::consumer::keyed::{KEYS_AT_ONCE, PASSED_MAX};
+use crate::consumer::keyed::{DEFERRED_MAX, KEYS_AT_ONCE};
 
 fn config() -> ConsumerConfig {
     let metadata = [("levee.key".to_owned(), "token:2".to_owned())].into();
@@ -326,7 +326,7 @@ fn a_new_leader_yields_while_it_reads_keys() {
     world.view.reads.set(0);
     assert_eq!(world.next(9), [""; 0]);
     let mut turns = 1;
-    while world.dispatch().searches_on() {
+    while world.dispatch().has_yielded() {
         assert_eq!(world.view.reads.replace(0), KEYS_AT_ONCE as u64);
         assert_eq!(world.run(), [""; 0]);
         turns += 1;
@@ -365,19 +365,19 @@ fn messages_without_the_key_are_free() {
 #[test]
 fn the_look_ahead_is_bounded() {
     let mut world = World::empty(StreamConfig::default());
-    let blocked = vec![("c1.hot", ""); PASSED_MAX + 2];
+    let blocked = vec![("c1.hot", ""); DEFERRED_MAX + 2];
     world.publish_all(&blocked);
     world.publish_all(&[("c1.hot", ""), ("c1.cold", "")]);
     world.consumer(config());
     world.next(9);
 
     assert_eq!(world.sent(), ["1/1"]);
-    let passed = world.machine.consumer(&world.name).unwrap().marks.passed.len();
-    assert_eq!(passed, PASSED_MAX);
+    let passed = world.machine.consumer(&world.name).unwrap().ack_state.deferred.len();
+    assert_eq!(passed, DEFERRED_MAX);
     world.ack(1, AckKind::Ack);
     assert_eq!(world.sent(), ["2/1"]);
     world.ack(2, AckKind::Ack);
-    let cold = PASSED_MAX + 4;
+    let cold = DEFERRED_MAX + 4;
     assert_eq!(world.sent(), ["3/1".to_owned(), format!("{cold}/1")]);
 }
 

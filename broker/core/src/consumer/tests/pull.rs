@@ -35,7 +35,7 @@ fn a_session_with_explicit_acks_is_that_of_nats_server() {
 
     assert_eq!(world.numbers(), [8, 6, 1, 1, 4, 2, 0]);
     world.commit();
-    let marks = world.machine.consumer(&world.name).unwrap().marks();
+    let marks = world.machine.consumer(&world.name).unwrap().ack_state();
     assert_eq!((marks.num_unacked(), marks.num_redelivered(), marks.floor().stream), (4, 2, Seq(1)));
 
     world.pull(PullRequest { idle_heartbeat: Nanos::from_millis(200), ..expiring(5, 600) });
@@ -59,7 +59,7 @@ fn ack_all_settles_everything_up_to_its_message() {
 
     assert_eq!(world.numbers(), [4, 4, 3, 3, 1, 0, 2]);
     world.commit();
-    let marks = world.machine.consumer(&world.name).unwrap().marks();
+    let marks = world.machine.consumer(&world.name).unwrap().ack_state();
     assert_eq!((marks.floor().stream, marks.num_unacked()), (Seq(3), 1));
 }
 
@@ -99,7 +99,7 @@ fn max_deliver_exhausts_a_message_and_frees_its_slot() {
     world.commit();
     let ledger = world.machine.consumer(&world.name).unwrap();
     assert!(ledger.needs(Seq(1), b"c1.0"), "the message stays");
-    assert_eq!(ledger.marks().num_unacked(), 1);
+    assert_eq!(ledger.ack_state().num_unacked(), 1);
 
     world.ack(1, AckKind::Ack);
     world.commit();
@@ -520,8 +520,8 @@ fn a_client_under_backpressure_blocks_no_others() {
     for request in [expiring(1, 50), expiring(1, 1000)] {
         world.dispatch().on_pull(&request, Bytes::from_static(b"slow"), now);
     }
-    world.dispatch().look_for_room(&|inbox| inbox != b"slow");
-    assert!(world.dispatch().lacks_room());
+    world.dispatch().check_capacity(&|inbox| inbox != b"slow");
+    assert!(world.dispatch().has_backpressure());
 
     assert_eq!(world.pull_from("quick", expiring(1, 1000)), ["quick c1.0 1.1.1.5 0"]);
     assert_eq!(world.run_until_sleep().1, Some(now.plus(Nanos::from_millis(10))), "it is rechecked soon");
@@ -530,7 +530,7 @@ fn a_client_under_backpressure_blocks_no_others() {
         ["slow 408 Request Timeout, Nats-Pending-Messages: 1, Nats-Pending-Bytes: 0"]
     );
 
-    world.dispatch().look_for_room(&|_| true);
+    world.dispatch().check_capacity(&|_| true);
     assert_eq!(world.run(), ["slow c1.1 1.2.2.4 1"]);
 }
 
@@ -540,13 +540,13 @@ fn while_the_log_is_far_behind_nothing_is_delivered_and_acks_count() {
     world.consumer(explicit());
     assert_eq!(world.next(2), ["mine c1.0 1.1.1.5 0", "mine c1.1 1.2.2.4 1"]);
 
-    world.dispatch().hold_back(true);
+    world.dispatch().set_throttled(true);
     world.ack(1, AckKind::Ack);
     world.ack(2, AckKind::Nak(Nanos::ZERO));
     assert!(world.next(2).is_empty());
     assert_eq!(world.dispatch().num_ack_pending(), 1);
 
-    world.dispatch().hold_back(false);
+    world.dispatch().set_throttled(false);
     assert_eq!(world.run(), ["mine c1.1 2.2.3.4 1", "mine c1.2 1.3.4.3 2"]);
 }
 

@@ -125,11 +125,11 @@ fn messages_on_their_last_attempt_do_not_follow_the_deliver_subject() {
 fn nothing_is_pushed_to_a_subscriber_under_backpressure() {
     let mut world = World::with_six_messages();
     world.consumer(push(explicit()));
-    world.dispatch().look_for_room(&|subject| subject != b"pd");
+    world.dispatch().check_capacity(&|subject| subject != b"pd");
     assert_eq!(world.run(), [""; 0]);
 
-    world.dispatch().look_for_room(&|_| true);
+    world.dispatch().check_capacity(&|_| true);
 
-    assert!(!world.dispatch().lacks_room());
+    assert!(!world.dispatch().has_backpressure());
     assert_eq!(world.run().len(), 6);
 }

@@ -4,7 +4,7 @@ use levee_protocol::api::StreamSource;
 use levee_protocol::command::OriginClaim;
 
 use super::*;
-use crate::consumer::dispatch::Attention;
+use crate::consumer::dispatch::WakeOn;
 use crate::stream::mirror::ORIGIN_CLAIM;
 
 fn waits(world: &mut World) {
@@ -59,19 +59,19 @@ fn sequences_that_a_mirror_skips_are_no_reason_to_count_again() {
 fn a_consumer_registers_only_for_changes_that_affect_it() {
     let mut world = World::with_six_messages();
     world.consumer(explicit());
-    assert_eq!(world.dispatch().attention(), Attention::None);
+    assert_eq!(world.dispatch().wake_on(), WakeOn::None);
     assert_eq!(world.dispatch().open().count(), 0);
     let (first, last) = world.dispatch().open_between();
     assert!(first > last);
 
     world.next(2);
     world.run();
-    assert_eq!(world.dispatch().attention(), Attention::Removals);
+    assert_eq!(world.dispatch().wake_on(), WakeOn::Removals);
     assert_eq!(world.dispatch().open().collect::<Vec<_>>(), [Seq(1), Seq(2)]);
 
     world.fetch(9);
     waits(&mut world);
-    assert_eq!(world.dispatch().attention(), Attention::All);
+    assert_eq!(world.dispatch().wake_on(), WakeOn::All);
     assert_eq!(world.dispatch().num_open(), 6);
     assert_eq!(world.dispatch().open_between(), (Seq(1), Seq(6)));
 }
@@ -105,8 +105,8 @@ fn a_new_leader_knows_its_next_timer_without_polling() {
     world.lead();
 
     let now = world.now;
-    assert!(!world.dispatch().has_news());
-    assert_eq!(world.dispatch().attention(), Attention::Removals);
+    assert!(!world.dispatch().has_output());
+    assert_eq!(world.dispatch().wake_on(), WakeOn::Removals);
     assert_eq!(world.dispatch().next_timer(now), Some(due));
     world.now = due;
     world.run();
@@ -123,15 +123,15 @@ fn info_omits_removed_unacked_messages_and_their_advisories_are_still_sent() {
 
     assert_eq!(world.info().num_ack_pending, 1);
 
-    assert!(world.dispatch().has_news());
+    assert!(world.dispatch().has_output());
     let told = world.run();
     assert!(
         told.len() == 1 && told[0].starts_with("Terminated { consumer_seq: 2, stream_seq: Seq(2)"),
         "{told:?}"
     );
     world.commit();
-    assert!(!world.dispatch().has_news());
-    assert_eq!(world.machine.consumer(&world.name).unwrap().marks().num_unacked(), 1);
+    assert!(!world.dispatch().has_output());
+    assert_eq!(world.machine.consumer(&world.name).unwrap().ack_state().num_unacked(), 1);
 }
 
 #[test]
@@ -146,7 +146,7 @@ fn abandoned_requests_are_dropped_when_it_matters() {
     assert!(world.dispatch().is_full());
 
     let interest = |inbox: &[u8]| inbox != b"mine";
-    world.dispatch().look_for_interest(&interest, now);
+    world.dispatch().check_interest(&interest, now);
     assert!(!world.dispatch().is_full());
     world.deaf.clear();
     waits(&mut world);
@@ -163,11 +163,11 @@ fn a_push_consumer_without_subscribers_waits_for_them_and_not_for_messages() {
     world.deaf.insert(b"deliver".to_vec());
     world.consumer(ConsumerConfig { deliver_subject: "deliver".into(), ..explicit() });
     assert_eq!(world.run(), [""; 0]);
-    assert_eq!(world.dispatch().attention(), Attention::None);
+    assert_eq!(world.dispatch().wake_on(), WakeOn::None);
     assert_eq!(world.dispatch().deliver_subject().map(|subject| &subject[..]), Some(&b"deliver"[..]));
 
     world.deaf.clear();
     world.dispatch().on_interest_changed();
     assert_eq!(world.run().len(), 6);
-    assert_eq!(world.dispatch().attention(), Attention::All);
+    assert_eq!(world.dispatch().wake_on(), WakeOn::All);
 }

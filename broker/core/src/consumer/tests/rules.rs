@@ -117,7 +117,7 @@ fn a_reset_consumer_begins_again_and_old_reports_do_not_count() {
     assert_eq!(reset(3), (Reply::Reset { seq: Seq(3) }, Seq(2), 0, 4));
     assert_eq!(reset(0), (Reply::Reset { seq: Seq(3) }, Seq(2), 0, 4), "to the ack floor");
     world.apply(StreamCommand::Progress(Progress { now, consumers: vec![old] }));
-    assert_eq!(world.machine.consumer(&world.name).unwrap().marks().delivered().stream, Seq(2));
+    assert_eq!(world.machine.consumer(&world.name).unwrap().ack_state().delivered().stream, Seq(2));
     assert_eq!(world.next(1).len(), 1);
     assert_eq!(world.info().delivered.stream_seq, Seq(3));
 }
@@ -157,7 +157,7 @@ fn a_start_time_means_the_same_whether_or_not_the_store_still_has_removed_messag
 
         world.consumer(ConsumerConfig { deliver_policy, opt_start_time, ..explicit() });
 
-        assert_eq!(world.machine.consumer(&world.name).unwrap().marks().floor().stream, Seq(2));
+        assert_eq!(world.machine.consumer(&world.name).unwrap().ack_state().floor().stream, Seq(2));
         let (now, name) = (world.now, world.name.clone());
         let reset = world.apply(StreamCommand::ResetConsumer { now, name, seq: Seq(2) }).reply;
         assert_eq!(refusal(reset).1, "invalid reset: below start time");
@@ -179,7 +179,7 @@ fn a_start_time_means_the_same_on_every_replica_where_times_go_back() {
 
         world.consumer(ConsumerConfig { deliver_policy, opt_start_time, ..explicit() });
 
-        let begins_after = world.machine.consumer(&world.name).unwrap().marks().floor().stream;
+        let begins_after = world.machine.consumer(&world.name).unwrap().ack_state().floor().stream;
         assert_eq!(begins_after, Seq(3), "keeps_removed: {keeps_removed}");
     }
 }

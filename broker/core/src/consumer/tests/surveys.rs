@@ -36,12 +36,12 @@ fn read_up(world: &mut World, mut meanwhile: impl FnMut(&mut World, u64)) -> u64
     loop {
         let World { machine, view, now, dispatch, .. } = &mut *world;
         view.reads.set(0);
-        let unread = dispatch.as_mut().unwrap().unread(machine, view, *now).unwrap();
+        let unread = dispatch.as_mut().unwrap().required_scan(machine, view, *now).unwrap();
         assert!(view.reads.get() <= 10, "{} messages were read at one time", view.reads.get());
         let Some(mut survey) = unread else { return portions };
         loop {
             world.view.reads.set(0);
-            let is_complete = survey.look(&world.machine, &world.view).unwrap();
+            let is_complete = survey.advance(&world.machine, &world.view).unwrap();
             assert!(world.view.reads.get() <= 5, "{} messages in a portion", world.view.reads.get());
             portions += 1;
             if is_complete {
@@ -49,7 +49,7 @@ fn read_up(world: &mut World, mut meanwhile: impl FnMut(&mut World, u64)) -> u64
             }
             meanwhile(world, portions);
         }
-        world.dispatch().surveyed(survey);
+        world.dispatch().set_pending_scan(survey);
     }
 }
 

@@ -41,7 +41,7 @@ impl StreamMachine {
             let Some(entry) = messages.subjects.get(filter.as_bytes()) else {
                 return Ok(ControlFlow::Break(None));
             };
-            (first, history) = (first.max(entry.first), entry.held());
+            (first, history) = (first.max(entry.first), entry.known_messages());
         }
         let last = messages.deleted.previous_outside(before.0.saturating_sub(1));
         if messages.count == 0 || last < first {
@@ -242,7 +242,7 @@ mod tests {
         let bench = stream(StreamConfig::default(), &[("s.a", "1s"), ("s.a", ""), ("s.a", "1s")]);
         let request = FetchRequest { bytes_max: 1 << 20, ..FetchRequest::default() };
 
-        let answer = server::answer_at(&bench.machine, &bench.view, &request, after(1000)).unwrap();
+        let answer = server::respond_at(&bench.machine, &bench.view, &request, after(1000)).unwrap();
 
         assert_eq!((answer.seqs, answer.through), (vec![2], 3));
     }

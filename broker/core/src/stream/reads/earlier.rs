@@ -14,8 +14,8 @@ use super::Reads;
 use crate::stream::{MessageView, ReadFailed, StreamMachine};
 
 /// The size of the first chunk, in sequences. Each further chunk is twice as large.
-const PORTION_MIN: u64 = if cfg!(test) { 4 } else { 1024 };
-const PORTION_MAX: u64 = if cfg!(test) { 64 } else { 16 * 1024 };
+const CHUNK_MIN: u64 = if cfg!(test) { 4 } else { 1024 };
+const CHUNK_MAX: u64 = if cfg!(test) { 64 } else { 16 * 1024 };
 
 /// A search for the newest messages of subjects as of an earlier sequence.
 #[derive(Debug)]
@@ -27,7 +27,7 @@ pub struct LastUpTo {
     first: u64,
     /// Everything above this has been scanned.
     last: u64,
-    portion: u64,
+    chunk_len: u64,
 }
 
 impl StreamMachine {
@@ -45,12 +45,12 @@ impl StreamMachine {
             wanted: HashMap::default(),
             first: u64::MAX,
             last: up_to.0,
-            portion: PORTION_MIN,
+            chunk_len: CHUNK_MIN,
         };
         for entry in matching {
             if entry.last <= up_to.0 {
                 search.found.push(Seq(entry.last));
-            } else if let Some(held) = entry.held() {
+            } else if let Some(held) = entry.known_messages() {
                 let seqs = held.into_iter().map(|held| Seq(held.seq));
                 search.found.extend(seqs.take_while(|seq| *seq <= up_to).last());
             } else {
@@ -70,7 +70,7 @@ impl LastUpTo {
     }
 
     /// Scans the next chunk. The stream may have changed since the previous one.
-    pub fn look(&mut self, machine: &StreamMachine, view: &dyn MessageView) -> Result<(), ReadFailed> {
+    pub fn scan_step(&mut self, machine: &StreamMachine, view: &dyn MessageView) -> Result<(), ReadFailed> {
         let messages = &machine.messages;
         let first = self.first.max(messages.first);
         let last = messages.deleted.previous_outside(self.last);
@@ -78,7 +78,7 @@ impl LastUpTo {
             self.wanted.clear();
             return Ok(());
         }
-        let from = first.max(last.saturating_sub(self.portion - 1));
+        let from = first.max(last.saturating_sub(self.chunk_len - 1));
         Reads::stored_only(view).scan(from, &mut |seq, record| {
             if seq > last {
                 return ControlFlow::Break(());
@@ -98,7 +98,7 @@ impl LastUpTo {
             *newest == 0
         });
         self.last = from - 1;
-        self.portion = (self.portion * 2).min(PORTION_MAX);
+        self.chunk_len = (self.chunk_len * 2).min(CHUNK_MAX);
         Ok(())
     }
 
@@ -140,7 +140,7 @@ mod tests {
         bench.view.reads.set(0);
         let mut search = bench.machine.last_up_to(&[Filter::everything()], up_to, 100).unwrap();
         while !search.is_complete() {
-            search.look(&bench.machine, &bench.view).unwrap();
+            search.scan_step(&bench.machine, &bench.view).unwrap();
         }
         (search.into_found(), bench.view.reads.get())
     }

@@ -5,52 +5,52 @@ use std::cell::Cell;
 use std::ops::ControlFlow;
 
 use levee_protocol::ids::Seq;
-use levee_protocol::record::outline::RecordOutline;
+use levee_protocol::record::outline::RecordSummary;
 use levee_protocol::record::{Record, RecordRef};
 
 use crate::stream::{MessageView, ReadFailed};
 
 /// A view that serves a limited number of outlines in ascending order, and fails when more are read.
-pub struct Portion<'a> {
+pub struct ScanBudget<'a> {
     view: &'a dyn MessageView,
-    looked_at: Cell<u64>,
+    spent: Cell<u64>,
     /// The number of outlines after which the search must yield.
     max: Cell<u64>,
     /// Everything before this sequence has been scanned.
     next: Cell<Seq>,
-    is_over: Cell<bool>,
+    is_exhausted: Cell<bool>,
 }
 
 impl dyn MessageView + '_ {
     /// A budgeted view of the same messages. `looked_at` is the budget already spent since the caller last
     /// yielded.
     #[must_use]
-    pub fn portion(&self, looked_at: u64) -> Portion<'_> {
-        Portion {
+    pub fn budgeted(&self, looked_at: u64) -> ScanBudget<'_> {
+        ScanBudget {
             view: self,
-            looked_at: Cell::new(looked_at),
+            spent: Cell::new(looked_at),
             max: Cell::new(self.scan_budget()),
             next: Cell::new(Seq::NONE),
-            is_over: Cell::new(false),
+            is_exhausted: Cell::new(false),
         }
     }
 }
 
-impl Portion<'_> {
+impl ScanBudget<'_> {
     /// The sequence at which to resume if the budget ran out; otherwise `None`.
     #[must_use]
-    pub fn goes_on_at(&self) -> Option<Seq> {
-        self.is_over.get().then(|| self.next.get())
+    pub fn resume_at(&self) -> Option<Seq> {
+        self.is_exhausted.get().then(|| self.next.get())
     }
 
     /// The number of outlines read.
     #[must_use]
-    pub fn looked_at(&self) -> u64 {
-        self.looked_at.get()
+    pub fn spent(&self) -> u64 {
+        self.spent.get()
     }
 }
 
-impl MessageView for Portion<'_> {
+impl MessageView for ScanBudget<'_> {
     fn record(&self, seq: Seq) -> Result<Option<Record>, ReadFailed> {
         self.view.record(seq)
     }
@@ -66,28 +66,28 @@ impl MessageView for Portion<'_> {
     fn outlines(
         &self,
         from: Seq,
-        visit: &mut dyn FnMut(Seq, RecordOutline<'_>) -> ControlFlow<()>,
+        visit: &mut dyn FnMut(Seq, RecordSummary<'_>) -> ControlFlow<()>,
     ) -> Result<(), ReadFailed> {
         self.next.set(from);
         self.view.outlines(from, &mut |seq, record| {
-            if self.looked_at.get() >= self.max.get() {
-                self.is_over.set(true);
+            if self.spent.get() >= self.max.get() {
+                self.is_exhausted.set(true);
                 return ControlFlow::Break(());
             }
-            self.looked_at.update(|looked_at| looked_at + 1);
+            self.spent.update(|looked_at| looked_at + 1);
             let flow = visit(seq, record);
             if flow.is_continue() {
                 self.next.set(seq.next());
             }
             flow
         })?;
-        if self.is_over.get() {
+        if self.is_exhausted.get() {
             return Err(ReadFailed("scan budget exceeded".into()));
         }
         Ok(())
     }
 
-    fn allow(&self, messages: u64) {
+    fn raise_scan_budget(&self, messages: u64) {
         self.max.update(|max| max.max(messages));
     }
 
@@ -133,14 +133,14 @@ mod tests {
             let (mut from, mut portions) = (Seq(3), 1);
             let found = loop {
                 bench.view.reads.set(0);
-                let portion = view.portion(0);
+                let portion = view.budgeted(0);
                 let found = machine.next_match(&filters, from, &portion);
                 assert!(
                     bench.view.reads.get() < SCAN_BUDGET + 10,
                     "{} messages were read",
                     bench.view.reads.get()
                 );
-                match portion.goes_on_at() {
+                match portion.resume_at() {
                     Some(next) => (from, portions) = (next, portions + 1),
                     None => break found.unwrap(),
                 }

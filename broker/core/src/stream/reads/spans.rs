@@ -13,7 +13,7 @@ use std::ops::ControlFlow;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use foldhash::quality::RandomState;
-use levee_protocol::record::outline::RecordOutline;
+use levee_protocol::record::outline::RecordSummary;
 
 use super::Reads;
 use crate::stream::ReadFailed;
@@ -22,7 +22,7 @@ use crate::stream::messages::Messages;
 /// Sequences per span.
 pub(crate) const SPAN: u64 = if cfg!(test) { 8 } else { 512 };
 /// The most Bloom filters per stream: 25 MB if every message has a distinct subject.
-const NOTED_MAX: usize = if cfg!(test) { 64 } else { 32 * 1024 };
+const FILTERS_MAX: usize = if cfg!(test) { 64 } else { 32 * 1024 };
 /// A search for more subjects than this would find one of them in almost every span.
 const SOUGHT_MAX: usize = 64;
 /// Filter bits per subject. With `PROBES` bits set for each, the false positive rate is 1 in 270.
@@ -31,16 +31,16 @@ const PROBES: u64 = 6;
 
 /// The Bloom filters of a stream.
 #[derive(Debug, Default)]
-pub(crate) struct Spans {
+pub(crate) struct SubjectBloomFilters {
     /// The seed may differ between nodes.
     hasher: RandomState,
     /// Keyed by span number. Needs a lock, because searches run concurrently with shared access to the
     /// stream.
-    notes: Mutex<BTreeMap<u64, Note>>,
+    filters: Mutex<BTreeMap<u64, BloomFilter>>,
 }
 
-impl Spans {
-    /// The hash of a subject for [`Messages::look_for`].
+impl SubjectBloomFilters {
+    /// The hash of a subject for [`Messages::scan_for_subjects`].
     pub(crate) fn hash(&self, subject: &[u8]) -> u64 {
         self.hasher.hash_one(subject)
     }
@@ -58,14 +58,14 @@ impl Spans {
         if before / SPAN == first / SPAN {
             return;
         }
-        let notes = self.notes.get_mut().unwrap_or_else(PoisonError::into_inner);
+        let notes = self.filters.get_mut().unwrap_or_else(PoisonError::into_inner);
         while notes.first_key_value().is_some_and(|(span, _)| *span < first / SPAN) {
             notes.pop_first();
         }
     }
 
-    fn notes(&self) -> MutexGuard<'_, BTreeMap<u64, Note>> {
-        self.notes.lock().unwrap_or_else(PoisonError::into_inner)
+    fn filters(&self) -> MutexGuard<'_, BTreeMap<u64, BloomFilter>> {
+        self.filters.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -73,19 +73,19 @@ impl Messages {
     /// Visits the messages of an inclusive range, possibly including removed ones, until the visitor breaks.
     /// Skips spans whose filter contains none of the subject hashes in `sought`. If `sought` is empty,
     /// nothing is skipped.
-    pub(crate) fn look_for(
+    pub(crate) fn scan_for_subjects(
         &self,
         sought: &[u64],
         (first, last): (u64, u64),
         reads: &Reads<'_>,
-        visit: &mut dyn FnMut(u64, RecordOutline<'_>) -> ControlFlow<()>,
+        visit: &mut dyn FnMut(u64, RecordSummary<'_>) -> ControlFlow<()>,
     ) -> Result<(), ReadFailed> {
         if sought.is_empty() {
             return reads.scan(first, &mut |seq, record| {
                 if seq > last { ControlFlow::Break(()) } else { visit(seq, record) }
             });
         }
-        let mut search = Search::new(&self.spans, sought, (first, last));
+        let mut search = Search::new(&self.bloom_filters, sought, (first, last));
         let mut next = if first.is_multiple_of(SPAN) { search.enter(first) } else { Some(first) };
         while let Some(from) = next.take() {
             reads.scan(from, &mut |seq, record| {
@@ -110,25 +110,25 @@ impl Messages {
 /// The state of a search across spans. It neither uses nor builds a filter for a partial first span, where
 /// most searches end.
 struct Search<'a> {
-    spans: &'a Spans,
+    spans: &'a SubjectBloomFilters,
     sought: &'a [u64],
     /// The last span of the range.
     end: u64,
     /// The current span.
     span: u64,
     /// Whether the current span is scanned in full and has no filter yet.
-    takes_note: bool,
+    builds_filter: bool,
     /// The subject hashes seen in the current span.
     seen: Vec<u64>,
 }
 
 impl<'a> Search<'a> {
-    fn new(spans: &'a Spans, sought: &'a [u64], (first, last): (u64, u64)) -> Self {
-        Self { spans, sought, end: last / SPAN, span: first / SPAN, takes_note: false, seen: Vec::new() }
+    fn new(spans: &'a SubjectBloomFilters, sought: &'a [u64], (first, last): (u64, u64)) -> Self {
+        Self { spans, sought, end: last / SPAN, span: first / SPAN, builds_filter: false, seen: Vec::new() }
     }
 
     fn see(&mut self, subject: &[u8]) {
-        if self.takes_note {
+        if self.builds_filter {
             self.seen.push(self.spans.hash(subject));
         }
     }
@@ -136,11 +136,11 @@ impl<'a> Search<'a> {
     /// Enters the span of `seq`, which is its first message; everything before was scanned or skipped.
     /// Returns where to continue: at `seq`, or after the spans that cannot contain a match.
     fn enter(&mut self, seq: u64) -> Option<u64> {
-        let note = self.takes_note.then(|| Note::of(&mut self.seen));
+        let note = self.builds_filter.then(|| BloomFilter::of(&mut self.seen));
         self.seen.clear();
-        let mut notes = self.spans.notes();
+        let mut notes = self.spans.filters();
         if let Some(note) = note {
-            make_room(&mut notes, self.span);
+            evict_if_full(&mut notes, self.span);
             notes.insert(self.span, note);
         }
         let mut span = seq / SPAN;
@@ -151,17 +151,17 @@ impl<'a> Search<'a> {
             span += 1;
         }
         self.span = span;
-        self.takes_note = !notes.contains_key(&span);
+        self.builds_filter = !notes.contains_key(&span);
         (span <= self.end).then(|| seq.max(span * SPAN))
     }
 }
 
 /// Evicts the filter farthest from `span` if the limit is reached.
-fn make_room(notes: &mut BTreeMap<u64, Note>, span: u64) {
-    if notes.len() < NOTED_MAX {
+fn evict_if_full(notes: &mut BTreeMap<u64, BloomFilter>, span: u64) {
+    if notes.len() < FILTERS_MAX {
         return;
     }
-    let distance = |end: Option<(&u64, &Note)>| end.map(|(noted, _)| noted.abs_diff(span));
+    let distance = |end: Option<(&u64, &BloomFilter)>| end.map(|(noted, _)| noted.abs_diff(span));
     if distance(notes.first_key_value()) > distance(notes.last_key_value()) {
         notes.pop_first();
     } else {
@@ -171,15 +171,15 @@ fn make_room(notes: &mut BTreeMap<u64, Note>, span: u64) {
 
 /// The Bloom filter of one span's subjects.
 #[derive(Debug)]
-struct Note(Box<[u64]>);
+struct BloomFilter(Box<[u64]>);
 
-impl Note {
+impl BloomFilter {
     fn of(hashes: &mut Vec<u64>) -> Self {
         hashes.sort_unstable();
         hashes.dedup();
         let mut words = vec![0; (hashes.len() * BITS).div_ceil(64)].into_boxed_slice();
         let len = words.len();
-        for (word, bit) in hashes.iter().flat_map(|hash| places(*hash, len)) {
+        for (word, bit) in hashes.iter().flat_map(|hash| bit_positions(*hash, len)) {
             words[word] |= bit;
         }
         Self(words)
@@ -187,12 +187,12 @@ impl Note {
 
     fn may_have_one_of(&self, hashes: &[u64]) -> bool {
         let is_set = |(word, bit): (usize, u64)| self.0.get(word).is_some_and(|bits| bits & bit != 0);
-        hashes.iter().any(|hash| places(*hash, self.0.len()).all(is_set))
+        hashes.iter().any(|hash| bit_positions(*hash, self.0.len()).all(is_set))
     }
 }
 
 /// The bit positions of a subject hash in a filter of `words` words.
-fn places(hash: u64, words: usize) -> impl Iterator<Item = (usize, u64)> {
+fn bit_positions(hash: u64, words: usize) -> impl Iterator<Item = (usize, u64)> {
     let low = |number: u64| number & u64::from(u32::MAX);
     (0..PROBES).map(move |probe| {
         // Double hashing: the low half gives the first position as a fraction of the filter, the high half
@@ -214,7 +214,7 @@ mod tests {
     use levee_protocol::time::Timestamp;
     use proptest::prelude::*;
 
-    use super::NOTED_MAX;
+    use super::FILTERS_MAX;
     use crate::testing::Bench;
 
     const NOW: Timestamp = Timestamp(1);
@@ -373,14 +373,14 @@ mod tests {
     fn bloom_filters_are_bounded_and_dropped_with_their_messages() {
         let mut bench = bench(-1);
         publish(&mut bench, names(["s.a"]).into_iter().chain(others(1000)).chain(names(["s.a"])));
-        let noted = |bench: &Bench| bench.machine.messages.spans.notes().len();
+        let noted = |bench: &Bench| bench.machine.messages.bloom_filters.filters().len();
         let purge = |seq| {
             let request = PurgeRequest { seq, ..PurgeRequest::default() };
             StreamCommand::Purge { now: NOW, request }
         };
 
         bench.machine.next_match(&filters(&["s.a"]), Seq(2), &bench.view).unwrap();
-        assert_eq!(noted(&bench), NOTED_MAX);
+        assert_eq!(noted(&bench), FILTERS_MAX);
 
         bench.apply(&purge(990));
         assert_eq!(noted(&bench), 2);

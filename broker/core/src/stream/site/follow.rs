@@ -9,7 +9,7 @@ use levee_protocol::feed::{Changes, OriginState, Removals as OriginRemovals, Rem
 use levee_protocol::ids::{ConsumerName, Seq};
 use levee_protocol::time::Timestamp;
 
-use crate::consumer::restored_marks;
+use crate::consumer::restored_ack_state;
 use crate::stream::dedup::MsgId;
 use crate::stream::messages::Removals;
 use crate::stream::reads::Reads;
@@ -28,7 +28,7 @@ impl StreamMachine {
             ConsumerName::parse(&consumer.name).map_err(|error| refuse(&error))?;
             let archived: ArchivedConsumer =
                 serde_json::from_slice(&consumer.document).map_err(|error| refuse(&error))?;
-            restored_marks(&archived.config, &archived.state).map_err(|why| refuse(&why))?;
+            restored_ack_state(&archived.config, &archived.state).map_err(|why| refuse(&why))?;
         }
         Ok(())
     }
@@ -114,7 +114,7 @@ impl StreamMachine {
         for (first, end) in removed.runs.iter().take_while(|(first, _)| *first <= last) {
             self.messages.remove_run((first, end.min(last)), &mut |_, _| true, &reads, &mut removals)?;
         }
-        self.messages.settle(&reads)?;
+        self.messages.resolve_bounds(&reads)?;
         self.expiries.sweep(&self.messages);
         Ok(removals)
     }
@@ -127,7 +127,7 @@ impl StreamMachine {
         seq: u64,
     ) {
         while let Some((id, rest)) = ids.split_first().filter(|(id, _)| id.seq < seq) {
-            self.remember_at(settings, MsgId::from(id), Seq(id.seq), Timestamp(id.at));
+            self.record_msg_id_at(settings, MsgId::from(id), Seq(id.seq), Timestamp(id.at));
             *ids = rest;
         }
     }

@@ -49,7 +49,7 @@ async fn a_link_can_not_take_the_id_of_a_member_that_was_never_connected() {
     let own = peers.identity();
     let vet = |node| {
         let hello = Identity { node, instance: !own.instance, server_name: "n2".to_owned(), ..own.clone() };
-        peers.vet_certified(&hello, Some(&certificate))
+        peers.validate_certified_peer(&hello, Some(&certificate))
     };
 
     assert_eq!(vet(2), Ok(Some(NodeId(2))));
