@@ -31,7 +31,6 @@ impl Visibility {
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Unit {
     /// Shown as KiB, MiB and so on.
-    #[allow(dead_code, reason = "for `levee site`")]
     Bytes,
     /// Things with this plural name, such as `messages`.
     Count(&'static str),

@@ -1,5 +1,7 @@
 //! The JetStream API of one side of a migration.
 
+use std::rc::Rc;
+
 use anyhow::Context as _;
 use async_nats::{Client, RequestErrorKind};
 use bytes::Bytes;
@@ -12,8 +14,9 @@ use crate::connection::Connection;
 
 pub(super) const CLIENT_NAME: &str = "levee migrate";
 pub(super) const STREAM_NOT_FOUND: u16 = 10059;
-/// Error codes that a leader election or a restart causes: no meta leader, stream offline, consumer offline.
-const UNAVAILABLE: [u16; 3] = [10008, 10118, 10119];
+/// Error codes that the next attempt can cure: no meta leader, stream offline, consumer offline, and a stream that was deleted
+/// during a turn.
+const UNAVAILABLE: [u16; 4] = [10008, 10118, 10119, STREAM_NOT_FOUND];
 
 /// A connection to the source or to the target.
 pub(super) struct Api {
@@ -22,6 +25,8 @@ pub(super) struct Api {
     pub(super) connection: Connection,
     pub(super) client: Client,
     pub(super) prefix: String,
+    /// Each temporary consumer holds a clone, so the reference count says how many there are.
+    pub(super) pulls: Rc<()>,
 }
 
 /// A failure that a retry can cure.
@@ -49,7 +54,7 @@ pub(super) fn error_code(error: &anyhow::Error) -> Option<u16> {
 impl Api {
     pub(super) async fn connect(side: &'static str, connection: Connection) -> anyhow::Result<Self> {
         let client = connection.connect(CLIENT_NAME).await.with_context(|| format!("the {side}"))?;
-        Ok(Self { side, prefix: connection.api_prefix()?, connection, client })
+        Ok(Self { side, prefix: connection.api_prefix()?, connection, client, pulls: Rc::new(()) })
     }
 
     /// Sends a JSON request. `endpoint` is the subject behind the API prefix.

@@ -2,7 +2,8 @@
 //!
 //! Consumer info has the ack floor and the last delivery, but not which messages between them are acknowledged. Only a snapshot
 //! of the stream says that. From nats-server 2.15 on, the consumers come first in a snapshot, so the cut-over reads its start.
-//! Without a snapshot, a consumer with unacknowledged messages resumes at its ack floor.
+//! The snapshots of a cluster have only ack floors. Without the exact state, a consumer with unacknowledged messages resumes at its
+//! ack floor.
 
 use std::collections::BTreeMap;
 

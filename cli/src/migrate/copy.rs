@@ -211,7 +211,7 @@ impl<'a> StreamCopy<'a> {
             }
             Existing::Nothing => {
                 self.start_over().await;
-                plan::check_subjects(self.sides, &info.config).await?;
+                plan::check_promotion(self.sides, &info.config).await?;
                 let config = serde_json::to_value(plan::target_config(self.sides, &info.config))?;
                 target.request::<Value>(&format!("STREAM.CREATE.{}", self.name), &config).await?;
                 ImportResponse::default()
@@ -284,7 +284,12 @@ impl<'a> StreamCopy<'a> {
                 None if Instant::now() >= deadline => return Ok(false),
                 None => self.reader.read(info, standby.state.last_seq + 1..=last).await?,
             };
-            let (through, count) = (batch.through, batch.messages.len() as u64);
+            let bytes = batch
+                .messages
+                .iter()
+                .map(|message| message.borrowed().stored_bytes(info.config.storage))
+                .sum();
+            let through = batch.through;
             // The next batch is read while the target commits this one.
             let read_ahead = async {
                 if through < last && Instant::now() < deadline {
@@ -294,7 +299,7 @@ impl<'a> StreamCopy<'a> {
             };
             let (appended, read) = tokio::join!(standby.append(info, batch), read_ahead);
             appended?;
-            progress.advance(count);
+            progress.advance(bytes);
             next = read?;
         }
         Ok(true)
@@ -312,7 +317,7 @@ impl<'a> StreamCopy<'a> {
         let mut exact = BTreeMap::new();
         self.warning = None;
         if depth == Depth::Final && !listed.iter().all(is_settled) {
-            let mut reason = "the snapshot has another state".to_owned();
+            let mut reason = "the source does not tell which are acknowledged".to_owned();
             match consumers::exact_states(&self.sides.source, &self.name, &listed).await {
                 Ok(states) => exact = states,
                 Err(error) => reason = format!("{error:#}"),
@@ -377,7 +382,7 @@ impl<'a> StreamCopy<'a> {
     }
 
     async fn prepare_promotion(&mut self, feed: &mut Feed<'_>, info: &StreamInfo) -> anyhow::Result<()> {
-        plan::check_subjects(self.sides, &info.config).await?;
+        plan::check_promotion(self.sides, &info.config).await?;
         let sources = sources::positions(&self.sides.source, info).await?;
         if !sources.is_empty() {
             feed.standby.change(info, Changes { sources, ..Changes::default() }).await?;

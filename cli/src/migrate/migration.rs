@@ -75,8 +75,7 @@ struct Wanted {
 
 impl<'a> Migration<'a> {
     pub(super) fn new(sides: &'a Sides, names: &[String]) -> Self {
-        let progress =
-            Progress::new("Copying", Unit::Count("messages"), 0, Visibility::silent_if(sides.options.quiet));
+        let progress = Progress::new("Copying", Unit::Bytes, 0, Visibility::silent_if(sides.options.quiet));
         let streams = names.iter().map(|name| (name.clone(), Entry::new(sides, name))).collect();
         Self {
             sides,
@@ -91,11 +90,7 @@ impl<'a> Migration<'a> {
     /// `report` has the plan, and gets the result.
     pub(super) async fn run(mut self, mut operator: Operator, report: &mut Report) -> anyhow::Result<()> {
         let options = &self.sides.options;
-        let total = |count: fn(&StreamReport) -> u64| report.streams.iter().map(count).sum();
-        self.progress.set(
-            total(|stream| stream.target.messages.min(stream.source.messages)),
-            total(|stream| stream.source.messages),
-        );
+        self.show_copied(&report.streams);
         let wanted = Wanted { cutover: Cell::new(options.cutover), ..Wanted::default() };
         let has_terminal = operator.has_terminal;
         let listen = async {
@@ -149,8 +144,10 @@ impl<'a> Migration<'a> {
             }
             if wanted.cutover.get() && self.phase == Phase::Following {
                 let deadline = *cutover_deadline.get_or_insert_with(|| {
-                    self.progress
-                        .note(&format!("Waiting until the source has been idle for {:?}.", options.idle));
+                    self.progress.note(&format!(
+                        "Waiting until the source has been idle for {} s.",
+                        options.idle.as_secs_f32()
+                    ));
                     Instant::now() + options.idle + options.wait
                 });
                 if is_in_sync && self.is_idle() && self.final_round().await? {
@@ -234,16 +231,26 @@ impl<'a> Migration<'a> {
             self.phase = Phase::Following;
             self.progress.finish();
         }
-        if self.phase != Phase::Following {
-            let (mut done, mut total) = (0, 0);
-            for stream in self.streams.values().map(|entry| entry.copy.report()) {
-                let count =
-                    if self.phase == Phase::Copying { stream.target.messages } else { stream.verified };
-                (done, total) = (done + count.min(stream.source.messages), total + stream.source.messages);
-            }
-            self.progress.set(done, total);
+        let streams: Vec<StreamReport> = self.streams.values().map(|entry| entry.copy.report()).collect();
+        match self.phase {
+            Phase::Copying => self.show_copied(&streams),
+            Phase::Verifying => self.progress.set(
+                streams.iter().map(|stream| stream.verified.min(stream.source.messages)).sum(),
+                streams.iter().map(|stream| stream.source.messages).sum(),
+            ),
+            Phase::Following => {}
         }
         self.phase != before
+    }
+
+    /// Estimates the copied bytes from the counts of messages.
+    fn show_copied(&self, streams: &[StreamReport]) {
+        let copied = |stream: &StreamReport| {
+            let share =
+                u128::from(stream.target.messages.min(stream.source.messages)) * u128::from(stream.bytes);
+            share.checked_div(stream.source.messages.into()).unwrap_or(0) as u64
+        };
+        self.progress.set(streams.iter().map(copied).sum(), streams.iter().map(|stream| stream.bytes).sum());
     }
 
     /// Whether every stream that works has got this far.

@@ -3,7 +3,7 @@
 use levee_protocol::api::{ConsumerInfo, StreamInfo};
 use tokio::time::Instant;
 
-use super::api::{Api, STREAM_NOT_FOUND, error_code, is_transient};
+use super::api::{Api, is_transient};
 use super::consumers::is_copied;
 
 #[derive(Clone)]
@@ -31,9 +31,7 @@ impl Observation {
         let mut consumers = Ok(Vec::new());
         if info.state.consumer_count > 0 {
             consumers = match source.consumers(stream).await {
-                Err(error) if is_transient(&error) || error_code(&error) == Some(STREAM_NOT_FOUND) => {
-                    Err(format!("{error:#}"))
-                }
+                Err(error) if is_transient(&error) => Err(format!("{error:#}")),
                 listed => Ok(listed?),
             };
             let Some(later) = source.stream_info(stream).await? else { return Ok(None) };

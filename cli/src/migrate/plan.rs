@@ -4,7 +4,10 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context as _, bail, ensure};
 use futures::{StreamExt as _, TryStreamExt as _};
-use levee_protocol::api::site::{IMPORT_SITE, Replication, Role, SiteStatus, standby_config};
+use levee_protocol::api::site::{
+    IMPORT_SITE, Replication, Role, SiteStatus, promoted_config, standby_config,
+};
+use levee_protocol::api::stream_check::{ServerLimits, validate_restored};
 use levee_protocol::api::{ConsumerInfo, Placement, StreamConfig, StreamInfo, StreamSource};
 use levee_protocol::feed::Lineage;
 use serde_json::{Value, json};
@@ -76,8 +79,10 @@ pub(super) fn target_config(sides: &Sides, source: &StreamConfig) -> StreamConfi
     config
 }
 
-/// Fails if another stream of the target has one of the subjects, which would make the promotion fail.
-pub(super) async fn check_subjects(sides: &Sides, source: &StreamConfig) -> anyhow::Result<()> {
+/// Fails if the target would refuse the promotion, because of the configuration or of another stream's subjects.
+pub(super) async fn check_promotion(sides: &Sides, source: &StreamConfig) -> anyhow::Result<()> {
+    let mut promoted = promoted_config(&target_config(sides, source), source, None);
+    validate_restored(&mut promoted, &ServerLimits::default()).context("Levee refuses its configuration")?;
     for subject in &source.subjects {
         let names = sides.target.stream_names(Some(subject)).await?;
         if let Some(other) = names.iter().find(|name| **name != source.name) {
@@ -155,7 +160,7 @@ async fn examine(
             "it needs {replicas} replicas and the target has {servers} servers; add servers or pass --replicas"
         );
         if !matches!(existing, Existing::Promoted(_)) {
-            check_subjects(sides, &info.config).await?;
+            check_promotion(sides, &info.config).await?;
         }
         Ok(existing)
     };

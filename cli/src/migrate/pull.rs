@@ -1,6 +1,7 @@
 //! A temporary pull consumer without acks, on a connection of its own: the fast way to read a stream with limits retention.
 
 use std::collections::VecDeque;
+use std::rc::Rc;
 
 use anyhow::{Context as _, bail, ensure};
 use levee_protocol::api::{AckReply, ConsumerInfo, StreamInfo};
@@ -37,6 +38,7 @@ pub(super) struct Pull {
     /// Messages from this sequence on are in `received` or still to be delivered.
     position: u64,
     received: VecDeque<Record>,
+    _counted: Rc<()>,
 }
 
 impl Pull {
@@ -69,6 +71,7 @@ impl Pull {
             delivered: 0,
             position: from,
             received: VecDeque::new(),
+            _counted: Rc::clone(&api.pulls),
         })
     }
 

@@ -5,6 +5,7 @@
 //! and direct gets can be answered by a stale replica or by a mirror.
 
 use std::ops::RangeInclusive;
+use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
@@ -28,6 +29,8 @@ const PULL_BACKLOG_MIN: u64 = 1000;
 /// After a consumer failed, gets are used for this long.
 const PULL_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 const PULL_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Consumers of one side that stay open between turns. Each has a connection and a buffer.
+const PULLS_KEPT_MAX: usize = 16;
 /// Gets in flight. All streams together stay far below the 10,000 API requests that nats-server queues.
 const WINDOW_MAX: u64 = 256;
 /// Responses in flight, judged by the largest recent message. nats-server disconnects a client that is 64 MB behind.
@@ -119,9 +122,10 @@ impl<'a> Reader<'a> {
         Some(format!("reading the {} with message gets, which is slower: {error:#}", self.api.side))
     }
 
-    /// Deletes the temporary consumer if it was not used lately.
+    /// Deletes the temporary consumer if it was not used lately, or if there are too many.
     pub(super) async fn close_if_idle(&mut self) {
-        if self.pull_used.elapsed() > PULL_IDLE_TIMEOUT {
+        if self.pull_used.elapsed() > PULL_IDLE_TIMEOUT || Rc::strong_count(&self.api.pulls) > PULLS_KEPT_MAX
+        {
             self.close().await;
         }
     }
