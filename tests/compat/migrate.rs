@@ -91,6 +91,10 @@ async fn contents(client: &Client, streams: &[&str]) -> Result<Value> {
         content["config"] = normalized(&info(client, stream).await?["config"]);
         // The servers disagree on the time of a last message that is gone, and on floors below removed messages.
         content["state"].as_object_mut().context("a state")?.remove("last_ts");
+        if content["state"]["last_seq"] == 0 {
+            // nats-server lists sequence 0 as deleted.
+            content["state"].as_object_mut().context("a state")?.retain(|name, _| !name.ends_with("deleted"));
+        }
         for consumer in content["consumers"].as_array_mut().context("consumers")? {
             consumer.as_object_mut().context("a consumer")?.remove("ack_floor");
         }
@@ -331,14 +335,15 @@ async fn a_migration_between_clusters_goes_on_through_leader_changes() -> Result
     })
     .await?;
     api_ok(&source, "STREAM.MSG.DELETE.ORDERS", &json!({"seq": 100})).await?;
-    follower.cut_over().await?;
+    let report = follower.cut_over().await?;
 
-    assert_same(
-        "the target",
-        &contents(&source, &["ORDERS"]).await?,
-        &contents(&target, &["ORDERS"]).await?,
-    )?;
+    let (before, after) = (contents(&source, &["ORDERS"]).await?, contents(&target, &["ORDERS"]).await?);
+    for part in ["config", "state", "messages"] {
+        assert_same(part, &before["ORDERS"][part], &after["ORDERS"][part])?;
+    }
     assert_eq!(publish(&target, "orders.1", "after").await?["duplicate"], true);
-    assert_eq!(take(&target, "ORDERS", "billing", true).await?, 4);
+    // A cluster tells only the ack floor.
+    assert!(report["warnings"].to_string().contains("billing resume at their ack floors"), "{report}");
+    assert_eq!(take(&target, "ORDERS", "billing", true).await?, 2);
     Ok(())
 }
