@@ -29,37 +29,34 @@ use levee_storage::Storage;
 
 pub use self::reload::Reload;
 pub use self::store::unmigrated_streams;
-use crate::accounts::Accounts;
-use crate::api;
-use crate::balance;
+use crate::account::Accounts;
+use crate::auth::keyring::{self, Keyring};
+use crate::cluster::kinds::Call;
+use crate::cluster::{self, Credentials, PeerEvent, Peers, PeersConfig};
+use crate::config::stream_limits::Limits;
 use crate::config::{ActiveConfig, Addresses, Config, LEVEE_VERSION, Listen};
+use crate::frontend;
 use crate::frontend::encrypted::ClientTlsAcceptor;
-use crate::frontend::keyring::{self, Keyring};
-use crate::frontend::nats::{AcceptGate, Handshake};
+use crate::frontend::listener::{AcceptGate, Handshake};
+use crate::frontend::nats::Sessions;
 use crate::frontend::websocket::Upgrades;
-use crate::frontend::{self, http};
-use crate::jetstream::{Identity, JetStream};
-use crate::limits::Limits;
-use crate::meta::bootstrap::{Bootstrap, JoinRequester, Membership, Origin};
-use crate::meta::membership::{self, Leaving};
-use crate::meta::{self, Meta, reconcile};
-use crate::mirror::{origin, orphans};
-use crate::monitoring::Monitor;
-use crate::proxy::{Proxy, catalog};
-use crate::readiness;
-use crate::replication;
-use crate::router::Router;
-use crate::router::peers::kinds::Call;
-use crate::router::peers::{self, Credentials, PeerEvent, Peers, PeersConfig};
-use crate::runtime::chance::Rng;
+use crate::jetstream::backup::restore;
+use crate::jetstream::meta::bootstrap::{Bootstrap, JoinRequester, Membership, Origin};
+use crate::jetstream::meta::membership::{self, Leaving};
+use crate::jetstream::meta::{self, Meta, reconcile};
+use crate::jetstream::mirror::{origin, orphans};
+use crate::jetstream::proxy::{Proxy, catalog};
+use crate::jetstream::quota::{self, Quota};
+use crate::jetstream::services::StreamServices;
+use crate::jetstream::stream::ingest::internal_publish;
+use crate::jetstream::stream::{adoption, remote_info};
+use crate::jetstream::{Identity, JetStream, api, balance, readiness, replication, upgrade};
+use crate::monitor::{Monitor, http};
+use crate::net::tcp;
+use crate::router::{Router, peer_frames};
 use crate::runtime::clock::Clock;
-use crate::runtime::{net, tasks};
-use crate::session::Sessions;
-use crate::sinks::StreamServices;
-use crate::stream::quota::{self, Quota};
-use crate::stream::{adoption, known, single};
-use crate::transfer::restore;
-use crate::upgrade;
+use crate::runtime::rng::Rng;
+use crate::runtime::tasks;
 
 const NODE_ID_ROW: &str = "node_id";
 /// How long a stopping node waits, after transferring leadership, for work in flight: its groups' entries,
@@ -123,7 +120,7 @@ pub struct Node {
 impl Node {
     /// Opens the store and the ports, and starts accepting clients.
     pub async fn start(config: Config) -> Result<Self, StartError> {
-        crate::metrics::install();
+        crate::monitor::prometheus::install();
         let config = Arc::new(config);
         let clock = Clock::system();
         let started = clock.now();
@@ -183,12 +180,12 @@ impl Node {
 
         let leaving = Arc::new(Leaving::default());
         let tasks = tasks::Scope::default();
-        tasks.spawn("metrics", crate::metrics::run_upkeep());
+        tasks.spawn("metrics", crate::monitor::prometheus::run_upkeep());
         let stop = tasks::Stop::new();
         let memory = storage.as_ref().map(|storage| Arc::clone(storage.buffer_pool())).unwrap_or_default();
         let addresses_of_peers = Arc::<Peers>::clone(&peers);
         let transport =
-            GrpcTransport::new(node, peers::frames::FORMAT, String::new(), addresses_of_peers, memory);
+            GrpcTransport::new(node, peer_frames::FORMAT, String::new(), addresses_of_peers, memory);
         if let Some(listener) = listeners.cluster {
             cluster_port::serve(listener, route_tls, &in_force, &peers, &transport, &tasks);
         }
@@ -356,10 +353,10 @@ impl Node {
 
 /// The open ports.
 struct Listeners {
-    client: net::TcpListener,
-    websocket: Option<net::TcpListener>,
-    cluster: Option<net::TcpListener>,
-    monitoring: Option<net::TcpListener>,
+    client: tcp::TcpListener,
+    websocket: Option<tcp::TcpListener>,
+    cluster: Option<tcp::TcpListener>,
+    monitoring: Option<tcp::TcpListener>,
 }
 
 impl Listeners {
@@ -377,7 +374,7 @@ impl Listeners {
 
     /// The configured addresses with the ports actually bound.
     fn addresses(&self, config: &Config) -> Addresses {
-        let got = |at: &Listen, listener: &net::TcpListener| {
+        let got = |at: &Listen, listener: &tcp::TcpListener| {
             let port = listener.local_addr().map_or(at.port, |address| address.port());
             Listen { host: at.host.clone(), port }
         };
@@ -565,10 +562,10 @@ fn register_rpc_handlers(jetstream: &Arc<JetStream>, bootstrap: &Arc<Bootstrap>)
     replication::start(jetstream);
     register_rpc_handler(jetstream, Call::FeedTunnel, replication::answer_tunnel);
     register_rpc_handler(jetstream, Call::Publish, |jetstream, frame| {
-        Box::pin(single::answer(jetstream, frame))
+        Box::pin(internal_publish::answer(jetstream, frame))
     });
     register_rpc_handler(jetstream, Call::Reachable, |jetstream, frame| {
-        Box::pin(known::answer_reachable(jetstream, frame))
+        Box::pin(remote_info::answer_reachable(jetstream, frame))
     });
     register_rpc_handler(jetstream, Call::IsRemoved, |jetstream, frame| {
         Box::pin(reconcile::handle_is_removed(jetstream, frame))
@@ -592,7 +589,7 @@ fn register_rpc_handlers(jetstream: &Arc<JetStream>, bootstrap: &Arc<Bootstrap>)
         Box::pin(balance::replicas::answer_capacity(jetstream, frame))
     });
     register_rpc_handler(jetstream, Call::StreamInfos, |jetstream, frame| {
-        Box::pin(known::answer_stream_infos(jetstream, frame))
+        Box::pin(remote_info::answer_stream_infos(jetstream, frame))
     });
 }
 
@@ -678,8 +675,8 @@ fn generate_uid() -> String {
     format!("{:016x}{:016x}", chance.draw(), chance.draw())
 }
 
-fn listen(at: &Listen, purpose: &'static str) -> Result<net::TcpListener, StartError> {
-    net::listen(resolve(at, purpose)?).map_err(|error| refused(at, purpose, &error))
+fn listen(at: &Listen, purpose: &'static str) -> Result<tcp::TcpListener, StartError> {
+    tcp::listen(resolve(at, purpose)?).map_err(|error| refused(at, purpose, &error))
 }
 
 fn resolve(listen: &Listen, purpose: &'static str) -> Result<SocketAddr, StartError> {

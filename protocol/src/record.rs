@@ -23,13 +23,13 @@
 //!
 //! Records of a chain, of the same number that is not zero, are stored up to the first that is refused.
 //!
-//! A large block also has a summary of its records ([`outline`]), indicated by flag 1.
+//! A large block also has a summary of its records ([`summary`]), indicated by flag 1.
 //!
 //! All numbers are little endian; offsets count from the start of the block. The flags of a record are
 //! [`RecordFlags`].
 
-pub mod outline;
 pub mod single;
+pub mod summary;
 
 use bytes::Bytes;
 
@@ -186,7 +186,7 @@ impl BlockBuilder {
             end = start;
         }
         let records = self.offsets.iter().map(|offset| record_at(&self.bytes, *offset as usize));
-        let outline = outline::write(now, records, self.bytes.len());
+        let outline = summary::write(now, records, self.bytes.len());
         if outline.is_some() {
             self.bytes[1] = HAS_SUMMARY;
         }

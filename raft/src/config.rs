@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::instance::Opening;
+use crate::quiesce::instance::Opening;
 
 /// Settings shared by all groups of a node. The defaults suit nodes of one site; change the times together.
 #[derive(Clone, Debug)]
@@ -132,7 +132,7 @@ impl Config {
             // Followers start receiving an append while the leader's own fsync is in flight.
             broadcast_submitted_on_append: Some(true),
             enable_pre_vote: Some(true),
-            // `elections.rs` replaces openraft's timers.
+            // `election/mod.rs` replaces openraft's timers.
             enable_tick: false,
             // A restarted leader must win a new election, because its leadership and its followers' knowledge
             // of it ended with its process. Both survive when it was only quiesced.

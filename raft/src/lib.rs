@@ -1,33 +1,15 @@
 #![doc = include_str!("../README.md")]
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
-mod channel;
-mod checkpoints;
-mod codec;
-mod commits;
 mod config;
-mod elections;
+mod election;
 mod error;
 mod group;
-mod groups;
-mod instance;
-mod leadership;
-mod log_store;
 mod machine;
-mod messages;
-mod network;
-mod outbox;
-mod peers;
-mod proposals;
-mod read_index;
-mod receive;
-mod resting;
+mod quiesce;
+mod replication;
 mod runtime;
-mod standing;
-mod starting_over;
-mod state_machine;
-mod suspects;
-mod tasks;
+mod store;
 pub mod transport;
 mod types;
 
@@ -37,13 +19,13 @@ mod pb {
 }
 
 pub use config::Config;
+pub use election::leadership::Leadership;
 pub use error::{Error, ProposeError};
+pub use group::outbox::{Outbox, Urgency};
+pub use group::proposals::{Outcome, Proposal, ProposalCallback};
+pub use group::read_index::ReadIndex;
+pub use group::registry::{Groups, JoinMode};
 pub use group::{Group, GroupStatus, ReplicaStatus};
-pub use groups::{Groups, JoinMode};
-pub use leadership::Leadership;
 pub use machine::{CommittedEntry, ReplicatedMachine, Reply};
-pub use outbox::{Outbox, Urgency};
-pub use proposals::{Outcome, Proposal, ProposalCallback};
-pub use read_index::ReadIndex;
-pub use state_machine::APPLIED_ROW_KIND;
+pub use store::state_machine::APPLIED_ROW_KIND;
 pub use transport::{AddressBook, GrpcTransport, LocalNetwork, LocalTransport, RaftService, Transport};

@@ -14,8 +14,8 @@ use levee_storage::LogId as StoredLogId;
 use openraft::EmptyNode;
 use openraft::impls::leader_id_adv;
 
+use crate::group::proposals::ProposalResponder;
 use crate::machine::Reply;
-use crate::proposals::ProposalResponder;
 
 /// openraft's type parameters.
 #[derive(Clone, Copy, Debug, Default, Eq, Ord, PartialEq, PartialOrd)]
@@ -51,7 +51,7 @@ pub(crate) type Membership = openraft::Membership<NodeId, EmptyNode>;
 pub(crate) type StoredMembership = openraft::alias::StoredMembershipOf<TypeConfig>;
 pub(crate) type SnapshotMeta = openraft::alias::SnapshotMetaOf<TypeConfig>;
 pub(crate) type Fatal = openraft::errors::Fatal<TypeConfig>;
-pub(crate) type Raft = openraft::Raft<TypeConfig, crate::state_machine::MachineGuard>;
+pub(crate) type Raft = openraft::Raft<TypeConfig, crate::store::state_machine::MachineGuard>;
 pub(crate) type AppendRequest = openraft::raft::AppendEntriesRequest<TypeConfig>;
 pub(crate) type AppendResponse = openraft::raft::AppendEntriesResponse<TypeConfig>;
 pub(crate) type VoteRequest = openraft::raft::VoteRequest<TypeConfig>;

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use levee_protocol::ids::GroupId;
 
-use crate::keys::Table;
+use crate::engine::keys::Table;
 
 /// An I/O failure, corrupt data, or an invalid call.
 #[derive(Clone, Debug, thiserror::Error)]

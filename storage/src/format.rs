@@ -16,9 +16,9 @@ use std::io::{self, Read, Seek, Write};
 use std::os::unix::fs::{DirBuilderExt, FileExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
+use crate::engine::rocks::LOCK_TIMEOUT;
 use crate::error::Error;
-use crate::rocks::LOCK_TIMEOUT;
-use crate::space::now;
+use crate::write::space::now;
 
 const LOCK_FILE: &str = "LEVEE";
 /// The prefix of the lock file's content while it is locked.

@@ -5,7 +5,7 @@ use std::time::Instant;
 use metrics::{counter, gauge, histogram};
 
 use crate::engine::Durability;
-use crate::space::now;
+use crate::write::space::now;
 
 pub(crate) fn write_started() -> Instant {
     now()

@@ -20,17 +20,17 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use bytes::{Buf, Bytes, BytesMut};
 use levee_protocol::record::Block;
 
-use crate::block_index::{TAG_CANDIDATE, TAG_DEAD, TAG_META, TAG_ROW, decode_row};
+use crate::blocks::block_index::{TAG_CANDIDATE, TAG_DEAD, TAG_META, TAG_ROW, decode_row};
+use crate::checksummed::{Fields, append_checksum, strip_checksum};
+use crate::engine::keys::{self, HardItem, KeyRange, Keyspace, Scope, Table};
 use crate::engine::{Engine, Scan, View, WriteSet};
-use crate::entry_row::EntryRow;
 use crate::error::Error;
-use crate::group::{Group, LogId, encode_log_id};
-use crate::keys::{self, HardItem, KeyRange, Keyspace, Scope, Table};
-use crate::reclaim::DeadRange;
-use crate::sealed::{Fields, append_checksum, strip_checksum};
-use crate::space::SpaceClass;
+use crate::gc::reclaim::DeadRange;
+use crate::log::entry_row::EntryRow;
+use crate::log::group::{Group, LogId, encode_log_id};
 use crate::storage::{Storage, read_state_row};
-use crate::writer::{Done, Work};
+use crate::write::space::SpaceClass;
+use crate::write::writer::{Done, Work};
 
 /// Payload of a chunk: well under the message limits of transports.
 const CHUNK_BYTES: usize = 512 << 10;

@@ -10,33 +10,33 @@ use std::thread::JoinHandle;
 use bytes::Bytes;
 use levee_protocol::ids::GroupId;
 use levee_protocol::record::Block;
-use levee_protocol::record::outline::BlockSummary;
+use levee_protocol::record::summary::BlockSummary;
 use parking_lot::Mutex;
 
-use crate::batch::Batch;
-use crate::block_cache::BlockCache;
-use crate::block_memory::BufferPool;
+use crate::blocks::block_cache::BlockCache;
+use crate::blocks::block_location::BlockLocation;
+use crate::blocks::buffer_pool::BufferPool;
+use crate::blocks::messages::MessageStore;
+use crate::blocks::read_ahead::ReadAhead;
+use crate::checksummed::{Fields, strip_checksum};
+use crate::engine::keys::{self, HardItem, KeyRange, Keyspace, Table};
+use crate::engine::memory::{MemEngine, MemoryDisk};
 use crate::engine::{DiskUsage, Durability, Engine, Scan, View, WriteSet};
-use crate::entry_log::EntryLog;
 use crate::error::Error;
-use crate::flusher::{Checkpoint, Flusher};
 use crate::format::DirectoryLock;
-use crate::group::{Group, GroupEntry, Sync};
-use crate::keys::{self, HardItem, KeyRange, Keyspace, Table};
-use crate::located::BlockLocation;
-use crate::memory::{MemEngine, MemoryDisk};
-use crate::messages::MessageStore;
+use crate::gc::reclaim::{DeadRange, ExportGuard, Reclaimer};
+use crate::log::entry_log::EntryLog;
+use crate::log::group::{Group, GroupEntry, Sync};
 use crate::metrics;
 use crate::options::{Options, RESERVE_BYTES_MIN};
-use crate::read_ahead::ReadAhead;
-use crate::reclaim::{DeadRange, ExportGuard, Reclaimer};
-use crate::sealed::{Fields, strip_checksum};
 use crate::snapshot::{self, SnapshotReader, SnapshotWriter};
-use crate::space::{SpaceClass, SpaceGate};
 use crate::verified::VerifiedStore;
 use crate::version::{self, FORMAT_NEWEST};
-use crate::watchdog::Watchdog;
-use crate::writer::{Done, Job, Queue, Work, Writer, closed};
+use crate::write::batch::Batch;
+use crate::write::flusher::{Checkpoint, Flusher};
+use crate::write::space::{SpaceClass, SpaceGate};
+use crate::write::watchdog::Watchdog;
+use crate::write::writer::{Done, Job, Queue, Work, Writer, closed};
 
 /// Visitor that receives a checkpointed row: kind, key, value.
 pub type RowVisitor<'a> = dyn FnMut(u8, &[u8], &[u8]) + 'a;
@@ -621,8 +621,8 @@ mod tests {
     use levee_protocol::ids::NodeId;
 
     use super::*;
-    use crate::entry_row::kind;
-    use crate::group::{LogEntry, LogId};
+    use crate::log::entry_row::kind;
+    use crate::log::group::{LogEntry, LogId};
 
     #[test]
     fn a_removed_group_leaves_a_tombstone_and_late_entries_are_refused() {

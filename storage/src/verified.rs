@@ -3,12 +3,12 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::block_memory::BufferPool;
+use crate::blocks::buffer_pool::BufferPool;
+use crate::engine::memory::MemoryDisk;
+use crate::engine::rocks::{self, Gap, RocksEngine, Verdict};
 use crate::error::Error;
 use crate::format::DirectoryLock;
-use crate::memory::MemoryDisk;
 use crate::options::Options;
-use crate::rocks::{self, Gap, RocksEngine, Verdict};
 use crate::storage::Storage;
 use crate::version;
 

@@ -15,11 +15,11 @@ use std::path::Path;
 
 use levee_protocol::ids::GroupId;
 
+use crate::checksummed::{Fields, append_checksum, strip_checksum};
+use crate::engine::keys::Table;
 use crate::engine::{Durability, Engine, View, WriteSet};
 use crate::error::Error;
-use crate::keys::Table;
-use crate::sealed::{Fields, append_checksum, strip_checksum};
-use crate::writer::Work;
+use crate::write::writer::Work;
 
 /// The format version of a new store. Only [`Storage::require_format`](crate::Storage::require_format) raises
 /// it, so a node can be rolled back until then.

@@ -1,7 +1,7 @@
 //! A node that dies between any two steps of a write, and is started again: nothing acknowledged is lost, and nothing that
 //! was removed comes back.
 //!
-//! `LEVEE_CRASH_AT` names the step (`storage/src/moments.rs`). The steps of what a single node under this load does not do
+//! `LEVEE_CRASH_AT` names the step (`storage/src/failpoints.rs`). The steps of what a single node under this load does not do
 //! (imports of snapshots, cut logs, copying of values) are shown in `storage/tests`.
 
 use std::time::Duration;

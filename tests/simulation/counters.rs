@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use levee_broker_core::stream::counter::{PendingSums, body};
+use levee_broker_core::stream::publish::counter::{PendingSums, body};
 use levee_broker_core::stream::{PublishReply, Reply};
 use levee_protocol::command::StreamCommand;
 use levee_protocol::record::{BlockBuilder, RecordFlags};

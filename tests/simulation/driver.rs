@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
-use levee_broker::consumer::progress::haste;
+use levee_broker::jetstream::consumer::progress::haste;
 use levee_broker_core::consumer::{
     AckOutcome, Advisory, Closed, Confirm, DeadLetterResult, Delivery, Dispatch, Ledger, Notice, Step, WakeOn,
 };

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use levee_broker_core::stream::fast::FastResponse;
+use levee_broker_core::stream::publish::fast::FastResponse;
 use levee_protocol::api::fast_batch::Gap;
 use levee_protocol::ids::Seq;
 use parking_lot::Mutex;

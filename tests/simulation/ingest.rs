@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use levee_broker_core::stream::fast::{FastBatches, FastResponse, Ticket};
+use levee_broker_core::stream::publish::fast::{FastBatches, FastResponse, Ticket};
 use levee_broker_core::stream::{PublishReply, Reply};
 use levee_protocol::api::ApiError;
 use levee_protocol::api::fast_batch::FastReply;

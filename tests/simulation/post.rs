@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use levee_broker_core::stream::fast::FastResponse;
+use levee_broker_core::stream::publish::fast::FastResponse;
 use levee_protocol::record::Record;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use levee_broker::consumer::progress::stream_existed;
+use levee_broker::jetstream::consumer::progress::stream_existed;
 use levee_protocol::command::{ConsumerProgress, Progress, StreamCommand};
 use levee_protocol::ids::{ConsumerName, Seq};
 use levee_raft::Outbox;

@@ -4,8 +4,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use levee_broker::stream::StoredMessages;
-use levee_broker::stream::machine::{load, write_rows};
+use levee_broker::jetstream::stream::StoredMessages;
+use levee_broker::jetstream::stream::machine::{load, write_rows};
 use levee_broker_core::stream::{Change, Event, MessageView, ReadFailed, StreamMachine};
 use levee_protocol::command::StreamCommand;
 use levee_protocol::ids::{ConsumerName, GroupId, NodeId, Seq};

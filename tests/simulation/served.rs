@@ -6,8 +6,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use levee_broker::api;
-use levee_broker::jetstream::JetStream;
+use levee_broker::jetstream::{JetStream, api};
 use levee_broker::router::inbox::Inbox;
 use levee_broker::router::{Inbound, MessageRef};
 use levee_broker_core::meta::MetaReply;

@@ -65,18 +65,18 @@ const NOT_IN_PURE_CRATES: &[&str] = &["tokio", "rand", "rocksdb", "openraft", "t
 const NAMES: &[(&str, &[&str])] = &[
     ("rocksdb", &["storage/src/"]),
     ("openraft", &["raft/src/"]),
-    ("tonic", &["raft/src/transport/", "broker/src/router/peers/", "broker/src/node.rs"]),
+    ("tonic", &["raft/src/transport/", "broker/src/cluster/", "broker/src/node.rs"]),
     ("quinn", &["broker/src/site/"]),
-    ("tokio::net", &["broker/src/runtime/", "cli/src/connection/raw.rs", "cli/src/dev"]),
+    ("tokio::net", &["broker/src/net/", "cli/src/connection/raw.rs", "cli/src/dev"]),
     // Only answers and advisories differ.
     (
         "has_cluster_name",
         &[
-            "broker/src/jetstream.rs",
-            "broker/src/api/",
-            "broker/src/monitoring.rs",
-            "broker/src/meta/membership.rs",
-            "broker/src/stream/members.rs",
+            "broker/src/jetstream/mod.rs",
+            "broker/src/jetstream/api/",
+            "broker/src/monitor/mod.rs",
+            "broker/src/jetstream/meta/membership.rs",
+            "broker/src/jetstream/stream/members.rs",
         ],
     ),
 ];

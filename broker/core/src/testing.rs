@@ -24,10 +24,9 @@ use levee_protocol::subject::{Filter, Filters};
 use levee_protocol::time::Timestamp;
 
 use crate::rows::{RowKind, StateRow};
+use crate::stream::publish::counter;
 use crate::stream::view::SCAN_BUDGET;
-use crate::stream::{
-    Change, Loading, MessageView, Outcome, PublishReply, ReadFailed, Reply, StreamMachine, counter,
-};
+use crate::stream::{Change, Loading, MessageView, Outcome, PublishReply, ReadFailed, Reply, StreamMachine};
 
 /// Stored messages in memory.
 #[derive(Clone, Debug, Default)]

@@ -12,6 +12,7 @@
 //! `options.rs` and logged at startup.
 
 mod accounts;
+pub mod connection_limits;
 mod digest;
 mod duration;
 pub mod flags;
@@ -23,13 +24,14 @@ mod permissions;
 mod reload;
 mod resources;
 mod routes;
+pub mod stream_limits;
 pub mod tls;
 mod websocket;
 
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::limits::BatchLimits;
+use crate::config::stream_limits::BatchLimits;
 use levee_protocol::api::ServerLimits;
 use levee_protocol::ids::AccountName;
 

@@ -15,7 +15,7 @@ use super::{
     Authorization, Config, Draft, JetStream, Listen, Login, SyncInterval, accounts, format_duration,
     leafnodes, levee, parse_duration, permissions, routes, tls, websocket,
 };
-use crate::limits::BatchLimits;
+use crate::config::stream_limits::BatchLimits;
 
 /// Accepted at the top level without effect, each with the reason.
 const NO_EFFECT: &[(&str, &str)] = &[

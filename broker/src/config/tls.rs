@@ -19,7 +19,7 @@ pub use self::keys::{Files, Keys};
 use super::grammar::{Element, Entry, Problem, Value};
 use super::options::{self, Read, all_or_problems, block_of, boolean, each, integer, mismatch, text, texts};
 use super::{Config, parse_duration};
-use crate::runtime::tls::cipher_suite_name;
+use crate::net::tls::cipher_suite_name;
 
 /// TLS settings for clients, and for monitoring with `https`.
 #[derive(Clone, Debug, Eq, PartialEq)]

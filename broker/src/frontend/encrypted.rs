@@ -15,13 +15,14 @@ use parking_lot::Mutex;
 use tokio::io::AsyncWriteExt;
 use tokio::time::{Instant, timeout_at};
 
-use crate::certificate::Certificate;
+use crate::auth::keyring::Keyring;
 use crate::config::tls::HandshakeFirst;
-use crate::frontend::keyring::Keyring;
-use crate::runtime::net::{self, ReadHalf, TcpStream, WriteHalf};
-use crate::runtime::{clock, tasks, tls};
-use crate::session::outbound::Delivery;
-use crate::session::{CloseReason, Encryption, SessionHandle, Sessions, TrafficCount};
+use crate::frontend::nats::{CloseReason, Encryption, SessionHandle, Sessions, TrafficCount};
+use crate::net::certificate::Certificate;
+use crate::net::tcp::{self, ReadHalf, TcpStream, WriteHalf};
+use crate::net::tls;
+use crate::router::outbound::Delivery;
+use crate::runtime::{clock, tasks};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -74,7 +75,7 @@ impl ClientTlsAcceptor {
             }
         } else {
             // `admit` has already reported the reason to the client.
-            Err(Refusal::silent(net::split(stream).ok()))
+            Err(Refusal::silent(tcp::split(stream).ok()))
         };
         match agreed {
             Ok((reader, writer)) => {
@@ -111,7 +112,7 @@ impl ClientTlsAcceptor {
         let until = clock::monotonic() + self.keyring.settings.timeout;
         if first_byte(&stream, until).await != Some(tls::FIRST_BYTE) {
             if self.is_optional && !is_first {
-                return net::split(stream).map_err(|_| Refusal::silent(None));
+                return tcp::split(stream).map_err(|_| Refusal::silent(None));
             }
             let reason = CloseReason::TlsHandshakeFailure;
             return Err(Refusal::plaintext(stream, reason, "Secure Connection - TLS Required"));
@@ -192,7 +193,7 @@ impl Refusal {
     fn plaintext(stream: TcpStream, reason: CloseReason, error: &str) -> Self {
         let mut last_words = Vec::new();
         encode::err(&mut last_words, error);
-        Self { reason, final_error: last_words, halves: net::split(stream).ok() }
+        Self { reason, final_error: last_words, halves: tcp::split(stream).ok() }
     }
 }
 
@@ -230,7 +231,7 @@ impl HandshakeRateLimiter {
 mod tests {
     use super::*;
     use crate::config::tls::{Pair, Tls};
-    use crate::session::testing::{Server, wait_until};
+    use crate::frontend::nats::testing::{Server, wait_until};
 
     #[tokio::test]
     async fn a_shutdown_does_not_wait_for_handshakes() {
@@ -246,7 +247,7 @@ mod tests {
         let patience = Duration::from_secs(60);
         let settings = Tls { pairs: vec![Pair { cert_file, key_file }], timeout: patience, ..Tls::default() };
         let encrypted = ClientTlsAcceptor::new(Keyring::open(&settings).unwrap(), false);
-        let (server, listener) = (Server::start(), net::listen("127.0.0.1:0".parse().unwrap()).unwrap());
+        let (server, listener) = (Server::start(), tcp::listen("127.0.0.1:0".parse().unwrap()).unwrap());
         let _client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let (stream, remote) = listener.accept().await;
         encrypted.accept(&server.sessions, stream, remote);

@@ -2,9 +2,7 @@
 //! Raft.
 
 pub mod encrypted;
-pub mod http;
-pub mod http_port;
-pub mod keyring;
+pub mod listener;
 pub mod nats;
 pub mod websocket;
 
@@ -15,10 +13,10 @@ use bytes::Bytes;
 use levee_protocol::ids::NodeId;
 use tokio::sync::broadcast::error::RecvError;
 
-use crate::router::peers::kinds::Forward;
-use crate::router::peers::{PeerEvent, Peers};
-use crate::session::Sessions;
-use crate::session::places::Connected;
+use crate::cluster::kinds::Forward;
+use crate::cluster::{PeerEvent, Peers};
+use crate::frontend::nats::Sessions;
+use crate::frontend::nats::quota::Connected;
 
 /// Updates clients with the addresses of all nodes and the agreed cluster name as nodes join and leave. Runs
 /// until dropped.
@@ -96,10 +94,10 @@ mod tests {
     use levee_protocol::ids::AccountName;
 
     use super::*;
-    use crate::meta::testing;
+    use crate::frontend::nats::testing::{Server, wait_until};
+    use crate::frontend::nats::{AuthConfig, ConnectionLimits, SessionLimits};
+    use crate::jetstream::meta::testing;
     use crate::runtime::tasks;
-    use crate::session::testing::{Server, wait_until};
-    use crate::session::{AuthConfig, ConnectionLimits, SessionLimits};
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn clients_of_a_node_that_is_gone_do_not_count_however_late_it_reported_them() {

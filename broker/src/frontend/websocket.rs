@@ -14,12 +14,12 @@ use tokio::time::timeout_at;
 
 use crate::config::{Origin, WebSocket};
 use crate::frontend::encrypted::{ClientTlsAcceptor, Halves};
-use crate::frontend::nats::AcceptGate;
-use crate::runtime::net::{self, ReadHalf, TcpStream, WriteHalf};
-use crate::runtime::websocket::Compression;
+use crate::frontend::listener::AcceptGate;
+use crate::frontend::nats::listener_config::{Cookies, WebSocketInfo};
+use crate::frontend::nats::{ListenerConfig, Sessions};
+use crate::net::tcp::{self, ReadHalf, TcpStream, WriteHalf};
+use crate::net::websocket::Compression;
 use crate::runtime::{clock, tasks};
-use crate::session::entrance::{Cookies, WebSocketInfo};
-use crate::session::{ListenerConfig, Sessions};
 
 /// Maximum bytes of a request, including cookies.
 const REQUEST_MAX: usize = 32 << 10;
@@ -71,7 +71,7 @@ impl Upgrades {
             encrypted,
             gate: door,
             handshakes: Arc::default(),
-            handshakes_max: net::handshakes_max(),
+            handshakes_max: tcp::handshakes_max(),
         })
     }
 
@@ -104,7 +104,7 @@ impl Upgrades {
                 .handshake(&format!("{remote} - websocket"), stream, true, until)
                 .await
                 .map(|(halves, encryption)| (halves, Some(encryption))),
-            None => net::split(stream).map(|halves| (halves, None)).map_err(|_| None),
+            None => tcp::split(stream).map(|halves| (halves, None)).map_err(|_| None),
         };
         let ((mut reader, writer), encryption) = match encrypted {
             Ok(encrypted) => encrypted,
@@ -115,7 +115,7 @@ impl Upgrades {
         let Some(upgrade) = agreed.ok().flatten().filter(|_| self.gate.is_open()) else {
             return reject((reader, writer)).await;
         };
-        let (reader, writer) = net::upgrade_to_websocket(reader, writer, upgrade.compression);
+        let (reader, writer) = tcp::upgrade_to_websocket(reader, writer, upgrade.compression);
         let handle = sessions.new_handle(Some(writer), remote);
         if let Some(encryption) = encryption {
             handle.set_encryption(encryption);
@@ -327,10 +327,10 @@ mod tests {
 
     use super::*;
     use crate::config::Listen;
-    use crate::frontend::nats::Handshake;
-    use crate::runtime::websocket::testing::{frame, masked};
-    use crate::session::testing::Server;
-    use crate::session::{AuthConfig, SessionLimits, WebSocketPort};
+    use crate::frontend::listener::Handshake;
+    use crate::frontend::nats::testing::Server;
+    use crate::frontend::nats::{AuthConfig, SessionLimits, WebSocketPort};
+    use crate::net::websocket::testing::{frame, masked};
 
     const KEY: &str = "dGhlIHNhbXBsZSBub25jZQ==";
     const MESSAGE: u8 = 0x82;
@@ -472,7 +472,7 @@ mod tests {
         let (server, door) = (Server::with(limits, AuthConfig::default()), AcceptGate::default());
         let upgrades = upgrades(&WebSocket::default(), door.clone());
         let mut silent = vec![Arc::clone(&upgrades.handshakes); upgrades.handshakes_max];
-        let listener = net::listen("127.0.0.1:0".parse().unwrap()).unwrap();
+        let listener = tcp::listen("127.0.0.1:0".parse().unwrap()).unwrap();
         let address = listener.local_addr().unwrap();
         let tasks = tasks::Scope::default();
         let manner = Handshake::WebSocket(Arc::clone(&upgrades));
@@ -490,7 +490,7 @@ mod tests {
         let limits = SessionLimits { max_connections: 1, ..SessionLimits::default() };
         let (server, door) = (Server::with(limits, AuthConfig::default()), AcceptGate::default());
         let upgrades = upgrades(&WebSocket::default(), door.clone());
-        let listener = net::listen("127.0.0.1:0".parse().unwrap()).unwrap();
+        let listener = tcp::listen("127.0.0.1:0".parse().unwrap()).unwrap();
         let address = listener.local_addr().unwrap();
         let tasks = tasks::Scope::default();
         let manner = Handshake::WebSocket(upgrades);

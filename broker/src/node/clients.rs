@@ -13,8 +13,10 @@ use crate::config::tls::Tls;
 use crate::config::{
     Addresses, Authorization, Config, ConnectionTypes, LEVEE_VERSION, Listen, Login, NATS_VERSION,
 };
-use crate::runtime::net;
-use crate::session::{AuthConfig, Identity, ListenerConfig, Secret, SessionLimits, User, WebSocketPort};
+use crate::frontend::nats::{
+    AuthConfig, Identity, ListenerConfig, Secret, SessionLimits, User, WebSocketPort,
+};
+use crate::net::tcp;
 
 /// A write deadline that never expires in practice.
 const NEVER: Duration = Duration::from_secs(100 * 365 * 86400);
@@ -44,7 +46,7 @@ fn urls(config: &Config, advertise: Option<&str>, listen: &Listen) -> Vec<String
         Ok(ip) if ip.is_unspecified() => {
             // The cluster address is known to exist; loopback is all a development machine has.
             let seen = cluster.listen.host.parse::<IpAddr>().ok().filter(|ip| !ip.is_unspecified());
-            let hosts = seen.map_or_else(net::local_addresses, |ip| vec![ip]);
+            let hosts = seen.map_or_else(tcp::local_addresses, |ip| vec![ip]);
             hosts.into_iter().map(|ip| SocketAddr::new(ip, port).to_string()).collect()
         }
         Ok(_) | Err(_) => vec![listen.to_string()],

@@ -8,10 +8,11 @@ use arc_swap::ArcSwap;
 use levee_raft::GrpcTransport;
 
 use super::StartError;
+use crate::auth::keyring;
+use crate::cluster::{self, Peers, RouteTls};
 use crate::config::{ActiveConfig, Cluster};
-use crate::frontend::keyring;
-use crate::router::peers::{self, Peers, RouteTls};
-use crate::runtime::{net, tasks};
+use crate::net::tcp;
+use crate::runtime::tasks;
 
 /// Reads the certificates of `cluster { tls }`, if there is such a block.
 pub(super) fn open_tls(in_force: &Arc<ArcSwap<ActiveConfig>>) -> Result<Option<Arc<RouteTls>>, StartError> {
@@ -23,7 +24,7 @@ pub(super) fn open_tls(in_force: &Arc<ArcSwap<ActiveConfig>>) -> Result<Option<A
 
 /// Accepts other servers from now on. Must run before this server dials any, because it turns TLS on.
 pub(super) fn serve(
-    listener: net::TcpListener,
+    listener: tcp::TcpListener,
     tls: Option<Arc<RouteTls>>,
     in_force: &Arc<ArcSwap<ActiveConfig>>,
     peers: &Arc<Peers>,
@@ -49,7 +50,7 @@ pub(super) fn serve(
         move || in_force.load().config.cluster.as_ref().map_or(Duration::MAX, |cluster| cluster.auth_timeout);
     let server = GrpcTransport::server()
         .add_routes(peers.services(transport.service()))
-        .serve_with_incoming(peers::accept(listener, tls, patience));
+        .serve_with_incoming(cluster::accept(listener, tls, patience));
     tasks.spawn("cluster port", async move {
         if let Err(error) = server.await {
             tracing::error!("the cluster port stopped: {error}");

@@ -1,8 +1,8 @@
 //! Starts the links to other sites, before the node has joined its cluster.
 
 use super::{StartError, resolve};
+use crate::auth::keyring::Keyring;
 use crate::config::Config;
-use crate::frontend::keyring::Keyring;
 use crate::jetstream::JetStream;
 use crate::runtime::tasks;
 use crate::site::Transport;

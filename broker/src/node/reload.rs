@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use super::{Node, clients, routes};
-use crate::accounts::Accounts;
+use crate::account::Accounts;
+use crate::cluster::Credentials;
 use crate::config::{ActiveConfig, Config, ConfigError};
-use crate::router::peers::Credentials;
 
 /// A validated configuration that the running node can apply.
 pub struct Reload<'a> {

@@ -10,8 +10,8 @@ use levee_storage::{Options, Storage, Sync, VerifiedStore};
 use super::{StartError, node_id};
 use crate::config::Config;
 use crate::jetstream::JetStream;
-use crate::meta::Meta;
-use crate::meta::bootstrap::Membership;
+use crate::jetstream::meta::Meta;
+use crate::jetstream::meta::bootstrap::Membership;
 
 /// Locks and checks the store without writing to it. `None` without JetStream.
 pub(super) async fn verify(config: &Arc<Config>) -> Result<Option<VerifiedStore>, StartError> {

@@ -10,9 +10,9 @@ use bytes::Bytes;
 use levee_protocol::ids::AccountName;
 use levee_protocol::time::Timestamp;
 
+use crate::frontend::nats::SessionHandle;
+use crate::router::outbound::Outbound;
 use crate::router::{Router, Subscription};
-use crate::session::SessionHandle;
-use crate::session::outbound::Outbound;
 
 /// Numbers of sessions without a socket, far from those of connections.
 static NEXT: AtomicU64 = AtomicU64::new(1 << 62);

@@ -9,10 +9,10 @@ use foldhash::fast::RandomState;
 use levee_protocol::ids::AccountName;
 use parking_lot::Mutex;
 
-use crate::router::Router;
-use crate::router::peers::{FRAME_BYTES, Link, frames};
+use crate::cluster::{FRAME_BYTES, Link};
+use crate::router::outbound::Pressure;
 use crate::router::table::{AccountTable, RemoteInterest};
-use crate::session::outbound::Pressure;
+use crate::router::{Router, peer_frames};
 
 /// Counts local subscriptions and announces them on links.
 #[derive(Default)]
@@ -61,11 +61,11 @@ impl LocalInterest {
             return false;
         }
         let (mut everything, mut frame) = (Vec::new(), Vec::new());
-        frames::put_sync(&mut frame);
+        peer_frames::put_sync(&mut frame);
         for (account, counts) in &book.counts {
             for (key, count) in counts {
                 let (filter, queue) = parts(key);
-                frames::put_interest(&mut frame, account, filter, queue, *count);
+                peer_frames::put_interest(&mut frame, account, filter, queue, *count);
                 if frame.len() >= FRAME_BYTES {
                     everything.push(std::mem::take(&mut frame));
                 }
@@ -90,7 +90,7 @@ impl LocalInterestState {
             return None;
         }
         let mut change = Vec::with_capacity(64);
-        frames::put_interest(&mut change, account, filter, queue, count);
+        peer_frames::put_interest(&mut change, account, filter, queue, count);
         let mut full = None;
         for link in &self.links {
             if link.push_interest(&change) == Pressure::Hard {

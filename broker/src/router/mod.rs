@@ -9,7 +9,7 @@
 //! | [`table`] | subscriptions and remote interest, per account |
 //! | [`route`] | a publisher's route cache |
 //! | [`stage`] | staged messages, per destination |
-//! | [`turn`] | how long a task runs before it yields |
+//! | [`yield_budget`] | how long a task runs before it yields |
 //! | [`batch`] | the node's own messages: deliveries, responses, advisories |
 //! | [`changes`] | recent interest changes, for selective cache invalidation |
 //! | [`watchers`] | notifications of interest changes on a subject |
@@ -20,15 +20,19 @@
 
 pub(crate) mod batch;
 pub(crate) mod changes;
+pub mod closing;
 pub mod inbox;
 pub(crate) mod interest;
-pub mod peers;
+pub mod outbound;
+pub(crate) mod peer_frames;
+pub(crate) mod peer_queue;
+pub(crate) mod pending_flushes;
 pub(crate) mod route;
 pub(crate) mod sink;
 pub(crate) mod stage;
 pub(crate) mod table;
-pub(crate) mod turn;
 pub(crate) mod watchers;
+pub(crate) mod yield_budget;
 
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
@@ -42,9 +46,9 @@ pub use sink::{Arrival, ClientInfo, Inbound, InboundItem, Resolved, Services, Si
 pub use table::{AccountTable, Subscription};
 pub use watchers::InterestWatcher;
 
+use crate::cluster::Link;
 use changes::InterestLog;
 use interest::LocalInterest;
-use peers::Link;
 use table::{Interest, RemoteInterest, unsubscribe_all};
 use watchers::Watchers;
 

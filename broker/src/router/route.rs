@@ -10,11 +10,11 @@ use foldhash::fast::RandomState;
 use levee_protocol::ids::AccountName;
 use levee_protocol::subject::{has_wildcard, matches};
 
+use crate::auth::permissions::{PermissionChecker, Verdict};
 use crate::router::Router;
 use crate::router::stage::{Stage, Staged};
 use crate::router::table::{AccountTable, Interest, Subscription};
-use crate::runtime::chance::Rng;
-use crate::session::guard::{PermissionChecker, Verdict};
+use crate::runtime::rng::Rng;
 
 /// All destinations of one subject.
 #[derive(Default)]
@@ -491,9 +491,9 @@ mod tests {
     use levee_protocol::time::Timestamp;
 
     use super::*;
+    use crate::frontend::nats::SessionHandle;
+    use crate::router::outbound::Outbound;
     use crate::router::table::Admission;
-    use crate::session::SessionHandle;
-    use crate::session::outbound::Outbound;
 
     #[test]
     fn routes_of_repeated_subjects_are_cached_even_in_rotation() {

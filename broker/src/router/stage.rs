@@ -11,16 +11,16 @@ use futures::future::BoxFuture;
 use levee_protocol::ids::{AccountName, NodeId};
 use levee_protocol::wire::encode;
 
-use crate::router::peers::Link;
-use crate::router::peers::frames::{self, Hop};
+use crate::cluster::Link;
+use crate::frontend::nats::{CloseReason, SessionHandle};
+use crate::router::outbound::{Delivery, Pressure, TrafficCount};
+use crate::router::peer_frames::{self, Hop};
+use crate::router::pending_flushes::FlushToken;
 use crate::router::route::{Route, Target, settle};
 use crate::router::sink::{API_SINK, ClientInfo, Inbound, InboundItem, Sink};
 use crate::router::table::{Admission, Subscription};
 use crate::router::{MessageRef, Router};
-use crate::runtime::chance::Rng;
-use crate::session::handovers::FlushToken;
-use crate::session::outbound::{Delivery, Pressure, TrafficCount};
-use crate::session::{CloseReason, SessionHandle};
+use crate::runtime::rng::Rng;
 
 /// One publisher's staged messages.
 pub(crate) struct Stage {
@@ -399,7 +399,7 @@ impl Stage {
         slot.tally.msgs += 1;
         slot.tally.bytes += (staged.message.header.len() + staged.message.payload.len()) as u64;
         let before = slot.bytes.len();
-        frames::put_message(&mut slot.bytes, account, staged, plain, queues, hop);
+        peer_frames::put_message(&mut slot.bytes, account, staged, plain, queues, hop);
         self.staged += slot.bytes.len() - before;
         1
     }
@@ -707,8 +707,8 @@ mod tests {
     use levee_protocol::time::Timestamp;
 
     use super::*;
+    use crate::router::outbound::Outbound;
     use crate::router::route::{RouteCache, RouteScope};
-    use crate::session::outbound::Outbound;
 
     /// A client with so many subscriptions to `a`.
     fn subscriber(router: &Router, cid: u64, subscriptions: usize) -> Arc<SessionHandle> {

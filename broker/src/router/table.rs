@@ -13,10 +13,10 @@ use levee_protocol::ids::AccountName;
 use levee_protocol::subject::Trie;
 use parking_lot::RwLock;
 
+use crate::auth::permissions::PermissionChecker;
+use crate::cluster::Link;
+use crate::frontend::nats::SessionHandle;
 use crate::router::Router;
-use crate::router::peers::Link;
-use crate::session::SessionHandle;
-use crate::session::guard::PermissionChecker;
 
 /// The subjects of one account.
 pub struct AccountTable {
@@ -365,7 +365,7 @@ mod tests {
     use levee_protocol::time::Timestamp;
 
     use super::*;
-    use crate::session::outbound::Outbound;
+    use crate::router::outbound::Outbound;
 
     /// So many subscriptions to `a`, whose sids count from 1.
     fn subscribed(router: &Router, table: &Arc<AccountTable>, count: usize) -> Vec<Arc<Subscription>> {

@@ -14,8 +14,9 @@ use super::remote::Remote;
 use super::status::RECONNECTS;
 use super::{Links, Service, Transport, connection};
 use crate::config::Listen;
-use crate::runtime::chance::Rng;
-use crate::runtime::{clock, net, tasks, udp};
+use crate::net::{tcp, udp};
+use crate::runtime::rng::Rng;
+use crate::runtime::{clock, tasks};
 
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
@@ -123,7 +124,7 @@ pub(super) async fn accept(links: &Arc<Links>, transport: &Transport) {
     }
     let handshakes = Arc::new(Semaphore::new(HANDSHAKES_MAX));
     while let Some(incoming) = listener.accept().await {
-        let from = net::canonical(incoming.remote_address());
+        let from = tcp::canonical(incoming.remote_address());
         let is_busy = HANDSHAKES_MAX - handshakes.available_permits() >= UNVALIDATED_HANDSHAKES_MAX;
         if is_busy && !incoming.remote_address_validated() {
             let _ = incoming.retry();

@@ -17,7 +17,8 @@ use super::refusal::Reason;
 use super::remote::{Remote, Traffic};
 use super::stream::{QuicWriter, Reader, Writer};
 use super::{Incoming, Links, Service, wire};
-use crate::runtime::{clock, net, tasks};
+use crate::net::tcp;
+use crate::runtime::{clock, tasks};
 
 /// How long opening a channel waits when the connection is at its limit of channels or bytes.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -98,7 +99,7 @@ pub(super) async fn run(links: &Arc<Links>, Established { quic, remote, hello }:
     let _registered = Registered { links, remote: &remote, connection: &connection };
     let (site, server) = (&remote.site, &connection.server);
     if remote.add(&connection) {
-        let address = net::canonical(connection.quic.remote_address());
+        let address = tcp::canonical(connection.quic.remote_address());
         tracing::info!("site link: connected to server {server} of site {site} at {address}");
     }
     links.notify_connected();

@@ -41,9 +41,9 @@ use self::refusal::Refusals;
 use self::relay::Relay;
 use self::remote::Remote;
 pub use self::transport::Transport;
+use crate::cluster::Peers;
 use crate::config;
-use crate::router::peers::Peers;
-use crate::runtime::chance::Rng;
+use crate::runtime::rng::Rng;
 
 /// How long a stopping server waits for its close packets to leave.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(250);

@@ -27,9 +27,9 @@ use super::error::{Code, Failure};
 use super::remote::Grant;
 use super::stream::{Reader, Writer};
 use super::{Links, Service};
-use crate::router::peers::Peers;
-use crate::router::peers::kinds::Forward;
-use crate::runtime::chance::Rng;
+use crate::cluster::Peers;
+use crate::cluster::kinds::Forward;
+use crate::runtime::rng::Rng;
 use crate::runtime::{clock, tasks};
 
 /// A peer that sent nothing for this long, not even an advert, counts as gone.

@@ -16,7 +16,7 @@ use super::bandwidth::{self, UNLIMITED_DEMAND};
 use super::relay::{Advert, SiteAdvert};
 use super::remote::Remote;
 use super::{Links, Service};
-use crate::router::peers::kinds::Call;
+use crate::cluster::kinds::Call;
 use crate::runtime::clock;
 
 const UP: &str = "levee_link_up";

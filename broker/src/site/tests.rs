@@ -10,11 +10,11 @@ use levee_protocol::ids::{AccountName, NodeId};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
+use crate::auth::keyring::Keyring;
+use crate::cluster::{Peers, PeersConfig};
 use crate::config::tls::{Pair, Tls};
 use crate::config::{Listen, levee};
-use crate::frontend::keyring::Keyring;
 use crate::router::Router;
-use crate::router::peers::{Peers, PeersConfig};
 use crate::runtime::tasks;
 use crate::site::{Channel, LinkError, Links, Service, Transport};
 

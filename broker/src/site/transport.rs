@@ -12,9 +12,9 @@ use quinn::{
 };
 
 use super::{Service, congestion};
-use crate::frontend::keyring::{self, Keyring};
-use crate::router::peers::client_config_by_name;
-use crate::runtime::udp;
+use crate::auth::keyring::{self, Keyring};
+use crate::cluster::client_config_by_name;
+use crate::net::udp;
 
 const ALPN: &[u8] = b"levee-link";
 /// A connection ends after this much silence, which is six keep-alives.

@@ -34,7 +34,7 @@ use tower_service::Service;
 use super::wire::{self, Inbound, Outbound};
 use super::{Frame, Lane, PeerTransition, Receiver, ResponseFuture, Transport, TransportError};
 use crate::pb;
-use crate::tasks::spawn;
+use crate::runtime::tasks::spawn;
 
 /// Resolves nodes to addresses and connects to them.
 pub trait AddressBook: Send + Sync + 'static {

@@ -15,7 +15,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
 use super::{Frame, Lane, PeerTransition, Receiver, ResponseFuture, Transport, TransportError};
-use crate::tasks::spawn;
+use crate::runtime::tasks::spawn;
 
 /// The network that [`LocalTransport`]s of one test share.
 pub struct LocalNetwork {

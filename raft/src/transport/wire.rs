@@ -20,8 +20,8 @@ use prost::{Message as _, encode_length_delimiter};
 use tokio::sync::mpsc;
 use tonic::body::Body;
 
-use crate::codec::Malformed;
 use crate::pb;
+use crate::replication::codec::Malformed;
 
 /// Largest message accepted: one entry with the largest configurable payload, plus a margin.
 pub(super) const MESSAGE_BYTES_MAX: usize = 160 << 20;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::block_memory::BufferPool;
+use crate::blocks::buffer_pool::BufferPool;
 
 /// The alignment of offsets, lengths and addresses in direct I/O. 4 KiB suits every disk in use.
 pub(crate) const ALIGNMENT: usize = 4096;

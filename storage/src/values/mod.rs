@@ -24,9 +24,9 @@ use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 
 use self::segment::Appender;
-use crate::block_memory::BufferPool;
-use crate::moments::{self, Failpoint};
-use crate::sealed::{Fields, append_checksum, strip_checksum};
+use crate::blocks::buffer_pool::BufferPool;
+use crate::checksummed::{Fields, append_checksum, strip_checksum};
+use crate::failpoints::{self, Failpoint};
 
 pub(crate) use self::buffer::AlignedBuffer;
 pub(crate) use self::cleaning::Census;
@@ -212,7 +212,7 @@ impl ValueLog {
     fn begin_segment(&self, writes: WriteMode) -> io::Result<Appender> {
         let number = self.next_segment.fetch_add(1, Ordering::Relaxed);
         let appender = Appender::create(&self.dir, number, writes, &self.memory)?;
-        moments::reached(Failpoint::SegmentCreated);
+        failpoints::reached(Failpoint::SegmentCreated);
         let segment = Arc::clone(appender.segment());
         self.change_segments(|segments| segments.insert(number, segment));
         Ok(appender)

@@ -29,8 +29,8 @@ use rustix::io::{ReadWriteFlags, preadv2};
 
 use super::ValuePointer;
 use super::buffer::{ALIGNMENT, AlignedBuffer, read_aligned};
-use crate::block_memory::BufferPool;
-use crate::sealed::{Fields, append_checksum, strip_checksum};
+use crate::blocks::buffer_pool::BufferPool;
+use crate::checksummed::{Fields, append_checksum, strip_checksum};
 
 const MAGIC: &[u8; 12] = b"levee values";
 const VERSION: u8 = 1;

@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 
 use levee_storage::{Error, Options, Storage, Sync, VerifiedStore};
 
-use crate::dying::copy;
 use crate::stream::{GROUP, Stream, append, inline};
+use crate::worker::copy;
 
 pub(crate) fn options() -> Options {
     Options { prepared_log_bytes: 0, ..Options::default() }

@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 
 use levee_storage::{Batch, Durability, Options, Storage};
 
-use crate::dying::{copy, die_at};
 use crate::stream::{GROUP, Stream};
+use crate::worker::{copy, die_at};
 
 /// Disables preallocation, so that the end of the file is the end of the write-ahead log.
 fn options() -> Options {
@@ -88,7 +88,7 @@ fn a_write_ahead_log_whose_synced_end_is_gone_is_refused() {
 fn the_unreferenced_end_of_a_value_segment_may_be_torn() {
     let dir = tempfile::tempdir().unwrap();
     let left = dir.path().join("left");
-    let said = die_at("moments::works_until_it_dies", "values-appended:20", &left);
+    let said = die_at("failpoints::works_until_it_dies", "values-appended:20", &left);
     let last = said.iter().filter_map(|line| line.strip_prefix("acknowledged ")).next_back().unwrap();
     let segment = newest(&left.join("values"), "values");
     // The last appended value takes 80 KiB and has no pointer.
@@ -105,7 +105,7 @@ fn the_unreferenced_end_of_a_value_segment_may_be_torn() {
                 file.write_all_at(&vec![0x5a; usize::try_from(harm).unwrap()], end - harm).unwrap();
             }
 
-            crate::moments::check_after_crash(&torn, last.parse().unwrap());
+            crate::failpoints::check_after_crash(&torn, last.parse().unwrap());
         }
     }
 }

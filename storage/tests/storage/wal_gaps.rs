@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 use levee_storage::{Batch, Durability, Options, Storage};
 use rocksdb::{DB, DBRecoveryMode};
 
-use crate::dying::copy;
 use crate::refused::{fingerprint, options};
 use crate::stream::GROUP;
+use crate::worker::copy;
 
 const ROW_BYTES: usize = 10_000;
 /// Rows that are written after the switch to the second file.

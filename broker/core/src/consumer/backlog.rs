@@ -20,8 +20,8 @@ use levee_protocol::record::{Record, RecordRef};
 use levee_protocol::subject::Filters;
 use levee_protocol::time::Timestamp;
 
+use crate::consumer::pending_scan::{PendingScan, live};
 use crate::consumer::settle::{AckState, Run};
-use crate::consumer::survey::{PendingScan, live};
 use crate::stream::{MessageView, ReadFailed, StreamMachine};
 
 /// Records read by one scan.

@@ -7,10 +7,10 @@
 
 mod acks;
 mod activity;
+mod backpressure;
 mod committed;
 mod deliver;
 mod flow;
-mod room;
 mod step;
 
 use std::collections::{BTreeSet, VecDeque};
@@ -24,23 +24,23 @@ use levee_protocol::subject::Filters;
 use levee_protocol::time::{Nanos, Timestamp};
 
 use self::acks::{Samples, is_last};
+use self::backpressure::CAPACITY_POLL_INTERVAL;
 pub use self::committed::DeadLetterResult;
 use self::committed::{HeldDelivery, queue_after_held};
 use self::deliver::{Next, Replay};
-use self::room::CAPACITY_POLL_INTERVAL;
 pub use self::step::{AckOutcome, Advisory, Confirm, Delivery, Step, UnpinReason};
 use crate::consumer::backlog::{Backlog, ReadContext};
 use crate::consumer::backoff::{Deadlines, wait_after};
 use crate::consumer::dead_letter::DeadLetterSchedule;
-use crate::consumer::fold::ProgressBatch;
 use crate::consumer::keyed::Keyed;
 use crate::consumer::ledger::Ledger;
 use crate::consumer::notice::{Closed, Notice};
+use crate::consumer::pending_scan::PendingScan;
 use crate::consumer::priority::{Priority, RequestRank};
+use crate::consumer::progress_batch::ProgressBatch;
 use crate::consumer::push::Push;
 use crate::consumer::settle::{AckState, Run};
 use crate::consumer::slots::Slots;
-use crate::consumer::survey::PendingScan;
 use crate::consumer::waiting::{Waiter, Waiting};
 use crate::stream::{MessageView, ReadFailed, StreamMachine};
 

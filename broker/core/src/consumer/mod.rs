@@ -23,7 +23,7 @@
 //! | [`update`] | create or update: what may change, and the rules between consumers of one stream |
 //! | [`dispatch`] | the leader's half: the next delivery, or when to wake |
 //! | [`backlog`] | undelivered messages: the exact count, and the read-ahead buffer |
-//! | [`survey`] | incremental counting of pending messages when that needs a long scan |
+//! | [`pending_scan`] | incremental counting of pending messages when that needs a long scan |
 //! | `departures` | the subjects of individually removed messages |
 //! | [`waiting`] | pull requests |
 //! | [`priority`] | priority groups: one function per policy, and the pinned client |
@@ -32,7 +32,7 @@
 //! | [`keyed`] | one message of a key at a time |
 //! | [`slots`] | unacked messages that do not count against `max_ack_pending` |
 //! | [`backoff`] | waits between attempts, and timers |
-//! | [`fold`] | deliveries and settlements batched into runs |
+//! | [`progress_batch`] | deliveries and settlements batched into runs |
 //! | [`notice`] | status messages, with the texts of NATS |
 //!
 //! [`ConsumerProgress`]: levee_protocol::command::ConsumerProgress
@@ -41,18 +41,18 @@ mod archived;
 mod backlog;
 mod backoff;
 mod dead_letter;
-mod departures;
 pub mod dispatch;
-mod fold;
 mod keyed;
 pub mod ledger;
 pub mod notice;
+mod pending_scan;
 mod priority;
+mod progress_batch;
 mod push;
+mod removed_subjects;
 pub mod settle;
 mod slots;
 mod start;
-mod survey;
 pub mod update;
 mod waiting;
 
@@ -61,12 +61,12 @@ mod tests;
 
 pub(crate) use archived::restored_ack_state;
 pub use dead_letter::DeadLetter;
-pub(crate) use departures::RemovedSubjects;
 pub use dispatch::{
     AckOutcome, Advisory, Confirm, DeadLetterResult, Delivery, Dispatch, Step, UnpinReason, WakeOn,
 };
 pub use ledger::Ledger;
 pub use notice::{Closed, Notice};
+pub use pending_scan::PendingScan;
+pub(crate) use removed_subjects::RemovedSubjects;
 pub use settle::Run;
-pub use survey::PendingScan;
 pub use update::{CreateRequest, Creation, create_or_update};

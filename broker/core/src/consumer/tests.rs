@@ -9,14 +9,14 @@ mod dead;
 mod exact;
 mod expired;
 mod flow;
+mod idle;
 mod keys;
-mod places;
+mod pending_scans;
 mod priority;
 mod pull;
 mod pushing;
-mod resting;
 mod rules;
-mod surveys;
+mod slots;
 
 use std::collections::BTreeSet;
 

@@ -12,8 +12,8 @@ use levee_protocol::subject::{InvalidTransform, Transform};
 use levee_protocol::time::Timestamp;
 use levee_protocol::wire::headers::{HeaderBlock, HeaderBuilder};
 
-use crate::stream::counter::AggregatedSums;
 use crate::stream::mirror::{ORIGIN_CLAIM, SOURCE_HEADER};
+use crate::stream::publish::counter::AggregatedSums;
 use crate::stream::{Composition, MessageView, ReadFailed, SEQ_MAX, StreamMachine};
 
 /// Maximum number of missing sequences that one mirror block encodes as placeholder records, of at least 28

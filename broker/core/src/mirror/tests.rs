@@ -655,7 +655,7 @@ fn counter(name: &str) -> Stream {
 fn add(stream: &mut Stream, increment: &str, sum: &str) {
     let mut block = BlockBuilder::default();
     let header = format!("NATS/1.0\r\nNats-Incr: {increment}\r\n\r\n");
-    let body = crate::stream::counter::body(sum);
+    let body = crate::stream::publish::counter::body(sum);
     block.push_flagged(RecordFlags::COUNTED, b"c", header.as_bytes(), &body);
     let stored = replies(stream.apply(&block.finish(Timestamp(5))));
     assert!(matches!(stored[0], PublishReply::Stored { .. }), "{stored:?}");

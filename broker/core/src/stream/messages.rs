@@ -10,17 +10,17 @@ use foldhash::HashMap;
 use levee_protocol::api::StorageType;
 use levee_protocol::ids::Seq;
 use levee_protocol::record::RecordRef;
-use levee_protocol::record::outline::RecordSummary;
+use levee_protocol::record::summary::RecordSummary;
 use levee_protocol::subject::Filter;
 use levee_protocol::time::{Nanos, Timestamp};
 
-use super::deleted::DeletedSet;
 use super::reads::Reads;
-use super::reads::spans::{SPAN, SubjectBloomFilters};
-use super::subjects::{AfterRemoval, IndexedMessage, SubjectIndex};
 use super::view::ReadFailed;
 use crate::consumer::RemovedSubjects;
 use crate::rows::RowKind;
+use crate::stream::index::deleted::DeletedSet;
+use crate::stream::index::subjects::{AfterRemoval, IndexedMessage, SubjectIndex};
+use crate::stream::reads::bloom::{SPAN, SubjectBloomFilters};
 
 /// The live messages and their totals.
 #[derive(Debug)]

@@ -19,17 +19,17 @@ use levee_protocol::record::{Block, RecordFlags, RecordRef};
 use levee_protocol::wire::headers::{HeaderBlock, HeaderBuilder};
 
 use super::StreamMachine;
-use super::counter;
-use super::dedup::MsgId;
-use super::limits::CapacityRequest;
 use super::messages::Removals;
 use super::outcome::{Event, Outcome, PublishReply, Reply};
 use super::publish::Admitted;
-use super::purge::SEQ_MAX;
 use super::reads::Reads;
 use super::state::Settings;
 use super::view::{MessageView, ReadFailed};
 use crate::rows::{RowKind, RowReader, StateRow};
+use crate::stream::publish::counter;
+use crate::stream::publish::dedup::MsgId;
+use crate::stream::retention::limits::CapacityRequest;
+use crate::stream::retention::purge::SEQ_MAX;
 
 /// The flags of the claim record that precedes copied messages.
 pub(crate) const ORIGIN_CLAIM: RecordFlags = RecordFlags::CLAIM.and(RecordFlags::COPIED);

@@ -13,9 +13,9 @@ use levee_protocol::time::Timestamp;
 
 use super::StreamMachine;
 use super::reads::Reads;
-use super::subjects::SubjectEntry;
 use super::view::{MessageView, ReadFailed};
 use crate::consumer::{Ledger, PendingScan};
+use crate::stream::index::subjects::SubjectEntry;
 
 impl StreamMachine {
     /// The active configuration; `None` before the first command.

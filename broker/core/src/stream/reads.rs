@@ -3,14 +3,14 @@
 use std::ops::ControlFlow;
 
 use levee_protocol::ids::Seq;
-use levee_protocol::record::outline::RecordSummary;
+use levee_protocol::record::summary::RecordSummary;
 use levee_protocol::record::{Block, Record};
 
 use super::view::{MessageView, ReadFailed};
 
+pub(super) mod bloom;
+mod budget;
 mod earlier;
-mod portion;
-pub(super) mod spans;
 
 /// The store before the command, and the part of the command's block that was accepted so far.
 pub(crate) struct Reads<'a> {

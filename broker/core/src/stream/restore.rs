@@ -17,18 +17,17 @@ use levee_protocol::ids::{ConsumerName, Seq};
 use levee_protocol::record::{Block, RecordRef};
 use levee_protocol::time::Timestamp;
 
-use super::StreamMachine;
-use super::dedup::MsgId;
 use super::messages::Removals;
 use super::outcome::{Event, Outcome, Reply};
-use super::purge::SEQ_MAX;
 use super::reads::Reads;
-use super::retention;
-use super::schedules::Scheduling;
 use super::state::Settings;
 use super::view::{MessageView, ReadFailed};
+use super::{StreamMachine, retention};
 use crate::consumer::{CreateRequest, Creation, create_or_update, restored_ack_state};
 use crate::mirror::readers;
+use crate::stream::publish::dedup::MsgId;
+use crate::stream::publish::schedules::Scheduling;
+use crate::stream::retention::purge::SEQ_MAX;
 
 /// The most sequences without a message that may follow an archive's first message: all that can be assigned.
 pub const GAP_MAX: u64 = SEQ_MAX;

@@ -12,17 +12,17 @@ use levee_protocol::time::{Nanos, Timestamp};
 use prost::Message;
 
 use super::StreamMachine;
-use super::compose::Composition;
-use super::dedup::DuplicateWindow;
-use super::expiry::Expiries;
-use super::interest::Consumers;
-use super::limits::Limits;
-use super::markers::PendingMarkers;
 use super::mirror::Sources;
-use super::schedules::Schedules;
 use super::site::Site;
 use crate::consumer::Ledger;
 use crate::rows::{RowKind, StateRow, level_of_row, level_row};
+use crate::stream::publish::compose::Composition;
+use crate::stream::publish::dedup::DuplicateWindow;
+use crate::stream::publish::schedules::Schedules;
+use crate::stream::retention::expiry::Expiries;
+use crate::stream::retention::interest::Consumers;
+use crate::stream::retention::limits::Limits;
+use crate::stream::retention::markers::PendingMarkers;
 
 /// The most subjects for which memory is reserved before loading: about a gigabyte.
 const EXPECTED_MAX: usize = 1 << 24;

@@ -3,7 +3,7 @@
 use std::ops::ControlFlow;
 
 use levee_protocol::ids::Seq;
-use levee_protocol::record::outline::RecordSummary;
+use levee_protocol::record::summary::RecordSummary;
 use levee_protocol::record::{Record, RecordRef};
 
 /// Outlines per time slice: some milliseconds, if they are in memory.

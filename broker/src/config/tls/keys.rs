@@ -17,9 +17,9 @@ use rustls::version::TLS13;
 use rustls::{DEFAULT_VERSIONS, Error, InconsistentKeys, ServerConfig, SupportedProtocolVersion};
 
 use super::{Authorities, Pair, Tls, curve};
-use crate::certificate::Certificate;
 use crate::config::Source;
-use crate::runtime::tls::cipher_suite_name;
+use crate::net::certificate::Certificate;
+use crate::net::tls::cipher_suite_name;
 
 static ONLY_1_3: &[&SupportedProtocolVersion] = &[&TLS13];
 

@@ -10,8 +10,8 @@ use levee_protocol::ids::{ConsumerName, Seq};
 use levee_protocol::time::Timestamp;
 
 use crate::consumer::restored_ack_state;
-use crate::stream::dedup::MsgId;
 use crate::stream::messages::Removals;
+use crate::stream::publish::dedup::MsgId;
 use crate::stream::reads::Reads;
 use crate::stream::state::Settings;
 use crate::stream::{MessageView, Outcome, ReadFailed, Reply, StreamMachine};

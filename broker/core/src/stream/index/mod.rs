@@ -1,0 +1,7 @@
+//! The indexes of a stream's messages: by subject, and of removed sequences.
+
+pub(crate) mod branches;
+pub(crate) mod deleted;
+pub(crate) mod prefixes;
+pub(crate) mod subject_rows;
+pub(crate) mod subjects;

@@ -1,0 +1,518 @@
+//! Hot path: the subject index. One hash lookup per publish, and no allocation for a known subject.
+//!
+//! Holds the message count and the first and last sequence of every subject that has messages. Entries are
+//! stored in one vector and a hash table holds their positions, which keeps a subject under 100 bytes plus
+//! its text. Wildcard filters find candidates by leading tokens (`branches.rs`). Replicated state never
+//! depends on the order of either structure: rows are keyed by subject and lists are sorted.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::hash::BuildHasher;
+
+use foldhash::fast::RandomState;
+use hashbrown::HashTable;
+use hashbrown::hash_table::Entry as Slot;
+use levee_protocol::subject::{Filter, Trie};
+
+use crate::stream::StreamMachine;
+use crate::stream::index::branches::Branches;
+use crate::stream::index::prefixes::Prefixes;
+use crate::stream::index::subject_rows::{BULK_DELETE_THRESHOLD, Pages};
+
+/// With a per-subject limit up to this, the index tracks the sequence of every message of a subject, so that
+/// eviction needs no read. With a higher limit, the store is searched.
+pub(crate) const HISTORY_MAX: u64 = 256;
+
+/// The index entry of one subject.
+#[derive(Debug, Default)]
+pub(crate) struct SubjectEntry {
+    pub(crate) text: Box<[u8]>,
+    /// Lower bound of the first sequence; exact unless `FIRST_IS_BOUND` is set.
+    pub(crate) first: u64,
+    pub(crate) last: u64,
+    pub(crate) count: u64,
+    /// Every message, oldest first, if history is tracked.
+    #[allow(
+        clippy::box_collection,
+        reason = "most streams keep no history, and boxing saves 24 bytes per subject"
+    )]
+    pub(crate) history: Option<Box<VecDeque<IndexedMessage>>>,
+    /// Stored bytes of the last message.
+    pub(crate) last_bytes: u32,
+    /// The low bits of the number of the newest page that contains the entry. Valid if `IN_PAGE` is set.
+    pub(crate) page: u16,
+    pub(crate) flags: u8,
+}
+
+/// The first message was removed and its successor has not been looked up yet.
+pub(crate) const FIRST_IS_BOUND: u8 = 1;
+/// Changed since the last checkpoint.
+pub(crate) const DIRTY: u8 = 2;
+/// Has a row of its own.
+pub(crate) const HAS_ROW: u8 = 4;
+/// The current command removed the last message and will look up the new one before it ends. Not persisted.
+const LAST_IS_REMOVED: u8 = 8;
+/// The entry is in a page, which supersedes its row.
+pub(crate) const IN_PAGE: u8 = 16;
+
+/// One message of a subject.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) struct IndexedMessage {
+    pub(crate) seq: u64,
+    pub(crate) bytes: u32,
+}
+
+impl SubjectEntry {
+    pub(crate) fn subject(&self) -> &[u8] {
+        &self.text
+    }
+
+    /// Whether `first` is the sequence of a message, rather than a lower bound.
+    pub(crate) fn first_is_exact(&self) -> bool {
+        self.flags & FIRST_IS_BOUND == 0
+    }
+
+    /// Every message of the subject, oldest first, when that is known without reading.
+    pub(crate) fn known_messages(&self) -> Option<Vec<IndexedMessage>> {
+        match &self.history {
+            Some(history) => Some(history.iter().copied().collect()),
+            None => self.only().map(|held| vec![held]),
+        }
+    }
+
+    /// The oldest message, when that is known without reading.
+    pub(crate) fn oldest(&self) -> Option<IndexedMessage> {
+        match &self.history {
+            Some(history) => history.front().copied(),
+            None => self.only(),
+        }
+    }
+
+    /// The only message, if there is one and it is known.
+    fn only(&self) -> Option<IndexedMessage> {
+        let is_known = self.count == 1 && self.flags & LAST_IS_REMOVED == 0;
+        is_known.then_some(IndexedMessage { seq: self.last, bytes: self.last_bytes })
+    }
+}
+
+/// A search for a subject's newest message that spans more sequences than this caches the empty range.
+const GAP_MIN: u64 = if cfg!(test) { 1 } else { 64 };
+/// The most subjects with a cached empty range.
+const GAPS_MAX: usize = 4096;
+
+/// Fewer candidates than this are scanned without a prefix index.
+const LISTED_MIN: usize = 1024;
+/// The most prefix indexes, each for a different depth.
+const PREFIXES_MAX: usize = 4;
+/// An oversized index is not shrunk while it has more subjects than this: moving this many takes some
+/// milliseconds.
+const MOVED_MAX: usize = 1 << 15;
+
+/// The follow-up work that a removal requires.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) enum AfterRemoval {
+    /// None: the entry is as exact as before, or was removed.
+    Settled,
+    /// The subject's last message was removed and older ones remain, so the new last one must be looked up.
+    LastUnknown(u32),
+}
+
+/// All subjects of a stream.
+#[derive(Debug, Default)]
+pub(crate) struct SubjectIndex {
+    pub(crate) table: HashTable<u32>,
+    pub(crate) entries: Vec<SubjectEntry>,
+    free: Vec<u32>,
+    /// The position of the newest message's subject.
+    newest: u32,
+    pub(crate) branches: Branches,
+    /// Built on demand for wildcard expectations.
+    pub(crate) prefixes: Vec<Prefixes>,
+    /// The seed may and should differ between nodes: a client that knew it could choose subjects that
+    /// collide.
+    pub(crate) hasher: RandomState,
+    pub(crate) dirty: Vec<u32>,
+    /// Removed subjects that are still on disk, with the flags that say where. Some may have been added
+    /// again.
+    pub(crate) removed_on_disk: BTreeMap<Box<[u8]>, u8>,
+    /// All subject rows on disk must be deleted. No current entry has a row.
+    pub(crate) are_rows_stale: bool,
+    pub(crate) pages: Pages,
+    /// Per subject position, two sequences between which the subject has no message. Without this, one job
+    /// that is never completed would cause a scan back to it each time a later job on its subject completes.
+    gaps: BTreeMap<u32, (u64, u64)>,
+    /// The previous index after a bulk removal, kept so that it can be dropped in the background.
+    discarded: Option<Box<Self>>,
+}
+
+impl SubjectIndex {
+    /// How many subjects have messages.
+    pub(crate) fn len(&self) -> usize {
+        self.table.len()
+    }
+
+    pub(crate) fn get(&self, subject: &[u8]) -> Option<&SubjectEntry> {
+        let position = self.position(subject)?;
+        Some(&self.entries[position as usize])
+    }
+
+    pub(crate) fn at(&self, position: u32) -> &SubjectEntry {
+        &self.entries[position as usize]
+    }
+
+    /// Every subject, in no particular order.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &SubjectEntry> {
+        self.entries.iter().filter(|entry| entry.count > 0)
+    }
+
+    /// The subjects that match one of the filters, each once, in no particular order. No filters match
+    /// everything.
+    pub(crate) fn matching(&self, filters: &[Filter]) -> Vec<&SubjectEntry> {
+        match filters {
+            [] => self.iter().collect(),
+            [filter] => self.positions(filter).map(|position| self.at(position)).collect(),
+            _ => {
+                let takes_one_pass = self.wildcard_candidates(filters) == self.len();
+                let mut wildcards = Trie::new();
+                let mut positions = Vec::new();
+                for filter in filters {
+                    if takes_one_pass && !filter.is_literal() {
+                        wildcards.insert(filter.as_bytes(), ());
+                    } else {
+                        positions.extend(self.positions(filter));
+                    }
+                }
+                if !wildcards.is_empty() {
+                    let live = (0..).zip(&self.entries).filter(|(_, entry)| entry.count > 0);
+                    let matching = live.filter(|(_, entry)| wildcards.has_match(entry.subject()));
+                    positions.extend(matching.map(|(position, _)| position));
+                }
+                positions.sort_unstable();
+                positions.dedup();
+                positions.into_iter().map(|position| self.at(position)).collect()
+            }
+        }
+    }
+
+    /// The subjects that match a filter and may have messages below a sequence, in no particular order.
+    pub(crate) fn matching_below(&self, filter: &Filter, below: u64) -> Vec<&SubjectEntry> {
+        if filter.is_literal() {
+            return self.get(filter.as_bytes()).into_iter().collect();
+        }
+        let candidates = self.branches.candidates(filter).map(|position| self.at(position));
+        candidates.filter(|entry| entry.first < below && filter.matches(entry.subject())).collect()
+    }
+
+    /// The number of candidate subjects that must be examined to find those that match one of the filters.
+    pub(crate) fn candidates(&self, filters: &[Filter]) -> usize {
+        if filters.is_empty() {
+            return self.len();
+        }
+        filters.iter().filter(|filter| filter.is_literal()).count() + self.wildcard_candidates(filters)
+    }
+
+    /// How many subjects the wildcard filters are compared with. Filters often reach the same branches, so
+    /// this is capped at the number of subjects: from there on, one pass that looks each subject up in a trie
+    /// of the filters is cheaper.
+    fn wildcard_candidates(&self, filters: &[Filter]) -> usize {
+        let mut candidates = 0;
+        for filter in filters.iter().filter(|filter| !filter.is_literal()) {
+            candidates += self.branches.candidates_len(filter);
+            if candidates >= self.len() {
+                return self.len();
+            }
+        }
+        candidates
+    }
+
+    fn positions<'a>(&'a self, filter: &'a Filter) -> impl Iterator<Item = u32> + 'a {
+        let (literal, wild) = if filter.is_literal() {
+            (self.position(filter.as_bytes()), None)
+        } else {
+            (None, Some(self.branches.candidates(filter)))
+        };
+        let wild = wild.into_iter().flatten();
+        literal.into_iter().chain(wild.filter(|position| filter.matches(self.at(*position).subject())))
+    }
+
+    /// The newest message that matches a wildcard filter, for an expectation. The next publish probably has a
+    /// similar one, so this builds a prefix index if the branches hold far more subjects than share the
+    /// filter's prefix.
+    pub(crate) fn last_expected(&mut self, filter: &Filter) -> Option<u64> {
+        let start = filter.literal_prefix().as_bytes();
+        let depth = start.iter().filter(|byte| **byte == b'.').count();
+        let candidates = self.branches.candidates_len(filter);
+        let entries = &self.entries;
+        let text = |position: u32| &*entries[position as usize].text;
+        let mut listed = None;
+        if depth > 0 && candidates >= LISTED_MIN {
+            let is_known = self.prefixes.iter().any(|prefixes| prefixes.depth() == depth);
+            if !is_known && self.prefixes.len() < PREFIXES_MAX {
+                let mut alike =
+                    self.branches.candidates(filter).filter(|position| text(*position).starts_with(start));
+                if alike.nth(candidates / 16).is_none() {
+                    let mut prefixes = Prefixes::new(depth);
+                    let live = (0..).zip(entries).filter(|(_, entry)| entry.count > 0);
+                    live.for_each(|(position, _)| prefixes.insert(position, text));
+                    self.prefixes.push(prefixes);
+                }
+            }
+            let prefixes = self.prefixes.iter_mut().find(|prefixes| prefixes.depth() == depth);
+            listed = prefixes.and_then(|prefixes| prefixes.find(start, candidates, text));
+        }
+        let last = |position: u32| {
+            let entry = &entries[position as usize];
+            filter.matches(&entry.text).then_some(entry.last)
+        };
+        match listed {
+            Some(listed) => listed.into_iter().filter_map(last).max(),
+            None => self.branches.candidates(filter).filter_map(last).max(),
+        }
+    }
+
+    /// Indexes the stream's newest message. Returns the position of the subject's entry, the subject's
+    /// previous last sequence (0 if none), and its previous message if it had exactly one.
+    pub(crate) fn stored(
+        &mut self,
+        subject: &[u8],
+        message: IndexedMessage,
+        keep_history: bool,
+    ) -> (u32, u64, Option<IndexedMessage>) {
+        let position = match self.entries.get(self.newest as usize) {
+            // Consecutive messages often have the same subject.
+            Some(entry) if entry.count > 0 && *entry.text == *subject => self.newest,
+            _ => self.find_or_add(subject, message.seq),
+        };
+        self.newest = position;
+        let entry = &mut self.entries[position as usize];
+        let only_before = entry.only();
+        let before = entry.last;
+        entry.flags &= !LAST_IS_REMOVED;
+        entry.count += 1;
+        entry.last = message.seq;
+        entry.last_bytes = message.bytes;
+        if keep_history {
+            entry.history.get_or_insert_default().push_back(message);
+        }
+        self.mark(position);
+        (position, before, only_before)
+    }
+
+    pub(crate) fn find_or_add(&mut self, subject: &[u8], seq: u64) -> u32 {
+        let hash = self.hasher.hash_one(subject);
+        let slot = self.table.entry(
+            hash,
+            |position| *self.entries[*position as usize].text == *subject,
+            |position| self.hasher.hash_one(&*self.entries[*position as usize].text),
+        );
+        match slot {
+            Slot::Occupied(slot) => *slot.get(),
+            Slot::Vacant(slot) => {
+                let entry = SubjectEntry { text: subject.into(), first: seq, ..SubjectEntry::default() };
+                let position = match self.free.pop() {
+                    Some(position) => {
+                        self.entries[position as usize] = entry;
+                        position
+                    }
+                    None => {
+                        self.entries.push(entry);
+                        u32::try_from(self.entries.len() - 1)
+                            .expect("memory runs out before four billion subjects")
+                    }
+                };
+                slot.insert(position);
+                self.branches.insert(position, |position| &self.entries[position as usize].text);
+                self.prefixes.retain(|prefixes| !prefixes.is_idle());
+                for prefixes in &mut self.prefixes {
+                    prefixes.insert(position, |position| &self.entries[position as usize].text);
+                }
+                position
+            }
+        }
+    }
+
+    /// Updates the index for a removed message.
+    pub(crate) fn removed(&mut self, subject: &[u8], seq: u64) -> AfterRemoval {
+        let Some(position) = self.position(subject) else {
+            debug_assert!(false, "removed message {seq} was not indexed");
+            return AfterRemoval::Settled;
+        };
+        self.removed_at(position, seq)
+    }
+
+    /// Updates the index for a removed message, given the position of its subject's entry.
+    pub(crate) fn removed_at(&mut self, position: u32, seq: u64) -> AfterRemoval {
+        let entry = &mut self.entries[position as usize];
+        entry.count -= 1;
+        if entry.count == 0 {
+            self.remove_subject(position);
+            return AfterRemoval::Settled;
+        }
+        let mut after = AfterRemoval::Settled;
+        if let Some(history) = &mut entry.history {
+            if let Ok(index) = history.binary_search_by_key(&seq, |held| held.seq) {
+                history.remove(index);
+            }
+            if let (Some(oldest), Some(newest)) = (history.front(), history.back()) {
+                entry.first = oldest.seq;
+                entry.last = newest.seq;
+                entry.last_bytes = newest.bytes;
+            }
+        } else {
+            if seq == entry.first {
+                entry.first = seq + 1;
+                entry.flags |= FIRST_IS_BOUND;
+            }
+            if seq == entry.last {
+                entry.flags |= LAST_IS_REMOVED;
+                after = AfterRemoval::LastUnknown(position);
+            } else if entry.only().is_some() {
+                entry.first = entry.last;
+                entry.flags &= !FIRST_IS_BOUND;
+            }
+        }
+        self.mark(position);
+        after
+    }
+
+    /// Where a backward search for the subject's newest message continues from `seq`, skipping a cached empty
+    /// range.
+    pub(crate) fn below_gap(&self, position: u32, seq: u64) -> u64 {
+        match self.gaps.get(&position) {
+            Some((older, newer)) if (older + 1..*newer).contains(&seq) => *older,
+            _ => seq,
+        }
+    }
+
+    /// Records the result of a search for a subject's newest message.
+    pub(crate) fn found_last(&mut self, position: u32, newest: IndexedMessage) {
+        let entry = &mut self.entries[position as usize];
+        if entry.last - newest.seq > GAP_MIN {
+            if self.gaps.len() >= GAPS_MAX {
+                self.gaps.clear();
+            }
+            self.gaps.insert(position, (newest.seq, entry.last));
+        }
+        entry.last = newest.seq;
+        entry.last_bytes = newest.bytes;
+        entry.flags &= !LAST_IS_REMOVED;
+        if entry.count == 1 {
+            entry.first = newest.seq;
+            entry.flags &= !FIRST_IS_BOUND;
+        }
+        self.mark(position);
+    }
+
+    /// Records the result of a search for a subject's oldest message.
+    pub(crate) fn found_first(&mut self, position: u32, seq: u64) {
+        let entry = &mut self.entries[position as usize];
+        entry.first = seq;
+        entry.flags &= !FIRST_IS_BOUND;
+        self.mark(position);
+    }
+
+    /// Removes all subjects.
+    pub(crate) fn clear(&mut self) {
+        self.pages.clear();
+        if self.entries.len() + self.removed_on_disk.len() > BULK_DELETE_THRESHOLD {
+            let pages = std::mem::take(&mut self.pages);
+            let before = std::mem::replace(self, Self { are_rows_stale: true, pages, ..Self::default() });
+            self.discarded = Some(Box::new(Self { discarded: None, ..before }));
+            return;
+        }
+        self.table.clear();
+        self.free.clear();
+        self.dirty.clear();
+        self.gaps.clear();
+        self.branches = Branches::default();
+        self.prefixes.clear();
+        self.removed_on_disk.retain(|_, flags| *flags & HAS_ROW != 0);
+        let with_rows =
+            std::mem::take(&mut self.entries).into_iter().filter(|entry| entry.flags & HAS_ROW != 0);
+        self.removed_on_disk.extend(with_rows.map(|entry| (entry.text, HAS_ROW)));
+    }
+
+    /// Moves the subjects to a smaller index if at most a quarter of a large one is in use.
+    pub(crate) fn shrink(&mut self) {
+        let room = self.entries.len();
+        if room <= BULK_DELETE_THRESHOLD || self.len() > MOVED_MAX.min(room / 4) {
+            return;
+        }
+        // Pages refer to subjects by their old positions.
+        self.pages.clear();
+        self.removed_on_disk.retain(|_, flags| *flags & HAS_ROW != 0);
+        let (gone, pages) = (std::mem::take(&mut self.removed_on_disk), std::mem::take(&mut self.pages));
+        let mut small =
+            Self { are_rows_stale: self.are_rows_stale, removed_on_disk: gone, pages, ..Self::default() };
+        small.reserve(self.len());
+        for (position, old) in (0..).zip(&self.table) {
+            let mut entry = std::mem::take(&mut self.entries[*old as usize]);
+            if entry.flags & IN_PAGE != 0 {
+                entry.flags = (entry.flags & !IN_PAGE) | DIRTY;
+            }
+            if entry.flags & DIRTY != 0 {
+                small.dirty.push(position);
+            }
+            small.add(position, entry);
+        }
+        self.discarded = Some(Box::new(std::mem::replace(self, small)));
+    }
+
+    /// Drops the message history of all subjects, keeping only first and last.
+    pub(crate) fn drop_history(&mut self) {
+        for position in 0..self.entries.len() {
+            if self.entries[position].history.take().is_some() {
+                self.mark(u32::try_from(position).expect("positions are u32"));
+            }
+        }
+    }
+
+    pub(crate) fn position(&self, subject: &[u8]) -> Option<u32> {
+        let hash = self.hasher.hash_one(subject);
+        self.table.find(hash, |position| *self.entries[*position as usize].text == *subject).copied()
+    }
+
+    fn remove_subject(&mut self, position: u32) {
+        let entry = self.take_entry(position);
+        if entry.flags & (HAS_ROW | IN_PAGE) != 0 {
+            *self.removed_on_disk.entry(entry.text).or_default() |= entry.flags;
+        }
+    }
+
+    pub(crate) fn take_entry(&mut self, position: u32) -> SubjectEntry {
+        for prefixes in &mut self.prefixes {
+            prefixes.remove(position, |position| &self.entries[position as usize].text);
+        }
+        let entry = std::mem::take(&mut self.entries[position as usize]);
+        let hash = self.hasher.hash_one(&*entry.text);
+        if let Ok(slot) = self.table.find_entry(hash, |other| *other == position) {
+            slot.remove();
+        }
+        self.branches.remove(position);
+        self.gaps.remove(&position);
+        self.free.push(position);
+        entry
+    }
+
+    fn mark(&mut self, position: u32) {
+        let entry = &mut self.entries[position as usize];
+        if entry.flags & DIRTY == 0 {
+            entry.flags |= DIRTY;
+            self.dirty.push(position);
+        }
+    }
+}
+
+impl StreamMachine {
+    /// Takes a large index that recent commands discarded, so that the caller can drop it without blocking
+    /// the stream.
+    pub fn take_discarded_index(&mut self) -> Option<impl Send + 'static + use<>> {
+        self.messages.subjects.shrink();
+        self.messages.subjects.discarded.take()
+    }
+
+    /// The stored bytes of all messages. Called after every command, so it must take constant time.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        self.messages.bytes
+    }
+}

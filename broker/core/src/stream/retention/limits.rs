@@ -1,0 +1,270 @@
+//! Stream limits and the discard policy that enforces them.
+
+use levee_protocol::api::{ApiError, DiscardPolicy, StreamConfig};
+use levee_protocol::record::RecordRef;
+use levee_protocol::time::{Nanos, Timestamp};
+
+use super::purge::remove_all_but_newest;
+use crate::stream::index::subjects::HISTORY_MAX;
+use crate::stream::messages::{Appended, Messages, REMOVAL_CHUNK_BYTES, REMOVAL_CHUNK_COUNT, Removals};
+use crate::stream::publish::batch::BatchEffects;
+use crate::stream::reads::Reads;
+use crate::stream::view::ReadFailed;
+
+/// nats-server stores the length of a header block in 16 bits, and clients know its error.
+const HEADER_BYTES_MAX: usize = 65_535;
+
+/// The capacity that one more message requires.
+pub(crate) struct CapacityRequest<'a> {
+    pub(crate) record: &'a RecordRef<'a>,
+    pub(crate) bytes: u64,
+    pub(crate) rolls_up: bool,
+    /// The capacity taken by earlier messages of its atomic batch.
+    pub(crate) batch_effects: Option<&'a BatchEffects<'a>>,
+}
+
+/// A limit that one more message would exceed.
+struct Shortage {
+    reason: &'static str,
+    /// The subject whose oldest message would be evicted. The new message still fits if that one is at least
+    /// as large.
+    replaces: Option<u32>,
+}
+
+/// The configured limits of a stream.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) struct Limits {
+    max_msgs: Option<u64>,
+    max_bytes: Option<u64>,
+    pub(crate) max_age: Option<Nanos>,
+    per_subject: Option<u64>,
+    max_msg_size: Option<usize>,
+    discard: DiscardPolicy,
+    discard_new_per_subject: bool,
+}
+
+impl Limits {
+    pub(crate) fn of(config: &StreamConfig) -> Self {
+        let bound = |value: i64| u64::try_from(value).ok().filter(|value| *value > 0);
+        Self {
+            max_msgs: bound(config.max_msgs),
+            max_bytes: bound(config.max_bytes),
+            max_age: (config.max_age > Nanos::ZERO).then_some(config.max_age),
+            per_subject: bound(config.max_msgs_per_subject),
+            max_msg_size: usize::try_from(config.max_msg_size).ok().filter(|size| *size > 0),
+            discard: config.discard,
+            discard_new_per_subject: config.discard_new_per_subject,
+        }
+    }
+
+    /// Whether the subject index should track every message of each subject.
+    pub(crate) fn keep_history(&self) -> bool {
+        self.per_subject.is_some_and(|limit| (2..=HISTORY_MAX).contains(&limit))
+    }
+
+    /// Checks a message against the size limits, in nats-server's order.
+    pub(crate) fn check_size(&self, record: &RecordRef<'_>) -> Result<(), ApiError> {
+        if self.max_msg_size.is_some_and(|max| record.header.len() + record.payload.len() > max) {
+            return Err(ApiError::message_exceeds_maximum());
+        }
+        if record.header.len() > HEADER_BYTES_MAX {
+            return Err(ApiError::header_exceeds_maximum());
+        }
+        Ok(())
+    }
+
+    /// Under discard policy `new`, returns the error for a message that does not fit. A message that evicts
+    /// an older one of its subject takes over that one's capacity, and a rollup takes over that of all of
+    /// them.
+    pub(crate) fn check_capacity(
+        &self,
+        messages: &mut Messages,
+        wanted: &CapacityRequest<'_>,
+        reads: &Reads<'_>,
+    ) -> Result<Option<ApiError>, ReadFailed> {
+        let Some(Shortage { reason, replaces }) = self.shortage(messages, wanted) else { return Ok(None) };
+        if let Some(subject) = replaces
+            && u64::from(messages.oldest_of(subject, reads)?.bytes) >= wanted.bytes
+        {
+            return Ok(None);
+        }
+        Ok(Some(ApiError::stream_store_failed(reason)))
+    }
+
+    /// Predicts [`check_capacity`](Self::check_capacity) without reading the store; true if the result depends on a
+    /// read.
+    pub(crate) fn may_have_capacity(&self, messages: &Messages, wanted: &CapacityRequest<'_>) -> bool {
+        let Some(Shortage { replaces, .. }) = self.shortage(messages, wanted) else { return true };
+        let oldest = replaces.map(|subject| messages.subjects.at(subject).oldest());
+        oldest.is_some_and(|oldest| oldest.is_none_or(|oldest| u64::from(oldest.bytes) >= wanted.bytes))
+    }
+
+    fn shortage(&self, messages: &Messages, wanted: &CapacityRequest<'_>) -> Option<Shortage> {
+        if self.discard == DiscardPolicy::Old {
+            return None;
+        }
+        let CapacityRequest { record, bytes, rolls_up, batch_effects: ahead } = *wanted;
+        let full = |reason| Some(Shortage { reason, replaces: None });
+        let (count, stored) = ahead.map_or((0, 0), |ahead| (ahead.count, ahead.bytes));
+        let own = ahead.and_then(|ahead| ahead.subjects.get(record.subject)).copied().unwrap_or(0);
+        if self.discard_new_per_subject && !rolls_up && self.per_subject.is_some_and(|limit| own >= limit) {
+            return full("maximum messages per subject exceeded");
+        }
+        let subject = messages.subjects.position(record.subject).filter(|_| self.per_subject.is_some());
+        let at_limit = subject.filter(|subject| {
+            self.per_subject.is_some_and(|limit| messages.subjects.at(*subject).count + own >= limit)
+        });
+        if at_limit.is_some() && self.discard_new_per_subject && !rolls_up {
+            return full("maximum messages per subject exceeded");
+        }
+        if at_limit.is_none() && self.max_msgs.is_some_and(|max| messages.count + count >= max) {
+            return full("maximum messages exceeded");
+        }
+        if self.max_bytes.is_some_and(|max| messages.bytes + stored + bytes > max) {
+            // A subject's oldest message frees capacity only once: for the first message of the batch that
+            // evicts one.
+            let is_first = |subject| self.per_subject == Some(messages.subjects.at(subject).count + own);
+            let replaces = at_limit.filter(|subject| own == 0 || is_first(*subject));
+            return Some(Shortage { reason: "maximum bytes exceeded", replaces });
+        }
+        None
+    }
+
+    /// Enforces the per-subject limit after an append by evicting the subject's oldest messages.
+    pub(crate) fn enforce_subject(
+        &self,
+        messages: &mut Messages,
+        appended: &Appended,
+        reads: &Reads<'_>,
+        removals: &mut Removals,
+    ) -> Result<(), ReadFailed> {
+        let Some(limit) = self.per_subject else { return Ok(()) };
+        if limit == 1
+            && let Some(before) = appended.only_before
+        {
+            messages.remove_indexed(appended.subject, before, removals);
+            return Ok(());
+        }
+        while messages.subjects.at(appended.subject).count > limit {
+            let oldest = messages.oldest_of(appended.subject, reads)?;
+            messages.remove_indexed(appended.subject, oldest, removals);
+        }
+        Ok(())
+    }
+
+    /// Whether the stream exceeds its stream-wide limits, as it does while a lowered limit is being enforced.
+    pub(crate) fn are_exceeded(&self, messages: &Messages) -> bool {
+        self.discard == DiscardPolicy::Old
+            && (self.max_msgs.is_some_and(|max| messages.count > max)
+                || self.max_bytes.is_some_and(|max| messages.bytes > max))
+    }
+
+    /// Evicts the oldest messages to enforce the stream-wide limits and `max_age`. Whatever a command adds is
+    /// offset by its end, but an existing excess is removed one chunk per command.
+    pub(crate) fn enforce(
+        &self,
+        messages: &mut Messages,
+        now: Timestamp,
+        reads: &Reads<'_>,
+        removals: &mut Removals,
+    ) -> Result<(), ReadFailed> {
+        let bounded = self.discard == DiscardPolicy::Old;
+        let max_msgs = self.max_msgs.filter(|_| bounded).unwrap_or(u64::MAX);
+        let max_bytes = self.max_bytes.filter(|_| bounded).unwrap_or(u64::MAX);
+        let mut max_age = self.max_age;
+        if let Some(age) = max_age
+            && (messages.leaves_markers || !messages.exempt.is_empty())
+        {
+            messages.evict_aged(age, now, reads, removals)?;
+            max_age = None;
+        }
+        let most_leave = messages.count_before > max_msgs && messages.count / 2 >= max_msgs;
+        let kept_bytes = messages.bytes / messages.count.max(1) * max_msgs.min(REMOVAL_CHUNK_COUNT);
+        if most_leave && max_msgs <= REMOVAL_CHUNK_COUNT && kept_bytes <= 16 * REMOVAL_CHUNK_BYTES {
+            // Reads only the messages that remain.
+            remove_all_but_newest(messages, max_msgs, reads, removals)?;
+        }
+        let mut over = |messages: &Messages, removals: &Removals, first_time: Timestamp| {
+            let is_portion = removals.is_chunk_full();
+            let exceeds = |size: u64, max: u64, before: u64| size > max && (size > before || !is_portion);
+            exceeds(messages.count, max_msgs, messages.count_before)
+                || exceeds(messages.bytes, max_bytes, messages.bytes_before)
+                || max_age.is_some_and(|age| first_time.plus(age) <= now) && !is_portion
+        };
+        messages.evict_while(&mut over, reads, removals)
+    }
+
+    /// Enforces a lowered per-subject limit on all subjects.
+    pub(crate) fn enforce_all_subjects(
+        &self,
+        messages: &mut Messages,
+        reads: &Reads<'_>,
+        removals: &mut Removals,
+    ) -> Result<(), ReadFailed> {
+        let Some(limit) = self.per_subject else { return Ok(()) };
+        // Sorted by subject, so that all replicas remove in the same order.
+        let mut over: Vec<(Box<[u8]>, u64)> = messages
+            .subjects
+            .iter()
+            .filter(|entry| entry.count > limit)
+            .map(|entry| (entry.subject().into(), entry.count - limit))
+            .collect();
+        if over.is_empty() {
+            return Ok(());
+        }
+        over.sort_unstable();
+        let mut surplus: std::collections::BTreeMap<Box<[u8]>, u64> = over.into_iter().collect();
+        let mut unwanted = |_, subject: &[u8]| match surplus.get_mut(subject) {
+            Some(left) if *left > 0 => {
+                *left -= 1;
+                true
+            }
+            _ => false,
+        };
+        messages.remove_run((messages.first, messages.last), &mut unwanted, reads, removals)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use levee_protocol::command::StreamCommand;
+    use levee_protocol::ids::Seq;
+    use levee_protocol::record::BlockBuilder;
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::testing::Bench;
+
+    proptest! {
+        #[test]
+        fn the_prediction_of_capacity_agrees_with_apply(
+            (max_msgs, max_bytes, max_msgs_per_subject) in (0_i64..6, 0_i64..400, 0_i64..4),
+            discard_new_per_subject in any::<bool>(),
+            steps in prop::collection::vec((0_u8..4, 0_usize..60, 1_u64..30), 1..40),
+        ) {
+            let (mut bench, now) = (Bench::default(), Timestamp(1));
+            let config = Box::new(StreamConfig {
+                subjects: vec!["s.*".into()],
+                discard: DiscardPolicy::New,
+                max_msgs,
+                max_bytes,
+                max_msgs_per_subject,
+                discard_new_per_subject,
+                ..StreamConfig::default()
+            });
+            bench.apply(&StreamCommand::Configure { now, created: now, revision: 1, config });
+
+            for (subject, bytes, deleted) in steps {
+                let mut block = BlockBuilder::default();
+                block.push(format!("s.{subject}").as_bytes(), b"", &vec![0; bytes]);
+                let block = block.finish(now);
+                let (predicted, last) = (bench.machine.may_have_capacity_for(&block.record(0)), bench.machine.last_seq());
+
+                bench.apply(&StreamCommand::Publish(block));
+
+                prop_assert_eq!(predicted, bench.machine.last_seq() > last);
+                bench.apply(&StreamCommand::DeleteMessage { now, seq: Seq(deleted) });
+            }
+        }
+    }
+}

@@ -1,0 +1,93 @@
+//! Work-queue and interest retention: removes messages once consumers are done with them.
+
+pub(crate) mod expiry;
+pub(crate) mod interest;
+pub(crate) mod limits;
+pub(crate) mod markers;
+pub(crate) mod purge;
+
+use levee_protocol::api::RetentionPolicy;
+use levee_protocol::ids::{ConsumerName, Seq};
+
+use super::messages::{Messages, Removals};
+use super::reads::Reads;
+use super::view::ReadFailed;
+use crate::consumer::Ledger;
+use crate::consumer::ledger::Settled;
+use crate::stream::retention::interest::Consumers;
+
+/// Whether any consumer needs a message with this subject and sequence. Interest retention stores no other
+/// messages, because a consumer that starts after one would never settle it.
+pub(crate) fn is_wanted(consumers: &Consumers, seq: Seq, subject: &[u8]) -> bool {
+    consumers.need(seq, subject, |_| true)
+}
+
+/// Whether a message settled by one consumer may have to be retained for others. In a work queue, that
+/// applies only to the direct consumers of streams that copy it. There may be thousands of consumers, so this
+/// is evaluated once per log entry.
+pub(crate) fn may_hold(policy: RetentionPolicy, consumers: &Consumers) -> bool {
+    match policy {
+        RetentionPolicy::Limits => false,
+        RetentionPolicy::Interest => true,
+        RetentionPolicy::WorkQueue => consumers.values().any(|ledger| ledger.config.direct),
+    }
+}
+
+/// Removes the messages that one consumer settled and no other consumer needs.
+pub(crate) fn settled(
+    (policy, may_hold): (RetentionPolicy, bool),
+    consumers: &Consumers,
+    by: &ConsumerName,
+    settled: &Settled,
+    (messages, reads, removals): (&mut Messages, &Reads<'_>, &mut Removals),
+) -> Result<(), ReadFailed> {
+    if policy == RetentionPolicy::Limits {
+        return Ok(());
+    }
+    let Some(by) = consumers.get(by) else { return Ok(()) };
+    let mut unwanted = |seq, subject: &[u8]| by.wants(subject) && !is_wanted(consumers, Seq(seq), subject);
+    for run in &settled.spanned {
+        messages.remove_run((run.first.0, run.last.0), &mut unwanted, reads, removals)?;
+    }
+    // A work-queue message is done once the consumer that received it settles it, even if another would now
+    // match.
+    let counts = |ledger: &Ledger| policy == RetentionPolicy::Interest || ledger.config.direct;
+    let mut unwanted = |seq, subject: &[u8]| !may_hold || !consumers.need(Seq(seq), subject, counts);
+    for run in &settled.delivered {
+        messages.remove_run((run.first.0, run.last.0), &mut unwanted, reads, removals)?;
+    }
+    Ok(())
+}
+
+/// Removes the messages that were retained only for a consumer that was deleted or changed its filters. A
+/// work queue keeps its messages for the next consumer.
+pub(crate) fn released(
+    policy: RetentionPolicy,
+    consumers: &Consumers,
+    before: &Ledger,
+    (messages, reads, removals): (&mut Messages, &Reads<'_>, &mut Removals),
+) -> Result<(), ReadFailed> {
+    if policy != RetentionPolicy::Interest {
+        return Ok(());
+    }
+    let mut unwanted =
+        |seq, subject: &[u8]| before.needs(Seq(seq), subject) && !is_wanted(consumers, Seq(seq), subject);
+    // Releasing a consumer that is caught up costs nothing, however long the stream is.
+    let first = before.first_needed().0.max(messages.first);
+    // Messages that another consumer has yet to receive are retained anyway and need no scan.
+    let kept_from = consumers.values().filter_map(Ledger::needs_all_from).min();
+    let last = kept_from.map_or(messages.last, |seq| messages.last.min(seq.0 - 1));
+    if first > last {
+        return Ok(());
+    }
+    messages.remove_run((first, last), &mut unwanted, reads, removals)
+}
+
+/// Removes all messages that no consumer needs, when the stream switches to interest retention.
+pub(crate) fn interest_begins(
+    consumers: &Consumers,
+    (messages, reads, removals): (&mut Messages, &Reads<'_>, &mut Removals),
+) -> Result<(), ReadFailed> {
+    let mut unwanted = |seq, subject: &[u8]| !is_wanted(consumers, Seq(seq), subject);
+    messages.remove_run((messages.first, messages.last), &mut unwanted, reads, removals)
+}

@@ -1,0 +1,346 @@
+//! Purge, and removal of single messages.
+
+use std::ops::ControlFlow;
+
+use levee_protocol::api::{ApiError, PurgeRequest, StorageType, StreamConfig};
+use levee_protocol::subject::Filter;
+
+use crate::stream::StreamMachine;
+use crate::stream::messages::{Messages, Removals};
+use crate::stream::reads::Reads;
+use crate::stream::view::{MessageView, ReadFailed};
+
+/// The highest sequence that may be assigned. No request may skip beyond it.
+pub(crate) const SEQ_MAX: u64 = u64::MAX / 2;
+
+/// A validated purge request.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Purge {
+    filter: Filter,
+    /// Purges only below this sequence; 0 means no bound.
+    below: u64,
+    /// The number of newest messages to keep.
+    keep: u64,
+}
+
+impl Purge {
+    pub(crate) fn check(config: &StreamConfig, request: &PurgeRequest) -> Result<Self, ApiError> {
+        if config.sealed {
+            return Err(ApiError::stream_sealed());
+        }
+        if config.deny_purge {
+            return Err(ApiError::stream_purge_failed("stream purge not permitted"));
+        }
+        // A sequence above `SEQ_MAX` would leave no sequences to assign.
+        if (request.seq > 0 && request.keep > 0) || request.seq > SEQ_MAX {
+            return Err(ApiError::bad_request());
+        }
+        let (filter, keep) = match request.filter.as_str() {
+            "" => (Filter::everything(), request.keep),
+            // A filter that does not parse matches no subject, so everything is kept.
+            filter => match Filter::parse(filter) {
+                Ok(filter) => (filter, request.keep),
+                Err(_) => (Filter::everything(), u64::MAX),
+            },
+        };
+        Ok(Self { filter, below: request.seq, keep })
+    }
+
+    pub(crate) fn run(
+        &self,
+        messages: &mut Messages,
+        reads: &Reads<'_>,
+        removals: &mut Removals,
+    ) -> Result<(), ReadFailed> {
+        if self.filter != Filter::everything() {
+            let below = if self.below > 0 { self.below } else { u64::MAX };
+            return messages.remove_matching(&self.filter, below, self.keep, reads, removals);
+        }
+        if self.keep > 0 {
+            return remove_all_but_newest(messages, self.keep, reads, removals);
+        }
+        if self.below == 0 {
+            messages.remove_below(messages.last + 1, reads, removals)?;
+            messages.first = messages.first.max(messages.last + 1);
+            return Ok(());
+        }
+        messages.remove_below(self.below, reads, removals)?;
+        if self.below > messages.last {
+            // As in nats-server, all sequences below the requested one count as assigned.
+            messages.first = self.below;
+            messages.last = self.below - 1;
+        }
+        Ok(())
+    }
+}
+
+/// A long-running purge by subject. A command blocks all later ones, so the leader proposes the purge in
+/// chunks, oldest messages first. Each chunk is a purge up to some sequence. Messages published in the
+/// meantime are kept.
+#[derive(Debug)]
+pub struct ChunkedPurge {
+    filter: Filter,
+    /// The first sequence of the next chunk.
+    next: u64,
+    /// Messages from this sequence on are kept.
+    end: u64,
+    /// The number of newest matches below `end` that are also kept.
+    keep: u64,
+    /// Messages per chunk, matching or not.
+    len: u64,
+}
+
+impl StreamMachine {
+    /// Splits a purge into chunks. `None` if it is short enough for one command, or will be rejected.
+    #[must_use]
+    pub fn chunked_purge(&self, request: &PurgeRequest) -> Option<ChunkedPurge> {
+        let Purge { filter, below, keep } = Purge::check(self.config()?, request).ok()?;
+        if filter == Filter::everything() {
+            return None;
+        }
+        let messages = &self.messages;
+        let below = if below > 0 { below.min(messages.last + 1) } else { messages.last + 1 };
+        let matching = messages.subjects.matching_below(&filter, below);
+        let first = matching.iter().map(|entry| entry.first).min()?.max(messages.first);
+        let end = matching.iter().map(|entry| entry.last + 1).max()?.min(below);
+        let count: u64 = matching.iter().map(|entry| entry.count).sum();
+        // Each chunk also scans the subject index, so its removals or reads are scaled to amortize that cost.
+        let subjects = messages.subjects.candidates(std::slice::from_ref(&filter)) as u64;
+        let (removed, read) = (PURGE_CHUNK.max(subjects / 16), (8 * PURGE_CHUNK).max(subjects / 4));
+        if count <= keep || (count <= removed && matching.iter().all(|entry| entry.oldest().is_some())) {
+            return None;
+        }
+        let live = messages.count_from(first).saturating_sub(messages.count_from(end));
+        if live <= PURGE_CHUNK {
+            return None;
+        }
+        let len = (removed.saturating_mul(live) / count).clamp(removed, read);
+        Some(ChunkedPurge { filter, next: first, end, keep, len })
+    }
+}
+
+impl ChunkedPurge {
+    /// Runs one step of the search for the oldest message to keep, so that the stream can proceed between
+    /// steps. Returns true when the search is complete.
+    pub fn scan_step(&mut self, machine: &StreamMachine, view: &dyn MessageView) -> Result<bool, ReadFailed> {
+        if self.keep == 0 || self.next >= self.end {
+            return Ok(true);
+        }
+        let messages = &machine.messages;
+        let last = messages.deleted.previous_outside(self.end - 1);
+        let first = last.saturating_sub(PURGE_CHUNK - 1).max(self.next);
+        let mut matching = Vec::new();
+        Reads::stored_only(view).scan(first, &mut |seq, record| {
+            if seq > last {
+                return ControlFlow::Break(());
+            }
+            if self.filter.matches(record.subject) && messages.is_live(seq) {
+                matching.push(seq);
+            }
+            ControlFlow::Continue(())
+        })?;
+        let found = matching.len() as u64;
+        if found < self.keep {
+            (self.end, self.keep) = (first, self.keep - found);
+            return Ok(false);
+        }
+        (self.end, self.keep) = (matching[(found - self.keep) as usize], 0);
+        Ok(true)
+    }
+
+    /// The next chunk, once `scan_step` has completed. `None` after the last one.
+    pub fn next(&mut self, machine: &StreamMachine) -> Option<PurgeRequest> {
+        if self.next >= self.end {
+            return None;
+        }
+        self.next = seq_after(&machine.messages, self.next, self.len).min(self.end);
+        Some(PurgeRequest { filter: self.filter.as_str().into(), seq: self.next, keep: 0 })
+    }
+}
+
+/// A purge by subject that removes or scans at most this many messages runs as one command.
+const PURGE_CHUNK: u64 = if cfg!(test) { 8 } else { 16 << 10 };
+
+/// The sequence after the next `count` live messages, starting at `from`.
+fn seq_after(messages: &Messages, from: u64, count: u64) -> u64 {
+    let mut left = count;
+    for (first, last) in messages.deleted.gaps(from.max(messages.first), messages.last) {
+        if last - first >= left {
+            return first + left;
+        }
+        left -= last - first + 1;
+    }
+    messages.last + 1
+}
+
+/// Removes all but the newest `keep` messages.
+pub(crate) fn remove_all_but_newest(
+    messages: &mut Messages,
+    keep: u64,
+    reads: &Reads<'_>,
+    removals: &mut Removals,
+) -> Result<(), ReadFailed> {
+    if keep >= messages.count {
+        return Ok(());
+    }
+    let mut target = messages.last + 1;
+    let mut left = keep;
+    let live: Vec<(u64, u64)> = messages.deleted.gaps(messages.first, messages.last).collect();
+    for (first, last) in live.into_iter().rev() {
+        let count = last - first + 1;
+        if count >= left {
+            target = last + 1 - left;
+            break;
+        }
+        left -= count;
+    }
+    messages.remove_below(target, reads, removals)
+}
+
+/// Checks that a single message may be deleted.
+pub(crate) fn check_delete(config: &StreamConfig, messages: &Messages, seq: u64) -> Result<(), ApiError> {
+    if config.sealed {
+        return Err(ApiError::stream_sealed());
+    }
+    if config.deny_delete {
+        return Err(ApiError::message_delete_failed("message delete not permitted"));
+    }
+    // nats-server's memory store looks up the message, whereas its file store checks the sequence range
+    // first.
+    if config.storage == StorageType::Memory && !messages.is_live(seq) {
+        return Err(ApiError::sequence_not_found(seq));
+    }
+    if seq > messages.last {
+        return Err(ApiError::message_delete_failed("stream store EOF"));
+    }
+    if seq < messages.first || seq == 0 {
+        return Err(ApiError::message_delete_failed("no message found"));
+    }
+    if !messages.is_live(seq) {
+        return Err(ApiError::sequence_not_found(seq));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use levee_protocol::command::StreamCommand;
+    use levee_protocol::ids::Seq;
+    use levee_protocol::record::BlockBuilder;
+    use levee_protocol::time::Timestamp;
+
+    use super::*;
+    use crate::stream::Reply;
+    use crate::testing::Bench;
+
+    const NOW: Timestamp = Timestamp(1);
+    const MESSAGES: u64 = 400;
+
+    /// Two replicas. The second restarts before each command.
+    #[derive(Default)]
+    struct Replicas(Bench, Bench);
+
+    impl Replicas {
+        fn filled() -> Self {
+            let mut replicas = Self::default();
+            let config = Box::new(StreamConfig { subjects: vec!["s.>".into()], ..StreamConfig::default() });
+            replicas.apply(&StreamCommand::Configure { now: NOW, created: NOW, revision: 1, config });
+            replicas.publish((1..=MESSAGES).map(subject));
+            replicas
+        }
+
+        fn apply(&mut self, command: &StreamCommand) -> Reply {
+            let Self(running, starting) = self;
+            starting.checkpoint();
+            starting.machine = starting.loaded();
+            let outcome = running.apply(command);
+            assert_eq!(starting.apply(command), outcome);
+            assert_eq!(starting.machine.all_rows(), running.machine.all_rows());
+            outcome.reply
+        }
+
+        fn publish(&mut self, subjects: impl Iterator<Item = String>) {
+            let mut block = BlockBuilder::default();
+            subjects.for_each(|subject| block.push(subject.as_bytes(), b"", b"x"));
+            self.apply(&StreamCommand::Publish(block.finish(NOW)));
+        }
+    }
+
+    /// A few subjects have many messages, and many have one.
+    fn subject(seq: u64) -> String {
+        match seq % 4 {
+            0 => "s.a".into(),
+            1 => format!("s.b.{seq}"),
+            2 => "s.c".into(),
+            _ => "s.d.e.f".into(),
+        }
+    }
+
+    fn request(filter: &str, seq: u64, keep: u64) -> PurgeRequest {
+        PurgeRequest { filter: filter.into(), seq, keep }
+    }
+
+    #[test]
+    fn a_chunked_purge_allows_publishes_and_removes_only_earlier_messages() {
+        let cases = [
+            ("s.a", 0, 0),
+            ("s.*", 0, 0),
+            ("s.b.*", 0, 0),
+            ("*.>", 0, 0),
+            ("s.c", 300, 0),
+            ("s.b.*", 300, 0),
+            ("s.a", 0, 30),
+            ("s.b.*", 0, 30),
+            ("*.>", 0, 1),
+        ];
+        for (filter, seq, keep) in cases {
+            let mut replicas = Replicas::filled();
+            let matches = Filter::parse(filter).unwrap();
+            let is_asked = |at: &u64| (seq == 0 || *at < seq) && matches.matches(subject(*at).as_bytes());
+            let mut expected: Vec<u64> = (1..=MESSAGES).filter(is_asked).collect();
+            expected.truncate(expected.len() - keep as usize);
+
+            let portions = replicas.0.machine.chunked_purge(&request(filter, seq, keep));
+            let mut portions = portions.expect("it is long");
+            while !portions.scan_step(&replicas.0.machine, &replicas.0.view).unwrap() {}
+            let (mut purged, mut commands) = (0, 0);
+            while let Some(request) = portions.next(&replicas.0.machine) {
+                replicas.0.view.reads.set(0);
+                let reply = replicas.apply(&StreamCommand::Purge { now: NOW, request });
+                let reads = replicas.0.view.reads.get();
+                assert!(reads < 10 * PURGE_CHUNK, "{filter}: {reads} messages were read at one time");
+                let Reply::Purged(count) = reply else { panic!("{filter}: {reply:?}") };
+                assert!(count <= 8 * PURGE_CHUNK, "{filter}: one command removed {count} messages");
+                purged += count;
+                commands += 1;
+                replicas.publish(["s.a", "s.b.1", "s.c"].map(str::to_owned).into_iter());
+            }
+
+            assert_eq!(purged, expected.len() as u64, "{filter}");
+            assert!(commands > 3, "{filter}: {commands} commands");
+            let machine = &replicas.0.machine;
+            let gone: Vec<u64> = (1..=machine.last_seq().0).filter(|at| !machine.is_live(Seq(*at))).collect();
+            assert_eq!(gone, expected, "{filter}");
+        }
+    }
+
+    #[test]
+    fn a_short_or_rejected_purge_is_one_command() {
+        let replicas = Replicas::filled();
+
+        let requests = [
+            request("", 0, 0),
+            request(">", 0, 1),
+            request("s.b.1", 0, 0),
+            request("*.b.5", 0, 0),
+            request("s.a", PURGE_CHUNK, 0),
+            request("s.a", 0, 100),
+            request("s.a", 5, 5),
+            request("s.none", 0, 0),
+            request("s..", 0, 0),
+        ];
+        for request in requests {
+            assert!(replicas.0.machine.chunked_purge(&request).is_none(), "{request:?}");
+        }
+    }
+}

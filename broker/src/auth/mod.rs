@@ -1,0 +1,7 @@
+//! Authentication and authorization, independent of the client's protocol.
+
+pub(crate) mod cert_users;
+pub(crate) mod hashing;
+pub mod keyring;
+pub(crate) mod permissions;
+pub mod users;

@@ -1,0 +1,730 @@
+//! Two and three nodes over real sockets: propagation, delivery and refusals.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use axum::http::uri::PathAndQuery;
+use bytes::Bytes;
+use levee_protocol::ids::{AccountName, NodeId};
+use levee_raft::{AddressBook, GrpcTransport};
+use parking_lot::Mutex;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::sync::broadcast;
+use tonic::client::Grpc;
+use tonic::metadata::MetadataMap;
+use tonic::transport::Endpoint;
+use tonic::{Code, Request};
+use tonic_prost::ProstCodec;
+
+use crate::cluster::kinds::{Call, Forward};
+use crate::cluster::proto::{Frame, Identity, Welcome};
+use crate::cluster::{
+    CallError, Credentials, PeerEvent, PeerGone, Peers, PeersConfig, Routes, incoming, reachable,
+};
+use crate::config::Login;
+use crate::frontend::gossip_connect_urls;
+use crate::frontend::nats::testing::{Client, Server, wait_until};
+use crate::net::tcp::{self, TcpStream};
+use crate::router::MessageRef;
+use crate::runtime::tasks;
+
+impl Peers {
+    /// Registers a connected node that sends nothing further.
+    pub(crate) fn meet_silent(&self, node: NodeId, name: &str, meta: Bytes) {
+        let identity =
+            Identity { node: node.0, server_name: name.into(), jetstream: true, meta, ..Identity::default() };
+        let link = self.register_peer(identity, None);
+        link.connect(1, Vec::new());
+        link.mark_received();
+        if let Some(peer) = self.state.lock().peers.get_mut(&node) {
+            peer.incoming = 1;
+        }
+        self.update_peer_status(node);
+    }
+}
+
+/// A node without JetStream.
+struct Node {
+    server: Server,
+    peers: Arc<Peers>,
+    address: SocketAddr,
+    /// All events since it began to dial.
+    events: broadcast::Receiver<PeerEvent>,
+    _tasks: tasks::Scope,
+}
+
+impl Node {
+    fn start(id: u64, routes: &[SocketAddr]) -> Self {
+        Self::named(id, &format!("n{id}"), "C", routes)
+    }
+
+    fn named(id: u64, name: &str, cluster: &str, routes: &[SocketAddr]) -> Self {
+        Self::at("127.0.0.1:0".parse().unwrap(), id, name, cluster, routes)
+    }
+
+    fn at(listen: SocketAddr, id: u64, name: &str, cluster: &str, routes: &[SocketAddr]) -> Self {
+        Self::with(listen, id, name, cluster, routes, Credentials::default())
+    }
+
+    /// A node that requires and presents this password.
+    fn knowing(password: &str, id: u64, routes: &[SocketAddr]) -> Self {
+        let login = Login::unrestricted("node".into(), password.into());
+        let credentials = Credentials::new(Some(&login), &[]);
+        Self::with("127.0.0.1:0".parse().unwrap(), id, &format!("n{id}"), "C", routes, credentials)
+    }
+
+    fn with(
+        listen: SocketAddr,
+        id: u64,
+        name: &str,
+        cluster: &str,
+        routes: &[SocketAddr],
+        credentials: Credentials,
+    ) -> Self {
+        let server = Server::start();
+        // The port of a node that was just dropped is free as soon as its tasks have noticed.
+        let mut tries = 0;
+        let listener = loop {
+            match tcp::listen(listen) {
+                Ok(listener) => break listener,
+                Err(error) => assert!(tries < 200, "{listen}: {error}"),
+            }
+            tries += 1;
+            std::thread::sleep(Duration::from_millis(10));
+        };
+        let address = listener.local_addr().unwrap();
+        let peers = Peers::new(
+            Arc::clone(&server.router),
+            PeersConfig {
+                node: NodeId(id),
+                server_name: name.into(),
+                cluster_name: (!cluster.is_empty()).then(|| cluster.into()),
+                version: "0".into(),
+                cluster_address: address.to_string(),
+                routes: routes.iter().map(ToString::to_string).collect(),
+                client_urls: vec![server.address.to_string()],
+                jetstream: true,
+            },
+        );
+        peers.set_credentials(credentials);
+        let tasks = tasks::Scope::default();
+        let raft =
+            GrpcTransport::new(NodeId(id), 1, String::new(), Arc::<Peers>::clone(&peers), Arc::default());
+        let grpc = tonic::transport::Server::builder()
+            .add_routes(peers.services(raft.service()))
+            .serve_with_incoming(incoming(listener, || Duration::from_secs(5)));
+        tasks.spawn("cluster port", grpc);
+        tasks.spawn("connect urls", gossip_connect_urls(Arc::clone(&peers), Arc::clone(&server.sessions)));
+        let events = peers.events();
+        peers.start();
+        Self { server, peers, address, events, _tasks: tasks }
+    }
+
+    fn knows(&self, others: &[u64]) -> bool {
+        self.peers.peers().iter().map(|peer| peer.node.0).eq(others.iter().copied())
+    }
+
+    fn has_interest(&self, subject: &str) -> bool {
+        self.server.router.has_interest(&AccountName::global(), subject.as_bytes())
+    }
+}
+
+async fn pair() -> (Node, Node) {
+    let one = Node::start(1, &[]);
+    let two = Node::start(2, &[one.address]);
+    wait_until("both are connected", || one.knows(&[2]) && two.knows(&[1])).await;
+    (one, two)
+}
+
+/// Three nodes of which only one is in the configuration of the others.
+async fn trio() -> [Node; 3] {
+    let one = Node::start(1, &[]);
+    let two = Node::start(2, &[one.address]);
+    let three = Node::start(3, &[one.address]);
+    wait_until("all are connected", || one.knows(&[2, 3]) && two.knows(&[1, 3]) && three.knows(&[1, 2]))
+        .await;
+    [one, two, three]
+}
+
+async fn subscriber(node: &Node, lines: &str) -> Client {
+    let mut client = node.server.client().await;
+    client.send(lines).await;
+    client.expect_nothing().await;
+    client
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn messages_are_routed_to_nodes_with_interest() {
+    let [one, two, three] = trio().await;
+    let mut here = subscriber(&one, "SUB a.* 1\r\n").await;
+    let mut there = subscriber(&two, "SUB a.> 1\r\nSUB a.b 2\r\n").await;
+    wait_until("interest spread", || three.has_interest("a.b") && one.has_interest("a.b.c")).await;
+
+    let mut publisher = three.server.client().await;
+    publisher.send("HPUB a.b r 12 14\r\nNATS/1.0\r\n\r\nhi\r\nPUB c 1\r\nx\r\n").await;
+    publisher.expect_nothing().await;
+
+    here.expect("HMSG a.b 1 r 12 14\r\nNATS/1.0\r\n\r\nhi\r\n").await;
+    let mut sids = [there.line().await, String::new()];
+    there.expect("NATS/1.0\r\n\r\nhi\r\n").await;
+    sids[1] = there.line().await;
+    there.expect("NATS/1.0\r\n\r\nhi\r\n").await;
+    sids.sort();
+    assert_eq!(sids, ["HMSG a.b 1 r 12 14\r\n", "HMSG a.b 2 r 12 14\r\n"]);
+    here.expect_nothing().await;
+    there.expect_nothing().await;
+    let sent = |node: &Node| node.peers.peers().iter().map(|peer| peer.sent.msgs).collect::<Vec<_>>();
+    assert_eq!(sent(&three), [1, 1]);
+    assert_eq!(sent(&one), [0, 0], "one hop only");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn interest_that_is_gone_stops_the_messages() {
+    let (one, two) = pair().await;
+    let mut there = subscriber(&two, "SUB a 1\r\nSUB a 2\r\n").await;
+    wait_until("interest spread", || one.has_interest("a")).await;
+
+    there.send("UNSUB 1\r\n").await;
+    there.expect_nothing().await;
+    assert!(one.has_interest("a"));
+    there.send("UNSUB 2\r\n").await;
+    there.expect_nothing().await;
+
+    wait_until("interest is gone", || !one.has_interest("a")).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_joins_late_learns_all_interest() {
+    let one = Node::start(1, &[]);
+    let _there = subscriber(&one, "SUB early.* g 1\r\nSUB early.x 2\r\n").await;
+
+    let late = Node::start(2, &[one.address]);
+
+    wait_until("the late one knows", || late.has_interest("early.x")).await;
+    wait_until("it is listed", || late.peers.peers().first().is_some_and(|peer| peer.subscriptions == 2))
+        .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_queue_group_delivers_once_in_the_cluster_and_prefers_the_own_node() {
+    let [one, two, three] = trio().await;
+    let mut near = subscriber(&one, "SUB q g 1\r\n").await;
+    let mut far = subscriber(&two, "SUB q g 1\r\n").await;
+    let mut farther = subscriber(&three, "SUB q g 1\r\nSUB q 2\r\n").await;
+    wait_until("interest spread", || {
+        one.peers.peers().iter().map(|peer| peer.subscriptions).sum::<usize>() == 3
+    })
+    .await;
+    let mut publisher = one.server.client().await;
+
+    for _ in 0..50 {
+        publisher.send("PUB q 1\r\nx\r\n").await;
+        near.expect("MSG q 1 1\r\nx\r\n").await;
+        farther.expect("MSG q 2 1\r\nx\r\n").await;
+    }
+    far.expect_nothing().await;
+    farther.expect_nothing().await;
+
+    near.send("UNSUB 1\r\n").await;
+    near.expect_nothing().await;
+    publisher.send(&"PUB q 1\r\nx\r\n".repeat(200)).await;
+    publisher.expect_nothing().await;
+    let received = |node: &Node, sid: &str| {
+        let views = node.server.sessions.subscriptions();
+        views.iter().find(|view| view.sid == sid && view.queue == "g").map_or(0, |view| view.msgs)
+    };
+    wait_until("each was delivered to one", || received(&two, "1") + received(&three, "1") == 200).await;
+    assert!(received(&two, "1") > 40 && received(&three, "1") > 40);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_message_for_a_member_that_has_just_left_goes_to_one_on_another_node() {
+    const COUNT: usize = 20_000;
+    let [one, two, three] = trio().await;
+    let mut leaves = subscriber(&two, "SUB q g 1\r\n").await;
+    let mut stays = subscriber(&three, "SUB q g 1\r\n").await;
+    let known = |node: &Node| node.peers.peers().iter().map(|peer| peer.subscriptions).sum::<usize>();
+    wait_until("interest spread", || known(&one) == 2 && known(&two) == 1).await;
+    let mut publisher = one.server.client().await;
+
+    let sending = async {
+        for _ in 0..COUNT / 100 {
+            publisher.send(&"PUB q 1\r\nx\r\n".repeat(100)).await;
+        }
+    };
+    let leaving = async {
+        for _ in 0..1000 {
+            leaves.expect("MSG q 1 1\r\nx\r\n").await;
+        }
+        leaves.send("UNSUB 1\r\nPING\r\n").await;
+        let taken = 1000 + leaves.messages_until_pong().await;
+        leaves.expect_nothing().await;
+        taken
+    };
+    let ((), taken) = tokio::join!(sending, leaving);
+
+    assert!(taken < COUNT);
+    for _ in taken..COUNT {
+        stays.expect("MSG q 1 1\r\nx\r\n").await;
+    }
+    stays.expect_nothing().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_queue_group_of_any_name_that_clients_may_use_is_known_elsewhere() {
+    let (one, two) = pair().await;
+    let mut odd = subscriber(&two, "SUB q a\u{c}b 1\r\n").await;
+    wait_until("interest spread", || one.has_interest("q")).await;
+    let mut publisher = one.server.client().await;
+
+    publisher.send("PUB q 1\r\nx\r\n").await;
+
+    odd.expect("MSG q 1 1\r\nx\r\n").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn request_reply_and_no_responders_work_across_nodes_at_once() {
+    let (one, two) = pair().await;
+    let mut responder = subscriber(&two, "SUB svc g 1\r\n").await;
+    wait_until("interest spread", || one.has_interest("svc")).await;
+    let mut requestor = one.server.client().await;
+
+    for round in 0..20 {
+        let inbox = format!("_INBOX.{round}");
+        // The reply subscription and the request, in one write.
+        requestor.send(&format!("SUB {inbox} {round}\r\nPUB svc {inbox} 1\r\n?\r\n")).await;
+        responder.expect(&format!("MSG svc 1 {inbox} 1\r\n?\r\n")).await;
+        responder.send(&format!("PUB {inbox} 1\r\n!\r\n")).await;
+        requestor.expect(&format!("MSG {inbox} {round} 1\r\n!\r\n")).await;
+    }
+
+    drop(responder);
+    wait_until("the responder is gone", || !one.has_interest("svc")).await;
+    requestor.send("SUB r r\r\nPUB svc r 0\r\n\r\n").await;
+    requestor.expect("HMSG r r 35 35\r\nNATS/1.0 503\r\nNats-Subject: svc\r\n\r\n\r\n").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_nodes_own_messages_cross_nodes_under_their_own_subject() {
+    let (one, two) = pair().await;
+    let mut client = subscriber(&two, "SUB _INBOX.a.* 1\r\n").await;
+    wait_until("interest spread", || one.has_interest("_INBOX.a.1")).await;
+
+    let message = MessageRef { subject: b"orders.eu", reply: b"ack", header: b"", payload: b"pay" };
+    assert_eq!(one.server.router.send_one(&AccountName::global(), b"_INBOX.a.1", message), 1);
+
+    client.expect("MSG orders.eu 1 ack 3\r\npay\r\n").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn many_messages_cross_in_order_and_complete() {
+    let (one, two) = pair().await;
+    let mut client = subscriber(&two, "SUB n.> 1\r\n").await;
+    wait_until("interest spread", || one.has_interest("n.1")).await;
+    let mut publisher = one.server.client().await;
+    let count = 30_000;
+
+    let sending = async {
+        for start in (0..count).step_by(1000) {
+            let part: String =
+                (start..start + 1000).map(|at| format!("PUB n.{} 8\r\n{at:08}\r\n", at % 7)).collect();
+            publisher.send(&part).await;
+        }
+    };
+    let receiving = async {
+        for at in 0..count {
+            client.expect(&format!("MSG n.{} 1 8\r\n{at:08}\r\n", at % 7)).await;
+        }
+    };
+    tokio::join!(sending, receiving);
+    assert_eq!(one.peers.peers()[0].dropped, 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn accounts_do_not_meet_across_nodes_either() {
+    let (one, two) = pair().await;
+    let _client = subscriber(&two, "SUB a 1\r\n").await;
+    wait_until("interest spread", || one.has_interest("a")).await;
+
+    let other = AccountName::parse("OTHER").unwrap();
+
+    assert!(!one.server.router.has_interest(&other, b"a"));
+    assert_eq!(
+        one.server.router.send_one(&other, b"a", MessageRef { subject: b"a", ..MessageRef::default() }),
+        0
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lost_node_takes_its_interest_along_and_brings_it_back() {
+    let one = Node::start(1, &[]);
+    let two = Node::start(2, &[one.address]);
+    let _client = subscriber(&two, "SUB a 1\r\n").await;
+    wait_until("interest spread", || one.has_interest("a") && one.knows(&[2])).await;
+    let mut events = one.peers.events();
+    let address = two.address;
+
+    two.peers.stop();
+    drop(two);
+    wait_until("it is gone", || one.knows(&[]) && !one.has_interest("a")).await;
+    assert_eq!(events.recv().await.unwrap(), PeerEvent::Down(NodeId(2)));
+    assert_eq!(one.peers.forward(NodeId(2), Forward::Publish, Bytes::new()), Err(PeerGone));
+
+    let again = Node::at(address, 2, "n2", "C", &[]);
+    // It has no route: the other one dials.
+    wait_until("it is back", || one.knows(&[2]) && again.knows(&[1])).await;
+    assert_eq!(events.recv().await.unwrap(), PeerEvent::Up(NodeId(2)));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lost_node_is_no_longer_gossiped() {
+    let [one, two, three] = trio().await;
+    let says_so = || {
+        let state = one.peers.state.lock();
+        state.peers[&NodeId(2)].identity.known.iter().any(|known| known.node == 3)
+    };
+    wait_until("the second has told of the third", says_so).await;
+
+    three.peers.stop();
+    drop(three);
+
+    wait_until("the second has told that it is gone", || !says_so()).await;
+    assert!(two.knows(&[1]));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_has_moved_is_dialed_where_it_is_when_its_link_breaks() {
+    let (one, two) = pair().await;
+    let elsewhere = "127.0.0.1:1".to_owned();
+    let is_dialed = || one.peers.state.lock().dialed.contains(&elsewhere);
+    one.peers.register_peer(Identity { cluster_address: elsewhere.clone(), ..two.peers.identity() }, None);
+    one.peers.dial_discovered([(NodeId(2), elsewhere.clone())]);
+    assert!(!is_dialed(), "there is a link still");
+
+    one.peers.link(NodeId(2)).unwrap().push_interest(b"\xFFnot a record at all");
+
+    wait_until("it is dialed there", is_dialed).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_second_address_of_a_node_leaves_its_link_alone() {
+    let (one, two) = pair().await;
+    one.peers.on_call(Call::Api, Arc::new(|_, payload| Box::pin(async move { payload })));
+    let mut events = one.peers.events();
+    let dialed = || one.peers.next_connection.load(Ordering::Relaxed);
+    let before = dialed();
+
+    two.peers.add_route(&format!("localhost:{}", one.address.port()));
+    wait_until("it is dialed there, too", || dialed() > before).await;
+
+    for _ in 0..100 {
+        let answer = two.peers.call(NodeId(1), Call::Api, Bytes::from("hi"), Duration::from_secs(5)).await;
+        assert_eq!(answer.unwrap(), "hi");
+    }
+    assert!(events.try_recv().is_err(), "it neither left nor came");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn forwards_arrive_in_order_and_calls_are_answered() {
+    let (one, two) = pair().await;
+    let seen = Arc::new(Mutex::new(Vec::new()));
+    let sink = Arc::clone(&seen);
+    let hear = move |from, payload: Bytes| sink.lock().push((from, payload));
+    two.peers.on_forward(Forward::Publish, Arc::new(hear));
+    two.peers.on_call(
+        Call::Api,
+        Arc::new(|from, payload: Bytes| {
+            Box::pin(async move {
+                if payload.as_ref() == b"slow" {
+                    tokio::time::sleep(Duration::from_secs(30)).await;
+                }
+                Bytes::from(format!("{} said {}", from.0, String::from_utf8_lossy(&payload)))
+            })
+        }),
+    );
+
+    for at in 0..100_u8 {
+        one.peers.forward(NodeId(2), Forward::Publish, Bytes::copy_from_slice(&[at])).unwrap();
+    }
+    let call = |payload: &'static str, timeout| {
+        let (payload, timeout) = (Bytes::from_static(payload.as_bytes()), Duration::from_millis(timeout));
+        one.peers.call(NodeId(2), Call::Api, payload, timeout)
+    };
+    assert_eq!(call("hi", 5000).await.unwrap(), "1 said hi");
+    assert_eq!(call("slow", 20).await, Err(CallError::Timeout));
+    assert_eq!(
+        one.peers.call(NodeId(2), Call::Leave, Bytes::new(), Duration::from_secs(5)).await,
+        Err(CallError::NoHandler)
+    );
+    assert_eq!(
+        one.peers.call(NodeId(8), Call::Api, Bytes::new(), Duration::from_secs(5)).await,
+        Err(CallError::Gone)
+    );
+    assert_eq!(
+        two.peers.call(NodeId(2), Call::Api, Bytes::from("me"), Duration::from_secs(5)).await.unwrap(),
+        "2 said me"
+    );
+
+    // The call came behind the forwards.
+    let expected: Vec<_> = (0..100_u8).map(|at| (NodeId(1), Bytes::copy_from_slice(&[at]))).collect();
+    assert_eq!(*seen.lock(), expected);
+
+    let lost = call("slow", 20_000);
+    let stop = async {
+        tokio::time::sleep(Duration::from_millis(50)).await;
+        two.peers.stop();
+    };
+    assert_eq!(tokio::join!(lost, stop).0, Err(CallError::Lost));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn clients_receive_the_urls_of_all_nodes() {
+    let one = Node::start(1, &[]);
+    let mut client = one.server.dial().await;
+    client.send("CONNECT {\"protocol\":1,\"verbose\":false}\r\nPING\r\n").await;
+    client.expect("PONG\r\n").await;
+    let info = client.line().await;
+    assert!(info.contains("connect_info") && !info.contains("connect_urls"), "a lone node: {info}");
+
+    let two = Node::start(2, &[one.address]);
+
+    let info = client.line().await;
+    let expected = format!(r#""connect_urls":["{}","{}"]"#, one.server.address, two.server.address);
+    assert!(info.contains(&expected), "{info}");
+
+    two.peers.set_client_urls(Vec::new());
+
+    let info = client.line().await;
+    assert!(info.contains(&format!(r#""connect_urls":["{}"]"#, one.server.address)), "{info}");
+
+    one.peers.set_websocket_urls(vec!["one:443".into()]);
+    two.peers.set_websocket_urls(vec!["two:443".into()]);
+    let told = || one.server.sessions.info().ws_connect_urls;
+    wait_until("the ports of WebSocket are known, too", || told() == ["one:443", "two:443"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn identity_changes_reach_peers() {
+    let (one, two) = pair().await;
+    let mut events = one.peers.events();
+
+    two.peers.set_meta(Bytes::from_static(b"news"));
+
+    assert_eq!(events.recv().await.unwrap(), PeerEvent::Changed(NodeId(2)));
+    assert_eq!(one.peers.peers()[0].meta, "news");
+    assert_eq!(one.peers.address(NodeId(2)), Some(two.address.to_string()));
+    assert_eq!(one.peers.address(NodeId(9)), None);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn identity_changes_during_the_handshake_reach_peers() {
+    for round in 0..30 {
+        let one = Node::start(1, &[]);
+        let two = Node::start(2, &[one.address]);
+
+        tokio::time::sleep(Duration::from_micros(200 * round)).await;
+        one.peers.set_meta(Bytes::from_static(b"one"));
+        two.peers.set_meta(Bytes::from_static(b"two"));
+
+        let knows = |node: &Node, meta: &str| node.peers.peers().iter().any(|peer| peer.meta == meta);
+        wait_until("each knows of the other", || knows(&one, "two") && knows(&two, "one")).await;
+    }
+}
+
+/// The reason for which the node is refused.
+async fn refusal(node: &Node, mut refused: Node) -> String {
+    loop {
+        if let PeerEvent::Refused { address, reason } = refused.events.recv().await.unwrap() {
+            assert_eq!(address, node.address.to_string());
+            return reason;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nodes_that_do_not_belong_are_refused_with_a_reason() {
+    let one = Node::start(1, &[]);
+    one.peers.set_cluster_uid("u1");
+    let routes = [one.address];
+
+    let stranger = Node::named(2, "n2", "OTHER", &routes);
+    assert!(refusal(&one, stranger).await.contains("in cluster 'C'"));
+    let twin = Node::named(3, "n1", "C", &routes);
+    assert!(refusal(&one, twin).await.contains("names must be unique"));
+    let copy = Node::named(1, "n4", "C", &routes);
+    assert!(refusal(&one, copy).await.contains("copy of the store directory"));
+    let foreign = Node::named(5, "n5", "C", &[]);
+    foreign.peers.set_cluster_uid("u2");
+    foreign.peers.add_route(&one.address.to_string());
+    assert!(refusal(&one, foreign).await.contains("belongs to another cluster"));
+
+    let good = Node::start(6, &routes);
+    wait_until("a good one", || good.knows(&[1])).await;
+    for name in ["n8", "n6"] {
+        let copy = Node::named(6, name, "C", &routes);
+        assert!(refusal(&one, copy).await.contains("copy of the store directory of server 'n6'"));
+    }
+    let second = Node::named(7, "n6", "C", &routes);
+    assert!(refusal(&one, second).await.contains("names must be unique"));
+    assert!(one.knows(&[6]));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_nodes_with_the_password_are_accepted() {
+    let one = Node::knowing("secret", 1, &[]);
+    let routes = [one.address];
+    let (two, three) = (Node::knowing("secret", 2, &routes), Node::knowing("secret", 3, &routes));
+    wait_until("all are connected", || one.knows(&[2, 3]) && two.knows(&[1, 3]) && three.knows(&[1, 2]))
+        .await;
+
+    let wrong = refusal(&one, Node::knowing("Secret", 4, &routes)).await;
+    assert!(wrong.starts_with("Authorization Violation: the server there takes another user"), "{wrong}");
+    let none = refusal(&one, Node::start(5, &routes)).await;
+    assert!(none.starts_with("Authorization Violation: the server there asks for a user"), "{none}");
+
+    assert_eq!(one.peers.all_peers().len(), 2, "nothing else they say is heard");
+}
+
+/// How a request to the cluster port ends.
+async fn ask(node: &Node, path: &'static str, credentials: &MetadataMap) -> Code {
+    let endpoint = Endpoint::from_shared(format!("http://{}", node.address)).unwrap();
+    let mut client = Grpc::new(endpoint.connect().await.unwrap());
+    client.ready().await.unwrap();
+    let mut request = Request::new(Frame::default());
+    request.metadata_mut().clone_from(credentials);
+    let codec = ProstCodec::<Frame, Welcome>::default();
+    client.unary(request, PathAndQuery::from_static(path), codec).await.unwrap_err().code()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nothing_on_the_cluster_port_is_for_those_without_the_password() {
+    let node = Node::knowing("secret", 1, &[]);
+    let credentials = |password| Node::knowing(password, 2, &[]).peers.credentials("");
+    let (wrong, right) = (credentials("wrong"), credentials("secret"));
+
+    for (path, otherwise) in [
+        ("/levee.peer.Peer/Link", Code::InvalidArgument),
+        ("/levee.raft.v1.Raft/Exchange", Code::Unavailable),
+        ("/levee/anything", Code::Unimplemented),
+    ] {
+        assert_eq!(ask(&node, path, &MetadataMap::new()).await, Code::Unauthenticated, "{path}");
+        assert_eq!(ask(&node, path, &wrong).await, Code::Unauthenticated, "{path}");
+        assert_eq!(ask(&node, path, &right).await, otherwise, "{path}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nodes_without_a_cluster_name_agree_on_one() {
+    let one = Node::named(1, "n1", "", &[]);
+    let two = Node::named(2, "n2", "", &[one.address]);
+    let agreed = |nodes: &[&Node], name: &str, made_up| {
+        nodes.iter().all(|node| node.peers.cluster_name() == (name.to_owned(), made_up))
+    };
+    wait_until("two agree", || one.knows(&[2]) && two.knows(&[1]) && agreed(&[&one, &two], "n1", true)).await;
+
+    let three = Node::named(3, "n3", "C", &[two.address]);
+
+    wait_until("all are connected", || one.knows(&[2, 3]) && two.knows(&[1, 3])).await;
+    wait_until("all agree", || agreed(&[&one, &two, &three], "C", false)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_route_to_itself_is_silently_ignored() {
+    let one = Node::start(1, &[]);
+    let mut events = one.peers.events();
+    one.peers.add_route(&one.address.to_string());
+    let two = Node::start(2, &[one.address]);
+
+    wait_until("the other is found", || one.knows(&[2]) && two.knows(&[1])).await;
+    assert_eq!(events.recv().await.unwrap(), PeerEvent::Up(NodeId(2)));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_finds_out_which_route_is_its_own_by_dialing() {
+    let free = || tcp::listen("127.0.0.1:0".parse().unwrap()).unwrap().local_addr().unwrap();
+    let (own, other) = (free(), free());
+    let node = Node::at(own, 1, "n1", "C", &[own, other]);
+    // With another port, it can't recognize its own address, as in a container.
+    let mut routes = Routes::new(&node.peers, 0);
+
+    let found = async {
+        while routes.count_nodes().await != 2 {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+
+    tokio::time::timeout(Duration::from_secs(20), found)
+        .await
+        .expect("the other route counts, its own does not");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn foreign_protocols_on_the_cluster_port_are_rejected() {
+    let (one, two) = pair().await;
+
+    for hello in [
+        "CONNECT {}\r\nPING\r\n",
+        "GET / HTTP/1.1\r\n\r\n",
+        "\u{16}\u{3}garbage",
+        "PRI * HTTP/2.0\r\n\r\ngarbage",
+    ] {
+        let mut stranger = TcpStream::connect(one.address).await.unwrap();
+        stranger.write_all(hello.as_bytes()).await.unwrap();
+        let mut answer = Vec::new();
+        let read = tokio::time::timeout(Duration::from_secs(10), stranger.read_to_end(&mut answer)).await;
+        assert!(read.is_ok(), "{hello:?} was not closed");
+        if !hello.starts_with("PRI") {
+            assert_eq!(String::from_utf8_lossy(&answer), "-ERR 'attempted to connect to route port'\r\n");
+        }
+    }
+    assert!(one.knows(&[2]) && two.knows(&[1]));
+}
+
+#[tokio::test]
+async fn an_idle_connection_to_the_cluster_port_times_out() {
+    let listener = tcp::listen("127.0.0.1:0".parse().unwrap()).unwrap();
+    let mut silent = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+    let _incoming = incoming(listener, || Duration::from_millis(20));
+
+    let mut answer = Vec::new();
+    let closed = tokio::time::timeout(Duration::from_secs(4), silent.read_to_end(&mut answer)).await;
+
+    assert!(closed.is_ok());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn garbage_from_a_peer_ends_its_link_and_harms_nothing() {
+    let (one, two) = pair().await;
+    let mut events = one.peers.events();
+    let link = two.peers.link(NodeId(1)).unwrap();
+
+    link.push_interest(b"\xFFnot a record at all");
+
+    assert_eq!(events.recv().await.unwrap(), PeerEvent::Down(NodeId(2)));
+    wait_until("it reconnects", || one.knows(&[2]) && two.knows(&[1])).await;
+}
+
+#[test]
+fn refusals_are_logged_once_and_few_at_a_time() {
+    let told = super::Refusals::default();
+
+    assert!(told.should_log("one") && !told.should_log("one") && told.should_log("two"));
+    for more in 0..1000 {
+        told.should_log(&more.to_string());
+    }
+    assert!(told.0.lock().len() <= super::REFUSALS_MAX);
+}
+
+#[test]
+fn a_wildcard_address_means_where_the_node_is() {
+    let seen: SocketAddr = "10.0.0.7:40000".parse().unwrap();
+
+    assert_eq!(reachable("0.0.0.0:6222", Some(seen)).as_deref(), Some("10.0.0.7:6222"));
+    assert_eq!(reachable("[::]:6222", Some(seen)).as_deref(), Some("10.0.0.7:6222"));
+    assert_eq!(reachable(":6222", Some(seen)).as_deref(), Some("10.0.0.7:6222"));
+    assert_eq!(reachable("n1.example:6222", Some(seen)).as_deref(), Some("n1.example:6222"));
+    assert_eq!(reachable("0.0.0.0:6222", None), None);
+    assert_eq!(reachable("", Some(seen)), None);
+}

@@ -1,0 +1,57 @@
+//! The ports of NATS clients.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use crate::frontend::encrypted::ClientTlsAcceptor;
+use crate::frontend::nats::Sessions;
+use crate::frontend::websocket::Upgrades;
+use crate::net::tcp::TcpListener;
+use crate::runtime::tasks;
+
+/// The handshake that precedes a session.
+pub enum Handshake {
+    /// Nothing.
+    Plain,
+    /// TLS, required or optional.
+    Encrypted(Arc<ClientTlsAcceptor>),
+    /// The WebSocket upgrade, with or without TLS before it.
+    WebSocket(Arc<Upgrades>),
+}
+
+/// Controls whether clients are accepted: from [`AcceptGate::accept_clients`] until it is closed.
+#[derive(Clone, Debug, Default)]
+pub struct AcceptGate {
+    opened: Arc<AtomicBool>,
+    closed: tasks::Stop,
+}
+
+impl AcceptGate {
+    /// Whether new clients are accepted.
+    #[must_use]
+    pub fn is_open(&self) -> bool {
+        self.opened.load(Ordering::Relaxed) && !self.closed.is_stopped()
+    }
+
+    /// Stops accepting clients. Existing connections stay open.
+    pub fn close(&self) {
+        self.closed.stop();
+    }
+
+    /// Accepts clients on a port until [`AcceptGate::close`]. Before this call they wait in the listen backlog.
+    pub async fn accept_clients(self, listener: TcpListener, manner: Handshake, sessions: Arc<Sessions>) {
+        self.opened.store(true, Ordering::Relaxed);
+        loop {
+            // Cancel safe: both only wait.
+            let (stream, remote) = tokio::select! {
+                accepted = listener.accept() => accepted,
+                () = self.closed.stopped() => return,
+            };
+            match &manner {
+                Handshake::Plain => sessions.accept(stream, remote),
+                Handshake::Encrypted(encrypted) => encrypted.accept(&sessions, stream, remote),
+                Handshake::WebSocket(upgrades) => upgrades.accept(&sessions, stream, remote),
+            }
+        }
+    }
+}

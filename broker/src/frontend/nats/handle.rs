@@ -1,0 +1,289 @@
+//! The shared part of a session: its outbound queue, its subscriptions and its monitoring data.
+
+use std::collections::HashMap;
+use std::fmt;
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use levee_protocol::ids::AccountName;
+use levee_protocol::time::Timestamp;
+use parking_lot::Mutex;
+
+use crate::auth::permissions::PermissionChecker;
+use crate::frontend::nats::listener_config::WebSocketInfo;
+use crate::frontend::nats::reload_signal::ReloadSignal;
+use crate::net::certificate::Certificate;
+use crate::router::outbound::{Outbound, TrafficCount};
+use crate::router::pending_flushes::PendingFlushes;
+use crate::router::{ClientInfo, Subscription};
+use crate::runtime::clock;
+
+/// The shared part of a session. It outlives the session in the router's table and in caches of publishers, and is small by
+/// then.
+pub struct SessionHandle {
+    /// The connection's number; never used twice by a process.
+    pub cid: u64,
+    /// The outbound queue.
+    pub outbound: Arc<Outbound>,
+    /// Where the client connects from.
+    pub remote: SocketAddr,
+    /// When it connected.
+    pub started: Timestamp,
+    pub(crate) liveness: Liveness,
+    pub(crate) pending_flushes: PendingFlushes,
+    pub(crate) reload_signal: ReloadSignal,
+    /// Whether the client takes headers.
+    pub(crate) headers: AtomicBool,
+    /// Whether the user's permissions changed, so that the guards stored in its subscriptions are stale.
+    pub(crate) permissions_changed: AtomicBool,
+    pub(crate) takes_info: AtomicBool,
+    pub(crate) subscriptions: Mutex<HashMap<Box<[u8]>, Arc<Subscription>>>,
+    client: Mutex<Arc<ClientInfo>>,
+    guard: Mutex<Option<Arc<PermissionChecker>>>,
+    encryption: OnceLock<Arc<Encryption>>,
+    websocket: OnceLock<WebSocketInfo>,
+    received: [AtomicU64; 2],
+    stalls: AtomicU64,
+}
+
+/// Liveness timestamps, as atomics that the session stores and the keep-alive task reads.
+#[derive(Debug, Default)]
+pub(crate) struct Liveness {
+    /// [`clock::ticks`] of the accept.
+    pub(crate) accepted: AtomicU64,
+    /// When the client last did anything but answer a PING.
+    pub(crate) active: AtomicU64,
+    /// When the last bytes arrived from it.
+    pub(crate) last_received: AtomicU64,
+    /// When the next PING is due.
+    pub(crate) next_ping: AtomicU64,
+    /// When the last PING was sent; 0 before the first one.
+    pub(crate) pinged: AtomicU64,
+    /// PINGs without an answer.
+    pub(crate) unanswered: AtomicU32,
+    /// Round trip in nanoseconds; 0 if not measured yet.
+    pub(crate) round_trip: AtomicU64,
+    /// When CONNECT is overdue; 0 if it is not awaited.
+    pub(crate) auth_due: AtomicU64,
+    /// The deadline for the first complete operation; 0 once it has arrived.
+    pub(crate) first_op_due: AtomicU64,
+}
+
+impl SessionHandle {
+    /// The handle of a connection that was just accepted.
+    #[must_use]
+    pub fn new(cid: u64, outbound: Arc<Outbound>, remote: SocketAddr, started: Timestamp) -> Arc<Self> {
+        let pulse = Liveness::default();
+        pulse.last_received.store(clock::ticks(), Ordering::Relaxed);
+        Arc::new(Self {
+            cid,
+            outbound,
+            remote,
+            started,
+            liveness: pulse,
+            pending_flushes: PendingFlushes::default(),
+            reload_signal: ReloadSignal::default(),
+            headers: AtomicBool::new(false),
+            permissions_changed: AtomicBool::new(false),
+            takes_info: AtomicBool::new(false),
+            subscriptions: Mutex::new(HashMap::new()),
+            client: Mutex::new(Arc::new(ClientInfo::unnamed(cid, remote))),
+            guard: Mutex::new(None),
+            encryption: OnceLock::new(),
+            websocket: OnceLock::new(),
+            received: [AtomicU64::new(0), AtomicU64::new(0)],
+            stalls: AtomicU64::new(0),
+        })
+    }
+
+    /// The prefix of log lines about this connection.
+    pub(crate) fn label(&self) -> Label<'_> {
+        Label(self)
+    }
+
+    /// The client's identity and self-description.
+    #[must_use]
+    pub fn client(&self) -> Arc<ClientInfo> {
+        Arc::clone(&self.client.lock())
+    }
+
+    pub(crate) fn set_client(&self, client: Arc<ClientInfo>) {
+        *self.client.lock() = client;
+    }
+
+    /// Its user's current permissions; `None` if unrestricted.
+    pub(crate) fn guard(&self) -> Option<Arc<PermissionChecker>> {
+        self.guard.lock().clone()
+    }
+
+    pub(crate) fn set_guard(&self, guard: Option<Arc<PermissionChecker>>) {
+        *self.guard.lock() = guard;
+    }
+
+    /// How it is encrypted, if it is.
+    pub(crate) fn encryption(&self) -> Option<&Arc<Encryption>> {
+        self.encryption.get()
+    }
+
+    /// Call once, before the session begins.
+    pub(crate) fn set_encryption(&self, encryption: Encryption) {
+        // There is one handshake.
+        let _ = self.encryption.set(Arc::new(encryption));
+    }
+
+    /// The WebSocket details, if it is a WebSocket connection.
+    pub(crate) fn websocket(&self) -> Option<&WebSocketInfo> {
+        self.websocket.get()
+    }
+
+    /// Call once, before the session begins.
+    pub(crate) fn set_websocket(&self, visit: WebSocketInfo) {
+        // There is one upgrade.
+        let _ = self.websocket.set(visit);
+    }
+
+    /// Counts the messages of one read. Only the session itself calls it, so loads and stores need no lock.
+    pub(crate) fn count_received(&self, tally: TrafficCount) {
+        let [msgs, bytes] = &self.received;
+        msgs.store(msgs.load(Ordering::Relaxed) + tally.msgs, Ordering::Relaxed);
+        bytes.store(bytes.load(Ordering::Relaxed) + tally.bytes, Ordering::Relaxed);
+    }
+
+    pub(crate) fn count_stall(&self) {
+        self.stalls.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Messages published by the client.
+    #[must_use]
+    pub fn received(&self) -> TrafficCount {
+        let [msgs, bytes] = &self.received;
+        TrafficCount { msgs: msgs.load(Ordering::Relaxed), bytes: bytes.load(Ordering::Relaxed) }
+    }
+
+    /// Everything that monitoring shows of it.
+    #[must_use]
+    pub fn view(&self) -> ConnectionView {
+        let client = self.client();
+        let round_trip = self.liveness.round_trip.load(Ordering::Relaxed);
+        let heard = self.liveness.last_received.load(Ordering::Relaxed);
+        ConnectionView {
+            cid: self.cid,
+            remote: self.remote,
+            started: self.started,
+            idle: clock::since(heard.max(self.outbound.delivered_at())),
+            round_trip: (round_trip != 0).then(|| Duration::from_nanos(round_trip)),
+            pending_bytes: self.outbound.pending(),
+            received: self.received(),
+            sent: self.outbound.tally(),
+            stalls: self.stalls.load(Ordering::Relaxed),
+            subscriptions: self.subscriptions.lock().len(),
+            stopped: None,
+            reason: None,
+            encryption: self.encryption().cloned(),
+            is_websocket: self.websocket().is_some(),
+            client,
+        }
+    }
+
+    /// Its subscriptions, in no particular order.
+    #[must_use]
+    pub fn subscription_views(&self) -> Vec<SubscriptionView> {
+        let account = self.client().account.clone();
+        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+        self.subscriptions
+            .lock()
+            .values()
+            .map(|subscription| SubscriptionView {
+                account: account.clone(),
+                cid: self.cid,
+                subject: text(&subscription.filter),
+                queue: text(&subscription.queue),
+                sid: text(&subscription.sid),
+                msgs: subscription.delivered(),
+                max: subscription.max(),
+            })
+            .collect()
+    }
+}
+
+/// See [`SessionHandle::label`].
+pub(crate) struct Label<'a>(&'a SessionHandle);
+
+impl fmt::Display for Label<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self(handle) = self;
+        if let Some(client) = handle.websocket().and_then(|visit| visit.forwarded_for) {
+            write!(f, "{client}/")?;
+        }
+        write!(f, "{} - cid:{}", handle.remote, handle.cid)
+    }
+}
+
+/// Details of a TLS connection.
+#[derive(Debug)]
+pub struct Encryption {
+    /// The version of TLS: `1.2` or `1.3`.
+    pub version: &'static str,
+    /// The cipher suite.
+    pub cipher_suite: String,
+    /// The certificates that the client presented, its own first.
+    pub certificates: Vec<Certificate>,
+    /// Whether the TLS handshake preceded INFO.
+    pub is_first: bool,
+}
+
+/// A connection as monitoring shows it.
+#[derive(Clone, Debug)]
+pub struct ConnectionView {
+    /// The connection's number.
+    pub cid: u64,
+    /// Where the client connects from.
+    pub remote: SocketAddr,
+    /// The client's identity and self-description.
+    pub client: Arc<ClientInfo>,
+    /// When it connected.
+    pub started: Timestamp,
+    /// When it ended, for connections that did.
+    pub stopped: Option<Timestamp>,
+    /// Why it ended.
+    pub reason: Option<&'static str>,
+    /// How it is encrypted, if it is.
+    pub encryption: Option<Arc<Encryption>>,
+    /// Whether it is a WebSocket connection.
+    pub is_websocket: bool,
+    /// The time since data was last received from it or a message was delivered to it.
+    pub idle: Duration,
+    /// The last measured round trip.
+    pub round_trip: Option<Duration>,
+    /// Bytes queued for it.
+    pub pending_bytes: usize,
+    /// Messages published by it.
+    pub received: TrafficCount,
+    /// Messages delivered to it.
+    pub sent: TrafficCount,
+    /// How often it was stalled for being faster than a subscriber.
+    pub stalls: u64,
+    /// How many subscriptions it has.
+    pub subscriptions: usize,
+}
+
+/// A subscription as monitoring shows it.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct SubscriptionView {
+    /// Its account.
+    pub account: AccountName,
+    /// The owning connection's number.
+    pub cid: u64,
+    /// The subject filter.
+    pub subject: String,
+    /// The queue group, or empty.
+    pub queue: String,
+    /// The client's name for it.
+    pub sid: String,
+    /// Messages delivered.
+    pub msgs: u64,
+    /// Removed after that many deliveries; 0 is never.
+    pub max: u64,
+}

@@ -1,0 +1,63 @@
+//! `$JS.API.INFO`: the account's streams, from the meta state, and their usage, from their leaders.
+//!
+//! Clients request it before anything else, so it waits for no election: a leaderless stream's usage comes
+//! from the local replica, if any. There may be thousands of streams, so only the needed fields are read.
+
+use levee_protocol::api::{AccountInfo, ApiStats, StorageType, StreamState, level};
+use levee_protocol::command::meta::StreamAssignment;
+use levee_protocol::ids::GroupId;
+
+use crate::jetstream::ApiCalls;
+use crate::jetstream::api::context::{ApiResult, Context};
+use crate::jetstream::stream::remote_info;
+
+/// The parts of a stream's assignment that count toward its account's usage.
+struct Counted {
+    group: GroupId,
+    storage: StorageType,
+    replicas: u64,
+    reserved: u64,
+}
+
+impl Counted {
+    fn of(stream: &StreamAssignment) -> Self {
+        let replicas = stream.config.replica_count() as u64;
+        let reserved = u64::try_from(stream.config.max_bytes).unwrap_or(0) * replicas;
+        Self { group: stream.group, storage: stream.config.storage, replicas, reserved }
+    }
+}
+
+pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
+    let streams: Vec<Counted> =
+        cx.jetstream.meta().read(|machine| machine.streams(cx.account).map(Counted::of).collect());
+    let wanted = streams.iter().map(|stream| (stream.group, 0)).collect();
+    let mut sizes = remote_info::available_sizes(cx.jetstream, wanted).await;
+    let ApiCalls { total, errors } = cx.jetstream.api_counts(Some(cx.account));
+    let mut account = AccountInfo {
+        limits: cx.account_limits(),
+        domain: cx.jetstream.domain().to_owned(),
+        api: ApiStats { level: level::API_LEVEL, total, errors, ..ApiStats::default() },
+        ..AccountInfo::default()
+    };
+    for Counted { group, storage, replicas, reserved } in streams {
+        let held = sizes.remove(&group).or_else(|| local_state(cx, group)).unwrap_or_default();
+        account.streams += 1;
+        account.consumers += held.consumer_count;
+        match storage {
+            StorageType::File => {
+                account.storage += held.bytes * replicas;
+                account.reserved_storage += reserved;
+            }
+            StorageType::Memory => {
+                account.memory += held.bytes * replicas;
+                account.reserved_memory += reserved;
+            }
+        }
+    }
+    Ok(cx.request.endpoint.success(&account))
+}
+
+fn local_state(cx: &Context<'_>, group: GroupId) -> Option<StreamState> {
+    let replica = cx.jetstream.replica(group)?;
+    Some(replica.read(|machine, _| machine.state()))
+}

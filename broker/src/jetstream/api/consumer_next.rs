@@ -1,0 +1,28 @@
+//! Hot path: `$JS.API.CONSUMER.MSG.NEXT.*` on the stream's leader: the request goes into the consumer's inbox.
+
+use std::sync::Arc;
+
+use levee_protocol::api::Request;
+use levee_protocol::ids::AccountName;
+
+use crate::jetstream::JetStream;
+use crate::jetstream::consumer::driver::{self, RequestKind};
+use crate::jetstream::stream::Leader;
+use crate::router::{Inbound, InboundItem};
+
+pub(super) fn take(
+    jetstream: &Arc<JetStream>,
+    account: &AccountName,
+    leader: &Leader,
+    request: &Request<'_>,
+    batch: &Inbound,
+    item: &InboundItem,
+) {
+    if batch.reply(item).is_empty() {
+        return;
+    }
+    let pull = driver::Request { kind: RequestKind::Pull, batch: batch.only(item) };
+    if !leader.take(request.consumer, pull) {
+        super::no_responders(jetstream, account, batch.reply(item), batch.subject(item));
+    }
+}

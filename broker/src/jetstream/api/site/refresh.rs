@@ -1,0 +1,47 @@
+//! `LEVEE.SITE.REFRESH.*`, from the meta leader: a standby takes its origin's limits and settings, and releases its seed.
+
+use levee_protocol::api::site::{InfoRequest, Replication, refreshed_config};
+use levee_protocol::api::{ApiError, Endpoint, PurgeRequest};
+use levee_protocol::command::meta::{RoleChange, Seed};
+use serde::de::IgnoredAny;
+use serde_json::json;
+
+use crate::jetstream::api::context::{ApiResult, Context};
+use crate::jetstream::api::internal::request;
+use crate::jetstream::api::site::{assignment, change_role, replication};
+
+pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
+    let current = assignment(cx)?;
+    let standby = replication(cx, InfoRequest { config: true, ..InfoRequest::default() }).await?;
+    if let Some(site) = current.config.standby_of() {
+        let copied = current.seed.filter(|seed| standby.last_seq >= seed.through);
+        let config = match (copied, &standby.origin_config) {
+            // On its own, so that a configuration that this site refuses does not keep the seed's space in use.
+            (Some(seed), _) => release(cx, seed).await.map(|()| current.config.clone())?,
+            (None, Some(origin)) => refreshed_config(&current.config, origin, site),
+            (None, None) => current.config.clone(),
+        };
+        change_role(cx, &current, config, RoleChange::InPlace { keeps_seed: copied.is_none() }).await?;
+    }
+    Ok(cx.request.endpoint.success(&json!({})))
+}
+
+/// Leaves only the diverged messages in a seed, and deletes it if there are none.
+async fn release(cx: &Context<'_>, seed: Seed) -> Result<(), ApiError> {
+    let name = cx.jetstream.meta().read(|meta| Some(meta.stream_of_group(seed.group)?.config.name.clone()));
+    let Some(name) = name else { return Ok(()) };
+    let (jetstream, account) = (cx.jetstream, cx.account);
+    let after = InfoRequest { after_seq: seed.through, config: false };
+    let left: Replication = request(jetstream, account, (Endpoint::SiteInfo, &name), &after).await?;
+    if left.stream != name {
+        // Its log has not taken the new name yet, and refuses a purge.
+        return Err(ApiError::not_available());
+    }
+    if left.messages_after == 0 {
+        request::<IgnoredAny>(jetstream, account, (Endpoint::StreamDelete, &name), &()).await?;
+    } else if left.messages > left.messages_after {
+        let purge = PurgeRequest { seq: seed.through + 1, ..PurgeRequest::default() };
+        request::<IgnoredAny>(jetstream, account, (Endpoint::StreamPurge, &name), &purge).await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,53 @@
+//! The site endpoints that a stream's leader answers.
+
+use levee_protocol::api::ApiError;
+use levee_protocol::api::site::{FenceRequest, InfoRequest, LeaderNotice};
+use levee_protocol::command::StreamCommand;
+use levee_protocol::command::site::SiteCommand;
+
+use crate::jetstream::api::context::{ApiResult, Context};
+use crate::jetstream::api::site::{body, require_link};
+use crate::jetstream::replication::{self, fencing, import};
+use crate::jetstream::stream::LeaderHandle;
+
+pub(super) fn info(cx: &Context<'_>) -> ApiResult {
+    respond(cx, &cx.local_leader()?, &body(cx)?)
+}
+
+pub(super) async fn fence(cx: &Context<'_>) -> ApiResult {
+    let (request, led) = (body::<FenceRequest>(cx)?, cx.local_leader()?);
+    require_link(cx, &request.site)?;
+    fencing::accept(cx.jetstream, &led.replica, request).await?;
+    respond(cx, &led, &InfoRequest::default())
+}
+
+pub(super) async fn reclaim(cx: &Context<'_>) -> ApiResult {
+    let led = cx.local_leader()?;
+    if led.replica.read(|machine, _| machine.fenced_by().is_some()) {
+        let (now, command) = (led.replica.now(cx.jetstream.clock()), SiteCommand::Reclaim(true));
+        led.replica
+            .propose(&StreamCommand::Site { now, command })
+            .await
+            .map_err(|_| ApiError::not_available())?;
+    }
+    respond(cx, &led, &InfoRequest::default())
+}
+
+pub(super) fn leader(cx: &Context<'_>) -> ApiResult {
+    let led = cx.local_leader()?;
+    led.leader.duties().on_origin_leader(&body::<LeaderNotice>(cx)?.server);
+    respond(cx, &led, &InfoRequest::default())
+}
+
+pub(super) async fn import(cx: &Context<'_>) -> ApiResult {
+    Ok(cx.request.endpoint.success(&import::take(cx.jetstream, &cx.local_leader()?.replica, cx.body).await?))
+}
+
+fn respond(cx: &Context<'_>, led: &LeaderHandle, request: &InfoRequest) -> ApiResult {
+    let replication = replication::describe(cx.jetstream, led, request);
+    // A new stream has a leader a moment before it has a configuration.
+    if replication.stream.is_empty() {
+        return Err(ApiError::not_available());
+    }
+    Ok(cx.request.endpoint.success(&replication))
+}

@@ -1,0 +1,97 @@
+//! `$JS.API.STREAM.UPDATE.*`: the meta group commits the change, then the stream's own log adopts it.
+
+use levee_broker_core::meta::MetaReply;
+use levee_broker_core::stream::check_consumer_limits;
+use levee_protocol::api::advisory::Action;
+use levee_protocol::api::stream_config::ConsumerLimits;
+use levee_protocol::api::{ApiError, ConsumerConfig, StreamConfig};
+use levee_protocol::command::MetaCommand;
+use levee_protocol::command::meta::StreamAssignment;
+use levee_protocol::ids::StreamName;
+use serde::Deserialize;
+use serde_json::json;
+
+use crate::jetstream::advisory;
+use crate::jetstream::api::context::{ApiResult, Context};
+use crate::jetstream::api::{self, stream_create};
+use crate::jetstream::stream::remote_info;
+
+pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
+    let config = stream_create::requested_config(cx)?;
+    check_consumers(cx, &config).await?;
+    let turn =
+        if reserves_more(cx, &config) { stream_create::check_reservation(cx, &config).await? } else { None };
+    let leader = current(cx, &config, |current| current.group)
+        .and_then(|group| cx.jetstream.directory().ready_leader(group));
+    let command = MetaCommand::UpdateStream {
+        now: cx.jetstream.clock().now(),
+        account: cx.account.clone(),
+        config: Box::new(config),
+        alive: cx.jetstream.reachable_nodes(),
+        limits: cx.account_limits(),
+        leader,
+    };
+    let decided = cx.jetstream.meta().propose(&command).await;
+    drop(turn);
+    let assignment = match decided {
+        Ok(MetaReply::Updated { assignment, .. }) => {
+            advisory::stream_action(cx.jetstream, cx.account, cx.request.stream, Action::Modify);
+            assignment
+        }
+        Ok(MetaReply::Exists(assignment)) => assignment,
+        Ok(MetaReply::Rejected(error)) => return Err(error),
+        Ok(_) | Err(_) => return Err(ApiError::not_available()),
+    };
+    let info = remote_info::decided(cx.jetstream, &assignment).await?;
+    Ok(cx.request.endpoint.success(&info))
+}
+
+/// Whether the update reserves more bytes. Other updates are allowed even if the limits are exceeded.
+fn reserves_more(cx: &Context<'_>, config: &StreamConfig) -> bool {
+    current(cx, config, |current| current.config.max_bytes).is_none_or(|current| config.max_bytes > current)
+}
+
+/// Reads from the stream's current assignment, if it exists.
+fn current<T>(cx: &Context<'_>, config: &StreamConfig, of: impl FnOnce(&StreamAssignment) -> T) -> Option<T> {
+    let name = StreamName::parse(&config.name).ok()?;
+    cx.jetstream.meta().read(|machine| machine.stream(cx.account, &name).map(of))
+}
+
+/// Checks the stream's consumers against the consumer limits of the new configuration.
+async fn check_consumers(cx: &Context<'_>, config: &StreamConfig) -> Result<(), ApiError> {
+    if config.consumer_limits == ConsumerLimits::default() {
+        return Ok(());
+    }
+    let subject = format!("$JS.API.CONSUMER.LIST.{}", config.name);
+    let mut consumers: Vec<ConsumerConfig> = Vec::new();
+    loop {
+        let body = json!({ "offset": consumers.len() }).to_string();
+        // Requested like a client would, because the stream's leader knows the consumers.
+        let caller = api::Caller { account: cx.account, client: cx.client };
+        let ask = api::try_once(cx.jetstream, caller, subject.as_bytes(), body.as_bytes(), 1, None);
+        let page = Box::pin(ask).await.ok_or_else(ApiError::not_available)??;
+        let page: Page = serde_json::from_slice(&page).map_err(|_| ApiError::not_available())?;
+        if let Some(error) = page.error {
+            return Err(error);
+        }
+        let before = consumers.len();
+        consumers.extend(page.consumers.into_iter().map(|consumer| consumer.config));
+        if consumers.len() >= page.total || consumers.len() == before {
+            return check_consumer_limits(config, consumers.iter());
+        }
+    }
+}
+
+/// A page of the list of consumers.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Page {
+    error: Option<ApiError>,
+    total: usize,
+    consumers: Vec<Listed>,
+}
+
+#[derive(Deserialize)]
+struct Listed {
+    config: ConsumerConfig,
+}

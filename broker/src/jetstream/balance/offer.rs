@@ -1,0 +1,134 @@
+//! The target's side of an automatic leader transfer. Only the target knows whether it is stopping or at its storage limits,
+//! and what other servers are handing to it at the same time.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::Bytes;
+use levee_broker_core::balance::leaders::{Reason, Transfer, improves_balance};
+use levee_protocol::ids::{GroupId, NodeId};
+use levee_storage::SpaceClass;
+use parking_lot::Mutex;
+use prost::Message;
+use tokio::time::Instant;
+
+use crate::cluster::kinds::Call;
+use crate::jetstream::JetStream;
+use crate::jetstream::balance::transfer::LAG_MAX;
+use crate::jetstream::stream::members;
+use crate::runtime::clock;
+
+const OFFER_TIMEOUT: Duration = Duration::from_secs(1);
+/// An accepted leadership that has not arrived by then is no longer expected.
+const INCOMING_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// The request of [`Call::OfferLeaders`].
+#[derive(Message)]
+struct Offer {
+    #[prost(message, repeated, tag = "1")]
+    streams: Vec<OfferedStream>,
+    /// The servers that the source is connected to. Their clients must also reach the target.
+    #[prost(fixed64, repeated, tag = "2")]
+    peers: Vec<u64>,
+}
+
+#[derive(Message)]
+struct OfferedStream {
+    #[prost(uint64, tag = "1")]
+    group: u64,
+    /// How many streams the source leads. Absent for a transfer by leader tags.
+    #[prost(uint64, optional, tag = "2")]
+    source_leaders: Option<u64>,
+}
+
+/// The response of [`Call::OfferLeaders`]. An empty one refuses everything for now.
+#[derive(Message)]
+pub(super) struct Acceptance {
+    /// The groups that the target takes.
+    #[prost(uint64, repeated, tag = "1")]
+    pub(super) groups: Vec<u64>,
+    /// The target takes no leaderships for balance, by its configuration or after an operator's step-down.
+    #[prost(bool, tag = "2")]
+    pub(super) declines_balance: bool,
+}
+
+/// Leaderships that this server has accepted and does not have yet.
+#[derive(Default)]
+pub(super) struct Incoming(Mutex<BTreeMap<GroupId, Instant>>);
+
+impl Incoming {
+    pub(super) fn is_any_pending(&self, jetstream: &JetStream) -> bool {
+        let mut incoming = self.0.lock();
+        prune(&mut incoming, jetstream);
+        !incoming.is_empty()
+    }
+}
+
+/// Offers the leaderships of `transfers` to server `to`.
+pub(super) async fn send(jetstream: &JetStream, to: NodeId, transfers: &[Transfer]) -> Acceptance {
+    let offered = |transfer: &Transfer| OfferedStream {
+        group: transfer.group.0,
+        source_leaders: match transfer.reason {
+            Reason::Tags => None,
+            Reason::Balance { source_leaders } => Some(source_leaders),
+        },
+    };
+    let peers = jetstream.peers().peers().into_iter().map(|peer| peer.node.0).collect();
+    let offer = Offer { streams: transfers.iter().map(offered).collect(), peers }.encode_to_vec();
+    let response = jetstream.peers().call(to, Call::OfferLeaders, offer.into(), OFFER_TIMEOUT).await;
+    response.ok().and_then(|response| Acceptance::decode(response).ok()).unwrap_or_default()
+}
+
+/// Responds to a peer's [`Call::OfferLeaders`].
+pub(crate) async fn answer(jetstream: Arc<JetStream>, request: Bytes) -> Bytes {
+    Offer::decode(request).map(|offer| accept(&jetstream, &offer).encode_to_vec().into()).unwrap_or_default()
+}
+
+fn accept(jetstream: &JetStream, offer: &Offer) -> Acceptance {
+    let balancer = jetstream.balancer();
+    let declines_balance =
+        !balancer.is_enabled.load(Ordering::Relaxed) || balancer.is_drained.load(Ordering::Relaxed);
+    let mut acceptance = Acceptance { groups: Vec::new(), declines_balance };
+    // Held throughout, so that concurrent offers and a stop see what this one accepts.
+    let mut incoming = balancer.incoming.0.lock();
+    let is_fit = balancer.is_settled.load(Ordering::Relaxed)
+        && !balancer.is_stopping.load(Ordering::SeqCst)
+        && jetstream.storage().has_space(SpaceClass::Messages)
+        && offer.peers.iter().all(|node| members::is_connected(jetstream, NodeId(*node)));
+    if !is_fit {
+        return acceptance;
+    }
+    prune(&mut incoming, jetstream);
+    let leading = jetstream.replicas().iter().filter(|replica| replica.leader().is_some()).count();
+    for &OfferedStream { group, source_leaders } in &offer.streams {
+        let others = leading + incoming.len() - usize::from(incoming.contains_key(&GroupId(group)));
+        let is_wanted =
+            source_leaders.is_none_or(|source| !declines_balance && improves_balance(source, others as u64));
+        if is_wanted && can_lead(jetstream, GroupId(group)) {
+            incoming.insert(GroupId(group), clock::monotonic());
+            acceptance.groups.push(group);
+        }
+    }
+    acceptance
+}
+
+/// Whether this server would serve the stream at once, and store its publishes.
+fn can_lead(jetstream: &JetStream, group: GroupId) -> bool {
+    jetstream.replica(group).is_some_and(|replica| {
+        let status = replica.group().status();
+        let unapplied = status.last_index.unwrap_or(0).saturating_sub(status.applied.unwrap_or(0));
+        status.stopped.is_none()
+            && unapplied <= LAG_MAX
+            && !replica.group().is_unreadable()
+            && jetstream.meta().may_serve(group)
+            && jetstream.quota().has_room(replica.assignment().config.storage)
+    })
+}
+
+fn prune(incoming: &mut BTreeMap<GroupId, Instant>, jetstream: &JetStream) {
+    incoming.retain(|group, since| {
+        since.elapsed() < INCOMING_TIMEOUT && jetstream.local_leader(*group).is_none()
+    });
+}

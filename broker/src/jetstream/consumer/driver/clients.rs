@@ -1,0 +1,63 @@
+//! Checks whether deliveries have subscribers, and whether those keep up.
+
+use levee_broker_core::consumer::Dispatch;
+use levee_protocol::ids::AccountName;
+
+use super::Driver;
+use crate::jetstream::JetStream;
+use crate::router::outbound::Pressure;
+use crate::router::table::Interest;
+use crate::router::{AccountTable, RouteBatch};
+
+impl Driver {
+    /// Suspends delivery to clients whose outbound buffers are nearly full: more would disconnect them, or
+    /// drop messages to their node. A client that reads nothing is disconnected anyway, which ends its
+    /// interest.
+    pub(super) fn check_capacity(
+        &self,
+        jetstream: &JetStream,
+        dispatch: &mut Dispatch,
+        route: &mut RouteBatch,
+    ) {
+        if route.take_near_limit() || dispatch.has_backpressure() {
+            let table = jetstream.router().account(&self.account);
+            dispatch.check_capacity(&|subject| subject_has_capacity(&table, subject));
+        }
+    }
+}
+
+/// Whether a subscriber of the subject has capacity, or there is none to wait for. Subscriptions that start
+/// with a wildcard, which monitor a whole account, are ignored.
+fn subject_has_capacity(table: &AccountTable, subject: &[u8]) -> bool {
+    let (mut some_have, mut some_lack) = (false, false);
+    table.for_each_match(subject, |interest| {
+        let (filter, is_there, has_room) = match interest {
+            Interest::Local(one) => {
+                let pressure = one.owner.outbound.pressure();
+                (&one.filter, one.is_open() && pressure != Pressure::Gone, pressure != Pressure::Hard)
+            }
+            Interest::Remote(one) => (&one.filter, one.link.is_connected(), one.link.has_capacity()),
+        };
+        if is_there && !matches!(filter.first(), Some(b'>' | b'*')) {
+            some_have |= has_room;
+            some_lack |= !has_room;
+        }
+    });
+    some_have || !some_lack
+}
+
+/// Returns the interest check. On a queue group's deliver subject only its members count; on other subjects
+/// every subscriber does.
+pub(super) fn interest<'a>(
+    jetstream: &'a JetStream,
+    account: &'a AccountName,
+    dispatch: &Dispatch,
+) -> impl Fn(&[u8]) -> bool + use<'a> {
+    let router = jetstream.router();
+    let grouped = dispatch.deliver_group().map(|(subject, group)| (subject.to_owned(), group.to_owned()));
+    move |subject| {
+        let is_for_group = |(deliver, _): &&(String, String)| subject == deliver.as_bytes();
+        let group = grouped.as_ref().filter(is_for_group).map_or("", |(_, group)| group.as_str());
+        router.has_group_interest(account, subject, group.as_bytes())
+    }
+}

@@ -1,0 +1,171 @@
+//! A link to an origin through a user-created consumer. This node subscribes to the deliver subject like a
+//! client, and returns the deliveries as responses to the reader's fetch requests.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use levee_broker_core::mirror::{Attachment, Delivered};
+use levee_protocol::api::SourceConsumer;
+use levee_protocol::mirror::{FetchAnswer, FetchRequest, Reader};
+use levee_protocol::subject;
+use levee_protocol::time::Timestamp;
+use tokio::sync::Mutex;
+use tokio::time::Instant;
+
+use crate::jetstream::JetStream;
+use crate::jetstream::mirror::link::{Cluster, Link, unreachable};
+use crate::router::inbox::{Inbox, Received};
+use crate::router::{MessageRef, Router};
+use crate::runtime::clock;
+
+/// The inbox limit. Flow control allows 32 MiB in flight, and messages of any size must fit.
+const PENDING_BYTES_MAX: usize = 256 << 20;
+/// Minimum interval between resets of the consumer: another reader may share it and reset it too.
+const ATTACH_INTERVAL: Duration = Duration::from_millis(500);
+
+/// A link over which the origin pushes its messages.
+pub(super) struct Attached {
+    cluster: Cluster,
+    consumer: SourceConsumer,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    /// Kept when reattaching, because other nodes take a moment to learn of a subscription.
+    inbox: Option<Inbox>,
+    attachment: Option<Attachment>,
+    attached_at: Option<Instant>,
+}
+
+impl Attached {
+    pub(super) fn new(cluster: Cluster, consumer: SourceConsumer) -> Self {
+        Self { cluster, consumer, state: Mutex::default() }
+    }
+}
+
+impl Link for Attached {
+    fn fetch(&self, request: FetchRequest) -> BoxFuture<'_, FetchAnswer> {
+        Box::pin(async move {
+            let Some(reader) = &request.reader else { return unreachable() };
+            let Some(jetstream) = self.cluster.jetstream.upgrade() else { return unreachable() };
+            let mut state = self.state.lock().await;
+            let attachment = state.attachment.take().filter(|known| known.continues(request.from));
+            let (Some(mut attachment), Some(inbox)) = (attachment, &mut state.inbox) else {
+                return self.attach(&jetstream, reader, &mut state).await;
+            };
+            let until = clock::monotonic() + Duration::from_millis(request.wait_ms);
+            loop {
+                let now = jetstream.clock().now();
+                if self.drain_inbox(jetstream.router(), reader, inbox, &mut attachment, now).is_none() {
+                    return unreachable();
+                }
+                if !attachment.is_empty() || clock::monotonic() >= until {
+                    let answer = attachment.take(jetstream.clock().now());
+                    state.attachment = Some(attachment);
+                    return answer;
+                }
+                let _ = tokio::time::timeout_at(until, inbox.arrival()).await;
+            }
+        })
+    }
+}
+
+impl Attached {
+    /// Subscribes, then resets the consumer to its ack floor.
+    async fn attach(&self, jetstream: &Arc<JetStream>, reader: &Reader, state: &mut State) -> FetchAnswer {
+        if let Some(before) = state.attached_at {
+            tokio::time::sleep_until(before + ATTACH_INTERVAL).await;
+        }
+        state.attached_at = Some(clock::monotonic());
+        let SourceConsumer { name, deliver_subject } = &self.consumer;
+        let Cluster { account, stream, .. } = &self.cluster;
+        let inbox = state.inbox.take().filter(|inbox| !inbox.has_overflowed());
+        let inbox = state.inbox.insert(inbox.unwrap_or_else(|| {
+            Inbox::subscribe(jetstream.router(), account, deliver_subject.as_bytes(), PENDING_BYTES_MAX)
+        }));
+        // Discard deliveries from before the reset.
+        while inbox.next().is_some() {}
+        let request =
+            FetchRequest { consumer: name.clone(), reader: Some(reader.clone()), ..FetchRequest::default() };
+        let answer = self.cluster.fetch(request).await;
+        if answer.elsewhere || answer.refusal().is_some() {
+            return answer;
+        }
+        if !answer.attached {
+            // An older release does not support attach requests.
+            return unreachable();
+        }
+        let now = jetstream.clock().now();
+        state.attachment.insert(Attachment::new(stream, name, answer, now)).take(now)
+    }
+
+    /// Drains the inbox, up to one full response. Returns `None` if the reader must attach again.
+    fn drain_inbox(
+        &self,
+        router: &Arc<Router>,
+        reader: &Reader,
+        inbox: &mut Inbox,
+        attachment: &mut Attachment,
+        now: Timestamp,
+    ) -> Option<()> {
+        loop {
+            if let Some(answer) = attachment.flow_reply(reader)
+                && self.is_own_flow_subject(&answer.to)
+            {
+                let message =
+                    MessageRef { subject: &answer.to, header: &answer.header, ..MessageRef::default() };
+                router.publish_one(&self.cluster.account, message);
+            }
+            if attachment.is_full() {
+                return Some(());
+            }
+            let Some(Received { subject, reply, header, payload, .. }) = inbox.next() else { break };
+            let delivered =
+                Delivered { subject: &subject, reply: &reply, header: &header, payload: &payload };
+            attachment.on_delivered(delivered, now).ok()?;
+        }
+        let is_over = inbox.has_overflowed() || attachment.has_timed_out(now);
+        (!is_over).then_some(())
+    }
+
+    /// Whether `to` is this consumer's flow control subject. Without this check, a client that publishes to
+    /// the deliver subject could make this node publish to any subject.
+    fn is_own_flow_subject(&self, to: &[u8]) -> bool {
+        let own = format!("$JS.FC.{}.{}.", self.cluster.stream, self.consumer.name);
+        to.starts_with(own.as_bytes()) && subject::is_valid_literal(to)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Weak;
+
+    use levee_protocol::ids::AccountName;
+
+    use super::*;
+
+    #[test]
+    fn only_flow_control_of_the_consumer_is_answered() {
+        let (router, account, now) = (Router::new(), AccountName::global(), Timestamp(0));
+        let cluster = Cluster { jetstream: Weak::new(), account: account.clone(), stream: "S".into() };
+        let consumer = SourceConsumer { name: "C".into(), deliver_subject: "d".into() };
+        let attached = Attached::new(cluster, consumer);
+        let mut attachment = Attachment::new("S", "C", FetchAnswer::default(), now);
+        let subscribe = |subject: &str| Inbox::subscribe(&router, &account, subject.as_bytes(), 1 << 20);
+        let (mut inbox, mut answers) = (subscribe("d"), subscribe(">"));
+
+        for (reply, is_answered) in [("orders", false), ("$JS.FC.S.D.1", false), ("$JS.FC.S.C.1", true)] {
+            let header = b"NATS/1.0 100 FlowControl Request\r\n\r\n";
+            let request = MessageRef { subject: b"d", reply: reply.as_bytes(), header, payload: b"" };
+            router.send_one(&account, b"d", request);
+            let gathered =
+                attached.drain_inbox(&router, &Reader::default(), &mut inbox, &mut attachment, now);
+
+            assert_eq!(gathered, Some(()));
+            let heard: Vec<_> = std::iter::from_fn(|| answers.next()).map(|heard| heard.subject).collect();
+            assert_eq!(heard.contains(&reply.into()), is_answered, "{heard:?}");
+        }
+    }
+}

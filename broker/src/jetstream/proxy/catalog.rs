@@ -1,0 +1,127 @@
+//! Keeps a proxy's stream directory current: the proxy sends the versions it has, and a JetStream node
+//! responds with the difference to its meta state. Versions only grow, so a lagging node reverts no update.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use levee_broker_core::meta::MetaMachine;
+use levee_protocol::command::meta::StreamAssignment;
+use levee_protocol::ids::{AccountName, GroupId, NodeId};
+use serde::{Deserialize, Serialize};
+use tokio::sync::Mutex;
+
+use crate::cluster::Peers;
+use crate::cluster::kinds::Call;
+use crate::jetstream::JetStream;
+
+const CALL_TIMEOUT: Duration = Duration::from_secs(1);
+/// The most streams in one response.
+const PAGE_STREAMS_MAX: usize = 256;
+
+/// A stream's revision, and whether it is visible. The end of a restore does not raise the revision.
+type Version = (u64, bool);
+
+/// The versions of the streams in a proxy's directory. Locked for a whole refresh, so that responses apply in order.
+#[derive(Default)]
+pub(super) struct Catalog(Mutex<BTreeMap<GroupId, Version>>);
+
+#[derive(Deserialize, Serialize)]
+struct Difference {
+    /// In the order of their groups, as the directory requires.
+    changed: Vec<StreamAssignment>,
+    removed: Vec<GroupId>,
+}
+
+impl Catalog {
+    /// Fetches the changes from a node and applies each; `None` is a deleted stream. False if the node did not answer.
+    pub(super) async fn refresh(
+        &self,
+        peers: &Peers,
+        node: NodeId,
+        apply: impl Fn(GroupId, Option<&StreamAssignment>),
+    ) -> bool {
+        let mut known = self.0.lock().await;
+        loop {
+            let request = serde_json::to_vec(&Vec::from_iter(known.iter())).expect("plain data encodes");
+            let Ok(response) = peers.call(node, Call::Catalog, request.into(), CALL_TIMEOUT).await else {
+                return false;
+            };
+            let Ok(Difference { changed, removed }) = serde_json::from_slice(&response) else { return false };
+            for group in removed {
+                known.remove(&group);
+                apply(group, None);
+            }
+            for assignment in &changed {
+                known.insert(assignment.group, version(assignment));
+                apply(assignment.group, Some(assignment));
+            }
+            if changed.len() < PAGE_STREAMS_MAX {
+                return true;
+            }
+        }
+    }
+}
+
+/// Answers a proxy's [`Call::Catalog`]. Empty while this node has not caught up with the meta group.
+pub(crate) async fn answer(jetstream: Arc<JetStream>, frame: Bytes) -> Bytes {
+    let is_current = *jetstream.meta().caught_up().borrow();
+    let Some(known) = serde_json::from_slice::<Vec<(GroupId, Version)>>(&frame).ok().filter(|_| is_current)
+    else {
+        return Bytes::new();
+    };
+    let known = BTreeMap::from_iter(known);
+    let is_served = |account: &AccountName| jetstream.accounts().may_have_streams(account);
+    let difference = jetstream.meta().read(|machine| difference(machine, &known, is_served));
+    serde_json::to_vec(&difference).expect("plain data encodes").into()
+}
+
+fn difference(
+    machine: &MetaMachine,
+    known: &BTreeMap<GroupId, Version>,
+    is_served: impl Fn(&AccountName) -> bool,
+) -> Difference {
+    let is_newer =
+        |stream: &StreamAssignment| known.get(&stream.group).is_none_or(|known| version(stream) > *known);
+    let mut changed: Vec<&StreamAssignment> =
+        machine.all_streams().filter(|stream| is_newer(stream) && is_served(&stream.account)).collect();
+    changed.sort_unstable_by_key(|stream| stream.group);
+    let is_removed = |group: &GroupId| {
+        machine.was_allocated(*group)
+            && machine.stream_of_group(*group).is_none_or(|stream| !is_served(&stream.account))
+    };
+    Difference {
+        changed: changed.into_iter().take(PAGE_STREAMS_MAX).cloned().collect(),
+        removed: known.keys().copied().filter(is_removed).collect(),
+    }
+}
+
+fn version(stream: &StreamAssignment) -> Version {
+    (stream.revision, !stream.restoring)
+}
+
+#[cfg(test)]
+mod tests {
+    use levee_raft::LocalNetwork;
+    use levee_storage::MemoryDisk;
+
+    use super::*;
+    use crate::jetstream::meta::testing::{create, lonely};
+
+    #[tokio::test]
+    async fn a_node_that_lags_behind_the_proxy_reverts_no_update() {
+        let jetstream = lonely(NodeId(1), &MemoryDisk::new(), &LocalNetwork::new(7));
+        let [updated, new] = ["A", "B"].map(|name| create(&jetstream, name, NodeId(1)));
+        let known = BTreeMap::from([
+            (updated.group, (updated.revision + 1, true)),
+            (GroupId(new.group.0 + 1), (1, true)),
+        ]);
+
+        let [served, unserved] = [true, false]
+            .map(|is_served| jetstream.meta().read(|machine| difference(machine, &known, |_| is_served)));
+
+        assert_eq!((served.changed, served.removed), (vec![new], vec![]));
+        assert_eq!((unserved.changed, unserved.removed), (vec![], vec![updated.group]));
+    }
+}

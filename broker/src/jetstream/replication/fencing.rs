@@ -1,0 +1,117 @@
+//! How an old origin learns of a promotion: the promoted stream tells it, and after a restart it asks its standbys.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use levee_protocol::api::site::{FenceRequest, LeaderNotice, Replication, Role};
+use levee_protocol::api::{ApiError, Endpoint};
+use levee_protocol::command::StreamCommand;
+use levee_protocol::command::site::{Fence, RemoteStream, SiteCommand};
+use levee_protocol::feature_level::FeatureLevel;
+use levee_protocol::feed::Lineage;
+
+use crate::jetstream::JetStream;
+use crate::jetstream::replication::{STREAM_NOT_FOUND, request_at};
+use crate::jetstream::stream::Replica;
+use crate::jetstream::stream::ingest::Ingest;
+
+/// A new link cuts this short.
+const FENCE_RETRY: Duration = Duration::from_secs(1);
+/// For so long after a server's start, its site may be coming back from an outage in which a standby was promoted.
+const RECENT_START: Duration = Duration::from_secs(60);
+/// How long a new leader tries to reach its standbys. After a recent start, publishes wait meanwhile.
+const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(1);
+const ANNOUNCE_RETRY: Duration = Duration::from_millis(50);
+
+/// Fences the former origin of a promoted stream, however long its site is gone.
+pub(super) async fn fence(
+    jetstream: Arc<JetStream>,
+    replica: Arc<Replica>,
+    origin: RemoteStream,
+    lineage: Lineage,
+) {
+    let (account, epoch) = (replica.assignment().account.clone(), lineage.epoch());
+    let site = jetstream.domain().to_owned();
+    let request = FenceRequest { site, identity: lineage.identity, epoch, planned: false };
+    let mut connected = jetstream.links().connected();
+    loop {
+        connected.mark_unchanged();
+        let endpoint = (Endpoint::SiteFence, origin.stream.as_str());
+        let fenced =
+            request_at::<Replication>(&jetstream, (&origin.site, &account), endpoint, &request).await;
+        if fenced.is_ok() || fenced.is_err_and(|error| error.err_code == STREAM_NOT_FOUND) {
+            let (now, command) = (replica.now(jetstream.clock()), SiteCommand::FenceConfirmed(epoch));
+            if replica.propose(&StreamCommand::Site { now, command }).await.is_ok() {
+                return;
+            }
+        }
+        let _ = tokio::time::timeout(FENCE_RETRY, connected.changed()).await;
+    }
+}
+
+/// Stops writes at a stream that this server leads, if `request` concerns it.
+pub(crate) async fn accept(
+    jetstream: &JetStream,
+    replica: &Replica,
+    request: FenceRequest,
+) -> Result<(), ApiError> {
+    let FenceRequest { site, identity, epoch, planned } = request;
+    let (level, role) = replica.read(|machine, _| (machine.level(), machine.role()));
+    if level < FeatureLevel::V2 {
+        return Err(ApiError::not_available());
+    }
+    let command = SiteCommand::Fence(Fence { site: site.clone(), identity, epoch, planned });
+    let command = StreamCommand::Site { now: replica.now(jetstream.clock()), command };
+    replica.propose(&command).await.map_err(|_| ApiError::not_available())?;
+    if role != Role::Fenced && replica.read(|machine, _| machine.role()) == Role::Fenced {
+        let name = &replica.assignment().config.name;
+        tracing::warn!(
+            "stream '{name}' is fenced and refuses writes: site {site} takes over at epoch {epoch}"
+        );
+    }
+    Ok(())
+}
+
+/// Tells each standby which server leads its origin now, and fences the stream if one of them has been promoted.
+pub(super) fn announce(
+    jetstream: &Arc<JetStream>,
+    replica: &Arc<Replica>,
+    ingest: &Arc<Ingest>,
+    standbys: BTreeSet<RemoteStream>,
+) -> impl Future<Output = ()> + use<> {
+    let (jetstream, replica) = (Arc::clone(jetstream), Arc::clone(replica));
+    // Before the task runs, so that no publish slips through.
+    let paused = (jetstream.replication().started.elapsed() < RECENT_START).then(|| ingest.pause_now());
+    async move {
+        let all = join_all(standbys.iter().map(|standby| announce_to(&jetstream, &replica, standby)));
+        let _ = tokio::time::timeout(ANNOUNCE_TIMEOUT, all).await;
+        drop(paused);
+    }
+}
+
+async fn announce_to(jetstream: &Arc<JetStream>, replica: &Replica, standby: &RemoteStream) {
+    let (assignment, notice) =
+        (replica.assignment(), LeaderNotice { server: jetstream.identity().name.clone() });
+    let (at, endpoint) =
+        ((standby.site.as_str(), &assignment.account), (Endpoint::SiteLeader, standby.stream.as_str()));
+    let other = loop {
+        match request_at::<Replication>(jetstream, at, endpoint, &notice).await {
+            Ok(other) => break other,
+            Err(error) if error.code == 503 => tokio::time::sleep(ANNOUNCE_RETRY).await,
+            Err(_) => return,
+        }
+    };
+    let own = replica.read(|machine, _| machine.lineage().epoch());
+    if let Some(lineage) = other.lineage.filter(|_| other.role == Role::Origin && other.epoch > own) {
+        let request = FenceRequest {
+            site: standby.site.clone(),
+            identity: lineage.identity,
+            epoch: other.epoch,
+            planned: false,
+        };
+        // The promoted stream tries too, until it succeeds.
+        let _ = accept(jetstream, replica, request).await;
+    }
+}

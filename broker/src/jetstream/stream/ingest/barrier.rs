@@ -1,0 +1,104 @@
+//! Publish barriers: a node that has just published into a stream waits until the stream has stored or
+//! rejected those messages. Later publishes by others are not awaited.
+//!
+//! The barrier request follows the messages on the same link, so it cannot overtake them. The leader replies
+//! once it has answered all publishes that it had then. A node that does not support the request ignores it.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use futures::future::BoxFuture;
+use levee_protocol::ids::{GroupId, NodeId};
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+
+use crate::cluster::kinds::Forward;
+use crate::jetstream::JetStream;
+use crate::jetstream::stream::LeaderHandle;
+use crate::runtime::tasks;
+
+/// Barrier requests that await a reply.
+#[derive(Default)]
+pub struct PendingBarriers {
+    last: AtomicU64,
+    open: Mutex<HashMap<u64, oneshot::Sender<()>>>,
+}
+
+/// Completes when the stream has processed all earlier publishes; never if a remote leader is lost. `None` if
+/// the stream has no leader.
+pub(crate) fn request(jetstream: &Arc<JetStream>, group: GroupId) -> Option<BoxFuture<'static, ()>> {
+    // The request must not overtake publishes that are held for the next leader.
+    let Some(sent) = jetstream.forwarder().held_are_sent(group) else {
+        return request_from_leader(jetstream, group);
+    };
+    let jetstream = Arc::downgrade(jetstream);
+    Some(Box::pin(async move {
+        sent.await;
+        if let Some(told) = jetstream.upgrade().and_then(|jetstream| request_from_leader(&jetstream, group)) {
+            told.await;
+        }
+    }))
+}
+
+fn request_from_leader(jetstream: &Arc<JetStream>, group: GroupId) -> Option<BoxFuture<'static, ()>> {
+    if let Some(LeaderHandle { leader, .. }) = jetstream.local_leader(group) {
+        let told = leader.ingest.barrier();
+        // A leader that steps down has processed as much as it can.
+        return Some(Box::pin(async move { told.await.unwrap_or(()) }));
+    }
+    let leader = jetstream.directory().leader(group).filter(|leader| *leader != jetstream.node())?;
+    let questions = jetstream.pending_barriers();
+    let token = questions.last.fetch_add(1, Ordering::Relaxed) + 1;
+    let (tell, told) = oneshot::channel();
+    questions.open.lock().insert(token, tell);
+    let open = BarrierGuard { jetstream: Arc::clone(jetstream), token };
+    let mut frame = BytesMut::with_capacity(16);
+    frame.put_u64_le(token);
+    frame.put_u64_le(group.0);
+    jetstream.peers().forward(leader, Forward::BarrierRequest, frame.freeze()).ok()?;
+    Some(Box::pin(async move {
+        let _ = told.await;
+        drop(open);
+    }))
+}
+
+/// Unregisters a barrier request when its waiter is dropped.
+struct BarrierGuard {
+    jetstream: Arc<JetStream>,
+    token: u64,
+}
+
+impl Drop for BarrierGuard {
+    fn drop(&mut self) {
+        self.jetstream.pending_barriers().open.lock().remove(&self.token);
+    }
+}
+
+/// Handles a peer's [`Forward::BarrierRequest`].
+pub fn on_request(jetstream: &Arc<JetStream>, node: NodeId, mut frame: Bytes) {
+    if frame.remaining() < 16 {
+        return;
+    }
+    let (token, group) = (frame.get_u64_le(), GroupId(frame.get_u64_le()));
+    let Some(LeaderHandle { leader, .. }) = jetstream.local_leader(group) else { return };
+    let told = leader.ingest.barrier();
+    let jetstream = Arc::downgrade(jetstream);
+    tasks::spawn("reply to a publish barrier", async move {
+        let _ = told.await;
+        if let Some(jetstream) = jetstream.upgrade() {
+            let token = Bytes::copy_from_slice(&token.to_le_bytes());
+            let _ = jetstream.peers().forward(node, Forward::BarrierReply, token);
+        }
+    });
+}
+
+/// Handles a peer's [`Forward::BarrierReply`].
+pub fn on_reply(jetstream: &JetStream, mut frame: Bytes) {
+    if frame.remaining() >= 8
+        && let Some(tell) = jetstream.pending_barriers().open.lock().remove(&frame.get_u64_le())
+    {
+        let _ = tell.send(());
+    }
+}

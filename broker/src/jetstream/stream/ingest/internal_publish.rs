@@ -1,0 +1,193 @@
+//! Internal publishes: stores one message in a stream, on whichever node leads it, and waits for the outcome.
+//!
+//! Clients' publishes arrive in bulk through the ingest and are acked on their reply subjects. This is for
+//! the few messages that the server itself sends and whose outcome it needs, such as dead letters.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use levee_broker_core::stream::{Composition, PublishReply, Reply, StreamMachine};
+use levee_protocol::api::{ApiError, PublishIntent, RetentionPolicy};
+use levee_protocol::ids::{AccountName, GroupId};
+use levee_protocol::record::{BlockBuilder, RecordFlags};
+use levee_raft::ProposeError;
+use levee_storage::kind::BLOCK;
+
+use crate::cluster::kinds::Call;
+use crate::jetstream::stream::ingest::compose::republish;
+use crate::jetstream::stream::{LeaderHandle, forward};
+use crate::jetstream::{JetStream, quota};
+use crate::router::{Inbound, InboundItem, MessageRef};
+use crate::runtime::rng::Rng;
+
+/// How long to wait for the outcome. After that it is unknown whether the message is stored.
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+
+const STORED: &[u8] = b"stored";
+const DUPLICATE: &[u8] = b"duplicate";
+
+/// The outcome of a successful publish.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum Published {
+    /// It was stored now.
+    Stored,
+    /// A message with the same id was already stored.
+    Duplicate,
+}
+
+/// Why a message is not known to be stored.
+#[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
+#[error("{0}")]
+pub struct NotStored(String);
+
+impl NotStored {
+    /// The error for a node that is shutting down.
+    pub(crate) fn stopping() -> Self {
+        Self::because("this server stops")
+    }
+
+    fn because(why: impl Into<String>) -> Self {
+        Self(why.into())
+    }
+}
+
+/// Stores a message in the stream that captures its subject.
+pub async fn publish(
+    jetstream: &Arc<JetStream>,
+    account: &AccountName,
+    message: MessageRef<'_>,
+) -> Result<Published, NotStored> {
+    let Some(group) = jetstream.directory().capturing(account, message.subject) else {
+        return Err(NotStored::because("no stream captures the subject"));
+    };
+    let Some(leader) = jetstream.directory().leader(group) else {
+        return Err(NotStored::because("the stream has no leader now"));
+    };
+    let frame = forward::encode(account, group, &Inbound::one(message));
+    match jetstream.peers().call(leader, Call::Publish, frame, CALL_TIMEOUT).await {
+        Ok(answer) if answer == STORED => Ok(Published::Stored),
+        Ok(answer) if answer == DUPLICATE => Ok(Published::Duplicate),
+        Ok(answer) if !answer.is_empty() => Err(NotStored::because(String::from_utf8_lossy(&answer))),
+        Ok(_) | Err(_) => Err(NotStored::because("the stream's leader does not answer")),
+    }
+}
+
+/// Handles a peer's [`Call::Publish`]. The response is empty if the request does not decode.
+pub async fn answer(jetstream: Arc<JetStream>, frame: Bytes) -> Bytes {
+    let Ok((account, group, batch)) = forward::decode(frame) else { return Bytes::new() };
+    match store(&jetstream, &account, group, &batch).await {
+        Ok(Published::Stored) => Bytes::from_static(STORED),
+        Ok(Published::Duplicate) => Bytes::from_static(DUPLICATE),
+        Err(NotStored(why)) => why.into(),
+    }
+}
+
+async fn store(
+    jetstream: &Arc<JetStream>,
+    account: &AccountName,
+    group: GroupId,
+    batch: &Inbound,
+) -> Result<Published, NotStored> {
+    let led = jetstream.local_leader(group);
+    let LeaderHandle { replica, .. } =
+        led.ok_or_else(|| NotStored::because("the stream is led by another server now"))?;
+    let [item] = batch.items[..] else { return Err(NotStored::because("not one message")) };
+    let admitted = quota::admit_messages(jetstream, &replica.assignment(), [batch]);
+    let charge = admitted.map_err(|error| NotStored(error.to_string()))?;
+    let mut chance = Rng::new();
+    let composition = replica.read(|machine, _| machine.composition().cloned());
+    let now = replica.now(jetstream.clock());
+    let block = block(composition.as_deref(), batch, &item, &mut chance).finish(now);
+    if replica.read(|machine, _| would_drop(machine, block.record(0).subject)) {
+        return Err(NotStored::because("no consumer waits for it, and its stream keeps nothing else"));
+    }
+    let outcome = replica.group().propose(BLOCK, block.as_bytes().clone()).await;
+    drop(charge);
+    let replies = match outcome.map(|(_, reply)| reply.downcast::<Reply>().map(|reply| *reply)) {
+        Ok(Ok(Reply::Publish(replies))) => replies,
+        Ok(Ok(Reply::Rejected(error))) => return Err(NotStored(error.to_string())),
+        Err(ProposeError::NoSpace) => return Err(NotStored(ApiError::insufficient_resources().to_string())),
+        Ok(_) | Err(_) => return Err(NotStored::because("the outcome is unknown")),
+    };
+    if let Some(composition) = composition {
+        let mut route = jetstream.router().batch();
+        republish(&mut route, account, (&composition, &block), &replies, &mut chance, &mut |_| {});
+    }
+    match replies.into_iter().next() {
+        Some(PublishReply::Stored { .. }) => Ok(Published::Stored),
+        Some(PublishReply::Duplicate { .. }) => Ok(Published::Duplicate),
+        Some(PublishReply::Rejected(error)) => Err(NotStored(error.to_string())),
+        Some(PublishReply::Outdated | PublishReply::Skipped) | None => {
+            Err(NotStored::because("the stream was reconfigured meanwhile"))
+        }
+    }
+}
+
+/// Whether an interest stream would drop a message on this subject. It would still record the message id, and
+/// treat a retry as a duplicate.
+fn would_drop(machine: &StreamMachine, subject: &[u8]) -> bool {
+    let seq = machine.last_seq().next();
+    machine.config().is_some_and(|config| config.retention == RetentionPolicy::Interest)
+        && !machine.consumers().any(|(_, ledger)| ledger.needs(seq, subject))
+}
+
+/// The message as this stream stores it.
+fn block(
+    composition: Option<&Composition>,
+    batch: &Inbound,
+    item: &InboundItem,
+    chance: &mut Rng,
+) -> BlockBuilder {
+    let (subject, header, payload) = (batch.subject(item), batch.header(item), batch.payload(item));
+    let mut block = BlockBuilder::with_capacity(batch.chunk.len());
+    match composition {
+        None => block.push(subject, header, payload),
+        Some(composition) => {
+            let intent = PublishIntent::parse(header).unwrap_or_default();
+            let subject = composition.subject(subject, &mut || chance.draw());
+            let header = composition.header(header.into(), &intent);
+            block.push_flagged(RecordFlags::PUBLISHED, &subject, &header, payload);
+        }
+    }
+    block
+}
+
+#[cfg(test)]
+mod tests {
+    use levee_protocol::api::{AckPolicy, ConsumerConfig, StreamConfig};
+    use levee_protocol::ids::ConsumerName;
+    use levee_protocol::time::Timestamp;
+
+    use super::*;
+    use crate::jetstream::stream::testing::{Logged, create_consumer};
+
+    #[test]
+    fn a_stream_that_keeps_what_consumers_wait_for_is_given_nothing_else() {
+        let now = Timestamp(1);
+        for (retention, drops_other) in [(RetentionPolicy::Interest, true), (RetentionPolicy::Limits, false)]
+        {
+            let config = StreamConfig {
+                name: "DEAD".into(),
+                subjects: vec!["dead.*".into()],
+                retention,
+                max_consumers: -1,
+                num_replicas: 1,
+                ..StreamConfig::default()
+            };
+            let mut stream = Logged::new(config);
+            let worker = ConsumerConfig {
+                durable_name: "C".into(),
+                ack_policy: AckPolicy::Explicit,
+                filter_subject: "dead.a".into(),
+                ..ConsumerConfig::default()
+            };
+            let create = create_consumer(now, &ConsumerName::parse("C").unwrap(), worker);
+            stream.apply(&create);
+
+            let drops = |subject: &[u8]| stream.replica.read(|machine, _| would_drop(machine, subject));
+
+            assert_eq!([drops(b"dead.a"), drops(b"dead.b")], [false, drops_other], "{retention:?}");
+        }
+    }
+}

@@ -1,0 +1,103 @@
+//! Detects that a replica cannot read its stored messages, so that its group moves leadership to one that can
+//! (decision 46).
+//!
+//! The first failed read marks the replica and is then retried in the background. The mark is cleared when
+//! that read succeeds: the fault was transient, the message was removed, or a snapshot replaced it.
+
+use std::ops::ControlFlow;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use levee_broker_core::stream::{MessageView, ReadFailed};
+use levee_protocol::ids::Seq;
+use levee_protocol::record::summary::RecordSummary;
+use levee_protocol::record::{Record, RecordRef};
+use levee_raft::Group;
+use levee_storage::MessageStore;
+
+use crate::jetstream::stream::{Replica, StoredMessages, run_blocking};
+use crate::runtime::tasks;
+
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A replica's stored messages, with failed reads reported to its group.
+pub(super) struct MonitoredMessages<'a>(pub(super) &'a Replica);
+
+/// A read that failed, and where.
+#[derive(Clone, Copy)]
+enum FailedRead {
+    Record(Seq),
+    Scan(Seq),
+    Outlines(Seq),
+}
+
+impl MessageView for MonitoredMessages<'_> {
+    fn record(&self, seq: Seq) -> Result<Option<Record>, ReadFailed> {
+        let record = StoredMessages(&self.0.messages).record(seq);
+        record.inspect_err(|error| self.report(FailedRead::Record(seq), error))
+    }
+
+    fn scan(
+        &self,
+        from: Seq,
+        visit: &mut dyn FnMut(Seq, RecordRef<'_>) -> ControlFlow<()>,
+    ) -> Result<(), ReadFailed> {
+        let mut next = from;
+        let scanned = StoredMessages(&self.0.messages).scan(from, &mut |seq, record| {
+            next = Seq(seq.0 + 1);
+            visit(seq, record)
+        });
+        scanned.inspect_err(|error| self.report(FailedRead::Scan(next), error))
+    }
+
+    fn outlines(
+        &self,
+        from: Seq,
+        visit: &mut dyn FnMut(Seq, RecordSummary<'_>) -> ControlFlow<()>,
+    ) -> Result<(), ReadFailed> {
+        let mut next = from;
+        let scanned = StoredMessages(&self.0.messages).outlines(from, &mut |seq, outline| {
+            next = Seq(seq.0 + 1);
+            visit(seq, outline)
+        });
+        scanned.inspect_err(|error| self.report(FailedRead::Outlines(next), error))
+    }
+}
+
+impl MonitoredMessages<'_> {
+    fn report(&self, read: FailedRead, error: &ReadFailed) {
+        let Some(group) = self.0.group.get() else { return };
+        if !group.set_unreadable(true) {
+            return;
+        }
+        let stream = self.0.assignment().config.name.clone();
+        tracing::error!("this server's replica of stream '{stream}' cannot read its messages: {error}");
+        tasks::spawn(
+            "repeat a failed read",
+            retry(read, Arc::downgrade(&self.0.messages), group.clone(), stream),
+        );
+    }
+}
+
+/// Runs until the read succeeds or the replica is closed.
+async fn retry(read: FailedRead, messages: Weak<MessageStore>, group: Group, stream: String) {
+    loop {
+        tokio::time::sleep(RETRY_INTERVAL).await;
+        let Some(messages) = messages.upgrade() else { break };
+        if run_blocking(|| read.succeeds(&messages)) {
+            tracing::info!("this server's replica of stream '{stream}' reads its messages again");
+            break;
+        }
+    }
+    group.set_unreadable(false);
+}
+
+impl FailedRead {
+    fn succeeds(self, messages: &Arc<MessageStore>) -> bool {
+        match self {
+            Self::Record(seq) => messages.record(seq).is_ok(),
+            Self::Scan(from) => messages.scan(from, &mut |_, _| ControlFlow::Break(())).is_ok(),
+            Self::Outlines(from) => messages.summaries(from, &mut |_, _| ControlFlow::Break(())).is_ok(),
+        }
+    }
+}

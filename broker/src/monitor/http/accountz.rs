@@ -1,0 +1,65 @@
+//! `/accountz` and `/accstatz`: accounts and their client traffic.
+
+use levee_protocol::ids::AccountName;
+use serde_json::{Value, json};
+
+use super::{MonitoringSource, Parameters, boolean};
+use crate::account::Accounts;
+
+pub(super) fn document(source: &dyn MonitoringSource, parameters: &Parameters) -> Result<Value, String> {
+    let server = source.server();
+    let accounts = Accounts::of(&server.config);
+    let mut document =
+        json!({ "server_id": server.id, "now": server.now, "system_account": accounts.system() });
+    let Some(account) = parameters.get("acc") else {
+        document["accounts"] = accounts.names().map(AccountName::as_str).collect();
+        return Ok(document);
+    };
+    let account = accounts
+        .names()
+        .find(|name| name.as_str() == account)
+        .ok_or_else(|| format!("Account {account} does not exist"))?;
+    let clients = source.account_traffic().remove(account).unwrap_or_default();
+    let has_streams = server.config.jetstream.is_some() && accounts.limits(account).is_some();
+    let mut detail = json!({
+        "account_name": account,
+        "update_time": server.start,
+        "expired": false,
+        "complete": true,
+        "jetstream_enabled": has_streams,
+        "leafnode_connections": 0,
+        "client_connections": clients.connections,
+        "subscriptions": clients.subscriptions,
+    });
+    if account == accounts.system() {
+        detail["is_system"] = json!(true);
+    }
+    document["account_detail"] = detail;
+    Ok(document)
+}
+
+/// Client traffic since startup, by account. Accounts without connections are only listed with `unused`.
+pub(super) fn statistics(source: &dyn MonitoringSource, parameters: &Parameters) -> Result<Value, String> {
+    let unused = boolean(parameters, "unused")?;
+    let server = source.server();
+    let mut traffic = source.account_traffic();
+    let accounts = Accounts::of(&server.config);
+    let shown = accounts.names().filter_map(|name| {
+        let of_account = traffic.remove(name).unwrap_or_default();
+        (unused || of_account.connections > 0).then(|| {
+            json!({
+                "acc": name,
+                "name": name,
+                "conns": of_account.connections,
+                "leafnodes": 0,
+                "total_conns": of_account.connections,
+                "num_subscriptions": of_account.subscriptions,
+                "sent": { "msgs": of_account.sent.msgs, "bytes": of_account.sent.bytes },
+                "received": { "msgs": of_account.received.msgs, "bytes": of_account.received.bytes },
+                "slow_consumers": of_account.slow_consumers,
+            })
+        })
+    });
+    let shown: Vec<Value> = shown.collect();
+    Ok(json!({ "server_id": server.id, "now": server.now, "account_statz": shown }))
+}

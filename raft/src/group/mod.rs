@@ -1,0 +1,871 @@
+//! The handle to one group on this node: proposals, reads, leadership and membership changes.
+
+pub(crate) mod health;
+pub(crate) mod outbox;
+pub(crate) mod proposals;
+pub(crate) mod read_index;
+pub(crate) mod registry;
+pub(crate) mod reset;
+
+use std::collections::BTreeSet;
+use std::future::ready;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use levee_protocol::ids::{GroupId, NodeId};
+use levee_storage::kind::BLOCK;
+use levee_storage::{EntryLog, LogEntry, SpaceClass, Storage};
+use openraft::async_runtime::WatchReceiver as _;
+use openraft::errors::{ClientWriteError, RaftError};
+use openraft::{ChangeMembers, EmptyNode, Instant as _, RaftMetrics, ServerState};
+use parking_lot::Mutex;
+use tokio::sync::{oneshot, watch};
+
+use crate::config::Config;
+use crate::election::leadership::Leadership;
+use crate::election::peers::Peers;
+use crate::election::{ACCEPTS_NONE, ElectionTriggers, GrantedVote, PROPOSES_NONE, campaign_rank};
+use crate::error::{Error, ProposeError};
+use crate::group::proposals::{PendingProposals, Proposal, ProposalCallback};
+use crate::group::read_index::ReadIndex;
+use crate::group::reset::DivergedGroups;
+use crate::quiesce::instance::{Instance, ServerMetrics};
+use crate::replication::receive::Transfer;
+use crate::runtime::tasks::poll_once;
+use crate::store::state_machine::{Applied, PurgeBounds};
+use crate::transport::ENTRY_BYTES_MAX;
+use crate::types::{Fatal, LeaderId, LogId, Membership, Proposed, Raft, TypeConfig, Vote, is_quorum_of};
+
+/// Maximum lag, in entries, at which a voter counts as having the log. In a busy group there is always some
+/// lag.
+const NEW_VOTER_LAG_MAX: u64 = 1024;
+/// Maximum lag, in entries, at which a member counts as caught up.
+const CAUGHT_UP_LAG_MAX: u64 = 128;
+
+/// A handle to one group of this node. Clones are the same group.
+#[derive(Clone)]
+pub struct Group(pub(crate) Arc<GroupCore>);
+
+/// A group's shutdown state.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) enum Stopping {
+    No,
+    Requested,
+    Stopped,
+}
+
+pub(crate) struct GroupCore {
+    pub(crate) id: GroupId,
+    pub(crate) node: NodeId,
+    pub(crate) instance: Instance,
+    pub(crate) log: EntryLog,
+    pub(crate) storage: Arc<Storage>,
+    pub(crate) config: Arc<Config>,
+    pub(crate) pending_proposals: Arc<PendingProposals>,
+    pub(crate) applied: Arc<Applied>,
+    pub(crate) leadership: watch::Sender<Leadership>,
+    pub(crate) quorum_lost: watch::Sender<bool>,
+    /// When the current loss of quorum was detected.
+    pub(crate) quorum_lost_since: Mutex<Option<tokio::time::Instant>>,
+    /// The term whose leader is known to no longer lead; 0 for none.
+    pub(crate) leader_lost_term: AtomicU64,
+    /// When the leader's last request arrived, in milliseconds of the `peers` clock; 0 if none has.
+    pub(crate) leader_contact_at: AtomicU64,
+    /// The next index to apply at which this replica counts as caught up with its leader; 0 while unknown.
+    pub(crate) current_from: AtomicU64,
+    /// When this node learned of the current leader, in milliseconds of the `peers` clock.
+    pub(crate) leader_known_since: AtomicU64,
+    /// The candidate that this voter last voted for.
+    pub(crate) granted_vote: Mutex<Option<GrantedVote>>,
+    /// The term in which this node gave up leadership; 0 for none.
+    pub(crate) abandoned_term: AtomicU64,
+    pub(crate) election_triggers: Arc<ElectionTriggers>,
+    pub(crate) peers: Arc<Peers>,
+    pub(crate) stopping: watch::Sender<Stopping>,
+    /// Set until the first append or snapshot arrives from a leader that knows this node as a learner. Until
+    /// then its empty log must not count in an election.
+    pub(crate) awaiting_first_append: AtomicBool,
+    /// Whether a power failure may lose the log tail.
+    pub(crate) is_volatile: bool,
+    /// Set when a leader requested the truncation of committed entries.
+    pub(crate) truncated_committed: Arc<AtomicBool>,
+    /// The vote of the leader from whose log this replica has diverged.
+    pub(crate) diverged_from: Mutex<Option<Vote>>,
+    /// A replica that was reset or added does not vote for logs that end before this.
+    pub(crate) vote_floor: Mutex<Option<LogId>>,
+    pub(crate) diverged_groups: Arc<DivergedGroups>,
+    /// Aborts a log append that is waiting for disk space.
+    pub(crate) closing: Arc<AtomicBool>,
+    /// The snapshot that is being received.
+    pub(crate) transfer: Mutex<Option<Transfer>>,
+    /// Resolves when the machine is dropped.
+    pub(crate) machine_dropped: Mutex<Option<oneshot::Receiver<()>>>,
+}
+
+/// A group as this node sees it.
+#[derive(Clone, Debug, Default)]
+pub struct GroupStatus {
+    /// The leader, if known.
+    pub leader: Option<NodeId>,
+    /// The current term.
+    pub raft_term: u64,
+    /// Last index in this node's log.
+    pub last_index: Option<u64>,
+    /// Last index this node knows to be committed.
+    pub committed: Option<u64>,
+    /// Last index applied here.
+    pub applied: Option<u64>,
+    /// Last index that is in a checkpoint here.
+    pub checkpointed: Option<u64>,
+    /// Last index purged from this node's log.
+    pub purged: Option<u64>,
+    /// Voters of all configurations in effect.
+    pub voters: BTreeSet<NodeId>,
+    /// Members that replicate the log without a vote.
+    pub learners: BTreeSet<NodeId>,
+    /// The other members as the leader sees them; empty on others.
+    pub replicas: Vec<ReplicaStatus>,
+    /// Why the group stopped on this node, if it did.
+    pub stopped: Option<String>,
+    /// Whether this replica is quiesced: it is idle and holds little memory until the next request.
+    pub quiesced: bool,
+}
+
+impl GroupStatus {
+    fn successor(&self, group: GroupId, is_reachable: impl Fn(NodeId) -> bool) -> Option<NodeId> {
+        let may_lead =
+            |replica: &&ReplicaStatus| self.voters.contains(&replica.node) && is_reachable(replica.node);
+        let candidates: Vec<&ReplicaStatus> = self.replicas.iter().filter(may_lead).collect();
+        let least = candidates.iter().map(|replica| replica.lag).min()?;
+        let near = candidates.iter().filter(|replica| replica.lag <= least + CAUGHT_UP_LAG_MAX);
+        let near: BTreeSet<NodeId> = near.map(|replica| replica.node).collect();
+        near.iter().copied().find(|node| campaign_rank(&near, group, *node) == 0)
+    }
+}
+
+/// One member as its leader sees it.
+#[derive(Clone, Debug)]
+pub struct ReplicaStatus {
+    /// The member.
+    pub node: NodeId,
+    /// Last index that the member is known to have, synced.
+    pub matched: Option<u64>,
+    /// Entries of the leader's log that the member is not known to have.
+    pub lag: u64,
+    /// Time since the last contact with the member; `None` if it has never responded in this group.
+    pub since_contact: Option<Duration>,
+}
+
+impl Group {
+    /// The group's id.
+    #[must_use]
+    pub fn id(&self) -> GroupId {
+        self.0.id
+    }
+
+    /// Proposes an entry. The order of calls is the order in the log; several proposals may be in flight.
+    ///
+    /// Never blocks: the proposal is rejected if the group's queue is full.
+    pub fn propose(&self, kind: u8, payload: Bytes) -> Proposal {
+        let (then, proposal) = Proposal::new();
+        self.propose_then(kind, payload, then);
+        proposal
+    }
+
+    /// Like [`propose`](Self::propose), for an entry that is valid only while this node leads in `raft_term`.
+    /// In any later term it is rejected, regardless of when this node notices the new term.
+    pub fn propose_in(&self, raft_term: u64, kind: u8, payload: Bytes) -> Proposal {
+        let (then, proposal) = Proposal::new();
+        if let Err((then, error)) = self.try_propose(Some(raft_term), kind, payload, then) {
+            then(Err(error));
+        }
+        proposal
+    }
+
+    /// Like [`propose`](Self::propose), but calls `then` once with the outcome, in log order for applied
+    /// entries. `then` must not block: it runs on the apply task, or within this call if the proposal is
+    /// rejected.
+    pub fn propose_then(&self, kind: u8, payload: Bytes, then: ProposalCallback) {
+        if let Err((then, error)) = self.try_propose(None, kind, payload, then) {
+            then(Err(error));
+        }
+    }
+
+    fn try_propose(
+        &self,
+        raft_term: Option<u64>,
+        kind: u8,
+        payload: Bytes,
+        then: ProposalCallback,
+    ) -> Result<(), (ProposalCallback, ProposeError)> {
+        let core = &*self.0;
+        if *core.stopping.borrow() != Stopping::No {
+            return Err((then, ProposeError::Stopped));
+        }
+        if *core.quorum_lost.borrow() {
+            return Err((then, ProposeError::NotLeader { leader: None }));
+        }
+        let room = if kind == BLOCK { SpaceClass::Messages } else { SpaceClass::SmallEntries };
+        if core.storage.check_space(room).is_err()
+            || (kind == BLOCK && core.is_quorum_short_of_space(PROPOSES_NONE))
+        {
+            return Err((then, ProposeError::NoSpace));
+        }
+        // A peer closes the connection on a larger entry, and all groups share that connection.
+        if payload.len() > ENTRY_BYTES_MAX {
+            tracing::warn!(
+                group = %core.id,
+                "rejected an entry of {} bytes: it exceeds the replication size limit",
+                payload.len()
+            );
+            return Err((then, ProposeError::NoSpace));
+        }
+        let (answer, ticket) = core.pending_proposals.register(then);
+        let proposed = Proposed { kind, payload };
+        let leader = raft_term.map(|term| LeaderId { term, node_id: core.node });
+        let queue = move |raft: &Arc<Raft>| match leader {
+            None => poll_once(raft.client_write_ff(proposed, Some(answer))),
+            Some(leader) => {
+                poll_once(raft.write(proposed).responder(answer).with_leader(leader).into_future())
+            }
+        };
+        let waiting = Arc::clone(&core.pending_proposals);
+        self.0.with_instance(queue, move |queued| match queued {
+            Some(Some(Ok(()))) => waiting.queued(ticket),
+            Some(Some(Err(_))) | None => waiting.resolve(ticket, Err(ProposeError::Stopped)),
+            Some(None) => waiting.resolve(ticket, Err(ProposeError::Full)),
+        });
+        Ok(())
+    }
+
+    /// Returns when this node has applied every write that was acknowledged anywhere before the call, and was
+    /// still the leader after it. This is one round of a [`ReadIndex`].
+    pub async fn read_barrier(&self) -> Result<(), Error> {
+        ReadIndex::default().confirm(self).await
+    }
+
+    /// Watches the leadership. The watch also fires when a follower learns its leader's position, because
+    /// that may change [`is_current`](Self::is_current).
+    #[must_use]
+    pub fn leadership(&self) -> watch::Receiver<Leadership> {
+        self.0.leadership.subscribe()
+    }
+
+    /// Next index to apply: everything below it is in the machine's state.
+    #[must_use]
+    pub fn applied_next(&self) -> u64 {
+        self.0.applied.next.load(Ordering::Acquire)
+    }
+
+    /// The group as this node sees it now.
+    #[must_use]
+    pub fn status(&self) -> GroupStatus {
+        let Some(raft) = self.0.instance.running() else { return self.quiesced_status() };
+        let metrics = raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let members = metrics.membership_config.membership();
+        let last = metrics.last_log_index;
+        let next = |next: &AtomicU64| next.load(Ordering::Acquire).checked_sub(1);
+        let heard = metrics.heartbeat.as_ref();
+        let replicas = metrics.replication.iter().flatten().filter(|(node, _)| **node != self.0.node);
+        GroupStatus {
+            leader: self.0.leadership.borrow().leader,
+            raft_term: metrics.current_term,
+            last_index: last,
+            committed: metrics.local_committed.as_ref().map(|id| id.index),
+            applied: next(&self.0.applied.next),
+            checkpointed: next(&self.0.applied.checkpointed_next),
+            purged: self.0.log.purged().map(|id| id.index),
+            voters: members.voter_ids().collect(),
+            learners: members.learner_ids().collect(),
+            replicas: replicas
+                .map(|(node, matched)| ReplicaStatus {
+                    node: *node,
+                    matched: matched.as_ref().map(|id| id.index),
+                    lag: last
+                        .map_or(0, |last| last + 1)
+                        .saturating_sub(matched.as_ref().map_or(0, |id| id.index + 1)),
+                    since_contact: {
+                        let heard = heard.and_then(|heard| heard.get(node)).and_then(|at| *at);
+                        let of_node = self.0.peers.since_contact(*node);
+                        let answered = matched.is_some().then_some(of_node);
+                        heard.map(|at| at.elapsed().min(of_node)).or(answered)
+                    },
+                })
+                .collect(),
+            stopped: metrics.running_state.as_ref().err().map(ToString::to_string),
+            quiesced: false,
+        }
+    }
+
+    fn quiesced_status(&self) -> GroupStatus {
+        let core = &self.0;
+        let last = core.log.last().map(|id| id.index);
+        let status = core.instance.server(|known| GroupStatus {
+            leader: core.leadership.borrow().leader,
+            raft_term: known.vote.leader_id().term,
+            last_index: last,
+            committed: last,
+            applied: last,
+            checkpointed: last,
+            purged: core.log.purged().map(|id| id.index),
+            voters: known.membership_config.membership().voter_ids().collect(),
+            learners: known.membership_config.membership().learner_ids().collect(),
+            replicas: Vec::new(),
+            stopped: None,
+            quiesced: true,
+        });
+        GroupStatus { replicas: core.quiesced_replicas(), ..status.unwrap_or_default() }
+    }
+
+    /// Whether the node is in neither the effective membership nor one that could take effect again. False
+    /// while no membership is known, as in a group that was just opened. A follower's result for itself
+    /// proves nothing: its log may end before the entry that added it.
+    #[must_use]
+    pub fn has_left(&self, node: NodeId) -> bool {
+        let has_left = |server: &ServerMetrics| {
+            let mut configs = [&server.membership_config, &server.committed_membership_config].into_iter();
+            let is_known = server.membership_config.nodes().next().is_some();
+            is_known && !configs.any(|members| members.nodes().any(|(member, _)| *member == node))
+        };
+        self.0.instance.server(has_left).unwrap_or(false)
+    }
+
+    /// Whether this node still leads the group although it was removed from it.
+    pub(crate) fn is_removed_leader(&self) -> bool {
+        let leads = |server: &ServerMetrics| server.state == ServerState::Leader;
+        self.0.instance.server(leads).unwrap_or(false) && self.has_left(self.0.node)
+    }
+
+    /// Chooses this leader's successor for when its node stops: a reachable voter that is nearly caught up.
+    /// The choice differs per group, so that one node's leaderships are spread over all other nodes.
+    #[must_use]
+    pub fn successor(&self, is_reachable: impl Fn(NodeId) -> bool) -> Option<NodeId> {
+        let status = self.status();
+        let fit = status.successor(self.0.id, |node| is_reachable(node) && self.is_fit_to_lead(node));
+        fit.or_else(|| status.successor(self.0.id, is_reachable))
+    }
+
+    /// Transfers leadership to another voter, and returns once that voter is known to lead.
+    pub async fn transfer(&self, to: NodeId) -> Result<(), Error> {
+        let mut leadership = self.leadership();
+        if leadership.borrow().leader == Some(to) {
+            return Ok(());
+        }
+        self.must_lead()?;
+        if !self.is_fit_to_lead(to) {
+            return Err(Error::Impaired { group: self.0.id, node: to });
+        }
+        let raft = self.0.raft().await?;
+        raft.trigger().transfer_leader(to).await.map_err(|fatal| self.stopped(&fatal))?;
+        let seen = leadership.wait_for(|now| now.leader == Some(to));
+        match tokio::time::timeout(self.0.config.quorum_lost_after, seen).await {
+            Ok(Ok(_)) => Ok(()),
+            Ok(Err(_)) => Err(self.stopped(&Fatal::Stopped)),
+            Err(_) => {
+                self.0.abandon_leadership();
+                Err(Error::NoQuorum { group: self.0.id, attempted: "a leader transfer" })
+            }
+        }
+    }
+
+    /// Handles another node's announcement that it leads the group as of `raft_term`. No member contacts a
+    /// leader that was removed from the group, so it would otherwise consider itself the leader for another
+    /// heartbeat interval.
+    pub fn on_leader_announced(&self, raft_term: u64) {
+        let is_older = |server: &ServerMetrics| {
+            server.state == ServerState::Leader && server.vote.leader_id().term < raft_term
+        };
+        if self.0.instance.server(is_older).unwrap_or(false) {
+            // A leader that is still a member is unaffected. Skipped if the group's queue is full, which
+            // costs that interval.
+            self.0
+                .with_instance(|raft| drop(poll_once(raft.trigger().refresh_server_state(None, None))), drop);
+        }
+    }
+
+    /// Adds a learner, and returns when it has nearly caught up and its log contains its own membership. An
+    /// existing member keeps its role.
+    ///
+    /// The node must have the group open. The wait has no timeout; if it is cancelled, the learner stays.
+    pub async fn add_learner(&self, node: NodeId) -> Result<(), Error> {
+        let raft = self.0.raft().await?;
+        // Adding it again would write a redundant entry and wait for it.
+        if is_caught_up(&raft.metrics().borrow_watched(), node) {
+            return self.must_lead();
+        }
+        let added = raft.add_learner(node, EmptyNode::new(), true).await;
+        let added = added.map_err(|error| self.change_refused(error))?.log_id.index;
+        // openraft counts an empty log as nearly caught up with a short one. But a voter with an empty log is
+        // rejected as having lost it, and one that does not know of its membership may conclude that it was
+        // removed. So a node becomes a voter only after it has the entry that added it.
+        let knows = |metrics: &RaftMetrics<TypeConfig>| match &metrics.replication {
+            // No entry if the node was removed meanwhile.
+            Some(matched) => matched.get(&node).is_none_or(|at| at.is_some_and(|at| at.index >= added)),
+            None => metrics.state != ServerState::Leader,
+        };
+        raft.wait(None)
+            .metrics(knows, "the learner has the entry that added it")
+            .await
+            .map_err(|_| self.stopped(&Fatal::Stopped))?;
+        self.must_lead()
+    }
+
+    /// Makes exactly these nodes the voters, through joint consensus. New voters are added as learners first;
+    /// omitted voters leave the group. Fails unless a quorum of the new voters is alive and caught up,
+    /// because the group would stall and no later change could undo that.
+    pub async fn change_voters(&self, voters: BTreeSet<NodeId>) -> Result<(), Error> {
+        let now = self.status();
+        let new: Vec<NodeId> = voters.difference(&now.voters).copied().collect();
+        // Let the others catch up while waiting for the first, which may be down.
+        for node in new.iter().skip(1) {
+            if !now.learners.contains(node) {
+                let added = self.0.raft().await?.add_learner(*node, EmptyNode::new(), false).await;
+                added.map_err(|error| self.change_refused(error))?;
+            }
+        }
+        // A learner that an earlier leader added may still have an empty log.
+        for node in new {
+            self.add_learner(node).await?;
+        }
+        self.wait_for_quorum_of(&voters).await?;
+        match self.0.raft().await?.change_membership(voters, false).await {
+            Ok(_) => Ok(()),
+            Err(error) => Err(self.change_refused(error)),
+        }
+    }
+
+    /// Waits until a quorum of these nodes is alive and has nearly all of the log.
+    async fn wait_for_quorum_of(&self, voters: &BTreeSet<NodeId>) -> Result<(), Error> {
+        let core = &self.0;
+        let is_so = |metrics: &RaftMetrics<TypeConfig>| {
+            // On a non-leader, the membership change that follows returns the error.
+            let Some(matched) = &metrics.replication else { return metrics.state != ServerState::Leader };
+            let needed = metrics.last_log_index.unwrap_or(0).saturating_sub(NEW_VOTER_LAG_MAX);
+            let has_log =
+                |voter| matched.get(&voter).is_some_and(|at| at.is_some_and(|at| at.index >= needed));
+            let carries = |voter| voter == core.node || (core.peers.is_alive(voter) && has_log(voter));
+            is_quorum_of(voters, carries)
+        };
+        let wait = core.raft().await?.wait(Some(core.config.quorum_lost_after));
+        let carried = wait.metrics(is_so, "a quorum of the new voters has the log").await;
+        carried.map(drop).map_err(|_| Error::NoQuorum { group: core.id, attempted: "a change of members" })
+    }
+
+    /// Voters of the last completed configuration: without nodes that are being added, and with those that
+    /// are being removed. Until a change completes, a quorum of these is required too.
+    #[must_use]
+    pub fn stable_voters(&self) -> BTreeSet<NodeId> {
+        let first = |server: &ServerMetrics| {
+            server.committed_membership_config.membership().get_joint_config().first().cloned()
+        };
+        self.0.instance.server(first).flatten().unwrap_or_default()
+    }
+
+    /// Whether exactly these nodes are members, all of them voters, and that membership is committed.
+    #[must_use]
+    pub fn consists_of(&self, voters: &BTreeSet<NodeId>) -> bool {
+        let is_so = |server: &ServerMetrics| {
+            let mut configs = [&server.membership_config, &server.committed_membership_config].into_iter();
+            configs.all(|config| {
+                let members = config.membership();
+                members.get_joint_config().iter().eq([voters]) && members.learner_ids().next().is_none()
+            })
+        };
+        self.0.instance.server(is_so).unwrap_or(false)
+    }
+
+    /// Makes exactly these nodes the members, all of them voters. Like
+    /// [`change_voters`](Self::change_voters), but also removes other learners.
+    pub async fn set_members(&self, voters: BTreeSet<NodeId>) -> Result<(), Error> {
+        let strangers: BTreeSet<NodeId> = self.status().learners.difference(&voters).copied().collect();
+        if !strangers.is_empty() {
+            self.remove_learners(strangers).await?;
+        }
+        self.change_voters(voters).await
+    }
+
+    /// Removes one voter or learner from the group. The other members keep their roles.
+    pub async fn remove_member(&self, node: NodeId) -> Result<(), Error> {
+        let GroupStatus { mut voters, learners, .. } = self.status();
+        if learners.contains(&node) {
+            return self.remove_learners([node].into()).await;
+        }
+        voters.remove(&node);
+        self.change_voters(voters).await
+    }
+
+    async fn remove_learners(&self, learners: BTreeSet<NodeId>) -> Result<(), Error> {
+        let leave = ChangeMembers::RemoveNodes(learners);
+        let raft = self.0.raft().await?;
+        raft.change_membership(leave, false).await.map(drop).map_err(|error| self.change_refused(error))
+    }
+
+    /// Writes a checkpoint of what is applied now. It is not synced by itself.
+    pub async fn checkpoint(&self) -> Result<(), Error> {
+        // The last checkpoint of a quiesced group covers everything.
+        let Some(raft) = self.0.instance.running() else { return Ok(()) };
+        let done = raft.with_state_machine(|machine| Box::pin(machine.checkpoint())).await;
+        Ok(done.map_err(|fatal| self.stopped(&fatal))??)
+    }
+
+    /// Starts a checkpoint, and returns the purge bounds as of the last completed one.
+    pub(crate) async fn start_checkpoint(&self) -> Result<Option<PurgeBounds>, Error> {
+        let Some(raft) = self.0.instance.running() else { return Ok(None) };
+        let begun = raft.with_state_machine(|machine| Box::pin(ready(machine.start_checkpoint()))).await;
+        Ok(begun.map_err(|fatal| self.stopped(&fatal))??)
+    }
+
+    fn must_lead(&self) -> Result<(), Error> {
+        match self.0.instance.server(|server| (server.state, server.current_leader)) {
+            Some((ServerState::Leader, _)) => Ok(()),
+            seen => Err(Error::NotLeader { group: self.0.id, leader: seen.and_then(|(_, leader)| leader) }),
+        }
+    }
+
+    fn change_refused(&self, error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> Error {
+        match error {
+            RaftError::Fatal(fatal) => self.stopped(&fatal),
+            RaftError::APIError(
+                ClientWriteError::ForwardToLeader(to) | ClientWriteError::LogEntryDiscarded(to),
+            ) => Error::NotLeader { group: self.0.id, leader: to.leader_id },
+            RaftError::APIError(error) => self.members(&error),
+        }
+    }
+
+    fn members(&self, error: &dyn std::fmt::Display) -> Error {
+        Error::Membership { group: self.0.id, reason: error.to_string() }
+    }
+
+    pub(crate) fn stopped(&self, fatal: &Fatal) -> Error {
+        Error::Stopped { group: self.0.id, reason: fatal.to_string() }
+    }
+
+    /// Prepares the group for removal from this node: it accepts no more proposals, and writes no checkpoint
+    /// when it stops.
+    pub fn prepare_removal(&self) {
+        self.request_stop();
+    }
+
+    /// Requests a stop. Returns true for the first request.
+    fn request_stop(&self) -> bool {
+        self.0.stopping.send_if_modified(|stopping| {
+            let first = *stopping == Stopping::No;
+            if first {
+                *stopping = Stopping::Requested;
+                self.0.closing.store(true, Ordering::Release);
+            }
+            first
+        })
+    }
+
+    /// Stops the group and waits until all its writes have ended.
+    pub(crate) async fn stop(&self) {
+        if self.request_stop() {
+            // Optional: it only shortens the log replay when the group next opens.
+            let _ = self.checkpoint().await;
+        }
+        self.0.close_instance().await;
+        let gone = self.0.machine_dropped.lock().take();
+        if let Some(gone) = gone {
+            let _ = gone.await;
+        }
+        self.0.transfer.lock().take();
+        self.0.mark_stopped();
+    }
+}
+
+impl std::fmt::Debug for Group {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.debug_struct("Group")
+            .field("id", &self.0.id)
+            .field("leadership", &*self.0.leadership.borrow())
+            .finish()
+    }
+}
+
+impl GroupCore {
+    pub(crate) fn set_leadership(&self, now: Leadership) {
+        let mut lost = false;
+        self.leadership.send_if_modified(|known| {
+            // The node may have lost and regained leadership between two updates.
+            let other_term = known.raft_term != now.raft_term;
+            lost = known.leading && (!now.leading || other_term);
+            let began = now.leading && (!known.leading || other_term);
+            let now = Leadership { epoch: known.epoch + u64::from(began), ..now };
+            if (known.leader, known.raft_term) != (now.leader, now.raft_term) {
+                self.leader_known_since.store(self.peers.millis(), Ordering::Relaxed);
+            }
+            let changed = *known != now;
+            *known = now;
+            changed
+        });
+        self.election_triggers.mark(self.id);
+        if lost {
+            // openraft resolves these proposals only when it learns their outcome, which may be never.
+            self.pending_proposals.release_all(now.leader);
+        }
+    }
+
+    /// Detects when a leader loses and regains its quorum. Returns true while the quorum is lost.
+    pub(crate) fn check_quorum(self: &Arc<Self>) -> bool {
+        let mut since = self.quorum_lost_since.lock();
+        let lost = self.is_quorum_lost(*since);
+        if lost && since.is_none() {
+            *since = Some(tokio::time::Instant::now());
+            tracing::warn!(group = %self.id, "quorum lost; not serving until it returns");
+        } else if !lost {
+            *since = None;
+        }
+        drop(since);
+        if lost {
+            self.send_heartbeat();
+        }
+        self.quorum_lost.send_if_modified(|known| std::mem::replace(known, lost) != lost);
+        lost
+    }
+
+    /// Whether no quorum responds, either as nodes or in this group. Once the quorum is lost, only responses
+    /// in this group restore it, because returning nodes may have elected another leader. All entries that
+    /// were in flight must also be applied first, so that the resumed leadership does not see them arrive
+    /// unexpectedly.
+    fn is_quorum_lost(&self, since: Option<tokio::time::Instant>) -> bool {
+        let Some(raft) = self.instance.running() else { return false };
+        let metrics = raft.metrics();
+        let metrics = metrics.borrow_watched();
+        if metrics.state != ServerState::Leader {
+            return false;
+        }
+        if metrics.membership_config.voter_ids().all(|voter| voter == self.node) {
+            return false;
+        }
+        let is_silent = self.is_quorum_unresponsive(metrics.membership_config.membership());
+        let limit = self.config.quorum_lost_after;
+        let limit = since.map_or(limit + 2 * self.config.group_heartbeat, |since| since.elapsed());
+        let is_unanswered = match &metrics.last_quorum_acked {
+            Some(at) => at.elapsed() > limit,
+            // A resumed instance has no record of earlier responses.
+            None => {
+                since.is_some() || self.instance.since_resumed(&metrics.vote).is_some_and(|at| at > limit)
+            }
+        };
+        let applied_next = self.applied.next.load(Ordering::Acquire);
+        let is_behind = || metrics.last_log_index.is_some_and(|last| last >= applied_next);
+        is_silent || is_unanswered || (since.is_some() && is_behind())
+    }
+
+    /// Whether the voters whose nodes responded within `quorum_lost_after` are too few for a quorum.
+    pub(crate) fn is_quorum_unresponsive(&self, members: &Membership) -> bool {
+        let limit = self.config.quorum_lost_after;
+        let is_heard = |voter| voter == self.node || self.peers.since_contact(voter) <= limit;
+        let mut configs = members.get_joint_config().iter();
+        configs.any(|voters| !is_quorum_of(voters, is_heard))
+    }
+
+    /// Whether no quorum remains without the followers at this shortage level or worse. Ignores this node's
+    /// own disk space.
+    fn is_quorum_short_of_space(&self, shortage: u8) -> bool {
+        if !self.election_triggers.is_any_full() {
+            return false;
+        }
+        let is_full = |voter| self.election_triggers.is_full(voter, shortage);
+        // A follower that is merely unresponsive accepts the logged entries when it returns.
+        let is_there = |voter| shortage == ACCEPTS_NONE || self.peers.is_alive(voter);
+        let takes = |voter| voter == self.node || (is_there(voter) && !is_full(voter));
+        let lacks_room = |server: &ServerMetrics| {
+            let mut configs = server.membership_config.membership().get_joint_config().iter();
+            configs.any(|voters| voters.iter().any(|voter| is_full(*voter)) && !is_quorum_of(voters, takes))
+        };
+        self.instance.server(lacks_room).unwrap_or(false)
+    }
+
+    /// Whether this leader has proposed messages for which its followers lack disk space. No later entry
+    /// could then commit, not even a purge that frees space. A leader whose log ends before those messages
+    /// can make progress.
+    pub(crate) fn is_stuck(&self) -> bool {
+        if *self.quorum_lost.borrow()
+            || !self.is_quorum_short_of_space(ACCEPTS_NONE)
+            || self.has_abandoned_leadership()
+        {
+            return false;
+        }
+        let Some(raft) = self.instance.running() else { return false };
+        let (leads, next) = {
+            let metrics = raft.metrics();
+            let metrics = metrics.borrow_watched();
+            let next = metrics.local_committed.as_ref().map_or(0, |id| id.index + 1);
+            (metrics.state == ServerState::Leader, next)
+        };
+        // The rejected entries are in the first append that the followers are sent.
+        let has_messages = |entries: Vec<LogEntry>| entries.iter().any(|entry| entry.kind == BLOCK);
+        leads && self.log.read(next, u64::MAX, self.config.append_bytes).is_ok_and(has_messages)
+    }
+
+    pub(crate) fn has_member(&self, node: NodeId) -> bool {
+        let is_member =
+            |server: &ServerMetrics| server.membership_config.nodes().any(|(member, _)| *member == node);
+        self.instance.server(is_member).unwrap_or(false)
+    }
+}
+
+/// Whether a member is nearly caught up and has the entry that added it.
+fn is_caught_up(metrics: &RaftMetrics<TypeConfig>, node: NodeId) -> bool {
+    let members_since = metrics.membership_config.log_id().as_ref().map_or(0, |id| id.index);
+    let matched = metrics.replication.as_ref().and_then(|matched| matched.get(&node)?.as_ref());
+    matched.is_some_and(|matched| {
+        let wanted = metrics.last_log_index.unwrap_or(0).saturating_sub(CAUGHT_UP_LAG_MAX);
+        matched.index >= members_since.max(wanted)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use levee_storage::kind::INLINE;
+    use levee_storage::{Batch, MemoryDisk, Sync};
+
+    use super::*;
+    use crate::group::registry::{Groups, JoinMode};
+    use crate::machine::{CommittedEntry, ReplicatedMachine, Reply};
+    use crate::transport::LocalNetwork;
+
+    /// Counts its checkpoints.
+    struct Counting(Arc<AtomicU64>);
+
+    impl ReplicatedMachine for Counting {
+        fn apply(&mut self, _: CommittedEntry) -> Result<Reply, levee_storage::Error> {
+            Ok(Box::new(()))
+        }
+
+        fn checkpoint(&mut self, _: &mut Batch) -> Result<(), levee_storage::Error> {
+            self.0.fetch_add(1, Ordering::Relaxed);
+            Ok(())
+        }
+
+        fn reload(&mut self) -> Result<(), levee_storage::Error> {
+            Ok(())
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_group_that_is_to_be_removed_writes_no_checkpoint_when_it_stops() {
+        let checkpoints = async |is_let_go: bool| {
+            let (node, id, written) = (NodeId(1), GroupId(16), Arc::new(AtomicU64::new(0)));
+            let config = Config { checkpoint_after: Duration::from_secs(3600), ..Config::default() };
+            let storage = Storage::in_memory(MemoryDisk::new());
+            let groups = Groups::new(node, storage, LocalNetwork::new(7).transport(node), config);
+            let machine = Box::new(Counting(Arc::clone(&written)));
+            let group =
+                groups.open(id, Sync::Always, machine, JoinMode::Bootstrap([node].into())).await.unwrap();
+            drop(group.leadership().wait_for(|now| now.leading).await.unwrap());
+            group.propose(INLINE, Bytes::from_static(b"one")).await.unwrap();
+
+            if is_let_go {
+                group.prepare_removal();
+            }
+            groups.close(id).await;
+            written.load(Ordering::Relaxed)
+        };
+
+        assert_eq!(checkpoints(false).await, 1);
+        assert_eq!(checkpoints(true).await, 0);
+    }
+
+    const GROUP: GroupId = GroupId(16);
+
+    /// Starts `count` nodes that bootstrap a group.
+    async fn founded(network: &Arc<LocalNetwork>, count: u64) -> Vec<Arc<Groups>> {
+        let founders: BTreeSet<NodeId> = (1..=count).map(NodeId).collect();
+        let mut nodes = Vec::new();
+        for node in founders.iter().copied() {
+            let storage = Storage::in_memory(MemoryDisk::new());
+            let groups = Groups::new(node, storage, network.transport(node), Config::default());
+            let machine = Box::new(Counting(Arc::default()));
+            let birth = JoinMode::Bootstrap(founders.clone());
+            groups.open(GROUP, Sync::Always, machine, birth).await.unwrap();
+            nodes.push(groups);
+        }
+        nodes
+    }
+
+    /// Waits until one of these nodes leads the group. The timeout is well below that for missed group
+    /// heartbeats.
+    async fn led(nodes: &[Arc<Groups>]) -> Group {
+        let leads = |group: &Group| group.leadership().borrow().leading;
+        for _ in 0..1000 {
+            if let Some(leader) = nodes.iter().filter_map(|node| node.group(GROUP)).find(leads) {
+                return leader;
+            }
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        panic!("no leader");
+    }
+
+    /// Removes the leader from the group and returns the remaining nodes.
+    async fn take_out(leader: &Group, nodes: &[Arc<Groups>]) -> Vec<Arc<Groups>> {
+        let stays = |node: &&Arc<Groups>| node.node() != leader.0.node;
+        let left: Vec<Arc<Groups>> = nodes.iter().filter(stays).cloned().collect();
+        leader.set_members(left.iter().map(|node| node.node()).collect()).await.unwrap();
+        left
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn an_entry_above_the_transport_limit_is_rejected() {
+        let nodes = founded(&LocalNetwork::new(7), 1).await;
+        let group = led(&nodes).await;
+
+        let refused = group.propose(INLINE, Bytes::from(vec![0_u8; ENTRY_BYTES_MAX + 1])).await;
+
+        assert!(matches!(refused, Err(ProposeError::NoSpace)), "{refused:?}");
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_removed_leader_steps_down_when_it_learns_of_the_new_leader() {
+        let nodes = founded(&LocalNetwork::new(7), 2).await;
+        let old = led(&nodes).await;
+        old.on_leader_announced(u64::MAX);
+        old.propose(INLINE, Bytes::from_static(b"a member goes on")).await.unwrap();
+        let left = take_out(&old, &nodes).await;
+        let raft_term = led(&left).await.leadership().borrow().raft_term;
+
+        old.on_leader_announced(raft_term);
+
+        let mut leadership = old.leadership();
+        let ended = leadership.wait_for(|now| !now.leading);
+        assert!(tokio::time::timeout(Duration::from_secs(5), ended).await.is_ok());
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn an_unreachable_successor_of_a_removed_leader_does_not_block_the_election() {
+        let network = LocalNetwork::new(7);
+        let nodes = founded(&network, 4).await;
+        let old = led(&nodes).await;
+
+        let mut left = take_out(&old, &nodes).await;
+        // openraft transfers leadership to the last of the caught-up voters.
+        let asked = left.pop().unwrap();
+        network.isolate(asked.node());
+
+        led(&left).await;
+    }
+
+    #[test]
+    fn the_successor_is_nearly_caught_up_and_differs_per_group() {
+        let replica =
+            |node, lag| ReplicaStatus { node: NodeId(node), matched: None, lag, since_contact: None };
+        let status = GroupStatus {
+            voters: [1, 2, 3, 4].map(NodeId).into(),
+            replicas: vec![replica(2, 3), replica(3, 0), replica(4, 2000), replica(5, 0)],
+            ..GroupStatus::default()
+        };
+        let successors = |is_reachable: fn(NodeId) -> bool| {
+            [16, 17, 18, 19].map(|group| status.successor(GroupId(group), is_reachable).map(|node| node.0))
+        };
+
+        assert_eq!(successors(|_| true), [Some(2), Some(3), Some(2), Some(3)]);
+        assert_eq!(successors(|node| node != NodeId(3)), [Some(2); 4]);
+        assert_eq!(successors(|node| node > NodeId(3)), [Some(4); 4], "better than no successor");
+        assert_eq!(successors(|_| false), [None; 4]);
+    }
+}

@@ -1,0 +1,400 @@
+//! The groups of a node: open, look up, close, remove.
+
+use std::collections::hash_map::Entry as MapEntry;
+use std::collections::{BTreeSet, HashMap};
+use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use levee_protocol::ids::{GroupId, NodeId};
+use levee_storage::{EntryLog, Error as StorageError, LogEntry, LogId as StoredLogId, Storage, Sync};
+use openraft::EntryPayload;
+use parking_lot::{Mutex, RwLock};
+use tokio::sync::{Notify, oneshot, watch};
+
+use crate::config::Config;
+use crate::election::peers::Peers;
+use crate::election::suspects::Suspects;
+use crate::election::{self, CampaignKind, ElectionTriggers, campaign_rank, leadership};
+use crate::error::Error;
+use crate::group::proposals::PendingProposals;
+use crate::group::reset::{DivergedGroups, read_floor, stored_vote};
+use crate::group::{Group, GroupCore, Stopping};
+use crate::machine::ReplicatedMachine;
+use crate::quiesce;
+use crate::quiesce::instance::{Configs, Instance, Opening};
+use crate::replication::codec;
+use crate::replication::network::{Network, SnapshotPermits};
+use crate::runtime::tasks::{run_blocking, spawn};
+use crate::store::checkpoints::{self, DirtyGroups};
+use crate::store::state_machine::{self, Applied, Parts, StateMachine};
+use crate::transport::{Receiver, Transport};
+use crate::types::{Membership, log_id};
+
+/// How this node joins a group. It matters only when the store has no record of the group: an empty log must
+/// not vote unless the group itself is new.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub enum JoinMode {
+    /// The group is new, and these are its initial voters, including this node. Every founder passes the same
+    /// set. An existing log is left unchanged.
+    Bootstrap(BTreeSet<NodeId>),
+    /// The group is new, and this node promised a founder to be an initial voter. The founder supplies the
+    /// membership.
+    Promised,
+    /// The group exists, and this node is added as a learner. It takes no part in elections until the leader
+    /// has replicated to it.
+    Joining,
+    /// The group existed on this node. If the store lacks it, it was lost, and opening fails.
+    Existing,
+}
+
+/// All groups of one node.
+pub struct Groups {
+    node: NodeId,
+    pub(crate) storage: Arc<Storage>,
+    pub(crate) transport: Arc<dyn Transport>,
+    pub(crate) config: Arc<Config>,
+    openraft: Arc<Configs>,
+    open: RwLock<HashMap<GroupId, Slot>>,
+    pub(crate) dirty: Arc<DirtyGroups>,
+    pub(crate) suspects: Arc<Suspects>,
+    pub(crate) peers: Arc<Peers>,
+    pub(crate) election_triggers: Arc<ElectionTriggers>,
+    pub(crate) diverged_groups: Arc<DivergedGroups>,
+    snapshot_permits: Arc<SnapshotPermits>,
+    /// Notified when a group has been opened.
+    opened: Notify,
+    pub(crate) this: Weak<Self>,
+    /// The last id assigned to an incoming snapshot transfer.
+    pub(crate) transfers: Mutex<u64>,
+}
+
+enum Slot {
+    Opening,
+    Open(Group),
+}
+
+impl Groups {
+    /// Creates the groups of `node`, none of them open. Call within a tokio runtime.
+    pub fn new(
+        node: NodeId,
+        storage: Arc<Storage>,
+        network: Arc<dyn Transport>,
+        config: Config,
+    ) -> Arc<Self> {
+        let groups = Arc::new_cyclic(|this| Self {
+            node,
+            storage,
+            transport: network,
+            openraft: Arc::new(Configs::new(&config)),
+            config: Arc::new(config.clone()),
+            open: RwLock::default(),
+            dirty: Arc::default(),
+            suspects: Arc::default(),
+            peers: Arc::new(Peers::new(config.election_max)),
+            election_triggers: Arc::default(),
+            diverged_groups: Arc::default(),
+            snapshot_permits: Arc::default(),
+            opened: Notify::new(),
+            this: Weak::clone(this),
+            transfers: Mutex::new(0),
+        });
+        let receiver: Weak<dyn Receiver> = groups.this.clone();
+        groups.transport.start(receiver);
+        spawn("checkpoints", checkpoints::run(groups.this.clone()));
+        spawn("elections", election::run(groups.this.clone()));
+        spawn("resting", quiesce::run(groups.this.clone()));
+        groups
+    }
+
+    /// This node.
+    #[must_use]
+    pub fn node(&self) -> NodeId {
+        self.node
+    }
+
+    /// Opens a group. The caller has loaded `machine` from the last checkpoint. Later log entries that are
+    /// known to be committed are replayed before this returns.
+    pub async fn open(
+        &self,
+        group: GroupId,
+        sync: Sync,
+        machine: Box<dyn ReplicatedMachine>,
+        birth: JoinMode,
+    ) -> Result<Group, Error> {
+        match self.open.write().entry(group) {
+            MapEntry::Occupied(_) => return Err(Error::AlreadyOpen(group)),
+            MapEntry::Vacant(slot) => slot.insert(Slot::Opening),
+        };
+        let opened = self.start(group, sync, machine, birth).await;
+        let mut open = self.open.write();
+        match &opened {
+            Ok(group) => open.insert(group.id(), Slot::Open(group.clone())),
+            Err(_) => open.remove(&group),
+        };
+        drop(open);
+        self.opened.notify_waiters();
+        opened
+    }
+
+    async fn start(
+        &self,
+        group: GroupId,
+        sync: Sync,
+        machine: Box<dyn ReplicatedMachine>,
+        birth: JoinMode,
+    ) -> Result<Group, Error> {
+        let volatile = matches!(sync, Sync::Never);
+        let log = self.storage.entry_log(group, sync)?;
+        let unborn = self.check_stored_state(group, &log, &birth)?;
+        let floor = read_floor(&self.storage, group)?;
+        let founders = match birth {
+            // A replica that was reset is empty, but its group is not new.
+            JoinMode::Bootstrap(founders)
+                if log.last().is_none() && log.purged().is_none() && floor.is_none() =>
+            {
+                Some(founders)
+            }
+            JoinMode::Bootstrap(_) | JoinMode::Promised | JoinMode::Joining | JoinMode::Existing => None,
+        };
+        if let Some(founders) = &founders {
+            bootstrap_log(&log, group, self.node, founders)?;
+        }
+        let applied = Arc::new(Applied::new());
+        let (gone, when_gone) = oneshot::channel();
+        let machine = StateMachine::open(Parts {
+            group,
+            node: self.node,
+            storage: Arc::clone(&self.storage),
+            log: log.clone(),
+            machine,
+            config: Arc::clone(&self.config),
+            shared: Arc::clone(&applied),
+            dirty: Arc::clone(&self.dirty),
+            drop_signal: gone,
+        })?;
+        let network = Network {
+            node: self.node,
+            group,
+            transport: Arc::clone(&self.transport),
+            config: Arc::clone(&self.config),
+            suspects: Arc::clone(&self.suspects),
+            peers: Arc::clone(&self.peers),
+            applied: Arc::clone(&applied),
+            members: RwLock::default(),
+            catching_up: Mutex::default(),
+            sent_from: AtomicU64::new(0),
+            snapshot_permits: Arc::clone(&self.snapshot_permits),
+        };
+        let core = Arc::new(GroupCore {
+            id: group,
+            node: self.node,
+            instance: Instance::new(machine, network, &self.openraft),
+            log,
+            storage: Arc::clone(&self.storage),
+            config: Arc::clone(&self.config),
+            pending_proposals: Arc::new(PendingProposals::default()),
+            applied,
+            leadership: leadership::channel(),
+            quorum_lost: watch::Sender::new(false),
+            quorum_lost_since: Mutex::new(None),
+            leader_lost_term: AtomicU64::new(0),
+            leader_contact_at: AtomicU64::new(0),
+            current_from: AtomicU64::new(0),
+            leader_known_since: AtomicU64::new(0),
+            granted_vote: Mutex::new(None),
+            abandoned_term: AtomicU64::new(0),
+            election_triggers: Arc::clone(&self.election_triggers),
+            peers: Arc::clone(&self.peers),
+            stopping: watch::Sender::new(Stopping::No),
+            awaiting_first_append: AtomicBool::new(unborn),
+            is_volatile: volatile,
+            truncated_committed: Arc::new(AtomicBool::new(false)),
+            diverged_from: Mutex::new(None),
+            vote_floor: Mutex::new(floor),
+            diverged_groups: Arc::clone(&self.diverged_groups),
+            closing: Arc::new(AtomicBool::new(false)),
+            transfer: Mutex::new(None),
+            machine_dropped: Mutex::new(Some(when_gone)),
+        });
+        core.open(Opening::Started).await?;
+        core.clear_vote_floor_if_reached();
+        self.election_triggers.mark(group);
+        if founders.is_some_and(|founders| campaign_rank(&founders, group, self.node) == 0) {
+            core.campaign(CampaignKind::Vote);
+        }
+        Ok(Group(core))
+    }
+
+    /// Validates the stored state, and returns whether the replica must stay out of elections for now.
+    fn check_stored_state(&self, group: GroupId, log: &EntryLog, birth: &JoinMode) -> Result<bool, Error> {
+        let vote = stored_vote(group, log)?;
+        let applied = state_machine::read_applied_row(&self.storage, group)?.and_then(|row| row.last_log_id);
+        let last = log.last().map(log_id);
+        let born = is_log_created(&self.storage, group)?;
+        if last.is_none() && vote.is_none() && applied.is_none() {
+            return match (born, birth) {
+                (true, _) | (false, JoinMode::Existing) => {
+                    tracing::error!(%group, "the group was in this store and its log is gone; refusing to open it");
+                    Err(Error::Lost(group))
+                }
+                (false, JoinMode::Bootstrap(_) | JoinMode::Promised) => {
+                    // Nothing of the group was ever written here, so this member never voted. The marker is
+                    // stored with the first write, so a founder that crashes before it may bootstrap again.
+                    mark_log_created(log, group);
+                    Ok(false)
+                }
+                (false, JoinMode::Joining) => Ok(true),
+            };
+        }
+        // Votes are written before the entries of their term, and entries before the state derived from them.
+        // A store that violates either order has lost data, possibly including a vote or acknowledgement that
+        // it gave.
+        let is_vote_lost = last.as_ref().is_some_and(|last| match &vote {
+            Some(vote) => last.leader_id > *vote.leader_id(),
+            // The initial membership is written before any vote.
+            None => last.leader_id.term > 0,
+        });
+        if is_vote_lost {
+            tracing::error!(%group, "the vote is older than the log or gone; refusing to open the group");
+            return Err(Error::Lost(group));
+        }
+        let next = last.as_ref().map_or(0, |last| last.index + 1);
+        if applied.is_some_and(|applied| applied.index >= next) {
+            return Err(StorageError::LogGap { group, index: next }.into());
+        }
+        Ok(!born)
+    }
+
+    /// Returns the group if it is open on this node.
+    #[must_use]
+    pub fn group(&self, id: GroupId) -> Option<Group> {
+        match self.open.read().get(&id) {
+            Some(Slot::Open(group)) => Some(group.clone()),
+            Some(Slot::Opening) | None => None,
+        }
+    }
+
+    /// Returns the group, waiting briefly for it to open. The first founder to open a group requests votes
+    /// from the others, which may be just behind it.
+    pub(crate) async fn wait_for_group(&self, id: GroupId) -> Option<Group> {
+        let deadline = tokio::time::Instant::now() + OPENING_WAIT;
+        loop {
+            let opened = self.opened.notified();
+            if let Some(group) = self.group(id) {
+                return Some(group);
+            }
+            tokio::time::timeout_at(deadline, opened).await.ok()?;
+        }
+    }
+
+    /// Stops a group on this node. Its data stays.
+    pub async fn close(&self, id: GroupId) {
+        let Some(group) = self.group(id) else { return };
+        group.stop().await;
+        self.open.write().remove(&id);
+        // Stops node heartbeats to nodes that shared only this group with this one.
+        self.election_triggers.mark(id);
+    }
+
+    /// Stops a group on this node and deletes its data. Also works when it is not open.
+    pub async fn remove(&self, id: GroupId) -> Result<(), Error> {
+        self.close(id).await;
+        run_blocking(|| self.storage.remove_group_and_row(id, &log_marker_row(id)))?;
+        Ok(())
+    }
+
+    /// Stops all groups and the transport.
+    pub async fn shutdown(&self) {
+        // First, because openraft logs an error for each request or response that reaches an instance while
+        // it shuts down.
+        self.transport.stop();
+        let open: Vec<_> = self.open.read().values().filter_map(Slot::group).collect();
+        futures::future::join_all(open.iter().map(Group::stop)).await;
+        self.open.write().clear();
+    }
+
+    /// Handles the end of `node`'s process: a transport connection broke, and its address refuses new ones.
+    /// The groups that it led hold elections at once, one candidate after another.
+    ///
+    /// Voters skip the dead leader's lease only if they observed this themselves. That another component
+    /// cannot reach the node is not enough.
+    pub(crate) fn peer_down(&self, node: NodeId) {
+        // It may have shut down cleanly. The broker knows, and warns if it has not.
+        tracing::info!(peer = %node, "server is down; electing new leaders for the groups that it led");
+        self.suspects.add(node);
+    }
+
+    /// The open groups whose id satisfies `wanted`.
+    pub(crate) fn groups_where(&self, wanted: impl Fn(GroupId) -> bool) -> Vec<Group> {
+        let open = self.open.read();
+        open.iter().filter(|(id, _)| wanted(**id)).filter_map(|(_, slot)| slot.group()).collect()
+    }
+
+    pub(crate) fn for_each(&self, mut visit: impl FnMut(&Group)) {
+        for group in self.open.read().values().filter_map(Slot::group) {
+            visit(&group);
+        }
+    }
+}
+
+impl Slot {
+    fn group(&self) -> Option<Group> {
+        match self {
+            Self::Opening => None,
+            Self::Open(group) => Some(group.clone()),
+        }
+    }
+}
+
+impl std::fmt::Debug for Groups {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.debug_struct("Groups").field("node", &self.node).field("open", &self.open.read().len()).finish()
+    }
+}
+
+/// Key of the node row that records that a group's log was created in this store, and whether it was reset
+/// since. Persisted: never change.
+pub(crate) fn log_marker_row(group: GroupId) -> String {
+    format!("raft/born/{group}")
+}
+
+/// Records, along with the log's first write, that the log was created here, so that its loss is detected.
+pub(crate) fn mark_log_created(log: &EntryLog, group: GroupId) {
+    log.mark_with_first_write(&log_marker_row(group), &[1]);
+}
+
+/// Starts the log of a new group with its initial membership. All founders write the same entry, so the
+/// elected one finds it in the others' logs. It is synced with the next write.
+fn bootstrap_log(
+    log: &EntryLog,
+    group: GroupId,
+    node: NodeId,
+    founders: &BTreeSet<NodeId>,
+) -> Result<(), Error> {
+    let Some(first) = founders.first().filter(|_| founders.contains(&node)) else {
+        return Err(Error::Membership { group, reason: format!("{node} is not one of its founders") });
+    };
+    let membership = Membership::new_with_defaults(vec![founders.clone()], []);
+    let (kind, payload) = codec::stored_payload(EntryPayload::Membership(membership));
+    let id = StoredLogId { raft_term: 0, node: *first, index: 0 };
+    let (sender, mut refused) = oneshot::channel();
+    log.append(
+        vec![LogEntry { id, kind, payload }],
+        Box::new(move |result| {
+            let _ = sender.send(result);
+        }),
+    );
+    // A rejection is reported before `append` returns.
+    refused.try_recv().unwrap_or(Ok(())).map_err(Error::from)
+}
+
+fn is_log_created(storage: &Storage, group: GroupId) -> Result<bool, levee_storage::Error> {
+    Ok(storage.node_row(&log_marker_row(group))?.is_some_and(|row| !row.is_empty()))
+}
+
+/// How long a vote request waits for its group to open on this node.
+const OPENING_WAIT: Duration = Duration::from_millis(250);
+
+/// How long a voter waits to observe the leader's death itself, after a candidate has reported it.
+pub(crate) const SUSPICION_WAIT: Duration = Duration::from_millis(250);

@@ -1,0 +1,666 @@
+//! openraft's network over a [`Transport`]: one [`Link`] per group and peer, all sharing the node's
+//! connections. Appends are pipelined: the next requests are sent while earlier ones are in flight.
+
+use std::collections::BTreeMap;
+use std::future::Future;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use futures::{Stream, StreamExt};
+use levee_protocol::ids::{GroupId, NodeId};
+use levee_storage::SnapshotReader;
+use openraft::async_runtime::WatchReceiver as _;
+use openraft::base::{BoxFuture, BoxStream};
+use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
+use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
+use openraft::raft::{
+    SnapshotResponse, StreamAppendError, StreamAppendResult, TransferLeaderRequest, TransferLeaderResponse,
+};
+use openraft::{EmptyNode, OptionalSend, RPCTypes};
+use parking_lot::{Mutex, RwLock};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::Instant;
+
+use crate::config::Config;
+use crate::election::heartbeat_frame;
+use crate::election::peers::Peers;
+use crate::election::suspects::Suspects;
+use crate::quiesce::instance::ServerMetrics;
+use crate::replication::codec::{self, LEADER_QUIESCED, LeaderView, Malformed, Writer as _};
+use crate::replication::commits::CommitPiggyback;
+use crate::replication::messages::{Failure, Kind, SNAPSHOT_DECLINED};
+use crate::store::state_machine::{Applied, PurgeBounds, SnapshotData};
+use crate::transport::{Frame, Lane, ResponseFuture, Transport, TransportError};
+use crate::types::{
+    AppendRequest, AppendResponse, LogId, SnapshotMeta, TypeConfig, Vote, VoteRequest, VoteResponse,
+    has_later_commit,
+};
+
+type RpcError = RPCError<TypeConfig>;
+type Snapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotData>;
+
+/// State shared by the links of one group.
+pub(crate) struct Network {
+    pub(crate) node: NodeId,
+    pub(crate) group: GroupId,
+    pub(crate) transport: Arc<dyn Transport>,
+    pub(crate) config: Arc<Config>,
+    pub(crate) suspects: Arc<Suspects>,
+    pub(crate) peers: Arc<Peers>,
+    pub(crate) applied: Arc<Applied>,
+    /// openraft's view of the membership; `None` until the first instance runs.
+    pub(crate) members: RwLock<Option<Members>>,
+    /// Followers that are far behind, or were sent a snapshot, and have not caught up since.
+    pub(crate) catching_up: Mutex<BTreeMap<NodeId, CatchUp>>,
+    /// Entries before this index are about to be purged and are no longer sent. Otherwise openraft would
+    /// retain them for as long as a follower that needs them responds.
+    pub(crate) sent_from: AtomicU64,
+    pub(crate) snapshot_permits: Arc<SnapshotPermits>,
+}
+
+/// Limits concurrent snapshot transfers per target node, across all groups of this node: a node that returns
+/// empty needs a snapshot of each. Small snapshots, flagged in the key, have separate permits.
+#[derive(Debug, Default)]
+pub(crate) struct SnapshotPermits(Mutex<BTreeMap<(NodeId, bool), Arc<Semaphore>>>);
+
+impl SnapshotPermits {
+    fn of(&self, group: GroupId, target: NodeId, bytes: u64) -> Arc<Semaphore> {
+        if group == GroupId::META {
+            // The meta group never waits, because only it tells the node which other groups to hold.
+            return Arc::new(Semaphore::new(1));
+        }
+        let mut turns = self.0.lock();
+        let turn = turns.entry((target, bytes <= SMALL_SNAPSHOT_BYTES));
+        Arc::clone(turn.or_insert_with(|| Arc::new(Semaphore::new(CONCURRENT_SNAPSHOTS_MAX))))
+    }
+}
+
+/// The catch-up state of a follower that is far behind or receives a snapshot.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct CatchUp {
+    /// Last index of the snapshot; 0 if none is sent.
+    snapshot: u64,
+    /// Bytes of log retained when the snapshot had arrived, or when the follower was found to be far behind.
+    kept: Option<u64>,
+}
+
+type Members = openraft::alias::WatchReceiverOf<TypeConfig, ServerMetrics>;
+
+impl Network {
+    /// Sets the source of the membership for a new instance.
+    pub(crate) fn watch_members(&self, members: Members) {
+        *self.members.write() = Some(members);
+        // The new instance starts from the log as it is now.
+        self.sent_from.store(0, Ordering::Relaxed);
+    }
+
+    /// The last index that is not needed by followers that are far behind or were sent a snapshot. Later
+    /// entries must be retained. Otherwise a follower would need the next snapshot as soon as one has
+    /// arrived, for as long as the write load lasts.
+    ///
+    /// `followers` maps the live followers to their matched index. One that has reached `floors.forced` needs
+    /// no special treatment. One that keeps falling behind is not waited for, which bounds the log. Nor is
+    /// one that needs `purged` entries, until its snapshot begins.
+    pub(crate) fn catch_up_purge_limit(
+        &self,
+        floors: PurgeBounds,
+        purged: u64,
+        followers: &BTreeMap<NodeId, u64>,
+    ) -> u64 {
+        let (near, kept_now) = (floors.forced, floors.unpurged_bytes);
+        let mut filling = self.catching_up.lock();
+        for (node, _) in followers.iter().filter(|(_, position)| (purged..near).contains(*position)) {
+            filling.entry(*node).or_insert(CatchUp { snapshot: 0, kept: Some(kept_now) });
+        }
+        let mut filled_to = u64::MAX;
+        filling.retain(|node, CatchUp { snapshot, kept }| {
+            let Some(position) = followers.get(node).copied() else { return false };
+            if position >= *snapshot {
+                if position >= near {
+                    return false;
+                }
+                let kept_max = KEPT_GROWTH_MAX.saturating_mul(*kept.get_or_insert(kept_now));
+                if kept_now > kept_max.max(floors.snapshot_bytes / SNAPSHOT_TO_LOG_RATIO) {
+                    return true;
+                }
+            }
+            filled_to = filled_to.min(position.max(*snapshot));
+            true
+        });
+        filled_to
+    }
+
+    /// Whether the target is a voter. `None` until this group runs.
+    fn is_voter(&self, target: NodeId) -> Option<bool> {
+        let members = self.members.read();
+        let members = members.as_ref()?.borrow_watched();
+        Some(members.membership_config.voter_ids().any(|voter| voter == target))
+    }
+}
+
+/// Creates the links of a group.
+pub(crate) struct Links(pub(crate) Arc<Network>);
+
+impl RaftNetworkFactory<TypeConfig> for Links {
+    type Network = Link;
+
+    async fn new_client(&mut self, target: NodeId, _node: &EmptyNode) -> Link {
+        Link::new(&self.0, target)
+    }
+}
+
+/// One group's link to one peer.
+pub(crate) struct Link {
+    network: Arc<Network>,
+    target: NodeId,
+    /// A snapshot permit, held while openraft reads a fresh snapshot.
+    snapshot_permit: Option<OwnedSemaphorePermit>,
+    /// The backoff after the peer last rejected a snapshot.
+    snapshot_backoff: Duration,
+    follower_acks: Arc<Mutex<FollowerAcks>>,
+}
+
+/// A follower's responses about its log during one leadership.
+#[derive(Debug, Default)]
+struct FollowerAcks {
+    /// The last entry that it acknowledged.
+    acknowledged: Option<LogId>,
+    /// The acknowledged entry that it last reported missing, and how many times in a row it did.
+    lost: Option<(LogId, u32)>,
+}
+
+impl FollowerAcks {
+    /// Records a response. Returns how many times in a row the follower has reported this acknowledged entry
+    /// missing.
+    fn record(&mut self, result: &StreamAppendResult<TypeConfig>) -> u32 {
+        match result {
+            Ok(last) => {
+                *self = Self { acknowledged: self.acknowledged.max(*last), lost: None };
+                0
+            }
+            Err(StreamAppendError::Conflict(entry)) if Some(*entry) <= self.acknowledged => {
+                let before = self.lost.filter(|(lost, _)| lost == entry).map_or(0, |(_, times)| times);
+                let times = before.saturating_add(1);
+                self.lost = Some((*entry, times));
+                times
+            }
+            // Not a reset of the count: the follower may lack the later pipelined entries as well.
+            Err(StreamAppendError::Conflict(_) | StreamAppendError::HigherVote(_)) => 0,
+        }
+    }
+}
+
+impl Link {
+    pub(crate) fn new(network: &Arc<Network>, target: NodeId) -> Self {
+        let (network, said) = (Arc::clone(network), Arc::default());
+        Self { network, target, snapshot_permit: None, snapshot_backoff: Duration::ZERO, follower_acks: said }
+    }
+
+    /// Clones the link for a concurrent request.
+    fn share(&self) -> Self {
+        let (network, said) = (Arc::clone(&self.network), Arc::clone(&self.follower_acks));
+        Self {
+            network,
+            target: self.target,
+            snapshot_permit: None,
+            snapshot_backoff: Duration::ZERO,
+            follower_acks: said,
+        }
+    }
+
+    fn call(&self, lane: Lane, kind: Kind, head: Bytes, payloads: Vec<Bytes>) -> ResponseFuture {
+        let frame = Frame { group: self.network.group, kind: kind as u8, head, payloads };
+        self.network.transport.call(self.target, lane, frame)
+    }
+
+    /// Awaits the response to a call.
+    async fn await_response(
+        &self,
+        answer: ResponseFuture,
+        action: RPCTypes,
+        timeout: Duration,
+    ) -> Result<Bytes, RpcError> {
+        let frame = match tokio::time::timeout(timeout, answer).await {
+            Ok(Ok(frame)) => frame,
+            Ok(Err(error @ (TransportError::Disconnected | TransportError::Full))) => {
+                return Err(Unreachable::new(&error).into());
+            }
+            Err(_) => {
+                return Err(Timeout { action, id: self.network.node, target: self.target, timeout }.into());
+            }
+        };
+        self.network.peers.record_contact(self.target);
+        match Failure::of(&frame) {
+            None => Ok(frame.head),
+            Some(failure) => Err(Unreachable::new(&failure).into()),
+        }
+    }
+
+    /// Starts an append immediately, so that the order of calls is the order on the wire. Resolves to its
+    /// result.
+    pub(crate) fn append(
+        &self,
+        request: AppendRequest,
+    ) -> impl Future<Output = Result<StreamAppendResult<TypeConfig>, RpcError>> + Send + use<> {
+        let link = self.share();
+        let previous = request.prev_log_id;
+        let last = request.entries.last().map(|entry| entry.log_id).or(previous);
+        let sent_from = self.network.sent_from.load(Ordering::Relaxed);
+        let called = if request.entries.first().is_some_and(|entry| entry.log_id.index < sent_from) {
+            Err("the log is purged; the follower needs a snapshot")
+        } else if has_later_commit(&request) {
+            // Followers of the first release do not check this.
+            Err("the request is of an earlier leadership")
+        } else {
+            self.network.is_voter(self.target).ok_or("the group is starting").map(|as_voter| {
+                let applied = &self.network.applied;
+                // Without a running instance, only a quiesced leader sends appends.
+                let is_running = applied.running.load(Ordering::Acquire);
+                let applied_next =
+                    if is_running { applied.next.load(Ordering::Acquire) } else { LEADER_QUIESCED };
+                let (head, payloads) = codec::encode_append(request, LeaderView { as_voter, applied_next });
+                self.call(Lane::Log, Kind::Append, head, payloads)
+            })
+        };
+        async move {
+            let answer = match called {
+                Ok(answer) => answer,
+                Err(reason) => return Err(Unreachable::from_string(reason).into()),
+            };
+            let head = link
+                .await_response(answer, RPCTypes::AppendEntries, link.network.config.append_timeout)
+                .await?;
+            let response = codec::decode_append_response(&head).map_err(malformed)?;
+            let result = append_result(response, previous, last)?;
+            link.throttle_lost_entries(&result).await;
+            Ok(result)
+        }
+    }
+
+    /// Delays the response of a follower that lacks an entry that it had acknowledged. In unsynced groups
+    /// openraft backtracks and probes an earlier entry next. In synced groups it would resend the same
+    /// request in a tight loop.
+    async fn throttle_lost_entries(&self, result: &StreamAppendResult<TypeConfig>) {
+        let times = self.follower_acks.lock().record(result);
+        if times < 2 {
+            return;
+        }
+        if times == 2 {
+            tracing::error!(
+                group = %self.network.group,
+                "node {} lacks what it had acknowledged: it was started from an older copy of its store directory, or its \
+                 disk lost what was synced; remove the node and start it with an empty directory",
+                self.target
+            );
+        }
+        tokio::time::sleep(LOST_ENTRIES_RETRY).await;
+    }
+
+    /// Whether the node is alive. Probes it if there was no recent contact.
+    async fn is_reachable(&self) -> bool {
+        if self.network.peers.is_alive(self.target) {
+            return true;
+        }
+        let head = self.network.peers.encode_heartbeat(&[]);
+        let answer = self.network.transport.call(self.target, Lane::Log, heartbeat_frame(head));
+        let limit = self.network.config.election_max;
+        self.await_response(answer, RPCTypes::InstallSnapshot, limit).await.is_ok()
+    }
+
+    async fn request_vote(&self, kind: Kind, request: VoteRequest) -> Result<VoteResponse, RpcError> {
+        let head = codec::encode_vote_request(&request, self.network.suspects.any());
+        let answer = self.call(Lane::Log, kind, head, Vec::new());
+        let head = self.await_response(answer, RPCTypes::Vote, self.network.config.election_max).await?;
+        codec::decode_vote_response(&head).map_err(malformed)
+    }
+
+    /// Announces a snapshot. Returns the transfer id, or [`SNAPSHOT_DECLINED`].
+    async fn begin_snapshot(&self, vote: &Vote, meta: &SnapshotMeta, bytes: u64) -> Result<u64, RpcError> {
+        let mut head = BytesMut::new();
+        head.put_vote(vote);
+        head.put_number(bytes);
+        head.extend_from_slice(&codec::encode_meta(meta));
+        let begun = self.call(Lane::Bulk, Kind::SnapshotBegin, head.freeze(), Vec::new());
+        let begun =
+            self.await_response(begun, RPCTypes::InstallSnapshot, self.network.config.snapshot_timeout);
+        codec::Reader::new(&begun.await?).number().map_err(malformed)
+    }
+
+    async fn send_snapshot(
+        &self,
+        transfer: u64,
+        mut reader: Box<SnapshotReader>,
+    ) -> Result<SnapshotResponse<TypeConfig>, RpcError> {
+        let timeout = self.network.config.snapshot_timeout;
+        let mut under_way = futures::stream::FuturesUnordered::new();
+        let mut count = 0;
+        loop {
+            let (back, chunk) = read_blocking(reader, |reader| reader.next()).await?;
+            reader = back;
+            let Some(chunk) = chunk else { break };
+            let chunk = chunk.map_err(|error| NetworkError::new(&error))?;
+            let mut head = BytesMut::new();
+            head.put_number(transfer);
+            head.put_number(count);
+            count += 1;
+            let sent = self.call(Lane::Bulk, Kind::SnapshotChunk, head.freeze(), vec![chunk]);
+            under_way.push(self.await_response(sent, RPCTypes::InstallSnapshot, timeout));
+            if under_way.len() >= self.network.config.snapshot_chunks_in_flight.max(1)
+                && let Some(acknowledged) = under_way.next().await
+            {
+                acknowledged?;
+            }
+        }
+        while let Some(acknowledged) = under_way.next().await {
+            acknowledged?;
+        }
+        let mut head = BytesMut::new();
+        head.put_number(transfer);
+        head.put_number(count);
+        let installed = self.call(Lane::Bulk, Kind::SnapshotEnd, head.freeze(), Vec::new());
+        let installed = self.await_response(installed, RPCTypes::InstallSnapshot, timeout).await?;
+        Ok(SnapshotResponse::new(codec::decode_vote(&installed).map_err(malformed)?))
+    }
+}
+
+/// Reads a snapshot on the blocking pool, so that disk I/O does not stall this thread's other tasks.
+async fn read_blocking<T: Send + 'static>(
+    mut reader: Box<SnapshotReader>,
+    read: impl FnOnce(&mut SnapshotReader) -> T + Send + 'static,
+) -> Result<(Box<SnapshotReader>, T), RpcError> {
+    let reading = tokio::task::spawn_blocking(move || {
+        let found = read(&mut reader);
+        (reader, found)
+    });
+    reading.await.map_err(|error| NetworkError::new(&error).into())
+}
+
+/// Maximum concurrent snapshot transfers from this node to one other node. Each has a few chunks in flight.
+/// The chunks from all nodes must not fill the receiver's disk queue, which its log appends share.
+const CONCURRENT_SNAPSHOTS_MAX: usize = 2;
+/// Snapshots up to this size do not queue behind larger ones, which may take hours.
+const SMALL_SNAPSHOT_BYTES: u64 = 64 << 20;
+/// A follower counts as not catching up once the retained log has grown by this factor since it was found to
+/// be far behind, or since its snapshot arrived. So a follower that stays behind after a snapshot gets the
+/// next one after three times as long as that one took.
+const KEPT_GROWTH_MAX: u64 = 4;
+/// A follower also gets no snapshot until the retained log reaches the snapshot size divided by this, so more
+/// log is retained for a large stream.
+const SNAPSHOT_TO_LOG_RATIO: u64 = 4;
+/// Interval between probes of an unreachable node that needs a snapshot.
+const UNREACHABLE_RETRY: Duration = Duration::from_millis(500);
+/// Interval between snapshot offers to a node that lacked the disk space.
+const NO_SPACE_RETRY: Duration = Duration::from_secs(5);
+/// Initial backoff after a node rejected a snapshot; its group may be about to open. Doubles each time, up to
+/// [`NO_SPACE_RETRY`].
+const REJECTED_RETRY: Duration = Duration::from_millis(50);
+/// Interval between resends to a node that has lost entries that it acknowledged.
+const LOST_ENTRIES_RETRY: Duration = Duration::from_secs(5);
+/// Each offer reads the snapshot again to measure its size. The backoff is at least this multiple of the time
+/// that took.
+const READ_TIME_BACKOFF_FACTOR: u32 = 20;
+
+fn malformed(error: Malformed) -> RpcError {
+    NetworkError::new(&error).into()
+}
+
+fn append_result(
+    response: AppendResponse,
+    previous: Option<LogId>,
+    last: Option<LogId>,
+) -> Result<StreamAppendResult<TypeConfig>, RpcError> {
+    if previous.is_none() && response.is_conflict() {
+        return Err(NetworkError::from_string("a conflict before the first entry").into());
+    }
+    Ok(response.into_stream_result(previous, last))
+}
+
+impl RaftNetworkV2<TypeConfig> for Link {
+    type SnapshotData = SnapshotData;
+
+    async fn append_entries(
+        &mut self,
+        request: AppendRequest,
+        _option: RPCOption,
+    ) -> Result<AppendResponse, RpcError> {
+        self.append(request).await.map(AppendResponse::from)
+    }
+
+    fn stream_append<'s, S>(
+        &'s mut self,
+        input: S,
+        _option: RPCOption,
+    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RpcError>>, RpcError>>
+    where
+        S: Stream<Item = AppendRequest> + OptionalSend + Unpin + 'static,
+    {
+        let link = self.share();
+        let in_flight = self.network.config.appends_in_flight.max(1);
+        let input = CommitPiggyback::new(input, self.network.config.commit_delay);
+        // `buffered` polls the requests in order and yields the results in order.
+        let results: BoxStream<'s, _> =
+            Box::pin(input.map(move |request| Self::append(&link, request)).buffered(in_flight));
+        Box::pin(futures::future::ready(Ok(results)))
+    }
+
+    async fn vote(&mut self, request: VoteRequest, _option: RPCOption) -> Result<VoteResponse, RpcError> {
+        self.request_vote(Kind::Vote, request).await
+    }
+
+    async fn pre_vote(&mut self, request: VoteRequest, _option: RPCOption) -> Result<VoteResponse, RpcError> {
+        self.request_vote(Kind::PreVote, request).await
+    }
+
+    async fn full_snapshot(
+        &mut self,
+        vote: Vote,
+        snapshot: Snapshot,
+        cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
+        _option: RPCOption,
+    ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
+        let end = snapshot.meta.last_log_id.map_or(0, |last| last.index);
+        self.network.catching_up.lock().insert(self.target, CatchUp { snapshot: end, kept: None });
+        let sending: Pin<Box<dyn Future<Output = _> + Send + '_>> = Box::pin(async {
+            let turn = self.snapshot_permit.take();
+            if !self.is_reachable().await {
+                drop(turn);
+                // An open snapshot keeps the store from deleting files. A newer one is taken when the node is
+                // back.
+                drop(snapshot);
+                while !self.is_reachable().await {
+                    tokio::time::sleep(UNREACHABLE_RETRY).await;
+                }
+                return Err(Unreachable::from_string("the server was unreachable").into());
+            }
+            let begun = Instant::now();
+            let SnapshotData::Outgoing(reader) = snapshot.snapshot else {
+                return Err(NetworkError::from_string("a snapshot without content").into());
+            };
+            let (reader, bytes) = read_blocking(reader, |reader| reader.bytes()).await?;
+            let bytes = bytes.map_err(|error| NetworkError::new(&error))?;
+            let reading = begun.elapsed();
+            let (group, target) = (self.network.group, self.target);
+            let turns = self.network.snapshot_permits.of(group, target, bytes);
+            let Some(turn) = turn.or_else(|| Arc::clone(&turns).try_acquire_owned().ok()) else {
+                // While waiting for a permit, the snapshot would pin files and the log, and become stale.
+                drop(reader);
+                self.network.catching_up.lock().remove(&target);
+                let since = Instant::now();
+                self.snapshot_permit = turns.acquire_owned().await.ok();
+                // After a timeout openraft reads the next snapshot without a backoff.
+                let (id, action, timeout) = (self.network.node, RPCTypes::InstallSnapshot, since.elapsed());
+                return Err(RpcError::Timeout(Timeout { action, id, target, timeout }));
+            };
+            let (pause, error) = match self.begin_snapshot(&vote, &snapshot.meta, bytes).await {
+                Ok(SNAPSHOT_DECLINED) => {
+                    let error = Unreachable::from_string("the server cannot accept a snapshot now");
+                    (NO_SPACE_RETRY, RpcError::Unreachable(error))
+                }
+                Ok(transfer) => {
+                    tracing::info!(%group, %target, meta = %snapshot.meta, "sending a snapshot");
+                    return self.send_snapshot(transfer, reader).await;
+                }
+                Err(error) => {
+                    self.snapshot_backoff = (2 * self.snapshot_backoff).clamp(REJECTED_RETRY, NO_SPACE_RETRY);
+                    (self.snapshot_backoff, error)
+                }
+            };
+            // Until the node accepts a snapshot, retain little for it and release the permit to other groups.
+            drop((turn, reader));
+            self.network.catching_up.lock().remove(&target);
+            tokio::time::sleep(pause.max(reading * READ_TIME_BACKOFF_FACTOR)).await;
+            Err(error)
+        });
+        match futures::future::select(sending, Box::pin(cancel)).await {
+            futures::future::Either::Left((sent, _)) => Ok(sent?),
+            futures::future::Either::Right((closed, _)) => Err(closed.into()),
+        }
+    }
+
+    async fn transfer_leader(
+        &mut self,
+        request: TransferLeaderRequest<TypeConfig>,
+        _option: RPCOption,
+    ) -> Result<TransferLeaderResponse<TypeConfig>, RpcError> {
+        let mut head = BytesMut::new();
+        head.put_vote(request.from_leader());
+        head.put_node(*request.to_node_id());
+        head.put_log_id_option(request.last_log_id());
+        let answer = self.call(Lane::Log, Kind::Transfer, head.freeze(), Vec::new());
+        // The target waits for its log to be flushed before it responds.
+        self.await_response(answer, RPCTypes::TransferLeader, self.network.config.election_max * 2).await?;
+        Ok(Ok(()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Weak;
+
+    use levee_storage::{MemoryDisk, Storage};
+
+    use super::*;
+    use crate::transport::{LocalNetwork, Receiver};
+    use crate::types::LeaderId;
+
+    const GROUP: GroupId = GroupId(16);
+    const FOLLOWER: NodeId = NodeId(2);
+
+    fn network(transport: Arc<dyn Transport>) -> Arc<Network> {
+        Arc::new(Network {
+            node: NodeId(1),
+            group: GROUP,
+            transport,
+            config: Arc::default(),
+            suspects: Arc::default(),
+            peers: Arc::new(Peers::new(Duration::from_secs(60))),
+            applied: Arc::new(Applied::new()),
+            members: RwLock::default(),
+            catching_up: Mutex::default(),
+            sent_from: AtomicU64::new(0),
+            snapshot_permits: Arc::default(),
+        })
+    }
+
+    #[test]
+    fn the_log_is_retained_for_a_lagging_follower_until_it_has_grown_fourfold() {
+        let network = network(LocalNetwork::new(7).transport(NodeId(1)));
+        let filled_to = |position, forced, unpurged_bytes| {
+            let floors = PurgeBounds {
+                checkpointed: forced,
+                ordinary: forced,
+                forced,
+                unpurged_bytes,
+                snapshot_bytes: 1604,
+            };
+            network.catch_up_purge_limit(floors, 10, &BTreeMap::from([(FOLLOWER, position)]))
+        };
+
+        assert_eq!(filled_to(50, 40, 100), u64::MAX, "it is not far behind");
+        assert_eq!(filled_to(50, 60, 100), 50);
+        assert_eq!(filled_to(70, 300, 400), 70);
+        assert_eq!(filled_to(80, 400, 401), 80, "a quarter of what a snapshot takes");
+        assert_eq!(filled_to(90, 500, 402), u64::MAX, "it does not catch up");
+
+        // It then gets a snapshot, and needs the entries after that.
+        network.catching_up.lock().insert(FOLLOWER, CatchUp { snapshot: 600, kept: None });
+        assert_eq!(filled_to(90, 800, 200), 600);
+        assert_eq!(filled_to(600, 900, 300), 600);
+        assert_eq!(filled_to(700, 1000, 1200), 700);
+        assert_eq!(filled_to(800, 2000, 1201), u64::MAX);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn resends_to_a_follower_that_lost_acknowledged_entries_are_throttled() {
+        let link = Link::new(&network(LocalNetwork::new(7).transport(NodeId(1))), FOLLOWER);
+        let entry = |index| LogId::new(LeaderId { term: 1, node_id: NodeId(1) }, index);
+        let has = |index| Ok(Some(entry(index)));
+        let lacks = |index| Err(StreamAppendError::Conflict(entry(index)));
+        let waits = async |result: StreamAppendResult<TypeConfig>| {
+            let begun = Instant::now();
+            link.throttle_lost_entries(&result).await;
+            begun.elapsed() >= LOST_ENTRIES_RETRY
+        };
+
+        assert!(!waits(has(5)).await);
+        assert!(!waits(lacks(9)).await && !waits(lacks(9)).await, "it never had that");
+        assert!(!waits(lacks(5)).await && !waits(lacks(3)).await, "openraft goes back");
+        assert!(waits(lacks(3)).await, "openraft does not");
+        assert!(!waits(lacks(9)).await && waits(lacks(3)).await, "it lacks what was sent behind that, too");
+        assert!(!waits(has(6)).await && !waits(lacks(3)).await);
+    }
+
+    /// A transport whose peers reject every request.
+    struct Refusing;
+
+    impl Transport for Refusing {
+        fn start(&self, _: Weak<dyn Receiver>) {}
+
+        fn call(&self, _: NodeId, _: Lane, frame: Frame) -> ResponseFuture {
+            Box::pin(std::future::ready(Ok(Failure::frame(frame.group, &"not open here"))))
+        }
+
+        fn stop(&self) {}
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_rejected_snapshot_is_retried_with_exponential_backoff() {
+        let network = network(Arc::new(Refusing));
+        let mut link = Link::new(&network, FOLLOWER);
+        let storage = Storage::in_memory(MemoryDisk::new());
+        let begun = Instant::now();
+        let mut refused = Vec::new();
+
+        for _ in 0..10 {
+            let reader = SnapshotData::Outgoing(Box::new(storage.export(GROUP).unwrap()));
+            let snapshot = Snapshot { meta: SnapshotMeta::default(), snapshot: reader };
+            let vote = Vote::new_committed(1, NodeId(1));
+            let option = RPCOption::new(Duration::from_secs(1));
+            let sent = link.full_snapshot(vote, snapshot, std::future::pending(), option).await;
+            assert!(sent.is_err());
+            assert!(network.catching_up.lock().is_empty(), "no more log is kept for it");
+            refused.push(begun.elapsed());
+        }
+
+        assert!(refused[0] < Duration::from_secs(1), "{refused:?}");
+        assert!(refused[9] - refused[8] >= NO_SPACE_RETRY, "{refused:?}");
+    }
+
+    #[tokio::test]
+    async fn a_commit_position_of_a_later_leadership_is_not_sent_with_an_old_vote() {
+        let link = Link::new(&network(Arc::new(Refusing)), FOLLOWER);
+        let request = AppendRequest {
+            vote: Vote::new_committed(1, NodeId(1)),
+            prev_log_id: None,
+            leader_commit: Some(LogId::new(LeaderId { term: 3, node_id: NodeId(1) }, 9)),
+            entries: Vec::new(),
+        };
+
+        let error = link.append(request).await.unwrap_err();
+
+        assert!(error.to_string().contains("earlier leadership"), "{error}");
+    }
+}

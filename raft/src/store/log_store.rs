@@ -1,0 +1,353 @@
+//! openraft's log storage over [`EntryLog`].
+//!
+//! Appends are readable when `append` returns, and reported when the writer has synced them. The writer
+//! preserves the order of one group's appends, votes and truncations, so a vote never overtakes an append or
+//! vice versa. Reads are served from the log's in-memory tail unless a follower is far behind.
+//!
+//! Unsynced groups report an append once it is written, unless it changes the membership: a replica that lost
+//! such a change would count votes and acknowledgements against a quorum that no longer exists.
+
+use std::fmt::Debug;
+use std::io;
+use std::ops::{Bound, RangeBounds};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::Stream;
+use levee_protocol::ids::GroupId;
+use levee_storage::kind::MEMBERSHIP;
+use levee_storage::{Batch, Durability, EntryLog, Error, LogEntry, Storage, Sync};
+use openraft::OptionalSend;
+use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
+use parking_lot::Mutex;
+
+use crate::replication::codec;
+use crate::runtime::tasks::run_blocking;
+use crate::store::state_machine::write_completion;
+use crate::types::{Entry, LogId, TypeConfig, Vote, log_id, stored_log_id};
+
+/// The log of one group. Clones share it; openraft reads through clones.
+#[derive(Clone)]
+pub(crate) struct LogStore {
+    group: GroupId,
+    storage: Arc<Storage>,
+    log: EntryLog,
+    /// Bytes of entries that one read returns, give or take one entry.
+    read_bytes: usize,
+    closing: Arc<AtomicBool>,
+    /// Set when a leader requested the truncation of committed entries.
+    truncated_committed: Arc<AtomicBool>,
+}
+
+/// Called with the result of an append.
+trait Written: FnOnce(Result<(), Error>) + Send + 'static {}
+
+impl<F: FnOnce(Result<(), Error>) + Send + 'static> Written for F {}
+
+/// Interval between retries of an append while the disk is full.
+const DISK_FULL_RETRY: Duration = Duration::from_millis(200);
+
+impl LogStore {
+    pub(crate) fn new(
+        group: GroupId,
+        storage: Arc<Storage>,
+        log: EntryLog,
+        read_bytes: usize,
+        closing: Arc<AtomicBool>,
+        taken_back: Arc<AtomicBool>,
+    ) -> Self {
+        Self { group, storage, log, read_bytes, closing, truncated_committed: taken_back }
+    }
+
+    /// Appends, and waits first if the disk is full.
+    async fn append_when_space(
+        &self,
+        entries: Vec<LogEntry>,
+        callback: impl Written,
+    ) -> Result<(), io::Error> {
+        let Err(mut callback) = self.append_if_space(entries.clone(), callback) else { return Ok(()) };
+        // Proposals and appends from leaders are normally rejected earlier; those that slip through wait
+        // here. The group stalls meanwhile, and another node takes over leadership if it can.
+        tracing::warn!(group = %self.group, "the disk is full; log appends wait for space");
+        while !self.closing.load(Ordering::Acquire) {
+            tokio::time::sleep(DISK_FULL_RETRY).await;
+            match self.append_if_space(entries.clone(), callback) {
+                Ok(()) => return Ok(()),
+                Err(back) => callback = back,
+            }
+        }
+        Err(io::Error::other(format!("group {}: closed while its log waited for disk space", self.group)))
+    }
+
+    /// Makes everything durable that an unsynced log has written. Recovery ends such a log before its first
+    /// lost block, so the blocks must be durable too: an empty checkpoint syncs them, off the writer's
+    /// thread.
+    async fn sync(&self) -> Result<(), Error> {
+        let (done, blocks_synced) = write_completion();
+        run_blocking(|| self.storage.checkpoint(self.group, Batch::new(), done));
+        blocks_synced.await?;
+        let (done, entries_synced) = write_completion();
+        run_blocking(|| self.storage.submit(Batch::new(), Durability::Synced, done));
+        entries_synced.await
+    }
+
+    /// Appends unless the disk is full, in which case it returns the callback.
+    fn append_if_space<F: Written>(&self, entries: Vec<LogEntry>, callback: F) -> Result<(), F> {
+        let refused = Arc::new(Mutex::new(None));
+        let when_refused = Arc::clone(&refused);
+        // A slow disk must block only this group, not the others.
+        self.log.append_with_blocking(
+            entries,
+            Box::new(move |result| match result {
+                Err(Error::DiskFull { .. }) => *when_refused.lock() = Some(callback),
+                result => callback(result),
+            }),
+            &|wait| run_blocking(wait),
+        );
+        // A disk-full rejection is reported before the call returns, and changes nothing.
+        refused.lock().take().map_or(Ok(()), Err)
+    }
+
+    fn read(&self, from: u64, to: u64, max_bytes: usize) -> Result<Vec<Entry>, io::Error> {
+        if from >= to {
+            return Ok(Vec::new());
+        }
+        let stored = self.log.read(from, to, max_bytes).map_err(io::Error::other)?;
+        stored.into_iter().map(|stored| self.decode(stored)).collect()
+    }
+
+    fn decode(&self, stored: LogEntry) -> Result<Entry, io::Error> {
+        let id = log_id(stored.id);
+        codec::entry(id, stored.kind, stored.payload).map_err(|error| {
+            io::Error::other(format!("group {}: log entry {}: {error}", self.group, stored.id.index))
+        })
+    }
+
+    /// The range as `[from, to)`, clamped to the log.
+    fn bounds(&self, range: &impl RangeBounds<u64>) -> (u64, u64) {
+        let from = match range.start_bound() {
+            Bound::Included(from) => *from,
+            Bound::Excluded(before) => before + 1,
+            Bound::Unbounded => 0,
+        };
+        let to = match range.end_bound() {
+            Bound::Included(last) => last + 1,
+            Bound::Excluded(to) => *to,
+            Bound::Unbounded => u64::MAX,
+        };
+        let first = self.log.purged().map_or(0, |id| id.index + 1);
+        let end = self.log.last().map_or(0, |id| id.index + 1);
+        (from.max(first), to.min(end))
+    }
+}
+
+impl RaftLogReader<TypeConfig> for LogStore {
+    /// Reads entries in chunks, so that applying a long range does not hold all of it in memory.
+    async fn entries_stream<R>(
+        &mut self,
+        range: R,
+    ) -> impl Stream<Item = Result<Entry, io::Error>> + OptionalSend
+    where
+        R: RangeBounds<u64> + Clone + Debug + OptionalSend,
+    {
+        let (from, to) = self.bounds(&range);
+        let pieces = ChunkedReader { store: self.clone(), next: from, to, ready: Vec::new().into_iter() };
+        futures::stream::unfold(
+            pieces,
+            |mut pieces| async move { pieces.next().map(|entry| (entry, pieces)) },
+        )
+    }
+
+    async fn try_get_log_entries<R>(&mut self, range: R) -> Result<Vec<Entry>, io::Error>
+    where
+        R: RangeBounds<u64> + Clone + Debug + OptionalSend,
+    {
+        let (from, to) = self.bounds(&range);
+        self.read(from, to, usize::MAX)
+    }
+
+    async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
+        let Some(bytes) = self.log.vote() else { return Ok(None) };
+        codec::decode_vote(&bytes).map(Some).map_err(|error| {
+            io::Error::other(format!("group {}: the stored vote does not decode: {error}", self.group))
+        })
+    }
+
+    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
+        let read = self.read(start, end, self.read_bytes);
+        // openraft purges nothing that it is sending, and sends a snapshot to a follower that needs purged
+        // entries. So this reader's replication has been cancelled, which it notices next. An error would
+        // stop the group.
+        if read.is_err() && self.log.purged().is_some_and(|purged| start <= purged.index) {
+            return Ok(Vec::new());
+        }
+        read
+    }
+}
+
+/// Reads a range in chunks.
+struct ChunkedReader {
+    store: LogStore,
+    next: u64,
+    to: u64,
+    ready: std::vec::IntoIter<Entry>,
+}
+
+impl ChunkedReader {
+    fn next(&mut self) -> Option<Result<Entry, io::Error>> {
+        if let Some(entry) = self.ready.next() {
+            return Some(Ok(entry));
+        }
+        if self.next >= self.to {
+            return None;
+        }
+        match self.store.read(self.next, self.to, self.store.read_bytes) {
+            Ok(entries) if entries.is_empty() => {
+                let (group, next) = (self.store.group, self.next);
+                self.next = self.to;
+                Some(Err(io::Error::other(format!("group {group}: log entry {next} is missing"))))
+            }
+            Ok(entries) => {
+                self.next += entries.len() as u64;
+                self.ready = entries.into_iter();
+                self.ready.next().map(Ok)
+            }
+            Err(error) => {
+                self.next = self.to;
+                Some(Err(error))
+            }
+        }
+    }
+}
+
+impl RaftLogStorage<TypeConfig> for LogStore {
+    type LogReader = Self;
+
+    async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, io::Error> {
+        let last_purged_log_id = self.log.purged().map(log_id);
+        let last_log_id = self.log.last().map(log_id).or(last_purged_log_id);
+        Ok(LogState { last_purged_log_id, last_log_id })
+    }
+
+    async fn get_log_reader(&mut self) -> Self {
+        self.clone()
+    }
+
+    async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
+        let (done, saved) = write_completion();
+        self.log.save_vote(codec::encode_vote(vote), done);
+        saved.await.map_err(io::Error::other)
+    }
+
+    async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
+        self.log.save_committed(committed.as_ref().map(stored_log_id));
+        Ok(())
+    }
+
+    async fn read_committed(&mut self) -> Result<Option<LogId>, io::Error> {
+        Ok(self.log.committed().map(log_id))
+    }
+
+    async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> Result<(), io::Error>
+    where
+        I: IntoIterator<Item = Entry> + OptionalSend,
+        I::IntoIter: OptionalSend,
+    {
+        let entries = entries
+            .into_iter()
+            .map(|entry| {
+                let (kind, payload): (u8, Bytes) = codec::stored_payload(entry.payload);
+                LogEntry { id: stored_log_id(&entry.log_id), kind, payload }
+            })
+            .collect::<Vec<_>>();
+        // The initial membership entry is synced by the vote that follows it.
+        let changes_members = |entry: &LogEntry| entry.kind == MEMBERSHIP && entry.id.index > 0;
+        if self.log.sync() == Sync::Always || !entries.iter().any(changes_members) {
+            return self
+                .append_when_space(entries, move |written| {
+                    callback.io_completed(written.map_err(io::Error::other))
+                })
+                .await;
+        }
+        // openraft takes a reported append to cover all earlier ones, so no later one may start before this
+        // is durable.
+        let (done, written) = write_completion();
+        self.append_when_space(entries, done).await?;
+        written.await.map_err(io::Error::other)?;
+        self.sync().await.map_err(io::Error::other)?;
+        callback.io_completed(Ok(()));
+        Ok(())
+    }
+
+    async fn truncate_after(&mut self, last: Option<LogId>) -> Result<(), io::Error> {
+        tracing::debug!(group = %self.group, after = ?last.as_ref().map(|id| id.index), "truncating conflicting log entries");
+        let truncated = self.log.truncate_after(last.map(|id| id.index));
+        if matches!(truncated, Err(Error::Committed { .. })) {
+            self.truncated_committed.store(true, Ordering::Release);
+        }
+        truncated.map_err(io::Error::other)
+    }
+
+    async fn purge(&mut self, upto: LogId) -> Result<(), io::Error> {
+        self.log.purge_to(stored_log_id(&upto)).map_err(io::Error::other)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use levee_protocol::ids::NodeId;
+    use levee_storage::kind::INLINE;
+    use levee_storage::{MemoryDisk, Options};
+    use openraft::EntryPayload;
+
+    use super::*;
+    use crate::runtime::tasks::{others_go_on, spawn};
+    use crate::types::{LeaderId, Proposed};
+
+    const GROUP: GroupId = GroupId(16);
+
+    fn entry(index: u64, payload: &'static [u8]) -> Entry {
+        let log_id = LogId::new(LeaderId { term: 1, node_id: NodeId(1) }, index);
+        let payload = Bytes::from_static(payload);
+        Entry { log_id, payload: EntryPayload::Normal(Proposed { kind: INLINE, payload }) }
+    }
+
+    #[tokio::test]
+    async fn a_replication_read_of_purged_entries_is_empty_and_does_not_fail() {
+        let storage = Storage::in_memory(MemoryDisk::new());
+        let log = storage.entry_log(GROUP, Sync::Always).unwrap();
+        let mut store =
+            LogStore::new(GROUP, Arc::clone(&storage), log, 1 << 20, Arc::default(), Arc::default());
+        store.append((0..10).map(|index| entry(index, b"x")), IOFlushed::noop()).await.unwrap();
+
+        store.purge(entry(5, b"x").log_id).await.unwrap();
+
+        assert!(store.limited_get_log_entries(3, 8).await.unwrap().is_empty());
+        assert_eq!(store.limited_get_log_entries(6, 8).await.unwrap().len(), 2);
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    async fn other_tasks_run_while_an_append_waits_for_a_slow_disk() {
+        let disk = MemoryDisk::new();
+        let options = Options { queue_bytes: 1000, ..Options::default() };
+        let storage = Storage::open_memory(disk.clone(), options).unwrap();
+        let log = storage.entry_log(GROUP, Sync::Always).unwrap();
+        let mut store =
+            LogStore::new(GROUP, Arc::clone(&storage), log.clone(), 1 << 20, Arc::default(), Arc::default());
+        let (first, second) = (entry(0, &[0; 1000]), entry(1, &[0; 1000]));
+        disk.pause();
+        store.append([first], IOFlushed::noop()).await.unwrap();
+
+        let appending =
+            spawn("appends", async move { store.append([second], IOFlushed::noop()).await.unwrap() });
+        let go_on = others_go_on();
+        disk.resume();
+        storage.step();
+        appending.await.unwrap();
+
+        assert!(go_on);
+        assert_eq!(log.last().map(|id| id.index), Some(1));
+    }
+}

@@ -1,0 +1,5 @@
+//! openraft's storage traits over `levee-storage`, and the schedule of checkpoints and log purges.
+
+pub(crate) mod checkpoints;
+pub(crate) mod log_store;
+pub(crate) mod state_machine;

@@ -1,0 +1,168 @@
+//! Cache of recently stored and recently read blocks, already parsed, and of their summaries. All streams of
+//! a node share it.
+//!
+//! Eviction uses the second-chance (CLOCK) policy: a block that was accessed since the last sweep survives
+//! one more, so replaying a large stream does not evict the newest blocks, which many consumers read.
+//!
+//! Hot path: one short lock per block, none per message.
+
+use std::collections::{HashMap, VecDeque};
+
+use levee_protocol::ids::GroupId;
+use levee_protocol::record::Block;
+use levee_protocol::record::summary::BlockSummary;
+use parking_lot::Mutex;
+
+use crate::engine::keys::Keyspace;
+
+const SHARDS: usize = 8;
+/// The memory overhead of a cache entry.
+const OVERHEAD_BYTES: usize = 128;
+
+/// A value that is cached per block. Clones share the data.
+pub(crate) trait CacheValue: Clone {
+    fn bytes(&self) -> usize;
+}
+
+impl CacheValue for Block {
+    fn bytes(&self) -> usize {
+        self.as_bytes().len()
+    }
+}
+
+impl CacheValue for BlockSummary {
+    fn bytes(&self) -> usize {
+        self.as_bytes().len()
+    }
+}
+
+pub(crate) struct BlockCache<T> {
+    shards: [Mutex<Shard<T>>; SHARDS],
+    bytes_max: usize,
+}
+
+struct Shard<T> {
+    blocks: HashMap<(Keyspace, u64), Cached<T>>,
+    order: VecDeque<(Keyspace, u64)>,
+    bytes: usize,
+}
+
+impl<T> Default for Shard<T> {
+    fn default() -> Self {
+        Self { blocks: HashMap::new(), order: VecDeque::new(), bytes: 0 }
+    }
+}
+
+struct Cached<T> {
+    block: T,
+    referenced: bool,
+}
+
+impl<T: CacheValue> BlockCache<T> {
+    pub(crate) fn new(bytes_max: usize) -> Self {
+        Self { shards: Default::default(), bytes_max: bytes_max / SHARDS }
+    }
+
+    pub(crate) fn find(&self, space: Keyspace, index: u64) -> Option<T> {
+        let mut shard = self.shard(space, index).lock();
+        let cached = shard.blocks.get_mut(&(space, index))?;
+        cached.referenced = true;
+        Some(cached.block.clone())
+    }
+
+    pub(crate) fn contains(&self, space: Keyspace, index: u64) -> bool {
+        self.shard(space, index).lock().blocks.contains_key(&(space, index))
+    }
+
+    pub(crate) fn insert(&self, space: Keyspace, index: u64, block: &T) {
+        let bytes = cost(block);
+        if bytes > self.bytes_max {
+            return;
+        }
+        let mut shard = self.shard(space, index).lock();
+        if shard.blocks.contains_key(&(space, index)) {
+            return;
+        }
+        shard.blocks.insert((space, index), Cached { block: block.clone(), referenced: false });
+        shard.order.push_back((space, index));
+        shard.bytes += bytes;
+        shard.evict_to(self.bytes_max);
+    }
+
+    /// Removes a stale entry.
+    pub(crate) fn remove(&self, space: Keyspace, index: u64) {
+        let mut shard = self.shard(space, index).lock();
+        if let Some(cached) = shard.blocks.remove(&(space, index)) {
+            shard.bytes -= cost(&cached.block);
+            shard.order.retain(|key| *key != (space, index));
+        }
+    }
+
+    /// Evicts all entries of a removed group.
+    pub(crate) fn evict_group(&self, group: GroupId) {
+        for shard in &self.shards {
+            let shard = &mut *shard.lock();
+            shard.blocks.retain(|(space, _), _| space.group != group);
+            shard.order.retain(|(space, _)| space.group != group);
+            shard.bytes = shard.blocks.values().map(|cached| cost(&cached.block)).sum();
+        }
+    }
+
+    fn shard(&self, space: Keyspace, index: u64) -> &Mutex<Shard<T>> {
+        // Groups and indexes are dense numbers: neighbors go to different shards.
+        let mixed = index.wrapping_add(space.group.0.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 32);
+        &self.shards[usize::try_from(mixed % SHARDS as u64).unwrap_or(0)]
+    }
+}
+
+impl<T: CacheValue> Shard<T> {
+    fn evict_to(&mut self, bytes_max: usize) {
+        while self.bytes > bytes_max
+            && let Some(key) = self.order.pop_front()
+        {
+            match self.blocks.get_mut(&key) {
+                Some(cached) if cached.referenced => {
+                    cached.referenced = false;
+                    self.order.push_back(key);
+                }
+                Some(cached) => {
+                    self.bytes -= cost(&cached.block);
+                    self.blocks.remove(&key);
+                }
+                None => {}
+            }
+        }
+    }
+}
+
+fn cost(block: &impl CacheValue) -> usize {
+    block.bytes() + OVERHEAD_BYTES
+}
+
+#[cfg(test)]
+mod tests {
+    use levee_protocol::record::BlockBuilder;
+    use levee_protocol::time::Timestamp;
+
+    use super::*;
+
+    #[test]
+    fn the_cache_stays_within_its_capacity_and_keeps_accessed_blocks() {
+        let mut builder = BlockBuilder::default();
+        builder.push(b"subject", b"", &[7; 1000]);
+        let block = builder.finish(Timestamp(1));
+        let space = Keyspace { group: GroupId(16), generation: 0 };
+        let cache = BlockCache::new(SHARDS * 10 * cost(&block));
+
+        for index in 0..400 {
+            cache.insert(space, index, &block);
+            assert!(cache.find(space, 0).is_some(), "block 0 is accessed constantly");
+        }
+
+        let held = (0..400).filter(|index| cache.find(space, *index).is_some()).count();
+        assert!(held <= SHARDS * 10, "{held} blocks are held");
+        assert!(cache.find(space, 399).is_some());
+        cache.evict_group(space.group);
+        assert!(cache.find(space, 399).is_none());
+    }
+}

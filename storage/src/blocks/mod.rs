@@ -1,0 +1,13 @@
+//! A stream's messages, read from the blocks in its log: the index from sequences to blocks, scans and caches.
+
+pub(crate) mod block_cache;
+pub(crate) mod block_index;
+pub(crate) mod block_location;
+pub(crate) mod block_row;
+pub(crate) mod buffer_pool;
+pub(crate) mod known_gaps;
+pub(crate) mod messages;
+pub(crate) mod numbers;
+pub(crate) mod read_ahead;
+pub(crate) mod row_cache;
+pub(crate) mod scan;

@@ -1,0 +1,268 @@
+//! The storage engine interface: ordered tables, atomic batches and consistent read views.
+//!
+//! There are two implementations: `rocks/` in production, and `memory.rs` in tests and simulation. All code
+//! above this trait is shared.
+
+pub(crate) mod keys;
+pub(crate) mod memory;
+pub(crate) mod rocks;
+pub(crate) mod sync_mark;
+
+use std::io;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::engine::keys::{KeyRange, Keyspace, Table};
+use crate::error::Error;
+use crate::values::{Segment, ValuePointer};
+
+/// Read access. The engine itself shows the newest state, a snapshot the state at its creation.
+pub(crate) trait View: Send + Sync {
+    fn read(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Error>;
+
+    /// Opens a value for partial reads.
+    fn open_value(&self, table: Table, key: &[u8]) -> Result<Option<Value>, Error> {
+        Ok(self.read(table, key)?.map(Value::Whole))
+    }
+
+    /// Iterates over the rows of the range in order. A cursor shows the state at its creation.
+    fn scan<'a>(&'a self, table: Table, range: &KeyRange, how: Scan) -> Box<dyn Cursor + 'a>;
+
+    /// Declares that only blocks of this keyspace will be read from now on, so that a snapshot need not pin
+    /// data that other groups delete.
+    fn narrow_to(&self, _space: Keyspace) -> Result<(), Error> {
+        Ok(())
+    }
+}
+
+/// A storage engine.
+pub(crate) trait Engine: View + 'static {
+    /// Writes atomically, after all earlier writes. With `Synced`, returns once this and all earlier writes
+    /// are on stable storage. After an error, the state of the disk is unknown.
+    fn write(&self, set: WriteSet, durability: Durability) -> Result<(), Error>;
+
+    /// Records how far the store is synced, if the engine tracks that. The writer calls it after a synced
+    /// write, once the callbacks have run.
+    fn advance_sync_mark(&self) -> Result<(), Error> {
+        Ok(())
+    }
+
+    /// Calls `read` with a view that does not change during the call.
+    fn with_snapshot(&self, read: &mut dyn FnMut(&dyn View));
+
+    /// Reclaims the space of all deleted rows of a table. May be slow and need temporary disk space.
+    fn compact(&self, table: Table);
+
+    /// Estimates the file bytes of the ranges and of the whole table.
+    fn file_bytes(&self, table: Table, ranges: &[KeyRange]) -> (u64, u64);
+
+    /// Deletes the files that hold only keys of the range, which must be permanently dead. This is cheap and
+    /// needs no free space. Calls `write` with the changes that must be written first.
+    fn drop_files(
+        &self,
+        table: Table,
+        range: &KeyRange,
+        write: &mut dyn FnMut(WriteSet) -> Result<(), Error>,
+    ) -> Result<(), Error>;
+
+    /// Compacts deleted ranges of small rows that take much space. The threshold is lower when the store is
+    /// idle. May be slow.
+    fn clean_rows(&self, _is_quiet: bool) {}
+
+    /// Reclaims the space of removed values in the value log, if there is one. Small amounts are reclaimed
+    /// only when the store is idle. Calls `write` with the necessary changes, which need a write of their
+    /// own.
+    fn clean_values(
+        &self,
+        _is_quiet: bool,
+        _write: &mut dyn FnMut(WriteSet) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        Ok(())
+    }
+
+    /// Frees a little of the space of removed values, which may stall other I/O for some milliseconds.
+    /// Returns whether there is more to free.
+    fn free_some(&self) -> Result<bool, Error> {
+        Ok(false)
+    }
+
+    /// Returns once every volatile value written so far is on stable storage. May be slow, but blocks no
+    /// other caller.
+    fn sync_values(&self) -> Result<(), Error>;
+
+    /// The free bytes on the file system. Called often, so it must be cheap.
+    fn disk_free(&self) -> Result<u64, Error>;
+
+    fn disk_usage(&self) -> Result<DiskUsage, Error>;
+}
+
+/// A value that can be read in parts.
+pub(crate) enum Value {
+    /// The whole value, in memory.
+    Whole(Bytes),
+    /// A value in a segment, which stays readable while this is held.
+    InSegment(Arc<Segment>, ValuePointer),
+}
+
+impl Value {
+    pub(crate) fn len(&self) -> usize {
+        match self {
+            Self::Whole(value) => value.len(),
+            Self::InSegment(_, place) => place.len as usize,
+        }
+    }
+
+    /// Reads a part of the value. Returns `None` if the range is out of bounds.
+    pub(crate) fn part(&self, from: usize, len: usize) -> Result<Option<Bytes>, Error> {
+        match self {
+            Self::Whole(value) => {
+                let end = from.checked_add(len).filter(|end| *end <= value.len());
+                Ok(end.map(|end| value.slice(from..end)))
+            }
+            Self::InSegment(segment, place) => match place.part(from, len) {
+                Some(part) => match segment.read(part) {
+                    Ok(bytes) => Ok(Some(bytes)),
+                    // The file is truncated: treat the value as ending there.
+                    Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(None),
+                    Err(error) => Err(Error::Engine(format!("value segment {}: {error}", place.segment))),
+                },
+                None => Ok(None),
+            },
+        }
+    }
+}
+
+/// Which way a cursor goes and how much it reads ahead.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) enum Scan {
+    /// From the first key up; for a few rows.
+    Forward,
+    /// From the first key up, reading far ahead; for bulk.
+    Bulk,
+    /// From the last key down.
+    Backward,
+}
+
+/// A key and its value.
+pub(crate) type Row<'a> = (&'a [u8], &'a [u8]);
+
+/// A position in a table.
+pub(crate) trait Cursor {
+    /// The next row, or `None` at the end of the range.
+    fn next(&mut self) -> Result<Option<Row<'_>>, Error>;
+}
+
+/// The point at which a write is reported as complete.
+#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub enum Durability {
+    /// Once it is ordered after every earlier write. A machine crash may lose it and all later writes, but
+    /// the surviving writes are always a prefix.
+    Ordered,
+    /// Once it is on stable storage, together with everything before it.
+    Synced,
+}
+
+/// Used and free disk space.
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+pub struct DiskUsage {
+    /// Bytes of the store's files.
+    pub used: u64,
+    /// Bytes on its file system that are available to this process.
+    pub free: u64,
+    /// Size of its file system.
+    pub total: u64,
+}
+
+/// An atomic batch at the level of tables and keys.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct WriteSet {
+    pub(crate) operations: Vec<Operation>,
+    pub(crate) bytes: usize,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) enum Operation {
+    Put {
+        table: Table,
+        key: Bytes,
+        value: Bytes,
+        keep: ValueDurability,
+    },
+    Delete {
+        table: Table,
+        key: Bytes,
+    },
+    DeleteRange {
+        table: Table,
+        range: KeyRange,
+    },
+    /// Repoints a value of `blocks` to its copy, unless it was removed since it was copied. This reads the
+    /// written state, so it must not share a set with operations that remove values.
+    Move {
+        key: Vec<u8>,
+        from: ValuePointer,
+        to: ValuePointer,
+    },
+}
+
+/// How a value survives a machine crash.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) enum ValueDurability {
+    /// The value survives if its write does.
+    Durable,
+    /// Until `Engine::sync_values`, the value may be lost while its row survives. Reading it is then an
+    /// error. Used for the log entries of unsynced groups.
+    Volatile,
+}
+
+impl WriteSet {
+    /// Appends the operations of another set.
+    pub(crate) fn extend(&mut self, other: Self) {
+        self.bytes += other.bytes;
+        self.operations.extend(other.operations);
+    }
+
+    pub(crate) fn put(&mut self, table: Table, key: impl Into<Bytes>, value: Bytes) {
+        self.put_with_durability(table, key, value, ValueDurability::Durable);
+    }
+
+    pub(crate) fn put_with_durability(
+        &mut self,
+        table: Table,
+        key: impl Into<Bytes>,
+        value: Bytes,
+        keep: ValueDurability,
+    ) {
+        let key = key.into();
+        self.bytes += key.len() + value.len() + 16;
+        self.operations.push(Operation::Put { table, key, value, keep });
+    }
+
+    pub(crate) fn delete(&mut self, table: Table, key: impl Into<Bytes>) {
+        let key = key.into();
+        self.bytes += key.len() + 16;
+        self.operations.push(Operation::Delete { table, key });
+    }
+
+    pub(crate) fn delete_range(&mut self, table: Table, range: KeyRange) {
+        self.bytes += range.from.len() + range.to.len() + 16;
+        self.operations.push(Operation::DeleteRange { table, range });
+    }
+
+    /// Deletes the numbered keys in `from..to`. A range tombstone slows every later read of the table, so a
+    /// few keys are deleted individually.
+    pub(crate) fn delete_numbered(&mut self, table: Table, from: u64, to: u64, key: impl Fn(u64) -> Vec<u8>) {
+        if to.saturating_sub(from) <= 32 {
+            for number in from..to {
+                self.delete(table, key(number));
+            }
+        } else {
+            self.delete_range(table, KeyRange { from: key(from), to: key(to) });
+        }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.operations.is_empty()
+    }
+}

@@ -1,0 +1,743 @@
+//! The production engine: one RocksDB per node with one write-ahead log and a column family per table, plus
+//! the value log for blocks from large writes.
+//!
+//! A block is either in its table or in the value log, with a pointer in the column family `places`, but
+//! never in both. Small writes stay in RocksDB, where they cost one fsync instead of two.
+
+mod cursor;
+mod setup;
+mod verify;
+mod wal;
+
+use std::collections::BTreeSet;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use levee_protocol::ids::GroupId;
+use parking_lot::{Mutex, RwLock};
+use rocksdb::{ColumnFamily, DB, LiveFile, Snapshot, WriteBatch, WriteOptions};
+
+use self::cursor::{BlocksCursor, RocksCursor, ValueReader, read_options};
+use self::setup::{database_options, families};
+pub(crate) use self::verify::{Verdict, close_gap, verify};
+pub(crate) use self::wal::Gap;
+use crate::blocks::buffer_pool::BufferPool;
+use crate::engine::keys::{self, KeyRange, Keyspace, Table};
+use crate::engine::sync_mark::SyncMark;
+use crate::engine::{
+    Cursor, DiskUsage, Durability, Engine, Operation, Scan, Value, ValueDurability, View, WriteSet,
+};
+use crate::error::Error;
+use crate::failpoints::{self, Failpoint};
+use crate::options::{Options, Payloads, RESERVE_BYTES_MIN};
+use crate::values::{Census, ValueLog, ValuePointer, WriteMode};
+
+const DATABASE_DIR: &str = "db";
+const VALUES_DIR: &str = "values";
+const MARK_FILE: &str = "synced";
+/// The column family of pointers into the value log, with the keys of `blocks`.
+const POINTERS: &str = "places";
+/// A write with fewer bytes of synced values stays entirely in RocksDB: the value log costs a second fsync.
+const BULK_BYTES_MIN: usize = 16 << 10;
+/// The bytes that cleaning copies between two writes.
+const COPY_BYTES: usize = 4 << 20;
+/// The maximum number of values per such write. Each pointer is looked up while other writes wait.
+const COPIES_MAX: usize = 1024;
+/// The number of write-ahead log files that are preallocated when a store is opened, to be recycled in turn.
+const PREPARED_LOGS: usize = 2;
+/// The size of one filler write. With large writes, the kernel caches the file in large folios and counts a
+/// whole folio as written for every small overwrite.
+const FILLER_BYTES: usize = 4000;
+/// The only row outside of any table.
+const FILLER_KEY: &[u8] = b"filler";
+/// The deleted bytes that make a range worth compacting, which may write several times as much. Smaller
+/// ranges are left to RocksDB, which compacts only while it is written to.
+const DEAD_ROW_BYTES_MIN: u64 = 64 << 20;
+const DEAD_ROW_BYTES_MIN_IDLE: u64 = 4 << 20;
+/// The maximum number of tracked deleted ranges of small rows.
+const DEAD_ROWS_MAX: usize = 4096;
+/// The number of attempts a reader makes when cleaning moves a value concurrently.
+const MOVES_MAX: usize = 8;
+
+const RESTORE: &str =
+    "if this server's streams have replicas elsewhere, move the directory away and let them restore it";
+
+/// Visitor that receives a key of `blocks` and its value pointer.
+type PointerVisitor<'a> = dyn FnMut(&[u8], ValuePointer) -> Result<(), Error> + 'a;
+
+pub(crate) struct RocksEngine {
+    db: DB,
+    values: ValueLog,
+    payloads: Payloads,
+    reserve_bytes: u64,
+    /// Whether a block was removed since the last cleaning pass.
+    removed: AtomicBool,
+    /// Ranges of small rows that were deleted, and may still take space.
+    dead_rows: Mutex<Vec<(Table, KeyRange)>>,
+    /// Held from appending values until their pointers are in the database.
+    pointer_lock: Mutex<()>,
+    dir: PathBuf,
+    /// `None` while the store is only verified.
+    mark: Option<SyncMark>,
+}
+
+impl RocksEngine {
+    /// Opens or creates the database in `dir`, which the caller has locked and [verified](verify()).
+    pub(crate) fn open(dir: &Path, options: &Options, memory: &Arc<BufferPool>) -> Result<Self, Error> {
+        let broken = |reason: String| Error::Open { dir: dir.to_path_buf(), reason };
+        let database = dir.join(DATABASE_DIR);
+        std::fs::create_dir_all(&database).map_err(|error| broken(error.to_string()))?;
+        let mark = SyncMark::open(&dir.join(MARK_FILE)).map_err(|error| broken(error.to_string()))?;
+        let db = DB::open_cf_descriptors(&database_options(&database, options), &database, families(options))
+            .map_err(|error| refused(dir, error))?;
+        let values = ValueLog::open(&dir.join(VALUES_DIR), options.value_segment_bytes, Arc::clone(memory))
+            .map_err(|error| refused(dir, error))?;
+        let engine = Self::new(dir, options, db, values, Some(mark));
+        engine.prepare_logs(options.prepared_log_bytes).map_err(|error| broken(error.to_string()))?;
+        Ok(engine)
+    }
+
+    fn new(dir: &Path, options: &Options, db: DB, values: ValueLog, mark: Option<SyncMark>) -> Self {
+        Self {
+            db,
+            values,
+            payloads: options.payloads,
+            reserve_bytes: options.reserve_bytes.max(RESERVE_BYTES_MIN),
+            removed: AtomicBool::new(true),
+            dead_rows: Mutex::default(),
+            pointer_lock: Mutex::default(),
+            dir: dir.to_path_buf(),
+            mark,
+        }
+    }
+
+    /// Preallocates two files that RocksDB will recycle as its log. Without them, the first fsyncs of a
+    /// process, and those after each switch to a new file, would cost about twice as much.
+    fn prepare_logs(&self, bytes: usize) -> Result<(), Error> {
+        let needed = self.reserve_bytes + (PREPARED_LOGS * bytes) as u64;
+        if bytes == 0 || self.disk_free()? < needed {
+            // A full disk must not keep a node from starting, because only a running node can delete data.
+            return Ok(());
+        }
+        let filler = vec![0; FILLER_BYTES.min(bytes)];
+        for _ in 0..PREPARED_LOGS {
+            for _ in 0..bytes / filler.len() {
+                let mut batch = WriteBatch::default();
+                // Goes to the write-ahead log only.
+                batch.put_log_data(&filler);
+                self.db.write(batch)?;
+            }
+            // Writing and flushing a row makes RocksDB start a new log file and release this one.
+            self.db.put(FILLER_KEY, [])?;
+            self.db.flush()?;
+        }
+        Ok(())
+    }
+
+    /// Checks that every pointer refers to an existing segment of sufficient size. Volatile values lost in a
+    /// crash are detected when their Raft log is opened.
+    fn check_pointers(&self) -> Result<(), Error> {
+        let segments = self.values.segments();
+        self.each_pointer(&mut |key, place| match segments.get(&place.segment) {
+            Some(segment) if segment.writes == WriteMode::Volatile || segment.holds(place) => Ok(()),
+            Some(_) => Err(lost_value_error(key, place, "the file is truncated")),
+            None => Err(lost_value_error(key, place, "the file is missing")),
+        })
+    }
+
+    fn each_pointer(&self, visit: &mut PointerVisitor<'_>) -> Result<(), Error> {
+        let options = read_options(&KeyRange::all(), Scan::Bulk);
+        visit_pointers(
+            RocksCursor::new(self.db.raw_iterator_cf_opt(self.pointers(), options), Scan::Bulk),
+            visit,
+        )
+    }
+
+    fn family(&self, table: Table) -> &ColumnFamily {
+        self.db.cf_handle(table.name()).expect("every table was opened as a column family")
+    }
+
+    /// Whether some file holds only keys of the range and can be dropped. RocksDB does not drop files of
+    /// level 0.
+    fn has_file_within(&self, table: Table, range: &KeyRange) -> Result<bool, Error> {
+        let is_within = |file: &LiveFile| {
+            file.level > 0
+                && file.column_family_name == table.name()
+                && file.start_key.as_ref().is_some_and(|start| *start >= range.from)
+                && file.end_key.as_ref().is_some_and(|end| *end <= range.to)
+        };
+        Ok(self.db.live_files()?.iter().any(is_within))
+    }
+
+    fn pointers(&self) -> &ColumnFamily {
+        self.db.cf_handle(POINTERS).expect("it was opened with the tables")
+    }
+
+    /// Appends the large values of a set to the value log.
+    fn append_bulk(&self, set: &WriteSet) -> Result<BulkPointers, Error> {
+        let append = |wanted: ValueDurability| {
+            let large = set.operations.iter().filter_map(large_value);
+            let bulk: Vec<&[u8]> =
+                large.filter(|(keep, _)| *keep == wanted).map(|(_, value)| value).collect();
+            let bytes: usize = bulk.iter().map(|value| value.len()).sum();
+            match wanted {
+                _ if self.payloads != Payloads::ValueLog || bulk.is_empty() => Ok(Vec::new()),
+                ValueDurability::Durable if bytes < BULK_BYTES_MIN => Ok(Vec::new()),
+                ValueDurability::Durable => self.values.append(&bulk),
+                ValueDurability::Volatile => self.values.append_volatile(&bulk),
+            }
+        };
+        let places = |wanted| append(wanted).map(Vec::into_iter).map_err(value_log);
+        Ok(BulkPointers {
+            durable: places(ValueDurability::Durable)?,
+            volatile: places(ValueDurability::Volatile)?,
+        })
+    }
+
+    /// Converts the set to a RocksDB batch, and reports what it deletes.
+    fn rocks_batch(&self, set: &WriteSet, mut places: BulkPointers) -> Result<(WriteBatch, Removed), Error> {
+        // Looking up a column family by name costs as much as a put, so do it lazily and once.
+        let mut families = [None; Table::ALL.len()];
+        let mut family = |table: Table| *families[table.slot()].get_or_insert_with(|| self.family(table));
+        let mut removed = Removed::default();
+        let mut batch =
+            WriteBatch::with_capacity_bytes(if places.is_empty() { set.bytes + 64 } else { 4096 });
+        for operation in &set.operations {
+            match operation {
+                Operation::Put { table, key, value, .. } => {
+                    match large_value(operation).and_then(|(keep, _)| places.next(keep)) {
+                        Some(place) => batch.put_cf(self.pointers(), key, place.encode()),
+                        None => batch.put_cf(family(*table), key, value),
+                    }
+                }
+                Operation::Delete { table, key } => {
+                    batch.delete_cf(family(*table), key);
+                    if *table == Table::Blocks {
+                        batch.delete_cf(self.pointers(), key);
+                        removed.blocks = true;
+                    }
+                }
+                Operation::DeleteRange { table, range } => {
+                    batch.delete_range_cf(family(*table), &range.from, &range.to);
+                    match table {
+                        Table::Blocks => {
+                            batch.delete_range_cf(self.pointers(), &range.from, &range.to);
+                            removed.blocks = true;
+                        }
+                        Table::BlockIndex | Table::Kept | Table::State => {
+                            removed.rows.push((*table, range.clone()));
+                        }
+                        Table::Entries | Table::HardState | Table::Node => {}
+                    }
+                }
+                Operation::Move { key, from, to } => {
+                    if self.pointer(key)? == Some(*from) {
+                        batch.put_cf(self.pointers(), key, to.encode());
+                    }
+                }
+            }
+        }
+        Ok((batch, removed))
+    }
+
+    fn pointer(&self, key: &[u8]) -> Result<Option<ValuePointer>, Error> {
+        let row = self.db.get_pinned_cf(self.pointers(), key)?;
+        row.map(|row| decode_pointer(key, &row)).transpose()
+    }
+
+    fn open_block(&self, key: &[u8]) -> Result<Option<Value>, Error> {
+        for _ in 0..MOVES_MAX {
+            let Some(place) = self.pointer(key)? else {
+                let value = self.db.get_pinned_cf(self.family(Table::Blocks), key)?;
+                return Ok(value.map(|value| Value::Whole(Bytes::copy_from_slice(&value))));
+            };
+            if let Some(segment) = self.values.segment(place) {
+                return Ok(Some(Value::InSegment(segment, place)));
+            }
+        }
+        match self.pointer(key)? {
+            Some(place) => Err(lost_value_error(key, place, "the file is missing")),
+            None => Ok(None),
+        }
+    }
+
+    /// Moves the live values out of the given segments. Values removed meanwhile stay removed.
+    fn move_survivors(
+        &self,
+        is_victim: impl Fn(u64) -> bool,
+        write: &mut dyn FnMut(WriteSet) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        let mut survivors: Vec<(Vec<u8>, ValuePointer)> = Vec::new();
+        let mut bytes = 0;
+        self.each_pointer(&mut |key, place| {
+            if is_victim(place.segment) {
+                bytes += place.len as usize;
+                survivors.push((key.to_vec(), place));
+                if bytes >= COPY_BYTES || survivors.len() >= COPIES_MAX {
+                    bytes = 0;
+                    return self.move_values(std::mem::take(&mut survivors), write);
+                }
+            }
+            Ok(())
+        })?;
+        self.move_values(survivors, write)
+    }
+
+    /// Removes empty segments, and moves the live values out of a few of the emptiest. Returns whether there
+    /// may be more to do.
+    fn clean_some(
+        &self,
+        is_quiet: bool,
+        write: &mut dyn FnMut(WriteSet) -> Result<(), Error>,
+    ) -> Result<bool, Error> {
+        {
+            let _nothing_in_between = self.pointer_lock.lock();
+            self.values.seal_full();
+        }
+        let census = self.count_values()?;
+        // Removal shrinks the log and thus the segment size, so an active segment may now count as full.
+        let removed = self.remove_dead(&census)?;
+        // Copying needs space before it frees any. It may use the reserve, because this is what lets the
+        // store accept messages again.
+        let room = self.disk_free()?.saturating_sub(self.reserve_bytes / 4);
+        let victims = self.values.victims(&census, room);
+        if victims.is_empty() {
+            return Ok(removed);
+        }
+        let is_worth_it = is_quiet || self.values.has_much_garbage(&census);
+        if !is_worth_it || census.live_in(&victims) > room {
+            return Ok(true);
+        }
+        self.move_survivors(|segment| victims.contains(&segment), write)?;
+        failpoints::reached(Failpoint::ValuesMoved);
+        self.remove_dead(&self.count_values()?)?;
+        Ok(true)
+    }
+
+    fn count_values(&self) -> Result<Census, Error> {
+        let mut census = self.values.census();
+        self.each_pointer(&mut |_, place| {
+            census.count(place);
+            Ok(())
+        })?;
+        Ok(census)
+    }
+
+    /// Removes the segments without a live value. Returns whether there were any.
+    fn remove_dead(&self, census: &Census) -> Result<bool, Error> {
+        if !self.values.has_dead(census) {
+            return Ok(false);
+        }
+        // The deletion of their pointers may not be durable yet, and a pointer must never dangle.
+        self.db.flush_wal(true)?;
+        failpoints::reached(Failpoint::SegmentsEmpty);
+        self.values.remove_dead(census).map_err(value_log)?;
+        failpoints::reached(Failpoint::SegmentsRemoved);
+        Ok(true)
+    }
+
+    fn move_values(
+        &self,
+        survivors: Vec<(Vec<u8>, ValuePointer)>,
+        write: &mut dyn FnMut(WriteSet) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        let places: Vec<ValuePointer> = survivors.iter().map(|(_, place)| *place).collect();
+        let copies = self.values.copy(&places).map_err(value_log)?;
+        failpoints::reached(Failpoint::ValuesCopied);
+        let mut set = WriteSet::default();
+        for ((key, from), to) in survivors.into_iter().zip(copies) {
+            if let Some(to) = to {
+                set.operations.push(Operation::Move { key, from, to });
+            }
+        }
+        if set.is_empty() { Ok(()) } else { write(set) }
+    }
+}
+
+impl View for RocksEngine {
+    fn read(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Error> {
+        if table == Table::Blocks {
+            return match self.open_block(key)? {
+                Some(Value::InSegment(segment, place)) => {
+                    map_read_error(key, place, segment.read(place).map(Some))
+                }
+                Some(Value::Whole(value)) => Ok(Some(value)),
+                None => Ok(None),
+            };
+        }
+        let value = self.db.get_pinned_cf(self.family(table), key)?;
+        Ok(value.map(|value| Bytes::copy_from_slice(&value)))
+    }
+
+    fn open_value(&self, table: Table, key: &[u8]) -> Result<Option<Value>, Error> {
+        if table == Table::Blocks {
+            self.open_block(key)
+        } else {
+            Ok(self.read(table, key)?.map(Value::Whole))
+        }
+    }
+
+    fn scan<'a>(&'a self, table: Table, range: &KeyRange, how: Scan) -> Box<dyn Cursor + 'a> {
+        let reader = ValueReader::new(&self.values);
+        let cursor =
+            |family| RocksCursor::new(self.db.raw_iterator_cf_opt(family, read_options(range, how)), how);
+        if table == Table::Blocks {
+            // Two separate views, of which the second may be newer. Both show everything written before the
+            // call.
+            let inline = cursor(self.family(table));
+            return Box::new(BlocksCursor::new(inline, cursor(self.pointers()), reader));
+        }
+        Box::new(cursor(self.family(table)))
+    }
+}
+
+impl Engine for RocksEngine {
+    fn write(&self, set: WriteSet, durability: Durability) -> Result<(), Error> {
+        let placing = self.pointer_lock.lock();
+        let places = self.append_bulk(&set)?;
+        if !places.is_empty() {
+            failpoints::reached(Failpoint::ValuesAppended);
+        }
+        let mut how = WriteOptions::default();
+        how.set_sync(durability == Durability::Synced);
+        let (batch, removed) = self.rocks_batch(&set, places)?;
+        self.db.write_opt(batch, &how)?;
+        drop(placing);
+        // Set after the write, so that the thread that clears the flag sees the deletion.
+        if removed.blocks {
+            self.removed.store(true, Ordering::Release);
+        }
+        if !removed.rows.is_empty() {
+            let mut dead_rows = self.dead_rows.lock();
+            dead_rows.extend(removed.rows);
+            dead_rows.truncate(DEAD_ROWS_MAX);
+        }
+        Ok(())
+    }
+
+    fn advance_sync_mark(&self) -> Result<(), Error> {
+        let Some(mark) = &self.mark else { return Ok(()) };
+        mark.advance(self.db.latest_sequence_number())
+            .map_err(|error| Error::Engine(format!("sync mark: {error}")))
+    }
+
+    fn with_snapshot(&self, read: &mut dyn FnMut(&dyn View)) {
+        let reader = RwLock::new(ValueReader::new(&self.values));
+        read(&RocksSnapshot { engine: self, reader, snapshot: self.db.snapshot() });
+    }
+
+    fn compact(&self, table: Table) {
+        self.db.compact_range_cf(self.family(table), None::<&[u8]>, None::<&[u8]>);
+    }
+
+    fn file_bytes(&self, table: Table, ranges: &[KeyRange]) -> (u64, u64) {
+        let family = self.family(table);
+        let ranges: Vec<_> = ranges.iter().map(|range| rocksdb::Range::new(&range.from, &range.to)).collect();
+        let all = self.db.property_int_value_cf(family, rocksdb::properties::LIVE_SST_FILES_SIZE);
+        (self.db.get_approximate_sizes_cf(family, &ranges).iter().sum(), all.ok().flatten().unwrap_or(0))
+    }
+
+    fn drop_files(
+        &self,
+        table: Table,
+        range: &KeyRange,
+        write: &mut dyn FnMut(WriteSet) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        if !self.has_file_within(table, range)? {
+            return Ok(());
+        }
+        // The range tombstone may be in a dropped file, while an older file that also holds other keys
+        // survives with rows of the range. So write the tombstone again: it goes to the log and level 0,
+        // whose files are never dropped.
+        let mut dead = WriteSet::default();
+        dead.delete_range(table, range.clone());
+        write(dead)?;
+        // The files are deleted immediately, but the writes that made them obsolete may not be durable yet.
+        // Recovery with an older checkpoint or purge floor would need the files.
+        self.db.flush_wal(true)?;
+        failpoints::reached(Failpoint::FilesDead);
+        self.db.delete_file_in_range_cf(self.family(table), &range.from, &range.to)?;
+        failpoints::reached(Failpoint::FilesDropped);
+        Ok(())
+    }
+
+    fn clean_rows(&self, is_quiet: bool) {
+        let worth = if is_quiet { DEAD_ROW_BYTES_MIN_IDLE } else { DEAD_ROW_BYTES_MIN };
+        let ranges = std::mem::take(&mut *self.dead_rows.lock());
+        let mut later = Vec::new();
+        for (table, range) in ranges {
+            // Skip ranges that hold rows again: an import clears its keyspace before filling it.
+            if !matches!(self.scan(table, &range, Scan::Forward).next(), Ok(None)) {
+                continue;
+            }
+            let (dead, all) = self.file_bytes(table, std::slice::from_ref(&range));
+            if dead < DEAD_ROW_BYTES_MIN_IDLE {
+                continue;
+            }
+            // At worst, all live data of the table is rewritten.
+            let needed = all.saturating_sub(dead) + self.reserve_bytes / 4;
+            if dead < worth || self.disk_free().unwrap_or(0) < needed {
+                later.push((table, range));
+            } else {
+                self.db.compact_range_cf(self.family(table), Some(&range.from), Some(&range.to));
+            }
+        }
+        self.dead_rows.lock().extend(later);
+    }
+
+    fn clean_values(
+        &self,
+        is_quiet: bool,
+        write: &mut dyn FnMut(WriteSet) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        if !self.removed.swap(false, Ordering::Acquire) {
+            return Ok(());
+        }
+        let cleaned = self.clean_some(is_quiet, write);
+        if !matches!(cleaned, Ok(false)) {
+            // There is more to do, or the pass failed and must be retried.
+            self.removed.store(true, Ordering::Release);
+        }
+        cleaned.map(drop)
+    }
+
+    fn free_some(&self) -> Result<bool, Error> {
+        self.values.free_some().map_err(value_log)
+    }
+
+    fn sync_values(&self) -> Result<(), Error> {
+        self.values.sync().map_err(value_log)?;
+        failpoints::reached(Failpoint::ValuesSynced);
+        Ok(())
+    }
+
+    fn disk_free(&self) -> Result<u64, Error> {
+        let stat = rustix::fs::statvfs(&self.dir).map_err(|error| Error::Engine(error.to_string()))?;
+        Ok(stat.f_bavail * stat.f_frsize)
+    }
+
+    fn disk_usage(&self) -> Result<DiskUsage, Error> {
+        let failed = |error: io::Error| Error::Engine(error.to_string());
+        let stat = rustix::fs::statvfs(&self.dir).map_err(|error| failed(error.into()))?;
+        let mut used = self.values.bytes();
+        for file in std::fs::read_dir(self.dir.join(DATABASE_DIR)).map_err(failed)? {
+            // A file that compaction removed meanwhile counts as nothing.
+            used += file.map_err(failed)?.metadata().map_or(0, |metadata| metadata.len());
+        }
+        Ok(DiskUsage { used, free: stat.f_bavail * stat.f_frsize, total: stat.f_blocks * stat.f_frsize })
+    }
+}
+
+impl Drop for RocksEngine {
+    fn drop(&mut self) {
+        // Waits, so that a directory that was just closed can be opened, copied or removed.
+        self.db.cancel_all_background_work(true);
+    }
+}
+
+struct RocksSnapshot<'db> {
+    engine: &'db RocksEngine,
+    /// Pins the segments of all groups until `narrow_to` selects one.
+    reader: RwLock<ValueReader<'db>>,
+    snapshot: Snapshot<'db>,
+}
+
+impl View for RocksSnapshot<'_> {
+    fn read(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Error> {
+        if table == Table::Blocks
+            && let Some(row) = self.snapshot.get_pinned_cf(self.engine.pointers(), key)?
+        {
+            return self.reader.read().read(key, &row).map(Some);
+        }
+        let value = self.snapshot.get_pinned_cf(self.engine.family(table), key)?;
+        Ok(value.map(|value| Bytes::copy_from_slice(&value)))
+    }
+
+    fn scan<'a>(&'a self, table: Table, range: &KeyRange, how: Scan) -> Box<dyn Cursor + 'a> {
+        let cursor = |family| {
+            RocksCursor::new(self.snapshot.raw_iterator_cf_opt(family, read_options(range, how)), how)
+        };
+        if table == Table::Blocks {
+            let inline = cursor(self.engine.family(table));
+            let reader = self.reader.read().clone();
+            return Box::new(BlocksCursor::new(inline, cursor(self.engine.pointers()), reader));
+        }
+        Box::new(cursor(self.engine.family(table)))
+    }
+
+    fn narrow_to(&self, space: Keyspace) -> Result<(), Error> {
+        let options = read_options(&space.range(), Scan::Bulk);
+        let places = self.snapshot.raw_iterator_cf_opt(self.engine.pointers(), options);
+        let mut needed = BTreeSet::new();
+        visit_pointers(RocksCursor::new(places, Scan::Bulk), &mut |_, place| {
+            needed.insert(place.segment);
+            Ok(())
+        })?;
+        self.reader.write().keep_only(&needed);
+        Ok(())
+    }
+}
+
+/// The deletions of a write.
+#[derive(Default)]
+struct Removed {
+    /// Whether any block is deleted.
+    blocks: bool,
+    /// Ranges of small rows.
+    rows: Vec<(Table, KeyRange)>,
+}
+
+/// The pointers to the large values of a set, per kind and in set order. Empty for a kind that stays in
+/// RocksDB.
+struct BulkPointers {
+    durable: std::vec::IntoIter<ValuePointer>,
+    volatile: std::vec::IntoIter<ValuePointer>,
+}
+
+impl BulkPointers {
+    fn is_empty(&self) -> bool {
+        self.durable.len() + self.volatile.len() == 0
+    }
+
+    fn next(&mut self, keep: ValueDurability) -> Option<ValuePointer> {
+        match keep {
+            ValueDurability::Durable => self.durable.next(),
+            ValueDurability::Volatile => self.volatile.next(),
+        }
+    }
+}
+
+/// Smaller values stay in RocksDB, because a pointer is not worth its cost.
+const fn value_bytes_min(keep: ValueDurability) -> usize {
+    match keep {
+        ValueDurability::Durable => 4 << 10,
+        // These need no fsync, so anything larger than a few pointers is cheaper in the value log.
+        ValueDurability::Volatile => 512,
+    }
+}
+
+/// The value of a put that may go to the value log.
+fn large_value(operation: &Operation) -> Option<(ValueDurability, &[u8])> {
+    let Operation::Put { table: Table::Blocks, value, keep, .. } = operation else { return None };
+    (value.len() >= value_bytes_min(*keep)).then_some((*keep, value))
+}
+
+fn visit_pointers(mut places: RocksCursor<'_>, visit: &mut PointerVisitor<'_>) -> Result<(), Error> {
+    while let Some((key, row)) = places.next()? {
+        visit(key, decode_pointer(key, row)?)?;
+    }
+    Ok(())
+}
+
+fn decode_pointer(key: &[u8], row: &[u8]) -> Result<ValuePointer, Error> {
+    ValuePointer::decode(row).ok_or_else(|| block_error(key, "its value pointer does not decode".into()))
+}
+
+/// Converts the error of a value read into one that names the block or segment.
+fn map_read_error(
+    key: &[u8],
+    place: ValuePointer,
+    read: io::Result<Option<Bytes>>,
+) -> Result<Option<Bytes>, Error> {
+    match read {
+        Ok(value) => Ok(value),
+        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
+            Err(lost_value_error(key, place, "the file is truncated"))
+        }
+        Err(error) => Err(Error::Engine(format!("value segment {}: {error}", place.segment))),
+    }
+}
+
+fn refused(dir: &Path, reason: impl std::fmt::Display) -> Error {
+    Error::Open { dir: dir.to_path_buf(), reason: format!("{reason}; {RESTORE}") }
+}
+
+fn value_log(error: io::Error) -> Error {
+    Error::Engine(format!("value log: {error}"))
+}
+
+fn lost_value_error(key: &[u8], place: ValuePointer, reason: &str) -> Error {
+    block_error(key, format!("it is stored in value segment {}: {reason}", place.segment))
+}
+
+fn block_error(key: &[u8], reason: String) -> Error {
+    let group = GroupId(keys::leading_number(key).unwrap_or(0));
+    let index = keys::trailing_number(key).unwrap_or(0);
+    Error::corruption(group, Table::Blocks, format!("block {index}"), reason)
+}
+
+/// How long opening waits for the lock of a process that is exiting.
+pub(crate) const LOCK_TIMEOUT: Duration = Duration::from_millis(500);
+
+#[cfg(test)]
+mod tests {
+    use std::fs::File;
+
+    use super::*;
+
+    #[test]
+    fn an_export_does_not_pin_segments_of_other_groups() {
+        let dir = tempfile::tempdir().unwrap();
+        let options = Options { prepared_log_bytes: 0, value_segment_bytes: 1 << 20, ..Options::default() };
+        let engine = RocksEngine::open(dir.path(), &options, &Arc::default()).unwrap();
+        let [exported, other] = [16, 17].map(|group| Keyspace { group: GroupId(group), generation: 0 });
+        // Each fills a segment.
+        let value = Bytes::from(vec![7; 200 << 10]);
+        for space in [exported, other] {
+            let mut set = WriteSet::default();
+            set.put(Table::Blocks, space.numbered(1), value.clone());
+            engine.write(set, Durability::Synced).unwrap();
+        }
+        let segment = |space: Keyspace| {
+            let place = engine.pointer(&space.numbered(1)).unwrap().unwrap();
+            File::open(dir.path().join(format!("values/{:020}.values", place.segment))).unwrap()
+        };
+        let segments = [exported, other].map(segment);
+
+        engine.with_snapshot(&mut |view| {
+            view.narrow_to(exported).unwrap();
+            let mut set = WriteSet::default();
+            for space in [exported, other] {
+                set.delete(Table::Blocks, space.numbered(1));
+            }
+            engine.write(set, Durability::Ordered).unwrap();
+            engine.clean_values(true, &mut |_| panic!("no value is live")).unwrap();
+            while engine.free_some().unwrap() {}
+
+            let [held, freed] = segments.each_ref().map(|file| file.metadata().unwrap().len());
+            assert!(held > 200 << 10 && freed == 0, "{held} {freed}");
+            assert_eq!(view.read(Table::Blocks, &exported.numbered(1)).unwrap(), Some(value.clone()));
+        });
+    }
+
+    #[test]
+    fn a_range_is_deleted_again_before_its_files_are_dropped() {
+        let dir = tempfile::tempdir().unwrap();
+        let options = Options { prepared_log_bytes: 0, ..Options::default() };
+        let engine = RocksEngine::open(dir.path(), &options, &Arc::default()).unwrap();
+        let range = Keyspace { group: GroupId(16), generation: 0 }.range();
+        let mut set = WriteSet::default();
+        set.put(Table::Blocks, range.from.clone(), Bytes::from_static(b"dead"));
+        engine.write(set, Durability::Ordered).unwrap();
+        engine.compact(Table::Blocks);
+        assert!(engine.has_file_within(Table::Blocks, &range).unwrap());
+        let mut deleted = Vec::new();
+
+        let dropped = engine.drop_files(Table::Blocks, &range, &mut |set| {
+            assert!(engine.has_file_within(Table::Blocks, &range).unwrap());
+            deleted.extend(set.operations.clone());
+            engine.write(set, Durability::Ordered)
+        });
+
+        dropped.unwrap();
+        assert!(!engine.has_file_within(Table::Blocks, &range).unwrap());
+        let [Operation::DeleteRange { table: Table::Blocks, range: again }] = &deleted[..] else {
+            panic!("{deleted:?}")
+        };
+        assert_eq!(*again, range);
+    }
+}

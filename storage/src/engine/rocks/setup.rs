@@ -1,0 +1,218 @@
+//! RocksDB configuration: one function per kind of table, each option with its reason.
+
+use std::fs::{File, OpenOptions};
+use std::io;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::Path;
+
+use rocksdb::{
+    BlockBasedOptions, Cache, ColumnFamilyDescriptor, DBCompactionStyle, DBCompressionType, DBRecoveryMode,
+    DEFAULT_COLUMN_FAMILY_NAME, LogLevel, Options as RocksOptions, UniversalCompactOptions,
+};
+use rustix::fs::OFlags;
+
+use super::POINTERS;
+use crate::engine::keys::Table;
+use crate::options::{Options, Payloads};
+use crate::values::AlignedBuffer;
+use crate::write::space::now;
+
+const MEBIBYTE: usize = 1 << 20;
+/// The number of write-ahead log files kept for recycling. Eight did not lower publish latency, and made up
+/// most of a small store.
+const REUSED_LOGS: usize = 5;
+/// One job flushes and one compacts. The others compact files that pile up during a compaction of many
+/// gigabytes, which takes minutes. Otherwise RocksDB would reach its file limit and stall every write until
+/// that one ends.
+const BACKGROUND_JOBS: i32 = 4;
+/// Bounds for the rate limit of background writes. A disk that measures slow may just have been busy, and
+/// none needs more than the maximum.
+const RATE_MIN: u64 = 640 << 20;
+const RATE_MAX: u64 = 16 << 30;
+/// The refill period of the rate limiter.
+const RATE_PERIOD_US: i64 = 10_000;
+/// Compactions get priority over flushes once in this many refills. RocksDB's default.
+const RATE_FAIRNESS: i32 = 10;
+/// The number of 1 MiB writes that measure the disk's throughput, which takes some milliseconds.
+const PROBE_WRITES: usize = 8;
+
+/// The options that decide what recovery finds. Verification and the real open must agree on them.
+pub(super) fn read_only_options() -> RocksOptions {
+    let mut db = RocksOptions::default();
+    // Replay up to the first invalid record: after a power failure the unsynced tail may have holes, and
+    // refusing to start would lose a healthy node. This mode cannot detect the loss of *synced* writes, so
+    // the sync mark (mark.rs) checks that. `track_and_verify_wals` stays off because it misjudges recycled
+    // files; wal.rs finds the gaps instead.
+    db.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
+    db.set_paranoid_checks(true);
+    // Replays read files in order: let the kernel read ahead.
+    db.set_advise_random_on_open(false);
+    db.set_max_open_files(512);
+    db
+}
+
+pub(super) fn database_options(dir: &Path, options: &Options) -> RocksOptions {
+    let mut db = read_only_options();
+    db.create_if_missing(true);
+    db.create_missing_column_families(true);
+    db.set_max_background_jobs(BACKGROUND_JOBS);
+    // Overwriting an existing file changes neither its extents nor its size, so an fsync writes only data.
+    // That takes about half the time and CPU of one that also commits the file system's journal.
+    db.set_recycle_log_file_num(REUSED_LOGS);
+    // The tables share the log and are flushed together when their memtables reach this size. So a log file
+    // is free after one flush, and is about as long as the next one that recycles it. With separate flushes,
+    // an idle table pinned many files, and tables that filled at the same rate produced files of a few
+    // kilobytes, which had to grow again.
+    db.set_atomic_flush(true);
+    db.set_db_write_buffer_size(options.write_buffer_bytes);
+    let probe = dir.join("disk-probe");
+    let disk = open_direct(&probe);
+    if disk.is_ok() {
+        // Flushes and compactions write bulk data that is not read soon. Leave the page cache to consumers.
+        db.set_use_direct_io_for_flush_and_compaction(true);
+    }
+    db.set_compaction_readahead_size(2 * MEBIBYTE);
+    // Spreads the write-back of table files, so that the log's fsync does not queue behind it.
+    db.set_bytes_per_sync(MEBIBYTE as u64);
+    // A memtable flushed at full disk speed delays every concurrent fsync, by 100 ms or more on a disk of
+    // about 300 MB/s. So background writes are rate limited, in steps of 10 ms. They start at a twentieth of
+    // the limit, which is a tenth of the disk's throughput, and get 5 % more for every second in which they
+    // used their whole budget. Flushes have priority over compactions.
+    let takes = disk.and_then(|disk| bytes_per_second(&disk)).unwrap_or(0);
+    let limit = takes.saturating_mul(2).clamp(RATE_MIN, RATE_MAX);
+    let _ = std::fs::remove_file(&probe);
+    db.set_auto_tuned_ratelimiter(i64::try_from(limit).unwrap_or(i64::MAX), RATE_PERIOD_US, RATE_FAIRNESS);
+    // RocksDB's own log is for its developers; ours has what operators need.
+    db.set_log_level(LogLevel::Warn);
+    db.set_max_log_file_size(MEBIBYTE);
+    db.set_keep_log_file_num(2);
+    db.set_stats_dump_period_sec(0);
+    db
+}
+
+/// Tests for direct I/O. In-memory file systems reject it, and RocksDB would fail its first flush.
+fn open_direct(path: &Path) -> io::Result<File> {
+    let flags = i32::try_from((OFlags::DIRECT | OFlags::DSYNC).bits()).unwrap_or(0);
+    OpenOptions::new().write(true).create(true).truncate(true).custom_flags(flags).open(path)
+}
+
+/// Measures the disk's throughput with synchronous writes.
+fn bytes_per_second(file: &File) -> io::Result<u64> {
+    let mut buffer = AlignedBuffer::default();
+    let piece = buffer.fill(&[&vec![0; MEBIBYTE]]);
+    let begun = now();
+    for at in 0..PROBE_WRITES {
+        file.write_all_at(piece, (at * MEBIBYTE) as u64)?;
+    }
+    let nanos = begun.elapsed().as_nanos().max(1);
+    let bytes = (PROBE_WRITES * MEBIBYTE) as u128;
+    Ok(u64::try_from(bytes * 1_000_000_000 / nanos).unwrap_or(u64::MAX))
+}
+
+/// All column families, with one block cache.
+pub(super) fn families(options: &Options) -> Vec<ColumnFamilyDescriptor> {
+    let cache = Cache::new_lru_cache(options.block_cache_bytes);
+    let table =
+        |table: Table| ColumnFamilyDescriptor::new(table.name(), family_options(table, options, &cache));
+    let mut families = Vec::from(Table::ALL.map(table));
+    families.push(ColumnFamilyDescriptor::new(POINTERS, places_options(options, &cache)));
+    families.push(ColumnFamilyDescriptor::new(DEFAULT_COLUMN_FAMILY_NAME, default_options(options)));
+    families
+}
+
+/// Options common to all column families. They suffice for RocksDB's mandatory default family, which holds no
+/// data.
+fn default_options(options: &Options) -> RocksOptions {
+    let mut family = RocksOptions::default();
+    // One memtable of this size also triggers a flush of all. RocksDB preallocates a tenth more for a new log
+    // file.
+    family.set_write_buffer_size(options.write_buffer_bytes / 3 * 2);
+    // Writes continue while the other memtables are being flushed.
+    family.set_max_write_buffer_number(5);
+    family
+}
+
+fn family_options(table: Table, options: &Options, cache: &Cache) -> RocksOptions {
+    let mut family = default_options(options);
+    let mut blocks = table_options(cache);
+    match table {
+        Table::Blocks => bulk_table(&mut family, &mut blocks, options),
+        Table::Entries => log_table(&mut family, &mut blocks),
+        Table::Kept | Table::State | Table::BlockIndex => row_table(&mut family, &mut blocks),
+        // A handful of rows per group at most.
+        Table::HardState | Table::Node => {}
+    }
+    family.set_block_based_table_factory(&blocks);
+    family
+}
+
+/// Options for value pointers, which are small and sequential like log entries.
+fn places_options(options: &Options, cache: &Cache) -> RocksOptions {
+    let mut family = default_options(options);
+    let mut blocks = table_options(cache);
+    log_table(&mut family, &mut blocks);
+    blocks.set_bloom_filter(10.0, false);
+    family.set_block_based_table_factory(&blocks);
+    family
+}
+
+fn table_options(cache: &Cache) -> BlockBasedOptions {
+    let mut blocks = BlockBasedOptions::default();
+    blocks.set_block_cache(cache);
+    blocks.set_format_version(6);
+    // Index and filter blocks of large tables are counted against the cache, so that memory stays bounded.
+    blocks.set_cache_index_and_filter_blocks(true);
+    blocks.set_pin_l0_filter_and_index_blocks_in_cache(true);
+    blocks
+}
+
+/// Large values, written in order per group and deleted by range. Tuned for low write amplification.
+fn bulk_table(family: &mut RocksOptions, blocks: &mut BlockBasedOptions, options: &Options) {
+    // Few large allocations for values of up to a MiB.
+    family.set_arena_block_size((options.write_buffer_bytes / 16).clamp(MEBIBYTE, 8 * MEBIBYTE));
+    universal(family, 100);
+    if options.payloads == Payloads::BlobFiles {
+        family.set_enable_blob_files(true);
+        family.set_min_blob_size(512);
+        family.set_blob_file_size(128 * MEBIBYTE as u64);
+        family.set_enable_blob_gc(true);
+    }
+    // Payloads are often compressed already; compressing is a stream's choice.
+    family.set_compression_type(DBCompressionType::None);
+    // A value is usually larger than this, so that a table block is one value.
+    blocks.set_block_size(16 * 1024);
+    // A point read checks every sorted run whose range covers the group; the filter narrows that to one.
+    blocks.set_bloom_filter(10.0, false);
+}
+
+/// Small values, appended, purged by range soon after.
+fn log_table(family: &mut RocksOptions, blocks: &mut BlockBasedOptions) {
+    universal(family, 100);
+    family.set_compression_type(DBCompressionType::Lz4);
+    blocks.set_block_size(16 * 1024);
+}
+
+/// Small rows that are replaced and deleted at random.
+fn row_table(family: &mut RocksOptions, blocks: &mut BlockBasedOptions) {
+    // Each flush produces a file of a few MiB. Compacting twelve of them costs no more than four larger ones.
+    family.set_level_zero_file_num_compaction_trigger(12);
+    family.set_level_compaction_dynamic_level_bytes(true);
+    family.set_compression_type(DBCompressionType::Lz4);
+    // Acked and expired rows leave runs of tombstones that every seek would step over.
+    family.add_compact_on_deletion_collector_factory(4096, 2048, 0.5);
+    blocks.set_block_size(8 * 1024);
+    blocks.set_bloom_filter(10.0, false);
+}
+
+/// Universal compaction writes each byte a few times, where leveled compaction writes it ten to thirty times.
+/// The price is temporary space, bounded by `amplification_percent`.
+fn universal(family: &mut RocksOptions, amplification_percent: i32) {
+    family.set_compaction_style(DBCompactionStyle::Universal);
+    let mut universal = UniversalCompactOptions::default();
+    universal.set_max_size_amplification_percent(amplification_percent);
+    // Merging two runs at a time rewrites the older one too often when flushes are alike in size.
+    universal.set_min_merge_width(4);
+    family.set_universal_compaction_options(&universal);
+    // Files small enough that a purged stream's files can be dropped whole.
+    family.set_target_file_size_base(64 * MEBIBYTE as u64);
+}

@@ -1,0 +1,169 @@
+//! Finds gaps in RocksDB's write-ahead log.
+//!
+//! Recovery assumes that the store holds a prefix of what was written. RocksDB stops replaying at a corrupt
+//! record, but not where a file ends early at a record boundary, is missing, or has a block of zeros: it
+//! continues with the next records. A power cut can leave the unsynced end of the log like that, and a
+//! damaged disk any part of it.
+//!
+//! RocksDB's `track_and_verify_wals` cannot be used to detect this with recycled files (decision 51).
+//! Instead, this module checks that the sequence numbers of the write batches are consecutive. It reads only
+//! the recyclable record format:
+//!
+//! ```text
+//! file   := block of 32 KiB *      block := record *, padded with less than a header
+//! record := masked crc32c u32 | length u16 | type u8 | file number u32 | a fragment of a batch
+//! batch  := first sequence number u64 | count u32 | operations
+//! ```
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+
+use crate::checksummed::Fields;
+
+const BLOCK_BYTES: usize = 32 << 10;
+const HEADER_BYTES: usize = 11;
+/// The checksum covers the header from its type on, and the fragment.
+const CHECKSUMMED_FROM: usize = 6;
+const CHECKSUM_MASK: u32 = 0xa282_ead8;
+const BATCH_HEADER_BYTES: usize = 12;
+const FULL: u8 = 5;
+const FIRST: u8 = 6;
+const MIDDLE: u8 = 7;
+const LAST: u8 = 8;
+
+/// The manifest's view of the write-ahead log.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Manifest {
+    /// Files with lower numbers are obsolete and only wait to be recycled.
+    pub(super) first_log: u64,
+    /// At least the last sequence number in table files. It may include writes that are only in the log.
+    pub(super) last_sequence: u64,
+}
+
+/// The part of the log that can be replayed in order.
+#[derive(Debug)]
+pub(super) struct Prefix {
+    /// The sequence number of the last write before the gap, or before the end.
+    pub(super) last_sequence: u64,
+    pub(super) gap: Option<Gap>,
+}
+
+/// Intact writes that follow missing ones.
+#[derive(Debug)]
+pub(crate) struct Gap {
+    /// The files that hold them, each with the length that it has without them.
+    files: Vec<(PathBuf, u64)>,
+}
+
+impl Gap {
+    /// Removes the writes after the gap, durably. The newest go first, so a crash leaves the same gap to be
+    /// found again.
+    pub(super) fn truncate(&self) -> io::Result<()> {
+        for (path, length) in self.files.iter().rev() {
+            let file = File::options().write(true).open(path)?;
+            file.set_len(*length)?;
+            file.sync_all()?;
+        }
+        Ok(())
+    }
+}
+
+/// Reads the log in the database directory up to its first gap. Writes nothing.
+pub(super) fn ordered_prefix(database: &Path, manifest: Manifest) -> io::Result<Prefix> {
+    let logs = live_logs(database, manifest.first_log)?;
+    let mut next = None;
+    // RocksDB starts a new file only after writing to the previous one, so the log begins at the start of its
+    // first file.
+    let mut has_start = None;
+    for (position, (number, path)) in logs.iter().enumerate() {
+        let batches = batches(path, *number)?;
+        let has_start =
+            *has_start.get_or_insert_with(|| batches.first().is_some_and(|batch| batch.offset == 0));
+        // Filler and recovery markers have no operations and take no sequence number.
+        for batch in batches.iter().filter(|batch| batch.count > 0) {
+            let follows = match next {
+                Some(next) => batch.sequence == next,
+                None => has_start && batch.sequence <= manifest.last_sequence + 1,
+            };
+            if !follows {
+                let later = logs[position + 1..].iter().map(|(_, path)| (path.clone(), 0));
+                let files = [(path.clone(), batch.offset)].into_iter().chain(later).collect();
+                let before = manifest.last_sequence.min(batch.sequence.saturating_sub(1));
+                let last_sequence = next.map_or(before, |next: u64| next - 1);
+                return Ok(Prefix { last_sequence, gap: Some(Gap { files }) });
+            }
+            next = Some(batch.sequence + u64::from(batch.count));
+        }
+    }
+    Ok(Prefix { last_sequence: next.map_or(manifest.last_sequence, |next| next - 1), gap: None })
+}
+
+/// The files that RocksDB would replay, oldest first.
+fn live_logs(database: &Path, first_log: u64) -> io::Result<Vec<(u64, PathBuf)>> {
+    let mut logs = Vec::new();
+    for entry in std::fs::read_dir(database)? {
+        let path = entry?.path();
+        let name = path.file_name().and_then(|name| name.to_str());
+        let number = name.and_then(|name| name.strip_suffix(".log")?.parse::<u64>().ok());
+        logs.extend(number.filter(|number| *number >= first_log).map(|number| (number, path)));
+    }
+    logs.sort();
+    Ok(logs)
+}
+
+struct Batch {
+    offset: u64,
+    sequence: u64,
+    count: u32,
+}
+
+/// The complete batches of a file. After an invalid record, reading resumes at the next block.
+fn batches(path: &Path, number: u64) -> io::Result<Vec<Batch>> {
+    let mut file = File::open(path)?;
+    let mut batches = Vec::new();
+    // The offset and the first bytes of a batch whose last fragment is still to come.
+    let mut partial: Option<(u64, Vec<u8>)> = None;
+    let mut block = Vec::with_capacity(BLOCK_BYTES);
+    for block_offset in (0_u64..).step_by(BLOCK_BYTES) {
+        block.clear();
+        if file.by_ref().take(BLOCK_BYTES as u64).read_to_end(&mut block)? == 0 {
+            break;
+        }
+        let mut at = 0;
+        while at + HEADER_BYTES <= block.len() {
+            let Some((kind, fragment)) = record(&block[at..], number) else {
+                partial = None;
+                break;
+            };
+            if matches!(kind, FULL | FIRST) {
+                partial = Some((block_offset + at as u64, Vec::with_capacity(BATCH_HEADER_BYTES)));
+            }
+            if let Some((_, header)) = &mut partial {
+                header.extend(fragment.iter().take(BATCH_HEADER_BYTES - header.len()));
+            }
+            if matches!(kind, FULL | LAST) {
+                batches.extend(partial.take().and_then(|(offset, header)| {
+                    let mut fields = Fields(&header);
+                    Some(Batch { offset, sequence: fields.u64()?, count: fields.u32()? })
+                }));
+            }
+            at += HEADER_BYTES + fragment.len();
+        }
+    }
+    Ok(batches)
+}
+
+/// The type and fragment of the record at the start of `bytes`. `None` if it is corrupt or left from the
+/// file's previous use.
+fn record(bytes: &[u8], number: u64) -> Option<(u8, &[u8])> {
+    let mut fields = Fields(bytes);
+    let (masked, length, kind, file) = (fields.u32()?, fields.u16()?, fields.u8()?, fields.u32()?);
+    if !matches!(kind, FULL | FIRST | MIDDLE | LAST) || u64::from(file) != number & u64::from(u32::MAX) {
+        return None;
+    }
+    let end = HEADER_BYTES + usize::from(length);
+    let checksum = crc32c::crc32c(bytes.get(CHECKSUMMED_FROM..end)?);
+    (checksum.rotate_right(15).wrapping_add(CHECKSUM_MASK) == masked)
+        .then(|| (kind, &bytes[HEADER_BYTES..end]))
+}

@@ -1,0 +1,5 @@
+//! Garbage collection: drops dead blocks, relocates the live records of mostly dead ones, and reclaims their space.
+
+pub(crate) mod cleaning;
+pub(crate) mod reclaim;
+pub(crate) mod relocated;

@@ -1,0 +1,5 @@
+//! The Raft log of each group: its entries on disk, and its state in memory.
+
+pub(crate) mod entry_log;
+pub(crate) mod entry_row;
+pub(crate) mod group;
