@@ -2,7 +2,7 @@
 
 use foldhash::HashSet;
 
-use crate::frontend::nats::User;
+use crate::auth::users::User;
 use crate::net::certificate::{Certificate, DistinguishedName};
 
 /// The user names that a certificate can map to.
@@ -49,7 +49,7 @@ mod tests {
     use levee_protocol::time::Timestamp;
 
     use super::*;
-    use crate::frontend::nats::Secret;
+    use crate::auth::users::Secret;
 
     fn owners(names: &[&str]) -> CertUserMap {
         let users = names.iter().map(|name| User {

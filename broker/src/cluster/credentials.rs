@@ -17,11 +17,11 @@ use tonic::transport::server::TcpConnectInfo;
 use tonic::{Code, Status};
 
 use crate::auth::hashing::Hashing;
+use crate::auth::users::Secret;
 use crate::cluster::gate::ClusterConnection;
 use crate::cluster::proto::peer_server::PeerServer;
 use crate::cluster::{FRAME_BYTES_MAX, PeerService, Peers};
 use crate::config::{Login, Route};
-use crate::frontend::nats::Secret;
 use crate::net::tcp;
 
 /// The credentials required from and presented to other nodes. The default accepts all and presents none.

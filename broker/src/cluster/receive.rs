@@ -14,10 +14,11 @@ use tokio::time::Instant;
 use tonic::Streaming;
 
 use crate::cluster::proto::{Frame, Identity, frame};
-use crate::cluster::{CallError, Link, Peer, PeerEvent, Peers};
+use crate::cluster::{CallError, Peer, PeerEvent, Peers};
 use crate::router::interest::PeerInterest;
 use crate::router::outbound::TrafficCount;
 use crate::router::peer_frames::{self, Hop, Malformed};
+use crate::router::peer_queue::Link;
 use crate::router::route::{AccountRoutes, RouteScope, RoutesByAccount, settle_uncounted};
 use crate::router::stage::{Stage, Staged};
 use crate::router::table::{AccountTable, Interest};

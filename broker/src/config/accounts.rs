@@ -9,7 +9,7 @@ use levee_protocol::ids::AccountName;
 use super::grammar::{Block, Element, Entry, Problem, Value};
 use super::options::{self, all_or_problems, boolean, credential, each, integer, storage_size, texts};
 use super::{Authorization, Config, ConfigError, permissions};
-use crate::frontend::nats::ConnectionLimits;
+use crate::config::connection_limits::ConnectionLimits;
 
 /// A user of the configuration.
 #[derive(Clone, Eq, PartialEq)]

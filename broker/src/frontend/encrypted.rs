@@ -17,11 +17,12 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::auth::keyring::Keyring;
 use crate::config::tls::HandshakeFirst;
-use crate::frontend::nats::{CloseReason, Encryption, SessionHandle, Sessions, TrafficCount};
+use crate::frontend::nats::{Encryption, SessionHandle, Sessions};
 use crate::net::certificate::Certificate;
 use crate::net::tcp::{self, ReadHalf, TcpStream, WriteHalf};
 use crate::net::tls;
-use crate::router::outbound::Delivery;
+use crate::router::closing::CloseReason;
+use crate::router::outbound::{Delivery, TrafficCount};
 use crate::runtime::{clock, tasks};
 
 const SECOND: Duration = Duration::from_secs(1);

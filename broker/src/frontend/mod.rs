@@ -94,8 +94,9 @@ mod tests {
     use levee_protocol::ids::AccountName;
 
     use super::*;
+    use crate::auth::users::AuthConfig;
+    use crate::config::connection_limits::{ConnectionLimits, SessionLimits};
     use crate::frontend::nats::testing::{Server, wait_until};
-    use crate::frontend::nats::{AuthConfig, ConnectionLimits, SessionLimits};
     use crate::jetstream::meta::testing;
     use crate::runtime::tasks;
 

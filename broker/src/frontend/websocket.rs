@@ -326,10 +326,12 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     use super::*;
+    use crate::auth::users::AuthConfig;
     use crate::config::Listen;
+    use crate::config::connection_limits::SessionLimits;
     use crate::frontend::listener::Handshake;
+    use crate::frontend::nats::WebSocketPort;
     use crate::frontend::nats::testing::Server;
-    use crate::frontend::nats::{AuthConfig, SessionLimits, WebSocketPort};
     use crate::net::websocket::testing::{frame, masked};
 
     const KEY: &str = "dGhlIHNhbXBsZSBub25jZQ==";

@@ -169,7 +169,7 @@ mod tests {
     use levee_storage::{MemoryDisk, SpaceClass, Storage};
 
     use super::*;
-    use crate::frontend::nats::TrafficCount;
+    use crate::router::outbound::TrafficCount;
 
     fn peer(node: u64, sent: u64, pending_bytes: usize) -> PeerView {
         PeerView {

@@ -9,13 +9,13 @@ use levee_protocol::ids::AccountName;
 use levee_protocol::wire::ServerInfo;
 
 use super::host_and_port;
+use crate::auth::users::{AuthConfig, Identity, Secret, User};
+use crate::config::connection_limits::SessionLimits;
 use crate::config::tls::Tls;
 use crate::config::{
     Addresses, Authorization, Config, ConnectionTypes, LEVEE_VERSION, Listen, Login, NATS_VERSION,
 };
-use crate::frontend::nats::{
-    AuthConfig, Identity, ListenerConfig, Secret, SessionLimits, User, WebSocketPort,
-};
+use crate::frontend::nats::{ListenerConfig, WebSocketPort};
 use crate::net::tcp;
 
 /// A write deadline that never expires in practice.

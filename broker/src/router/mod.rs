@@ -46,7 +46,7 @@ pub use sink::{Arrival, ClientInfo, Inbound, InboundItem, Resolved, Services, Si
 pub use table::{AccountTable, Subscription};
 pub use watchers::InterestWatcher;
 
-use crate::cluster::Link;
+use crate::router::peer_queue::Link;
 use changes::InterestLog;
 use interest::LocalInterest;
 use table::{Interest, RemoteInterest, unsubscribe_all};

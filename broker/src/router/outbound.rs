@@ -25,8 +25,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::frontend::nats::CloseReason;
 use crate::net::tcp::WriteHalf;
+use crate::router::closing::CloseReason;
 use crate::runtime::clock;
 
 /// The write queue of one client, with its backpressure.

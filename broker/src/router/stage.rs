@@ -11,10 +11,11 @@ use futures::future::BoxFuture;
 use levee_protocol::ids::{AccountName, NodeId};
 use levee_protocol::wire::encode;
 
-use crate::cluster::Link;
-use crate::frontend::nats::{CloseReason, SessionHandle};
+use crate::frontend::nats::SessionHandle;
+use crate::router::closing::CloseReason;
 use crate::router::outbound::{Delivery, Pressure, TrafficCount};
 use crate::router::peer_frames::{self, Hop};
+use crate::router::peer_queue::Link;
 use crate::router::pending_flushes::FlushToken;
 use crate::router::route::{Route, Target, settle};
 use crate::router::sink::{API_SINK, ClientInfo, Inbound, InboundItem, Sink};

@@ -14,9 +14,9 @@ use levee_protocol::subject::Trie;
 use parking_lot::RwLock;
 
 use crate::auth::permissions::PermissionChecker;
-use crate::cluster::Link;
 use crate::frontend::nats::SessionHandle;
 use crate::router::Router;
+use crate::router::peer_queue::Link;
 
 /// The subjects of one account.
 pub struct AccountTable {

@@ -9,8 +9,9 @@ use levee_protocol::subject::Filter;
 use levee_protocol::time::Nanos;
 
 use super::{PermissionChecker, Verdict};
+use crate::auth::users::{AuthConfig, Secret, User};
+use crate::config::connection_limits::SessionLimits;
 use crate::frontend::nats::testing::{Client, Server};
-use crate::frontend::nats::{AuthConfig, Secret, SessionLimits, User};
 use crate::router::MessageRef;
 
 fn filter(text: &str) -> Filter {

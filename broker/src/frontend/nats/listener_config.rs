@@ -11,9 +11,9 @@ use arc_swap::ArcSwap;
 use levee_protocol::wire::{ConnectOptions, ServerInfo};
 
 use crate::auth::cert_users::CertUserMap;
-use crate::auth::users::Credentials;
+use crate::auth::users::{AuthConfig, Credentials, Identity};
 use crate::config::Listen;
-use crate::frontend::nats::{AuthConfig, Identity, SessionHandle};
+use crate::frontend::nats::SessionHandle;
 use crate::runtime::clock;
 
 /// The settings of a client listener.

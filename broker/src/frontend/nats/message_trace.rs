@@ -159,8 +159,9 @@ mod tests {
     use levee_protocol::subject::Filter;
 
     use super::*;
+    use crate::auth::users::{AuthConfig, Secret, User};
+    use crate::config::connection_limits::SessionLimits;
     use crate::frontend::nats::testing::Server;
-    use crate::frontend::nats::{AuthConfig, Secret, SessionLimits, User};
 
     fn check(header: &str, expected: Option<(&str, bool)>) {
         let block = format!("NATS/1.0\r\n{header}\r\n\r\n");

@@ -11,8 +11,10 @@ use levee_protocol::wire::{ClientOp, ConnectOptions, PublishOp, Span, encode, qu
 use serde_json::{Value, json};
 
 use crate::auth::permissions::{PermissionChecker, Verdict};
+use crate::auth::users::Identity;
 use crate::frontend::nats::message_trace::Trace;
-use crate::frontend::nats::{CloseReason, Ending, Identity, READ_MAX, READ_MIN, Session};
+use crate::frontend::nats::{Ending, READ_MAX, READ_MIN, Session};
+use crate::router::closing::CloseReason;
 use crate::router::stage::{Recipients, Staged};
 use crate::router::table::unsubscribe_all;
 use crate::router::{ClientInfo, InboundItem, MessageRef, Subscription, yield_budget};
@@ -562,8 +564,9 @@ mod tests {
     use levee_protocol::wire::parse::Limits;
 
     use super::*;
+    use crate::auth::users::{AuthConfig, Secret};
+    use crate::config::connection_limits::{ConnectionLimits, SessionLimits};
     use crate::frontend::nats::testing::Server;
-    use crate::frontend::nats::{AuthConfig, ConnectionLimits, Secret, SessionLimits};
 
     fn check(line: &str, expected: &str) {
         let Ok(Some((ClientOp::Publish(op), _))) = Parser::new(Limits::default()).next(line.as_bytes(), 0)

@@ -9,9 +9,11 @@ use levee_broker_core::permission::Permissions;
 use levee_protocol::wire::parse::Limits;
 use levee_protocol::wire::quoted;
 
+use crate::auth::users::Identity;
 use crate::frontend::nats::registry::PreviousAuth;
-use crate::frontend::nats::{CloseReason, Ending, Identity, Session};
+use crate::frontend::nats::{Ending, Session};
 use crate::router::Subscription;
+use crate::router::closing::CloseReason;
 use crate::router::table::unsubscribe_all;
 
 impl Session {
@@ -119,8 +121,9 @@ mod tests {
     use levee_protocol::subject::Filter;
 
     use super::*;
+    use crate::auth::users::{AuthConfig, User};
+    use crate::config::connection_limits::{ConnectionLimits, SessionLimits};
     use crate::frontend::nats::testing::{Client, Server, user, wait_until};
-    use crate::frontend::nats::{AuthConfig, ConnectionLimits, SessionLimits, User};
 
     /// A user that may subscribe to `allow` except for `deny`, and publish only to `allow`.
     fn limited(user: User, allow: &str, deny: &str) -> User {

@@ -16,15 +16,15 @@ use levee_protocol::wire::{ConnectOptions, ServerInfo, encode};
 use parking_lot::{Mutex, RwLock};
 
 use crate::auth::hashing::Hashing;
+use crate::auth::users::{AuthConfig, Identity};
+use crate::config::connection_limits::SessionLimits;
 use crate::frontend::nats::listener_config::ListenerConfig;
 use crate::frontend::nats::quota::ConnectionQuota;
-use crate::frontend::nats::{
-    AuthConfig, CloseReason, ConnectionView, Identity, Session, SessionHandle, SessionLimits,
-    SubscriptionView, TrafficCount,
-};
+use crate::frontend::nats::{ConnectionView, Session, SessionHandle, SubscriptionView};
 use crate::net::tcp::{self, ReadHalf, TcpStream, WriteHalf};
 use crate::router::Router;
-use crate::router::outbound::{COARSE_TICKS, Delivery, Outbound};
+use crate::router::closing::CloseReason;
+use crate::router::outbound::{COARSE_TICKS, Delivery, Outbound, TrafficCount};
 use crate::runtime::clock::{self, Clock};
 use crate::runtime::rng::Rng;
 use crate::runtime::tasks;
@@ -613,8 +613,8 @@ const CLOSE_SPACING_MAX: Duration = Duration::from_secs(1);
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::auth::users::{Secret, User};
     use crate::frontend::nats::testing::{Server, wait_until};
-    use crate::frontend::nats::{Secret, User};
     use crate::router::MessageRef;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -8,8 +8,10 @@ use levee_protocol::ids::AccountName;
 use levee_protocol::wire::ServerInfo;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
+use crate::auth::users::{AuthConfig, Secret, User};
+use crate::config::connection_limits::SessionLimits;
 use crate::frontend::listener::{AcceptGate, Handshake};
-use crate::frontend::nats::{AuthConfig, Secret, SessionLimits, Sessions, User};
+use crate::frontend::nats::Sessions;
 use crate::net::tcp::{self, TcpStream};
 use crate::router::Router;
 use crate::runtime::clock::Clock;

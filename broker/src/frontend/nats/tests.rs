@@ -10,14 +10,13 @@ use levee_protocol::time::Timestamp;
 use levee_protocol::wire::ConnectOptions;
 use parking_lot::Mutex;
 
-use crate::cluster::Link;
+use crate::auth::users::{AuthConfig, Identity, Secret, User};
+use crate::config::connection_limits::{ConnectionLimits, SessionLimits};
 use crate::frontend::nats::testing::{Client, Server, wait_until};
-use crate::frontend::nats::{
-    AuthConfig, ConnectionLimits, Identity, PAUSE, Secret, Session, SessionHandle, SessionLimits, Step,
-    TrafficCount, User,
-};
+use crate::frontend::nats::{PAUSE, Session, SessionHandle, Step};
 use crate::net::tcp::{self, TcpStream};
-use crate::router::outbound::Outbound;
+use crate::router::outbound::{Outbound, TrafficCount};
+use crate::router::peer_queue::Link;
 use crate::router::table::Admission;
 use crate::router::{
     ClientInfo, Inbound, InterestWatcher, MessageRef, Resolved, Services, Sink, Subscription,

@@ -3,7 +3,7 @@ use std::sync::atomic::AtomicBool;
 use std::thread::{self, ThreadId};
 
 use super::*;
-use crate::frontend::nats::TrafficCount;
+use crate::router::outbound::TrafficCount;
 
 #[derive(Default)]
 struct Fixed {
