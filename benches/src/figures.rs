@@ -159,7 +159,7 @@ impl Figure {
         match self {
             Self::Rate => "msg/s",
             Self::CpuPerMillion => "CPU s/M",
-            Self::CpuPerMillionSettled => "CPU s/M with afterwork",
+            Self::CpuPerMillionSettled => "CPU s/M with background work",
             Self::WrittenPerPayloadByte => "bytes written per payload byte",
             Self::PeakMemoryMib => "peak memory, MiB",
             Self::ClientCpuPerMillion => "client CPU s/M",

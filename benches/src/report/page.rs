@@ -62,14 +62,14 @@ fn setting(results: &Results) -> String {
     let _ = writeln!(text, "```\n{}\n```\n", different(|setting| &setting.command).join("\n"));
     for (name, values) in [
         ("Machine", different(|setting| &setting.machine)),
-        ("Files", different(|setting| &setting.file_system)),
+        ("File system", different(|setting| &setting.file_system)),
         ("A synced write of 4 KiB (median), and synced writes of 1 MiB", different(|setting| &setting.disk)),
         (
             "Pauses of all CPUs while they are busy and 1 MiB writes are synced",
             different(|setting| &setting.pauses),
         ),
         ("Versions", different(|setting| &setting.levee)),
-        ("Against", different(|setting| &setting.nats)),
+        ("Compared with", different(|setting| &setting.nats)),
     ] {
         if !values.is_empty() {
             let _ = writeln!(text, "- {name}: {}", values.join("; "));

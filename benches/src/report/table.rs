@@ -30,7 +30,7 @@ pub const LATENCY: Table = Table {
 /// Memory, bytes written, and what else happened.
 pub const SPENDING: Table = Table {
     head: "\
-| workload | peak memory MiB, Levee / nats-server | bytes written per payload byte | CPU s/M with afterwork | load client's CPU s/M | CPU used by others, at most |
+| workload | peak memory MiB, Levee / nats-server | bytes written per payload byte | CPU s/M with background work | load client's CPU s/M | peak CPU use of other processes |
 |---|---|---|---|---|---|",
     line: spending,
 };
