@@ -14,7 +14,7 @@
 //!
 //! At the end of a script each connection sends one more PING, and the next script begins when all of them are gone. A
 //! connection with a `+` in its name is verbose. What is heard by the time of a line that begins with `~` differs on
-//! purpose, and the last words of a script whose name does; why is in `README.md`.
+//! purpose, and the last words of a script whose name does; why is in `deploy/docs/compatibility.md`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

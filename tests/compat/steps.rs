@@ -4,7 +4,7 @@
 //! A line is a subject (below `$JS.API.` unless it begins with `=`), headers in brackets if any, and the payload. Where
 //! there are accounts it begins with the user who asks, `@a`; the password is the same.
 //! `{{x*5}}` stands for `xxxxx`. A line that begins with `~` is sent to both and answered differently on purpose; why is
-//! in `README.md`.
+//! in `deploy/docs/compatibility.md`.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};

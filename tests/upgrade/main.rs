@@ -1,4 +1,4 @@
-//! The rolling upgrade of `deploy/UPGRADING.md`, from a real build of the last release, under load.
+//! The rolling upgrade of `deploy/docs/upgrade.md`, from a real build of the last release, under load.
 //!
 //! `deploy/test --upgrade` builds that release and names it in `LEVEE_RELEASE`.
 
