@@ -32,7 +32,7 @@ pub use self::store::unmigrated_streams;
 use crate::account::Accounts;
 use crate::auth::keyring::{self, Keyring};
 use crate::cluster::kinds::Call;
-use crate::cluster::{self, Credentials, PeerEvent, Peers, PeersConfig};
+use crate::cluster::{Credentials, PeerEvent, Peers, PeersConfig};
 use crate::config::stream_limits::Limits;
 use crate::config::{ActiveConfig, Addresses, Config, LEVEE_VERSION, Listen};
 use crate::frontend;
