@@ -1,4 +1,4 @@
-//! Streams out and in, as a client of the API does it: chunk by chunk.
+//! Stream backup and restore through the JetStream API, chunk by chunk.
 
 use anyhow::{Context as _, Result, bail, ensure};
 use async_nats::Client;
@@ -9,23 +9,23 @@ use tokio::time::timeout;
 
 use crate::wait::PATIENCE;
 
-/// A stream as its archive.
+/// A stream backup.
 #[derive(Clone, Debug)]
 pub struct Backup {
-    /// The configuration it had.
+    /// The stream's configuration.
     pub config: Value,
-    /// What it held.
+    /// The stream's state.
     pub state: Value,
-    /// The bytes.
+    /// The archive.
     pub archive: Vec<u8>,
-    /// How many messages they came in.
+    /// The number of messages in which the archive arrived.
     pub chunks: usize,
 }
 
-/// Calls the API.
+/// Sends a JetStream API request.
 ///
 /// # Errors
-/// When nobody answers, or not with JSON.
+/// When there is no response, or it is not JSON.
 pub async fn api(client: &Client, call: &str, body: &Value) -> Result<Value> {
     let answer = client.request(format!("$JS.API.{call}"), body.to_string().into()).await?;
     Ok(serde_json::from_slice(&answer.payload)?)
@@ -34,7 +34,7 @@ pub async fn api(client: &Client, call: &str, body: &Value) -> Result<Value> {
 /// Backs a stream up. `fields` are added to the request.
 ///
 /// # Errors
-/// When it is refused or does not come to its end.
+/// When the backup is refused or does not complete.
 pub async fn backup(client: &Client, stream: &str, fields: &Value) -> Result<Backup> {
     let inbox = client.new_inbox();
     let mut chunks = client.subscribe(inbox.clone()).await?;
@@ -64,10 +64,11 @@ pub async fn backup(client: &Client, stream: &str, fields: &Value) -> Result<Bac
     }
 }
 
-/// Restores a stream from an archive that is sent in chunks of this size. Gives the last answer: the stream, or why not.
+/// Restores a stream from an archive, sent in chunks of `chunk` bytes. Returns the last response: stream info
+/// or an error.
 ///
 /// # Errors
-/// When nobody answers.
+/// When there is no response.
 pub async fn restore(client: &Client, request: &Value, archive: &[u8], chunk: usize) -> Result<Value> {
     let stream = request["config"]["name"].as_str().context("a name")?;
     let begun = api(client, &format!("STREAM.RESTORE.{stream}"), request).await?;
@@ -84,10 +85,11 @@ pub async fn restore(client: &Client, request: &Value, archive: &[u8], chunk: us
     bail!("the end of the archive was not answered");
 }
 
-/// Everything that can be seen of a stream: its state, its messages with their sequences and times, its consumers.
+/// The observable contents of a stream: its state, its messages with sequences and timestamps, and its
+/// consumers.
 ///
 /// # Errors
-/// When it can not be asked.
+/// When a request fails.
 pub async fn seen(client: &Client, stream: &str) -> Result<Value> {
     let details = json!({"deleted_details": true, "subjects_filter": ">"});
     let info = api(client, &format!("STREAM.INFO.{stream}"), &details).await?;

@@ -1,27 +1,27 @@
-//! What must hold between what was acknowledged and what is read back.
+//! Invariants between acknowledged messages and the messages read back.
 
 use std::collections::{BTreeMap, HashSet};
 
 use anyhow::{Result, ensure};
 
-/// A message as a stream gives it.
+/// A message read from a stream.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Stored {
     /// Sequence.
     pub seq: u64,
-    /// Subject. One publisher has one subject.
+    /// Subject. Each publisher has its own.
     pub subject: String,
     /// Message id.
     pub id: String,
-    /// Payload. Publishers count in it.
+    /// Payload: the publisher's message counter.
     pub body: String,
 }
 
-/// Holds what one replica gives against what was acknowledged. Publishers send one message at a time, each until it
-/// is acknowledged, so nothing may be lost, changed, stored twice, or out of order.
+/// Checks the messages read from one replica against the acknowledged ones. Publishers send one message at a
+/// time and retry until it is acknowledged, so none may be lost, changed, duplicated or reordered.
 ///
 /// # Errors
-/// When something does not hold.
+/// When an invariant is violated.
 pub fn check(acknowledged: &[Stored], read: &[Stored]) -> Result<()> {
     let mut ids = HashSet::new();
     let mut by_seq = BTreeMap::new();

@@ -1,4 +1,4 @@
-//! What tests ask of a server through async-nats, in the words of the tests.
+//! Test helpers on top of async-nats.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -14,7 +14,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use crate::checker::Stored;
 use crate::wait::{PATIENCE, wait_until};
 
-/// Connects to one of these and to no other, now and whenever the connection is lost.
+/// Connects, and later reconnects, only to these URLs.
 ///
 /// # Errors
 /// When none can be reached.
@@ -34,10 +34,10 @@ pub async fn connect_to(urls: &[String]) -> Result<Client> {
     .await
 }
 
-/// A request to the JetStream API and its answer, error or not.
+/// Sends a JetStream API request and returns the response, which may be an API error.
 ///
 /// # Errors
-/// When there is no answer.
+/// When there is no response.
 pub async fn api(client: &Client, endpoint: &str, request: &Value) -> Result<Value> {
     let payload = if request.is_null() { String::new() } else { request.to_string() };
     let answer = client
@@ -47,17 +47,17 @@ pub async fn api(client: &Client, endpoint: &str, request: &Value) -> Result<Val
     serde_json::from_slice(&answer.payload).with_context(|| format!("answer of {endpoint}"))
 }
 
-/// Like [`api`], and the answer must not be an error.
+/// Like [`api`], but the response must not be an error.
 ///
 /// # Errors
-/// When there is no answer, or it is an error.
+/// When there is no response, or it is an error.
 pub async fn api_ok(client: &Client, endpoint: &str, request: &Value) -> Result<Value> {
     let answer = api(client, endpoint, request).await?;
     ensure!(answer.get("error").is_none(), "{endpoint}: {answer}");
     Ok(answer)
 }
 
-/// Waits until the stream has a leader, and gives its server name.
+/// Waits until the stream has a leader, and returns its server name.
 ///
 /// # Errors
 /// When there is none.
@@ -69,7 +69,7 @@ pub async fn leader(client: &Client, stream: &str) -> Result<String> {
     .await
 }
 
-/// Waits until the stream has a leader, and gives the server names of all who hold it.
+/// Waits until the stream has a leader, and returns the server names of all replicas.
 ///
 /// # Errors
 /// When there is none.
@@ -86,10 +86,10 @@ pub async fn holders(client: &Client, stream: &str) -> Result<BTreeSet<String>> 
     .await
 }
 
-/// Waits until all replicas of the stream are there and have everything.
+/// Waits until all replicas of the stream are present and current.
 ///
 /// # Errors
-/// When they do not.
+/// When the wait times out.
 pub async fn replicas_current(client: &Client, stream: &str, replicas: usize) -> Result<()> {
     wait_until(&format!("all replicas of {stream} are current"), PATIENCE, async || {
         let info = api_ok(client, &format!("STREAM.INFO.{stream}"), &Value::Null).await?;
@@ -112,7 +112,7 @@ pub async fn lead(client: &Client, stream: &str, node: &str) -> Result<()> {
             return Ok(Some(()));
         }
         let asked = api(client, &format!("STREAM.LEADER.STEPDOWN.{stream}"), &request).await?;
-        // The new leader needs a moment; asking again meanwhile could send it away.
+        // The new leader needs a moment; another step-down request meanwhile could depose it.
         let moved = wait_until("the leader moves", Duration::from_secs(8), async || {
             Ok((leader(client, stream).await? == node).then_some(()))
         });
@@ -122,8 +122,8 @@ pub async fn lead(client: &Client, stream: &str, node: &str) -> Result<()> {
     .await
 }
 
-/// Waits until the node of each client knows what is subscribed to on the nodes of the others by now. Interest spreads in
-/// order: who has heard of a later subscription knows of those before.
+/// Waits until the existing subscriptions on each client's node have propagated to the other clients' nodes.
+/// Interest propagates in order, so a node that knows a later subscription knows the earlier ones.
 ///
 /// # Errors
 /// When that does not happen.
@@ -148,10 +148,10 @@ pub async fn interest_spread(clients: &[Client]) -> Result<()> {
     Ok(())
 }
 
-/// Takes messages from a consumer until there are `count` or the request expires.
+/// Fetches messages from a consumer until there are `count` or the request expires.
 ///
 /// # Errors
-/// When the consumer can not be asked.
+/// When the pull request fails.
 pub async fn take_within(consumer: &PullConsumer, count: usize, expires: Duration) -> Result<Vec<Message>> {
     let begin = Instant::now();
     let mut taken = Vec::new();
@@ -166,24 +166,24 @@ pub async fn take_within(consumer: &PullConsumer, count: usize, expires: Duratio
                 None => return Ok(taken),
             }
         };
-        // Whoever waits is told of a new leader, and asks again.
+        // A leader change ends waiting pull requests, so retry.
         if !error.to_string().contains("Leadership Change") {
             return Err(anyhow::Error::from_boxed(error));
         }
     }
 }
 
-/// Everything the leader of a stream has, in order of sequence, gaps left out.
+/// Reads all messages from the stream's leader in sequence order, skipping gaps.
 ///
 /// # Errors
-/// When a message can not be read, or there are not as many as the stream says.
+/// When a message can not be read, or their number differs from the one in stream info.
 pub async fn read_all(client: &Client, stream: &str) -> Result<Vec<Stored>> {
     let (read, count) = read_left(client, stream).await?;
     ensure!(read.len() as u64 == count, "the stream counts {count} messages and gives {}", read.len());
     Ok(read)
 }
 
-/// The same for one node's replica. Only leaders answer, so it leads first.
+/// Reads all messages of one node's replica. Only leaders respond, so this first makes the node the leader.
 ///
 /// # Errors
 /// When it does not become the leader, or as [`read_all`].
@@ -192,7 +192,7 @@ pub async fn read_replica(client: &Client, stream: &str, node: &str) -> Result<V
     read_all(client, stream).await
 }
 
-/// What can be read of a stream, and how many messages it says that it has.
+/// Returns the readable messages of a stream and the message count that it reports.
 ///
 /// # Errors
 /// When a message can not be read.
@@ -235,10 +235,10 @@ pub async fn read_left(client: &Client, stream: &str) -> Result<(Vec<Stored>, u6
     Ok((read.into_iter().flatten().collect(), count))
 }
 
-/// A JSON document over HTTP.
+/// Fetches a JSON document over HTTP.
 ///
 /// # Errors
-/// When there is none.
+/// When there is no response, or it is not JSON.
 pub async fn http_json(address: &str, path: &str) -> Result<Value> {
     let body = http_text(address, path).await?;
     serde_json::from_str(&body).with_context(|| format!("GET {path}: {body}"))

@@ -1,7 +1,7 @@
 //! Clusters of server processes: start, kill, stop, restart with the same directory.
 //!
-//! Nodes are configured with nats-server's own files, so the same cluster runs of either server. Their logs go to
-//! files; what they said last is printed when the cluster is dropped, which the test runner shows on failure only.
+//! Nodes use nats-server's configuration format, so a cluster can run either server. Logs go to files. Their
+//! last lines are printed when the cluster is dropped, which the test runner shows only on failure.
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
@@ -24,30 +24,30 @@ use crate::wait::{PATIENCE, wait_until};
 /// How many lines of each node's log are printed when a test fails.
 const LOG_TAIL: usize = 60;
 
-/// How to make a cluster. Everything has the value that most tests want.
+/// Cluster options. The defaults suit most tests.
 #[derive(Debug)]
 pub struct Setup {
-    /// How many nodes. One has no cluster block.
+    /// The number of nodes. A single node has no `cluster` block.
     pub nodes: usize,
-    /// How many of them are started at once; the others wait for [`Cluster::start`].
+    /// The number of nodes started immediately; the others wait for [`Cluster::start`].
     pub started: usize,
     /// Name of the cluster.
     pub name: &'static str,
     /// Lines for the configuration of each node.
     pub extra: String,
-    /// More lines for the first nodes, one text for each.
+    /// Additional configuration lines for the first nodes, one entry per node.
     pub single: Vec<String>,
     /// Lines for the JetStream block of each node.
     pub jetstream: String,
-    /// Whether the test needs the machine for itself, because it measures time.
+    /// Whether the test needs the machine exclusively, because it measures time.
     pub alone: bool,
     /// The server, if not the one under test.
     pub program: Option<Program>,
-    /// Where nodes live, if not on 127.0.0.1: a host and what the command begins with, for each.
+    /// The host of each node, if not 127.0.0.1.
     pub hosts: Vec<Host>,
-    /// The routes of each node, if not the addresses of all.
+    /// The routes of each node. Defaults to the addresses of all nodes.
     pub routes: Vec<String>,
-    /// Where the stores of the first nodes are, if not in the directory of the test.
+    /// The store directories of the first nodes, if not in the test's directory.
     pub stores: Vec<PathBuf>,
 }
 
@@ -69,28 +69,28 @@ impl Default for Setup {
     }
 }
 
-/// Where a node lives that is not on 127.0.0.1.
+/// The host of a node that is not on 127.0.0.1.
 #[derive(Clone, Debug)]
 pub struct Host {
-    /// Its address.
+    /// The host's address.
     pub address: String,
-    /// What the command that starts it begins with.
+    /// The prefix of the command that starts the node.
     pub within: Vec<String>,
 }
 
-/// Nodes that know of each other.
+/// A cluster of server processes.
 #[derive(Debug)]
 pub struct Cluster {
     name: &'static str,
     program: Program,
     nodes: Vec<Node>,
     dir: Dir,
-    // Last, so that the next test begins when the processes of this one are gone.
+    // Dropped last, so that the next test starts only after this one's processes have exited.
     turn: Option<Turn>,
 }
 
 impl Cluster {
-    /// One node, ready.
+    /// Starts one node and waits until it is ready.
     ///
     /// # Errors
     /// When it does not become ready.
@@ -98,7 +98,7 @@ impl Cluster {
         Self::with(Setup::default()).await
     }
 
-    /// Three nodes, ready.
+    /// Starts three nodes and waits until they are ready.
     ///
     /// # Errors
     /// When they do not become ready.
@@ -106,7 +106,7 @@ impl Cluster {
         Self::with(Setup { nodes: 3, ..Setup::default() }).await
     }
 
-    /// The cluster that `setup` asks for, ready as far as it is started.
+    /// Creates the cluster that `setup` describes and waits until its started nodes are ready.
     ///
     /// # Errors
     /// When it does not become ready.
@@ -129,7 +129,8 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// For a cluster that several tests share until the process ends: it must not keep exclusive tests waiting that long.
+    /// Releases the cluster's [`Turn`]. A cluster that tests share until the process exits must not block
+    /// exclusive tests for that long.
     #[must_use]
     pub fn without_turn(mut self) -> Self {
         self.turn = None;
@@ -155,7 +156,7 @@ impl Cluster {
                 setup.single.get(index).map_or("", String::as_str)
             );
             if self.nodes.len() > 1 {
-                // In another order on each node: the order must not matter.
+                // Each node gets a different order, because the order must not matter.
                 let mut routes = routes.clone();
                 let nth = index % routes.len();
                 routes.rotate_left(nth);
@@ -180,7 +181,7 @@ impl Cluster {
         self.start_with(index, &[])
     }
 
-    /// The same, with variables in its environment.
+    /// Starts a node with additional environment variables.
     ///
     /// # Errors
     /// When the process can not be started.
@@ -189,7 +190,7 @@ impl Cluster {
         self.nodes[index].start(&program, variables)
     }
 
-    /// Starts a node from another server program than the cluster's, such as another release.
+    /// Starts a node from a different server program than the cluster's, such as another release.
     ///
     /// # Errors
     /// When the process can not be started.
@@ -197,7 +198,7 @@ impl Cluster {
         self.nodes[index].start(program, &[])
     }
 
-    /// SIGKILL. Gives when it was sent.
+    /// Sends SIGKILL and returns the time at which it was sent.
     ///
     /// # Errors
     /// When the node does not run.
@@ -205,7 +206,8 @@ impl Cluster {
         self.nodes[index].kill()
     }
 
-    /// SIGKILL for all of them at once, then `release`, which lets those end that wait for a disk, then waits.
+    /// Sends SIGKILL to all nodes at once, calls `release` to unblock those waiting for a disk, and waits for
+    /// them to exit.
     ///
     /// # Errors
     /// When a process can not be killed.
@@ -214,7 +216,7 @@ impl Cluster {
         self.kill_together(&all, release)
     }
 
-    /// The same for some of them.
+    /// Like [`kill_all`](Self::kill_all), for the given nodes only.
     ///
     /// # Errors
     /// When a process can not be killed.
@@ -231,21 +233,22 @@ impl Cluster {
         Ok(())
     }
 
-    /// SIGSTOP: the process is there and does nothing, until [`resume`](Self::resume).
+    /// Sends SIGSTOP, which suspends the process until [`resume`](Self::resume).
     ///
     /// # Errors
     /// When the node does not run.
     pub fn pause(&self, index: usize) -> Result<()> {
         let node = &self.nodes[index];
         node.signal(Signal::STOP)?;
-        // The signal is delivered asynchronously, and the node can still answer its peers until all its threads have stopped.
+        // The signal is delivered asynchronously, and the node can still answer its peers until all its
+        // threads have stopped.
         let pid = Pid::from_child(node.child.as_ref().context("the node does not run")?);
         let stopped = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
         waitid(WaitId::Pid(pid), stopped).context("wait until the node has stopped")?;
         Ok(())
     }
 
-    /// SIGCONT.
+    /// Sends SIGCONT.
     ///
     /// # Errors
     /// When the node does not run.
@@ -253,10 +256,10 @@ impl Cluster {
         self.nodes[index].signal(Signal::CONT)
     }
 
-    /// Writes other words for some into the configuration of a node.
+    /// Applies text replacements to a node's configuration file.
     ///
     /// # Errors
-    /// When one is not there.
+    /// When a text to replace is not found.
     pub fn reword(&self, index: usize, words: &[(&str, &str)]) -> Result<()> {
         let path = &self.nodes[index].config;
         let mut text = std::fs::read_to_string(path)?;
@@ -267,11 +270,11 @@ impl Cluster {
         Ok(std::fs::write(path, text)?)
     }
 
-    /// SIGHUP: has a node read its configuration with other words for some, and waits until it says once more what became
-    /// of that.
+    /// Applies text replacements to a node's configuration, sends SIGHUP, and waits until the node logs
+    /// `outcome` once more.
     ///
     /// # Errors
-    /// When it does not say so.
+    /// When it does not log it.
     pub async fn reload(&self, index: usize, words: &[(&str, &str)], outcome: &str) -> Result<()> {
         let said = || self.nodes[index].log().matches(outcome).count();
         let before = said();
@@ -280,7 +283,7 @@ impl Cluster {
         wait_until(outcome, PATIENCE, async || Ok((said() > before).then_some(()))).await
     }
 
-    /// SIGUSR2: the node enters lame duck mode.
+    /// Sends SIGUSR2, which puts the node into lame duck mode.
     ///
     /// # Errors
     /// When the node does not run.
@@ -288,16 +291,16 @@ impl Cluster {
         self.nodes[index].signal(Signal::USR2)
     }
 
-    /// SIGTERM, and waits for the end.
+    /// Sends SIGTERM and waits for the process to exit.
     ///
     /// # Errors
-    /// When the node does not run, or does not end.
+    /// When the node does not run, or does not exit.
     pub async fn stop(&mut self, index: usize) -> Result<ExitStatus> {
         self.nodes[index].signal(Signal::TERM)?;
         self.ended(index).await
     }
 
-    /// Waits until the process of a node ended by itself.
+    /// Waits until a node's process exits on its own.
     ///
     /// # Errors
     /// When it does not.
@@ -312,20 +315,20 @@ impl Cluster {
         Ok(status)
     }
 
-    /// Whether the process of a node ended, or was never started. It is still to be waited for.
+    /// Whether a node's process has exited or was never started. Does not reap it.
     #[must_use]
     pub fn is_over(&self, index: usize) -> bool {
         let Some(child) = &self.nodes[index].child else { return true };
         let state = std::fs::read_to_string(format!("/proc/{}/stat", child.id())).unwrap_or_default();
-        // Behind the name, which may hold anything.
+        // The state follows the process name, which may contain any character.
         state.rsplit(')').next().is_none_or(|state| state.trim_start().starts_with('Z'))
     }
 
-    /// Waits until every started node answers the JetStream API, and, when all are started, until a stream can have
-    /// a replica on each.
+    /// Waits until every started node serves the JetStream API and, if all are started, until a stream can
+    /// have a replica on each.
     ///
     /// # Errors
-    /// When that does not happen, or a process ends.
+    /// When that does not happen, or a process exits.
     pub async fn ready(&mut self) -> Result<()> {
         let running: Vec<usize> = self.running().collect();
         for index in &running {
@@ -337,10 +340,10 @@ impl Cluster {
         Ok(())
     }
 
-    /// Waits until a node answers the JetStream API.
+    /// Waits until a node serves the JetStream API.
     ///
     /// # Errors
-    /// When it does not, or its process ends.
+    /// When it does not, or its process exits.
     pub async fn answers(&mut self, index: usize) -> Result<()> {
         let node = &mut self.nodes[index];
         let what = format!("{} answers the JetStream API", node.name);
@@ -382,7 +385,7 @@ impl Cluster {
         .await
     }
 
-    /// A client that stays with one node, whatever it hears of others.
+    /// A client pinned to one node. It ignores discovered servers.
     ///
     /// # Errors
     /// When it can not connect.
@@ -398,7 +401,7 @@ impl Cluster {
         futures::future::try_join_all(self.running().map(|index| self.client(index))).await
     }
 
-    /// A client that goes to whichever node is there.
+    /// A client that fails over between all nodes.
     ///
     /// # Errors
     /// When it can not connect to any.
@@ -407,7 +410,7 @@ impl Cluster {
         client::connect_to(&urls).await
     }
 
-    /// The node of that server name.
+    /// The index of the node with this server name.
     ///
     /// # Errors
     /// When there is none.
@@ -415,7 +418,7 @@ impl Cluster {
         self.nodes.iter().position(|node| node.name == name).with_context(|| format!("no node {name}"))
     }
 
-    /// The nodes whose processes were started and not ended by us.
+    /// The nodes that the test has started and not stopped or killed.
     pub fn running(&self) -> impl Iterator<Item = usize> + '_ {
         (0..self.nodes.len()).filter(|index| self.nodes[*index].child.is_some())
     }
@@ -458,7 +461,7 @@ impl Cluster {
         self.dir.path()
     }
 
-    /// Prints what the nodes said last. The test runner shows it when the test failed.
+    /// Prints the tail of each node's log. The test runner shows it if the test fails.
     pub fn show_logs(&self) {
         for node in &self.nodes {
             println!("---- {} ({})\n{}", node.name, node.log.display(), node.log_tail(LOG_TAIL));
@@ -469,7 +472,7 @@ impl Cluster {
 impl Drop for Cluster {
     fn drop(&mut self) {
         for node in &mut self.nodes {
-            // A node that the test ended has no process.
+            // A node that the test stopped has no process.
             let _ = node.kill();
         }
         self.show_logs();
@@ -488,7 +491,7 @@ pub struct Node {
     log: PathBuf,
     within: Vec<String>,
     child: Option<Child>,
-    // Held, so that nobody else listens there while the node is down.
+    // Held so that no other test takes the ports while the node is down.
     _ports: Vec<Port>,
 }
 
@@ -585,10 +588,10 @@ impl Node {
         &self.store
     }
 
-    /// A monitoring document.
+    /// Fetches a monitoring document.
     ///
     /// # Errors
-    /// When it is not there.
+    /// When the node does not serve it.
     pub async fn monitoring(&self, path: &str) -> Result<Value> {
         client::http_json(&self.http, path).await
     }
@@ -601,7 +604,7 @@ impl Node {
         client::http_text(&self.http, "/metrics").await
     }
 
-    /// What monitoring shows of a client.
+    /// The `/connz` entry of a client.
     ///
     /// # Errors
     /// When it is not listed.
@@ -611,13 +614,13 @@ impl Node {
         connz["connections"].get(0).cloned().with_context(|| format!("{path}: {connz}"))
     }
 
-    /// Everything it logged since the cluster was made.
+    /// The node's whole log since the cluster was created.
     #[must_use]
     pub fn log(&self) -> String {
         std::fs::read(&self.log).map(|log| String::from_utf8_lossy(&log).into_owned()).unwrap_or_default()
     }
 
-    /// Waits until the log says something that `matches`.
+    /// Waits until the log matches the regular expression `pattern`.
     ///
     /// # Errors
     /// When it does not.

@@ -1,4 +1,4 @@
-//! Disks that misbehave: a small one that fills up, and files whose bytes change.
+//! Disk faults: a small disk that fills up, and file corruption.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
@@ -9,17 +9,17 @@ use anyhow::{Context as _, Result, ensure};
 
 use crate::place::Dir;
 
-/// A small file system of its own.
+/// A small, separate file system.
 #[derive(Debug)]
 pub struct SmallDisk {
     dir: Dir,
 }
 
 impl SmallDisk {
-    /// Mounts one of that many MiB. Nothing where that can not be had, with the reason.
+    /// Mounts a file system of this many MiB.
     ///
     /// # Errors
-    /// The reason.
+    /// When it can not be mounted here, with the reason.
     pub fn mount(mebibytes: usize) -> Result<Self> {
         ensure!(rustix::process::geteuid().is_root(), "only root may mount a file system");
         let dir = Dir::new("disk")?;
@@ -32,13 +32,13 @@ impl SmallDisk {
         Ok(Self { dir })
     }
 
-    /// Where it is.
+    /// The mount point.
     #[must_use]
     pub fn path(&self) -> &Path {
         self.dir.path()
     }
 
-    /// Takes what is left of it, but for `left` bytes. The file given gives it back when removed.
+    /// Fills all free space except `left` bytes. Removing the returned file frees it again.
     ///
     /// # Errors
     /// When it can not be written.
@@ -55,7 +55,7 @@ impl SmallDisk {
 
 impl Drop for SmallDisk {
     fn drop(&mut self) {
-        // Lazily: a server that was just killed may still hold files.
+        // Lazy unmount: a server that was just killed may still have files open.
         let _ = Command::new("umount").arg("-l").arg(self.dir.path()).status();
     }
 }
@@ -82,7 +82,7 @@ pub fn files(dir: &Path) -> Result<Vec<(PathBuf, u64)>> {
     Ok(found)
 }
 
-/// Changes one bit of the byte at `offset`.
+/// Flips one bit of the byte at `offset`.
 ///
 /// # Errors
 /// When the file can not be written.
@@ -94,7 +94,7 @@ pub fn flip(path: &Path, offset: u64, bit: u32) -> Result<()> {
     Ok(())
 }
 
-/// Cuts the last `bytes` off a file.
+/// Removes the last `bytes` of a file.
 ///
 /// # Errors
 /// When the file can not be written.

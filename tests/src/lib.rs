@@ -1,9 +1,9 @@
-//! The harness of the suites: real servers as processes, real clients, and facts that must hold.
+//! The test harness: real server processes, real clients, and invariant checks.
 //!
-//! A suite starts a [`cluster::Cluster`], does something to it through [`client`], [`raw`] or the tools that
-//! [`tools`] finds, and waits for conditions with [`wait::wait_until`], never for a time. Which server is tested is
-//! decided by [`program::Program`]: the one that was built beside the tests, or the one that `LEVEE_SUBJECT` names,
-//! so that every claim about NATS can be held against nats-server itself.
+//! A suite starts a [`cluster::Cluster`], drives it through [`client`], [`raw`] or the programs that
+//! [`tools`] finds, and waits for conditions with [`wait::wait_until`], never for a fixed time.
+//! [`program::Program`] selects the server under test: the one built with the tests, or the one that
+//! `LEVEE_SUBJECT` names, so that every claim about NATS can be checked against nats-server itself.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

@@ -1,8 +1,8 @@
-//! A network of the test's own, whose connections it can cut.
+//! A private network that a test can partition.
 //!
-//! The test runs itself again within a network namespace, where it is the hub: each node gets a namespace below it
-//! with one address, and the hub forwards. A cut drops what goes between two nodes and leaves the way between each
-//! and the test open. All of it lives in anonymous namespaces, so it is gone when the processes are.
+//! The test re-executes itself in a network namespace that acts as the hub. Each node gets its own namespace
+//! with one address, and the hub forwards between them. A partition drops traffic between two nodes, while
+//! the test can still reach both. All namespaces are anonymous, so they disappear with the processes.
 
 use std::path::Path;
 use std::process::{Child, Command};
@@ -12,16 +12,16 @@ use anyhow::{Context as _, Result, ensure};
 use crate::cluster::Host;
 use crate::{skip, spawn};
 
-/// Tells the second run of a test that it is within.
+/// Set for the re-executed test, which runs inside the namespace.
 const WITHIN: &str = "LEVEE_TESTS_WITHIN_NETWORK";
 
-/// Whether this run is within a network of its own.
+/// Whether this process runs inside a private network.
 #[must_use]
 pub fn is_within() -> bool {
     std::env::var_os(WITHIN).is_some()
 }
 
-/// Runs one test of the calling suite within a network of its own, or skips it where that can not be had.
+/// Runs one test of the calling suite inside a private network, or skips it if none can be created.
 ///
 /// # Errors
 /// When the test fails there.
@@ -52,7 +52,7 @@ pub fn run_within(test: &str) -> Result<()> {
     Ok(())
 }
 
-/// Namespaces for nodes, one each.
+/// One network namespace per node.
 #[derive(Debug)]
 pub struct Network {
     homes: Vec<Child>,
@@ -60,10 +60,10 @@ pub struct Network {
 }
 
 impl Network {
-    /// Makes them. Only within a network of our own.
+    /// Creates the namespaces. Allowed only inside a private network.
     ///
     /// # Errors
-    /// When `ip` refuses.
+    /// When `ip` fails.
     pub fn new(nodes: usize) -> Result<Self> {
         ensure!(is_within(), "this would change the machine's own network");
         run(&["ip", "link", "set", "lo", "up"])?;
@@ -93,7 +93,7 @@ impl Network {
         Ok(network)
     }
 
-    /// Where the nodes live.
+    /// The host of each node.
     #[must_use]
     pub fn hosts(&self) -> Vec<Host> {
         let within =
@@ -105,7 +105,8 @@ impl Network {
             .collect()
     }
 
-    /// The same, and for each of them `name` has the addresses of all. `file` is where that is written.
+    /// The host of each node, on which `name` resolves to the addresses of all nodes. The mapping is written
+    /// to `file`.
     ///
     /// # Errors
     /// When it can not be written.
@@ -121,10 +122,10 @@ impl Network {
         Ok(hosts)
     }
 
-    /// Drops everything between this node and the other nodes.
+    /// Drops all traffic between this node and the other nodes.
     ///
     /// # Errors
-    /// When `ip` refuses.
+    /// When `ip` fails.
     pub fn isolate(&mut self, node: usize) -> Result<()> {
         for other in (0..self.homes.len()).filter(|other| *other != node) {
             for (from, to) in [(node, other), (other, node)] {
@@ -135,10 +136,10 @@ impl Network {
         Ok(())
     }
 
-    /// Undoes all cuts.
+    /// Removes all partitions.
     ///
     /// # Errors
-    /// When `ip` refuses.
+    /// When `ip` fails.
     pub fn heal(&mut self) -> Result<()> {
         for (from, to) in self.cuts.drain(..) {
             run(&["ip", "rule", "del", "from", &address(from), "to", &address(to), "blackhole"])?;
@@ -150,7 +151,7 @@ impl Network {
 impl Drop for Network {
     fn drop(&mut self) {
         for home in &mut self.homes {
-            // They end with the tests in any case.
+            // They exit with the test process in any case.
             let _ = home.kill();
             let _ = home.wait();
         }
@@ -165,7 +166,8 @@ fn address(node: usize) -> String {
     format!("10.213.{}.2", node + 1)
 }
 
-/// The keeper enters its namespace between its start and its `sleep`; before that it is still in ours.
+/// Waits until the process that holds a namespace has entered it. It starts in ours, and switches before it
+/// runs `sleep`.
 fn wait_for_namespace(id: &str) -> Result<()> {
     let ours = std::fs::read_link("/proc/self/ns/net").context("our namespace")?;
     let begin = std::time::Instant::now();

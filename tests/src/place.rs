@@ -1,7 +1,7 @@
-//! Directories of the tests, below one that all runs on this machine share.
+//! Test directories, below a root that all runs on this machine share.
 //!
-//! A process may end without cleaning up (a panic in a test, a kill, shared clusters that live until the end), so
-//! each holds a lock on its own directory and removes those of processes that are gone.
+//! A process may exit without cleaning up (a panic, a kill, shared clusters that are never dropped), so each
+//! process locks its own directory and removes those of dead processes.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -13,17 +13,17 @@ use anyhow::{Context as _, Result};
 /// Set to keep the directories of this run, for reading stores and logs afterwards.
 const KEEP: &str = "LEVEE_TESTS_KEEP";
 
-/// A directory of one test. Removed on drop, unless the test is panicking or the run is told to keep them.
+/// A test's directory. Removed on drop, unless the test is panicking or `LEVEE_TESTS_KEEP` is set.
 #[derive(Debug)]
 pub struct Dir {
     path: PathBuf,
 }
 
 impl Dir {
-    /// Makes a new, empty directory.
+    /// Creates a new, empty directory.
     ///
     /// # Errors
-    /// When it can not be made.
+    /// When it can not be created.
     pub fn new(hint: &str) -> Result<Self> {
         static COUNT: AtomicU64 = AtomicU64::new(0);
         let number = COUNT.fetch_add(1, Ordering::Relaxed);
@@ -32,7 +32,7 @@ impl Dir {
         Ok(Self { path })
     }
 
-    /// Where it is.
+    /// The directory's path.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
@@ -42,16 +42,16 @@ impl Dir {
 impl Drop for Dir {
     fn drop(&mut self) {
         if std::env::var_os(KEEP).is_none() {
-            // What is left is removed by the next run.
+            // The next run removes any leftovers.
             let _ = std::fs::remove_dir_all(&self.path);
         }
     }
 }
 
-/// The directory that all runs of this user share: locks of turns and ports.
+/// The directory that all runs of this user share. It holds the lock files for turns and ports.
 ///
 /// # Errors
-/// When it can not be made.
+/// When it can not be created.
 pub fn common() -> Result<PathBuf> {
     let user = rustix::process::geteuid();
     let path = std::env::temp_dir().join(format!("levee-tests-{}", user.as_raw()));
@@ -59,7 +59,7 @@ pub fn common() -> Result<PathBuf> {
     Ok(path)
 }
 
-/// The directory of this process, made when first asked for.
+/// The directory of this process, created on first use.
 fn own() -> Result<PathBuf> {
     static OWN: OnceLock<(PathBuf, File)> = OnceLock::new();
     if let Some((path, _)) = OWN.get() {
@@ -67,7 +67,7 @@ fn own() -> Result<PathBuf> {
     }
     let runs = common()?.join("runs");
     std::fs::create_dir_all(&runs).with_context(|| format!("make {}", runs.display()))?;
-    // Making, locking and sweeping under one lock, so that no run is swept between its making and its locking.
+    // Create, lock and sweep under one lock, so that no directory is swept before its owner has locked it.
     let sweep = File::create(runs.join("sweep.lock")).context("sweep lock")?;
     sweep.lock().context("sweep lock")?;
     if let Some((path, _)) = OWN.get() {
@@ -93,11 +93,11 @@ fn remove_abandoned(runs: &Path) {
     }
 }
 
-/// File systems that an abandoned run left mounted.
+/// Unmounts the file systems that an abandoned run left mounted.
 fn unmount_below(path: &Path) {
     let mounts = std::fs::read_to_string("/proc/self/mounts").unwrap_or_default();
     let points = mounts.lines().filter_map(|line| line.split(' ').nth(1));
-    // The last one mounted first: one may be the disk of another.
+    // In reverse mount order: one may hold the backing file of another.
     for point in
         points.filter(|point| Path::new(point).starts_with(path)).collect::<Vec<_>>().into_iter().rev()
     {

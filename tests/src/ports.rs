@@ -7,11 +7,11 @@ use anyhow::{Context as _, Result, bail};
 
 use crate::place;
 
-/// Below the range from which Linux takes ports of outgoing connections.
+/// Below Linux's ephemeral port range.
 const RANGE: std::ops::Range<u16> = 21_000..32_000;
 
-/// A port of 127.0.0.1. It belongs to the holder, also while nothing listens, so that a node that was killed finds
-/// it free when it comes back.
+/// A reserved port of 127.0.0.1. It stays reserved while nothing listens, so that a killed node finds it free
+/// on restart.
 #[derive(Debug)]
 pub struct Port {
     number: u16,
@@ -19,7 +19,7 @@ pub struct Port {
 }
 
 impl Port {
-    /// Takes a free port.
+    /// Reserves a free port.
     ///
     /// # Errors
     /// When there is none.
@@ -45,7 +45,7 @@ impl Port {
         bail!("no free port in {RANGE:?}")
     }
 
-    /// Its number.
+    /// The port number.
     #[must_use]
     pub fn number(&self) -> u16 {
         self.number

@@ -1,11 +1,11 @@
-//! Which server is tested.
+//! Selection of the server under test.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, Result, bail};
 
-/// Names another server than the one that was built beside the tests.
+/// The environment variable that names a server to test instead of the one built with the tests.
 pub const SUBJECT: &str = "LEVEE_SUBJECT";
 
 /// A server program.
@@ -19,7 +19,7 @@ impl Program {
     /// The server under test: `LEVEE_SUBJECT`, or `levee` in the build directory of the tests.
     ///
     /// # Errors
-    /// When it is not there.
+    /// When it does not exist.
     pub fn subject() -> Result<Self> {
         match std::env::var_os(SUBJECT) {
             Some(path) => Self::at(Path::new(&path)),
@@ -32,7 +32,8 @@ impl Program {
         }
     }
 
-    /// The server at `path`; what it is is told by its real name, because Levee goes by the name of nats-server too.
+    /// The server at `path`. It is identified by its canonical file name, because Levee can also be linked as
+    /// `nats-server`.
     ///
     /// # Errors
     /// When there is none.
@@ -43,13 +44,13 @@ impl Program {
         Ok(Self { path: path.to_owned(), levee })
     }
 
-    /// Whether this is Levee. Claims that go further than nats-server's ask.
+    /// Whether this is Levee. Tests of guarantees beyond nats-server's check this.
     #[must_use]
     pub fn is_levee(&self) -> bool {
         self.levee
     }
 
-    /// Its path.
+    /// The program's path.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path

@@ -1,4 +1,4 @@
-//! A client that speaks the protocol by hand, for what client libraries hide.
+//! A raw protocol client, for behavior that client libraries hide.
 
 use std::time::Duration;
 
@@ -10,12 +10,12 @@ use tokio::time::timeout;
 
 use crate::wait::{PATIENCE, wait_until};
 
-/// How long one answer may take.
+/// The timeout for one response.
 const ANSWER: Duration = Duration::from_secs(5);
-/// Longer than what belongs together takes to arrive.
+/// Longer than the gap between related frames.
 const MOMENT: Duration = Duration::from_millis(200);
 
-/// One thing that the server said.
+/// One protocol frame from the server.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum Frame {
     /// `INFO`
@@ -41,16 +41,16 @@ pub struct Message {
     pub subject: String,
     /// Subscription.
     pub sid: String,
-    /// Reply subject, or nothing.
+    /// Reply subject, or empty.
     pub reply: String,
-    /// Header block, or nothing.
+    /// Header block, or empty.
     pub header: String,
     /// Payload.
     pub payload: String,
 }
 
 impl Message {
-    /// What follows `NATS/1.0` in the first line of the header block: `404 No Messages`.
+    /// The status after `NATS/1.0` in the first header line, such as `404 No Messages`.
     #[must_use]
     pub fn status(&self) -> &str {
         self.header.lines().next().unwrap_or_default().trim_start_matches("NATS/1.0").trim()
@@ -69,7 +69,7 @@ impl Raw {
     /// Connects and reads the first INFO. Sends nothing.
     ///
     /// # Errors
-    /// When there is no server or it says something else.
+    /// When the connection fails or the first frame is not INFO.
     pub async fn connect(address: &str) -> Result<Self> {
         let connecting = timeout(ANSWER, TcpStream::connect(address)).await;
         let stream = connecting.context("no answer")?.with_context(|| format!("connect to {address}"))?;
@@ -88,7 +88,8 @@ impl Raw {
         &self.info
     }
 
-    /// CONNECT as clients do (not verbose, headers, no responders), with `options` on top, and waits for PONG.
+    /// Sends CONNECT with typical client options (not verbose, headers, no responders), overridden by
+    /// `options`, and waits for PONG.
     ///
     /// # Errors
     /// When the server refuses.
@@ -107,10 +108,10 @@ impl Raw {
         Ok(())
     }
 
-    /// Writes bytes as they are.
+    /// Writes raw bytes.
     ///
     /// # Errors
-    /// When the connection is gone.
+    /// When the connection is closed.
     pub async fn send(&mut self, bytes: &[u8]) -> Result<()> {
         self.stream.get_mut().write_all(bytes).await.context("write")
     }
@@ -118,7 +119,7 @@ impl Raw {
     /// Publishes.
     ///
     /// # Errors
-    /// When the connection is gone.
+    /// When the connection is closed.
     pub async fn publish(&mut self, subject: &str, reply: &str, header: &str, payload: &str) -> Result<()> {
         let total = header.len() + payload.len();
         let text = if header.is_empty() {
@@ -129,7 +130,7 @@ impl Raw {
         self.send(text.as_bytes()).await
     }
 
-    /// Sends a request and gives its first answer.
+    /// Sends a request and returns its first response.
     ///
     /// # Errors
     /// When there is none.
@@ -150,7 +151,7 @@ impl Raw {
         }
     }
 
-    /// Sends a request and parses its answer.
+    /// Sends a request and parses its response.
     ///
     /// # Errors
     /// When there is none, or it is not JSON.
@@ -160,12 +161,12 @@ impl Raw {
             .with_context(|| format!("{subject} answered {} {}", message.header, message.payload))
     }
 
-    /// Sends PING and gives what came before its PONG, or before the end of the connection (which is given too).
+    /// Sends PING and returns the frames before its PONG, or up to and including the end of the connection.
     ///
     /// # Errors
-    /// When neither comes.
+    /// When neither arrives.
     pub async fn until_pong(&mut self) -> Result<Vec<Frame>> {
-        // The connection may be closing, which the frames tell.
+        // The connection may be closing, which the frames will show.
         let _ = self.send(b"PING\r\n").await;
         let mut frames = Vec::new();
         loop {
@@ -181,10 +182,10 @@ impl Raw {
         }
     }
 
-    /// What comes until the server says nothing for `quiet`.
+    /// Collects frames until the server sends nothing for `quiet`.
     ///
     /// # Errors
-    /// When something comes that is not the protocol.
+    /// When the server violates the protocol.
     pub async fn until_quiet(&mut self, quiet: Duration) -> Result<Vec<Frame>> {
         let mut frames = Vec::new();
         while let Some(frame) = self.next(quiet).await? {
@@ -197,10 +198,10 @@ impl Raw {
         Ok(frames)
     }
 
-    /// The next message, past INFO: one follows the first PONG, and others come when the cluster changes.
+    /// Returns the next message, skipping INFO, which follows the first PONG and every cluster change.
     ///
     /// # Errors
-    /// When something else comes, or nothing within `limit`.
+    /// When another frame arrives, or none within `limit`.
     pub async fn next_message(&mut self, limit: Duration) -> Result<Message> {
         loop {
             match self.next(limit).await? {
@@ -211,7 +212,8 @@ impl Raw {
         }
     }
 
-    /// The next `count` messages, however late they are, and what else comes until the server says nothing for `quiet`.
+    /// Returns the next `count` messages, even if they are slow, and any more until the server sends nothing
+    /// for `quiet`.
     ///
     /// # Errors
     /// When there are fewer.
@@ -230,11 +232,11 @@ impl Raw {
         Ok(messages)
     }
 
-    /// Publishes to a subject until all of these hear it, because interest takes a moment to spread, and takes away what
-    /// was sent to find out.
+    /// Publishes probes to a subject until all `subscribers` receive one, because interest takes a moment to
+    /// propagate, then drains the probes.
     ///
     /// # Errors
-    /// When somebody does not hear it.
+    /// When a subscriber receives none.
     pub async fn reaches(&mut self, subject: &str, subscribers: &mut [&mut Self]) -> Result<()> {
         const LAST: &str = "the last one";
         for subscriber in subscribers.iter_mut() {
@@ -248,23 +250,23 @@ impl Raw {
         self.publish(subject, "", "", LAST).await?;
         for subscriber in subscribers.iter_mut() {
             while subscriber.next_message(PATIENCE).await?.payload != LAST {}
-            // Each of its subscriptions hears it.
+            // Each of its subscriptions receives a copy.
             subscriber.until_quiet(MOMENT).await?;
         }
         Ok(())
     }
 
-    /// The next frame, or nothing when none begins within `limit`. PING is answered here.
+    /// Returns the next frame, or `None` if none starts within `limit`. Answers PING itself.
     ///
     /// # Errors
-    /// When something comes that is not the protocol.
+    /// When the server violates the protocol.
     pub async fn next(&mut self, limit: Duration) -> Result<Option<Frame>> {
         loop {
             let mut line = Vec::new();
             match timeout(limit, self.stream.read_until(b'\n', &mut line)).await {
                 Err(_) if line.is_empty() => return Ok(None),
                 Err(_) => bail!("half a line: {:?}", String::from_utf8_lossy(&line)),
-                // Closed, or reset because we wrote what nobody read any more.
+                // Closed, or reset because the server closed with unread input.
                 Ok(Ok(0) | Err(_)) => return Ok(Some(Frame::Closed)),
                 Ok(Ok(_)) => {}
             }

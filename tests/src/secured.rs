@@ -1,4 +1,4 @@
-//! A server with TLS, and clients that trust it. Certificates are made by whoever asks for one.
+//! A server with TLS, and clients that trust it. Certificates are generated on demand.
 
 use std::path::PathBuf;
 
@@ -11,7 +11,7 @@ use crate::place::Dir;
 use crate::program::Program;
 use crate::wait::PATIENCE;
 
-/// Whoever trusts this one trusts those that it certifies.
+/// A certificate authority (CA).
 type Authority = CertifiedIssuer<'static, KeyPair>;
 
 /// One node with a certificate of its own.
@@ -40,7 +40,7 @@ impl Files {
 }
 
 impl Secured {
-    /// A node that takes clients, with more lines in its `tls` block and in its configuration.
+    /// Starts a node with client TLS, and with additional lines in its `tls` block and its configuration.
     ///
     /// # Errors
     /// When it does not become ready.
@@ -60,13 +60,13 @@ impl Secured {
         Ok(Self { cluster, authority, dir })
     }
 
-    /// The certificate of whoever certified the server.
+    /// The certificate of the CA that signed the server's.
     #[must_use]
     pub fn authority(&self) -> PathBuf {
         Files::of(&self.dir, "ca").certificate
     }
 
-    /// A certificate that the server believes.
+    /// Issues a certificate that the server trusts.
     ///
     /// # Errors
     /// When its files can't be written.
@@ -74,7 +74,7 @@ impl Secured {
         certify(&self.dir, &self.authority, name, owner)
     }
 
-    /// Gives the server a new certificate, of an authority that is new, too.
+    /// Replaces the server's certificate with one from a new CA.
     ///
     /// # Errors
     /// When its files can't be written.
@@ -83,7 +83,7 @@ impl Secured {
         Ok(())
     }
 
-    /// A client that trusts the server, and shows a certificate if it has one.
+    /// A client that trusts the server, and presents a certificate if given one.
     ///
     /// # Errors
     /// When it can not connect.
@@ -96,7 +96,7 @@ impl Secured {
     }
 }
 
-/// Makes an authority, and a certificate for the server.
+/// Creates a CA and a server certificate.
 fn certify_server(dir: &Dir) -> Result<Authority> {
     let mut own = CertificateParams::default();
     own.distinguished_name.push(DnType::CommonName, "authority of a test");
@@ -110,7 +110,7 @@ fn certify_server(dir: &Dir) -> Result<Authority> {
 }
 
 fn certify(dir: &Dir, authority: &Authority, name: &str, mut owner: CertificateParams) -> Result<Files> {
-    // Python asks for it from 3.13 on.
+    // Python 3.13 and later require it.
     owner.use_authority_key_identifier_extension = true;
     let (files, key) = (Files::of(dir, name), KeyPair::generate()?);
     let certificate = owner.signed_by(&key, authority)?;

@@ -55,7 +55,8 @@ impl Sites {
         Ok(sites)
     }
 
-    /// Starts the sites of `plan` and waits until each is ready. Does not wait for links, which may be meant to fail.
+    /// Starts the sites of `plan` and waits until each is ready. Does not wait for links, which may be meant
+    /// to fail.
     ///
     /// # Errors
     /// When a site does not become ready.

@@ -1,10 +1,11 @@
-//! Skipping, so that nobody takes a test that did not run for one that passed.
+//! Visible skipping, so that a test that did not run is not mistaken for one that passed.
 
 use std::io::Write as _;
 
 use anyhow::{Result, bail};
 
-/// Says loudly that the calling test is skipped and why. Where everything should be there (`CI=true`), it fails.
+/// Reports that the calling test is skipped and why. Fails instead if `CI=true`, where all prerequisites
+/// should be present.
 ///
 /// # Errors
 /// When `CI=true`.
@@ -16,12 +17,12 @@ pub fn missing(test: &str, reason: &str) -> Result<()> {
     Ok(())
 }
 
-/// Says loudly that the calling test makes no claim about the server under test, and why.
+/// Reports that the calling test does not apply to the server under test, and why.
 pub fn not_claimed(test: &str, reason: &str) {
     say(test, reason);
 }
 
 fn say(test: &str, reason: &str) {
-    // Past the capture of the test runner, which would hide it.
+    // Bypasses the test runner's output capture, which would hide it.
     let _ = writeln!(std::io::stderr(), "SKIPPED {test}: {reason}");
 }

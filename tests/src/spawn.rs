@@ -1,7 +1,7 @@
-//! Starts servers so that they end with the tests, however these end.
+//! Starts servers so that they die with the test process, however it exits.
 //!
-//! The kernel sends the signal when the thread that started the process ends, and each test is a thread of its own,
-//! so one thread that lives as long as the process starts them all.
+//! The kernel sends the parent-death signal when the spawning thread exits, and each test has its own thread,
+//! so one thread that lives as long as the process spawns them all.
 
 use std::fs::File;
 use std::path::Path;
@@ -11,7 +11,8 @@ use std::sync::mpsc::{Sender, channel, sync_channel};
 
 use anyhow::{Context as _, Result};
 
-/// Starts the program of `command`, to be killed when this process ends. What it says goes to `log`, or nowhere.
+/// Starts the program of `command`, to be killed when this process exits. Its output goes to `log`, or is
+/// discarded.
 ///
 /// # Errors
 /// When it can not be started.
@@ -37,14 +38,14 @@ static STARTER: LazyLock<Sender<Order>> = LazyLock::new(|| {
     let (sender, orders) = channel::<Order>();
     std::thread::spawn(move || {
         for mut order in orders {
-            // The asker waits for the answer; if it is gone, the child is dropped with nobody to use it.
+            // The caller waits for the result; if it is gone, the child is dropped unused.
             let _ = order.done.send(order.command.spawn());
         }
     });
     sender
 });
 
-/// `command` behind `setpriv`, which becomes the program and keeps the process id. Every Debian has it.
+/// Wraps `command` in `setpriv`, which execs the program and so keeps the process id. Every Debian has it.
 fn bound(command: &Command) -> Command {
     let mut bound = if Path::new("/usr/bin/setpriv").exists() {
         let mut setpriv = Command::new("/usr/bin/setpriv");

@@ -1,4 +1,4 @@
-//! Programs that the tests use and that are not ours. `deploy/test` installs them and says where in the environment.
+//! Third-party programs that the tests use. `deploy/test` installs them and exports their paths.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -28,7 +28,7 @@ pub fn nats_server() -> Option<Program> {
     Program::at(&path).ok().filter(|program| !program.is_levee())
 }
 
-/// Runs a command to its end and gives what it printed. Standard input is empty.
+/// Runs a command to completion with empty standard input, and returns its output.
 ///
 /// # Errors
 /// When it can not be started or fails, with everything it printed.

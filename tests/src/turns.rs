@@ -1,8 +1,9 @@
-//! Turns: tests that measure time, or fill the machine, do not run beside others.
+//! Machine-wide scheduling: tests that measure time or saturate the machine run exclusively.
 //!
-//! File locks rather than a mutex, because suites are processes and two runs may share a machine. A gate before the
-//! lock keeps a steady stream of ordinary tests from starving one that wants the machine for itself. Who runs already does
-//! not queue there again: a test with two clusters would wait for one that waits for it.
+//! This uses file locks rather than a mutex, because suites are processes and two runs may share a machine. A
+//! gate before the lock keeps a steady stream of ordinary tests from starving an exclusive one. A process
+//! that already holds a shared turn skips the gate: otherwise a test with two clusters would deadlock with a
+//! waiting exclusive test.
 
 use std::fs::File;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -11,21 +12,21 @@ use anyhow::{Context as _, Result};
 
 use crate::place;
 
-/// The right to run. Given back on drop.
+/// A permit to run. Released on drop.
 #[derive(Debug)]
 pub struct Turn {
     _machine: File,
     is_shared: bool,
 }
 
-/// Shared turns of this process.
+/// The number of shared turns that this process holds.
 static SHARED: AtomicUsize = AtomicUsize::new(0);
 
 impl Turn {
-    /// Runs beside other tests.
+    /// Acquires a permit to run concurrently with other tests.
     ///
     /// # Errors
-    /// When the lock files can not be made.
+    /// When the lock files can not be created.
     pub fn shared() -> Result<Self> {
         let gate = open("gate")?;
         if SHARED.load(Ordering::SeqCst) == 0 {
@@ -37,10 +38,10 @@ impl Turn {
         Ok(Self { _machine: machine, is_shared: true })
     }
 
-    /// Runs alone, as far as other tests are concerned.
+    /// Acquires a permit that excludes all other tests.
     ///
     /// # Errors
-    /// When the lock files can not be made.
+    /// When the lock files can not be created.
     pub fn alone() -> Result<Self> {
         let gate = open("gate")?;
         gate.lock().context("turn gate")?;

@@ -1,20 +1,20 @@
-//! Waiting for a condition, with a deadline that says what was waited for.
+//! Polling for a condition, with a timeout error that names it.
 
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow};
 
-/// How long a cluster may take for what it normally does within a second or two. Long, because the machines that
-/// run the tests are small and busy, and a condition that holds ends the wait at once.
+/// The timeout for operations that normally take a second or two. It is long because test machines are small
+/// and busy, and a wait ends as soon as its condition holds.
 pub const PATIENCE: Duration = Duration::from_secs(45);
 
-/// Between two looks at a condition.
+/// The polling interval.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// Looks at `condition` until it gives a value. An error is taken as "not yet" and told when time is up.
+/// Polls `condition` until it returns a value. An error counts as "not yet" and is reported on timeout.
 ///
 /// # Errors
-/// When `limit` has passed, with `what` was waited for and why the last look failed.
+/// When `limit` has passed, with `what` and the last error.
 pub async fn wait_until<T>(
     what: &str,
     limit: Duration,

@@ -1,4 +1,5 @@
-//! Publishers that do what careful clients do: message ids, one message at a time, again until acknowledged.
+//! Publishers that behave like careful clients: message ids, one message at a time, retried until
+//! acknowledged.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,10 +16,10 @@ use crate::wait::{PATIENCE, wait_until};
 
 /// How long a publisher waits for an acknowledgement before it sends the message again.
 const RETRY: Duration = Duration::from_millis(300);
-/// How long it tries that with one message.
+/// How long a publisher retries one message.
 const GIVE_UP: Duration = Duration::from_secs(180);
 
-/// Publishers at work.
+/// Running publishers.
 #[derive(Debug)]
 pub struct Workload {
     stop: Arc<AtomicBool>,
@@ -28,11 +29,11 @@ pub struct Workload {
 /// A message that was acknowledged.
 #[derive(Clone, Debug)]
 pub struct Acknowledged {
-    /// Where and what.
+    /// The message and its sequence.
     pub message: Stored,
-    /// When.
+    /// The time of the acknowledgement.
     pub at: Instant,
-    /// Whether the server said that it knew it already: an earlier try had arrived.
+    /// Whether the server reported a duplicate, which means that an earlier attempt was stored.
     pub duplicate: bool,
 }
 
@@ -51,7 +52,7 @@ impl Workload {
         Self { stop, publishers }
     }
 
-    /// Stops the publishers, each after its current message is acknowledged, and gives what was acknowledged.
+    /// Stops each publisher once its current message is acknowledged, and returns the acknowledged messages.
     ///
     /// # Errors
     /// When a publisher gave up.
@@ -66,7 +67,7 @@ impl Workload {
     }
 }
 
-/// The longest time between two acknowledgements around `moment`: how long nobody could publish.
+/// The longest gap between two acknowledgements around `moment`: how long publishing was unavailable.
 #[must_use]
 pub fn gap_around(acknowledged: &[Acknowledged], moment: Instant) -> Option<Duration> {
     let after = acknowledged.iter().find(|one| one.at > moment)?;
@@ -82,13 +83,14 @@ async fn publish(client: Client, subject: String, stop: Arc<AtomicBool>) -> Resu
     Ok(acknowledged)
 }
 
-/// Publishes `1`, `2`, .. up to `count`, each again until it is acknowledged: its stream may be about to get another leader.
+/// Publishes `1`, `2`, .. up to `count`. Retries each until acknowledged, because the stream may be changing
+/// leaders.
 ///
 /// # Errors
 /// When one is not acknowledged.
 pub async fn fill(client: &Client, subject: &str, count: u64) -> Result<()> {
     let js = jetstream::new(client.clone());
-    // Ids of its own: the subject may have been filled before.
+    // Unique ids, because the subject may have been filled before.
     let run: u64 = rand::random();
     for number in 1..=count {
         let id = format!("{run}-{number}");
@@ -101,7 +103,7 @@ pub async fn fill(client: &Client, subject: &str, count: u64) -> Result<()> {
     Ok(())
 }
 
-/// One publisher, for whom a stream may have no leader for a while. Nobody else may publish on its subject.
+/// A publisher that tolerates periods without a stream leader. It must be the only publisher on its subject.
 #[derive(Debug)]
 pub struct Publisher {
     jetstream: Context,
@@ -110,17 +112,17 @@ pub struct Publisher {
 }
 
 impl Publisher {
-    /// Publishes nothing yet.
+    /// Creates a publisher without publishing.
     #[must_use]
     pub fn new(client: Client, subject: String) -> Self {
         let jetstream = ContextBuilder::new().timeout(RETRY).ack_timeout(RETRY).build(client);
         Self { jetstream, subject, count: 0 }
     }
 
-    /// Sends the next message, again with its id until it is acknowledged.
+    /// Publishes the next message, and retries with the same id until it is acknowledged.
     ///
     /// # Errors
-    /// When it is not by `give_up`.
+    /// When it is not acknowledged by `give_up`.
     pub async fn publish(&mut self, give_up: Instant) -> Result<Acknowledged> {
         self.count += 1;
         let id = format!("{}-{}", self.subject, self.count);
@@ -137,7 +139,7 @@ impl Publisher {
                 Err(error) if Instant::now() > give_up => {
                     return Err(error.context(format!("{id} was never acknowledged")));
                 }
-                // No leader, or no node: a moment, and again.
+                // No leader, or the node is down: back off and retry.
                 Err(_) => tokio::time::sleep(Duration::from_millis(10)).await,
             }
         };

@@ -1,7 +1,7 @@
-//! A disk with a write cache: what was written is there until the power goes, what was flushed is there afterwards.
+//! A disk with a volatile write cache: only flushed writes are sure to survive a power cut.
 //!
-//! Of what was written and not flushed, a real disk may have any part on its medium, in any order, and of two writes to
-//! a sector either. It promises no more than that a sector is whole. [`Loss`] says which part it is.
+//! A real disk may persist any subset of the unflushed writes, in any order, and either of two writes to one
+//! sector. It guarantees only that a sector is written atomically. [`Loss`] selects the subset.
 
 use std::fs::File;
 use std::io;
@@ -10,26 +10,26 @@ use std::path::Path;
 
 use rand::Rng;
 
-/// What a disk writes whole.
+/// The unit that a disk writes atomically.
 const SECTOR: usize = 512;
-/// The file system keeps its superblock here and relies on finding it whole: it is written at once or not at all.
+/// The file system keeps its superblock below this offset and relies on it being written atomically.
 const SUPERBLOCK_END: u64 = 4096;
 
-/// What of the unflushed writes is lost.
+/// The unflushed writes that a power cut loses.
 #[derive(Clone, Copy, Debug)]
 pub enum Loss {
-    /// None of it: a disk without a cache.
+    /// None: a disk without a cache.
     Nothing,
-    /// All of it: the strictest disk there can be.
+    /// All: the strictest possible disk.
     Everything,
-    /// Everything after a moment, whose last write is torn: a disk that keeps to the order.
+    /// All after some point, with a torn last write: a disk that preserves write order.
     Tail,
-    /// Each sector with this chance, whatever was written before or after it.
+    /// Each sector independently, with this probability.
     Sectors(f64),
 }
 
 impl Loss {
-    /// Any of them.
+    /// Picks a random kind of loss.
     pub fn any(chance: &mut impl Rng) -> Self {
         match chance.random_range(0..6) {
             0 => Self::Nothing,
@@ -40,31 +40,31 @@ impl Loss {
     }
 }
 
-/// What a cut did.
+/// The result of a power cut.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct Cut {
     /// Writes that were not flushed.
     pub unflushed: usize,
-    /// Sectors of them that are on the medium all the same.
+    /// Unflushed sectors that reached the medium anyway.
     pub kept: usize,
-    /// And those that are lost.
+    /// Unflushed sectors that were lost.
     pub lost: usize,
 }
 
-/// The disk. Two files: what readers see, and what would be left now.
+/// The disk, as two files: the contents that readers see, and those that would survive a power cut now.
 #[derive(Debug)]
 pub(super) struct Device {
     seen: File,
     medium: File,
-    /// In the order in which they came.
+    /// In arrival order.
     unflushed: Vec<(u64, Vec<u8>)>,
-    /// The medium is what it is, and everything else goes on for the processes that do not know yet.
+    /// After a cut the medium is frozen, while I/O continues for processes that are still running.
     is_cut: bool,
     flushes: u64,
 }
 
 impl Device {
-    /// A disk with what is on `medium`; `seen` is overwritten.
+    /// Creates a disk with the contents of `medium`; `seen` is overwritten.
     pub(super) fn new(seen: &Path, medium: &Path) -> io::Result<Self> {
         let open = |path| File::options().read(true).write(true).open(path);
         Ok(Self {
@@ -88,7 +88,7 @@ impl Device {
         Ok(())
     }
 
-    /// Everything that was written is on stable storage.
+    /// Makes all writes durable.
     pub(super) fn flush(&mut self) -> io::Result<()> {
         self.flushes += 1;
         if !self.is_cut {
@@ -99,7 +99,7 @@ impl Device {
         Ok(())
     }
 
-    /// The power goes.
+    /// Cuts the power.
     pub(super) fn cut(&mut self, loss: Loss, chance: &mut impl Rng) -> io::Result<Cut> {
         self.is_cut = true;
         let writes = std::mem::take(&mut self.unflushed);
@@ -126,7 +126,7 @@ impl Device {
         Ok(cut)
     }
 
-    /// How many writes a cut could lose.
+    /// The number of writes that a cut could lose.
     pub(super) fn unflushed(&self) -> usize {
         self.unflushed.len()
     }
@@ -147,7 +147,7 @@ mod tests {
     const BYTES: u64 = 64 << 10;
     const PAGE: usize = 4096;
 
-    /// A disk where a flushed page of ones was written over by twos and, elsewhere, threes.
+    /// A disk with a flushed page of ones, then unflushed writes of twos over it and of threes elsewhere.
     fn written(dir: &Dir) -> Device {
         let (seen, medium) = (dir.path().join("seen"), dir.path().join("medium"));
         for file in [&seen, &medium] {

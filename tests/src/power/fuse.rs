@@ -1,9 +1,10 @@
-//! A file system of one file, which is the disk: what the kernel does with the file comes here as messages.
+//! A FUSE file system with a single file, the disk image. The kernel's operations on it arrive here as
+//! requests.
 //!
-//! The file is the backing of a loop device, so what arrives is what a file system sends to a disk: reads, writes and
-//! flushes, below the page cache. The kernel's FUSE protocol is all there is to it: a header, and numbers in native
-//! order (`include/uapi/linux/fuse.h`). `mount` hands the connection to the kernel, as its standard input, so there is
-//! no library and no unsafe code in between.
+//! The file backs a loop device, so the requests are the reads, writes and flushes that a file system sends
+//! to a disk, below the page cache. The FUSE protocol is simple: a header, then integers in native byte order
+//! (`include/uapi/linux/fuse.h`). `mount` receives the connection as its standard input and passes it to the
+//! kernel, so no library and no unsafe code is needed.
 
 use std::fs::File;
 use std::io::{self, Read as _, Write as _};
@@ -16,27 +17,27 @@ use rustix::io::Errno;
 pub(super) const FILE: &str = "disk";
 const ROOT: u64 = 1;
 const DISK: u64 = 2;
-/// The most that one message carries.
+/// The largest payload of one message.
 const DATA_MAX: usize = 1 << 20;
 const PAGES_MAX: u16 = 256;
-/// The protocol's version that is spoken: 7.31, as of Linux 5.4.
+/// The protocol version: 7.31, as of Linux 5.4.
 const MAJOR: u32 = 7;
 const MINOR: u32 = 31;
-/// Flags of the first message: large writes, more than 32 pages at once.
+/// `INIT` flags: large writes, and more than 32 pages per request.
 const BIG_WRITES: u32 = 1 << 5;
 const MAX_PAGES: u32 = 1 << 22;
 const REQUEST_HEAD: usize = 40;
 const WRITE_HEAD: usize = 40;
-/// Seconds that the kernel may remember names and sizes, which never change.
+/// Seconds for which the kernel may cache names and sizes, which never change.
 const FOREVER: u64 = 1 << 30;
 
-/// What is done with the file.
+/// The storage behind the file.
 pub(super) trait Backing: Send + 'static {
     /// Reads all of `bytes`.
     fn read(&mut self, offset: u64, bytes: &mut [u8]) -> io::Result<()>;
     /// Writes all of `bytes`.
     fn write(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()>;
-    /// Flushes what was written.
+    /// Flushes all writes.
     fn flush(&mut self) -> io::Result<()>;
 }
 
@@ -56,7 +57,7 @@ pub(super) fn mount(at: &Path, bytes: u64, backing: impl Backing) -> io::Result<
     Ok(())
 }
 
-/// What the kernel asks. The numbers are the protocol's.
+/// Kernel request types, numbered as in the protocol.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum Opcode {
     Lookup = 1,
@@ -109,7 +110,7 @@ impl<B: Backing> Server<B> {
             let length = match self.connection.read(&mut request) {
                 Ok(length) => length,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
-                // A request was taken back before it was read.
+                // The request was interrupted before it was read.
                 Err(error) if error.raw_os_error() == Some(Errno::NOENT.raw_os_error()) => continue,
                 // Unmounted.
                 Err(_) => return,
@@ -164,7 +165,7 @@ impl<B: Backing> Server<B> {
         message.extend_from_slice(&unique.to_ne_bytes());
         message.extend_from_slice(&body);
         match self.connection.write(&message) {
-            // Nobody waits for it anymore.
+            // The request was interrupted, so the kernel no longer expects the reply.
             Err(error) if error.raw_os_error() == Some(Errno::NOENT.raw_os_error()) => Ok(()),
             written => written.map(drop),
         }
@@ -191,11 +192,11 @@ impl<B: Backing> Server<B> {
         let (mode, links, bytes) =
             if node == ROOT { (0o040_700_u32, 2_u32, 0) } else { (0o100_600, 1, self.bytes) };
         let mut inode = Vec::with_capacity(88);
-        // Number, size and blocks of 512 bytes, then three times.
+        // Inode number, size, 512-byte blocks, then three timestamps.
         for number in [node, bytes, bytes / 512, 0, 0, 0] {
             inode.extend_from_slice(&number.to_ne_bytes());
         }
-        // Parts of the times, mode, links, owner, group, device, size of a block, flags.
+        // Nanoseconds of the timestamps, mode, links, owner, group, device, block size, flags.
         for number in [0, 0, 0, mode, links, 0, 0, 0, 4096, 0] {
             inode.extend_from_slice(&number.to_ne_bytes());
         }
@@ -208,11 +209,11 @@ fn init() -> Vec<u8> {
     for number in [MAJOR, MINOR, 1 << 20, BIG_WRITES | MAX_PAGES] {
         init.extend_from_slice(&number.to_ne_bytes());
     }
-    // Requests in the background, and how many of them are many.
+    // The limit on background requests, and the congestion threshold.
     for number in [64_u16, 48] {
         init.extend_from_slice(&number.to_ne_bytes());
     }
-    // The largest write, and how fine times are.
+    // The largest write, and the timestamp granularity.
     for number in [DATA_MAX as u32, 1] {
         init.extend_from_slice(&number.to_ne_bytes());
     }
@@ -221,7 +222,7 @@ fn init() -> Vec<u8> {
     init
 }
 
-/// A number of a message. What the kernel sends is as long as it says.
+/// Reads an integer field. Kernel messages always have their declared length.
 fn u32_at(bytes: &[u8], at: usize) -> u32 {
     bytes.get(at..at + 4).and_then(|bytes| bytes.try_into().ok()).map_or(0, u32::from_ne_bytes)
 }

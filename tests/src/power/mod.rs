@@ -1,10 +1,10 @@
-//! A power cut: what a disk has when the power goes, and nothing of what lay in memory above it.
+//! Simulated power cuts, which keep what is on the disk and lose everything cached in memory.
 //!
-//! SIGKILL does not show what survives a power cut, because the page cache does survive it. Here a server writes to an
-//! ext4 on a loop device whose backing is a file of ours ([`fuse`]), so every read, write and flush that ext4 sends to its
-//! disk arrives in this process, at [`device::Device`]. A cut decides in one moment what of the unflushed writes is on the
-//! medium; then the processes are killed, what they saw is thrown away, and the medium is checked and mounted again as at
-//! a boot: ext4 replays its journal.
+//! SIGKILL does not show what survives a power cut, because the page cache survives it. Here a server writes
+//! to ext4 on a loop device backed by a file that this process serves ([`fuse`]), so every read, write and
+//! flush from ext4 arrives at [`device::Device`]. A cut atomically decides which unflushed writes reach the
+//! medium. Then the processes are killed, their view of the disk is discarded, and the medium is checked and
+//! mounted as at boot: ext4 replays its journal.
 //!
 //! Needs root, `/dev/fuse`, loop devices, and `mkfs.ext4`.
 
@@ -25,7 +25,7 @@ use self::device::Device;
 pub use self::device::{Cut, Loss};
 use crate::place::Dir;
 
-/// How long a file system may be in use after its processes were waited for.
+/// How long a file system may stay busy after its processes were reaped.
 const UNMOUNT_PATIENCE: Duration = Duration::from_secs(20);
 
 /// A file system that can lose power.
@@ -33,16 +33,16 @@ const UNMOUNT_PATIENCE: Duration = Duration::from_secs(20);
 pub struct Disk {
     dir: Dir,
     bytes: u64,
-    /// How often it was cut. Each life has files of its own.
+    /// The number of power cuts so far. Each power cycle has its own files.
     life: u32,
     plug: Plug,
 }
 
 impl Disk {
-    /// Makes and mounts one.
+    /// Creates and mounts a file system.
     ///
     /// # Errors
-    /// When that can not be had here, with the reason.
+    /// When that is not possible here, with the reason.
     pub fn mount(mebibytes: u64) -> Result<Self> {
         ensure!(rustix::process::geteuid().is_root(), "only root may mount a file system");
         let dir = Dir::new("power")?;
@@ -54,14 +54,14 @@ impl Disk {
         Ok(Self { dir, bytes, life: 0, plug })
     }
 
-    /// Where it is, in every life.
+    /// The mount point, which is the same in every power cycle.
     #[must_use]
     pub fn path(&self) -> PathBuf {
         self.dir.path().join("mounted")
     }
 
-    /// The power goes: what is on the medium now is what there will be. Whoever reads or writes waits until
-    /// [`release`](Self::release), so that nobody goes on as if nothing had happened.
+    /// Cuts the power, which freezes the medium. Reads and writes block until [`release`](Self::release), so
+    /// that no process continues as if nothing had happened.
     ///
     /// # Errors
     /// When the medium can not be written.
@@ -71,8 +71,8 @@ impl Disk {
         state.device.cut(loss, chance).context("the medium")
     }
 
-    /// Waits until there is something to lose, which there is for some microseconds in each sync, and no longer than
-    /// `limit`.
+    /// Waits at most `limit` until there are unflushed writes, which exist for a few microseconds in each
+    /// fsync.
     pub fn wait_for_unflushed(&self, limit: Duration) {
         let start = Instant::now();
         while self.plug.state().device.unflushed() == 0 && start.elapsed() < limit {
@@ -80,21 +80,21 @@ impl Disk {
         }
     }
 
-    /// Lets those end who wait for the disk. They were killed meanwhile.
+    /// Unblocks the processes that wait for the disk, so that they can exit. They have been killed by now.
     pub fn release(&self) {
         self.plug.release();
     }
 
-    /// How often it was flushed since it was mounted.
+    /// The number of flushes since the disk was mounted.
     #[must_use]
     pub fn flushes(&self) -> u64 {
         self.plug.state().device.flushes()
     }
 
-    /// The power is back: checks the medium, as a boot does, and mounts it. All processes have ended.
+    /// Restores power: checks the medium, as at boot, and mounts it. All processes must have exited.
     ///
     /// # Errors
-    /// When the file system is damaged, or still in use.
+    /// When the file system is corrupt, or still in use.
     pub fn restore(&mut self) -> Result<()> {
         self.release();
         unmount(&self.path())?;
@@ -111,13 +111,13 @@ impl Drop for Disk {
     fn drop(&mut self) {
         self.release();
         for path in [self.path(), self.dir.path().join(self.life.to_string())] {
-            // Lazily: a test that failed may not have ended everything.
+            // Lazy unmount: a failed test may have left processes running.
             let _ = Command::new("umount").arg("-l").arg(path).output();
         }
     }
 }
 
-/// What the kernel's end and the test share.
+/// State shared by the FUSE thread and the test.
 #[derive(Clone, Debug)]
 struct Plug(Arc<(Mutex<State>, Condvar)>);
 
@@ -137,7 +137,7 @@ impl Plug {
         self.0.1.notify_all();
     }
 
-    /// The device, as soon as it is not held.
+    /// Runs `work` on the device as soon as I/O is not blocked.
     fn device<T>(&self, work: impl FnOnce(&mut Device) -> T) -> T {
         let mut state = self.state();
         while state.is_held {
@@ -169,7 +169,7 @@ fn seen(dir: &Path, life: u32) -> PathBuf {
     dir.join(format!("seen-{life}"))
 }
 
-/// Begins a life: the medium as a disk, checked and mounted.
+/// Starts a power cycle: attaches the medium as a disk, checks it and mounts it.
 fn plug_in(dir: &Path, life: u32, bytes: u64) -> Result<Plug> {
     let (medium, seen) = (medium(dir, life), seen(dir, life));
     done("cp", Command::new("cp").arg("--sparse=always").arg(&medium).arg(&seen))?;
@@ -195,15 +195,15 @@ fn begin(served: &Path, mounted: &Path) -> Result<()> {
     let begun = check(&device).and_then(|()| {
         done("mount", Command::new("mount").args(["-t", "ext4", &device]).arg(mounted)).map(drop)
     });
-    // Goes when the file system is unmounted, however this process ends; at once if it was not mounted.
+    // The loop device is freed at unmount, however this process exits, or immediately if mounting failed.
     done("losetup", Command::new("losetup").args(["--detach", &device]))?;
     begun
 }
 
-/// What a boot does before it mounts.
+/// Checks the file system, as at boot.
 fn check(device: &str) -> Result<()> {
     let check = Command::new("e2fsck").args(["-p", device]).output().context("e2fsck")?;
-    // Nothing to do, or done.
+    // Clean, or repaired.
     ensure!(
         matches!(check.status.code(), Some(0 | 1)),
         "e2fsck: {} {}",

@@ -39,10 +39,12 @@ impl Plan {
         self
     }
 
-    /// Defines these accounts on every site and lists them in every remote; [`Remote::accounts`] narrows that.
+    /// Defines these accounts on every site and lists them in every remote; [`Remote::accounts`] narrows
+    /// that.
     ///
-    /// Each account has JetStream and one user, whose name and password are the account's name. A client without
-    /// credentials belongs to the first account. The system account `SYS` is defined too, with such a user, but not listed.
+    /// Each account has JetStream and one user, whose name and password are the account's name. A client
+    /// without credentials belongs to the first account. The system account `SYS` is defined too, with such a
+    /// user, but not listed.
     #[must_use]
     pub fn with_accounts(mut self, accounts: &[&'static str]) -> Self {
         self.accounts = accounts.to_vec();
@@ -75,7 +77,8 @@ pub struct SitePlan {
     pub(super) nodes: usize,
     /// The entries of `remotes`.
     pub remotes: Vec<Remote>,
-    /// The certificate that the site starts with. [`Certificates::issue`](super::Certificates::issue) replaces it later.
+    /// The certificate that the site starts with. [`Certificates::issue`](super::Certificates::issue)
+    /// replaces it later.
     pub certificate: Certificate,
     /// More lines for the `levee` block.
     pub levee: String,

@@ -95,7 +95,8 @@ impl Proxy {
     }
 }
 
-/// Relays between the dialers of one port and its target. Like a NAT, it gives each dialer its own outgoing socket.
+/// Relays between the dialers of one port and its target. Like a NAT, it gives each dialer its own outgoing
+/// socket.
 struct Relay {
     target: SocketAddr,
     network: watch::Receiver<Network>,

@@ -1,4 +1,4 @@
-//! One running site: its configuration, its processes, and what a test asks of it.
+//! One running site: its configuration, its processes, and test helpers.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -105,7 +105,8 @@ impl Site {
         self.cluster.ready().await
     }
 
-    /// Changes the configuration of all servers and reloads those that run. Without a change, this only reloads.
+    /// Changes the configuration of all servers and reloads those that run. Without a change, this only
+    /// reloads.
     ///
     /// # Errors
     /// When a server does not log that it reloaded.
@@ -159,7 +160,8 @@ impl Site {
         Ok(self.cluster.node(index).url())
     }
 
-    /// Waits until a client without credentials reaches the JetStream API of `site` through each running server.
+    /// Waits until a client without credentials reaches the JetStream API of `site` through each running
+    /// server.
     ///
     /// # Errors
     /// When it does not.
@@ -186,7 +188,8 @@ impl Site {
         self.run(command.args(arguments).arg("--server").arg(self.url()?)).await
     }
 
-    /// Runs `nats --server <this site> <arguments>`. Check [`tools::nats_cli`] first to skip a test without it.
+    /// Runs `nats --server <this site> <arguments>`. Check [`tools::nats_cli`] first to skip a test without
+    /// it.
     ///
     /// # Errors
     /// When the command is not installed or does not end.
@@ -256,7 +259,7 @@ impl Site {
     }
 }
 
-/// What a command printed and how it ended.
+/// The output and exit code of a command.
 #[derive(Debug)]
 pub struct Output {
     command: String,
