@@ -1,4 +1,4 @@
-//! What acknowledgements do, and what happens without them.
+//! Acknowledgements and redelivery.
 
 use std::time::{Duration, Instant};
 
@@ -24,7 +24,7 @@ pub(crate) fn worker() -> pull::Config {
     pull::Config { durable_name: Some("worker".into()), ..Default::default() }
 }
 
-/// Waits until the consumer counts this many unsettled messages, and has its ack floor there.
+/// Waits until the consumer reports this many unsettled messages and this ack floor.
 async fn settled(home: &Home, unsettled: usize, floor: u64) -> Result<()> {
     wait_until("acks are counted", PATIENCE, async || {
         let info = home.stream.consumer_info("worker").await?;
@@ -111,14 +111,14 @@ pub(crate) async fn in_progress_keeps_a_message_from_being_delivered_again(groun
     let mut said = Instant::now();
     let mut message = take(&consumer, 1).await?.pop().context("no message")?;
 
-    // Says so before each ack wait is over, until well after the first would have been.
+    // Sends a progress ack before each ack wait expires, until well after the first would have expired.
     let mut delivered = said;
     while delivered.elapsed() < wait * 2 {
         let before = std::mem::replace(&mut said, Instant::now());
         settle_confirmed(&message, AckKind::Progress).await?;
         if let Some(early) = take_within(&consumer, 1, wait / 5).await?.pop() {
             ensure!(before.elapsed() >= wait, "worked on {:?} ago, and delivered again", before.elapsed());
-            // The machine stood still for so long: once more.
+            // The machine stalled for a whole ack wait: start over.
             (message, delivered) = (early, Instant::now());
         }
     }
@@ -187,7 +187,7 @@ pub(crate) async fn a_stream_may_keep_what_its_own_consumer_says(ground: &Ground
         })
         .await?;
 
-    // Deliveries end while more is published.
+    // Messages exceed `max_deliver` while more are published.
     for _ in 0..COUNT {
         home.js.publish(format!("{name}.work"), "x".into()).await?.await?;
         take(&consumer, 1).await?;

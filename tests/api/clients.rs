@@ -1,4 +1,4 @@
-//! The main job through clients that are not Rust: the `nats` command line and nats-py.
+//! The main use cases through non-Rust clients: the `nats` CLI and nats-py.
 
 use std::path::PathBuf;
 
@@ -11,7 +11,7 @@ use crate::ground::Ground;
 
 const PYTHON: &str = include_str!("main_job.py");
 
-/// Runs the command line against one node and gives what it printed.
+/// Runs the CLI against one node and returns its output.
 struct Cli {
     program: PathBuf,
     url: String,
@@ -20,7 +20,7 @@ struct Cli {
 impl Cli {
     async fn run(&self, arguments: &[&str]) -> Result<String> {
         let mut command = Command::new(&self.program);
-        // No contexts and no history of whoever runs the tests.
+        // Ignore the contexts and history of the user who runs the tests.
         command.args(["--server", &self.url, "--timeout", "10s"]).args(arguments).env("HOME", "/nonexistent");
         tools::output(&mut command).await
     }

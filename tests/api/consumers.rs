@@ -1,4 +1,4 @@
-//! Consumers: life cycle and what their info counts.
+//! Consumers: life cycle and the counts in consumer info.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -23,7 +23,7 @@ pub(crate) async fn consumers_are_created_listed_changed_and_deleted(ground: &Gr
         assert_eq!(&consumer.cached_info().name, name);
     }
 
-    // In any order: the client library gives each page from its end.
+    // In any order: the client library yields each page in reverse.
     let names: BTreeSet<String> = home.stream.consumer_names().try_collect().await?;
     assert_eq!(names, both);
     let listed: BTreeSet<String> = home.stream.consumers().map_ok(|info| info.name).try_collect().await?;
@@ -77,7 +77,7 @@ pub(crate) async fn an_ephemeral_consumer_that_rests_is_there_when_used_and_goes
     let mut used = Instant::now();
     let endpoint = format!("CONSUMER.INFO.{}.{}", home.name, consumer.cached_info().name);
 
-    // Longer than Levee's consumers keep a task, and the first time not as long as this one may be left alone.
+    // Long enough for a Levee consumer to quiesce, but the first sleep alone is below the inactive threshold.
     for seq in 1..=2 {
         tokio::time::sleep(Duration::from_millis(2800)).await;
         used = Instant::now();

@@ -1,4 +1,5 @@
-//! Core NATS: subjects, queue groups, requests. With three nodes, the two sides are on different ones.
+//! Core NATS: subjects, queue groups, requests. With three nodes, publisher and subscriber use different
+//! nodes.
 
 use std::time::Duration;
 

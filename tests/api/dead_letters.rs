@@ -1,4 +1,5 @@
-//! What fails for the last time is stored under another subject before it is settled. Only Levee claims it.
+//! Dead letters: a message whose last delivery fails is stored under another subject before it is settled.
+//! Levee only.
 
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ use serde_json::{Value, json};
 
 use crate::ground::{Ground, Home, attempt, bodies, sequence, settle, settle_confirmed, take, take_within};
 
-/// A stream to work on and one for what fails. `None` where nobody claims any of it.
+/// A work stream and a dead-letter stream. `None` if the server under test has no dead letters.
 pub(crate) async fn homes(
     ground: &Ground,
     name: &str,
@@ -125,7 +126,7 @@ pub(crate) async fn a_terminated_message_leaves_a_work_queue_as_a_dead_letter(gr
 pub(crate) async fn a_dead_letter_waits_for_its_stream_and_holds_nothing_up(ground: &Ground) -> Result<()> {
     let Some((home, dead)) = homes(ground, "WAITS", RetentionPolicy::WorkQueue).await? else { return Ok(()) };
     home.publish_many("a", 4).await?;
-    // Nothing is given up but what is refused.
+    // Only messages that the test rejects become dead letters; none times out.
     let ack_wait = Duration::from_secs(60);
     let config = pull::Config { max_ack_pending: 2, max_deliver: 1, ack_wait, ..worker(&dead) };
     let consumer = home.pull(config).await?;
@@ -182,7 +183,7 @@ pub(crate) async fn dead_letters_are_redriven_to_where_they_came_from(ground: &G
     assert_eq!((home.messages().await?, dead.messages().await?), (6, 1));
 
     let again = take(&consumer, 3).await?;
-    // Letters are stored side by side, so their order is chance.
+    // Dead letters are stored concurrently, so their order is arbitrary.
     let mut came = bodies(&again);
     came.sort_unstable();
     assert_eq!(came, ["1", "2", "3"]);

@@ -1,4 +1,4 @@
-//! Messages that leave at a time of their own, and markers for what expired.
+//! Per-message TTLs and subject delete markers.
 
 use std::time::{Duration, Instant};
 
@@ -122,7 +122,7 @@ pub(crate) async fn no_read_returns_a_message_after_its_time_to_live(ground: &Gr
     stream.publish("a", "stays", &[]).await?;
     stream.publish("a", "leaves", &[("Nats-TTL", "1s")]).await?;
     stream.publish("b", "leaves", &[("Nats-TTL", "1s")]).await?;
-    // Both were stamped before they were acknowledged, so both have expired after this.
+    // Both got their timestamps before they were acknowledged, so both have expired after this.
     tokio::time::sleep(Duration::from_secs(1)).await;
 
     // All at once: the tick that removes the two is at most 250 ms away.

@@ -1,4 +1,4 @@
-//! Streams that do more than store what comes: counters, atomic batches, schedules, transforms, republish.
+//! Stream features beyond storage: counters, atomic batches, schedules, transforms, republish.
 
 use std::time::{Duration, Instant};
 
@@ -13,7 +13,7 @@ use tokio::time::timeout;
 
 use crate::ground::Ground;
 
-/// A stream that was made through the bare API, and a client.
+/// A stream created through the raw API, and a client.
 pub(crate) struct Bare {
     pub(crate) client: Client,
     pub(crate) name: String,
@@ -39,7 +39,7 @@ impl Bare {
         Ok(serde_json::from_slice(&answer.payload)?)
     }
 
-    /// Publishes with headers and gives the answer; one without a body is `Null`.
+    /// Publishes with headers and returns the response, or `Null` if it has no body.
     pub(crate) async fn publish(&self, last: &str, body: &str, headers: &[(&str, &str)]) -> Result<Value> {
         let mut map = HeaderMap::new();
         for (name, value) in headers {
@@ -50,7 +50,7 @@ impl Bare {
         let answer = loop {
             let body = body.to_owned().into();
             let answer = self.client.request_with_headers(subject.clone(), map.clone(), body).await;
-            // Nobody takes it: the stream is about to get another leader.
+            // No responders: the stream is changing leaders.
             let is_untaken =
                 answer.as_ref().is_err_and(|error| error.kind() == RequestErrorKind::NoResponders);
             if !is_untaken || begin.elapsed() > PATIENCE {
@@ -64,7 +64,7 @@ impl Bare {
         Ok(serde_json::from_slice(&answer.payload)?)
     }
 
-    /// The code of the error with which a publish is refused.
+    /// Publishes, and returns the error code of the rejection.
     pub(crate) async fn refused(&self, last: &str, body: &str, headers: &[(&str, &str)]) -> Result<u64> {
         let answer = self.publish(last, body, headers).await?;
         answer["error"]["err_code"].as_u64().with_context(|| format!("not refused: {answer}"))
@@ -300,7 +300,7 @@ pub(crate) async fn what_is_published_again_is_stored_when_the_original_is_ackno
     let republish = json!({"src": ">", "dest": format!("{}.>", copy.name)});
     let stream = Bare::new(ground, "SOURCE", json!({ "republish": republish })).await?;
 
-    // On several nodes nats-server answers before.
+    // In a cluster, nats-server acknowledges before the republished copy is stored.
     let counts = ground.replicas == 1 || ground.cluster.program().is_levee();
     for number in 1..=30 {
         stream.publish("a", &number.to_string(), &[]).await?;
@@ -358,7 +358,7 @@ pub(crate) async fn bounds_for_consumers_hold_for_those_that_exist(ground: &Grou
     Ok(())
 }
 
-/// Publishes a message of a fast batch; what is said about it comes to subscribers of the inbox.
+/// Publishes a message of a fast batch. Responses go to subscribers of the inbox.
 async fn fast(stream: &Bare, inbox: &str, what: &str, last: &str, body: &str) -> Result<()> {
     let reply = format!("{inbox}.{what}.$FI");
     let subject = format!("{}.{last}", stream.name);
@@ -405,7 +405,7 @@ pub(crate) async fn a_fast_batch_without_holes_ends_at_the_first_refusal(ground:
                 100 => 2,
                 _ => 1,
             };
-            // All of it is under way before anything is known about the bad one.
+            // The whole batch is in flight before the bad message is rejected.
             let mut map = HeaderMap::new();
             if seq == 50 {
                 map.insert("Nats-Expected-Last-Sequence", "7");

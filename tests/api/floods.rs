@@ -1,5 +1,5 @@
-//! What clients do to consumers that no client should: too many requests, senseless ones, acks of what they never got, and
-//! connections that break while a request waits. Others are served as if nothing had happened, and no message is lost.
+//! Misbehaving clients of consumers: too many requests, malformed ones, acks of messages never received, and
+//! connections that break while a request waits. Other clients are unaffected, and no message is lost.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use serde_json::json;
 use crate::ground::{Ground, Home, bodies, settle_confirmed, take};
 use crate::pull::{by_hand, inbox};
 
-/// Nothing more comes after this long without anything.
+/// The idle period after which no more messages are expected.
 const QUIET: Duration = Duration::from_millis(500);
 
 fn worker() -> pull::Config {
@@ -25,7 +25,7 @@ fn next(home: &Home) -> String {
     format!("$JS.API.CONSUMER.MSG.NEXT.{}.worker", home.name)
 }
 
-/// What so many messages say, and what comes after them: statuses, and the payloads of those that have none.
+/// Receives `count` messages and any that follow. Returns the status of each, or its payload if it has none.
 async fn heard(raw: &mut Raw, count: usize) -> Result<Vec<String>> {
     let messages = raw.messages(count, QUIET).await?;
     let said = messages.iter().map(|message| {
@@ -34,7 +34,7 @@ async fn heard(raw: &mut Raw, count: usize) -> Result<Vec<String>> {
     Ok(said.collect())
 }
 
-/// Waits until all nodes know that clients of this name are gone.
+/// Waits until no node lists a client of this name.
 async fn forgotten(ground: &Ground, name: &str) -> Result<()> {
     for node in ground.cluster.nodes() {
         wait_until(&format!("{} has no client {name}", node.name()), PATIENCE, async || {
@@ -80,7 +80,7 @@ pub(crate) async fn senseless_requests_are_answered_and_hold_nobody_up(ground: &
         ensure!(answer.status().starts_with("400 Bad Request"), "{body:?}: {:?}", answer.header);
     }
 
-    // Taken for what can be meant by them: they end at once, or wait.
+    // Interpreted leniently: they end at once, or wait.
     let ends = [
         ("{\"batch\":-1,\"no_wait\":true}", "404 No Messages"),
         ("{\"batch\":9223372036854775807,\"no_wait\":true}", "404 No Messages"),
@@ -109,7 +109,7 @@ pub(crate) async fn senseless_requests_are_answered_and_hold_nobody_up(ground: &
 
     home.publish_many("a", 4).await?;
     assert_eq!(heard(&mut raw, 4).await?, ["1", "2", "3", "4"]);
-    // They are gone with their client, and take nothing any more.
+    // The requests are dropped with their client, and receive no more messages.
     drop(raw);
     forgotten(ground, &home.name).await?;
     home.publish("a", "5").await?;
@@ -130,20 +130,20 @@ pub(crate) async fn acks_of_what_nobody_got_change_nothing(ground: &Ground) -> R
     let stream = &home.name;
 
     let mut strays = vec![
-        // Of messages that were not delivered, that are not there, that never can be.
+        // Acks of messages that are undelivered, do not exist, or can never exist.
         format!("$JS.ACK.{stream}.worker.1.4.3.1700000000000000000.0"),
         format!("$JS.ACK.{stream}.worker.1.999.999.1700000000000000000.0"),
         format!("$JS.ACK.{stream}.worker.1.18446744073709551615.18446744073709551615.0.0"),
         format!("$JS.ACK.{stream}.all.1.999.999.1700000000000000000.0"),
         format!("$JS.ACK.{stream}.all.1.18446744073709551615.3.1700000000000000000.0"),
         format!("$JS.ACK.{stream}.worker.1.0.0.0.0"),
-        // Of a message that is acked already.
+        // An ack of a message that is already acked.
         taken[0].reply.as_ref().context("a reply")?.to_string(),
-        // Of what another consumer delivered, and of a consumer and a stream that are not there.
+        // Acks for another consumer, and for a consumer and a stream that do not exist.
         format!("$JS.ACK.{stream}.other.1.1.1.1700000000000000000.4"),
         format!("$JS.ACK.{stream}.nobody.1.2.2.1700000000000000000.3"),
         format!("$JS.ACK.{stream}-not.worker.1.2.2.1700000000000000000.3"),
-        // What is no subject of an ack.
+        // Malformed ack subjects.
         format!("$JS.ACK.{stream}.worker"),
         format!("$JS.ACK.{stream}.worker.1.2"),
         format!("$JS.ACK.{stream}.worker.x.y.z.1.1"),
@@ -155,7 +155,7 @@ pub(crate) async fn acks_of_what_nobody_got_change_nothing(ground: &Ground) -> R
     strays.push(format!("$JS.ACK.{stream}.worker.{}", "1.".repeat(200) + "1"));
     for subject in &strays {
         for kind in ["+ACK", "-NAK", "+TERM", "+WPI", "-NAK {\"delay\":", "+NXT", "+NXT {", "what", ""] {
-            // A nak or a request for more of what is acked already is fine; only acks say that something is done.
+            // A nak or `+NXT` for an acked message is harmless; only acks mark a message as done.
             home.client.publish(subject.clone(), kind.into()).await?;
         }
     }

@@ -1,4 +1,4 @@
-//! What a claim stands on: running nodes, shared by all claims of the suite, and names of its own.
+//! The test fixture: running nodes shared by the whole suite, and unique names for each test.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -19,7 +19,7 @@ pub(crate) struct Ground {
     pub(crate) cluster: &'static Cluster,
     pub(crate) client: Client,
     pub(crate) js: Context,
-    /// As many as there are nodes.
+    /// Equal to the number of nodes.
     pub(crate) replicas: usize,
 }
 
@@ -29,8 +29,8 @@ pub(crate) struct Home {
     pub(crate) js: Context,
     pub(crate) stream: Stream,
     pub(crate) name: String,
-    /// Whether a consumer may be asked from any node as soon as its creation is answered. nats-server takes a
-    /// moment, in which there are no responders.
+    /// Whether a consumer is reachable from every node as soon as its creation is confirmed. nats-server
+    /// returns "no responders" for a moment.
     pub(crate) prompt: bool,
 }
 
@@ -51,13 +51,13 @@ impl Ground {
         Ok(Self { cluster, client, js, replicas: cluster.nodes().len() })
     }
 
-    /// A name that no other claim has.
+    /// A name that no other test uses.
     pub(crate) fn name(&self, hint: &str) -> String {
         static COUNT: AtomicU64 = AtomicU64::new(1);
         format!("{hint}_{}", COUNT.fetch_add(1, Ordering::Relaxed))
     }
 
-    /// A stream with a replica on each node, its name made unique, taking `<name>.>` unless told otherwise.
+    /// Creates a stream with a unique name and a replica on each node. Its subjects default to `<name>.>`.
     pub(crate) async fn stream(&self, config: Config) -> Result<Home> {
         let name = self.name(&config.name);
         let subjects =
@@ -90,8 +90,8 @@ impl Home {
         format!("{}.{last}", self.name)
     }
 
-    /// Publishes to one subject and waits for the ack, which gives the sequence. What nobody takes, because the stream is
-    /// about to get another leader, is sent again.
+    /// Publishes to one subject and returns the sequence from the ack. Retries on "no responders", which
+    /// occurs while the stream changes leaders.
     pub(crate) async fn publish(&self, last: &str, body: &str) -> Result<u64> {
         let begin = Instant::now();
         loop {
@@ -119,7 +119,7 @@ impl Home {
         if !self.prompt {
             let next = format!("$JS.API.CONSUMER.MSG.NEXT.{}.{}", self.name, consumer.cached_info().name);
             wait_until("the consumer can be asked", PATIENCE, async || {
-                // A bad request, so that it takes no message.
+                // A malformed request, so that it consumes no message.
                 Ok(self.client.request(next.clone(), "{".into()).await.is_ok().then_some(()))
             })
             .await?;
@@ -127,7 +127,7 @@ impl Home {
         Ok(consumer)
     }
 
-    /// How many messages the stream counts now.
+    /// The stream's current message count.
     pub(crate) async fn messages(&self) -> Result<u64> {
         Ok(self.stream.get_info().await?.state.messages)
     }
@@ -138,10 +138,11 @@ pub(crate) fn text(payload: &[u8]) -> String {
     String::from_utf8_lossy(payload).into_owned()
 }
 
-/// What messages take at most on a slow machine. Less than an ack wait: what went astray would come again then.
+/// The longest delivery time on a slow machine. Shorter than the ack wait, so that redelivery can not mask a
+/// lost message.
 const SOON: Duration = Duration::from_secs(20);
 
-/// Takes messages from a consumer until there are `count`.
+/// Fetches messages from a consumer until there are `count`.
 pub(crate) async fn take(consumer: &PullConsumer, count: usize) -> Result<Vec<Message>> {
     take_within(consumer, count, SOON).await
 }
@@ -156,12 +157,12 @@ pub(crate) async fn settle_confirmed(message: &Message, kind: AckKind) -> Result
     message.double_ack_with(kind).await.map_err(anyhow::Error::from_boxed)
 }
 
-/// Which attempt at delivering this message this is.
+/// The message's delivery count.
 pub(crate) fn attempt(message: &Message) -> Result<i64> {
     Ok(message.info().map_err(anyhow::Error::from_boxed)?.delivered)
 }
 
-/// Its sequence in the stream.
+/// The message's stream sequence.
 pub(crate) fn sequence(message: &Message) -> Result<u64> {
     Ok(message.info().map_err(anyhow::Error::from_boxed)?.stream_sequence)
 }

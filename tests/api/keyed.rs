@@ -1,4 +1,4 @@
-//! Many workers, and of the messages of one key one in flight at a time. Only Levee claims it.
+//! Keyed consumers: many workers, with at most one message per key in flight. Levee only.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,7 +27,7 @@ async fn keyed(home: &Home, key: &str) -> Result<PullConsumer> {
     home.pull(pull::Config { durable_name: Some("worker".into()), metadata, ..Default::default() }).await
 }
 
-/// What workers have in hand, and what they finished, by key.
+/// The messages that workers are processing and have finished, by key.
 #[derive(Default)]
 struct Board {
     in_hand: BTreeMap<String, u64>,
@@ -35,7 +35,8 @@ struct Board {
     finished: usize,
 }
 
-/// Takes messages until `total` are finished by all workers. Every fourth is refused the first time.
+/// Processes messages until all workers together have finished `total`. Every fourth is rejected on its first
+/// delivery.
 async fn work(consumer: PullConsumer, board: Arc<Mutex<Board>>, total: usize) -> Result<()> {
     while board.lock().await.finished < total {
         let messages = take_within(&consumer, 3, Duration::from_millis(400)).await?;

@@ -18,7 +18,7 @@ async fn bucket(ground: &Ground) -> Result<Store> {
     ground.js.create_key_value(config).await.context("create a bucket")
 }
 
-/// Reads until there is this value. Any replica answers, and one may lag a moment behind the ack.
+/// Polls until the key has this value. Any replica may respond, and one may briefly lag behind the ack.
 async fn reads(bucket: &Store, key: &str, expected: Option<&str>) -> Result<()> {
     wait_until(&format!("{key} is {expected:?}"), PATIENCE, async || {
         let value = bucket.get(key).await?.map(|value| text(&value));
@@ -81,7 +81,7 @@ pub(crate) async fn history_keys_and_purge(ground: &Ground) -> Result<()> {
     let told: Vec<_> =
         history.iter().map(|entry| (entry.revision, text(&entry.value), entry.delta)).collect();
     assert_eq!(told, [(1, "1".into(), 2), (2, "2".into(), 1), (3, "3".into(), 0)]);
-    // The consumer behind it may be on a replica of nats-server that is still about to apply the last puts.
+    // On nats-server, the underlying consumer may be on a replica that has not applied the last puts yet.
     wait_until("the keys are listed", PATIENCE, async || {
         let mut keys: Vec<String> = bucket.keys().await?.try_collect().await?;
         keys.sort_unstable();

@@ -1,8 +1,8 @@
 //! The JetStream API and core NATS through async-nats.
 //!
-//! Every claim is held against one node and against three, where its client is connected to a node that does not
-//! lead the stream in question. A claim is an `async fn` that gets its [`ground::Ground`]; the list below makes two
-//! tests of each.
+//! Every claim is tested against one node and against three, where its client is connected to a node that
+//! does not lead the stream in question. A claim is an `async fn` that takes a [`ground::Ground`]; the list
+//! below generates two tests from each.
 
 mod acks;
 mod clients;
@@ -32,7 +32,7 @@ mod streams;
 mod tls;
 mod websocket;
 
-/// Makes a test of each claim for each number of nodes.
+/// Generates a test for each claim and each cluster size.
 macro_rules! claims {
     ($($area:ident { $($claim:ident),+ $(,)? })+) => {
         claims!(@on one one $($area { $($claim),+ })+);

@@ -1,4 +1,4 @@
-//! Streams that mirror others, or gather messages of several.
+//! Mirrors and streams with sources.
 
 use std::time::Duration;
 
@@ -27,14 +27,14 @@ async fn stream(ground: &Ground, name: &str, fields: Value) -> Result<Bare> {
     Ok(bare)
 }
 
-/// Gives a stream a configuration with just these fields.
+/// Replaces a stream's configuration with just these fields.
 async fn update(ground: &Ground, stream: &Bare, fields: Value) -> Result<()> {
     let updated = stream.api("STREAM.UPDATE", &config(ground, &stream.name, &fields)).await?;
     ensure!(updated.get("error").is_none(), "{updated}");
     Ok(())
 }
 
-/// Waits until the stream has given out this sequence.
+/// Waits until the stream has assigned this sequence.
 async fn reaches(stream: &Bare, seq: u64) -> Result<Value> {
     wait_until(&format!("{} has sequence {seq}", stream.name), PATIENCE, async || {
         let state = stream.state().await?;
@@ -84,7 +84,7 @@ pub(crate) async fn a_mirror_has_the_sequences_times_and_gaps_of_its_origin(grou
     reaches(&memory, 6).await?;
 
     let mut expected = messages(&origin).await?;
-    // What was for the origin only does not go further.
+    // Headers that apply only to the origin are not copied.
     for message in &mut expected {
         message.3 = message.3.replace(&format!("Nats-Expected-Stream: {}\r\n", origin.name), "");
     }
@@ -130,7 +130,7 @@ pub(crate) async fn many_messages_reach_a_mirror_in_order(ground: &Ground) -> Re
 pub(crate) async fn a_mirror_waits_for_an_origin_that_is_not_there_yet(ground: &Ground) -> Result<()> {
     let (origin, name) = (ground.name("LATER"), ground.name("MIRROR"));
     let mirror = stream(ground, &name, json!({"mirror": {"name": origin}})).await?;
-    // nats-server does not say so in a cluster.
+    // A nats-server cluster does not report this error.
     if ground.cluster.program().is_levee() {
         wait_until("the mirror says what is missing", PATIENCE, async || {
             let described = info(&mirror).await?["mirror"].clone();
@@ -211,7 +211,7 @@ pub(crate) async fn a_mirror_may_gather_its_origin_from_now_on(ground: &Ground) 
     update(ground, &mirror, gathering).await?;
     origin.publish("a", "2", &[]).await?;
 
-    // Its copies do not say where they are from, so a source begins at the first message.
+    // Mirrored messages have no source header, so a source starts at the first message.
     reaches(&mirror, 3).await?;
     assert_eq!(bodies(&mirror).await?, ["1", "1", "2"]);
     Ok(())
@@ -332,7 +332,7 @@ pub(crate) async fn a_stream_that_is_full_gathers_on_when_there_is_room(ground: 
     let fields = json!({"sources": [{"name": origin.name}], "max_msgs": 2, "discard": "new"});
     let full = stream(ground, &name, fields).await?;
     reaches(&full, 2).await?;
-    // nats-server says so only in its log.
+    // nats-server reports this only in its log.
     if ground.cluster.program().is_levee() {
         wait_until("it says why it stands still", PATIENCE, async || {
             let sources = info(&full).await?["sources"].clone();
@@ -370,7 +370,7 @@ pub(crate) async fn a_bounded_queue_is_refilled_as_its_worker_acks(ground: &Grou
         let worker =
             jetstream::new(ground.client.clone()).create_consumer_on_stream(config, &queue.name).await?;
 
-        // Fifty refills: with a backoff before each, this would outlast any patience.
+        // Fifty refills: with a backoff before each, this would time out.
         let mut received = Vec::new();
         let work = async {
             while received.len() < expected.len() {
@@ -425,7 +425,7 @@ pub(crate) async fn an_origin_keeps_messages_until_its_readers_have_them(ground:
 pub(crate) async fn an_origin_keeps_what_its_reader_lacks_when_either_is_configured_otherwise(
     ground: &Ground,
 ) -> Result<()> {
-    // What nats-server keeps depends on what it has sent.
+    // On nats-server, retention depends on what has been sent.
     if !ground.cluster.program().is_levee() {
         return Ok(());
     }
@@ -523,7 +523,7 @@ pub(crate) async fn leaders_may_move_on_both_sides(ground: &Ground) -> Result<()
     Ok(())
 }
 
-/// Makes a consumer of a stream that is acked by answers to flow control, and delivers to `deliver`.
+/// Creates a consumer that is acked by flow control responses and delivers to `deliver`.
 async fn flow_acked(origin: &Bare, name: &str, deliver: &str, fields: Value) -> Result<()> {
     let mut config = json!({"durable_name": name, "deliver_subject": deliver, "ack_policy": "flow_control"});
     let fields = fields.as_object().context("fields are an object")?.clone();
@@ -568,7 +568,7 @@ pub(crate) async fn a_work_queue_is_moved_through_a_consumer_made_by_hand(ground
     assert_eq!((&described["name"], &described["lag"]), (&json!(queue.name), &json!(0)));
     assert_eq!(described.get("error"), None, "{described}");
 
-    // The consumer belongs to whoever made it.
+    // A user-created consumer is not deleted with the stream that reads it.
     api_ok(&ground.client, &format!("STREAM.DELETE.{name}"), &Value::Null).await?;
     let names = queue.api("CONSUMER.NAMES", &json!({})).await?;
     assert_eq!(names["consumers"], json!(["moves"]));
@@ -584,7 +584,7 @@ pub(crate) async fn a_mirror_reads_what_its_consumer_delivers(ground: &Ground) -
     let name = ground.name("MIRROR");
     let reads = json!({"name": origin.name, "consumer": {"name": "reads", "deliver_subject": deliver}});
     let mirror = stream(ground, &name, json!({ "mirror": reads })).await?;
-    // nats-server does not say so: its request for a reset has no responders, and it tries again.
+    // nats-server does not report this: its reset request has no responders, and it retries.
     if ground.cluster.program().is_levee() {
         wait_until("the mirror says what is missing", PATIENCE, async || {
             Ok((info(&mirror).await?["mirror"]["error"]["err_code"] == 10014).then_some(()))

@@ -1,4 +1,4 @@
-//! Ordered consumers, as libraries make them, and plain push consumers.
+//! Ordered consumers, as client libraries create them, and plain push consumers.
 
 use std::time::Duration;
 
@@ -50,7 +50,7 @@ pub(crate) async fn an_ordered_push_consumer_gives_everything_in_order_and_then_
     ground: &Ground,
 ) -> Result<()> {
     let home = ground.stream(Config { name: "ORDPUSH".into(), ..Default::default() }).await?;
-    // Larger than one window of flow control.
+    // More than one flow control window in total.
     let body = "x".repeat(4000);
     for number in 1..=400_u64 {
         home.publish("a", &format!("{number}:{body}")).await?;
@@ -79,7 +79,7 @@ pub(crate) async fn a_push_consumer_delivers_to_its_subject_and_to_one_of_its_qu
         deliver_subject: deliver.clone(),
         deliver_group: Some("workers".into()),
         ack_policy: AckPolicy::Explicit,
-        // They go to one of the group, and the other misses them if nothing else comes for twice as long.
+        // Heartbeats go to one group member, and the other reports them missing after two idle intervals.
         idle_heartbeat: Duration::from_secs(20),
         ..Default::default()
     };
@@ -101,7 +101,7 @@ pub(crate) async fn a_push_consumer_delivers_to_its_subject_and_to_one_of_its_qu
             }
             message = there.next() => {
                 let message = message.context("the messages ended")?;
-                // Heartbeats go to one of the group too.
+                // Heartbeats also go to one group member.
                 if message.status.is_none() {
                     let reply = message.reply.context("no ack subject")?;
                     elsewhere.publish(reply, "+ACK".into()).await?;

@@ -1,4 +1,5 @@
-//! API requests take effect after the acks that the client sent before them, also acks without a reply subject.
+//! API requests take effect after the acks that the client sent before them, also acks without a reply
+//! subject.
 
 use anyhow::{Context as _, Result};
 use async_nats::jetstream::consumer::{AckPolicy, PullConsumer, pull};
@@ -26,7 +27,7 @@ async fn stream(ground: &Ground, retention: RetentionPolicy) -> Result<Option<(H
     Ok(Some((home, consumer)))
 }
 
-/// Publishes and takes `count` messages, and acks them without waiting for anything.
+/// Publishes and fetches `count` messages, and acks them without waiting for confirmation.
 async fn ack_new(home: &Home, consumer: &PullConsumer, count: usize) -> Result<()> {
     home.publish_many("a", count as u64).await?;
     for message in take(consumer, count).await? {

@@ -1,4 +1,4 @@
-//! Priority groups of pull consumers: who gets the messages, and who waits.
+//! Priority groups of pull consumers: which requests get messages, and which wait.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use tokio::time::timeout;
 
 use crate::ground::{Ground, Home, text};
 
-/// How long a request that gets nothing is watched.
+/// How long to check that a request receives nothing.
 const QUIET: Duration = Duration::from_millis(300);
 
 /// A consumer `worker` with the group `g`, and a client of a node that does not lead it.
@@ -51,7 +51,7 @@ impl Group {
         api_ok(&self.client, &format!("{call}.{}.worker", self.home.name), body).await
     }
 
-    /// Asks for messages; gives where they come.
+    /// Sends a pull request and returns the subscription to its inbox.
     async fn pull(&self, body: Value) -> Result<Subscriber> {
         let inbox = self.client.new_inbox();
         let subscriber = self.client.subscribe(inbox.clone()).await?;
@@ -69,14 +69,14 @@ impl Group {
         .await
     }
 
-    /// The id of the client that is pinned now; empty if nobody is.
+    /// The id of the currently pinned client, or empty if there is none.
     async fn pinned(&self) -> Result<String> {
         let info = self.api("CONSUMER.INFO", &json!({})).await?;
         ensure!(info["priority_groups"][0]["group"] == "g", "{info}");
         Ok(info["priority_groups"][0]["pinned_client_id"].as_str().unwrap_or_default().to_owned())
     }
 
-    /// Has a first client pinned by one message, which is settled then; gives its id.
+    /// Pins a first client by delivering one message, settles the message, and returns the pin id.
     async fn pin(&self) -> Result<String> {
         let mut first = self.pull(json!({"group": "g"})).await?;
         self.home.publish("a", "first").await?;
@@ -109,7 +109,7 @@ fn status(message: &Message) -> String {
     format!("{code} {}", message.description.as_deref().unwrap_or_default())
 }
 
-/// The next event of a pin. Others tell of the consumer and its leader.
+/// The next pin advisory. Skips advisories about the consumer and its leader.
 async fn event(from: &mut Subscriber) -> Result<Value> {
     loop {
         let event: Value = serde_json::from_slice(&next(from).await?.payload)?;
@@ -246,7 +246,7 @@ pub(crate) async fn a_pin_goes_with_its_policy(ground: &Ground) -> Result<()> {
     Ok(())
 }
 
-/// With one node there is nobody else to lead, and the pin stays.
+/// With one node the leader can not change, so the pin stays.
 pub(crate) async fn a_new_leader_pins_anew(ground: &Ground) -> Result<()> {
     let group = Group::new(ground, "pinned_client", json!({})).await?;
     let name = &group.home.name;

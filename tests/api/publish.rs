@@ -17,7 +17,7 @@ async fn send(home: &Home, last: &str, message: PublishMessage) -> Result<Publis
     Ok(home.js.send_publish(home.subject(last), message).await?.await?)
 }
 
-/// Sends, and gives why it was refused.
+/// Publishes, and returns the reason for the rejection.
 async fn refused(home: &Home, last: &str, message: PublishMessage) -> Result<String> {
     match send(home, last, message).await {
         Ok(ack) => anyhow::bail!("acked: {ack:?}"),
@@ -154,7 +154,7 @@ pub(crate) async fn headers_and_empty_payloads_are_kept(ground: &Ground) -> Resu
 
     home.js.publish_with_headers(home.subject("a"), headers, "".into()).await?.await?;
 
-    // Through a consumer: the client's read by sequence keeps one value of each header.
+    // Read through a consumer: the client's get by sequence keeps only one value of each header.
     let consumer = home.pull(pull::Config::default()).await?;
     let taken = take(&consumer, 1).await?;
     let stored = taken.first().context("no message")?;

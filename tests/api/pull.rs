@@ -16,7 +16,7 @@ fn durable(name: &str) -> pull::Config {
     pull::Config { durable_name: Some(name.into()), ..Default::default() }
 }
 
-/// A connection by hand to the node that is not the leader's, with the stream's name and an inbox of its own.
+/// A raw connection to a node that does not lead the stream, with the stream's name and its own inbox.
 pub(crate) async fn by_hand(ground: &Ground, home: &Home) -> Result<Raw> {
     let info = home.client.server_info();
     let mut raw =
@@ -24,7 +24,8 @@ pub(crate) async fn by_hand(ground: &Ground, home: &Home) -> Result<Raw> {
     raw.hello(&json!({ "name": home.name })).await?;
     raw.send(format!("SUB {} 1\r\n", inbox(home)).as_bytes()).await?;
     if !home.prompt {
-        // Requests and interest go different ways between nodes of nats-server, and a request may be first.
+        // Between nats-server nodes, requests and interest take different paths, and a request may arrive
+        // first.
         for node in 0..ground.replicas {
             let client = ground.cluster.client(node).await?;
             wait_until("the inbox is known", PATIENCE, async || {
@@ -65,7 +66,7 @@ pub(crate) async fn a_fetch_gives_what_is_there_and_waits_for_the_rest(ground: &
     let consumer = home.pull(durable("worker")).await?;
 
     let (batch, published) = tokio::join!(take_within(&consumer, 3, Duration::from_secs(20)), async {
-        // The request is there when the first two went out.
+        // Delivery of the first two shows that the request has arrived.
         wait_until("two are delivered", PATIENCE, async || {
             let info = home.stream.consumer_info("worker").await?;
             Ok((info.delivered.stream_sequence == 2).then_some(()))
@@ -111,7 +112,7 @@ pub(crate) async fn max_bytes_bounds_a_batch(ground: &Ground) -> Result<()> {
     let next = format!("$JS.API.CONSUMER.MSG.NEXT.{}.worker", home.name);
     raw.publish(&next, &inbox(&home), "", r#"{"batch":10,"max_bytes":3500,"expires":30000000000}"#).await?;
 
-    // nats-server may send the end before the messages, which wait for a majority.
+    // nats-server may send the final status before the messages, which wait for a quorum.
     let (mut got, mut end) = (0, None);
     while got == 0 || end.is_none() {
         let message = raw.next_message(PATIENCE).await?;
@@ -135,7 +136,7 @@ pub(crate) async fn heartbeats_come_while_there_is_nothing(ground: &Ground) -> R
     let mut raw = by_hand(ground, &home).await?;
 
     let next = format!("$JS.API.CONSUMER.MSG.NEXT.{}.worker", home.name);
-    // Long enough for one of them on a machine that stands still meanwhile.
+    // Long enough for one heartbeat even if the machine stalls.
     raw.publish(&next, &inbox(&home), "", r#"{"batch":1,"expires":2600000000,"idle_heartbeat":500000000}"#)
         .await?;
 
@@ -172,8 +173,8 @@ pub(crate) async fn filters_give_only_what_they_match(ground: &Ground) -> Result
     Ok(())
 }
 
-/// Two subjects and a backlog: what is pending can not be told from the size of the stream, and must be right all the
-/// same while messages come and go.
+/// With two subjects and a backlog, the pending count can not be derived from the stream's size. It must
+/// still be correct while messages are added and removed.
 pub(crate) async fn a_filtered_work_queue_is_emptied_while_it_is_filled(ground: &Ground) -> Result<()> {
     const MESSAGES: usize = 5000;
     const LEFT_OUT: usize = 100;
@@ -181,7 +182,7 @@ pub(crate) async fn a_filtered_work_queue_is_emptied_while_it_is_filled(ground: 
     let home = ground.stream(Config { name: "FILLED".into(), retention, ..Default::default() }).await?;
     let filter_subject = home.subject("mine");
     let max_ack_pending = MESSAGES as i64;
-    // What is left out does not come again while the others are taken.
+    // Messages left unacked are not redelivered while the others are consumed.
     let ack_wait = Duration::from_secs(600);
     let config = pull::Config { filter_subject, max_ack_pending, ack_wait, ..durable("worker") };
     let consumer = home.pull(config).await?;
@@ -225,7 +226,7 @@ pub(crate) async fn a_filtered_work_queue_is_emptied_while_it_is_filled(ground: 
         Ok((info.num_ack_pending == left).then_some(()))
     })
     .await?;
-    // The consumer counts an ack as it comes, the stream when it is stored.
+    // The consumer counts an ack on arrival, the stream only once it is stored.
     wait_until("what was acked is gone", PATIENCE, async || {
         let messages = home.stream.get_info().await?.state.messages;
         anyhow::ensure!(messages >= (MESSAGES + left) as u64, "{messages} are left");

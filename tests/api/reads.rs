@@ -34,7 +34,7 @@ pub(crate) async fn direct_get_gives_the_same_as_the_leader(ground: &Ground) -> 
     home.publish_many("a", 3).await?;
     home.publish("b", "4").await?;
 
-    // Any replica answers, and one may still be about to apply the last message.
+    // Any replica may respond, and one may not have applied the last message yet.
     wait_until("the last message can be read from any replica", PATIENCE, async || {
         let message = home.stream.direct_get(4).await?;
         Ok((text(&message.payload) == "4").then_some(()))

@@ -1,4 +1,4 @@
-//! `levee redrive` is stopped in the middle, kindly and not, and goes on. Only Levee claims it.
+//! `levee redrive` resumes after being interrupted or killed. Levee only.
 
 use std::collections::BTreeMap;
 use std::process::{Output, Stdio};
@@ -17,7 +17,7 @@ use crate::ground::{Ground, Home, settle, take_within};
 
 const LETTERS: u64 = 500;
 
-/// Begins to redrive, sends the signal when some letters have gone, and waits for the end.
+/// Starts a redrive, sends the signal once some dead letters are redriven, and waits for the process to exit.
 async fn interrupted(ground: &Ground, dead: &Home, signal: Signal) -> Result<Output> {
     let before = dead.messages().await?;
     let child = tokio::process::Command::new(ground.cluster.program().path())
@@ -58,7 +58,7 @@ pub(crate) async fn a_redrive_that_is_stopped_in_the_middle_goes_on(ground: &Gro
 
     let killed = interrupted(ground, &dead, Signal::KILL).await?;
     assert_eq!(killed.status.code(), None, "{killed:?}");
-    // The last delete of the killed process may come yet.
+    // The killed process's last delete may still be in flight.
     let mut left = LETTERS;
     while left != dead.messages().await? {
         left = dead.messages().await?;
@@ -74,7 +74,7 @@ pub(crate) async fn a_redrive_that_is_stopped_in_the_middle_goes_on(ground: &Gro
     let now_left = dead.messages().await?;
     assert_eq!(now_left, left - published - duplicates, "it says what it did");
     assert!(now_left > 0, "nothing was in the middle");
-    // Where it stopped is a letter that is gone, and the next one is there.
+    // The dead letter at the reported sequence is deleted, and the next one remains.
     let behind = said.split_once("stopped behind sequence ").and_then(|(_, rest)| rest.split_once(';'));
     let behind: u64 = behind.context(said.clone())?.0.parse()?;
     assert!(said.contains("interrupted"), "{said}");

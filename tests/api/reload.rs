@@ -1,4 +1,4 @@
-//! A configuration that is read again, on a node of its own for each claim.
+//! Configuration reload. Each test has its own node.
 
 use anyhow::{Result, ensure};
 use levee_tests::cluster::{Cluster, Setup};
@@ -104,7 +104,8 @@ async fn accounts_come_and_go_and_what_they_stored_stays() -> Result<()> {
     let both = both.as_str();
     let cluster = start(&format!("accounts {{\n  {one}\n}}\nno_auth_user: a")).await?;
     if !cluster.program().is_levee() {
-        // On nats-server, nobody takes messages for a stream whose account was gone.
+        // On nats-server, publishes to a stream have no responders once its account was removed and added
+        // again.
         return Ok(());
     }
     let served = async |call: &str, body: Value| -> Result<Value> {

@@ -1,4 +1,4 @@
-//! Where consumers begin.
+//! Deliver policies: where consumers start.
 
 use anyhow::Result;
 use async_nats::jetstream::consumer::{AckPolicy, DeliverPolicy, pull};
@@ -6,7 +6,7 @@ use async_nats::jetstream::stream::Config;
 
 use crate::ground::{Ground, Home, bodies, take};
 
-/// What a consumer that begins there gives of `count` messages.
+/// The first `count` payloads that a consumer with this deliver policy delivers.
 async fn from(home: &Home, deliver_policy: DeliverPolicy, count: usize) -> Result<Vec<String>> {
     let config = pull::Config {
         deliver_policy,

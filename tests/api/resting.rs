@@ -1,7 +1,7 @@
-//! Consumers that are left alone for a while and then have to be there in time: for messages whose acks do not come, for
-//! requests that wait, for subscribers that come.
+//! Idle consumers must resume in time for redeliveries, waiting pull requests and new subscribers.
 //!
-//! A consumer of Levee keeps no task after two seconds without work, so each claim waits longer than that first.
+//! A Levee consumer quiesces (ends its task) after two idle seconds, so each test first waits longer than
+//! that.
 
 use std::time::{Duration, Instant};
 
@@ -17,12 +17,12 @@ use serde_json::json;
 use crate::acks::{with_messages, worker};
 use crate::ground::{Ground, attempt, bodies, settle, settle_confirmed, take, take_within, text};
 
-/// Longer than a consumer keeps its task.
+/// Longer than a consumer takes to quiesce.
 const REST: Duration = Duration::from_millis(2600);
-/// Later than this nobody is in time, on a machine that may stand still for two seconds.
+/// The tolerated lateness, on a machine that may stall for two seconds.
 const LATE: Duration = Duration::from_secs(3);
 
-/// Something came between `after` and a moment later, since `begin`.
+/// Checks that the time since `begin` is about `after`.
 fn in_time(begin: Instant, after: Duration) -> Result<()> {
     let took = begin.elapsed();
     ensure!((after..after + LATE).contains(&took), "it came after {took:?} instead of {after:?}");
@@ -33,12 +33,12 @@ pub(crate) async fn messages_whose_acks_do_not_come_are_delivered_again_to_who_w
     ground: &Ground,
 ) -> Result<()> {
     let home = with_messages(ground, "OVERDUE", 3).await?;
-    // Far enough from the end of the delay below: one can not be taken for the other.
+    // Far enough from the end of the delay below that the two can not be confused.
     let wait = Duration::from_secs(9);
     let consumer = home.pull(pull::Config { ack_wait: wait, ..worker() }).await?;
     let begin = Instant::now();
     let first = take(&consumer, 3).await?;
-    // One is worked on, and one is to come sooner than its ack would be overdue.
+    // One is marked in progress, and one is to be redelivered before its ack wait expires.
     tokio::time::sleep(REST).await;
     let worked = Instant::now();
     settle_confirmed(&first[0], AckKind::Progress).await?;
@@ -182,7 +182,7 @@ pub(crate) async fn a_push_consumer_hears_of_subscribers_and_messages(ground: &G
     .await?;
     home.publish("a", "3").await?;
     tokio::time::sleep(REST).await;
-    // By a wildcard this time.
+    // Subscribe with a wildcard this time.
     let mut subscriber = ground.client.subscribe(format!("{}-deliver.*", home.name)).await?;
     assert_eq!(next(&mut subscriber).await?, "3");
     Ok(())

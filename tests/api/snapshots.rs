@@ -1,4 +1,4 @@
-//! Streams are sent as archives, and come back from them.
+//! Stream backup and restore.
 
 use anyhow::{Context as _, Result, ensure};
 use async_nats::{Client, Subscriber};
@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use crate::features::Bare;
 use crate::ground::Ground;
 
-/// A stream with gaps at both ends and in the middle, headers, and a consumer that is half done with it.
+/// A stream with gaps at both ends and in the middle, headers, and a consumer that is halfway through it.
 async fn filled(ground: &Ground, hint: &str, fields: Value) -> Result<Bare> {
     let stream = Bare::new(ground, hint, fields).await?;
     for number in 1..=40_u32 {
@@ -35,7 +35,7 @@ async fn filled(ground: &Ground, hint: &str, fields: Value) -> Result<Bare> {
     stream.client.publish_with_reply(next, inbox, r#"{"batch":10}"#.into()).await?;
     for number in 0..10 {
         let message = timeout(PATIENCE, messages.next()).await?.context("a message")?;
-        // Some stay unacked, the first not among them.
+        // Some stay unacked, but not the first.
         if number % 3 != 2 {
             let reply = message.reply.context("a reply subject")?;
             timeout(PATIENCE, stream.client.request(reply, "+ACK".into())).await??;
@@ -72,7 +72,7 @@ pub(crate) async fn a_stream_comes_back_from_its_archive(ground: &Ground) -> Res
     Ok(())
 }
 
-/// The body of every message that the stream has, once its last sequence is this one.
+/// Waits until the stream's last sequence is `last`, and returns all message bodies.
 async fn bodies(client: &Client, name: &str, last: u64) -> Result<Vec<String>> {
     wait_until(&format!("{name} has sequence {last}"), PATIENCE, async || {
         let info = api(client, &format!("STREAM.INFO.{name}"), &json!({})).await?;
@@ -119,7 +119,7 @@ pub(crate) async fn a_mirror_and_a_gathering_stream_go_on_where_their_archives_e
         back(backup).await?;
         assert_eq!(bodies(client, name, 7).await?, ["1", "2", "3", "4", "5", "6", "7"], "{name}");
     }
-    // The origin comes back too, as another incarnation that has what the first one had.
+    // The origin is restored too, as a new incarnation with the same messages.
     for name in copies.iter().map(|(name, _)| name).chain([&origin.name]) {
         api(client, &format!("STREAM.DELETE.{name}"), &json!({})).await?;
     }
@@ -151,7 +151,7 @@ pub(crate) async fn a_restore_that_is_asked_for_again_before_anything_came_goes_
     assert!(stream.client.request(subject, "x".into()).await.is_err(), "nobody listens there any more");
     delete(&stream).await?;
 
-    // As soon as something came it is somebody's.
+    // Once a chunk has arrived, the restore belongs to its sender.
     let begun = stream.api("STREAM.RESTORE", &request).await?;
     let subject = begun["deliver_subject"].as_str().context("where to send it")?.to_owned();
     stream.client.request(subject.clone(), saved.archive[..100].to_vec().into()).await?;
@@ -193,7 +193,7 @@ pub(crate) async fn a_bad_archive_is_refused_and_leaves_nothing_behind(ground: &
 
     let good = &saved.archive;
     let mut flipped = good.clone();
-    // In the first checksum: elsewhere a changed bit can mean the same bytes, copied from another place.
+    // In the first checksum: elsewhere a flipped bit can yield the same bytes, copied from another offset.
     flipped[b"\xff\x06\x00\x00S2sTwO\x00len".len()] ^= 4;
     let bad: [(&str, Vec<u8>, &str); 6] = [
         ("nothing", Vec::new(), "truncated"),
@@ -240,7 +240,7 @@ pub(crate) async fn nobody_sees_a_stream_before_it_is_restored(ground: &Ground) 
     let again = stream.api("STREAM.CREATE", &saved.config).await?;
     assert_eq!(again["error"]["err_code"], 10058, "{again}");
 
-    // The client goes away: after a while nothing of it is left.
+    // The client abandons the restore, which is cleaned up after a while.
     wait_until("the restore that nobody goes on with is given up", PATIENCE, async || {
         let created = stream.api("STREAM.CREATE", &saved.config).await?;
         Ok((created.get("error").is_none()).then_some(()))
@@ -251,7 +251,8 @@ pub(crate) async fn nobody_sees_a_stream_before_it_is_restored(ground: &Ground) 
     Ok(())
 }
 
-/// Begins a snapshot by hand: what it says of the stream, and its chunks, which wait for acks once the window is full.
+/// Starts a snapshot through the raw API. Returns the response and the subscription for the chunks, which
+/// wait for acks once the window is full.
 async fn begin(stream: &Bare, chunk_bytes: u64, window_bytes: u64) -> Result<(Value, Subscriber)> {
     let inbox = stream.client.new_inbox();
     let chunks = stream.client.subscribe(inbox.clone()).await?;
@@ -293,7 +294,7 @@ pub(crate) async fn a_snapshot_keeps_to_its_window_and_says_why_it_ends(ground: 
     Ok(())
 }
 
-/// Letters that take as much in an archive.
+/// Random letters, which do not compress.
 fn noise(mut state: u64, len: usize) -> String {
     let letters = (0..len).map(|_| {
         state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
@@ -320,7 +321,7 @@ pub(crate) async fn keys_that_are_overwritten_meanwhile_are_archived_as_they_wer
             break;
         }
         if archive.is_empty() {
-            // The others wait for its ack.
+            // The remaining chunks wait for its ack.
             for key in 0..12 {
                 stream.publish(&key.to_string(), "new", &[]).await?;
             }

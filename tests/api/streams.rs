@@ -194,7 +194,7 @@ pub(crate) async fn account_info_counts_streams_and_consumers(ground: &Ground) -
     let home = ground.stream(Config { name: "COUNT".into(), ..Default::default() }).await?;
     home.publish_many("a", 3).await?;
 
-    // Other claims run meanwhile, so the numbers are at least ours.
+    // Other tests run concurrently, so only lower bounds can be checked.
     wait_until("the account counts the stream", PATIENCE, async || {
         let account = home.js.query_account().await?;
         Ok((account.streams >= 1 && account.storage > 0).then_some(()))

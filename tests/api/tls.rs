@@ -1,4 +1,4 @@
-//! Clients and monitoring by TLS, on a node of its own for each claim.
+//! Clients and monitoring over TLS. Each test has its own node.
 
 use std::time::Duration;
 
@@ -14,7 +14,8 @@ use tokio::process::Command;
 
 use crate::websocket::uses;
 
-/// Connects and publishes with nats-py, and reads `/varz` by https: authority, certificate, key and the two urls are given.
+/// Connects and publishes with nats-py, and reads `/varz` over HTTPS. Arguments: CA, certificate, key and the
+/// two URLs.
 const PYTHON: &str = r#"
 import asyncio, json, ssl, sys, urllib.request
 import nats
@@ -119,7 +120,7 @@ async fn the_command_line_and_nats_py_come_by_tls() -> Result<()> {
     ensure!(printed.contains("Published 5 bytes"), "{printed}");
 
     let mut command = Command::new(python);
-    // Nor does a proxy know the way.
+    // Bypass any HTTP proxy.
     command
         .args(["-c", PYTHON])
         .env("no_proxy", "*")
@@ -127,7 +128,7 @@ async fn the_command_line_and_nats_py_come_by_tls() -> Result<()> {
         .arg(&own.certificate)
         .arg(&own.key);
     let printed = tools::output(command.args([&url, &format!("https://{monitoring}")])).await?;
-    // Below it is what the client has to say of its own.
+    // Later lines are the client library's own output.
     assert_eq!(printed.lines().next(), Some("500000 True True"), "{printed}");
     Ok(())
 }

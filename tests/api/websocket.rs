@@ -1,4 +1,4 @@
-//! Clients by WebSocket, on a node of its own for each claim.
+//! Clients over WebSocket. Each test has its own node.
 
 use anyhow::{Context as _, Result, ensure};
 use async_nats::jetstream::{self, stream::Config};
@@ -13,7 +13,7 @@ use rcgen::{CertificateParams, DnType};
 use serde_json::json;
 use tokio::process::Command;
 
-/// Publishes and hears with nats-py, whose WebSocket is that of aiohttp.
+/// Publishes and subscribes with nats-py, which uses aiohttp for WebSocket.
 const PYTHON: &str = r#"
 import asyncio, sys
 import nats
@@ -30,7 +30,7 @@ async def main(url):
 asyncio.run(main(*sys.argv[1:]))
 "#;
 
-/// Large messages both ways, and an acknowledged one.
+/// Sends large messages in both directions, and one acknowledged publish.
 pub(crate) async fn uses(client: &Client) -> Result<()> {
     const COUNT: usize = 50;
     let payload: Vec<u8> = (0..900_000_u32).map(|number| (number % 251) as u8).collect();
