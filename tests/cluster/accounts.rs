@@ -1,5 +1,4 @@
-//! Accounts on three nodes: what one has is its own, what it may use holds in the whole cluster, and the system account
-//! operates and is told.
+//! Accounts on three nodes: isolation, cluster-wide limits, and the system account's operations and events.
 
 use std::time::Duration;
 
@@ -33,7 +32,7 @@ async fn client(cluster: &Cluster, node: usize, user: &str) -> Result<Client> {
     options.connect(cluster.node(node).url()).await.context("connect")
 }
 
-/// Publishes once. Whether it was stored, or refused because the account has no more room.
+/// Publishes once. Returns whether the message was stored, or rejected by the account's storage limit.
 async fn publish(client: &Client, subject: &str) -> Result<bool> {
     let answer = client.request(subject.to_owned(), vec![b'x'; CHUNK].into()).await?;
     let answer: Value = serde_json::from_slice(&answer.payload)?;
@@ -82,7 +81,7 @@ async fn an_account_has_as_much_room_as_it_may_have_on_all_nodes_together() -> R
     let mut cluster = start().await?;
     let a = client(&cluster, 0, "a").await?;
     let b = client(&cluster, 0, "b").await?;
-    // Each on a node of its own, so that no node sees what all of them hold.
+    // Each on a different node, so that no node sees the total usage locally.
     let names = ["ONE", "TWO", "THREE"];
     for name in names {
         let subjects = [format!("{name}.>")];
@@ -106,7 +105,7 @@ async fn an_account_has_as_much_room_as_it_may_have_on_all_nodes_together() -> R
         let used = api_ok(&a, "INFO", &Value::Null).await?;
         let storage = used["storage"].as_u64().context("storage")?;
         if storage > LIMIT as u64 {
-            // It had not heard of the others yet.
+            // The node had not yet received the other nodes' usage.
             api_ok(&a, "STREAM.PURGE.THREE", &Value::Null).await?;
         }
         ensure!(storage > (LIMIT - 2 * CHUNK) as u64 && storage <= LIMIT as u64, "{used}");
@@ -118,7 +117,7 @@ async fn an_account_has_as_much_room_as_it_may_have_on_all_nodes_together() -> R
     api_ok(&b, "STREAM.CREATE.ONE", &other).await?;
     ensure!(publish(&b, "ONE.x").await?, "another account has room");
 
-    // It holds for a node that was away, too, as soon as it has heard of the others.
+    // The limit also holds on a restarted node, once it has received the other nodes' usage.
     let gone = cluster.index_of(&leader(&a, "TWO").await?)?;
     cluster.kill(gone)?;
     cluster.start(gone)?;
@@ -127,8 +126,8 @@ async fn an_account_has_as_much_room_as_it_may_have_on_all_nodes_together() -> R
     wait_until("it is refused there", PATIENCE, async || Ok((!publish(&two, "TWO.x").await?).then_some(())))
         .await?;
 
-    // Room that is made on one node is there on all. What that node took before it had heard goes first: on a busy machine
-    // it may be as much as the account may have.
+    // Space freed on one node is available on all. First purge what the restarted node accepted before it
+    // knew the usage: on a busy machine that may be the account's whole limit.
     let on = client(&cluster, 0, "a").await?;
     api_ok(&on, "STREAM.PURGE.TWO", &json!({ "keep": 12 })).await?;
     api_ok(&on, "STREAM.PURGE.ONE", &Value::Null).await?;
@@ -156,7 +155,7 @@ async fn the_system_account_operates_and_is_told() -> Result<()> {
     api_ok(&b, "STREAM.CREATE.X", &config("X")).await?;
     ensure!(publish(&a, "X.x").await? && publish(&b, "X.x").await?);
 
-    // Operators move leaders; others are not answered.
+    // Only the system account may move the meta leader; other accounts get no response.
     let refused = a.request("$JS.API.META.LEADER.STEPDOWN", "".into());
     ensure!(tokio::time::timeout(Duration::from_millis(500), refused).await.is_err(), "a tenant operates");
     wait_until("the meta leader goes", PATIENCE, async || {
@@ -186,7 +185,7 @@ async fn the_system_account_operates_and_is_told() -> Result<()> {
     };
     tokio::time::timeout(PATIENCE, both).await.context("not told of both")??;
 
-    // All that an account has goes, and nothing of others.
+    // A purge deletes everything in the account, and nothing in others.
     wait_until("the purge is begun", PATIENCE, async || {
         let purged = api(&operators[0], "ACCOUNT.PURGE.A", &Value::Null).await?;
         Ok((purged["initiated"] == true).then_some(()))
@@ -237,7 +236,7 @@ async fn an_account_has_as_many_connections_as_it_may_have_on_all_nodes_together
     wait_until("and then none", PATIENCE, async || Ok(let_in(&cluster, 1).await?.is_none().then_some(())))
         .await?;
 
-    // Clients of a node that is gone are gone, too; nats-server takes more than a minute to say so.
+    // A dead node's connections stop counting; nats-server takes more than a minute to notice.
     if cluster.program().is_levee() {
         cluster.kill(0)?;
         let _last = wait_until("their room is free", PATIENCE, async || let_in(&cluster, 1).await).await?;

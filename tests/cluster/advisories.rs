@@ -1,4 +1,4 @@
-//! Who wants to hear it is told when streams and consumers get another leader, and when they lost their majority.
+//! Advisories about leader elections and quorum loss of streams and consumers.
 
 use std::time::Duration;
 
@@ -9,10 +9,10 @@ use levee_tests::client::{api_ok, interest_spread, leader, replicas_current};
 use levee_tests::cluster::Cluster;
 use serde_json::{Value, json};
 
-/// nats-server takes up to 20 s to notice that a majority is gone.
+/// nats-server takes up to 20 s to detect quorum loss.
 const PATIENCE: Duration = Duration::from_secs(45);
 
-/// The next advisory of one of these kinds, each `stream` or `consumer` and what happened to it.
+/// Waits for one advisory of each kind. A kind is `stream` or `consumer` followed by the event.
 async fn told(advisories: &mut Subscriber, kinds: &[&str]) -> Result<Vec<Value>> {
     let mut told: Vec<Option<Value>> = vec![None; kinds.len()];
     let all = async {
@@ -45,7 +45,7 @@ async fn new_leaders_and_lost_majorities_are_told() -> Result<()> {
     let client = clients[0].clone();
     let mut advisories = client.subscribe("$JS.EVENT.ADVISORY.*.*.TOLD.>").await?;
     let mut of_stream = client.subscribe("$JS.EVENT.ADVISORY.STREAM.*.TOLD").await?;
-    // Any of them may lead, and only the leader tells.
+    // Any node may become the leader, and only the leader publishes the advisory.
     interest_spread(&clients).await?;
     let config = json!({ "name": "TOLD", "subjects": ["told.>"], "num_replicas": 3 });
     api_ok(&client, "STREAM.CREATE.TOLD", &config).await?;
@@ -59,7 +59,7 @@ async fn new_leaders_and_lost_majorities_are_told() -> Result<()> {
     let created = told(&mut advisories, &["consumer_leader_elected", "consumer_action"]).await?;
     ensure!(created[0]["consumer"] == "shared", "{created:?}");
 
-    // Only the node that leads and is left alone can tell; the client listens there.
+    // Only the surviving leader can publish the advisory, so the client subscribes there.
     replicas_current(&client, "TOLD", 3).await?;
     let alone = cluster.index_of(&leader(&client, "TOLD").await?)?;
     let client = cluster.client(alone).await?;
@@ -79,7 +79,7 @@ async fn new_leaders_and_lost_majorities_are_told() -> Result<()> {
     for node in &others {
         cluster.answers(*node).await?;
     }
-    // The election after the return may be over before news of interest reached the winner; the next is not.
+    // The election after the restart may end before interest has reached the winner; the next one will not.
     replicas_current(&client, "TOLD", 3).await?;
     interest_spread(&cluster.clients().await?).await?;
     let before = leader(&client, "TOLD").await?;

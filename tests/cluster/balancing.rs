@@ -30,7 +30,7 @@ struct Load {
 }
 
 impl Load {
-    /// The publishers take turns over `clients`.
+    /// Assigns `clients` to the publishers round-robin.
     fn start(clients: &[Client], streams: &[String]) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let publishers = streams.iter().zip(clients.iter().cycle()).map(|(stream, client)| {
@@ -39,7 +39,8 @@ impl Load {
         Self { publishers: publishers.collect(), stop }
     }
 
-    /// Stops them, and checks that no publish failed and that each stream holds its messages once and in order.
+    /// Stops them, and checks that no publish failed and that each stream holds its messages once and in
+    /// order.
     async fn check(self, client: &Client) -> Result<()> {
         self.stop.store(true, Ordering::SeqCst);
         for (stream, publisher) in self.publishers {
@@ -87,7 +88,7 @@ async fn create_plain(client: &Client, count: usize) -> Result<Vec<String>> {
     Ok(streams)
 }
 
-/// Those of `streams` that each server leads.
+/// Groups `streams` by the server that leads them.
 async fn leaders(client: &Client, streams: &[String]) -> Result<BTreeMap<String, Vec<String>>> {
     let servers = try_join_all(streams.iter().map(|stream| leader(client, stream))).await?;
     let mut led: BTreeMap<String, Vec<String>> = BTreeMap::new();

@@ -1,4 +1,4 @@
-//! Mirrors and gathering streams while leaders die: what was acknowledged is copied, once and in order.
+//! Mirrors and sources while leaders die: acknowledged messages are copied once and in order.
 
 use anyhow::{Context as _, Result, ensure};
 use levee_tests::checker::{Stored, check};
@@ -26,7 +26,8 @@ async fn with(streams: &[Value]) -> Result<Cluster> {
     Ok(cluster)
 }
 
-/// A consumer of `ORIGIN` that is acked by answers to flow control, and delivers to a subject of the same name.
+/// Creates a consumer of `ORIGIN` that is acked by flow control responses and delivers to a subject of the
+/// same name.
 async fn consumer(cluster: &Cluster, name: &str) -> Result<()> {
     let config = json!({"durable_name": name, "deliver_subject": name, "ack_policy": "flow_control"});
     let request = json!({"stream_name": "ORIGIN", "config": config});
@@ -84,12 +85,12 @@ async fn what_leaves_a_work_queue_through_a_consumer_is_in_the_copy_whoever_dies
         Ok((info["state"]["messages"] == 0).then_some(()))
     })
     .await?;
-    // The only source gives its messages the sequences that they had.
+    // With a single source, messages keep their original sequences.
     let acknowledged: Vec<Stored> = acknowledged.into_iter().map(|one| one.message).collect();
     check(&acknowledged, &read_all(&client, "ALL").await?)
 }
 
-/// Kills the leader of a stream once `copy` has gone on, and waits until all are well again.
+/// Kills the leader of a stream once `copy` has advanced, and waits until all streams have recovered.
 async fn kill_leader(cluster: &mut Cluster, dies: &str, copy: &str, streams: &[&str]) -> Result<()> {
     let client = goes_on(cluster, copy).await?;
     let leading = cluster.index_of(&leader(&client, dies).await?)?;
@@ -99,7 +100,7 @@ async fn kill_leader(cluster: &mut Cluster, dies: &str, copy: &str, streams: &[&
     are_well(cluster, streams).await
 }
 
-/// The same with all nodes at once.
+/// Like `kill_leader`, but kills all nodes at once.
 async fn kill_all(cluster: &mut Cluster, copy: &str, streams: &[&str]) -> Result<()> {
     goes_on(cluster, copy).await?;
     cluster.kill_all(|| {})?;

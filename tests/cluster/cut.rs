@@ -1,5 +1,5 @@
-//! The network splits: a leader that is cut off from the others acknowledges nothing, and nothing acknowledged by
-//! the others is lost when it comes back.
+//! Network partitions: an isolated leader acknowledges nothing, and nothing that the others acknowledged is
+//! lost when it rejoins.
 
 use std::time::Duration;
 
@@ -42,7 +42,7 @@ async fn a_leader_that_is_cut_off_acknowledges_nothing_and_loses_nothing() -> Re
     }
 
     network.isolate(leading)?;
-    // One try each, from a client of the leader that was cut off: none may be acknowledged.
+    // One attempt each, from a client of the isolated leader: none may be acknowledged.
     let minority = tokio::spawn(async move {
         let mut acknowledged = Vec::new();
         for number in 1..=20_u64 {

@@ -1,4 +1,5 @@
-//! Leaders die under load. Nothing acknowledged may be lost, changed, doubled or out of order, on any replica.
+//! Leaders die under load. No acknowledged message may be lost, changed, duplicated or reordered on any
+//! replica.
 
 use std::io::Write as _;
 use std::time::{Duration, Instant};
@@ -13,8 +14,8 @@ use levee_tests::wait::{PATIENCE, wait_until};
 use levee_tests::workload::{Acknowledged, Workload, gap_around};
 use serde_json::json;
 
-/// From the death of a leader to the next acknowledgement. The aim is two seconds; the bound is for small, busy
-/// machines.
+/// From the death of a leader to the next acknowledgement. The aim is two seconds; the bound is for small,
+/// busy machines.
 const GAP_MAX: Duration = Duration::from_secs(10);
 
 async fn stream(cluster: &Cluster, name: &str, storage: StorageType) -> Result<()> {
@@ -30,7 +31,7 @@ async fn stream(cluster: &Cluster, name: &str, storage: StorageType) -> Result<(
     Ok(())
 }
 
-/// Publishers that may go to any node, each beginning with another.
+/// Starts publishers that fail over between all nodes, each starting on a different one.
 async fn workload(cluster: &Cluster, publishers: usize, subject: &str) -> Result<Workload> {
     let mut clients = Vec::new();
     for _ in 0..publishers {
@@ -39,7 +40,7 @@ async fn workload(cluster: &Cluster, publishers: usize, subject: &str) -> Result
     Ok(Workload::start(clients, subject))
 }
 
-/// Holds what each replica has, one after the other as the leader, against what was acknowledged.
+/// Makes each replica the leader in turn, and checks its messages against the acknowledged ones.
 async fn check_replicas(
     cluster: &Cluster,
     stream: &str,
@@ -62,7 +63,7 @@ async fn check_replicas(
     Ok(leading)
 }
 
-/// Lets the publishers work until this many more messages are stored.
+/// Waits until the publishers have stored this many more messages.
 async fn progress(cluster: &Cluster, stream: &str, more: u64) -> Result<()> {
     let client = cluster.any_client().await?;
     let js = jetstream::new(client);
@@ -96,7 +97,7 @@ async fn leaders_die(storage: StorageType, rounds: usize) -> Result<()> {
     let acknowledged = publishers.finish().await?;
 
     let gaps: Vec<Duration> = deaths.iter().filter_map(|death| gap_around(&acknowledged, *death)).collect();
-    // Past the capture of the test runner: a number to watch, not only to pass.
+    // Bypasses the test runner's output capture, so that the figure is visible even when the test passes.
     let _ = writeln!(
         std::io::stderr(),
         "leader failure to next acknowledgement ({storage:?}): {gaps:?}; {} messages, {} sent again",

@@ -1,5 +1,6 @@
-//! Publishes while a stream changes its leader. A planned change causes no error, loss, duplicate or reordering, even for
-//! publishers that use no message ids and never retry. After a crash every publish gets an answer.
+//! Publishes while a stream changes its leader. A planned change causes no error, loss, duplicate or
+//! reordering, even for publishers that use no message ids and never retry. After a crash every publish gets
+//! a response.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,12 +16,12 @@ use levee_tests::wait::{PATIENCE, wait_until};
 use serde_json::{Value, json};
 use tokio::task::JoinHandle;
 
-/// Acks that a publisher may be waiting for.
+/// The most outstanding acks per publisher.
 const WINDOW: u64 = 50;
 const OUTCOME_UNKNOWN: u64 = 60002;
 
-/// Pipelining publishers, one per node, like an object store client: no ids and no retries. Every other message has no
-/// reply subject.
+/// Pipelining publishers, one per node, like an object store client: no ids and no retries. Every other
+/// message has no reply subject.
 pub(crate) struct Publishers {
     tasks: Vec<(usize, JoinHandle<Result<u64>>)>,
     acks: Vec<Arc<AtomicU64>>,

@@ -1,4 +1,4 @@
-//! What monitoring says of a node whose cluster is not whole, and of one that is about to go.
+//! Health and monitoring of a node in a degraded cluster, and of one that is shutting down.
 
 use std::time::{Duration, Instant};
 
@@ -12,7 +12,7 @@ use levee_tests::wait::{PATIENCE, wait_until};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
-/// Many enough to take a while to be caught up with.
+/// Enough that catching up takes a while.
 const MESSAGES: usize = 160;
 const MESSAGE_BYTES: usize = 200_000;
 
@@ -25,7 +25,7 @@ async fn create(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// The stream as a node shows it.
+/// The stream's entry in a node's `/jsz`.
 async fn shown(cluster: &Cluster, index: usize) -> Result<Value> {
     let streams = cluster.node(index).monitoring("/jsz?consumers=true").await?;
     let stream = streams["account_details"][0]["stream_detail"][0].clone();
@@ -104,7 +104,7 @@ async fn a_node_that_was_away_is_healthy_when_its_replicas_have_everything() -> 
     let away = cluster.other_than(leads)?;
     cluster.kill(away)?;
     let client = cluster.client(leads).await?;
-    // A few at a time: each is to be answered within the patience of the client.
+    // A few at a time, so that each is acknowledged within the client's timeout.
     let published = (0..MESSAGES).map(|_| client.request("s", vec![b'x'; MESSAGE_BYTES].into()));
     let mut answers = futures::stream::iter(published).buffer_unordered(8);
     while let Some(answer) = answers.next().await {
@@ -120,7 +120,7 @@ async fn a_node_that_was_away_is_healthy_when_its_replicas_have_everything() -> 
     replicas_current(&client, "S", 3).await
 }
 
-/// Systemd and the kubelet send SIGTERM as soon as the command that asked for lame duck mode has ended.
+/// Systemd and the kubelet send SIGTERM as soon as the command that requested lame duck mode exits.
 #[tokio::test]
 async fn a_lame_duck_is_not_healthy_and_leaves_its_clients_their_time_when_it_is_told_to_end() -> Result<()> {
     const GRACE: Duration = Duration::from_secs(3);
@@ -153,7 +153,7 @@ async fn a_lame_duck_is_not_healthy_and_leaves_its_clients_their_time_when_it_is
 
 #[tokio::test]
 async fn what_streams_may_fill_does_not_shrink_with_the_free_disk() -> Result<()> {
-    // -1 is the default: a share of what is free at the start.
+    // -1 is the default: a share of the space that is free at startup.
     let cluster = Cluster::with(Setup { jetstream: "max_file: -1".to_owned(), ..Setup::default() }).await?;
     let before = cluster.node(0).monitoring("/jsz").await?["config"]["max_storage"].clone();
 

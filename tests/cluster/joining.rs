@@ -1,4 +1,4 @@
-//! How nodes become a cluster, and who may not join.
+//! Cluster formation, and the nodes that may not join.
 
 use anyhow::{Context as _, Result, ensure};
 use async_nats::jetstream;
@@ -28,7 +28,7 @@ async fn publish(cluster: &Cluster, node: usize, subject: &str, count: u64) -> R
     fill(&cluster.client(node).await?, subject, count).await
 }
 
-// The harness gives each node its routes in another order.
+// The harness gives each node its routes in a different order.
 #[tokio::test]
 async fn three_nodes_find_each_other_whatever_the_order_of_their_routes() -> Result<()> {
     let cluster = Cluster::three().await?;
@@ -69,7 +69,7 @@ async fn two_nodes_serve_and_a_third_that_comes_late_takes_part() -> Result<()> 
     let mut cluster = Cluster::with(Setup { nodes: 3, started: 0, ..Setup::default() }).await?;
     cluster.start(0)?;
     cluster.start(1)?;
-    // nats-server elects its first meta leader when all nodes that are configured are there.
+    // nats-server elects its first meta leader only when all configured nodes are up.
     let serves = cluster.program().is_levee();
     if serves {
         cluster.ready().await?;
@@ -168,7 +168,7 @@ async fn nodes_find_each_other_again_when_the_only_one_that_their_routes_name_is
     cluster.start(1)?;
     cluster.start(2)?;
 
-    // Two of three are a majority, if each knows of the other.
+    // Two of three are a quorum, provided that they know each other.
     cluster.ready().await
 }
 
@@ -200,7 +200,7 @@ async fn one_node_becomes_three_with_what_it_has() -> Result<()> {
     publish(&alone, 0, "KEPT.a", 20).await?;
     alone.stop(0).await?;
 
-    // The old directory comes first: two new ones would found a cluster without it.
+    // The node with the old directory starts first: two new nodes would bootstrap a cluster without it.
     let stores = vec![alone.node(0).store().to_owned()];
     let mut cluster = Cluster::with(Setup { nodes: 3, started: 0, stores, ..Setup::default() }).await?;
     cluster.start(0)?;
@@ -273,7 +273,7 @@ async fn a_directory_from_another_cluster_is_refused() -> Result<()> {
     publish(&other, 0, "OTHER.a", 5).await?;
     other.stop(0).await?;
 
-    // The first node of three has the other's directory; the other two come first and found without it.
+    // The first node has the other cluster's directory; the other two start first and bootstrap without it.
     let stores = vec![other.node(0).store().to_owned()];
     let mut cluster = Cluster::with(Setup { nodes: 3, started: 0, stores, ..Setup::default() }).await?;
     cluster.start(1)?;
@@ -286,7 +286,7 @@ async fn a_directory_from_another_cluster_is_refused() -> Result<()> {
         Ok(said.contains("another cluster").then_some(()))
     })
     .await?;
-    // The two serve on, and what was in the directory is not theirs.
+    // The two keep serving, and do not adopt the directory's streams.
     let client = cluster.client(1).await?;
     jetstream::new(client.clone()).create_stream(Config { num_replicas: 1, ..replicated("OURS") }).await?;
     let names = api_ok(&client, "STREAM.NAMES", &Value::Null).await?;
@@ -294,7 +294,7 @@ async fn a_directory_from_another_cluster_is_refused() -> Result<()> {
     Ok(())
 }
 
-/// A node that calls itself `n1`, with a directory and ports of its own.
+/// A second node named `n1`, with its own directory and ports.
 struct Twin {
     child: std::process::Child,
     log: std::path::PathBuf,
@@ -330,7 +330,7 @@ impl Twin {
 
 impl Drop for Twin {
     fn drop(&mut self) {
-        // It may have ended by itself.
+        // It may have exited already.
         let _ = self.child.kill();
         let _ = self.child.wait();
         println!("---- the second n1\n{}", self.log());

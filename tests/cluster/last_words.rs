@@ -1,4 +1,4 @@
-//! Leaders die while messages are given up, and while keys are in flight. Only Levee claims either.
+//! Leader failures during dead-lettering and while keyed messages are in flight. Levee only.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -45,7 +45,7 @@ async fn worker(cluster: &Cluster, stream: &str) -> Result<PullConsumer> {
     .await
 }
 
-/// What comes in a moment. Whatever goes wrong while a leader is away is tried again by the caller.
+/// Fetches briefly. The caller retries whatever fails while there is no leader.
 async fn fetch(consumer: &PullConsumer, count: usize) -> Vec<Message> {
     let Ok(batch) = consumer.batch().max_messages(count).expires(FETCH).messages().await else {
         return Vec::new();
@@ -57,7 +57,7 @@ async fn fetch(consumer: &PullConsumer, count: usize) -> Vec<Message> {
         .await
 }
 
-/// Kills whoever leads the stream and starts it again, some times. The leader of another stream is spared.
+/// Kills and restarts the stream's leader several times, sparing the leader of another stream.
 async fn kill_leaders(
     cluster: &mut Cluster,
     stream: &str,
@@ -95,7 +95,7 @@ async fn a_message_becomes_one_dead_letter_when_only_the_leader_of_letters_dies(
     become_letters(test, "DEAD", Some("WORK")).await
 }
 
-/// Messages are given up while those who lead the `victim` die.
+/// Dead-letters messages while the leaders of `victim` are killed.
 async fn become_letters(test: &str, victim: &str, spared: Option<&str>) -> Result<()> {
     const MESSAGES: u64 = 600;
     let Some(mut cluster) = cluster(test).await? else { return Ok(()) };
@@ -158,7 +158,7 @@ async fn become_letters(test: &str, victim: &str, spared: Option<&str>) -> Resul
     Ok(())
 }
 
-/// What workers have in hand, and what they finished, by key.
+/// The messages that workers are processing and have finished, by key.
 #[derive(Default)]
 struct Board {
     in_hand: BTreeMap<String, u64>,
@@ -170,7 +170,8 @@ impl Board {
     fn take(&mut self, key: &str, seq: u64) -> Result<()> {
         let done = self.done.entry(key.to_owned()).or_default();
         if let Some(before) = self.in_hand.insert(key.to_owned(), seq) {
-            // The same again after its wait is over is no other message, and one that was finished is in nobody's hands.
+            // A redelivery after the ack wait is the same message, and a finished message is no longer in
+            // flight.
             ensure!(before == seq || done.contains(&before), "{key}: {seq} came while {before} was in hand");
         }
         Ok(())

@@ -1,4 +1,4 @@
-//! Who leads streams and their consumers, and what the API says of streams that nobody leads.
+//! Leadership of streams and their consumers, and API responses about leaderless streams.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use crate::moving::meta_voters;
 
-/// Clients wait so long, some of them no longer.
+/// The request timeout of some clients.
 const SOON: Duration = Duration::from_secs(2);
 
 #[tokio::test]
@@ -114,7 +114,7 @@ async fn the_leader_of_a_consumer_goes_where_it_is_sent_with_that_of_its_stream(
     Ok(())
 }
 
-/// As `nats stream cluster balance` and `nats consumer cluster balance` ask.
+/// Sends the same requests as `nats stream cluster balance` and `nats consumer cluster balance`.
 #[tokio::test]
 async fn whoever_spreads_leaders_moves_no_consumers_and_is_not_refused_for_a_single_replica() -> Result<()> {
     let cluster = Cluster::three().await?;

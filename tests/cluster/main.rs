@@ -1,7 +1,6 @@
-//! Several nodes as one server: how they find each other, what spreads between them, and what happens when one dies
-//! or is cut off.
+//! Clusters: formation, propagation between nodes, and behavior when a node dies or is partitioned.
 //!
-//! Claims that only Levee makes (what it refuses at start) are skipped when another server is tested.
+//! Tests of Levee-only behavior, such as startup checks, are skipped when another server is tested.
 
 mod accounts;
 mod advisories;

@@ -1,5 +1,5 @@
-//! Replicas that go to other nodes, and nodes that are emptied, removed and replaced: what was acknowledged is there
-//! afterwards, and who gave its replica away has nothing of it left.
+//! Replica moves, and node evacuation, removal and replacement. Acknowledged messages survive, and a node
+//! keeps no data of a replica that has moved away.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -25,8 +25,8 @@ const ACCOUNTS: &str = "accounts {
 system_account: S
 no_auth_user: a";
 
-/// Whether the server under test is Levee. If not, says that `test` makes no claim about it: nats-server drops a replica
-/// before another one has what it held, say, and a server that was removed stays.
+/// Whether the server under test is Levee. If not, reports `test` as skipped: for example, nats-server drops
+/// a replica before another has caught up, and a removed server keeps running.
 pub(crate) fn is_levee(test: &str) -> Result<bool> {
     let levee = Program::subject()?.is_levee();
     if !levee {
@@ -35,7 +35,7 @@ pub(crate) fn is_levee(test: &str) -> Result<bool> {
     Ok(levee)
 }
 
-/// Waits until so many nodes vote in the meta group, as its first node sees it.
+/// Waits until the meta group has this many voters, as seen by the first node.
 pub(crate) async fn meta_voters(cluster: &Cluster, wanted: usize) -> Result<()> {
     wait_until(&format!("{wanted} nodes vote in the meta group"), PATIENCE, async || {
         let jsz = cluster.node(0).monitoring("/jsz").await?;
@@ -55,12 +55,12 @@ async fn fill(cluster: &Cluster, stream: &str, messages: u64) -> Result<()> {
     workload::fill(&cluster.any_client().await?, &format!("{stream}.a"), messages).await
 }
 
-/// Has a node decide for the cluster.
+/// Makes a node the meta leader.
 async fn decides(cluster: &Cluster, client: &Client, name: &str) -> Result<()> {
     let request = json!({ "placement": { "preferred": name } });
     let node = cluster.node(cluster.index_of(name)?);
     wait_until(&format!("{name} leads the meta group"), PATIENCE, async || {
-        // Refused when it leads already.
+        // Refused if it is already the leader.
         let asked = api(client, "META.LEADER.STEPDOWN", &request).await?;
         let moved = wait_until("the leader moves", Duration::from_secs(8), async || {
             Ok((node.monitoring("/jsz").await?["meta_cluster"]["leader"] == name).then_some(()))
@@ -71,7 +71,7 @@ async fn decides(cluster: &Cluster, client: &Client, name: &str) -> Result<()> {
     .await
 }
 
-/// Waits until a node has copies of so many streams.
+/// Waits until a node has replicas of this many streams.
 pub(crate) async fn holds(cluster: &Cluster, index: usize, streams: u64) -> Result<()> {
     wait_until(&format!("node {index} holds {streams} streams"), PATIENCE, async || {
         let jsz = cluster.node(index).monitoring("/jsz").await?;
@@ -91,7 +91,7 @@ async fn replicas_move_under_load_and_nothing_of_them_stays() -> Result<()> {
     create(&cluster, "MOVES", 3).await?;
     let publishers = Workload::start(vec![cluster.any_client().await?, cluster.any_client().await?], "MOVES");
 
-    // First a follower goes, then the leader.
+    // First move a follower, then the leader.
     for who in ["follower", "leader"] {
         replicas_current(&client, "MOVES", 3).await?;
         let led_by = leader(&client, "MOVES").await?;
@@ -121,7 +121,7 @@ async fn replicas_move_under_load_and_nothing_of_them_stays() -> Result<()> {
     replicas_current(&client, "MOVES", 3).await?;
     ensure!(acknowledged.len() > 100, "only {} acknowledged", acknowledged.len());
     let messages: Vec<_> = acknowledged.into_iter().map(|one| one.message).collect();
-    // What each of the three has, one after the other as the leader.
+    // Read each of the three replicas by making it the leader.
     for name in holders(&client, "MOVES").await? {
         let read = read_replica(&client, "MOVES", &name).await?;
         check(&messages, &read).with_context(|| format!("on {name}"))?;
@@ -129,7 +129,7 @@ async fn replicas_move_under_load_and_nothing_of_them_stays() -> Result<()> {
     Ok(())
 }
 
-/// The nodes that the stream is on its way to, if it is.
+/// The target nodes of the stream's move, if one is in progress.
 fn desired(info: &Value) -> Option<BTreeSet<String>> {
     let replicas = info["cluster"]["desired"]["replicas"].as_array()?;
     Some(replicas.iter().filter_map(|peer| peer["name"].as_str().map(str::to_owned)).collect())
@@ -164,7 +164,7 @@ async fn a_move_is_taken_back_while_the_new_replica_is_not_there() -> Result<()>
         .await
     };
     ensure!(cancel().await?["error"]["err_code"] == 10129, "nothing to cancel");
-    // Who is paused is not to decide.
+    // The paused node must not be the meta leader.
     decides(&cluster, &client, &led_by).await?;
 
     cluster.pause(cluster.index_of(spare)?)?;
@@ -181,7 +181,7 @@ async fn a_move_is_taken_back_while_the_new_replica_is_not_there() -> Result<()>
     let described = update(described).await?;
     ensure!(desired(&described) == Some(after.clone()), "{described}");
     let back = cancel().await?;
-    // It may be back already.
+    // The cancellation may be complete already.
     ensure!(desired(&back).is_none_or(|desired| desired == before), "{back}");
     settled().await?;
     ensure!(holders(&client, "KEPT").await? == before);
@@ -215,7 +215,7 @@ async fn a_single_replica_goes_elsewhere_when_the_node_it_was_to_go_to_is_lost()
     fill(&cluster, "KEPT", 50).await?;
     let held_by = leader(&cluster.any_client().await?, "KEPT").await?;
     let client = cluster.client(cluster.index_of(&held_by)?).await?;
-    // Who is lost is not to decide.
+    // The lost node must not be the meta leader.
     decides(&cluster, &client, &held_by).await?;
 
     cluster.pause(cluster.index_of(&lost)?)?;
@@ -275,7 +275,7 @@ async fn a_dead_node_is_removed_and_another_takes_its_place() -> Result<()> {
     create(&cluster, "KEPT", 3).await?;
     fill(&cluster, "KEPT", 50).await?;
     let mut removals = system.subscribe("$JS.EVENT.ADVISORY.SERVER.REMOVED").await?;
-    // Answered on the same connection: its node knows of the subscription by then.
+    // A response on the same connection shows that the node has registered the subscription.
     let unknown = api(&system, "SERVER.REMOVE", &json!({ "peer": "nobody" })).await?;
     ensure!(unknown["error"]["err_code"] == 10044, "{unknown}");
     interest_spread(&cluster.clients().await?).await?;
@@ -300,7 +300,7 @@ async fn a_dead_node_is_removed_and_another_takes_its_place() -> Result<()> {
 
     cluster.start(3)?;
     cluster.answers(3).await?;
-    // Two of three are enough only if the new one votes, in both groups.
+    // Two of three are a quorum only if the new node is a voter in both groups.
     replicas_current(&client, "KEPT", 3).await?;
     meta_voters(&cluster, 3).await?;
     cluster.kill(1)?;
@@ -314,7 +314,7 @@ async fn a_dead_node_is_removed_and_another_takes_its_place() -> Result<()> {
     cluster.start(1)?;
     cluster.answers(1).await?;
 
-    // Who was removed does not come back with its directory, but its name is free for an empty one.
+    // A removed node can not rejoin with its old directory, but an empty node may reuse its name.
     cluster.start(2)?;
     let status = cluster.ended(2).await?;
     ensure!(status.success(), "{status}");
@@ -356,13 +356,13 @@ async fn a_node_is_emptied_and_removed_while_it_serves() -> Result<()> {
         create(&cluster, name, if number % 2 == 0 { 1 } else { 3 }).await?;
         fill(&cluster, name, 10).await?;
     }
-    // A single replica is on each of them; the last node goes.
+    // Each node has a single-replica stream; the last node is evacuated.
     let goes = 3;
 
     api_ok(&client, "SERVER.EVACUATE", &json!({ "peer": "n4" })).await?;
     holds(&cluster, goes, 0).await?;
     ensure!(!cluster.is_over(goes), "evacuated, not removed");
-    // It may get new ones, which go when it is removed.
+    // It may get new replicas, which move away when it is removed.
     for name in ["LATE0", "LATE1", "LATE2", "LATE3"] {
         create(&cluster, name, 1).await?;
         fill(&cluster, name, 10).await?;
@@ -385,7 +385,7 @@ async fn a_node_is_emptied_and_removed_while_it_serves() -> Result<()> {
 #[derive(Clone, Copy, Eq, PartialEq)]
 enum End {
     Killed,
-    /// It keeps a checkpoint that says that the stream is another node's.
+    /// Leaves a checkpoint in which the stream is assigned to another node.
     Stopped,
 }
 
@@ -405,8 +405,8 @@ async fn a_move_that_a_restart_interrupts_goes_on() -> Result<()> {
     interrupted(End::Stopped).await
 }
 
-/// The only node that has the messages goes down after it was decided that another one is to have them, and before it had
-/// brought them there.
+/// The only node that has the messages goes down after the move was decided, and before it has copied them to
+/// the target.
 async fn interrupted(end: End) -> Result<()> {
     let mut cluster = Cluster::with(Setup { nodes: 3, alone: true, ..Setup::default() }).await?;
     let client = cluster.any_client().await?;
@@ -416,7 +416,7 @@ async fn interrupted(end: End) -> Result<()> {
         create(&cluster, &name, 1).await?;
         places.push((leader(&client, &name).await?, name));
     }
-    // So that the second has the fewest, and gets what moves.
+    // This leaves the second node with the fewest replicas, so it becomes the target.
     for (_, name) in places.iter().filter(|(node, _)| node == "n2") {
         api_ok(&client, &format!("STREAM.DELETE.{name}"), &Value::Null).await?;
     }
@@ -424,14 +424,14 @@ async fn interrupted(end: End) -> Result<()> {
     let (_, stream) = on_first.context("no stream is on the first node")?;
     fill(&cluster, &stream, 200).await?;
 
-    // It can't take the messages yet.
+    // The target can not receive the messages yet.
     cluster.pause(1)?;
     let third = cluster.client(2).await?;
     let answer = api_ok(&third, &format!("STREAM.PEER.EVACUATE.{stream}"), &json!({ "peer": "n1" })).await;
     match end {
         End::Killed => drop(cluster.kill(0)?),
         End::Stopped => {
-            // Time to hear of what was decided.
+            // Allow time for the node to learn of the move.
             tokio::time::sleep(Duration::from_millis(500)).await;
             cluster.stop(0).await?;
         }

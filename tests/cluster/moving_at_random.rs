@@ -1,5 +1,6 @@
-//! Replicas move, moves are cancelled, streams grow and shrink, and nodes die, in an order that a seed chooses, while clients
-//! publish: nothing acknowledged is lost, every stream comes to rest, and nobody keeps what it gave away.
+//! Replicas move, moves are cancelled, replica counts change and nodes die, in a seeded random order, while
+//! clients publish. No acknowledged message is lost, every stream converges, and no node keeps a replica that
+//! has moved away.
 //!
 //! `LEVEE_MOVES_SEED=17` runs another seed, `LEVEE_MOVES_STEPS=200` a longer one.
 
@@ -77,7 +78,7 @@ async fn whatever_moves_and_dies_nothing_acknowledged_is_lost() -> Result<()> {
     Ok(())
 }
 
-/// What the cluster refuses, or is too busy to answer, is refused: that is no failure here.
+/// Runs one random step. A request that is refused or times out is not a failure here.
 async fn step_once(cluster: &mut Cluster, client: &Client, rng: &mut StdRng) -> Result<String> {
     let (stream, _) = *STREAMS.choose(rng).context("no stream")?;
     let index = rng.random_range(0..NODES);
@@ -89,7 +90,7 @@ async fn step_once(cluster: &mut Cluster, client: &Client, rng: &mut StdRng) -> 
         4 => (format!("STREAM.UPDATE.{stream}"), config(stream, *[1, 3].choose(rng).context("no size")?)),
         5 => (format!("STREAM.PEER.REMOVE.{stream}"), json!({ "peer": node })),
         6 => {
-            // Where it may go to, or come from.
+            // The paused node may be the target or the source of the move.
             cluster.pause(index)?;
             let moved = ask(client, &format!("ACCOUNT.STREAM.MOVE.$G.{stream}"), &json!({})).await;
             tokio::time::sleep(Duration::from_millis(rng.random_range(0..500))).await;
@@ -119,7 +120,7 @@ async fn ask(client: &Client, call: &str, request: &Value) -> String {
     format!("{call} {request}: {answer}")
 }
 
-/// Waits until the stream is where it should be, all of it.
+/// Waits until the stream has no move in progress and all its replicas are current.
 async fn settled(client: &Client, stream: &str) -> Result<()> {
     wait_until(&format!("{stream} is at rest"), PATIENCE, async || {
         let info = api_ok(client, &format!("STREAM.INFO.{stream}"), &Value::Null).await?;

@@ -1,4 +1,4 @@
-//! A password between nodes: who knows it is in the cluster, and who does not hears nothing of it.
+//! Route passwords: a node with the password joins the cluster, and one without receives nothing.
 
 use anyhow::{Context as _, Result, ensure};
 use async_nats::jetstream;

@@ -1,5 +1,5 @@
-//! Permissions on three nodes: who publishes is judged where it is connected, who hears is judged there, and an answer
-//! is allowed wherever the request came from.
+//! Permissions on three nodes: publishers and subscribers are authorized on the node they are connected to,
+//! and a reply is allowed whichever node the request came from.
 
 use std::time::Duration;
 
@@ -36,7 +36,7 @@ async fn connect(cluster: &Cluster, node: usize, user: &str) -> Result<Raw> {
     Ok(raw)
 }
 
-/// Says it, and gives the refusals that come before PONG.
+/// Sends `text` and returns the errors that arrive before PONG.
 async fn refusals(raw: &mut Raw, text: &str) -> Result<Vec<String>> {
     raw.send(text.as_bytes()).await?;
     let frames = raw.until_pong().await?;
@@ -55,18 +55,18 @@ async fn each_node_judges_its_own_clients() -> Result<()> {
         ensure!(refusals(raw, "SUB a.* 1\r\n").await?.is_empty());
     }
     any.reaches("a.yes", &mut [&mut narrow, &mut witness]).await?;
-    // Interest spreads in order, so the other node knows of both subscriptions.
+    // Interest propagates in order, so the other node knows both subscriptions.
     ensure!(refusals(&mut witness, "SUB later 2\r\n").await?.is_empty());
     narrow.reaches("later", &mut [&mut witness]).await?;
 
-    // Published elsewhere: heard by whom it may be heard.
+    // Published on another node: delivered only to permitted subscribers.
     any.publish("a.no", "", "", "1").await?;
     any.publish("a.yes", "", "", "2").await?;
     ensure!(witness.next_message(PATIENCE).await?.payload == "1");
     ensure!(witness.next_message(PATIENCE).await?.payload == "2");
     ensure!(narrow.next_message(PATIENCE).await?.payload == "2", "what is denied came from another node");
 
-    // Refused here: not heard anywhere.
+    // Denied on this node: delivered nowhere.
     let refused = refusals(&mut narrow, "PUB a.no 1\r\n3\r\nPUB a.yes 1\r\n4\r\n").await?;
     ensure!(refused == ["'Permissions Violation for Publish to \"a.no\"'"], "{refused:?}");
     ensure!(witness.next_message(PATIENCE).await?.payload == "4");
@@ -96,7 +96,7 @@ async fn a_request_from_another_node_may_be_answered_once() -> Result<()> {
     Ok(())
 }
 
-/// How many messages a consumer waits for acknowledgements of.
+/// The consumer's number of pending acks.
 async fn ack_pending(cluster: &Cluster, consumer: &str) -> Result<u64> {
     let info =
         api_ok(&cluster.client(0).await?, &format!("CONSUMER.INFO.S.{consumer}"), &Value::Null).await?;
@@ -118,7 +118,7 @@ async fn only_who_was_given_a_message_settles_it_from_whatever_node() -> Result<
         let request = json!({ "stream_name": "S", "config": config });
         api_ok(&any, &format!("CONSUMER.CREATE.S.{name}"), &request).await?;
     }
-    // The leader is node 0; who works is elsewhere.
+    // The leader is node 0; the workers are on other nodes.
     let (mut worker, mut forger) =
         (connect(&cluster, 1, "worker").await?, connect(&cluster, 2, "forger").await?);
     ensure!(refusals(&mut worker, "SUB _INBOX.w 1\r\nSUB pushed 2\r\n").await?.is_empty());
@@ -134,14 +134,14 @@ async fn only_who_was_given_a_message_settles_it_from_whatever_node() -> Result<
     ensure!(pushed.iter().all(|message| message.reply.starts_with("$JS.ACK.S.pushed.")), "{pushed:?}");
     ensure!(given.iter().all(|message| message.reply.starts_with("$JS.ACK.S.own.")), "{given:?}");
 
-    // Known to the letter, and no use.
+    // Knowing the exact ack subject is not enough.
     for message in given.iter().chain(&pushed) {
         let forged = format!("PUB {} 4\r\n+ACK\r\n", message.reply);
         ensure!(refusals(&mut forger, &forged).await?.len() == 1, "{} is settled by another", message.reply);
     }
     let mut idle = connect(&cluster, 2, "worker").await?;
     ensure!(refusals(&mut idle, &format!("PUB {} 4\r\n+ACK\r\n", given[0].reply)).await?.len() == 1);
-    // What was refused would have arrived before this.
+    // The denied acks would have arrived before this.
     forger.publish("s.2", "", "", "x").await?;
     forger.until_pong().await?;
     ensure!(ack_pending(&cluster, "own").await? == 2 && ack_pending(&cluster, "pushed").await? >= 2);
@@ -152,7 +152,7 @@ async fn only_who_was_given_a_message_settles_it_from_whatever_node() -> Result<
         ensure!(refusals(&mut worker, &ack).await?.len() == 1, "{} twice", message.reply);
     }
     wait_until("all that was given is settled", PATIENCE, async || {
-        // The third message is pushed and waits.
+        // The third message is pushed and remains unacked.
         Ok((ack_pending(&cluster, "own").await? == 0 && ack_pending(&cluster, "pushed").await? <= 1)
             .then_some(()))
     })

@@ -1,4 +1,4 @@
-//! Where streams are placed, by the tags of servers and the room on them: the same of either server.
+//! Stream placement by server tags and capacity, which is the same on both servers.
 
 use std::collections::BTreeSet;
 
@@ -74,7 +74,7 @@ async fn streams_are_on_servers_with_their_tags_and_move_when_these_change() -> 
     })
     .await?;
 
-    // Leaders go only where they are wanted.
+    // A step-down moves leadership only to a server that matches the placement.
     let nowhere = json!({ "placement": { "tags": ["nope"] } });
     let refused = api(&client, "STREAM.LEADER.STEPDOWN.FAST", &nowhere).await?;
     ensure!(refused["error"]["description"] == "no replacement peer connected", "{refused}");
@@ -201,7 +201,7 @@ async fn no_server_promises_its_streams_more_than_it_may_hold() -> Result<()> {
 
 #[tokio::test]
 async fn replicas_are_in_different_zones_when_that_is_configured() -> Result<()> {
-    // The harness would wait for a stream with a replica on each of the four, which there can't be.
+    // The harness would wait for a stream with a replica on each of the four, which is impossible here.
     let mut cluster = tagged("unique_tag: \"az:\"", 0).await?;
     (0..4).try_for_each(|node| cluster.start(node))?;
     for node in 0..4 {
@@ -224,7 +224,7 @@ async fn replicas_are_in_different_zones_when_that_is_configured() -> Result<()>
         let holders = holders(&client, &name).await?;
         ensure!(holders.contains("n1") && holders.contains("n2") && holders.len() == 3, "{holders:?}");
     }
-    // Who names a zone means that one.
+    // An explicit zone tag overrides the uniqueness rule.
     let made = create(&client, "NAMED", 2, &json!({ "tags": ["az:3"] })).await?;
     ensure!(made.get("error").is_none(), "{made}");
     ensure!(holders(&client, "NAMED").await? == names(&["n3", "n4"]));

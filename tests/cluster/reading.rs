@@ -1,4 +1,4 @@
-//! Gets: while their stream goes from leader to leader, from a deposed leader, and of more than a client may have waiting.
+//! Message gets: during leader changes, from a deposed leader, and beyond a client's pending limit.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use tokio::time::timeout;
 
 const GET: &str = "$JS.API.DIRECT.GET.KEYS.key.a";
 
-/// Reads the value again and again until it is over. Each get has to be answered with it.
+/// Reads the value repeatedly until `is_over` is set. Every get must return it.
 async fn read(client: async_nats::Client, is_over: &Cell<bool>) -> Result<()> {
     while !is_over.get() {
         let answer = client.request(GET, "".into()).await.context("a direct get")?;
@@ -34,7 +34,7 @@ async fn direct_gets_are_answered_while_the_leader_changes() -> Result<()> {
     api_ok(&client, "STREAM.CREATE.KEYS", &stream).await?;
     jetstream::new(client.clone()).publish("key.a", "value".into()).await?.await?;
 
-    // Some on each node: who led before, who leads next, and who only hears of it.
+    // Readers on every node: the old leader, the new leader and the other follower.
     let is_over = Cell::new(false);
     let mut readers = Vec::new();
     for reader in 0..12 {
@@ -72,7 +72,7 @@ async fn a_leader_that_was_paused_and_deposed_serves_no_stale_read() -> Result<(
         ("$JS.API.DIRECT.GET.KEYS", r#"{"seq":2,"next_by_subj":"key.a","batch":1}"#),
         ("$JS.API.STREAM.MSG.GET.KEYS", r#"{"last_by_subj":"key.a"}"#),
     ];
-    // A connection for each, so that all requests are there when the node resumes.
+    // One connection each, so that all requests are queued when the node resumes.
     let mut readers = Vec::new();
     for number in 0..gets.len() {
         let mut raw = Raw::connect(cluster.node(0).address()).await?;

@@ -1,5 +1,4 @@
-//! `levee redrive` where one has to say who one is, where there are several servers, and where there is none. Only Levee
-//! claims it.
+//! `levee redrive` with authentication, with several servers, and with none. Levee only.
 
 use std::process::Output;
 
@@ -13,7 +12,7 @@ use levee_tests::skip;
 use levee_tests::wait::{PATIENCE, wait_until};
 use serde_json::json;
 
-/// Redrives the letters of the stream `DEAD`. The environment says nothing of servers and users but this.
+/// Redrives the stream `DEAD`. Only `environment` supplies variables for servers and credentials.
 async fn redrive(arguments: &[&str], environment: &[(&str, &str)]) -> Result<Output> {
     let mut command = tokio::process::Command::new(Program::subject()?.path());
     for name in ["NATS_URL", "NATS_USER", "NATS_PASSWORD", "NATS_TOKEN"] {
@@ -23,7 +22,7 @@ async fn redrive(arguments: &[&str], environment: &[(&str, &str)]) -> Result<Out
     tokio::time::timeout(PATIENCE, command.output()).await?.context("run levee redrive")
 }
 
-/// It did not work, and says why.
+/// Checks that the command failed and printed the reason.
 fn check_refused(output: &Output, said: &[&str]) {
     let complaint = String::from_utf8_lossy(&output.stderr).to_lowercase();
     assert_eq!(output.status.code(), Some(1), "{output:?}");
@@ -32,7 +31,7 @@ fn check_refused(output: &Output, said: &[&str]) {
     assert!(said.iter().all(|said| complaint.contains(said)), "{complaint} does not say {said:?}");
 }
 
-/// A letter in the stream `DEAD`, which is to come back to the stream `WORK`.
+/// Stores a dead letter in the stream `DEAD`, to be redriven to the stream `WORK`.
 async fn letter(client: &Client) -> Result<()> {
     for (name, subject) in [("WORK", "work"), ("DEAD", "dead")] {
         wait_until(&format!("there is {name}"), PATIENCE, async || {
@@ -54,11 +53,11 @@ async fn count(client: &Client, stream: &str) -> Result<u64> {
     info["state"]["messages"].as_u64().with_context(|| info.to_string())
 }
 
-/// Arguments, and what is in the environment.
+/// Arguments and environment variables.
 type Way<'a> = (&'a [&'a str], &'a [(&'a str, &'a str)]);
 
-/// Redrives one letter after the other on a server that wants to know who asks: refused with each of the `wrong`
-/// arguments, done with each of the `right` ones and their environment.
+/// Redrives one dead letter at a time on a server that requires authentication. Each of the `wrong` argument
+/// lists must be refused, and each of the `right` ones must succeed with its environment.
 async fn authorized(authorization: &str, who: &str, wrong: &[&[&str]], right: &[Way<'_>]) -> Result<()> {
     let extra = format!("authorization {{ {authorization} }}");
     let mut cluster = Cluster::with(Setup { extra, started: 0, ..Setup::default() }).await?;

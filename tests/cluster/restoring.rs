@@ -1,4 +1,4 @@
-//! A restore that is cut off leaves nothing behind.
+//! An interrupted restore leaves nothing behind.
 
 use anyhow::{Context as _, Result, ensure};
 use levee_tests::archive::{api, backup, restore};
@@ -31,7 +31,7 @@ async fn a_node_that_dies_in_a_restore_leaves_nothing_of_it() -> Result<()> {
 
     let survivor = cluster.other_than(victim)?;
     let client = cluster.client(survivor).await?;
-    // Two nodes hold one replica, if nothing of the other three is in the way.
+    // Two nodes can hold one replica, unless leftovers of the three-replica restore block it.
     let mut request = request;
     request["config"]["num_replicas"] = json!(1);
     wait_until("the stream can be restored again", PATIENCE, async || {

@@ -1,4 +1,4 @@
-//! What spreads between nodes: interest, queue groups, requests, addresses.
+//! Propagation between nodes: interest, queue groups, requests, addresses.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use levee_tests::wait::{PATIENCE, wait_until};
 use serde_json::{Value, json};
 use tokio::sync::OnceCell;
 
-/// Long enough for a message that should not come.
+/// How long to check that no message arrives.
 const QUIET: Duration = Duration::from_millis(300);
 
 async fn three() -> Result<&'static Cluster> {
@@ -18,7 +18,7 @@ async fn three() -> Result<&'static Cluster> {
     THREE.get_or_try_init(async || Ok(Cluster::three().await?.without_turn())).await
 }
 
-/// A connection by hand, past its INFOs.
+/// A raw connection whose INFOs have been consumed.
 async fn on(cluster: &Cluster, node: usize) -> Result<Raw> {
     let mut raw = Raw::connect(cluster.node(node).address()).await?;
     raw.hello(&json!({})).await?;
@@ -29,7 +29,7 @@ fn payloads(messages: &[Message]) -> Vec<&str> {
     messages.iter().map(|message| message.payload.as_str()).collect()
 }
 
-/// What each of them hears of `count` messages that they share.
+/// The messages that each member receives, out of `count` in total.
 async fn shared(members: &mut [Raw], count: usize) -> Result<Vec<Vec<u32>>> {
     let mut heard: Vec<Vec<u32>> = vec![Vec::new(); members.len()];
     wait_until("all messages arrive", PATIENCE, async || {
@@ -95,7 +95,8 @@ async fn a_queue_group_delivers_once_in_the_cluster_and_prefers_the_local_node()
         member.until_pong().await?;
         members.push(member);
     }
-    // Interest of plain subscriptions and of groups spreads in order, so this says that the groups are known.
+    // Interest of plain subscriptions and queue groups propagates in order, so this shows that the groups are
+    // known.
     let mut publisher = on(cluster, 0).await?;
     for node in 1..3 {
         let mut outside = on(cluster, node).await?;
@@ -109,13 +110,13 @@ async fn a_queue_group_delivers_once_in_the_cluster_and_prefers_the_local_node()
     }
 
     let heard = shared(&mut members, 60).await?;
-    // nats-server prefers its own cluster to others, and no node within it.
+    // nats-server prefers its own cluster, but no particular node within it.
     if cluster.program().is_levee() {
         assert_eq!(heard[0].len(), 60, "the local member gets all: {heard:?}");
     }
     assert_eq!(heard.iter().map(Vec::len).sum::<usize>(), 60, "{heard:?}");
 
-    // Without a local member the others share, each message once.
+    // Without a local member, each message goes to exactly one remote member.
     members[0].send(b"UNSUB 1\r\n").await?;
     members[0].until_pong().await?;
     for number in 0..60 {
@@ -169,7 +170,7 @@ async fn requests_are_answered_across_nodes_also_when_the_inbox_is_new() -> Resu
     })
     .await?;
 
-    // Each has a subscription of its own, made in the same write as the request.
+    // Each request has its own subscription, sent in the same write.
     for number in 0..50 {
         let answer = here.request("service", "", &number.to_string()).await?;
         assert_eq!(answer.payload, number.to_string());
@@ -191,7 +192,7 @@ async fn no_responders_is_told_once_and_only_if_there_are_none_in_the_cluster() 
         "{told:?}"
     );
 
-    // Somebody listens far away and does not answer: nothing is told.
+    // A remote subscriber that does not reply still counts as a responder, so no status is sent.
     let mut there = on(cluster, 1).await?;
     there.send(b"SUB silent 1\r\n").await?;
     there.until_pong().await?;
@@ -234,7 +235,7 @@ async fn connected_clients_hear_of_nodes_that_come_and_go() -> Result<()> {
     hears(&mut raw, |urls| urls.contains(&gone)).await.context("of one that came back")
 }
 
-/// Waits for an INFO whose `connect_urls` are so.
+/// Waits for an INFO whose `connect_urls` satisfy `so`.
 async fn hears(raw: &mut Raw, so: impl Fn(&BTreeSet<String>) -> bool) -> Result<()> {
     wait_until("an INFO says so", PATIENCE, async || {
         let Some(Frame::Info(info)) = raw.next(Duration::from_secs(1)).await? else { return Ok(None) };

@@ -1,4 +1,5 @@
-//! TLS between the servers of a cluster: which certificates admit a server, and what both sides log about the others.
+//! TLS between the servers of a cluster: which certificates admit a server, and what both sides log about the
+//! others.
 
 use std::path::Path;
 
@@ -17,7 +18,8 @@ use tokio::net::TcpStream;
 use crate::certs::certs;
 use crate::moving::is_levee;
 
-/// The keys of a `tls` block for the files `dir/certs/NAME.pem` and `.key`. The timeout allows for a busy machine.
+/// The keys of a `tls` block for the files `dir/certs/NAME.pem` and `.key`. The timeout allows for a busy
+/// machine.
 pub(crate) fn files(dir: &Path, name: &str) -> String {
     let dir = dir.join("certs");
     let dir = dir.display();
@@ -34,7 +36,8 @@ async fn stopped_cluster(nodes: usize) -> Result<Cluster> {
     Cluster::with(Setup { nodes, started: 0, ..Setup::default() }).await
 }
 
-/// A certificate with nothing but a host name, as made for nats-server, signed by the authority in `dir/certs`.
+/// A certificate with nothing but a host name, as made for nats-server, signed by the authority in
+/// `dir/certs`.
 fn issue(dir: &Path, name: &str, host: &str, last_year: i32) -> Result<()> {
     let dir = dir.join("certs");
     let signer = KeyPair::from_pem(&std::fs::read_to_string(dir.join("ca.key"))?)?;
@@ -215,7 +218,8 @@ async fn a_renewed_certificate_is_used_without_a_restart_despite_stalled_handsha
     }
     logs(&cluster, 0, "cluster port: .*expired").await?;
 
-    // More than the port has slots. Their timeout is longer than this test waits, so only eviction closes one.
+    // More than the port has slots. Their timeout is longer than this test waits, so only eviction closes
+    // one.
     let mut stalled = Vec::new();
     for _ in 0..160 {
         let mut stream = TcpStream::connect(cluster.node(0).cluster_address()).await?;

@@ -1,4 +1,4 @@
-//! Clients that wait for messages while the node that has them for them goes.
+//! Pull requests that are waiting when the consumer's leader goes down.
 
 use anyhow::Result;
 use levee_tests::client::{api_ok, lead, leader};
@@ -7,8 +7,8 @@ use levee_tests::raw::{Message, Raw};
 use levee_tests::wait::{PATIENCE, wait_until};
 use serde_json::json;
 
-/// A stream with a consumer for each node: whoever is told once too often that the leader changed asks twice, and must not
-/// take what another waits for.
+/// Creates a stream with one consumer per node. A client that gets an extra leader-change status pulls twice,
+/// and must not take another client's message.
 async fn work(cluster: &Cluster, replicas: usize) -> Result<()> {
     let client = cluster.client(0).await?;
     let stream = json!({ "name": "WORK", "subjects": ["work"], "num_replicas": replicas });
@@ -39,7 +39,7 @@ impl Waiting {
         Ok(waiting)
     }
 
-    /// Asks while there is nothing to be had, and returns when the node knows.
+    /// Sends a pull request while the stream is empty, and returns once the node has registered it.
     async fn wait(&mut self, node: usize) -> Result<()> {
         self.ask(node).await?;
         self.0.until_pong().await?;
@@ -52,7 +52,7 @@ impl Waiting {
         self.0.publish(&subject, &inbox, "", r#"{"batch":1,"expires":60000000000}"#).await
     }
 
-    /// What it gets in the end, if it asks again whenever it is told of another leader.
+    /// The message that finally arrives. Repeats the request after every leader-change status.
     async fn outcome(&mut self, node: usize) -> Result<Message> {
         loop {
             let message = self.0.next_message(PATIENCE).await?;
@@ -64,7 +64,7 @@ impl Waiting {
     }
 }
 
-/// Stores a message, and holds what each gets against that.
+/// Stores a message and checks that each waiting client receives it.
 async fn all_are_served(cluster: &Cluster, waiting: &mut [(usize, Waiting)]) -> Result<()> {
     let client = cluster.any_client().await?;
     wait_until("a message is stored", PATIENCE, async || {
