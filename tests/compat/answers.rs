@@ -1,4 +1,5 @@
-//! The JetStream API, good requests and bad: the same script on both, the same answers.
+//! The JetStream API, with valid and invalid requests: the same script must get the same responses from both
+//! servers.
 
 use anyhow::Result;
 use levee_tests::cluster::Cluster;
@@ -7,9 +8,9 @@ use serde_json::{Value, json};
 
 use crate::pair::{Differences, Pair, normalized};
 
-// Where Levee answers otherwise on purpose, and is not compared: a purge whose body is no JSON is refused (nats-server
-// purges everything); META.LEADER.STEPDOWN of a single node and endpoints that do not exist are answered (nats-server is
-// silent, and clients wait for their timeout).
+// Intentional differences, which are not compared: Levee refuses a purge whose body is not JSON (nats-server
+// purges everything), and responds to META.LEADER.STEPDOWN on a single node and to unknown endpoints
+// (nats-server does not respond, and clients time out).
 
 /// One request: subject (below `$JS.API.` unless it begins with `=`), header lines, payload.
 type Step = (&'static str, &'static str, &'static str);
@@ -304,7 +305,7 @@ const CONSUMERS: &[Step] = &[
     ("CONSUMER.INFO.C.f", "", ""),
 ];
 
-/// Runs the script and gives what each step was answered.
+/// Runs the script and returns the response to each step.
 async fn run(cluster: &Cluster, script: &[Step]) -> Result<Vec<Value>> {
     let mut raw = Raw::connect(cluster.node(0).address()).await?;
     raw.hello(&json!({})).await?;
@@ -316,13 +317,14 @@ async fn run(cluster: &Cluster, script: &[Step]) -> Result<Vec<Value>> {
     Ok(answers)
 }
 
-/// One request, below `$JS.API.` unless the subject begins with `=`, and what can be compared of its answer.
+/// Sends one request, below `$JS.API.` unless the subject begins with `=`, and returns the comparable part of
+/// its response.
 pub(crate) async fn ask(raw: &mut Raw, subject: &str, header: &str, payload: &str) -> Value {
     let subject = subject.strip_prefix('=').map_or_else(|| format!("$JS.API.{subject}"), str::to_owned);
     match raw.request(&subject, header, payload).await {
         Ok(message) => {
             let body = serde_json::from_str(&message.payload).unwrap_or(Value::String(message.payload));
-            // Times are in headers too.
+            // Headers contain timestamps too.
             let header: Vec<&str> =
                 message.header.lines().filter(|line| !line.starts_with("Nats-Time-Stamp")).collect();
             json!({ "header": header, "body": normalized(&body) })

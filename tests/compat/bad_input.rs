@@ -1,5 +1,5 @@
-//! Garbage from outside. Whatever comes, the server closes that connection or ignores it, serves the others, and
-//! keeps its memory.
+//! Malformed input. The server closes that connection or ignores the input, keeps serving other clients, and
+//! bounds its memory.
 
 use std::time::Duration;
 
@@ -58,7 +58,7 @@ const PIECES: &[&str] = &[
     "LS+ a",
 ];
 
-/// Still answers, to a client that is new.
+/// Checks that every node still serves a new client.
 async fn serves(cluster: &Cluster) -> Result<()> {
     for node in cluster.nodes() {
         let mut raw = Raw::connect(node.address()).await?;
@@ -70,13 +70,13 @@ async fn serves(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Resident memory of the only node, in bytes, as it tells itself.
+/// Resident memory of the only node, in bytes, as reported by `/varz`.
 async fn memory(cluster: &Cluster) -> Result<u64> {
     let varz = cluster.node(0).monitoring("/varz").await?;
     varz["mem"].as_u64().context("mem in /varz")
 }
 
-/// Sends bytes on a new connection and reads for a moment, whatever comes.
+/// Sends bytes on a new connection, then briefly reads and discards any response.
 async fn throw(address: &str, bytes: &[u8]) -> Result<()> {
     let mut stream = TcpStream::connect(address).await?;
     // The server may close in the middle.
@@ -126,11 +126,11 @@ async fn half_lines_and_half_payloads_are_waited_for_and_given_up_with_the_conne
     let cluster = Cluster::one().await?;
     let whole = b"CONNECT {\"verbose\":false}\r\nSUB a 1\r\nPUB a 5\r\nhello\r\nPING\r\n";
 
-    // Cut anywhere, and gone.
+    // Truncate at every offset, then disconnect.
     for cut in 0..whole.len() {
         throw(cluster.node(0).address(), &whole[..cut]).await?;
     }
-    // One byte at a time is as good as at once.
+    // Sending one byte at a time works like sending all at once.
     let mut stream = TcpStream::connect(cluster.node(0).address()).await?;
     stream.set_nodelay(true)?;
     for byte in whole {
@@ -190,7 +190,7 @@ async fn a_client_that_never_reads_is_closed_and_its_memory_bounded() -> Result<
     hearing.hello(&json!({})).await?;
     wait_until("the subscription is there", PATIENCE, async || {
         let answer = hearing.request("flood", "", "").await;
-        // With somebody there who does not answer, there is none; before, it is told.
+        // The request gets "no responders" until the subscription exists, and then times out.
         Ok(answer.is_err().then_some(()))
     })
     .await?;

@@ -1,5 +1,5 @@
-//! `nats bench` against the server under test: every mode ends well, and every message came. How fast is of no concern
-//! here.
+//! `nats bench` against the server under test: every mode succeeds and every message arrives. Speed is not
+//! checked.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -15,7 +15,7 @@ use tokio::process::{Child, Command};
 
 const MESSAGES: u64 = 60;
 
-/// A cluster, and the command line to try on it.
+/// A cluster, and the CLI to run against it.
 struct Bench<'a> {
     cluster: &'a Cluster,
     cli: &'a Path,
@@ -33,14 +33,14 @@ impl Bench<'_> {
         command
     }
 
-    /// Runs a mode to its end, on the last node. One whose messages do not come would wait for them for ever.
+    /// Runs a mode to completion on the last node. A mode whose messages do not arrive would wait forever.
     async fn run(&self, line: &str) -> Result<String> {
         let line = format!("bench {line} --no-progress");
         let mut command = self.command(self.cluster.nodes().len() - 1, &line);
         tokio::time::timeout(PATIENCE, tools::output(&mut command)).await.context(line)?
     }
 
-    /// Begins a mode on the first node that waits for messages.
+    /// Starts a mode that waits for messages, on the first node.
     fn begin(&self, line: &str) -> Result<Child> {
         let line = format!("bench {line} --no-progress");
         let mut command = self.command(0, &line);
@@ -55,7 +55,8 @@ impl Bench<'_> {
         self.ask("STREAM.INFO.BENCH").await?["state"]["messages"].as_u64().context("a count")
     }
 
-    /// The durable consumer of the consuming modes has had all messages, each once, and all are acked.
+    /// Checks that the durable consumer of the consuming modes delivered each message once, and that all are
+    /// acked.
     async fn all_consumed(&self, messages: u64) -> Result<()> {
         wait_until("everything is acked", PATIENCE, async || {
             let info = self.ask("CONSUMER.INFO.BENCH.nats-bench").await?;
@@ -115,7 +116,8 @@ async fn keys(bench: &Bench<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Waits until the node knows of that many subscriptions to the subject, and the last node of them too.
+/// Waits until the node has this many subscriptions to the subject, and they have propagated to the last
+/// node.
 async fn subscribed(bench: &Bench<'_>, subject: &str, count: usize) -> Result<()> {
     wait_until(&format!("{count} subscribe to {subject}"), PATIENCE, async || {
         let connections = bench.cluster.node(0).monitoring("/connz?subs=1").await?;
@@ -124,7 +126,7 @@ async fn subscribed(bench: &Bench<'_>, subject: &str, count: usize) -> Result<()
         Ok((found.filter(|one| **one == subject).count() >= count).then_some(()))
     })
     .await?;
-    // Interest spreads in order: who knows of what was subscribed to later knows of this.
+    // Interest propagates in order: a node that knows a later subscription knows this one.
     let near = bench.cluster.client(0).await?;
     let mut later = near.subscribe("benchmarks.later").await?;
     near.flush().await?;

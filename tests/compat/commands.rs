@@ -1,7 +1,7 @@
-//! The `nats` command line on both servers: the same commands, the same exit codes, the same print.
+//! The `nats` CLI on both servers: the same commands must give the same exit codes and output.
 //!
-//! `steps/commands.txt` has one command a line. What differs between two servers and two moments is hidden: times,
-//! durations, ids, ports.
+//! `steps/commands.txt` has one command per line. Values that vary between servers and runs are masked:
+//! times, durations, ids, ports.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -22,7 +22,7 @@ use tokio::time::timeout;
 
 use crate::pair::{Differences, Pair};
 
-/// What is hidden, in this order.
+/// The patterns to mask, in this order.
 const HIDDEN: &[(&str, &str)] = &[
     (r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d:\d\d(\.\d+)?(Z| [+-]\d{4}( \w+)?)?", "(time)"),
     (r"\d\d:\d\d:\d\d", "(clock)"),
@@ -30,20 +30,21 @@ const HIDDEN: &[(&str, &str)] = &[
     (r"127\.0\.0\.1:\d+", "(address)"),
     (r"Client ID: \d+", "(client)"),
     (r"\bN[A-Z2-7]{55}\b", "(server)"),
-    // Who leads and who has caught up yet is chance.
+    // The leader and the replicas that have caught up vary between runs.
     (r"\bn[123]\b[*!]?", "(node)"),
     (r"\b[CS]-R\d[FM]?-\w+", "(group)"),
     (r"Replica: \(node\), .*", "Replica: (node)"),
     (r"Leader: \(node\) .*", "Leader: (node)"),
-    // Rulers are as wide as what is hidden; the comparison of configurations pads with two kinds of spaces.
+    // Table borders depend on the width of masked values; the configuration diff pads with two kinds of
+    // spaces.
     (r"[─━╭╮╰╯├┤┼┬┴]+", "-"),
     (r"[ \u{a0}]+", " "),
 ];
 
-/// Printed for a command that did not end.
+/// Printed for a command that timed out.
 const NO_END: &str = "(no end)";
 
-/// Runs all commands, each on another node than the one before.
+/// Runs all commands, each on a different node than the previous one.
 async fn run(cluster: &Cluster, cli: &Path, dir: &Dir) -> Result<Vec<Value>> {
     let hidden: Vec<(Regex, &str)> = HIDDEN
         .iter()
@@ -72,8 +73,8 @@ async fn run(cluster: &Cluster, cli: &Path, dir: &Dir) -> Result<Vec<Value>> {
     Ok(printed)
 }
 
-/// Whether the client was too slow or too early, with either server: it cancels its own read when the last chunk came and it
-/// was slow to read it, and looks once who leads after a step-down.
+/// Whether the CLI lost a race, which happens with either server: it cancels its own read if it is slow to
+/// read the last chunk, and it checks the leader only once after a step-down.
 fn is_in_vain(command: &str, said: &str) -> bool {
     const EARLY: &[&str] =
         &[NO_END, "Failed to retrieve", "No leader elected", "elected \"\"", "did not change", "in time"];
@@ -82,10 +83,10 @@ fn is_in_vain(command: &str, said: &str) -> bool {
         || (command.contains(" cluster step-down ") && is_early())
 }
 
-/// Waits until what a command did is known everywhere: the next one asks another node.
+/// Waits until a command's effect is visible on all nodes, because the next command uses another node.
 async fn settled(cluster: &Cluster, clients: &[Client], command: &str) -> Result<()> {
     let words: Vec<&str> = command.split_whitespace().collect();
-    // Nobody answers the ack of the message that it took.
+    // The ack of the fetched message is not confirmed.
     if let ["consumer", "next", stream, consumer, options @ ..] = &words[..]
         && !options.contains(&"--no-ack")
     {
@@ -96,7 +97,7 @@ async fn settled(cluster: &Cluster, clients: &[Client], command: &str) -> Result
         })
         .await?;
     }
-    // Levee answers when everybody knows.
+    // Levee responds only once all nodes know the change.
     if cluster.program().is_levee() {
         return Ok(());
     }
@@ -109,7 +110,7 @@ async fn settled(cluster: &Cluster, clients: &[Client], command: &str) -> Result
     interest_spread(clients).await
 }
 
-/// What a node has of each stream, and who leads it there.
+/// A node's view of each stream's state and leader.
 async fn streams(node: &Node) -> Result<BTreeMap<String, Value>> {
     let jsz = node.monitoring("/jsz?streams=true").await?;
     let accounts = jsz["account_details"].as_array().into_iter().flatten();
@@ -122,7 +123,7 @@ async fn streams(node: &Node) -> Result<BTreeMap<String, Value>> {
     Ok(shown.collect())
 }
 
-/// What one command prints, and its exit code.
+/// Returns the output and exit code of one command.
 async fn print(cli: &Path, url: &str, command: &str, dir: &Dir) -> Result<(String, Option<i32>)> {
     let running = Command::new(cli)
         .args(["--server", url, "--timeout", "10s"])

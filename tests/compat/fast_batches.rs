@@ -1,4 +1,4 @@
-//! Fast batches: the same messages to both servers, and the same said about them.
+//! Fast batches: the same messages must get the same responses from both servers.
 
 use std::time::{Duration, Instant};
 
@@ -11,12 +11,12 @@ use tokio::time::timeout;
 
 use crate::pair::{Differences, Pair};
 
-/// Nothing more comes to a step after this long without anything.
+/// The idle period after which no more responses to a step are expected.
 const QUIET: Duration = Duration::from_millis(250);
-/// For so long what only one of them has said is awaited of the other.
+/// How long to wait for a response that only the other server has sent.
 const LATE: Duration = Duration::from_secs(5);
 
-/// What is between the inbox and `.$FI`, the last token of the subject, headers, and the body.
+/// The reply tokens between the inbox and `.$FI`, the subject, headers, and the body.
 type Step = (&'static str, &'static str, &'static [(&'static str, &'static str)], &'static str);
 
 const STEPS: &[Step] = &[
@@ -31,7 +31,7 @@ const STEPS: &[Step] = &[
     ("b.10.ok.2.1", "fb.a", &[], "unknown"),
     ("b.10.ok.1.4", "fb.a", &[], "unknown"),
     ("12345678901234567890123456789012345678901234567890123456789012345.10.ok.1.0", "fb.a", &[], "long"),
-    // Whole ones.
+    // Complete batches.
     ("one.10.fail.1.2", "fb.a", &[], "only"),
     ("two.2.fail.1.0", "fb.a", &[], "1"),
     ("two.2.fail.2.1", "fb.a", &[], "2"),
@@ -41,7 +41,7 @@ const STEPS: &[Step] = &[
     ("eob.0.ok.1.0", "fb.a", &[], "1"),
     ("eob.0.ok.2.1", "fb.a", &[], "2"),
     ("eob.0.ok.3.3", "fb.a", &[], "not stored"),
-    // Holes.
+    // Gaps.
     ("gapok.1.ok.1.0", "fb.a", &[], "1"),
     ("gapok.1.ok.4.1", "fb.a", &[], "4"),
     ("gapok.1.ok.6.4", "fb.a", &[], ""),
@@ -63,10 +63,10 @@ const STEPS: &[Step] = &[
     ("bad3.5.fail.2.1", "fb.a", &[("Nats-Expected-Last-Sequence", "999")], "2"),
     ("bad3.5.fail.3.1", "fb.a", &[], "3"),
     ("bad4.3.ok.1.0", "fb.a", &[], "1"),
-    // Not compared: the ack of a refused message. nats-server leaves it out until one behind it is stored, and whoever
-    // waits for it stands still.
-    // Nor compared: what nats-server checks only when it stores, like the last message id, it answers with a PubAck of
-    // its own and never counts as done.
+    // Not compared: the ack of a refused message. nats-server omits it until a later message is stored, which
+    // stalls a client that waits for it. Also not compared: checks that nats-server makes only when storing,
+    // such as the last message id. It answers those with a separate PubAck and never counts the message as
+    // done.
     ("bad4.3.ok.2.1", "fb.a", &[("Nats-Expected-Last-Sequence", "999")], "2"),
     ("bad4.3.ok.3.1", "fb.a", &[], "3"),
     ("bad4.3.ok.4.2", "fb.a", &[("Nats-Expected-Last-Sequence", "999")], "4"),
@@ -85,7 +85,7 @@ const STEPS: &[Step] = &[
     ("fullok.5.ok.1.2", "full.a", &[], "large, and larger than the stream allows a message to be"),
 ];
 
-/// Sends a step. What is said about it comes to the subscriber.
+/// Sends a step and returns the subscription for its responses.
 async fn send(client: &Client, step: &Step) -> Result<Subscriber> {
     let (reply, subject, headers, body) = step;
     let inbox = client.new_inbox();
@@ -107,7 +107,7 @@ async fn until_quiet(answers: &mut Subscriber, said: &mut Vec<Value>) {
     }
 }
 
-/// Sends a step to both and collects what each says.
+/// Sends a step to both servers and collects their responses.
 async fn said(reference: &Client, subject: &Client, step: &Step) -> Result<(Value, Value)> {
     let (mut there, mut here) = tokio::try_join!(send(reference, step), send(subject, step))?;
     let (mut expected, mut said) = (Vec::new(), Vec::new());
@@ -150,7 +150,7 @@ async fn the_same_is_said_about_fast_batches() -> Result<()> {
 }
 
 const LIMITS: &str = "limits { batch { max_inflight_per_stream: 2, max_msgs: 3, timeout: \"3s\" } }";
-/// Longer than a batch may be idle by these.
+/// Longer than the configured idle timeout of a batch.
 const IDLE: Duration = Duration::from_secs(4);
 
 #[tokio::test]

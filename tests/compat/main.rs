@@ -1,5 +1,5 @@
-//! The same script on nats-server and on the server under test, and the same answers; and what clients send by
-//! mistake or malice.
+//! Compatibility: the same scripts must get the same responses from nats-server and the server under test.
+//! Also covers malformed and malicious client input.
 
 mod answers;
 mod bad_input;

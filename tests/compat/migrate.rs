@@ -56,7 +56,7 @@ async fn fill(client: &Client, prefix: &str, count: u64) -> Result<()> {
     publishes.buffered(100).collect::<Vec<_>>().await.into_iter().try_for_each(|ack| ack.map(drop))
 }
 
-/// Takes the next message of a consumer, acknowledges it if asked to, and returns its sequence.
+/// Fetches the next message of a consumer, acknowledges it if `ack` is set, and returns its sequence.
 async fn take(client: &Client, stream: &str, consumer: &str, ack: bool) -> Result<u64> {
     let inbox = client.new_inbox();
     let mut messages = client.subscribe(inbox.clone()).await?;
@@ -89,7 +89,8 @@ async fn contents(client: &Client, streams: &[&str]) -> Result<Value> {
     for stream in streams {
         let mut content = seen(client, stream).await?;
         content["config"] = normalized(&info(client, stream).await?["config"]);
-        // The servers disagree on the time of a last message that is gone, and on floors below removed messages.
+        // The servers disagree on the time of a last message that is gone, and on floors below removed
+        // messages.
         content["state"].as_object_mut().context("a state")?.remove("last_ts");
         if content["state"]["last_seq"] == 0 {
             // nats-server lists sequence 0 as deleted.
@@ -201,7 +202,7 @@ async fn a_migration_under_load_survives_a_kill_and_ends_equal() -> Result<()> {
     Ok(())
 }
 
-/// Streams with something special each, and their names.
+/// Creates streams that each use a special feature, and returns their names.
 async fn special_streams(cluster: &Cluster, client: &Client) -> Result<Vec<&'static str>> {
     for config in [
         json!({"name": "BIG", "subjects": ["big.>"]}),
@@ -290,7 +291,7 @@ async fn every_kind_of_stream_arrives_and_the_source_is_unchanged() -> Result<()
     assert_eq!((&report["state"], &report["warnings"]), (&json!("cut_over"), &json!([])));
     assert_same("the target", &before, &contents(&target, &streams).await?)?;
     assert_same("the source", &before, &contents(&source, &streams).await?)?;
-    // Mirrors and sources go on behind what they had, also the one that has lost its messages.
+    // Mirrors and sources resume after their last message, including the one that has lost its messages.
     publish(&target, "origin.1", "after").await?;
     for (stream, seq) in [("MIRROR", 21), ("GATHER", 21), ("DRAINED", 4)] {
         wait_for_state(&target, stream, "last_seq", seq).await?;
@@ -342,7 +343,7 @@ async fn a_migration_between_clusters_goes_on_through_leader_changes() -> Result
         assert_same(part, &before["ORDERS"][part], &after["ORDERS"][part])?;
     }
     assert_eq!(publish(&target, "orders.1", "after").await?["duplicate"], true);
-    // A cluster tells only the ack floor.
+    // A cluster reports only the ack floor.
     assert!(report["warnings"].to_string().contains("billing resume at their ack floors"), "{report}");
     assert_eq!(take(&target, "ORDERS", "billing", true).await?, 2);
     Ok(())

@@ -1,4 +1,4 @@
-//! Streams that mirror or source others: what is refused, and what is stored, as on nats-server.
+//! Mirrors and sources: validation and stored messages match nats-server.
 
 use anyhow::Result;
 use levee_tests::cluster::Cluster;
@@ -8,8 +8,9 @@ use serde_json::{Value, json};
 
 use crate::pair::{Differences, Pair, normalized};
 
-// Where Levee answers otherwise on purpose, and is not compared: infos say at once that origins of other accounts and
-// domains are not read, and that a consumer made by hand does not exist (nats-server tries again without a word).
+// Intentional differences, which are not compared: Levee's stream info reports at once that origins in other
+// accounts and domains are not read, and that a user-created consumer does not exist (nats-server retries
+// silently).
 
 /// Streams named `X`, each created and deleted again, while there is a stream `O`.
 const CONFIGURATIONS: &[&str] = &[
@@ -89,7 +90,7 @@ const CONFIGURATIONS: &[&str] = &[
     r#"{"name":"X","sources":[{"name":"O"}],"republish":{"src":"p.>","dest":"o.>"}}"#,
 ];
 
-/// What is made before the copies, and what is published then: subject, header lines, body.
+/// The origin streams, created before the copies. `PUBLISHED` then fills them: subject, header lines, body.
 const ORIGINS: &[&str] = &[
     r#"{"name":"A","subjects":["a.>"],"allow_rollup_hdrs":true,"allow_msg_ttl":true}"#,
     r#"{"name":"B","subjects":["b.>"]}"#,
@@ -144,7 +145,7 @@ const COPIES: &[(&str, u64)] = &[
     ),
     (r#"{"name":"S8","sources":[{"name":"V","consumer":{"name":"s8","deliver_subject":"to.s8"}}]}"#, 2),
 ];
-/// Consumers made by hand for some of them, each of a stream.
+/// User-created consumers for some of the copies, each with its stream.
 const CONSUMERS: &[(&str, &str)] = &[
     ("A", r#"{"durable_name":"m7","deliver_subject":"to.m7","ack_policy":"flow_control"}"#),
     (
@@ -158,7 +159,7 @@ const CONSUMERS: &[(&str, &str)] = &[
     ("V", r#"{"durable_name":"s8","deliver_subject":"to.s8","ack_policy":"flow_control"}"#),
 ];
 
-/// Streams that are created one after the other. Some would get back what they captured themselves.
+/// Streams that are created in order. Some would form a cycle and receive their own messages.
 const ROUNDS: &[&str] = &[
     r#"{"name":"A","subjects":["a.>"],"sources":[{"name":"B"}]}"#,
     r#"{"name":"B","subjects":["b.>"],"sources":[{"name":"A"}]}"#,
@@ -187,7 +188,7 @@ async fn configured(cluster: &Cluster) -> Result<Vec<Value>> {
     let mut answers = Vec::new();
     for config in CONFIGURATIONS {
         let mut answer = normalized(&ask(&mut raw, "STREAM.CREATE.X", config).await?);
-        // nats-server tells of several in the order of a hash table.
+        // nats-server lists sources in hash table order.
         if let Some(sources) = answer["sources"].as_array_mut() {
             sources.sort_by_key(Value::to_string);
         }
@@ -197,8 +198,8 @@ async fn configured(cluster: &Cluster) -> Result<Vec<Value>> {
     Ok(answers)
 }
 
-/// A message without what differs from server to server: the last word of the source header names the origin's
-/// incarnation, and only mirrors keep times.
+/// A message without the parts that differ between servers: the last word of the source header names the
+/// origin's incarnation, and only mirrors keep timestamps.
 fn comparable(message: &Value) -> Result<Value> {
     let mut message = message.clone();
     let header = levee_tests::base64::decoded(&message["hdrs"])?;
@@ -271,7 +272,7 @@ async fn copied(cluster: &Cluster) -> Result<Vec<Value>> {
         .await?;
         found.push(normalized(&info));
     }
-    // The consumer counts an ack as it comes, the stream when it is stored.
+    // The consumer counts an ack on arrival, the stream only once it is stored.
     let left = wait_until("what was acked is gone", PATIENCE, async || {
         let info = ask(&mut raw, "STREAM.INFO.V", "").await?;
         Ok((info["state"]["messages"] == 0).then_some(info))

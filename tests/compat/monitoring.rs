@@ -1,4 +1,4 @@
-//! Monitoring documents: the same fields as nats-server's, with values of the same kind.
+//! Monitoring documents: the same fields as nats-server's, with values of the same type.
 
 use anyhow::Result;
 use levee_tests::cluster::Cluster;
@@ -27,7 +27,7 @@ const PATHS: &[&str] = &[
     "/healthz?js-enabled-only=true",
 ];
 
-/// Fields that tell of one server's own runtime: of nats-server's, and what Levee calls itself.
+/// Implementation-specific fields: nats-server's runtime, and Levee's self-identification.
 const OWN: &[&str] = &[
     "config_digest",
     "disk_io_wait_stats",
@@ -41,7 +41,8 @@ const OWN: &[&str] = &[
     "pinned_account_fails",
 ];
 
-/// Fields of features that Levee does not have yet, and of caches that it does not have. It may leave them out.
+/// Fields of features that Levee does not have yet, and of caches that it does not have. It may leave them
+/// out.
 const LATER: &[&str] = &[
     "avg_fanout",
     "cache_hit_rate",
@@ -63,7 +64,7 @@ const LATER: &[&str] = &[
     "websocket",
 ];
 
-/// The names of fields, with the kind of each value.
+/// The field names, with the type of each value.
 fn shape(value: &Value) -> Value {
     match value {
         Value::Object(fields) => fields
@@ -71,7 +72,7 @@ fn shape(value: &Value) -> Value {
             .filter(|(name, _)| !OWN.contains(&name.as_str()))
             .map(|(name, value)| (name.clone(), shape(value)))
             .collect(),
-        // Lists of one kind of thing: the first tells.
+        // Arrays are homogeneous, so the first element is enough.
         Value::Array(values) => values.iter().take(1).map(shape).collect(),
         Value::Null => json!("null"),
         Value::Bool(_) => json!("boolean"),
@@ -80,7 +81,7 @@ fn shape(value: &Value) -> Value {
     }
 }
 
-/// Without what the other may leave out, and does.
+/// Removes from `reference` the fields that `subject` may omit and does omit.
 fn without_later(reference: &mut Value, subject: &Value) {
     match (reference, subject) {
         (Value::Object(one), Value::Object(other)) => {
@@ -100,12 +101,12 @@ fn without_later(reference: &mut Value, subject: &Value) {
     }
 }
 
-/// Something to show: a stream, a consumer, a subscription, a connection that ended.
+/// Creates things to monitor: a stream, a consumer, a subscription and a closed connection.
 async fn furnish(cluster: &Cluster) -> Result<Raw> {
     let mut gone = Raw::connect(cluster.node(0).address()).await?;
     gone.hello(&json!({ "name": "gone" })).await?;
     drop(gone);
-    // Those of the harness, too: the first connection of a list is compared.
+    // This includes the harness's connections, because the first connection of a list is compared.
     wait_until("the connections that ended are listed as such", PATIENCE, async || {
         let open = cluster.node(0).monitoring("/connz").await?;
         let closed = cluster.node(0).monitoring("/connz?state=closed").await?;

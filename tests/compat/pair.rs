@@ -14,17 +14,17 @@ pub(crate) struct Pair {
 }
 
 impl Pair {
-    /// Both, with these lines in their configuration. Nothing where there is no reference.
+    /// Starts both servers with these configuration lines. `None` if the reference is not installed.
     pub(crate) async fn start(test: &str, extra: &str) -> Result<Option<Self>> {
         Self::with(test, &|| Setup { extra: extra.to_owned(), ..Setup::default() }).await
     }
 
-    /// Both, of so many nodes.
+    /// Starts two clusters of this many nodes.
     pub(crate) async fn of(test: &str, nodes: usize) -> Result<Option<Self>> {
         Self::with(test, &|| Setup { nodes, ..Setup::default() }).await
     }
 
-    /// Both, with these lines in the `jetstream` block of their configuration.
+    /// Starts both servers with these lines in their `jetstream` block.
     pub(crate) async fn start_in_jetstream(test: &str, jetstream: &str) -> Result<Option<Self>> {
         Self::with(test, &|| Setup { jetstream: jetstream.to_owned(), ..Setup::default() }).await
     }
@@ -40,7 +40,7 @@ impl Pair {
     }
 }
 
-/// Collects what differs, so that one run tells everything.
+/// Collects differences, so that one run reports them all.
 #[derive(Default)]
 pub(crate) struct Differences {
     found: Vec<String>,
@@ -48,7 +48,7 @@ pub(crate) struct Differences {
 }
 
 impl Differences {
-    /// Compares two answers to `step`.
+    /// Compares two responses to `step`.
     pub(crate) fn compare(&mut self, step: &str, reference: &Value, subject: &Value) {
         self.compared += 1;
         let mut here = Vec::new();
@@ -56,12 +56,12 @@ impl Differences {
         self.found.extend(here.into_iter().map(|line| format!("{step}\n    {line}")));
     }
 
-    /// Adds one that was found elsewhere.
+    /// Adds a difference that the caller found.
     pub(crate) fn add(&mut self, step: &str, what: String) {
         self.found.push(format!("{step}\n    {what}"));
     }
 
-    /// Fails with all of them.
+    /// Fails if there are differences, and lists them all.
     pub(crate) fn demand_none(self) -> Result<()> {
         ensure!(self.compared > 0, "nothing was compared");
         let count = self.found.len();
@@ -70,7 +70,7 @@ impl Differences {
     }
 }
 
-/// Field by field: what one has and the other has not, and what is not the same.
+/// Compares field by field, and records missing, extra and different values.
 fn differ(path: &str, reference: &Value, subject: &Value, found: &mut Vec<String>) {
     match (reference, subject) {
         (Value::Object(one), Value::Object(other)) => {
@@ -95,9 +95,9 @@ fn differ(path: &str, reference: &Value, subject: &Value, found: &mut Vec<String
     }
 }
 
-/// Hides what must differ between two servers and two moments.
+/// Masks values that necessarily vary between servers and runs.
 pub(crate) fn normalized(value: &Value) -> Value {
-    /// Times, ids and measurements: there or not is compared, what they say is not.
+    /// Times, ids and measurements: only their presence is compared.
     const HIDDEN: &[&str] = &[
         "created",
         "ts",
@@ -113,7 +113,7 @@ pub(crate) fn normalized(value: &Value) -> Value {
         "average_time",
         "active",
     ];
-    // What Levee notes in metadata under a name of its own, and metadata that have nothing else.
+    // Levee's own metadata keys, and metadata objects that have no other keys.
     let is_ours = |name: &str, value: &Value| {
         let all_ours = |fields: &serde_json::Map<String, Value>| {
             !fields.is_empty() && fields.keys().all(|name| name.starts_with("_levee."))
@@ -126,11 +126,11 @@ pub(crate) fn normalized(value: &Value) -> Value {
             .filter(|(name, value)| !is_ours(name, value))
             .map(|(name, value)| {
                 let value = match value {
-                    // Counts what the harness asked too.
+                    // The counts include the harness's requests.
                     Value::Object(counts) if name == "api" => {
                         counts.keys().map(|name| (name.clone(), Value::String("(hidden)".into()))).collect()
                     }
-                    // Go names its own structs; which value does not fit is enough.
+                    // Go's error names its own structs; comparing the rejected value is enough.
                     Value::String(text) if name == "description" && text.contains(" into Go ") => {
                         Value::String(text.split(" into Go ").next().unwrap_or_default().to_owned())
                     }

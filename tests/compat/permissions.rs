@@ -1,20 +1,22 @@
-//! What users may do, said by several connections in turn on both servers, and what each of them hears.
+//! User permissions: several connections take turns on both servers, and the frames that each receives are
+//! compared.
 //!
-//! `permissions/*.txt` are the scripts. A script begins with `== name`; in its lines a connection, named by its user and
-//! a digit if there are several, does one thing, and then waits for its PONG:
+//! `permissions/*.txt` are the scripts. A script begins with `== name`. In each line one connection, named by
+//! its user and a digit if there are several, performs one action and then waits for its PONG:
 //!
 //! | line | does |
 //! |---|---|
-//! | `who: SUB a 1\|SUB b 2` | says this; `\|` ends a line |
+//! | `who: SUB a 1\|SUB b 2` | sends this; `\|` ends a line |
 //! | `who! subject reply payload` | publishes; a reply of `-` is none |
 //! | `who!2 subject reply payload` | publishes, and waits for that many messages |
 //! | `who^ payload` | publishes to the reply subject of the last message it got that has one |
-//! | `who?` | hears that nothing comes for a moment |
-//! | `who?2` | waits for that many messages, and hears that nothing more comes |
+//! | `who?` | checks that nothing arrives for a moment |
+//! | `who?2` | waits for that many messages, and checks that no more arrive |
 //!
-//! At the end of a script each connection sends one more PING, and the next script begins when all of them are gone. A
-//! connection with a `+` in its name is verbose. What is heard by the time of a line that begins with `~` differs on
-//! purpose, and the last words of a script whose name does; why is in `deploy/docs/compatibility.md`.
+//! At the end of a script each connection sends one more PING, and the next script begins when all of them
+//! are closed. A connection with a `+` in its name is verbose. The frames received up to a line that begins
+//! with `~` differ on purpose, as do the final frames of a script whose name begins with it.
+//! `deploy/docs/compatibility.md` gives the reasons.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -28,7 +30,7 @@ use serde_json::{Value, json};
 
 use crate::pair::{Differences, Pair, normalized};
 
-/// All users but the first are of one account or another with less than everything.
+/// All users except the first have restricted permissions, in various accounts.
 const USERS: &str = r#"accounts {
   A {
     jetstream: enabled
@@ -114,9 +116,9 @@ fn parse(file: &str) -> Result<Vec<(&str, Vec<Step>)>> {
 
 struct Speaker {
     raw: Raw,
-    /// Where the last message with a reply subject wants its answer.
+    /// The reply subject of the last message that had one.
     reply: String,
-    /// Why it was not let in.
+    /// The reason why the connection was rejected.
     refused: Option<String>,
 }
 
@@ -169,9 +171,9 @@ impl Speaker {
         Ok(frames)
     }
 
-    /// As text, without what must differ between two servers and two moments.
+    /// Renders frames as text, without values that vary between servers and runs.
     fn heard(&mut self, mut frames: Vec<Frame>) -> Vec<String> {
-        // Which of a connection's subscriptions gets a message first is in no server's promise.
+        // Neither server guarantees which of a connection's subscriptions gets a message first.
         for copies in frames.chunk_by_mut(is_copy) {
             copies.sort_by_key(|frame| match frame {
                 Frame::Message(message) => message.sid.clone(),
@@ -206,7 +208,7 @@ fn is_copy(one: &Frame, other: &Frame) -> bool {
     (&one.subject, &one.reply, &one.payload) == (&other.subject, &other.reply, &other.payload)
 }
 
-/// Which server answers is its own affair, and nats-server tells permissions in any order.
+/// Normalizes a response: the server's identity differs, and nats-server lists permissions in any order.
 fn sorted(mut answer: Value) -> Value {
     if let Some(server) = answer.get_mut("server") {
         *server = json!("(hidden)");
@@ -236,7 +238,7 @@ async fn run(cluster: &Cluster, steps: &[Step]) -> Result<(Vec<Vec<String>>, BTr
         let words = speaker.act(&Deed::Say(String::new())).await?;
         last.insert(who, words);
     }
-    // Whoever is still there takes a place, and has subscriptions.
+    // A connection that is still open counts against limits and has subscriptions.
     wait_until("all connections are gone", PATIENCE, async || {
         let accounts = cluster.node(0).monitoring("/accstatz").await?;
         ensure!(accounts["account_statz"].as_array().is_some_and(Vec::is_empty), "{accounts}");

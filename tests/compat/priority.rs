@@ -1,5 +1,5 @@
-//! Priority groups: the same pull requests to both servers, and the same messages, statuses and advisories to whoever
-//! asked.
+//! Priority groups: the same pull requests must get the same messages, statuses and advisories from both
+//! servers.
 
 use std::time::{Duration, Instant};
 
@@ -15,21 +15,21 @@ use tokio::time::timeout;
 
 use crate::pair::{Differences, Pair, normalized};
 
-/// Nothing more comes after this long without anything. Too short, and answers show up a step later.
+/// The idle period after which nothing more is expected. If it is too short, responses show up a step late.
 const QUIET: Duration = Duration::from_millis(300);
 
-/// For so long what one server has said is awaited of the other.
+/// How long to wait for a response that only the other server has sent.
 const LATE: Duration = Duration::from_secs(5);
 
 enum Step {
-    /// A call of the API, below `$JS.API.`, and its body.
+    /// An API request, below `$JS.API.`, and its body.
     Call(&'static str, &'static str),
-    /// A request to a consumer, under a name for its inbox; `{pin}` is the id that was given out last.
+    /// A pull request to a consumer, with a name for its inbox; `{pin}` is the most recently assigned pin id.
     Pull(&'static str, &'static str, &'static str),
     Publish(usize),
-    /// Collects what is said until nothing more comes.
+    /// Collects messages until no more arrive.
     Look,
-    /// Collects what is said until an advisory tells that a pin ended.
+    /// Collects messages until an advisory reports that a pin ended.
     Unpinned,
 }
 use Step::{Call, Look, Publish, Pull, Unpinned};
@@ -122,7 +122,7 @@ const STEPS: &[Step] = &[
     Publish(3),
     Look,
     Call("CONSUMER.INFO.P.pin", ""),
-    // Nobody is pinned by a request that names no group.
+    // A request without a group pins no client.
     Call(
         "CONSUMER.CREATE.P.bare",
         r#"{"stream_name":"P","config":{"durable_name":"bare","deliver_policy":"new","headers_only":true,"priority_policy":"pinned_client","priority_groups":["g"]}}"#,
@@ -133,7 +133,7 @@ const STEPS: &[Step] = &[
     Pull("bare", "grouped", r#"{"group":"g"}"#),
     Publish(1),
     Look,
-    // A pin ends when no request comes.
+    // A pin expires when no request arrives.
     Call(
         "CONSUMER.CREATE.P.brief",
         r#"{"stream_name":"P","config":{"durable_name":"brief","deliver_policy":"new","priority_policy":"pinned_client","priority_groups":["g"],"priority_timeout":2000000000}}"#,
@@ -147,7 +147,7 @@ const STEPS: &[Step] = &[
     Look,
 ];
 
-/// One server, and what was heard from it.
+/// One server, and the messages received from it.
 struct Side {
     client: Client,
     inbox: String,
@@ -172,7 +172,7 @@ impl Side {
         Ok(Self { client, inbox, heard: select_all(subscribers), pins: Vec::new() })
     }
 
-    /// Takes a step. What there is to compare after it, in no order.
+    /// Runs a step and returns the results to compare, in no particular order.
     async fn take(&mut self, step: &Step) -> Result<Vec<Value>> {
         match step {
             Call(call, body) => {
@@ -188,7 +188,7 @@ impl Side {
                 self.client.flush().await?;
             }
             Publish(count) => {
-                // nats-server takes pull requests in a task of their own, which a message would overtake.
+                // nats-server handles pull requests in a separate task, which a message would overtake.
                 let said = self.look(QUIET, |_| false).await?;
                 for number in 0..*count {
                     let ack = self.client.request("p", number.to_string().into()).await?;
@@ -204,7 +204,7 @@ impl Side {
         Ok(Vec::new())
     }
 
-    /// What is said, until nothing more comes for this long or until what was waited for is there.
+    /// Collects messages until none arrives for `quiet`, or until `is_last` matches.
     async fn look(&mut self, quiet: Duration, is_last: impl Fn(&str) -> bool) -> Result<Vec<Value>> {
         let mut said = Vec::new();
         while let Ok(message) = timeout(quiet, self.heard.next()).await {
@@ -247,7 +247,7 @@ impl Side {
         })
     }
 
-    /// Ids of pins by their number, and times of pins as there or not.
+    /// Replaces pin ids by their index, and pin times by whether they are present.
     fn masked(&self, value: Value) -> Value {
         match value {
             Value::Object(fields) => fields

@@ -1,4 +1,4 @@
-//! What clients hear when the configuration is read again, and what the log says of changes that are refused.
+//! Configuration reload: the frames that clients receive, and the log lines about refused changes.
 
 use std::time::Duration;
 
@@ -39,7 +39,8 @@ const AFTER: &str = r#"accounts {
 }
 no_auth_user: any"#;
 
-/// Who is connected, and what it says before. In a queue group there is no other, so that nobody has to choose.
+/// The connected users, and the commands that each sends before the reload. Each queue group has one member,
+/// so that delivery is deterministic.
 const CLIENTS: &[(&str, &str)] = &[
     ("any", "SUB any 1\r\n"),
     ("gone", "SUB a 1\r\n"),
@@ -49,7 +50,7 @@ const CLIENTS: &[(&str, &str)] = &[
     ("more", "SUB a 1\r\nSUB b.* 2\r\n"),
 ];
 
-/// Changes that no server takes on while it runs.
+/// Changes that neither server accepts in a reload.
 const REFUSED: &[(&str, &str)] = &[
     ("server_name: n1", "server_name: other"),
     ("jetstream {", "http_base_path: \"/x\"\njetstream {"),
@@ -58,7 +59,7 @@ const REFUSED: &[(&str, &str)] = &[
 
 const MOMENT: Duration = Duration::from_millis(500);
 
-/// What a client hears until nothing more comes, in an order that does not depend on that of its subscriptions.
+/// The frames that a client receives until it is idle, in an order independent of its subscriptions.
 async fn heard(raw: &mut Raw) -> Result<Vec<String>> {
     let frames = raw.until_quiet(MOMENT).await?;
     let frames = frames.iter().filter(|frame| match frame {

@@ -1,4 +1,4 @@
-//! Archives of streams go from one server to the other, through the `nats` command line.
+//! Stream backups move between the two servers through the `nats` CLI.
 
 use std::path::Path;
 
@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use crate::pair::{Differences, Pair, normalized};
 
-/// Streams with something special each.
+/// Streams that each use a special feature.
 fn streams() -> Vec<Value> {
     vec![
         json!({"name": "PLAIN", "subjects": ["plain.>"]}),
@@ -73,7 +73,7 @@ async fn fill(client: &Client, config: &Value) -> Result<()> {
     Ok(())
 }
 
-/// Backs all streams of one server up and restores them on the other, and compares what can be seen of them.
+/// Backs up all streams of one server, restores them on the other, and compares their observable contents.
 async fn carried(test: &str, from: &Cluster, to: &Cluster, found: &mut Differences) -> Result<()> {
     let Some(cli) = tools::nats_cli() else {
         return skip::missing(test, "there is no nats command line");
@@ -86,7 +86,7 @@ async fn carried(test: &str, from: &Cluster, to: &Cluster, found: &mut Differenc
         fill(&source, &config).await?;
         let name = config["name"].as_str().context("a name")?;
         if config["storage"] == "memory" {
-            // The command line does not even ask.
+            // The CLI does not even send the request for a memory stream.
             let saved = backup(&source, name, &json!({})).await?;
             let request = json!({"config": saved.config, "state": saved.state});
             let answer = restore(&target, &request, &saved.archive, 100_000).await?;
@@ -125,8 +125,8 @@ async fn nats_server_restores_our_archives() -> Result<()> {
     found.demand_none()
 }
 
-/// Backs an origin, its mirror and a stream that sources it up on one server, and restores all three on the other. Gives
-/// the bodies that mirror and gathering stream have there, once the origin has two more.
+/// Backs up an origin, its mirror and a stream that sources it on one server, and restores all three on the
+/// other. Returns the bodies in the mirror and the sourcing stream once the origin has two more messages.
 async fn copies_carried(from: &Cluster, to: &Cluster) -> Result<[Vec<String>; 2]> {
     let (source, target) = (from.client(0).await?, to.client(0).await?);
     let has = async |client: &Client, name: &str, body: &str| {
@@ -181,7 +181,7 @@ async fn mirrors_and_gathering_streams_go_on_after_they_came_from_the_other_serv
 
     let [mirror, gathered] = copies_carried(&pair.subject, &pair.reference).await?;
     assert_eq!(mirror, once);
-    // nats-server takes an origin that was restored for another one, and gathers it from the beginning.
+    // nats-server treats a restored origin as a different stream, and sources it from the beginning.
     assert_eq!(gathered, [&once[..5], &once].concat());
     Ok(())
 }
@@ -202,7 +202,8 @@ async fn calls_that_are_refused_are_refused_alike() -> Result<()> {
             config.as_object_mut().expect("an object").extend(fields.as_object().expect("one").clone());
             json!({"config": config, "state": state})
         };
-        // Not compared: nats-server restores more replicas than there are nodes; Levee refuses, as it does creating them.
+        // Not compared: nats-server restores more replicas than there are nodes; Levee refuses, as it does on
+        // create.
         for (call, body) in [
             ("STREAM.SNAPSHOT.A", json!({})),
             ("STREAM.SNAPSHOT.NONE", json!({"deliver_subject": "x"})),
@@ -218,7 +219,7 @@ async fn calls_that_are_refused_are_refused_alike() -> Result<()> {
         ] {
             answers.push((format!("{call} {body}"), normalized(&api(&client, call, &body).await?)));
         }
-        // Whole archives, with a state that is believed or not.
+        // Restores of a truncated archive and of garbage, each declaring the state of the real stream.
         let saved = backup(&client, "A", &json!({})).await?;
         for (what, archive) in
             [("cut", &saved.archive[..saved.archive.len() - 10]), ("garbage", &[b'x'; 99][..])]

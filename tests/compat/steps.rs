@@ -1,10 +1,11 @@
-//! The step files beside this file: every endpoint about streams, messages and consumers, and every error that a request
-//! to one server can provoke. The same steps go to both servers, and the answers are compared field by field.
+//! Runs the step files beside this file: every endpoint for streams, messages and consumers, and every error
+//! that a request to one server can provoke. Both servers get the same steps, and the responses are compared
+//! field by field.
 //!
-//! A line is a subject (below `$JS.API.` unless it begins with `=`), headers in brackets if any, and the payload. Where
-//! there are accounts it begins with the user who asks, `@a`; the password is the same.
-//! `{{x*5}}` stands for `xxxxx`. A line that begins with `~` is sent to both and answered differently on purpose; why is
-//! in `deploy/docs/compatibility.md`.
+//! A line is a subject (below `$JS.API.` unless it begins with `=`), headers in brackets if any, and the
+//! payload. With accounts, it begins with the requesting user, `@a`, whose password is its name. `{{x*5}}`
+//! stands for `xxxxx`. A line that begins with `~` is sent to both and gets different responses on purpose;
+//! `deploy/docs/compatibility.md` gives the reasons.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -79,7 +80,7 @@ async fn run(cluster: &Cluster, steps: &[Step]) -> Result<Vec<Value>> {
     Ok(answers)
 }
 
-/// Compares all answers; `codes` is how many different errors the steps provoke.
+/// Compares all responses; `codes` is the number of distinct errors that the steps provoke.
 async fn compare(test: &str, file: &str, codes: usize) -> Result<()> {
     compare_with(test, "", file, codes).await
 }
@@ -132,7 +133,8 @@ async fn consumers_are_created_changed_and_reset_as_nats_server_does_it() -> Res
     compare(test, include_str!("steps/consumers.txt"), 40).await
 }
 
-/// One with limits, one without, one without streams, one whose streams must have a bound, and the system's.
+/// Accounts: one with limits, one without, one without JetStream, one whose streams must have a size limit,
+/// and the system account.
 const ACCOUNTS: &str = "accounts {
   A {
     users [{ user: a, password: a }]

@@ -1,10 +1,10 @@
-//! The integration tests that async-nats brings with it, against the server under test: claims about NATS that we did
-//! not write.
+//! Runs async-nats's own integration tests against the server under test, as an independent check of NATS
+//! behavior.
 //!
-//! The source is the published package that this workspace depends on anyway, so its version is that of `Cargo.lock`.
-//! It is copied below the build directory and built there with its own lock file, with [`suites/nats_server.rs`] in
-//! place of the unpublished package that starts its servers. `README.md` beside this file has the counts, for
-//! nats-server too.
+//! The source is the published package that this workspace depends on anyway, so its version is that of
+//! `Cargo.lock`. It is copied below the build directory and built there with its own lock file, with
+//! [`suites/nats_server.rs`] in place of the unpublished package that starts its servers. `README.md` beside
+//! this file has the counts, for nats-server too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -16,7 +16,7 @@ use levee_tests::place::Dir;
 use levee_tests::program::Program;
 use levee_tests::turns::Turn;
 
-/// The test programs that are run, and how many of their tests pass at least with nats-server 2.15.1 here.
+/// The test programs to run, and the minimum number of their tests that pass here with nats-server 2.15.1.
 const PROGRAMS: &[(&str, usize)] = &[
     ("client_tests", 62),
     ("jetstream_api_timeout_tests", 14),
@@ -32,13 +32,14 @@ const PROGRAMS: &[(&str, usize)] = &[
     ("websocket_test", 2),
 ];
 
-/// Names or beginnings of names of tests that do not pass, and why.
+/// Names or name prefixes of tests that do not pass, with the reasons.
 const NOT_CLAIMED: &[(&str, &str)] = &[
     ("client_tests client::custom_auth_callback_jwt", "JWT is not supported"),
     ("client_tests client::multiple_auth_methods", "JWT is not supported"),
 ];
 
-/// Arguments of each test program. The skipped tests connect to a server on the Internet, not to the one under test.
+/// Arguments of each test program. The skipped tests connect to a server on the Internet, not to the one
+/// under test.
 const ARGUMENTS: &[&str] = &[
     "--test-threads",
     THREADS,
@@ -50,7 +51,7 @@ const ARGUMENTS: &[&str] = &[
 
 #[test]
 fn the_tests_of_async_nats_pass() -> Result<()> {
-    // Other tests go on during the build, which takes minutes the first time.
+    // Other tests keep running during the build, which takes minutes the first time.
     let programs = build()?;
     let _turn = Turn::alone()?;
     let dir = Dir::new("async-nats")?;
@@ -83,7 +84,7 @@ fn the_tests_of_async_nats_pass() -> Result<()> {
             let full = format!("{name} {test}");
             match NOT_CLAIMED.iter().find(|(start, _)| full.starts_with(start)) {
                 Some((start, _)) => _ = needed.insert(*start),
-                // Many of these tests give an answer 200 ms, which is little while all of them run.
+                // Many of these tests allow 200 ms for a response, which is tight while all of them run.
                 None if again(&programs[*name], test, &names, &dir)? => println!("{full} passes alone"),
                 None => wrong.push(format!("{full} failed:\n{}", section(&printed, test))),
             }
@@ -96,7 +97,7 @@ fn the_tests_of_async_nats_pass() -> Result<()> {
     Ok(())
 }
 
-/// Builds the test programs; gives where they are, by name.
+/// Builds the test programs and returns their paths by name.
 fn build() -> Result<BTreeMap<String, PathBuf>> {
     let place = Path::new(env!("CARGO_TARGET_TMPDIR")).join("async-nats");
     let source = place.join("async-nats");
@@ -126,7 +127,7 @@ fn build() -> Result<BTreeMap<String, PathBuf>> {
     Ok(programs)
 }
 
-/// Where cargo keeps the source of async-nats.
+/// The directory in which cargo keeps the source of async-nats.
 fn published() -> Result<PathBuf> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut cargo = Command::new(env!("CARGO"));
@@ -140,7 +141,7 @@ fn published() -> Result<PathBuf> {
     Path::new(manifest).parent().map(Path::to_owned).context("its directory")
 }
 
-/// Their manifest without what only examples and benches use, and with the helpers.
+/// Adapts the manifest: drops what only examples and benches use, and adds the helper crates.
 fn adapted(manifest: &str) -> String {
     const DROPPED: &[&str] = &[
         "[[example]]",
@@ -174,7 +175,7 @@ fn helper(place: &Path, name: &str, version: &str, source: &str) -> Result<()> {
     write(&dir.join("src/lib.rs"), source)
 }
 
-/// Writes only what changes, so that nothing is built twice.
+/// Writes the file only if its contents differ, to avoid rebuilds.
 fn write(path: &Path, text: &str) -> Result<()> {
     if fs::read_to_string(path).is_ok_and(|there| there == text) {
         return Ok(());
@@ -188,7 +189,7 @@ fn copy(from: &Path, to: &Path) -> Result<()> {
     }
     fs::create_dir_all(to).with_context(|| format!("make {}", to.display()))?;
     let mut entries = fs::read_dir(from)?.collect::<std::io::Result<Vec<_>>>()?;
-    // What is looked at above comes last.
+    // The marker file checked above is copied last.
     entries.sort_by_key(|entry| entry.file_name() == "Cargo.toml.orig");
     for entry in entries {
         let target = to.join(entry.file_name());
@@ -210,8 +211,8 @@ fn name_server(dir: &Dir) -> Result<PathBuf> {
     Ok(names)
 }
 
-/// Runs one test by itself; says whether it passed. Once more if it did not: the machine may have stood still for longer
-/// than it waits.
+/// Runs one test alone and returns whether it passed. Retries once, because the machine may have stalled for
+/// longer than the test's timeout.
 fn again(program: &Path, test: &str, names: &Path, dir: &Dir) -> Result<bool> {
     for _ in 0..2 {
         if run(program, &["--exact", test], names, dir)?.status.success() {
@@ -236,13 +237,13 @@ fn run(program: &Path, arguments: &[&str], names: &Path, dir: &Dir) -> Result<Ou
         .with_context(|| format!("run {}", program.display()))
 }
 
-/// Which tests passed; ignored ones are left out.
+/// Whether each test passed; ignored ones are left out.
 fn results(printed: &str) -> BTreeMap<&str, bool> {
     let lines = printed.lines().filter_map(|line| line.strip_prefix("test ")?.split_once(" ... "));
     lines.filter(|(_, how)| !how.starts_with("ignored")).map(|(name, how)| (name, how == "ok")).collect()
 }
 
-/// What one test printed.
+/// The output of one test.
 fn section<'a>(printed: &'a str, test: &str) -> &'a str {
     let start = printed.find(&format!("---- {test} stdout ----")).unwrap_or(printed.len());
     let rest = &printed[start..];

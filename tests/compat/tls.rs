@@ -1,4 +1,4 @@
-//! TLS: what clients are told, and which user a certificate is, on both servers.
+//! TLS on both servers: what INFO advertises, and how certificates map to users.
 
 use anyhow::Result;
 use levee_tests::program::Program;
@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use crate::pair::Differences;
 
-/// In `authorization` and in two accounts: a user for each way in which one is looked for.
+/// A user for each way of mapping a certificate, in `authorization` and in two accounts.
 const USERS: &str = r#"
 authorization { users: [{ user: "bob.example.com" }, { user: "CN=zoe,O=Shop\\, Inc" }] }
 accounts {
@@ -22,10 +22,10 @@ accounts {
 }
 "#;
 
-/// A kind of name beside the subject.
+/// A kind of subject alternative name.
 type Kind = fn(Ia5String) -> SanType;
 
-/// Somebody with a subject, its outermost part first, and with other names.
+/// Certificate parameters with a subject, outermost part first, and with alternative names.
 fn owner(subject: &[(DnType, &str)], others: &[(Kind, &str)]) -> Result<CertificateParams> {
     let mut owner = CertificateParams::default();
     owner.distinguished_name = DistinguishedName::new();
@@ -38,11 +38,11 @@ fn owner(subject: &[(DnType, &str)], others: &[(Kind, &str)]) -> Result<Certific
     Ok(owner)
 }
 
-/// Who comes, by name.
+/// The client certificates, by test case name.
 fn owners() -> Result<Vec<(&'static str, CertificateParams)>> {
     let nobody = &[(CommonName, "nobody")];
     let domain = CustomDnType(vec![0, 9, 2342, 19_200_300, 100, 1, 25]);
-    // `rcgen` has one value for each kind, and takes this for another kind than the one with its name.
+    // `rcgen` keeps one value per attribute type, and treats this OID as distinct from the named type.
     let another_unit = CustomDnType(vec![2, 5, 4, 11]);
     Ok(vec![
         (
@@ -70,7 +70,7 @@ fn owners() -> Result<Vec<(&'static str, CertificateParams)>> {
     ])
 }
 
-/// Everything that is compared, of one server.
+/// Collects the values to compare from one server.
 async fn facts(program: Option<Program>) -> Result<Vec<(String, Value)>> {
     let secured = Secured::start(program, "verify_and_map: true\n  timeout: 20", USERS).await?;
     let node = secured.cluster.node(0);

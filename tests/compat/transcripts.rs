@@ -1,4 +1,4 @@
-//! Core NATS byte for byte: what a connection hears after it said something, right or wrong.
+//! Core NATS byte for byte: the server's responses to valid and invalid input.
 
 use std::time::Duration;
 
@@ -11,11 +11,11 @@ use tokio::time::timeout;
 
 use crate::pair::{Differences, Pair};
 
-/// A client that hears headers and no-responders.
+/// A CONNECT that enables headers and no-responders.
 const HELLO: &str =
     r#"CONNECT {"verbose":false,"pedantic":false,"headers":true,"no_responders":true,"protocol":0}"#;
 
-/// What is said. A PING follows each, so that the answer has an end.
+/// The inputs. A PING follows each, to mark the end of the response.
 const SAID: &[(&str, &str)] = &[
     ("nothing", ""),
     ("ping", "PING\r\n"),
@@ -89,13 +89,13 @@ const SAID: &[(&str, &str)] = &[
     ("http", "GET / HTTP/1.1\r\nHost: x\r\n\r\n"),
 ];
 
-/// Says it on a new connection and gives what comes until PONG or the end.
+/// Sends the input on a new connection and returns the output up to PONG or the close.
 async fn hear(cluster: &Cluster, said: &str) -> Result<String> {
     let said = said.replace('@', &format!("{HELLO}\r\n"));
     exchange(cluster, format!("{said}PING\r\n").as_bytes(), Duration::from_secs(5)).await
 }
 
-/// Without INFO, which names the server, and PING, which comes when a connection is two seconds old.
+/// Removes INFO, which names the server, and PING, which is sent when a connection is two seconds old.
 fn told(heard: &[u8]) -> String {
     let text = String::from_utf8_lossy(heard);
     let lines = text.split_inclusive("\r\n");
@@ -157,7 +157,7 @@ async fn users_and_passwords_are_asked_for_as_nats_server_asks() -> Result<()> {
         ),
         ("verbose", "CONNECT {\"user\":\"joe\",\"pass\":\"secret\"}\r\n"),
     ];
-    // The harness asks without a password, so this pair is not waited for by way of the API.
+    // The harness connects without a password, so it can not wait for this pair through the API.
     users("users_and_passwords_are_asked_for_as_nats_server_asks", "user: joe, password: secret", &said).await
 }
 
@@ -171,7 +171,7 @@ async fn tokens_are_asked_for_as_nats_server_asks() -> Result<()> {
     users("tokens_are_asked_for_as_nats_server_asks", "token: secret", &said).await
 }
 
-/// Like `compare`, on servers that want to know who asks.
+/// Like `compare`, on servers that require authentication.
 async fn users(test: &str, authorization: &str, said: &[(&str, &str)]) -> Result<()> {
     use levee_tests::cluster::Setup;
     use levee_tests::wait::PATIENCE;
@@ -234,7 +234,7 @@ async fn info_has_the_fields_that_nats_server_gives() -> Result<()> {
                     *value = json!("(hidden)");
                 }
             }
-            // What the server is built of, and what it calls itself, is its own affair.
+            // Build details and self-identification are implementation-specific.
             for name in ["git_commit", "xkey", "levee"] {
                 fields.remove(name);
             }

@@ -1,4 +1,4 @@
-//! WebSocket by hand on both servers: which requests are refused and how, and how connections end.
+//! Raw WebSocket on both servers: which upgrade requests are refused and how, and how connections close.
 
 use anyhow::{Context as _, Result, ensure};
 use levee_tests::cluster::{Cluster, Setup};
@@ -18,7 +18,7 @@ const CONFIGURATION: &str = r#"
   authorization { user: web, password: w, timeout: 2.5 }, user_cookie: user, pass_cookie: pass
 "#;
 
-/// Headers that are other than in a good request; those without a value are missing.
+/// Headers that differ from a valid request; those without a value are omitted.
 const REQUESTS: &[(&str, &str)] = &[
     ("Upgrade", "WEBSOCKET"),
     ("Upgrade", ""),
@@ -34,7 +34,7 @@ const REQUESTS: &[(&str, &str)] = &[
     ("Origin", "null"),
 ];
 
-/// What clients say that ends their connection: the kind of frame, and what is in it. Their user is in a cookie.
+/// Client frames that end the connection, as opcode and payload. The user is in a cookie.
 const TALKS: &[(&str, u8, &[u8])] = &[
     ("says nothing", TEXT, b""),
     ("leaves", CLOSE, b"\x03\xE8bye"),
@@ -73,14 +73,14 @@ async fn request(port: u16, other: (&str, &str)) -> Result<(String, TcpStream)> 
     Ok((String::from_utf8(head)?, stream))
 }
 
-/// Sends a frame, whose mask changes nothing.
+/// Sends a frame with an all-zero mask.
 async fn send(stream: &mut TcpStream, opcode: u8, payload: &[u8]) -> Result<()> {
     let len = u8::try_from(payload.len()).ok().filter(|len| *len < 126).context("a short payload")?;
     let frame = [&[0x80 | opcode, 0x80 | len, 0, 0, 0, 0][..], payload].concat();
     stream.write_all(&frame).await.context("write")
 }
 
-/// What the server says behind INFO until it closes the connection, and how it does that.
+/// The server's output after INFO until it closes the connection, and the way it closes.
 async fn end(stream: &mut TcpStream) -> Result<Value> {
     let mut said = String::new();
     loop {
@@ -102,7 +102,7 @@ async fn end(stream: &mut TcpStream) -> Result<Value> {
     }
 }
 
-/// Everything that is compared, of one server.
+/// Collects the values to compare from one server.
 async fn facts(program: Option<Program>) -> Result<Vec<(String, Value)>> {
     let port = Port::take()?;
     let extra = format!("websocket {{\n  listen: \"127.0.0.1:{}\"\n{CONFIGURATION}}}", port.number());
@@ -110,7 +110,7 @@ async fn facts(program: Option<Program>) -> Result<Vec<(String, Value)>> {
     let mut facts = Vec::new();
     for other in REQUESTS {
         let (head, _stream) = request(port.number(), *other).await?;
-        // The order is of no matter, and a refusal may keep the connection or not.
+        // Header order does not matter, and a refusal may or may not keep the connection open.
         let mut lines: Vec<&str> = head.lines().collect();
         lines.retain(|line| !line.starts_with("Date:") && *line != "Connection: close");
         lines.sort_unstable();

@@ -1,4 +1,4 @@
-//! Runs `levee migrate --json`, to its end or in the background.
+//! Runs `levee migrate --json`, to completion or in the background.
 
 use std::process::Stdio;
 
@@ -47,7 +47,7 @@ impl Ended {
         Ok(Self { code: output.status.code(), stdout: text(&output.stdout), stderr: text(&output.stderr) })
     }
 
-    /// The report.
+    /// Checks that the command succeeded, and returns its report.
     pub(super) fn succeeded(&self) -> Result<Value> {
         ensure!(self.code == Some(0), "{self:#?}");
         serde_json::from_str(&self.stdout).with_context(|| format!("{self:#?}"))

@@ -1,4 +1,4 @@
-//! What `levee migrate` refuses, and how it authenticates.
+//! Refusals and authentication of `levee migrate`.
 
 use std::time::Duration;
 

@@ -1,26 +1,27 @@
-//! Stands for `reqwest` and `jsonschema`: one test of async-nats fetches a schema from the Internet with them. It is
-//! not claimed, and building the two would take longer than everything else.
+//! Stubs for `reqwest` and `jsonschema`, with which one test of async-nats fetches a schema from the
+//! Internet. That test is not expected to pass, and building the two crates would take longer than everything
+//! else.
 
-/// What `reqwest::get` gives.
+/// The result of `reqwest::get`.
 pub struct Response;
 
 impl Response {
-    /// Never there.
+    /// Always fails.
     pub async fn json(self) -> Result<(), &'static str> {
         Err(NOWHERE)
     }
 }
 
-/// Fetches nothing.
+/// Always fails.
 pub async fn get(_url: impl AsRef<str>) -> Result<Response, &'static str> {
     Err(NOWHERE)
 }
 
-/// Never made.
+/// Never constructed.
 pub struct JSONSchema;
 
 impl JSONSchema {
-    /// Fails.
+    /// Always fails.
     pub fn compile<S>(_schema: &S) -> Result<Self, &'static str> {
         Err(NOWHERE)
     }

@@ -1,5 +1,5 @@
-//! Starts servers for the integration tests of async-nats, which know this crate only by its interface. The server is
-//! the first `nats-server` in PATH. Each start is one line in the file that `LAUNCHES` names.
+//! Starts servers for the integration tests of async-nats, which know this crate only by its interface. The
+//! server is the first `nats-server` in PATH. Each start is one line in the file that `LAUNCHES` names.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// A running server with a directory of its own; both go with it.
+/// A running server with its own directory. Dropping it kills the server and removes the directory.
 pub struct Server {
     child: Child,
     dir: PathBuf,
@@ -29,7 +29,7 @@ impl Server {
         Self { child, dir, arguments }
     }
 
-    /// Where clients connect, with the scheme that INFO asks for. Certificates are for a name.
+    /// The client URL, with the scheme that INFO requires. Certificates are issued for a host name.
     pub fn client_url(&self) -> String {
         let info = self.info();
         let is_encrypted = info.contains("\"tls_required\":true");
@@ -54,7 +54,7 @@ impl Server {
         let _ = self.child.wait();
     }
 
-    /// The first line that the server says to a client.
+    /// The INFO line that the server sends to a new client.
     fn info(&self) -> String {
         let limit = Instant::now() + PATIENCE;
         while Instant::now() < limit {
@@ -111,24 +111,24 @@ fn port(info: &str) -> u16 {
     digits.parse().expect("a port in INFO")
 }
 
-/// Three servers that know each other.
+/// A cluster of three servers.
 pub struct Cluster {
     pub servers: Vec<Server>,
 }
 
 impl Cluster {
-    /// Where clients connect to the first.
+    /// The client URL of the first server.
     pub fn client_url(&self) -> String {
         self.servers[0].client_url()
     }
 }
 
-/// A server of this configuration file on any free port.
+/// Starts a server with this configuration file on any free port.
 pub fn run_server(config: &str) -> Server {
     run_server_with_port(config, None)
 }
 
-/// A server of this configuration file on this port, or on any free one.
+/// Starts a server with this configuration file on this port, or on any free one.
 pub fn run_server_with_port(config: &str, port: Option<&str>) -> Server {
     let mut arguments = vec!["-p".to_owned(), port.unwrap_or("-1").to_owned()];
     if !config.is_empty() {
@@ -137,12 +137,12 @@ pub fn run_server_with_port(config: &str, port: Option<&str>) -> Server {
     Server::start(arguments)
 }
 
-/// A server without a configuration file.
+/// Starts a server without a configuration file.
 pub fn run_basic_server() -> Server {
     run_server("")
 }
 
-/// Three servers of this configuration file, in one cluster.
+/// Starts a cluster of three servers with this configuration file.
 pub fn run_cluster(config: &str) -> Cluster {
     let ports: Vec<u16> = (0..3).map(|_| free_port()).collect();
     let routes = ports.iter().map(|port| format!("nats://127.0.0.1:{port}")).collect::<Vec<_>>().join(",");
@@ -155,7 +155,7 @@ pub fn run_cluster(config: &str) -> Cluster {
         Server::start(arguments)
     });
     let cluster = Cluster { servers: servers.collect() };
-    // Each tells its clients of the others once it knows them.
+    // Each server advertises the others to its clients once it knows them.
     let ports: Vec<String> = cluster.servers.iter().map(|server| format!(":{}\"", server.client_port())).collect();
     let limit = Instant::now() + PATIENCE;
     while !cluster.servers.iter().all(|server| knows(&server.info(), &ports)) {
@@ -165,8 +165,8 @@ pub fn run_cluster(config: &str) -> Cluster {
     cluster
 }
 
-/// A port that no outgoing connection takes before its server listens, and no other cluster: each process has its own, and
-/// each is given out once.
+/// A port that no outgoing connection or other cluster can take before its server listens: each process has
+/// its own range, and each port is used once.
 fn free_port() -> u16 {
     static COUNT: AtomicU32 = AtomicU32::new(0);
     loop {
@@ -182,7 +182,7 @@ fn knows(info: &str, ports: &[String]) -> bool {
     ports.iter().all(|port| info.contains(port.as_str()))
 }
 
-/// Asks a server to send its clients elsewhere and end.
+/// Puts a server into lame duck mode.
 pub fn set_lame_duck_mode(server: &Server) {
     let signal = format!("ldm={}", server.child.id());
     Command::new("nats-server").args(["--signal", &signal]).status().expect("nats-server in PATH");
