@@ -69,7 +69,7 @@ pub(crate) async fn ack_none_needs_no_ack(ground: &Ground) -> Result<()> {
     Ok(())
 }
 
-pub(crate) async fn an_unacked_message_is_delivered_again_with_its_attempt(ground: &Ground) -> Result<()> {
+pub(crate) async fn an_unacked_message_is_redelivered_with_its_delivery_count(ground: &Ground) -> Result<()> {
     let home = with_messages(ground, "AGAIN", 2).await?;
     let wait = Duration::from_millis(400);
     let consumer = home.pull(pull::Config { ack_wait: wait, ..worker() }).await?;
@@ -86,7 +86,7 @@ pub(crate) async fn an_unacked_message_is_delivered_again_with_its_attempt(groun
     Ok(())
 }
 
-pub(crate) async fn a_nak_delivers_again_and_its_delay_is_kept(ground: &Ground) -> Result<()> {
+pub(crate) async fn a_nak_redelivers_after_its_delay(ground: &Ground) -> Result<()> {
     let home = with_messages(ground, "NAK", 1).await?;
     let consumer = home.pull(worker()).await?;
     let first = take(&consumer, 1).await?;
@@ -104,7 +104,7 @@ pub(crate) async fn a_nak_delivers_again_and_its_delay_is_kept(ground: &Ground) 
     Ok(())
 }
 
-pub(crate) async fn in_progress_keeps_a_message_from_being_delivered_again(ground: &Ground) -> Result<()> {
+pub(crate) async fn in_progress_prevents_redelivery(ground: &Ground) -> Result<()> {
     let home = with_messages(ground, "PROGRESS", 1).await?;
     let wait = Duration::from_millis(1000);
     let consumer = home.pull(pull::Config { ack_wait: wait, ..worker() }).await?;
@@ -128,7 +128,7 @@ pub(crate) async fn in_progress_keeps_a_message_from_being_delivered_again(groun
     Ok(())
 }
 
-pub(crate) async fn a_terminated_message_is_never_delivered_again(ground: &Ground) -> Result<()> {
+pub(crate) async fn a_terminated_message_is_never_redelivered(ground: &Ground) -> Result<()> {
     let home = with_messages(ground, "TERM", 1).await?;
     let config = pull::Config { ack_wait: Duration::from_millis(300), ..worker() };
     let consumer = home.pull(config).await?;
@@ -150,7 +150,7 @@ pub(crate) async fn a_terminated_message_is_never_delivered_again(ground: &Groun
     Ok(())
 }
 
-pub(crate) async fn max_deliver_ends_the_attempts_and_says_so(ground: &Ground) -> Result<()> {
+pub(crate) async fn max_deliver_ends_redelivery_with_an_advisory(ground: &Ground) -> Result<()> {
     let home = with_messages(ground, "ATTEMPTS", 1).await?;
     let config = pull::Config { ack_wait: Duration::from_millis(200), max_deliver: 2, ..worker() };
     let consumer = home.pull(config).await?;
@@ -171,7 +171,7 @@ pub(crate) async fn max_deliver_ends_the_attempts_and_says_so(ground: &Ground) -
     Ok(())
 }
 
-pub(crate) async fn a_stream_may_keep_what_its_own_consumer_says(ground: &Ground) -> Result<()> {
+pub(crate) async fn a_stream_may_store_the_advisories_of_its_own_consumer(ground: &Ground) -> Result<()> {
     const COUNT: u64 = 300;
     let (name, clerk) = (ground.name("MINUTES"), ground.name("clerk"));
     let told = format!("$JS.EVENT.ADVISORY.CONSUMER.MAX_DELIVERIES.*.{clerk}");

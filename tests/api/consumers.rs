@@ -54,7 +54,7 @@ pub(crate) async fn a_consumer_of_another_kind_under_the_same_name_is_refused(gr
     Ok(())
 }
 
-pub(crate) async fn an_ephemeral_consumer_goes_away_when_it_is_not_used(ground: &Ground) -> Result<()> {
+pub(crate) async fn an_unused_ephemeral_consumer_is_deleted(ground: &Ground) -> Result<()> {
     let home = ground.stream(Config { name: "BRIEF".into(), ..Default::default() }).await?;
     let config = pull::Config { inactive_threshold: Duration::from_millis(300), ..Default::default() };
     let consumer = home.pull(config).await?;
@@ -67,9 +67,7 @@ pub(crate) async fn an_ephemeral_consumer_goes_away_when_it_is_not_used(ground: 
     .await
 }
 
-pub(crate) async fn an_ephemeral_consumer_that_rests_is_there_when_used_and_goes_when_it_is_not(
-    ground: &Ground,
-) -> Result<()> {
+pub(crate) async fn a_quiesced_ephemeral_consumer_is_deleted_only_when_unused(ground: &Ground) -> Result<()> {
     let home = ground.stream(Config { name: "RESTS".into(), ..Default::default() }).await?;
     home.publish_many("a", 2).await?;
     let config = pull::Config { inactive_threshold: Duration::from_secs(6), ..Default::default() };
@@ -171,7 +169,9 @@ pub(crate) async fn a_pull_consumer_without_acks_inherits_max_ack_pending(ground
     Ok(())
 }
 
-pub(crate) async fn a_name_with_a_unicode_space_is_taken_or_refused_for_it(ground: &Ground) -> Result<()> {
+pub(crate) async fn a_name_with_a_unicode_space_is_accepted_or_refused_as_invalid(
+    ground: &Ground,
+) -> Result<()> {
     let stream = Bare::new(ground, "NAMES", json!({})).await?;
     for space in ['\u{a0}', '\u{3000}'] {
         let name = ground.name(&format!("a{space}b"));

@@ -21,7 +21,7 @@ async fn far(ground: &Ground) -> Result<Client> {
     ground.cluster.client(ground.replicas - 1).await
 }
 
-pub(crate) async fn a_message_reaches_whoever_subscribes_on_any_node(ground: &Ground) -> Result<()> {
+pub(crate) async fn a_message_reaches_subscribers_on_any_node(ground: &Ground) -> Result<()> {
     let subject = ground.name("core");
     let far = far(ground).await?;
     let mut first = ground.client.subscribe(subject.clone()).await?;
@@ -116,14 +116,14 @@ pub(crate) async fn a_request_is_answered_with_headers(ground: &Ground) -> Resul
     Ok(())
 }
 
-pub(crate) async fn a_request_without_responders_is_told_so(ground: &Ground) -> Result<()> {
+pub(crate) async fn a_request_without_subscribers_gets_no_responders(ground: &Ground) -> Result<()> {
     let answer = ground.client.request(ground.name("nobody"), "hello".into()).await;
 
     assert_eq!(answer.map_err(|error| error.kind()).err(), Some(RequestErrorKind::NoResponders));
     Ok(())
 }
 
-pub(crate) async fn an_unsubscription_after_a_number_of_messages_holds(ground: &Ground) -> Result<()> {
+pub(crate) async fn auto_unsubscribe_takes_effect_after_its_message_count(ground: &Ground) -> Result<()> {
     let subject = ground.name("some");
     let mut subscriber = ground.client.subscribe(subject.clone()).await?;
     subscriber.unsubscribe_after(2).await?;

@@ -123,7 +123,7 @@ pub(crate) async fn a_terminated_message_leaves_a_work_queue_as_a_dead_letter(gr
     Ok(())
 }
 
-pub(crate) async fn a_dead_letter_waits_for_its_stream_and_holds_nothing_up(ground: &Ground) -> Result<()> {
+pub(crate) async fn a_dead_letter_waits_for_its_stream_and_blocks_nothing(ground: &Ground) -> Result<()> {
     let Some((home, dead)) = homes(ground, "WAITS", RetentionPolicy::WorkQueue).await? else { return Ok(()) };
     home.publish_many("a", 4).await?;
     // Only messages that the test rejects become dead letters; none times out.
@@ -153,7 +153,7 @@ pub(crate) async fn a_dead_letter_waits_for_its_stream_and_holds_nothing_up(grou
     Ok(())
 }
 
-pub(crate) async fn dead_letters_are_redriven_to_where_they_came_from(ground: &Ground) -> Result<()> {
+pub(crate) async fn dead_letters_are_redriven_to_their_origin(ground: &Ground) -> Result<()> {
     let Some((home, dead)) = homes(ground, "REDRIVEN", RetentionPolicy::Limits).await? else { return Ok(()) };
     for body in ["1", "2", "3"] {
         let mut headers = HeaderMap::new();
@@ -197,7 +197,7 @@ pub(crate) async fn dead_letters_are_redriven_to_where_they_came_from(ground: &G
     Ok(())
 }
 
-pub(crate) async fn a_letter_stays_while_its_stream_would_not_keep_the_message(
+pub(crate) async fn a_dead_letter_stays_while_its_stream_would_not_keep_the_message(
     ground: &Ground,
 ) -> Result<()> {
     let Some((home, dead)) = homes(ground, "UNWANTED", RetentionPolicy::Interest).await? else {
@@ -226,7 +226,7 @@ pub(crate) async fn a_letter_stays_while_its_stream_would_not_keep_the_message(
     Ok(())
 }
 
-pub(crate) async fn options_that_can_not_be_kept_are_refused(ground: &Ground) -> Result<()> {
+pub(crate) async fn options_that_can_not_be_honored_are_refused(ground: &Ground) -> Result<()> {
     let Some((home, dead)) = homes(ground, "REFUSED", RetentionPolicy::Limits).await? else { return Ok(()) };
     let elsewhere = format!("nobody.{}", home.name);
     let own = home.subject("dead");
@@ -284,7 +284,7 @@ pub(crate) async fn a_nak_with_a_delay_frees_its_place(ground: &Ground) -> Resul
     Ok(())
 }
 
-pub(crate) async fn a_letter_goes_back_to_no_stream_but_its_own(ground: &Ground) -> Result<()> {
+pub(crate) async fn a_dead_letter_is_redriven_only_to_its_own_stream(ground: &Ground) -> Result<()> {
     let Some((home, dead)) = homes(ground, "FOREIGN", RetentionPolicy::Limits).await? else { return Ok(()) };
     let nowhere = format!("nobody.{}", home.name);
     for (stream, subject) in

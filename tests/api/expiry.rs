@@ -15,9 +15,7 @@ use tokio::time::timeout;
 use crate::features::Bare;
 use crate::ground::{Ground, text};
 
-pub(crate) async fn a_message_leaves_at_its_own_time_and_one_without_a_time_stays(
-    ground: &Ground,
-) -> Result<()> {
+pub(crate) async fn a_message_expires_at_its_ttl_and_one_without_a_ttl_stays(ground: &Ground) -> Result<()> {
     let stream = Bare::new(ground, "TTL", json!({"allow_msg_ttl": true})).await?;
     stream.publish("stays", "1", &[]).await?;
     let begin = Instant::now();
@@ -34,7 +32,7 @@ pub(crate) async fn a_message_leaves_at_its_own_time_and_one_without_a_time_stay
     Ok(())
 }
 
-pub(crate) async fn a_time_to_live_has_to_be_allowed_and_has_to_be_one(ground: &Ground) -> Result<()> {
+pub(crate) async fn a_ttl_must_be_allowed_and_valid(ground: &Ground) -> Result<()> {
     let stream = Bare::new(ground, "TTL", json!({"allow_msg_ttl": true})).await?;
     let plain = Bare::new(ground, "PLAIN", json!({})).await?;
 
@@ -65,7 +63,7 @@ pub(crate) async fn a_message_that_never_expires_outlives_the_age_of_the_stream(
     Ok(())
 }
 
-pub(crate) async fn a_marker_stands_for_a_subject_whose_last_message_expired(ground: &Ground) -> Result<()> {
+pub(crate) async fn a_marker_replaces_the_expired_last_message_of_a_subject(ground: &Ground) -> Result<()> {
     let stream =
         Bare::new(ground, "MARKERS", json!({"subject_delete_marker_ttl": 3_000_000_000_i64})).await?;
     stream.publish("a", "1", &[("Nats-TTL", "1s")]).await?;

@@ -125,7 +125,7 @@ pub(crate) async fn many_clients_add_to_one_counter(ground: &Ground) -> Result<(
     Ok(())
 }
 
-pub(crate) async fn what_is_no_increment_is_refused(ground: &Ground) -> Result<()> {
+pub(crate) async fn an_invalid_increment_is_refused(ground: &Ground) -> Result<()> {
     let stream = Bare::new(ground, "INCR", json!({"allow_msg_counter": true})).await?;
     let plain = Bare::new(ground, "PLAIN", json!({})).await?;
 
@@ -187,7 +187,7 @@ pub(crate) async fn a_batch_that_breaks_a_rule_stores_nothing(ground: &Ground) -
     Ok(())
 }
 
-pub(crate) async fn a_schedule_publishes_again_and_again_until_it_is_ended(ground: &Ground) -> Result<()> {
+pub(crate) async fn a_schedule_publishes_repeatedly_until_it_is_ended(ground: &Ground) -> Result<()> {
     let stream = Bare::new(ground, "EVERY", json!({"allow_msg_schedules": true})).await?;
     let (own, target) = (format!("{}.plan", stream.name), format!("{}.out", stream.name));
     let plan = [("Nats-Schedule", "@every 1s"), ("Nats-Schedule-Target", target.as_str()), ("A", "b")];
@@ -210,7 +210,7 @@ pub(crate) async fn a_schedule_publishes_again_and_again_until_it_is_ended(groun
     Ok(())
 }
 
-pub(crate) async fn a_schedule_publishes_once_and_goes(ground: &Ground) -> Result<()> {
+pub(crate) async fn a_one_time_schedule_publishes_once_and_is_removed(ground: &Ground) -> Result<()> {
     let stream = Bare::new(ground, "AT", json!({"allow_msg_schedules": true, "allow_msg_ttl": true})).await?;
     let (source, target) = (format!("{}.source", stream.name), format!("{}.out", stream.name));
     stream.publish("source", "content", &[]).await?;
@@ -259,7 +259,7 @@ pub(crate) async fn subjects_are_rewritten_before_messages_are_stored(ground: &G
     Ok(())
 }
 
-pub(crate) async fn what_is_stored_is_published_again(ground: &Ground) -> Result<()> {
+pub(crate) async fn stored_messages_are_republished(ground: &Ground) -> Result<()> {
     let again = ground.name("again");
     let republish = json!({"src": ">", "dest": format!("{again}.>")});
     let stream = Bare::new(ground, "SOURCE", json!({ "republish": republish })).await?;
@@ -293,7 +293,7 @@ pub(crate) async fn what_is_stored_is_published_again(ground: &Ground) -> Result
     Ok(())
 }
 
-pub(crate) async fn what_is_published_again_is_stored_when_the_original_is_acknowledged(
+pub(crate) async fn a_republished_copy_is_stored_when_the_original_is_acknowledged(
     ground: &Ground,
 ) -> Result<()> {
     let copy = Bare::new(ground, "COPY", json!({})).await?;
@@ -333,7 +333,7 @@ pub(crate) async fn streams_that_publish_into_each_other_answer_at_once(ground: 
         .await
 }
 
-pub(crate) async fn bounds_for_consumers_hold_for_those_that_exist(ground: &Ground) -> Result<()> {
+pub(crate) async fn consumer_limits_apply_to_existing_consumers(ground: &Ground) -> Result<()> {
     let stream = Bare::new(ground, "BOUNDS", json!({})).await?;
     let name = &stream.name;
     let consumer = json!({
@@ -365,7 +365,7 @@ async fn fast(stream: &Bare, inbox: &str, what: &str, last: &str, body: &str) ->
     Ok(stream.client.publish_with_reply(subject, reply, body.to_owned().into()).await?)
 }
 
-pub(crate) async fn a_fast_batch_is_acked_now_and_then_and_at_its_end(ground: &Ground) -> Result<()> {
+pub(crate) async fn a_fast_batch_is_acked_periodically_and_at_its_end(ground: &Ground) -> Result<()> {
     let stream = Bare::new(ground, "FAST", json!({"allow_batched": true})).await?;
     let inbox = stream.client.new_inbox();
     let mut answers = stream.client.subscribe(format!("{inbox}.>")).await?;
@@ -393,7 +393,9 @@ pub(crate) async fn a_fast_batch_is_acked_now_and_then_and_at_its_end(ground: &G
     Ok(())
 }
 
-pub(crate) async fn a_fast_batch_without_holes_ends_at_the_first_refusal(ground: &Ground) -> Result<()> {
+pub(crate) async fn a_fast_batch_that_allows_no_gaps_ends_at_the_first_refusal(
+    ground: &Ground,
+) -> Result<()> {
     let stream = Bare::new(ground, "HOLE", json!({"allow_batched": true})).await?;
     for (mode, stored) in [("fail", 49), ("ok", 99)] {
         let before = stream.state().await?["messages"].as_u64().context("messages")?;
@@ -436,7 +438,7 @@ pub(crate) async fn a_fast_batch_without_holes_ends_at_the_first_refusal(ground:
     Ok(())
 }
 
-pub(crate) async fn calls_of_the_api_are_audited(ground: &Ground) -> Result<()> {
+pub(crate) async fn api_requests_are_audited(ground: &Ground) -> Result<()> {
     let stream = Bare::new(ground, "AUDIT", json!({})).await?;
     let mut audits = stream.client.subscribe("$JS.EVENT.ADVISORY.API").await?;
     stream.client.flush().await?;

@@ -47,7 +47,7 @@ async fn forgotten(ground: &Ground, name: &str) -> Result<()> {
     interest_spread(&ground.cluster.clients().await?).await
 }
 
-pub(crate) async fn requests_beyond_those_that_may_wait_are_refused(ground: &Ground) -> Result<()> {
+pub(crate) async fn requests_beyond_max_waiting_are_refused(ground: &Ground) -> Result<()> {
     let home = ground.stream(Config { name: "BEYOND".into(), ..Default::default() }).await?;
     home.pull(pull::Config { max_waiting: 5, ..worker() }).await?;
     let mut raw = by_hand(ground, &home).await?;
@@ -62,7 +62,7 @@ pub(crate) async fn requests_beyond_those_that_may_wait_are_refused(ground: &Gro
     Ok(())
 }
 
-pub(crate) async fn senseless_requests_are_answered_and_hold_nobody_up(ground: &Ground) -> Result<()> {
+pub(crate) async fn malformed_requests_are_answered_and_block_no_client(ground: &Ground) -> Result<()> {
     let home = ground.stream(Config { name: "SENSE".into(), ..Default::default() }).await?;
     let consumer = home.pull(worker()).await?;
     let mut raw = by_hand(ground, &home).await?;
@@ -117,7 +117,7 @@ pub(crate) async fn senseless_requests_are_answered_and_hold_nobody_up(ground: &
     Ok(())
 }
 
-pub(crate) async fn acks_of_what_nobody_got_change_nothing(ground: &Ground) -> Result<()> {
+pub(crate) async fn acks_of_undelivered_messages_change_nothing(ground: &Ground) -> Result<()> {
     let home = ground.stream(Config { name: "STRAY".into(), ..Default::default() }).await?;
     home.publish_many("a", 5).await?;
     let consumer = home.pull(worker()).await?;
@@ -181,9 +181,7 @@ pub(crate) async fn acks_of_what_nobody_got_change_nothing(ground: &Ground) -> R
     Ok(())
 }
 
-pub(crate) async fn a_client_that_breaks_off_while_its_request_waits_takes_no_message_along(
-    ground: &Ground,
-) -> Result<()> {
+pub(crate) async fn a_disconnect_during_a_waiting_request_loses_no_message(ground: &Ground) -> Result<()> {
     let home = ground.stream(Config { name: "BREAKS".into(), ..Default::default() }).await?;
     let consumer = home.pull(worker()).await?;
     for number in 1..=3 {
@@ -206,7 +204,7 @@ pub(crate) async fn a_client_that_breaks_off_while_its_request_waits_takes_no_me
     Ok(())
 }
 
-pub(crate) async fn a_thousand_requests_of_clients_that_are_gone_hold_nobody_up(
+pub(crate) async fn a_thousand_requests_of_disconnected_clients_block_no_client(
     ground: &Ground,
 ) -> Result<()> {
     let home = ground.stream(Config { name: "CROWD".into(), ..Default::default() }).await?;

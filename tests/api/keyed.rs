@@ -90,7 +90,7 @@ pub(crate) async fn workers_share_a_consumer_and_each_key_stays_in_order(ground:
     Ok(())
 }
 
-pub(crate) async fn a_message_that_waits_for_its_key_holds_no_other_up(ground: &Ground) -> Result<()> {
+pub(crate) async fn a_message_that_waits_for_its_key_blocks_no_other(ground: &Ground) -> Result<()> {
     let Some(home) = home(ground, "HEADED").await? else { return Ok(()) };
     for (key, body) in [("1", "a"), ("1", "b"), ("", "c"), ("2", "d"), ("", "e")] {
         let mut headers = HeaderMap::new();

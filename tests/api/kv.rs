@@ -96,7 +96,7 @@ pub(crate) async fn history_keys_and_purge(ground: &Ground) -> Result<()> {
     Ok(())
 }
 
-pub(crate) async fn a_watcher_sees_what_is_there_and_then_what_changes(ground: &Ground) -> Result<()> {
+pub(crate) async fn a_watcher_sees_existing_values_and_then_updates(ground: &Ground) -> Result<()> {
     async fn next(watch: &mut Watch) -> Result<(String, String, Operation, bool)> {
         let entry =
             timeout(PATIENCE, watch.next()).await.context("no entry")?.context("the watch ended")??;

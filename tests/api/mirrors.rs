@@ -148,7 +148,7 @@ pub(crate) async fn a_mirror_waits_for_an_origin_that_is_not_there_yet(ground: &
     Ok(())
 }
 
-pub(crate) async fn a_mirror_takes_a_part_and_rewrites_it(ground: &Ground) -> Result<()> {
+pub(crate) async fn a_mirror_filters_and_transforms_subjects(ground: &Ground) -> Result<()> {
     let origin = Bare::new(ground, "PARTS", json!({})).await?;
     for (last, body) in [("a", "1"), ("b", "2"), ("c", "3"), ("a", "4")] {
         origin.publish(last, body, &[]).await?;
@@ -200,7 +200,7 @@ pub(crate) async fn a_mirror_becomes_a_stream_of_its_own(ground: &Ground) -> Res
     Ok(())
 }
 
-pub(crate) async fn a_mirror_may_gather_its_origin_from_now_on(ground: &Ground) -> Result<()> {
+pub(crate) async fn a_mirror_can_switch_to_sourcing_its_origin(ground: &Ground) -> Result<()> {
     let origin = Bare::new(ground, "AGAIN", json!({})).await?;
     origin.publish("a", "1", &[]).await?;
     let name = ground.name("GATHERS");
@@ -238,7 +238,7 @@ pub(crate) async fn a_mirror_answers_direct_gets_for_an_origin_that_is_gone(grou
     Ok(())
 }
 
-pub(crate) async fn sources_are_gathered_and_say_where_they_are_from(ground: &Ground) -> Result<()> {
+pub(crate) async fn sourced_messages_name_their_origin(ground: &Ground) -> Result<()> {
     let (one, two) = (Bare::new(ground, "ONE", json!({})).await?, Bare::new(ground, "TWO", json!({})).await?);
     for (last, body) in [("a", "1"), ("b", "2"), ("a", "3")] {
         one.publish(last, body, &[("Nats-Msg-Id", body), ("Nats-Expected-Stream", &one.name)]).await?;
@@ -277,7 +277,7 @@ pub(crate) async fn sources_are_gathered_and_say_where_they_are_from(ground: &Gr
     Ok(())
 }
 
-pub(crate) async fn sources_come_and_go_and_none_is_gathered_twice(ground: &Ground) -> Result<()> {
+pub(crate) async fn sources_are_added_and_removed_without_duplicates(ground: &Ground) -> Result<()> {
     let (one, two) = (Bare::new(ground, "ONE", json!({})).await?, Bare::new(ground, "TWO", json!({})).await?);
     one.publish("a", "1", &[]).await?;
     two.publish("a", "2", &[]).await?;
@@ -303,9 +303,7 @@ pub(crate) async fn sources_come_and_go_and_none_is_gathered_twice(ground: &Grou
     Ok(())
 }
 
-pub(crate) async fn a_source_that_is_created_again_is_gathered_from_its_beginning(
-    ground: &Ground,
-) -> Result<()> {
+pub(crate) async fn a_recreated_source_is_read_from_its_beginning(ground: &Ground) -> Result<()> {
     let origin = Bare::new(ground, "AGAIN", json!({})).await?;
     for body in ["1", "2"] {
         origin.publish("a", body, &[]).await?;
@@ -323,7 +321,7 @@ pub(crate) async fn a_source_that_is_created_again_is_gathered_from_its_beginnin
     Ok(())
 }
 
-pub(crate) async fn a_stream_that_is_full_gathers_on_when_there_is_room(ground: &Ground) -> Result<()> {
+pub(crate) async fn a_full_stream_resumes_sourcing_when_it_has_capacity(ground: &Ground) -> Result<()> {
     let origin = Bare::new(ground, "PLENTY", json!({})).await?;
     for body in ["1", "2", "3"] {
         origin.publish("a", body, &[]).await?;
@@ -422,7 +420,7 @@ pub(crate) async fn an_origin_keeps_messages_until_its_readers_have_them(ground:
     Ok(())
 }
 
-pub(crate) async fn an_origin_keeps_what_its_reader_lacks_when_either_is_configured_otherwise(
+pub(crate) async fn an_origin_keeps_unread_messages_when_either_side_is_reconfigured(
     ground: &Ground,
 ) -> Result<()> {
     // On nats-server, retention depends on what has been sent.
@@ -456,7 +454,7 @@ pub(crate) async fn an_origin_keeps_what_its_reader_lacks_when_either_is_configu
     .await
 }
 
-pub(crate) async fn counters_are_gathered(ground: &Ground) -> Result<()> {
+pub(crate) async fn counters_are_aggregated_from_sources(ground: &Ground) -> Result<()> {
     let one = Bare::new(ground, "ONE", json!({"allow_msg_counter": true})).await?;
     let two = Bare::new(ground, "TWO", json!({"allow_msg_counter": true})).await?;
     let name = ground.name("SUM");
@@ -543,7 +541,7 @@ async fn is_acked(origin: &Bare, consumer: &str) -> Result<Value> {
     .await
 }
 
-pub(crate) async fn a_work_queue_is_moved_through_a_consumer_made_by_hand(ground: &Ground) -> Result<()> {
+pub(crate) async fn a_work_queue_is_moved_through_a_user_created_consumer(ground: &Ground) -> Result<()> {
     let queue = Bare::new(ground, "QUEUE", json!({"retention": "workqueue"})).await?;
     let deliver = ground.name("deliver");
     flow_acked(&queue, "moves", &deliver, json!({"max_ack_pending": 3})).await?;
@@ -606,7 +604,9 @@ pub(crate) async fn a_mirror_reads_what_its_consumer_delivers(ground: &Ground) -
     Ok(())
 }
 
-pub(crate) async fn a_source_wants_a_consumer_that_is_acked_by_flow_control(ground: &Ground) -> Result<()> {
+pub(crate) async fn a_source_requires_a_consumer_that_is_acked_by_flow_control(
+    ground: &Ground,
+) -> Result<()> {
     let origin = Bare::new(ground, "ORIGIN", json!({})).await?;
     let (name, deliver) = (ground.name("ALL"), ground.name("deliver"));
     let config = json!({"durable_name": "other", "deliver_subject": deliver, "ack_policy": "explicit"});
@@ -622,7 +622,7 @@ pub(crate) async fn a_source_wants_a_consumer_that_is_acked_by_flow_control(grou
     Ok(())
 }
 
-pub(crate) async fn a_copy_goes_on_when_its_consumer_is_reset_or_made_again(ground: &Ground) -> Result<()> {
+pub(crate) async fn a_copy_resumes_when_its_consumer_is_reset_or_recreated(ground: &Ground) -> Result<()> {
     let origin = Bare::new(ground, "ORIGIN", json!({})).await?;
     let (name, deliver) = (ground.name("ALL"), ground.name("deliver"));
     flow_acked(&origin, "reads", &deliver, json!({})).await?;

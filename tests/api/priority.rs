@@ -119,7 +119,7 @@ async fn event(from: &mut Subscriber) -> Result<Value> {
     }
 }
 
-pub(crate) async fn a_request_with_a_bound_gets_only_what_overflows(ground: &Ground) -> Result<()> {
+pub(crate) async fn a_request_with_a_threshold_gets_only_the_overflow(ground: &Ground) -> Result<()> {
     let group = Group::new(ground, "overflow", json!({})).await?;
     let mut bounded = group.pull(json!({"group": "g", "batch": 9, "min_pending": 3})).await?;
     group.home.publish_many("a", 2).await?;
@@ -149,7 +149,7 @@ pub(crate) async fn a_request_may_wait_until_others_are_busy(ground: &Ground) ->
     Ok(())
 }
 
-pub(crate) async fn a_lower_number_goes_first(ground: &Ground) -> Result<()> {
+pub(crate) async fn a_lower_priority_number_is_served_first(ground: &Ground) -> Result<()> {
     let group = Group::new(ground, "prioritized", json!({})).await?;
     let mut late = group.pull(json!({"group": "g", "priority": 5})).await?;
     group.waiting(1).await?;
@@ -213,7 +213,7 @@ pub(crate) async fn a_client_is_pinned_until_it_is_unpinned(ground: &Ground) -> 
     Ok(())
 }
 
-pub(crate) async fn a_client_that_does_not_ask_any_more_loses_its_pin(ground: &Ground) -> Result<()> {
+pub(crate) async fn a_client_that_stops_pulling_loses_its_pin(ground: &Ground) -> Result<()> {
     let second = 1_000_000_000_u64;
     let group = Group::new(ground, "pinned_client", json!({"priority_timeout": second})).await?;
     let advisories = format!("$JS.EVENT.ADVISORY.CONSUMER.UNPINNED.{}.worker", group.home.name);
@@ -231,7 +231,7 @@ pub(crate) async fn a_client_that_does_not_ask_any_more_loses_its_pin(ground: &G
     Ok(())
 }
 
-pub(crate) async fn a_pin_goes_with_its_policy(ground: &Ground) -> Result<()> {
+pub(crate) async fn a_pin_is_removed_with_its_policy(ground: &Ground) -> Result<()> {
     let group = Group::new(ground, "pinned_client", json!({})).await?;
     group.pin().await?;
     let mut standby = group.pull(json!({"group": "g"})).await?;

@@ -29,7 +29,7 @@ fn message(body: &'static str) -> PublishMessage {
     PublishMessage::build().payload(body.into())
 }
 
-pub(crate) async fn acks_count_up_and_tell_the_stream(ground: &Ground) -> Result<()> {
+pub(crate) async fn acks_count_up_and_name_the_stream(ground: &Ground) -> Result<()> {
     let home = ground.stream(Config { name: "ACKS".into(), ..Default::default() }).await?;
 
     for expected in 1..=5 {
@@ -56,7 +56,7 @@ pub(crate) async fn a_repeated_msg_id_is_acked_with_the_first_sequence_and_store
     Ok(())
 }
 
-pub(crate) async fn a_msg_id_may_come_back_after_the_duplicate_window(ground: &Ground) -> Result<()> {
+pub(crate) async fn a_msg_id_may_be_reused_after_the_duplicate_window(ground: &Ground) -> Result<()> {
     let config =
         Config { name: "WINDOW".into(), duplicate_window: Duration::from_millis(200), ..Default::default() };
     let home = ground.stream(config).await?;

@@ -45,7 +45,7 @@ pub(crate) fn inbox(home: &Home) -> String {
     format!("{}-inbox", home.name)
 }
 
-pub(crate) async fn a_durable_consumer_goes_on_where_it_was(ground: &Ground) -> Result<()> {
+pub(crate) async fn a_durable_consumer_resumes_at_its_position(ground: &Ground) -> Result<()> {
     let home = ground.stream(Config { name: "DURABLE".into(), ..Default::default() }).await?;
     home.publish_many("a", 6).await?;
     let consumer = home.pull(durable("worker")).await?;
@@ -60,7 +60,7 @@ pub(crate) async fn a_durable_consumer_goes_on_where_it_was(ground: &Ground) -> 
     Ok(())
 }
 
-pub(crate) async fn a_fetch_gives_what_is_there_and_waits_for_the_rest(ground: &Ground) -> Result<()> {
+pub(crate) async fn a_fetch_returns_available_messages_and_waits_for_the_rest(ground: &Ground) -> Result<()> {
     let home = ground.stream(Config { name: "FETCH".into(), ..Default::default() }).await?;
     home.publish_many("a", 2).await?;
     let consumer = home.pull(durable("worker")).await?;
@@ -130,7 +130,7 @@ pub(crate) async fn max_bytes_bounds_a_batch(ground: &Ground) -> Result<()> {
     Ok(())
 }
 
-pub(crate) async fn heartbeats_come_while_there_is_nothing(ground: &Ground) -> Result<()> {
+pub(crate) async fn heartbeats_arrive_while_there_are_no_messages(ground: &Ground) -> Result<()> {
     let home = ground.stream(Config { name: "HEART".into(), ..Default::default() }).await?;
     home.pull(durable("worker")).await?;
     let mut raw = by_hand(ground, &home).await?;
@@ -157,7 +157,7 @@ pub(crate) async fn heartbeats_come_while_there_is_nothing(ground: &Ground) -> R
     Ok(())
 }
 
-pub(crate) async fn filters_give_only_what_they_match(ground: &Ground) -> Result<()> {
+pub(crate) async fn filters_deliver_only_matching_messages(ground: &Ground) -> Result<()> {
     let home = ground.stream(Config { name: "FILTER".into(), ..Default::default() }).await?;
     for (last, body) in [("a", "1"), ("b", "2"), ("c.x", "3"), ("a", "4"), ("c.y", "5")] {
         home.publish(last, body).await?;
@@ -235,7 +235,7 @@ pub(crate) async fn a_filtered_work_queue_is_emptied_while_it_is_filled(ground: 
     .await
 }
 
-pub(crate) async fn two_clients_share_one_consumer_without_doubles(ground: &Ground) -> Result<()> {
+pub(crate) async fn two_clients_share_one_consumer_without_duplicates(ground: &Ground) -> Result<()> {
     let home = ground.stream(Config { name: "SHARE".into(), ..Default::default() }).await?;
     home.publish_many("a", 200).await?;
     let first = home.pull(pull::Config { ack_policy: AckPolicy::None, ..durable("worker") }).await?;

@@ -45,7 +45,7 @@ fn tally(printed: &[u8]) -> Result<Vec<u64>> {
     Ok(numbers)
 }
 
-pub(crate) async fn a_redrive_that_is_stopped_in_the_middle_goes_on(ground: &Ground) -> Result<()> {
+pub(crate) async fn an_interrupted_redrive_resumes(ground: &Ground) -> Result<()> {
     let Some((home, dead)) = homes(ground, "STOPPED", RetentionPolicy::Limits).await? else { return Ok(()) };
     home.publish_many("a", LETTERS).await?;
     let consumer = home.pull(pull::Config { max_deliver: 1, ..worker(&dead) }).await?;

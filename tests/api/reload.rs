@@ -31,7 +31,7 @@ async fn client(cluster: &Cluster, user: &str) -> Result<Raw> {
 }
 
 #[tokio::test]
-async fn clients_stay_or_leave_or_may_do_something_else() -> Result<()> {
+async fn a_reload_keeps_disconnects_or_reauthorizes_clients() -> Result<()> {
     let cluster = start(USERS).await?;
     let (mut stays, mut gone) = (client(&cluster, "stays").await?, client(&cluster, "gone").await?);
     let mut less = client(&cluster, "less").await?;
@@ -65,7 +65,7 @@ async fn clients_stay_or_leave_or_may_do_something_else() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_configuration_that_is_wrong_or_changes_what_has_to_stay_changes_nothing() -> Result<()> {
+async fn an_invalid_or_non_reloadable_configuration_changes_nothing() -> Result<()> {
     let cluster = start(USERS).await?;
     let mut gone = client(&cluster, "gone").await?;
     let before = cluster.node(0).monitoring("/varz").await?;
@@ -82,7 +82,7 @@ async fn a_configuration_that_is_wrong_or_changes_what_has_to_stay_changes_nothi
 }
 
 #[tokio::test]
-async fn limits_and_the_log_change_for_who_is_there() -> Result<()> {
+async fn limits_and_logging_change_for_connected_clients() -> Result<()> {
     let cluster = start("max_payload: 1000\ndebug: false").await?;
     let mut raw = client(&cluster, "").await?;
 
@@ -97,7 +97,7 @@ async fn limits_and_the_log_change_for_who_is_there() -> Result<()> {
 }
 
 #[tokio::test]
-async fn accounts_come_and_go_and_what_they_stored_stays() -> Result<()> {
+async fn accounts_are_added_and_removed_and_keep_their_data() -> Result<()> {
     let one = "A { jetstream: enabled, users: [{ user: a, password: a }] }";
     let other = "B { jetstream { max_file: 1M }, users: [{ user: b, password: b }] }";
     let both = format!("{one}\n  {other}");

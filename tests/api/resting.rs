@@ -29,9 +29,7 @@ fn in_time(begin: Instant, after: Duration) -> Result<()> {
     Ok(())
 }
 
-pub(crate) async fn messages_whose_acks_do_not_come_are_delivered_again_to_who_waits(
-    ground: &Ground,
-) -> Result<()> {
+pub(crate) async fn unacked_messages_are_redelivered_to_a_waiting_request(ground: &Ground) -> Result<()> {
     let home = with_messages(ground, "OVERDUE", 3).await?;
     // Far enough from the end of the delay below that the two can not be confused.
     let wait = Duration::from_secs(9);
@@ -59,7 +57,7 @@ pub(crate) async fn messages_whose_acks_do_not_come_are_delivered_again_to_who_w
     Ok(())
 }
 
-pub(crate) async fn the_end_of_the_last_attempt_is_told_in_time(ground: &Ground) -> Result<()> {
+pub(crate) async fn exceeding_max_deliver_is_reported_in_time(ground: &Ground) -> Result<()> {
     let home = with_messages(ground, "GIVEN", 1).await?;
     let wait = Duration::from_secs(5);
     let consumer = home.pull(pull::Config { ack_wait: wait, max_deliver: 1, ..worker() }).await?;
@@ -74,7 +72,9 @@ pub(crate) async fn the_end_of_the_last_attempt_is_told_in_time(ground: &Ground)
     in_time(begin, wait)
 }
 
-pub(crate) async fn a_request_that_waits_gets_what_matches_and_ends_in_time(ground: &Ground) -> Result<()> {
+pub(crate) async fn a_waiting_request_gets_matching_messages_and_expires_in_time(
+    ground: &Ground,
+) -> Result<()> {
     let home = ground.stream(Config { name: "WAITS".into(), ..Default::default() }).await?;
     let filtered = pull::Config { filter_subject: home.subject("b.*"), ..worker() };
     let filtered = home.pull(filtered).await?;
@@ -109,7 +109,7 @@ pub(crate) async fn a_request_that_waits_gets_what_matches_and_ends_in_time(grou
     Ok(())
 }
 
-pub(crate) async fn a_removed_message_gives_its_place_to_the_next(ground: &Ground) -> Result<()> {
+pub(crate) async fn a_removed_message_frees_its_slot_for_the_next(ground: &Ground) -> Result<()> {
     let home = with_messages(ground, "PLACE", 2).await?;
     let consumer = home.pull(pull::Config { max_ack_pending: 1, ..worker() }).await?;
     assert_eq!(bodies(&take(&consumer, 1).await?), ["1"]);
@@ -125,7 +125,7 @@ pub(crate) async fn a_removed_message_gives_its_place_to_the_next(ground: &Groun
     in_time(begin, REST)
 }
 
-pub(crate) async fn a_pause_ends_for_who_waits(ground: &Ground) -> Result<()> {
+pub(crate) async fn a_waiting_request_is_served_when_a_pause_ends(ground: &Ground) -> Result<()> {
     let home = with_messages(ground, "PAUSE", 1).await?;
     let consumer = home.pull(worker()).await?;
     let pause = Duration::from_secs(5);
@@ -144,7 +144,7 @@ pub(crate) async fn a_pause_ends_for_who_waits(ground: &Ground) -> Result<()> {
     in_time(begin, pause)
 }
 
-pub(crate) async fn a_push_consumer_hears_of_subscribers_and_messages(ground: &Ground) -> Result<()> {
+pub(crate) async fn a_push_consumer_resumes_for_new_subscribers_and_messages(ground: &Ground) -> Result<()> {
     let home = with_messages(ground, "PUSHED", 1).await?;
     let deliver = format!("{}-deliver.one", home.name);
     let config = push::Config {
@@ -188,7 +188,7 @@ pub(crate) async fn a_push_consumer_hears_of_subscribers_and_messages(ground: &G
     Ok(())
 }
 
-pub(crate) async fn heartbeats_go_on(ground: &Ground) -> Result<()> {
+pub(crate) async fn heartbeats_continue(ground: &Ground) -> Result<()> {
     let home = ground.stream(Config { name: "BEATS".into(), ..Default::default() }).await?;
     let deliver = format!("{}-deliver", home.name);
     let beat = Duration::from_millis(700);

@@ -50,7 +50,7 @@ async fn delete(stream: &Bare) -> Result<()> {
     Ok(())
 }
 
-pub(crate) async fn a_stream_comes_back_from_its_archive(ground: &Ground) -> Result<()> {
+pub(crate) async fn a_stream_is_restored_from_its_archive(ground: &Ground) -> Result<()> {
     for storage in ["file", "memory"] {
         let stream = filled(ground, "BACKUP", json!({ "storage": storage })).await?;
         let before = seen(&stream.client, &stream.name).await?;
@@ -83,7 +83,7 @@ async fn bodies(client: &Client, name: &str, last: u64) -> Result<Vec<String>> {
     seen["messages"].as_array().context("messages")?.iter().map(|message| decoded(&message["data"])).collect()
 }
 
-pub(crate) async fn a_mirror_and_a_gathering_stream_go_on_where_their_archives_end(
+pub(crate) async fn a_mirror_and_a_sourcing_stream_resume_where_their_archives_end(
     ground: &Ground,
 ) -> Result<()> {
     let origin = Bare::new(ground, "BACK_ORIGIN", json!({})).await?;
@@ -135,9 +135,7 @@ pub(crate) async fn a_mirror_and_a_gathering_stream_go_on_where_their_archives_e
     Ok(())
 }
 
-pub(crate) async fn a_restore_that_is_asked_for_again_before_anything_came_goes_on(
-    ground: &Ground,
-) -> Result<()> {
+pub(crate) async fn a_restore_can_be_requested_again_before_its_first_chunk(ground: &Ground) -> Result<()> {
     let stream = filled(ground, "ASKED", json!({})).await?;
     let saved = backup(&stream.client, &stream.name, &json!({})).await?;
     delete(&stream).await?;
@@ -164,7 +162,7 @@ pub(crate) async fn a_restore_that_is_asked_for_again_before_anything_came_goes_
     Ok(())
 }
 
-pub(crate) async fn a_stream_comes_back_under_a_changed_configuration(ground: &Ground) -> Result<()> {
+pub(crate) async fn a_stream_is_restored_with_a_changed_configuration(ground: &Ground) -> Result<()> {
     let stream = filled(ground, "CHANGED", json!({})).await?;
     let saved = backup(&stream.client, &stream.name, &json!({"no_consumers": true})).await?;
     delete(&stream).await?;
@@ -222,7 +220,7 @@ pub(crate) async fn a_bad_archive_is_refused_and_leaves_nothing_behind(ground: &
     Ok(())
 }
 
-pub(crate) async fn nobody_sees_a_stream_before_it_is_restored(ground: &Ground) -> Result<()> {
+pub(crate) async fn a_stream_is_invisible_until_it_is_restored(ground: &Ground) -> Result<()> {
     let stream = filled(ground, "HIDDEN", json!({})).await?;
     let saved = backup(&stream.client, &stream.name, &json!({})).await?;
     delete(&stream).await?;
@@ -262,7 +260,7 @@ async fn begin(stream: &Bare, chunk_bytes: u64, window_bytes: u64) -> Result<(Va
     Ok((begun, chunks))
 }
 
-pub(crate) async fn a_snapshot_keeps_to_its_window_and_says_why_it_ends(ground: &Ground) -> Result<()> {
+pub(crate) async fn a_snapshot_respects_its_window_and_reports_why_it_ends(ground: &Ground) -> Result<()> {
     let stream = Bare::new(ground, "WINDOW", json!({})).await?;
     for number in 0..30_u32 {
         let noise: String = (0..1000_u32)

@@ -95,7 +95,7 @@ pub(crate) async fn a_limit_per_subject_keeps_the_newest_of_each_subject(ground:
     Ok(())
 }
 
-pub(crate) async fn messages_grow_too_old(ground: &Ground) -> Result<()> {
+pub(crate) async fn messages_expire_at_max_age(ground: &Ground) -> Result<()> {
     let age = Duration::from_millis(500);
     let config = Config { name: "AGE".into(), max_age: age, duplicate_window: age, ..Default::default() };
     let home = ground.stream(config).await?;
@@ -126,7 +126,7 @@ pub(crate) async fn a_purge_removes_what_it_names_and_counts_it(ground: &Ground)
     Ok(())
 }
 
-pub(crate) async fn a_call_that_wants_no_answer_is_carried_out(ground: &Ground) -> Result<()> {
+pub(crate) async fn a_request_without_a_reply_subject_is_executed(ground: &Ground) -> Result<()> {
     let home = ground.stream(Config { name: "MUTE".into(), ..Default::default() }).await?;
     home.publish_many("a", 3).await?;
 
@@ -152,7 +152,7 @@ pub(crate) async fn a_deleted_message_is_gone_and_its_neighbors_stay(ground: &Gr
     Ok(())
 }
 
-pub(crate) async fn a_memory_stream_takes_and_gives_messages(ground: &Ground) -> Result<()> {
+pub(crate) async fn a_memory_stream_stores_and_returns_messages(ground: &Ground) -> Result<()> {
     let config = Config { name: "MEMORY".into(), storage: StorageType::Memory, ..Default::default() };
     let home = ground.stream(config).await?;
 

@@ -35,7 +35,7 @@ asyncio.run(main(*sys.argv[1:]))
 "#;
 
 #[tokio::test]
-async fn clients_do_by_tls_what_they_do_without() -> Result<()> {
+async fn clients_work_over_tls() -> Result<()> {
     let secured = Secured::start(None, "", "").await?;
     let client = secured.client(None).await?;
 
@@ -52,7 +52,7 @@ async fn clients_do_by_tls_what_they_do_without() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_client_without_tls_or_a_certificate_is_turned_away() -> Result<()> {
+async fn a_client_without_tls_or_a_certificate_is_rejected() -> Result<()> {
     let secured = Secured::start(None, "verify: true", "").await?;
     let node = secured.cluster.node(0);
 
@@ -79,7 +79,7 @@ async fn a_client_without_tls_or_a_certificate_is_turned_away() -> Result<()> {
 }
 
 #[tokio::test]
-async fn whoever_speaks_first_is_understood() -> Result<()> {
+async fn tls_first_and_info_first_clients_both_connect() -> Result<()> {
     let secured = Secured::start(None, "handshake_first: \"2s\"", "allow_non_tls: true").await?;
     let node = secured.cluster.node(0);
 

@@ -51,7 +51,7 @@ pub(crate) async fn uses(client: &Client) -> Result<()> {
 }
 
 #[tokio::test]
-async fn clients_do_by_websocket_what_they_do_without() -> Result<()> {
+async fn clients_work_over_websocket() -> Result<()> {
     let port = Port::take()?;
     let extra = format!(
         "websocket {{ listen: \"127.0.0.1:{}\", no_tls: true, compression: true, no_auth_user: web }}\n\
@@ -76,7 +76,7 @@ async fn clients_do_by_websocket_what_they_do_without() -> Result<()> {
 }
 
 #[tokio::test]
-async fn clients_come_by_websocket_and_tls() -> Result<()> {
+async fn clients_connect_over_websocket_with_tls() -> Result<()> {
     let port = Port::take()?;
     let extra = format!("websocket {{ listen: \"127.0.0.1:{}\", tls: $tls }}", port.number());
     let secured = Secured::start(None, "", &extra).await?;
@@ -91,7 +91,7 @@ async fn clients_come_by_websocket_and_tls() -> Result<()> {
 }
 
 #[tokio::test]
-async fn who_is_known_by_a_certificate_does_not_come_by_name_alone() -> Result<()> {
+async fn a_certificate_user_can_not_connect_by_name_alone() -> Result<()> {
     let port = Port::take()?;
     let extra = format!(
         "websocket {{ listen: \"127.0.0.1:{}\", no_tls: true }}\n\

@@ -77,7 +77,7 @@ async fn accounts_do_not_see_each_other_on_any_node() -> Result<()> {
 }
 
 #[tokio::test]
-async fn an_account_has_as_much_room_as_it_may_have_on_all_nodes_together() -> Result<()> {
+async fn account_storage_limits_apply_across_all_nodes() -> Result<()> {
     let mut cluster = start().await?;
     let a = client(&cluster, 0, "a").await?;
     let b = client(&cluster, 0, "b").await?;
@@ -135,7 +135,7 @@ async fn an_account_has_as_much_room_as_it_may_have_on_all_nodes_together() -> R
 }
 
 #[tokio::test]
-async fn the_system_account_operates_and_is_told() -> Result<()> {
+async fn the_system_account_runs_operations_and_receives_events() -> Result<()> {
     let cluster = start().await?;
     let (a, b) = (client(&cluster, 0, "a").await?, client(&cluster, 0, "b").await?);
     let mut told = Vec::new();
@@ -208,7 +208,7 @@ async fn the_system_account_operates_and_is_told() -> Result<()> {
 }
 
 #[tokio::test]
-async fn an_account_has_as_many_connections_as_it_may_have_on_all_nodes_together() -> Result<()> {
+async fn account_connection_limits_apply_across_all_nodes() -> Result<()> {
     let limited = "accounts {
       A { users [{ user: a, password: a }], limits { max_connections: 3 } }
       B { users [{ user: b, password: b }], jetstream: enabled }

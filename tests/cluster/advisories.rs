@@ -39,7 +39,7 @@ fn check(advisory: &Value, leader: Option<&str>) -> Result<()> {
 }
 
 #[tokio::test]
-async fn new_leaders_and_lost_majorities_are_told() -> Result<()> {
+async fn leader_elections_and_quorum_loss_publish_advisories() -> Result<()> {
     let mut cluster = Cluster::three().await?;
     let clients = cluster.clients().await?;
     let client = clients[0].clone();

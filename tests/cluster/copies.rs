@@ -36,7 +36,7 @@ async fn consumer(cluster: &Cluster, name: &str) -> Result<()> {
 }
 
 #[tokio::test]
-async fn copies_are_complete_and_in_order_whoever_dies() -> Result<()> {
+async fn copies_are_complete_and_in_order_whichever_node_dies() -> Result<()> {
     let cluster = with(&[
         json!({"name": "ORIGIN", "subjects": ["ORIGIN.>"]}),
         json!({"name": "MIRROR", "mirror": {"name": "ORIGIN"}}),
@@ -47,7 +47,7 @@ async fn copies_are_complete_and_in_order_whoever_dies() -> Result<()> {
 }
 
 #[tokio::test]
-async fn copies_through_consumers_are_complete_and_in_order_whoever_dies() -> Result<()> {
+async fn copies_through_consumers_are_complete_and_in_order_whichever_node_dies() -> Result<()> {
     let through = |name: &str| json!({"name": "ORIGIN", "consumer": {"name": name, "deliver_subject": name}});
     let cluster = with(&[
         json!({"name": "ORIGIN", "subjects": ["ORIGIN.>"]}),
@@ -62,7 +62,7 @@ async fn copies_through_consumers_are_complete_and_in_order_whoever_dies() -> Re
 }
 
 #[tokio::test]
-async fn what_leaves_a_work_queue_through_a_consumer_is_in_the_copy_whoever_dies() -> Result<()> {
+async fn messages_moved_from_a_work_queue_are_in_the_copy_whichever_node_dies() -> Result<()> {
     let source = json!({"name": "ORIGIN", "consumer": {"name": "moves", "deliver_subject": "moves"}});
     let mut cluster = with(&[
         json!({"name": "ORIGIN", "subjects": ["ORIGIN.>"], "retention": "workqueue"}),

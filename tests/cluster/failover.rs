@@ -120,7 +120,7 @@ async fn leaders_of_memory_streams_that_are_killed_lose_nothing_acknowledged() -
 }
 
 #[tokio::test]
-async fn followers_that_are_killed_hold_nobody_up() -> Result<()> {
+async fn killed_followers_block_no_publisher() -> Result<()> {
     let mut cluster = Cluster::three().await?;
     stream(&cluster, "CALM", StorageType::File).await?;
     let client = cluster.client(0).await?;
@@ -177,7 +177,7 @@ async fn a_message_id_is_known_to_the_next_leader() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_consumer_goes_on_after_its_leader_died_and_settled_messages_stay_settled() -> Result<()> {
+async fn a_consumer_resumes_after_its_leader_died_and_settled_messages_stay_settled() -> Result<()> {
     let mut cluster = Cluster::three().await?;
     stream(&cluster, "WORK", StorageType::File).await?;
     let client = cluster.any_client().await?;
@@ -219,7 +219,7 @@ async fn a_consumer_goes_on_after_its_leader_died_and_settled_messages_stay_sett
 }
 
 #[tokio::test]
-async fn the_api_serves_on_while_any_one_node_is_down() -> Result<()> {
+async fn the_api_stays_available_while_any_one_node_is_down() -> Result<()> {
     let mut cluster = Cluster::three().await?;
 
     for down in 0..3 {

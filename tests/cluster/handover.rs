@@ -257,7 +257,7 @@ async fn after_a_crash_publishes_with_an_id_are_resent_and_others_fail_as_unknow
 }
 
 #[tokio::test]
-async fn a_leader_that_hangs_is_given_up_like_one_that_crashed() -> Result<()> {
+async fn a_hung_leader_is_treated_like_a_crashed_one() -> Result<()> {
     lose_leader(|_, _| Ok(())).await
 }
 

@@ -43,7 +43,7 @@ async fn healthy(cluster: &Cluster, index: usize) -> Result<()> {
 }
 
 #[tokio::test]
-async fn every_replica_shows_who_leads_a_stream_and_its_consumers() -> Result<()> {
+async fn every_replica_shows_the_leader_of_a_stream_and_its_consumers() -> Result<()> {
     let cluster = Cluster::three().await?;
     create(&cluster).await?;
     let client = cluster.client(0).await?;
@@ -64,7 +64,7 @@ async fn every_replica_shows_who_leads_a_stream_and_its_consumers() -> Result<()
 }
 
 #[tokio::test]
-async fn a_node_without_a_majority_is_not_healthy_and_serves_clients() -> Result<()> {
+async fn a_node_without_a_quorum_is_not_healthy_and_serves_clients() -> Result<()> {
     let mut cluster = Cluster::three().await?;
     create(&cluster).await?;
     for index in 0..3 {
@@ -97,7 +97,7 @@ async fn a_node_without_a_majority_is_not_healthy_and_serves_clients() -> Result
 }
 
 #[tokio::test]
-async fn a_node_that_was_away_is_healthy_when_its_replicas_have_everything() -> Result<()> {
+async fn a_restarted_node_is_healthy_once_its_replicas_have_caught_up() -> Result<()> {
     let mut cluster = Cluster::three().await?;
     create(&cluster).await?;
     let leads = cluster.index_of(&leader(&cluster.client(0).await?, "S").await?)?;
@@ -122,7 +122,7 @@ async fn a_node_that_was_away_is_healthy_when_its_replicas_have_everything() -> 
 
 /// Systemd and the kubelet send SIGTERM as soon as the command that requested lame duck mode exits.
 #[tokio::test]
-async fn a_lame_duck_is_not_healthy_and_leaves_its_clients_their_time_when_it_is_told_to_end() -> Result<()> {
+async fn a_lame_duck_is_not_healthy_and_keeps_its_grace_period_after_sigterm() -> Result<()> {
     const GRACE: Duration = Duration::from_secs(3);
     let dir = Dir::new("lame-duck")?;
     let pid_file = dir.path().join("pid");
@@ -152,7 +152,7 @@ async fn a_lame_duck_is_not_healthy_and_leaves_its_clients_their_time_when_it_is
 }
 
 #[tokio::test]
-async fn what_streams_may_fill_does_not_shrink_with_the_free_disk() -> Result<()> {
+async fn the_storage_limit_does_not_shrink_with_free_disk_space() -> Result<()> {
     // -1 is the default: a share of the space that is free at startup.
     let cluster = Cluster::with(Setup { jetstream: "max_file: -1".to_owned(), ..Setup::default() }).await?;
     let before = cluster.node(0).monitoring("/jsz").await?["config"]["max_storage"].clone();

@@ -65,7 +65,7 @@ async fn one_name_for_all_nodes_is_route_enough() -> Result<()> {
 }
 
 #[tokio::test]
-async fn two_nodes_serve_and_a_third_that_comes_late_takes_part() -> Result<()> {
+async fn two_nodes_serve_and_a_third_joins_later() -> Result<()> {
     let mut cluster = Cluster::with(Setup { nodes: 3, started: 0, ..Setup::default() }).await?;
     cluster.start(0)?;
     cluster.start(1)?;
@@ -125,7 +125,7 @@ async fn a_node_joins_though_the_leader_that_takes_it_in_is_killed() -> Result<(
 }
 
 #[tokio::test]
-async fn a_node_that_restarts_comes_back_as_itself_and_catches_up() -> Result<()> {
+async fn a_restarted_node_keeps_its_identity_and_catches_up() -> Result<()> {
     let mut cluster = Cluster::three().await?;
     jetstream::new(cluster.client(0).await?).create_stream(replicated("BACK")).await?;
     publish(&cluster, 0, "BACK.a", 20).await?;
@@ -173,7 +173,7 @@ async fn nodes_find_each_other_again_when_the_only_one_that_their_routes_name_is
 }
 
 #[tokio::test]
-async fn one_node_that_restarts_has_everything() -> Result<()> {
+async fn a_single_node_keeps_its_data_across_a_restart() -> Result<()> {
     let mut cluster = Cluster::one().await?;
     let config = Config { num_replicas: 1, ..replicated("ALONE") };
     jetstream::new(cluster.client(0).await?).create_stream(config).await?;

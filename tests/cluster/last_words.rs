@@ -188,7 +188,7 @@ impl Board {
 }
 
 #[tokio::test]
-async fn one_message_of_a_key_is_in_flight_whoever_dies_meanwhile() -> Result<()> {
+async fn one_message_of_a_key_is_in_flight_whichever_node_dies() -> Result<()> {
     const KEYS: usize = 5;
     const EACH: usize = 60;
     let Some(mut cluster) = cluster("one_message_of_a_key_is_in_flight").await? else { return Ok(()) };

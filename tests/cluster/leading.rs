@@ -62,7 +62,7 @@ async fn streams_whose_server_is_gone_are_listed_and_counted_without_waiting_for
 }
 
 #[tokio::test]
-async fn a_stream_that_lost_its_majority_can_be_looked_at_and_is_not_missing() -> Result<()> {
+async fn a_stream_without_a_quorum_can_be_inspected_and_is_not_missing() -> Result<()> {
     let mut cluster = Cluster::with(Setup { nodes: 5, ..Setup::default() }).await?;
     meta_voters(&cluster, 5).await?;
     let client = cluster.client(0).await?;
@@ -92,7 +92,7 @@ async fn a_stream_that_lost_its_majority_can_be_looked_at_and_is_not_missing() -
 }
 
 #[tokio::test]
-async fn the_leader_of_a_consumer_goes_where_it_is_sent_with_that_of_its_stream() -> Result<()> {
+async fn a_consumer_leader_moves_to_the_preferred_server_with_its_stream_leader() -> Result<()> {
     let cluster = Cluster::three().await?;
     let client = cluster.client(0).await?;
     create_with_consumer(&client, "S", 3).await?;
@@ -116,7 +116,7 @@ async fn the_leader_of_a_consumer_goes_where_it_is_sent_with_that_of_its_stream(
 
 /// Sends the same requests as `nats stream cluster balance` and `nats consumer cluster balance`.
 #[tokio::test]
-async fn whoever_spreads_leaders_moves_no_consumers_and_is_not_refused_for_a_single_replica() -> Result<()> {
+async fn balancing_leaders_moves_no_consumers_and_is_not_refused_for_a_single_replica() -> Result<()> {
     let cluster = Cluster::three().await?;
     let client = cluster.client(0).await?;
 

@@ -10,7 +10,7 @@ use levee_tests::workload::fill;
 use serde_json::Value;
 
 #[tokio::test]
-async fn a_node_with_a_wrong_password_is_not_let_in_and_gets_nothing_of_a_stream() -> Result<()> {
+async fn a_node_with_a_wrong_password_is_rejected_and_gets_no_stream_data() -> Result<()> {
     let mut cluster = Cluster::with(Setup { nodes: 3, started: 0, ..Setup::default() }).await?;
     for node in 0..3 {
         let asks = "cluster {\n  authorization { user: node, password: right-one, timeout: 2 }";

@@ -47,7 +47,7 @@ async fn refusals(raw: &mut Raw, text: &str) -> Result<Vec<String>> {
 }
 
 #[tokio::test]
-async fn each_node_judges_its_own_clients() -> Result<()> {
+async fn each_node_authorizes_its_own_clients() -> Result<()> {
     let cluster = start().await?;
     let (mut any, mut narrow) = (connect(&cluster, 0, "any").await?, connect(&cluster, 1, "narrow").await?);
     let mut witness = connect(&cluster, 2, "any").await?;
@@ -104,7 +104,7 @@ async fn ack_pending(cluster: &Cluster, consumer: &str) -> Result<u64> {
 }
 
 #[tokio::test]
-async fn only_who_was_given_a_message_settles_it_from_whatever_node() -> Result<()> {
+async fn only_the_recipient_of_a_message_settles_it_from_any_node() -> Result<()> {
     let cluster = start().await?;
     let any = cluster.client(0).await?;
     api_ok(&any, "STREAM.CREATE.S", &json!({ "name": "S", "subjects": ["s.>"], "num_replicas": 3 })).await?;

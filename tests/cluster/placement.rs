@@ -94,7 +94,7 @@ async fn streams_are_on_servers_with_their_tags_and_move_when_these_change() -> 
 }
 
 #[tokio::test]
-async fn a_stream_moves_on_request_to_where_its_tags_and_those_of_the_request_are() -> Result<()> {
+async fn a_requested_move_honors_the_tags_of_the_stream_and_the_request() -> Result<()> {
     let cluster = tagged("", 4).await?;
     let client = cluster.client(0).await?;
     for (name, tags) in
@@ -171,7 +171,7 @@ async fn a_stream_moves_on_request_to_where_its_tags_and_those_of_the_request_ar
 }
 
 #[tokio::test]
-async fn no_server_promises_its_streams_more_than_it_may_hold() -> Result<()> {
+async fn no_server_reserves_more_storage_than_its_limit() -> Result<()> {
     let jetstream = "max_file: 10G".to_owned();
     let cluster = Cluster::with(Setup { nodes: 3, jetstream, ..Setup::default() }).await?;
     let client = cluster.client(0).await?;

@@ -165,7 +165,7 @@ async fn pipelined_gets_are_all_answered_in_order() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_batch_ends_before_its_client_has_too_much_waiting() -> Result<()> {
+async fn a_batch_ends_before_its_client_exceeds_max_pending() -> Result<()> {
     const MESSAGE_BYTES: usize = 64 << 10;
     let extra = "max_pending: 4MB".to_owned();
     let cluster = Cluster::with(Setup { extra, ..Setup::default() }).await?;

@@ -95,7 +95,7 @@ async fn authorized(authorization: &str, who: &str, wrong: &[&[&str]], right: &[
 }
 
 #[tokio::test]
-async fn letters_are_redriven_by_a_user_with_a_password() -> Result<()> {
+async fn dead_letters_are_redriven_by_a_user_with_a_password() -> Result<()> {
     authorized(
         "user: someone, password: s3cret",
         "someone:s3cret",
@@ -109,7 +109,7 @@ async fn letters_are_redriven_by_a_user_with_a_password() -> Result<()> {
 }
 
 #[tokio::test]
-async fn letters_are_redriven_by_whoever_has_the_token() -> Result<()> {
+async fn dead_letters_are_redriven_with_a_token() -> Result<()> {
     authorized(
         "token: s3cret",
         "s3cret",
@@ -120,7 +120,7 @@ async fn letters_are_redriven_by_whoever_has_the_token() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_redrive_without_a_server_or_a_stream_says_so() -> Result<()> {
+async fn a_redrive_reports_a_missing_server_or_stream() -> Result<()> {
     let cluster = Cluster::three().await?;
     if !cluster.program().is_levee() {
         skip::not_claimed("levee redrive", "it is Levee's own");

@@ -45,7 +45,7 @@ async fn shared(members: &mut [Raw], count: usize) -> Result<Vec<Vec<u32>>> {
 }
 
 #[tokio::test]
-async fn interest_spreads_and_goes_away_again() -> Result<()> {
+async fn interest_is_propagated_and_withdrawn() -> Result<()> {
     let cluster = three().await?;
     let (mut here, mut there) = (on(cluster, 0).await?, on(cluster, 2).await?);
     there.send(b"SUB spread.* 1\r\n").await?;
@@ -68,7 +68,7 @@ async fn interest_spreads_and_goes_away_again() -> Result<()> {
 }
 
 #[tokio::test]
-async fn interest_of_a_client_that_is_gone_is_gone() -> Result<()> {
+async fn interest_of_a_disconnected_client_is_withdrawn() -> Result<()> {
     let cluster = three().await?;
     let mut here = on(cluster, 0).await?;
     let mut there = on(cluster, 1).await?;
@@ -180,7 +180,7 @@ async fn requests_are_answered_across_nodes_also_when_the_inbox_is_new() -> Resu
 }
 
 #[tokio::test]
-async fn no_responders_is_told_once_and_only_if_there_are_none_in_the_cluster() -> Result<()> {
+async fn no_responders_is_sent_once_and_only_if_there_are_none_in_the_cluster() -> Result<()> {
     let cluster = three().await?;
     let mut here = on(cluster, 0).await?;
     here.send(b"SUB reply 1\r\n").await?;
@@ -204,7 +204,7 @@ async fn no_responders_is_told_once_and_only_if_there_are_none_in_the_cluster() 
 }
 
 #[tokio::test]
-async fn every_node_tells_its_clients_of_all() -> Result<()> {
+async fn every_node_advertises_all_nodes_to_its_clients() -> Result<()> {
     let cluster = three().await?;
     let all: BTreeSet<String> = cluster.nodes().iter().map(|node| node.address().to_owned()).collect();
 
@@ -222,7 +222,7 @@ async fn every_node_tells_its_clients_of_all() -> Result<()> {
 }
 
 #[tokio::test]
-async fn connected_clients_hear_of_nodes_that_come_and_go() -> Result<()> {
+async fn connected_clients_are_notified_of_nodes_that_join_and_leave() -> Result<()> {
     let mut cluster = Cluster::three().await?;
     let mut raw = on(&cluster, 0).await?;
     let gone = cluster.node(2).address().to_owned();
@@ -247,7 +247,7 @@ async fn hears(raw: &mut Raw, so: impl Fn(&BTreeSet<String>) -> bool) -> Result<
 }
 
 #[tokio::test]
-async fn a_request_to_the_api_is_answered_once_whichever_node_is_asked() -> Result<()> {
+async fn an_api_request_is_answered_once_through_any_node() -> Result<()> {
     let cluster = three().await?;
     let create = json!({ "name": "ONCE", "subjects": ["once.>"], "num_replicas": 3 }).to_string();
     let consumer =

@@ -81,7 +81,7 @@ async fn all_are_served(cluster: &Cluster, waiting: &mut [(usize, Waiting)]) -> 
 }
 
 #[tokio::test]
-async fn whoever_waits_is_heard_by_the_next_leader() -> Result<()> {
+async fn waiting_clients_are_served_by_the_next_leader() -> Result<()> {
     let mut cluster = Cluster::three().await?;
     work(&cluster, 3).await?;
     let client = cluster.any_client().await?;
@@ -104,7 +104,7 @@ async fn whoever_waits_is_heard_by_the_next_leader() -> Result<()> {
 }
 
 #[tokio::test]
-async fn whoever_waits_is_told_that_the_server_stops() -> Result<()> {
+async fn waiting_clients_are_notified_that_the_server_stops() -> Result<()> {
     let mut cluster = Cluster::one().await?;
     work(&cluster, 1).await?;
     let mut waiting = Waiting::on(&cluster, 0).await?;

@@ -99,7 +99,7 @@ fn nonsense(random: &mut StdRng) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn garbage_hurts_only_who_sends_it() -> Result<()> {
+async fn garbage_affects_only_its_sender() -> Result<()> {
     let cluster = Cluster::one().await?;
     let seed = match std::env::var("LEVEE_SEED") {
         Ok(seed) => seed.parse().context("LEVEE_SEED")?,
@@ -122,7 +122,7 @@ async fn garbage_hurts_only_who_sends_it() -> Result<()> {
 }
 
 #[tokio::test]
-async fn half_lines_and_half_payloads_are_waited_for_and_given_up_with_the_connection() -> Result<()> {
+async fn partial_lines_and_payloads_are_buffered_and_dropped_with_the_connection() -> Result<()> {
     let cluster = Cluster::one().await?;
     let whole = b"CONNECT {\"verbose\":false}\r\nSUB a 1\r\nPUB a 5\r\nhello\r\nPING\r\n";
 
@@ -296,7 +296,7 @@ async fn bad_requests_to_the_api_are_answered_or_ignored_and_never_fatal() -> Re
 }
 
 #[tokio::test]
-async fn garbage_on_the_cluster_port_hurts_nobody() -> Result<()> {
+async fn garbage_on_the_cluster_port_is_harmless() -> Result<()> {
     let cluster = Cluster::three().await?;
     let mut random = StdRng::seed_from_u64(11);
     let target = cluster.node(0).cluster_address();

@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_flushed_is_left_and_the_rest_as_the_loss_says() {
+    fn flushed_writes_survive_and_unflushed_ones_follow_the_loss_mode() {
         for (loss, first, second) in [(Loss::Everything, 1, 0), (Loss::Nothing, 2, 3)] {
             let dir = Dir::new("device").unwrap();
             let mut device = written(&dir);
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn sectors_are_lost_one_by_one_and_whole() {
+    fn sectors_are_lost_independently_and_atomically() {
         let dir = Dir::new("device").unwrap();
         let mut device = written(&dir);
 
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_or_flushed_after_the_cut_is_seen_and_not_left() {
+    fn writes_after_the_cut_are_visible_but_not_durable() {
         let dir = Dir::new("device").unwrap();
         let mut device = written(&dir);
         device.cut(Loss::Everything, &mut StdRng::seed_from_u64(1)).unwrap();
