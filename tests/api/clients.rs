@@ -7,7 +7,7 @@ use levee_tests::{skip, tools};
 use serde_json::Value;
 use tokio::process::Command;
 
-use crate::ground::Ground;
+use crate::fixture::Ground;
 
 const PYTHON: &str = include_str!("main_job.py");
 

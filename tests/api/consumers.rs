@@ -12,7 +12,7 @@ use levee_tests::wait::{PATIENCE, wait_until};
 use serde_json::{Value, json};
 
 use crate::features::Bare;
-use crate::ground::{Ground, sequence, take};
+use crate::fixture::{Ground, sequence, take};
 
 pub(crate) async fn consumers_are_created_listed_changed_and_deleted(ground: &Ground) -> Result<()> {
     let home = ground.stream(Config { name: "CON".into(), ..Default::default() }).await?;

@@ -10,7 +10,7 @@ use levee_tests::client::interest_spread;
 use levee_tests::wait::{PATIENCE, wait_until};
 use tokio::time::timeout;
 
-use crate::ground::{Ground, text};
+use crate::fixture::{Ground, text};
 
 async fn next(subscriber: &mut Subscriber) -> Result<async_nats::Message> {
     timeout(PATIENCE, subscriber.next()).await.context("no message")?.context("the subscription ended")

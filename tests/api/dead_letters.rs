@@ -15,7 +15,7 @@ use levee_tests::tools::output;
 use levee_tests::wait::{PATIENCE, wait_until};
 use serde_json::{Value, json};
 
-use crate::ground::{Ground, Home, attempt, bodies, sequence, settle, settle_confirmed, take, take_within};
+use crate::fixture::{Ground, Home, attempt, bodies, sequence, settle, settle_confirmed, take, take_within};
 
 /// A work stream and a dead-letter stream. `None` if the server under test has no dead letters.
 pub(crate) async fn homes(

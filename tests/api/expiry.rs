@@ -13,7 +13,7 @@ use serde_json::json;
 use tokio::time::timeout;
 
 use crate::features::Bare;
-use crate::ground::{Ground, text};
+use crate::fixture::{Ground, text};
 
 pub(crate) async fn a_message_expires_at_its_ttl_and_one_without_a_ttl_stays(ground: &Ground) -> Result<()> {
     let stream = Bare::new(ground, "TTL", json!({"allow_msg_ttl": true})).await?;

@@ -11,7 +11,7 @@ use levee_tests::wait::{PATIENCE, wait_until};
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
-use crate::ground::Ground;
+use crate::fixture::Ground;
 
 /// A stream created through the raw API, and a client.
 pub(crate) struct Bare {

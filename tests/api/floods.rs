@@ -11,7 +11,7 @@ use levee_tests::raw::Raw;
 use levee_tests::wait::{PATIENCE, wait_until};
 use serde_json::json;
 
-use crate::ground::{Ground, Home, bodies, settle_confirmed, take};
+use crate::fixture::{Ground, Home, bodies, settle_confirmed, take};
 use crate::pull::{by_hand, inbox};
 
 /// The idle period after which no more messages are expected.

@@ -12,7 +12,7 @@ use async_nats::jetstream::stream::Config;
 use levee_tests::skip;
 use tokio::sync::Mutex;
 
-use crate::ground::{Ground, Home, bodies, sequence, settle_confirmed, take, take_within, text};
+use crate::fixture::{Ground, Home, bodies, sequence, settle_confirmed, take, take_within, text};
 
 async fn home(ground: &Ground, name: &str) -> Result<Option<Home>> {
     if !ground.cluster.program().is_levee() {
@@ -47,7 +47,7 @@ async fn work(consumer: PullConsumer, board: Arc<Mutex<Board>>, total: usize) ->
         }
         for message in messages {
             let (key, seq) = (message.subject.to_string(), sequence(&message)?);
-            let attempt = crate::ground::attempt(&message)?;
+            let attempt = crate::fixture::attempt(&message)?;
             tokio::time::sleep(Duration::from_millis(seq % 7)).await;
             let refused = seq % 4 == 0 && attempt == 1;
             let mut board = board.lock().await;

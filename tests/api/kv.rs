@@ -6,7 +6,7 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use levee_tests::wait::{PATIENCE, wait_until};
 use tokio::time::timeout;
 
-use crate::ground::{Ground, text};
+use crate::fixture::{Ground, text};
 
 async fn bucket(ground: &Ground) -> Result<Store> {
     let config = Config {

@@ -1,7 +1,7 @@
 //! The JetStream API and core NATS through async-nats.
 //!
 //! Every claim is tested against one node and against three, where its client is connected to a node that
-//! does not lead the stream in question. A claim is an `async fn` that takes a [`ground::Ground`]; the list
+//! does not lead the stream in question. A claim is an `async fn` that takes a [`fixture::Ground`]; the list
 //! below generates two tests from each.
 
 mod acks;
@@ -11,8 +11,8 @@ mod core;
 mod dead_letters;
 mod expiry;
 mod features;
+mod fixture;
 mod floods;
-mod ground;
 mod keyed;
 mod kv;
 mod mirrors;
@@ -22,11 +22,11 @@ mod ordering;
 mod priority;
 mod publish;
 mod pull;
+mod quiescence;
 mod reads;
 mod redrive;
 mod reload;
 mod replay;
-mod resting;
 mod snapshots;
 mod streams;
 mod tls;
@@ -43,7 +43,7 @@ macro_rules! claims {
             $(mod $area {
                 $(#[tokio::test]
                 async fn $claim() -> anyhow::Result<()> {
-                    let ground = crate::ground::Ground::$nodes().await?;
+                    let ground = crate::fixture::Ground::$nodes().await?;
                     crate::$area::$claim(&ground).await
                 })+
             })+
@@ -170,7 +170,7 @@ claims! {
         a_disconnect_during_a_waiting_request_loses_no_message,
         a_thousand_requests_of_disconnected_clients_block_no_client,
     }
-    resting {
+    quiescence {
         unacked_messages_are_redelivered_to_a_waiting_request,
         exceeding_max_deliver_is_reported_in_time,
         a_waiting_request_gets_matching_messages_and_expires_in_time,

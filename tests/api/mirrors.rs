@@ -10,7 +10,7 @@ use levee_tests::wait::{PATIENCE, wait_until};
 use serde_json::{Value, json};
 
 use crate::features::Bare;
-use crate::ground::{Ground, take, text};
+use crate::fixture::{Ground, take, text};
 
 /// The configuration of a stream on all nodes with just these fields.
 fn config(ground: &Ground, name: &str, fields: &Value) -> Value {
@@ -123,7 +123,7 @@ pub(crate) async fn many_messages_reach_a_mirror_in_order(ground: &Ground) -> Re
     let reader = js.get_stream(&name).await?.create_consumer(config).await?;
     let read = take(&reader, 5000).await?;
     let expected: Vec<String> = (0..5000).map(|number| number.to_string()).collect();
-    assert_eq!(crate::ground::bodies(&read), expected);
+    assert_eq!(crate::fixture::bodies(&read), expected);
     Ok(())
 }
 

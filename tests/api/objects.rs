@@ -5,7 +5,7 @@ use async_nats::jetstream::object_store::{Config, ObjectStore};
 use futures::TryStreamExt as _;
 use tokio::io::AsyncReadExt as _;
 
-use crate::ground::Ground;
+use crate::fixture::Ground;
 
 async fn store(ground: &Ground) -> Result<ObjectStore> {
     let config =

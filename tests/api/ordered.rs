@@ -10,7 +10,7 @@ use futures::{Stream, StreamExt as _};
 use levee_tests::wait::PATIENCE;
 use tokio::time::timeout;
 
-use crate::ground::{Ground, settle, text};
+use crate::fixture::{Ground, settle, text};
 
 /// The next `count` payloads.
 async fn next<E: std::error::Error + Send + Sync + 'static>(

@@ -8,7 +8,7 @@ use levee_tests::client::{api, api_ok};
 use levee_tests::skip;
 use serde_json::{Value, json};
 
-use crate::ground::{Ground, Home, take};
+use crate::fixture::{Ground, Home, take};
 
 /// A stream with a consumer `C`. `None` if the server under test makes no such promise.
 async fn stream(ground: &Ground, retention: RetentionPolicy) -> Result<Option<(Home, PullConsumer)>> {

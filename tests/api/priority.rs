@@ -10,7 +10,7 @@ use levee_tests::wait::{PATIENCE, wait_until};
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
-use crate::ground::{Ground, Home, text};
+use crate::fixture::{Ground, Home, text};
 
 /// How long to check that a request receives nothing.
 const QUIET: Duration = Duration::from_millis(300);

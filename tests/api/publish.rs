@@ -11,7 +11,7 @@ use async_nats::jetstream::stream::Config;
 use levee_tests::skip;
 use levee_tests::wait::{PATIENCE, wait_until};
 
-use crate::ground::{Ground, Home, take, text};
+use crate::fixture::{Ground, Home, take, text};
 
 async fn send(home: &Home, last: &str, message: PublishMessage) -> Result<PublishAck> {
     Ok(home.js.send_publish(home.subject(last), message).await?.await?)

@@ -10,7 +10,7 @@ use levee_tests::raw::{Frame, Raw};
 use levee_tests::wait::{PATIENCE, wait_until};
 use serde_json::json;
 
-use crate::ground::{Ground, Home, bodies, settle, settle_confirmed, take, take_within};
+use crate::fixture::{Ground, Home, bodies, settle, settle_confirmed, take, take_within};
 
 fn durable(name: &str) -> pull::Config {
     pull::Config { durable_name: Some(name.into()), ..Default::default() }

@@ -7,7 +7,7 @@ use levee_tests::wait::{PATIENCE, wait_until};
 use serde_json::json;
 use tokio::time::timeout;
 
-use crate::ground::{Ground, text};
+use crate::fixture::{Ground, text};
 
 pub(crate) async fn messages_are_read_by_sequence_and_by_subject(ground: &Ground) -> Result<()> {
     let home = ground.stream(Config { name: "READ".into(), ..Default::default() }).await?;

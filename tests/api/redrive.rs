@@ -13,7 +13,7 @@ use levee_tests::wait::{PATIENCE, wait_until};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::dead_letters::{holds, homes, worker};
-use crate::ground::{Ground, Home, settle, take_within};
+use crate::fixture::{Ground, Home, settle, take_within};
 
 const LETTERS: u64 = 500;
 

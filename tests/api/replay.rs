@@ -4,7 +4,7 @@ use anyhow::Result;
 use async_nats::jetstream::consumer::{AckPolicy, DeliverPolicy, pull};
 use async_nats::jetstream::stream::Config;
 
-use crate::ground::{Ground, Home, bodies, take};
+use crate::fixture::{Ground, Home, bodies, take};
 
 /// The first `count` payloads that a consumer with this deliver policy delivers.
 async fn from(home: &Home, deliver_policy: DeliverPolicy, count: usize) -> Result<Vec<String>> {

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use crate::features::Bare;
-use crate::ground::Ground;
+use crate::fixture::Ground;
 
 /// A stream with gaps at both ends and in the middle, headers, and a consumer that is halfway through it.
 async fn filled(ground: &Ground, hint: &str, fields: Value) -> Result<Bare> {

@@ -9,7 +9,7 @@ use levee_tests::client::api;
 use levee_tests::wait::{PATIENCE, wait_until};
 use serde_json::{Value, json};
 
-use crate::ground::{Ground, text};
+use crate::fixture::{Ground, text};
 
 pub(crate) async fn a_stream_is_created_found_changed_and_deleted(ground: &Ground) -> Result<()> {
     let home = ground.stream(Config { name: "LIFE".into(), ..Default::default() }).await?;

@@ -9,7 +9,7 @@ use levee_tests::raw::Raw;
 use levee_tests::wait::{PATIENCE, wait_until};
 use serde_json::{Value, json};
 
-use crate::handover::Publishers;
+use crate::leader_transfer::Publishers;
 
 /// The node without JetStream.
 const PLAIN: usize = 3;

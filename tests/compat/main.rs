@@ -1,7 +1,6 @@
 //! Compatibility: the same scripts must get the same responses from nats-server and the server under test.
 //! Also covers malformed and malicious client input.
 
-mod answers;
 mod bad_input;
 mod benchmarks;
 mod commands;
@@ -13,6 +12,7 @@ mod pair;
 mod permissions;
 mod priority;
 mod reload;
+mod responses;
 mod snapshots;
 mod steps;
 mod suites;

@@ -16,8 +16,8 @@ use levee_tests::raw::Raw;
 use regex::Regex;
 use serde_json::{Value, json};
 
-use crate::answers::ask;
 use crate::pair::{Differences, Pair};
+use crate::responses::ask;
 
 struct Step {
     line: String,

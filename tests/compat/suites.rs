@@ -106,8 +106,8 @@ fn build() -> Result<BTreeMap<String, PathBuf>> {
     let manifest = fs::read_to_string(published.join("Cargo.toml"))?;
     write(&source.join("Cargo.toml"), &adapted(&manifest))?;
     helper(&place, "nats-server", "0.0.0", include_str!("suites/nats_server.rs"))?;
-    helper(&place, "reqwest", "0.11.18", include_str!("suites/absent.rs"))?;
-    helper(&place, "jsonschema", "0.17.1", include_str!("suites/absent.rs"))?;
+    helper(&place, "reqwest", "0.11.18", include_str!("suites/stubs.rs"))?;
+    helper(&place, "jsonschema", "0.17.1", include_str!("suites/stubs.rs"))?;
 
     let mut cargo = Command::new(env!("CARGO"));
     cargo.args(["test", "--no-run", "--message-format", "json", "--target-dir"]).arg(place.join("target"));

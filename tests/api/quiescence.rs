@@ -15,7 +15,7 @@ use levee_tests::wait::PATIENCE;
 use serde_json::json;
 
 use crate::acks::{with_messages, worker};
-use crate::ground::{Ground, attempt, bodies, settle, settle_confirmed, take, take_within, text};
+use crate::fixture::{Ground, attempt, bodies, settle, settle_confirmed, take, take_within, text};
 
 /// Longer than a consumer takes to quiesce.
 const REST: Duration = Duration::from_millis(2600);

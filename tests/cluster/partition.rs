@@ -14,7 +14,7 @@ use levee_tests::network::{self, Network};
 use levee_tests::wait::{PATIENCE, wait_until};
 use levee_tests::workload::Workload;
 
-const NAME: &str = "cut::a_leader_that_is_cut_off_acknowledges_nothing_and_loses_nothing";
+const NAME: &str = "partition::a_leader_that_is_cut_off_acknowledges_nothing_and_loses_nothing";
 
 #[tokio::test]
 async fn a_leader_that_is_cut_off_acknowledges_nothing_and_loses_nothing() -> Result<()> {
