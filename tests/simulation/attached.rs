@@ -1,5 +1,5 @@
-//! Copies that read their origin through a consumer made by hand, which is acked by answers to flow control: the way of
-//! the deliveries to the reader, as the broker has it, around the real rules of both ends.
+//! Mirrors and sourcing streams that read their origin through a user-created consumer, acked by flow-control
+//! replies. Models the broker's delivery path to the reader, around the real rules of both ends.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,12 +24,12 @@ use crate::streams::Which;
 use crate::subscribers;
 use crate::world::{Host, World};
 
-/// Resets of the consumer are at least so far apart.
+/// Minimum interval between resets of the consumer.
 const ATTACH_INTERVAL: Duration = Duration::from_millis(500);
-/// How long the reset may take.
+/// Timeout for the reset.
 const ATTACH_PATIENCE: Duration = Duration::from_secs(5);
 
-/// A consumer of the first stream that delivers to this copy.
+/// Configuration of a consumer on the origin stream that delivers to this copy.
 pub(crate) fn config(copy: Which, chance: &mut Chance) -> ConsumerConfig {
     let name = format!("to-{}", copy.name());
     ConsumerConfig {
@@ -55,7 +55,8 @@ pub(crate) struct Attached {
     inbox: Option<Subscription>,
     attachment: Option<Attachment>,
     attached_at: Option<Instant>,
-    /// How many deliveries were handed on since the reset, and which was the last: of one that overlooks gaps.
+    /// Number of deliveries passed on since the reset, and the last one's sequence. Used only by a reader
+    /// that ignores gaps.
     taken: (u64, Seq),
 }
 
@@ -75,7 +76,7 @@ impl Attached {
         }
     }
 
-    /// What was delivered, as soon as there is anything, or when the time to wait is over.
+    /// Returns deliveries as soon as there are any, or when the wait expires.
     pub(crate) async fn fetch(&mut self, request: FetchRequest) -> FetchAnswer {
         let reader = request.reader.clone().expect("who asks is known");
         let attachment = self.attachment.take().filter(|known| known.continues(request.from));
@@ -96,7 +97,7 @@ impl Attached {
         }
     }
 
-    /// Subscribes, then has the consumer go back to its ack floor.
+    /// Subscribes, then resets the consumer to its ack floor.
     async fn attach(&mut self, reader: Reader) -> FetchAnswer {
         if let Some(before) = self.attached_at {
             tokio::time::sleep_until(before + ATTACH_INTERVAL).await;
@@ -118,7 +119,7 @@ impl Attached {
         self.attachment.insert(Attachment::new(stream, consumer, answer, now)).take(now)
     }
 
-    /// What the leader of the origin does.
+    /// Resets the consumer as the origin's leader would.
     async fn reset(&self, request: FetchRequest) -> Option<FetchAnswer> {
         let (host, process) = self.world.leading(Which::Origin)?;
         let stream = process.stream(Which::Origin);
@@ -132,7 +133,7 @@ impl Attached {
         stream.replica.read(|machine, view| server::attached(machine, view, &name, seq)).ok()
     }
 
-    /// Takes what came, as much as an answer holds. `None` if it has to begin again.
+    /// Collects as many received deliveries as fit in a response. `None` if the reader must attach again.
     fn gather(
         &mut self,
         reader: &Reader,
@@ -182,7 +183,7 @@ impl Attached {
         (!attachment.has_timed_out(now)).then_some(())
     }
 
-    /// The number of a delivery as it is expected, if this is to be a reader that overlooks gaps.
+    /// Renumbers a delivery to the expected consumer sequence under `Breakage::GapsAreOverlooked`.
     fn overlook(&mut self, ack: Vec<u8>) -> Vec<u8> {
         match AckReply::parse(&ack) {
             Some(reply)

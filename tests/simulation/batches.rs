@@ -1,4 +1,4 @@
-//! Atomic batches: their publishers, who try again, and readers who must see all of a batch or nothing.
+//! Atomic batches: publishers that retry, and readers that must see all of a batch or none of it.
 
 use std::collections::BTreeMap;
 use std::ops::{ControlFlow, RangeInclusive};
@@ -16,17 +16,17 @@ use crate::plan::Breakage;
 use crate::streams::{Stream, Which};
 use crate::world::World;
 
-/// What no message of the stream may ask for: whatever asks for it is refused.
+/// A header that the stream does not allow: any message that carries it is rejected.
 const SPOILS: &str = "Nats-TTL: 1s\r\n";
 
 /// One batch, with single messages around it in its block.
 struct Batch {
-    /// Begins the body of each of its messages; no other batch has it.
+    /// Unique prefix of the body of each of its messages.
     word: String,
     size: usize,
-    /// Whether its messages have ids. One without is not sent again when nobody knows what became of it.
+    /// Whether its messages have ids. A batch without ids is not retried when its outcome is unknown.
     ids: bool,
-    /// The message that can't be stored.
+    /// Index of the message that must be rejected.
     spoiled: Option<usize>,
     before: usize,
     after: usize,
@@ -48,7 +48,7 @@ impl Batch {
         }
     }
 
-    /// Where in the block it is.
+    /// The batch's positions in the block.
     fn positions(&self) -> RangeInclusive<usize> {
         self.before..=self.before + self.size - 1
     }
@@ -89,7 +89,7 @@ impl Batch {
         block.push(b"batch.single", header.as_bytes(), format!("{word} alone").as_bytes());
     }
 
-    /// What is wrong with the answer to the whole block.
+    /// Validates the replies to the whole block.
     fn check(&self, replies: &[PublishReply]) -> Result<(), String> {
         let is_stored = |reply: &&PublishReply| matches!(reply, PublishReply::Stored { .. });
         let own = replies.get(self.positions()).unwrap_or_default();
@@ -108,7 +108,7 @@ impl Batch {
     }
 }
 
-/// Publishes one batch after the other, each until it is answered.
+/// Publishes batches one at a time, retrying each until it gets a reply.
 pub(crate) async fn batcher(world: Arc<World>, number: u64) {
     let mut chance = Chance::new(world.seed, &format!("batcher {number}"));
     let mut next = 0;
@@ -123,7 +123,7 @@ pub(crate) async fn batcher(world: Arc<World>, number: u64) {
     }
 }
 
-/// Sends a batch once. Whether it has to be sent again.
+/// Sends a batch once. Returns whether to retry it.
 async fn attempt(world: &World, chance: &mut Chance, batch: &mut Batch) -> bool {
     let Some((host, process)) = world.target_of(Which::Batches, chance) else {
         tokio::time::sleep(chance.millis(20, 200)).await;
@@ -159,7 +159,7 @@ async fn attempt(world: &World, chance: &mut Chance, batch: &mut Batch) -> bool 
     }
 }
 
-/// Reads everything that some node has, at any time.
+/// Reads a random node's whole replica at random times.
 pub(crate) async fn reader(world: Arc<World>) {
     let mut chance = Chance::new(world.seed, "reader of batches");
     while !world.is_closing() {
@@ -179,7 +179,7 @@ pub(crate) async fn reader(world: Arc<World>) {
     }
 }
 
-/// Whatever one replica has of a batch must be all of it, in one piece.
+/// Checks that every batch on the replica is complete and contiguous.
 pub(crate) fn inspect(stream: &Stream) -> Result<(), String> {
     let mut batches: BTreeMap<String, (u64, Vec<Seq>)> = BTreeMap::new();
     let scanned = stream.replica.read(|machine, view| {

@@ -1,9 +1,9 @@
-//! Where everything random in a simulation comes from: one small generator per actor, seeded from the run's seed and
-//! the actor's name, so that a draw more in one of them does not move all the others.
+//! The source of all randomness in a simulation: one small generator per actor, seeded from the run's seed
+//! and the actor's name, so that an extra draw by one actor does not shift the others.
 
 use std::time::Duration;
 
-/// A seeded generator (splitmix64): good enough for choices, and the same everywhere.
+/// A seeded generator (splitmix64): good enough for random choices, and identical on every platform.
 #[derive(Clone, Debug)]
 pub(crate) struct Chance(u64);
 
@@ -17,7 +17,7 @@ impl Chance {
         Self(state)
     }
 
-    /// Any number.
+    /// A random number.
     pub(crate) fn draw(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         mixed(self.0)
@@ -28,23 +28,23 @@ impl Chance {
         self.draw() % bound
     }
 
-    /// A number from `low` up to and with `high`.
+    /// A number from `low` to `high`, inclusive.
     pub(crate) fn between(&mut self, low: u64, high: u64) -> u64 {
         low + self.below(high - low + 1)
     }
 
-    /// True this often in a hundred.
+    /// True with a probability of `share` percent.
     pub(crate) fn percent(&mut self, share: u64) -> bool {
         self.below(100) < share
     }
 
-    /// One of several.
+    /// A random element of `choices`.
     pub(crate) fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
         let at = self.below(choices.len() as u64);
         choices[usize::try_from(at).expect("below a length")]
     }
 
-    /// A time between two numbers of milliseconds.
+    /// A duration between `low` and `high` milliseconds.
     pub(crate) fn millis(&mut self, low: u64, high: u64) -> Duration {
         Duration::from_micros(self.between(low * 1000, high * 1000))
     }

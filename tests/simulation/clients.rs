@@ -1,5 +1,5 @@
-//! Who uses the stream: publishers that try again, an operator who removes and changes things, and readers who expect
-//! to see what was acknowledged before they asked.
+//! Clients of the stream: publishers that retry, an operator that deletes and reconfigures, and readers that
+//! expect to see everything acknowledged before the read began.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,17 +20,17 @@ use crate::plan::Breakage;
 use crate::streams::{Stream, Which};
 use crate::world::{Host, World};
 
-/// What became of a proposal, as far as its client knows.
+/// The outcome of a proposal, as seen by its client.
 pub(crate) enum Told {
-    /// It is committed at this index, with this reply.
+    /// Committed, with this reply.
     Answer(Box<Reply>),
-    /// It was not taken.
+    /// Not accepted into the log.
     NotTaken,
-    /// Nobody knows.
+    /// The outcome is unknown.
     Nothing,
 }
 
-/// Has something committed that needs to be, however often it takes.
+/// Retries a command until it is committed.
 pub(crate) async fn insist(world: &World, which: Which, command: impl Fn(Timestamp) -> StreamCommand) {
     let mut chance = Chance::new(world.seed, "insist");
     loop {
@@ -44,7 +44,7 @@ pub(crate) async fn insist(world: &World, which: Which, command: impl Fn(Timesta
     }
 }
 
-/// Has a stream's group decide something, and waits for its answer.
+/// Proposes a command to a stream's group and waits for the reply.
 pub(crate) async fn propose(
     world: &World,
     host: &Host,
@@ -75,7 +75,7 @@ pub(crate) async fn propose(
     }
 }
 
-/// What messages ask for beyond being stored.
+/// Optional headers that request a TTL or a rollup.
 const ASKS: [&str; 5] = [
     "Nats-TTL: 1s\r\n",
     "Nats-TTL: 3s\r\n",
@@ -86,14 +86,14 @@ const ASKS: [&str; 5] = [
 
 /// One message of a publisher.
 struct Item {
-    /// First word of its body; no other message has it.
+    /// Unique first word of its body.
     word: String,
-    /// Whether it carries a message id. Ones without are not sent again when nobody knows what became of them.
+    /// Whether it carries a message id. A message without one is not retried when its outcome is unknown.
     id: bool,
     expected_last: Option<u64>,
     subject: u64,
     filling: usize,
-    /// A further header line, with its end.
+    /// An extra header line, including its CRLF.
     asks: &'static str,
     attempts: u32,
 }
@@ -116,7 +116,7 @@ impl Item {
     }
 }
 
-/// Publishes one batch after the other, each until it is answered.
+/// Publishes batches one at a time, retrying each until it gets a reply.
 pub(crate) async fn publisher(world: Arc<World>, number: u64) {
     let mut chance = Chance::new(world.seed, &format!("publisher {number}"));
     let mut next = 0;
@@ -150,7 +150,7 @@ pub(crate) async fn publisher(world: Arc<World>, number: u64) {
     }
 }
 
-/// Sends a batch once. What needs no further attempt leaves it.
+/// Sends a batch once and removes the messages that need no retry.
 async fn attempt(world: &World, chance: &mut Chance, batch: &mut Vec<Item>, last_known: &mut u64) {
     let Some((host, process)) = world.target(chance) else {
         return tokio::time::sleep(chance.millis(20, 200)).await;
@@ -197,7 +197,7 @@ async fn attempt(world: &World, chance: &mut Chance, batch: &mut Vec<Item>, last
     }
 }
 
-/// Removes messages, purges, changes limits, pauses and updates consumers, and lets time pass in the stream.
+/// Deletes messages, purges, changes limits, pauses and updates consumers, and advances the stream's clock.
 pub(crate) async fn operator(world: Arc<World>) {
     let mut chance = Chance::new(world.seed, "operator");
     let mut ordinary = world.plan.stream.clone();
@@ -253,7 +253,7 @@ pub(crate) async fn operator(world: Arc<World>) {
     }
 }
 
-/// Reads at any node, and must see what was acknowledged before.
+/// Reads from a random node and checks that it sees everything acknowledged before the read.
 pub(crate) async fn reader(world: Arc<World>) {
     let mut chance = Chance::new(world.seed, "reader");
     while !world.is_closing() {
@@ -280,7 +280,7 @@ pub(crate) async fn reader(world: Arc<World>) {
     }
 }
 
-/// Bytes that a replica must hold for a message.
+/// Renders a message's bytes for an error message.
 pub(crate) fn shown(bytes: &Bytes) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }

@@ -1,4 +1,5 @@
-//! The consumers of a run: one of each ack policy, and those with options of our own, with bounds from the seed.
+//! The consumers of a run: one kind per ack policy, plus kinds with Levee's own options, with limits drawn
+//! from the seed.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +11,7 @@ use levee_protocol::time::{Nanos, Timestamp};
 use crate::chance::Chance;
 use crate::letters;
 
-/// Draws them.
+/// Draws the consumers of a run.
 pub(crate) fn draw(chance: &mut Chance) -> Vec<ConsumerConfig> {
     let kinds = [explicit, all, none, pushed, dying, keyed, freeing, everything];
     // A few at a time, so that each gets its share of a run.
@@ -24,7 +25,7 @@ pub(crate) fn draw(chance: &mut Chance) -> Vec<ConsumerConfig> {
         .collect()
 }
 
-/// The command that creates one.
+/// The command that creates a consumer.
 pub(crate) fn creation(config: &ConsumerConfig, now: Timestamp) -> StreamCommand {
     StreamCommand::CreateConsumer {
         now,
@@ -35,7 +36,7 @@ pub(crate) fn creation(config: &ConsumerConfig, now: Timestamp) -> StreamCommand
     }
 }
 
-/// The command that gives one other bounds.
+/// The command that changes a consumer's ack wait and `max_ack_pending`.
 pub(crate) fn update(
     config: &ConsumerConfig,
     (wait_ms, places): (i64, i64),
@@ -57,13 +58,13 @@ pub(crate) fn update(
     }
 }
 
-/// The command that pauses one, or has it go on.
+/// The command that pauses or resumes a consumer.
 pub(crate) fn pause(config: &ConsumerConfig, span: Option<Nanos>, now: Timestamp) -> StreamCommand {
     let until = span.map_or(Timestamp::ZERO, |span| now.plus(span));
     StreamCommand::PauseConsumer { now, name: name(config), until }
 }
 
-/// Its name.
+/// The consumer's name.
 pub(crate) fn name(config: &ConsumerConfig) -> ConsumerName {
     ConsumerName::parse(&config.durable_name).expect("the names of a run are valid")
 }

@@ -1,5 +1,5 @@
-//! Streams that mirror or source others: their readers, as the broker runs them on the leader, and what the copies must
-//! hold at the end.
+//! Streams that mirror or source others: their readers, as the broker runs them on the leader, and checks of
+//! their final contents.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,10 +24,10 @@ use crate::world::World;
 
 /// How long an origin waits for a message.
 const WAIT_MS: u64 = 1000;
-/// How often it looks.
+/// Interval at which the origin polls for one.
 const LOOK: Duration = Duration::from_millis(20);
 
-/// Nothing of an answer is stored, or it is not known.
+/// A response was not stored, or the outcome is unknown.
 struct NotStored;
 
 /// One reader of one origin, on the leader of the copy.
@@ -38,11 +38,11 @@ struct Reader {
     chance: Chance,
 }
 
-/// How a reader comes to what the origin has.
+/// How a reader fetches from the origin.
 enum Link {
-    /// It asks whoever leads it.
+    /// By requests to the origin's current leader.
     Cluster { world: Arc<World>, origin: Which },
-    /// A consumer that was made by hand delivers.
+    /// Through a user-created consumer.
     Attached(Box<Attached>),
 }
 
@@ -55,7 +55,7 @@ impl Link {
     }
 }
 
-/// Begins to read everything that the stream copies.
+/// Starts a reader for each origin of the stream.
 pub(crate) fn start(leader: &Arc<Leader>) {
     let which = leader.stream.which;
     for origin in which.origins(&leader.world) {
@@ -178,7 +178,7 @@ async fn propose(stream: &Stream, block: &Block) -> Result<(), NotStored> {
     if replies.iter().skip(1).all(is_stored) { Ok(()) } else { Err(NotStored) }
 }
 
-/// Brings a question to whoever leads the origin, and its answer back, if nothing is lost.
+/// Sends a request to the origin's leader and returns the response. Either may be lost.
 async fn fetch(world: &Arc<World>, origin: Which, request: FetchRequest) -> FetchAnswer {
     let elsewhere = || FetchAnswer { elsewhere: true, ..FetchAnswer::default() };
     world.post.call(answer(world, origin, request)).await.flatten().unwrap_or_else(elsewhere)
@@ -209,7 +209,7 @@ async fn answer(world: &Arc<World>, origin: Which, mut request: FetchRequest) ->
     }
 }
 
-/// The last message of an answer is left out of it, though it says that it goes that far.
+/// Drops the last message from a response that still claims to cover it.
 fn forget_the_last(answer: &mut FetchAnswer) {
     let Ok(Some(block)) = answer.messages() else { return };
     answer.seqs.pop();
@@ -220,7 +220,7 @@ fn forget_the_last(answer: &mut FetchAnswer) {
     answer.block = shorter.finish(block.timestamp()).as_bytes().clone();
 }
 
-/// Whether the copy has come to the end of its origins.
+/// Whether the copy has caught up with its origins.
 pub(crate) fn has_caught_up(world: &World, which: Which) -> bool {
     let Some((_, process)) = world.leading(which) else { return false };
     let replica = &process.stream(which).replica;
@@ -232,9 +232,9 @@ pub(crate) fn has_caught_up(world: &World, which: Which) -> bool {
     })
 }
 
-/// What one replica of a copy must hold: of a mirror, messages under their origin's sequences; of a stream with sources,
-/// each message once and those of an origin in its order; of both, every one that lives in the origin, or that was acked
-/// there because it is here.
+/// Checks one replica of a copy. A mirror holds messages under their origin sequences. A sourcing stream
+/// holds each message once, in origin order. Both hold every message that is live in the origin, or that was
+/// acked there because the copy stored it.
 pub(crate) fn inspect(world: &World, stream: &Stream) -> Result<(), String> {
     let mut held: BTreeMap<Seq, Message> = BTreeMap::new();
     let scanned = stream.replica.read(|machine, view| {
@@ -262,7 +262,7 @@ pub(crate) fn inspect(world: &World, stream: &Stream) -> Result<(), String> {
     Ok(())
 }
 
-/// The header block as copies have it: what a publisher expected of the origin is no concern of theirs.
+/// The header block as stored in a copy, which drops the publisher's `Nats-Expected-*` headers.
 fn without_expectations(header: &[u8]) -> Vec<u8> {
     let mut kept = HeaderBuilder::new();
     let mut is_empty = true;

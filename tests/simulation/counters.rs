@@ -1,5 +1,5 @@
-//! Counters: clients that add to them and try again, readers that look at the sums, and what a sum may be: all that
-//! was acknowledged, and of what was sent and not acknowledged any part, once.
+//! Counters: clients that increment them and retry, and readers that check the sums. A sum must include every
+//! acknowledged increment, and may include any of the unacknowledged ones, each at most once.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,14 +20,14 @@ use crate::plan::Breakage;
 use crate::streams::{Stream, Which};
 use crate::world::World;
 
-/// Counters of a run.
+/// Number of counters in a run.
 const COUNTERS: u64 = 3;
 
-/// What clients have added, by counter.
+/// Increments by clients, per counter.
 #[derive(Default)]
 pub(crate) struct Tallies(Mutex<BTreeMap<u64, Tally>>);
 
-/// What was added to one counter: what makes it larger apart from what makes it smaller.
+/// Increments of one counter, with positive and negative ones summed separately.
 #[derive(Clone, Copy, Debug, Default)]
 struct Tally {
     sent: (i64, i64),
@@ -53,7 +53,7 @@ fn add((up, down): &mut (i64, i64), increment: i64) {
     *down += increment.min(0);
 }
 
-/// Whether a counter may show this, between two looks at what was added.
+/// Checks that a counter's value is possible, given the tallies before and after the read.
 fn check(counter: u64, shown: i64, before: Tally, after: Tally) -> Result<(), String> {
     let least = before.acknowledged.0 + after.sent.1;
     let most = after.sent.0 + before.acknowledged.1;
@@ -67,9 +67,9 @@ fn check(counter: u64, shown: i64, before: Tally, after: Tally) -> Result<(), St
 struct Item {
     counter: u64,
     increment: i64,
-    /// Tells it from all others.
+    /// Unique identifier.
     word: String,
-    /// Whether it carries a message id. One without is not sent again when nobody knows what became of it.
+    /// Whether it carries a message id. An increment without one is not retried when its outcome is unknown.
     id: bool,
     attempts: u32,
 }
@@ -104,7 +104,7 @@ pub(crate) async fn adder(world: Arc<World>, number: u64) {
     }
 }
 
-/// Sends increments once. What needs no further attempt leaves.
+/// Sends increments once and removes those that need no retry.
 async fn attempt(world: &World, chance: &mut Chance, items: &mut Vec<Item>) {
     let Some((host, process)) = world.target_of(Which::Counters, chance) else {
         return tokio::time::sleep(chance.millis(20, 200)).await;
@@ -120,7 +120,7 @@ async fn attempt(world: &World, chance: &mut Chance, items: &mut Vec<Item>) {
             };
             let mut replies = replies.into_iter();
             items.retain(|item| match replies.next() {
-                // What was added up before is not there any more.
+                // The sum was computed from a stale value.
                 Some(PublishReply::Outdated) => true,
                 Some(PublishReply::Duplicate { .. }) if item.attempts == 0 => {
                     world.oracle.violated(format!("{} was never sent and is a duplicate", item.word));
@@ -145,7 +145,7 @@ async fn attempt(world: &World, chance: &mut Chance, items: &mut Vec<Item>) {
     }
 }
 
-/// The leader adds up and writes the sums, as the broker's composer does.
+/// Computes and writes the sums on the leader, as the broker's composer does.
 fn written(world: &World, stream: &Stream, items: &[Item], now: Timestamp) -> StreamCommand {
     let mut block = BlockBuilder::default();
     let mut pending = PendingSums::new();
@@ -169,7 +169,7 @@ fn written(world: &World, stream: &Stream, items: &[Item], now: Timestamp) -> St
     StreamCommand::Publish(block.finish(now))
 }
 
-/// Looks at the counters of any node, after it has heard from the leader.
+/// Checks the counters on a random node, after a read barrier.
 pub(crate) async fn summer(world: Arc<World>) {
     let mut chance = Chance::new(world.seed, "summer");
     while !world.is_closing() {
@@ -199,7 +199,7 @@ fn look(world: &World, stream: &Stream, counter: u64, before: Tally) -> Result<(
     check(counter, shown, before, world.tallies.of(counter))
 }
 
-/// What every replica must show at the end.
+/// Checks a replica's counters at the end of a run.
 pub(crate) fn inspect(world: &World, stream: &Stream) -> Result<(), String> {
     (0..COUNTERS).try_for_each(|counter| look(world, stream, counter, world.tallies.of(counter)))
 }

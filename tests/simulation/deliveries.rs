@@ -1,26 +1,26 @@
-//! What consumers promise, held against what leaders send, what clients say, and what the log says of both.
+//! Consumer guarantees, checked against leaders' deliveries, clients' acks, and the log's record of both.
 //!
-//! | promise | is checked |
+//! | guarantee | checked |
 //! |---|---|
-//! | every message is delivered at least once, unless it has expired | when the delivered mark moves past one, and at the end |
-//! | none after it has expired | at every sending that does not wait for the log |
-//! | none after its confirmed ack | at every sending by a leader of that term or a later one |
-//! | never more often than `max_deliver` | at every sending: attempts go on from what the log has |
-//! | the marks only rise | at every entry |
-//! | nothing is settled that nobody acked | at every entry |
-//! | no more than `max_ack_pending` in clients' hands | at every sending |
-//! | none while the consumer is paused, none of before a reset | at every sending by a leader that has heard of it |
-//! | nobody waits while there is something to have | whenever a leader goes to sleep |
-//! | messages of one key one by one, in order | at every sending |
-//! | one that is deleted or reset forgets all, begins where it is told, and no other forgets anything | at every entry |
-//! | a dead letter is stored before its message is settled, once | at every entry, and at the end |
-//! | what a copy has is acked, and nothing else, when flow control is its ack | at every entry, and at the end |
+//! | every message is delivered at least once, unless it has expired | when the delivered mark passes it, and at the end |
+//! | no delivery after expiry | on every delivery that does not wait for a commit |
+//! | no delivery after a confirmed ack | on every delivery by a leader of that term or a later one |
+//! | at most `max_deliver` attempts | on every delivery: attempts continue from the logged count |
+//! | the delivered mark and the ack floor never decrease | on every entry |
+//! | nothing is settled without an ack | on every entry |
+//! | at most `max_ack_pending` messages are outstanding | on every delivery |
+//! | no delivery while paused, or from before a reset | on every delivery by a leader that has seen the change |
+//! | no pull request waits while a message is deliverable | whenever a driver goes to sleep |
+//! | messages of one key are delivered one at a time, in order | on every delivery |
+//! | a delete or reset clears that consumer's state only, and it starts as requested | on every entry |
+//! | a dead letter is stored once, before its message is settled | on every entry, and at the end |
+//! | flow-control replies ack exactly the messages that the copy has stored | on every entry, and at the end |
 //!
-//! A leader that is cut off and does not know it may send once more what others have settled: that is why terms matter,
-//! and why attempts are those that the log has heard of (decision 3).
+//! A partitioned leader that has not noticed may redeliver messages that its successor has settled. The
+//! checks therefore compare terms, and count only the attempts recorded in the log (decision 3).
 //!
-//! A consumer begins a new life when it is reset, and when it is made again after it was deleted. Each life has a book of
-//! its own. Acks carry nothing that says of which life they are, so one counts for whichever takes it.
+//! A consumer starts a new incarnation when it is reset, or deleted and recreated. Each incarnation has its
+//! own `Book`. Acks do not identify an incarnation, so an ack counts for the one that receives it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -42,17 +42,17 @@ use crate::model::{Message, Model};
 /// How often each dead letter was stored, by consumer, incarnation and sequence.
 pub(crate) type Letters = Arc<Mutex<BTreeMap<(String, u64, u64), u64>>>;
 
-/// Up to which sequence of their origin copies have committed what there is, by the consumers that deliver to them.
+/// The origin sequence up to which each copy has committed, keyed by the consumer that delivers to it.
 pub(crate) type Copied = Arc<Mutex<BTreeMap<String, u64>>>;
 
-/// What is known of all consumers.
+/// The oracle's state for all consumers.
 #[derive(Default)]
 pub(crate) struct Deliveries {
     books: BTreeMap<Life, Book>,
-    /// The consumers there are, and the incarnations that their lives began with.
+    /// Existing consumers and their current incarnations.
     living: BTreeMap<ConsumerName, u64>,
     said: BTreeMap<ConsumerName, Said>,
-    /// Leaders' halves, by number.
+    /// Leader-side consumer state, by driver number.
     working: BTreeMap<u64, Working>,
     letters: Letters,
     copied: Copied,
@@ -67,7 +67,7 @@ pub(crate) struct Deliveries {
 pub(crate) struct Expiry {
     /// The time.
     pub(crate) now: Timestamp,
-    /// The stream's; zero is none.
+    /// The stream's `max_age`; zero means no limit.
     pub(crate) max_age: Nanos,
 }
 
@@ -79,37 +79,37 @@ impl Expiry {
         ttl.into_iter().chain(max_age).any(|span| message.at.plus(span) <= self.now)
     }
 
-    /// The message, if it lives and has not expired.
+    /// The message, if it is live and has not expired.
     fn deliverable(self, model: &Model, seq: Seq) -> Option<&Message> {
         model.live().get(&seq.0).filter(|message| !self.covers(message))
     }
 }
 
-/// A consumer, and the incarnation that this life of it began with.
+/// A consumer and one of its incarnations.
 type Life = (ConsumerName, u64);
 
-/// What clients of a consumer said.
+/// Acks and terminations sent by a consumer's clients.
 #[derive(Default)]
 struct Said {
     acked: BTreeSet<Seq>,
     terminated: BTreeSet<Seq>,
 }
 
-/// One life of one consumer.
+/// The record of one incarnation of one consumer.
 #[derive(Default)]
 struct Book {
     config: ConsumerConfig,
     filters: Vec<Filter>,
-    /// The first message that concerns it.
+    /// Its start sequence.
     start: Seq,
-    /// What leaders sent.
+    /// Messages that leaders delivered.
     sent: BTreeSet<Seq>,
-    /// Settled, a client was told, by a leader of this term.
+    /// Acks confirmed to a client, with the term of the confirming leader.
     confirmed: BTreeMap<Seq, u64>,
     log: Logged,
 }
 
-/// What the log says of a consumer.
+/// A consumer's state according to the log.
 #[derive(Default)]
 struct Logged {
     /// The last attempt.
@@ -120,21 +120,21 @@ struct Logged {
     given_up: BTreeSet<Seq>,
     settled: BTreeSet<Seq>,
     settled_upto: Seq,
-    /// Messages that the stream had when an answer to flow control settled them.
+    /// Messages that were live when a flow-control reply settled them.
     acked_by_flow: BTreeSet<Seq>,
     delivered: (u64, Seq),
     floor: (u64, Seq),
 }
 
-/// One leader's half of one consumer.
+/// One leader's state for one consumer.
 struct Working {
     life: Life,
     raft_term: u64,
-    /// What the log had when it began, and what it has sent since.
+    /// Attempts in the log at takeover, plus this leader's deliveries since.
     attempts: BTreeMap<Seq, u32>,
-    /// How many messages may be in clients' hands, as far as it has heard.
+    /// The `max_ack_pending` limit, as known to this leader.
     places: Option<usize>,
-    /// Messages that take a place.
+    /// Messages that count against that limit.
     hands: BTreeSet<Seq>,
     delayed: BTreeSet<Seq>,
 }
@@ -178,24 +178,24 @@ fn places(config: &ConsumerConfig) -> Option<usize> {
 }
 
 impl Deliveries {
-    /// Knows of the letters that are stored, and of what copies have.
+    /// Takes the shared records of stored dead letters and of the copies' progress.
     pub(crate) fn new(letters: Letters, copied: Copied) -> Self {
         Self { letters, copied, ..Self::default() }
     }
 
-    /// Every message of the stream that answers to this consumer's flow control settled.
+    /// Every message settled by this consumer's flow-control replies.
     pub(crate) fn acked_by_flow(&self, name: &str) -> BTreeSet<u64> {
         let lives = self.books.iter().filter(|((consumer, _), _)| consumer.as_str() == name);
         lives.flat_map(|(_, book)| &book.log.acked_by_flow).map(|seq| seq.0).collect()
     }
 
-    /// What happened, in a few words.
+    /// A one-line summary of the run's deliveries.
     pub(crate) fn summary(&self) -> String {
         let dead: usize = self.books.values().map(|book| book.log.dead.len()).sum();
         format!("{} deliveries, {} repeated, {dead} dead", self.sent, self.repeated)
     }
 
-    /// A leader builds its half. Returns its number.
+    /// Records that a leader starts a driver. Returns the driver's number.
     pub(crate) fn takes_over(
         &mut self,
         name: &ConsumerName,
@@ -219,26 +219,27 @@ impl Deliveries {
         number
     }
 
-    /// A leader is about to deliver by this time.
+    /// Records the time at which a leader is about to deliver.
     pub(crate) fn polls(&mut self, expiry: Expiry) {
         self.expiry = Expiry { now: self.expiry.now.max(expiry.now), ..expiry };
     }
 
-    /// Which messages a leader may have skipped.
+    /// The expiry cutoff for messages that a leader may have skipped.
     pub(crate) fn expiry(&self) -> Expiry {
         self.expiry
     }
 
-    /// A leader has heard of another configuration.
+    /// Records that a leader has seen a new configuration.
     pub(crate) fn configured(&mut self, number: u64, config: &ConsumerConfig) {
         let Some(working) = self.working.get_mut(&number) else { return };
         let is_keyed = self.books.get(&working.life).is_some_and(Book::is_keyed);
-        // What waits for the log has its place already.
+        // Deliveries that wait for a commit already hold their slots.
         let before = working.places.filter(|_| is_keyed);
         working.places = places(config).map(|now| before.map_or(now, |before| before.max(now)));
     }
 
-    /// A leader sends a message. `has` says whether its replica of the stream has one: it may be behind others'.
+    /// Checks a delivery. `has` reports whether a message is in the leader's replica, which may lag behind
+    /// others.
     pub(crate) fn sends(
         &mut self,
         number: u64,
@@ -271,7 +272,8 @@ impl Deliveries {
             let takes_a_place = working.hands.insert(seq);
             if takes_a_place && working.hands.len() > max {
                 working.hands.retain(|seq| has(*seq));
-                // An expired message gives its slot up when it is due again, or else when a tick removes it.
+                // An expired message releases its slot when it is due for redelivery, or when a tick removes
+                // it.
                 let is_expired =
                     |seq: &&Seq| model.live().get(&seq.0).is_some_and(|it| self.expiry.covers(it));
                 let unexpired = working.hands.iter().filter(|seq| !is_expired(seq)).count();
@@ -297,7 +299,7 @@ impl Deliveries {
         Ok(())
     }
 
-    /// An ack has come to a leader.
+    /// Records that a leader received an ack.
     pub(crate) fn hears(&mut self, number: u64, seq: Seq, kind: AckKind<'_>) {
         let Some(working) = self.working.get_mut(&number) else { return };
         let Some(book) = self.books.get(&working.life) else { return };
@@ -332,7 +334,7 @@ impl Deliveries {
         }
     }
 
-    /// A leader has nothing more to do with a message.
+    /// Records that a leader has finished with a message.
     pub(crate) fn lets_go(&mut self, number: u64, seq: Seq) {
         if let Some(working) = self.working.get_mut(&number) {
             working.hands.remove(&seq);
@@ -340,7 +342,7 @@ impl Deliveries {
         }
     }
 
-    /// A leader goes to sleep while somebody waits for messages.
+    /// Checks that a driver may sleep while pull requests are waiting.
     pub(crate) fn sleeps(&self, number: u64, pending: u64) -> Result<(), String> {
         let Some(working) = self.working.get(&number) else { return Ok(()) };
         let Some(book) = self.books.get(&working.life) else { return Ok(()) };
@@ -355,7 +357,7 @@ impl Deliveries {
         Ok(())
     }
 
-    /// A client says how a message fared.
+    /// Records that a client sent an ack of any kind.
     pub(crate) fn acks(&mut self, name: &ConsumerName, seq: Seq, body: &[u8]) {
         let said = self.said.entry(name.clone()).or_default();
         match AckKind::parse(body) {
@@ -365,7 +367,7 @@ impl Deliveries {
         };
     }
 
-    /// A leader confirms an ack that it took in this life of the consumer.
+    /// Records that a leader confirmed an ack received in this incarnation of the consumer.
     pub(crate) fn confirmed(&mut self, name: &ConsumerName, incarnation: u64, seq: Seq, raft_term: u64) {
         let Some(book) = self.books.get_mut(&(name.clone(), incarnation)) else { return };
         let settled: Vec<Seq> = if book.config.ack_policy == AckPolicy::All {
@@ -378,7 +380,7 @@ impl Deliveries {
         }
     }
 
-    /// The log says what consumers did. `live` is the stream before that, `machine` after.
+    /// Checks a committed progress entry. `model` and `machine` are the stream after applying it.
     pub(crate) fn progresses(
         &mut self,
         progress: &Progress,
@@ -387,7 +389,7 @@ impl Deliveries {
     ) -> Result<(), String> {
         let letters = self.letters.lock();
         for row in &progress.consumers {
-            // What is said of an earlier life counts no more.
+            // Ignore rows of an earlier incarnation.
             if self.living.get(&row.name) != Some(&row.incarnation) {
                 continue;
             }
@@ -397,13 +399,13 @@ impl Deliveries {
             book.follows(row, (model, self.expiry), said, (&letters, copied))
                 .map_err(|what| format!("{}: {what}", row.name))?;
         }
-        // One entry may have several rows of a consumer.
+        // One entry may have several rows for a consumer.
         let names: BTreeSet<&ConsumerName> = progress.consumers.iter().map(|row| &row.name).collect();
         drop(letters);
         names.into_iter().try_for_each(|name| self.compare(name, model, machine))
     }
 
-    /// The log creates, changes, resets or deletes a consumer.
+    /// Checks a committed command that creates, updates, resets or deletes a consumer.
     pub(crate) fn changes(
         &mut self,
         command: &StreamCommand,
@@ -446,7 +448,7 @@ impl Deliveries {
         self.books.get(&(name.clone(), *self.living.get(name)?))
     }
 
-    /// Holds what the log says of a consumer against what this replica has of it.
+    /// Compares a consumer's state according to the log with this replica's ledger.
     fn compare(&mut self, name: &ConsumerName, model: &Model, machine: &StreamMachine) -> Result<(), String> {
         let Some(incarnation) = self.living.get(name) else { return Ok(()) };
         let Some(book) = self.books.get_mut(&(name.clone(), *incarnation)) else { return Ok(()) };
@@ -456,7 +458,7 @@ impl Deliveries {
         book.compare(ledger, model, self.expiry).map_err(|what| format!("{name}: {what}"))
     }
 
-    /// Everything is delivered and settled, and every dead letter is there once.
+    /// Checks that everything is delivered and settled, and that each dead letter is stored exactly once.
     pub(crate) fn at_the_end(&self, model: &Model) -> Result<(), String> {
         let letters = self.letters.lock();
         for ((consumer, _, seq), count) in letters.iter() {
@@ -471,7 +473,8 @@ impl Deliveries {
                 concerns.filter(|(_, it)| book.wants(&it.subject) && !self.expiry.covers(it))
             {
                 let seq = Seq(*seq);
-                // A leader that died between mark and sending has used an attempt up (decision 23).
+                // A leader that died between committing the mark and delivering has used up an attempt
+                // (decision 23).
                 let used_up = book.is_keyed() && book.log.is_done(seq) && !book.log.is_settled(seq);
                 if !book.sent.contains(&seq) && !used_up {
                     return Err(format!("{name}: {seq} was never delivered: {message:?}"));
@@ -493,7 +496,7 @@ impl Deliveries {
 }
 
 impl Book {
-    /// Its life begins: nothing is known of what was before.
+    /// Checks that a new incarnation starts with no earlier state.
     fn begins(&mut self, ledger: &Ledger) -> Result<(), String> {
         let marks = ledger.ack_state();
         let position = (0, self.start.previous());
@@ -506,7 +509,7 @@ impl Book {
         Ok(())
     }
 
-    /// Takes in one row, and says what is wrong with it.
+    /// Validates and records one progress row.
     fn follows(
         &mut self,
         row: &ConsumerProgress,
@@ -592,7 +595,7 @@ impl Book {
         Ok(())
     }
 
-    /// Holds the ledger against what the log said so far.
+    /// Compares the ledger with the log so far.
     fn compare(&mut self, ledger: &Ledger, model: &Model, expiry: Expiry) -> Result<(), String> {
         let marks = ledger.ack_state();
         let delivered = (marks.delivered().consumer, marks.delivered().stream);

@@ -1,5 +1,5 @@
-//! One consumer on the leader of the stream: the real rules of the leader's half, driven as the broker drives them, with
-//! the oracle looking at everything that is sent.
+//! One consumer on the stream's leader: the real leader-side rules, driven as the broker drives them, with
+//! the oracle checking every delivery.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -30,7 +30,7 @@ use crate::post::Parcel;
 use crate::progress::Confirmation;
 use crate::streams::Which;
 
-/// Steps between two looks at what arrived.
+/// Maximum steps between two checks of the inbox.
 const STEPS_PER_FLUSH: usize = 512;
 const READ_RETRY: Duration = Duration::from_secs(1);
 
@@ -38,15 +38,15 @@ const READ_RETRY: Duration = Duration::from_secs(1);
 pub(crate) struct Driver {
     name: ConsumerName,
     leader: Arc<Leader>,
-    /// Tells it from all other drivers of the run; another one from each reset on.
+    /// Unique among the run's drivers; changes with each reset.
     number: AtomicU64,
     inbox: Mutex<Inbox>,
     wake: Notify,
     dispatch: Mutex<Dispatch>,
     attention: Mutex<WakeOn>,
-    /// The incarnation that it has heard of.
+    /// The latest incarnation that the driver has seen.
     heard: AtomicU64,
-    /// Until when it is paused, as far as it has heard.
+    /// The pause deadline, as known to the driver.
     paused: Mutex<Option<Timestamp>>,
 }
 
@@ -60,30 +60,30 @@ struct Inbox {
     ended: bool,
 }
 
-/// What a client sends to a consumer.
+/// A client's request to a consumer.
 #[derive(Clone, Debug)]
 pub(crate) enum Request {
-    /// Wants messages.
+    /// A pull request.
     Pull {
-        /// How many, for how long.
+        /// Batch size and expiry.
         request: PullRequest,
-        /// Where to.
+        /// The reply inbox.
         inbox: Bytes,
     },
-    /// Says how a message fared.
+    /// An ack of any kind.
     Ack {
-        /// Where it was sent: it names the message.
+        /// The ack subject, which identifies the message.
         subject: Vec<u8>,
-        /// What it says.
+        /// The ack's body.
         body: Vec<u8>,
-        /// Where it is to be confirmed.
+        /// The inbox for a confirmation, if the client wants one.
         confirm: Option<Bytes>,
     },
-    /// Answers flow control.
+    /// A flow-control reply.
     Flow {
-        /// Where it was asked to.
+        /// The reply subject of the flow-control request.
         subject: Vec<u8>,
-        /// The header block: what is stored.
+        /// The header block, which reports the last stored sequence.
         header: Vec<u8>,
     },
 }
@@ -93,7 +93,7 @@ enum Turn {
     Sleep(Option<Timestamp>),
 }
 
-/// What became of a dead letter.
+/// The outcome of publishing a dead letter.
 struct Outcome {
     seq: Seq,
     incarnation: u64,
@@ -101,7 +101,7 @@ struct Outcome {
 }
 
 impl Driver {
-    /// Takes over from the ledger. `None` when there is no such consumer any more.
+    /// Builds a driver from the ledger. `None` if the consumer no longer exists.
     pub(crate) fn new(leader: &Arc<Leader>, name: &ConsumerName) -> Option<Arc<Self>> {
         let world = &leader.world;
         let now = world.now(&leader.host);
@@ -140,14 +140,14 @@ impl Driver {
         self.number.load(Ordering::Relaxed)
     }
 
-    /// Something arrived from a client.
+    /// Queues a client's request.
     pub(crate) fn take(&self, request: Request) {
         self.inbox.lock().requests.push(request);
         self.wake.notify_one();
     }
 
-    /// Something happened to the stream. It wakes for the first message that one of its filters matches and for the end of
-    /// an open one, and for nothing else.
+    /// Handles stream events. The driver wakes only for the first message that matches a filter, and for the
+    /// removal of an open message.
     pub(crate) fn on_stream_events(&self, events: &[Event]) {
         let attention = *self.attention.lock();
         if attention == WakeOn::None {
@@ -187,7 +187,7 @@ impl Driver {
                 Ok(Some(record)) => {
                     filters.is_empty() || filters.iter().any(|filter| filter.matches(&record.subject))
                 }
-                // Removed since, or not to be read: it is to look for itself.
+                // Removed since, or unreadable: let the dispatcher check it.
                 Ok(None) | Err(_) => true,
             })
         })
@@ -199,7 +199,7 @@ impl Driver {
         self.wake.notify_one();
     }
 
-    /// It is over: whoever waits is told.
+    /// Stops the driver and notifies waiting clients.
     pub(crate) fn end(&self) {
         self.inbox.lock().ended = true;
         if self.leader.is_alive() {
@@ -209,7 +209,7 @@ impl Driver {
         }
     }
 
-    /// Nothing is left to be delivered or settled, and the log has it.
+    /// Whether everything is delivered and settled, and the log has recorded that.
     pub(crate) fn is_done(&self) -> bool {
         let mut dispatch = self.dispatch.lock();
         self.leader.stream.replica.read(|machine, view| {
@@ -222,7 +222,7 @@ impl Driver {
         })
     }
 
-    /// Delivers until it is ended.
+    /// Delivers until stopped.
     pub(crate) fn run(self: &Arc<Self>) -> impl Future<Output = ()> + Send + use<> {
         let driver = Arc::clone(self);
         async move {
@@ -271,7 +271,7 @@ impl Driver {
         }
     }
 
-    /// Sends what waited for the log: deliveries of a keyed consumer, and dead letters.
+    /// Sends keyed deliveries and dead letters that were waiting for a commit.
     fn after_commits(
         &self,
         letters: &FuturesUnordered<BoxFuture<'static, Outcome>>,
@@ -303,7 +303,7 @@ impl Driver {
         })
     }
 
-    /// Hands in what arrived, then takes steps.
+    /// Processes the inbox, then polls the dispatcher.
     fn turn(&self, inbox: Inbox) -> Result<Turn, ReadFailed> {
         let Leader { world, host, stream, progress, .. } = &*self.leader;
         let now = world.now(host);
@@ -350,9 +350,9 @@ impl Driver {
                     }
                     Step::Notify(notice) => self.notify(notice),
                     Step::Advisory(advice) => self.advise(&advice),
-                    // No consumer of a run has a threshold.
+                    // No simulated consumer has an inactivity threshold.
                     Step::Inactive => {}
-                    // It goes on looking when others had their turn.
+                    // The scan resumes after other tasks have run.
                     Step::Sleep(_) if dispatch.has_yielded() => return Ok(Turn::More),
                     Step::Sleep(until) => {
                         let waiting = dispatch.num_waiting();
@@ -373,7 +373,7 @@ impl Driver {
         turn
     }
 
-    /// Takes in what was updated, paused or reset.
+    /// Picks up an update, pause or reset from the ledger.
     fn look_at_ledger(&self, dispatch: &mut Dispatch, now: Timestamp) {
         let Leader { world, stream, raft_term, .. } = &*self.leader;
         let before = dispatch.incarnation();
@@ -492,7 +492,7 @@ impl Driver {
     }
 }
 
-/// A ledger with another configuration than the log has, if this leader is to be one that does not keep to it.
+/// A ledger whose configuration differs from the log's, if the injected bug calls for one.
 fn disobeying(ledger: &Ledger, breakage: Breakage) -> Option<Ledger> {
     let mut config = ledger.config().clone();
     match breakage {

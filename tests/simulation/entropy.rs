@@ -1,9 +1,8 @@
-//! Where a run's chance comes from below our own: the operating system's random bytes, replaced by a sequence.
+//! Replaces the operating system's random bytes with a seeded sequence, to make dependencies deterministic.
 //!
-//! openraft draws its election timeouts from a thread's generator, tokio and the standard library's hash maps seed
-//! themselves, and all of them ask `getrandom`. A program may define that function itself, and then gets asked
-//! instead of the C library. Each thread has a sequence of its own, so that a helper thread that asks earlier or
-//! later changes nothing.
+//! openraft draws its election timeouts from a thread-local generator, tokio and the standard library's hash
+//! maps seed themselves, and all of them call `getrandom`. A program that defines that function overrides the
+//! C library's. Each thread has its own sequence, so the timing of a helper thread's calls changes nothing.
 #![allow(unsafe_code, reason = "defines a function of the C library, which is the only door to all of them")]
 
 use std::cell::Cell;
@@ -15,12 +14,12 @@ thread_local! {
     static STATE: Cell<Option<u64>> = const { Cell::new(None) };
 }
 
-/// Threads that start from here on draw from this seed.
+/// Sets the seed for threads that start after this call.
 pub(crate) fn seed(seed: u64) {
     SEED.store(seed, Ordering::Relaxed);
 }
 
-/// Whether random bytes really come from here.
+/// Whether the override is in effect.
 pub(crate) fn is_ours() -> bool {
     let drawn = || {
         let draw = || rand::random::<u64>();
@@ -40,11 +39,11 @@ fn next() -> u8 {
     })
 }
 
-/// As the C library declares it.
+/// Overrides the C library's `getrandom`.
 ///
 /// # Safety
 ///
-/// `buffer` must have room for `length` bytes.
+/// `buffer` must be valid for writes of `length` bytes.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn getrandom(buffer: *mut u8, length: usize, _flags: u32) -> isize {
     for offset in 0..length {

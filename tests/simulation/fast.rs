@@ -1,6 +1,6 @@
-//! Fast batches: publishers that keep to the flow that they are granted, ask again when they hear nothing, and go on in
-//! a further batch where one ended too early; and what must be so of all that they were told, whether it reached them
-//! or not.
+//! Fast batches: publishers that respect flow control, ping when they get no response, and continue in a new
+//! batch when one ends early. Every response is checked against the stream, whether or not it reached the
+//! publisher.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -21,37 +21,37 @@ use crate::post::Parcel;
 use crate::streams::{Stream, Which};
 use crate::world::World;
 
-/// The subject of all of them.
+/// The subject of all fast-batch messages.
 pub(crate) const SUBJECT: &[u8] = b"batch.fast";
-/// What no message of the stream may ask for: whatever asks for it is refused.
+/// A header that the stream does not allow: any message that carries it is rejected.
 const SPOILS: &str = "Nats-TTL: 1s\r\n";
-/// How long a publisher hears nothing before it asks.
+/// How long a publisher waits for a response before it pings.
 const PING_AFTER: Duration = Duration::from_millis(300);
 
-/// What leaders said of each batch.
+/// Leaders' responses, per batch.
 #[derive(Default)]
 pub(crate) struct Told(Mutex<BTreeMap<Bytes, Batch>>);
 
-/// One batch, as its leader told of it.
+/// One batch, according to its leader's responses.
 #[derive(Clone, Debug)]
 struct Batch {
-    /// What its messages are part of.
+    /// The job that its messages belong to.
     job: String,
-    /// Which attempt at it this is.
+    /// The number of this attempt at the job.
     attempt: u64,
-    /// The message of the job before its first one.
+    /// The position in the job just before the batch's first message.
     base: u64,
     gap: Gap,
-    /// Up to here, messages are stored that nothing else was said about.
+    /// Messages up to here are stored, unless reported as missing or rejected.
     acked: u64,
-    /// The last message that counts, and the sequence of the last one that is stored.
+    /// The final message count, and the stream sequence of the last stored message.
     ended: Option<(u64, Seq)>,
-    /// Messages that are said to be missing or refused.
+    /// Messages reported as missing or rejected.
     missing: BTreeSet<u64>,
 }
 
 impl Told {
-    /// A leader says something about a batch.
+    /// Records a leader's response about a batch.
     pub(crate) fn said(&self, id: &Bytes, said: &FastResponse) {
         let mut batches = self.0.lock();
         let batch = batches.get_mut(id).expect("a batch is begun before something is said of it");
@@ -59,7 +59,7 @@ impl Told {
             FastResponse::Ack { seq, .. } => batch.acked = batch.acked.max(*seq),
             FastResponse::Gap { expected, seq } => batch.missing.extend(*expected..*seq),
             FastResponse::Error { seq, .. } => drop(batch.missing.insert(*seq)),
-            // What was stored before is there by another batch.
+            // A duplicate was stored by an earlier batch.
             FastResponse::Ended { count, duplicate: true, .. } => batch.acked = *count,
             FastResponse::Ended { seq, count, .. } => {
                 batch.acked = *count;
@@ -70,27 +70,27 @@ impl Told {
     }
 }
 
-/// What a publisher brings into the stream.
+/// A series of messages that a publisher wants to store.
 struct Job {
-    /// Begins the body of each of its messages; no other job has it.
+    /// Unique prefix of the body of each of its messages.
     word: String,
     /// How many messages it has.
     size: u64,
     gap: Gap,
-    /// Whether its messages have ids. Without, nothing is sent again of which nobody knows what became of it.
+    /// Whether its messages have ids. Without ids, messages with an unknown outcome are not retried.
     ids: bool,
-    /// Most messages between two acks.
+    /// Maximum messages between two acks.
     flow: u16,
-    /// So many acks may be missing before it waits.
+    /// Maximum outstanding acks before the publisher waits.
     outstanding: u64,
     /// Whether the last message commits the batch.
     commits: bool,
-    /// Up to here everything is done.
+    /// Messages up to here are done.
     done: u64,
     attempts: u64,
 }
 
-/// Publishes one thing after the other.
+/// Publishes jobs one at a time.
 pub(crate) async fn publisher(world: Arc<World>, number: u64) {
     let mut chance = Chance::new(world.seed, &format!("publisher of fast batches {number}"));
     let mut next = 0;
@@ -118,7 +118,7 @@ pub(crate) async fn publisher(world: Arc<World>, number: u64) {
 }
 
 impl Job {
-    /// Publishes what is left in one batch. Whether something is left to do.
+    /// Publishes the remaining messages in one batch. Returns whether another attempt is needed.
     async fn attempt(&mut self, world: &Arc<World>, chance: &mut Chance) -> bool {
         self.attempts += 1;
         let id = Bytes::from(format!("{}-{}", self.word, self.attempts));
@@ -147,7 +147,7 @@ impl Job {
         world.post.close(&id);
         match ended {
             Ended::After(count) if self.gap == Gap::Fail => self.done += count,
-            // Those that are missing are not sent again.
+            // Missing messages are not resent.
             Ended::After(_) => return false,
             Ended::Unknown if self.ids => self.done += acked,
             Ended::Unknown => return false,
@@ -158,9 +158,9 @@ impl Job {
 
 /// How a batch ended, as far as its publisher knows.
 enum Ended {
-    /// This was its last message.
+    /// It ended after this many messages.
     After(u64),
-    /// Nobody says.
+    /// The outcome is unknown.
     Unknown,
 }
 
@@ -172,11 +172,12 @@ struct Sending<'a> {
     inbox: mpsc::UnboundedReceiver<Parcel>,
     /// The last message that was sent.
     sent: u64,
-    /// The last one that was acked; `None` until the batch is known to have begun.
+    /// The last acked message; `None` until the batch is known to have begun.
     acked: Option<u64>,
     /// Messages between two acks.
     flow: u64,
-    /// How long it waits. For ever if nothing is lost from its beginning on: then it must come to an end.
+    /// How long to wait for a response. `None` if the batch began after message loss stopped: it must then
+    /// complete.
     gives_up: Option<Duration>,
 }
 
@@ -207,12 +208,13 @@ impl Sending<'_> {
         self.hear(|_| false).await.unwrap_or(Ended::Unknown)
     }
 
-    /// Whether fewer acks are missing than may be.
+    /// Whether the outstanding acks are below the limit.
     fn may_go_on(&self) -> bool {
         self.acked.is_some_and(|acked| acked + self.flow * self.job.outstanding > self.sent)
     }
 
-    /// Takes in what comes until that is enough, and asks when nothing comes. How the batch ended, if it did.
+    /// Processes responses until `is_enough` holds, and pings when none arrive. Returns how the batch ended,
+    /// if it did.
     async fn hear(&mut self, is_enough: impl Fn(&Self) -> bool) -> Option<Ended> {
         let began = Instant::now();
         while !is_enough(self) {
@@ -235,7 +237,7 @@ impl Sending<'_> {
         None
     }
 
-    /// Sends a message, or something about the last one. Messages come in the order in which they are sent, or not.
+    /// Sends a message, a commit or a ping. Messages arrive in order or not at all.
     fn send(&self, op: u8, spoiled: bool) {
         let (id, sent, Job { word, flow, .. }) = (shown(&self.id), self.sent, self.job);
         let gap = if self.job.gap == Gap::Ok { "ok" } else { "fail" };
@@ -263,7 +265,7 @@ impl Sending<'_> {
     }
 }
 
-/// Looks at any node that has heard from the leader.
+/// Checks a random node after a read barrier.
 pub(crate) async fn reader(world: Arc<World>) {
     let mut chance = Chance::new(world.seed, "reader of fast batches");
     while !world.is_closing() {
@@ -280,16 +282,16 @@ pub(crate) async fn reader(world: Arc<World>) {
     }
 }
 
-/// What every replica must have at the end.
+/// Checks a replica at the end of a run.
 pub(crate) fn inspect(world: &World, stream: &Stream) -> Result<(), String> {
     look(stream, &world.told.0.lock())
 }
 
-/// A message of a job that is there.
+/// A stored message of a job.
 #[derive(Debug)]
 struct Held {
     position: u64,
-    /// In which attempt it came.
+    /// The attempt that stored it.
     attempt: u64,
     seq: Seq,
 }
@@ -319,7 +321,7 @@ fn look(stream: &Stream, told: &BTreeMap<Bytes, Batch>) -> Result<(), String> {
 }
 
 impl Batch {
-    /// What is wrong with the messages of its job that are there.
+    /// Validates the stored messages of the batch's job.
     fn check(&self, held: &[Held]) -> Result<(), &'static str> {
         let all: BTreeSet<u64> = held.iter().map(|held| held.position).collect();
         if all.len() < held.len() {

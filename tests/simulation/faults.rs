@@ -1,4 +1,4 @@
-//! What goes wrong, one thing after another, each for a while.
+//! Fault injection: a series of faults, each lasting for a while.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -15,41 +15,41 @@ use crate::world::{Host, Loss, World};
 /// A kind of fault.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum FaultKind {
-    /// A process is killed and started again.
+    /// A process is killed and restarted.
     Kill,
-    /// A node loses power, and what it had not synced, or the newer part of it.
+    /// A node loses power, and with it all of its unsynced writes or the newest of them.
     PowerCut,
     /// All nodes lose power at once.
     PowerCutOfAll,
     /// The leader's process is killed.
     KillLeader,
-    /// A process stops in order.
+    /// A process shuts down gracefully.
     Stop,
-    /// A node is gone for long, so that others may forget the log it needs.
+    /// A node is down long enough that the others may purge log entries it needs.
     LongAbsence,
-    /// A node talks to nobody.
+    /// A node is partitioned from all others.
     Isolate,
-    /// The leader of the served stream talks to nobody, for long enough to be replaced.
+    /// The leader of the served stream is isolated for long enough to be replaced.
     IsolateServedLeader,
-    /// Two nodes do not talk to each other.
+    /// Two nodes are partitioned from each other.
     Partition,
-    /// One node is not heard by another, and hears it.
+    /// An asymmetric partition: traffic between two nodes is blocked in one direction.
     OneWay,
     /// Connections between two nodes break.
     Reset,
-    /// Single messages are lost, late, or come twice.
+    /// Individual messages are dropped, delayed or duplicated.
     BadWeather,
-    /// Everything takes long.
+    /// All messages have high latency.
     SlowNetwork,
-    /// Leadership is handed over.
+    /// Leadership is transferred.
     Transfer,
     /// A clock jumps.
     Clock,
-    /// A disk fails to write, and the process with it.
+    /// Disk writes fail, which takes the process down.
     BrokenDisk,
-    /// A disk takes long to sync.
+    /// A disk is slow to sync.
     SlowDisk,
-    /// A disk loses a block that it had synced: only where the oracle is to notice it.
+    /// A disk loses a synced block. Used only to test that the oracle notices.
     LostBlock,
 }
 
@@ -71,18 +71,18 @@ impl FaultKind {
         Self::BrokenDisk,
     ];
 
-    /// Those that a run can have whose logs are cut.
+    /// Fault kinds for runs that purge their logs.
     pub(crate) fn with_snapshots() -> Vec<Self> {
         [Self::COMMON.as_slice(), &[Self::LongAbsence, Self::LongAbsence]].concat()
     }
 
-    /// Those that a run can have in which nothing waits for the disk on the only thread.
+    /// Fault kinds for runs in which nothing blocks the only thread on the disk.
     pub(crate) fn with_slow_disks() -> Vec<Self> {
         [Self::COMMON.as_slice(), &[Self::SlowDisk, Self::SlowDisk]].concat()
     }
 }
 
-/// Causes trouble for as long as planned.
+/// Injects faults for the planned duration.
 pub(crate) async fn trouble(world: Arc<World>) {
     let mut chance = Chance::new(world.seed, "faults");
     let until = tokio::time::Instant::now() + world.plan.trouble;
@@ -184,7 +184,8 @@ impl Fault {
                 host.disk.fail_after(Some(self.chance.below(20)));
                 self.pause(100, 3000).await;
                 host.disk.fail_after(None);
-                // A store that failed says so and takes nothing more; whoever runs the node starts it again.
+                // A failed store reports the failure and rejects further writes; an operator restarts the
+                // node.
                 if host.process().is_some_and(|process| process.storage.failed().is_some()) {
                     let loss = self.loss();
                     self.gone_for(&host, loss, 1000).await;
@@ -215,7 +216,7 @@ impl Fault {
         }
     }
 
-    /// Holds writes back, and lets some through now and then.
+    /// Stalls writes, occasionally letting some through.
     async fn slow_disk(&mut self, host: &Arc<Host>) {
         let rounds = self.chance.between(1, 30);
         for _ in 0..rounds {

@@ -1,4 +1,4 @@
-//! Messages of fast batches on their way into the log, on their stream's leader, as the broker brings them there.
+//! The ingest path for fast batches on the stream's leader, modeled on the broker's.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -24,17 +24,17 @@ use crate::plan::Breakage;
 use crate::post::Parcel;
 use crate::streams::Which;
 
-/// Blocks on their way at one time.
+/// Maximum blocks in flight.
 const IN_FLIGHT_MAX: usize = 4;
-/// Messages of a block.
+/// Maximum messages per block.
 const BLOCK_MAX: usize = 16;
-/// As many as there are publishers: one that gives a batch up may have to wait until that is idle for too long.
+/// One per publisher, so a publisher that abandons a batch may have to wait for its idle timeout.
 const OPEN_MAX: usize = 3;
 const IDLE_MAX: Duration = Duration::from_secs(2);
 
 /// A message of a fast batch.
 pub(crate) struct Arrived {
-    /// Its reply subject. The inbox is the part that comes first.
+    /// Its reply subject, whose first token is the inbox.
     pub(crate) reply: Bytes,
     /// Its header block.
     pub(crate) header: Vec<u8>,
@@ -42,7 +42,7 @@ pub(crate) struct Arrived {
     pub(crate) body: Vec<u8>,
 }
 
-/// What waits to be proposed.
+/// Messages waiting to be proposed.
 #[derive(Default)]
 pub(crate) struct Ingest {
     waiting: Mutex<VecDeque<Arrived>>,
@@ -50,14 +50,14 @@ pub(crate) struct Ingest {
 }
 
 impl Ingest {
-    /// Takes a message.
+    /// Queues a message.
     pub(crate) fn accept(&self, message: Arrived) {
         self.waiting.lock().push_back(message);
         self.ready.notify_one();
     }
 }
 
-/// Begins to propose, if the stream has fast batches.
+/// Starts proposing, if the stream has fast batches.
 pub(crate) fn start(leader: &Arc<Leader>) {
     if leader.stream.which == Which::Batches {
         leader.spawn(run(Arc::clone(leader)));
@@ -83,7 +83,7 @@ async fn run(leader: Arc<Leader>) {
     }
 }
 
-/// A block under way, and who asked for which record of it.
+/// A block in flight, with the reply subject and ticket of each record.
 struct Proposed {
     sent: Bytes,
     askers: Vec<(Bytes, Ticket)>,
@@ -98,9 +98,9 @@ struct Composer {
 }
 
 impl Composer {
-    /// Makes a block of what waits. False if nothing waits, or has to go on waiting.
+    /// Builds a block from the queued messages. False if there are none, or they must keep waiting.
     fn propose_next(&mut self) -> bool {
-        // What comes next of a batch without holes depends on what is under way of it.
+        // The next messages of a gap-free batch depend on the outcome of those in flight.
         if self.in_flight == IN_FLIGHT_MAX || self.batches.is_chained() {
             return false;
         }
@@ -153,7 +153,7 @@ impl Composer {
         leader.stream.group.propose_then(BLOCK, sent, Box::new(then));
     }
 
-    /// What became of a block is known, or nobody will know it.
+    /// Handles the outcome of a block, which may be unknown.
     fn settle(&mut self, proposed: &Proposed, outcome: Outcome) {
         self.in_flight -= 1;
         let replies = match outcome {

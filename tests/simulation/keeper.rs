@@ -1,4 +1,4 @@
-//! Who keeps the consumers: resets them, and deletes them and makes them again under the same name.
+//! A client that resets consumers, or deletes and recreates them under the same name.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,10 +13,10 @@ use crate::consumers;
 use crate::streams::Which;
 use crate::world::World;
 
-/// How long an answer is waited for.
+/// Timeout for a reply.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// Has consumers begin again, one way or the other.
+/// Repeatedly resets or recreates a random consumer.
 pub(crate) async fn keeper(world: Arc<World>) {
     let mut chance = Chance::new(world.seed, "keeper");
     let count = world.plan.consumers.len() as u64;
@@ -32,12 +32,12 @@ pub(crate) async fn keeper(world: Arc<World>) {
     }
 }
 
-/// To some message of the stream, or back to the ack floor.
+/// Resets a consumer to a random sequence or to its ack floor.
 async fn reset(world: &World, chance: &mut Chance, config: &ConsumerConfig) {
     let Some((host, process)) = world.target(chance) else { return };
     let stream = process.stream(Which::Origin);
     let (first, last) = stream.replica.read(|machine, _| (machine.first_seq().0, machine.last_seq().0));
-    // The model of interest knows no ack floors.
+    // The model of interest retention does not track ack floors.
     let has_floor = world.plan.stream.retention != RetentionPolicy::Interest;
     let seq = if has_floor && chance.percent(30) {
         Seq::NONE
@@ -50,7 +50,7 @@ async fn reset(world: &World, chance: &mut Chance, config: &ConsumerConfig) {
     propose(world, &host, stream, command, PATIENCE).await;
 }
 
-/// Deletes it, and makes it again after a while.
+/// Deletes a consumer and recreates it after a delay.
 async fn replace(world: &World, chance: &mut Chance, config: &ConsumerConfig) {
     let Some((host, process)) = world.target(chance) else { return };
     world.trace.note(format_args!("{} is to be another", config.name));

@@ -1,5 +1,5 @@
-//! What lives on a node only while it leads a stream: its consumers' drivers, the folding of their progress and the way
-//! into the log, put together as the broker does it.
+//! State that exists on a node only while it leads a stream: consumer drivers, progress batching and the
+//! ingest path, assembled as in the broker.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,22 +20,22 @@ use crate::schedules;
 use crate::streams::Stream;
 use crate::world::{Host, World};
 
-/// How long a leader waits before all that follows from leading is built again within one leadership.
+/// Delay before the leader-side state is rebuilt within the same leadership.
 const REBUILD_PAUSE: Duration = Duration::from_millis(50);
 
-/// The leading half of a stream.
+/// The leader-side state of a stream.
 pub(crate) struct Leader {
     /// The run.
     pub(crate) world: Arc<World>,
-    /// Where.
+    /// The host that it runs on.
     pub(crate) host: Arc<Host>,
-    /// What it leads.
+    /// The stream that it leads.
     pub(crate) stream: Stream,
     /// The term it leads.
     pub(crate) raft_term: u64,
-    /// Where consumers' deliveries and acks are folded.
+    /// Batches consumers' deliveries and acks into log entries.
     pub(crate) progress: Arc<Collector>,
-    /// Where messages of fast batches come.
+    /// The queue for fast-batch messages.
     pub(crate) ingest: Ingest,
     epoch: u64,
     in_doubt: AtomicBool,
@@ -59,7 +59,8 @@ pub(crate) async fn watch(world: Arc<World>, host: Arc<Host>, stream: Stream) {
         if !leader.as_ref().is_some_and(|leader| is_same(leader) && !leader.in_doubt.load(Ordering::Relaxed))
         {
             if leader.as_ref().is_some_and(is_same) {
-                // What was taken and not applied is in doubt only when leadership, the group or the process goes with it.
+                // An accepted but unapplied entry is in doubt only if leadership, the group or the process
+                // ends.
                 if host.process().is_some() && stream.group.status().stopped.is_none() {
                     let which = stream.which.name();
                     world
@@ -108,7 +109,7 @@ impl Leader {
         let doubted = Arc::clone(&leader);
         leader.spawn(async move {
             progress::run(Arc::clone(&doubted)).await;
-            // What the drivers believe may not be what the log holds.
+            // The drivers' state may differ from the log.
             doubted.in_doubt.store(true, Ordering::Relaxed);
             doubted.doubt.notify_one();
         });
@@ -123,17 +124,17 @@ impl Leader {
         }
     }
 
-    /// Runs until this is over.
+    /// Spawns a task that is aborted when this leader ends.
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.tasks.lock().spawn(task);
     }
 
-    /// Whether the node still has its process, and the process its store.
+    /// Whether the node's process and its store are still running.
     pub(crate) fn is_alive(&self) -> bool {
         self.stream.replica.is_alive()
     }
 
-    /// What apply reported, once for each batch of applied entries.
+    /// Handles the events from one batch of applied entries.
     pub(crate) fn on_events(self: &Arc<Self>, events: &[Event]) {
         for event in events {
             match event {

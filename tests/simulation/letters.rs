@@ -1,5 +1,5 @@
-//! Dead letters on their way into their stream, as the broker brings them: to whoever leads it, and back comes whether it
-//! is stored, or nothing.
+//! Publishing of dead letters, as in the broker: each goes to the leader of the dead-letter stream, and the
+//! request or the reply may be lost.
 
 use std::time::Duration;
 
@@ -13,12 +13,12 @@ use crate::plan::Breakage;
 use crate::streams::Which;
 use crate::world::World;
 
-/// Where dead letters go.
+/// The subject of dead letters.
 pub(crate) const SUBJECT: &str = "dead.letters";
-/// How long an outcome is waited for.
+/// Timeout for a reply.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// Publishes one.
+/// Publishes one dead letter.
 pub(crate) async fn publish(world: &World, letter: &DeadLetter) -> DeadLetterResult {
     if world.plan.breakage == Breakage::LettersAreLost {
         return DeadLetterResult::Stored;
@@ -35,7 +35,7 @@ pub(crate) async fn publish(world: &World, letter: &DeadLetter) -> DeadLetterRes
         StreamCommand::Publish(block.finish(now))
     };
     let told = propose(world, &host, process.stream(Which::Dead), command, PATIENCE).await;
-    // The answer may be lost although the letter is stored.
+    // The reply may be lost although the dead letter is stored.
     let Some(back) = world.post.fate() else { return DeadLetterResult::Failed };
     tokio::time::sleep(back).await;
     let Told::Answer(reply) = told else { return DeadLetterResult::Failed };

@@ -1,18 +1,19 @@
-//! A simulated cluster: three nodes in one thread, in virtual time, with the real rules, the real message store and
-//! the real groups, on disks and a network that fail as a seed says, watched by an oracle. In some runs the nodes also
-//! have the broker's own stream side ([`node`]), which serves one stream whole ([`served`]).
+//! Deterministic simulation of a cluster: three nodes in one thread and in virtual time, running the real
+//! rules, message store and Raft groups. A seed decides how the disks and the network fail, and an oracle
+//! checks the results. In some runs the nodes also run the broker's JetStream layer ([`node`]), which serves
+//! one stream end to end ([`served`]).
 //!
 //! ```text
-//! cargo sim                                    the seeds of a usual run
-//! LEVEE_SIM_SEEDS=2000 cargo sim               more of them
-//! LEVEE_SIM_FIRST=5000 cargo sim               other ones
-//! LEVEE_SIM_SEED=17 cargo sim seeds            one; its trace stays in a file
+//! cargo sim                                    the default seeds
+//! LEVEE_SIM_SEEDS=2000 cargo sim               more seeds
+//! LEVEE_SIM_FIRST=5000 cargo sim               other seeds
+//! LEVEE_SIM_SEED=17 cargo sim seeds            one seed; its trace is kept in a file
 //! ```
 //!
-//! Every run is a process of its own, so that nothing of an earlier one reaches it, and one that hangs is noticed.
-//! [`entropy`] says why the same seed does the same thing again. A run is trouble first: clients work while
-//! [`faults`] happen. Then everything heals, and the cluster must come to rest: one leader, equal replicas, and
-//! every answer that a client got in them, once. The oracle looks on all the time.
+//! Every run is a separate process, which isolates it from earlier runs and lets a hang be detected.
+//! [`entropy`] explains why a seed is reproducible. A run begins with a fault phase, in which clients work
+//! while [`faults`] are injected. Then everything heals and the cluster must converge: one leader, and
+//! identical replicas that hold every acknowledged write exactly once. The oracle checks throughout.
 #![allow(clippy::disallowed_methods, reason = "everything here runs in virtual time and in one thread")]
 
 mod attached;
@@ -53,7 +54,7 @@ mod world;
 use plan::Breakage;
 use process::{Ended, Run, many, number};
 
-/// Seeds of a usual run: some dozens, in well under a minute.
+/// Default number of seeds: a few dozen, which take well under a minute.
 const SEEDS: u64 = 48;
 
 #[test]
@@ -116,7 +117,7 @@ fn the_oracle_notices_acks_before_the_sync() {
             "was applied there before",
             "was not applied when",
             "comes next",
-            // What the log lost it may have said of consumers.
+            // The lost entries may have recorded consumer progress.
             "was the last that the log or this leader had",
             "its ack was confirmed",
         ],
@@ -235,7 +236,8 @@ fn the_oracle_notices_an_ack_of_what_the_copy_does_not_have() {
 
 #[test]
 fn the_oracle_notices_a_copy_that_overlooks_what_was_not_delivered() {
-    // Few lost deliveries end up as a gap: three of these seeds show it. Whoever consumes the copy may wait for them, too.
+    // Few lost deliveries end up as a gap: three of these seeds show it. The bug may also keep consumers from
+    // finishing.
     must_notice_in(32, Breakage::GapsAreOverlooked, &["is not there", "come to no end"]);
 }
 
@@ -254,7 +256,7 @@ fn the_oracle_notices_a_get_that_a_deposed_leader_answers() {
     must_notice(Breakage::LeaderReadsAlone, &["a direct get returned"]);
 }
 
-/// Of a few seeds at least one must fail, and every one that fails must say one of `words`.
+/// Runs a few seeds. At least one must fail, and every failure must contain one of `words`.
 fn must_notice(breakage: Breakage, words: &[&str]) {
     must_notice_in(8, breakage, words);
 }
@@ -278,7 +280,7 @@ fn must_notice_in(seeds: u64, breakage: Breakage, words: &[&str]) {
     }
 }
 
-/// What the processes of the other tests run.
+/// The entry point of the child processes that the other tests start.
 #[test]
 #[ignore = "one run, as the other tests start it"]
 fn one_run() {

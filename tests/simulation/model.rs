@@ -1,10 +1,11 @@
-//! What a stream must do, written down a second time: no indexes, no blocks, no laziness. It follows the committed
-//! commands and says which answers and which messages every replica must have.
+//! A reference model of a stream, with no indexes, blocks or lazy work. It applies the committed commands and
+//! predicts the replies and the messages that every replica must have.
 //!
-//! It covers what the workload uses: limits, message ids, times to live, rollups, purge, removal of single messages,
-//! counters, atomic batches, schedules, changed limits, duplicate windows that end, work queues with one consumer, which
-//! acks one by one or by answers to flow control, and interest of several that ack one by one and are reset, deleted and
-//! made again. What consumers promise is in [`deliveries`](crate::deliveries).
+//! It covers the features that the workload uses: limits, message ids, TTLs, rollups, purge, message
+//! deletion, counters, atomic batches, schedules, limit changes and expiring duplicate windows. It also
+//! covers work queues with one consumer, which acks explicitly or by flow-control replies, and interest
+//! retention with several consumers, which ack explicitly and are reset, deleted and recreated. Consumer
+//! guarantees are in [`deliveries`](crate::deliveries).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -32,13 +33,13 @@ pub(crate) struct Message {
     pub(crate) header: Bytes,
     /// Its body, which begins with a word that no other publish uses.
     pub(crate) payload: Bytes,
-    /// When the leader took it.
+    /// The time at which the leader accepted it.
     pub(crate) at: Timestamp,
     bytes: u64,
 }
 
 impl Message {
-    /// One that was read.
+    /// Converts a stored record.
     pub(crate) fn of(record: &RecordRef<'_>) -> Self {
         Self {
             subject: Bytes::copy_from_slice(record.subject),
@@ -49,7 +50,7 @@ impl Message {
         }
     }
 
-    /// Whether another stream has this message from where the other one is stored. Headers may be added to it.
+    /// Whether this is another stream's copy of `stored`. Headers are ignored, because a copy may add some.
     pub(crate) fn is_copy_of(&self, stored: &Self) -> bool {
         (&self.subject, &self.payload) == (&stored.subject, &stored.payload)
     }
@@ -60,66 +61,66 @@ impl Message {
 pub(crate) struct Totals {
     /// Live messages.
     pub(crate) messages: u64,
-    /// What they count for.
+    /// Their accounted size.
     pub(crate) bytes: u64,
     /// First live sequence, or one more than the last.
     pub(crate) first: u64,
-    /// Last sequence given out.
+    /// Last assigned sequence.
     pub(crate) last: u64,
 }
 
-/// The answer a command must have.
+/// The expected reply to a command.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) enum Expected {
     /// One per record.
     Publish(Vec<Verdict>),
-    /// So many were removed.
+    /// This many messages were removed.
     Purged(u64),
     /// The message was removed.
     Deleted,
-    /// The configuration is in force.
+    /// The configuration took effect.
     Configured,
     /// A rule refused it.
     Refused,
-    /// The model does not know.
+    /// The model makes no prediction.
     Anything,
 }
 
-/// What becomes of one record.
+/// The outcome for one record.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Verdict {
     /// Stored under this sequence.
     Stored(u64),
-    /// Known under this sequence.
+    /// A duplicate of this sequence.
     Duplicate(u64),
     /// Refused by a limit.
     Refused,
 }
 
-/// What one consumer wants.
+/// One consumer's interest.
 struct Wanting {
     /// The log index of its creation or last reset.
     incarnation: u64,
     filters: Vec<Filter>,
 }
 
-/// The stream, as it must be.
+/// The expected state of the stream.
 #[derive(Default)]
 pub(crate) struct Model {
     config: Option<StreamConfig>,
     live: BTreeMap<u64, Message>,
     /// Every message that was ever stored, by sequence.
     ever: BTreeMap<u64, Message>,
-    /// Every message that was ever stored, by what identifies it.
+    /// The sequence of every message that was ever stored, by its `identity`.
     stored: BTreeMap<Bytes, u64>,
-    /// Under which sequence an id was stored, and when.
+    /// The sequence and time at which each message id was stored.
     ids: BTreeMap<String, (u64, Timestamp)>,
-    /// When messages leave that said so.
+    /// Expiry times of messages with a TTL.
     ends: BTreeMap<u64, Timestamp>,
-    /// What consumers want.
+    /// Each consumer's interest.
     wanted: BTreeMap<ConsumerName, Wanting>,
     timetable: Timetable,
-    /// What consumers are done with.
+    /// Messages that each consumer has finished with.
     done: BTreeSet<(ConsumerName, u64)>,
     bytes: u64,
     /// First sequence while the stream is empty.
@@ -158,7 +159,7 @@ impl Model {
         }
     }
 
-    /// Follows the command that was committed at this index. `Err` when what was committed breaks a promise by itself.
+    /// Applies the command committed at this index. `Err` if the command itself violates a guarantee.
     pub(crate) fn apply(
         &mut self,
         index: u64,
@@ -287,7 +288,7 @@ impl Model {
         Ok(verdicts)
     }
 
-    /// All of it, or nothing.
+    /// Stores an atomic batch completely or not at all.
     fn publish_batch(
         &mut self,
         block: &Block,
@@ -303,7 +304,7 @@ impl Model {
         Ok(())
     }
 
-    /// A message of a schedule, and in front of it what the leader says of that.
+    /// Handles a scheduled message and the leader's claim that precedes it.
     fn fire(&mut self, block: &Block, position: u32) -> Result<Verdict, String> {
         let live = &self.live;
         let is_live = |seq| live.contains_key(&seq);
@@ -351,7 +352,7 @@ impl Model {
         refused.then_some(Verdict::Refused)
     }
 
-    /// Whether the sum in an increment is that of the message before it and itself.
+    /// Whether an increment's sum equals the previous sum plus the increment.
     fn adds_up(&self, message: &Message) -> bool {
         let before = self.live.values().rev().find(|other| other.subject == message.subject);
         let before = before.map_or(Some(0), |other| counters::shown(&other.payload));
@@ -378,7 +379,7 @@ impl Model {
         }
         let word = identity(&message.header, &message.payload);
         let window = self.config.as_ref().map_or(Nanos::ZERO, |config| config.duplicate_window);
-        // Who tries again after the window is told nothing of the first time.
+        // A retry after the duplicate window is not detected as a duplicate.
         if let Some(before) = self.stored.insert(word.clone(), self.last)
             && window >= WINDOW_BEYOND_RETRIES
         {
@@ -401,12 +402,12 @@ impl Model {
         stored
     }
 
-    /// Whether no schedule is left whose time will come.
+    /// Whether no schedule is pending.
     pub(crate) fn nothing_is_scheduled(&self) -> bool {
         self.timetable.is_done(|seq| self.live.contains_key(&seq))
     }
 
-    /// The last message stands for all before it, or for those of its subject.
+    /// Removes all messages before the last one, or only those on `subject`.
     fn roll_up(&mut self, subject: Option<&Bytes>) {
         let before = self.live.range(..self.last);
         let rolled = before.filter(|(_, message)| subject.is_none_or(|subject| message.subject == *subject));
@@ -424,13 +425,13 @@ impl Model {
         self.wanted.values().any(|wanting| wants(&wanting.filters, subject))
     }
 
-    /// Whether a consumer is not done with a message that it wants.
+    /// Whether a consumer is interested in a message and has not finished with it.
     fn needs(&self, name: &ConsumerName, seq: u64) -> bool {
         let Some((wanting, message)) = self.wanted.get(name).zip(self.live.get(&seq)) else { return false };
         wants(&wanting.filters, &message.subject) && !self.done.contains(&(name.clone(), seq))
     }
 
-    /// It wants everything from this message on, or what was not removed when that is none, and nothing before.
+    /// Resets a consumer: it needs only the messages from `start` on, or all live ones if `start` is zero.
     fn begins_again(&mut self, name: &ConsumerName, (start, index): (u64, u64)) {
         self.done.retain(|(of, _)| of != name);
         self.done.extend(self.live.range(..start).map(|(seq, _)| (name.clone(), *seq)));
@@ -439,7 +440,8 @@ impl Model {
         }
     }
 
-    /// A consumer changes: under interest retention that leaves which only it needed.
+    /// Applies a change to a consumer. Under interest retention, removes the messages that no consumer needs
+    /// any more.
     fn release(&mut self, name: &ConsumerName, change: impl FnOnce(&mut Self)) {
         let needed: Vec<u64> = self.live.keys().copied().filter(|seq| self.needs(name, *seq)).collect();
         change(self);
@@ -452,9 +454,9 @@ impl Model {
         }
     }
 
-    /// A message leaves when all consumers that want it are done with it.
+    /// Removes a message once all interested consumers have finished with it.
     fn progress(&mut self, row: &ConsumerProgress) {
-        // What is said of before a reset, or of another consumer that had the name, counts no more.
+        // Ignore rows from before a reset, or from an earlier consumer of the same name.
         if self.wanted.get(&row.name).is_none_or(|wanting| wanting.incarnation != row.incarnation) {
             return;
         }
@@ -533,15 +535,16 @@ impl Model {
         if everything && keep == 0 && below == u64::MAX {
             self.empty_first = self.empty_first.max(self.last + 1);
         } else if everything && keep == 0 && below > self.last {
-            // As in NATS: sequences up to the one that was named count as given out.
+            // As in NATS: sequences up to the requested one count as assigned.
             self.last = below - 1;
             self.empty_first = below;
         }
         gone.len() as u64
     }
 
-    /// Takes the stream's word for whether an expired message is still stored. Consumers skip it without settling it, so
-    /// retention may remove it at another ack than the model expects, or leave it to the tick.
+    /// Adopts the stream's view of whether an expired message is still stored. Consumers skip it without
+    /// settling it, so retention may remove it on a different ack than the model expects, or leave it to the
+    /// tick.
     pub(crate) fn follow_expired(&mut self, seq: u64, is_stored: bool) {
         if !is_stored {
             self.remove(seq);
@@ -572,18 +575,18 @@ impl Model {
     }
 }
 
-/// No client tries again for so long.
+/// A duplicate window longer than any client keeps retrying.
 pub(crate) const WINDOW_BEYOND_RETRIES: Nanos = Nanos::from_secs(3600);
 
 fn wants(filters: &[Filter], subject: &[u8]) -> bool {
     filters.is_empty() || filters.iter().any(|filter| filter.matches(subject))
 }
 
-/// Names a message whose body has no word of its own.
+/// Identifies a message whose body has no unique word.
 pub(crate) const WORD_HEADER: &str = "Sim-Word";
 
-/// What no other message has: the id of a dead letter, the word in the header, or the first one of the body, of a message
-/// of a schedule with the time that follows.
+/// A message's unique identity: the id of a dead letter, the word in the header, or the first word of the
+/// body. A scheduled message adds its scheduler and next due time.
 pub(crate) fn identity(header: &[u8], payload: &Bytes) -> Bytes {
     let header = HeaderBlock(header);
     let named = header.get("Levee-Dead-Sequence").and_then(|_| header.get("Nats-Msg-Id"));
@@ -601,13 +604,13 @@ fn end_of(block: &Block, first: u32) -> u32 {
     (first..block.count()).find(ends).expect("the workload ends its batches")
 }
 
-/// What identifies a body.
+/// The word that identifies a body.
 fn first_word(payload: &Bytes) -> Bytes {
     let end = payload.iter().position(|byte| *byte == b' ').unwrap_or(payload.len());
     payload.slice(..end)
 }
 
-/// When a message leaves by its own word: times are looked at in steps of 250 ms.
+/// The expiry time of a message with a TTL, rounded up to a multiple of 250 ms.
 fn end(at: Timestamp, ttl: &str) -> Timestamp {
     let span = levee_protocol::api::duration_text::parse_duration(ttl).unwrap_or(Nanos::ZERO);
     let step = Nanos::from_millis(250).0;

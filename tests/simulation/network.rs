@@ -1,8 +1,8 @@
-//! What goes wrong with single messages between nodes: lost, late, twice. It sits between a node's groups and its
-//! way into the network of the process, which keeps order and knows partitions.
+//! Faults of individual messages between nodes: loss, delay and duplication. This layer sits between a node's
+//! groups and its transport into the in-process network, which preserves order and models partitions.
 //!
-//! A message that is late is overtaken by later ones, as when a connection breaks and what it still carried is taken
-//! in after what the next one brought. One that comes twice comes again when nobody waits for its answer any more.
+//! A delayed message is overtaken by later ones, as when data from a broken connection is processed after
+//! data from its replacement. A duplicate arrives when no caller waits for its response any more.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,35 +16,35 @@ use parking_lot::Mutex;
 
 use crate::chance::Chance;
 
-/// How often messages fare badly, in a thousand. Shared by all nodes.
+/// The current message fault rates, shared by all nodes.
 #[derive(Default)]
 pub(crate) struct Weather(Mutex<Odds>);
 
-/// Chances in a thousand.
+/// Probabilities, per thousand messages.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Odds {
-    /// Never arrives, and nobody is told.
+    /// Dropped silently.
     pub(crate) lost: u64,
     /// The connection breaks instead.
     pub(crate) broken: u64,
-    /// Arrives later than what is sent after it.
+    /// Arrives after messages that were sent later.
     pub(crate) late: u64,
     /// Arrives a second time, later.
     pub(crate) twice: u64,
 }
 
 impl Weather {
-    /// From now on.
+    /// Sets the rates for subsequent messages.
     pub(crate) fn set(&self, odds: Odds) {
         *self.0.lock() = odds;
     }
 }
 
-/// One process's way into the network.
+/// One process's transport, with fault injection.
 pub(crate) struct BadTransport {
     inner: Arc<LocalTransport>,
     weather: Arc<Weather>,
-    /// One sequence for each way, so that draws on one do not move those on another.
+    /// One generator per peer and lane, so that draws on one do not shift the others.
     chances: Mutex<BTreeMap<(NodeId, bool), Chance>>,
     seed: u64,
     name: String,
@@ -52,7 +52,7 @@ pub(crate) struct BadTransport {
 }
 
 impl BadTransport {
-    /// A way for one incarnation of a node, which `name` names.
+    /// A transport for the incarnation of a node that `name` identifies.
     pub(crate) fn new(
         inner: Arc<LocalTransport>,
         weather: Arc<Weather>,
@@ -62,7 +62,7 @@ impl BadTransport {
         Arc::new(Self { inner, weather, chances: Mutex::default(), seed, name, dead: AtomicBool::new(false) })
     }
 
-    /// The process is gone and sends nothing more.
+    /// Marks the process as dead: it sends nothing more.
     pub(crate) fn die(&self) {
         self.dead.store(true, Ordering::Relaxed);
     }

@@ -1,5 +1,6 @@
-//! The broker's own stream side on a simulated node: all that lies between its router and its log, from the same parts as
-//! in `broker/src/node.rs`. There are no sockets, and the routers of different nodes do not know each other.
+//! The broker's real JetStream layer on a simulated node: everything between its router and its log, built
+//! from the same parts as in `broker/src/node.rs`. There are no sockets, and the routers of different nodes
+//! are not connected.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
@@ -26,20 +27,21 @@ use levee_storage::{Storage, Sync};
 use crate::trace::Trace;
 use crate::world::Host;
 
-/// Virtual time goes on when no task has anything to do and no other thread works: whoever has slept for a moment knows
-/// that all that was ended is gone.
+/// Virtual time advances only when every task is idle and no other thread is working, so a short sleep
+/// guarantees that all stopped tasks are gone.
 const MOMENT: Duration = Duration::from_millis(1);
 
-/// The stream side of one process.
+/// The JetStream layer of one process.
 pub(crate) struct Node {
     jetstream: Arc<JetStream>,
-    /// The router finds it as long as it is here.
+    /// Keeps the services alive; the router holds only a weak reference.
     _services: Arc<StreamServices>,
     tasks: Scope,
 }
 
 impl Node {
-    /// Builds it on the store and the groups of its process. These `voters` founded the cluster.
+    /// Builds the layer on its process's store and groups. `voters` are the nodes that bootstrapped the
+    /// cluster.
     pub(crate) async fn open(
         (host, trace): (&Arc<Host>, &Arc<Trace>),
         storage: &Arc<Storage>,
@@ -58,15 +60,16 @@ impl Node {
         Ok(Self { jetstream, _services: services, tasks })
     }
 
-    /// What it knows and serves.
+    /// The node's JetStream state.
     pub(crate) fn jetstream(&self) -> &Arc<JetStream> {
         &self.jetstream
     }
 
-    /// Closes all groups of the process, and returns when nothing writes any more: the next process has the same disk.
+    /// Closes all groups of the process and waits until writes have stopped, because the next process uses
+    /// the same disk.
     pub(crate) async fn shutdown(&self) {
         self.tasks.stop();
-        // A group that was about to be opened would be overlooked.
+        // Otherwise a group that is about to be opened would be missed.
         tokio::time::sleep(MOMENT).await;
         self.jetstream.shutdown().await;
         // Stored messages are cleaned on other threads.
@@ -74,8 +77,8 @@ impl Node {
     }
 }
 
-/// Router and stream side hold each other in the product, until its process ends. Here, that would keep every process with
-/// the timers of its groups.
+/// A weak reference to the services. In the broker, the router and JetStream hold each other until the
+/// process exits. Here that cycle would leak every simulated process and the timers of its groups.
 struct Alive(Weak<StreamServices>);
 
 impl Services for Alive {

@@ -1,5 +1,5 @@
-//! What was promised, and whether it is kept: every replica applies the same commands with the same outcome, the
-//! outcome is the model's, and an answer that a client got is the outcome of a committed command.
+//! The oracle, which checks that every replica applies the same commands with the same outcome, that the
+//! outcome matches the model, and that every reply to a client is the outcome of a committed command.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -26,30 +26,30 @@ const ROWS_EVERY: u64 = 16;
 
 /// One application of one entry on one node.
 pub(crate) struct Seen<'a> {
-    /// Where.
+    /// The node.
     pub(crate) node: NodeId,
-    /// In which life of the node.
+    /// The node's incarnation.
     pub(crate) incarnation: u64,
     /// The entry.
     pub(crate) entry: &'a CommittedEntry,
-    /// What it says.
+    /// The decoded command.
     pub(crate) command: &'a StreamCommand,
 }
 
-/// The promises that were broken in a run.
+/// The violations found in a run.
 pub(crate) struct Verdicts {
     trace: Arc<Trace>,
     violations: Mutex<Vec<String>>,
 }
 
 impl Verdicts {
-    /// None yet.
+    /// Creates an empty list.
     pub(crate) fn new(trace: Arc<Trace>) -> Self {
         Self { trace, violations: Mutex::default() }
     }
 }
 
-/// Collects what replicas of one stream do and what its clients are told.
+/// Records and checks the actions of one stream's replicas and the replies to its clients.
 pub(crate) struct Oracle {
     which: Which,
     trace: Arc<Trace>,
@@ -60,30 +60,30 @@ pub(crate) struct Oracle {
     attached: Option<Attached>,
 }
 
-/// How a copy is known to the consumer that delivers to it.
+/// Links a copy to the consumer that delivers to it.
 pub(crate) struct Attached {
     /// The consumer.
     pub(crate) consumer: String,
-    /// The origin among those of the copy.
+    /// The origin's key among the copy's sources.
     pub(crate) key: String,
-    /// Where it is noted what the copy has.
+    /// The shared record of the copy's progress.
     pub(crate) copied: Copied,
 }
 
 #[derive(Default)]
 struct State {
-    /// There is no model of it: what it must have is what its origins had.
+    /// A copy has no model: it is checked against its origins.
     is_copy: bool,
     entries: BTreeMap<u64, Entry>,
     model: Model,
     /// Digests of the whole state after some entries.
     rows: BTreeMap<u64, u64>,
-    /// Where each node stands: incarnation and last applied index.
+    /// Each node's incarnation and last applied index.
     nodes: BTreeMap<NodeId, (u64, u64)>,
     acknowledged: u64,
     highest_acknowledged: u64,
     snapshots: u64,
-    /// Which life of a node led under which leader id.
+    /// The node incarnation that led under each leader id.
     leaders: BTreeMap<(u64, NodeId), u64>,
 }
 
@@ -94,7 +94,7 @@ enum Place {
     Again,
 }
 
-/// What a committed command led to, on whichever node was first.
+/// The outcome of a committed command on the first node that applied it.
 struct Entry {
     raft_term: u64,
     payload: u64,
@@ -123,7 +123,7 @@ impl Oracle {
         }
     }
 
-    /// Something was promised and is not so.
+    /// Records a violation.
     pub(crate) fn violated(&self, what: String) {
         let what = match self.which {
             Which::Origin => what,
@@ -133,7 +133,7 @@ impl Oracle {
         self.verdicts.violations.lock().push(what);
     }
 
-    /// The first broken promise of the run.
+    /// The first violation of the run.
     pub(crate) fn violation(&self) -> Option<String> {
         self.verdicts.violations.lock().first().cloned()
     }
@@ -144,7 +144,7 @@ impl Oracle {
         }
     }
 
-    /// A leader builds its half of a consumer. Returns its number.
+    /// Records that a leader starts a consumer's driver. Returns the driver's number.
     pub(crate) fn takes_over(
         &self,
         name: &ConsumerName,
@@ -155,12 +155,12 @@ impl Oracle {
         self.deliveries.lock().takes_over(name, incarnation, config, raft_term)
     }
 
-    /// A leader has heard of another configuration.
+    /// Records that a leader has seen a new configuration.
     pub(crate) fn configured(&self, number: u64, config: &ConsumerConfig) {
         self.deliveries.lock().configured(number, config);
     }
 
-    /// A leader is about to deliver by this time.
+    /// Records the time at which a leader is about to deliver.
     pub(crate) fn polls(&self, expiry: Expiry) {
         self.deliveries.lock().polls(expiry);
     }
@@ -178,50 +178,50 @@ impl Oracle {
             .collect()
     }
 
-    /// A leader sends a message to a client.
+    /// Checks a delivery to a client.
     pub(crate) fn sends(&self, number: u64, delivery: &Delivery, machine: &StreamMachine) {
         let has = |seq| machine.is_live(seq);
         let looked = self.deliveries.lock().sends(number, delivery, has, &self.state.lock().model);
         self.judge(looked);
     }
 
-    /// An ack has come to a leader.
+    /// Records that a leader received an ack.
     pub(crate) fn hears(&self, number: u64, seq: Seq, kind: AckKind<'_>) {
         self.deliveries.lock().hears(number, seq, kind);
     }
 
-    /// A leader has nothing more to do with a message.
+    /// Records that a leader has finished with a message.
     pub(crate) fn lets_go(&self, number: u64, seq: Seq) {
         self.deliveries.lock().lets_go(number, seq);
     }
 
-    /// A leader goes to sleep while somebody waits for messages.
+    /// Checks that a driver may sleep while pull requests are waiting.
     pub(crate) fn sleeps(&self, number: u64, pending: u64) {
         let looked = self.deliveries.lock().sleeps(number, pending);
         self.judge(looked);
     }
 
-    /// A client says how a message fared.
+    /// Records that a client sent an ack of any kind.
     pub(crate) fn acks(&self, name: &ConsumerName, seq: Seq, body: &[u8]) {
         self.deliveries.lock().acks(name, seq, body);
     }
 
-    /// A leader confirms an ack that it took in this life of the consumer.
+    /// Records that a leader confirmed an ack received in this incarnation of the consumer.
     pub(crate) fn confirmed(&self, name: &ConsumerName, incarnation: u64, seq: Seq, raft_term: u64) {
         self.deliveries.lock().confirmed(name, incarnation, seq, raft_term);
     }
 
-    /// Every message that answers to a consumer's flow control settled.
+    /// Every message settled by a consumer's flow-control replies.
     pub(crate) fn acked_by_flow(&self, consumer: &str) -> BTreeSet<u64> {
         self.deliveries.lock().acked_by_flow(consumer)
     }
 
-    /// Everything came to rest: what consumers must have done by now.
+    /// Checks that consumers have finished, once the cluster has converged.
     pub(crate) fn consumers_are_done(&self) -> Result<(), String> {
         self.deliveries.lock().at_the_end(&self.state.lock().model)
     }
 
-    /// The stream as it must be.
+    /// The stream's reference model.
     pub(crate) fn model(&self) -> MappedMutexGuard<'_, Model> {
         MutexGuard::map(self.state.lock(), |state| &mut state.model)
     }
@@ -231,14 +231,14 @@ impl Oracle {
         self.state.lock().entries.keys().next_back().copied().unwrap_or(0)
     }
 
-    /// How many answers clients got, and the highest log index among them.
+    /// How many replies clients received, and the highest log index among them.
     pub(crate) fn acknowledged(&self) -> (u64, u64) {
         let state = self.state.lock();
         (state.acknowledged, state.highest_acknowledged)
     }
 
-    /// A process says it leads. Leaders are told apart by term and node; a process that was started again must have
-    /// been elected again.
+    /// Records a process's claim to lead. Leaders are identified by term and node; a restarted process must
+    /// have been re-elected.
     pub(crate) fn leads(&self, raft_term: u64, node: NodeId, incarnation: u64) {
         let known = *self.state.lock().leaders.entry((raft_term, node)).or_insert(incarnation);
         if known != incarnation {
@@ -248,7 +248,7 @@ impl Oracle {
         }
     }
 
-    /// What happened, in a few words.
+    /// A one-line summary of the run.
     pub(crate) fn summary(&self, elapsed: std::time::Duration) -> String {
         let state = self.state.lock();
         format!(
@@ -263,7 +263,7 @@ impl Oracle {
         )
     }
 
-    /// A replica applied an entry.
+    /// Checks an entry that a replica applied.
     pub(crate) fn applied(&self, seen: &Seen<'_>, outcome: &Outcome, machine: &StreamMachine) {
         let (node, index) = (seen.node, seen.entry.index);
         let payload = hash(&seen.entry.payload);
@@ -318,7 +318,7 @@ impl Oracle {
         }
     }
 
-    /// A snapshot replaced a replica's state.
+    /// Records that a snapshot replaced a replica's state.
     pub(crate) fn reloaded(&self, node: NodeId, incarnation: u64, machine: &StreamMachine) {
         let totals = totals(machine);
         self.trace.note(format_args!(
@@ -330,7 +330,7 @@ impl Oracle {
         state.snapshots += 1;
     }
 
-    /// A live message was read from a replica's store. Only ones that were committed by then can be live anywhere.
+    /// Checks a live message read from a replica's store. Only committed messages can be live on any replica.
     pub(crate) fn read_back(
         &self,
         node: NodeId,
@@ -360,7 +360,7 @@ impl Oracle {
         }
     }
 
-    /// A client got an answer: it must be the outcome of exactly what the client sent, at the index it was told.
+    /// Checks a reply to a client: it must be the outcome of exactly the command sent, at the reported index.
     pub(crate) fn acknowledged_at(&self, index: u64, sent: &Bytes, reply: &Reply) {
         let problem = {
             let mut state = self.state.lock();
@@ -430,7 +430,7 @@ impl State {
         Ok(place)
     }
 
-    /// Nobody has applied this entry before: the model goes first.
+    /// Handles an entry that no replica has applied before: runs it through the model and compares.
     fn first(
         &mut self,
         seen: &Seen<'_>,

@@ -1,5 +1,5 @@
-//! What one run is like: the stream's limits, the timing of the groups, and which faults there are. All of it drawn
-//! from the seed, so that few seeds see many combinations.
+//! The parameters of one run: the stream's limits, the timing of the groups, and the faults. All are drawn
+//! from the seed, so that a few seeds cover many combinations.
 
 use std::time::Duration;
 
@@ -17,59 +17,59 @@ use crate::letters;
 use crate::model::WINDOW_BEYOND_RETRIES;
 use crate::streams::Which;
 
-/// What is broken on purpose, to see the oracle notice.
+/// A deliberately injected bug, to test that the oracle detects it.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Breakage {
-    /// Nothing.
+    /// No bug.
     None,
-    /// The log acknowledges what it has not synced.
+    /// The log acknowledges entries before syncing them.
     AckBeforeSync,
-    /// A publisher that tries again leaves the message id out.
+    /// A publisher omits the message id when it retries.
     RetryWithoutId,
-    /// One replica removes another message than it was told.
+    /// One replica deletes a different message than the command names.
     OneReplicaDiffers,
     /// Stored blocks vanish from one disk.
     DiskForgetsBlocks,
-    /// Readers do not ask who leads before they look.
+    /// Readers skip the read barrier.
     ReadWithoutBarrier,
     /// The leader of the served stream answers gets without a quorum round.
     LeaderReadsAlone,
-    /// Leaders confirm acks and do nothing else about them.
+    /// Leaders confirm acks without processing them.
     AcksAreForgotten,
-    /// Leaders do not send some of what they mark as delivered.
+    /// Leaders mark some messages as delivered without sending them.
     DeliveriesAreSkipped,
-    /// Dead letters are said to be stored, and are not.
+    /// Dead letters are reported as stored, but are not.
     LettersAreLost,
-    /// Leaders know no keys, no `max_deliver` and no `max_ack_pending`.
+    /// Leaders ignore keys, `max_deliver` and `max_ack_pending`.
     LeadersForgetOptions,
-    /// Leaders do not hear of pauses and updates.
+    /// Leaders ignore pauses and updates.
     ChangesAreForgotten,
-    /// Leaders do not hear of resets.
+    /// Leaders ignore resets.
     ResetsAreForgotten,
-    /// A client of a counter that tries again says that it is another increment.
+    /// A counter client retries under a new message id.
     RetriesCountAgain,
-    /// Leaders take a part of a batch for all of it.
+    /// Leaders treat part of a batch as the whole batch.
     BatchesAreTorn,
-    /// Leaders do not say that messages of a batch depend on those before them.
+    /// Leaders do not chain the messages of a batch to their predecessors.
     ChainsAreLoose,
-    /// Leaders tell publishers of fast batches that messages are stored when they are proposed.
+    /// Leaders ack messages of fast batches as soon as they are proposed.
     OutcomesAreAssumed,
-    /// Leaders do not look at schedules.
+    /// Leaders ignore schedules.
     SchedulesAreForgotten,
-    /// Leaders have one message in clients' hands at a time, whatever is configured.
+    /// Leaders allow only one outstanding message, regardless of the configuration.
     LeadersAreMean,
-    /// Origins leave messages out of what they answer.
+    /// Origins omit messages from their responses.
     OriginForgets,
-    /// Whoever restores a stream leaves out a part of the archive.
+    /// The restoring client skips part of the archive.
     RestoreLeavesOut,
-    /// Readers answer flow control before they have stored what came.
+    /// Readers reply to flow control before they have stored the deliveries.
     AnswersAreEarly,
-    /// Readers do not look at the numbers of what a consumer delivers to them.
+    /// Readers ignore gaps in the consumer sequence.
     GapsAreOverlooked,
 }
 
 impl Breakage {
-    /// All of them.
+    /// All variants.
     pub(crate) const ALL: [Self; 23] = [
         Self::None,
         Self::AckBeforeSync,
@@ -96,7 +96,7 @@ impl Breakage {
         Self::GapsAreOverlooked,
     ];
 
-    /// A word for it.
+    /// The name used in file names and the environment.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::None => "none",
@@ -126,53 +126,54 @@ impl Breakage {
     }
 }
 
-/// One run's circumstances.
+/// The parameters of one run.
 #[derive(Clone, Debug)]
 pub(crate) struct Plan {
-    /// The stream as it is created.
+    /// The stream's initial configuration.
     pub(crate) stream: StreamConfig,
     /// Its consumers.
     pub(crate) consumers: Vec<ConsumerConfig>,
-    /// Whether they are reset, and deleted and made again.
+    /// Whether consumers are reset, and deleted and recreated.
     pub(crate) begins_again: bool,
-    /// Clients of each consumer.
+    /// Clients per consumer.
     pub(crate) subscribers: u64,
-    /// Percent of what is sent to and by clients of consumers that is lost, while there is trouble.
+    /// Percentage of messages to and from consumers' clients that are lost during the fault phase.
     pub(crate) client_loss: u64,
     /// Whether there are streams that mirror and source others.
     pub(crate) copies: bool,
-    /// Consumers made by hand, through which some of those read the first stream.
+    /// User-created consumers through which some of the copies read the origin stream.
     pub(crate) attached: Vec<(Which, ConsumerConfig)>,
     /// Streams with publishers of their own.
     pub(crate) further: Vec<Which>,
-    /// Increments of each counter that are kept.
+    /// Increments retained per counter.
     counted: i64,
-    /// Whether one is filled from an archive.
+    /// Whether a stream is restored from an archive.
     pub(crate) restores: bool,
-    /// Percent of the messages that ask for an end of their own, or for the end of those before them.
+    /// Percentage of messages with a TTL or rollup header.
     pub(crate) asking: u64,
-    /// Whether the nodes have the product's own stream side, and a stream that it serves.
+    /// Whether the nodes run the broker's real JetStream layer, with a stream that it serves.
     pub(crate) serves: bool,
-    /// Timing and bounds of the groups.
+    /// Timing and limits of the groups.
     pub(crate) raft: Config,
-    /// What goes wrong; a kind that is listed twice goes wrong more often.
+    /// The fault kinds to draw from; a kind that is listed twice is twice as likely.
     pub(crate) faults: Vec<FaultKind>,
-    /// How long things go wrong.
+    /// Duration of the fault phase.
     pub(crate) trouble: Duration,
     /// Longest pause between two faults, in milliseconds.
     pub(crate) fault_pause_ms: u64,
-    /// Publishers that wait for each answer.
+    /// Number of publishers, each of which waits for every reply.
     pub(crate) publishers: u64,
     /// Longest pause of a publisher between two batches, in milliseconds.
     pub(crate) publish_pause_ms: u64,
     /// Base delay of the network.
     pub(crate) delay: (Duration, Duration),
-    /// Whether leaders stamp commands without looking at the stream's clock, so that times run backwards in the log.
+    /// Whether leaders timestamp commands regardless of the stream's clock, so that time can run backwards in
+    /// the log.
     pub(crate) stamps_run_back: bool,
-    /// Whether nothing of the run happens on other threads, so that it repeats byte for byte. Snapshots are read on
-    /// threads of their own: which of two things of one moment comes first is then up to the scheduler.
+    /// Whether the run stays on one thread and so repeats byte for byte. Snapshots are read on separate
+    /// threads, and the scheduler then decides the order of simultaneous events.
     pub(crate) repeats_exactly: bool,
-    /// What is broken on purpose.
+    /// The injected bug.
     pub(crate) breakage: Breakage,
 }
 
@@ -180,11 +181,12 @@ impl Plan {
     /// The plan of a seed.
     pub(crate) fn draw(seed: u64, breakage: Breakage) -> Self {
         let mut chance = Chance::new(seed, "plan");
-        // Snapshots and disks that hold writes back exclude each other: an import waits for its writes on the one
-        // thread that could also let the disk go on.
+        // Snapshots and stalled disks are mutually exclusive: an import waits for its writes on the only
+        // thread that could resume the disk.
         let snapshots = chance.percent(50) || breakage == Breakage::LeaderReadsAlone;
         let kinds = if snapshots { FaultKind::with_snapshots() } else { FaultKind::with_slow_disks() };
-        // Few kinds often, or many: a run of nothing but power cuts finds other things than one of everything.
+        // Vary the number of kinds: a run with only power cuts finds different bugs than a run with every
+        // fault.
         let mut faults: Vec<FaultKind> = (0..chance.between(2, 20)).map(|_| chance.pick(&kinds)).collect();
         faults.push(FaultKind::PowerCut);
         faults.push(FaultKind::Isolate);
@@ -246,7 +248,7 @@ impl Plan {
         .attached(&mut Chance::new(seed, "consumers made by hand"))
     }
 
-    /// What else there is, in some runs.
+    /// Enables further features in some runs.
     fn extended(mut self, chance: &mut Chance) -> Self {
         self.begins_again = chance.percent(40) || self.breakage == Breakage::ResetsAreForgotten;
         let kinds = [
@@ -267,7 +269,7 @@ impl Plan {
         if chance.percent(60) {
             self.raft.quiesce_after = chance.pick(&drowsy);
         }
-        // The product works on other threads, too, and waits on this one for some writes.
+        // The broker also uses other threads, and blocks this one on some writes.
         self.serves = chance.percent(70) && !self.repeats_exactly && self.breakage == Breakage::None;
         if self.breakage == Breakage::LeaderReadsAlone {
             // Far apart, because the end of one partition heals all.
@@ -279,10 +281,11 @@ impl Plan {
         self
     }
 
-    /// Copies through consumers made by hand, in some runs.
+    /// Makes copies read through user-created consumers in some runs.
     fn attached(mut self, chance: &mut Chance) -> Self {
         let is_drawn = chance.percent(60) && self.breakage == Breakage::None;
-        // The model of interest knows no ack floors, to which readers have their consumers reset.
+        // Readers reset their consumers to the ack floor, which the model of interest retention does not
+        // track.
         let can_be = self.copies && self.stream.retention != RetentionPolicy::Interest;
         if !can_be || !(is_drawn || attaches(self.breakage)) {
             return self;
@@ -304,7 +307,7 @@ impl Plan {
         self
     }
 
-    /// Every consumer of the first stream.
+    /// Every consumer of the origin stream.
     pub(crate) fn all_consumers(&self) -> impl Iterator<Item = &ConsumerConfig> {
         self.consumers.iter().chain(self.attached.iter().map(|(_, config)| config))
     }
@@ -322,33 +325,33 @@ impl Plan {
         }
     }
 
-    /// Further rules of the stream, in some runs.
+    /// Enables further stream options in some runs.
     fn varied(mut self, chance: &mut Chance) -> Self {
         if chance.percent(40) {
             self.stream.allow_msg_ttl = true;
             self.stream.allow_rollup_hdrs = true;
-            // Whether a message that rolls up finds room is another rule.
+            // Whether a rollup message fits within the limits is a separate rule.
             self.stream.discard = DiscardPolicy::Old;
             self.asking = chance.pick(&[2, 10, 30]);
         }
         if chance.percent(25) {
             self.stream.retention = RetentionPolicy::WorkQueue;
             let explicit = |config: &ConsumerConfig| config.ack_policy == AckPolicy::Explicit;
-            // Consumers of a work queue share nothing: one will do.
+            // Work-queue consumers may not overlap, so one is enough.
             self.consumers.retain(explicit);
             self.consumers.truncate(1);
         } else if chance.percent(25) && self.breakage == Breakage::None {
             self.stream.retention = RetentionPolicy::Interest;
             self.consumers.retain(|config| config.ack_policy == AckPolicy::Explicit);
         }
-        // What is stored twice can't be told apart in copies.
+        // Messages that are stored twice cannot be distinguished in copies.
         if chance.percent(20) && !self.copies && self.breakage == Breakage::None {
             self.stream.duplicate_window = Nanos::from_millis(chance.pick(&[200, 1000, 5000]));
         }
         self
     }
 
-    /// The streams there are.
+    /// The streams of the run.
     pub(crate) fn streams(&self) -> Vec<Which> {
         let dies = |config: &ConsumerConfig| config.metadata.contains_key("levee.dead_letter");
         let dead = self.consumers.iter().any(dies).then_some(Which::Dead);
@@ -358,7 +361,7 @@ impl Plan {
         first.chain(self.further.iter().copied()).collect()
     }
 
-    /// A stream as it is created.
+    /// A stream's initial configuration.
     pub(crate) fn config(&self, which: Which) -> StreamConfig {
         match which {
             Which::Origin => self.stream.clone(),
@@ -424,7 +427,8 @@ impl Plan {
     }
 }
 
-/// The stream that the product serves, as meta is asked for it. Whatever is stored in it stays.
+/// The configuration of the stream that the broker serves, as proposed to the meta group. It retains every
+/// message.
 pub(crate) fn served() -> StreamConfig {
     StreamConfig {
         name: "SERVED".to_owned(),
@@ -436,7 +440,7 @@ pub(crate) fn served() -> StreamConfig {
     }
 }
 
-/// Whether what is broken is about copies through consumers made by hand.
+/// Whether the injected bug concerns copies that read through user-created consumers.
 fn attaches(breakage: Breakage) -> bool {
     matches!(breakage, Breakage::AnswersAreEarly | Breakage::GapsAreOverlooked)
 }
@@ -463,7 +467,7 @@ fn stream(chance: &mut Chance) -> StreamConfig {
         max_msgs_per_subject: chance.pick(&unlimited).max(chance.pick(&[-1, -1, 1, 5, 70])),
         discard,
         num_replicas: 3,
-        // Longer than a run and all its clock jumps: a publish that is tried again always finds its id.
+        // Longer than a run and all its clock jumps, so a retried publish always finds its id.
         duplicate_window: WINDOW_BEYOND_RETRIES,
         ..StreamConfig::default()
     };

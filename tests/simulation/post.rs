@@ -1,5 +1,5 @@
-//! Between nodes and clients: inboxes, and what becomes of messages on their way to them. They arrive late, in any
-//! order, and sometimes not at all. Those to one subscription keep their order, as on a connection.
+//! The simulated network between nodes and clients. Messages to inboxes may be delayed, reordered or lost.
+//! Messages to one subscription keep their order, as on a connection.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,39 +15,40 @@ use tokio::time::Instant;
 
 use crate::chance::Chance;
 
-/// What a call may take beyond the time that it waits.
+/// Time after which a call fails if its request or response is lost.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// On the way to subscriptions less is lost: who misses something there begins again with all that was not acked.
+/// Subscriptions have a lower loss rate, because after a loss the subscriber restarts from the first unacked
+/// message.
 const LINE_LOSSES_OUT_OF: u64 = 2000;
 
-/// What comes to an inbox.
+/// A message to an inbox.
 #[derive(Clone, Debug)]
 pub(crate) enum Parcel {
-    /// A message of a consumer.
+    /// A consumer's delivery.
     Message {
-        /// Where its ack goes.
+        /// The ack subject.
         ack: Vec<u8>,
-        /// What is delivered.
+        /// The delivered record.
         record: Record,
     },
-    /// How a request or a subscription fares.
+    /// A status message for a request or a subscription.
     Status {
         /// The header block.
         header: Vec<u8>,
-        /// Where an answer is expected.
+        /// The reply subject, if a reply is expected.
         reply: Option<Bytes>,
     },
     /// An ack is confirmed.
     Confirmed,
-    /// What is said about a fast batch.
+    /// A response about a fast batch.
     Fast(FastResponse),
 }
 
-/// The way to a subscription: what is to arrive, and when at the earliest.
+/// The channel to a subscription: each message with its earliest arrival time.
 type Line = mpsc::UnboundedSender<(Instant, Parcel)>;
 
-/// What comes to one of those who subscribe to a subject, in the order in which it was sent. Ends when it is dropped.
+/// One subscriber's messages, in the order sent. Unsubscribes on drop.
 pub(crate) struct Subscription {
     post: Arc<Post>,
     subject: Bytes,
@@ -57,12 +58,12 @@ pub(crate) struct Subscription {
 }
 
 impl Subscription {
-    /// What has come and was not taken.
+    /// The next received message, if any.
     pub(crate) fn next(&mut self) -> Option<Parcel> {
         self.first.take().or_else(|| self.parcels.try_recv().ok())
     }
 
-    /// Returns when there is something to be taken. Cancel safe.
+    /// Waits until a message is available. Cancel safe.
     pub(crate) async fn arrival(&mut self) {
         if self.first.is_none() {
             self.first = self.parcels.recv().await;
@@ -88,14 +89,14 @@ pub(crate) struct Post {
     subscribed: AtomicU64,
     interest: watch::Sender<u64>,
     chance: Mutex<Chance>,
-    /// Percent that do not arrive, while there is trouble.
+    /// Percentage of messages lost during the fault phase.
     loss: u64,
     latest: Duration,
     is_reliable: AtomicBool,
 }
 
 impl Post {
-    /// Inboxes that nobody has opened yet.
+    /// Creates a network with no open inboxes.
     pub(crate) fn new(seed: u64, loss: u64, latest: Duration) -> Self {
         Self {
             inboxes: Mutex::default(),
@@ -109,7 +110,7 @@ impl Post {
         }
     }
 
-    /// Somebody listens from here on.
+    /// Opens an inbox.
     pub(crate) fn open(&self, inbox: &Bytes) -> mpsc::UnboundedReceiver<Parcel> {
         let (sender, receiver) = mpsc::unbounded_channel();
         self.inboxes.lock().insert(inbox.clone(), sender);
@@ -117,13 +118,13 @@ impl Post {
         receiver
     }
 
-    /// Nobody listens any more.
+    /// Closes an inbox.
     pub(crate) fn close(&self, inbox: &Bytes) {
         self.inboxes.lock().remove(inbox);
         self.interest.send_modify(|changes| *changes += 1);
     }
 
-    /// One more subscribes to a subject.
+    /// Adds a subscriber to a subject.
     pub(crate) fn subscribe(self: &Arc<Self>, subject: &Bytes) -> Subscription {
         let number = self.subscribed.fetch_add(1, Ordering::Relaxed);
         let (line, mut sent) = mpsc::unbounded_channel::<(Instant, Parcel)>();
@@ -141,33 +142,33 @@ impl Post {
         Subscription { post: Arc::clone(self), subject: subject.clone(), number, parcels, first: None }
     }
 
-    /// Whether somebody listens.
+    /// Whether the subject has an open inbox or a subscriber.
     pub(crate) fn listens(&self, inbox: &[u8]) -> bool {
         self.inboxes.lock().contains_key(inbox)
             || self.subscriptions.lock().get(inbox).is_some_and(|lines| !lines.is_empty())
     }
 
-    /// Changes when somebody begins or ceases to listen.
+    /// A watch that fires whenever interest is added or removed.
     pub(crate) fn interest(&self) -> watch::Receiver<u64> {
         self.interest.subscribe()
     }
 
-    /// Nothing is lost from here on.
+    /// Stops message loss.
     pub(crate) fn heal(&self) {
         self.is_reliable.store(true, Ordering::Relaxed);
     }
 
-    /// Whether nothing is lost any more.
+    /// Whether message loss has stopped.
     pub(crate) fn is_reliable(&self) -> bool {
         self.is_reliable.load(Ordering::Relaxed)
     }
 
-    /// How long something is under way; `None` is that it is lost.
+    /// Draws a message's latency; `None` if it is lost.
     pub(crate) fn fate(&self) -> Option<Duration> {
         self.fate_out_of(100)
     }
 
-    /// The same, where as many are lost out of so many as otherwise out of a hundred.
+    /// Like `fate`, with a loss rate of `loss` in `out_of`.
     fn fate_out_of(&self, out_of: u64) -> Option<Duration> {
         let mut chance = self.chance.lock();
         let lost = chance.below(out_of) < self.loss;
@@ -176,7 +177,7 @@ impl Post {
         (!lost || self.is_reliable()).then_some(late)
     }
 
-    /// Brings a question to where it is answered, and the answer back. Nothing comes of it if one of the two is lost.
+    /// Simulates a request and its response. `None` if either is lost.
     pub(crate) async fn call<T>(&self, answered: impl Future<Output = T>) -> Option<T> {
         let Some(there) = self.fate() else {
             tokio::time::sleep(CALL_TIMEOUT).await;
@@ -192,7 +193,7 @@ impl Post {
         Some(answer)
     }
 
-    /// Sends something to an inbox or to those who subscribe. Nobody hears of it if it does not arrive.
+    /// Sends to an inbox or to a subject's subscribers. Loss is silent.
     pub(crate) fn send(self: &Arc<Self>, to: &Bytes, parcel: Parcel) {
         if let Some(lines) = self.subscriptions.lock().get(to) {
             for line in lines.values() {

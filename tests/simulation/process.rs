@@ -1,4 +1,4 @@
-//! Runs as processes of their own: this program again, told by its environment which run.
+//! Runs each simulation in a child process: this executable, with the run selected by environment variables.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,16 +10,16 @@ use crate::entropy;
 use crate::plan::{Breakage, Plan};
 use crate::run;
 
-/// Longest time for one run. They take a second or so.
+/// Timeout for one run. A run takes about a second.
 const PATIENCE: Duration = Duration::from_secs(60);
 const AT_ONCE: usize = 2;
 
-/// Which run.
+/// The parameters that identify a run.
 #[derive(Clone, Debug)]
 pub(crate) struct Run {
-    /// Where everything random comes from.
+    /// The seed of all randomness.
     pub(crate) seed: u64,
-    /// What is broken on purpose.
+    /// The injected bug.
     pub(crate) breakage: Breakage,
     /// Part of its files' names.
     pub(crate) label: &'static str,
@@ -27,12 +27,12 @@ pub(crate) struct Run {
     pub(crate) keep_trace: bool,
 }
 
-/// How it went.
+/// The result of a run.
 #[derive(Clone, Debug)]
 pub(crate) enum Ended {
-    /// Every promise was kept; what happened, in a few words.
+    /// All guarantees held; contains a one-line summary.
     Kept(String),
-    /// One was not.
+    /// A guarantee was violated.
     Broken(String),
 }
 
@@ -42,7 +42,7 @@ impl Run {
         Self { seed, breakage: Breakage::None, label: "seed", keep_trace: false }
     }
 
-    /// Where its trace is.
+    /// The path of its trace.
     pub(crate) fn trace_file(&self) -> PathBuf {
         self.file("trace")
     }
@@ -109,7 +109,7 @@ impl Run {
     }
 }
 
-/// Several runs, some at a time; how each went, in the same order.
+/// Executes runs, a few in parallel, and returns their results in the same order.
 pub(crate) fn many(runs: &[Run]) -> Vec<Ended> {
     let next = std::sync::atomic::AtomicUsize::new(0);
     let ended: Vec<std::sync::Mutex<Option<Ended>>> =
@@ -136,7 +136,7 @@ pub(crate) fn number(name: &str) -> Option<u64> {
     Some(text.parse().unwrap_or_else(|_| panic!("{name}={text} is not a number")))
 }
 
-/// The run that the environment asks for.
+/// Executes the run that the environment selects.
 pub(crate) fn one_run() {
     let Some(seed) = number("LEVEE_SIM_RUN") else { return };
     let breakage = std::env::var("LEVEE_SIM_BREAKAGE").unwrap_or_default();
@@ -144,7 +144,7 @@ pub(crate) fn one_run() {
     let file = |name| PathBuf::from(std::env::var_os(name).expect("the parent names its files"));
     entropy::seed(seed);
     assert!(entropy::is_ours(), "random bytes come from somewhere else; no run would repeat");
-    // A thread that has drawn nothing yet.
+    // A fresh thread, whose random sequence is unused.
     let run = thread::spawn(move || run::run(seed, Plan::draw(seed, breakage)));
     let Ok((trace, outcome)) = run.join() else { panic!("the run panicked") };
     fs::write(file("LEVEE_SIM_TRACE"), trace).expect("the trace is writable");

@@ -1,4 +1,4 @@
-//! What consumers of a stream did, on its way to the log, as the broker has it.
+//! Proposes the progress of a stream's consumers to the log, as the broker does.
 
 use std::sync::Arc;
 
@@ -11,19 +11,19 @@ use levee_raft::Outbox;
 use crate::leading::Leader;
 use crate::post::Parcel;
 
-/// An ack that its client wants to have confirmed.
+/// An ack whose client wants a confirmation.
 pub(crate) struct Confirmation {
-    /// Of which consumer.
+    /// The consumer.
     pub(crate) consumer: ConsumerName,
-    /// In which life of it.
+    /// The consumer's incarnation.
     pub(crate) incarnation: u64,
-    /// Of which message.
+    /// The acked message.
     pub(crate) seq: Seq,
-    /// Where to.
+    /// The reply inbox.
     pub(crate) to: Bytes,
 }
 
-/// What consumers reported and the log has not got yet.
+/// Consumer progress that is not yet in the log.
 pub(crate) type Collector = Outbox<ConsumerProgress, Confirmation>;
 
 /// Proposes and confirms until an entry is in doubt.

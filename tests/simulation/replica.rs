@@ -1,5 +1,5 @@
-//! A stream on one simulated node: the real rules over the real message store, driven by the real group, with the
-//! oracle looking on.
+//! A stream on one simulated node: the real rules over the real message store, driven by the real Raft group
+//! and checked by the oracle.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,11 +19,11 @@ use crate::oracle::{Oracle, Seen};
 use crate::plan::Breakage;
 use crate::streams::Which;
 
-/// One node's copy, from the start of its process to its end.
+/// One node's replica, for the lifetime of its process.
 pub(crate) struct Replica {
     /// The node.
     pub(crate) node: NodeId,
-    /// How often the node was started before, and this one.
+    /// How often the node has been started, including this time.
     pub(crate) incarnation: u64,
     group: GroupId,
     machine: RwLock<StreamMachine>,
@@ -31,7 +31,7 @@ pub(crate) struct Replica {
     pub(crate) messages: Arc<MessageStore>,
     storage: Arc<Storage>,
     oracle: Arc<Oracle>,
-    /// Cleared when the process ends. What fails after that is what ended.
+    /// Cleared when the process ends. Failures after that are expected.
     alive: AtomicBool,
     leader: Mutex<Option<Arc<Leader>>>,
     events: Mutex<Vec<Event>>,
@@ -65,12 +65,12 @@ impl Replica {
         }))
     }
 
-    /// Looks at the rules and the stored messages in one moment.
+    /// Reads the state machine and the stored messages as one consistent view.
     pub(crate) fn read<T>(&self, look: impl FnOnce(&StreamMachine, &dyn MessageView) -> T) -> T {
         look(&self.machine.read(), &StoredMessages(&self.messages))
     }
 
-    /// The process ends: errors are expected from here on.
+    /// Marks the process as ended: errors are expected from now on.
     pub(crate) fn die(&self) {
         self.alive.store(false, Ordering::Relaxed);
         if let Some(leader) = self.leader.lock().take() {
@@ -78,17 +78,17 @@ impl Replica {
         }
     }
 
-    /// Whether the process is there.
+    /// Whether the process is running.
     pub(crate) fn is_alive(&self) -> bool {
         self.alive.load(Ordering::Relaxed)
     }
 
-    /// The leading half, while the node leads.
+    /// The leader-side state, while the node leads.
     pub(crate) fn leader(&self) -> Option<Arc<Leader>> {
         self.leader.lock().clone()
     }
 
-    /// Leadership came or went.
+    /// Sets or clears the leader-side state.
     pub(crate) fn set_leader(&self, leader: Option<Arc<Leader>>) {
         if leader.is_none() {
             self.events.lock().clear();
@@ -96,12 +96,12 @@ impl Replica {
         *self.leader.lock() = leader;
     }
 
-    /// A consumer can't read what is stored.
+    /// Reports that a consumer failed to read stored messages.
     pub(crate) fn unreadable(&self, consumer: &ConsumerName, error: &ReadFailed) {
         self.failed(&format!("reading for {consumer}"), &Error::Engine(error.to_string()));
     }
 
-    /// Reads one live message back and holds it against what was committed.
+    /// Reads back one live message and checks it against the committed one.
     fn read_one_back(&self) {
         let seq = {
             let machine = self.machine.read();
@@ -120,7 +120,7 @@ impl Replica {
     }
 
     fn failed(&self, attempted: &str, error: &Error) {
-        // A store that failed to write says so everywhere; whoever made it fail knows.
+        // After an injected write failure the store returns errors everywhere, which is no violation.
         if self.alive.load(Ordering::Relaxed) && self.storage.failed().is_none() {
             self.oracle.violated(format!("{}: {attempted} failed: {error}", self.node));
         }

@@ -1,5 +1,5 @@
-//! A stream that is filled from an archive of another one while everything fails: it becomes whole, or nobody ever sees
-//! it. Whoever restores it gives up when an answer is missing, as the broker does when the leader is lost.
+//! A stream that is restored from another's archive during faults: it either completes or never becomes
+//! visible. The client aborts when a reply is missing, as the broker does when the leader is lost.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -20,16 +20,16 @@ use crate::plan::Breakage;
 use crate::streams::{Stream, Which};
 use crate::world::World;
 
-/// How long an answer is waited for.
+/// Timeout for a reply.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// Messages of a block.
+/// Messages per block.
 const BLOCK_MESSAGES: usize = 20;
 
-/// Stands for a sequence without a message.
+/// Placeholder for a sequence without a message.
 const ABSENT: RecordRef<'_> =
     RecordRef { timestamp: Timestamp::ZERO, subject: b"", header: b"", payload: b"" };
 
-/// The archive, and how far its restore has come.
+/// The archive and the progress of its restore.
 #[derive(Default)]
 pub(crate) struct Restore(Mutex<Progress>);
 
@@ -42,19 +42,19 @@ struct Progress {
     stage: Stage,
 }
 
-/// How far it has come, as its client knows.
+/// The restore's progress, as known to its client.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 enum Stage {
-    /// Not to the end: nobody may see the stream.
+    /// Incomplete: the stream must not be visible.
     #[default]
     Part,
-    /// It was asked to be ended, and nobody knows what came of that.
+    /// The final command was proposed, and its outcome is unknown.
     Unknown,
-    /// The client was told that it is whole.
+    /// Completion was acknowledged to the client.
     Whole,
 }
 
-/// Restores an archive of the first stream once.
+/// Restores an archive of the origin stream once.
 pub(crate) async fn restorer(world: Arc<World>) {
     let mut chance = Chance::new(world.seed, "restorer");
     tokio::time::sleep(chance.millis(2000, 12_000)).await;
@@ -69,7 +69,7 @@ pub(crate) async fn restorer(world: Arc<World>) {
     }
 }
 
-/// Takes the stream down as it is in one moment.
+/// Takes a point-in-time archive of the origin stream.
 fn take_down(world: &World) -> bool {
     let Some((_, process)) = world.leading(Which::Origin) else { return false };
     let mut archive = Progress::default();
@@ -120,7 +120,7 @@ async fn restore(world: &World, chance: &mut Chance) {
     }
 }
 
-/// Messages in the order of their sequences, and a place for each that is missing between them.
+/// Builds a block of messages in sequence order, with a placeholder for each missing sequence.
 fn block(run: &[(Seq, Message)], now: Timestamp) -> Block {
     let first = run.first().map_or(Seq::NONE, |(seq, _)| *seq);
     let mut block = BlockBuilder::placed(first, 0);
@@ -142,7 +142,7 @@ fn block(run: &[(Seq, Message)], now: Timestamp) -> Block {
     block.finish(now)
 }
 
-/// Whether the group has decided it, and has not refused.
+/// Proposes a command. Returns whether it was committed and not rejected.
 async fn decide(world: &World, command: impl Fn(Timestamp) -> StreamCommand) -> bool {
     let Some((host, process)) = world.leading(Which::Restored) else { return false };
     let told = propose(world, &host, process.stream(Which::Restored), command, PATIENCE).await;
@@ -156,7 +156,7 @@ async fn decide(world: &World, command: impl Fn(Timestamp) -> StreamCommand) -> 
     }
 }
 
-/// Somebody else wants to remove everything meanwhile, and must not be able to.
+/// Attempts a purge during the restore, which must be rejected.
 async fn interfere(world: &World) {
     let Some((host, process)) = world.leading(Which::Restored) else { return };
     let purge = |now| StreamCommand::Purge { now, request: Default::default() };
@@ -168,7 +168,7 @@ async fn interfere(world: &World) {
     }
 }
 
-/// What one replica must hold: all of the archive and nothing else, or a stream that is not to be seen.
+/// Checks that a replica either holds exactly the archive or is not visible.
 pub(crate) fn inspect(world: &World, stream: &Stream) -> Result<(), String> {
     let archive = world.restore.0.lock();
     let mut held = BTreeMap::new();

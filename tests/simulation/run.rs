@@ -1,5 +1,5 @@
-//! One run: found the group, work in trouble, heal, come to rest, and look at everything; then once more after all
-//! nodes lost power.
+//! One run: bootstrap the groups, work during faults, heal, converge and check everything; then check again
+//! after all nodes lose power.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -29,15 +29,16 @@ use crate::streams::{Stream, Which};
 use crate::subscribers;
 use crate::world::{Loss, Process, World};
 
-/// How long the cluster may take to come to rest when nothing is wrong any more.
+/// How long the cluster may take to converge after the faults end.
 const REST_WITHIN: Duration = Duration::from_secs(60);
-/// How long consumers may take to finish, while something moves.
+/// How long consumers may take to finish, as long as they make progress.
 const DRAINED_WITHIN: Duration = Duration::from_secs(1200);
 
-/// How old the streams and the consumers are when a run begins. Leaders believe less of younger consumers' acks.
+/// The age of the streams and consumers when a run begins. Leaders are stricter about acks to younger
+/// consumers.
 const AGE: Nanos = Nanos::from_secs(120);
 
-/// The trace, and what happened in a few words or the first promise that was broken.
+/// Executes a run. Returns the trace, and either a summary or the first violation.
 pub(crate) fn run(seed: u64, plan: Plan) -> (String, Result<String, String>) {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()
@@ -54,7 +55,7 @@ pub(crate) fn run(seed: u64, plan: Plan) -> (String, Result<String, String>) {
         }
         (world.trace.text(), outcome)
     });
-    // What is left of the processes is nobody's concern any more.
+    // Tasks left over from the simulated processes no longer matter.
     runtime.shutdown_timeout(Duration::from_secs(1));
     traced
 }
@@ -154,7 +155,7 @@ async fn stages(world: &Arc<World>) -> Result<String, String> {
     Ok(world.oracle.summary(world.trace.elapsed()))
 }
 
-/// The streams and the consumers exist, and every node has them.
+/// Creates the streams and consumers, and waits until every node has them.
 async fn found(world: &Arc<World>) -> Result<(), String> {
     for host in &world.hosts {
         world.start(host).await;
@@ -185,11 +186,11 @@ async fn found(world: &Arc<World>) -> Result<(), String> {
     rest(world).await
 }
 
-/// Every consumer is there from here on, and none is paused.
+/// Ensures that every consumer exists and none is paused.
 async fn resume(world: &Arc<World>) -> Result<(), String> {
     let work = async {
         for config in &world.plan.consumers {
-            // What became of the last deletion is not known to everybody who asked for one.
+            // The outcome of the last deletion may be unknown.
             clients::insist(world, Which::Origin, |now| consumers::creation(config, now)).await;
             clients::insist(world, Which::Origin, |now| consumers::pause(config, None, now)).await;
         }
@@ -199,7 +200,7 @@ async fn resume(world: &Arc<World>) -> Result<(), String> {
         .map_err(|_| format!("consumers could not be resumed after everything healed: {}", standing(world)))
 }
 
-/// Waits until consumers have delivered everything and all of it is settled. It may take long; it must not stop.
+/// Waits until consumers have delivered and settled everything. This may take long, but must not stall.
 async fn drain(world: &Arc<World>) -> Result<(), String> {
     let began = tokio::time::Instant::now();
     let mut moved = (began, 0);
@@ -233,7 +234,7 @@ async fn drain(world: &Arc<World>) -> Result<(), String> {
     }
 }
 
-/// Waits until streams that copy others have come to their ends.
+/// Waits until all copies have caught up with their origins.
 async fn catch_up(world: &Arc<World>) -> Result<(), String> {
     for which in world.plan.streams().into_iter().filter(|which| which.is_copy()) {
         let at_the_end = || copies::has_caught_up(world, which).then_some(());
@@ -266,7 +267,7 @@ async fn rest(world: &Arc<World>) -> Result<(), String> {
         if world.plan.serves {
             rest_of_served(world).await?;
         }
-        // Schedules of one may have fired while another came to rest.
+        // Schedules of one stream may have fired while another converged.
         if world.plan.streams().into_iter().all(|which| is_at_rest(world, which)) {
             return Ok(());
         }
@@ -285,7 +286,7 @@ async fn rest_of_served(world: &World) -> Result<(), String> {
 }
 
 async fn rest_of(world: &Arc<World>, which: Which) -> Result<(), String> {
-    // What is committed is known everywhere only when something follows it.
+    // Followers learn that an entry is committed only when another follows it.
     let nudge = clients::insist(world, which, |now| StreamCommand::Tick { now });
     if tokio::time::timeout(REST_WITHIN, nudge).await.is_err() {
         return Err(format!(
@@ -302,7 +303,7 @@ async fn rest_of(world: &Arc<World>, which: Which) -> Result<(), String> {
     }
 }
 
-/// Whether the stream has one leader, and all have applied what it has.
+/// Whether the stream has one leader, and all replicas have applied its entries.
 fn is_at_rest(world: &World, which: Which) -> bool {
     let oracle = &world.oracles[&which];
     let running = world.processes();
@@ -318,7 +319,7 @@ fn is_at_rest(world: &World, which: Which) -> bool {
     is_enough && running.len() == world.hosts.len() && running.iter().all(|(_, it)| agree(it))
 }
 
-/// Every replica has what the model has, and they are equal byte for byte.
+/// Checks that every replica matches the model, and that replicas are equal byte for byte.
 fn inspect(world: &World) -> Result<(), String> {
     for which in world.plan.streams() {
         inspect_stream(world, which).map_err(|problem| format!("stream {}: {problem}", which.name()))?;
@@ -395,7 +396,7 @@ fn inspect_messages(stream: &Stream, live: &BTreeMap<u64, crate::model::Message>
     Ok(())
 }
 
-/// Where every node is, for a message to a person.
+/// Describes every node's state, for a failure message.
 fn standing(world: &World) -> String {
     let one = |host: &Arc<crate::world::Host>| {
         let Some(process) = host.process() else { return format!("{} does not run", host.id) };

@@ -1,5 +1,5 @@
-//! Scheduled messages: who plans them, the leader that stores what is due, and what must come of each: what is due is
-//! stored once for each time that it is due, not before, and nothing is left out.
+//! Scheduled messages: the clients that schedule them, the leader task that stores them when due, and their
+//! model. A message is stored exactly once for each due time, and never early.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -23,13 +23,13 @@ use crate::plan::Breakage;
 use crate::streams::Which;
 use crate::world::World;
 
-/// The leader looks this often at least, and not more often than this.
+/// Minimum and maximum interval between the leader's checks.
 const LOOK: (Duration, Duration) = (Duration::from_millis(100), Duration::from_millis(1000));
 /// Subjects of one planner.
 const PLANS: u64 = 3;
 const SECOND: i64 = 1_000_000_000;
 
-/// The schedules in force, as they must be, by subject.
+/// The expected active schedules, by subject.
 #[derive(Default)]
 pub(crate) struct Timetable(BTreeMap<Bytes, Waiting>);
 
@@ -38,11 +38,11 @@ pub(crate) struct Timetable(BTreeMap<Bytes, Waiting>);
 struct Waiting {
     seq: u64,
     next: Timestamp,
-    /// `None` is once.
+    /// The repeat interval; `None` for a one-time schedule.
     every: Option<Nanos>,
 }
 
-/// What stands in front of a message of a schedule.
+/// The record that precedes a scheduled message in its block.
 #[derive(Clone, Copy, Debug)]
 struct Claim {
     seq: u64,
@@ -63,7 +63,7 @@ impl Claim {
 }
 
 impl Timetable {
-    /// A message is stored. The newest one of a subject says whether there is a schedule in force.
+    /// Records a stored message. The newest message of a subject decides whether a schedule is active.
     pub(crate) fn stored(&mut self, subject: &Bytes, seq: u64, header: &[u8], at: Timestamp) {
         self.0.remove(subject);
         let Some(pattern) = HeaderBlock(header).get_str("Nats-Schedule") else { return };
@@ -81,8 +81,8 @@ impl Timetable {
         self.0.insert(subject.clone(), waiting);
     }
 
-    /// A leader claims that a schedule is due. The message to remove if it was the last time; `None` if the claim is
-    /// about no schedule in force, or about a time that was claimed before.
+    /// Checks a leader's claim that a schedule is due. Returns the message to remove if this was the last
+    /// occurrence, or `None` if the schedule is not active or this time was already claimed.
     pub(crate) fn claimed(
         &mut self,
         claim: &RecordRef<'_>,
@@ -123,19 +123,19 @@ impl Timetable {
         }
     }
 
-    /// Whether there is none in force whose message is live.
+    /// Whether no active schedule has a live message.
     pub(crate) fn is_done(&self, is_live: impl Fn(u64) -> bool) -> bool {
         !self.0.values().any(|waiting| is_live(waiting.seq))
     }
 }
 
-/// The nearest one.
+/// Rounds to the nearest second.
 fn whole_second(time: Timestamp) -> Timestamp {
     let time = time.0 + SECOND / 2;
     Timestamp(time - time.rem_euclid(SECOND))
 }
 
-/// Begins to store what is due, if the stream has schedules.
+/// Starts storing due messages, if the stream has schedules.
 pub(crate) fn start(leader: &Arc<Leader>) {
     let forgets = leader.world.plan.breakage == Breakage::SchedulesAreForgotten;
     if leader.stream.which == Which::Schedules && !forgets {
@@ -143,7 +143,7 @@ pub(crate) fn start(leader: &Arc<Leader>) {
     }
 }
 
-/// Time, for the stream, as the broker's ticker has it.
+/// Advances the stream's time, as the broker's ticker does.
 async fn tick(leader: Arc<Leader>) {
     let Leader { world, host, stream, .. } = &*leader;
     loop {
@@ -181,11 +181,11 @@ async fn fires(leader: &Leader, block: &Block) -> bool {
     matches!(*reply, Reply::Publish(replies) if replies.iter().any(|it| *it != PublishReply::Outdated))
 }
 
-/// What a planner publishes to one of its subjects.
+/// A message that a planner publishes to one of its subjects.
 struct Plan {
     subject: String,
     word: String,
-    /// When its message is to be published; `None` ends what was planned.
+    /// The schedule pattern; `None` cancels the schedule.
     pattern: Option<String>,
     ttl: &'static str,
     attempts: u32,
@@ -208,7 +208,7 @@ impl Plan {
     }
 }
 
-/// Plans messages, changes plans, and gives them up. At the end nothing is left that comes again and again.
+/// Creates, changes and cancels schedules. Cancels all recurring ones at the end.
 pub(crate) async fn planner(world: Arc<World>, number: u64) {
     let mut chance = Chance::new(world.seed, &format!("planner {number}"));
     let mut next = 0;
@@ -250,7 +250,7 @@ fn draw_pattern(world: &World, chance: &mut Chance) -> Option<String> {
     }
 }
 
-/// Publishes until it is answered.
+/// Retries a publish until it gets a reply.
 async fn publish(world: &World, chance: &mut Chance, mut plan: Plan) {
     while world.oracle.violation().is_none() {
         let Some((host, process)) = world.target_of(Which::Schedules, chance) else {

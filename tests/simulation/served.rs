@@ -1,5 +1,5 @@
-//! The stream that the product serves whole, from a publish at the router to the answer: what its publishers are told must
-//! be so, and its direct gets must be linearizable.
+//! The stream that the broker serves end to end, from a publish at the router to the reply. Replies to
+//! publishers must be accurate, and direct gets must be linearizable.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -25,36 +25,36 @@ use crate::oracle::rows;
 use crate::plan::{self, Breakage};
 use crate::world::{Process, World};
 
-/// What meta gives to the first stream. The simulation's own streams begin at 20: meta must not come that far, or the
-/// product takes them for deleted ones and removes them.
+/// The group that meta assigns to the first stream. The simulation's own streams begin at 20: meta must not
+/// get that far, or the broker treats them as deleted and removes them.
 const STREAM: GroupId = GroupId::FIRST_STREAM;
 
-/// How long to wait for an answer of the meta group.
+/// Timeout for a reply from the meta group.
 const META_PATIENCE: Duration = Duration::from_secs(5);
 
 /// How long a reader waits before it sends its next get. Short, so that it meets a deposed leader several times.
 const GET_PATIENCE: Duration = Duration::from_millis(300);
 
-/// What publishers were told.
+/// The replies that publishers received.
 #[derive(Default)]
 pub(crate) struct Acks {
-    /// Where messages are, by their words.
+    /// Acknowledged sequences, by each message's unique word.
     stored: Mutex<BTreeMap<String, Seq>>,
-    /// The header blocks of attempts that were answered as not stored. Each attempt has its own.
+    /// The header blocks of attempts that were reported as not stored. Each attempt has its own.
     refused: Mutex<BTreeSet<Vec<u8>>>,
 }
 
-/// What a publisher knows of its message.
+/// The outcome of a publish, as seen by the publisher.
 enum Answer {
     /// It is in the stream.
     Stored { seq: Seq },
-    /// It is not, and will not be.
+    /// It is not stored, and never will be.
     NotStored,
-    /// There was no answer, or it said that the outcome is unknown.
+    /// There was no reply, or the reply said that the outcome is unknown.
     Silence,
 }
 
-/// Has the meta group know all nodes, and create the stream.
+/// Registers all nodes with the meta group and creates the stream.
 pub(crate) async fn found(world: &World) {
     for node in nodes(world) {
         decide(world, |now| MetaCommand::RegisterNode { now, node: node.registration() }).await;
@@ -71,7 +71,7 @@ pub(crate) async fn found(world: &World) {
     decide(world, create).await;
 }
 
-/// Has the meta group decide something, however often it takes.
+/// Retries a command until the meta group commits it.
 async fn decide(world: &World, command: impl Fn(Timestamp) -> MetaCommand) {
     loop {
         for node in nodes(world) {
@@ -88,7 +88,7 @@ async fn decide(world: &World, command: impl Fn(Timestamp) -> MetaCommand) {
     }
 }
 
-/// Publishes one message after the other, each until it is answered.
+/// Publishes messages one at a time, retrying each until it is acknowledged.
 pub(crate) async fn publisher(world: Arc<World>, number: u64) {
     let mut chance = Chance::new(world.seed, &format!("publisher of what is served {number}"));
     for next in 1_u64.. {
@@ -98,7 +98,8 @@ pub(crate) async fn publisher(world: Arc<World>, number: u64) {
         }
         let word = format!("v{number}-{next}");
         for attempt in (1..).take_while(|_| world.oracle.violation().is_none()) {
-            // The node resends what may be stored, so an ack that says "duplicate" proves nothing about earlier attempts.
+            // The node resends messages that may already be stored, so a duplicate ack proves nothing about
+            // earlier attempts.
             let header = format!("NATS/1.0\r\nNats-Msg-Id: {word}\r\nAttempt: {attempt}\r\n\r\n");
             match publish(&world, &mut chance, &word, &header).await {
                 Answer::Stored { seq } => {
@@ -116,7 +117,7 @@ pub(crate) async fn publisher(world: Arc<World>, number: u64) {
     }
 }
 
-/// Publishes a message once, as a client that is connected to some node. Only one that leads can take it.
+/// Publishes a message once, as a client connected to some node. Only a leader can accept it.
 async fn publish(world: &World, chance: &mut Chance, word: &str, header: &str) -> Answer {
     let leads =
         |process: &Process| process.jetstream().is_some_and(|node| node.local_leader(STREAM).is_some());
@@ -124,7 +125,7 @@ async fn publish(world: &World, chance: &mut Chance, word: &str, header: &str) -
     let Some(router) = process.jetstream().map(|node| Arc::clone(node.router())) else {
         return Answer::NotStored;
     };
-    // Whoever kept a process that has ended would keep its groups, which go on telling other nodes that it lives.
+    // Holding an ended process would keep its groups alive, and they would go on sending heartbeats.
     let connection = Arc::downgrade(&process);
     drop(process);
     let account = AccountName::global();
@@ -138,7 +139,7 @@ async fn publish(world: &World, chance: &mut Chance, word: &str, header: &str) -
         payload: word.as_bytes(),
     };
     if router.publish_one(&account, message) == 0 {
-        // A node that was just started knows of no stream.
+        // A freshly started node does not know the stream yet.
         return Answer::NotStored;
     }
     let patience = Duration::from_millis(chance.pick(&[150, 800, 4000]));
@@ -151,10 +152,10 @@ async fn publish(world: &World, chance: &mut Chance, word: &str, header: &str) -
         }
     };
     let answer = tokio::time::timeout(patience, answer).await;
-    // With a process its connections break, whatever is left of it here.
+    // Connections end with their process, even if parts of it linger in the simulation.
     let is_connected = host.process().is_some_and(|running| Arc::downgrade(&running).ptr_eq(&connection));
     let Some(answer) = answer.ok().filter(|_| is_connected) else { return Answer::Silence };
-    // That nobody responds is said without a body.
+    // A no-responders status has no body.
     let Ok(ack) = serde_json::from_slice::<Value>(&answer.payload) else { return Answer::NotStored };
     match ack["seq"].as_u64().filter(|seq| *seq > 0) {
         Some(seq) => Answer::Stored { seq: Seq(seq) },
@@ -180,7 +181,7 @@ pub(crate) async fn reader(world: Arc<World>, number: u64) {
     }
 }
 
-/// The node that was asked and the sequence that it returned. `None` if the get was refused or not answered in time.
+/// The queried node and the sequence that it returned. `None` if the get was refused or timed out.
 async fn get_last(world: &World, chance: &mut Chance) -> Option<(NodeId, Seq)> {
     let leads =
         |process: &Process| process.jetstream().is_some_and(|node| node.local_leader(STREAM).is_some());
@@ -220,7 +221,7 @@ async fn get_last(world: &World, chance: &mut Chance) -> Option<(NodeId, Seq)> {
     Some((node, Seq(HeaderBlock(&answer.header).get_str("Nats-Sequence")?.parse().ok()?)))
 }
 
-/// Has a leader apply something: what is committed is known everywhere only when something follows it.
+/// Commits a tick, because followers learn that an entry is committed only when another follows it.
 pub(crate) async fn nudge(world: &World) {
     loop {
         for node in nodes(world) {
@@ -239,7 +240,7 @@ pub(crate) fn leader(world: &World) -> Option<NodeId> {
     nodes(world).iter().find(|node| node.local_leader(STREAM).is_some()).map(|node| node.node())
 }
 
-/// Whether one node leads the stream, all have applied the same, and all know what meta has decided.
+/// Whether one node leads the stream, all have applied the same entries, and all have caught up with meta.
 pub(crate) fn is_at_rest(world: &World) -> bool {
     let nodes = nodes(world);
     let applied = |node: &Arc<JetStream>| Some(node.replica(STREAM)?.group().applied_next());
@@ -250,7 +251,7 @@ pub(crate) fn is_at_rest(world: &World) -> bool {
         && applied.is_some_and(|applied| applied.len() == 1)
 }
 
-/// Every replica has the same, every message once, and each that was acknowledged where its publisher was told.
+/// Checks that replicas are identical, with each message stored once and at its acknowledged sequence.
 pub(crate) fn inspect(world: &World) -> Result<(), String> {
     let acks = world.acks.stored.lock();
     if acks.is_empty() {
@@ -274,7 +275,7 @@ pub(crate) fn inspect(world: &World) -> Result<(), String> {
     Ok(())
 }
 
-/// Where each message is, by its word. Fails if one is stored twice, or by an attempt that was refused.
+/// Each message's sequence, by its word. Fails if one is stored twice, or by an attempt that was refused.
 fn words(
     machine: &StreamMachine,
     messages: &dyn MessageView,
@@ -304,7 +305,7 @@ fn words(
     }
 }
 
-/// The groups of a node behind this, with their names for a message to a person.
+/// A node's meta and stream groups, with labels for a failure message.
 pub(crate) fn groups(node: &JetStream) -> Vec<(&'static str, Group)> {
     let name = if has_caught_up(node) { "META" } else { "META, not caught up with," };
     let meta = node.meta().group().map(|group| (name, group.clone()));
@@ -316,7 +317,7 @@ fn has_caught_up(node: &JetStream) -> bool {
     *node.meta().caught_up().borrow()
 }
 
-/// The stream sides of all processes that there are.
+/// The JetStream layers of all running processes.
 fn nodes(world: &World) -> Vec<Arc<JetStream>> {
     world.processes().iter().filter_map(|(_, process)| process.jetstream().cloned()).collect()
 }

@@ -1,4 +1,5 @@
-//! The streams of a run. Each is a group of its own on all nodes; the first is the one that clients use.
+//! The streams of a run. Each is a separate group on all nodes; the first is the origin stream that clients
+//! use.
 
 use std::sync::Arc;
 
@@ -8,24 +9,24 @@ use levee_raft::Group;
 use crate::replica::Replica;
 use crate::world::World;
 
-/// One of the streams.
+/// Identifies a stream of the run.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub(crate) enum Which {
-    /// The one that clients publish to and that consumers read.
+    /// The stream that clients publish to and consumers read.
     Origin,
-    /// Where consumers' dead letters go.
+    /// The stream for consumers' dead letters.
     Dead,
-    /// A mirror of the first.
+    /// A mirror of the origin.
     Mirror,
-    /// One that has the others as its sources.
+    /// A stream that sources the origin and the dead letters.
     Sourced,
-    /// One that is filled from an archive of the first.
+    /// A stream restored from an archive of the origin.
     Restored,
-    /// One whose messages are increments of counters.
+    /// A stream of counter increments.
     Counters,
-    /// One that takes batches, atomic and fast.
+    /// A stream that accepts atomic and fast batches.
     Batches,
-    /// One whose messages may be scheduled.
+    /// A stream that allows scheduled messages.
     Schedules,
 }
 
@@ -58,7 +59,7 @@ impl Which {
         }
     }
 
-    /// Whether all that it has comes from other streams.
+    /// Whether all its messages come from other streams.
     pub(crate) fn is_copy(self) -> bool {
         match self {
             Self::Origin | Self::Dead | Self::Counters | Self::Batches | Self::Schedules => false,
@@ -66,13 +67,13 @@ impl Which {
         }
     }
 
-    /// Which streams of a run its leader reads.
+    /// The streams of this run that its leader reads.
     pub(crate) fn origins(self, world: &World) -> Vec<Self> {
         let exists = |which: &&Self| world.oracles.contains_key(which);
         self.may_copy().iter().filter(exists).copied().collect()
     }
 
-    /// Which streams it copies where they exist.
+    /// The streams that it copies, if they exist.
     pub(crate) fn may_copy(self) -> &'static [Self] {
         match self {
             Self::Origin | Self::Dead | Self::Restored | Self::Counters | Self::Batches | Self::Schedules => {
@@ -84,13 +85,13 @@ impl Which {
     }
 }
 
-/// A stream on one node, from the start of its process to its end.
+/// A stream on one node, for the lifetime of its process.
 #[derive(Clone)]
 pub(crate) struct Stream {
-    /// Which.
+    /// The stream's identity.
     pub(crate) which: Which,
     /// Its group.
     pub(crate) group: Group,
-    /// Its copy.
+    /// Its replica.
     pub(crate) replica: Arc<Replica>,
 }

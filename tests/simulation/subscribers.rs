@@ -1,5 +1,5 @@
-//! Clients of consumers: they ask for messages, work, and say how it went; some forget to. When a run closes they only
-//! ack, and go on until there is nothing left.
+//! Clients of consumers: they fetch messages, process them and ack them in various ways, or fail to. When a
+//! run closes they send only positive acks, and continue until nothing is left.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,11 +17,12 @@ use crate::post::Parcel;
 use crate::streams::Which;
 use crate::world::World;
 
-/// How often an ack is sent that is not confirmed.
+/// Maximum attempts for an ack that gets no confirmation.
 const ACK_ATTEMPTS: u32 = 4;
-/// Messages of a client that are worked on at one time; the others wait.
+/// Messages that a client processes concurrently; the others wait.
 const AT_ONCE: usize = 8;
-/// When a run closes: a client that is slower than its ack wait gets everything many times, and comes to no end.
+/// Concurrency while a run closes. A client slower than its ack wait gets endless redeliveries and never
+/// finishes.
 const AT_ONCE_CLOSING: usize = 128;
 
 /// One client of one consumer.
@@ -35,7 +36,7 @@ struct Subscriber {
     work: tokio::task::JoinSet<()>,
 }
 
-/// Works for a consumer until the run is over.
+/// Consumes messages until the run is over.
 pub(crate) async fn subscriber(world: Arc<World>, config: ConsumerConfig, number: u64) {
     let label = format!("{} {number}", config.name);
     let subscriber = Subscriber {
@@ -128,7 +129,7 @@ impl Subscriber {
         (inbox, parcels)
     }
 
-    /// Takes a message in, and begins to work on it.
+    /// Starts processing a message.
     async fn work_on(&mut self, ack: Vec<u8>) {
         if self.policy == AckPolicy::None {
             return;
@@ -184,13 +185,13 @@ impl Job {
                 tokio::time::sleep(takes).await;
                 self.say(b"+ACK", true).await;
             }
-            // Forgotten.
+            // Send no ack.
             _ => {}
         }
         self.world.post.close(&self.confirm_to);
     }
 
-    /// Says how it went, again and again if that is to be confirmed.
+    /// Sends an ack. With `confirm`, retries while no confirmation arrives.
     async fn say(&mut self, body: &[u8], confirm: bool) {
         let seq = AckReply::parse(&self.ack).map_or(Seq::NONE, |ack| ack.stream_seq);
         self.world.oracle.acks(&self.consumer, seq, body);
@@ -212,7 +213,7 @@ impl Job {
     }
 }
 
-/// Brings something to the consumer, on a node that says it leads; on another one it is lost.
+/// Sends a request to the consumer, usually on a node that claims to lead. On any other node it is lost.
 pub(crate) fn send(world: &Arc<World>, consumer: &ConsumerName, request: Request, chance: &mut Chance) {
     let Some((_, process)) = world.target(chance) else { return };
     let Some(late) = world.post.fate() else { return };

@@ -1,4 +1,4 @@
-//! What happened in a run, line by line in virtual time. The same seed must write the same bytes.
+//! The event log of a run, in virtual time. The same seed must produce the same bytes.
 
 use std::fmt::{Arguments, Write as _};
 use std::time::Duration;
@@ -13,7 +13,7 @@ pub(crate) struct Trace {
 }
 
 impl Trace {
-    /// Begins now.
+    /// Starts an empty trace at the current time.
     pub(crate) fn new() -> Self {
         Self { start: Instant::now(), lines: Mutex::default() }
     }

@@ -32,41 +32,41 @@ use crate::trace::Trace;
 /// Virtual time begins here, on every node.
 const EPOCH: Timestamp = Timestamp(1_767_225_600_000_000_000);
 
-/// Everything there is in a run.
+/// All state of a run.
 pub(crate) struct World {
-    /// What everything random comes from.
+    /// The seed of all randomness.
     pub(crate) seed: u64,
-    /// The run's circumstances.
+    /// The run's parameters.
     pub(crate) plan: Plan,
-    /// What happened.
+    /// The event log.
     pub(crate) trace: Arc<Trace>,
-    /// What must be so of the stream that clients use.
+    /// The oracle of the origin stream.
     pub(crate) oracle: Arc<Oracle>,
-    /// What must be so of each stream.
+    /// The oracle of each stream.
     pub(crate) oracles: BTreeMap<Which, Arc<Oracle>>,
-    /// What was said of fast batches.
+    /// Leaders' responses about fast batches.
     pub(crate) told: Told,
-    /// What was added to counters.
+    /// Increments sent to counters.
     pub(crate) tallies: Tallies,
-    /// What is restored.
+    /// The archive being restored.
     pub(crate) restore: Restore,
-    /// What was acknowledged of the stream that the product serves.
+    /// Acks from the stream that the broker serves.
     pub(crate) acks: Acks,
-    /// Between nodes and clients.
+    /// The network between nodes and clients.
     pub(crate) post: Arc<Post>,
-    /// Between the nodes.
+    /// The network between nodes.
     pub(crate) network: Arc<LocalNetwork>,
-    /// What becomes of single messages in it.
+    /// That network's message fault rates.
     pub(crate) weather: Arc<Weather>,
     /// The nodes, running or not.
     pub(crate) hosts: Vec<Arc<Host>>,
-    /// Clients finish what they have begun.
+    /// Set when clients must finish their current work and start no more.
     closing: AtomicBool,
-    /// Clients end.
+    /// Set when clients must exit.
     over: AtomicBool,
 }
 
-/// A node's machine: what outlives its process.
+/// A node's machine: the state that outlives its process.
 pub(crate) struct Host {
     /// The node.
     pub(crate) id: NodeId,
@@ -77,7 +77,7 @@ pub(crate) struct Host {
     /// Its process, while it has one.
     running: Mutex<Option<Arc<Process>>>,
     starts: AtomicU64,
-    /// Held while the process starts or ends; holds what is left of the last one.
+    /// Held while the process starts or ends; contains the previous process's shutdown task.
     lifecycle: tokio::sync::Mutex<Option<JoinHandle<()>>>,
 }
 
@@ -92,7 +92,7 @@ pub(crate) struct Process {
     transport: Arc<BadTransport>,
 }
 
-/// What becomes of writes that were not synced when a process ends.
+/// The fate of unsynced writes when a process ends.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Loss {
     /// The process was killed: the disk has everything.
@@ -158,23 +158,23 @@ impl World {
         self.hosts.iter().map(|host| host.id).collect()
     }
 
-    /// The processes there are.
+    /// The running processes.
     pub(crate) fn processes(&self) -> Vec<(Arc<Host>, Arc<Process>)> {
         let pair = |host: &Arc<Host>| Some((Arc::clone(host), host.process()?));
         self.hosts.iter().filter_map(pair).collect()
     }
 
-    /// Whom a client asks: mostly one that says it leads, sometimes any.
+    /// Picks a node for a client's request: usually one that claims to lead the origin stream, sometimes any.
     pub(crate) fn target(&self, chance: &mut Chance) -> Option<(Arc<Host>, Arc<Process>)> {
         self.target_of(Which::Origin, chance)
     }
 
-    /// The same, of any stream.
+    /// Like `target`, for any stream.
     pub(crate) fn target_of(&self, which: Which, chance: &mut Chance) -> Option<(Arc<Host>, Arc<Process>)> {
         self.target_where(|process| process.leads(which), chance)
     }
 
-    /// The same, of whatever a process may lead.
+    /// Like `target`, with `leads` deciding which processes count as leaders.
     pub(crate) fn target_where(
         &self,
         leads: impl Fn(&Process) -> bool,
@@ -193,27 +193,27 @@ impl World {
         EPOCH
     }
 
-    /// Clients begin nothing new from here on.
+    /// Stops clients from starting new work.
     pub(crate) fn close(&self) {
         self.closing.store(true, Ordering::Relaxed);
     }
 
-    /// Clients end here.
+    /// Makes clients exit.
     pub(crate) fn end(&self) {
         self.over.store(true, Ordering::Relaxed);
     }
 
-    /// Whether clients are to end.
+    /// Whether clients must exit.
     pub(crate) fn is_over(&self) -> bool {
         self.over.load(Ordering::Relaxed) || self.oracle.violation().is_some()
     }
 
-    /// Whether clients begin nothing new.
+    /// Whether clients must start no new work.
     pub(crate) fn is_closing(&self) -> bool {
         self.closing.load(Ordering::Relaxed) || self.oracle.violation().is_some()
     }
 
-    /// A process that says it leads and has applied everything before.
+    /// A process that claims to lead and has applied all earlier entries.
     pub(crate) fn leading(&self, which: Which) -> Option<(Arc<Host>, Arc<Process>)> {
         self.processes().into_iter().find(|(_, process)| process.leads(which))
     }
@@ -223,7 +223,7 @@ impl World {
         host.now(&self.trace)
     }
 
-    /// What a leader stamps a command with.
+    /// The timestamp that a leader gives a command.
     pub(crate) fn stamp(&self, host: &Host, stream: &Stream) -> Timestamp {
         let now = self.now(host);
         if self.plan.stamps_run_back {
@@ -233,7 +233,7 @@ impl World {
         }
     }
 
-    /// Starts a node, unless it runs.
+    /// Starts a node, unless it is running.
     pub(crate) async fn start(self: &Arc<Self>, host: &Arc<Host>) {
         let mut lifecycle = host.lifecycle.lock().await;
         if host.process().is_some() {
@@ -285,7 +285,7 @@ impl World {
         Ok(Process { storage, groups, streams, node, transport })
     }
 
-    /// Follows who leads: writes it down, and does what follows from leading.
+    /// Watches leadership changes: traces them, and starts or stops the leader-side state.
     fn follow(self: &Arc<Self>, host: &Arc<Host>, incarnation: u64, process: &Process) {
         for stream in process.streams.values() {
             tokio::spawn(leading::watch(Arc::clone(self), Arc::clone(host), stream.clone()));
@@ -326,13 +326,13 @@ impl World {
         self.trace.note(format_args!("{} crashes, {kept} of {unsynced} unsynced writes stay", host.id));
         self.network.kill(host.id);
         host.disk.crash_keeping(kept);
-        // What waited for the disk hears that it is gone.
+        // Fail the operations that were waiting for the disk.
         while process.storage.step() {}
-        // What a real process would take with it.
+        // Clean up the tasks that would die with a real process.
         *lifecycle = Some(tokio::spawn(async move { process.shutdown().await }));
     }
 
-    /// Ends a node's process in order.
+    /// Shuts a node's process down gracefully.
     pub(crate) async fn stop(&self, host: &Arc<Host>) {
         let _lifecycle = host.lifecycle.lock().await;
         let Some(process) = host.running.lock().take() else { return };
@@ -343,7 +343,7 @@ impl World {
         process.die();
     }
 
-    /// Ends everything that goes wrong, and starts every node.
+    /// Ends all faults and starts every node.
     pub(crate) async fn heal(self: &Arc<Self>) {
         self.trace.note(format_args!("everything heals"));
         self.network.heal();
@@ -387,22 +387,22 @@ impl World {
 }
 
 impl Process {
-    /// A stream of it.
+    /// One of its streams.
     pub(crate) fn stream(&self, which: Which) -> &Stream {
         &self.streams[&which]
     }
 
-    /// All of them.
+    /// All of its streams.
     pub(crate) fn streams(&self) -> impl Iterator<Item = &Stream> {
         self.streams.values()
     }
 
-    /// Whether it says that it leads a stream.
+    /// Whether it claims to lead a stream.
     pub(crate) fn leads(&self, which: Which) -> bool {
         self.stream(which).group.leadership().borrow().leading
     }
 
-    /// The product's own stream side, in runs that have it.
+    /// The broker's real JetStream layer, in runs that have it.
     pub(crate) fn jetstream(&self) -> Option<&Arc<JetStream>> {
         self.node.as_ref().map(Node::jetstream)
     }
@@ -415,7 +415,7 @@ impl Process {
         }
     }
 
-    /// It ends: nothing of it does anything from here on.
+    /// Marks the process as dead, so that its replicas take no further action.
     fn die(&self) {
         for stream in self.streams.values() {
             stream.replica.die();
