@@ -1,9 +1,9 @@
-//! Files of the store are cut short or lose a bit. The node says so, and neither panics nor serves something else.
+//! Store files are truncated or have a bit flipped. The node must report it, and neither panic nor serve
+//! wrong data.
 //!
-//! On one node there is no other copy. So each case may end in one of two ways: the node serves, and then every
-//! message is either as it was published or refused; or it does not start, or does not open the stream, and its
-//! log says why. A tail of the log that was never acknowledged is the one thing that may go without a word, and
-//! these tests damage what was acknowledged.
+//! A single node has no other copy, so each case has two acceptable outcomes. Either the node serves, and
+//! every message is returned intact or refused; or it does not start or does not open the stream, and logs
+//! why. Only an unacknowledged log tail may be dropped silently, and these tests corrupt acknowledged data.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -20,12 +20,12 @@ use serde_json::{Value, json};
 
 const MESSAGES: u64 = 300;
 
-/// The payload of a message: large enough that most bytes on the disk are of messages.
+/// The payload of a message: large enough that messages make up most bytes on disk.
 fn payload(number: u64) -> String {
     format!("{number:08}").repeat(128)
 }
 
-/// A node with a stream, ended after all was acknowledged.
+/// A node with a stream, stopped after all messages were acknowledged.
 async fn filled() -> Result<Cluster> {
     let mut cluster = Cluster::one().await?;
     let mut raw = Raw::connect(cluster.node(0).address()).await?;
@@ -41,16 +41,16 @@ async fn filled() -> Result<Cluster> {
     Ok(cluster)
 }
 
-/// What a damaged node may do.
+/// The acceptable outcomes for a node with a corrupt store.
 #[derive(Debug)]
 enum End {
-    /// It ended, or says that it does not serve the stream.
+    /// It exited, or reports that it does not serve the stream.
     Refuses,
-    /// It serves: so many as they were, so many refused.
+    /// It serves, with this many messages intact and this many refused.
     Serves { intact: u64, refused: u64 },
 }
 
-/// Starts the node and looks which end it takes.
+/// Starts the node and determines the outcome.
 async fn outcome(cluster: &mut Cluster) -> Result<End> {
     cluster.start(0)?;
     let address = cluster.node(0).address().to_owned();
@@ -82,7 +82,7 @@ async fn outcome(cluster: &mut Cluster) -> Result<End> {
                 ensure!(answer.payload == payload(number), "message {number} is not what was published");
                 intact += 1;
             }
-            // Told, or not answered by a replica that stopped.
+            // An error reply, or no reply from a replica that stopped.
             Ok(_) | Err(_) => refused += 1,
         }
     }
@@ -90,7 +90,7 @@ async fn outcome(cluster: &mut Cluster) -> Result<End> {
     Ok(End::Serves { intact, refused })
 }
 
-/// What must hold whichever end it takes.
+/// Checks the requirements for either outcome.
 fn judge(log: &str, end: &End, what: &str) -> Result<()> {
     ensure!(!log.contains("panicked"), "{what}: it panicked");
     let told = [
@@ -120,7 +120,7 @@ fn judge(log: &str, end: &End, what: &str) -> Result<()> {
     }
 }
 
-/// Each file of the store, copied back between cases.
+/// Copies all files of the store, to restore it between cases.
 fn copy(from: &Path, to: &Path) -> Result<()> {
     std::fs::create_dir_all(to)?;
     for (path, _) in files(from)? {
@@ -131,7 +131,7 @@ fn copy(from: &Path, to: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The files that hold data: not locks and logs, largest first.
+/// The data files, without locks and logs, largest first.
 fn of_data(store: &Path) -> Result<Vec<(PathBuf, u64)>> {
     let mut found = files(store)?;
     found.retain(|(path, length)| {
@@ -141,7 +141,7 @@ fn of_data(store: &Path) -> Result<Vec<(PathBuf, u64)>> {
     Ok(found)
 }
 
-/// Damages the store in several ways, one at a time, each on a fresh copy.
+/// Corrupts several files of the store, one at a time, each in a fresh copy.
 async fn cases(what: &str, harm: impl Fn(&Path, u64, u64) -> Result<()>) -> Result<()> {
     if !Program::subject()?.is_levee() {
         skip::not_claimed(what, "nats-server drops what does not match its checksum");
@@ -164,7 +164,7 @@ async fn cases(what: &str, harm: impl Fn(&Path, u64, u64) -> Result<()>) -> Resu
         let end = outcome(&mut cluster).await.with_context(|| what.clone())?;
         judge(&cluster.node(0).log()[said_before..], &end, &what)?;
         if cluster.running().next().is_some() {
-            // It may have ended by itself.
+            // It may have exited already.
             let _ = cluster.kill(0);
         }
     }
@@ -207,8 +207,8 @@ async fn a_replica_that_lost_its_whole_store_takes_nothing_from_the_others() -> 
     std::fs::remove_dir_all(cluster.node(2).store())?;
     cluster.start(2)?;
 
-    // Either it takes part again as what it was or it says that its name belongs to another; never does it vote
-    // with an empty log, so what was acknowledged stays.
+    // The node either rejoins under its old identity or reports that its name is taken. It never votes with
+    // an empty log, so acknowledged messages survive.
     wait_until("the cluster serves on", PATIENCE, async || {
         let info = raw.request_json("$JS.API.STREAM.INFO.LOST", "").await?;
         ensure!(info["state"]["messages"] == 50, "{info}");
@@ -216,7 +216,7 @@ async fn a_replica_that_lost_its_whole_store_takes_nothing_from_the_others() -> 
     })
     .await?;
     wait_until("it takes one more", PATIENCE, async || {
-        // With an id: the answer may be lost.
+        // Use a message id, because the reply may be lost.
         let ack = raw.request("lost.a", "NATS/1.0\r\nNats-Msg-Id: more\r\n\r\n", "more").await?;
         let ack: Value = serde_json::from_str(&ack.payload)?;
         ensure!(ack["seq"] == 51, "{ack}");

@@ -1,4 +1,4 @@
-//! What must hold between what clients were told and what a stream has after the power came back.
+//! Invariants between the replies that clients received and a stream's contents after a power cut.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,22 +7,22 @@ use levee_tests::checker::Stored;
 
 use crate::load::{Known, body};
 
-/// Why a message of a stream may be gone although it was acknowledged.
+/// The messages that a stream must retain; others may be gone although they were acknowledged.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Keeps {
-    /// So many of the newest, but for those that were removed.
+    /// This many of the newest, except those that were removed.
     Newest(usize),
     /// The newest of each subject.
     NewestOfSubject,
-    /// Whatever was not removed.
+    /// All that were not removed.
     All,
-    /// Whatever no worker settled.
+    /// All that no worker settled.
     Unsettled,
-    /// What is not too old, which only the stream can tell.
+    /// All that have not aged out, which only the stream can determine.
     Young,
 }
 
-/// Holds what a replica gives against the story of its stream.
+/// Checks the messages read from a replica against the clients' history of its stream.
 pub(crate) fn check(known: &Known, keeps: Keeps, read: &[Stored]) -> Result<()> {
     ensure!(known.given_again.is_empty(), "sequences {:?}", known.given_again);
     let mut ids = BTreeSet::new();

@@ -1,5 +1,6 @@
-//! Unfinished handshakes against a server with a small limit of open files. They must not take the files that the store needs,
-//! the server must close them, and real clients and peers must get in.
+//! Unfinished handshakes against a server with a low open-file limit. They must not use up the file
+//! descriptors that the store needs, the server must close them, and real clients and peers must be able to
+//! connect.
 
 use std::os::unix::fs::PermissionsExt as _;
 

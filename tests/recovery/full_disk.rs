@@ -1,5 +1,5 @@
-//! A full disk refuses publishes with an error, keeps what it has, and takes publishes again when space returns: when
-//! somebody else gives it back, and when messages are purged.
+//! On a full disk the server rejects publishes with an error, keeps its data, and accepts publishes again
+//! once space is freed, externally or by a purge.
 
 use anyhow::{Context as _, Result, ensure};
 use levee_tests::client::{api_ok, lead, leader, read_all, replicas_current};
@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 const MIB: usize = 1 << 20;
 
-/// A node whose store has a small disk of its own, and a stream on it. `None` where there is no such thing.
+/// A node whose store is on its own small disk, with one stream. `None` if the test is skipped.
 async fn start(test: &str) -> Result<Option<(SmallDisk, Cluster, Raw)>> {
     if !Program::subject()?.is_levee() {
         let why = "nats-server disables JetStream when its disk is full, until it is restarted";
@@ -59,7 +59,7 @@ async fn a_full_disk_refuses_publishes_and_takes_them_again_when_there_is_space(
     ensure!(matches!(refusal["error"]["code"].as_u64(), Some(500 | 503)), "{refusal}");
     let again = raw.request_json("full.a", &payload).await?;
     ensure!(again.get("error").is_some(), "the disk is still full, and it answered {again}");
-    // What is there can still be read, and the node says what is wrong.
+    // The stream is still readable, and the node logs the problem.
     let info = raw.request_json("$JS.API.STREAM.INFO.FULL", "").await?;
     assert_eq!(info["state"]["messages"], stored, "{info}");
     cluster
@@ -76,7 +76,7 @@ async fn a_full_disk_refuses_publishes_and_takes_them_again_when_there_is_space(
     .await?;
     assert_eq!(ack["seq"], stored + 1, "a refused publish takes no sequence");
 
-    // And all of it is there after a crash.
+    // Everything survives a crash.
     cluster.kill(0)?;
     cluster.start(0)?;
     cluster.ready().await?;
@@ -102,7 +102,7 @@ async fn a_purge_makes_room_on_a_disk_that_messages_filled() -> Result<()> {
 async fn small_messages_are_refused_while_there_is_room_to_merge_them() -> Result<()> {
     let test = "small_messages_are_refused_while_there_is_room_to_merge_them";
     let Some((_disk, _cluster, mut raw)) = start(test).await? else { return Ok(()) };
-    // As much as they take is left free beside the reserve.
+    // Besides the reserve, as much space stays free as the messages occupy.
     fill_and_purge(&mut raw, 15 * 1024, (512 - 256) / 2 * MIB).await
 }
 
@@ -152,7 +152,8 @@ async fn a_leader_whose_disk_is_full_steps_down_and_is_reported_unhealthy() -> R
     lead(&client, "FULL", full.name()).await
 }
 
-/// Publishes until that is refused, which has to be below so many bytes, and again when all of it was purged.
+/// Publishes until rejected, which must happen below `most` bytes; then purges and waits for a publish to
+/// succeed.
 async fn fill_and_purge(raw: &mut Raw, payload: usize, most: usize) -> Result<()> {
     let payload = "x".repeat(payload);
     let mut stored = 0;
@@ -163,7 +164,7 @@ async fn fill_and_purge(raw: &mut Raw, payload: usize, most: usize) -> Result<()
     ensure!(stored > 0, "nothing fits");
     let purged = raw.request_json("$JS.API.STREAM.PURGE.FULL", "").await?;
     ensure!(purged["success"] == true, "{purged}");
-    // The newest 64 MiB of a log are kept for followers until the stream rests, and this disk is small.
+    // The newest 64 MiB of a log are kept for followers until the stream quiesces, and this disk is small.
     wait_until("there is room again", PATIENCE * 2, async || {
         let ack = raw.request_json("full.a", &payload).await?;
         Ok(ack.get("error").is_none().then_some(()))

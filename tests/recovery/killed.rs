@@ -1,4 +1,4 @@
-//! SIGKILL, also of everybody at once. What was acknowledged is there afterwards, in order.
+//! SIGKILL, including of all nodes at once. Acknowledged messages survive, in order.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use levee_tests::wait::{PATIENCE, wait_until};
 use levee_tests::workload::Workload;
 
 async fn nodes(count: usize) -> Result<Cluster> {
-    // nats-server syncs every two minutes unless told otherwise; Levee before each acknowledgement, always.
+    // nats-server syncs every two minutes by default; Levee always syncs before it acknowledges.
     let jetstream = "sync_interval: always".to_owned();
     Cluster::with(Setup { nodes: count, jetstream, ..Setup::default() }).await
 }
@@ -44,7 +44,7 @@ async fn stored(cluster: &Cluster, name: &str, count: u64) -> Result<()> {
     .await
 }
 
-/// Kills all nodes while publishers work, starts them again, lets the same publishers go on, and compares.
+/// Kills all nodes under load, restarts them, lets the same publishers continue, and checks every replica.
 async fn all_die_under_load(count: usize) -> Result<()> {
     let mut cluster = nodes(count).await?;
     stream(&cluster, "LOAD").await?;
@@ -188,7 +188,8 @@ async fn limits_purges_and_deletes_survive() -> Result<()> {
     Ok(())
 }
 
-/// More than a checkpoint writes one by one: in each round all of them change, and a tenth goes.
+/// Uses more subjects than a checkpoint writes individually. Each round changes all of them and purges a
+/// tenth.
 #[tokio::test]
 async fn what_thousands_of_subjects_have_survives() -> Result<()> {
     let mut cluster = nodes(1).await?;
@@ -251,7 +252,7 @@ async fn a_message_id_is_known_after_a_crash() -> Result<()> {
     Ok(())
 }
 
-/// `LEVEE_STOP_STREAMS` says how many streams there are.
+/// `LEVEE_STOP_STREAMS` sets the number of streams.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_kill_is_logged_as_a_warning_and_an_orderly_stop_is_not() -> Result<()> {
     let mut cluster = Cluster::three().await?;

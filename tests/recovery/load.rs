@@ -1,4 +1,4 @@
-//! Clients that keep a node busy in all the ways that reach its disk, and remember what they were told.
+//! Clients that exercise all of a node's disk write paths and record the replies.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -13,12 +13,12 @@ use futures::stream::FuturesUnordered;
 use futures::{StreamExt as _, TryStreamExt as _};
 use tokio::task::JoinSet;
 
-/// Longer than a cut and what follows it: whoever is not answered by then is not answered at all.
+/// Longer than a power cut and its recovery: a request with no reply by then will never get one.
 const NEVER: Duration = Duration::from_secs(60);
-/// Messages that a worker takes at once.
+/// Messages that a worker fetches at once.
 const HANDFUL: usize = 32;
 
-/// What the clients of one stream know of it.
+/// The history of one stream, as seen by its clients.
 #[derive(Clone, Default)]
 pub(crate) struct Story(Arc<Mutex<Known>>);
 
@@ -26,17 +26,17 @@ pub(crate) struct Story(Arc<Mutex<Known>>);
 pub(crate) struct Known {
     /// By message id.
     pub(crate) sent: BTreeMap<String, Sent>,
-    /// By acknowledged sequence, the ids.
+    /// Message ids, by acknowledged sequence.
     pub(crate) given: BTreeMap<u64, String>,
-    /// Removals that were asked for, and those that were confirmed.
+    /// Removals that were requested, and those that were confirmed.
     pub(crate) asked: Removals,
     pub(crate) confirmed: Removals,
-    /// What a worker got, and what of that was confirmed to be settled.
+    /// Messages delivered to a worker, and those whose ack was confirmed.
     pub(crate) delivered: BTreeSet<u64>,
     pub(crate) settled: BTreeSet<u64>,
-    /// Sequences that were given twice.
+    /// Sequences that were assigned twice.
     pub(crate) given_again: Vec<String>,
-    /// Goes on where the last round ended, so that no id comes twice.
+    /// Continues across rounds, so that ids are unique.
     count: u64,
 }
 
@@ -53,7 +53,7 @@ pub(crate) struct Acknowledged {
     pub(crate) at: Instant,
 }
 
-/// Messages that are not to be there: all before a sequence, and some behind it.
+/// Removed messages: all below a sequence, and individual ones above it.
 #[derive(Default)]
 pub(crate) struct Removals {
     pub(crate) before: u64,
@@ -71,7 +71,7 @@ impl Story {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Publishes a message and remembers what came of it. The same id may be published again.
+    /// Publishes a message and records the outcome. The same id may be published again.
     pub(crate) async fn publish(
         &self,
         js: &Context,
@@ -102,13 +102,13 @@ impl Story {
     }
 }
 
-/// What a publisher was told.
+/// A publish acknowledgement.
 pub(crate) struct Answer {
     pub(crate) seq: u64,
     pub(crate) duplicate: bool,
 }
 
-/// The payload of a message: nothing else has the same.
+/// The unique payload of a message.
 pub(crate) fn body(id: &str, bytes: usize) -> String {
     let mut body = format!("{id} ").repeat(bytes / (id.len() + 1) + 1);
     body.truncate(bytes);
@@ -119,13 +119,13 @@ pub(crate) fn patient(client: Client) -> Context {
     ContextBuilder::new().timeout(NEVER).ack_timeout(NEVER).build(client)
 }
 
-/// Work that goes on until it is dropped.
+/// Background tasks that run until this is dropped.
 #[derive(Default)]
 pub(crate) struct Work(JoinSet<()>);
 
 impl Work {
-    /// A publisher on subjects that `subject` gives, with messages of these sizes in turn, so many unanswered at a time and
-    /// so many between two pauses.
+    /// Starts a publisher on the subjects that `subject` returns, cycling through `sizes`. It keeps up to
+    /// `window` publishes in flight and pauses after every `window` messages.
     pub(crate) fn publisher(
         &mut self,
         client: Client,
@@ -153,7 +153,7 @@ impl Work {
         });
     }
 
-    /// A worker that confirms every message it gets.
+    /// Starts a worker that acks every message and waits for the confirmation.
     pub(crate) fn worker(&mut self, consumer: PullConsumer, story: &Story) {
         let story = story.clone();
         self.0.spawn(async move {
@@ -165,7 +165,7 @@ impl Work {
         });
     }
 
-    /// Somebody who removes all but the newest messages, now and then, and single ones of those.
+    /// Starts a task that periodically purges all but the newest messages, and deletes one of those.
     pub(crate) fn remover(&mut self, client: Client, stream: &'static str, story: &Story) {
         let (js, story) = (patient(client), story.clone());
         self.0.spawn(async move {
@@ -176,7 +176,7 @@ impl Work {
         });
     }
 
-    /// Somebody who looks where a stream begins: what it said to be gone is to stay gone.
+    /// Starts a task that polls a stream's first sequence: messages reported as gone must stay gone.
     pub(crate) fn watcher(&mut self, client: Client, stream: &'static str, story: &Story) {
         let (js, story) = (patient(client), story.clone());
         self.0.spawn(async move {
@@ -191,7 +191,7 @@ impl Work {
     }
 }
 
-/// Takes what there is and confirms it. Gives what was delivered.
+/// Fetches a batch and acks it with confirmation. Returns the delivered sequences.
 pub(crate) async fn settle(consumer: &PullConsumer, story: &Story) -> Result<Vec<u64>> {
     let batch = consumer.batch().max_messages(HANDFUL).expires(Duration::from_millis(500)).messages().await?;
     let messages: Vec<jetstream::Message> = batch.try_collect().await.map_err(anyhow::Error::from_boxed)?;
@@ -212,7 +212,7 @@ pub(crate) async fn settle(consumer: &PullConsumer, story: &Story) -> Result<Vec
 
 async fn remove(js: &Context, stream: &str, story: &Story) -> Result<()> {
     let last = story.known().given.last_key_value().map_or(0, |(seq, _)| *seq);
-    // A purge up to sequence 0 is one of everything.
+    // A purge up to sequence 0 would purge everything.
     let Some(before) = last.checked_sub(200).filter(|before| *before > 0) else { return Ok(()) };
     let single = last - last % 100;
     let handle = js.get_stream_no_info(stream).await?;

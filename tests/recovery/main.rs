@@ -1,4 +1,4 @@
-//! What survives: power that goes for all nodes at once, processes that die at any moment, damaged files, a full disk.
+//! Recovery tests: simultaneous power loss on all nodes, crashes at any point, corrupt files and a full disk.
 
 mod damage;
 mod facts;

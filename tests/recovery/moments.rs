@@ -1,8 +1,8 @@
-//! A node that dies between any two steps of a write, and is started again: nothing acknowledged is lost, and nothing that
-//! was removed comes back.
+//! A node that crashes between any two steps of a write and restarts: nothing acknowledged is lost, and
+//! nothing removed comes back.
 //!
-//! `LEVEE_CRASH_AT` names the step (`storage/src/failpoints.rs`). The steps of what a single node under this load does not do
-//! (imports of snapshots, cut logs, copying of values) are shown in `storage/tests`.
+//! `LEVEE_CRASH_AT` names the failpoint (`storage/src/failpoints.rs`). Failpoints that a single node does not
+//! reach under this load (snapshot import, log truncation, value relocation) are covered in `storage/tests`.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use rand::Rng as _;
 
 use crate::site::Site;
 
-/// The steps, and how often each comes at most before a node has to die of it.
+/// The failpoints, each with the maximum number of hits before the node crashes there.
 const MOMENTS: [(&str, u32); 9] = [
     ("segment-begun", 1),
     ("values-appended", 200),
@@ -48,18 +48,18 @@ async fn a_node_that_dies_at_any_step_of_a_write_loses_nothing_and_revives_nothi
 async fn dies_at(site: &mut Site, moment: &str) -> Result<()> {
     site.cluster.stop(0).await?;
     site.cluster.start_with(0, &[("LEVEE_CRASH_AT", moment)])?;
-    // Thousands of steps take their time on a slow disk.
+    // Thousands of hits take a while on a slow disk.
     let limit = PATIENCE * 4;
     let over = async || {
         wait_until("the node kills itself", limit, async || Ok(site.cluster.is_over(0).then_some(()))).await
     };
-    // It may die before it takes clients.
+    // The node may crash before it accepts clients.
     let work = tokio::select! {
         work = site.load() => Some(work?),
         ended = over() => { ended?; None }
     };
     over().await?;
-    // What it had sent is read.
+    // Let the clients read the replies that the node already sent.
     tokio::time::sleep(Duration::from_millis(100)).await;
     drop(work);
     site.cluster.kill(0)?;

@@ -1,5 +1,6 @@
-//! A store that the first release (commit a8c9b3d) wrote before it was killed. Every later build must open it, give the answers
-//! that the first release gave, and continue to work on it. `old_store/make.py` wrote the store and recorded the answers.
+//! A store that the first release (commit a8c9b3d) wrote before it was killed. Every later build must open
+//! it, give the same responses as the first release, and keep working on it. `old_store/make.py` wrote the
+//! store and recorded the responses.
 
 use std::path::Path;
 use std::process::Command;
@@ -29,7 +30,7 @@ async fn a_store_of_the_first_release_opens_whole_and_keeps_working() -> Result<
     replay(&cluster, &steps[..first_write]).await?;
     read_object(&cluster).await?;
 
-    // The same again, from checkpoints that this build wrote over the old ones.
+    // Repeat, from the checkpoints that this build wrote over the old ones.
     cluster.stop(0).await?;
     cluster.start(0)?;
     cluster.answers(0).await?;

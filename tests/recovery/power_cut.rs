@@ -1,11 +1,11 @@
-//! The power goes for all nodes at once. What was acknowledged is there when it is back, and nobody has to help.
+//! All nodes lose power at once. Acknowledged data must survive, and recovery must need no operator.
 //!
-//! Each node has a disk of its own that can lose power ([`levee_tests::power`]): of what it wrote and did not flush, any
-//! part may be lost. Cuts come at random moments of a load that reaches all of the store: messages that go to the
-//! write-ahead log, to the value log and to both, alone and in windows, overwritten keys, work queues, purges and
-//! deletes, so that checkpoints, purges of logs and cleaning run as well; and while nodes are starting.
+//! Each node has its own disk that can lose power ([`levee_tests::power`]): any part of its unflushed writes
+//! may be lost. Cuts happen at random times, during startup and under a load that covers the whole store. The
+//! load writes to the write-ahead log, the value log and both, with single and pipelined publishes,
+//! overwritten keys, work queues, purges and deletes, so that checkpoints, log purges and cleaning also run.
 //!
-//! `LEVEE_POWER_CUTS` says how many cuts there are, `LEVEE_POWER_SEED` how they fall.
+//! `LEVEE_POWER_CUTS` sets the number of cuts, and `LEVEE_POWER_SEED` seeds their randomness.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -26,12 +26,12 @@ use rand::Rng as _;
 use crate::load::{Story, Work, body, patient};
 use crate::site::{LARGE, MIDDLE, SMALL, Site, config};
 
-/// A disk must have room beyond what a node holds in reserve.
+/// A disk must be larger than the space that a node reserves.
 const DISK_MEBIBYTES: u64 = 3072;
 
 impl Site {
-    /// Cuts the power of all nodes now, and gives it back when the clients of `work` have read what the nodes had sent.
-    /// The processes are started. Gives when the power went.
+    /// Cuts the power of all nodes, restores it once the clients of `work` have read the replies already
+    /// sent, and restarts the processes. Returns the time of the cut.
     async fn cut(&mut self, loss: Loss, work: Option<Work>) -> Result<Instant> {
         if self.chance.random_bool(0.7) {
             let first = self.chance.random_range(0..self.disks.len());
@@ -41,7 +41,7 @@ impl Site {
         self.cut_some(&all, loss, work).await
     }
 
-    /// The same for some of the nodes.
+    /// Like `cut`, for the given nodes only.
     async fn cut_some(&mut self, nodes: &[usize], loss: Loss, work: Option<Work>) -> Result<Instant> {
         let now = Instant::now();
         for disk in nodes.iter().map(|node| &self.disks[*node]) {
@@ -63,7 +63,7 @@ impl Site {
         Ok(now)
     }
 
-    /// Load, a cut at some moment, maybe more while the nodes start, and what must hold afterwards.
+    /// One round: load, a cut at a random time, possibly more cuts during startup, then the checks.
     async fn round(&mut self) -> Result<()> {
         let work = self.load().await?;
         tokio::time::sleep(Duration::from_millis(self.chance.random_range(150..2500))).await;
@@ -119,7 +119,8 @@ async fn three_nodes_that_lose_power_at_once_have_what_they_acknowledged() -> Re
     survives("three_nodes_that_lose_power_at_once_have_what_they_acknowledged", 3, 4).await
 }
 
-/// Publishes to a stream until the power goes, and counts: acknowledged before, and of those lost.
+/// Publishes to a stream until a power cut. Returns how many messages were acknowledged before it, and how
+/// many of those were lost.
 async fn count_lost(
     nodes: usize,
     program: Option<Program>,
@@ -131,7 +132,7 @@ async fn count_lost(
     let mut site = Site::new(setup, disks(nodes)?).await?;
     let js = patient(site.cluster.client(0).await?);
     js.create_stream(Config { storage, ..config("LOST", nodes) }).await?;
-    // The disks have what the start wrote.
+    // Let the writes from startup reach the disks.
     tokio::time::sleep(Duration::from_secs(1)).await;
     let (story, mut work) = (Story::default(), Work::default());
     for number in 0..2 {
@@ -158,7 +159,7 @@ async fn count_lost(
     Ok((told.len(), told.iter().filter(|told| !there.contains(told)).count()))
 }
 
-/// The disks do lose what was not flushed: a stream in memory, which asks for no sync, is not what it was.
+/// Validates the test disks: a memory stream, which does not sync, must lose messages.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stream_in_memory_shows_that_a_cut_loses_what_is_not_synced() -> Result<()> {
     const NAME: &str = "a_stream_in_memory_shows_that_a_cut_loses_what_is_not_synced";
@@ -171,8 +172,8 @@ async fn a_stream_in_memory_shows_that_a_cut_loses_what_is_not_synced() -> Resul
     Ok(())
 }
 
-/// Files that hold nothing but removed messages go at once. If they went before it is on the disk that the messages are
-/// removed, a node that loses power would look for messages that are nowhere.
+/// Files that hold only removed messages are deleted whole. If that happened before the removal was durable,
+/// a node that lost power would reference messages that no longer exist.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn files_of_purged_messages_go_after_the_purge_is_on_the_disk() -> Result<()> {
     const NAME: &str = "files_of_purged_messages_go_after_the_purge_is_on_the_disk";
@@ -189,8 +190,8 @@ async fn files_of_purged_messages_go_after_the_purge_is_on_the_disk() -> Result<
     let js = patient(site.cluster.client(0).await?);
     js.create_stream(config("BULK", 1)).await?;
     let mut last = 0;
-    // Each start writes a file of what the log had; several are merged into one that can go as a whole. What follows
-    // moves the end of the log far enough away from it.
+    // Each restart flushes the log to a file, and several are merged into one that can be deleted whole. The
+    // final messages move the end of the log far enough away from it.
     for (starts, messages) in [(true, 600), (true, 600), (true, 600), (true, 600), (true, 600), (false, 3000)]
     {
         let js = patient(site.cluster.client(0).await?);
@@ -205,7 +206,7 @@ async fn files_of_purged_messages_go_after_the_purge_is_on_the_disk() -> Result<
         }
     }
     let js = patient(site.cluster.client(0).await?);
-    // The log is purged as far as it goes: nothing shows that from outside.
+    // Wait for the log to be purged as far as possible, which is not observable from outside.
     tokio::time::sleep(Duration::from_secs(3)).await;
     let tables = site.disks[0].path().join("store/jetstream/db");
     let bytes = || -> Result<u64> {
@@ -214,7 +215,7 @@ async fn files_of_purged_messages_go_after_the_purge_is_on_the_disk() -> Result<
         Ok(tables.map(|(_, bytes)| bytes).sum())
     };
     let before = bytes()?;
-    // A purge that looks at each message: the log has it on the disk, and it is applied again after the cut.
+    // A filtered purge visits each message. It is durable in the log and is reapplied after the cut.
     js.get_stream_no_info("BULK").await?.purge().filter("BULK.purged").await?;
     wait_until("the space of purged messages returns", PATIENCE, async || {
         let now = bytes()?;
@@ -236,7 +237,7 @@ async fn files_of_purged_messages_go_after_the_purge_is_on_the_disk() -> Result<
     Ok(())
 }
 
-/// So many nodes and a stream in memory on them; `None` where the test is skipped.
+/// A cluster of `nodes` nodes with a memory stream; `None` if the test is skipped.
 async fn in_memory(name: &str, nodes: usize) -> Result<Option<Site>> {
     if !Program::subject()?.is_levee() {
         skip::not_claimed(name, "nats-server empties its streams in memory");
@@ -252,7 +253,7 @@ async fn in_memory(name: &str, nodes: usize) -> Result<Option<Site>> {
     Ok(Some(site))
 }
 
-/// Publishers of that stream. What they send in one round has other subjects than in another, and so other ids.
+/// Starts publishers on the memory stream. Each round uses different subjects, and so different ids.
 async fn written_in_memory(site: &Site, round: usize) -> Result<(Story, Work)> {
     let (story, mut work) = (Story::default(), Work::default());
     for number in 0..2 {
@@ -265,9 +266,9 @@ async fn written_in_memory(site: &Site, round: usize) -> Result<(Story, Work)> {
     Ok((story, work))
 }
 
-/// Large messages in memory lie in files that nobody syncs but checkpoints, and what names them is on the disk as soon as
-/// another stream syncs. What a checkpoint covers is there after a cut, and what follows is there up to some message; each is
-/// what was sent.
+/// Large messages of a memory stream are stored in files that only checkpoints sync, but references to them
+/// become durable as soon as another stream syncs. After a cut, everything covered by a checkpoint and a
+/// prefix of the later messages must be present and intact.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stream_in_memory_on_one_node_goes_on_behind_its_last_checkpoint() -> Result<()> {
     const NAME: &str = "a_stream_in_memory_on_one_node_goes_on_behind_its_last_checkpoint";
@@ -283,7 +284,8 @@ async fn a_stream_in_memory_on_one_node_goes_on_behind_its_last_checkpoint() -> 
         for ack in acks {
             ack.await?;
         }
-        // A checkpoint is due a second after the first change, and nothing shows from outside that it is written.
+        // A checkpoint is due a second after the first change, and its completion is not observable from
+        // outside.
         tokio::time::sleep(Duration::from_secs(5)).await;
         let (story, work) = written_in_memory(&site, round).await?;
         tokio::time::sleep(Duration::from_millis(site.chance.random_range(50..1500))).await;
@@ -316,7 +318,8 @@ async fn a_stream_in_memory_on_one_node_goes_on_behind_its_last_checkpoint() -> 
     Ok(())
 }
 
-/// A stream in memory may lose its newest messages, and of three replicas each may lose others. They end up alike.
+/// A memory stream may lose its newest messages, and each of three replicas may lose different ones. They
+/// must converge.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replicas_in_memory_that_lost_their_ends_are_alike_again() -> Result<()> {
     const NAME: &str = "replicas_in_memory_that_lost_their_ends_are_alike_again";
@@ -344,18 +347,18 @@ async fn replicas_in_memory_that_lost_their_ends_are_alike_again() -> Result<()>
     Ok(())
 }
 
-/// Two of three lose power and go on without the newest messages. The third had applied them: it gives them up by itself,
-/// and is a replica like the others again.
+/// Two of three nodes lose power and continue without the newest messages. The third had applied them: it
+/// must discard them on its own and rejoin as a normal replica.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replica_in_memory_that_has_what_the_others_lost_gives_it_up_and_takes_part() -> Result<()> {
     const NAME: &str = "a_replica_in_memory_that_has_what_the_others_lost_gives_it_up_and_takes_part";
     let Some(mut site) = in_memory(NAME, 3).await? else { return Ok(()) };
-    // The disks have what the start wrote.
+    // Let the writes from startup reach the disks.
     tokio::time::sleep(Duration::from_secs(1)).await;
     let (story, work) = written_in_memory(&site, 1).await?;
     tokio::time::sleep(Duration::from_millis(1500)).await;
 
-    // What the third has would win the election: it is away until there is another leader.
+    // The third node's log would win the election, so pause it until there is another leader.
     site.cluster.pause(2)?;
     site.cut_some(&[0, 1], Loss::Everything, Some(work)).await?;
     let mut kept = BTreeSet::new();
@@ -375,7 +378,7 @@ async fn a_replica_in_memory_that_has_what_the_others_lost_gives_it_up_and_takes
     }
     println!("{} of {} acknowledged are left", replicas[0].len() - kept.len(), story.known().given.len());
     ensure!(replicas[0] == replicas[1] && replicas[0] == replicas[2], "the replicas differ");
-    // Without the other leader, or another one, it is half of the majority.
+    // Kill one of the other two, the leader if possible, so that the quorum needs the third node.
     let leader = site.cluster.index_of(&leader(&client, "MEMORY").await?)?;
     site.cluster.kill(if leader == 2 { 0 } else { leader })?;
     let client = site.cluster.client(2).await?;
@@ -386,8 +389,8 @@ async fn a_replica_in_memory_that_has_what_the_others_lost_gives_it_up_and_takes
     Ok(())
 }
 
-/// The only replica of a stream in memory gets two more, and loses power during or right after the change. If it forgot the
-/// change, it would elect itself alone and empty the other two.
+/// A single-replica memory stream is scaled to three, and its first node loses power during or right after
+/// the change. If that node lost the change, it would elect itself alone and wipe the other two.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stream_in_memory_that_was_scaled_up_survives_a_power_cut_of_its_first_node() -> Result<()> {
     const NAME: &str = "a_stream_in_memory_that_was_scaled_up_survives_a_power_cut_of_its_first_node";
@@ -435,14 +438,14 @@ async fn a_stream_in_memory_that_was_scaled_up_survives_a_power_cut_of_its_first
     Ok(())
 }
 
-/// Publishes some messages and adds them to those that are to be kept.
+/// Publishes some messages and adds them to the set that must survive.
 async fn publish_after(client: &Client, what: &str, kept: &mut BTreeSet<String>) -> Result<()> {
     let js = patient(client.clone());
     for number in 0..20 {
         let text = format!("{what}, {number}");
         wait_until("a message is acknowledged", PATIENCE, async || {
             let publish = async { anyhow::Ok(js.publish("MEMORY.after", text.clone().into()).await?.await?) };
-            // What went to a leader that is gone is not answered.
+            // A publish sent to a dead leader gets no reply.
             tokio::time::timeout(Duration::from_secs(2), publish).await.context("no answer")??;
             Ok(Some(()))
         })

@@ -1,4 +1,5 @@
-//! A server that refuses to start leaves its store as it was. The storage crate's tests cover each kind of damage.
+//! A server that refuses to start leaves its store unchanged. The storage crate's tests cover each kind of
+//! corruption.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -23,7 +24,7 @@ async fn connect(cluster: &Cluster) -> Result<Raw> {
     Ok(raw)
 }
 
-/// A server that was killed after it had acknowledged all messages. `None` if another server than Levee is tested.
+/// A server that was killed after acknowledging all messages. `None` if the server under test is not Levee.
 async fn killed(test: &str) -> Result<Option<Cluster>> {
     let mut cluster = Cluster::one().await?;
     if !cluster.program().is_levee() {

@@ -1,9 +1,9 @@
-//! SIGKILL of nodes that publish again what they store. A PubAck waits until the copy is stored in the stream that captures
-//! it, so the copy of what was acknowledged before a node died is there afterwards.
+//! SIGKILL of nodes that republish messages. A PubAck waits until the destination stream has stored the copy,
+//! so every message acknowledged before a crash has a copy afterwards.
 //!
-//! A wait ends when the destination has no leader, and an ack that says `duplicate` may be about a try that was made then
-//! (decision 29). So when a leader of the destination dies, what counts is what was acknowledged as new while both streams
-//! were well; when another one dies, all of it.
+//! The wait ends when the destination has no leader, and a `duplicate` ack may refer to an attempt from that
+//! period (decision 29). So if the destination's leader dies, only messages acknowledged as new while both
+//! streams were healthy are checked. If another node dies, all are.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -21,17 +21,17 @@ use serde_json::{Value, json};
 
 const SOURCE: &str = "SOURCE";
 const COPY: &str = "COPY";
-/// Many, so that some ack has just come whenever a node dies.
+/// Many, so that there is always a fresh ack when a node dies.
 const PUBLISHERS: usize = 24;
-/// For so long a leader waits for nobody after a wait that was in vain, with something to spare.
+/// How long a leader stops waiting for copies after a wait has failed, plus a margin.
 const IMPATIENCE: Duration = Duration::from_secs(12);
 
-/// Who dies.
+/// The nodes to kill.
 #[derive(Clone, Copy, Debug)]
 enum Dies {
-    /// The leader of the stream that publishes again.
+    /// The leader of the republishing stream.
     Source,
-    /// The leader of the stream that captures it.
+    /// The leader of the destination stream.
     Destination,
     /// All nodes at once.
     Everybody,
@@ -51,7 +51,7 @@ async fn streams() -> Result<Cluster> {
     Ok(cluster)
 }
 
-/// Both streams are whole, and different nodes lead them.
+/// Waits until both streams' replicas are current, and gives the streams different leaders.
 async fn spread(client: &Client, cluster: &Cluster) -> Result<()> {
     for name in [SOURCE, COPY] {
         replicas_current(client, name, 3).await?;
@@ -70,7 +70,7 @@ async fn last_seq(client: &Client, stream: &str) -> Result<u64> {
     info["state"]["last_seq"].as_u64().context("last sequence")
 }
 
-/// Publishes, kills, waits until all is well again, and gives what must have a copy.
+/// Publishes, kills and waits for recovery. Returns the messages that must have a copy.
 async fn round(cluster: &mut Cluster, dies: Dies) -> Result<Vec<Acknowledged>> {
     let client = cluster.any_client().await?;
     spread(&client, cluster).await?;
@@ -80,7 +80,7 @@ async fn round(cluster: &mut Cluster, dies: Dies) -> Result<Vec<Acknowledged>> {
     }
     let begin = last_seq(&client, COPY).await?;
     let began = Instant::now();
-    // Ids are those of the subjects: each round has its own.
+    // Ids derive from the subjects, so each round has its own.
     let publishers = Workload::start(clients, &format!("{SOURCE}.{begin}"));
     wait_until("what is published comes to the copy", PATIENCE, async || {
         Ok((last_seq(&client, COPY).await? >= begin + 1000).then_some(()))
@@ -133,7 +133,7 @@ async fn round(cluster: &mut Cluster, dies: Dies) -> Result<Vec<Acknowledged>> {
     Ok(acknowledged.into_iter().filter(counts).collect())
 }
 
-/// Each of them is in the copy, as it was published and once, and those of one publisher in its order.
+/// Checks that each acknowledged message has exactly one unchanged copy, in its publisher's order.
 fn check(acknowledged: &[Acknowledged], copied: &[Stored]) -> Result<()> {
     let mut places = BTreeMap::new();
     let mut last = BTreeMap::new();

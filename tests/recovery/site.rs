@@ -1,4 +1,4 @@
-//! Nodes under a load that reaches all of their store, and what must hold when they come back.
+//! Nodes under a load that covers the whole store, and the checks after they restart.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,16 +15,16 @@ use rand::rngs::StdRng;
 use crate::facts::{Keeps, check};
 use crate::load::{Story, Work, consumer, patient, settle};
 
-/// Small enough for one record of the write-ahead log, large enough for the value log when several come together, and
-/// large enough for it alone.
+/// Message sizes: small enough for one write-ahead log record; large enough for the value log in a batch; and
+/// large enough for the value log alone.
 pub(crate) const SMALL: usize = 128;
 pub(crate) const MIDDLE: usize = 1024;
 pub(crate) const LARGE: usize = 16 << 10;
 const KEPT: usize = 3000;
-/// How many acknowledged messages of a stream are published again.
+/// How many acknowledged messages of a stream are resent.
 const REPEATED: usize = 40;
 
-/// The streams of the load, and what each keeps.
+/// The streams of the load, and their retention.
 const STREAMS: [(&str, Keeps); 6] = [
     ("LOGS", Keeps::Newest(KEPT)),
     ("KEYS", Keeps::NewestOfSubject),
@@ -33,10 +33,10 @@ const STREAMS: [(&str, Keeps); 6] = [
     ("GONE", Keeps::All),
     ("AGED", Keeps::Young),
 ];
-/// Who publishes to the first of them: sizes of messages, and how many at a time.
+/// Publishers of the first stream: message sizes and window.
 const PUBLISHERS: [(&[usize], usize); 5] =
     [(&[SMALL], 1), (&[SMALL], 64), (&[LARGE], 1), (&[LARGE], 12), (&[MIDDLE, SMALL, LARGE], 24)];
-/// How old messages of the last become.
+/// The `max_age` of the last stream.
 const AGE: Duration = Duration::from_secs(2);
 
 pub(crate) fn config(name: &str, replicas: usize) -> Config {
@@ -59,7 +59,7 @@ pub(crate) fn config(name: &str, replicas: usize) -> Config {
     config
 }
 
-/// The nodes, their disks if those can lose power, and what clients know. The disks go last.
+/// The nodes, their disks if those can lose power, and the clients' history. The disks are dropped last.
 pub(crate) struct Site {
     pub(crate) cluster: Cluster,
     pub(crate) chance: StdRng,
@@ -68,7 +68,7 @@ pub(crate) struct Site {
 }
 
 impl Site {
-    /// What chance decides follows from `LEVEE_POWER_SEED`, which is printed.
+    /// Random choices derive from `LEVEE_POWER_SEED`, which is printed.
     pub(crate) async fn new(mut setup: Setup, disks: Vec<Disk>) -> Result<Self> {
         let seed =
             std::env::var("LEVEE_POWER_SEED").ok().map_or_else(|| Ok(rand::random()), |seed| seed.parse())?;
@@ -83,7 +83,7 @@ impl Site {
         self.cluster.nodes().len()
     }
 
-    /// The streams and consumers.
+    /// Creates the streams and consumers.
     pub(crate) async fn create(&self) -> Result<()> {
         let js = patient(self.cluster.client(0).await?);
         for (name, _) in STREAMS {
@@ -156,10 +156,10 @@ impl Site {
         Ok(())
     }
 
-    /// Publishes again what was acknowledged last, and what nobody knows the fate of: nothing is stored twice, and no
-    /// sequence is given twice.
+    /// Resends the last acknowledged messages and those with an unknown outcome. Nothing may be stored twice,
+    /// and no sequence assigned twice.
     pub(crate) async fn repeat(&self) -> Result<()> {
-        // Ids of the last stream are not known for long.
+        // The last stream has a short duplicate window.
         for ((name, _), story) in STREAMS.into_iter().zip(&self.stories).take(STREAMS.len() - 1) {
             let js = patient(self.client(0).await?);
             let (last, repeated): (u64, BTreeSet<String>) = {
@@ -182,7 +182,7 @@ impl Site {
                             "{name}: {id} was acknowledged as {} and is stored again as {seq}",
                             before.seq
                         ),
-                        // Stored and not told, or new.
+                        // Stored earlier without an ack, or new.
                         None => ensure!(
                             answer.duplicate || seq > last,
                             "{name}: {id} gets the old sequence {seq}"
@@ -197,7 +197,8 @@ impl Site {
         Ok(())
     }
 
-    /// Consumers go on: what was confirmed does not come again, and everything else comes.
+    /// Checks that consumers resume: messages with a confirmed ack are not redelivered, and all others are
+    /// delivered.
     pub(crate) async fn settle(&self) -> Result<()> {
         for (name, story) in [("WORK", &self.stories[2]), ("ACKS", &self.stories[3])] {
             let js = patient(self.client(0).await?);

@@ -1,4 +1,4 @@
-//! Clients that keep working through an upgrade, and the check that nothing was lost or doubled.
+//! Clients that keep working through an upgrade, and the check that nothing was lost or duplicated.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -26,7 +26,7 @@ type Deliveries = Arc<Mutex<BTreeMap<u64, bool>>>;
 pub(crate) struct Load {
     publishers: Vec<Workload>,
     deliveries: Deliveries,
-    /// Ends only with an error: a message came again after its ack was confirmed.
+    /// Ends only with an error: a message was redelivered after its ack was confirmed.
     consumer: JoinHandle<anyhow::Error>,
 }
 

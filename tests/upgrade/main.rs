@@ -26,7 +26,7 @@ fn release() -> Result<Program> {
     Program::at(Path::new(&path))
 }
 
-/// Stops a server in order and starts it from `program`, once the cluster is ready for that.
+/// Stops a server gracefully, restarts it from `program`, and waits until the next restart is safe.
 async fn replace(cluster: &mut Cluster, index: usize, program: &Program) -> Result<()> {
     ensure!(cluster.stop(index).await?.success(), "an orderly stop");
     cluster.start_as(index, program)?;
