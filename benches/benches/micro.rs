@@ -1,5 +1,5 @@
-//! Times single parts of the product: `cargo bench -p levee-benches --bench micro`; those of the storage are there with
-//! `--features storage`.
+//! Microbenchmarks: `cargo bench -p levee-benches --bench micro`. Add `--features storage` for the storage
+//! cases.
 
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use levee_benches::micro;

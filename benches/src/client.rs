@@ -1,4 +1,5 @@
-//! A blocking NATS connection for load: writes what it is given, reads messages in place.
+//! A blocking NATS connection for load generation: writes raw protocol text and reads messages without
+//! copying.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -8,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 
-/// Nothing measured here takes this long without a byte.
+/// I/O timeout. No benchmark goes this long without traffic.
 const STALL: Duration = Duration::from_secs(30);
 
 /// One connection.
@@ -20,7 +21,7 @@ pub struct Client {
     end: usize,
 }
 
-/// The writing half of a connection. Whole writes do not mix, whichever thread they come from.
+/// The write half of a connection. Writes from different threads do not interleave.
 #[derive(Clone)]
 pub struct Writer(Arc<Mutex<TcpStream>>);
 
@@ -32,11 +33,11 @@ impl Writer {
     }
 }
 
-/// A message as it lies in the read buffer.
+/// A message borrowed from the read buffer.
 pub struct Message<'a> {
-    /// Where it was published.
+    /// The subject.
     pub subject: &'a [u8],
-    /// Where answers go.
+    /// The reply subject, or empty.
     pub reply: &'a [u8],
     /// The header block, or empty.
     pub header: &'a [u8],
@@ -50,7 +51,7 @@ impl Client {
         Self::connect_within(address, STALL)
     }
 
-    /// Connects; a read or a write that takes longer than this is an error.
+    /// Connects, with `stall` as the read and write timeout.
     pub fn connect_within(address: &str, stall: Duration) -> anyhow::Result<Self> {
         let stream = TcpStream::connect(address).with_context(|| format!("can not connect to {address}"))?;
         stream.set_nodelay(true)?;
@@ -65,8 +66,8 @@ impl Client {
         Ok(client)
     }
 
-    /// Skips whole frames that begin with `head`, and answers how many there were: at least one, at most `limit`.
-    /// Cheaper than [`Self::receive`] where every message has the same length.
+    /// Skips whole frames that begin with `head`, and returns their number: at least one, at most `limit`.
+    /// Cheaper than [`Self::receive`] when all messages have the same length.
     pub fn skip_frames(&mut self, head: &[u8], frame_bytes: usize, limit: u64) -> anyhow::Result<u64> {
         loop {
             let mut skipped = 0;
@@ -89,8 +90,8 @@ impl Client {
         }
     }
 
-    /// Whether the next thing to take is a message of which something has arrived. A PING is none: nothing need come
-    /// after it before we write.
+    /// Whether the unread data starts with a message, possibly incomplete. A PING does not count, because
+    /// nothing may follow it until we write.
     #[must_use]
     pub fn has_message(&self) -> bool {
         let unread = &self.buffer[self.start..self.end];
@@ -107,16 +108,16 @@ impl Client {
         self.writer.write(bytes)
     }
 
-    /// Waits until the server has taken everything written before.
+    /// Waits until the server has processed everything written so far.
     pub fn flush_barrier(&mut self) -> anyhow::Result<()> {
         self.write(b"PING\r\n")?;
         while !self.line_is(b"PONG")? {}
         Ok(())
     }
 
-    /// A request with one answer, on a connection that has no other subscriptions.
+    /// Sends a request and returns its reply. The connection must have no other subscriptions.
     pub fn request(&mut self, subject: &str, body: &str) -> anyhow::Result<String> {
-        // An answer that comes late must not be taken for another's.
+        // Use a unique inbox, so that a late reply is not mistaken for another request's.
         static REQUESTS: AtomicU64 = AtomicU64::new(0);
         let number = REQUESTS.fetch_add(1, Ordering::Relaxed);
         let inbox = format!("_INBOX.bench.{}.{number}", std::process::id());
@@ -154,14 +155,14 @@ impl Client {
         let mut sizes = text.rsplit(|byte| *byte == b' ');
         let total = number(sizes.next().unwrap_or_default())?;
         let header = if with_header { number(sizes.next().unwrap_or_default())? } else { 0 };
-        // What is left: verb, subject, sid and perhaps a reply.
+        // The remaining fields: verb, subject, sid and an optional reply subject.
         let reply = sizes.next().filter(|_| sizes.count() == 3);
         let reply = reply.map(|reply| {
             let at = reply.as_ptr() as usize - self.buffer.as_ptr() as usize;
             (at - line.start, reply.len())
         });
         let keep = line.end - line.start;
-        // The line stays in front of the payload while more is read: the buffer may move it.
+        // Keep the line unconsumed while reading more, because `fill` may move the buffer's contents.
         self.start = line.start;
         let needed = keep + 2 + total + 2;
         while self.end - self.start < needed {

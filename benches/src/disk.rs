@@ -1,5 +1,5 @@
-//! What synced writes cost on a disk without any server: an ack that waits for one can not come faster. And how long the
-//! machine stands still while its CPUs and its disk are busy, which virtual machines do: no latency is shorter than that.
+//! Baselines without a server. The cost of a synced write is a lower bound for an ack that waits for one.
+//! Pauses of the whole machine under CPU and disk load, which virtual machines have, add to any latency.
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
@@ -15,23 +15,23 @@ const SMALL_WRITES: usize = 300;
 const LARGE_BYTES: usize = 1 << 20;
 const LARGE_WRITES: usize = 128;
 
-/// Shorter ones may be the scheduler's.
+/// Shorter pauses may be caused by the scheduler.
 const PAUSE_MIN: Duration = Duration::from_millis(10);
 
-/// The median time of a small synced write over what was there, and the rate of large ones to a file that grows, both one
-/// after the other and with nothing else to do, in a line.
+/// A one-line summary of the median time of a small synced overwrite and the throughput of large synced
+/// appends, both sequential and with no other load.
 pub fn synced_writes(dir: &Path) -> anyhow::Result<String> {
     let path = dir.join("disk.probe");
     let measured = measure(&path).with_context(|| format!("can not write {}", path.display()));
-    // Also when writing failed half way.
+    // Remove the file even if writing failed.
     let removed = std::fs::remove_file(&path);
     let (small, large) = measured?;
     removed.with_context(|| format!("can not remove {}", path.display()))?;
     Ok(format!("{} us, {large:.0} MiB/s", small.as_micros()))
 }
 
-/// How often, and for how long at most, no CPU did anything while all had work and large synced writes were made, in a
-/// line.
+/// A one-line summary of how often, and for how long at most, all CPUs paused while they were busy and large
+/// synced writes ran.
 pub fn pauses(dir: &Path) -> anyhow::Result<String> {
     let path = dir.join("pauses.probe");
     let done = AtomicBool::new(false);
@@ -58,7 +58,7 @@ pub fn pauses(dir: &Path) -> anyhow::Result<String> {
     })
 }
 
-/// Pauses that a thread notices that never waits.
+/// Spins, and returns the pauses that the thread observes.
 fn spin(done: &AtomicBool) -> Vec<Duration> {
     let mut pauses = Vec::new();
     let mut last = Instant::now();
@@ -72,7 +72,7 @@ fn spin(done: &AtomicBool) -> Vec<Duration> {
     pauses
 }
 
-/// Creates a file at `path`. What is returned writes a little over a part of it, another each time, and syncs it.
+/// Creates a file at `path`. Each call of the returned closure overwrites another small part of it and syncs.
 pub fn small_writes(path: &Path) -> std::io::Result<impl FnMut() -> std::io::Result<()> + use<>> {
     let file = File::create(path)?;
     file.write_all_at(&vec![1; SMALL_BYTES * SMALL_WRITES], 0)?;

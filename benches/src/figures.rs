@@ -1,4 +1,4 @@
-//! What is measured: named figures, the measurements of one run, and the meter that takes those of processes.
+//! Measurements: named figures, the results of one run, and the meter for process costs.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -9,43 +9,43 @@ use serde::{Deserialize, Serialize};
 use crate::process;
 use crate::servers::Servers;
 
-/// Something that can be measured in a run. Names are written to files of results.
+/// A quantity measured in a run. The names are stored in result files.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Figure {
-    /// Messages a second; deliveries for core publish and subscribe.
+    /// Messages per second; deliveries for core publish and subscribe.
     Rate,
-    /// Server CPU seconds for a million messages, until the last is answered.
+    /// Server CPU seconds per million messages, up to the last reply.
     CpuPerMillion,
-    /// The same with what servers still did afterwards, compactions for instance.
+    /// Server CPU seconds per million messages, including later background work such as compactions.
     CpuPerMillionSettled,
-    /// Bytes written to files for each byte of payload, after servers have settled.
+    /// Bytes written to files per payload byte, after servers have settled.
     WrittenPerPayloadByte,
     /// Peak resident memory of all servers, MiB.
     PeakMemoryMib,
-    /// CPU seconds of the load client for a million messages.
+    /// CPU seconds of the load client per million messages.
     ClientCpuPerMillion,
     /// Part of the machine's CPU that neither servers nor client used.
     OthersShare,
-    /// Messages a second that were offered while latency was taken.
+    /// Messages per second offered during the latency measurement.
     Offered,
-    /// Messages a second that were answered while latency was taken.
+    /// Messages per second completed during the latency measurement.
     Kept,
-    /// Latency from the moment a message was due, microseconds.
+    /// Latency from the moment a message was due, microseconds, median.
     LatencyP50Us,
-    /// The same.
+    /// That latency's 99th percentile.
     LatencyP99Us,
-    /// The same.
+    /// That latency's 99.9th percentile.
     LatencyP999Us,
-    /// A PING and its PONG at the pace at which latency is taken, microseconds, median.
+    /// PING to PONG at the rate of the latency measurement, microseconds, median.
     RoundTripP50Us,
-    /// A small synced write on the same disk at that pace, without a server, microseconds, median.
+    /// A small synced write on the same disk at that rate, without a server, microseconds, median.
     SyncP50Us,
-    /// From asking for a sequence to the first message, milliseconds, median.
+    /// From requesting a sequence to the first message, milliseconds, median.
     FirstMessageMs,
-    /// The same, the longest.
+    /// The longest time to the first message, milliseconds.
     FirstMessageMaxMs,
-    /// CPU cores in use while nothing happens.
+    /// CPU cores in use while idle.
     IdleCores,
     /// Resident memory above that of empty servers, MiB.
     MemoryAboveEmptyMib,
@@ -55,65 +55,65 @@ pub enum Figure {
     ReadySeconds,
     /// From the start of a killed server until a publish is acknowledged, seconds.
     FirstAckSeconds,
-    /// Resident memory when ready again, MiB.
+    /// Resident memory after recovery, MiB.
     ReadyMemoryMib,
     /// Stopping and starting until streams answer, seconds.
     RestartSeconds,
     /// Disk used, MiB, after it no longer changes.
     DiskMib,
-    /// Bytes of messages that the stream has, MiB.
+    /// Size of the stream's live messages, MiB.
     LiveMib,
-    /// Disk used for each live byte.
+    /// Disk used per live byte.
     DiskPerLiveByte,
     /// From the last publish until disk use no longer changes, seconds.
     SettleSeconds,
-    /// Resident memory above that of empty servers, bytes for each subject.
+    /// Resident memory above that of empty servers, bytes per subject.
     MemoryPerSubject,
-    /// Direct gets of the last message of a subject, a second.
+    /// Direct gets of a subject's last message, per second.
     LastBySubjectRate,
-    /// Messages a second of a consumer that filters a hundredth of the stream.
+    /// Messages per second of a consumer whose filter matches a hundredth of the stream.
     FilteredRate,
-    /// Time from a request to its whole answer, microseconds, one request after the other.
+    /// Time from a request to its complete response in a closed loop, microseconds, median.
     AnswerP50Us,
-    /// The same.
+    /// That response time's 99th percentile.
     AnswerP99Us,
-    /// From when the last thing was due to go until all are gone, seconds.
+    /// From when the last message or consumer was due for removal until all are removed, seconds.
     GoneSeconds,
-    /// What is still there at the time limit.
+    /// Messages or consumers remaining at the time limit.
     LeftAtLimit,
-    /// Server CPU seconds from the last publish until all are gone, for a million.
+    /// Server CPU seconds from the last publish until all messages are removed, per million.
     GoingCpuPerMillion,
     /// Consumers created, before the time limit.
     ConsumersCreated,
-    /// Consumers created a second.
+    /// Consumers created per second.
     ConsumerRate,
-    /// Resident memory of all nodes above that before the consumers, bytes for each consumer.
+    /// Growth in resident memory of all nodes, bytes per consumer.
     MemoryPerConsumer,
-    /// Subscribing and unsubscribing on another subject, beside the consumers, pairs a second.
+    /// SUB and UNSUB pairs per second on an unrelated subject, while the consumers exist.
     SubscribeRate,
-    /// Server CPU seconds for a million of those.
+    /// Server CPU seconds per million such pairs.
     SubscribeCpuPerMillion,
-    /// Publishing into the stream of consumers that nobody uses, by ten publishers one at a time, messages a second.
+    /// Messages per second from ten synchronous publishers into a stream with idle consumers.
     PublishBesideRate,
-    /// Server CPU seconds for a million of those.
+    /// Server CPU seconds per million publishes into a stream with idle consumers.
     PublishBesideCpuPerMillion,
     /// Resident memory before the consumers, MiB.
     MemoryBeforeMib,
-    /// Resident memory when half of them have come and gone, MiB.
+    /// Resident memory after the first half of the consumers, MiB.
     MemoryHalfwayMib,
-    /// Resident memory when they are gone, MiB.
+    /// Resident memory after all consumers are removed, MiB.
     MemoryAfterMib,
-    /// From killing the leader of a stream until it has another, and every consumer that was asked gave a message,
-    /// seconds.
+    /// From killing a stream's leader until it has a new one and every polled consumer has delivered a
+    /// message, seconds.
     FailoverSeconds,
-    /// How late messages without an ack are delivered again, milliseconds, median.
+    /// Delay of redeliveries beyond the ack wait, milliseconds, median.
     LateP50Ms,
-    /// The same, the last.
+    /// The longest such delay, milliseconds.
     LateMaxMs,
 }
 
 impl Figure {
-    /// Those that have a table of their own, line by line.
+    /// Figures that go into a separate table, one per line.
     pub const OF_FEW_ROWS: &[Self] = &[
         Self::RoundTripP50Us,
         Self::SyncP50Us,
@@ -153,7 +153,7 @@ impl Figure {
         Self::LateMaxMs,
     ];
 
-    /// For tables.
+    /// The label in tables.
     #[must_use]
     pub fn label(self) -> &'static str {
         match self {
@@ -220,12 +220,12 @@ impl Outcome {
         self.0.get(&figure).copied()
     }
 
-    /// Notes a figure.
+    /// Records a figure.
     pub fn set(&mut self, figure: Figure, value: f64) {
         self.0.insert(figure, value);
     }
 
-    /// Notes latencies.
+    /// Records latency percentiles.
     pub fn set_latency(&mut self, nanoseconds: &Histogram<u64>) {
         let at = |quantile| nanoseconds.value_at_quantile(quantile) as f64 / 1e3;
         self.set(Figure::LatencyP50Us, at(0.5));
@@ -233,13 +233,13 @@ impl Outcome {
         self.set(Figure::LatencyP999Us, at(0.999));
     }
 
-    /// Notes how long answers took in a closed loop.
+    /// Records the response times of a closed loop.
     pub fn set_answers(&mut self, nanoseconds: &Histogram<u64>) {
         self.set(Figure::AnswerP50Us, nanoseconds.value_at_quantile(0.5) as f64 / 1e3);
         self.set(Figure::AnswerP99Us, nanoseconds.value_at_quantile(0.99) as f64 / 1e3);
     }
 
-    /// An open loop with so many messages a second wished for and so many had.
+    /// The outcome of an open loop, with its offered and achieved messages per second.
     #[must_use]
     pub fn of_open_loop(nanoseconds: &Histogram<u64>, offered: u64, kept: f64) -> Self {
         let mut outcome = Self::default();
@@ -249,13 +249,13 @@ impl Outcome {
         outcome
     }
 
-    /// Takes over another's figures.
+    /// Merges in another outcome's figures.
     pub fn add(&mut self, other: Self) {
         self.0.extend(other.0);
     }
 }
 
-/// What was spent up to a moment.
+/// Resource counters at the start of a measurement.
 pub struct Meter {
     start: Instant,
     servers_cpu: f64,
@@ -265,7 +265,7 @@ pub struct Meter {
 }
 
 impl Meter {
-    /// Reads everything now.
+    /// Reads all counters.
     pub fn start(servers: &Servers) -> anyhow::Result<Self> {
         Ok(Self {
             start: Instant::now(),
@@ -276,7 +276,7 @@ impl Meter {
         })
     }
 
-    /// What `messages` messages cost since the start.
+    /// The cost of `messages` messages since the start.
     pub fn finish(&self, servers: &Servers, messages: u64) -> anyhow::Result<Outcome> {
         let seconds = self.start.elapsed().as_secs_f64();
         let servers_cpu = servers.cpu_seconds()? - self.servers_cpu;
@@ -293,7 +293,7 @@ impl Meter {
         Ok(outcome)
     }
 
-    /// Waits, not longer than `within`, until servers write nothing for a while, and adds what that came to.
+    /// Waits at most `within` for the servers to stop writing, then records the total CPU and bytes written.
     pub fn settle(
         &self,
         servers: &Servers,

@@ -1,23 +1,24 @@
-//! Load for NATS servers: a raw-protocol client that costs little itself, servers as processes with their costs
-//! counted, and the rows that the `compare` binary runs in turns against Levee and nats-server.
+//! Load generation for NATS servers: a low-overhead raw-protocol client, server processes with resource
+//! accounting, and the workloads (rows) that the `compare` binary runs alternately against Levee and
+//! nats-server.
 //!
-//! | module | is |
+//! | module | contents |
 //! |---|---|
 //! | [`client`] | a connection that speaks just enough of the protocol |
 //! | [`servers`] | one or three server processes of one side, fresh for each run |
-//! | [`process`] | what processes and the machine spend, from the operating system |
-//! | [`disk`] | what synced writes cost without any server, and whether the machine pauses |
-//! | [`pace`] | the schedule of an open loop, and latency against it |
-//! | [`messages`] | what is published |
+//! | [`process`] | resource use of processes and the machine, from the operating system |
+//! | [`disk`] | the cost of synced writes without a server, and machine pauses |
+//! | [`pace`] | the schedule of an open loop, and latency relative to it |
+//! | [`messages`] | generated messages |
 //! | [`setup`] | streams and consumers |
-//! | [`figures`] | what is measured, and one run's measurements |
-//! | [`load`] | how each kind of load is made |
+//! | [`figures`] | the measured quantities, and one run's results |
+//! | [`load`] | the load generators |
 //! | [`rows`] | the rows of the comparison, with their targets |
 //! | [`sweeps`] | the rows of the charts |
 //! | [`sites`] | replication between two sites, for the `sites` binary |
 //! | [`results`] | runs as lines of JSON |
-//! | [`micro`] | single parts of the product, for timing and for counting instructions |
-//! | [`report`] | medians, ratios, tables, charts, the page |
+//! | [`micro`] | individual components, for timing and for counting instructions |
+//! | [`report`] | medians, ratios, tables, charts, the results page |
 
 pub mod client;
 pub mod disk;

@@ -1,12 +1,12 @@
-//! What is published: protocol text of message after message, with payloads that do not compress.
+//! Generates the protocol text of published messages, with incompressible payloads.
 
 use std::io::Write as _;
 use std::sync::OnceLock;
 
-/// Random bytes that payloads are cut from. Larger than any compressor in use looks back.
+/// Size of the random pool that payloads are sliced from. Larger than the window of any compressor in use.
 const POOL_BYTES: usize = 4 << 20;
 
-/// Where messages go.
+/// The subjects to publish to.
 #[derive(Clone, Copy, Debug)]
 pub enum Subjects {
     /// `bench`.
@@ -15,46 +15,46 @@ pub enum Subjects {
     Probe,
     /// `stream.<n>`, the same for every message.
     Stream(u64),
-    /// `bench.0`, `bench.1` and so on, in turns.
+    /// `bench.0`, `bench.1` and so on, round-robin.
     InTurns(u64),
-    /// The same subjects in a random order that is the same each time.
+    /// `bench.<n>`, in a reproducible random order.
     AtRandom(u64),
     /// `bench.<n % groups>.<n>`, each once: for filters that match a part.
     Grouped(u64),
-    /// Keys of a bucket, in turns.
+    /// Keys of a bucket, round-robin.
     Keys(u64),
-    /// Keys of a bucket in a random order that each writer has of its own.
+    /// Keys of a bucket, in a different random order for each writer.
     KeysAtRandom {
-        /// Keys there are.
+        /// Number of keys.
         keys: u64,
-        /// Who writes.
+        /// The writer's number.
         writer: u64,
     },
 }
 
-/// What messages carry in their header.
+/// The header of each message.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Header {
-    /// Nothing; they have no header.
+    /// No header.
     None,
-    /// A `Nats-Msg-Id` of its own.
+    /// A unique `Nats-Msg-Id`.
     MsgId,
     /// `Nats-Incr: 1`, for a counter.
     Increment,
-    /// `Nats-TTL`, so many seconds.
+    /// `Nats-TTL`, in seconds.
     Ttl(u64),
 }
 
-/// What a publisher sends.
+/// The template for a publisher's messages.
 #[derive(Clone, Debug)]
 pub struct Messages {
-    /// Where to.
+    /// The subjects to publish to.
     pub subjects: Subjects,
-    /// Where acknowledgements go; empty for none.
+    /// The reply subject for acknowledgements; empty for none.
     pub reply: String,
     /// Body bytes, at least 8 if there are stamps.
     pub payload_bytes: usize,
-    /// What each carries.
+    /// The header of each message.
     pub header: Header,
 }
 
@@ -121,7 +121,7 @@ pub fn stamp(payload: &[u8]) -> Option<u64> {
     Some(u64::from_le_bytes(payload.get(..8)?.try_into().ok()?))
 }
 
-/// A number that looks random and depends on nothing but its argument.
+/// A deterministic pseudo-random function of `n`.
 #[must_use]
 pub fn mix(n: u64) -> u64 {
     let mut x = n.wrapping_add(0x9E37_79B9_7F4A_7C15);

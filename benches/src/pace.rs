@@ -1,5 +1,6 @@
-//! The schedule of an open loop. Message `n` is due at a time that does not depend on how the server does, and its
-//! latency counts from then: a server that stalls delays everything that was due meanwhile, and all of it shows.
+//! The schedule of an open loop. Message `n` is due at a time that does not depend on the server, and its
+//! latency counts from then. This avoids coordinated omission: a stall shows in every message that was due
+//! during it.
 
 use std::num::NonZeroU64;
 use std::time::{Duration, Instant};
@@ -8,19 +9,19 @@ use hdrhistogram::Histogram;
 
 use crate::messages::Messages;
 
-/// A publisher writes about so much at once.
+/// Approximate size of one write by a publisher.
 pub const WRITE_BYTES: usize = 64 << 10;
 
-/// What messages say of themselves.
+/// The timestamp that payloads carry.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Stamps {
-    /// Nothing.
+    /// None.
     None,
-    /// When they were due.
+    /// The message's due time.
     Due,
 }
 
-/// Messages that are due at even distances from a start.
+/// A schedule of messages that are due at constant intervals.
 #[derive(Clone, Copy, Debug)]
 pub struct Pace {
     start: Instant,
@@ -31,14 +32,14 @@ pub struct Pace {
 /// How long an open loop lasts.
 #[derive(Clone, Copy, Debug)]
 pub struct Lasting {
-    /// What is due in the beginning is not recorded: fresh servers lay out files and fill caches then.
+    /// Unrecorded warm-up, during which fresh servers create files and fill caches.
     pub warm: Duration,
-    /// What is due later is.
+    /// The recorded period after the warm-up.
     pub recorded: Duration,
 }
 
 impl Lasting {
-    /// How many messages are due altogether, at so many a second; at least one.
+    /// The total number of messages due at this rate; at least one.
     #[must_use]
     pub fn messages(&self, per_second: f64) -> u64 {
         (per_second * (self.warm + self.recorded).as_secs_f64()).ceil().max(1.0) as u64
@@ -46,26 +47,26 @@ impl Lasting {
 }
 
 impl Pace {
-    /// So many a second, from now on, all of them recorded.
+    /// Starts a schedule now, with every message recorded.
     #[must_use]
     pub fn start(per_second: f64) -> Self {
         Self { start: Instant::now(), interval_ns: 1e9 / per_second, warm_ns: 0 }
     }
 
-    /// The same, with messages in the beginning that are not recorded.
+    /// Starts a schedule now, with an unrecorded warm-up.
     #[must_use]
     pub fn start_warm(per_second: f64, lasting: Lasting) -> Self {
         Self { warm_ns: lasting.warm.as_nanos() as u64, ..Self::start(per_second) }
     }
 
-    /// Records what has passed since a message was due, given as nanoseconds from the start.
+    /// Records the latency of a message that was due at `due_ns`, in nanoseconds from the start.
     pub fn record(&self, latency: &mut Histogram<u64>, due_ns: u64) {
         if due_ns >= self.warm_ns {
             latency.saturating_record(self.since_ns(due_ns));
         }
     }
 
-    /// The same pace, begun later by a part of an interval, so that many publishers do not send at once.
+    /// This schedule delayed by a fraction of an interval, so that many publishers do not send at once.
     #[must_use]
     pub fn offset(self, part: f64) -> Self {
         Self { start: self.start + Duration::from_nanos((self.interval_ns * part) as u64), ..self }
@@ -83,7 +84,7 @@ impl Pace {
         (n as f64 * self.interval_ns) as u64
     }
 
-    /// Sleeps until message `n` is due, and answers how many messages are due by then: `n + 1` or more.
+    /// Sleeps until message `n` is due. Returns how many messages are due by then: `n + 1` or more.
     #[must_use]
     pub fn wait_for(&self, n: u64) -> u64 {
         let due = self.due(n);
@@ -97,7 +98,8 @@ impl Pace {
         }
     }
 
-    /// Sends messages when they are due, whatever the server does. Those that are late go in writes of ordinary size.
+    /// Sends messages when they are due, regardless of the server. Overdue messages are batched into
+    /// normal-sized writes.
     pub fn send(
         &self,
         text: &Messages,
@@ -119,13 +121,13 @@ impl Pace {
         Ok(())
     }
 
-    /// Messages a second since the start, now that so many are through.
+    /// The achieved messages per second since the start, given that `messages` have completed.
     #[must_use]
     pub fn kept(&self, messages: u64) -> f64 {
         messages as f64 / (self.since_ns(0) as f64 / 1e9)
     }
 
-    /// What has passed since a moment given as nanoseconds from the start.
+    /// Nanoseconds elapsed since `due_ns`, which is relative to the start.
     #[must_use]
     pub fn since_ns(&self, due_ns: u64) -> u64 {
         u64::try_from(self.start.elapsed().as_nanos()).unwrap_or(u64::MAX).saturating_sub(due_ns)
@@ -134,7 +136,7 @@ impl Pace {
 
 /// Makes this thread's sleeps end on time. Linux rounds them up by 50 us otherwise.
 pub fn sleep_exactly() {
-    // Where it is refused, latencies have those 50 us in them, on both sides.
+    // If this fails, latencies include those 50 us, on both sides.
     let _ = rustix::thread::set_current_timer_slack(NonZeroU64::new(1));
 }
 

@@ -1,4 +1,4 @@
-//! What processes and the machine spend, from `/proc`.
+//! Resource use of processes and the machine, from `/proc`.
 
 use std::path::Path;
 
@@ -55,7 +55,7 @@ pub fn disk_bytes(dir: &Path) -> anyhow::Result<u64> {
     let mut bytes = 0;
     let entries = match std::fs::read_dir(dir) {
         Ok(entries) => entries,
-        // Servers remove files while this looks.
+        // Servers may remove files during the scan.
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(0),
         Err(error) => return Err(error.into()),
     };
@@ -70,7 +70,7 @@ pub fn disk_bytes(dir: &Path) -> anyhow::Result<u64> {
     Ok(bytes)
 }
 
-/// What this machine is, in a line.
+/// A one-line description of this machine.
 #[must_use]
 pub fn machine() -> String {
     let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
@@ -93,7 +93,7 @@ pub fn machine() -> String {
     format!("{count} CPUs ({model}){virtual_machine}, {} GiB of memory, Linux {kernel}", kib >> 20)
 }
 
-/// The file system of a directory and what it lies on.
+/// The file system of a directory, and its device.
 #[must_use]
 pub fn file_system(dir: &Path) -> String {
     let dir = dir.canonicalize().unwrap_or_else(|_| dir.to_owned());

@@ -1,5 +1,5 @@
-//! Runs as lines of JSON, so that what was measured can be kept, joined and written up again. A row that is measured again
-//! replaces what was known of it: a page can be kept up to date row by row.
+//! Runs as lines of JSON, so that measurements can be kept, merged and reported again. Measuring a row again
+//! replaces its earlier results, so the page can be updated row by row.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -11,19 +11,19 @@ use serde::{Deserialize, Serialize};
 use crate::figures::Outcome;
 use crate::servers::Side;
 
-/// How runs came about.
+/// The environment of a set of runs.
 #[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
 pub struct Setting {
     /// The command line.
     pub command: String,
     /// CPUs, memory, kernel.
     pub machine: String,
-    /// What the servers' files lay on.
+    /// The file system of the servers' stores.
     pub file_system: String,
-    /// What synced writes cost there. Empty in files of before that was measured.
+    /// The cost of synced writes there. Empty in files that predate this measurement.
     #[serde(default)]
     pub disk: String,
-    /// How long the machine stands still under load. Empty in files of before that was measured.
+    /// Machine pauses under load. Empty in files that predate this measurement.
     #[serde(default)]
     pub pauses: String,
     /// Our version.
@@ -37,9 +37,9 @@ pub struct Setting {
 pub struct Run {
     /// The row's name.
     pub row: String,
-    /// Whose server.
+    /// The server under test.
     pub side: Side,
-    /// What was measured, unless it failed.
+    /// The measurements, unless the run failed.
     #[serde(default)]
     pub outcome: Outcome,
     /// Why it failed.
@@ -54,16 +54,16 @@ enum Line {
     Run(Run),
 }
 
-/// Everything that was measured, and the file that gets it.
+/// All measurements, and the file that they are appended to.
 #[derive(Default)]
 pub struct Results {
-    /// Settings in order, each with the rows that were measured in it last.
+    /// Settings in order, each with the rows whose latest runs used it.
     sessions: Vec<(Setting, Vec<Run>)>,
     file: Option<(PathBuf, File)>,
 }
 
 impl Results {
-    /// Takes in what a file has; its rows replace those that are known.
+    /// Loads a file; its rows replace existing ones.
     pub fn load(&mut self, path: &Path) -> anyhow::Result<()> {
         let text =
             std::fs::read_to_string(path).with_context(|| format!("can not read {}", path.display()))?;
@@ -80,7 +80,7 @@ impl Results {
         Ok(())
     }
 
-    /// Writes what is known now to a file, in place of what it had.
+    /// Writes the current results to a file, replacing its contents.
     pub fn write_to(&self, path: &Path) -> anyhow::Result<()> {
         let mut text = String::new();
         for (setting, runs) in self.sessions.iter().filter(|(_, runs)| !runs.is_empty()) {
@@ -101,20 +101,20 @@ impl Results {
         Ok(())
     }
 
-    /// Notes how the runs that follow come about.
+    /// Records the setting of the runs that follow.
     pub fn add_setting(&mut self, setting: Setting) -> anyhow::Result<()> {
         self.append(&Line::Setting(setting.clone()))?;
         self.begin(setting);
         Ok(())
     }
 
-    /// Notes a run in the last setting.
+    /// Records a run under the last setting.
     pub fn add_run(&mut self, run: Run) -> anyhow::Result<()> {
         self.append(&Line::Run(run.clone()))?;
         self.take(run)
     }
 
-    /// The settings of what is known, in order.
+    /// The settings that have runs, in order.
     pub fn settings(&self) -> impl Iterator<Item = &Setting> {
         self.sessions.iter().filter(|(_, runs)| !runs.is_empty()).map(|(setting, _)| setting)
     }

@@ -1,6 +1,7 @@
-//! The rows of the comparison: what runs, what an acknowledgement means on each side, and what is aimed at.
+//! The rows of the comparison: each workload, the guarantee of an acknowledgement on each side, and the
+//! targets.
 //!
-//! The rates at which latency is taken are about half of what the slower side could do on two CPUs.
+//! Latency is measured at about half the rate that the slower side could sustain on two CPUs.
 
 use crate::figures::Figure;
 use crate::load::Load;
@@ -26,25 +27,25 @@ const SIZES: [(usize, &str); 3] = [(128, "128 B"), (KIB, "1 KiB"), (16 * KIB, "1
 /// One row.
 #[derive(Clone, Debug)]
 pub struct Row {
-    /// For tables and for `--only`. Two rows never have the same.
+    /// A unique name, for tables and for `--only`.
     pub name: String,
     /// When it runs.
     pub group: Group,
     /// Server processes, and replicas of streams.
     pub nodes: usize,
-    /// Whom Levee is compared with.
+    /// The server that Levee is compared with.
     pub against: Side,
-    /// Where streams lie.
+    /// The streams' storage type.
     pub storage: Storage,
-    /// What runs.
+    /// The workload.
     pub load: Load,
     /// Body bytes.
     pub payload_bytes: usize,
     /// Messages of one full run.
     pub messages: u64,
-    /// Messages a second while latency is taken.
+    /// Messages per second during the latency measurement.
     pub offered: u64,
-    /// What is aimed at.
+    /// The performance targets.
     pub targets: Vec<Target>,
 }
 
@@ -55,11 +56,11 @@ pub enum Group {
     Ordinary,
     /// In full mode only.
     Long,
-    /// The same, shown in charts and not in tables.
+    /// In full mode only, and shown in charts instead of tables.
     Sweep,
 }
 
-/// An aim. Ratios are ours divided by theirs.
+/// A performance target. Ratios are ours divided by theirs.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Target {
     /// The ratio is at least this.
@@ -72,13 +73,13 @@ pub enum Target {
     NotBelow(Figure, String),
 }
 
-/// Sizes of the long rows. With --tiny, what is not given is a thousandth (streams: a tenth).
+/// Sizes of the long rows. With --tiny, defaults shrink to a thousandth (streams: a tenth).
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct Sizes {
     /// GiB of payload in the stream that is replayed. Default: 5.
     #[arg(long, value_name = "GIB")]
     pub replay_gib: Option<f64>,
-    /// Streams of the rows with very many. Default: 1000.
+    /// Streams in the rows with many streams. Default: 1000.
     #[arg(long, value_name = "STREAMS")]
     pub many_streams: Option<u64>,
     /// GiB of payload in the stream of the node that is killed. Default: 10.
@@ -90,7 +91,7 @@ pub struct Sizes {
     /// GiB of payload of the other rows about disk use. Default: 4.
     #[arg(long, value_name = "GIB")]
     pub space_gib: Option<f64>,
-    /// Subjects of the streams with very many. Default: 1000000,10000000.
+    /// Subjects in the rows with many subjects. Default: 1000000,10000000.
     #[arg(long, value_name = "SUBJECTS", value_delimiter = ',')]
     pub subjects: Vec<u64>,
     /// Messages that expire, and subjects that a consumer filters. Default: 1000000, with --quick a tenth.
@@ -105,25 +106,25 @@ pub struct Sizes {
     /// Divides the defaults.
     #[arg(skip = 1.0)]
     pub divide_by: f64,
-    /// The part of expiring messages, filtered subjects and consumers.
+    /// The scale for expiring messages, filtered subjects and consumers.
     #[arg(skip)]
     pub part: Part,
 }
 
-/// How much of the rows that take their time for each object.
+/// The scale of rows whose duration depends on the number of objects.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub enum Part {
-    /// All.
+    /// Full size.
     #[default]
     Full,
-    /// What takes about ten seconds.
+    /// About ten seconds per row.
     Quick,
-    /// To see that it works.
+    /// A smoke test.
     Tiny,
 }
 
 impl Part {
-    /// The default that goes with it.
+    /// Selects the default for this scale.
     pub(crate) fn of(self, full: u64, quick: u64, tiny: u64) -> u64 {
         match self {
             Self::Full => full,
@@ -134,13 +135,13 @@ impl Part {
 }
 
 impl Sizes {
-    /// What is not given is a thousandth.
+    /// Shrinks the defaults to a thousandth.
     #[must_use]
     pub fn tiny(self) -> Self {
         Self { divide_by: 1000.0, part: Part::Tiny, ..self }
     }
 
-    /// The same with fewer objects where each takes its time. The others are the same: no quick run has them.
+    /// Shrinks the defaults that `Part` scales. The others are unchanged, because no quick run uses them.
     #[must_use]
     pub fn quick(self) -> Self {
         Self { part: Part::Quick, ..self }
@@ -168,7 +169,7 @@ impl Sizes {
 }
 
 impl Row {
-    /// A row of 128 byte messages on files, without aims.
+    /// A row of 128-byte messages with file storage and no targets.
     #[must_use]
     pub fn new(name: impl Into<String>, nodes: usize, load: Load) -> Self {
         Self {
@@ -206,7 +207,7 @@ impl Row {
         self
     }
 
-    /// Aims at ratios of throughput and of server CPU.
+    /// Adds targets for the ratios of throughput and server CPU.
     fn aims(self, rate: f64, cpu: f64) -> Self {
         self.target(Target::AtLeast(Figure::Rate, rate)).target(Target::AtMost(Figure::CpuPerMillion, cpu))
     }
@@ -215,7 +216,7 @@ impl Row {
         self.name.contains(" file,") && self.against == Side::Nats
     }
 
-    /// The same in memory, which must not be slower.
+    /// This row with memory storage, which must not be slower.
     fn in_memory(&self) -> Self {
         Self {
             name: self.name.replacen(" file,", " memory,", 1),
@@ -226,7 +227,7 @@ impl Row {
         }
     }
 
-    /// What an acknowledgement means, ours and theirs.
+    /// The guarantee of an acknowledgement, ours and theirs.
     #[must_use]
     pub fn guarantee(&self) -> &'static str {
         match (self.load, self.storage, self.against, self.nodes) {
@@ -378,7 +379,7 @@ fn windowed(nodes: usize) -> Vec<Row> {
         );
     }
     if nodes == 1 {
-        // The disk bounds these: what nats-server's acks do not wait for shows beside what they do.
+        // These are disk-bound, so compare with nats-server both without and with syncs.
         let large = rows.last().map(|row| synced(row).messages(5000).offered(500));
         rows.extend(large);
         let ids = Load::Publish { window: WINDOW, header: Header::MsgId, subjects: Subjects::One };
@@ -396,7 +397,7 @@ fn windowed(nodes: usize) -> Vec<Row> {
     rows
 }
 
-/// The same at equal durability. nats-server syncs for each message, so that there are to be fewer of them.
+/// The row at equal durability. nats-server syncs each message, so callers should reduce the message count.
 fn synced(row: &Row) -> Row {
     let name = format!("{}, both synced", row.name);
     Row { name, against: Side::NatsSynced, targets: Vec::new(), ..row.clone() }

@@ -1,4 +1,4 @@
-//! Server processes of one side: started fresh, in a directory of their own, with what they spend counted by the
+//! Server processes of one side: started fresh in their own directory, with resource use read from the
 //! operating system.
 
 use std::net::TcpListener;
@@ -13,20 +13,20 @@ use serde::{Deserialize, Serialize};
 use crate::client::Client;
 use crate::process;
 
-/// Ports below the range that the system gives to outgoing connections, which could take one that was seen free.
+/// Ports below the ephemeral range, so that an outgoing connection cannot take one after it was found free.
 const PORTS: std::ops::Range<u16> = 16000..17000;
 
-/// How long a server may take for a question that it can answer at once.
+/// Timeout for a request that a server can answer immediately.
 const QUESTION: Duration = Duration::from_millis(250);
 
-/// Starting, and coming back after a kill with much data, take no longer.
+/// Timeout for startup, including recovery of a large store after a kill.
 const READY_WITHIN: Duration = Duration::from_secs(600);
 
-/// Whose server.
+/// The server under test.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Side {
-    /// Ours, as shipped: synced on a majority before the acknowledgement.
+    /// Levee with its defaults: synced on a quorum before the acknowledgement.
     Levee,
     /// nats-server as shipped: synced every two minutes.
     Nats,
@@ -35,7 +35,7 @@ pub enum Side {
 }
 
 impl Side {
-    /// For people.
+    /// The display name.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -56,7 +56,8 @@ pub struct Binaries {
 }
 
 impl Binaries {
-    /// The given binaries. Levee's default is built now; nats-server's is `LEVEE_NATS_SERVER`, then the PATH.
+    /// Uses the given binaries. By default, builds Levee and takes nats-server from `LEVEE_NATS_SERVER`, then
+    /// the PATH.
     pub fn find(levee: Option<PathBuf>, nats: Option<PathBuf>) -> anyhow::Result<Self> {
         let nats = nats.or_else(|| std::env::var_os("LEVEE_NATS_SERVER").map(PathBuf::from));
         Ok(Self {
@@ -65,7 +66,7 @@ impl Binaries {
         })
     }
 
-    /// What a side's binary says its version is.
+    /// The version that a side's binary reports.
     pub fn version(&self, side: Side) -> anyhow::Result<String> {
         let binary = self.of(side);
         let output = Command::new(binary)
@@ -83,7 +84,7 @@ impl Binaries {
     }
 }
 
-/// What is measured is what the sources say: builds the binary that lies beside this program.
+/// Builds the binary next to this program, so that the measurement reflects the current sources.
 fn build_levee() -> anyhow::Result<PathBuf> {
     if let Some(cargo) = std::env::var_os("CARGO") {
         let built = Command::new(cargo)
@@ -106,7 +107,7 @@ pub enum Stop {
     Killed,
 }
 
-/// What makes servers one of several sites.
+/// Configuration that makes these servers one of several sites.
 #[derive(Clone, Copy)]
 pub struct Site<'a> {
     /// The JetStream domain and cluster name, and the prefix of the server names.
@@ -131,7 +132,7 @@ impl Servers {
         Self::start_site(binaries, side, nodes, scratch, None)
     }
 
-    /// The same, optionally as one of several sites.
+    /// Like `start`, optionally as one of several sites.
     pub fn start_site(
         binaries: &Binaries,
         side: Side,
@@ -160,8 +161,8 @@ impl Servers {
         Ok(servers)
     }
 
-    /// Stops all processes and starts them again on what they left. Does not wait until they answer. Gives the moment
-    /// when the first was started.
+    /// Stops all processes and restarts them on their stores, without waiting until they are ready. Returns
+    /// the time at which the first was started.
     pub fn restart(&mut self, stop: Stop) -> anyhow::Result<Instant> {
         self.stop(stop)?;
         let start = Instant::now();
@@ -169,7 +170,7 @@ impl Servers {
         Ok(start)
     }
 
-    /// Kills one of them for good. What it spent can not be read afterwards, nor that of all.
+    /// Kills one server permanently. Its resource use, and the totals, cannot be read afterwards.
     pub fn kill(&mut self, node: usize) -> anyhow::Result<Instant> {
         let start = Instant::now();
         self.processes[node].kill().context("a server ended by itself")?;
@@ -177,7 +178,7 @@ impl Servers {
         Ok(start)
     }
 
-    /// Tries until it works.
+    /// Retries `ready` until it succeeds or times out.
     pub fn wait_until<T>(&self, ready: impl Fn(&Self) -> anyhow::Result<T>) -> anyhow::Result<T> {
         let deadline = Instant::now() + READY_WITHIN;
         loop {
@@ -195,7 +196,7 @@ impl Servers {
         self.addresses.len()
     }
 
-    /// Whose they are.
+    /// The side that they belong to.
     #[must_use]
     pub fn side(&self) -> Side {
         self.side
@@ -232,13 +233,13 @@ impl Servers {
         (0..self.nodes()).map(|node| process::disk_bytes(&self.root.join(format!("n{node}")))).sum()
     }
 
-    /// A file of this name on the disk of the stores. It goes with them.
+    /// A path on the same disk as the stores, which is removed with them.
     #[must_use]
     pub fn beside(&self, name: &str) -> PathBuf {
         self.root.join(name)
     }
 
-    /// The ends of the logs.
+    /// The tails of the logs.
     #[must_use]
     pub fn logs(&self) -> String {
         let mut text = String::new();
@@ -278,12 +279,13 @@ impl Servers {
         Ok(())
     }
 
-    /// The stream that shows it stays: on nats-server, removing the last one races with making the next.
+    /// Keeps the probe stream, because on nats-server deleting the last stream races with creating the next.
     fn wait_until_ready(&self) -> anyhow::Result<()> {
         let body =
             format!("{{\"name\":\"READY\",\"subjects\":[\"ready\"],\"num_replicas\":{}}}", self.nodes());
         self.wait_until(|servers| {
-            // A server that knows no leader yet does not answer. A create must not be given up, it could come true later.
+            // A server without a leader does not reply. Probe with a read first: an abandoned create could
+            // still take effect later.
             Client::connect_within(servers.address(0), QUESTION)?.request("$JS.API.INFO", "")?;
             let mut client = Client::connect(servers.address(0))?;
             let answer = client.request("$JS.API.STREAM.CREATE.READY", &body)?;
@@ -308,7 +310,7 @@ impl Servers {
 impl Drop for Servers {
     fn drop(&mut self) {
         for process in &mut self.processes {
-            // Gone already is as good.
+            // The process may have exited already.
             let _ = process.kill();
             let _ = process.wait();
         }
@@ -346,7 +348,7 @@ fn configuration(
 }
 
 fn free_ports(count: usize) -> anyhow::Result<Vec<u16>> {
-    // Connections of the run before may still be closing; begin elsewhere each time.
+    // Connections from the previous run may still be closing, so start at a different port each time.
     static NEXT: AtomicUsize = AtomicUsize::new(0);
     let begin = std::process::id() as usize * 101 + NEXT.fetch_add(count, Ordering::Relaxed);
     let in_turn = PORTS.cycle().skip(begin % PORTS.len()).take(PORTS.len());

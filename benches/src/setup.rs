@@ -1,4 +1,4 @@
-//! Streams and consumers, made through the API.
+//! Creation of streams and consumers through the API.
 
 use std::time::{Duration, Instant};
 
@@ -11,10 +11,10 @@ use crate::servers::Servers;
 /// The stream that most rows use.
 pub const STREAM: &str = "BENCH";
 
-/// How long something may be refused for the time being.
+/// How long to retry temporary failures.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Where a stream lies.
+/// A stream's storage type.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Storage {
     /// On disk.
@@ -41,12 +41,12 @@ pub fn api(client: &mut Client, endpoint: &str, body: &Value) -> anyhow::Result<
     Ok(answer)
 }
 
-/// Makes the stream of a row, with one replica for each node. `more` are fields of its configuration.
+/// Creates a row's stream, with one replica per node. `more` holds additional configuration fields.
 pub fn create_stream(servers: &Servers, storage: Storage, more: Value) -> anyhow::Result<()> {
     create_stream_called(servers, STREAM, &["bench", "bench.>"], storage, more)
 }
 
-/// The same with a name and subjects of its own.
+/// Like `create_stream`, with a custom name and subjects.
 pub fn create_stream_called(
     servers: &Servers,
     name: &str,
@@ -66,7 +66,7 @@ pub fn create_stream_called(
     Ok(())
 }
 
-/// Makes a durable pull consumer. `more` are fields of its configuration.
+/// Creates a durable pull consumer. `more` holds additional configuration fields.
 pub fn create_consumer(servers: &Servers, name: &str, more: Value) -> anyhow::Result<()> {
     let mut config = json!({ "durable_name": name, "ack_policy": "explicit", "max_ack_pending": 10_000 });
     merge(&mut config, more);
@@ -77,7 +77,8 @@ pub fn create_consumer(servers: &Servers, name: &str, more: Value) -> anyhow::Re
     Ok(())
 }
 
-/// On nats-server it takes a moment until other nodes know of a new consumer. The request is one that is refused.
+/// On nats-server other nodes take a moment to learn of a new consumer. Probes with a pull request that is
+/// always rejected.
 fn wait_until_reachable(address: &str, consumer: &str) -> anyhow::Result<()> {
     let subject = format!("$JS.API.CONSUMER.MSG.NEXT.{STREAM}.{consumer}");
     let body = json!({ "expires": 1_000_000_000, "idle_heartbeat": 1_000_000_000 }).to_string();
@@ -91,14 +92,14 @@ fn wait_until_reachable(address: &str, consumer: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Makes a consumer of exactly this configuration.
+/// Creates a consumer with exactly this configuration.
 pub fn create_consumer_of(client: &mut Client, name: &str, config: &Value) -> anyhow::Result<()> {
     let body = json!({ "stream_name": STREAM, "config": config });
     api_patiently(client, &format!("CONSUMER.CREATE.{STREAM}.{name}"), &body)?;
     Ok(())
 }
 
-/// What is temporarily unavailable is asked for again, as clients do.
+/// Like `api`, but retries while JetStream is temporarily unavailable, as clients do.
 pub fn api_patiently(client: &mut Client, endpoint: &str, body: &Value) -> anyhow::Result<Value> {
     let deadline = Instant::now() + PATIENCE;
     loop {
@@ -111,7 +112,7 @@ pub fn api_patiently(client: &mut Client, endpoint: &str, body: &Value) -> anyho
     }
 }
 
-/// What a stream says of itself.
+/// The stream's info response.
 pub fn stream_info(servers: &Servers, stream: &str) -> anyhow::Result<Value> {
     let mut client = Client::connect(servers.address(0))?;
     api(&mut client, &format!("STREAM.INFO.{stream}"), &Value::Null)
@@ -122,14 +123,14 @@ pub fn leader<'a>(servers: &'a Servers, stream: &str) -> anyhow::Result<&'a str>
     Ok(servers.address(leading_node(servers, stream)?))
 }
 
-/// The number of that node.
+/// The index of the node that leads a stream.
 pub fn leading_node(servers: &Servers, stream: &str) -> anyhow::Result<usize> {
     let info = stream_info(servers, stream)?;
     let name = info["cluster"]["leader"].as_str().context("the stream has no leader")?;
     name.rsplit('n').next().unwrap_or_default().parse().context("server names end in n0, n1, n2")
 }
 
-/// Fails unless the stream has stored at least so many messages in its life.
+/// Fails unless the stream has stored at least `messages` messages in total.
 pub fn expect_stored(servers: &Servers, messages: u64) -> anyhow::Result<()> {
     let last = stream_info(servers, STREAM)?["state"]["last_seq"].as_u64().unwrap_or(0);
     ensure!(last >= messages, "{messages} were acknowledged, the stream ends at {last}");

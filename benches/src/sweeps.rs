@@ -14,19 +14,19 @@ const SIZES: [(usize, &str); 6] =
 
 const CLIENTS: [u64; 7] = [1, 2, 5, 10, 20, 50, 100];
 
-/// Messages a second while latency is taken, by size.
+/// Messages per second during the latency measurement of the size sweep.
 const OFFERED_BY_SIZE: u64 = 200;
 
-/// The same for each client.
+/// Messages per second per client during the latency measurement of the client sweep.
 const OFFERED_PER_CLIENT: u64 = 20;
 
-/// Payload of a run by size, so that runs take alike long.
+/// Total payload of a run in the size sweep, so that runs take similar time.
 const BYTES: u64 = 256 << 20;
 
 const OURS: &str = "#0969da";
 const THEIRS: &str = "#bc4c00";
 
-/// What is varied.
+/// The parameter that is varied.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Sweep {
     /// Message size: one publisher with a window.
@@ -46,7 +46,7 @@ pub fn rows() -> Vec<Row> {
     rows
 }
 
-/// The charts of what was measured, with their file names.
+/// The charts that have measurements, with their file names.
 #[must_use]
 pub fn charts(results: &Results) -> Vec<(&'static str, Chart)> {
     let charts = [

@@ -1,4 +1,4 @@
-//! The same load in turns against Levee and nats-server, on this machine, as tables in Markdown.
+//! Runs the same load alternately against Levee and nats-server on this machine, and prints Markdown tables.
 
 use std::io::Write;
 use std::path::PathBuf;
@@ -17,31 +17,32 @@ use levee_benches::rows::{self, Group, Row, Sizes};
 use levee_benches::servers::{Binaries, Servers, Side};
 use levee_benches::sweeps;
 
-/// Compares Levee with nats-server. Servers are started fresh for every run and take turns.
+/// Compares Levee with nats-server. The two alternate, and servers are started fresh for every run.
 ///
-/// Without --quick or --tiny everything runs, in full size: hours. `--list` names the rows.
+/// Without --quick or --tiny every row runs at full size, which takes hours. `--list` lists the rows.
 #[derive(Debug, Parser)]
 struct Options {
-    /// The levee binary. Default: what cargo builds, beside this program.
+    /// The levee binary. Default: the one that cargo builds, next to this program.
     #[arg(long)]
     levee: Option<PathBuf>,
     /// The nats-server binary. Default: the environment's LEVEE_NATS_SERVER, then the PATH.
     #[arg(long)]
     nats_server: Option<PathBuf>,
-    /// Runs of each side; tables have medians and ranges. 0 measures nothing.
+    /// Runs per side; tables show medians and ranges. 0 measures nothing.
     #[arg(long, default_value_t = 3)]
     runs: usize,
-    /// Rows of publishing, core and fetching, a fifth of the messages: one run in less than five minutes. With --only,
-    /// other rows in a like size.
+    /// Runs the publish, core and fetch rows with a fifth of the messages: under five minutes per run. With
+    /// --only, runs other rows at a similar size.
     #[arg(long)]
     quick: bool,
-    /// A hundredth of the messages, to see that everything works.
+    /// Runs a hundredth of the messages, as a smoke test.
     #[arg(long, conflicts_with = "quick")]
     tiny: bool,
-    /// Only rows whose name contains this, or begins with it after a `^`; in any mode, and as often as wanted.
+    /// Only rows whose name contains this, or starts with it after a `^`. Works in any mode and can be
+    /// repeated.
     #[arg(long)]
     only: Vec<String>,
-    /// Names the rows and ends.
+    /// Lists the rows and exits.
     #[arg(long)]
     list: bool,
     /// Where the servers keep their data while they run. Should be on the disk that is to be measured.
@@ -50,11 +51,11 @@ struct Options {
     /// Appends every run to this file, as a line of JSON.
     #[arg(long)]
     save: Option<PathBuf>,
-    /// Takes the runs of this file as measured, too. A row counts as it was measured last.
+    /// Includes the runs from this file. The latest measurement of a row wins.
     #[arg(long)]
     load: Vec<PathBuf>,
-    /// Brings RESULTS.md, its charts, and runs.jsonl behind them up to date, in this directory: rows that are not measured
-    /// now stay as they were. Default: benches.
+    /// Updates RESULTS.md, its charts and runs.jsonl in this directory. Rows that are not measured keep their
+    /// results. Default: benches.
     #[arg(long, num_args = 0..=1, default_missing_value = env!("CARGO_MANIFEST_DIR"), value_name = "DIR")]
     write: Option<PathBuf>,
     #[command(flatten)]
@@ -107,7 +108,7 @@ fn main() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Who reads it may have seen enough. What was measured is written to files all the same.
+/// Ignores a closed stdout, so that results are still written to files.
 fn print_line(text: &str) {
     let _ = writeln!(std::io::stdout(), "{text}");
 }
@@ -180,7 +181,7 @@ impl Options {
     }
 
     fn setting(&self, binaries: &Binaries) -> anyhow::Result<Setting> {
-        // Places differ from machine to machine and say nothing.
+        // Omit paths: they are machine-specific and irrelevant.
         let mut command = vec!["cargo compare".to_owned()];
         let mut arguments = std::env::args().skip(1).peekable();
         while let Some(argument) = arguments.next() {

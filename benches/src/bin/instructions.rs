@@ -1,8 +1,9 @@
-//! Counts the instructions of single parts of the product, which a noisy machine does not change: a regression shows
-//! where timings only scatter.
+//! Counts the instructions of individual components. Counts are unaffected by a noisy machine, so they reveal
+//! regressions that timings hide.
 //!
-//! Counts come from `perf stat` where the machine has hardware counters, else from `valgrind --tool=callgrind`. Each
-//! case runs twice, with few calls and with more; the difference is what the calls cost, without setting up.
+//! Counts come from `perf stat` if the machine has hardware counters, otherwise from `valgrind
+//! --tool=callgrind`. Each case runs twice, with different numbers of calls; the difference is the cost of
+//! the calls without setup.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -12,30 +13,30 @@ use anyhow::{Context, bail, ensure};
 use clap::Parser;
 use levee_benches::micro::{self, Case};
 
-/// Calls of the shorter run: caches and tables have grown by then.
+/// Calls in the shorter run, enough to warm up caches and tables.
 const WARM: u64 = 150;
 /// Calls that are counted.
 const COUNTED: u64 = 50;
 
-/// Measurements of a case.
+/// Measurements per case.
 const MEASUREMENTS: usize = 3;
 
-/// Counts instructions for each message or operation, and compares them with benches/instructions.tsv.
+/// Counts instructions per message or operation, and compares them with benches/instructions.tsv.
 #[derive(Debug, Parser)]
 struct Options {
     /// Only cases whose name contains this.
     #[arg(long)]
     only: Vec<String>,
-    /// Writes what was counted to benches/instructions.tsv instead of comparing.
+    /// Writes the counts to benches/instructions.tsv instead of comparing.
     #[arg(long)]
     write: bool,
-    /// How many percent more than before is a regression.
+    /// The increase, in percent, above which a count is a regression.
     #[arg(long, default_value_t = 5.0)]
     tolerance: f64,
-    /// Runs a case and ends; what is counted is this.
+    /// Runs one case and exits; this is the process that is measured.
     #[arg(long, hide = true, requires = "calls")]
     case: Option<String>,
-    /// How often.
+    /// Number of calls.
     #[arg(long, hide = true)]
     calls: Option<u64>,
 }
@@ -78,7 +79,7 @@ fn main() -> anyhow::Result<()> {
 }
 
 impl Options {
-    /// What waits for the disk differs from run to run.
+    /// Excludes disk cases, whose counts vary between runs.
     fn wants(&self, case: &Case) -> bool {
         let wanted = self.only.is_empty() || self.only.iter().any(|part| case.name.contains(part.as_str()));
         wanted && !case.name.ends_with("disk")
@@ -104,8 +105,8 @@ impl Counter {
         }
     }
 
-    /// Instructions for each item of a call: the middle one of some measurements, because hash maps are seeded anew
-    /// in every process.
+    /// Instructions per item of a call. Takes the median of several measurements, because hash map seeds
+    /// differ per process.
     fn per_item(self, case: &Case) -> anyhow::Result<f64> {
         let run = |calls: u64| self.count(&["--case", case.name, "--calls", &calls.to_string()]);
         let mut counts = Vec::new();

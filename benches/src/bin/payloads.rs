@@ -1,7 +1,9 @@
-//! Where payload bytes should live: RocksDB's tables, its blob files, or the value log beside it. `cargo payloads`.
+//! Compares where to store payloads: RocksDB's tables, its blob files, or the value log. Run with `cargo
+//! payloads`.
 //!
-//! One group, the storage crate alone: appends of blocks with a few in flight, checkpoints every second, and, with
-//! `--keep`, a limit on bytes that drops what is oldest. Each home gets the same blocks; homes take turns.
+//! Uses one group and only the storage crate: block appends with a few in flight, a checkpoint every second,
+//! and, with `--keep`, a byte limit that drops the oldest messages. Each location gets the same blocks, one
+//! location after another.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -19,7 +21,7 @@ use levee_storage::{
     Batch, Durability, EntryLog, LogEntry, LogId, MessageStore, Options, Payloads, Storage, Sync, kind,
 };
 
-/// Appends blocks of messages to a store of its own and says what that cost, as a table in Markdown.
+/// Appends blocks of messages to a temporary store and prints the cost as a Markdown table.
 #[derive(Debug, Parser)]
 struct Arguments {
     /// Payload sizes, bytes.
@@ -31,13 +33,13 @@ struct Arguments {
     /// Messages are dropped, oldest first, beyond this many MiB.
     #[arg(long)]
     keep: Option<u64>,
-    /// Blocks under way at once.
+    /// Blocks in flight.
     #[arg(long, default_value_t = 4)]
     in_flight: usize,
-    /// Only homes whose name contains this.
+    /// Only payload locations whose name contains this.
     #[arg(long, default_value = "")]
     only: String,
-    /// Where the stores lie. Should be on the disk that is to be measured.
+    /// Directory for the stores. Should be on the disk that is to be measured.
     #[arg(long, default_value = ".")]
     scratch: PathBuf,
 }
@@ -46,7 +48,7 @@ const HOMES: [(&str, Payloads); 3] =
     [("tables", Payloads::Tables), ("blob files", Payloads::BlobFiles), ("value log", Payloads::ValueLog)];
 const GROUP: GroupId = GroupId(16);
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
-/// What a block holds at most, as in the broker.
+/// Maximum block size, as in the broker.
 const BLOCK_BYTES_MAX: usize = 1 << 20;
 const BLOCK_MESSAGES_MAX: usize = 2048;
 
@@ -120,7 +122,7 @@ fn settle(dir: &Path) -> anyhow::Result<()> {
     }
 }
 
-/// Bytes that do not compress, so that no home gains by that.
+/// Incompressible bytes, so that no location benefits from compression.
 fn payload(size: usize) -> Vec<u8> {
     let mut state = 0x9E37_79B9_7F4A_7C15_u64;
     let mut payload = Vec::with_capacity(size + 8);
@@ -201,7 +203,7 @@ impl Stream {
         Ok(())
     }
 
-    /// Writes a checkpoint, and drops what is more than `keep` messages.
+    /// Writes a checkpoint, and drops all but the newest `keep` messages.
     fn checkpoint(&mut self, keep: Option<u64>) -> anyhow::Result<()> {
         let first = keep.map_or(1, |keep| self.last_seq.saturating_sub(keep) + 1);
         if first > self.first_seq {
@@ -220,7 +222,7 @@ impl Stream {
         Ok(())
     }
 
-    /// Reads everything back; MB of payload a second.
+    /// Reads everything back. Returns MB of payload per second.
     fn replay(&self) -> anyhow::Result<f64> {
         let (started, mut bytes, mut next) = (Instant::now(), 0, self.first_seq);
         self.messages.scan(Seq(self.first_seq), &mut |seq, record| {

@@ -1,4 +1,4 @@
-//! Atomic batches: so many messages that are stored together or not at all, with one acknowledgement.
+//! Atomic batches: groups of messages that are stored together or not at all, with one acknowledgement.
 
 use std::io::Write as _;
 
@@ -13,18 +13,19 @@ use crate::pace;
 use crate::servers::Servers;
 use crate::setup::{self, STREAM, Storage};
 
-/// What is published.
+/// Parameters of the load.
 #[derive(Clone, Copy, Debug)]
 pub struct Shape {
-    /// Messages of a batch.
+    /// Messages per batch.
     pub batch: u64,
-    /// Batches that are not acknowledged, at most. Servers allow 50 for a stream.
+    /// Maximum unacknowledged batches. Servers allow 50 per stream.
     pub at_once: u64,
     /// Body bytes of a message.
     pub payload_bytes: usize,
 }
 
-/// Publishes about so many messages by one connection. A message counts, not a batch; answers are those of batches.
+/// Publishes about `messages` messages on one connection. The rate counts messages; response times are per
+/// batch.
 pub fn run(servers: &Servers, shape: Shape, messages: u64, effort: &Effort) -> anyhow::Result<Outcome> {
     setup::create_stream(servers, Storage::File, json!({ "allow_atomic": true }))?;
     let mut client = Client::connect(setup::leader(servers, STREAM)?)?;
@@ -55,7 +56,7 @@ pub fn run(servers: &Servers, shape: Shape, messages: u64, effort: &Effort) -> a
     Ok(outcome)
 }
 
-/// One whole batch. Only its last message asks for an acknowledgement.
+/// Appends one whole batch. Only its last message requests an acknowledgement.
 fn append(buffer: &mut Vec<u8>, shape: Shape, batch: u64) {
     for sequence in 1..=shape.batch {
         let (reply, commit) =

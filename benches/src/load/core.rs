@@ -9,7 +9,7 @@ use crate::messages::{self, Messages};
 use crate::pace::{self, Pace, Stamps, WRITE_BYTES};
 use crate::servers::Servers;
 
-/// Who publishes what to whom.
+/// Parameters of the load.
 #[derive(Clone, Copy, Debug)]
 pub struct Shape {
     /// Connections that publish.
@@ -20,7 +20,7 @@ pub struct Shape {
     pub payload_bytes: usize,
 }
 
-/// As fast as it goes; the rate is that of deliveries.
+/// Measures maximum throughput, in deliveries per second.
 pub fn throughput(servers: &Servers, shape: Shape, messages: u64) -> anyhow::Result<Outcome> {
     let address = servers.address(0);
     let each = (messages / shape.publishers).max(1);
@@ -62,7 +62,7 @@ pub fn throughput(servers: &Servers, shape: Shape, messages: u64) -> anyhow::Res
     meter.finish(servers, total * shape.subscribers)
 }
 
-/// At `offered` messages a second, all publishers together: from due to delivered.
+/// Measures latency from due time to delivery, at a total of `offered` messages per second.
 pub fn latency(servers: &Servers, shape: Shape, offered: u64, effort: &Effort) -> anyhow::Result<Outcome> {
     let address = servers.address(0);
     let per_publisher = offered as f64 / shape.publishers as f64;
@@ -90,7 +90,8 @@ pub fn latency(servers: &Servers, shape: Shape, offered: u64, effort: &Effort) -
             writing.push(scope.spawn(move || -> anyhow::Result<()> {
                 let text = Messages::plain(shape.payload_bytes, "");
                 pace.send(&text, each, Stamps::Due, |bytes| client.write(bytes))?;
-                // A connection that is closed with a PING unread is reset, and takes what the server has not read with it.
+                // Closing a connection with an unread PING resets it, which discards data that the server has
+                // not read.
                 client.flush_barrier()
             }));
         }

@@ -1,4 +1,4 @@
-//! How late messages are delivered: from when each was due to be published until its consumer has it.
+//! Delivery latency: from when a message was due to be published until its consumer receives it.
 
 use anyhow::Context;
 use serde_json::json;
@@ -12,15 +12,15 @@ use crate::pace::{self, Pace, Stamps};
 use crate::servers::Servers;
 use crate::setup::{self, STREAM, Storage};
 
-/// Messages of a pull request that waits.
+/// Batch size of a waiting pull request.
 const BATCH: u64 = 500;
 
-/// Who asks whom.
+/// The delivery mode.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Mode {
-    /// A pull request waits at the server before messages come.
+    /// A pull request waits at the server before messages arrive.
     WaitingPull,
-    /// The server sends.
+    /// The server pushes messages.
     Push,
 }
 
@@ -49,8 +49,8 @@ pub fn run(
     })
 }
 
-/// Publishes at an even rate, without waiting for acknowledgements, while `consume` takes so many messages and tells
-/// each one's payload.
+/// Publishes at a constant rate without waiting for acknowledgements, while `consume` receives the given
+/// number of messages and passes each payload to its callback.
 pub fn latency(
     address: &str,
     payload_bytes: usize,

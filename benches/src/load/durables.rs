@@ -1,5 +1,4 @@
-//! Many durable consumers on one stream: how fast they are made, what they take, what they cost others, and how
-//! long they are without a leader.
+//! Many durable consumers on one stream: creation rate, memory use, cost to other clients, and failover time.
 
 use std::time::{Duration, Instant};
 
@@ -14,42 +13,41 @@ use crate::messages::Messages;
 use crate::servers::Servers;
 use crate::setup::{self, STREAM, Storage};
 
-/// Connections that create consumers side by side.
+/// Connections that create consumers concurrently.
 pub(super) const CREATORS: u64 = 8;
 
 /// Messages of the stream. No consumer reads them all.
 const MESSAGES: u64 = 1000;
 
-/// Consumers that are asked for a message after the leader was killed, at most. On nats-server each has a leader of its
-/// own.
+/// Maximum consumers to poll after the leader is killed. On nats-server each has its own leader.
 const ASKED: u64 = 100;
 
-/// Subscriptions that come and go on another subject.
+/// Subscribe and unsubscribe pairs on an unrelated subject.
 const SUBSCRIPTIONS: u64 = 5000;
 
-/// Connections that publish beside the consumers.
+/// Connections that publish while the consumers exist.
 const PUBLISHERS: u64 = 10;
 
-/// Messages of each.
+/// Messages per publisher.
 const PUBLISHED_EACH: u64 = 300;
 
-/// How long servers are left alone before memory is read.
+/// Idle time before memory is read.
 const REST: Duration = Duration::from_secs(3);
 
-/// How long consumers may be without a leader before nobody waits any longer.
+/// Timeout for the failover.
 const FAILOVER_MAX: Duration = Duration::from_secs(180);
 
-/// How long a server may take for an answer before it is asked again.
+/// Request timeout before a retry.
 const QUESTION: Duration = Duration::from_millis(500);
 
-/// Creates until all are there or the time limit is reached.
+/// Creates consumers until all exist or the time limit is reached.
 pub fn run(
     servers: &mut Servers,
     consumers: u64,
     payload_bytes: usize,
     effort: &Effort,
 ) -> anyhow::Result<Outcome> {
-    // Said, because nats-server allows no more than 1000 unless it is.
+    // Set explicitly, because nats-server allows only 1000 by default.
     setup::create_stream(servers, Storage::File, json!({ "max_consumers": consumers }))?;
     let text = Messages::plain(payload_bytes, "_INBOX.acks.a");
     publish::windowed(setup::leader(servers, STREAM)?, &text, 0..MESSAGES, fetch::FILL_WINDOW)?;
@@ -69,13 +67,13 @@ pub fn run(
     outcome.set(Figure::PeakMemoryMib, mib(servers.peak_memory()?));
     subscribe(servers, &mut outcome)?;
     publish_beside(servers, payload_bytes, &mut outcome)?;
-    // Creators take turns by number, so what each of them reached exists without gaps.
+    // Consumer numbers are assigned round-robin, so all up to the slowest creator's exist.
     let without_gaps = by_creator.iter().min().map_or(0, |fewest| fewest * by_creator.len() as u64);
     outcome.set(Figure::FailoverSeconds, fail_over(servers, ASKED.min(without_gaps))?.as_secs_f64());
     Ok(outcome)
 }
 
-/// Creates `D0`, `D1` and so on until a moment, and answers how many each creator made.
+/// Creates `D0`, `D1` and so on until the deadline. Returns how many each creator made.
 pub(super) fn create(
     servers: &Servers,
     consumers: u64,
@@ -104,7 +102,7 @@ pub(super) fn create(
     })
 }
 
-/// Subscribes and unsubscribes where no consumer cares.
+/// Subscribes and unsubscribes on subjects that no consumer uses.
 fn subscribe(servers: &Servers, outcome: &mut Outcome) -> anyhow::Result<()> {
     let mut client = Client::connect(setup::leader(servers, STREAM)?)?;
     let (cpu, start) = (servers.cpu_seconds()?, Instant::now());
@@ -113,14 +111,14 @@ fn subscribe(servers: &Servers, outcome: &mut Outcome) -> anyhow::Result<()> {
         client.flush_barrier()?;
     }
     outcome.set(Figure::SubscribeRate, SUBSCRIPTIONS as f64 / start.elapsed().as_secs_f64());
-    // What it set off may still be going on.
+    // Work that this triggered may still be running.
     std::thread::sleep(Duration::from_millis(200));
     let cpu = servers.cpu_seconds()? - cpu;
     outcome.set(Figure::SubscribeCpuPerMillion, cpu / (SUBSCRIPTIONS as f64 / 1e6));
     Ok(())
 }
 
-/// Publishes what every consumer will want, while nobody asks any of them.
+/// Publishes messages that match every consumer, while no client pulls.
 fn publish_beside(servers: &Servers, payload_bytes: usize, outcome: &mut Outcome) -> anyhow::Result<()> {
     let publishers = Publisher::connect_all(setup::leader(servers, STREAM)?, PUBLISHERS, payload_bytes)?;
     let meter = Meter::start(servers)?;
@@ -135,8 +133,8 @@ fn publish_beside(servers: &Servers, payload_bytes: usize, outcome: &mut Outcome
     Ok(())
 }
 
-/// Kills the stream's leader, asks consumers one after the other until each has given a message, and waits until the
-/// stream has another leader. After [`FAILOVER_MAX`] that is the answer, whatever is missing.
+/// Kills the stream's leader, polls each consumer until it delivers a message, and waits for a new stream
+/// leader. Stops polling consumers after [`FAILOVER_MAX`].
 fn fail_over(servers: &mut Servers, consumers: u64) -> anyhow::Result<Duration> {
     let leader = setup::leading_node(servers, STREAM)?;
     let other = (leader + 1) % servers.nodes();

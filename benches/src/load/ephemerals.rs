@@ -1,5 +1,5 @@
-//! Consumers that come and go: created, used for one message, and deleted or left to expire. What stays behind shows in
-//! memory.
+//! Ephemeral consumers: created, used for one message, and deleted or left to expire. Leaks show up as memory
+//! growth.
 
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -14,16 +14,16 @@ use crate::messages::Messages;
 use crate::servers::Servers;
 use crate::setup::{self, STREAM, Storage};
 
-/// Connections that do this side by side.
+/// Concurrent connections.
 const CLIENTS: u64 = 8;
 
-/// Consumers that nobody uses for so long are removed.
+/// The consumers' inactivity threshold.
 const INACTIVE: Duration = Duration::from_secs(1);
 
-/// How long servers are left alone before memory is read.
+/// Idle time before memory is read.
 const REST: Duration = Duration::from_secs(3);
 
-/// How long a consumer that was created may not be found.
+/// How long a new consumer may take to become reachable.
 const PATIENCE: Duration = Duration::from_secs(10);
 
 /// How a consumer ends.
@@ -31,11 +31,12 @@ const PATIENCE: Duration = Duration::from_secs(10);
 pub enum Ending {
     /// Its client deletes it.
     Deleted,
-    /// The server removes it because nobody uses it.
+    /// The server removes it for inactivity.
     Expired,
 }
 
-/// One life after the other on every connection, until there were enough or the time limit is reached.
+/// Creates and uses consumers one at a time on every connection, until the count or the time limit is
+/// reached.
 pub fn run(
     servers: &Servers,
     ending: Ending,
@@ -43,7 +44,7 @@ pub fn run(
     payload_bytes: usize,
     effort: &Effort,
 ) -> anyhow::Result<Outcome> {
-    // Said, because nats-server allows no more than 1000 at a time unless it is.
+    // Set explicitly, because nats-server allows only 1000 at a time by default.
     setup::create_stream(servers, Storage::File, json!({ "max_consumers": consumers.max(CLIENTS) }))?;
     let text = Messages::plain(payload_bytes, "_INBOX.acks.a");
     publish::windowed(setup::leader(servers, STREAM)?, &text, 0..1000, fetch::FILL_WINDOW)?;
@@ -101,7 +102,7 @@ fn live(servers: &Servers, ending: Ending, consumers: Range<u64>, until: Instant
     Ok(created.iter().sum())
 }
 
-/// As ordered consumers of client libraries: without acks, in memory, not replicated.
+/// Configured like the ordered consumers of client libraries: no acks, in memory, not replicated.
 fn live_once(client: &mut Client, name: &str, ending: Ending) -> anyhow::Result<()> {
     let config = json!({
         "name": name,
@@ -120,7 +121,7 @@ fn live_once(client: &mut Client, name: &str, ending: Ending) -> anyhow::Result<
     Ok(())
 }
 
-/// On nats-server it takes a moment until other nodes know of a new consumer; clients ask again.
+/// Retries as clients do, because on nats-server other nodes take a moment to learn of a new consumer.
 fn fetch_one(client: &mut Client, subject: &str) -> anyhow::Result<String> {
     let deadline = Instant::now() + PATIENCE;
     loop {

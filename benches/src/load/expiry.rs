@@ -1,4 +1,4 @@
-//! Messages with a time to live: how long after the last was due all are gone, and what that costs.
+//! Messages with a TTL: the delay from the last expiry until all are removed, and the cost of removal.
 
 use std::time::{Duration, Instant};
 
@@ -10,16 +10,16 @@ use crate::messages::{Header, Messages, Subjects};
 use crate::servers::Servers;
 use crate::setup::{self, STREAM, Storage};
 
-/// Long enough to publish most before the first goes.
+/// Long enough to publish most messages before the first expires.
 const TTL: Duration = Duration::from_secs(5);
 
-/// Delete markers live so long, from when the message before them goes.
+/// Lifetime of a delete marker, from the removal of its message.
 const MARKER_TTL: Duration = Duration::from_secs(1);
 
-/// How often the stream is asked what it still has.
+/// Interval for polling the stream's state.
 const ASK_EVERY: Duration = Duration::from_millis(50);
 
-/// What a message leaves behind.
+/// The trace that an expired message leaves.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Leaves {
     /// Nothing. All have one subject.

@@ -1,4 +1,4 @@
-//! Fast ingest: one long batch of ordinary messages, whose acknowledgements the server sends once in so many messages.
+//! Fast ingest: one long batch of ordinary messages, which the server acknowledges at intervals.
 
 use std::io::Write as _;
 
@@ -14,13 +14,13 @@ use crate::pace::WRITE_BYTES;
 use crate::servers::Servers;
 use crate::setup::{self, STREAM, Storage};
 
-/// Messages for one acknowledgement, at most; the server grants fewer if it wants.
+/// Maximum messages per acknowledgement; the server may grant fewer.
 const FLOW: u64 = 1000;
 
-/// Acknowledgements that may be missing before the client waits.
+/// Maximum outstanding acknowledgements before the client waits.
 const ACKS_MISSING: u64 = 4;
 
-/// What the server says in between and in the end.
+/// An intermediate or final response from the server.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 struct Answer {
@@ -31,7 +31,7 @@ struct Answer {
     error: serde_json::Value,
 }
 
-/// Publishes so many messages by one connection.
+/// Publishes `messages` messages on one connection.
 pub fn run(
     servers: &Servers,
     payload_bytes: usize,
@@ -51,7 +51,7 @@ pub fn run(
 
 fn ingest(client: &mut Client, payload_bytes: usize, messages: u64) -> anyhow::Result<()> {
     let mut buffer = Vec::with_capacity(2 * WRITE_BYTES);
-    // The first message alone opens the batch and asks what flow is granted.
+    // Send the first message alone: it opens the batch, and its response grants the flow.
     let (mut sent, mut allowed) = (0, 1);
     loop {
         buffer.clear();
@@ -74,7 +74,7 @@ fn ingest(client: &mut Client, payload_bytes: usize, messages: u64) -> anyhow::R
     }
 }
 
-/// Operations are part of the reply: 0 starts, 1 appends, 2 is the last.
+/// The reply subject encodes the operation: 0 starts, 1 appends, 2 commits.
 fn append(buffer: &mut Vec<u8>, sequence: u64, messages: u64, payload_bytes: usize) {
     let operation = match sequence {
         1 => 0,

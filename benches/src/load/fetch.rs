@@ -11,19 +11,19 @@ use crate::messages::Messages;
 use crate::servers::Servers;
 use crate::setup::{self, STREAM, Storage};
 
-/// Messages that are published unacknowledged while the stream is filled.
+/// Maximum unacknowledged publishes while the stream is filled.
 pub const FILL_WINDOW: u64 = 4000;
 
-/// What happens to a message that was delivered.
+/// How delivered messages are acknowledged.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Acks {
-    /// Nothing: the consumer has no acknowledgements.
+    /// No acknowledgements.
     None,
-    /// It is acknowledged.
+    /// Each message is acknowledged.
     Explicit,
-    /// Every hundredth is, and the last; that acknowledges those before.
+    /// Every hundredth message and the last are acknowledged, which covers the earlier ones.
     All,
-    /// It is acknowledged, and thereby removed from the stream.
+    /// Each message is acknowledged, and thereby removed from the stream.
     WorkQueue,
 }
 
@@ -52,9 +52,9 @@ impl Acks {
 /// How a stream is read.
 #[derive(Clone, Copy, Debug)]
 pub struct Shape {
-    /// Messages asked for at a time.
+    /// Batch size of a pull request.
     pub batch: u64,
-    /// What happens to them.
+    /// How messages are acknowledged.
     pub acks: Acks,
     /// Body bytes.
     pub payload_bytes: usize,
@@ -90,7 +90,8 @@ pub fn run(
     Ok(outcome)
 }
 
-/// Fetches until `messages` were received, telling each one's payload; `acked` says whether the n-th is acknowledged.
+/// Fetches `messages` messages and passes each payload to `each`. `acked` decides whether the n-th is
+/// acknowledged.
 pub fn fetch(
     client: &mut Client,
     consumer: &str,

@@ -14,11 +14,11 @@ use crate::setup::{self, STREAM, Storage};
 /// Subjects are `bench.<group>.<n>`; the filter names a group.
 const GROUPS: u64 = 100;
 
-/// Consumers, one after the other, each with a group of its own.
+/// Number of consumers, run one at a time, each with its own group.
 const CONSUMERS: u64 = 10;
 
-/// Fills the stream; then, for each consumer, makes it and reads all that matches. The rate is that of deliveries, and
-/// has the creations in it.
+/// Fills the stream, then creates each consumer and reads all its messages. The rate counts deliveries and
+/// includes creation time.
 pub fn run(servers: &Servers, subjects: u64, payload_bytes: usize) -> anyhow::Result<Outcome> {
     setup::create_stream(servers, Storage::File, json!({}))?;
     let address = setup::leader(servers, STREAM)?;

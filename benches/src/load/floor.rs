@@ -1,4 +1,4 @@
-//! What a publisher waits for whatever the server does before its ack: the disk, and the way there and back.
+//! Lower bounds on publish latency for any server: a disk sync and a network round trip.
 
 use crate::client::Client;
 use crate::disk;
@@ -7,10 +7,11 @@ use crate::pace::{self, Pace};
 use crate::servers::Servers;
 
 const TIMES: u64 = 500;
-/// A slower pace than this would take longer than the load itself.
+/// A lower rate would take longer than the load itself.
 const PER_SECOND_MIN: u64 = 250;
 
-/// Takes both one after the other, at the pace at which latency is taken: CPUs and disks that rested answer late.
+/// Measures both in turn, at the rate of the latency measurement, because idle CPUs and disks respond more
+/// slowly.
 pub fn measure(servers: &Servers, address: &str, per_second: u64) -> anyhow::Result<Outcome> {
     let mut client = Client::connect(address)?;
     let mut write = disk::small_writes(&servers.beside("disk.probe"))?;

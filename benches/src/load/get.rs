@@ -14,23 +14,23 @@ use crate::pace::{self, Pace};
 use crate::servers::Servers;
 use crate::setup::{self, STREAM, Storage};
 
-/// Subjects of the stream, `bench.<n>`. One answer may have 1024 of them.
+/// Subjects of the stream, `bench.<n>`. One response may cover at most 1024.
 pub const SUBJECTS: u64 = 1000;
 
-/// What one request asks for.
+/// The kind of request.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Get {
     /// The message of a sequence.
     Sequence,
     /// The last message of a subject.
     LastOfSubject,
-    /// So many messages, from a sequence on.
+    /// This many messages, starting at a sequence.
     Batch(u64),
     /// The last messages of all subjects.
     LastOfAll,
 }
 
-/// Fills a stream with so many messages, and reads as many, by readers that wait for each answer.
+/// Fills a stream with `messages` messages and reads as many, with readers that wait for each response.
 pub fn run(
     servers: &Servers,
     get: Get,
@@ -49,7 +49,8 @@ pub fn run(
     })
 }
 
-/// Reads about so many messages. `request` appends the `n`-th request; each is answered with `answer_messages`.
+/// Reads about `messages` messages. `request` appends the `n`-th request; each returns `answer_messages`
+/// messages.
 pub fn read(
     servers: &Servers,
     address: &str,
@@ -101,7 +102,7 @@ fn connect(address: &str, reader: u64) -> anyhow::Result<(Client, String)> {
     Ok((client, reply))
 }
 
-/// Takes one answer. Several messages have a status behind them, a single one has none.
+/// Receives one response. Multiple messages are followed by a status; a single one is not.
 fn receive(client: &mut Client, messages: u64) -> anyhow::Result<()> {
     for got in 0..messages {
         let message = client.receive()?;
@@ -150,7 +151,7 @@ impl Get {
     }
 }
 
-/// The request that names a subject in its own.
+/// Appends a last-message request that carries the target subject in its own subject.
 pub fn append_last_of(buffer: &mut Vec<u8>, stream: &str, subject: &str, reply: &str) {
     write!(buffer, "PUB $JS.API.DIRECT.GET.{stream}.{subject} {reply} 0\r\n\r\n")
         .expect("a vector takes everything");

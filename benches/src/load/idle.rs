@@ -1,4 +1,4 @@
-//! Many streams and no load: the CPU and the memory that having them takes.
+//! The CPU and memory cost of many idle streams.
 
 use std::time::{Duration, Instant};
 
@@ -6,10 +6,10 @@ use crate::figures::{Figure, Outcome};
 use crate::load::{many_streams, mib};
 use crate::servers::Servers;
 
-/// How long empty servers are left alone before anything is read.
+/// Idle time before the first measurement.
 const REST: Duration = Duration::from_secs(3);
 
-/// Memory of empty servers first, then with streams; CPU over `lasting`, after they were left alone for as long.
+/// Measures memory without and with the streams, and CPU over `lasting` after an equally long idle period.
 pub fn run(servers: &Servers, streams: u64, lasting: Duration) -> anyhow::Result<Outcome> {
     std::thread::sleep(REST);
     let empty = servers.memory()?;

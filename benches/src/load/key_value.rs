@@ -1,5 +1,5 @@
-//! A key-value bucket as clients make and use one: a put is a publish that is waited for, a get is a direct get of the
-//! last message of a subject.
+//! A key-value bucket as clients create and use it: a put is a synchronous publish, and a get is a direct get
+//! of a subject's last message.
 
 use serde_json::json;
 
@@ -15,7 +15,7 @@ const STREAM: &str = "KV_bench";
 /// Keys of the bucket.
 pub const KEYS: u64 = 10_000;
 
-/// What clients do.
+/// The operation under test.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Use {
     /// Keys are written at random.
@@ -27,7 +27,7 @@ pub enum Use {
 /// How a bucket is used.
 #[derive(Clone, Copy, Debug)]
 pub struct Shape {
-    /// What clients do.
+    /// The operation under test.
     pub what: Use,
     /// Connections.
     pub clients: u64,

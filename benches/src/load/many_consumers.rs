@@ -1,4 +1,4 @@
-//! Many pull consumers on one filled stream, read side by side with explicit acks.
+//! Many pull consumers on one filled stream, read concurrently with explicit acks.
 
 use anyhow::ensure;
 use serde_json::{Value, json};
@@ -10,22 +10,22 @@ use crate::messages::{Messages, Subjects};
 use crate::servers::Servers;
 use crate::setup::{self, STREAM, Storage};
 
-/// Messages asked for at a time, for each consumer.
+/// Batch size of each consumer's pull requests.
 const BATCH: u64 = 100;
 
-/// Connections; each reads its part of the consumers in turns.
+/// Connections; each reads its share of the consumers in rounds.
 const READERS: u64 = 8;
 
-/// Who gets what.
+/// How messages are distributed among consumers.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Share {
     /// Every consumer gets every message.
     Everything,
-    /// A work queue: each consumer gets one subject, and what it acknowledges is removed.
+    /// A work queue: each consumer gets one subject, and acknowledged messages are removed.
     OneSubject,
 }
 
-/// Delivers so many messages altogether.
+/// Delivers `deliveries` messages in total.
 pub fn run(
     servers: &Servers,
     consumers: u64,
@@ -38,7 +38,7 @@ pub fn run(
         Share::Everything => ("limits", Subjects::One, each),
         Share::OneSubject => ("workqueue", Subjects::InTurns(consumers), each * consumers),
     };
-    // Said, because nats-server allows no more than 1000 unless it is.
+    // Set explicitly, because nats-server allows only 1000 by default.
     let config = json!({ "retention": retention, "max_consumers": consumers + 1 });
     setup::create_stream(servers, Storage::File, config)?;
     let address = setup::leader(servers, STREAM)?;
@@ -76,7 +76,7 @@ pub fn run(
     meter.finish(servers, each * consumers)
 }
 
-/// Asks for messages of all these consumers at once, takes them, and asks again.
+/// Repeatedly pulls from all these consumers at once and receives the messages.
 fn read(client: &mut Client, reader: u64, consumers: &[u64], each: u64) -> anyhow::Result<()> {
     let (mut left, mut buffer) = (each, Vec::with_capacity(1 << 16));
     while left > 0 {

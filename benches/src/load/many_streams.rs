@@ -1,4 +1,4 @@
-//! Many streams of which some have a slow publisher each: what it costs to have them, and how late they are.
+//! Many streams, some with one slow publisher each: their cost and their publish latency.
 
 use std::time::{Duration, Instant};
 
@@ -13,29 +13,29 @@ use crate::pace::Lasting;
 use crate::servers::Servers;
 use crate::setup;
 
-/// Connections that create streams side by side.
+/// Connections that create streams concurrently.
 const CREATORS: u64 = 8;
 
-/// How long servers are left alone between creation and load.
+/// Idle time between creation and load.
 const REST: Duration = Duration::from_secs(1);
 
-/// How many streams, and what goes into them.
+/// Parameters of the load.
 #[derive(Clone, Copy, Debug)]
 pub struct Shape {
-    /// Streams there are.
+    /// Number of streams.
     pub streams: u64,
     /// Streams that are published to.
     pub active: u64,
-    /// Messages a second into each of those.
+    /// Messages per second into each active stream.
     pub per_second: u64,
     /// Body bytes.
     pub payload_bytes: usize,
 }
 
-/// Throughput is what was acknowledged of an offered rate; latency is of the same messages.
+/// Throughput is the acknowledged part of the offered rate; latency is measured on the same messages.
 pub fn run(servers: &Servers, shape: Shape, lasting: Lasting) -> anyhow::Result<Outcome> {
     let created = create(servers, shape.streams)?;
-    // Every so many-th stream, so that active ones are led everywhere.
+    // Space the active streams evenly, so that their leaders are spread over all nodes.
     let step = shape.streams / shape.active;
     let publishers = (0..shape.active)
         .map(|at| {
@@ -56,7 +56,7 @@ pub fn run(servers: &Servers, shape: Shape, lasting: Lasting) -> anyhow::Result<
     Ok(outcome)
 }
 
-/// Creates streams `S0`, `S1` and so on, replicated on every node, and answers how long it took.
+/// Creates streams `S0`, `S1` and so on, replicated on every node. Returns how long that took.
 pub fn create(servers: &Servers, streams: u64) -> anyhow::Result<Duration> {
     let start = Instant::now();
     std::thread::scope(|scope| {

@@ -1,5 +1,5 @@
-//! How load is made. Each file is one kind; all of them are closed loops for throughput, and open loops, at a rate
-//! that is the same for both sides, for latency.
+//! Load generators, one kind per file. Throughput is measured in a closed loop, and latency in an open loop
+//! at the same rate for both sides.
 
 use std::time::Duration;
 
@@ -51,20 +51,20 @@ pub enum Load {
     },
     /// Core requests, one responder.
     RequestReply {
-        /// Connections that ask, each waiting for its answer.
+        /// Connections that send requests, each waiting for its reply.
         requesters: u64,
-        /// Members of the queue group that answers.
+        /// Members of the responding queue group.
         members: u64,
-        /// Where answers go.
+        /// How replies are received.
         inbox: request_reply::Inbox,
     },
-    /// Publishes into a stream by one connection.
+    /// Publishes into a stream on one connection.
     Publish {
-        /// How many may be unacknowledged.
+        /// Maximum unacknowledged publishes.
         window: u64,
-        /// What each carries.
+        /// The header of each message.
         header: Header,
-        /// Where they go.
+        /// The subjects to publish to.
         subjects: Subjects,
     },
     /// Publishers that wait for every acknowledgement.
@@ -74,137 +74,137 @@ pub enum Load {
     },
     /// Streams with a slow publisher each, which waits for every acknowledgement.
     ManyStreams {
-        /// Streams there are.
+        /// Number of streams.
         streams: u64,
         /// Streams that are published to.
         active: u64,
-        /// Messages a second into each of those.
+        /// Messages per second into each active stream.
         per_second: u64,
     },
     /// A pull consumer on a filled stream.
     Fetch {
-        /// Messages asked for at a time.
+        /// Batch size of a pull request.
         batch: u64,
-        /// What happens to them.
+        /// How messages are acknowledged.
         acks: fetch::Acks,
     },
-    /// Reading on from an arbitrary sequence of a large stream.
+    /// Replay from an arbitrary sequence of a large stream.
     Replay {
         /// Messages in the stream.
         messages: u64,
     },
-    /// A kill, and a start.
+    /// Crash recovery: SIGKILL and restart.
     Recovery {
-        /// Streams there are.
+        /// Number of streams.
         streams: u64,
-        /// Messages in each.
+        /// Messages per stream.
         messages_each: u64,
     },
-    /// Disk use of a stream that loses messages.
+    /// Disk use of a stream whose messages are removed.
     Space {
-        /// How it loses them.
+        /// How messages are removed.
         loss: space::Loss,
         /// Messages published.
         messages: u64,
     },
     /// One stream with very many subjects, a message for each.
     ManySubjects {
-        /// Subjects there are.
+        /// Number of subjects.
         subjects: u64,
     },
-    /// Nothing, with many streams.
+    /// Many streams and no load.
     Idle {
-        /// Streams there are.
+        /// Number of streams.
         streams: u64,
     },
     /// Batches that are stored whole or not at all.
     AtomicBatches {
-        /// Messages of a batch.
+        /// Messages per batch.
         batch: u64,
-        /// Batches without their acknowledgement, at most.
+        /// Maximum unacknowledged batches.
         at_once: u64,
     },
-    /// One long batch that is acknowledged now and then.
+    /// One long batch that is acknowledged at intervals.
     FastIngest,
     /// Messages that expire.
     Expiry {
-        /// What they leave behind.
+        /// Whether they leave delete markers.
         leaves: expiry::Leaves,
         /// Messages published.
         messages: u64,
     },
     /// Direct gets.
     Get {
-        /// What a request asks for.
+        /// The kind of request.
         get: get::Get,
         /// Connections that read, each waiting for its answer.
         readers: u64,
     },
     /// A key-value bucket.
     KeyValue {
-        /// What clients do.
+        /// The operation under test.
         what: key_value::Use,
         /// Connections, each waiting for its answer.
         clients: u64,
     },
     /// A push consumer on a filled stream.
     Push {
-        /// What happens to messages.
+        /// How messages are acknowledged.
         acks: fetch::Acks,
     },
     /// Messages through a stream to a consumer that waits.
     Delivery {
-        /// Who asks whom.
+        /// The delivery mode.
         mode: delivery::Mode,
     },
     /// Many consumers on a filled stream.
     ManyConsumers {
-        /// Consumers there are.
+        /// Number of consumers.
         consumers: u64,
-        /// Who gets what.
+        /// How messages are distributed among them.
         share: many_consumers::Share,
     },
-    /// A consumer that wants a hundredth of a stream.
+    /// A consumer whose filter matches a hundredth of a stream.
     Filtered {
-        /// Subjects there are, each with a message.
+        /// Number of subjects, each with one message.
         subjects: u64,
     },
-    /// Durable consumers, made and then without a leader for a while.
+    /// Creation and failover of durable consumers.
     Durables {
-        /// Consumers there are.
+        /// Number of consumers.
         consumers: u64,
     },
-    /// Durable consumers that wait for something.
+    /// Idle durable consumers that wait for acks or messages.
     Resting {
-        /// Consumers there are.
+        /// Number of consumers.
         consumers: u64,
-        /// For what.
+        /// The event that they wait for.
         what: resting::For,
     },
     /// Consumers that are used once.
     Ephemerals {
-        /// Consumers there were.
+        /// Total number of consumers.
         consumers: u64,
         /// How they end.
         ending: ephemerals::Ending,
     },
 }
 
-/// How much of it.
+/// The scale of a run.
 #[derive(Clone, Copy, Debug)]
 pub struct Effort {
     /// Messages of a row are divided by this.
     pub divide_by: u64,
-    /// How long latency is taken.
+    /// Duration of the latency measurement.
     pub latency: Lasting,
     /// How long servers may take to settle before written bytes are read.
     pub settle_within: Duration,
-    /// What a side can not do within this is cut off: creating consumers, and waiting until things are gone.
+    /// Time limit for creating consumers, and for waiting until messages or consumers are removed.
     pub limit: Duration,
 }
 
 impl Effort {
-    /// For figures that are to be believed.
+    /// Full size, for reliable figures.
     pub const FULL: Self = Self {
         divide_by: 1,
         latency: Lasting { warm: Duration::from_secs(2), recorded: Duration::from_secs(5) },
@@ -218,7 +218,7 @@ impl Effort {
         settle_within: Duration::from_secs(1),
         limit: Duration::from_secs(10),
     };
-    /// To see that everything works.
+    /// A smoke test.
     pub const TINY: Self = Self {
         divide_by: 100,
         latency: Lasting { warm: Duration::from_millis(100), recorded: Duration::from_millis(200) },
@@ -318,13 +318,13 @@ pub fn run(row: &Row, servers: &mut Servers, effort: &Effort) -> anyhow::Result<
     Ok(outcome)
 }
 
-/// Bytes in tables.
+/// Converts bytes to MiB.
 #[must_use]
 pub fn mib(bytes: u64) -> f64 {
     bytes as f64 / f64::from(1 << 20)
 }
 
-/// Runs work that ends in so many stored messages, and what it cost, with what was written.
+/// Runs work that stores `messages` messages, and measures its cost, including bytes written.
 fn stored(
     servers: &Servers,
     messages: u64,
@@ -345,7 +345,7 @@ fn with(mut first: Outcome, second: Outcome) -> Outcome {
     first
 }
 
-/// Waits for threads of load and gives the first error.
+/// Joins the load threads and returns their results or the first error.
 fn join<T>(threads: Vec<std::thread::ScopedJoinHandle<'_, anyhow::Result<T>>>) -> anyhow::Result<Vec<T>> {
     let results: Vec<_> = threads.into_iter().map(std::thread::ScopedJoinHandle::join).collect();
     results.into_iter().map(|result| result.map_err(|_| anyhow::anyhow!("a load thread panicked"))?).collect()

@@ -8,14 +8,14 @@ use crate::load::{join, publish};
 use crate::messages::Messages;
 use crate::pace::{self, Lasting, Pace};
 
-/// As fast as acknowledgements come, `each` messages a publisher.
+/// Publishes `each` messages per publisher, as fast as acknowledgements arrive.
 pub fn throughput(publishers: Vec<Publisher>, each: u64) -> anyhow::Result<()> {
     publish_all(publishers, each, None)?;
     Ok(())
 }
 
-/// At `offered` messages a second, all publishers together, for a while. A publisher whose ack is late sends late, and
-/// that lateness counts.
+/// Publishes at a total of `offered` messages per second. A late ack delays the publisher's next message, and
+/// that delay counts as latency.
 pub fn latency(publishers: Vec<Publisher>, offered: u64, lasting: Lasting) -> anyhow::Result<Outcome> {
     let count = publishers.len() as u64;
     let per_publisher = offered as f64 / count as f64;
@@ -32,7 +32,7 @@ pub struct Publisher {
 }
 
 impl Publisher {
-    /// Connects. The name must be its own: acknowledgements go to an inbox of that name.
+    /// Connects. The name must be unique, because it determines the inbox for acknowledgements.
     pub fn connect(address: &str, name: u64, text: Messages) -> anyhow::Result<Self> {
         let text = Messages { reply: format!("_INBOX.one.{name}"), ..text };
         let mut client = Client::connect(address)?;
@@ -41,7 +41,7 @@ impl Publisher {
         Ok(Self { client, text })
     }
 
-    /// So many of them, all on the subject `bench`.
+    /// Connects `publishers` publishers, all on the subject `bench`.
     pub fn connect_all(address: &str, publishers: u64, payload_bytes: usize) -> anyhow::Result<Vec<Self>> {
         let text = Messages::plain(payload_bytes, "");
         (0..publishers).map(|name| Self::connect(address, name, text.clone())).collect()

@@ -1,4 +1,4 @@
-//! A slow publisher beside other load on the same stream: how late its acknowledgements come meanwhile.
+//! A slow publisher that measures acknowledgement latency while other load runs on the same stream.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -13,7 +13,8 @@ use crate::pace::{self, Pace};
 /// Body bytes.
 const PAYLOAD_BYTES: usize = 128;
 
-/// Publishes at an even rate, whatever the acknowledgements do, until told to stop; then waits for the last.
+/// Publishes at a constant rate, regardless of acknowledgements, until `done` is set; then waits for the last
+/// ack.
 pub fn run(address: &str, done: &AtomicBool, per_second: u64) -> anyhow::Result<Outcome> {
     let mut client = Client::connect(address)?;
     client.write(b"SUB _INBOX.probe.* 1\r\n")?;
@@ -32,7 +33,7 @@ pub fn run(address: &str, done: &AtomicBool, per_second: u64) -> anyhow::Result<
                     total.store(n + 1, Ordering::Release);
                 }
                 buffer.clear();
-                // The answer's subject tells which message it is for.
+                // The reply subject identifies the message.
                 let text = Messages::plain(PAYLOAD_BYTES, &format!("_INBOX.probe.{n}"));
                 Messages { subjects: Subjects::Probe, ..text }.append(&mut buffer, n, None);
                 writer.write(&buffer)?;

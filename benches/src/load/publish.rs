@@ -1,4 +1,4 @@
-//! Publishes into a stream by one connection that does not wait for each acknowledgement.
+//! Pipelined publishing into a stream on one connection.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -13,7 +13,7 @@ use crate::load::Effort;
 use crate::messages::Messages;
 use crate::pace::{self, Pace, Stamps, WRITE_BYTES};
 
-/// The writer is woken once in so many acknowledgements, or four times in a window.
+/// The writer is woken after this many acknowledgements, or four times per window if that is more often.
 const WAKE_EVERY: u64 = 128;
 
 /// Publishes the messages of a range, never more than `window` of them unacknowledged, and waits for the last.
@@ -58,8 +58,8 @@ pub fn windowed(address: &str, text: &Messages, range: Range<u64>, window: u64) 
     })
 }
 
-/// Publishes at an even rate, whatever the acknowledgements do. Gives the latencies, from due to acknowledged, and
-/// how many messages there were.
+/// Publishes at a constant rate, regardless of acknowledgements. Returns the latencies, from due time to ack,
+/// and the number of messages.
 pub fn latency(
     address: &str,
     text: &Messages,
@@ -78,7 +78,7 @@ pub fn latency(
         for _ in 0..total {
             let message = client.receive()?;
             check_ack(&message)?;
-            // One publisher on a fresh stream: the sequence tells which message this is.
+            // With one publisher on a fresh stream, the sequence identifies the message.
             let n = sequence(message.payload).context("an ack without a sequence")? - 1;
             pace.record(&mut latency, pace.due_ns(n));
         }
@@ -113,7 +113,7 @@ fn sequence(ack: &[u8]) -> Option<u64> {
     digits.fold(None, |number, digit| Some(number.unwrap_or(0) * 10 + u64::from(digit - b'0')))
 }
 
-/// Counts acknowledgements and wakes the writer when there is room.
+/// Counts acknowledgements and wakes the writer when the window has capacity.
 #[derive(Default)]
 struct Window {
     acked: AtomicU64,

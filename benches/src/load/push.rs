@@ -1,5 +1,5 @@
-//! A push consumer. Throughput: a filled stream is delivered. Latency: from when a message was due to be published until
-//! it is there.
+//! A push consumer. Throughput: a filled stream is delivered. Latency: from when a message was due to be
+//! published until it is received.
 
 use std::time::Duration;
 
@@ -30,7 +30,7 @@ pub fn run(
     publish::windowed(address, &text, 0..messages, fetch::FILL_WINDOW)?;
 
     let mut client = Client::connect(address)?;
-    // Delivery begins with the consumer, so its creation is in the time.
+    // Delivery starts as soon as the consumer exists, so the timing includes its creation.
     let meter = Meter::start(servers)?;
     subscribe(servers, &mut client, acks)?;
     receive(&mut client, acks, messages, |_| Ok(()))?;
@@ -42,7 +42,8 @@ pub fn run(
     Ok(outcome)
 }
 
-/// Makes a durable push consumer that delivers to this client, with flow control as client libraries use it.
+/// Creates a durable push consumer that delivers to this client, with flow control as client libraries use
+/// it.
 pub fn subscribe(servers: &Servers, client: &mut Client, acks: Acks) -> anyhow::Result<()> {
     client.write(b"SUB _INBOX.push 1\r\n")?;
     client.flush_barrier()?;
@@ -58,7 +59,7 @@ pub fn subscribe(servers: &Servers, client: &mut Client, acks: Acks) -> anyhow::
     setup::create_consumer(servers, "C", config)
 }
 
-/// Takes so many messages, telling each one's payload; acknowledges, and answers flow control.
+/// Receives `messages` messages and passes each payload to `each`. Sends acks and flow-control replies.
 pub fn receive(
     client: &mut Client,
     acks: Acks,

@@ -13,15 +13,15 @@ use crate::messages::{Messages, Subjects};
 use crate::servers::{Servers, Stop};
 use crate::setup;
 
-/// How long a server that is starting may take for one answer before it is asked again.
+/// Request timeout before a retry, while a server is starting.
 const QUESTION: Duration = Duration::from_secs(1);
 
-/// What the node has when it is killed.
+/// The node's contents when it is killed.
 #[derive(Clone, Copy, Debug)]
 pub struct Shape {
-    /// Streams there are.
+    /// Number of streams.
     pub streams: u64,
-    /// Messages in each.
+    /// Messages per stream.
     pub messages_each: u64,
     /// Body bytes.
     pub payload_bytes: usize,

@@ -1,5 +1,5 @@
-//! Reading on from an arbitrary sequence of a large stream, as ordered consumers of client libraries do: a consumer
-//! without acknowledgements that begins at a sequence, with pull requests that overlap.
+//! Replay from an arbitrary sequence of a large stream, as ordered consumers of client libraries do it: a
+//! consumer without acknowledgements that starts at a sequence, with overlapping pull requests.
 
 use std::time::Instant;
 
@@ -13,19 +13,20 @@ use crate::messages::{self, Messages};
 use crate::servers::{Servers, Stop};
 use crate::setup::{self, STREAM, Storage};
 
-/// Messages of a pull request. The next is sent when half of them are there.
+/// Batch size of a pull request. The next request is sent when half of the messages have arrived.
 const BATCH: u64 = 500;
 
 /// Sequences from which the first message is timed.
 const STARTS: u64 = 20;
 
-/// Times to the first message, from sequences all over the stream, then the rate of the second half.
+/// Measures the time to the first message from sequences across the stream, then the rate of reading the
+/// second half.
 pub fn run(servers: &mut Servers, messages: u64, payload_bytes: usize) -> anyhow::Result<Outcome> {
     let total = messages.max(2 * BATCH);
     setup::create_stream(servers, Storage::File, json!({}))?;
     let text = Messages::plain(payload_bytes, "_INBOX.acks.a");
     publish::windowed(setup::leader(servers, STREAM)?, &text, 0..total, fetch::FILL_WINDOW)?;
-    // Caches of the server are empty then; those of the operating system are what they are, on both sides.
+    // A restart empties the server's caches. The operating system's cache is left as it is, on both sides.
     servers.restart(Stop::Gracefully)?;
     servers.wait_until(|servers| setup::leader(servers, STREAM).map(|_| ()))?;
     let address = setup::leader(servers, STREAM)?;
@@ -86,7 +87,7 @@ fn pull(client: &mut Client, consumer: &str, batch: u64) -> anyhow::Result<()> {
     client.write(format!("PUB {subject} _INBOX.fetch {}\r\n{body}\r\n", body.len()).as_bytes())
 }
 
-/// The stream sequence of the next message, from its reply subject; statuses of ended requests are passed over.
+/// The stream sequence of the next message, from its reply subject. Skips status messages of ended requests.
 fn deliver(client: &mut Client) -> anyhow::Result<u64> {
     loop {
         let message = client.receive()?;

@@ -1,4 +1,4 @@
-//! Core requests: one connection that answers, and requesters that wait for each answer.
+//! Core request-reply: one responder connection, and requesters that wait for each reply.
 
 use std::io::Write as _;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,21 +13,21 @@ use crate::messages::Messages;
 use crate::pace::{self, Pace};
 use crate::servers::Servers;
 
-/// Where a requester gets its answers.
+/// How a requester receives its replies.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Inbox {
-    /// By one subscription, as long as it is connected.
+    /// On one subscription for the lifetime of the connection.
     Kept,
-    /// By a subscription for each request, which ends with the answer.
+    /// On a new subscription for each request, which ends with the reply.
     New,
 }
 
-/// Who answers, and where to.
+/// The responders and the reply mode.
 #[derive(Clone, Copy, Debug)]
 pub struct Service {
-    /// Members of the queue group, all of one connection.
+    /// Members of the queue group, all on one connection.
     pub members: u64,
-    /// Where answers go.
+    /// How replies are received.
     pub inbox: Inbox,
 }
 
@@ -65,7 +65,7 @@ pub fn run(
             Ok(outcome)
         })();
         done.store(true, Ordering::Release);
-        // Whatever comes last ends the responder's wait.
+        // A final message unblocks the responder.
         Client::connect(address)?.write(b"PUB bench 4\r\ndone\r\n")?;
         responding.join().map_err(|_| anyhow::anyhow!("the responder panicked"))??;
         measured
@@ -106,7 +106,8 @@ fn connect(address: &str, requesters: u64) -> anyhow::Result<Vec<Requester>> {
         .collect()
 }
 
-/// With a pace, each requester asks when it is due, or as soon after as its last answer came.
+/// With a pace, each requester sends when a request is due, or as soon after that as its previous reply has
+/// arrived.
 fn ask(
     requesters: Vec<Requester>,
     inbox: Inbox,

@@ -1,5 +1,5 @@
-//! Many durable consumers that have something to wait for and nothing to do: each for the ack of a message, or each with a
-//! request for messages that do not come. What that costs, and whether they are there when it ends.
+//! Many idle durable consumers, each waiting for an ack or holding a pull request for messages that never
+//! arrive. Measures their cost, and how promptly they resume.
 
 use std::time::{Duration, Instant};
 
@@ -15,25 +15,25 @@ use crate::pace;
 use crate::servers::Servers;
 use crate::setup::{self, STREAM, Storage};
 
-/// How long servers are left alone before anything is read.
+/// Idle time before a measurement.
 const REST: Duration = Duration::from_secs(5);
 
-/// Over how long the CPU of idle servers is taken.
+/// Duration of the idle CPU measurement.
 const IDLE: Duration = Duration::from_secs(10);
 
 /// Messages of the stream.
 const MESSAGES: u64 = 10;
 
-/// What consumers wait for.
+/// The event that consumers wait for.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum For {
-    /// The ack of a message, which does not come. The stream's leader is killed meanwhile.
+    /// An ack that never arrives. The stream's leader is killed meanwhile.
     Acks,
-    /// Messages, each of a subject of its own. Only the first has any.
+    /// Messages on each consumer's own subject. Only the first subject gets any.
     Messages,
 }
 
-/// Creates consumers until all are there or the time limit is reached, and leaves them alone.
+/// Creates consumers until all exist or the time limit is reached, and leaves them idle.
 pub fn run(
     servers: &mut Servers,
     consumers: u64,
@@ -42,7 +42,7 @@ pub fn run(
     offered: u64,
     effort: &Effort,
 ) -> anyhow::Result<Outcome> {
-    // Said, because nats-server allows no more than 1000 unless it is.
+    // Set explicitly, because nats-server allows only 1000 by default.
     setup::create_stream(servers, Storage::File, json!({ "max_consumers": consumers }))?;
     std::thread::sleep(REST);
     let before = servers.memory()?;
@@ -61,7 +61,7 @@ pub fn run(
         })
     };
     let by_creator = durables::create(servers, consumers, until, config)?;
-    // Creators take turns by number, so what each of them reached exists without gaps.
+    // Consumer numbers are assigned round-robin, so all up to the slowest creator's exist.
     let created = by_creator.iter().min().map_or(0, |fewest| fewest * by_creator.len() as u64);
     let mut outcome = Outcome::default();
     outcome.set(Figure::ConsumersCreated, created as f64);
@@ -85,7 +85,7 @@ fn acks(
     let delivered = take_one_each(servers, consumers)?;
     std::thread::sleep(REST);
     idle(servers, consumers, before, outcome)?;
-    // While all servers are there to be asked.
+    // Read this while all servers are still running.
     outcome.set(Figure::PeakMemoryMib, mib(servers.peak_memory()?));
 
     let leader = setup::leading_node(servers, STREAM)?;
@@ -96,7 +96,7 @@ fn acks(
 
     let mut client = Client::connect_within(servers.address(other), ack_wait * 2)?;
     client.write(b"SUB _INBOX.again.* 1\r\n")?;
-    // All get their first new message at once, and then the one that they have not acked.
+    // Each consumer delivers its new messages at once, and later redelivers the unacked one.
     let body = format!("{{\"batch\":{},\"expires\":{}}}", MESSAGES, (ack_wait * 2).as_nanos());
     for consumer in 0..consumers {
         client.write(request(consumer, "again", &body).as_bytes())?;
@@ -142,7 +142,7 @@ fn messages(
     idle(servers, consumers, before, outcome)?;
 
     let text = Messages { subjects: Subjects::InTurns(1), ..Messages::plain(payload_bytes, "_INBOX.acks.a") };
-    // Whoever has a message of the first subject acks it, or there is an end of them.
+    // Ack the first subject's messages, or delivery stops at `max_ack_pending`.
     let acking = std::thread::spawn(move || {
         let mut buffer = Vec::new();
         while let Ok(message) = waiting.receive() {
@@ -165,12 +165,12 @@ fn messages(
         outcome.set(Figure::PublishBesideCpuPerMillion, cpu);
     }
     outcome.set(Figure::PeakMemoryMib, mib(servers.peak_memory()?));
-    // It ends with the servers.
+    // The thread ends when the servers do.
     drop(acking);
     Ok(())
 }
 
-/// Lets each consumer deliver a message, and says when each came.
+/// Fetches one message from each consumer, and returns the arrival times.
 fn take_one_each(servers: &Servers, consumers: u64) -> anyhow::Result<Vec<Instant>> {
     let takers = CREATORS.min(consumers);
     let taken = std::thread::scope(|scope| {
@@ -212,7 +212,8 @@ fn request(consumer: u64, inbox: &str, body: &str) -> String {
     format!("PUB {subject} _INBOX.{inbox}.{consumer} {}\r\n{body}\r\n", body.len())
 }
 
-/// Of which consumer a message is, and its which delivery: `$JS.ACK.<stream>.D<consumer>.<attempt>.` and so on.
+/// Parses the consumer number and delivery attempt from an ack subject:
+/// `$JS.ACK.<stream>.D<consumer>.<attempt>.` and so on.
 fn delivery(reply: &[u8]) -> Option<(u64, u64)> {
     let mut tokens = std::str::from_utf8(reply).ok()?.split('.').skip(3);
     let consumer = tokens.next()?.strip_prefix('D')?.parse().ok()?;

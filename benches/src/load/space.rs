@@ -1,5 +1,5 @@
-//! Disk use of streams that lose messages: what is left on disk when everything has settled, against what the stream
-//! still has. Meanwhile a slow publisher on the same stream tells what that does to others.
+//! Disk use of streams whose messages are removed: the settled disk use compared with the live bytes.
+//! Meanwhile a slow publisher on the same stream measures the effect on latency.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -13,10 +13,10 @@ use crate::messages::{Messages, Subjects};
 use crate::servers::Servers;
 use crate::setup::{self, STREAM, Storage};
 
-/// Messages a second of the slow publisher.
+/// Messages per second of the slow publisher.
 const PROBES_PER_SECOND: u64 = 100;
 
-/// Every so many-th message of a work queue is never acknowledged.
+/// One in this many messages of a work queue is never acknowledged.
 const UNACKED_EVERY: u64 = 10;
 
 /// Messages expire at this age.
@@ -25,12 +25,12 @@ const MAX_AGE: Duration = Duration::from_secs(10);
 /// Subjects with a limit each.
 const LIMITED_SUBJECTS: u64 = 50_000;
 
-/// How a stream loses messages.
+/// How messages are removed from a stream.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Loss {
-    /// Each key keeps its last value; keys come at random.
+    /// Each key keeps its last value; keys are written in random order.
     Overwritten {
-        /// Keys there are.
+        /// Number of keys.
         keys: u64,
     },
     /// A work queue, in which one message in ten is never acknowledged.
@@ -39,11 +39,11 @@ pub enum Loss {
     LimitedPerSubject,
     /// A purge after the last publish.
     Purged,
-    /// They grow too old.
+    /// They exceed `max_age`.
     Expired,
 }
 
-/// Publishes, lets go, settles.
+/// Publishes, has the messages removed, and waits for disk use to settle.
 pub fn run(
     servers: &Servers,
     loss: Loss,
@@ -145,7 +145,7 @@ fn publish_and_consume(
     })
 }
 
-/// Bytes of disk when they have not changed, by more than a hundredth, for a while; and since when.
+/// Waits until disk use stays within one percent for a while. Returns it, and the time of its last change.
 fn settled_disk(servers: &Servers, effort: &Effort) -> anyhow::Result<(u64, Instant)> {
     let within = effort.settle_within * 4;
     let quiet_for = (within / 4).min(Duration::from_secs(10));

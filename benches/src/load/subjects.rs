@@ -1,5 +1,5 @@
-//! One stream with very many subjects: memory for each, starting again, the last message of a subject, and a consumer
-//! that wants a hundredth of them.
+//! One stream with very many subjects: memory per subject, restart time, last-by-subject gets, and a consumer
+//! whose filter matches a hundredth of them.
 
 use std::fmt::Write as _;
 use std::time::{Duration, Instant};
@@ -17,7 +17,7 @@ use crate::setup::{self, STREAM, Storage};
 /// Subjects are `bench.<group>.<n>`.
 const GROUPS: u64 = 100;
 
-/// Gets that are under way at a time.
+/// Gets in flight at a time.
 const GETS_AT_ONCE: u64 = 100;
 
 /// Gets of a full run.

@@ -1,4 +1,4 @@
-//! A committed block of publishes, as every replica applies it, and the block itself.
+//! Building and checking a block of publishes, and applying it as every replica does.
 
 use std::hint::black_box;
 use std::ops::ControlFlow;
@@ -45,7 +45,7 @@ pub(super) fn stream(config: StreamConfig) -> StreamMachine {
     machine
 }
 
-/// A block of messages `first` and on.
+/// A block of messages numbered from `first`.
 pub(super) fn block(first: u64, count: u64, subjects: u64, header: impl Fn(u64) -> String) -> Block {
     let mut builder = BlockBuilder::default();
     for n in first..first + count {
@@ -104,7 +104,7 @@ fn publish(machine: &mut StreamMachine, log_index: u64, command: &StreamCommand)
     assert!(replies.iter().all(|reply| matches!(reply, PublishReply::Stored { .. })));
 }
 
-/// No stored messages: what these streams do needs none.
+/// An empty message view; these cases never read stored messages.
 struct Nothing;
 
 impl MessageView for Nothing {

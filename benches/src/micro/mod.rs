@@ -1,4 +1,4 @@
-//! Single parts of the product, driven without sockets: the cases that the `micro` bench times and that the
+//! Individual components, driven without sockets: the cases that the `micro` bench times and that the
 //! `instructions` program counts.
 
 pub mod apply;
@@ -11,18 +11,18 @@ pub mod writer;
 /// A piece of work that can be repeated.
 #[derive(Clone, Copy)]
 pub struct Case {
-    /// For `--only` and for tables. Two cases never have the same.
+    /// A unique name, for `--only` and for tables.
     pub name: &'static str,
-    /// How many things, messages mostly, one call handles.
+    /// The number of items, usually messages, that one call handles.
     pub per_call: u64,
-    /// Sets everything up and gives the call.
+    /// Performs the setup and returns the call.
     pub prepare: fn() -> Call,
 }
 
 /// Does the work once.
 pub type Call = Box<dyn FnMut()>;
 
-/// Every case there is. Those of the storage are there with the feature `storage`.
+/// All cases. The storage cases need the feature `storage`.
 #[must_use]
 pub fn all() -> Vec<Case> {
     let mut cases = Vec::new();

@@ -1,4 +1,4 @@
-//! Client bytes become operations.
+//! Parsing of client bytes into operations.
 
 use std::hint::black_box;
 

@@ -1,4 +1,4 @@
-//! Who gets a message: the trie of subscriptions.
+//! Subject matching in the subscription trie.
 
 use std::hint::black_box;
 

@@ -1,5 +1,5 @@
-//! The writer of the store: appends of a group become one write. In memory, so that what counts is our own work, and
-//! on disk with its syncs.
+//! The store's writer, which merges a group's appends into one write. Runs in memory, to measure only our own
+//! work, and on disk with syncs.
 
 use std::sync::Arc;
 use std::sync::mpsc::channel;
@@ -32,7 +32,7 @@ fn on_disk() -> Call {
     appends(storage, Some(dir))
 }
 
-/// Appends one entry a call and waits until it is durable.
+/// Appends one entry per call and waits until it is durable.
 fn appends(storage: Arc<Storage>, dir: Option<tempfile::TempDir>) -> Call {
     let log: EntryLog = storage.entry_log(GroupId(16), Sync::Always).expect("the store is open");
     let block = apply::block(0, BATCH, 1, |_| String::new());

@@ -13,15 +13,15 @@ const BOTTOM: f64 = 56.0;
 
 /// A chart.
 pub struct Chart {
-    /// Above it.
+    /// The title.
     pub title: String,
-    /// What runs to the right.
+    /// The label of the x axis.
     pub x_label: String,
-    /// What runs upwards.
+    /// The label of the y axis.
     pub y_label: String,
     /// Values of x that are measured, with their names.
     pub ticks: Vec<(f64, String)>,
-    /// What is drawn.
+    /// The data series.
     pub lines: Vec<Line>,
 }
 
@@ -29,11 +29,11 @@ pub struct Chart {
 pub struct Line {
     /// For the legend.
     pub name: String,
-    /// As SVG writes colors.
+    /// An SVG color.
     pub color: &'static str,
-    /// Whether the line is broken.
+    /// Whether the line is dashed.
     pub dashed: bool,
-    /// x, and what was measured there.
+    /// Each x value with its measurement.
     pub points: Vec<(f64, Spread)>,
 }
 
@@ -172,7 +172,7 @@ impl Line {
     }
 }
 
-/// A logarithmic axis: where values lie in the picture.
+/// A logarithmic axis that maps values to coordinates.
 struct Axis {
     low: f64,
     high: f64,

@@ -1,4 +1,4 @@
-//! What the runs came to: medians and spreads, ratios, whether aims are met, tables, and the page.
+//! Reporting: medians and ranges, ratios, whether targets are met, tables, and the results page.
 
 use crate::figures::Figure;
 use crate::results::Results;
@@ -11,7 +11,7 @@ pub mod table;
 
 /// The runs of one row.
 pub struct Measured<'a> {
-    /// What ran.
+    /// The workload.
     pub row: &'a Row,
     results: &'a Results,
 }
@@ -27,15 +27,15 @@ pub struct Spread {
     pub high: f64,
 }
 
-/// An aim and what came of it.
+/// A target and its result.
 pub struct Verdict {
-    /// Which figure.
+    /// The figure that the target applies to.
     pub figure: Figure,
-    /// What was aimed at.
+    /// The target.
     pub aim: String,
-    /// What was measured.
+    /// The measured value.
     pub measured: String,
-    /// Whether that is good enough.
+    /// Whether the target is met.
     pub met: bool,
 }
 
@@ -63,19 +63,19 @@ impl<'a> Measured<'a> {
     /// Our median divided by theirs, if neither is zero.
     #[must_use]
     pub fn ratio(&self, figure: Figure) -> Option<f64> {
-        // CPU is counted in hundredths of a second: of a very short run there may be none.
+        // CPU time has a resolution of 10 ms, so a very short run may report zero.
         let ratio = self.ours(figure)?.median / self.theirs(figure)?.median;
         (ratio.is_finite() && ratio > 0.0).then_some(ratio)
     }
 
-    /// Each aim of the row.
+    /// The result of each of the row's targets.
     #[must_use]
     pub fn verdicts(&self) -> Vec<Verdict> {
         self.row.targets.iter().filter_map(|target| self.verdict(target)).collect()
     }
 
     fn verdict(&self, target: &Target) -> Option<Verdict> {
-        // What is shown is what is judged.
+        // Compare the rounded value that the table shows.
         let ratio = |figure| self.ratio(figure).map(|ratio| (ratio * 100.0).round() / 100.0);
         let verdict = match target {
             Target::AtLeast(figure, aim) => {
@@ -146,7 +146,7 @@ impl Spread {
     }
 }
 
-/// Three digits, more or less, with a unit for thousands.
+/// Formats a number with about three digits and a `k` or `M` suffix.
 #[must_use]
 pub fn number(value: f64) -> String {
     if value >= 9.995e5 {

@@ -1,4 +1,4 @@
-//! The page of results: a text without figures, filled with what was measured.
+//! The results page: a template without figures, filled with the measurements.
 
 use std::fmt::Write as _;
 
@@ -32,7 +32,7 @@ pub fn text(rows: &[Row], results: &Results) -> String {
     page
 }
 
-/// The rows that tables show, those that were measured.
+/// The measured rows that appear in tables.
 #[must_use]
 pub fn in_tables<'a>(rows: &'a [Row], results: &'a Results) -> Vec<Measured<'a>> {
     let rows = rows.iter().filter(|row| row.group != Group::Sweep);

@@ -11,7 +11,7 @@ pub struct Table {
     pub line: fn(&Measured<'_>) -> Option<String>,
 }
 
-/// Throughput and CPU, with what was aimed at.
+/// Throughput and CPU, with their targets.
 pub const THROUGHPUT: Table = Table {
     head: "\
 | workload | ack means: Levee / nats-server | Levee msg/s | nats-server msg/s | ratio (aim) | Levee CPU s/M | nats-server CPU s/M | ratio (aim) | aims met |
@@ -27,7 +27,7 @@ pub const LATENCY: Table = Table {
     line: latency,
 };
 
-/// Memory, bytes written, and what else happened.
+/// Memory, bytes written, and other CPU use.
 pub const SPENDING: Table = Table {
     head: "\
 | workload | peak memory MiB, Levee / nats-server | bytes written per payload byte | CPU s/M with background work | load client's CPU s/M | peak CPU use of other processes |

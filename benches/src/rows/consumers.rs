@@ -1,4 +1,4 @@
-//! Rows about consumers: pull and push, one and many, with filters, made and removed.
+//! Consumer rows: pull and push, one and many, with filters, creation and removal.
 
 use crate::load::Load;
 use crate::load::delivery::Mode;
@@ -19,7 +19,7 @@ impl Sizes {
     }
 }
 
-/// All of them, in the order of the tables. They run in full mode, and when they are asked for.
+/// All consumer rows, in table order. They run in full mode, or when selected by name.
 pub(super) fn rows(sizes: &Sizes) -> Vec<Row> {
     let mut rows = Vec::new();
     for nodes in [1, 3] {
@@ -83,7 +83,7 @@ fn filtered(sizes: &Sizes) -> Row {
 }
 
 fn durables(sizes: &Sizes) -> Vec<Row> {
-    // The few tell how long a failover takes without many.
+    // The small row gives a baseline failover time.
     let many = sizes.durables();
     let few = (many / 100).max(1);
     [few, many]

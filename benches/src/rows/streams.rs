@@ -1,4 +1,4 @@
-//! Rows about what streams do beyond storing: batches, counters, expiry, direct gets, key-value buckets.
+//! Rows for stream features: batches, counters, expiry, direct gets and key-value buckets.
 
 use crate::load::Load;
 use crate::load::expiry::Leaves;
@@ -17,7 +17,7 @@ impl Sizes {
     }
 }
 
-/// All of them, in the order of the tables. They run in full mode, and when they are asked for.
+/// All stream feature rows, in table order. They run in full mode, or when selected by name.
 pub(super) fn rows(sizes: &Sizes) -> Vec<Row> {
     let mut rows = Vec::new();
     for nodes in [1, 3] {
