@@ -243,7 +243,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_ping_behind_a_message_is_no_message() -> anyhow::Result<()> {
+    fn a_ping_after_a_message_does_not_count_as_a_message() -> anyhow::Result<()> {
         let listener = TcpListener::bind("127.0.0.1:0")?;
         let address = listener.local_addr()?.to_string();
         let server = std::thread::spawn(move || -> anyhow::Result<_> {

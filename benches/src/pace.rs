@@ -151,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn waiting_for_a_message_tells_all_that_are_due() {
+    fn waiting_for_a_message_returns_how_many_are_due() {
         let pace = Pace::start(10_000.0);
 
         std::thread::sleep(Duration::from_millis(2));
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_due_while_warming_up_is_not_recorded() {
+    fn messages_due_during_warm_up_are_not_recorded() {
         let lasting = Lasting { warm: Duration::from_millis(5), recorded: Duration::from_millis(5) };
         let pace = Pace::start_warm(1000.0, lasting);
         let mut latency = histogram();

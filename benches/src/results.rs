@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_saved_is_loaded_and_failures_are_kept_apart() {
+    fn saved_runs_are_loaded_and_failures_are_kept_apart() {
         let dir = tempfile::tempdir().expect("a directory");
         let path = dir.path().join("runs.jsonl");
         let mut saved = Results::default();
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn a_row_that_is_measured_again_replaces_what_was_known_of_it() {
+    fn a_row_that_is_measured_again_replaces_its_earlier_results() {
         let dir = tempfile::tempdir().expect("a directory");
         let path = dir.path().join("runs.jsonl");
         let mut results = Results::default();

@@ -172,7 +172,7 @@ async fn cases(what: &str, harm: impl Fn(&Path, u64, u64) -> Result<()>) -> Resu
 }
 
 #[tokio::test]
-async fn a_bit_that_flips_in_a_store_file_is_told_and_never_served() -> Result<()> {
+async fn a_flipped_bit_in_a_store_file_is_reported_and_never_served() -> Result<()> {
     cases("a flipped bit", |file, length, chance| {
         println!("{}: byte {} of {length}", file.display(), chance % length);
         flip(file, chance % length, u32::try_from(chance % 8)?)
@@ -181,7 +181,7 @@ async fn a_bit_that_flips_in_a_store_file_is_told_and_never_served() -> Result<(
 }
 
 #[tokio::test]
-async fn a_store_file_that_is_cut_short_is_told_and_nothing_wrong_is_served() -> Result<()> {
+async fn a_truncated_store_file_is_reported_and_nothing_wrong_is_served() -> Result<()> {
     cases("a cut", |file, length, _| truncate(file, length / 2)).await
 }
 

@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sequence_that_is_given_again_and_a_removed_message_that_is_back_are_found() {
+    fn a_reused_sequence_and_a_resurrected_message_are_found() {
         let mut again = known(2);
         again.sent.insert("a-3".into(), Sent { acknowledged: None, ..again.sent["a-1"].clone() });
         let other = Stored { seq: 1, ..stored(3) };

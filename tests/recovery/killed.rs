@@ -191,7 +191,7 @@ async fn limits_purges_and_deletes_survive() -> Result<()> {
 /// Uses more subjects than a checkpoint writes individually. Each round changes all of them and purges a
 /// tenth.
 #[tokio::test]
-async fn what_thousands_of_subjects_have_survives() -> Result<()> {
+async fn the_state_of_thousands_of_subjects_survives() -> Result<()> {
     let mut cluster = nodes(1).await?;
     stream(&cluster, "MANY").await?;
     let js = jetstream::new(cluster.client(0).await?);

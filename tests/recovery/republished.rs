@@ -177,16 +177,16 @@ async fn copies_are_there(dies: Dies, rounds: usize) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_acknowledged_has_its_copy_when_all_nodes_died() -> Result<()> {
+async fn acked_messages_have_a_copy_after_all_nodes_die() -> Result<()> {
     copies_are_there(Dies::Everybody, 3).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_acknowledged_has_its_copy_when_the_leader_of_the_copy_died() -> Result<()> {
+async fn acked_messages_have_a_copy_after_the_destination_leader_dies() -> Result<()> {
     copies_are_there(Dies::Destination, 3).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_acknowledged_has_its_copy_when_the_leader_that_republishes_died() -> Result<()> {
+async fn acked_messages_have_a_copy_after_the_source_leader_dies() -> Result<()> {
     copies_are_there(Dies::Source, 3).await
 }

@@ -148,7 +148,7 @@ fn the_oracle_notices_deliveries_after_a_confirmed_ack() {
 }
 
 #[test]
-fn the_oracle_notices_marks_of_what_was_never_sent() {
+fn the_oracle_notices_unsent_messages_marked_as_delivered() {
     must_notice(
         Breakage::DeliveriesAreSkipped,
         &["never sent", "which nobody was sent", "never delivered", "could be had"],
@@ -161,7 +161,7 @@ fn the_oracle_notices_dead_letters_that_are_not_stored() {
 }
 
 #[test]
-fn the_oracle_notices_a_consumer_that_does_not_keep_to_its_configuration() {
+fn the_oracle_notices_a_consumer_that_ignores_its_configuration() {
     must_notice(
         Breakage::LeadersForgetOptions,
         &[
@@ -176,12 +176,12 @@ fn the_oracle_notices_a_consumer_that_does_not_keep_to_its_configuration() {
 }
 
 #[test]
-fn the_oracle_notices_a_consumer_that_is_not_told_of_its_pause() {
+fn the_oracle_notices_a_consumer_that_ignores_its_pause() {
     must_notice(Breakage::ChangesAreForgotten, &["is paused until", "in clients' hands", "could be had"]);
 }
 
 #[test]
-fn the_oracle_notices_a_consumer_that_is_not_told_of_its_reset() {
+fn the_oracle_notices_a_consumer_that_ignores_its_reset() {
     must_notice(
         Breakage::ResetsAreForgotten,
         &["has heard of a reset", "after everything healed", "in clients' hands", "could be had"],
@@ -194,7 +194,7 @@ fn the_oracle_notices_an_increment_that_counts_twice() {
 }
 
 #[test]
-fn the_oracle_notices_a_part_of_a_batch() {
+fn the_oracle_notices_a_partial_batch() {
     must_notice(Breakage::BatchesAreTorn, &["only part of", "part of it must not be"]);
 }
 
@@ -207,7 +207,7 @@ fn the_oracle_notices_a_hole_in_a_fast_batch() {
 }
 
 #[test]
-fn the_oracle_notices_acks_of_what_is_not_stored() {
+fn the_oracle_notices_acks_of_unstored_messages() {
     must_notice(
         Breakage::OutcomesAreAssumed,
         &["acknowledged is not there", "a hole in it", "stored twice", "ends at another sequence"],
@@ -215,7 +215,7 @@ fn the_oracle_notices_acks_of_what_is_not_stored() {
 }
 
 #[test]
-fn the_oracle_notices_a_schedule_that_is_not_kept() {
+fn the_oracle_notices_a_missed_schedule() {
     must_notice(Breakage::SchedulesAreForgotten, &["nothing comes of what is scheduled"]);
 }
 
@@ -230,12 +230,12 @@ fn the_oracle_notices_a_copy_that_lacks_messages() {
 }
 
 #[test]
-fn the_oracle_notices_an_ack_of_what_the_copy_does_not_have() {
+fn the_oracle_notices_an_ack_of_messages_that_the_copy_lacks() {
     must_notice(Breakage::AnswersAreEarly, &["is acked, and its copy has"]);
 }
 
 #[test]
-fn the_oracle_notices_a_copy_that_overlooks_what_was_not_delivered() {
+fn the_oracle_notices_a_copy_that_ignores_delivery_gaps() {
     // Few lost deliveries end up as a gap: three of these seeds show it. The bug may also keep consumers from
     // finishing.
     must_notice_in(32, Breakage::GapsAreOverlooked, &["is not there", "come to no end"]);
@@ -247,7 +247,7 @@ fn the_oracle_notices_a_restore_that_lacks_messages() {
 }
 
 #[test]
-fn the_oracle_notices_a_read_that_is_behind() {
+fn the_oracle_notices_a_stale_read() {
     must_notice(Breakage::ReadWithoutBarrier, &["a read returned before"]);
 }
 

@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_text_has_no_figures_of_its_own_and_every_place_is_filled() {
+    fn the_template_has_no_figures_and_every_placeholder_is_filled() {
         let empty = text(&[], &Results::default());
 
         assert!(!empty.contains("{{"), "{empty}");
