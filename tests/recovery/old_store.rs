@@ -90,7 +90,8 @@ fn unpack(store: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Sends the recorded requests. Reads are repeated until they match, because timers and mirrors run in the background.
+/// Sends the recorded requests. Reads are repeated until they match, because timers and mirrors run in the
+/// background.
 async fn replay(cluster: &Cluster, steps: &[Value]) -> Result<()> {
     let (mut shop, mut bank) = (connect(cluster, "shop").await?, connect(cluster, "bank").await?);
     for step in steps {

@@ -32,7 +32,8 @@ const STREAM: GroupId = GroupId::FIRST_STREAM;
 /// Timeout for a reply from the meta group.
 const META_PATIENCE: Duration = Duration::from_secs(5);
 
-/// How long a reader waits before it sends its next get. Short, so that it meets a deposed leader several times.
+/// How long a reader waits before it sends its next get. Short, so that it meets a deposed leader several
+/// times.
 const GET_PATIENCE: Duration = Duration::from_millis(300);
 
 /// The replies that publishers received.
@@ -164,8 +165,8 @@ async fn publish(world: &World, chance: &mut Chance, word: &str, header: &str) -
     }
 }
 
-/// Gets the last message from any node that believes it leads. The result must include every message that was acknowledged
-/// before the get was sent.
+/// Gets the last message from any node that believes it leads. The result must include every message that was
+/// acknowledged before the get was sent.
 pub(crate) async fn reader(world: Arc<World>, number: u64) {
     let mut chance = Chance::new(world.seed, &format!("reader of what is served {number}"));
     while !world.is_closing() {

@@ -54,7 +54,8 @@ impl Load {
         Ok(Self { publishers, deliveries, consumer })
     }
 
-    /// Moves the leadership of the loaded streams to `node`, and waits until each has stored more messages there.
+    /// Moves the leadership of the loaded streams to `node`, and waits until each has stored more messages
+    /// there.
     pub(crate) async fn lead_on(&self, client: &Client, node: &str) -> Result<()> {
         for stream in STREAMS.map(|(name, _)| name).into_iter().chain(["MIRROR"]) {
             lead(client, stream, node).await?;
@@ -68,8 +69,8 @@ impl Load {
         Ok(())
     }
 
-    /// Every replica holds each acknowledged message once and in order, the mirror equals its origin, and the consumer
-    /// got every message.
+    /// Every replica holds each acknowledged message once and in order, the mirror equals its origin, and the
+    /// consumer got every message.
     pub(crate) async fn finish_and_verify(self, cluster: &Cluster) -> Result<()> {
         let client = cluster.any_client().await?;
         let mut acknowledged = BTreeMap::new();

@@ -33,8 +33,8 @@ async fn replace(cluster: &mut Cluster, index: usize, program: &Program) -> Resu
     upgrade::wait_until_restart_is_safe(&cluster.node(index).url()).await
 }
 
-/// Gives each server in turn the leadership of the meta group and of the loaded streams, and has it create a stream that the
-/// other two then copy.
+/// Gives each server in turn the leadership of the meta group and of the loaded streams, and has it create a
+/// stream that the other two then copy.
 async fn exercise(cluster: &Cluster, load: &Load, stage: &str) -> Result<()> {
     let client = cluster.any_client().await?;
     for node in cluster.nodes() {

@@ -1,9 +1,9 @@
 //! Counts the instructions of individual components. Counts are unaffected by a noisy machine, so they reveal
 //! regressions that timings hide.
 //!
-//! Counts come from `perf stat` if the machine has hardware counters, otherwise from `valgrind
-//! --tool=callgrind`. Each case runs twice, with different numbers of calls; the difference is the cost of
-//! the calls without setup.
+//! Counts come from `perf stat` if the machine has hardware counters, otherwise from
+//! `valgrind --tool=callgrind`. Each case runs twice, with different numbers of calls; the difference is the
+//! cost of the calls without setup.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

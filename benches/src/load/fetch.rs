@@ -1,5 +1,5 @@
-//! A pull consumer. Throughput: a filled stream is read in batches. Latency: from when a message was due to be
-//! published until the consumer has it.
+//! A pull consumer. Throughput: a filled stream is read in batches. Latency: from when a message was due to
+//! be published until the consumer has it.
 
 use anyhow::ensure;
 use serde_json::json;

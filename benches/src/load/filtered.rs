@@ -1,4 +1,5 @@
-//! Consumers with a filter that matches a hundredth of a stream in which every message has a subject of its own.
+//! Consumers with a filter that matches a hundredth of a stream in which every message has a subject of its
+//! own.
 
 use std::time::Instant;
 

@@ -16,7 +16,8 @@ use crate::pace::{self, Pace, Stamps, WRITE_BYTES};
 /// The writer is woken after this many acknowledgements, or four times per window if that is more often.
 const WAKE_EVERY: u64 = 128;
 
-/// Publishes the messages of a range, never more than `window` of them unacknowledged, and waits for the last.
+/// Publishes the messages of a range, never more than `window` of them unacknowledged, and waits for the
+/// last.
 pub fn windowed(address: &str, text: &Messages, range: Range<u64>, window: u64) -> anyhow::Result<()> {
     let mut client = connect(address)?;
     let writer = client.writer();

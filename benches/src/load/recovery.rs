@@ -1,5 +1,5 @@
-//! A node that is killed with SIGKILL and started again: how long until its streams answer, and until a publish is
-//! acknowledged.
+//! A node that is killed with SIGKILL and started again: how long until its streams answer, and until a
+//! publish is acknowledged.
 
 use std::time::{Duration, Instant};
 
