@@ -254,9 +254,9 @@ pub(crate) async fn options_that_can_not_be_honored_are_refused(ground: &Ground)
     Ok(())
 }
 
-pub(crate) async fn a_nak_with_a_delay_frees_its_place(ground: &Ground) -> Result<()> {
+pub(crate) async fn a_nak_with_a_delay_frees_its_slot(ground: &Ground) -> Result<()> {
     if !ground.cluster.program().is_levee() {
-        skip::not_claimed("a_nak_with_a_delay_frees_its_place", "it is Levee's own");
+        skip::not_claimed("a_nak_with_a_delay_frees_its_slot", "it is Levee's own");
         return Ok(());
     }
     let home = ground.stream(Config { name: "PLACES".into(), ..Default::default() }).await?;

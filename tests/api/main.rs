@@ -214,7 +214,7 @@ claims! {
         a_dead_letter_stays_while_its_stream_would_not_keep_the_message,
         a_dead_letter_is_redriven_only_to_its_own_stream,
         options_that_can_not_be_honored_are_refused,
-        a_nak_with_a_delay_frees_its_place,
+        a_nak_with_a_delay_frees_its_slot,
     }
     keyed {
         workers_share_a_consumer_and_each_key_stays_in_order,

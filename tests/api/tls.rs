@@ -101,8 +101,8 @@ async fn tls_first_and_info_first_clients_both_connect() -> Result<()> {
 }
 
 #[tokio::test]
-async fn the_command_line_and_nats_py_come_by_tls() -> Result<()> {
-    let test = "the_command_line_and_nats_py_come_by_tls";
+async fn the_cli_and_nats_py_connect_over_tls() -> Result<()> {
+    let test = "the_cli_and_nats_py_connect_over_tls";
     let (Some(nats), Some(python)) = (tools::nats_cli(), tools::python()) else {
         return skip::missing(test, "there is no `nats`, or no nats-py");
     };
@@ -134,10 +134,13 @@ async fn the_command_line_and_nats_py_come_by_tls() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_renewed_certificate_is_shown_without_a_restart() -> Result<()> {
+async fn a_renewed_certificate_is_presented_without_a_restart() -> Result<()> {
     let mut secured = Secured::start(None, "", "").await?;
     if !secured.cluster.program().is_levee() {
-        skip::not_claimed("a_renewed_certificate_is_shown_without_a_restart", "nats-server has to be told");
+        skip::not_claimed(
+            "a_renewed_certificate_is_presented_without_a_restart",
+            "nats-server has to be told",
+        );
         return Ok(());
     }
     let before = secured.client(None).await?;

@@ -115,8 +115,8 @@ async fn a_certificate_user_can_not_connect_by_name_alone() -> Result<()> {
 }
 
 #[tokio::test]
-async fn the_command_line_and_nats_py_come_by_websocket() -> Result<()> {
-    let test = "the_command_line_and_nats_py_come_by_websocket";
+async fn the_cli_and_nats_py_connect_over_websocket() -> Result<()> {
+    let test = "the_cli_and_nats_py_connect_over_websocket";
     let (Some(nats), Some(python)) = (tools::nats_cli(), tools::python()) else {
         return skip::missing(test, "there is no `nats`, or no nats-py");
     };

@@ -85,13 +85,13 @@ async fn kill_leaders(
 }
 
 #[tokio::test]
-async fn a_message_becomes_one_dead_letter_whoever_dies_meanwhile() -> Result<()> {
-    become_letters("a_message_becomes_one_dead_letter_whoever_dies_meanwhile", "WORK", None).await
+async fn a_message_becomes_one_dead_letter_whichever_node_dies() -> Result<()> {
+    become_letters("a_message_becomes_one_dead_letter_whichever_node_dies", "WORK", None).await
 }
 
 #[tokio::test]
-async fn a_message_becomes_one_dead_letter_when_only_the_leader_of_letters_dies() -> Result<()> {
-    let test = "a_message_becomes_one_dead_letter_when_only_the_leader_of_letters_dies";
+async fn a_message_becomes_one_dead_letter_when_only_the_dead_letter_leader_dies() -> Result<()> {
+    let test = "a_message_becomes_one_dead_letter_when_only_the_dead_letter_leader_dies";
     become_letters(test, "DEAD", Some("WORK")).await
 }
 

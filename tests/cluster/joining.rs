@@ -47,10 +47,10 @@ async fn three_nodes_find_each_other_whatever_the_order_of_their_routes() -> Res
     Ok(())
 }
 
-const SHARED: &str = "joining::one_name_for_all_nodes_is_route_enough";
+const SHARED: &str = "joining::one_host_name_for_all_nodes_suffices_as_a_route";
 
 #[tokio::test]
-async fn one_name_for_all_nodes_is_route_enough() -> Result<()> {
+async fn one_host_name_for_all_nodes_suffices_as_a_route() -> Result<()> {
     if !network::is_within() {
         return tokio::task::spawn_blocking(|| network::run_within(SHARED)).await?;
     }
@@ -94,8 +94,8 @@ async fn two_nodes_serve_and_a_third_joins_later() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_node_joins_though_the_leader_that_takes_it_in_is_killed() -> Result<()> {
-    if !is_levee("a_node_joins_though_the_leader_that_takes_it_in_is_killed")? {
+async fn a_node_joins_though_the_leader_that_admits_it_is_killed() -> Result<()> {
+    if !is_levee("a_node_joins_though_the_leader_that_admits_it_is_killed")? {
         return Ok(());
     }
     let mut cluster = Cluster::with(Setup { nodes: 5, started: 3, alone: true, ..Setup::default() }).await?;
@@ -190,8 +190,8 @@ async fn a_single_node_keeps_its_data_across_a_restart() -> Result<()> {
 }
 
 #[tokio::test]
-async fn one_node_becomes_three_with_what_it_has() -> Result<()> {
-    if !is_levee("one_node_becomes_three_with_what_it_has")? {
+async fn one_node_grows_to_three_and_keeps_its_data() -> Result<()> {
+    if !is_levee("one_node_grows_to_three_and_keeps_its_data")? {
         return Ok(());
     }
     let mut alone = Cluster::one().await?;

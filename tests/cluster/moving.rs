@@ -82,8 +82,8 @@ pub(crate) async fn holds(cluster: &Cluster, index: usize, streams: u64) -> Resu
 }
 
 #[tokio::test]
-async fn replicas_move_under_load_and_nothing_of_them_stays() -> Result<()> {
-    if !is_levee("replicas_move_under_load_and_nothing_of_them_stays")? {
+async fn replicas_move_under_load_and_leave_nothing_behind() -> Result<()> {
+    if !is_levee("replicas_move_under_load_and_leave_nothing_behind")? {
         return Ok(());
     }
     let cluster = Cluster::with(Setup { nodes: 4, alone: true, ..Setup::default() }).await?;
@@ -136,8 +136,8 @@ fn desired(info: &Value) -> Option<BTreeSet<String>> {
 }
 
 #[tokio::test]
-async fn a_move_is_taken_back_while_the_new_replica_is_not_there() -> Result<()> {
-    if !is_levee("a_move_is_taken_back_while_the_new_replica_is_not_there")? {
+async fn a_move_is_cancelled_while_the_new_replica_is_unavailable() -> Result<()> {
+    if !is_levee("a_move_is_cancelled_while_the_new_replica_is_unavailable")? {
         return Ok(());
     }
     let cluster = Cluster::with(Setup { nodes: 4, alone: true, ..Setup::default() }).await?;
@@ -200,8 +200,8 @@ async fn a_move_is_taken_back_while_the_new_replica_is_not_there() -> Result<()>
 }
 
 #[tokio::test]
-async fn a_single_replica_goes_elsewhere_when_the_node_it_was_to_go_to_is_lost() -> Result<()> {
-    if !is_levee("a_single_replica_goes_elsewhere_when_the_node_it_was_to_go_to_is_lost")? {
+async fn a_single_replica_moves_elsewhere_when_its_target_node_is_lost() -> Result<()> {
+    if !is_levee("a_single_replica_moves_elsewhere_when_its_target_node_is_lost")? {
         return Ok(());
     }
     let mut cluster = Cluster::with(Setup { nodes: 4, alone: true, ..Setup::default() }).await?;
@@ -327,8 +327,8 @@ async fn a_dead_node_is_removed_and_another_takes_its_place() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_node_that_lost_its_directory_says_what_keeps_it_out() -> Result<()> {
-    if !is_levee("a_node_that_lost_its_directory_says_what_keeps_it_out")? {
+async fn a_node_that_lost_its_directory_logs_why_it_can_not_join() -> Result<()> {
+    if !is_levee("a_node_that_lost_its_directory_logs_why_it_can_not_join")? {
         return Ok(());
     }
     let mut cluster = Cluster::with(Setup { nodes: 3, alone: true, ..Setup::default() }).await?;
@@ -345,8 +345,8 @@ async fn a_node_that_lost_its_directory_says_what_keeps_it_out() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_node_is_emptied_and_removed_while_it_serves() -> Result<()> {
-    if !is_levee("a_node_is_emptied_and_removed_while_it_serves")? {
+async fn a_node_is_evacuated_and_removed_while_it_serves() -> Result<()> {
+    if !is_levee("a_node_is_evacuated_and_removed_while_it_serves")? {
         return Ok(());
     }
     let mut cluster = Cluster::with(Setup { nodes: 4, alone: true, ..Setup::default() }).await?;
@@ -390,16 +390,16 @@ enum End {
 }
 
 #[tokio::test]
-async fn a_move_that_a_crash_interrupts_goes_on() -> Result<()> {
-    if !is_levee("a_move_that_a_crash_interrupts_goes_on")? {
+async fn a_move_resumes_after_a_crash() -> Result<()> {
+    if !is_levee("a_move_resumes_after_a_crash")? {
         return Ok(());
     }
     interrupted(End::Killed).await
 }
 
 #[tokio::test]
-async fn a_move_that_a_restart_interrupts_goes_on() -> Result<()> {
-    if !is_levee("a_move_that_a_restart_interrupts_goes_on")? {
+async fn a_move_resumes_after_a_restart() -> Result<()> {
+    if !is_levee("a_move_resumes_after_a_restart")? {
         return Ok(());
     }
     interrupted(End::Stopped).await

@@ -37,9 +37,9 @@ fn config(stream: &str, replicas: u64) -> Value {
 }
 
 #[tokio::test]
-async fn whatever_moves_and_dies_nothing_acknowledged_is_lost() -> Result<()> {
+async fn random_moves_and_crashes_lose_nothing_acknowledged() -> Result<()> {
     if !Program::subject()?.is_levee() {
-        skip::not_claimed("whatever_moves_and_dies_nothing_acknowledged_is_lost", "only Levee promises this");
+        skip::not_claimed("random_moves_and_crashes_lose_nothing_acknowledged", "only Levee promises this");
         return Ok(());
     }
     let (seed, steps) = (variable("LEVEE_MOVES_SEED", 1)?, variable("LEVEE_MOVES_STEPS", 40)?);

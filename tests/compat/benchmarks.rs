@@ -174,11 +174,11 @@ async fn benchmarks_of_keys_put_and_get_everything_on_three() -> Result<()> {
 }
 
 #[tokio::test]
-async fn benchmarks_of_subscribers_and_services_hear_everything() -> Result<()> {
-    on("benchmarks_of_subscribers_and_services_hear_everything", 1, core).await
+async fn benchmarks_of_subscribers_and_services_receive_everything() -> Result<()> {
+    on("benchmarks_of_subscribers_and_services_receive_everything", 1, core).await
 }
 
 #[tokio::test]
-async fn benchmarks_of_subscribers_and_services_hear_everything_on_three() -> Result<()> {
-    on("benchmarks_of_subscribers_and_services_hear_everything_on_three", 3, core).await
+async fn benchmarks_of_subscribers_and_services_receive_everything_on_three() -> Result<()> {
+    on("benchmarks_of_subscribers_and_services_receive_everything_on_three", 3, core).await
 }

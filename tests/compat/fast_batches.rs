@@ -121,8 +121,8 @@ async fn said(reference: &Client, subject: &Client, step: &Step) -> Result<(Valu
 }
 
 #[tokio::test]
-async fn the_same_is_said_about_fast_batches() -> Result<()> {
-    let Some(pair) = Pair::start("the_same_is_said_about_fast_batches", "").await? else { return Ok(()) };
+async fn fast_batches_get_the_same_responses() -> Result<()> {
+    let Some(pair) = Pair::start("fast_batches_get_the_same_responses", "").await? else { return Ok(()) };
     let mut found = Differences::default();
     let (reference, subject) = (pair.reference.client(0).await?, pair.subject.client(0).await?);
     for config in [

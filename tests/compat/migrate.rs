@@ -313,8 +313,8 @@ async fn every_kind_of_stream_arrives_and_the_source_is_unchanged() -> Result<()
 }
 
 #[tokio::test]
-async fn a_migration_between_clusters_goes_on_through_leader_changes() -> Result<()> {
-    let Some(pair) = Pair::of("a_migration_between_clusters_goes_on_through_leader_changes", 3).await? else {
+async fn a_migration_between_clusters_survives_leader_changes() -> Result<()> {
+    let Some(pair) = Pair::of("a_migration_between_clusters_survives_leader_changes", 3).await? else {
         return Ok(());
     };
     let (source, target) = (pair.reference.client(0).await?, pair.subject.client(0).await?);

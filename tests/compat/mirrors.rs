@@ -306,8 +306,9 @@ async fn compare(test: &str, what: &[&str], run: impl AsyncFn(&Cluster) -> Resul
 }
 
 #[tokio::test]
-async fn mirrors_and_sources_are_refused_and_taken_as_nats_server_does() -> Result<()> {
-    compare("mirrors_and_sources_are_refused_and_taken_as_nats_server_does", CONFIGURATIONS, configured).await
+async fn mirrors_and_sources_are_refused_and_accepted_as_on_nats_server() -> Result<()> {
+    compare("mirrors_and_sources_are_refused_and_accepted_as_on_nats_server", CONFIGURATIONS, configured)
+        .await
 }
 
 #[tokio::test]
@@ -317,7 +318,7 @@ async fn mirrors_and_sources_hold_what_they_do_on_nats_server() -> Result<()> {
 }
 
 #[tokio::test]
-async fn streams_that_lead_back_to_each_other_are_refused_and_taken_as_nats_server_does() -> Result<()> {
-    let test = "streams_that_lead_back_to_each_other_are_refused_and_taken_as_nats_server_does";
+async fn stream_cycles_are_refused_and_accepted_as_on_nats_server() -> Result<()> {
+    let test = "stream_cycles_are_refused_and_accepted_as_on_nats_server";
     compare(test, ROUNDS, refused_rounds).await
 }

@@ -285,14 +285,14 @@ const LIMITS: &str = r#"accounts {
 no_auth_user: any"#;
 
 #[tokio::test]
-async fn users_publish_and_hear_what_they_may_on_nats_server() -> Result<()> {
-    let test = "users_publish_and_hear_what_they_may_on_nats_server";
+async fn publish_and_subscribe_permissions_match_nats_server() -> Result<()> {
+    let test = "publish_and_subscribe_permissions_match_nats_server";
     compare(test, USERS, include_str!("permissions/core.txt")).await
 }
 
 #[tokio::test]
-async fn users_have_of_streams_what_they_may_on_nats_server() -> Result<()> {
-    let test = "users_have_of_streams_what_they_may_on_nats_server";
+async fn stream_permissions_match_nats_server() -> Result<()> {
+    let test = "stream_permissions_match_nats_server";
     compare(test, USERS, include_str!("permissions/streams.txt")).await
 }
 

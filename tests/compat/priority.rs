@@ -272,8 +272,8 @@ impl Side {
 }
 
 #[tokio::test]
-async fn the_same_requests_of_priority_groups_get_the_same() -> Result<()> {
-    let test = "the_same_requests_of_priority_groups_get_the_same";
+async fn priority_group_requests_get_the_same_responses() -> Result<()> {
+    let test = "priority_group_requests_get_the_same_responses";
     let Some(pair) = Pair::start(test, "").await? else { return Ok(()) };
     let mut found = Differences::default();
     let (mut reference, mut subject) = (Side::new(&pair.reference).await?, Side::new(&pair.subject).await?);

@@ -165,8 +165,8 @@ async fn copies_carried(from: &Cluster, to: &Cluster) -> Result<[Vec<String>; 2]
 }
 
 #[tokio::test]
-async fn mirrors_and_gathering_streams_go_on_after_they_came_from_the_other_server() -> Result<()> {
-    let test = "mirrors_and_gathering_streams_go_on_after_they_came_from_the_other_server";
+async fn mirrors_and_sourcing_streams_resume_after_a_restore_from_the_other_server() -> Result<()> {
+    let test = "mirrors_and_sourcing_streams_resume_after_a_restore_from_the_other_server";
     let Some(pair) = Pair::start(test, "").await? else { return Ok(()) };
     let once = ["1", "2", "3", "4", "5", "six", "seven"];
 
@@ -187,8 +187,8 @@ async fn mirrors_and_gathering_streams_go_on_after_they_came_from_the_other_serv
 }
 
 #[tokio::test]
-async fn calls_that_are_refused_are_refused_alike() -> Result<()> {
-    let test = "calls_that_are_refused_are_refused_alike";
+async fn invalid_requests_are_refused_alike() -> Result<()> {
+    let test = "invalid_requests_are_refused_alike";
     let Some(pair) = Pair::start(test, "").await? else { return Ok(()) };
     let mut found = Differences::default();
     let mut answers = [Vec::new(), Vec::new()];

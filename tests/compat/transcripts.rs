@@ -144,7 +144,7 @@ async fn the_protocol_is_spoken_as_nats_server_speaks_it() -> Result<()> {
 }
 
 #[tokio::test]
-async fn users_and_passwords_are_asked_for_as_nats_server_asks() -> Result<()> {
+async fn password_authentication_matches_nats_server() -> Result<()> {
     let said = [
         ("nothing said", ""),
         ("publish first", "PUB a 1\r\nx\r\n"),
@@ -158,17 +158,17 @@ async fn users_and_passwords_are_asked_for_as_nats_server_asks() -> Result<()> {
         ("verbose", "CONNECT {\"user\":\"joe\",\"pass\":\"secret\"}\r\n"),
     ];
     // The harness connects without a password, so it can not wait for this pair through the API.
-    users("users_and_passwords_are_asked_for_as_nats_server_asks", "user: joe, password: secret", &said).await
+    users("password_authentication_matches_nats_server", "user: joe, password: secret", &said).await
 }
 
 #[tokio::test]
-async fn tokens_are_asked_for_as_nats_server_asks() -> Result<()> {
+async fn token_authentication_matches_nats_server() -> Result<()> {
     let said = [
         ("no token", "CONNECT {\"verbose\":false}\r\n"),
         ("wrong", "CONNECT {\"verbose\":false,\"auth_token\":\"no\"}\r\n"),
         ("right", "CONNECT {\"verbose\":false,\"auth_token\":\"secret\"}\r\nSUB a 1\r\nPUB a 1\r\nx\r\n"),
     ];
-    users("tokens_are_asked_for_as_nats_server_asks", "token: secret", &said).await
+    users("token_authentication_matches_nats_server", "token: secret", &said).await
 }
 
 /// Like `compare`, on servers that require authentication.
@@ -197,7 +197,7 @@ async fn users(test: &str, authorization: &str, said: &[(&str, &str)]) -> Result
 }
 
 #[tokio::test]
-async fn limits_are_told_as_nats_server_tells_them() -> Result<()> {
+async fn limits_are_reported_as_on_nats_server() -> Result<()> {
     let long = format!("@SUB {} 1\r\n", "a".repeat(5000));
     let most = format!("@SUB {} 1\r\n", "a".repeat(4000));
     let name = "n".repeat(5000);
@@ -209,7 +209,7 @@ async fn limits_are_told_as_nats_server_tells_them() -> Result<()> {
         ("a payload above the limit", "@PUB a 2001\r\n"),
         ("headers above the limit", "@HPUB a 12 2001\r\n"),
     ];
-    compare("limits_are_told_as_nats_server_tells_them", "max_payload: 2000", &said).await
+    compare("limits_are_reported_as_on_nats_server", "max_payload: 2000", &said).await
 }
 
 #[tokio::test]
