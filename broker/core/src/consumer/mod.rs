@@ -24,7 +24,7 @@
 //! | [`dispatch`] | the leader's half: the next delivery, or when to wake |
 //! | [`backlog`] | undelivered messages: the exact count, and the read-ahead buffer |
 //! | [`pending_scan`] | incremental counting of pending messages when that needs a long scan |
-//! | `departures` | the subjects of individually removed messages |
+//! | `removed_subjects` | the subjects of individually removed messages |
 //! | [`waiting`] | pull requests |
 //! | [`priority`] | priority groups: one function per policy, and the pinned client |
 //! | [`push`] | flow control, heartbeats and rate limit of push consumers |

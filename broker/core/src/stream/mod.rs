@@ -10,19 +10,12 @@
 //! | [`outcome`] | changes, replies, events |
 //! | `state` | replicated state and its checkpoint rows |
 //! | `messages` | counters, live sequences and all removal paths |
-//! | `subjects`, `deleted` | the subject index; removed sequences |
-//! | `branches`, `prefixes` | subject lookup by frequent leading tokens; by exact prefix |
-//! | `publish`, `dedup` | expectations, sequencing, rollup; the duplicate window |
-//! | `batch`, [`counter`] | atomic batches; counters |
-//! | `schedules` | scheduled messages |
+//! | `consumers` | the stream's consumers |
+//! | `index/` | the subject index, with lookup by leading tokens and by prefix; removed sequences |
+//! | `publish/` | expectations, sequencing, rollup, the duplicate window, batches, counters and schedules |
+//! | `retention/` | limits, work-queue and interest retention, TTLs, delete markers and purges |
 //! | [`mirror`] | messages copied from mirrored and sourced streams |
 //! | `site` | its role between sites: origin, standby or fenced |
-//! | `compose` | the leader's rewrites of a message before it is proposed |
-//! | [`fast`] | the leader's state and responses for fast batches |
-//! | `limits`, `retention` | eviction by limits; removal by work-queue and interest retention |
-//! | `interest` | the consumers, indexed by filter |
-//! | `expiry`, `markers` | per-message TTLs; delete markers |
-//! | `purge` | removal on request |
 //! | [`restore`] | restore from an archive |
 //! | [`update`] | which configuration fields may change |
 //! | `query` | read-only queries |

@@ -4,13 +4,13 @@
 //! `$JS.SNAPSHOT.ACK.<stream>.<id>.…` and restore chunks to `$JS.SNAPSHOT.RESTORE.<stream>.<id>`. The id ends
 //! with the leader's node id, so any node can route them.
 //!
-//! | file | is |
+//! | file | contents |
 //! |---|---|
 //! | [`snapshot`] | sends the archive of a stream in chunks, at the pace of their acks |
-//! | `reading` | reads the stream in slices, and copies messages removed meanwhile |
+//! | `cursor` | reads the stream in slices, and copies messages removed meanwhile |
 //! | [`restore`] | receives chunks and proposes their contents to the new stream |
-//! | `placing` | packs archived messages into blocks |
-//! | `shares` | transfer permits per account, and client timeouts |
+//! | `packing` | packs archived messages into blocks |
+//! | `permits` | transfer permits per account, and client timeouts |
 
 pub(crate) mod cursor;
 mod packing;
