@@ -25,7 +25,7 @@ pub struct Layout {
     /// Bytes of the encoded block.
     pub block_bytes: usize,
     /// Bytes of its summary, 0 if it has none.
-    pub summary_bytes: usize,
+    pub outline_bytes: usize,
     /// How many records it holds.
     pub count: u32,
 }
@@ -60,7 +60,7 @@ impl Offsets {
         let time = Timestamp(u64_at(&head, 8).cast_signed());
         let starts_bytes = layout.count as usize * OFFSET_BYTES;
         let starts_at = layout.block_bytes.checked_sub(CHECKSUM_BYTES + starts_bytes);
-        let records_end = starts_at.and_then(|at| at.checked_sub(layout.summary_bytes));
+        let records_end = starts_at.and_then(|at| at.checked_sub(layout.outline_bytes));
         let Some((starts_at, records_end)) = starts_at.zip(records_end) else {
             return Ok(Err(DamagedBlock::Short));
         };
@@ -167,7 +167,7 @@ mod tests {
         count: u32,
         position: u32,
     ) -> Result<Option<Record>, DamagedBlock> {
-        let layout = Layout { block_bytes: bytes.len(), summary_bytes: outline_bytes, count };
+        let layout = Layout { block_bytes: bytes.len(), outline_bytes, count };
         let mut part = |from: usize, len: usize| {
             let end = from.checked_add(len).filter(|end| *end <= bytes.len());
             Ok::<_, Infallible>(end.map(|end| bytes.slice(from..end)))

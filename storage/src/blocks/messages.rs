@@ -169,7 +169,7 @@ impl MessageStore {
         }
         let layout = Layout {
             block_bytes: row.size as usize,
-            summary_bytes: row.summary_size as usize,
+            outline_bytes: row.summary_size as usize,
             count: row.count,
         };
         let mut part = |from, len| value.part(from, len);
