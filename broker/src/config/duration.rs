@@ -2,6 +2,9 @@
 
 use std::time::Duration;
 
+use levee_protocol::api::duration_text;
+use levee_protocol::time::Nanos;
+
 /// A text that is no duration.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 #[error("time: invalid duration {0:?}")]
@@ -9,80 +12,14 @@ pub struct InvalidDuration(String);
 
 /// Reads a duration. Negative ones are refused: nothing here takes one.
 pub fn parse_duration(text: &str) -> Result<Duration, InvalidDuration> {
-    parse(text).ok_or_else(|| InvalidDuration(text.to_owned()))
+    let span = duration_text::parse_duration(text).filter(|_| !text.starts_with('-'));
+    span.map(Nanos::to_std).ok_or_else(|| InvalidDuration(text.to_owned()))
 }
 
-fn parse(text: &str) -> Option<Duration> {
-    let mut rest = text.strip_prefix('+').unwrap_or(text);
-    if rest == "0" {
-        return Some(Duration::ZERO);
-    }
-    if rest.is_empty() {
-        return None;
-    }
-    let mut nanos: u128 = 0;
-    while !rest.is_empty() {
-        let number_len = rest.bytes().take_while(|b| b.is_ascii_digit() || *b == b'.').count();
-        let (number, tail) = rest.split_at(number_len);
-        let unit_len = tail.bytes().take_while(|b| !b.is_ascii_digit() && *b != b'.').count();
-        let (unit, tail) = tail.split_at(unit_len);
-        let unit: u128 = match unit {
-            "ns" => 1,
-            "us" | "\u{b5}s" | "\u{3bc}s" => 1_000,
-            "ms" => 1_000_000,
-            "s" => 1_000_000_000,
-            "m" => 60_000_000_000,
-            "h" => 3_600_000_000_000,
-            _ => return None,
-        };
-        let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
-        if whole.is_empty() && fraction.is_empty() || fraction.contains('.') || number_len > 40 {
-            return None;
-        }
-        let whole: u128 = if whole.is_empty() { 0 } else { whole.parse().ok()? };
-        nanos = nanos.checked_add(whole.checked_mul(unit)?)?;
-        // Digits past the fifteenth are below a nanosecond in every unit.
-        let fraction = &fraction[..fraction.len().min(15)];
-        if !fraction.is_empty() {
-            let scale = 10_u128.pow(fraction.len() as u32);
-            nanos = nanos.checked_add(fraction.parse::<u128>().ok()? * unit / scale)?;
-        }
-        rest = tail;
-    }
-    // Go counts nanoseconds in an i64.
-    let nanos = i64::try_from(nanos).ok()?;
-    Some(Duration::from_nanos(nanos.unsigned_abs()))
-}
-
-/// Writes a duration as Go does: `2m0s`, `1.5s`, `250ms`.
+/// Writes a duration as Go does: `2m0s`, `1.5s`, `250ms`. Go's durations end at 292 years.
 #[must_use]
 pub fn format_duration(duration: Duration) -> String {
-    let nanos = duration.as_nanos();
-    if nanos == 0 {
-        return "0s".to_owned();
-    }
-    for (unit, name) in [(1_000_u128, "ns"), (1_000_000, "\u{b5}s"), (1_000_000_000, "ms")] {
-        if nanos < unit {
-            return decimal(nanos, unit / 1000, name);
-        }
-    }
-    let minutes = nanos / 60_000_000_000;
-    let seconds = decimal(nanos % 60_000_000_000, 1_000_000_000, "s");
-    match (minutes / 60, minutes % 60) {
-        (0, 0) => seconds,
-        (0, minutes) => format!("{minutes}m{seconds}"),
-        (hours, minutes) => format!("{hours}h{minutes}m{seconds}"),
-    }
-}
-
-fn decimal(nanos: u128, unit: u128, name: &str) -> String {
-    let (whole, fraction) = (nanos / unit, nanos % unit);
-    if fraction == 0 {
-        return format!("{whole}{name}");
-    }
-    let digits = unit.ilog10() as usize;
-    let fraction = format!("{fraction:0digits$}");
-    format!("{whole}.{}{name}", fraction.trim_end_matches('0'))
+    duration_text::format_duration(Nanos(i64::try_from(duration.as_nanos()).unwrap_or(i64::MAX)))
 }
 
 #[cfg(test)]
