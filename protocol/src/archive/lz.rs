@@ -3,6 +3,8 @@
 //!
 //! We write the common part only, with the `snap` crate; readers of either format take it.
 
+use prost::encoding::decode_varint;
+
 use super::BadArchive;
 
 /// Appends a decoded block to `out`, whose size is bounded by `max`.
@@ -99,15 +101,7 @@ impl<'a> Input<'a> {
     }
 
     fn uvarint(&mut self) -> Option<u64> {
-        let mut number = 0_u64;
-        for shift in (0..64).step_by(7) {
-            let byte = self.take(1)?[0];
-            number |= u64::from(byte & 0x7f).checked_shl(shift)?;
-            if byte < 0x80 {
-                return Some(number);
-            }
-        }
-        None
+        decode_varint(&mut self.0).ok()
     }
 }
 
