@@ -1,6 +1,5 @@
 //! Client authentication: maps credentials to an identity.
 
-use std::hint::black_box;
 use std::sync::Arc;
 
 use foldhash::HashMap;
@@ -8,6 +7,7 @@ use levee_broker_core::permission::Permissions;
 use levee_protocol::ids::AccountName;
 use levee_protocol::wire::ConnectOptions;
 use parking_lot::Mutex;
+use subtle::ConstantTimeEq as _;
 
 /// The user name that monitoring shows for token authentication.
 const TOKEN_USER: &str = "[REDACTED]";
@@ -70,12 +70,12 @@ impl Secret {
             return bcrypt::verify(given, &self.0).unwrap_or(false);
         }
         let (secret, given) = (self.0.as_bytes(), given.as_bytes());
-        let mut difference = secret.len() ^ given.len();
+        // Byte by byte, because comparing slices returns early if their lengths differ.
+        let mut is_equal = secret.len().ct_eq(&given.len());
         for (at, byte) in given.iter().enumerate() {
-            let expected = secret.get(at).copied().unwrap_or(0);
-            difference |= usize::from(black_box(expected ^ byte));
+            is_equal &= secret.get(at).unwrap_or(&0).ct_eq(byte);
         }
-        black_box(difference) == 0
+        is_equal.into()
     }
 
     /// Whether the configuration gave a bcrypt hash instead of the secret itself.
