@@ -38,7 +38,7 @@ pub trait Source {
 pub struct Position {
     /// The file as it was named.
     pub file: Arc<str>,
-    /// Line, from one.
+    /// Line, from one. Zero stands for the whole file, which is shown by its name alone.
     pub line: usize,
     /// Column in bytes.
     pub column: usize,
@@ -46,6 +46,9 @@ pub struct Position {
 
 impl fmt::Display for Position {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.line == 0 {
+            return out.write_str(&self.file);
+        }
         write!(out, "{}:{}:{}", self.file, self.line, self.column)
     }
 }
@@ -182,7 +185,7 @@ impl Block {
 pub fn parse_file(path: &str, source: &dyn Source) -> Result<Block, Problem> {
     let file: Arc<str> = path.into();
     let text = source.read(path).map_err(|message| Problem {
-        at: Position { file: file.clone(), line: 1, column: 0 },
+        at: Position { file: file.clone(), line: 0, column: 0 },
         message: format!("can not read the configuration file: {message}"),
     })?;
     let mut session = Session { source, files: vec![path.to_owned()], scopes: Vec::new(), values: 0 };

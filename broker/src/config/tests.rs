@@ -366,6 +366,14 @@ fn a_whole_number_is_seconds_with_a_warning() {
 }
 
 #[test]
+fn a_missing_file_is_reported_without_a_position() {
+    assert_eq!(
+        load("", &["-c", "nope.conf"]).unwrap_err(),
+        "nope.conf: can not read the configuration file: open nope.conf: no such file or directory"
+    );
+}
+
+#[test]
 fn wrong_types_and_ranges_are_rejected_with_their_position() {
     refuses("port: abc", "c.conf:1:0: port must be an integer, but it is a string");
     refuses("port: 70000", "c.conf:1:0: port 70000 is not between 1 and 65535 (-1: any free)");
