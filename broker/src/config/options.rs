@@ -719,6 +719,12 @@ pub(super) fn storage_size(entry: &Entry) -> Read<Option<u64>> {
     match &entry.value {
         Value::Integer(bytes) => Ok(u64::try_from(*bytes).ok()),
         Value::Text(text) if text.is_empty() => Ok(None),
+        Value::Text(text) if text.trim_start_matches(|c: char| c.is_ascii_digit()).starts_with('.') => {
+            Err(entry.problem(format!(
+                "{}: a size can not have a fraction; use a smaller unit, such as 1536MB for 1.5GB",
+                entry.key
+            )))
+        }
         Value::Text(text) => {
             let refused =
                 || entry.problem(format!("{}: sizes defined as strings must end in K, M, G, T", entry.key));

@@ -374,6 +374,15 @@ fn a_missing_file_is_reported_without_a_position() {
 }
 
 #[test]
+fn an_invalid_size_is_rejected_for_its_fraction_or_its_unit() {
+    for (size, cause) in [("1.5GB", "a fraction"), ("\"1.5G\"", "a fraction"), ("\"15X\"", "must end in K")] {
+        let error = load(&format!("jetstream {{ max_mem: {size} }}"), &[]).unwrap_err();
+
+        assert!(error.contains("max_mem: ") && error.contains(cause), "{size}: {error}");
+    }
+}
+
+#[test]
 fn wrong_types_and_ranges_are_rejected_with_their_position() {
     refuses("port: abc", "c.conf:1:0: port must be an integer, but it is a string");
     refuses("port: 70000", "c.conf:1:0: port 70000 is not between 1 and 65535 (-1: any free)");
