@@ -95,6 +95,10 @@ fn main() -> ExitCode {
         Some(first) if first == "serve" => {
             return serve::run(serve::Name::Levee, &program, arguments.skip(1));
         }
+        // clap does not know the flags of `serve`.
+        Some(first) if first == "help" && std::env::args().nth(2).is_some_and(|topic| topic == "serve") => {
+            return serve::run(serve::Name::Levee, &program, std::iter::once("--help".to_owned()));
+        }
         Some(first) if is_flag_of_serve(&first) => {
             return serve::run(serve::Name::Levee, &program, arguments);
         }

@@ -13,6 +13,7 @@ mod expiry;
 mod features;
 mod fixture;
 mod floods;
+mod help;
 mod keyed;
 mod kv;
 mod mirrors;
