@@ -71,10 +71,22 @@ fn run(command: &str, work: impl Future<Output = anyhow::Result<()>>) -> ExitCod
     match runtime.context("can not start").and_then(|runtime| runtime.block_on(work)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("levee {command}: {error:#}");
+            eprintln!("levee {command}: {}", describe(&error));
             ExitCode::FAILURE
         }
     }
+}
+
+/// An error and its causes on one line. Errors of async-nats already end with their cause, which is not repeated.
+fn describe(error: &anyhow::Error) -> String {
+    let mut line = error.to_string();
+    for cause in error.chain().skip(1) {
+        let cause = format!(": {cause}");
+        if !line.ends_with(&cause) {
+            line.push_str(&cause);
+        }
+    }
+    line
 }
 
 /// An operator who knows nats-server types `levee -js -c nats.conf`, which runs the server.

@@ -129,7 +129,9 @@ async fn a_redrive_reports_a_missing_server_or_stream() -> Result<()> {
     let free = Port::take()?;
     let nobody = format!("nats://127.0.0.1:{}", free.number());
 
-    check_refused(&redrive(&["--server", &nobody], &[]).await?, &["connect to 127.0.0.1:", "refused"]);
+    let unreachable = redrive(&["--server", &nobody], &[]).await?;
+    check_refused(&unreachable, &["connect to 127.0.0.1:", "refused"]);
+    assert_eq!(String::from_utf8_lossy(&unreachable.stderr).matches("refused").count(), 1, "{unreachable:?}");
     let there = cluster.node(1).url();
     check_refused(&redrive(&["--server", &there], &[]).await?, &["stream dead", "not found"]);
     check_refused(&redrive(&["--server", "nats://a b"], &[]).await?, &["the servers to connect to"]);
