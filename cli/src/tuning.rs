@@ -3,6 +3,8 @@
 use levee_broker::config::{Config, JetStream, disk_free};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
+use crate::serve::END_WITH_PARENT;
+
 /// Files besides clients and messages: up to 512 tables of the store and its logs, links to other nodes,
 /// monitoring, and connections that are being rejected.
 const FILES_RESERVED: u64 = 1024;
@@ -50,7 +52,11 @@ impl Files {
     /// Lowers `max_connections`, with a warning, if clients could exhaust the file descriptors: a store that
     /// can't open its next file stops the node.
     pub(crate) fn limit(self, max_connections: &mut Option<u64>) {
-        if let Some(warning) = self.clamp_connections(max_connections) {
+        let Some(warning) = self.clamp_connections(max_connections) else { return };
+        // The nodes of `levee dev` serve few clients, and their user did not choose the limit.
+        if std::env::var_os(END_WITH_PARENT).is_some() {
+            tracing::debug!("{warning}");
+        } else {
             tracing::warn!("{warning}");
         }
     }

@@ -87,6 +87,7 @@ async fn two_linked_sites_survive_killing_and_starting_one() -> Result<()> {
             .contains(&format!("levee site protect --server {} --from east", urls(&status, "west")[0]))
     );
     ensure!(dev.output().matches("TLS required for route connections").count() == 6);
+    ensure!(!dev.output().contains("max_connections"));
     let config = json!({ "name": "S", "subjects": ["s"], "num_replicas": 3 });
     wait_until("east has three servers", PATIENCE, async || {
         api_ok(&east, "STREAM.CREATE.S", &config).await.map(Some)
