@@ -141,10 +141,20 @@ pub struct ConnectOptions {
     pub proxy_signature: String,
 }
 
-/// A malformed CONNECT document. The connection is closed without an error message, as in nats-server.
+/// A malformed CONNECT document. The connection is closed without an error message, as in nats-server, unless
+/// the document [is too deep](Self::is_too_deep).
 #[derive(Debug, thiserror::Error)]
 #[error("CONNECT with malformed JSON: {0}")]
 pub struct MalformedConnect(#[from] serde_json::Error);
+
+impl MalformedConnect {
+    /// Whether the document has more than 127 levels of nesting. It may be valid JSON that nats-server accepts.
+    #[must_use]
+    pub fn is_too_deep(&self) -> bool {
+        // serde_json exposes this cause only as text.
+        self.0.to_string().starts_with("recursion limit exceeded")
+    }
+}
 
 impl ConnectOptions {
     /// These options updated with a CONNECT document, parsed as nats-server does: absent or `null` fields are
@@ -235,6 +245,16 @@ mod tests {
 
     fn parse(json: &[u8]) -> Result<ConnectOptions, MalformedConnect> {
         ConnectOptions::default().updated(json)
+    }
+
+    #[test]
+    fn excessive_nesting_is_distinguished_from_bad_syntax() {
+        let nested =
+            |levels: usize| format!("{{\"x\":{}{}}}", "[".repeat(levels - 1), "]".repeat(levels - 1));
+
+        assert!(parse(nested(127).as_bytes()).is_ok());
+        assert!(parse(nested(128).as_bytes()).unwrap_err().is_too_deep());
+        assert!(!parse(b"{nope").unwrap_err().is_too_deep());
     }
 
     #[test]
