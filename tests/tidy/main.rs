@@ -1,7 +1,9 @@
-//! The rules of this repository that a machine can check: which crate may know which, names that must stay where
+//! The rules of this repository that a machine can check: which crate or module may know which, names that must stay where
 //! they are, links that lead somewhere, files that have not grown too large.
 //!
 //! A rule is a function from text to findings, so that each is shown to find what it is for.
+
+mod layers;
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
