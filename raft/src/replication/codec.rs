@@ -11,6 +11,7 @@ use levee_storage::kind::{BLANK, BLOCK, INLINE, MEMBERSHIP};
 use openraft::EmptyNode;
 use openraft::EntryPayload;
 use openraft::vote::RaftVote as _;
+use prost::encoding::encode_varint;
 
 use crate::types::{
     AppendRequest, AppendResponse, Entry, LeaderId, LogId, Membership, Proposed, SnapshotMeta,
@@ -123,12 +124,8 @@ impl<'a> Reader<'a> {
 
 /// The writing side; one method per method of [`Reader`].
 pub(crate) trait Writer: BufMut + Sized {
-    fn put_number(&mut self, mut number: u64) {
-        while number >= 0x80 {
-            self.put_u8(number as u8 | 0x80);
-            number >>= 7;
-        }
-        self.put_u8(number as u8);
+    fn put_number(&mut self, number: u64) {
+        encode_varint(number, self);
     }
 
     fn put_flag(&mut self, flag: bool) {
