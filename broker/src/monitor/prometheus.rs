@@ -1,5 +1,4 @@
-//! The metric names of the message path, and the Prometheus exposition text. Operators depend on the names:
-//! add, never rename.
+//! The metrics recorder and the Prometheus exposition text.
 //!
 //! Nothing is counted here per message. Sessions and links keep their own counters, whose sums are copied
 //! into the metrics on each scrape.
@@ -12,59 +11,12 @@ use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 
 use crate::cluster::PeerView;
 use crate::frontend::nats::Totals;
-
-/// Open client connections.
-pub const CONNECTIONS: &str = "levee_connections";
-/// Client connections since the start.
-pub const CONNECTIONS_TOTAL: &str = "levee_connections_total";
-/// Subscriptions of open connections.
-pub const SUBSCRIPTIONS: &str = "levee_subscriptions";
-/// Messages that clients published.
-pub const IN_MSGS: &str = "levee_in_msgs_total";
-/// Bytes that clients published.
-pub const IN_BYTES: &str = "levee_in_bytes_total";
-/// Messages delivered to clients.
-pub const OUT_MSGS: &str = "levee_out_msgs_total";
-/// Bytes delivered to clients.
-pub const OUT_BYTES: &str = "levee_out_bytes_total";
-/// Clients disconnected for being slow.
-pub const SLOW_CONSUMERS: &str = "levee_slow_consumers_total";
-/// Clients disconnected for not answering PING.
-pub const STALE_CONNECTIONS: &str = "levee_stale_connections_total";
-/// Times that a producer was stalled for a slow client.
-pub const STALLS: &str = "levee_stalls_total";
-/// Connected nodes.
-pub const PEERS: &str = "levee_peers";
-/// Messages routed to a node, by its name.
-pub const PEER_SENT: &str = "levee_peer_sent_msgs_total";
-/// Messages that a node routed here, by its name.
-pub const PEER_RECEIVED: &str = "levee_peer_received_msgs_total";
-/// Messages not routed to a node because it was too far behind.
-pub const PEER_DROPPED: &str = "levee_peer_dropped_msgs_total";
-/// Bytes queued for a node.
-pub const PEER_PENDING: &str = "levee_peer_pending_bytes";
-
-/// Publishes of other nodes' clients refused because a stream's queue was full.
-pub const FORWARDS_REFUSED: &str = "levee_forwarded_publishes_refused_total";
-
-/// Messages stored as dead letters.
-pub const DEAD_LETTERS: &str = "levee_dead_letters_total";
-
-/// Streams that this server leads.
-const STREAM_LEADERS: &str = "levee_stream_leaders";
-/// Streams led here whose leader tags prefer another replica.
-const LEADERS_MISPLACED: &str = "levee_stream_leaders_misplaced";
-/// Leaderships that this server transferred by itself, by reason.
-const LEADER_TRANSFERS: &str = "levee_leader_transfers_total";
-/// The reason of a transfer that follows `levee.leader_tags`.
-pub(crate) const REASON_TAGS: &str = "leader_tags";
-/// The reason of a transfer that evens out leader counts.
-pub(crate) const REASON_BALANCE: &str = "balance";
-
-/// Writes that the store rejected for lack of space. The store updates it.
-const DISK_FULL: &str = "levee_storage_disk_full_refusals_total";
-/// Whether the store failed. The store updates it.
-const STORAGE_FAILED: &str = "levee_storage_failed";
+use crate::runtime::metric_names::{
+    CONNECTIONS, CONNECTIONS_TOTAL, DEAD_LETTERS, DISK_FULL, FORWARDS_REFUSED, IN_BYTES, IN_MSGS,
+    LEADER_TRANSFERS, LEADERS_MISPLACED, OUT_BYTES, OUT_MSGS, PEER_DROPPED, PEER_PENDING, PEER_RECEIVED,
+    PEER_SENT, PEERS, REASON_BALANCE, REASON_TAGS, SLOW_CONSUMERS, STALE_CONNECTIONS, STALLS, STORAGE_FAILED,
+    STREAM_LEADERS, SUBSCRIPTIONS,
+};
 
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -108,17 +60,6 @@ pub fn install() {
         gauge!(STORAGE_FAILED).set(0.0);
         Some(handle)
     });
-}
-
-/// Records how many streams this server leads, and how many of them against their leader tags.
-pub(crate) fn observe_leaders(leaders: u64, misplaced: usize) {
-    gauge!(STREAM_LEADERS).set(leaders as f64);
-    gauge!(LEADERS_MISPLACED).set(misplaced as f64);
-}
-
-/// Counts a leadership that this server transferred by itself.
-pub(crate) fn count_leader_transfer(reason: &'static str) {
-    counter!(LEADER_TRANSFERS, "reason" => reason).increment(1);
 }
 
 /// Updates the metrics of the message path before [`render`]. `peers` lists all peers since the start, and

@@ -2,6 +2,7 @@
 //! draws a random number or spawns, so that a simulation can replace them.
 
 pub mod clock;
+pub mod metric_names;
 pub mod nuid;
 pub mod rng;
 pub mod tasks;

@@ -22,8 +22,8 @@ use crate::jetstream::JetStream;
 use crate::jetstream::balance::survey::Survey;
 use crate::jetstream::balance::{offer, transfer};
 use crate::jetstream::stream::LeaderHandle;
-use crate::monitor::prometheus;
 use crate::runtime::clock;
+use crate::runtime::metric_names::{LEADERS_MISPLACED, STREAM_LEADERS};
 use crate::runtime::rng::Rng;
 
 const STEP_INTERVAL: Duration = Duration::from_secs(1);
@@ -96,7 +96,8 @@ impl Driver {
                 // Delayed, because moves come in series and change leaders themselves.
                 self.begin_round(self.now + SETTLE_DELAY);
             }
-            prometheus::observe_leaders(self.survey.leaders_on(jetstream.node()), self.survey.misplaced);
+            metrics::gauge!(STREAM_LEADERS).set(self.survey.leaders_on(jetstream.node()) as f64);
+            metrics::gauge!(LEADERS_MISPLACED).set(self.survey.misplaced as f64);
         }
     }
 

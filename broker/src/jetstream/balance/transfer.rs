@@ -10,7 +10,7 @@ use levee_raft::GroupStatus;
 
 use crate::jetstream::JetStream;
 use crate::jetstream::stream::{LeaderHandle, Replica};
-use crate::monitor::prometheus;
+use crate::runtime::metric_names::{LEADER_TRANSFERS, REASON_BALANCE, REASON_TAGS};
 
 /// Log entries that a replica may lack and still take over at once: the leader of a busy stream is always a little ahead.
 pub(super) const LAG_MAX: u64 = 128;
@@ -63,12 +63,12 @@ pub(super) async fn hand_over(jetstream: &JetStream, Transfer { group, to, reaso
     let assignment = replica.assignment();
     let (account, name, server) = (&assignment.account, &assignment.config.name, jetstream.node_name(to));
     let reason = match reason {
-        Reason::Tags => prometheus::REASON_TAGS,
-        Reason::Balance { .. } => prometheus::REASON_BALANCE,
+        Reason::Tags => REASON_TAGS,
+        Reason::Balance { .. } => REASON_BALANCE,
     };
     match replica.transfer_leadership(to).await {
         Ok(()) => {
-            prometheus::count_leader_transfer(reason);
+            metrics::counter!(LEADER_TRANSFERS, "reason" => reason).increment(1);
             tracing::info!(
                 "leadership of stream '{account} > {name}' transferred to server {server} ({reason})"
             );

@@ -11,9 +11,9 @@ use tokio::time::Instant;
 
 use crate::jetstream::JetStream;
 use crate::jetstream::stream::ingest::internal_publish::{self, NotStored, Published};
-use crate::monitor::prometheus::DEAD_LETTERS;
 use crate::router::MessageRef;
 use crate::runtime::clock;
+use crate::runtime::metric_names::DEAD_LETTERS;
 
 /// Minimum interval between a consumer's warnings about dead letters that cannot be stored.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);

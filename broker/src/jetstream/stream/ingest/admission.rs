@@ -125,7 +125,7 @@ impl Ingest {
 
     /// A peer's link can't be stopped for one stream, so what exceeds the queue's bound is rejected.
     fn refuse_overflow(&self, account: &AccountName, batch: &Inbound) {
-        metrics::counter!(crate::monitor::prometheus::FORWARDS_REFUSED).increment(batch.items.len() as u64);
+        metrics::counter!(crate::runtime::metric_names::FORWARDS_REFUSED).increment(batch.items.len() as u64);
         if let Some(jetstream) = self.jetstream.upgrade() {
             jetstream.forwarder().answer_error(account, self.group, batch, &ApiError::too_many_requests());
         }
