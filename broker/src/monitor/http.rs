@@ -33,11 +33,11 @@ use levee_protocol::time::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-pub use self::healthz::{HealthProblem, HealthQuery};
 use crate::auth::keyring::Keyring;
 use crate::config::{Config, Listen};
 use crate::frontend::nats::{Encryption, SubscriptionView, Totals};
 use crate::jetstream::ApiCalls;
+use crate::jetstream::stream::health::{HealthProblem, HealthQuery};
 use crate::monitor::http_port::{HttpPort, track_request};
 use crate::net::admission::Slot;
 use crate::net::tcp::TcpListener;

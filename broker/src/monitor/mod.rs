@@ -1,6 +1,5 @@
 //! The node's monitoring data, gathered from its components on request.
 
-mod health;
 pub mod http;
 pub mod http_port;
 pub mod prometheus;
@@ -22,10 +21,11 @@ use crate::config::{ActiveConfig, Addresses};
 use crate::frontend::listener::AcceptGate;
 use crate::frontend::nats::{ConnectionView, Sessions, SubscriptionView, Totals};
 use crate::jetstream::JetStream;
+use crate::jetstream::stream::health::{self, HealthProblem, HealthQuery};
 use crate::jetstream::stream::{Replica, members};
 use crate::monitor::http::{
-    ConnectionFacts, HealthProblem, HealthQuery, JetStreamFacts, MetaFacts, MonitoringSource, RouteFacts,
-    ServerFacts, StreamDetail, StreamFacts, TrafficFacts,
+    ConnectionFacts, JetStreamFacts, MetaFacts, MonitoringSource, RouteFacts, ServerFacts, StreamDetail,
+    StreamFacts, TrafficFacts,
 };
 use crate::runtime::clock::{self, Clock};
 

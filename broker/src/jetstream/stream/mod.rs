@@ -7,6 +7,7 @@
 pub mod adoption;
 mod announce;
 pub mod forward;
+pub mod health;
 pub mod ingest;
 pub mod leader;
 pub mod machine;

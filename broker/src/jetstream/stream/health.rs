@@ -5,10 +5,63 @@ use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::ids::{AccountName, ConsumerName, GroupId, NodeId, StreamName};
 use levee_raft::Group;
 use levee_storage::SpaceClass;
+use serde::Serialize;
 
 use crate::jetstream::JetStream;
 use crate::jetstream::stream::members;
-use crate::monitor::http::{HealthProblem, HealthQuery};
+
+/// The scope of a health check.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+pub struct HealthQuery {
+    /// Listeners are ready and JetStream, if it is on, runs. For liveness probes.
+    pub only_enabled: bool,
+    /// Listeners are ready: clients are served, if not their streams. For readiness probes.
+    pub only_server: bool,
+    /// As with `only_enabled`, and the meta group has a leader and is current.
+    pub only_meta: bool,
+    /// Only the streams of this account.
+    pub account: Option<String>,
+    /// Only this stream of the account.
+    pub stream: Option<String>,
+    /// Also checks that the stream has this consumer.
+    pub consumer: Option<String>,
+}
+
+/// A failed health check.
+#[derive(Clone, Debug, Eq, PartialEq, Serialize)]
+pub struct HealthProblem {
+    /// The category: `BAD_REQUEST`, `CONNECTION`, `JETSTREAM`, `ACCOUNT`, `STREAM` or `CONSUMER`.
+    #[serde(rename = "type")]
+    pub kind: &'static str,
+    /// The account, for streams.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub account: Option<String>,
+    /// The stream.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub stream: Option<String>,
+    /// The consumer.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub consumer: Option<String>,
+    /// The error message.
+    pub error: String,
+    /// Whether the requested asset is absent from this node rather than unhealthy.
+    #[serde(skip)]
+    pub is_missing: bool,
+}
+
+impl HealthProblem {
+    /// Creates a problem that names no stream.
+    #[must_use]
+    pub fn new(kind: &'static str, error: String) -> Self {
+        Self { kind, account: None, stream: None, consumer: None, error, is_missing: false }
+    }
+
+    /// Creates a problem for a requested asset that is not on this node.
+    #[must_use]
+    pub fn missing(kind: &'static str, error: String) -> Self {
+        Self { is_missing: true, ..Self::new(kind, error) }
+    }
+}
 
 /// A stream to check.
 struct CheckedStream {
@@ -18,7 +71,7 @@ struct CheckedStream {
 }
 
 /// The problems of a node's streams and of the components they depend on.
-pub(super) fn problems(jetstream: &JetStream, question: &HealthQuery) -> Vec<HealthProblem> {
+pub(crate) fn problems(jetstream: &JetStream, question: &HealthQuery) -> Vec<HealthProblem> {
     if question.only_server {
         return Vec::new();
     }
