@@ -6,7 +6,7 @@ use levee_broker_core::stream::Reply;
 use levee_protocol::api::ApiError;
 use levee_protocol::command::StreamCommand;
 use levee_protocol::command::site::{RemoteStream, SiteCommand};
-use levee_protocol::feed::{Progress, Runs, Subscribe, Update};
+use levee_protocol::feed::{Progress, Subscribe, Update};
 use levee_protocol::mirror::{FetchRequest, Reader};
 use prost::Message;
 
@@ -66,7 +66,7 @@ impl Feed {
         let last_seq = copy.machine().last_seq().0;
         let seeded =
             copy.seed.as_ref().map(|(stream, through)| seed::available(&stream.machine, last_seq, *through));
-        let position = standby::position(copy.machine(), seeded.unwrap_or_else(Runs::default));
+        let position = standby::position(copy.machine(), seeded.unwrap_or_default());
         standby::check_position(origin.machine(), &position)?;
         let (site, stream) = (copy.name.to_owned(), copy.config().name);
         origin.apply_site(SiteCommand::AddStandby(RemoteStream { site: site.clone(), stream }));
