@@ -393,11 +393,9 @@ mod tests {
     use levee_protocol::time::Nanos;
 
     use super::*;
-    use crate::frontend::nats::SessionHandle;
     use crate::jetstream::meta::testing;
-    use crate::router::outbound::Outbound;
     use crate::router::table::Subscription;
-    use crate::router::{MessageRef, Router};
+    use crate::router::{MessageRef, Router, Subscriber};
     use crate::runtime::clock::Clock;
 
     #[tokio::test]
@@ -406,9 +404,8 @@ mod tests {
         const MESSAGES: usize = 20;
         let (router, account) = (Router::new(), AccountName::global());
         let table = router.account(&account);
-        let outbound = Arc::new(Outbound::without_socket(64 << 20));
-        let remote = "127.0.0.1:1".parse().unwrap();
-        let session = SessionHandle::new(1, Arc::clone(&outbound), remote, Timestamp(1));
+        let session = Subscriber::for_test(1, 64 << 20);
+        let outbound = &session.outbound;
         for sid in 0..SUBSCRIPTIONS {
             let sid = sid.to_string();
             let one = Subscription::new(&table, b"a", b"", sid.as_bytes(), Arc::clone(&session), None);

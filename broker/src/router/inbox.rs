@@ -1,5 +1,5 @@
-//! Internal subscriptions: a session without a socket, whose messages are consumed in process. The router,
-//! peers and consumers treat it as an ordinary client.
+//! A client inside this process, without a socket. Publishers, peers and consumers treat it like any other
+//! subscriber, with the same pending limit and backpressure.
 
 use std::collections::VecDeque;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -8,13 +8,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use levee_protocol::ids::AccountName;
-use levee_protocol::time::Timestamp;
 
-use crate::frontend::nats::SessionHandle;
+pub use crate::router::Received;
+use crate::router::encoding::Encoding;
 use crate::router::outbound::Outbound;
-use crate::router::{Router, Subscription};
+use crate::router::{ClientInfo, Router, Subscription};
 
-/// Numbers of sessions without a socket, far from those of connections.
+/// Numbers of local clients, far from those of connections.
 static NEXT: AtomicU64 = AtomicU64::new(1 << 62);
 
 /// Subscriptions and the messages that arrived for them. Its own subscription ends when it is dropped.
@@ -23,21 +23,6 @@ pub struct Inbox {
     _subscription: Option<InboxSubscription>,
     outbound: Arc<Outbound>,
     ready: VecDeque<Received>,
-}
-
-/// A received message.
-#[derive(Clone, Debug, Default, Eq, PartialEq)]
-pub struct Received {
-    /// The subject.
-    pub subject: Bytes,
-    /// The reply subject; may be empty.
-    pub reply: Bytes,
-    /// The header block; empty if there is none.
-    pub header: Bytes,
-    /// The body.
-    pub payload: Bytes,
-    /// The id of the matching subscription, in decimal.
-    pub sid: Bytes,
 }
 
 impl Inbox {
@@ -57,7 +42,11 @@ impl Inbox {
         let outbound = Arc::new(Outbound::without_socket(max_pending));
         let cid = NEXT.fetch_add(1, Ordering::Relaxed);
         let nowhere = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0));
-        let owner = SessionHandle::new(cid, Arc::clone(&outbound), nowhere, Timestamp::ZERO);
+        let owner = super::Subscriber::new(
+            ClientInfo::unnamed(cid, nowhere),
+            Arc::clone(&outbound),
+            Encoding::Structured,
+        );
         owner.headers.store(true, Ordering::Relaxed);
         let subscriber = Subscriber { router: Arc::clone(router), owner };
         Self { subscriber, _subscription: None, outbound, ready: VecDeque::new() }
@@ -86,7 +75,8 @@ impl Iterator for Inbox {
     fn next(&mut self) -> Option<Received> {
         if self.ready.is_empty() {
             for buffer in self.outbound.take_queued() {
-                split(&Bytes::from(buffer), &mut self.ready);
+                let mut buffer = Bytes::from(buffer);
+                self.ready.extend(std::iter::from_fn(|| Received::take(&mut buffer)));
             }
         }
         self.ready.pop_front()
@@ -97,7 +87,7 @@ impl Iterator for Inbox {
 #[derive(Clone)]
 pub(crate) struct Subscriber {
     router: Arc<Router>,
-    owner: Arc<SessionHandle>,
+    owner: Arc<super::Subscriber>,
 }
 
 impl Subscriber {
@@ -126,43 +116,6 @@ impl Drop for InboxSubscription {
     fn drop(&mut self) {
         self.router.unsubscribe(&self.subscription);
     }
-}
-
-/// Parses messages as this node's router encodes them, and stops at anything else.
-fn split(buffer: &Bytes, out: &mut VecDeque<Received>) {
-    let mut at = 0;
-    while let Some((received, end)) = read(buffer, at) {
-        out.push_back(received);
-        at = end;
-    }
-}
-
-/// Parses `MSG <subject> <sid> [reply ]<bytes>` or `HMSG <subject> <sid> [reply ]<header bytes> <bytes>` with
-/// its body. Also returns the end offset.
-fn read(buffer: &Bytes, at: usize) -> Option<(Received, usize)> {
-    let rest = buffer.get(at..)?;
-    let line = rest.get(..rest.iter().position(|byte| *byte == b'\r')?)?;
-    let mut tokens: Vec<&[u8]> = line.split(|byte| *byte == b' ').collect();
-    let number = |token: Option<&[u8]>| std::str::from_utf8(token?).ok()?.parse::<usize>().ok();
-    let has_header = tokens.first() == Some(&&b"HMSG"[..]);
-    let bytes = number(tokens.pop())?;
-    let header_bytes = if has_header { number(tokens.pop())? } else { 0 };
-    let subject = *tokens.get(1)?;
-    let reply = tokens.get(3).copied().unwrap_or_default();
-    let body = at + line.len() + 2;
-    let end = body.checked_add(bytes)?;
-    if header_bytes > bytes || end + 2 > buffer.len() {
-        return None;
-    }
-    let span = |start: usize, end: usize| buffer.slice(start..end);
-    let received = Received {
-        subject: buffer.slice_ref(subject),
-        reply: buffer.slice_ref(reply),
-        header: span(body, body + header_bytes),
-        payload: span(body + header_bytes, end),
-        sid: buffer.slice_ref(tokens.get(2)?),
-    };
-    Some((received, end + 2))
 }
 
 #[cfg(test)]

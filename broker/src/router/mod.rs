@@ -7,6 +7,8 @@
 //! | file | contents |
 //! |---|---|
 //! | [`table`] | subscriptions and remote interest, per account |
+//! | [`subscriber`] | the receiving side of a client |
+//! | [`encoding`] | the formats of delivered messages |
 //! | [`route`] | a publisher's route cache |
 //! | [`stage`] | staged messages, per destination |
 //! | [`yield_budget`] | how long a task runs before it yields |
@@ -15,12 +17,13 @@
 //! | [`watchers`] | notifications of interest changes on a subject |
 //! | [`inbox`] | internal subscriptions |
 //! | [`interest`] | interest propagation to and from peers |
-//! | [`peers`] | the streams between nodes |
+//! | [`outbound`], [`peer_queue`] | the write queues of clients and peers |
 //! | [`sink`] | the traits that JetStream implements to receive publishes |
 
 pub(crate) mod batch;
 pub(crate) mod changes;
 pub mod closing;
+pub(crate) mod encoding;
 pub mod inbox;
 pub(crate) mod interest;
 pub mod outbound;
@@ -30,6 +33,7 @@ pub(crate) mod pending_flushes;
 pub(crate) mod route;
 pub(crate) mod sink;
 pub(crate) mod stage;
+pub(crate) mod subscriber;
 pub(crate) mod table;
 pub(crate) mod watchers;
 pub(crate) mod yield_budget;
@@ -42,7 +46,9 @@ use levee_protocol::ids::AccountName;
 use parking_lot::RwLock;
 
 pub use batch::RouteBatch;
+pub use encoding::Received;
 pub use sink::{Arrival, ClientInfo, Inbound, InboundItem, Resolved, Services, Sink};
+pub use subscriber::Subscriber;
 pub use table::{AccountTable, Subscription};
 pub use watchers::InterestWatcher;
 

@@ -12,6 +12,7 @@ use levee_protocol::subject::{has_wildcard, matches};
 
 use crate::auth::permissions::{PermissionChecker, Verdict};
 use crate::router::Router;
+use crate::router::encoding::Encoding;
 use crate::router::stage::{Stage, Staged};
 use crate::router::table::{AccountTable, Interest, Subscription};
 use crate::runtime::rng::Rng;
@@ -35,8 +36,10 @@ pub(crate) struct Target {
     pub(crate) subscription: Arc<Subscription>,
     pub(crate) slot: u32,
     pub(crate) headers: bool,
+    pub(crate) encoding: Encoding,
     pub(crate) uncounted: u32,
-    /// `HMSG <subject> <sid> `; a message without headers skips the first byte. Empty in uncached routes.
+    /// `HMSG <subject> <sid> `; a message without headers skips the first byte. Empty in uncached routes and
+    /// for other encodings.
     pub(crate) prefix: Box<[u8]>,
     /// Set for the few subscribers whose permissions need a check on each delivery.
     pub(crate) guard: Option<Arc<PermissionChecker>>,
@@ -123,13 +126,15 @@ impl Route {
                 if guard.is_some_and(|guard| guard.denies_delivery(subject, &subscription.queue)) {
                     return;
                 }
+                let encoding = subscription.owner.encoding;
                 let target = Target {
                     guard: guard.filter(|guard| guard.checks_each_delivery()).cloned(),
                     slot: stage.slot(&subscription.owner),
                     headers: subscription.owner.headers.load(Ordering::Relaxed),
+                    encoding,
                     uncounted: 0,
                     prefix: match keep {
-                        Cacheable::Yes => [b"HMSG ", subject, b" ", &subscription.sid, b" "].concat().into(),
+                        Cacheable::Yes => encoding.prefix(subject, &subscription.sid),
                         Cacheable::No => Box::default(),
                     },
                     subscription: Arc::clone(subscription),
@@ -488,11 +493,8 @@ const SEEN_WAYS: usize = 8;
 
 #[cfg(test)]
 mod tests {
-    use levee_protocol::time::Timestamp;
-
     use super::*;
-    use crate::frontend::nats::SessionHandle;
-    use crate::router::outbound::Outbound;
+    use crate::router::Subscriber;
     use crate::router::table::Admission;
 
     #[test]
@@ -516,9 +518,8 @@ mod tests {
         assert_eq!(cache.index.len(), kept);
     }
 
-    fn session() -> Arc<SessionHandle> {
-        let outbound = Arc::new(Outbound::without_socket(1 << 20));
-        SessionHandle::new(1, outbound, "127.0.0.1:1".parse().unwrap(), Timestamp(1))
+    fn session() -> Arc<Subscriber> {
+        Subscriber::for_test(1, 1 << 20)
     }
 
     #[test]

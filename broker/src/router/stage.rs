@@ -11,7 +11,6 @@ use futures::future::BoxFuture;
 use levee_protocol::ids::{AccountName, NodeId};
 use levee_protocol::wire::encode;
 
-use crate::frontend::nats::SessionHandle;
 use crate::router::closing::CloseReason;
 use crate::router::outbound::{Delivery, Pressure, TrafficCount};
 use crate::router::peer_frames::{self, Hop};
@@ -20,7 +19,7 @@ use crate::router::pending_flushes::FlushToken;
 use crate::router::route::{Route, Target, settle};
 use crate::router::sink::{API_SINK, ClientInfo, Inbound, InboundItem, Sink};
 use crate::router::table::{Admission, Subscription};
-use crate::router::{MessageRef, Router};
+use crate::router::{MessageRef, Router, Subscriber};
 use crate::runtime::rng::Rng;
 
 /// One publisher's staged messages.
@@ -47,7 +46,7 @@ pub(crate) struct Stage {
 }
 
 struct Slot {
-    to: Arc<SessionHandle>,
+    to: Arc<Subscriber>,
     bytes: Vec<u8>,
     tally: TrafficCount,
     is_dirty: bool,
@@ -84,7 +83,7 @@ struct SinkSlot {
 }
 
 enum Congested {
-    Session(Arc<SessionHandle>),
+    Subscriber(Arc<Subscriber>),
     Link(Arc<Link>),
 }
 
@@ -110,7 +109,7 @@ pub(crate) enum Recipients<'a> {
 
 impl Stage {
     /// A stage. `own` is the publisher's own connection, which is served last.
-    pub(crate) fn new(own: Option<&Arc<SessionHandle>>) -> Self {
+    pub(crate) fn new(own: Option<&Arc<Subscriber>>) -> Self {
         let mut stage = Self {
             slots: Vec::new(),
             slot_of: HashMap::default(),
@@ -136,8 +135,8 @@ impl Stage {
         stage
     }
 
-    /// Where messages to this session are staged. Valid until [`Self::clear_slots`].
-    pub(crate) fn slot(&mut self, to: &Arc<SessionHandle>) -> u32 {
+    /// Where messages to this subscriber are staged. Valid until [`Self::clear_slots`].
+    pub(crate) fn slot(&mut self, to: &Arc<Subscriber>) -> u32 {
         *self.slot_of.entry(to.cid).or_insert_with(|| {
             self.slots.push(Slot {
                 to: Arc::clone(to),
@@ -437,7 +436,7 @@ impl Stage {
         }
     }
 
-    /// Flushes to other sessions and peers. The publisher's own output waits for [`Self::flush_own`], because
+    /// Flushes to other subscribers and peers. The publisher's own output waits for [`Self::flush_own`], because
     /// its PONG promises that this flush has happened.
     pub(crate) fn flush_others(&mut self, router: &Router) {
         for at in self.dirty_links.drain(..) {
@@ -512,7 +511,7 @@ impl Stage {
         let tally = std::mem::take(&mut slot.tally);
         let pressure = slot.to.outbound.push(&mut slot.bytes, tally, delivery);
         self.pool.give_back(std::mem::take(&mut slot.bytes));
-        track_congestion(&mut self.congested, pressure, || Congested::Session(Arc::clone(&slot.to)));
+        track_congestion(&mut self.congested, pressure, || Congested::Subscriber(Arc::clone(&slot.to)));
     }
 
     /// Records a link that is near its limit after an interest update.
@@ -536,7 +535,7 @@ impl Stage {
         let Some(to) = self.congested.take() else { return false };
         let pressure = to.pressure();
         match to {
-            Congested::Session(session) => session.outbound.wait_for_drain(pressure).await,
+            Congested::Subscriber(client) => client.outbound.wait_for_drain(pressure).await,
             Congested::Link(link) => link.wait_for_drain(pressure).await,
         }
         pressure == Pressure::Hard
@@ -545,7 +544,7 @@ impl Stage {
     /// Waits briefly for that destination to drain, for a producer that can wait again.
     pub(crate) async fn wait(&self) {
         match &self.congested {
-            Some(Congested::Session(session)) => session.outbound.caught_up().await,
+            Some(Congested::Subscriber(client)) => client.outbound.caught_up().await,
             Some(Congested::Link(link)) => {
                 let relieved = link.wait_for_drain(link.pressure());
                 let _ = tokio::time::timeout(LINK_WAIT_MAX, relieved).await;
@@ -558,7 +557,7 @@ impl Stage {
 impl Congested {
     fn pressure(&self) -> Pressure {
         match self {
-            Self::Session(session) => session.outbound.pressure(),
+            Self::Subscriber(client) => client.outbound.pressure(),
             Self::Link(link) => link.pressure(),
         }
     }
@@ -655,8 +654,7 @@ fn write(
             header,
             payload: message.payload,
         };
-        out.reserve(encode::message_len_max(&message));
-        encode::message(out, &message);
+        target.encoding.put_message(out, &message);
     }
     let written = out.len() - before;
     if written > MESSAGE_BYTES_USUAL {
@@ -705,17 +703,13 @@ const DIRECT_MAX: usize = 16;
 
 #[cfg(test)]
 mod tests {
-    use levee_protocol::time::Timestamp;
-
     use super::*;
-    use crate::router::outbound::Outbound;
     use crate::router::route::{RouteCache, RouteScope};
 
     /// A client with so many subscriptions to `a`.
-    fn subscriber(router: &Router, cid: u64, subscriptions: usize) -> Arc<SessionHandle> {
+    fn subscriber(router: &Router, cid: u64, subscriptions: usize) -> Arc<Subscriber> {
         let table = router.account(&AccountName::global());
-        let outbound = Arc::new(Outbound::without_socket(8 << 20));
-        let session = SessionHandle::new(cid, outbound, "127.0.0.1:1".parse().unwrap(), Timestamp(1));
+        let session = Subscriber::for_test(cid, 8 << 20);
         for sid in 0..subscriptions {
             let sid = sid.to_string();
             let one = Subscription::new(&table, b"a", b"", sid.as_bytes(), Arc::clone(&session), None);

@@ -14,9 +14,8 @@ use levee_protocol::subject::Trie;
 use parking_lot::RwLock;
 
 use crate::auth::permissions::PermissionChecker;
-use crate::frontend::nats::SessionHandle;
-use crate::router::Router;
 use crate::router::peer_queue::Link;
+use crate::router::{Router, Subscriber};
 
 /// The subjects of one account.
 pub struct AccountTable {
@@ -79,8 +78,8 @@ pub struct Subscription {
     pub queue: Box<[u8]>,
     /// The client's name for it.
     pub sid: Box<[u8]>,
-    /// The owning session.
-    pub owner: Arc<SessionHandle>,
+    /// The client that receives its messages.
+    pub owner: Arc<Subscriber>,
     /// Where it is registered.
     pub(crate) table: Arc<AccountTable>,
     /// The owner's permissions; `None` if unrestricted.
@@ -281,7 +280,7 @@ impl Subscription {
         filter: &[u8],
         queue: &[u8],
         sid: &[u8],
-        owner: Arc<SessionHandle>,
+        owner: Arc<Subscriber>,
         guard: Option<Arc<PermissionChecker>>,
     ) -> Arc<Self> {
         Arc::new(Self {
@@ -362,15 +361,12 @@ impl Subscription {
 #[cfg(test)]
 mod tests {
     use levee_protocol::ids::NodeId;
-    use levee_protocol::time::Timestamp;
 
     use super::*;
-    use crate::router::outbound::Outbound;
 
     /// So many subscriptions to `a`, whose sids count from 1.
     fn subscribed(router: &Router, table: &Arc<AccountTable>, count: usize) -> Vec<Arc<Subscription>> {
-        let outbound = Arc::new(Outbound::without_socket(1 << 20));
-        let session = SessionHandle::new(1, outbound, "127.0.0.1:1".parse().unwrap(), Timestamp(1));
+        let session = Subscriber::for_test(1, 1 << 20);
         let subscribe = |sid: usize| {
             let sid = sid.to_string();
             let one = Subscription::new(table, b"a", b"", sid.as_bytes(), Arc::clone(&session), None);

@@ -1,6 +1,5 @@
-//! The shared part of a session: its outbound queue, its subscriptions and its monitoring data.
+//! The shared part of a session: its subscriber, its liveness and its monitoring data.
 
-use std::collections::HashMap;
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
@@ -9,39 +8,30 @@ use std::time::Duration;
 
 use levee_protocol::ids::AccountName;
 use levee_protocol::time::Timestamp;
-use parking_lot::Mutex;
 
-use crate::auth::permissions::PermissionChecker;
 use crate::frontend::nats::listener_config::WebSocketInfo;
 use crate::frontend::nats::reload_signal::ReloadSignal;
 use crate::net::certificate::Certificate;
+use crate::router::encoding::Encoding;
 use crate::router::outbound::{Outbound, TrafficCount};
-use crate::router::pending_flushes::PendingFlushes;
-use crate::router::{ClientInfo, Subscription};
+use crate::router::{ClientInfo, Subscriber};
 use crate::runtime::clock;
 
-/// The shared part of a session. It outlives the session in the router's table and in caches of publishers, and is small by
-/// then.
+/// The part of a session that the registry, the keep-alive task and monitoring share with its task.
 pub struct SessionHandle {
     /// The connection's number; never used twice by a process.
     pub cid: u64,
-    /// The outbound queue.
+    /// The outbound queue, shared with the subscriber.
     pub outbound: Arc<Outbound>,
     /// Where the client connects from.
     pub remote: SocketAddr,
     /// When it connected.
     pub started: Timestamp,
+    /// The part that the router delivers to.
+    pub(crate) subscriber: Arc<Subscriber>,
     pub(crate) liveness: Liveness,
-    pub(crate) pending_flushes: PendingFlushes,
     pub(crate) reload_signal: ReloadSignal,
-    /// Whether the client takes headers.
-    pub(crate) headers: AtomicBool,
-    /// Whether the user's permissions changed, so that the guards stored in its subscriptions are stale.
-    pub(crate) permissions_changed: AtomicBool,
     pub(crate) takes_info: AtomicBool,
-    pub(crate) subscriptions: Mutex<HashMap<Box<[u8]>, Arc<Subscription>>>,
-    client: Mutex<Arc<ClientInfo>>,
-    guard: Mutex<Option<Arc<PermissionChecker>>>,
     encryption: OnceLock<Arc<Encryption>>,
     websocket: OnceLock<WebSocketInfo>,
     received: [AtomicU64; 2],
@@ -77,20 +67,17 @@ impl SessionHandle {
     pub fn new(cid: u64, outbound: Arc<Outbound>, remote: SocketAddr, started: Timestamp) -> Arc<Self> {
         let pulse = Liveness::default();
         pulse.last_received.store(clock::ticks(), Ordering::Relaxed);
+        let client = ClientInfo::unnamed(cid, remote);
+        let subscriber = Subscriber::new(client, Arc::clone(&outbound), Encoding::NatsText);
         Arc::new(Self {
             cid,
             outbound,
             remote,
             started,
+            subscriber,
             liveness: pulse,
-            pending_flushes: PendingFlushes::default(),
             reload_signal: ReloadSignal::default(),
-            headers: AtomicBool::new(false),
-            permissions_changed: AtomicBool::new(false),
             takes_info: AtomicBool::new(false),
-            subscriptions: Mutex::new(HashMap::new()),
-            client: Mutex::new(Arc::new(ClientInfo::unnamed(cid, remote))),
-            guard: Mutex::new(None),
             encryption: OnceLock::new(),
             websocket: OnceLock::new(),
             received: [AtomicU64::new(0), AtomicU64::new(0)],
@@ -106,20 +93,7 @@ impl SessionHandle {
     /// The client's identity and self-description.
     #[must_use]
     pub fn client(&self) -> Arc<ClientInfo> {
-        Arc::clone(&self.client.lock())
-    }
-
-    pub(crate) fn set_client(&self, client: Arc<ClientInfo>) {
-        *self.client.lock() = client;
-    }
-
-    /// Its user's current permissions; `None` if unrestricted.
-    pub(crate) fn guard(&self) -> Option<Arc<PermissionChecker>> {
-        self.guard.lock().clone()
-    }
-
-    pub(crate) fn set_guard(&self, guard: Option<Arc<PermissionChecker>>) {
-        *self.guard.lock() = guard;
+        self.subscriber.client()
     }
 
     /// How it is encrypted, if it is.
@@ -178,7 +152,7 @@ impl SessionHandle {
             received: self.received(),
             sent: self.outbound.tally(),
             stalls: self.stalls.load(Ordering::Relaxed),
-            subscriptions: self.subscriptions.lock().len(),
+            subscriptions: self.subscriber.subscriptions.lock().len(),
             stopped: None,
             reason: None,
             encryption: self.encryption().cloned(),
@@ -192,7 +166,8 @@ impl SessionHandle {
     pub fn subscription_views(&self) -> Vec<SubscriptionView> {
         let account = self.client().account.clone();
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        self.subscriptions
+        self.subscriber
+            .subscriptions
             .lock()
             .values()
             .map(|subscription| SubscriptionView {

@@ -6,17 +6,10 @@
 //! | this one | the read loop and its backpressure |
 //! | [`ops`] | the protocol operations |
 //! | [`message_trace`] | message tracing |
-//! | [`outbound`] | the write queue |
 //! | [`handle`] | the shared part of a session |
-//! | [`handovers`] | publishers with unflushed messages for it |
 //! | [`quota`] | connection quotas of accounts |
 //! | [`registry`] | all sessions of the node: admission, keep-alive, lame duck, listings |
-//! | [`auth`] | credentials |
 //! | [`listener_config`] | the settings of each client listener |
-//! | [`owners`] | maps certificates to users |
-//! | [`hashing`] | limits concurrent password hashing |
-//! | [`guard`] | publish and subscribe permissions |
-//! | [`limits`], [`closing`] | limits, and close reasons |
 //! | [`reauthorize`], [`reload_signal`] | applies a configuration reload to connected clients |
 //!
 //! A chunk ends with a flush, in an order that PONG depends on: other clients and peers first, then
@@ -46,17 +39,16 @@ use levee_protocol::wire::parse::Limits;
 use levee_protocol::wire::{ClientOp, ConnectOptions, Parser, ProtocolError, encode};
 use tokio::time::Sleep;
 
-pub use crate::auth::users::{AuthConfig, Identity, Secret, User};
-pub use crate::config::connection_limits::{ConnectionLimits, SessionLimits};
-pub use crate::router::closing::CloseReason;
-pub use crate::router::outbound::TrafficCount;
 pub use handle::{ConnectionView, Encryption, SessionHandle, SubscriptionView};
 pub use listener_config::{ListenerConfig, WebSocketPort};
 pub use registry::{Sessions, Totals};
 
 use crate::auth::permissions::PermissionChecker;
+use crate::config::connection_limits::SessionLimits;
 use crate::frontend::nats::quota::ConnectionPermit;
 use crate::net::tcp::ReadHalf;
+use crate::router::closing::CloseReason;
+use crate::router::outbound::TrafficCount;
 use crate::router::route::{RouteCache, RouteScope, settle};
 use crate::router::stage::Stage;
 use crate::router::yield_budget::YieldBudget;
@@ -172,7 +164,7 @@ impl Session {
             max_payload: limits.max_payload,
         });
         Self {
-            stage: Stage::new(Some(&handle)),
+            stage: Stage::new(Some(&handle.subscriber)),
             client: handle.client(),
             listener: sessions.listener_of(&handle),
             last_received: handle.liveness.last_received.load(Ordering::Relaxed),
@@ -244,7 +236,7 @@ impl Session {
                     // Publishers may hold unflushed queue group messages for it. They must precede the PONG,
                     // which a draining client takes as the end.
                     self.flush_messages();
-                    self.handle.pending_flushes.settled().await;
+                    self.handle.subscriber.pending_flushes.settled().await;
                 }
                 let full = self.flush();
                 for room in full {

@@ -224,7 +224,7 @@ impl Session {
             return;
         }
         let subscription = {
-            let mut owned = self.handle.subscriptions.lock();
+            let mut owned = self.handle.subscriber.subscriptions.lock();
             if owned.get(sid).is_some_and(|known| known.has_ended())
                 && let Some(ended) = owned.remove(sid)
             {
@@ -246,7 +246,7 @@ impl Session {
                     subject,
                     queue,
                     sid,
-                    Arc::clone(&self.handle),
+                    Arc::clone(&self.handle.subscriber),
                     self.guard.clone(),
                 );
                 owned.insert(sid.into(), Arc::clone(&subscription));
@@ -266,7 +266,7 @@ impl Session {
     }
 
     fn unsubscribe(&mut self, sid: &[u8], max: Option<u64>) {
-        let known = self.handle.subscriptions.lock().get(sid).cloned();
+        let known = self.handle.subscriber.subscriptions.lock().get(sid).cloned();
         if let Some(subscription) = known {
             if self.stage.staged() > 0 {
                 // Staged messages count toward its limit.
@@ -274,7 +274,7 @@ impl Session {
             }
             let goes_on = max.is_some_and(|max| max > 0 && subscription.limit(max));
             if !goes_on {
-                self.handle.subscriptions.lock().remove(sid);
+                self.handle.subscriber.subscriptions.lock().remove(sid);
                 self.has_left_group |= !subscription.queue.is_empty();
                 self.stage.end(subscription);
             }
@@ -333,11 +333,11 @@ impl Session {
             self.handle.liveness.round_trip.store(round_trip, Ordering::Relaxed);
         }
         self.connected = true;
-        self.handle.headers.store(options.headers, Ordering::Relaxed);
+        self.handle.subscriber.headers.store(options.headers, Ordering::Relaxed);
         self.view.without = (!options.echo).then_some(self.handle.cid);
         self.options = options;
         self.become_user(identity)?;
-        if !self.handle.subscriptions.lock().is_empty() {
+        if !self.handle.subscriber.subscriptions.lock().is_empty() {
             // Publishers' routes cache whether this client accepts headers.
             self.sessions.router().invalidate_routes();
         }
@@ -406,7 +406,7 @@ impl Session {
         let domain_prefix = self.sessions.domain_prefix();
         self.guard =
             permissions.map(|permissions| Arc::new(PermissionChecker::new(permissions, domain_prefix)));
-        self.handle.set_guard(self.guard.clone());
+        self.handle.subscriber.set_guard(self.guard.clone());
         self.routes.set_permissions(self.guard.clone());
     }
 
@@ -435,13 +435,13 @@ impl Session {
             version: self.options.version.clone(),
         });
         self.client = Arc::clone(&client);
-        self.handle.set_client(client);
+        self.handle.subscriber.set_client(client);
         self.account = Some(self.sessions.router().account(&identity.account));
         Ok(())
     }
 
     pub(super) fn drop_subscriptions(&mut self) {
-        let owned = std::mem::take(&mut *self.handle.subscriptions.lock());
+        let owned = std::mem::take(&mut *self.handle.subscriber.subscriptions.lock());
         unsubscribe_all(self.sessions.router(), owned.into_values().collect());
     }
 

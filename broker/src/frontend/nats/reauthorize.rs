@@ -81,7 +81,7 @@ impl Session {
         self.set_permissions(permissions);
         let mut forbidden: Vec<Arc<Subscription>> = Vec::new();
         if let Some(guard) = &self.guard {
-            self.handle.subscriptions.lock().retain(|_, subscription| {
+            self.handle.subscriber.subscriptions.lock().retain(|_, subscription| {
                 let (filter, queue) = (&subscription.filter, &subscription.queue);
                 let is_allowed = guard.permissions().may_subscribe(filter, queue);
                 if is_allowed {
@@ -92,7 +92,7 @@ impl Session {
                 is_allowed
             });
         }
-        self.handle.permissions_changed.store(true, Ordering::Relaxed);
+        self.handle.subscriber.permissions_changed.store(true, Ordering::Relaxed);
         for subscription in &forbidden {
             self.report_removal(subscription);
         }

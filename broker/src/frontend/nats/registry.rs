@@ -250,7 +250,7 @@ impl Sessions {
             totals.total_connections += 1;
             totals.received += handle.received();
             totals.sent += handle.outbound.tally();
-            totals.subscriptions += handle.subscriptions.lock().len();
+            totals.subscriptions += handle.subscriber.subscriptions.lock().len();
         }
         accounts
     }
@@ -425,7 +425,7 @@ impl Sessions {
         if !entrance.credentials.is_slow(&options) {
             return entrance.credentials.identify(&options);
         }
-        let is_in = known.is_some() || !handle.subscriptions.lock().is_empty();
+        let is_in = known.is_some() || !handle.subscriber.subscriptions.lock().is_empty();
         if let Some(PreviousAuth { before, user }) = known
             && let Some(identity) =
                 entrance.credentials.reauthenticate_unchanged(&before.credentials, user, &options)
@@ -723,7 +723,7 @@ mod tests {
 
         let counted = std::thread::scope(|scope| {
             // Blocks it from reporting its totals.
-            let held_up = handle.subscriptions.lock();
+            let held_up = handle.subscriber.subscriptions.lock();
             scope.spawn(|| sessions.on_closed(&handle));
             while !sessions.alive.read().is_empty() {
                 std::thread::yield_now();

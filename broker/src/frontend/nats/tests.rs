@@ -17,6 +17,7 @@ use crate::frontend::nats::{PAUSE, Session, SessionHandle, Step};
 use crate::net::tcp::{self, TcpStream};
 use crate::router::outbound::{Outbound, TrafficCount};
 use crate::router::peer_queue::Link;
+use crate::router::subscriber::Subscriber;
 use crate::router::table::Admission;
 use crate::router::{
     ClientInfo, Inbound, InterestWatcher, MessageRef, Resolved, Services, Sink, Subscription,
@@ -887,9 +888,10 @@ async fn a_session_yields_after_long_work_without_deliveries() {
     let mut session = by_hand(&server).await;
     session.view.without = Some(session.handle.cid);
     let table = server.router.account(&AccountName::global());
-    for (subject, owner, count) in
-        [(b"a", Arc::clone(&session.handle), 40_000), (b"b", handle(&server, 98), 1000)]
-    {
+    for (subject, owner, count) in [
+        (b"a", Arc::clone(&session.handle.subscriber), 40_000),
+        (b"b", Subscriber::for_test(98, 64 << 20), 1000),
+    ] {
         for sid in 0..count {
             let sid = sid.to_string();
             let one = Subscription::new(&table, subject, b"", sid.as_bytes(), Arc::clone(&owner), None);
@@ -919,7 +921,7 @@ async fn an_idle_publisher_releases_a_large_route_cache() {
     let mut session = Session { reader, ..by_hand(&server).await };
     let table = server.router.account(&AccountName::global());
     for cid in 1000..1100 {
-        let one = Subscription::new(&table, b"a", b"", b"1", handle(&server, cid), None);
+        let one = Subscription::new(&table, b"a", b"", b"1", Subscriber::for_test(cid, 64 << 20), None);
         server.router.subscribe(&one);
     }
     session.buf.extend_from_slice(b"PUB a 0\r\n\r\n");
@@ -980,7 +982,7 @@ async fn a_sid_is_free_before_the_last_publisher_has_removed_its_subscription() 
         session.buf.extend_from_slice(ops.as_bytes());
         while !matches!(session.step(), Step::NeedMore) {}
         session.flush();
-        session.handle.subscriptions.lock().get(&b"1"[..]).cloned().unwrap()
+        session.handle.subscriber.subscriptions.lock().get(&b"1"[..]).cloned().unwrap()
     };
     let first = subscribe("SUB a 1\r\nUNSUB 1 1\r\n");
     assert_eq!(first.admit(), Admission::Last);
@@ -990,7 +992,7 @@ async fn a_sid_is_free_before_the_last_publisher_has_removed_its_subscription() 
 
     assert_eq!(&second.filter[..], b"b");
     assert!(server.router.has_interest(&account, b"b") && !server.router.has_interest(&account, b"a"));
-    assert!(session.handle.subscriptions.lock().contains_key(&b"1"[..]));
+    assert!(session.handle.subscriber.subscriptions.lock().contains_key(&b"1"[..]));
 }
 
 fn limited(limits: ConnectionLimits) -> Server {
