@@ -33,6 +33,17 @@ impl Encoding {
             Self::Structured => put_structured(out, message),
         }
     }
+
+    /// Appends the response to a request on `subject` that has no responders.
+    pub(crate) fn put_no_responders(self, out: &mut Vec<u8>, reply: &[u8], sid: &[u8], subject: &[u8]) {
+        match self {
+            Self::NatsText => encode::no_responders(out, reply, sid, subject),
+            Self::Structured => {
+                let header = [b"NATS/1.0 503\r\nNats-Subject: ", subject, b"\r\n\r\n"].concat();
+                put_structured(out, &Message { subject: reply, sid, header: &header, ..Message::default() });
+            }
+        }
+    }
 }
 
 fn put_structured(out: &mut Vec<u8>, message: &Message<'_>) {

@@ -9,6 +9,7 @@
 //! | [`table`] | subscriptions and remote interest, per account |
 //! | [`subscriber`] | the receiving side of a client |
 //! | [`encoding`] | the formats of delivered messages |
+//! | [`publisher`] | the publishing side of a client |
 //! | [`route`] | a publisher's route cache |
 //! | [`stage`] | staged messages, per destination |
 //! | [`yield_budget`] | how long a task runs before it yields |
@@ -30,6 +31,7 @@ pub mod outbound;
 pub(crate) mod peer_frames;
 pub(crate) mod peer_queue;
 pub(crate) mod pending_flushes;
+pub(crate) mod publisher;
 pub(crate) mod route;
 pub(crate) mod sink;
 pub(crate) mod stage;

@@ -11,6 +11,7 @@ use serde_json::{Map, Value, json};
 use crate::auth::permissions::Verdict;
 use crate::frontend::nats::Session;
 use crate::jetstream::advisory::REPORT_BYTES_MAX;
+use crate::router::publisher::RouteId;
 use crate::router::route::{Route, Target};
 use crate::router::{MessageRef, yield_budget};
 
@@ -45,13 +46,12 @@ impl Session {
         op: &PublishOp,
         buf: &BytesMut,
     ) -> usize {
-        let Some(account) = self.account.clone() else { return 0 };
-        if self.guard.as_ref().is_some_and(|guard| guard.authorize_publish(trace.to) != Verdict::Allowed) {
+        let Some(account) = self.publisher.account.clone() else { return 0 };
+        if self.publisher.guard().is_some_and(|guard| guard.authorize_publish(trace.to) != Verdict::Allowed) {
             self.violation("Publish to", trace.to);
             return 0;
         }
-        let router = self.sessions.router();
-        let at = self.routes.find_for_one(router, &account, subject, self.view, &mut self.stage);
+        let at = self.publisher.route_for_one(&account, subject);
         let events = self.events(at, subject, trace.is_only);
         if !trace.is_only {
             self.stage_publish(at, subject, op, buf);
@@ -66,7 +66,7 @@ impl Session {
             "events": events,
         });
         // The message itself goes first.
-        self.flush_messages();
+        self.publisher.flush_messages();
         let told = told.to_string();
         let message = MessageRef { subject: trace.to, payload: told.as_bytes(), ..MessageRef::default() };
         let mut batch = self.sessions.router().batch();
@@ -76,14 +76,14 @@ impl Session {
     }
 
     /// The ingress and egress events of a message, in nats-server's format.
-    fn events(&mut self, at: u32, subject: &[u8], is_only: bool) -> Vec<Value> {
+    fn events(&mut self, at: RouteId, subject: &[u8], is_only: bool) -> Vec<Value> {
         let now = json!(self.sessions.now());
         let subject = String::from_utf8_lossy(subject);
         let mut events = vec![json!({
             "type": "in", "ts": now, "kind": CLIENT, "cid": self.handle.cid, "name": self.client.name,
             "acc": self.client.account.as_str(), "subj": subject,
         })];
-        let route = self.routes.route(at);
+        let (route, stage) = self.publisher.destinations(at);
         let mut room = REPORT_BYTES_MAX;
         for (told, target) in targets(route).enumerate() {
             let subscription = &target.subscription;
@@ -103,13 +103,13 @@ impl Session {
             room -= bytes;
             events.push(event);
         }
-        for peer in self.stage.peers(route) {
+        for peer in stage.peers(route) {
             let error = if is_only { PEER_NOT_DELIVERED } else { PEER_NOT_TRACED };
             events.push(
                 json!({ "type": "eg", "ts": now, "kind": ROUTER, "cid": 0, "name": peer, "error": error }),
             );
         }
-        for stream in self.stage.streams(route) {
+        for stream in stage.streams(route) {
             let mut event = json!({ "type": "js", "ts": now, "stream": stream, "subject": subject });
             if !route.responders {
                 event["error"] = "the stream has no leader".into();

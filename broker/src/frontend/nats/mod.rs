@@ -43,16 +43,14 @@ pub use handle::{ConnectionView, Encryption, SessionHandle, SubscriptionView};
 pub use listener_config::{ListenerConfig, WebSocketPort};
 pub use registry::{Sessions, Totals};
 
-use crate::auth::permissions::PermissionChecker;
 use crate::config::connection_limits::SessionLimits;
 use crate::frontend::nats::quota::ConnectionPermit;
 use crate::net::tcp::ReadHalf;
+use crate::router::ClientInfo;
 use crate::router::closing::CloseReason;
 use crate::router::outbound::TrafficCount;
-use crate::router::route::{RouteCache, RouteScope, settle};
-use crate::router::stage::Stage;
+use crate::router::publisher::Publisher;
 use crate::router::yield_budget::YieldBudget;
-use crate::router::{AccountTable, ClientInfo};
 use crate::runtime::clock;
 
 /// The task's half of a session.
@@ -69,10 +67,6 @@ pub(crate) struct Session {
     connected: bool,
     ponged: bool,
     client: Arc<ClientInfo>,
-    /// Its account; `None` before its first operation, and until it authenticates if it must.
-    account: Option<Arc<AccountTable>>,
-    /// Its permissions; `None` if unrestricted.
-    guard: Option<Arc<PermissionChecker>>,
     /// Its permit in the account's connection quota, if there is one.
     permit: Option<ConnectionPermit>,
     max_subscriptions: Option<u64>,
@@ -82,9 +76,8 @@ pub(crate) struct Session {
     listener: Arc<ListenerConfig>,
     /// Whether a reload may have been signalled while the session was busy.
     may_have_reload: bool,
-    view: RouteScope,
-    routes: RouteCache,
-    stage: Stage,
+    /// It has no account before the client's first operation, and until the client authenticates if it must.
+    publisher: Publisher,
     /// Backpressure from trace reports, awaited before the next chunk.
     trace_backpressure: Vec<BoxFuture<'static, ()>>,
     /// While the route cache is large: the earlier value of `heard`, and a timer to check whether the client
@@ -164,7 +157,7 @@ impl Session {
             max_payload: limits.max_payload,
         });
         Self {
-            stage: Stage::new(Some(&handle.subscriber)),
+            publisher: Publisher::new(Arc::clone(sessions.router()), Arc::clone(&handle.subscriber)),
             client: handle.client(),
             listener: sessions.listener_of(&handle),
             last_received: handle.liveness.last_received.load(Ordering::Relaxed),
@@ -181,13 +174,9 @@ impl Session {
             options: ConnectOptions::default(),
             connected: false,
             ponged: false,
-            account: None,
-            guard: None,
             permit: None,
             max_subscriptions: None,
             violations: Violations::default(),
-            view: RouteScope::default(),
-            routes: RouteCache::new(),
             trace_backpressure: Vec::new(),
             pause: None,
             received: TrafficCount::default(),
@@ -235,14 +224,14 @@ impl Session {
                 if std::mem::take(&mut self.has_left_group) {
                     // Publishers may hold unflushed queue group messages for it. They must precede the PONG,
                     // which a draining client takes as the end.
-                    self.flush_messages();
+                    self.publisher.flush_messages();
                     self.handle.subscriber.pending_flushes.settled().await;
                 }
                 let full = self.flush();
                 for room in full {
                     wait_for_capacity(&self.handle, room).await;
                 }
-                if self.stage.is_congested() && self.stage.wait_for_drain().await {
+                if self.publisher.stage.is_congested() && self.publisher.stage.wait_for_drain().await {
                     self.handle.count_stall();
                     self.sessions.count_stall();
                 }
@@ -289,7 +278,7 @@ impl Session {
     /// Reads more input; `None` if a reload is signalled first. An idle client releases a large route cache,
     /// because each of its many subscribers may hold an equally large one.
     async fn read_or_reload(&mut self) -> Option<std::io::Result<usize>> {
-        while self.routes.is_large(&self.stage) {
+        while self.publisher.has_large_cache() {
             let heard = self.last_received;
             // One timer for all reads of a second: a busy client does not pay for it.
             let (before, over) =
@@ -303,7 +292,7 @@ impl Session {
             let is_quiet = *before == heard;
             self.pause = None;
             if is_quiet {
-                self.routes.release(&mut self.stage);
+                self.publisher.release_routes();
                 self.drop_buffers();
             }
         }
@@ -313,7 +302,7 @@ impl Session {
     /// Clears the route cache if it may be stale. The cause may be a reload, which can change the client's
     /// identity.
     fn refresh(&mut self) {
-        self.may_have_reload |= self.routes.refresh(self.sessions.router(), &mut self.stage);
+        self.may_have_reload |= self.publisher.refresh_routes();
     }
 
     /// Frees the buffers of a busy period. The read buffer follows once it is consumed.
@@ -321,7 +310,7 @@ impl Session {
     fn drop_buffers(&mut self) {
         self.read_size = READ_MIN;
         self.small_reads = 0;
-        self.stage.drop_buffers();
+        self.publisher.stage.drop_buffers();
         self.handle.outbound.drop_buffers();
     }
 
@@ -339,7 +328,7 @@ impl Session {
             // A client that must authenticate is rejected at the first byte of anything but CONNECT. Other
             // clients become guests at that byte and not before, so that an idle connection uses none of the
             // guests' quota.
-            if self.account.is_none()
+            if self.publisher.account.is_none()
                 && buf.get(self.at).is_some_and(|first| !matches!(first, b'c' | b'C'))
                 && let Err(ending) = self.become_guest()
             {
@@ -359,8 +348,8 @@ impl Session {
                     Err(ending) => return Step::Close(ending),
                 };
                 self.at = next;
-                let looked_up = self.routes.take_looked_up();
-                if self.stage.staged() > STAGED_MAX || turn.should_yield_after(copies + looked_up) {
+                let looked_up = self.publisher.take_looked_up();
+                if self.publisher.stage.staged() > STAGED_MAX || turn.should_yield_after(copies + looked_up) {
                     return Step::Pause;
                 }
                 continue;
@@ -400,15 +389,15 @@ impl Session {
     /// Flushes everything that is staged. Returns the futures to await before the next chunk.
     fn flush(&mut self) -> Vec<BoxFuture<'static, ()>> {
         let mut full = std::mem::take(&mut self.trace_backpressure);
-        self.flush_messages();
+        self.publisher.flush_messages();
         if self.at > 0 {
             self.handle.liveness.first_op_due.store(0, Ordering::Relaxed);
         }
-        if self.stage.has_sinks() {
+        if self.publisher.stage.has_sinks() {
             let chunk = self.buf.split_to(self.at).freeze();
             self.parser.rebase(self.at);
             self.at = 0;
-            self.stage.flush_sinks(&self.client, &chunk, &mut full);
+            self.publisher.stage.flush_sinks(&self.client, &chunk, &mut full);
         } else if self.at == self.buf.len() {
             self.buf.clear();
             self.parser.rebase(self.at);
@@ -421,20 +410,13 @@ impl Session {
             self.parser.rebase(self.at);
             self.at = 0;
         }
-        self.stage.flush_own();
+        self.publisher.stage.flush_own();
         if self.received.msgs > 0 || self.is_active {
             self.is_active = false;
             self.handle.liveness.active.store(self.last_received, Ordering::Relaxed);
             self.handle.count_received(std::mem::take(&mut self.received));
         }
         full
-    }
-
-    /// Flushes messages for other clients and peers. The read buffer is unchanged.
-    fn flush_messages(&mut self) {
-        let routes = &mut self.routes;
-        self.stage.take_uncounted(|at| settle(routes.route(at)));
-        self.stage.flush_others(self.sessions.router());
     }
 }
 

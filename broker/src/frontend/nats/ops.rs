@@ -10,12 +10,13 @@ use levee_protocol::subject;
 use levee_protocol::wire::{ClientOp, ConnectOptions, PublishOp, Span, encode, quoted};
 use serde_json::{Value, json};
 
-use crate::auth::permissions::{PermissionChecker, Verdict};
+use crate::auth::permissions::PermissionChecker;
 use crate::auth::users::Identity;
 use crate::frontend::nats::message_trace::Trace;
 use crate::frontend::nats::{Ending, READ_MAX, READ_MIN, Session};
 use crate::router::closing::CloseReason;
-use crate::router::stage::{Recipients, Staged};
+use crate::router::publisher::{Refusal, RouteId};
+use crate::router::stage::Staged;
 use crate::router::table::unsubscribe_all;
 use crate::router::{ClientInfo, InboundItem, MessageRef, Subscription, yield_budget};
 use crate::runtime::clock;
@@ -64,13 +65,15 @@ impl Session {
         if self.options.pedantic && !subject::is_valid_literal(subject) {
             self.err("Invalid Publish Subject");
         }
-        let Some(account) = &self.account else { return Ok(0) };
-        let at = self.routes.find(self.sessions.router(), account, subject, self.view, &mut self.stage);
-        if !self.may_publish(at, subject, reply) {
-            return Ok(0);
-        }
+        let at = match self.publisher.authorize(subject, reply) {
+            Ok(at) => at,
+            Err(refusal) => {
+                self.report_refusal(refusal, subject, reply);
+                return Ok(0);
+            }
+        };
         if self.options.verbose {
-            self.stage.own().extend_from_slice(encode::OK);
+            self.publisher.stage.own().extend_from_slice(encode::OK);
         }
         if !op.header.is_empty()
             && let Some(trace) = Trace::from_header(op.header.of(buf))
@@ -82,29 +85,26 @@ impl Session {
 
     /// Stages a message for all destinations of its route. Returns the number of copies.
     #[inline]
-    pub(super) fn stage_publish(&mut self, at: u32, subject: &[u8], op: &PublishOp, buf: &BytesMut) -> usize {
-        let Some(account) = &self.account else { return 0 };
-        let route = self.routes.route(at);
+    pub(super) fn stage_publish(
+        &mut self,
+        at: RouteId,
+        subject: &[u8],
+        op: &PublishOp,
+        buf: &BytesMut,
+    ) -> usize {
         let reply = op.reply.of(buf);
         let message = MessageRef { subject, reply, header: op.header.of(buf), payload: op.payload.of(buf) };
         let staged = Staged { message, to: subject, tail: tail(op, buf) };
-        let copies = self.stage.deliver(&account.name, at, route, &staged, Recipients::All);
-        // A client retries after "no responders", so this publish must have no effect, even if a stream has a
-        // leader by now.
-        let is_for_nobody =
-            copies == 0 && !route.responders && !reply.is_empty() && self.options.no_responders;
-        if !route.sinks.is_empty() && !is_for_nobody {
-            let item =
-                InboundItem { subject: op.subject, reply: op.reply, header: op.header, payload: op.payload };
-            self.stage.sink(route, item);
-        }
+        let item =
+            InboundItem { subject: op.subject, reply: op.reply, header: op.header, payload: op.payload };
+        let published = self.publisher.publish(at, &staged, item, self.options.no_responders);
         if subject == USER_INFO && !reply.is_empty() {
             // The server answers this itself, regardless of subscribers.
             self.send_user_info(reply);
-        } else if is_for_nobody {
-            self.send_no_responders(subject, reply);
+        } else if published.has_no_responders {
+            self.publisher.send_no_responders(subject, reply);
         }
-        copies
+        published.copies
     }
 
     /// With a JetStream domain, clients write to key-value and object stores through `$JS.<domain>.API.$KV.>`
@@ -122,30 +122,13 @@ impl Session {
         subject
     }
 
-    /// Rejects publishes that the user's permissions deny or that would impersonate the system.
-    #[inline]
-    fn may_publish(&mut self, at: u32, subject: &[u8], reply: &[u8]) -> bool {
-        if matches!(subject.first(), Some(b'_' | b'$')) && RESERVED.iter().any(|own| subject.starts_with(own))
-        {
-            self.violation("Publish to", subject);
-            return false;
-        }
-        if self.routes.route(at).verdict != Verdict::Allowed && !self.is_answer(subject) {
-            self.violation("Publish to", subject);
-            return false;
-        }
-        if matches!(reply.first(), Some(b'_' | b'$'))
-            && RESERVED_REPLIES.iter().any(|own| reply.starts_with(own))
-        {
-            self.violation("Publish with Reply of", reply);
-            return false;
-        }
-        true
-    }
-
     #[cold]
-    fn is_answer(&self, subject: &[u8]) -> bool {
-        self.guard.as_ref().is_some_and(|guard| guard.take_response(subject))
+    fn report_refusal(&mut self, refusal: Refusal, subject: &[u8], reply: &[u8]) {
+        match refusal {
+            Refusal::NoAccount => {}
+            Refusal::Subject => self.violation("Publish to", subject),
+            Refusal::Reply => self.violation("Publish with Reply of", reply),
+        }
     }
 
     /// This server, as it introduces itself in answers and events.
@@ -175,39 +158,22 @@ impl Session {
         let mut who = json!({
             "user": self.client.user, "account": account.as_str(), "account_name": account.as_str(),
         });
-        if let Some(guard) = &self.guard {
+        if let Some(guard) = self.publisher.guard() {
             who["permissions"] = shown(guard.permissions().grant());
         }
         let answer = json!({ "server": self.server(), "data": who }).to_string();
         let message = MessageRef { subject: reply, payload: answer.as_bytes(), ..MessageRef::default() };
         self.sessions.router().send_one(account, reply, message);
-        self.routes.add_looked_up(yield_budget::FULL_BUDGET);
-    }
-
-    /// Sends "no responders" on the requester's own subscription.
-    #[cold]
-    fn send_no_responders(&mut self, subject: &[u8], reply: &[u8]) {
-        let Some(account) = &self.account else { return };
-        let (cid, mut looked_up) = (self.handle.cid, 0);
-        let own = account.find_match(reply, |subscription| {
-            looked_up += 1;
-            subscription.owner.cid == cid && subscription.queue.is_empty() && subscription.is_open()
-        });
-        self.routes.add_looked_up(looked_up);
-        if let Some(own) = own
-            && self.stage.admit_own(&own)
-        {
-            encode::no_responders(self.stage.own(), reply, &own.sid, subject);
-        }
+        self.publisher.add_looked_up(yield_budget::FULL_BUDGET);
     }
 
     fn subscribe(&mut self, subject: &[u8], queue: &[u8], sid: &[u8]) {
         // Earlier messages are routed without this subscription and sent before peers learn of it. A
         // subscription that one of them exhausted frees its sid.
-        self.flush_messages();
-        let Some(account) = &self.account else { return };
+        self.publisher.flush_messages();
+        let Some(account) = &self.publisher.account else { return };
         let may_subscribe =
-            self.guard.as_ref().is_none_or(|guard| guard.permissions().may_subscribe(subject, queue));
+            self.publisher.guard().is_none_or(|guard| guard.permissions().may_subscribe(subject, queue));
         if !may_subscribe || queue == SYSTEM_GROUP {
             self.subscription_violation(subject, queue, sid);
             return;
@@ -230,7 +196,7 @@ impl Session {
             {
                 // The client has its last message, but the publisher may not have removed the subscription
                 // yet.
-                self.stage.end(ended);
+                self.publisher.stage.end(ended);
             }
             if owned.contains_key(sid) {
                 // A sid that is in use stays with its subscription.
@@ -240,14 +206,14 @@ impl Session {
                 self.err("maximum subscriptions exceeded");
                 return;
             } else {
-                let narrows = self.guard.as_ref().is_some_and(|guard| guard.prepare(subject, queue));
+                let narrows = self.publisher.guard().is_some_and(|guard| guard.prepare(subject, queue));
                 let subscription = Subscription::new(
                     account,
                     subject,
                     queue,
                     sid,
                     Arc::clone(&self.handle.subscriber),
-                    self.guard.clone(),
+                    self.publisher.guard().cloned(),
                 );
                 owned.insert(sid.into(), Arc::clone(&subscription));
                 Some((subscription, narrows))
@@ -258,7 +224,7 @@ impl Session {
                 self.sessions.router().invalidate_routes();
             }
             if let Some(link) = self.sessions.router().subscribe(&subscription) {
-                self.stage.note_link(link);
+                self.publisher.stage.note_link(link);
             }
             self.refresh();
         }
@@ -268,22 +234,22 @@ impl Session {
     fn unsubscribe(&mut self, sid: &[u8], max: Option<u64>) {
         let known = self.handle.subscriber.subscriptions.lock().get(sid).cloned();
         if let Some(subscription) = known {
-            if self.stage.staged() > 0 {
+            if self.publisher.stage.staged() > 0 {
                 // Staged messages count toward its limit.
-                self.flush_messages();
+                self.publisher.flush_messages();
             }
             let goes_on = max.is_some_and(|max| max > 0 && subscription.limit(max));
             if !goes_on {
                 self.handle.subscriber.subscriptions.lock().remove(sid);
                 self.has_left_group |= !subscription.queue.is_empty();
-                self.stage.end(subscription);
+                self.publisher.stage.end(subscription);
             }
         }
         self.ok();
     }
 
     fn ping(&mut self) {
-        self.stage.own().extend_from_slice(encode::PONG);
+        self.publisher.stage.own().extend_from_slice(encode::PONG);
         if self.connected && !self.ponged {
             self.ponged = true;
             if self.options.protocol >= 1 {
@@ -292,7 +258,7 @@ impl Session {
                 info.connect_info = true;
                 info.account_is_system = *account == self.limits.system_account;
                 info.remote_account = account.as_str().to_owned();
-                encode::info(self.stage.own(), &info);
+                encode::info(self.publisher.stage.own(), &info);
                 // From now on INFO may come at any time.
                 self.handle.takes_info.store(true, Ordering::Relaxed);
             }
@@ -334,16 +300,16 @@ impl Session {
         }
         self.connected = true;
         self.handle.subscriber.headers.store(options.headers, Ordering::Relaxed);
-        self.view.without = (!options.echo).then_some(self.handle.cid);
+        self.publisher.set_echo(options.echo);
         self.options = options;
         self.become_user(identity)?;
         if !self.handle.subscriber.subscriptions.lock().is_empty() {
             // Publishers' routes cache whether this client accepts headers.
             self.sessions.router().invalidate_routes();
         }
-        self.routes.clear(&mut self.stage);
+        self.publisher.clear_routes();
         self.ok();
-        self.stage.flush_own();
+        self.publisher.stage.flush_own();
         Ok(())
     }
 
@@ -404,10 +370,9 @@ impl Session {
     /// Sets the user's permissions. Existing subscriptions and routes are not updated.
     pub(super) fn set_permissions(&mut self, permissions: Option<Arc<Permissions>>) {
         let domain_prefix = self.sessions.domain_prefix();
-        self.guard =
+        let guard =
             permissions.map(|permissions| Arc::new(PermissionChecker::new(permissions, domain_prefix)));
-        self.handle.subscriber.set_guard(self.guard.clone());
-        self.routes.set_permissions(self.guard.clone());
+        self.publisher.set_guard(guard);
     }
 
     /// Acquires a permit in the account, applies its limits and publishes the client's identity.
@@ -436,7 +401,7 @@ impl Session {
         });
         self.client = Arc::clone(&client);
         self.handle.subscriber.set_client(client);
-        self.account = Some(self.sessions.router().account(&identity.account));
+        self.publisher.account = Some(self.sessions.router().account(&identity.account));
         Ok(())
     }
 
@@ -447,12 +412,12 @@ impl Session {
 
     fn ok(&mut self) {
         if self.options.verbose {
-            self.stage.own().extend_from_slice(encode::OK);
+            self.publisher.stage.own().extend_from_slice(encode::OK);
         }
     }
 
     pub(super) fn err(&mut self, text: &str) {
-        encode::err(self.stage.own(), text);
+        encode::err(self.publisher.stage.own(), text);
     }
 
     #[cold]
@@ -549,13 +514,9 @@ fn digits(number: usize) -> usize {
 
 /// Clients of any account may request their identity on this subject.
 const USER_INFO: &[u8] = b"$SYS.REQ.USER.INFO";
-/// Subjects of the system itself, which no client may use.
-const RESERVED: [&[u8]; 3] = [b"_GR_.", b"$GR.", b"$NRG."];
 /// The queue group of nats-server's own services, which no client joins.
 const SYSTEM_GROUP: &[u8] = b"_sys_";
 const VIOLATION_LOG_PAUSE: Duration = Duration::from_secs(1);
-/// Reply subjects that would make an answer look like something of the system itself.
-const RESERVED_REPLIES: [&[u8]; 4] = [b"_R_.", b"$JS.ACK.", b"_GR_.", b"$GR."];
 
 #[cfg(test)]
 mod tests {

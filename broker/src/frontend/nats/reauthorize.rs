@@ -34,7 +34,7 @@ impl Session {
             max_control_line: self.limits.max_control_line,
             max_payload: self.limits.max_payload,
         });
-        if self.account.is_none() {
+        if self.publisher.account.is_none() {
             // It has sent nothing yet.
             entrance.await_credentials(&self.handle);
             self.listener = entrance;
@@ -52,7 +52,7 @@ impl Session {
             return Err(Ending::silently(CloseReason::ClientClosed));
         }
         self.update_identity(identity)?;
-        self.stage.flush_own();
+        self.publisher.stage.flush_own();
         Ok(())
     }
 
@@ -69,7 +69,7 @@ impl Session {
     fn update_identity(&mut self, identity: Identity) -> Result<(), Ending> {
         let permissions = identity.permissions.clone();
         self.join_account(identity)?;
-        if self.guard.as_ref().map(|guard| guard.permissions()) != permissions.as_deref() {
+        if self.publisher.guard().map(|guard| guard.permissions()) != permissions.as_deref() {
             self.apply_permissions(permissions);
         }
         Ok(())
@@ -80,7 +80,7 @@ impl Session {
     fn apply_permissions(&mut self, permissions: Option<Arc<Permissions>>) {
         self.set_permissions(permissions);
         let mut forbidden: Vec<Arc<Subscription>> = Vec::new();
-        if let Some(guard) = &self.guard {
+        if let Some(guard) = self.publisher.guard() {
             self.handle.subscriber.subscriptions.lock().retain(|_, subscription| {
                 let (filter, queue) = (&subscription.filter, &subscription.queue);
                 let is_allowed = guard.permissions().may_subscribe(filter, queue);
@@ -99,7 +99,7 @@ impl Session {
         unsubscribe_all(self.sessions.router(), forbidden);
         // Routes to and from the client cache its old permissions.
         self.sessions.router().invalidate_routes();
-        self.routes.clear(&mut self.stage);
+        self.publisher.clear_routes();
     }
 
     fn report_removal(&mut self, subscription: &Subscription) {

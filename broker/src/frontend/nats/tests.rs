@@ -886,7 +886,7 @@ async fn by_hand(server: &Server) -> Session {
 async fn a_session_yields_after_long_work_without_deliveries() {
     let server = Server::start();
     let mut session = by_hand(&server).await;
-    session.view.without = Some(session.handle.cid);
+    session.publisher.set_echo(false);
     let table = server.router.account(&AccountName::global());
     for (subject, owner, count) in [
         (b"a", Arc::clone(&session.handle.subscriber), 40_000),
@@ -927,12 +927,12 @@ async fn an_idle_publisher_releases_a_large_route_cache() {
     session.buf.extend_from_slice(b"PUB a 0\r\n\r\n");
     assert!(matches!(session.step(), Step::NeedMore));
     session.flush();
-    assert!(session.routes.is_large(&session.stage));
+    assert!(session.publisher.has_large_cache());
 
     let read = tokio::time::timeout(PAUSE * 3, session.read()).await;
 
     assert!(read.is_err(), "nothing came");
-    assert!(!session.routes.is_large(&session.stage));
+    assert!(!session.publisher.has_large_cache());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -965,7 +965,7 @@ async fn a_subscriber_waits_for_a_peer_that_is_near_its_limit() {
         session.buf.extend_from_slice(ops.as_bytes());
         while !matches!(session.step(), Step::NeedMore) {}
         session.flush();
-        session.stage.is_congested()
+        session.publisher.stage.is_congested()
     };
 
     assert!(!subscribe("SUB a 1\r\n"));
