@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use levee_broker::jetstream::{JetStream, api};
-use levee_broker::router::inbox::Inbox;
+use levee_broker::router::local_client::LocalClient;
 use levee_broker::router::{Inbound, MessageRef};
 use levee_broker_core::meta::MetaReply;
 use levee_broker_core::stream::{MessageView, StreamMachine};
@@ -132,7 +132,7 @@ async fn publish(world: &World, chance: &mut Chance, word: &str, header: &str) -
     let account = AccountName::global();
     let reply = format!("_INBOX.{word}.{}", chance.draw());
     let subject = format!("served.{}", chance.below(12));
-    let mut inbox = Inbox::subscribe(&router, &account, reply.as_bytes(), 1 << 20);
+    let mut inbox = LocalClient::subscribe(&router, &account, reply.as_bytes(), 1 << 20);
     let message = MessageRef {
         subject: subject.as_bytes(),
         reply: reply.as_bytes(),
@@ -197,7 +197,7 @@ async fn get_last(world: &World, chance: &mut Chance) -> Option<(NodeId, Seq)> {
             ));
         }
         let (account, reply) = (AccountName::global(), format!("_INBOX.get.{}", chance.draw()));
-        let inbox = Inbox::subscribe(jetstream.router(), &account, reply.as_bytes(), 1 << 20);
+        let inbox = LocalClient::subscribe(jetstream.router(), &account, reply.as_bytes(), 1 << 20);
         let get = MessageRef {
             subject: b"$JS.API.DIRECT.GET.SERVED",
             reply: reply.as_bytes(),

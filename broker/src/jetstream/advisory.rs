@@ -270,13 +270,14 @@ mod tests {
 
     use super::*;
     use crate::jetstream::meta::testing::lonely;
-    use crate::router::inbox::Inbox;
+    use crate::router::local_client::LocalClient;
 
     #[tokio::test]
     async fn an_audit_truncates_a_long_response() {
         let jetstream = lonely(NodeId(1), &MemoryDisk::new(), &LocalNetwork::new(7));
         let account = AccountName::global();
-        let mut audits = Inbox::subscribe(jetstream.router(), &account, b"$JS.EVENT.ADVISORY.API", 8 << 20);
+        let mut audits =
+            LocalClient::subscribe(jetstream.router(), &account, b"$JS.EVENT.ADVISORY.API", 8 << 20);
         let mut shown = |answer: &[u8]| {
             api_audit(&jetstream, &account, &ClientInfo::default(), b"call", (b"{}", answer));
             let audit: Value = serde_json::from_slice(&audits.next().unwrap().payload).unwrap();

@@ -206,7 +206,7 @@ mod tests {
     use super::*;
     use crate::jetstream::meta::testing::{create, lonely};
     use crate::router::MessageRef;
-    use crate::router::inbox::Inbox;
+    use crate::router::local_client::LocalClient;
 
     const NODE: NodeId = NodeId(1);
 
@@ -214,7 +214,7 @@ mod tests {
     async fn a_publish_fails_at_once_if_its_stream_was_deleted_after_routing() {
         let jetstream = lonely(NODE, &MemoryDisk::new(), &LocalNetwork::new(7));
         let (account, group) = (AccountName::global(), create(&jetstream, "ORDERS", NODE).group);
-        let mut inbox = Inbox::subscribe(jetstream.router(), &account, b"publisher", 1 << 20);
+        let mut inbox = LocalClient::subscribe(jetstream.router(), &account, b"publisher", 1 << 20);
         let sink = jetstream.forwarder().resolve(group).sinks.remove(0);
         let message = MessageRef { subject: b"ORDERS", reply: b"publisher", ..MessageRef::default() };
 
@@ -269,7 +269,7 @@ mod tests {
         let jetstream = lonely(NODE, &MemoryDisk::new(), &LocalNetwork::new(7));
         let (account, stream) = (AccountName::global(), create(&jetstream, "ORDERS", NODE));
         jetstream.directory().adopt(stream.group, Some(&stream));
-        let mut inbox = Inbox::subscribe(jetstream.router(), &account, b"worker", 1 << 20);
+        let mut inbox = LocalClient::subscribe(jetstream.router(), &account, b"worker", 1 << 20);
         let subject = b"$JS.ACK.ORDERS.C.1.1.1.0.0";
         let ack = MessageRef { subject, reply: b"worker", payload: b"+NXT", ..MessageRef::default() };
 

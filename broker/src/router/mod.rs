@@ -16,7 +16,7 @@
 //! | [`batch`] | the node's own messages: deliveries, responses, advisories |
 //! | [`changes`] | recent interest changes, for selective cache invalidation |
 //! | [`watchers`] | notifications of interest changes on a subject |
-//! | [`inbox`] | internal subscriptions |
+//! | [`local_client`] | a client inside this process |
 //! | [`interest`] | interest propagation to and from peers |
 //! | [`outbound`], [`peer_queue`] | the write queues of clients and peers |
 //! | [`sink`] | the traits that JetStream implements to receive publishes |
@@ -25,8 +25,12 @@ pub(crate) mod batch;
 pub(crate) mod changes;
 pub mod closing;
 pub(crate) mod encoding;
-pub mod inbox;
+#[cfg(test)]
+pub(crate) mod inbox {
+    pub(crate) use super::local_client::LocalClient as Inbox;
+}
 pub(crate) mod interest;
+pub mod local_client;
 pub mod outbound;
 pub(crate) mod peer_frames;
 pub(crate) mod peer_queue;
@@ -48,7 +52,6 @@ use levee_protocol::ids::AccountName;
 use parking_lot::RwLock;
 
 pub use batch::RouteBatch;
-pub use encoding::Received;
 pub use sink::{Arrival, ClientInfo, Inbound, InboundItem, Resolved, Services, Sink};
 pub use subscriber::Subscriber;
 pub use table::{AccountTable, Subscription};

@@ -186,7 +186,7 @@ mod tests {
     use super::*;
     use crate::frontend::nats::testing::wait_until;
     use crate::jetstream::api::tests::{ask, leading};
-    use crate::router::inbox::Inbox;
+    use crate::router::local_client::LocalClient;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_concurrent_create_of_a_push_consumer_has_to_retry() {
@@ -216,7 +216,7 @@ mod tests {
         (0..3).for_each(|_| block.push(b"S", b"", b"x"));
         let block = block.finish(replica.now(jetstream.clock()));
         replica.group().propose(BLOCK, block.as_bytes().clone()).await.unwrap();
-        let _watcher = Inbox::subscribe(jetstream.router(), &account, b"watcher", 1 << 20);
+        let _watcher = LocalClient::subscribe(jetstream.router(), &account, b"watcher", 1 << 20);
         let create = async || {
             let config = json!({ "durable_name": "C", "deliver_subject": "watcher" });
             let body = json!({ "stream_name": "S", "config": config }).to_string();

@@ -96,7 +96,7 @@ impl Replies {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::router::inbox::Inbox;
+    use crate::router::local_client::LocalClient;
 
     const STREAM: GroupId = GroupId(20);
 
@@ -105,7 +105,7 @@ mod tests {
         let router = Router::new();
         let account = AccountName::global();
         let pulls = Pulls::new(Arc::clone(&router));
-        let mut inbox = Inbox::subscribe(&router, &account, b"waits", 1 << 20);
+        let mut inbox = LocalClient::subscribe(&router, &account, b"waits", 1 << 20);
 
         pulls.track(&account, STREAM, b"waits");
         for number in 0..1000 {
@@ -126,7 +126,7 @@ mod tests {
         let router = Router::new();
         let account = AccountName::global();
         let pulls = Pulls::new(Arc::clone(&router));
-        let _inbox = Inbox::subscribe(&router, &account, b"waits.*", 1 << 20);
+        let _inbox = LocalClient::subscribe(&router, &account, b"waits.*", 1 << 20);
 
         for number in 0..3 * REPLIES_MAX {
             pulls.track(&account, STREAM, format!("waits.{number}").as_bytes());

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use crate::jetstream::JetStream;
 use crate::jetstream::mirror::link::{Cluster, Link, unreachable};
-use crate::router::inbox::{Inbox, Received};
+use crate::router::local_client::{LocalClient, Received};
 use crate::router::{MessageRef, Router};
 use crate::runtime::clock;
 
@@ -34,7 +34,7 @@ pub(super) struct Attached {
 #[derive(Default)]
 struct State {
     /// Kept when reattaching, because other nodes take a moment to learn of a subscription.
-    inbox: Option<Inbox>,
+    inbox: Option<LocalClient>,
     attachment: Option<Attachment>,
     attached_at: Option<Instant>,
 }
@@ -83,7 +83,7 @@ impl Attached {
         let Cluster { account, stream, .. } = &self.cluster;
         let inbox = state.inbox.take().filter(|inbox| !inbox.has_overflowed());
         let inbox = state.inbox.insert(inbox.unwrap_or_else(|| {
-            Inbox::subscribe(jetstream.router(), account, deliver_subject.as_bytes(), PENDING_BYTES_MAX)
+            LocalClient::subscribe(jetstream.router(), account, deliver_subject.as_bytes(), PENDING_BYTES_MAX)
         }));
         // Discard deliveries from before the reset.
         while inbox.next().is_some() {}
@@ -106,7 +106,7 @@ impl Attached {
         &self,
         router: &Arc<Router>,
         reader: &Reader,
-        inbox: &mut Inbox,
+        inbox: &mut LocalClient,
         attachment: &mut Attachment,
         now: Timestamp,
     ) -> Option<()> {
@@ -153,7 +153,8 @@ mod tests {
         let consumer = SourceConsumer { name: "C".into(), deliver_subject: "d".into() };
         let attached = Attached::new(cluster, consumer);
         let mut attachment = Attachment::new("S", "C", FetchAnswer::default(), now);
-        let subscribe = |subject: &str| Inbox::subscribe(&router, &account, subject.as_bytes(), 1 << 20);
+        let subscribe =
+            |subject: &str| LocalClient::subscribe(&router, &account, subject.as_bytes(), 1 << 20);
         let (mut inbox, mut answers) = (subscribe("d"), subscribe(">"));
 
         for (reply, is_answered) in [("orders", false), ("$JS.FC.S.D.1", false), ("$JS.FC.S.C.1", true)] {

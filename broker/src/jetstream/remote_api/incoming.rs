@@ -21,7 +21,7 @@ use crate::jetstream::remote_api::frame::{self, Decoder, Frame, Kind, PIECE_BYTE
 use crate::jetstream::remote_api::outgoing::SUBSCRIPTIONS_MAX;
 use crate::jetstream::remote_api::subject::Purpose;
 use crate::jetstream::stream::no_responders::no_responders;
-use crate::router::inbox::{Inbox, InboxSubscription, Received, Subscriber};
+use crate::router::local_client::{LocalClient, LocalSubscription, Received, SubscribeHandle};
 use crate::router::{ClientInfo, Inbound, InboundItem, MessageRef, Sink};
 use crate::runtime::{clock, nuid};
 use crate::site::{Channel, ChannelReceiver, ChannelSender, Incoming, Service};
@@ -49,8 +49,8 @@ async fn serve_channel(jetstream: Arc<JetStream>, incoming: Incoming) {
     let Incoming { site, account, channel: Channel { mut sender, mut receiver, .. } } = incoming;
     let (router, max_pending) = (jetstream.router(), jetstream.limits().pending_bytes_max());
     let prefix = format!("_LINK.{}.", nuid::generate(INBOX_TOKEN_CHARS));
-    let responses = Inbox::subscribe(router, &account, format!("{prefix}r.*").as_bytes(), max_pending);
-    let deliveries = Inbox::without_subscription(router, max_pending);
+    let responses = LocalClient::subscribe(router, &account, format!("{prefix}r.*").as_bytes(), max_pending);
+    let deliveries = LocalClient::without_subscription(router, max_pending);
     // Until the channel names a client, its requests are those of the other site's server.
     let client = ClientInfo {
         name: format!("site {site}"),
@@ -83,8 +83,8 @@ struct Requests {
     client: Arc<ClientInfo>,
     /// Reply subjects are `<prefix>r.<id>`, and `<prefix>p.<id>` for pulls.
     prefix: String,
-    subscriber: Subscriber,
-    subscriptions: BTreeMap<u64, InboxSubscription>,
+    subscriber: SubscribeHandle,
+    subscriptions: BTreeMap<u64, LocalSubscription>,
     run: Option<Run>,
 }
 
@@ -211,8 +211,8 @@ impl Requests {
 async fn write(
     sender: &mut ChannelSender,
     prefix: &[u8],
-    mut responses: Inbox,
-    mut deliveries: Inbox,
+    mut responses: LocalClient,
+    mut deliveries: LocalClient,
 ) -> Result<(), String> {
     let mut heartbeat_at = clock::monotonic() + HEARTBEAT_INTERVAL;
     loop {

@@ -720,7 +720,7 @@ mod tests {
     use crate::jetstream::services::StreamServices;
     use crate::jetstream::stream::forward::receipt::Origin;
     use crate::jetstream::stream::{LeaderHandle, forward};
-    use crate::router::inbox::Inbox;
+    use crate::router::local_client::LocalClient;
     use crate::router::{Arrival, MessageRef};
     use crate::runtime::tasks;
 
@@ -790,7 +790,8 @@ mod tests {
     async fn a_busy_stream_does_not_block_the_peer_link() {
         let jetstream = serving().await;
         let replica = leading(&jetstream, "s", None).await.replica;
-        let mut client = Inbox::subscribe(jetstream.router(), &AccountName::global(), b"client.>", 1 << 20);
+        let mut client =
+            LocalClient::subscribe(jetstream.router(), &AccountName::global(), b"client.>", 1 << 20);
         let (node, group) = (Arc::clone(&jetstream), replica.group_id());
         let (brought, behind) = sync_channel(1);
         let bring = async move {
@@ -828,7 +829,7 @@ mod tests {
         let republish = Republish { src: "s".into(), dest: "copy".into(), headers_only: false };
         let copies = leading(&jetstream, "copy", None).await.leader;
         let source = leading(&jetstream, "s", Some(republish)).await.leader;
-        let mut subscriber = Inbox::subscribe(jetstream.router(), &account, b"copy", 1 << 20);
+        let mut subscriber = LocalClient::subscribe(jetstream.router(), &account, b"copy", 1 << 20);
         {
             let mut chunk = b"copy".to_vec();
             chunk.resize(32 << 20, 0);

@@ -12,7 +12,7 @@ use crate::jetstream::consumer::progress;
 use crate::jetstream::meta::testing::{lead, serving};
 use crate::jetstream::stream::LeaderHandle;
 use crate::jetstream::stream::testing::create_consumer;
-use crate::router::inbox;
+use crate::router::local_client::LocalClient;
 use crate::runtime::tasks;
 
 /// Time for a woken task to start running.
@@ -58,7 +58,7 @@ async fn a_new_deliver_subject_is_watched_even_after_an_interest_change() {
 
     let (mut route, mut scratch) = (jetstream.router().batch(), Vec::new());
     driver.turn(&jetstream, &replica, &Collector::default(), &mut route, &mut scratch, false).unwrap();
-    let _client = inbox::Inbox::subscribe(jetstream.router(), &AccountName::global(), b"d", 1 << 20);
+    let _client = LocalClient::subscribe(jetstream.router(), &AccountName::global(), b"d", 1 << 20);
 
     assert!(driver.inbox.lock().interest_changed, "the subscription is reported");
 }
@@ -66,7 +66,7 @@ async fn a_new_deliver_subject_is_watched_even_after_an_interest_change() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ending_a_driver_answers_the_request_that_its_task_is_about_to_take() {
     let (jetstream, replica, driver) = driver("").await;
-    let mut client = inbox::Inbox::subscribe(jetstream.router(), &AccountName::global(), b"waits", 1 << 20);
+    let mut client = LocalClient::subscribe(jetstream.router(), &AccountName::global(), b"waits", 1 << 20);
     let batch = Inbound::one(MessageRef { reply: b"waits", ..MessageRef::default() });
 
     let dispatch = driver.dispatch.lock();
@@ -84,7 +84,7 @@ async fn ending_a_driver_answers_the_request_that_its_task_is_about_to_take() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pull_requests_beyond_what_a_busy_consumer_can_keep_are_refused_and_acks_are_not() {
     let (jetstream, _replica, driver) = driver("").await;
-    let mut client = inbox::Inbox::subscribe(jetstream.router(), &AccountName::global(), b"waits", 1 << 20);
+    let mut client = LocalClient::subscribe(jetstream.router(), &AccountName::global(), b"waits", 1 << 20);
     let message = || Inbound::one(MessageRef { reply: b"waits", ..MessageRef::default() });
     let take = |kind| driver.take(Request { kind, batch: message() });
     // Simulates a busy task.
@@ -108,7 +108,7 @@ async fn a_client_that_is_slower_than_its_consumer_gets_everything_in_portions()
     (0..MESSAGES).for_each(|_| block.push(b"S", b"", &[b'x'; 100 << 10]));
     let block = block.finish(replica.now(jetstream.clock()));
     replica.group().propose(BLOCK, block.as_bytes().clone()).await.unwrap();
-    let mut client = inbox::Inbox::subscribe(jetstream.router(), &AccountName::global(), b"waits", 4 << 20);
+    let mut client = LocalClient::subscribe(jetstream.router(), &AccountName::global(), b"waits", 4 << 20);
     let request = MessageRef { reply: b"waits", payload: b"60", ..MessageRef::default() };
     driver.is_running.store(true, Ordering::SeqCst);
     assert!(driver.take(Request { kind: RequestKind::Pull, batch: Inbound::one(request) }));
@@ -173,7 +173,7 @@ async fn a_consumer_waits_while_the_log_is_far_behind_and_resumes_by_itself() {
         };
         collector.report(Some(report), Vec::new(), Urgency::None);
     }
-    let mut client = inbox::Inbox::subscribe(jetstream.router(), &AccountName::global(), b"waits", 1 << 20);
+    let mut client = LocalClient::subscribe(jetstream.router(), &AccountName::global(), b"waits", 1 << 20);
     let request = MessageRef { reply: b"waits", payload: b"1", ..MessageRef::default() };
     driver.is_running.store(true, Ordering::SeqCst);
     assert!(driver.take(Request { kind: RequestKind::Pull, batch: Inbound::one(request) }));

@@ -654,7 +654,7 @@ mod tests {
     use super::*;
     use crate::jetstream::meta::testing::lonely;
     use crate::jetstream::stream::testing::Logged;
-    use crate::router::inbox::Inbox;
+    use crate::router::local_client::LocalClient;
 
     /// A node, a stream capturing `s`, its composition and its ack encoder.
     fn composing(config: StreamConfig) -> (Arc<JetStream>, Logged, Arc<Composition>, PubAckStream) {
@@ -676,7 +676,7 @@ mod tests {
         let replica = Arc::clone(&stored.replica);
         let header = b"NATS/1.0\r\nNats-Msg-Id: one\r\n\r\n";
         let message = MessageRef { subject: b"s", header, payload: b"body", ..MessageRef::default() };
-        let mut copies = Inbox::subscribe(jetstream.router(), &account, b"copy", 1 << 20);
+        let mut copies = LocalClient::subscribe(jetstream.router(), &account, b"copy", 1 << 20);
         let mut route = jetstream.router().batch();
 
         // The leader that stores it, the same leader on a retry, and the next leader.
@@ -714,7 +714,7 @@ mod tests {
             let (header, reply) = (header.as_bytes(), reply.as_bytes());
             (account.clone(), Inbound::one(MessageRef { subject: b"s", reply, header, payload: b"" }))
         };
-        let mut told = Inbox::subscribe(jetstream.router(), &account, b"i.>", 1 << 20);
+        let mut told = LocalClient::subscribe(jetstream.router(), &account, b"i.>", 1 << 20);
         let mut route = jetstream.router().batch();
         let mut composer = Composer::new(&jetstream, Seq::NONE);
         // The first is stored, then retried along with others.

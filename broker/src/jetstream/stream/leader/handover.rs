@@ -20,7 +20,7 @@ use tokio::sync::watch;
 use crate::jetstream::JetStream;
 use crate::jetstream::stream::Replica;
 use crate::jetstream::stream::leader::Leader;
-use crate::router::inbox::Inbox;
+use crate::router::local_client::LocalClient;
 use crate::runtime::nuid;
 
 /// Time for a paused driver to finish its current step.
@@ -107,7 +107,7 @@ impl Leader {
         let Some(jetstream) = self.jetstream.upgrade() else { return };
         let subject = Bytes::from(format!("_INBOX.{}", nuid::generate(INBOX_CHARS)));
         let account = &replica.assignment().account;
-        let mut inbox = Inbox::subscribe(jetstream.router(), account, &subject, INBOX_BYTES_MAX);
+        let mut inbox = LocalClient::subscribe(jetstream.router(), account, &subject, INBOX_BYTES_MAX);
         self.progress.report(None, vec![subject], Urgency::Now);
         while inbox.next().is_none() {
             inbox.arrival().await;
@@ -178,7 +178,8 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn consumers_without_acks_pause_during_a_leadership_transfer() {
         let (jetstream, LeaderHandle { replica, leader }) = leading().await;
-        let mut client = Inbox::subscribe(jetstream.router(), &AccountName::global(), b"client", 1 << 20);
+        let mut client =
+            LocalClient::subscribe(jetstream.router(), &AccountName::global(), b"client", 1 << 20);
         let (name, deliver_subject) = (ConsumerName::parse("C").unwrap(), "client".into());
         let config =
             ConsumerConfig { durable_name: "C".into(), deliver_subject, ..ConsumerConfig::default() };

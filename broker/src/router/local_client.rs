@@ -9,51 +9,48 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use levee_protocol::ids::AccountName;
 
-pub use crate::router::Received;
 use crate::router::encoding::Encoding;
+pub use crate::router::encoding::Received;
 use crate::router::outbound::Outbound;
-use crate::router::{ClientInfo, Router, Subscription};
+use crate::router::{ClientInfo, Router, Subscriber, Subscription};
 
 /// Numbers of local clients, far from those of connections.
 static NEXT: AtomicU64 = AtomicU64::new(1 << 62);
 
 /// Subscriptions and the messages that arrived for them. Its own subscription ends when it is dropped.
-pub struct Inbox {
-    subscriber: Subscriber,
-    _subscription: Option<InboxSubscription>,
+pub struct LocalClient {
+    subscriber: SubscribeHandle,
+    _subscription: Option<LocalSubscription>,
     outbound: Arc<Outbound>,
     ready: VecDeque<Received>,
 }
 
-impl Inbox {
-    /// Subscribes. The inbox ends if more than `max_pending` bytes are unread.
+impl LocalClient {
+    /// Subscribes. The client is cut off if more than `max_pending` bytes are unread.
     pub fn subscribe(
         router: &Arc<Router>,
         account: &AccountName,
         subject: &[u8],
         max_pending: usize,
     ) -> Self {
-        let inbox = Self::without_subscription(router, max_pending);
-        Self { _subscription: Some(inbox.subscriber.subscribe(account, subject, b"", 1)), ..inbox }
+        let client = Self::without_subscription(router, max_pending);
+        Self { _subscription: Some(client.subscriber.subscribe(account, subject, b"", 1)), ..client }
     }
 
-    /// An inbox for the subscriptions that are made through [`Self::subscriber`].
+    /// A client for the subscriptions that are made through [`Self::subscriber`].
     pub(crate) fn without_subscription(router: &Arc<Router>, max_pending: usize) -> Self {
         let outbound = Arc::new(Outbound::without_socket(max_pending));
         let cid = NEXT.fetch_add(1, Ordering::Relaxed);
         let nowhere = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0));
-        let owner = super::Subscriber::new(
-            ClientInfo::unnamed(cid, nowhere),
-            Arc::clone(&outbound),
-            Encoding::Structured,
-        );
+        let owner =
+            Subscriber::new(ClientInfo::unnamed(cid, nowhere), Arc::clone(&outbound), Encoding::Structured);
         owner.headers.store(true, Ordering::Relaxed);
-        let subscriber = Subscriber { router: Arc::clone(router), owner };
+        let subscriber = SubscribeHandle { router: Arc::clone(router), owner };
         Self { subscriber, _subscription: None, outbound, ready: VecDeque::new() }
     }
 
-    /// A handle that adds subscriptions to this inbox.
-    pub(crate) fn subscriber(&self) -> Subscriber {
+    /// A handle that adds subscriptions to this client.
+    pub(crate) fn subscriber(&self) -> SubscribeHandle {
         self.subscriber.clone()
     }
 
@@ -69,7 +66,7 @@ impl Inbox {
 }
 
 /// Yields the messages received so far. More may arrive after `None`.
-impl Iterator for Inbox {
+impl Iterator for LocalClient {
     type Item = Received;
 
     fn next(&mut self) -> Option<Received> {
@@ -83,14 +80,14 @@ impl Iterator for Inbox {
     }
 }
 
-/// Adds subscriptions to an inbox.
+/// Adds subscriptions to a local client.
 #[derive(Clone)]
-pub(crate) struct Subscriber {
+pub(crate) struct SubscribeHandle {
     router: Arc<Router>,
-    owner: Arc<super::Subscriber>,
+    owner: Arc<Subscriber>,
 }
 
-impl Subscriber {
+impl SubscribeHandle {
     /// `queue` may be empty. Messages carry `id` as their `sid`.
     pub(crate) fn subscribe(
         &self,
@@ -98,21 +95,21 @@ impl Subscriber {
         subject: &[u8],
         queue: &[u8],
         id: u64,
-    ) -> InboxSubscription {
+    ) -> LocalSubscription {
         let (table, sid, owner) = (self.router.account(account), id.to_string(), Arc::clone(&self.owner));
         let subscription = Subscription::new(&table, subject, queue, sid.as_bytes(), owner, None);
         self.router.subscribe(&subscription);
-        InboxSubscription { router: Arc::clone(&self.router), subscription }
+        LocalSubscription { router: Arc::clone(&self.router), subscription }
     }
 }
 
-/// A subscription of an inbox. It ends when it is dropped.
-pub(crate) struct InboxSubscription {
+/// A subscription of a local client. It ends when it is dropped.
+pub(crate) struct LocalSubscription {
     router: Arc<Router>,
     subscription: Arc<Subscription>,
 }
 
-impl Drop for InboxSubscription {
+impl Drop for LocalSubscription {
     fn drop(&mut self) {
         self.router.unsubscribe(&self.subscription);
     }
@@ -135,9 +132,9 @@ mod tests {
     async fn it_gets_what_is_published_on_its_subject() {
         let router = Router::new();
         let account = AccountName::global();
-        let mut inbox = Inbox::subscribe(&router, &account, b"a.b", 1 << 20);
+        let mut client = LocalClient::subscribe(&router, &account, b"a.b", 1 << 20);
         assert!(router.has_interest(&account, b"a.b"));
-        assert_eq!(text(inbox.next()), "nothing");
+        assert_eq!(text(client.next()), "nothing");
 
         let mut batch = router.batch();
         let header = b"NATS/1.0\r\nA: b\r\n\r\n";
@@ -150,26 +147,26 @@ mod tests {
             batch.send(&account, b"a.b", message);
         }
         batch.flush();
-        inbox.arrival().await;
+        client.arrival().await;
 
-        assert_eq!(text(inbox.next()), "s|r|NATS/1.0\r\nA: b\r\n\r\n|x\r\ny");
-        assert_eq!(text(inbox.next()), "s||NATS/1.0\r\nA: b\r\n\r\n|");
-        assert_eq!(text(inbox.next()), "s|||MSG s 1 3\r\n");
-        assert_eq!(text(inbox.next()), "nothing");
-        drop(inbox);
+        assert_eq!(text(client.next()), "s|r|NATS/1.0\r\nA: b\r\n\r\n|x\r\ny");
+        assert_eq!(text(client.next()), "s||NATS/1.0\r\nA: b\r\n\r\n|");
+        assert_eq!(text(client.next()), "s|||MSG s 1 3\r\n");
+        assert_eq!(text(client.next()), "nothing");
+        drop(client);
         assert!(!router.has_interest(&account, b"a.b"));
     }
 
     #[test]
-    fn too_many_unread_bytes_end_the_inbox() {
+    fn too_many_unread_bytes_cut_the_client_off() {
         let router = Router::new();
         let account = AccountName::global();
-        let inbox = Inbox::subscribe(&router, &account, b"a", 100);
+        let client = LocalClient::subscribe(&router, &account, b"a", 100);
         let message = MessageRef { subject: b"a", payload: &[b'x'; 60], ..MessageRef::default() };
 
         router.send_one(&account, b"a", message);
-        assert!(!inbox.has_overflowed());
+        assert!(!client.has_overflowed());
         router.send_one(&account, b"a", message);
-        assert!(inbox.has_overflowed());
+        assert!(client.has_overflowed());
     }
 }
