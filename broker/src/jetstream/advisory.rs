@@ -12,13 +12,10 @@ use crate::jetstream::JetStream;
 use crate::jetstream::api::json_bytes;
 use crate::jetstream::stream::Replica;
 use crate::jetstream::stream::members::{followers, peer_id};
-use crate::router::{self, MessageRef, RouteBatch};
+use crate::router::{self, MessageRef, REPORT_BYTES_MAX, RouteBatch};
 use crate::runtime::nuid;
 
 const ID_CHARS: usize = 22;
-/// Approximate size to which a node's reports on client messages and requests are truncated. Streams and
-/// peers handle them like client publishes, but `max_payload` does not bound them.
-pub(crate) const REPORT_BYTES_MAX: usize = if cfg!(test) { 64 << 10 } else { 8 << 20 };
 
 /// Publishes an event about a consumer's message or priority group.
 pub fn consumer(
@@ -234,7 +231,7 @@ pub fn client(jetstream: &JetStream, from: &router::ClientInfo) -> ClientInfo {
         server: identity.name.clone(),
         cluster: identity.cluster.clone(),
         kind: "Client".to_owned(),
-        client_type: if from.is_websocket { "websocket" } else { "nats" }.to_owned(),
+        client_type: from.kind.name().to_owned(),
         ..ClientInfo::default()
     }
 }

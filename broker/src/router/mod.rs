@@ -52,7 +52,7 @@ use levee_protocol::ids::AccountName;
 use parking_lot::RwLock;
 
 pub use batch::RouteBatch;
-pub use sink::{Arrival, ClientInfo, Inbound, InboundItem, Resolved, Services, Sink};
+pub use sink::{Arrival, ClientInfo, ConnectionKind, Inbound, InboundItem, Resolved, Services, Sink};
 pub use subscriber::Subscriber;
 pub use table::{AccountTable, Subscription};
 pub use watchers::InterestWatcher;
@@ -62,6 +62,10 @@ use changes::InterestLog;
 use interest::LocalInterest;
 use table::{Interest, RemoteInterest, unsubscribe_all};
 use watchers::Watchers;
+
+/// Approximate size to which a node's reports on client messages and requests are truncated. Streams and
+/// peers handle them like client publishes, but `max_payload` does not bound them.
+pub(crate) const REPORT_BYTES_MAX: usize = if cfg!(test) { 64 << 10 } else { 8 << 20 };
 
 /// The node's routing table.
 pub struct Router {

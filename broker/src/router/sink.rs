@@ -167,6 +167,26 @@ impl Inbound {
 /// Below this, a shared read buffer is not worth a copy.
 const COMPACT_MIN: usize = 16 << 10;
 
+/// How a client is connected.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum ConnectionKind {
+    /// The NATS protocol over TCP or TLS. The node itself counts as this kind.
+    Nats,
+    /// The NATS protocol over WebSocket.
+    WebSocket,
+}
+
+impl ConnectionKind {
+    /// The name in monitoring documents and advisories.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Nats => "nats",
+            Self::WebSocket => "websocket",
+        }
+    }
+}
+
 /// The publisher's identity, for audit advisories and monitoring.
 #[derive(Clone, Debug)]
 pub struct ClientInfo {
@@ -176,8 +196,8 @@ pub struct ClientInfo {
     pub cid: u64,
     /// Where it connects from; `None` for the node itself and for peers.
     pub remote: Option<SocketAddr>,
-    /// Whether it came by WebSocket.
-    pub is_websocket: bool,
+    /// How it is connected.
+    pub kind: ConnectionKind,
     /// The user it authenticated as.
     pub user: String,
     /// The application's name for the connection.
@@ -202,7 +222,7 @@ impl ClientInfo {
             account,
             cid: 0,
             remote: None,
-            is_websocket: false,
+            kind: ConnectionKind::Nats,
             user: String::new(),
             name: String::new(),
             lang: String::new(),

@@ -14,7 +14,7 @@ use crate::frontend::nats::reload_signal::ReloadSignal;
 use crate::net::certificate::Certificate;
 use crate::router::encoding::Encoding;
 use crate::router::outbound::{Outbound, TrafficCount};
-use crate::router::{ClientInfo, Subscriber};
+use crate::router::{ClientInfo, ConnectionKind, Subscriber};
 use crate::runtime::clock;
 
 /// The part of a session that the registry, the keep-alive task and monitoring share with its task.
@@ -105,6 +105,10 @@ impl SessionHandle {
     pub(crate) fn set_encryption(&self, encryption: Encryption) {
         // There is one handshake.
         let _ = self.encryption.set(Arc::new(encryption));
+    }
+
+    pub(crate) fn kind(&self) -> ConnectionKind {
+        if self.websocket().is_some() { ConnectionKind::WebSocket } else { ConnectionKind::Nats }
     }
 
     /// The WebSocket details, if it is a WebSocket connection.

@@ -10,10 +10,9 @@ use serde_json::{Map, Value, json};
 
 use crate::auth::permissions::Verdict;
 use crate::frontend::nats::Session;
-use crate::jetstream::advisory::REPORT_BYTES_MAX;
 use crate::router::publisher::RouteId;
 use crate::router::route::{Route, Target};
-use crate::router::{MessageRef, yield_budget};
+use crate::router::{MessageRef, REPORT_BYTES_MAX, yield_budget};
 
 /// The trace request in a message's header.
 #[derive(Debug, Eq, PartialEq)]

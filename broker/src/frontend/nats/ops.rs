@@ -393,7 +393,7 @@ impl Session {
             account: identity.account.clone(),
             cid: self.handle.cid,
             remote: Some(self.handle.remote),
-            is_websocket: self.handle.websocket().is_some(),
+            kind: self.handle.kind(),
             user: identity.user,
             name: self.options.name.clone(),
             lang: self.options.lang.clone(),

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use crate::jetstream::JetStream;
 use crate::jetstream::stream::forward::{self, Malformed};
 use crate::jetstream::stream::no_responders::reject_all;
-use crate::router::{ClientInfo, Inbound};
+use crate::router::{ClientInfo, ConnectionKind, Inbound};
 
 /// A client as audit advisories describe it. The field names are part of the protocol between nodes, and
 /// between sites.
@@ -32,7 +32,8 @@ struct Client {
 
 /// Describes a client to the server that handles its requests.
 pub(crate) fn encode_client(from: &ClientInfo) -> Vec<u8> {
-    let ClientInfo { account: _, cid, remote, is_websocket, user, name, lang, version } = from.clone();
+    let ClientInfo { account: _, cid, remote, kind, user, name, lang, version } = from.clone();
+    let is_websocket = kind == ConnectionKind::WebSocket;
     serde_json::to_vec(&Client { cid, remote, is_websocket, user, name, lang, version })
         .expect("plain data encodes")
 }
@@ -41,7 +42,8 @@ pub(crate) fn encode_client(from: &ClientInfo) -> Vec<u8> {
 pub(crate) fn decode_client(json: &[u8], account: AccountName) -> Option<ClientInfo> {
     let Client { cid, remote, is_websocket, user, name, lang, version } =
         serde_json::from_slice(json).ok()?;
-    Some(ClientInfo { account, cid, remote, is_websocket, user, name, lang, version })
+    let kind = if is_websocket { ConnectionKind::WebSocket } else { ConnectionKind::Nats };
+    Some(ClientInfo { account, cid, remote, kind, user, name, lang, version })
 }
 
 /// Packs requests about one stream; [`GroupId::META`] stands for none.
