@@ -32,6 +32,10 @@ impl Session {
         self.is_active |= op != ClientOp::Pong;
         if let ClientOp::Connect { json } = op {
             let options = self.options.updated(json.of(buf)).map_err(|error| {
+                if error.is_too_deep() {
+                    tracing::warn!("{} - CONNECT JSON is nested too deeply", self.handle.label());
+                    return Ending::with(CloseReason::ParseError, "CONNECT JSON is nested too deeply");
+                }
                 tracing::debug!("cid {}: {error}", self.handle.cid);
                 Ending::silently(CloseReason::ParseError)
             })?;

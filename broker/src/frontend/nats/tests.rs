@@ -97,6 +97,8 @@ async fn errors_that_close_and_errors_that_do_not() {
     check_closes(&format!("SUB {} 1\r\n", "x".repeat(5000)), "-ERR 'maximum control line exceeded'\r\n")
         .await;
     check_closes("CONNECT {nope\r\nPING\r\n", "").await;
+    let nested = format!("CONNECT {{\"x\":{}{}}}\r\n", "[".repeat(200), "]".repeat(200));
+    check_closes(&nested, "-ERR 'CONNECT JSON is nested too deeply'\r\n").await;
     check_closes("-ERR 'bye'\r\nPING\r\n", "").await;
     check_closes("CONNECT {\"protocol\":7}\r\n", "-ERR 'invalid client protocol'\r\n").await;
     check_closes("CONNECT {\"headers\":false}\r\n", "-ERR 'no responders requires headers support'\r\n")
