@@ -333,6 +333,7 @@ mod tests {
     use crate::frontend::nats::WebSocketPort;
     use crate::frontend::nats::testing::Server;
     use crate::net::websocket::testing::{frame, masked};
+    use crate::router::ConnectionKind;
 
     const KEY: &str = "dGhlIHNhbXBsZSBub25jZQ==";
     const MESSAGE: u8 = 0x82;
@@ -511,7 +512,7 @@ mod tests {
             heard.extend(frame(&mut client).await.unwrap().1);
         }
         assert_eq!(String::from_utf8(heard).unwrap(), "MSG a 1 2\r\nhi\r\nPONG\r\n");
-        assert!(server.sessions.connections()[0].is_websocket);
+        assert_eq!(server.sessions.connections()[0].kind, ConnectionKind::WebSocket);
 
         let mut late = connect(address).await;
         assert!(frame(&mut late).await.unwrap().1.starts_with(b"INFO {"));

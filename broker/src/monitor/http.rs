@@ -41,6 +41,7 @@ use crate::jetstream::stream::health::{HealthProblem, HealthQuery};
 use crate::monitor::http_port::{HttpPort, track_request};
 use crate::net::admission::Slot;
 use crate::net::tcp::TcpListener;
+use crate::router::ConnectionKind;
 
 /// The node's data for monitoring. Except for stream details, all calls are cheap enough to make every
 /// second: they hold locks only to copy counters.
@@ -176,8 +177,8 @@ pub struct ConnectionFacts {
     pub account: String,
     /// TLS details, if encrypted.
     pub encryption: Option<Arc<Encryption>>,
-    /// Whether it uses WebSocket.
-    pub is_websocket: bool,
+    /// How it is connected.
+    pub kind: ConnectionKind,
 }
 
 /// See [`MonitoringSource::routes`].

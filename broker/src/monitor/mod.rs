@@ -252,7 +252,7 @@ fn connection_facts(view: ConnectionView, until: Timestamp) -> ConnectionFacts {
         user: view.client.user.clone(),
         account: view.client.account.to_string(),
         encryption: view.encryption,
-        is_websocket: view.is_websocket,
+        kind: view.kind,
     }
 }
 

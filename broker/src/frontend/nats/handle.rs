@@ -160,7 +160,7 @@ impl SessionHandle {
             stopped: None,
             reason: None,
             encryption: self.encryption().cloned(),
-            is_websocket: self.websocket().is_some(),
+            kind: self.kind(),
             client,
         }
     }
@@ -230,8 +230,8 @@ pub struct ConnectionView {
     pub reason: Option<&'static str>,
     /// How it is encrypted, if it is.
     pub encryption: Option<Arc<Encryption>>,
-    /// Whether it is a WebSocket connection.
-    pub is_websocket: bool,
+    /// How it is connected.
+    pub kind: ConnectionKind,
     /// The time since data was last received from it or a message was delivered to it.
     pub idle: Duration,
     /// The last measured round trip.

@@ -125,7 +125,7 @@ fn shown(connection: &ConnectionFacts, now: Timestamp, auth: bool) -> Map<String
     };
     put("cid", json!(connection.cid));
     put("kind", json!("Client"));
-    put("type", json!(if connection.is_websocket { "websocket" } else { "nats" }));
+    put("type", json!(connection.kind.name()));
     put("ip", json!(connection.ip));
     put("port", json!(connection.port));
     put("start", json!(connection.start));

@@ -86,7 +86,7 @@ impl MonitoringSource for Fixed {
                 user: "ann".to_owned(),
                 account: "$G".to_owned(),
                 encryption: None,
-                is_websocket: cid == 2,
+                kind: if cid == 2 { ConnectionKind::WebSocket } else { ConnectionKind::Nats },
             })
             .to_vec()
     }
