@@ -20,9 +20,10 @@ use crate::auth::hashing::Hashing;
 use crate::auth::users::Secret;
 use crate::cluster::gate::ClusterConnection;
 use crate::cluster::proto::peer_server::PeerServer;
-use crate::cluster::{FRAME_BYTES_MAX, PeerService, Peers};
+use crate::cluster::{PeerService, Peers};
 use crate::config::{Login, Route};
 use crate::net::tcp;
+use crate::router::peer_queue::FRAME_BYTES_MAX;
 
 /// The credentials required from and presented to other nodes. The default accepts all and presents none.
 #[derive(Default)]

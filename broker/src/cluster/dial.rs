@@ -14,12 +14,13 @@ use tokio::time::Instant;
 use tonic::transport::Endpoint;
 use tonic::{Code, Request};
 
+use crate::cluster::outgoing::Outgoing;
 use crate::cluster::proto::peer_client::PeerClient;
 use crate::cluster::tls::TlsError;
-use crate::cluster::{FRAME_BYTES_MAX, PeerEvent, Peers, reachable};
+use crate::cluster::{PeerEvent, Peers, reachable};
 use crate::net::tcp;
 use crate::router::peer_frames;
-use crate::router::peer_queue::{Link, Outgoing};
+use crate::router::peer_queue::{FRAME_BYTES_MAX, Link};
 use crate::runtime::clock;
 use crate::runtime::rng::Rng;
 

@@ -6,10 +6,9 @@
 //!
 //! | file | contents |
 //! |---|---|
-//! | `frames` | the records on a stream |
 //! | [`kinds`] | the kinds of forwards and calls |
 //! | `levels` | which builds may join at the cluster's feature level |
-//! | `link` | the queue to one peer |
+//! | `outgoing` | turns the queue to a peer into frames |
 //! | `connection` | whether the streams to a peer are still the same |
 //! | `dial` | dials configured and gossiped addresses, with backoff |
 //! | `routes` | the configured routes, and how many nodes they imply |
@@ -32,6 +31,7 @@ mod dial;
 mod gate;
 pub mod kinds;
 mod levels;
+mod outgoing;
 mod receive;
 mod routes;
 mod service;
@@ -61,7 +61,6 @@ use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::{Notify, broadcast, oneshot};
 
-pub(crate) use crate::router::peer_queue::FRAME_BYTES;
 pub use crate::router::peer_queue::{Link, PeerGone};
 pub(crate) use connection::Connection;
 pub use credentials::Credentials;
@@ -759,5 +758,3 @@ fn reachable(advertised: &str, seen_at: Option<SocketAddr>) -> Option<String> {
 const REFUSAL_LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// The number of distinct reasons logged in that time.
 const REFUSALS_MAX: usize = 64;
-/// A frame holds at least one whole message; this bounds what a peer may make us allocate.
-pub(crate) const FRAME_BYTES_MAX: usize = 256 << 20;

@@ -9,9 +9,8 @@ use foldhash::fast::RandomState;
 use levee_protocol::ids::AccountName;
 use parking_lot::Mutex;
 
-use crate::cluster::FRAME_BYTES;
 use crate::router::outbound::Pressure;
-use crate::router::peer_queue::Link;
+use crate::router::peer_queue::{FRAME_BYTES, Link};
 use crate::router::table::{AccountTable, RemoteInterest};
 use crate::router::{Router, peer_frames};
 

@@ -7,20 +7,16 @@
 //! too, the link is closed and the next one starts with a full sync.
 
 use std::collections::VecDeque;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::Stream;
 use levee_protocol::ids::NodeId;
 use parking_lot::Mutex;
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::Notify;
 
-use crate::cluster::FRAME_BYTES_MAX;
-use crate::cluster::proto::{Frame, Identity, frame};
 use crate::router::outbound::{Pressure, TrafficCount};
 use crate::router::peer_frames;
 use crate::runtime::clock;
@@ -350,7 +346,8 @@ impl Link {
         }
     }
 
-    fn poll_take(&self, connection: u64, cx: &Context<'_>) -> Poll<Option<Bytes>> {
+    /// The records of the next frame; `None` once `connection` no longer drains the queue.
+    pub(crate) fn poll_take(&self, connection: u64, cx: &Context<'_>) -> Poll<Option<Bytes>> {
         let mut state = self.state.lock();
         if state.connection != connection {
             return Poll::Ready(None);
@@ -392,38 +389,6 @@ impl Link {
     }
 }
 
-/// The request stream of one connection: a hello and, once the peer is validated, the link's queue.
-pub(crate) struct Outgoing {
-    hello: Option<Identity>,
-    admitted: Option<oneshot::Receiver<Arc<Link>>>,
-    link: Option<Arc<Link>>,
-    connection: u64,
-}
-
-impl Outgoing {
-    pub(crate) fn new(hello: Identity, admitted: oneshot::Receiver<Arc<Link>>, connection: u64) -> Self {
-        Self { hello: Some(hello), admitted: Some(admitted), link: None, connection }
-    }
-}
-
-impl Stream for Outgoing {
-    type Item = Frame;
-
-    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Frame>> {
-        if let Some(hello) = self.hello.take() {
-            return Poll::Ready(Some(Frame { body: Some(frame::Body::Hello(hello)) }));
-        }
-        if let Some(admitted) = &mut self.admitted {
-            let Poll::Ready(link) = Pin::new(admitted).poll(cx) else { return Poll::Pending };
-            self.admitted = None;
-            self.link = link.ok();
-        }
-        let Some(link) = &self.link else { return Poll::Ready(None) };
-        let taken = std::task::ready!(link.poll_take(self.connection, cx));
-        Poll::Ready(taken.map(|records| Frame { body: Some(frame::Body::Records(records)) }))
-    }
-}
-
 /// Messages are dropped when this many bytes are queued for a peer and no frame was sent for
 /// [`NO_PROGRESS_TIMEOUT`].
 const PENDING_MAX: usize = 64 << 20;
@@ -436,40 +401,14 @@ const HARD_STALL: Duration = Duration::from_secs(5);
 const NO_PROGRESS_TIMEOUT: Duration = Duration::from_millis(250);
 /// The usual frame size. A single larger flush makes a larger frame.
 pub(crate) const FRAME_BYTES: usize = 256 << 10;
+/// A frame holds at least one whole message; this bounds what a peer may make us allocate.
+pub(crate) const FRAME_BYTES_MAX: usize = 256 << 20;
 /// Leaves space for the frame's envelope.
 const RECORDS_BYTES_MAX: usize = FRAME_BYTES_MAX - 1024;
 
 #[cfg(test)]
 mod tests {
-    use futures::StreamExt;
-    use levee_protocol::ids::AccountName;
-
     use super::*;
-    use crate::router::Router;
-
-    #[tokio::test]
-    async fn any_number_of_subscriptions_is_synced_in_frames_of_the_usual_size() {
-        const COUNT: usize = 30_000;
-        let (router, link) = (Router::new(), Link::new(NodeId(2)));
-        for at in 0..COUNT {
-            router.local_interest().added(&AccountName::global(), format!("a.subject.{at}").as_bytes(), b"");
-        }
-        let (admit, admitted) = oneshot::channel();
-
-        assert!(router.local_interest().attach(&link, 1));
-        assert!(admit.send(Arc::clone(&link)).is_ok());
-
-        let mut outgoing = Outgoing::new(Identity::default(), admitted, 1).skip(1);
-        let mut told = 0;
-        while told < COUNT + 1 {
-            let Some(Frame { body: Some(frame::Body::Records(records)) }) = outgoing.next().await else {
-                panic!("the link ended");
-            };
-            assert!(records.len() < 2 * FRAME_BYTES, "{} bytes", records.len());
-            told += peer_frames::records(&records).count();
-        }
-        assert_eq!(link.pending(), 0, "producers have nothing to wait for");
-    }
 
     fn connected() -> Arc<Link> {
         let link = Link::new(NodeId(2));
