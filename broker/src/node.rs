@@ -20,9 +20,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use bytes::Bytes;
 use futures::StreamExt;
-use futures::future::{BoxFuture, OptionFuture};
+use futures::future::OptionFuture;
 use levee_protocol::ids::{GroupId, NodeId};
 use levee_raft::{Groups, GrpcTransport, JoinMode};
 use levee_storage::Storage;
@@ -31,7 +30,6 @@ pub use self::reload::Reload;
 pub use self::store::unmigrated_streams;
 use crate::account::Accounts;
 use crate::auth::keyring::{self, Keyring};
-use crate::cluster::kinds::Call;
 use crate::cluster::{Credentials, PeerEvent, Peers, PeersConfig};
 use crate::config::stream_limits::Limits;
 use crate::config::{ActiveConfig, Addresses, Config, LEVEE_VERSION, Listen};
@@ -40,17 +38,14 @@ use crate::frontend::encrypted::ClientTlsAcceptor;
 use crate::frontend::listener::{AcceptGate, Handshake};
 use crate::frontend::nats::Sessions;
 use crate::frontend::websocket::Upgrades;
-use crate::jetstream::backup::restore;
-use crate::jetstream::meta::bootstrap::{Bootstrap, JoinRequester, Membership, Origin};
+use crate::jetstream::meta::bootstrap::{Bootstrap, Membership, Origin};
 use crate::jetstream::meta::membership::{self, Leaving};
 use crate::jetstream::meta::{self, Meta, reconcile};
-use crate::jetstream::mirror::{origin, orphans};
-use crate::jetstream::proxy::{Proxy, catalog};
+use crate::jetstream::mirror::orphans;
+use crate::jetstream::proxy::Proxy;
 use crate::jetstream::quota::{self, Quota};
 use crate::jetstream::services::StreamServices;
-use crate::jetstream::stream::ingest::internal_publish;
-use crate::jetstream::stream::{adoption, remote_info};
-use crate::jetstream::{Identity, JetStream, api, balance, readiness, replication, upgrade};
+use crate::jetstream::{Identity, JetStream, balance, readiness, replication, rpcs, upgrade};
 use crate::monitor::{Monitor, http};
 use crate::net::tcp;
 use crate::router::{Router, peer_frames};
@@ -453,8 +448,9 @@ async fn start_jetstream(
         Limits::of(config),
     );
     router.attach_services(StreamServices::new(Arc::clone(&jetstream)));
-    register_rpc_handlers(&jetstream, &bootstrap);
-    register_leave_handler(&jetstream, leaving, stop);
+    rpcs::register(&jetstream, &bootstrap);
+    replication::start(&jetstream);
+    membership::register_leave_rpc(&jetstream, leaving, stop);
     membership::log_join_refusals(peers, jetstream.identity().name.clone());
     jetstream.advertise_membership();
     tasks.spawn("feature level", upgrade::follow_level(Arc::clone(&jetstream)));
@@ -515,117 +511,6 @@ async fn join(
         tokio::time::sleep(ANNOUNCE_INTERVAL).await;
         jetstream.announce_all();
     }
-}
-
-fn register_rpc_handlers(jetstream: &Arc<JetStream>, bootstrap: &Arc<Bootstrap>) {
-    let peers = jetstream.peers();
-    for kind in [Call::Adopt, Call::Invite] {
-        let (bootstrap, jetstream) = (Arc::clone(bootstrap), Arc::downgrade(jetstream));
-        peers.on_call(
-            kind,
-            Arc::new(move |from, uid| {
-                let (bootstrap, jetstream) = (Arc::clone(&bootstrap), jetstream.clone());
-                Box::pin(async move {
-                    let Ok(uid) = std::str::from_utf8(&uid) else { return Bytes::from_static(b"no") };
-                    let name = jetstream.upgrade().and_then(|jetstream| jetstream.peers().name(from));
-                    let asker = match &name {
-                        _ if kind == Call::Invite => JoinRequester::Leader,
-                        Some(name) => JoinRequester::Founder(name),
-                        None => return Bytes::from_static(b"no"),
-                    };
-                    match bootstrap.adopt(uid, asker) {
-                        Ok(true) => {
-                            if let Some(jetstream) = jetstream.upgrade() {
-                                jetstream.advertise_membership();
-                            }
-                            Bytes::from_static(b"yes")
-                        }
-                        Ok(false) => Bytes::from_static(b"no"),
-                        Err(error) => {
-                            tracing::error!("can not join a cluster: {error}");
-                            Bytes::from_static(b"no")
-                        }
-                    }
-                })
-            }),
-        );
-    }
-    register_rpc_handler(jetstream, Call::Api, |jetstream, frame| {
-        Box::pin(api::answer_peer(jetstream, frame))
-    });
-    register_rpc_handler(jetstream, Call::Catalog, |jetstream, frame| {
-        Box::pin(catalog::answer(jetstream, frame))
-    });
-    register_rpc_handler(jetstream, Call::Origin, |jetstream, frame| {
-        Box::pin(origin::respond_to_peer(jetstream, frame))
-    });
-    replication::start(jetstream);
-    register_rpc_handler(jetstream, Call::FeedTunnel, replication::answer_tunnel);
-    register_rpc_handler(jetstream, Call::Publish, |jetstream, frame| {
-        Box::pin(internal_publish::answer(jetstream, frame))
-    });
-    register_rpc_handler(jetstream, Call::Reachable, |jetstream, frame| {
-        Box::pin(remote_info::answer_reachable(jetstream, frame))
-    });
-    register_rpc_handler(jetstream, Call::IsRemoved, |jetstream, frame| {
-        Box::pin(reconcile::handle_is_removed(jetstream, frame))
-    });
-    register_rpc_handler(jetstream, Call::MoveComplete, |jetstream, frame| {
-        Box::pin(adoption::answer_move_complete(jetstream, frame))
-    });
-    register_rpc_handler(jetstream, Call::Restore, |jetstream, frame| {
-        Box::pin(restore::answer(jetstream, frame))
-    });
-    register_rpc_handler(jetstream, Call::LevelApplied, |jetstream, frame| {
-        Box::pin(upgrade::answer_level_applied(jetstream, frame))
-    });
-    register_rpc_handler(jetstream, Call::Health, |jetstream, frame| {
-        Box::pin(upgrade::answer_health(jetstream, frame))
-    });
-    register_rpc_handler(jetstream, Call::OfferLeaders, |jetstream, frame| {
-        Box::pin(balance::answer_offer(jetstream, frame))
-    });
-    register_rpc_handler(jetstream, Call::Capacity, |jetstream, frame| {
-        Box::pin(balance::replicas::answer_capacity(jetstream, frame))
-    });
-    register_rpc_handler(jetstream, Call::StreamInfos, |jetstream, frame| {
-        Box::pin(remote_info::answer_stream_infos(jetstream, frame))
-    });
-}
-
-/// Responds to the meta leader after this node's removal, and stops the node when instructed to leave.
-fn register_leave_handler(jetstream: &Arc<JetStream>, leaving: &Arc<Leaving>, stop: &tasks::Stop) {
-    let (weak, leaving, stop) = (Arc::downgrade(jetstream), Arc::clone(leaving), stop.clone());
-    jetstream.peers().on_call(
-        Call::Leave,
-        Arc::new(move |_, frame| {
-            let (answer, goes) =
-                weak.upgrade().map_or((&b"no"[..], false), |jetstream| leaving.handle_request(&jetstream, &frame));
-            if goes {
-                tracing::error!(
-                    "this server was removed from the cluster and stops; to take part again it has to be started with an empty store_dir"
-                );
-                stop.stop();
-            }
-            Box::pin(std::future::ready(Bytes::from_static(answer)))
-        }),
-    );
-}
-
-/// Registers the handler for one kind of peer RPC. Once JetStream is dropped, responses are empty.
-fn register_rpc_handler(
-    jetstream: &Arc<JetStream>,
-    kind: Call,
-    answer: fn(Arc<JetStream>, Bytes) -> BoxFuture<'static, Bytes>,
-) {
-    let weak = Arc::downgrade(jetstream);
-    jetstream.peers().on_call(
-        kind,
-        Arc::new(move |_, frame| match weak.upgrade() {
-            Some(jetstream) => answer(jetstream, frame),
-            None => Box::pin(std::future::ready(Bytes::new())),
-        }),
-    );
 }
 
 async fn follow_peers(jetstream: Arc<JetStream>) {

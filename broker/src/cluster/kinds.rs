@@ -37,7 +37,7 @@ pub enum Forward {
     LeaderPinned = 50,
 }
 
-/// RPCs, sent with [`Peers::call`](super::Peers::call).
+/// RPCs, sent with [`Peers::call`](super::Peers::call). Each has one implementation of [`Rpc`](super::rpc::Rpc).
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 #[repr(u8)]
 pub enum Call {

@@ -7,6 +7,7 @@
 //! | file | contents |
 //! |---|---|
 //! | [`kinds`] | the kinds of forwards and calls |
+//! | [`rpc`] | typed calls and their encodings |
 //! | `levels` | which builds may join at the cluster's feature level |
 //! | `outgoing` | turns the queue to a peer into frames |
 //! | `connection` | whether the streams to a peer are still the same |
@@ -34,6 +35,7 @@ mod levels;
 mod outgoing;
 mod receive;
 mod routes;
+pub mod rpc;
 mod service;
 #[cfg(test)]
 mod tests;
@@ -155,7 +157,7 @@ pub enum PeerEvent {
 }
 
 /// The reason why a call failed.
-#[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
+#[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum CallError {
     /// The peer is not connected, and the call was not sent.
     #[error("the peer is not connected")]
@@ -172,6 +174,9 @@ pub enum CallError {
     /// The peer has no handler for this kind of call; it may be starting or stopping.
     #[error("the peer has no handler for this call")]
     NoHandler,
+    /// The response does not decode.
+    #[error(transparent)]
+    Malformed(rpc::Malformed),
 }
 
 type ForwardHandler = Arc<dyn Fn(NodeId, Bytes) + Send + Sync>;
@@ -402,7 +407,7 @@ impl Peers {
     }
 
     /// Calls a node's handler for `kind` and waits for the response.
-    pub async fn call(
+    async fn call_raw(
         &self,
         node: NodeId,
         kind: kinds::Call,
@@ -443,7 +448,7 @@ impl Peers {
     }
 
     /// Registers the handler for calls of a kind. Its future runs on its own task.
-    pub fn on_call(&self, kind: kinds::Call, handler: CallHandler) {
+    fn on_call_raw(&self, kind: kinds::Call, handler: CallHandler) {
         self.call_handlers.rcu(|handlers| {
             let mut handlers = BTreeMap::clone(handlers);
             handlers.insert(kind as u8, Arc::clone(&handler));

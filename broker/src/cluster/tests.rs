@@ -20,6 +20,7 @@ use tonic_prost::ProstCodec;
 
 use crate::cluster::kinds::{Call, Forward};
 use crate::cluster::proto::{Frame, Identity, Welcome};
+use crate::cluster::rpc::{Json, Rpc};
 use crate::cluster::{
     CallError, Credentials, PeerEvent, PeerGone, Peers, PeersConfig, Routes, incoming, reachable,
 };
@@ -411,7 +412,7 @@ async fn a_node_that_has_moved_is_dialed_where_it_is_when_its_link_breaks() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_second_address_of_a_node_leaves_its_link_alone() {
     let (one, two) = pair().await;
-    one.peers.on_call(Call::Api, Arc::new(|_, payload| Box::pin(async move { payload })));
+    one.peers.on_call_raw(Call::Api, Arc::new(|_, payload| Box::pin(async move { payload })));
     let mut events = one.peers.events();
     let dialed = || one.peers.next_connection.load(Ordering::Relaxed);
     let before = dialed();
@@ -420,7 +421,8 @@ async fn a_second_address_of_a_node_leaves_its_link_alone() {
     wait_until("it is dialed there, too", || dialed() > before).await;
 
     for _ in 0..100 {
-        let answer = two.peers.call(NodeId(1), Call::Api, Bytes::from("hi"), Duration::from_secs(5)).await;
+        let answer =
+            two.peers.call_raw(NodeId(1), Call::Api, Bytes::from("hi"), Duration::from_secs(5)).await;
         assert_eq!(answer.unwrap(), "hi");
     }
     assert!(events.try_recv().is_err(), "it neither left nor came");
@@ -433,7 +435,7 @@ async fn forwards_arrive_in_order_and_calls_are_answered() {
     let sink = Arc::clone(&seen);
     let hear = move |from, payload: Bytes| sink.lock().push((from, payload));
     two.peers.on_forward(Forward::Publish, Arc::new(hear));
-    two.peers.on_call(
+    two.peers.on_call_raw(
         Call::Api,
         Arc::new(|from, payload: Bytes| {
             Box::pin(async move {
@@ -450,20 +452,20 @@ async fn forwards_arrive_in_order_and_calls_are_answered() {
     }
     let call = |payload: &'static str, timeout| {
         let (payload, timeout) = (Bytes::from_static(payload.as_bytes()), Duration::from_millis(timeout));
-        one.peers.call(NodeId(2), Call::Api, payload, timeout)
+        one.peers.call_raw(NodeId(2), Call::Api, payload, timeout)
     };
     assert_eq!(call("hi", 5000).await.unwrap(), "1 said hi");
     assert_eq!(call("slow", 20).await, Err(CallError::Timeout));
     assert_eq!(
-        one.peers.call(NodeId(2), Call::Leave, Bytes::new(), Duration::from_secs(5)).await,
+        one.peers.call_raw(NodeId(2), Call::Leave, Bytes::new(), Duration::from_secs(5)).await,
         Err(CallError::NoHandler)
     );
     assert_eq!(
-        one.peers.call(NodeId(8), Call::Api, Bytes::new(), Duration::from_secs(5)).await,
+        one.peers.call_raw(NodeId(8), Call::Api, Bytes::new(), Duration::from_secs(5)).await,
         Err(CallError::Gone)
     );
     assert_eq!(
-        two.peers.call(NodeId(2), Call::Api, Bytes::from("me"), Duration::from_secs(5)).await.unwrap(),
+        two.peers.call_raw(NodeId(2), Call::Api, Bytes::from("me"), Duration::from_secs(5)).await.unwrap(),
         "2 said me"
     );
 
@@ -727,4 +729,27 @@ fn a_wildcard_address_means_where_the_node_is() {
     assert_eq!(reachable("n1.example:6222", Some(seen)).as_deref(), Some("n1.example:6222"));
     assert_eq!(reachable("0.0.0.0:6222", None), None);
     assert_eq!(reachable("", Some(seen)), None);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_malformed_request_and_a_dropped_handler_get_fixed_responses() {
+    struct Multiply;
+    impl Rpc for Multiply {
+        const KIND: Call = Call::Api;
+        const IF_MALFORMED: &'static [u8] = b"malformed";
+        type Request = Json<u32>;
+        type Response = Json<u32>;
+    }
+    let (one, two) = pair().await;
+    let (factor, timeout) = (Arc::new(3_u32), Duration::from_secs(5));
+    two.peers.serve(Multiply, &factor, |factor, Json(number)| std::future::ready(Json(number * *factor)));
+    let typed = || one.peers.call(NodeId(2), Multiply, Json(7), timeout);
+    let raw = |request: &'static str| one.peers.call_raw(NodeId(2), Call::Api, request.into(), timeout);
+
+    assert_eq!(typed().await.unwrap().0, 21);
+    assert_eq!(raw("seven").await.unwrap(), "malformed");
+
+    drop(factor);
+    assert_eq!(raw("7").await.unwrap(), "");
+    assert!(matches!(typed().await, Err(CallError::Malformed(_))));
 }

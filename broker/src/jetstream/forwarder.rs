@@ -27,7 +27,7 @@ use levee_protocol::ids::{GroupId, NodeId};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::Notify;
 
-use crate::cluster::kinds::{Call, Forward};
+use crate::cluster::kinds::Forward;
 use crate::cluster::{Connection, Peers};
 use crate::jetstream::JetStream;
 use crate::jetstream::directory::Directory;
@@ -122,14 +122,7 @@ impl Forwarder {
                 (Err(error), _) => tracing::error!("from server {node}: {error}"),
             }),
         );
-        let weak = Arc::downgrade(self);
-        self.peers.on_call(
-            Call::Stopping,
-            Arc::new(move |node, _| match weak.upgrade() {
-                Some(forwarder) => forwarder.peer_stops(node).boxed(),
-                None => std::future::ready(bytes::Bytes::new()).boxed(),
-            }),
-        );
+        self.register_stopping_rpc();
     }
 
     /// The sink for a subject that this stream captures. It has responders even without a leader: its publishes are held.

@@ -16,6 +16,7 @@ pub mod quota;
 pub(crate) mod readiness;
 pub mod remote_api;
 pub mod replication;
+pub(crate) mod rpcs;
 pub mod services;
 pub mod stream;
 pub mod upgrade;

@@ -12,8 +12,8 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use bytes::{Buf, Bytes};
-use futures::future::{BoxFuture, FutureExt};
+use bytes::Buf;
+use futures::future::BoxFuture;
 use levee_protocol::api::{AckKind, Endpoint};
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{AccountName, GroupId, NodeId};
@@ -21,7 +21,7 @@ use levee_protocol::subject::has_empty_token;
 use parking_lot::Mutex;
 use tokio::sync::broadcast::{self, error::RecvError};
 
-use crate::cluster::kinds::{Call, Forward};
+use crate::cluster::kinds::Forward;
 use crate::cluster::{PeerEvent, Peers};
 use crate::jetstream::consumer::pulls::Pulls;
 use crate::jetstream::directory::Directory;
@@ -30,6 +30,7 @@ use crate::jetstream::proxy::catalog::Catalog;
 use crate::jetstream::services::addressee;
 use crate::jetstream::stream::forward;
 use crate::jetstream::stream::no_responders::no_responders;
+use crate::jetstream::stream::remote_info::ReachableRpc;
 use crate::router::sink::API_SINK;
 use crate::router::{ClientInfo, Inbound, InboundItem, Resolved, Router, Services, Sink};
 use crate::runtime::{clock, tasks};
@@ -136,19 +137,14 @@ impl Proxy {
             }),
         );
         let weak = self.weak.clone();
-        self.peers.on_call(
-            Call::Reachable,
-            Arc::new(move |node, _| {
-                let proxy = weak.upgrade();
-                async move {
-                    if let Some(proxy) = proxy {
-                        proxy.refresh_from(node).await;
-                    }
-                    Bytes::new()
+        self.peers.on_call(ReachableRpc, move |node, _| {
+            let proxy = weak.upgrade();
+            async move {
+                if let Some(proxy) = proxy {
+                    proxy.refresh_from(node).await;
                 }
-                .boxed()
-            }),
-        );
+            }
+        });
     }
 
     async fn follow_peers(self: Arc<Self>, mut events: broadcast::Receiver<PeerEvent>) {

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::future::join_all;
 use levee_protocol::api::site::LinkStatus;
 use levee_protocol::time::Nanos;
@@ -17,6 +16,7 @@ use super::relay::{Advert, SiteAdvert};
 use super::remote::Remote;
 use super::{Links, Service};
 use crate::cluster::kinds::Call;
+use crate::cluster::rpc::{Json, Rpc};
 use crate::runtime::clock;
 
 const UP: &str = "levee_link_up";
@@ -43,9 +43,9 @@ impl Links {
     pub async fn cluster_status(&self) -> Vec<LinkStatus> {
         let mut merged = self.status();
         let peers = self.relay.capable_peers().into_iter();
-        let calls = peers.map(|node| self.peers.call(node, Call::LinkStatus, Bytes::new(), PEER_TIMEOUT));
-        for response in join_all(calls).await.into_iter().flatten() {
-            for other in serde_json::from_slice::<Vec<LinkStatus>>(&response).unwrap_or_default() {
+        let calls = peers.map(|node| self.peers.call(node, LinkStatusRpc, (), PEER_TIMEOUT));
+        for Json(response) in join_all(calls).await.into_iter().flatten() {
+            for other in response {
                 match merged.iter_mut().find(|status| status.site == other.site) {
                     Some(status) => merge(status, &other),
                     None => merged.push(other),
@@ -119,15 +119,20 @@ impl Meter {
     }
 }
 
+/// Fetches a peer's view of each remote.
+struct LinkStatusRpc;
+
+impl Rpc for LinkStatusRpc {
+    const KIND: Call = Call::LinkStatus;
+    type Request = ();
+    type Response = Json<Vec<LinkStatus>>;
+}
+
 pub(super) fn answer_peers(links: &Arc<Links>) {
     let weak = Arc::downgrade(links);
-    links.peers.on_call(
-        Call::LinkStatus,
-        Arc::new(move |_, _| {
-            let status = weak.upgrade().map(|links| links.status()).unwrap_or_default();
-            Box::pin(std::future::ready(Bytes::from(serde_json::to_vec(&status).unwrap_or_default())))
-        }),
-    );
+    links.peers.on_call(LinkStatusRpc, move |_, ()| {
+        std::future::ready(Json(weak.upgrade().map(|links| links.status()).unwrap_or_default()))
+    });
 }
 
 /// Samples the links at intervals, and publishes their state then and whenever a connection opens or closes.

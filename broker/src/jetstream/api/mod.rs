@@ -55,7 +55,7 @@ use levee_protocol::wire::headers::HeaderBlock;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
-pub use peer_call::answer_peer;
+pub(crate) use peer_call::register_rpcs;
 pub(crate) use read_queue::ReadQueue;
 pub use request_limiter::RequestLimiter;
 
@@ -726,10 +726,10 @@ mod tests {
 
     #[test]
     fn a_non_idempotent_request_is_not_retried_when_its_response_was_lost() {
-        let check = |endpoint, error, is_tried_again| {
+        let check = |endpoint, error: CallError, is_tried_again| {
             let request = Request { endpoint, stream: "S", consumer: "C", rest: "", account: "" };
             assert_eq!(
-                is_unavailable(&peer_outcome(&request, Err(error))),
+                is_unavailable(&peer_outcome(&request, Err(error.clone()))),
                 is_tried_again,
                 "{endpoint:?}: {error}"
             );

@@ -10,13 +10,41 @@ use levee_protocol::ids::{AccountName, NodeId};
 
 use crate::cluster::CallError;
 use crate::cluster::kinds::Call;
+use crate::cluster::rpc::{Body, Malformed, Rpc};
 use crate::jetstream::JetStream;
 use crate::jetstream::api::{Caller, HOPS_MAX, parse, try_once, waiting_get};
 
 pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Sends an API request to a peer: `hops u8 | account_len u8 | account | client_len u16 | client (JSON) |
-/// subject_len u16 | subject | body`.
+/// An API request. The response is the one for the client, or empty if the peer can't handle the request now.
+struct ApiRpc;
+
+impl Rpc for ApiRpc {
+    const KIND: Call = Call::Api;
+    type Request = PackedRequest;
+    type Response = Bytes;
+}
+
+/// `hops u8 | account_len u8 | account | client_len u16 | client (JSON) | subject_len u16 | subject | body`.
+///
+/// It stays packed, so that a caller copies its borrowed request only once.
+struct PackedRequest(Bytes);
+
+impl Body for PackedRequest {
+    fn into_wire(self) -> Bytes {
+        self.0
+    }
+
+    fn from_wire(bytes: Bytes) -> Result<Self, Malformed> {
+        Ok(Self(bytes))
+    }
+}
+
+pub(crate) fn register_rpcs(jetstream: &Arc<JetStream>) {
+    jetstream.peers().serve(ApiRpc, jetstream, answer_peer);
+}
+
+/// Sends an API request to a peer.
 pub(super) async fn call(
     jetstream: &JetStream,
     node: NodeId,
@@ -25,6 +53,10 @@ pub(super) async fn call(
     body: &[u8],
     hops: u8,
 ) -> Result<Bytes, CallError> {
+    jetstream.peers().call(node, ApiRpc, pack(caller, subject, body, hops), CALL_TIMEOUT).await
+}
+
+fn pack(caller: Caller<'_>, subject: &[u8], body: &[u8], hops: u8) -> PackedRequest {
     let account = caller.account.as_str().as_bytes();
     let client = serde_json::to_vec(caller.client).expect("plain data encodes");
     let mut frame = BytesMut::with_capacity(6 + account.len() + client.len() + subject.len() + body.len());
@@ -38,13 +70,13 @@ pub(super) async fn call(
     frame.put_u16_le(u16::try_from(subject.len()).expect("bounded by max_control_line"));
     frame.put_slice(subject);
     frame.put_slice(body);
-    jetstream.peers().call(node, Call::Api, frame.freeze(), CALL_TIMEOUT).await
+    PackedRequest(frame.freeze())
 }
 
 /// Handles a peer's API request. The response is empty if the request is malformed or can't be handled now,
 /// and the peer then retries.
-pub async fn answer_peer(jetstream: Arc<JetStream>, frame: Bytes) -> Bytes {
-    let Some((hops, account, client, subject, body)) = decode_call(frame) else { return Bytes::new() };
+async fn answer_peer(jetstream: Arc<JetStream>, request: PackedRequest) -> Bytes {
+    let Some((hops, account, client, subject, body)) = unpack(request) else { return Bytes::new() };
     if parse(&jetstream, &subject).is_some_and(|request| request.endpoint == Endpoint::DirectGet) {
         return waiting_get::take_from_peer(&jetstream, body).await;
     }
@@ -55,7 +87,7 @@ pub async fn answer_peer(jetstream: Arc<JetStream>, frame: Bytes) -> Bytes {
     }
 }
 
-fn decode_call(mut frame: Bytes) -> Option<(u8, AccountName, ClientInfo, Bytes, Bytes)> {
+fn unpack(PackedRequest(mut frame): PackedRequest) -> Option<(u8, AccountName, ClientInfo, Bytes, Bytes)> {
     let take = |frame: &mut Bytes, len: usize| (frame.len() >= len).then(|| frame.split_to(len));
     let mut head = take(&mut frame, 2)?;
     let (hops, account_len) = (head.get_u8().min(HOPS_MAX - 1), head.get_u8() as usize);
@@ -66,4 +98,22 @@ fn decode_call(mut frame: Bytes) -> Option<(u8, AccountName, ClientInfo, Bytes, 
     let subject_len = take(&mut frame, 2)?.get_u16_le() as usize;
     let subject = take(&mut frame, subject_len)?;
     Some((hops, account, client, subject, frame))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_request_encoding_is_pinned() {
+        let account = AccountName::parse("A").unwrap();
+        let client: ClientInfo = serde_json::from_str(r#"{"acc":"A"}"#).unwrap();
+
+        let wire = pack(Caller { account: &account, client: &client }, b"sub", b"body", 1).into_wire();
+
+        assert_eq!(wire, &b"\x01\x01A\x0b\0{\"acc\":\"A\"}\x03\0subbody"[..]);
+        let (hops, unpacked_account, _, subject, body) = unpack(PackedRequest(wire.clone())).unwrap();
+        assert_eq!((hops, unpacked_account, subject, body), (1, account, "sub".into(), "body".into()));
+        assert!(unpack(PackedRequest(wire.slice(..8))).is_none());
+    }
 }

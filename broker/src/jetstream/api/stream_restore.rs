@@ -43,24 +43,18 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
 
     use levee_protocol::api::Endpoint;
     use levee_protocol::ids::{AccountName, StreamName};
 
     use super::*;
-    use crate::cluster::kinds::Call;
     use crate::frontend::nats::testing::wait_until;
     use crate::jetstream::api::tests::{ask, founded};
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_restore_whose_stream_lost_its_only_node_releases_the_name() {
         let (jetstream, _) = founded("OTHER").await;
-        let answering = Arc::clone(&jetstream);
-        jetstream.peers().on_call(
-            Call::Restore,
-            Arc::new(move |_, frame| Box::pin(restore::answer(Arc::clone(&answering), frame))),
-        );
+        restore::register_rpcs(&jetstream);
         let (account, name) = (AccountName::global(), StreamName::parse("S").unwrap());
         let is_held = || jetstream.meta().read(|machine| machine.stream(&account, &name).is_some());
         let body = r#"{"config":{"name":"S","subjects":["s"],"num_replicas":1},"state":{}}"#;

@@ -37,7 +37,9 @@ use levee_storage::kind::{BLOCK, INLINE};
 use serde::{Deserialize, Serialize};
 use tokio::task::unconstrained;
 
-use crate::cluster::{CallError, kinds};
+use crate::cluster::CallError;
+use crate::cluster::kinds::Call;
+use crate::cluster::rpc::{self, Body, Json, Malformed, Rpc};
 use crate::jetstream::JetStream;
 use crate::jetstream::advisory::{publish_one, stream_action};
 use crate::jetstream::backup::packing::BlockPacker;
@@ -66,10 +68,51 @@ const IN_FLIGHT_MAX: usize = 256;
 /// Limit on bytes in flight.
 const IN_FLIGHT_BYTES_MAX: usize = 8 << 20;
 
-#[derive(Serialize, Deserialize)]
-enum Call {
+/// Begins a restore on the stream's leader, or ends it on the meta leader.
+struct RestoreRpc;
+
+impl Rpc for RestoreRpc {
+    const KIND: Call = Call::Restore;
+    type Request = Json<Request>;
+    type Response = Response;
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+enum Request {
     Begin { group: GroupId, client: Box<advisory::ClientInfo> },
     End { group: GroupId, complete: bool },
+}
+
+#[derive(Clone, Debug, PartialEq)]
+enum Response {
+    /// The peer is not the required leader.
+    NotLeader,
+    /// The subject for the archive.
+    Listening(String),
+    InProgress,
+    /// Whether the stream exists afterwards.
+    Ended(bool),
+}
+
+impl Body for Response {
+    fn into_wire(self) -> Bytes {
+        match self {
+            Self::NotLeader => Bytes::new(),
+            Self::Listening(subject) => subject.into_wire(),
+            Self::InProgress => Bytes::from_static(IN_PROGRESS),
+            Self::Ended(exists) => exists.into_wire(),
+        }
+    }
+
+    fn from_wire(bytes: Bytes) -> Result<Self, Malformed> {
+        Ok(match &bytes[..] {
+            b"" => Self::NotLeader,
+            IN_PROGRESS => Self::InProgress,
+            rpc::YES => Self::Ended(true),
+            rpc::NO => Self::Ended(false),
+            _ => Self::Listening(String::from_wire(bytes)?),
+        })
+    }
 }
 
 /// Has a new stream's leader listen for its archive, and returns the subject. An earlier restore that has
@@ -80,17 +123,16 @@ pub async fn begin(
     group: GroupId,
     client: &advisory::ClientInfo,
 ) -> Option<Result<String, ApiError>> {
-    let call = Call::Begin { group, client: Box::new(client.clone()) };
+    let request = Request::Begin { group, client: Box::new(client.clone()) };
     let started = clock::monotonic();
     while started.elapsed() < LEADER_TIMEOUT {
         if let Some(leader) = jetstream.directory().leader(group)
-            && let Ok(answer) = call_node(jetstream, leader, &call).await
-            && let Ok(subject) = String::from_utf8(answer.into())
+            && let Ok(response) = call_node(jetstream, leader, request.clone()).await
         {
-            match subject.as_bytes() {
-                b"" => {}
-                IN_PROGRESS => return Some(Err(ApiError::restore_name_exists())),
-                _ => return Some(Ok(subject)),
+            match response {
+                Response::NotLeader | Response::Ended(_) => {}
+                Response::InProgress => return Some(Err(ApiError::restore_name_exists())),
+                Response::Listening(subject) => return Some(Ok(subject)),
             }
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -103,25 +145,25 @@ pub async fn abort(jetstream: &Arc<JetStream>, group: GroupId) {
     end(jetstream, group, false).await;
 }
 
-async fn call_node(jetstream: &Arc<JetStream>, node: NodeId, call: &Call) -> Result<Bytes, CallError> {
-    let frame = serde_json::to_vec(call).expect("plain data encodes");
-    jetstream.peers().call(node, kinds::Call::Restore, frame.into(), CALL_TIMEOUT).await
+async fn call_node(
+    jetstream: &Arc<JetStream>,
+    node: NodeId,
+    request: Request,
+) -> Result<Response, CallError> {
+    jetstream.peers().call(node, RestoreRpc, Json(request), CALL_TIMEOUT).await
 }
 
-/// Handles a peer's [`kinds::Call::Restore`]. The response is empty if this node is not the required leader.
-pub async fn answer(jetstream: Arc<JetStream>, frame: Bytes) -> Bytes {
-    match serde_json::from_slice(&frame) {
-        Ok(Call::Begin { group, .. }) if jetstream.transfers().is_begun(group) => {
-            Bytes::from_static(IN_PROGRESS)
-        }
-        Ok(Call::Begin { group, client }) => start(&jetstream, group, *client).unwrap_or_default().into(),
-        Ok(Call::End { group, complete }) => match end_here(&jetstream, group, complete).await {
-            Some(true) => Bytes::from_static(b"yes"),
-            Some(false) => Bytes::from_static(b"no"),
-            None => Bytes::new(),
-        },
-        Err(_) => Bytes::new(),
-    }
+pub(crate) fn register_rpcs(jetstream: &Arc<JetStream>) {
+    jetstream.peers().serve(RestoreRpc, jetstream, answer);
+}
+
+async fn answer(jetstream: Arc<JetStream>, Json(request): Json<Request>) -> Response {
+    let response = match request {
+        Request::Begin { group, .. } if jetstream.transfers().is_begun(group) => Some(Response::InProgress),
+        Request::Begin { group, client } => start(&jetstream, group, *client).map(Response::Listening),
+        Request::End { group, complete } => end_here(&jetstream, group, complete).await.map(Response::Ended),
+    };
+    response.unwrap_or(Response::NotLeader)
 }
 
 /// Reports a restore's outcome to the meta group. True if the stream exists afterwards.
@@ -130,13 +172,10 @@ async fn end(jetstream: &Arc<JetStream>, group: GroupId, complete: bool) -> bool
     while started.elapsed() < END_TIMEOUT {
         let leader = jetstream.meta().group().and_then(|meta| meta.leadership().borrow().leader);
         if let Some(leader) = leader
-            && let Ok(answer) = call_node(jetstream, leader, &Call::End { group, complete }).await
+            && let Ok(Response::Ended(exists)) =
+                call_node(jetstream, leader, Request::End { group, complete }).await
         {
-            match &answer[..] {
-                b"yes" => return true,
-                b"no" => return false,
-                _ => {}
-            }
+            return exists;
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
@@ -708,7 +747,16 @@ mod tests {
         for call in
             [r#"{"Begin":{"group":16,"client":{"acc":"A"}}}"#, r#"{"End":{"group":16,"complete":true}}"#]
         {
-            assert_eq!(serde_json::to_string(&serde_json::from_str::<Call>(call).unwrap()).unwrap(), call);
+            assert_eq!(serde_json::to_string(&serde_json::from_str::<Request>(call).unwrap()).unwrap(), call);
         }
+    }
+
+    #[test]
+    fn responses_are_pinned() {
+        rpc::assert_encoding(Response::NotLeader, b"");
+        rpc::assert_encoding(Response::Listening("a.subject".into()), b"a.subject");
+        rpc::assert_encoding(Response::InProgress, b"under way");
+        rpc::assert_encoding(Response::Ended(true), b"yes");
+        rpc::assert_encoding(Response::Ended(false), b"no");
     }
 }

@@ -19,11 +19,11 @@ pub(crate) mod replicas;
 mod survey;
 mod transfer;
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 pub(crate) use self::driver::run;
-pub(crate) use self::offer::answer as answer_offer;
 pub(crate) use self::pins::{on_pinned, pin};
 pub(crate) use self::transfer::{is_current, successor_by_tags};
 use crate::config::Config;
@@ -70,4 +70,9 @@ pub(crate) async fn stop(jetstream: &JetStream) {
         }
     };
     let _ = tokio::time::timeout(STOP_TIMEOUT, finished).await;
+}
+
+pub(crate) fn register_rpcs(jetstream: &Arc<JetStream>) {
+    offer::register_rpcs(jetstream);
+    replicas::register_rpcs(jetstream);
 }

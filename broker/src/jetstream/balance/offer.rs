@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use bytes::Bytes;
 use levee_broker_core::balance::leaders::{Reason, Transfer, improves_balance};
 use levee_protocol::ids::{GroupId, NodeId};
 use levee_storage::SpaceClass;
@@ -15,6 +14,7 @@ use prost::Message;
 use tokio::time::Instant;
 
 use crate::cluster::kinds::Call;
+use crate::cluster::rpc::{Proto, Rpc};
 use crate::jetstream::JetStream;
 use crate::jetstream::balance::transfer::LAG_MAX;
 use crate::jetstream::stream::members;
@@ -24,7 +24,16 @@ const OFFER_TIMEOUT: Duration = Duration::from_secs(1);
 /// An accepted leadership that has not arrived by then is no longer expected.
 const INCOMING_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// The request of [`Call::OfferLeaders`].
+/// Offers leaderships to a peer.
+struct OfferLeadersRpc;
+
+impl Rpc for OfferLeadersRpc {
+    const KIND: Call = Call::OfferLeaders;
+    type Request = Proto<Offer>;
+    type Response = Proto<Acceptance>;
+}
+
+/// The request of [`OfferLeadersRpc`].
 #[derive(Message)]
 struct Offer {
     #[prost(message, repeated, tag = "1")]
@@ -43,7 +52,7 @@ struct OfferedStream {
     source_leaders: Option<u64>,
 }
 
-/// The response of [`Call::OfferLeaders`]. An empty one refuses everything for now.
+/// The response of [`OfferLeadersRpc`]. An empty one refuses everything for now.
 #[derive(Message)]
 pub(super) struct Acceptance {
     /// The groups that the target takes.
@@ -76,14 +85,17 @@ pub(super) async fn send(jetstream: &JetStream, to: NodeId, transfers: &[Transfe
         },
     };
     let peers = jetstream.peers().peers().into_iter().map(|peer| peer.node.0).collect();
-    let offer = Offer { streams: transfers.iter().map(offered).collect(), peers }.encode_to_vec();
-    let response = jetstream.peers().call(to, Call::OfferLeaders, offer.into(), OFFER_TIMEOUT).await;
-    response.ok().and_then(|response| Acceptance::decode(response).ok()).unwrap_or_default()
+    let offer = Offer { streams: transfers.iter().map(offered).collect(), peers };
+    let response = jetstream.peers().call(to, OfferLeadersRpc, Proto(offer), OFFER_TIMEOUT).await;
+    response.map(|Proto(acceptance)| acceptance).unwrap_or_default()
 }
 
-/// Responds to a peer's [`Call::OfferLeaders`].
-pub(crate) async fn answer(jetstream: Arc<JetStream>, request: Bytes) -> Bytes {
-    Offer::decode(request).map(|offer| accept(&jetstream, &offer).encode_to_vec().into()).unwrap_or_default()
+pub(super) fn register_rpcs(jetstream: &Arc<JetStream>) {
+    jetstream.peers().serve(OfferLeadersRpc, jetstream, answer);
+}
+
+async fn answer(jetstream: Arc<JetStream>, Proto(offer): Proto<Offer>) -> Proto<Acceptance> {
+    Proto(accept(&jetstream, &offer))
 }
 
 fn accept(jetstream: &JetStream, offer: &Offer) -> Acceptance {

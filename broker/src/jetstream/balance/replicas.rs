@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::future::join_all;
 use levee_broker_core::balance::replicas::{Capacity, Layout, Limit, Measurements, Move};
 use levee_broker_core::meta::MetaMachine;
@@ -19,6 +18,7 @@ use levee_storage::SpaceClass;
 use prost::Message;
 
 use crate::cluster::kinds::Call;
+use crate::cluster::rpc::{Proto, Rpc};
 use crate::jetstream::JetStream;
 use crate::jetstream::stream::{members, run_blocking};
 
@@ -29,7 +29,16 @@ const MOVES_MAX: usize = 1000;
 /// Planning scans a server's streams for each move while it holds the meta state, so with many streams a plan has fewer moves.
 const SCANS_MAX: usize = 1_000_000;
 
-/// The response to [`Call::Capacity`].
+/// Fetches how much a peer can store, and the size of its replicas.
+struct CapacityRpc;
+
+impl Rpc for CapacityRpc {
+    const KIND: Call = Call::Capacity;
+    type Request = ();
+    type Response = Proto<Report>;
+}
+
+/// The response to [`CapacityRpc`].
 #[derive(Message)]
 struct Report {
     /// Absent in the empty response of a server that is stopping.
@@ -57,10 +66,13 @@ struct ReportedReplica {
     bytes: u64,
 }
 
-/// Responds to a peer's [`Call::Capacity`].
-pub(crate) async fn answer_capacity(jetstream: Arc<JetStream>, _request: Bytes) -> Bytes {
+pub(super) fn register_rpcs(jetstream: &Arc<JetStream>) {
+    jetstream.peers().serve(CapacityRpc, jetstream, answer_capacity);
+}
+
+async fn answer_capacity(jetstream: Arc<JetStream>, (): ()) -> Proto<Report> {
     if jetstream.balancer().is_stopping.load(Ordering::SeqCst) {
-        return Bytes::new();
+        return Proto(Report::default());
     }
     let (mut replicas, mut in_files) = (Vec::new(), 0);
     for replica in jetstream.replicas() {
@@ -78,7 +90,7 @@ pub(crate) async fn answer_capacity(jetstream: Arc<JetStream>, _request: Bytes) 
         Some(ReportedLimit { stored_max, reserved_max })
     };
     let file = limit(StorageType::File, free.saturating_add(in_files));
-    Report { file, memory: limit(StorageType::Memory, u64::MAX), replicas }.encode_to_vec().into()
+    Proto(Report { file, memory: limit(StorageType::Memory, u64::MAX), replicas })
 }
 
 /// The moves that would even out the cluster now.
@@ -168,8 +180,8 @@ async fn measure(jetstream: &JetStream) -> Result<Measurements, ApiError> {
         return Err(ApiError::rebalance_needs_upgrade(&old.name));
     }
     let reports = jetstream.alive_nodes().into_iter().map(|node| async move {
-        let response = peers.call(node, Call::Capacity, Bytes::new(), MEASURE_TIMEOUT).await.ok()?;
-        Some((node, Report::decode(response).ok()?))
+        let Proto(report) = peers.call(node, CapacityRpc, (), MEASURE_TIMEOUT).await.ok()?;
+        Some((node, report))
     });
     let mut measured = Measurements::default();
     for (node, report) in join_all(reports).await.into_iter().flatten() {

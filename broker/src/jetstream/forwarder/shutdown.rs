@@ -5,18 +5,27 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::future::{join, join_all};
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::NodeId;
 
 use crate::cluster::kinds::Call;
+use crate::cluster::rpc::Rpc;
 use crate::jetstream::forwarder::pending::Pending;
 use crate::jetstream::forwarder::{Forwarder, STALLED_POLL_INTERVAL};
 use crate::runtime::clock;
 
 /// How long a stop waits for publishes to settle.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Announces that the caller stops. The response means that no publishes are in flight to it.
+struct StoppingRpc;
+
+impl Rpc for StoppingRpc {
+    const KIND: Call = Call::Stopping;
+    type Request = ();
+    type Response = ();
+}
 
 impl Forwarder {
     /// Stops reading from clients that publish, and returns when no batch is pending here or in flight to this node.
@@ -28,12 +37,24 @@ impl Forwarder {
         let calls = peers
             .into_iter()
             .filter(|node| self.peers.supports(*node, FeatureLevel::V2))
-            .map(|node| self.peers.call(node, Call::Stopping, Bytes::new(), DRAIN_TIMEOUT));
+            .map(|node| self.peers.call(node, StoppingRpc, (), DRAIN_TIMEOUT));
         join(join_all(calls), self.wait_until_all(Pending::is_empty)).await;
     }
 
-    /// Answers a peer's [`Call::Stopping`]. From now on publishes for streams that it still leads are held.
-    pub(super) async fn peer_stops(self: Arc<Self>, node: NodeId) -> Bytes {
+    pub(super) fn register_stopping_rpc(self: &Arc<Self>) {
+        let weak = Arc::downgrade(self);
+        self.peers.on_call(StoppingRpc, move |node, ()| {
+            let forwarder = weak.upgrade();
+            async move {
+                if let Some(forwarder) = forwarder {
+                    forwarder.peer_stops(node).await;
+                }
+            }
+        });
+    }
+
+    /// Answers a peer's [`StoppingRpc`]. From now on publishes for streams that it still leads are held.
+    async fn peer_stops(&self, node: NodeId) {
         self.peers.expect_disconnect(node);
         if let Some(connection) = self.peers.connection(node) {
             self.stopping_peers.rcu(|known| {
@@ -42,7 +63,6 @@ impl Forwarder {
             });
             self.wait_until_all(|pending| pending.in_flight_to().is_none_or(|to| to.node != node)).await;
         }
-        Bytes::new()
     }
 
     async fn wait_until_all(&self, is_done: impl Fn(&Pending) -> bool) {

@@ -32,8 +32,8 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::cluster::kinds::Call;
 use crate::cluster::{Peers, Routes};
+use crate::jetstream::meta::join::AdoptRpc;
 use crate::runtime::clock;
 
 /// How long a majority waits for the remaining nodes before it bootstraps without them.
@@ -399,12 +399,12 @@ impl Bootstrap {
         let uid = asking.uid.clone();
         let mut founders = BTreeSet::from([self.node]);
         for (node, name) in fresh {
-            match peers.call(*node, Call::Adopt, Bytes::from(uid.clone()), PROMISE_TIMEOUT).await {
-                Ok(answer) if answer.as_ref() == b"yes" => {
+            match peers.call(*node, AdoptRpc, uid.clone(), PROMISE_TIMEOUT).await {
+                Ok(true) => {
                     self.keep_uid();
                     founders.insert(*node);
                 }
-                Ok(_) => {
+                Ok(false) => {
                     // The request is retried shortly.
                     tracing::debug!(
                         "server {name} declined to bootstrap a cluster: it belongs to one or is bootstrapping its own"

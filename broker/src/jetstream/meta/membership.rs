@@ -16,9 +16,11 @@ use levee_raft::{Group, GroupStatus};
 
 use crate::cluster::Peers;
 use crate::cluster::kinds::{Call, Forward};
+use crate::cluster::rpc::{self, Body, Malformed, Rpc};
 use crate::jetstream::meta::bootstrap::MembershipAdvert;
+use crate::jetstream::meta::join::InviteRpc;
 use crate::jetstream::{JetStream, advisory, upgrade};
-use crate::runtime::clock;
+use crate::runtime::{clock, tasks};
 
 const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(2);
 const REGISTRATION_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -29,7 +31,7 @@ const SEEK_INTERVAL: Duration = Duration::from_secs(5);
 const INVITE_TIMEOUT: Duration = Duration::from_secs(2);
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The two [`Call::Leave`] requests to a removed node: whether it is ready to leave, and the order to leave.
+/// The two [`LeaveRpc`] requests to a removed node: whether it is ready to leave, and the order to leave.
 const CAN_LEAVE: u8 = 1;
 const LEAVE: u8 = 2;
 
@@ -251,12 +253,58 @@ fn holds_streams(jetstream: &JetStream, node: NodeId) -> bool {
 }
 
 async fn can_leave(jetstream: &JetStream, node: NodeId, uid: &str) -> bool {
-    call_leave(jetstream, node, CAN_LEAVE, uid).await.is_some_and(|answer| answer.as_ref() == b"yes")
+    call_leave(jetstream, node, CAN_LEAVE, uid).await
 }
 
-async fn call_leave(jetstream: &JetStream, node: NodeId, what: u8, uid: &str) -> Option<Bytes> {
-    let frame = [&[what], uid.as_bytes()].concat().into();
-    jetstream.peers().call(node, Call::Leave, frame, LEAVE_TIMEOUT).await.ok()
+async fn call_leave(jetstream: &JetStream, node: NodeId, what: u8, uid: &str) -> bool {
+    let request = LeaveRequest { what, uid: uid.to_owned() };
+    jetstream.peers().call(node, LeaveRpc, request, LEAVE_TIMEOUT).await.unwrap_or(false)
+}
+
+/// From the meta leader to a removed node. The response is true once all its data is transferred.
+struct LeaveRpc;
+
+impl Rpc for LeaveRpc {
+    const KIND: Call = Call::Leave;
+    const IF_MALFORMED: &'static [u8] = rpc::NO;
+    type Request = LeaveRequest;
+    type Response = bool;
+}
+
+/// `what u8 | uid`.
+#[derive(Clone, Debug, PartialEq)]
+struct LeaveRequest {
+    /// [`CAN_LEAVE`] or [`LEAVE`].
+    what: u8,
+    /// The caller's cluster.
+    uid: String,
+}
+
+impl Body for LeaveRequest {
+    fn into_wire(self) -> Bytes {
+        [&[self.what], self.uid.as_bytes()].concat().into()
+    }
+
+    fn from_wire(bytes: Bytes) -> Result<Self, Malformed> {
+        let what = *bytes.first().ok_or_else(|| Malformed::because("the request is empty"))?;
+        Ok(Self { what, uid: String::from_wire(bytes.slice(1..))? })
+    }
+}
+
+/// Responds to the meta leader after this node's removal, and stops the node when instructed to leave.
+pub(crate) fn register_leave_rpc(jetstream: &Arc<JetStream>, leaving: &Arc<Leaving>, stop: &tasks::Stop) {
+    let (weak, leaving, stop) = (Arc::downgrade(jetstream), Arc::clone(leaving), stop.clone());
+    jetstream.peers().on_call(LeaveRpc, move |_, request| {
+        let (answer, goes) =
+            weak.upgrade().map_or((false, false), |jetstream| leaving.handle_request(&jetstream, &request));
+        if goes {
+            tracing::error!(
+                "this server was removed from the cluster and stops; to take part again it has to be started with an empty store_dir"
+            );
+            stop.stop();
+        }
+        std::future::ready(answer)
+    });
 }
 
 /// This node's state in its own decommissioning, after it was removed.
@@ -266,15 +314,13 @@ pub struct Leaving {
 }
 
 impl Leaving {
-    /// Handles a [`Call::Leave`] request from the meta leader. Returns the response, which is yes once all
-    /// data is transferred, and whether this is the first accepted order to leave.
-    pub fn handle_request(&self, jetstream: &JetStream, frame: &[u8]) -> (&'static [u8], bool) {
-        let Some((what, uid)) = frame.split_first() else { return (b"no", false) };
-        if jetstream.cluster_uid().is_none_or(|own| own.as_bytes() != uid) || !jetstream.has_no_replicas() {
-            return (b"no", false);
+    /// Handles a [`LeaveRpc`]. Returns the response, and whether this is the first accepted order to leave.
+    fn handle_request(&self, jetstream: &JetStream, request: &LeaveRequest) -> (bool, bool) {
+        if jetstream.cluster_uid().is_none_or(|own| own != request.uid) || !jetstream.has_no_replicas() {
+            return (false, false);
         }
-        let goes = *what == LEAVE && !self.is_ordered.swap(true, Ordering::AcqRel);
-        (b"yes", goes)
+        let goes = request.what == LEAVE && !self.is_ordered.swap(true, Ordering::AcqRel);
+        (true, goes)
     }
 
     /// Whether this node was ordered to leave.
@@ -285,9 +331,9 @@ impl Leaving {
 }
 
 async fn invite(jetstream: &Arc<JetStream>, node: NodeId, name: &str, uid: &str) {
-    match jetstream.peers().call(node, Call::Invite, Bytes::from(uid.to_owned()), INVITE_TIMEOUT).await {
-        Ok(answer) if answer.as_ref() == b"yes" => tracing::info!("server {name} accepted our invitation"),
-        Ok(_) => tracing::warn!(
+    match jetstream.peers().call(node, InviteRpc, uid.to_owned(), INVITE_TIMEOUT).await {
+        Ok(true) => tracing::info!("server {name} accepted our invitation"),
+        Ok(false) => tracing::warn!(
             "server {name} belongs to another cluster; it must be started with an empty store_dir"
         ),
         Err(error) => tracing::debug!("server {name} did not respond to our invitation: {error}"),
@@ -387,5 +433,12 @@ mod tests {
         wait_until("both are learners", || members().1.contains(&gone)).await;
         decommission_removed(&jetstream, group, "uid").await;
         wait_until("the absent node leaves, and no other with it", || members() == expected).await;
+    }
+
+    #[test]
+    fn the_leave_encoding_is_pinned() {
+        rpc::assert_encoding(LeaveRequest { what: CAN_LEAVE, uid: "uid".into() }, b"\x01uid");
+        rpc::assert_encoding(LeaveRequest { what: LEAVE, uid: "uid".into() }, b"\x02uid");
+        assert!(LeaveRequest::from_wire(Bytes::new()).is_err());
     }
 }

@@ -5,6 +5,7 @@
 //! closes stream replicas to match the meta state.
 
 pub mod bootstrap;
+pub(crate) mod join;
 pub mod machine;
 pub mod membership;
 pub mod reconcile;

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use bytes::Bytes;
 use levee_broker_core::meta::Touched;
 use levee_protocol::api::StorageType;
 use levee_protocol::command::meta::StreamAssignment;
@@ -21,6 +21,7 @@ use tokio::sync::mpsc::{self, Receiver, Sender};
 use tokio::time::Instant;
 
 use crate::cluster::kinds::Call;
+use crate::cluster::rpc::{self, Body, Malformed, Rpc};
 use crate::jetstream::JetStream;
 use crate::jetstream::stream::Replica;
 use crate::jetstream::stream::leader::{self, Leader};
@@ -347,28 +348,53 @@ async fn is_removed_from_group(
     if look.unresponsive.contains(&leader) {
         return false;
     }
-    let mut frame = BytesMut::with_capacity(16);
-    frame.put_u64_le(group.0);
-    frame.put_u64_le(node.0);
-    let answer = jetstream.peers().call(leader, Call::IsRemoved, frame.freeze(), IS_REMOVED_TIMEOUT).await;
+    let request = IsRemovedRequest { group, node };
+    let answer = jetstream.peers().call(leader, IsRemovedRpc, request, IS_REMOVED_TIMEOUT).await;
     tracing::debug!(%group, %leader, ?answer, "queried whether this server was removed from the group");
     if answer.is_err() {
         look.unresponsive.insert(leader);
     }
-    answer.is_ok_and(|answer| answer.as_ref() == b"yes")
+    answer.unwrap_or(false)
 }
 
-/// Handles a node's query whether it has been removed from a group that this node leads.
-pub async fn handle_is_removed(jetstream: Arc<JetStream>, mut frame: Bytes) -> Bytes {
-    if frame.len() != 16 {
-        return Bytes::new();
+/// Queries a group's leader whether a node has been removed from the group.
+struct IsRemovedRpc;
+
+impl Rpc for IsRemovedRpc {
+    const KIND: Call = Call::IsRemoved;
+    type Request = IsRemovedRequest;
+    type Response = bool;
+}
+
+/// `group u64 | node u64`.
+#[derive(Clone, Debug, PartialEq)]
+struct IsRemovedRequest {
+    group: GroupId,
+    node: NodeId,
+}
+
+impl Body for IsRemovedRequest {
+    fn into_wire(self) -> Bytes {
+        rpc::pack_pair(self.group.0, self.node.0)
     }
-    let (group, node) = (GroupId(frame.get_u64_le()), NodeId(frame.get_u64_le()));
-    let parted = jetstream.local_leader(group).is_some_and(|led| {
+
+    fn from_wire(bytes: Bytes) -> Result<Self, Malformed> {
+        rpc::unpack_pair(bytes).map(|(group, node)| Self { group: GroupId(group), node: NodeId(node) })
+    }
+}
+
+pub(crate) fn register_rpcs(jetstream: &Arc<JetStream>) {
+    jetstream.peers().serve(IsRemovedRpc, jetstream, handle_is_removed);
+}
+
+async fn handle_is_removed(
+    jetstream: Arc<JetStream>,
+    IsRemovedRequest { group, node }: IsRemovedRequest,
+) -> bool {
+    jetstream.local_leader(group).is_some_and(|led| {
         let is_wanted = led.replica.assignment().replicas.contains(&node);
         !is_wanted && led.replica.group().has_left(node)
-    });
-    Bytes::from_static(if parted { b"yes" } else { b"no" })
+    })
 }
 
 fn update_assignment(replica: &Replica, assignment: StreamAssignment) {

@@ -9,12 +9,12 @@ use levee_protocol::api::site::Lag;
 use levee_protocol::api::{ApiError, StreamSource, StreamSourceInfo};
 use levee_protocol::ids::AccountName;
 use levee_protocol::mirror::{FetchAnswer, FetchRequest};
-use prost::Message;
 
-use crate::cluster::kinds::Call;
+use crate::cluster::CallError;
+use crate::cluster::rpc::Proto;
 use crate::jetstream::JetStream;
 use crate::jetstream::mirror::attached::Attached;
-use crate::jetstream::mirror::origin;
+use crate::jetstream::mirror::origin::{self, OriginRpc};
 use crate::jetstream::mirror::remote::Remote;
 
 /// The RPC timeout, in addition to the time for which the origin waits for messages.
@@ -77,13 +77,13 @@ impl Link for Cluster {
                 return origin::respond(&jetstream, request).await;
             }
             let timeout = CALL_TIMEOUT + Duration::from_millis(request.wait_ms);
-            let frame = request.encode_to_vec().into();
-            match jetstream.peers().call(leader, Call::Origin, frame, timeout).await {
-                Ok(answer) if !answer.is_empty() => FetchAnswer::decode(answer).unwrap_or_else(|error| {
+            match jetstream.peers().call(leader, OriginRpc, Proto(request), timeout).await {
+                Ok(Some(Proto(answer))) => answer,
+                Err(CallError::Malformed(error)) => {
                     tracing::error!("from server {}: {error}", jetstream.node_name(leader));
                     unreachable()
-                }),
-                Ok(_) | Err(_) => unreachable(),
+                }
+                Ok(None) | Err(_) => unreachable(),
             }
         })
     }

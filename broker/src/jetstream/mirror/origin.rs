@@ -3,15 +3,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use levee_broker_core::mirror::{readers, server};
 use levee_broker_core::stream::Reply;
 use levee_protocol::api::ApiError;
 use levee_protocol::command::StreamCommand;
 use levee_protocol::ids::{AccountName, Seq};
 use levee_protocol::mirror::{FetchAnswer, FetchRequest};
-use prost::Message;
 
+use crate::cluster::kinds::Call;
+use crate::cluster::rpc::{Proto, Rpc};
 use crate::jetstream::JetStream;
 use crate::jetstream::stream::{LeaderHandle, Replica};
 use crate::runtime::clock;
@@ -19,11 +19,24 @@ use crate::runtime::clock;
 /// The maximum time that a fetch waits for messages.
 const WAIT_MAX: Duration = Duration::from_secs(5);
 
-/// Handles a peer's [`Call::Origin`](crate::cluster::kinds::Call::Origin). The response is empty if the
-/// request does not decode.
-pub async fn respond_to_peer(jetstream: Arc<JetStream>, frame: Bytes) -> Bytes {
-    let Ok(request) = FetchRequest::decode(frame) else { return Bytes::new() };
-    respond(&jetstream, request).await.encode_to_vec().into()
+/// Fetches messages from the origin's leader. The response is `None` if the peer can't handle the request.
+pub(super) struct OriginRpc;
+
+impl Rpc for OriginRpc {
+    const KIND: Call = Call::Origin;
+    type Request = Proto<FetchRequest>;
+    type Response = Option<Proto<FetchAnswer>>;
+}
+
+pub(crate) fn register_rpcs(jetstream: &Arc<JetStream>) {
+    jetstream.peers().serve(OriginRpc, jetstream, respond_to_peer);
+}
+
+async fn respond_to_peer(
+    jetstream: Arc<JetStream>,
+    Proto(request): Proto<FetchRequest>,
+) -> Option<Proto<FetchAnswer>> {
+    Some(Proto(respond(&jetstream, request).await))
 }
 
 /// Responds as soon as the stream has a matching message, or when the wait time expires.

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use levee_broker_core::meta::MetaMachine;
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::ids::{AccountName, GroupId, NodeId};
@@ -14,6 +13,7 @@ use tokio::sync::Mutex;
 
 use crate::cluster::Peers;
 use crate::cluster::kinds::Call;
+use crate::cluster::rpc::{Json, Rpc};
 use crate::jetstream::JetStream;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(1);
@@ -26,6 +26,15 @@ type Version = (u64, bool);
 /// The versions of the streams in a proxy's directory. Locked for a whole refresh, so that responses apply in order.
 #[derive(Default)]
 pub(super) struct Catalog(Mutex<BTreeMap<GroupId, Version>>);
+
+/// Fetches the changes to the known streams. The response is `None` until the peer has caught up with the meta group.
+struct CatalogRpc;
+
+impl Rpc for CatalogRpc {
+    const KIND: Call = Call::Catalog;
+    type Request = Json<Vec<(GroupId, Version)>>;
+    type Response = Option<Json<Difference>>;
+}
 
 #[derive(Deserialize, Serialize)]
 struct Difference {
@@ -44,11 +53,9 @@ impl Catalog {
     ) -> bool {
         let mut known = self.0.lock().await;
         loop {
-            let request = serde_json::to_vec(&Vec::from_iter(known.iter())).expect("plain data encodes");
-            let Ok(response) = peers.call(node, Call::Catalog, request.into(), CALL_TIMEOUT).await else {
-                return false;
-            };
-            let Ok(Difference { changed, removed }) = serde_json::from_slice(&response) else { return false };
+            let request = Json(known.iter().map(|(group, version)| (*group, *version)).collect());
+            let response = peers.call(node, CatalogRpc, request, CALL_TIMEOUT).await;
+            let Ok(Some(Json(Difference { changed, removed }))) = response else { return false };
             for group in removed {
                 known.remove(&group);
                 apply(group, None);
@@ -64,17 +71,21 @@ impl Catalog {
     }
 }
 
-/// Answers a proxy's [`Call::Catalog`]. Empty while this node has not caught up with the meta group.
-pub(crate) async fn answer(jetstream: Arc<JetStream>, frame: Bytes) -> Bytes {
-    let is_current = *jetstream.meta().caught_up().borrow();
-    let Some(known) = serde_json::from_slice::<Vec<(GroupId, Version)>>(&frame).ok().filter(|_| is_current)
-    else {
-        return Bytes::new();
-    };
+pub(crate) fn register_rpcs(jetstream: &Arc<JetStream>) {
+    jetstream.peers().serve(CatalogRpc, jetstream, answer);
+}
+
+async fn answer(
+    jetstream: Arc<JetStream>,
+    Json(known): Json<Vec<(GroupId, Version)>>,
+) -> Option<Json<Difference>> {
+    if !*jetstream.meta().caught_up().borrow() {
+        return None;
+    }
     let known = BTreeMap::from_iter(known);
     let is_served = |account: &AccountName| jetstream.accounts().may_have_streams(account);
     let difference = jetstream.meta().read(|machine| difference(machine, &known, is_served));
-    serde_json::to_vec(&difference).expect("plain data encodes").into()
+    Some(Json(difference))
 }
 
 fn difference(

@@ -42,7 +42,7 @@ use tokio::time::{Duration, Instant};
 
 pub(crate) use self::duties::Duties;
 pub(crate) use self::standbys::Standbys;
-pub(crate) use self::tunnel::answer_peer as answer_tunnel;
+pub(crate) use self::tunnel::register_rpcs;
 use crate::jetstream::JetStream;
 use crate::jetstream::stream::LeaderHandle;
 use crate::runtime::{clock, tasks};

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use futures::future::BoxFuture;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::feed::{Progress, Subscribe};
 use levee_protocol::ids::{AccountName, NodeId};
@@ -18,6 +17,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
 use crate::cluster::kinds::Call;
+use crate::cluster::rpc::{Body, Malformed, Rpc};
 use crate::jetstream::JetStream;
 use crate::jetstream::replication::origin::{self, Ends};
 use crate::runtime::rng::Rng;
@@ -29,7 +29,55 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(7);
 /// A tunnel without requests for this long is closed: the server at its other end is gone.
 const IDLE_MAX: Duration = Duration::from_secs(5);
 
-/// Requests are `kind u8 | tunnel u64 | body`. Responses are empty if the tunnel is closed, else `1 | update, if any`.
+/// Opens, polls or reports to a tunnel. The response is `None` if the tunnel is closed.
+struct FeedTunnelRpc;
+
+impl Rpc for FeedTunnelRpc {
+    const KIND: Call = Call::FeedTunnel;
+    type Request = Request;
+    type Response = Option<Update>;
+}
+
+/// `kind u8 | tunnel u64 | body`.
+#[derive(Clone, Debug, PartialEq)]
+struct Request {
+    kind: u8,
+    id: u64,
+    body: Bytes,
+}
+
+impl Body for Request {
+    fn into_wire(self) -> Bytes {
+        let mut frame = BytesMut::with_capacity(9 + self.body.len());
+        frame.put_u8(self.kind);
+        frame.put_u64_le(self.id);
+        frame.put_slice(&self.body);
+        frame.freeze()
+    }
+
+    fn from_wire(mut bytes: Bytes) -> Result<Self, Malformed> {
+        let kind = bytes.try_get_u8().map_err(Malformed::because)?;
+        let id = bytes.try_get_u64_le().map_err(Malformed::because)?;
+        Ok(Self { kind, id, body: bytes })
+    }
+}
+
+/// `1 | update, if any`.
+#[derive(Clone, Debug, PartialEq)]
+struct Update(Bytes);
+
+impl Body for Update {
+    fn into_wire(self) -> Bytes {
+        [&[1][..], &self.0].concat().into()
+    }
+
+    fn from_wire(mut bytes: Bytes) -> Result<Self, Malformed> {
+        bytes.try_get_u8().map_err(Malformed::because)?;
+        Ok(Self(bytes))
+    }
+}
+
+/// The values of [`Request::kind`].
 mod kind {
     pub(super) const OPEN: u8 = 1;
     pub(super) const POLL: u8 = 2;
@@ -50,12 +98,9 @@ struct Tunnel {
 pub(super) async fn carry(jetstream: &JetStream, leader: NodeId, subscribe: &Subscribe, ends: Ends) {
     let id = Rng::new().draw();
     let call = |kind: u8, body: Vec<u8>| async move {
-        let mut frame = BytesMut::with_capacity(9 + body.len());
-        frame.put_u8(kind);
-        frame.put_u64_le(id);
-        frame.put_slice(&body);
-        let response = jetstream.peers().call(leader, Call::FeedTunnel, frame.freeze(), CALL_TIMEOUT).await;
-        response.ok().filter(|response| !response.is_empty()).map(|response| response.slice(1..))
+        let request = Request { kind, id, body: body.into() };
+        let response = jetstream.peers().call(leader, FeedTunnelRpc, request, CALL_TIMEOUT).await;
+        response.ok().flatten().map(|Update(update)| update)
     };
     if !jetstream.peers().supports(leader, FeatureLevel::V2)
         || call(kind::OPEN, subscribe.encode_to_vec()).await.is_none()
@@ -85,17 +130,17 @@ pub(super) async fn carry(jetstream: &JetStream, leader: NodeId, subscribe: &Sub
     }
 }
 
-/// Answers a peer's [`Call::FeedTunnel`].
-pub(crate) fn answer_peer(jetstream: Arc<JetStream>, frame: Bytes) -> BoxFuture<'static, Bytes> {
-    Box::pin(async move {
-        answer(&jetstream, frame).await.map_or_else(Bytes::new, |update| [&[1][..], &update].concat().into())
-    })
+pub(crate) fn register_rpcs(jetstream: &Arc<JetStream>) {
+    jetstream.peers().serve(FeedTunnelRpc, jetstream, answer_peer);
 }
 
-async fn answer(jetstream: &Arc<JetStream>, mut frame: Bytes) -> Option<Bytes> {
-    let (kind, id) = (frame.try_get_u8().ok()?, frame.try_get_u64_le().ok()?);
+async fn answer_peer(jetstream: Arc<JetStream>, request: Request) -> Option<Update> {
+    answer(&jetstream, request).await.map(Update)
+}
+
+async fn answer(jetstream: &Arc<JetStream>, Request { kind, id, body }: Request) -> Option<Bytes> {
     if kind == kind::OPEN {
-        return open(jetstream, id, Subscribe::decode(frame).ok()?).map(|()| Bytes::new());
+        return open(jetstream, id, Subscribe::decode(body).ok()?).map(|()| Bytes::new());
     }
     let tunnel = jetstream.replication().tunnels.0.lock().get(&id).cloned()?;
     *tunnel.used.lock() = clock::monotonic();
@@ -104,9 +149,9 @@ async fn answer(jetstream: &Arc<JetStream>, mut frame: Bytes) -> Option<Bytes> {
             let next = async { tunnel.updates.lock().await.recv().await };
             tokio::time::timeout(POLL_WAIT, next).await.unwrap_or_else(|_| Some(Bytes::new()))
         }
-        kind::PROGRESS if frame.is_empty() => Some(frame),
+        kind::PROGRESS if body.is_empty() => Some(body),
         kind::PROGRESS => {
-            tunnel.report.send_replace(Progress::decode(frame).ok()?);
+            tunnel.report.send_replace(Progress::decode(body).ok()?);
             Some(Bytes::new())
         }
         _ => None,
@@ -140,4 +185,19 @@ fn open(jetstream: &Arc<JetStream>, id: u64, subscribe: Subscribe) -> Option<()>
         jetstream.replication().tunnels.0.lock().remove(&id);
     });
     Some(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::rpc::assert_encoding;
+
+    #[test]
+    fn encodings_are_pinned() {
+        let request = Request { kind: kind::PROGRESS, id: 7, body: "body".into() };
+        assert_encoding(request, b"\x03\x07\0\0\0\0\0\0\0body");
+        assert_encoding(Some(Update("update".into())), b"\x01update");
+        assert_encoding(Some(Update(Bytes::new())), b"\x01");
+        assert_encoding(None::<Update>, b"");
+    }
 }

@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use levee_broker_core::meta::MetaReply;
 use levee_broker_core::stream::Reply;
 use levee_protocol::api::RetentionPolicy;
@@ -16,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
 use crate::cluster::kinds::Call;
+use crate::cluster::rpc::{Json, Rpc};
 use crate::jetstream::JetStream;
 use crate::jetstream::mirror::origin;
 use crate::jetstream::stream::Replica;
@@ -25,6 +25,15 @@ const RETRY: Duration = Duration::from_secs(1);
 /// How long new replicas may take to catch up before a warning is logged.
 const CATCH_UP_WARN_AFTER: Duration = Duration::from_secs(30);
 const MOVE_COMPLETE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Reports a completed move to the meta leader. The response is true, or `None` if the peer can't record it.
+struct MoveCompleteRpc;
+
+impl Rpc for MoveCompleteRpc {
+    const KIND: Call = Call::MoveComplete;
+    type Request = Json<MoveCompleteRequest>;
+    type Response = Option<bool>;
+}
 
 #[derive(Serialize, Deserialize)]
 struct MoveCompleteRequest {
@@ -122,19 +131,23 @@ async fn report_move_complete(jetstream: &Arc<JetStream>, assignment: &StreamAss
     match leader {
         Some(leader) if leader == jetstream.node() => propose_end_move(jetstream, arrival).await,
         Some(leader) => {
-            let frame = serde_json::to_vec(&arrival).expect("plain data encodes");
             let answer =
-                jetstream.peers().call(leader, Call::MoveComplete, frame.into(), MOVE_COMPLETE_TIMEOUT).await;
-            answer.is_ok_and(|answer| answer.as_ref() == b"yes")
+                jetstream.peers().call(leader, MoveCompleteRpc, Json(arrival), MOVE_COMPLETE_TIMEOUT).await;
+            answer == Ok(Some(true))
         }
         None => false,
     }
 }
 
-/// Handles a peer's [`Call::MoveComplete`]. The response is empty if this node cannot record it.
-pub async fn answer_move_complete(jetstream: Arc<JetStream>, frame: Bytes) -> Bytes {
-    let Ok(arrival) = serde_json::from_slice(&frame) else { return Bytes::new() };
-    Bytes::from_static(if propose_end_move(&jetstream, arrival).await { b"yes" } else { b"" })
+pub(crate) fn register_rpcs(jetstream: &Arc<JetStream>) {
+    jetstream.peers().serve(MoveCompleteRpc, jetstream, answer_move_complete);
+}
+
+async fn answer_move_complete(
+    jetstream: Arc<JetStream>,
+    Json(arrival): Json<MoveCompleteRequest>,
+) -> Option<bool> {
+    propose_end_move(&jetstream, arrival).await.then_some(true)
 }
 
 async fn propose_end_move(

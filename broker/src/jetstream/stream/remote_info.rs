@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use futures::stream::{FuturesUnordered, StreamExt};
 use levee_protocol::api::{ApiError, StreamInfo, StreamState};
 use levee_protocol::command::meta::StreamAssignment;
@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::cluster::kinds::Call;
+use crate::cluster::rpc::{self, Body, Json, Malformed, Rpc};
 use crate::jetstream::JetStream;
 use crate::jetstream::stream::members::{cluster_info, holders, is_connected};
 use crate::jetstream::stream::{LeaderHandle, Replica, ticker};
@@ -69,6 +70,32 @@ pub async fn decided(
     reachable(jetstream, group, revision).await;
     info.config = info.config.shown();
     Ok(info)
+}
+
+/// Fetches the infos of streams that the peer leads or holds.
+struct StreamInfosRpc;
+
+impl Rpc for StreamInfosRpc {
+    const KIND: Call = Call::StreamInfos;
+    type Request = Json<StreamInfosRequest>;
+    type Response = StreamInfos;
+}
+
+/// JSON pairs of group and info.
+struct StreamInfos {
+    infos: Vec<(GroupId, StreamInfo)>,
+    /// The fields to encode. It is not sent itself: the receiver reads the omitted fields as defaults.
+    detail: Detail,
+}
+
+impl Body for StreamInfos {
+    fn into_wire(self) -> Bytes {
+        self.detail.encode(&self.infos)
+    }
+
+    fn from_wire(bytes: Bytes) -> Result<Self, Malformed> {
+        Json::from_wire(bytes).map(|Json(infos)| Self { infos, detail: Detail::All })
+    }
 }
 
 #[derive(Serialize, Deserialize)]
@@ -210,9 +237,8 @@ async fn query_node(
         return local_infos(jetstream, &request).await;
     }
     let patience = Duration::from_millis(request.patience_ms);
-    let frame = serde_json::to_vec(&request).expect("plain data encodes");
-    match jetstream.peers().call(node, Call::StreamInfos, frame.into(), patience + RESPONSE_TIMEOUT).await {
-        Ok(answer) => serde_json::from_slice(&answer).unwrap_or_default(),
+    match jetstream.peers().call(node, StreamInfosRpc, Json(request), patience + RESPONSE_TIMEOUT).await {
+        Ok(response) => response.infos,
         Err(_) => Vec::new(),
     }
 }
@@ -225,14 +251,11 @@ pub async fn await_deleted(jetstream: &Arc<JetStream>, group: GroupId) {
 /// Waits until every connected node can forward publishes to this revision of the stream, because the client
 /// may then publish through any node. Nodes that time out are skipped.
 pub async fn reachable(jetstream: &Arc<JetStream>, group: GroupId, revision: u64) {
-    let mut frame = BytesMut::with_capacity(16);
-    frame.put_u64_le(group.0);
-    frame.put_u64_le(revision);
-    let frame = frame.freeze();
+    let request = ReachableRequest { group, revision };
     let others = meta_followers(jetstream)
         .into_iter()
         .chain(proxies(jetstream))
-        .map(|node| jetstream.peers().call(node, Call::Reachable, frame.clone(), REACHABLE_TIMEOUT));
+        .map(|node| jetstream.peers().call(node, ReachableRpc, request, REACHABLE_TIMEOUT));
     futures::join!(reachable_here(jetstream, group, revision), futures::future::join_all(others));
 }
 
@@ -267,19 +290,47 @@ async fn reachable_here(jetstream: &JetStream, group: GroupId, revision: u64) {
     }
 }
 
-/// Answers a peer's [`Call::Reachable`].
-pub async fn answer_reachable(jetstream: Arc<JetStream>, mut frame: Bytes) -> Bytes {
-    if frame.len() == 16 {
-        let (group, revision) = (GroupId(frame.get_u64_le()), frame.get_u64_le());
-        reachable_here(&jetstream, group, revision).await;
-    }
-    Bytes::new()
+/// Answered when the peer can route publishes to a revision of a stream, or has removed the stream.
+pub(crate) struct ReachableRpc;
+
+impl Rpc for ReachableRpc {
+    const KIND: Call = Call::Reachable;
+    type Request = ReachableRequest;
+    type Response = ();
 }
 
-/// Answers a peer's [`Call::StreamInfos`]. Empty when it does not decode.
-pub async fn answer_stream_infos(jetstream: Arc<JetStream>, frame: Bytes) -> Bytes {
-    let Ok(request) = serde_json::from_slice::<StreamInfosRequest>(&frame) else { return Bytes::new() };
-    request.detail.encode(&local_infos(&jetstream, &request).await)
+/// `group u64 | revision u64`.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) struct ReachableRequest {
+    group: GroupId,
+    /// [`DELETED`] for a deleted stream.
+    revision: u64,
+}
+
+impl Body for ReachableRequest {
+    fn into_wire(self) -> Bytes {
+        rpc::pack_pair(self.group.0, self.revision)
+    }
+
+    fn from_wire(bytes: Bytes) -> Result<Self, Malformed> {
+        rpc::unpack_pair(bytes).map(|(group, revision)| Self { group: GroupId(group), revision })
+    }
+}
+
+pub(crate) fn register_rpcs(jetstream: &Arc<JetStream>) {
+    jetstream.peers().serve(ReachableRpc, jetstream, answer_reachable);
+    jetstream.peers().serve(StreamInfosRpc, jetstream, answer_stream_infos);
+}
+
+async fn answer_reachable(jetstream: Arc<JetStream>, request: ReachableRequest) {
+    reachable_here(&jetstream, request.group, request.revision).await;
+}
+
+async fn answer_stream_infos(
+    jetstream: Arc<JetStream>,
+    Json(request): Json<StreamInfosRequest>,
+) -> StreamInfos {
+    StreamInfos { infos: local_infos(&jetstream, &request).await, detail: request.detail }
 }
 
 async fn local_infos(jetstream: &Arc<JetStream>, request: &StreamInfosRequest) -> Vec<(GroupId, StreamInfo)> {
@@ -386,5 +437,11 @@ mod tests {
         // With that, meta knows the node.
         create(&jetstream, "S", other);
         assert!(waited().await >= REACHABLE_TIMEOUT);
+    }
+
+    #[test]
+    fn the_reachable_encoding_is_pinned() {
+        let request = ReachableRequest { group: GroupId(16), revision: 2 };
+        rpc::assert_encoding(request, b"\x10\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0");
     }
 }

@@ -9,7 +9,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::future::join_all;
 use levee_protocol::api::ApiError;
 use levee_protocol::api::upgrade::{ServerBuild, UpgradeFinalized, UpgradeStatus};
@@ -17,10 +16,9 @@ use levee_protocol::command::MetaCommand;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::NodeId;
 use levee_storage::Storage;
-use prost::Message as _;
 
-pub use self::restart::answer_health;
 use crate::cluster::kinds::Call;
+use crate::cluster::rpc::{Proto, Rpc};
 use crate::config::LEVEE_VERSION;
 use crate::jetstream::JetStream;
 
@@ -99,22 +97,33 @@ pub(crate) async fn finalize(jetstream: &JetStream) -> Result<UpgradeFinalized, 
         raised.map_err(|_| ApiError::not_available())?;
         tracing::info!("upgrade finalized: the feature level rises from {previous_level} to {level}");
         // Followers apply the entry a moment later, and the operator's next request may go to one of them.
-        let request = Bytes::from(level.0.encode_to_vec());
-        let wait = |node| jetstream.peers().call(node, Call::LevelApplied, request.clone(), APPLY_TIMEOUT);
+        let wait = |node| jetstream.peers().call(node, LevelAppliedRpc, Proto(level.0), APPLY_TIMEOUT);
         join_all(jetstream.alive_nodes().into_iter().map(wait)).await;
     }
     Ok(UpgradeFinalized { previous_level, level })
 }
 
-/// Responds to a peer's [`Call::LevelApplied`] when this server has applied that level, or after the timeout.
-pub async fn answer_level_applied(jetstream: Arc<JetStream>, request: Bytes) -> Bytes {
-    let level = FeatureLevel(u32::decode(request).unwrap_or_default());
+/// Answered when the peer has applied this feature level, or after [`APPLY_TIMEOUT`].
+struct LevelAppliedRpc;
+
+impl Rpc for LevelAppliedRpc {
+    const KIND: Call = Call::LevelApplied;
+    type Request = Proto<u32>;
+    type Response = ();
+}
+
+pub(crate) fn register_rpcs(jetstream: &Arc<JetStream>) {
+    jetstream.peers().serve(LevelAppliedRpc, jetstream, answer_level_applied);
+    restart::register_rpcs(jetstream);
+}
+
+async fn answer_level_applied(jetstream: Arc<JetStream>, Proto(level): Proto<u32>) {
+    let level = FeatureLevel(level);
     let mut changes = jetstream.meta().changes();
     let applied = async {
         while jetstream.meta().read(|machine| machine.level()) < level && changes.changed().await.is_ok() {}
     };
     let _ = tokio::time::timeout(APPLY_TIMEOUT, applied).await;
-    Bytes::new()
 }
 
 /// The members of the cluster, and connected non-members: servers without JetStream, joining or removed.

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::future::{join, join_all};
 use levee_protocol::api::StreamInfo;
 use levee_protocol::api::upgrade::ServerBuild;
@@ -13,6 +12,7 @@ use levee_protocol::ids::{GroupId, NodeId};
 use prost::Message;
 
 use crate::cluster::kinds::Call;
+use crate::cluster::rpc::{Proto, Rpc};
 use crate::jetstream::JetStream;
 use crate::jetstream::stream::remote_info;
 use crate::monitor;
@@ -24,7 +24,16 @@ const BLOCKERS_MAX: usize = 10;
 /// Log entries that a follower of a busy stream may lack and still count as current. The same bound as in `/healthz`.
 const LAG_MAX: u64 = 1024;
 
-/// The response to [`Call::Health`].
+/// Fetches what a peer's `/healthz` would report of its streams.
+struct HealthRpc;
+
+impl Rpc for HealthRpc {
+    const KIND: Call = Call::Health;
+    type Request = ();
+    type Response = Proto<HealthReport>;
+}
+
+/// The response to [`HealthRpc`].
 #[derive(Message)]
 struct HealthReport {
     /// Set in every report, to distinguish it from the empty response of a server that is stopping.
@@ -35,11 +44,14 @@ struct HealthReport {
     problems: Vec<String>,
 }
 
-/// Responds to a peer's [`Call::Health`].
-pub async fn answer_health(jetstream: Arc<JetStream>, _request: Bytes) -> Bytes {
+pub(super) fn register_rpcs(jetstream: &Arc<JetStream>) {
+    jetstream.peers().serve(HealthRpc, jetstream, answer_health);
+}
+
+async fn answer_health(jetstream: Arc<JetStream>, (): ()) -> Proto<HealthReport> {
     let mut problems = monitor::stream_problems(&jetstream);
     problems.truncate(BLOCKERS_MAX + 1);
-    HealthReport { checked: true, problems }.encode_to_vec().into()
+    Proto(HealthReport { checked: true, problems })
 }
 
 /// The reasons why no server should be stopped now.
@@ -69,9 +81,8 @@ pub(super) async fn blockers(
 
 async fn reported_by(jetstream: &JetStream, node: NodeId) -> Vec<String> {
     let name = jetstream.node_name(node);
-    let response = jetstream.peers().call(node, Call::Health, Bytes::new(), CHECK_TIMEOUT).await;
-    match response.ok().and_then(|response| HealthReport::decode(response).ok()) {
-        Some(HealthReport { checked: true, problems }) => {
+    match jetstream.peers().call(node, HealthRpc, (), CHECK_TIMEOUT).await {
+        Ok(Proto(HealthReport { checked: true, problems })) => {
             problems.iter().map(|problem| format!("server {name}: {problem}")).collect()
         }
         _ => vec![format!("server {name} does not respond")],

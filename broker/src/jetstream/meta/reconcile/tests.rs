@@ -95,13 +95,7 @@ async fn left_after(answers: [&'static str; 2]) -> (bool, bool) {
     let (leader, address, _leader_port) = connected(1, Vec::new());
     let (peers, _, _port) = connected(2, vec![address]);
     let answers = Mutex::new(answers.into_iter());
-    leader.on_call(
-        Call::IsRemoved,
-        Arc::new(move |_, _| {
-            let answer = answers.lock().next().unwrap_or_default();
-            Box::pin(std::future::ready(Bytes::from_static(answer.as_bytes())))
-        }),
-    );
+    leader.on_call(IsRemovedRpc, move |_, _| std::future::ready(answers.lock().next() == Some("yes")));
     let jetstream = jetstream(NodeId(2), Arc::clone(&peers), &MemoryDisk::new(), &LocalNetwork::new(7));
     wait_until("both are connected", || peers.is_connected(NodeId(1)) && leader.is_connected(NodeId(2)))
         .await;
@@ -209,4 +203,10 @@ async fn a_stream_that_may_have_moved_off_this_node_is_not_bootstrapped_here_aga
         assert!(reconcile_group(&jetstream, group, &mut look).await);
         assert_eq!(look.openings.groups.contains(&group), begins, "{new_from:?}");
     }
+}
+
+#[test]
+fn the_is_removed_encoding_is_pinned() {
+    let request = IsRemovedRequest { group: GroupId(16), node: NodeId(2) };
+    rpc::assert_encoding(request, b"\x10\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0");
 }

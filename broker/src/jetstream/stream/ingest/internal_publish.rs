@@ -15,6 +15,7 @@ use levee_raft::ProposeError;
 use levee_storage::kind::BLOCK;
 
 use crate::cluster::kinds::Call;
+use crate::cluster::rpc::{Body, Malformed, Rpc};
 use crate::jetstream::stream::ingest::compose::republish;
 use crate::jetstream::stream::{LeaderHandle, forward};
 use crate::jetstream::{JetStream, quota};
@@ -64,23 +65,68 @@ pub async fn publish(
     let Some(leader) = jetstream.directory().leader(group) else {
         return Err(NotStored::because("the stream has no leader now"));
     };
-    let frame = forward::encode(account, group, &Inbound::one(message));
-    match jetstream.peers().call(leader, Call::Publish, frame, CALL_TIMEOUT).await {
-        Ok(answer) if answer == STORED => Ok(Published::Stored),
-        Ok(answer) if answer == DUPLICATE => Ok(Published::Duplicate),
-        Ok(answer) if !answer.is_empty() => Err(NotStored::because(String::from_utf8_lossy(&answer))),
-        Ok(_) | Err(_) => Err(NotStored::because("the stream's leader does not answer")),
+    let request = Request { account: account.clone(), group, batch: Inbound::one(message) };
+    match jetstream.peers().call(leader, PublishRpc, request, CALL_TIMEOUT).await {
+        Ok(Some(Outcome(outcome))) => outcome,
+        Ok(None) | Err(_) => Err(NotStored::because("the stream's leader does not answer")),
     }
 }
 
-/// Handles a peer's [`Call::Publish`]. The response is empty if the request does not decode.
-pub async fn answer(jetstream: Arc<JetStream>, frame: Bytes) -> Bytes {
-    let Ok((account, group, batch)) = forward::decode(frame) else { return Bytes::new() };
-    match store(&jetstream, &account, group, &batch).await {
-        Ok(Published::Stored) => Bytes::from_static(STORED),
-        Ok(Published::Duplicate) => Bytes::from_static(DUPLICATE),
-        Err(NotStored(why)) => why.into(),
+/// Stores one message on a stream's leader. The response is `None` if the peer can't handle the request.
+struct PublishRpc;
+
+impl Rpc for PublishRpc {
+    const KIND: Call = Call::Publish;
+    type Request = Request;
+    type Response = Option<Outcome>;
+}
+
+/// Encoded like forwarded publishes; see [`forward`].
+struct Request {
+    account: AccountName,
+    group: GroupId,
+    batch: Inbound,
+}
+
+impl Body for Request {
+    fn into_wire(self) -> Bytes {
+        forward::encode(&self.account, self.group, &self.batch)
     }
+
+    fn from_wire(bytes: Bytes) -> Result<Self, Malformed> {
+        let (account, group, batch) = forward::decode(bytes).map_err(Malformed::because)?;
+        Ok(Self { account, group, batch })
+    }
+}
+
+/// [`STORED`], [`DUPLICATE`], or the text of the error.
+#[derive(Clone, Debug, PartialEq)]
+struct Outcome(Result<Published, NotStored>);
+
+impl Body for Outcome {
+    fn into_wire(self) -> Bytes {
+        match self.0 {
+            Ok(Published::Stored) => Bytes::from_static(STORED),
+            Ok(Published::Duplicate) => Bytes::from_static(DUPLICATE),
+            Err(NotStored(why)) => why.into(),
+        }
+    }
+
+    fn from_wire(bytes: Bytes) -> Result<Self, Malformed> {
+        Ok(Self(match &bytes[..] {
+            STORED => Ok(Published::Stored),
+            DUPLICATE => Ok(Published::Duplicate),
+            why => Err(NotStored::because(String::from_utf8_lossy(why))),
+        }))
+    }
+}
+
+pub(crate) fn register_rpcs(jetstream: &Arc<JetStream>) {
+    jetstream.peers().serve(PublishRpc, jetstream, answer);
+}
+
+async fn answer(jetstream: Arc<JetStream>, Request { account, group, batch }: Request) -> Option<Outcome> {
+    Some(Outcome(store(&jetstream, &account, group, &batch).await))
 }
 
 async fn store(
@@ -160,6 +206,7 @@ mod tests {
     use levee_protocol::time::Timestamp;
 
     use super::*;
+    use crate::cluster::rpc::assert_encoding;
     use crate::jetstream::stream::testing::{Logged, create_consumer};
 
     #[test]
@@ -189,5 +236,12 @@ mod tests {
 
             assert_eq!([drops(b"dead.a"), drops(b"dead.b")], [false, drops_other], "{retention:?}");
         }
+    }
+
+    #[test]
+    fn outcomes_are_pinned() {
+        assert_encoding(Outcome(Ok(Published::Stored)), b"stored");
+        assert_encoding(Outcome(Ok(Published::Duplicate)), b"duplicate");
+        assert_encoding(Outcome(Err(NotStored::because("a reason"))), b"a reason");
     }
 }

@@ -1,0 +1,27 @@
+//! Registers the RPC handlers of a node with JetStream. Each module defines its RPCs next to their handlers.
+
+use std::sync::Arc;
+
+use crate::jetstream::backup::restore;
+use crate::jetstream::meta::bootstrap::Bootstrap;
+use crate::jetstream::meta::{join, reconcile};
+use crate::jetstream::mirror::origin;
+use crate::jetstream::proxy::catalog;
+use crate::jetstream::stream::ingest::internal_publish;
+use crate::jetstream::stream::{adoption, remote_info};
+use crate::jetstream::{JetStream, api, balance, replication, upgrade};
+
+pub(crate) fn register(jetstream: &Arc<JetStream>, bootstrap: &Arc<Bootstrap>) {
+    join::register_rpcs(jetstream, bootstrap);
+    api::register_rpcs(jetstream);
+    catalog::register_rpcs(jetstream);
+    origin::register_rpcs(jetstream);
+    replication::register_rpcs(jetstream);
+    internal_publish::register_rpcs(jetstream);
+    remote_info::register_rpcs(jetstream);
+    reconcile::register_rpcs(jetstream);
+    adoption::register_rpcs(jetstream);
+    restore::register_rpcs(jetstream);
+    upgrade::register_rpcs(jetstream);
+    balance::register_rpcs(jetstream);
+}
