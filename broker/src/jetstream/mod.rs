@@ -11,6 +11,7 @@ pub mod forwarder;
 mod lanes;
 pub mod meta;
 pub mod mirror;
+mod permits;
 pub(crate) mod proxy;
 pub mod quota;
 pub(crate) mod readiness;
@@ -44,6 +45,7 @@ use crate::jetstream::consumer::pulls::Pulls;
 use crate::jetstream::lanes::Lanes;
 use crate::jetstream::meta::Meta;
 use crate::jetstream::meta::bootstrap::{Bootstrap, Membership, MembershipAdvert};
+use crate::jetstream::permits::Permits;
 use crate::jetstream::proxy::requests;
 
 use crate::cluster::Peers;
@@ -123,6 +125,7 @@ pub struct JetStream {
     open_fast_batches: Arc<AtomicUsize>,
     pending_barriers: PendingBarriers,
     balancer: Balancer,
+    permits: Permits,
     api_calls: Mutex<BTreeMap<AccountName, ApiCalls>>,
 }
 
@@ -182,6 +185,7 @@ impl JetStream {
             open_fast_batches: Arc::default(),
             pending_barriers: PendingBarriers::default(),
             balancer: Balancer::default(),
+            permits: Permits::default(),
             replicas: RwLock::new(BTreeMap::new()),
             is_reconciled: AtomicBool::new(false),
             api_calls: Mutex::default(),
@@ -289,6 +293,11 @@ impl JetStream {
     #[must_use]
     pub(crate) fn pending_barriers(&self) -> &PendingBarriers {
         &self.pending_barriers
+    }
+
+    /// The limits on concurrent work.
+    pub(crate) fn permits(&self) -> &Permits {
+        &self.permits
     }
 
     /// The state of leader placement.

@@ -39,9 +39,6 @@ const READ_MAX: usize = 512;
 const READ_BYTES_MAX: usize = 1024 * 1024;
 /// Approximate overhead per message beyond what `max_bytes` counts: its control line and origin headers.
 const ENVELOPE_BYTES: usize = 512;
-/// Limits potentially long requests that run on blocking threads. The excess runs inline, which slows its
-/// sender.
-static LONG_READ_PERMITS: Semaphore = Semaphore::const_new(8);
 
 /// Whether the stream or one of its mirrors serves direct gets.
 pub(super) fn is_readable(jetstream: &JetStream, account: &AccountName, stream: &str) -> bool {
@@ -127,7 +124,7 @@ pub(super) fn serve(
     let to = batch.reply(item);
     let wanted = GetRequest::parse(batch.payload(item), request.rest);
     if wanted.as_ref().is_ok_and(may_take_long)
-        && let Ok(turn) = LONG_READ_PERMITS.try_acquire()
+        && let Ok(turn) = Arc::clone(&jetstream.permits().long_reads).try_acquire_owned()
     {
         let (jetstream, replica, to) = (Arc::clone(jetstream), Arc::clone(replica), to.to_vec());
         // Responses to earlier gets are not to be overtaken.
@@ -159,7 +156,8 @@ fn answer(
     // Other output may be pending for the client, too.
     let sent_bytes_max = SENT_BYTES_MAX.min(jetstream.limits().pending_bytes_max() / 2);
     let now = replica.now(jetstream.clock());
-    let mut answer = GetResponder { route, account, to, stream, now, sent_bytes_max };
+    let permits = &jetstream.permits().long_reads;
+    let mut answer = GetResponder { permits, route, account, to, stream, now, sent_bytes_max };
     let outcome = wanted.map_err(Refused::Status).and_then(|wanted| {
         let resolved = wanted.resolve()?;
         answer.send(replica, &resolved, wanted.no_hdr)
@@ -208,6 +206,8 @@ impl From<LookupFailed> for Refused {
 }
 
 struct GetResponder<'a> {
+    /// The node's permits for long reads.
+    permits: &'a Semaphore,
     route: &'a mut RouteBatch,
     account: &'a AccountName,
     to: &'a [u8],
@@ -222,7 +222,8 @@ impl GetResponder<'_> {
     fn send(&mut self, replica: &Replica, wanted: &DirectGet<'_>, no_header: bool) -> Result<(), Refused> {
         match wanted {
             DirectGet::One(selector) => {
-                let record = look_up(replica, selector, self.now)?.ok_or(DirectStatus::NotFound)?;
+                let record =
+                    look_up(self.permits, replica, selector, self.now)?.ok_or(DirectStatus::NotFound)?;
                 if no_header {
                     self.deliver(&[], &record.payload);
                 } else {
@@ -233,8 +234,9 @@ impl GetResponder<'_> {
             DirectGet::Batch { from, batch, max_bytes } => {
                 let filters = Filters::from_iter(filters(from)?);
                 let bounds = Bounds::new(*batch, *max_bytes, self.sent_bytes_max);
-                let first = look_up(replica, from, self.now)?.ok_or(DirectStatus::NotFound)?.seq;
-                let (pending, last) = count(replica, &filters, first)?;
+                let first =
+                    look_up(self.permits, replica, from, self.now)?.ok_or(DirectStatus::NotFound)?.seq;
+                let (pending, last) = count(self.permits, replica, &filters, first)?;
                 let batch = Batch::new(&filters, bounds, first..=last, self.now);
                 self.run(replica, batch, pending, no_header)
             }
@@ -255,7 +257,7 @@ impl GetResponder<'_> {
     ) -> Result<(), Refused> {
         let mut last = Seq::NONE;
         while batch.next.is_some() {
-            let records = batch.read(replica)?;
+            let records = batch.read(self.permits, replica)?;
             pending = pending.saturating_sub(std::mem::take(&mut batch.expired));
             for record in records {
                 let is_heard = if no_header {
@@ -379,21 +381,27 @@ impl GetResponder<'_> {
 
 /// Finds a message that has not expired at `now`. A long search releases the stream's lock between steps.
 pub(super) fn look_up(
+    permits: &Semaphore,
     replica: &Replica,
     selector: &MessageSelector<'_>,
     now: Timestamp,
 ) -> Result<Option<Record>, LookupFailed> {
     let mut lookup = Lookup::new(*selector, now);
-    run_in_steps(|| match replica.read(|machine, view| lookup.step(machine, view)) {
+    run_in_steps(permits, || match replica.read(|machine, view| lookup.step(machine, view)) {
         Ok(step) => step.map_break(Ok),
         Err(error) => ControlFlow::Break(Err(error)),
     })
 }
 
 /// The number of matching messages from a sequence on, and the stream's last sequence.
-fn count(replica: &Replica, filters: &Filters, from: Seq) -> Result<(u64, Seq), ReadFailed> {
+fn count(
+    permits: &Semaphore,
+    replica: &Replica,
+    filters: &Filters,
+    from: Seq,
+) -> Result<(u64, Seq), ReadFailed> {
     let mut survey: Option<PendingScan> = None;
-    run_in_steps(|| {
+    run_in_steps(permits, || {
         replica.read(|machine, view| {
             match survey.as_mut().map_or(Ok(true), |survey| survey.advance(machine, view)) {
                 Ok(true) => {}
@@ -415,7 +423,7 @@ fn count(replica: &Replica, filters: &Filters, from: Seq) -> Result<(u64, Seq), 
 
 /// Runs `portion` until it is done. If one step is not enough, this thread's other tasks move to another
 /// thread.
-fn run_in_steps<T>(mut portion: impl FnMut() -> ControlFlow<T>) -> T {
+fn run_in_steps<T>(permits: &Semaphore, mut portion: impl FnMut() -> ControlFlow<T>) -> T {
     if let ControlFlow::Break(done) = portion() {
         return done;
     }
@@ -426,7 +434,7 @@ fn run_in_steps<T>(mut portion: impl FnMut() -> ControlFlow<T>) -> T {
             }
         }
     };
-    match LONG_READ_PERMITS.try_acquire() {
+    match permits.try_acquire() {
         Ok(_turn) => run_blocking(rest),
         Err(_) => rest(),
     }
@@ -455,8 +463,8 @@ impl<'a> Batch<'a> {
     }
 
     /// The next messages; empty at the end of the batch.
-    fn read(&mut self, replica: &Replica) -> Result<Vec<Record>, ReadFailed> {
-        run_in_steps(|| match replica.read(|machine, view| self.read_step(machine, view)) {
+    fn read(&mut self, permits: &Semaphore, replica: &Replica) -> Result<Vec<Record>, ReadFailed> {
+        run_in_steps(permits, || match replica.read(|machine, view| self.read_step(machine, view)) {
             Ok(records) if records.is_empty() && self.next.is_some() => ControlFlow::Continue(()),
             read => ControlFlow::Break(read),
         })
@@ -646,16 +654,18 @@ mod tests {
         (0..70).for_each(|_| publish(b"b", 1000));
         publish(b"a", 2);
         let (replica, filters) = (&stream.replica, Filters::from_iter(Filter::parse("a")));
+        let permits = Semaphore::new(1);
 
-        let found = look_up(replica, &MessageSelector::NextFrom(Seq(2), "a"), Timestamp(2)).unwrap();
+        let found =
+            look_up(&permits, replica, &MessageSelector::NextFrom(Seq(2), "a"), Timestamp(2)).unwrap();
         assert_eq!(found.map(|record| record.seq), Some(Seq(70_002)));
-        assert_eq!(count(replica, &filters, Seq(35_000)), Ok((2, Seq(70_003))));
+        assert_eq!(count(&permits, replica, &filters, Seq(35_000)), Ok((2, Seq(70_003))));
 
         let bounds = Bounds::new(10, 0, SENT_BYTES_MAX);
         let mut batch = Batch::new(&filters, bounds, Seq(1)..=Seq(70_002), Timestamp(2));
         let mut seqs = Vec::new();
         while batch.next.is_some() {
-            seqs.extend(batch.read(replica).unwrap().iter().map(|record| record.seq.0));
+            seqs.extend(batch.read(&permits, replica).unwrap().iter().map(|record| record.seq.0));
         }
         assert_eq!(seqs, [1, 70_002], "what came later is not of it");
     }

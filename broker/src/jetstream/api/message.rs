@@ -23,7 +23,8 @@ pub(super) async fn get(cx: &Context<'_>) -> ApiResult {
     if !read_queue::barrier(cx.jetstream, &led).await {
         return Err(ApiError::not_available());
     }
-    let record = look_up(&led.replica, &selector, led.replica.now(cx.jetstream.clock()))
+    let permits = &cx.jetstream.permits().long_reads;
+    let record = look_up(permits, &led.replica, &selector, led.replica.now(cx.jetstream.clock()))
         .map_err(|error| match error {
             // An invalid filter matches no subject.
             LookupFailed::Filter(_) => ApiError::no_message_found(),

@@ -72,8 +72,6 @@ use crate::runtime::{clock, tasks};
 /// How long a request waits for a leader before it fails. Clients wait five seconds.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(4);
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Limits concurrent API requests waiting for a leader. The excess fails at once.
-static LEADER_WAIT_PERMITS: Semaphore = Semaphore::const_new(2048);
 /// How often a pending RPC checks whether its peer is unresponsive.
 const LIVENESS_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// A peer that is silent this long has missed a heartbeat, and requests to it release their permits.
@@ -229,7 +227,7 @@ async fn answer(
     body: &[u8],
 ) -> Option<Vec<u8>> {
     let attempt = |turn| try_for_client(jetstream, caller, begun, subject, body, turn);
-    Some(match try_until_answered(turns, begun, attempt).await? {
+    Some(match try_until_answered(turns, &jetstream.permits().leader_waits, begun, attempt).await? {
         Ok(answer) => answer,
         Err(error) => {
             jetstream.count_api(caller.account, true);
@@ -260,6 +258,7 @@ async fn try_for_client(
 /// so requests for leaderless streams do not block the others.
 async fn try_until_answered<F: Future<Output = Option<ApiResult>>>(
     turns: &Arc<Semaphore>,
+    leader_waits: &Semaphore,
     begun: Instant,
     attempt: impl Fn(ExecutionPermit) -> F,
 ) -> Option<ApiResult> {
@@ -276,7 +275,7 @@ async fn try_until_answered<F: Future<Output = Option<ApiResult>>>(
             return Some(answer);
         }
         // Held until there is a response.
-        place = place.or_else(|| LEADER_WAIT_PERMITS.try_acquire().ok());
+        place = place.or_else(|| leader_waits.try_acquire().ok());
         if place.is_none() {
             return Some(answer);
         }
@@ -660,15 +659,16 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_request_that_waits_for_a_leader_blocks_no_other() {
-        let turns = Arc::new(Semaphore::new(1));
+        let (turns, leader_waits) = (Arc::new(Semaphore::new(1)), Semaphore::new(2));
         let begun = clock::monotonic();
         let nobody: ApiResult = Err(ApiError::not_available());
         let somebody: ApiResult = Ok(b"info".to_vec());
 
-        let waits = try_until_answered(&turns, begun, |_| ready(Some(nobody.clone())));
+        let waits = try_until_answered(&turns, &leader_waits, begun, |_| ready(Some(nobody.clone())));
         let comes_later = async {
             tokio::time::sleep(LEADER_POLL_INTERVAL / 2).await;
-            let answer = try_until_answered(&turns, begun, |_| ready(Some(somebody.clone()))).await;
+            let answer =
+                try_until_answered(&turns, &leader_waits, begun, |_| ready(Some(somebody.clone()))).await;
             (answer, begun.elapsed())
         };
         let (refused, (answer, after)) = tokio::join!(waits, comes_later);

@@ -23,8 +23,6 @@ use crate::jetstream::stream::remote_info;
 const NO_SUITABLE_PEERS: u16 = 10005;
 /// Most wildcard filters of a stream or consumer: each may be compared with all others, on every replica.
 const WILDCARDS_MAX: usize = 2000;
-/// Serializes reservations against node storage limits, so that each sees the previous one.
-static RESERVATION_LOCK: Semaphore = Semaphore::const_new(1);
 
 /// Reads and checks the configuration in a create or update request.
 pub(super) fn requested_config(cx: &Context<'_>) -> Result<StreamConfig, ApiError> {
@@ -121,11 +119,11 @@ fn check_cluster(cx: &Context<'_>, config: &StreamConfig) -> Result<(), ApiError
 
 /// Checks that an existing stream's nodes can reserve this many bytes; a new stream is checked on placement.
 /// The permit must be held until the meta group commits.
-pub(super) async fn check_reservation(
-    cx: &Context<'_>,
+pub(super) async fn check_reservation<'a>(
+    cx: &Context<'a>,
     config: &StreamConfig,
-) -> Result<Option<SemaphorePermit<'static>>, ApiError> {
-    let turn = lock_reservations(cx.jetstream.quota(), config).await;
+) -> Result<Option<SemaphorePermit<'a>>, ApiError> {
+    let turn = lock_reservations(&cx.jetstream.permits().reservations, cx.jetstream.quota(), config).await;
     let replicas = cx.jetstream.meta().read(|machine| {
         let name = StreamName::parse(&config.name).ok()?;
         machine.stream(cx.account, &name).map(|stream| stream.replicas.clone())
@@ -140,11 +138,15 @@ pub(super) async fn check_reservation(
 
 /// Waits until no other reservation is in progress. `None` at once if the stream reserves nothing or no limit
 /// applies.
-async fn lock_reservations(quota: &Quota, config: &StreamConfig) -> Option<SemaphorePermit<'static>> {
+async fn lock_reservations<'a>(
+    lock: &'a Semaphore,
+    quota: &Quota,
+    config: &StreamConfig,
+) -> Option<SemaphorePermit<'a>> {
     if config.max_bytes <= 0 || !is_bounded(quota, config) {
         return None;
     }
-    RESERVATION_LOCK.acquire().await.ok()
+    lock.acquire().await.ok()
 }
 
 fn is_bounded(quota: &Quota, config: &StreamConfig) -> bool {
@@ -178,7 +180,7 @@ pub(super) async fn propose(
     restoring: bool,
 ) -> Result<MetaReply, ApiError> {
     membership::wait_for_nodes(cx.jetstream, config.replica_count()).await;
-    let _turn = lock_reservations(cx.jetstream.quota(), &config).await;
+    let _turn = lock_reservations(&cx.jetstream.permits().reservations, cx.jetstream.quota(), &config).await;
     let nodes = cx.jetstream.alive_nodes();
     let alive = nodes_with_capacity(cx, &config, &nodes);
     let is_full = alive.len() < nodes.len();
@@ -225,10 +227,10 @@ mod tests {
 
     #[test]
     fn reservations_on_nodes_with_limits_are_serialized() {
-        let quota = Quota::new(Some(100), None, []);
+        let (lock, quota) = (Semaphore::new(1), Quota::new(Some(100), None, []));
         let turn = |storage, max_bytes| {
             let config = StreamConfig { storage, max_bytes, ..StreamConfig::default() };
-            lock_reservations(&quota, &config).now_or_never()
+            lock_reservations(&lock, &quota, &config).now_or_never()
         };
 
         let first = turn(StorageType::File, 60).flatten();

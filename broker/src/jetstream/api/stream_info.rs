@@ -30,9 +30,10 @@ pub(super) fn handle(cx: &Context<'_>) -> ApiResult {
     let request: StreamInfoRequest = envelope::parse_request(cx.body, Strictness::Strict)?;
     let led = cx.local_leader()?;
     let from = usize::try_from(request.offset).unwrap_or(0);
+    let permits = &cx.jetstream.permits().listings;
     // First, because the request is retried for as long as other listings hold the permits.
     let page = match Filter::parse(&request.subjects_filter) {
-        Ok(filter) => subjects::page(&subjects::LISTING_PERMITS, &led.replica, &filter, from, SUBJECTS_PAGE)
+        Ok(filter) => subjects::page(permits, &led.replica, &filter, from, SUBJECTS_PAGE)
             .ok_or_else(ApiError::not_available)?,
         // A filter that no subject can match finds none, as if there was no filter.
         Err(_) => Page::default(),

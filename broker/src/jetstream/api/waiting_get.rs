@@ -10,7 +10,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 use levee_protocol::api::advisory::ClientInfo;
 use levee_protocol::ids::{AccountName, GroupId};
-use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use crate::jetstream::JetStream;
@@ -20,11 +19,6 @@ use crate::jetstream::api::{
 use crate::jetstream::stream::forward;
 use crate::router::{Inbound, InboundItem, MessageRef};
 use crate::runtime::tasks;
-
-/// Limits waiting gets. The excess is rejected at once.
-static WAITING_PERMITS: Semaphore = Semaphore::const_new(2048);
-/// Limits gets in flight to a leader, because a node accepts a bounded number of RPCs from each peer.
-static IN_FLIGHT_PERMITS: Semaphore = Semaphore::const_new(128);
 
 /// Retries a get, which arrived at `since`, until a leader serves it.
 pub(super) fn wait(
@@ -38,7 +32,7 @@ pub(super) fn wait(
     if reply.is_empty() {
         return;
     }
-    let Ok(place) = WAITING_PERMITS.try_acquire() else {
+    let Ok(place) = Arc::clone(&jetstream.permits().waiting_gets).try_acquire_owned() else {
         return no_responders(jetstream, account, reply, subject);
     };
     let get = Inbound::one(MessageRef { subject, reply, payload, ..MessageRef::default() });
@@ -73,7 +67,7 @@ async fn try_serve(jetstream: &Arc<JetStream>, account: &AccountName, get: &Inbo
     }
     let leader = jetstream.directory().leader(group).filter(|leader| *leader != jetstream.node());
     let Some(leader) = leader else { return false };
-    let _turn = IN_FLIGHT_PERMITS.acquire().await;
+    let _turn = jetstream.permits().gets_in_flight.acquire().await;
     let caller = Caller { account, client: &ClientInfo::default() };
     let frame = forward::encode(account, group, get);
     let answer = call(jetstream, leader, caller, get.subject(item), &frame, 0).await;

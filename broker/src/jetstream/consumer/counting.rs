@@ -7,23 +7,20 @@ use tokio::sync::Semaphore;
 
 use crate::jetstream::stream::{Replica, run_blocking};
 
-/// Limits concurrent background scans on this node. Each occupies a thread.
-static BACKGROUND_SCANS: Semaphore = Semaphore::const_new(4);
-/// Limits concurrent scans for info requests, which do not queue behind background scans.
-static INFO_SCANS: Semaphore = Semaphore::const_new(4);
 /// Number of portions read before the permit is released.
 const PORTIONS_PER_PERMIT: usize = 32;
 
 /// Completes a scan in time slices, so that short scans do not wait for long ones and the calling task can do
 /// other work in between. Returns `None` if the result is no longer wanted.
 pub(crate) async fn complete(
+    permits: &Semaphore,
     replica: &Replica,
     mut survey: PendingScan,
     is_wanted: impl Fn() -> bool,
 ) -> Result<Option<PendingScan>, ReadFailed> {
     while is_wanted() {
         // The semaphore is never closed.
-        let turn = BACKGROUND_SCANS.acquire().await;
+        let turn = permits.acquire().await;
         if read(replica, &mut survey, PORTIONS_PER_PERMIT, &is_wanted)? {
             return Ok(Some(survey));
         }
@@ -35,11 +32,12 @@ pub(crate) async fn complete(
 
 /// Completes a scan synchronously. Returns `None` if no permit is free or the result is no longer wanted.
 pub(crate) fn complete_now(
+    permits: &Semaphore,
     replica: &Replica,
     mut survey: PendingScan,
     is_wanted: impl Fn() -> bool,
 ) -> Result<Option<PendingScan>, ReadFailed> {
-    let Ok(_turn) = INFO_SCANS.try_acquire() else { return Ok(None) };
+    let Ok(_turn) = permits.try_acquire() else { return Ok(None) };
     Ok(read(replica, &mut survey, usize::MAX, is_wanted)?.then_some(survey))
 }
 
@@ -61,12 +59,6 @@ fn read(
         }
         Ok(false)
     })
-}
-
-/// Blocks all background scans until the returned permit is dropped.
-#[cfg(test)]
-pub(crate) async fn stop_turns() -> tokio::sync::SemaphorePermit<'static> {
-    BACKGROUND_SCANS.acquire_many(4).await.expect("it is never closed")
 }
 
 #[cfg(test)]
@@ -131,7 +123,9 @@ mod tests {
             publish(&mut stream.borrow_mut(), 1);
             true
         };
-        let read = complete(&replica, unread.expect("much has to be read"), goes_on).await.unwrap();
+        let read = complete(&Semaphore::new(1), &replica, unread.expect("much has to be read"), goes_on)
+            .await
+            .unwrap();
         dispatch.set_pending_scan(read.expect("it is wanted"));
 
         let unread = replica.read(|machine, view| dispatch.required_scan(machine, view, NOW)).unwrap();

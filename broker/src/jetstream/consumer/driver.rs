@@ -470,7 +470,7 @@ impl Driver {
                     continue;
                 }
                 Ok(Turn::NeedsScan(unread)) => {
-                    counts.extend(unread.map(|unread| self.count_pending(&replica, unread)));
+                    counts.extend(unread.map(|unread| self.count_pending(&jetstream, &replica, unread)));
                     None
                 }
                 Ok(Turn::Sleep(until) | Turn::Throttled(until)) => {

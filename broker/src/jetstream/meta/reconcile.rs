@@ -35,8 +35,6 @@ const RETRY: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(300);
 /// Maximum number of streams that are opened concurrently.
 const OPENING_MAX: usize = 8;
-/// Limits concurrent removals of deleted streams.
-static REMOVING: Semaphore = Semaphore::const_new(4);
 const IS_REMOVED_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The reconciler's state across groups and passes.
@@ -471,7 +469,7 @@ fn close(jetstream: &Arc<JetStream>, replica: &Replica, removals: &Scope) {
 fn remove_deleted(jetstream: &Arc<JetStream>, group: GroupId, what: String, removals: &Scope) {
     let jetstream = Arc::clone(jetstream);
     removals.spawn("remove a deleted stream", async move {
-        let _place = REMOVING.acquire().await;
+        let _place = jetstream.permits().removals.acquire().await;
         remove(&jetstream, group, &what).await;
         tracing::debug!(%group, "removed the local data of {what}");
     });

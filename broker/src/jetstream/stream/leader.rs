@@ -587,12 +587,13 @@ impl Leader {
             // The stream keeps running during the scan, and the consumer's requests are buffered.
             Ok(Built::NeedsScan(survey)) => {
                 let (leader, name) = (Arc::downgrade(self), name.clone());
+                let permits = Arc::clone(&jetstream.permits().background_scans);
                 self.tasks.spawn("count pending messages", async move {
                     let is_wanted = || {
                         leader.strong_count() > 0
                             && replica.read(|machine, _| machine.consumer(&name).is_some())
                     };
-                    let read = counting::complete(&replica, survey, is_wanted).await;
+                    let read = counting::complete(&permits, &replica, survey, is_wanted).await;
                     if let Some(leader) = leader.upgrade() {
                         leader.build_driver(&name, beginning, read);
                     }

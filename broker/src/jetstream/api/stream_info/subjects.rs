@@ -24,8 +24,6 @@ const SORTED_MAX: usize = if cfg!(test) { 64 } else { 64 << 10 };
 const SAMPLE: usize = 16;
 /// Most bytes of subject names in a page.
 const TEXT_BYTES_MAX: usize = 16 << 20;
-/// Limits concurrent long listings. Each takes about 8 bytes per subject of the stream.
-pub(super) static LISTING_PERMITS: Semaphore = Semaphore::const_new(2);
 
 /// One page of matching subjects.
 #[derive(Debug, Default, PartialEq)]

@@ -51,7 +51,8 @@ impl Driver {
                 Err(unread) => unread,
             };
             let is_in_time = || deadline.is_none_or(|deadline| clock::monotonic() < deadline);
-            known = counting::complete_now(replica, unread, || !self.has_ended() && is_in_time())?;
+            let permits = &jetstream.permits().info_scans;
+            known = counting::complete_now(permits, replica, unread, || !self.has_ended() && is_in_time())?;
             if known.is_none() {
                 // The task completes the count before it delivers anything.
                 if !self.represents_reader && !self.has_ended() {
@@ -102,8 +103,9 @@ impl Driver {
     }
 
     /// Completes the scan that the pending count requires.
-    pub(super) async fn count_pending(&self, replica: &Replica, unread: PendingScan) {
-        match counting::complete(replica, unread, || !self.has_ended()).await {
+    pub(super) async fn count_pending(&self, jetstream: &JetStream, replica: &Replica, unread: PendingScan) {
+        let permits = &jetstream.permits().background_scans;
+        match counting::complete(permits, replica, unread, || !self.has_ended()).await {
             Ok(Some(read)) => lock(&self.dispatch).set_pending_scan(read),
             Ok(None) => {}
             Err(error) => sleep(self.on_read_error(replica, &error)).await,
@@ -212,7 +214,7 @@ mod tests {
             let message = MessageRef { subject, reply: b"client", payload, ..MessageRef::default() };
             driver.take(Request { kind, batch: Inbound::one(message) })
         };
-        let stopped = counting::stop_turns().await;
+        let stopped = jetstream.permits().background_scans.acquire_many(4).await.unwrap();
         assert!(take(RequestKind::Pull, b"", b""));
         wait_until("the task drains its inbox", || driver.inbox.lock().requests.is_empty()).await;
         // The task has finished its turn, and waits for a scan permit.

@@ -1,0 +1,43 @@
+//! The limits on concurrent work of one node. The semaphores are never closed.
+
+use std::sync::Arc;
+
+use tokio::sync::Semaphore;
+
+/// One semaphore for each kind of limited work.
+pub(crate) struct Permits {
+    /// Background scans that count pending messages. Each occupies a thread.
+    pub(crate) background_scans: Arc<Semaphore>,
+    /// Scans for consumer info requests, which do not queue behind background scans.
+    pub(crate) info_scans: Semaphore,
+    /// Long subject listings. Each takes about 8 bytes per subject of the stream.
+    pub(crate) listings: Semaphore,
+    /// API requests waiting for a leader. The excess fails at once.
+    pub(crate) leader_waits: Semaphore,
+    /// Direct gets waiting for a leader. The excess is rejected at once.
+    pub(crate) waiting_gets: Arc<Semaphore>,
+    /// Direct gets in flight to a leader, because a node accepts a bounded number of RPCs from each peer.
+    pub(crate) gets_in_flight: Semaphore,
+    /// Potentially long gets that run on blocking threads. The excess runs inline, which slows its sender.
+    pub(crate) long_reads: Arc<Semaphore>,
+    /// Serializes reservations against node storage limits, so that each sees the previous one.
+    pub(crate) reservations: Semaphore,
+    /// Removals of deleted streams.
+    pub(crate) removals: Semaphore,
+}
+
+impl Default for Permits {
+    fn default() -> Self {
+        Self {
+            background_scans: Arc::new(Semaphore::new(4)),
+            info_scans: Semaphore::new(4),
+            listings: Semaphore::new(2),
+            leader_waits: Semaphore::new(2048),
+            waiting_gets: Arc::new(Semaphore::new(2048)),
+            gets_in_flight: Semaphore::new(128),
+            long_reads: Arc::new(Semaphore::new(8)),
+            reservations: Semaphore::new(1),
+            removals: Semaphore::new(4),
+        }
+    }
+}
