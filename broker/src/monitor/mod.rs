@@ -32,11 +32,6 @@ use crate::runtime::clock::{self, Clock};
 /// How long one request may spend counting consumers' pending messages. Prometheus waits ten seconds.
 const PENDING_SCAN_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// What `/healthz` without parameters reports of this server's JetStream.
-pub(crate) fn stream_problems(jetstream: &JetStream) -> Vec<String> {
-    health::problems(jetstream, &HealthQuery::default()).into_iter().map(|problem| problem.error).collect()
-}
-
 /// The components that monitoring reads from.
 pub struct Monitor {
     /// The server's public nkey.

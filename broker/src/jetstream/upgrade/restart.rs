@@ -14,8 +14,8 @@ use prost::Message;
 use crate::cluster::kinds::Call;
 use crate::cluster::rpc::{Proto, Rpc};
 use crate::jetstream::JetStream;
+use crate::jetstream::stream::health::{self, HealthQuery};
 use crate::jetstream::stream::remote_info;
-use crate::monitor;
 
 /// Short enough for the response to reach a client that waits five seconds.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
@@ -49,8 +49,8 @@ pub(super) fn register_rpcs(jetstream: &Arc<JetStream>) {
 }
 
 async fn answer_health(jetstream: Arc<JetStream>, (): ()) -> Proto<HealthReport> {
-    let mut problems = monitor::stream_problems(&jetstream);
-    problems.truncate(BLOCKERS_MAX + 1);
+    let problems = health::problems(&jetstream, &HealthQuery::default());
+    let problems = problems.into_iter().take(BLOCKERS_MAX + 1).map(|problem| problem.error).collect();
     Proto(HealthReport { checked: true, problems })
 }
 
