@@ -336,6 +336,11 @@ async fn a_node_that_lost_its_directory_logs_why_it_can_not_join() -> Result<()>
     std::fs::remove_dir_all(cluster.node(2).store())?;
     cluster.start(2)?;
     cluster.node(2).logs("it says what to do", PATIENCE, "the cluster: the name n3 belongs to").await?;
+    wait_until("the meta leader gives the same advice", PATIENCE, async || {
+        let logs = [cluster.node(0).log(), cluster.node(1).log()].concat();
+        Ok(logs.contains(r#"'$JS.API.SERVER.REMOVE' '{"peer": "n3"}'"#).then_some(()))
+    })
+    .await?;
 
     api_ok(&cluster.client(0).await?, "SERVER.REMOVE", &json!({ "peer": "n3" })).await?;
 

@@ -353,7 +353,7 @@ async fn register(jetstream: &JetStream, node: &NodeRegistration, refused: &mut 
                 // A lost notification is repeated later.
                 let _ = jetstream.peers().forward(node.id, Forward::NameTaken, by.to_string().into());
                 tracing::error!(
-                    "server {} ({}) can't join: the name belongs to node {by}; give it another server_name",
+                    "server {0} ({1}) can't join: the name belongs to node {by}, which had another store directory; if that one is lost, remove it: nats request '$JS.API.SERVER.REMOVE' '{{\"peer\": \"{0}\"}}'; if not, give the new server another server_name",
                     node.name,
                     node.id
                 );
