@@ -88,7 +88,8 @@ pub(super) async fn dial(peers: Arc<Peers>, address: String) {
             }
             Ended::Failed(reason) => {
                 useless_since.get_or_insert_with(clock::monotonic);
-                if told.is_none() {
+                // The first failure may only have been that the server had not started yet.
+                if told.as_ref().is_none_or(|told| reason == NOT_A_CLUSTER_PORT && *told != reason) {
                     tracing::info!("cluster route {address} can't be dialed yet: {reason}");
                     told = Some(reason);
                 }
@@ -163,7 +164,10 @@ async fn connect(peers: &Arc<Peers>, address: &str) -> Ended {
         while let Some(source) = root.source() {
             root = source;
         }
-        Ended::Failed(root.to_string())
+        let cause = root.to_string();
+        // HTTP/2 reads the first letters of a text protocol, such as `INFO`, as a frame size.
+        let is_text = cause.ends_with("frame with invalid size");
+        Ended::Failed(if is_text { NOT_A_CLUSTER_PORT.to_owned() } else { cause })
     };
     let endpoint = match Endpoint::from_shared(format!("http://{address}")) {
         Ok(endpoint) => endpoint
@@ -284,6 +288,8 @@ fn dialed_address(address: &str) -> Option<std::net::SocketAddr> {
     address.parse().ok()
 }
 
+const NOT_A_CLUSTER_PORT: &str = "it answers in another protocol and may be a client port; a route must point at the `cluster` port of a Levee server";
+
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// The redial interval for an address that led to this node: some thirty attempts before a node bootstraps a
@@ -377,5 +383,33 @@ mod tests {
         assert!(!is_forgotten("10.0.0.3:1", true), "the other one is connected to it");
         assert!(is_forgotten("10.0.0.3:1", false));
         assert!(is_forgotten("10.0.0.2:1", false));
+    }
+
+    #[tokio::test]
+    async fn a_route_to_a_client_port_is_reported_as_such() {
+        use tokio::io::AsyncWriteExt as _;
+
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        let peers = testing::peers(NodeId(1), "127.0.0.1:1", Vec::new());
+        let greet = async {
+            let mut sockets = Vec::new();
+            while let Ok((mut socket, _)) = listener.accept().await {
+                socket.write_all(b"INFO {\"max_payload\":1048576}\r\n").await.ok();
+                sockets.push(socket);
+            }
+        };
+        // An attempt may also end with a closed connection or a timeout.
+        let redial = async {
+            while !matches!(connect(&peers, &address).await, Ended::Failed(reason) if reason == NOT_A_CLUSTER_PORT)
+            {
+                tokio::time::sleep(BACKOFF_MIN).await;
+            }
+        };
+
+        tokio::select! {
+            () = greet => panic!("the listener failed"),
+            done = tokio::time::timeout(Duration::from_secs(30), redial) => done.expect("the cause is named"),
+        }
     }
 }
