@@ -25,10 +25,6 @@ pub(crate) mod batch;
 pub(crate) mod changes;
 pub mod closing;
 pub(crate) mod encoding;
-#[cfg(test)]
-pub(crate) mod inbox {
-    pub(crate) use super::local_client::LocalClient as Inbox;
-}
 pub(crate) mod interest;
 pub mod local_client;
 pub mod outbound;

@@ -625,7 +625,7 @@ mod tests {
     use crate::frontend::nats::testing::wait_until;
     use crate::jetstream::meta::reconcile;
     use crate::jetstream::meta::testing::{create, leads, lonely, open_meta};
-    use crate::router::inbox::Inbox;
+    use crate::router::local_client::LocalClient;
 
     /// A meta leader with one assigned stream, and that stream's group, which is not open.
     pub(crate) async fn founded(stream: &str) -> (Arc<JetStream>, GroupId) {
@@ -711,7 +711,7 @@ mod tests {
     async fn a_direct_get_of_another_node_is_for_the_group_that_it_names() {
         let (jetstream, account) = (leading().await, AccountName::global());
         let group = jetstream.directory().group(&account, "S").unwrap();
-        let mut client = Inbox::subscribe(jetstream.router(), &account, b"client", 1 << 20);
+        let mut client = LocalClient::subscribe(jetstream.router(), &account, b"client", 1 << 20);
         let subject = b"$JS.API.DIRECT.GET.S";
         let get = MessageRef { subject, reply: b"client", payload: b"{\"seq\":1}", ..MessageRef::default() };
         let get = Inbound::one(get);

@@ -666,7 +666,7 @@ mod tests {
     use crate::frontend::nats::testing::wait_until;
     use crate::jetstream::meta::testing::{lead, serving};
     use crate::jetstream::stream::LeaderHandle;
-    use crate::router::inbox::Inbox;
+    use crate::router::local_client::LocalClient;
     use crate::router::{Inbound, MessageRef};
 
     /// A node that leads stream S.
@@ -681,7 +681,7 @@ mod tests {
     async fn forwarded_requests_without_a_driver_do_not_block_the_link() {
         let (jetstream, LeaderHandle { replica, .. }) = leading().await;
         let (account, group) = (AccountName::global(), replica.group_id());
-        let mut client = Inbox::subscribe(jetstream.router(), &account, b"client", 1 << 20);
+        let mut client = LocalClient::subscribe(jetstream.router(), &account, b"client", 1 << 20);
         let (tell, done) = channel();
         let link = Arc::clone(&jetstream);
         {

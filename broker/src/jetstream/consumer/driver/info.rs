@@ -158,7 +158,7 @@ mod tests {
     use crate::jetstream::meta::testing::{lead, serving};
     use crate::jetstream::stream::LeaderHandle;
     use crate::jetstream::stream::testing::create_consumer;
-    use crate::router::inbox::Inbox;
+    use crate::router::local_client::LocalClient;
     use crate::router::{Inbound, MessageRef};
 
     /// A consumer that matches half of the messages, in the middle of a stream too long to scan at once.
@@ -209,7 +209,8 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn acks_are_confirmed_while_pending_messages_are_counted() {
         let (jetstream, _replica, driver) = far_behind().await;
-        let mut client = Inbox::subscribe(jetstream.router(), &AccountName::global(), b"client", 1 << 20);
+        let mut client =
+            LocalClient::subscribe(jetstream.router(), &AccountName::global(), b"client", 1 << 20);
         let take = |kind, subject: &[u8], payload: &[u8]| {
             let message = MessageRef { subject, reply: b"client", payload, ..MessageRef::default() };
             driver.take(Request { kind, batch: Inbound::one(message) })
