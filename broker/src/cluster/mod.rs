@@ -21,7 +21,7 @@
 //! | `tls` | mutual TLS between nodes, and which certificates belong to this cluster |
 //! | `binding` | which node the holder of a certificate may act as |
 //! | `connect` | opens connections for links and Raft |
-//! | `clocks` | clock skew detection |
+//! | `clock_skew` | clock skew detection |
 
 mod binding;
 mod clock_skew;

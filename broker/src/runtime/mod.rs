@@ -1,5 +1,5 @@
-//! Access to time, sockets, randomness and tasks. Nothing else in this crate reads a clock, opens a socket,
-//! draws a random number or spawns, so that a simulation can replace them.
+//! Time, randomness, tasks and metric names. Nothing else in this crate reads a clock, draws a random number
+//! or spawns, so that a simulation can replace them.
 
 pub mod clock;
 pub mod metric_names;
