@@ -7,7 +7,7 @@
 //!
 //! ```text
 //! block_index := 0 0          -> Meta                          written by checkpoints
-//!              | 0 1          -> KeptBounds                    written by cleaning
+//!              | 0 1          -> RelocatedBounds               written by cleaning
 //!              | 1 first_seq  -> BlockRow                      a block with live records
 //!              | 2 from_index -> Dead                          blocks to be dropped once the log is purged
 //!              | 3 first_seq  -> (empty)                       a block worth cleaning
@@ -21,15 +21,14 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 
-use bytes::Bytes;
 use levee_protocol::record::Block;
 use parking_lot::Mutex;
 
 use crate::blocks::block_row::{BlockRow, is_mostly_refused};
+use crate::blocks::index_records::{DeadBlocks, Meta, RelocatedBounds};
 use crate::blocks::known_gaps::KnownGaps;
 use crate::blocks::numbers::{Numbers, Runs};
 use crate::blocks::row_cache::RowCache;
-use crate::checksummed::{Fields, append_checksum, strip_checksum};
 use crate::engine::keys::{self, KeyRange, Keyspace, Table};
 use crate::engine::{Scan, View};
 use crate::error::Error;
@@ -110,36 +109,6 @@ struct InFlight {
 struct Dropped {
     end: u64,
     keys: Option<Vec<u64>>,
-}
-
-/// A run of blocks without a live record: their log indexes and the sequences they held.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(crate) struct DeadBlocks {
-    pub(crate) from_index: u64,
-    pub(crate) to_index: u64,
-    pub(crate) first_seq: u64,
-    pub(crate) next_seq: u64,
-}
-
-/// The bounds of the index, available without reading any block row.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(crate) struct Meta {
-    /// No row starts below this sequence.
-    pub(crate) floor: u64,
-    /// The newest sequence that was stored.
-    pub(crate) last_seq: u64,
-    /// The log index of the newest block that was applied, plus one.
-    pub(crate) next_index: u64,
-}
-
-/// The sequence range in which relocated records can be. Cleaning changes it outside of checkpoints, so it
-/// has its own row: `Meta` must never be newer than the checkpoint it belongs to.
-#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
-pub(crate) struct RelocatedBounds {
-    /// No relocated record has a lower sequence.
-    pub(crate) floor: u64,
-    /// No relocated record has a higher sequence. 0 if there is none.
-    pub(crate) last: u64,
 }
 
 fn decode_error(space: Keyspace, what: &str) -> Error {
@@ -740,30 +709,6 @@ fn push_range(ranges: &mut Vec<Range<u64>>, range: Range<u64>) {
     }
 }
 
-impl DeadBlocks {
-    pub(crate) fn encode(self) -> Bytes {
-        let mut value = Vec::with_capacity(28);
-        for number in [self.to_index, self.first_seq, self.next_seq] {
-            value.extend_from_slice(&number.to_le_bytes());
-        }
-        append_checksum(value)
-    }
-
-    fn decode(from_index: u64, value: &[u8]) -> Option<Self> {
-        let mut fields = Fields(strip_checksum(value)?);
-        let dead =
-            Self { from_index, to_index: fields.u64()?, first_seq: fields.u64()?, next_seq: fields.u64()? };
-        fields.end()?;
-        (dead.to_index >= from_index).then_some(dead)
-    }
-}
-
-impl Default for Meta {
-    fn default() -> Self {
-        Self { floor: 1, last_seq: 0, next_index: 0 }
-    }
-}
-
 impl Meta {
     /// Loads the value as of the last checkpoint.
     pub(crate) fn load(view: &dyn View, space: Keyspace) -> Result<Self, Error> {
@@ -771,39 +716,6 @@ impl Meta {
             Some(value) => Self::decode(&value).ok_or_else(|| decode_error(space, "the block index")),
             None => Ok(Self::default()),
         }
-    }
-
-    fn encode(self) -> Bytes {
-        let mut value = Vec::with_capacity(36);
-        for number in [self.floor, self.last_seq, self.next_index] {
-            value.extend_from_slice(&number.to_le_bytes());
-        }
-        value.extend_from_slice(&0_i64.to_le_bytes());
-        append_checksum(value)
-    }
-
-    fn decode(value: &[u8]) -> Option<Self> {
-        let mut fields = Fields(strip_checksum(value)?);
-        let meta = Self { floor: fields.u64()?, last_seq: fields.u64()?, next_index: fields.u64()? };
-        let _unused = fields.i64()?;
-        fields.end()?;
-        Some(meta)
-    }
-}
-
-impl RelocatedBounds {
-    pub(crate) fn encode(self) -> Bytes {
-        let mut value = Vec::with_capacity(20);
-        value.extend_from_slice(&self.floor.to_le_bytes());
-        value.extend_from_slice(&self.last.to_le_bytes());
-        append_checksum(value)
-    }
-
-    fn decode(value: &[u8]) -> Option<Self> {
-        let mut fields = Fields(strip_checksum(value)?);
-        let bounds = Self { floor: fields.u64()?, last: fields.u64()? };
-        fields.end()?;
-        Some(bounds)
     }
 }
 
@@ -819,6 +731,7 @@ mod tests {
     use crate::engine::memory::MemoryDisk;
     use crate::engine::{Cursor, Durability, Operation, WriteSet};
     use crate::storage::Storage;
+    use bytes::Bytes;
 
     const SPACE: Keyspace = Keyspace { group: GroupId(16), generation: 0 };
     const RECORDS: u64 = 4;

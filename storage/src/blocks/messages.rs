@@ -19,9 +19,10 @@ use levee_protocol::record::summary::BlockSummary;
 use levee_protocol::record::{Block, Record};
 use parking_lot::{Mutex, RwLock};
 
-use crate::blocks::block_index::{Index, RelocatedBounds};
+use crate::blocks::block_index::Index;
 use crate::blocks::block_location::BlockLocation;
 use crate::blocks::block_row::BlockRow;
+use crate::blocks::index_records::RelocatedBounds;
 use crate::engine::keys::{Keyspace, Table};
 use crate::error::Error;
 use crate::failpoints::{self, Failpoint};

@@ -11,8 +11,8 @@ use levee_protocol::ids::Seq;
 use levee_protocol::record::summary::RecordSummary;
 use levee_protocol::record::{Block, RecordRef};
 
-use crate::blocks::block_index::RelocatedBounds;
 use crate::blocks::block_row::BlockRow;
+use crate::blocks::index_records::RelocatedBounds;
 use crate::blocks::messages::{MessageStore, READ_ATTEMPTS, READ_RETRY_DELAY};
 use crate::engine::keys::{self, KeyRange, Keyspace, Table};
 use crate::engine::{Cursor, Scan};

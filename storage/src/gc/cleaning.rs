@@ -7,8 +7,9 @@
 
 use std::sync::Arc;
 
-use crate::blocks::block_index::{DeadBlocks, TAG_CANDIDATE, TAG_DEAD, TAG_ROW, suffix};
+use crate::blocks::block_index::{TAG_CANDIDATE, TAG_DEAD, TAG_ROW, suffix};
 use crate::blocks::block_row::BlockRow;
+use crate::blocks::index_records::DeadBlocks;
 use crate::blocks::messages::MessageStore;
 use crate::engine::Durability;
 use crate::engine::keys::{Keyspace, Table};

@@ -16,7 +16,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::Duration;
 
 use crate::background::Background;
-use crate::blocks::block_index::DeadBlocks;
+use crate::blocks::index_records::DeadBlocks;
 use crate::engine::keys::{KeyRange, Keyspace, Table};
 use crate::engine::{Engine, WriteSet};
 use crate::error::Error;

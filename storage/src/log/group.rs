@@ -10,7 +10,7 @@ use bytes::Bytes;
 use levee_protocol::ids::{GroupId, NodeId};
 use parking_lot::{Mutex, RwLock};
 
-use crate::blocks::block_index::Meta;
+use crate::blocks::index_records::Meta;
 use crate::blocks::messages::MessageStore;
 use crate::checksummed::{Fields, append_checksum, strip_checksum};
 use crate::engine::keys::{self, HardItem, KeyRange, Keyspace, Table};
