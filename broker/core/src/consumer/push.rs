@@ -13,7 +13,7 @@ const WINDOW_BYTES_FIRST: u64 = WINDOW_BYTES_MAX / 16;
 
 /// The burst size of a rate limit: one message of the usual maximum size, or one second's worth if that is
 /// less.
-const BURST_BYTES_MIN: u64 = 1024 * 1024;
+const BURST_BYTES_MAX: u64 = 1024 * 1024;
 
 /// Whether more may be sent after a message without waiting for an ack.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -203,7 +203,7 @@ struct TokenBucket {
 impl TokenBucket {
     fn new(bytes_per_second: u64, now: Timestamp) -> Self {
         let bytes_per_second = bytes_per_second.max(1);
-        let burst = bytes_per_second.min(BURST_BYTES_MIN);
+        let burst = bytes_per_second.min(BURST_BYTES_MAX);
         Self { bytes_per_second, burst, available: i128::from(burst), filled_at: now }
     }
 
