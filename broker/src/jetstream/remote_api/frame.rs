@@ -129,6 +129,9 @@ impl Decoder {
 
 #[cfg(test)]
 mod tests {
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+
     use super::*;
 
     fn decode(bytes: &[u8]) -> Result<Option<Frame>, Malformed> {
@@ -175,5 +178,23 @@ mod tests {
         assert_eq!(decode(&[0; HEAD_BYTES]), Err(Malformed::Kind(0)));
         assert!(matches!(decode(&oversized), Err(Malformed::TooLarge(_))));
         assert_eq!(decode(&injection), Err(Malformed::Subject));
+    }
+
+    proptest! {
+        #[test]
+        fn garbage_is_refused_or_decodes_to_a_frame_that_encodes_to_the_same_bytes(
+            kind in 0..9_u8,
+            head in vec(prop_oneof![12 => Just(0_u8), 2 => 0..8_u8, 1 => any::<u8>()], HEAD_BYTES - 1),
+            body in vec(any::<u8>(), 0..64),
+        ) {
+            let bytes = [&[kind], &head[..], &body[..]].concat();
+
+            if let Ok(Some(Frame { kind, id, subject, reply, header, payload })) = decode(&bytes) {
+                let message = MessageRef { subject: &subject, reply: &reply, header: &header, payload: &payload };
+                let mut encoded = Vec::new();
+                encode(&mut encoded, kind, id, message);
+                prop_assert!(bytes.starts_with(&encoded));
+            }
+        }
     }
 }
