@@ -38,7 +38,9 @@ const DIRECTIONS: &[(&str, &[&str])] = &[
     ("levee-storage", &["levee-protocol"]),
     ("levee-raft", &["levee-protocol", "levee-storage"]),
     ("levee-broker", &["levee-protocol", "levee-broker-core", "levee-storage", "levee-raft"]),
-    ("levee-cli", &["levee-broker", "levee-protocol"]),
+    ("levee-events", &["levee-protocol"]),
+    ("levee-gateway", &["levee-protocol", "levee-events", "levee-broker"]),
+    ("levee-cli", &["levee-broker", "levee-protocol", "levee-events", "levee-gateway"]),
 ];
 
 /// Crates that see everything and that nothing sees.
@@ -50,9 +52,9 @@ const PACKAGES: &[(&str, &[&str])] = &[
     ("openraft*", &["levee-raft"]),
     ("tonic*", &["levee-raft", "levee-broker"]),
     ("metrics-exporter-prometheus", &["levee-broker"]),
-    ("axum", &["levee-broker"]),
+    ("axum", &["levee-broker", "levee-gateway", "levee-benches"]),
     ("quinn*", &["levee-broker", "levee-tests"]),
-    ("rustls", &["levee-broker"]),
+    ("rustls", &["levee-broker", "levee-gateway"]),
     ("tokio-rustls", &["levee-broker", "levee-cli"]),
     ("clap", &["levee-cli", "levee-benches"]),
     ("mimalloc", &["levee-cli"]),

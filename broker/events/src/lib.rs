@@ -1,0 +1,1 @@
+//! The rules of the event gateway, free of I/O: events, filters, schemas, transforms, signatures and retries.

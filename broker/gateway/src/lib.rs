@@ -1,0 +1,1 @@
+//! The event gateway: CloudEvents over HTTP in, webhooks and live streams out.
