@@ -106,9 +106,8 @@ impl Default for Config {
 }
 
 impl Config {
-    /// Derives openraft's configuration. `volatile` groups may lose their log tail in a power failure, so
-    /// their leader must accept a follower whose log has shrunk.
-    pub(crate) fn openraft(&self, volatile: bool, opening: Opening) -> openraft::Config {
+    /// Derives openraft's configuration.
+    pub(crate) fn openraft(&self, opening: Opening) -> openraft::Config {
         let millis = |span: Duration| u64::try_from(span.as_millis()).unwrap_or(u64::MAX);
         openraft::Config {
             cluster_name: "levee".to_owned(),
@@ -137,7 +136,8 @@ impl Config {
             // A restarted leader must win a new election, because its leadership and its followers' knowledge
             // of it ended with its process. Both survive when it was only quiesced.
             enable_leader_restore: Some(opening == Opening::Resumed),
-            allow_log_reversion: Some(volatile),
+            // A follower's log shrinks when it is rebuilt, or when an unsynced one loses its tail.
+            allow_log_reversion: Some(true),
             backoff: "20ms 50ms 100ms ...500ms".to_owned(),
             ..openraft::Config::default()
         }

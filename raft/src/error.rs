@@ -35,12 +35,8 @@ pub enum Error {
         /// The operation.
         attempted: &'static str,
     },
-    /// The group existed in this store, but its log is gone. The node must not vote with an empty log; remove
-    /// the group here and add this node again as a learner.
-    #[error(
-        "group {0} existed in this store and its log is gone; it must not vote with an empty log: remove this \
-         node from the group and add it again"
-    )]
+    /// This replica has lost its log, its vote or other state. It must not vote until it has been rebuilt.
+    #[error("group {0}: this replica has lost state and must be rebuilt from the others")]
     Lost(GroupId),
     /// The current membership does not allow the change.
     #[error("group {group}: members not changed: {reason}")]

@@ -2,6 +2,7 @@
 //! in-memory disks.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
+mod rebuild;
 mod support;
 
 use std::sync::Arc;

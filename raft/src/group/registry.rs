@@ -23,6 +23,7 @@ use crate::group::{Group, GroupCore, Stopping};
 use crate::machine::ReplicatedMachine;
 use crate::quiesce;
 use crate::quiesce::instance::{Configs, Instance, Opening};
+use crate::rebuild::{Rebuilds, read_loss};
 use crate::replication::codec;
 use crate::replication::network::{Network, SnapshotPermits};
 use crate::runtime::tasks::{run_blocking, spawn};
@@ -61,6 +62,7 @@ pub struct Groups {
     pub(crate) peers: Arc<Peers>,
     pub(crate) election_triggers: Arc<ElectionTriggers>,
     pub(crate) diverged_groups: Arc<DivergedGroups>,
+    pub(crate) rebuilds: Rebuilds,
     snapshot_permits: Arc<SnapshotPermits>,
     /// Notified when a group has been opened.
     opened: Notify,
@@ -94,6 +96,7 @@ impl Groups {
             peers: Arc::new(Peers::new(config.election_max)),
             election_triggers: Arc::default(),
             diverged_groups: Arc::default(),
+            rebuilds: Rebuilds::default(),
             snapshot_permits: Arc::default(),
             opened: Notify::new(),
             this: Weak::clone(this),
@@ -144,6 +147,9 @@ impl Groups {
         machine: Box<dyn ReplicatedMachine>,
         birth: JoinMode,
     ) -> Result<Group, Error> {
+        if read_loss(&self.storage, group)?.is_some() {
+            return Err(Error::Lost(group));
+        }
         let volatile = matches!(sync, Sync::Never);
         let log = self.storage.entry_log(group, sync)?;
         let unborn = self.check_stored_state(group, &log, &birth)?;
@@ -183,6 +189,8 @@ impl Groups {
             applied: Arc::clone(&applied),
             members: RwLock::default(),
             catching_up: Mutex::default(),
+            is_volatile: volatile,
+            rebuilding: Mutex::default(),
             sent_from: AtomicU64::new(0),
             snapshot_permits: Arc::clone(&self.snapshot_permits),
         };
@@ -219,6 +227,7 @@ impl Groups {
         });
         core.open(Opening::Started).await?;
         core.clear_vote_floor_if_reached();
+        self.prompt_leader(&core);
         self.election_triggers.mark(group);
         if founders.is_some_and(|founders| campaign_rank(&founders, group, self.node) == 0) {
             core.campaign(CampaignKind::Vote);
@@ -354,7 +363,7 @@ impl std::fmt::Debug for Groups {
 }
 
 /// Key of the node row that records that a group's log was created in this store, and whether it was reset
-/// since. Persisted: never change.
+/// or lost since. Persisted: never change.
 pub(crate) fn log_marker_row(group: GroupId) -> String {
     format!("raft/born/{group}")
 }

@@ -194,7 +194,7 @@ pub(crate) fn read_floor(storage: &Storage, group: GroupId) -> Result<Option<Log
     Ok(Some(floor.map_err(corrupt)?))
 }
 
-fn encode_floor(floor: &LogId) -> Vec<u8> {
+pub(crate) fn encode_floor(floor: &LogId) -> Vec<u8> {
     let mut row = vec![VOTE_FLOOR_TAG];
     row.put_log_id(floor);
     row

@@ -82,19 +82,15 @@ pub(crate) enum Opening {
 }
 
 /// openraft's settings for the groups of a node.
-pub(crate) struct Configs([[Arc<openraft::Config>; 2]; 2]);
+pub(crate) struct Configs([Arc<openraft::Config>; 2]);
 
 impl Configs {
     pub(crate) fn new(config: &Config) -> Self {
-        let openings = [Opening::Started, Opening::Resumed];
-        Self(
-            [false, true]
-                .map(|volatile| openings.map(|opening| Arc::new(config.openraft(volatile, opening)))),
-        )
+        Self([Opening::Started, Opening::Resumed].map(|opening| Arc::new(config.openraft(opening))))
     }
 
-    fn of(&self, volatile: bool, opening: Opening) -> Arc<openraft::Config> {
-        Arc::clone(&self.0[usize::from(volatile)][usize::from(opening == Opening::Resumed)])
+    fn of(&self, opening: Opening) -> Arc<openraft::Config> {
+        Arc::clone(&self.0[usize::from(opening == Opening::Resumed)])
     }
 }
 
@@ -238,7 +234,7 @@ impl GroupCore {
             Arc::clone(&self.closing),
             Arc::clone(&self.truncated_committed),
         );
-        let config = instance.configs.of(self.is_volatile, opening);
+        let config = instance.configs.of(opening);
         let links = Links(Arc::clone(&instance.network));
         let raft = Raft::build(self.node, config, links, store, MachineGuard(machine.lock_owned().await));
         let raft = Arc::new(raft.await.map_err(|fatal| stopped(fatal.to_string()))?);

@@ -88,7 +88,7 @@ impl<'a> Reader<'a> {
         Ok(Vote::from_leader_id(leader, self.flag()?))
     }
 
-    fn nodes(&mut self) -> Result<BTreeSet<NodeId>, Malformed> {
+    pub(crate) fn nodes(&mut self) -> Result<BTreeSet<NodeId>, Malformed> {
         let count = self.count()?;
         (0..count).map(|_| self.node()).collect()
     }

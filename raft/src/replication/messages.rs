@@ -26,6 +26,8 @@ pub(crate) enum Kind {
     SnapshotEnd = 7,
     /// A node heartbeat. Response: empty, or the node's disk shortage level and unreadable groups.
     NodeHeartbeat = 8,
+    /// From a replica that has lost state. Response: the receiver's vote, last log id and voters.
+    Survey = 9,
     /// The response to a failed request.
     Failed = 255,
 }
@@ -45,6 +47,7 @@ impl Kind {
             Self::SnapshotChunk,
             Self::SnapshotEnd,
             Self::NodeHeartbeat,
+            Self::Survey,
             Self::Failed,
         ]
         .into_iter()

@@ -1,7 +1,7 @@
 //! openraft's network over a [`Transport`]: one [`Link`] per group and peer, all sharing the node's
 //! connections. Appends are pipelined: the next requests are sent while earlier ones are in flight.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -55,6 +55,10 @@ pub(crate) struct Network {
     pub(crate) members: RwLock<Option<Members>>,
     /// Followers that are far behind, or were sent a snapshot, and have not caught up since.
     pub(crate) catching_up: Mutex<BTreeMap<NodeId, CatchUp>>,
+    /// Whether a power failure may lose a follower's log tail.
+    pub(crate) is_volatile: bool,
+    /// Members that have announced a rebuild, and so lack entries that they acknowledged.
+    pub(crate) rebuilding: Mutex<BTreeSet<NodeId>>,
     /// Entries before this index are about to be purged and are no longer sent. Otherwise openraft would
     /// retain them for as long as a follower that needs them responds.
     pub(crate) sent_from: AtomicU64,
@@ -160,54 +164,25 @@ pub(crate) struct Link {
     snapshot_permit: Option<OwnedSemaphorePermit>,
     /// The backoff after the peer last rejected a snapshot.
     snapshot_backoff: Duration,
-    follower_acks: Arc<Mutex<FollowerAcks>>,
-}
-
-/// A follower's responses about its log during one leadership.
-#[derive(Debug, Default)]
-struct FollowerAcks {
-    /// The last entry that it acknowledged.
-    acknowledged: Option<LogId>,
-    /// The acknowledged entry that it last reported missing, and how many times in a row it did.
-    lost: Option<(LogId, u32)>,
-}
-
-impl FollowerAcks {
-    /// Records a response. Returns how many times in a row the follower has reported this acknowledged entry
-    /// missing.
-    fn record(&mut self, result: &StreamAppendResult<TypeConfig>) -> u32 {
-        match result {
-            Ok(last) => {
-                *self = Self { acknowledged: self.acknowledged.max(*last), lost: None };
-                0
-            }
-            Err(StreamAppendError::Conflict(entry)) if Some(*entry) <= self.acknowledged => {
-                let before = self.lost.filter(|(lost, _)| lost == entry).map_or(0, |(_, times)| times);
-                let times = before.saturating_add(1);
-                self.lost = Some((*entry, times));
-                times
-            }
-            // Not a reset of the count: the follower may lack the later pipelined entries as well.
-            Err(StreamAppendError::Conflict(_) | StreamAppendError::HigherVote(_)) => 0,
-        }
-    }
+    /// The last entry that the follower acknowledged during this leadership.
+    acknowledged: Arc<Mutex<Option<LogId>>>,
 }
 
 impl Link {
     pub(crate) fn new(network: &Arc<Network>, target: NodeId) -> Self {
-        let (network, said) = (Arc::clone(network), Arc::default());
-        Self { network, target, snapshot_permit: None, snapshot_backoff: Duration::ZERO, follower_acks: said }
+        let (network, acknowledged) = (Arc::clone(network), Arc::default());
+        Self { network, target, snapshot_permit: None, snapshot_backoff: Duration::ZERO, acknowledged }
     }
 
     /// Clones the link for a concurrent request.
     fn share(&self) -> Self {
-        let (network, said) = (Arc::clone(&self.network), Arc::clone(&self.follower_acks));
+        let (network, acknowledged) = (Arc::clone(&self.network), Arc::clone(&self.acknowledged));
         Self {
             network,
             target: self.target,
             snapshot_permit: None,
             snapshot_backoff: Duration::ZERO,
-            follower_acks: said,
+            acknowledged,
         }
     }
 
@@ -275,28 +250,34 @@ impl Link {
                 .await?;
             let response = codec::decode_append_response(&head).map_err(malformed)?;
             let result = append_result(response, previous, last)?;
-            link.throttle_lost_entries(&result).await;
+            link.report_lost_entries(&result);
             Ok(result)
         }
     }
 
-    /// Delays the response of a follower that lacks an entry that it had acknowledged. In unsynced groups
-    /// openraft backtracks and probes an earlier entry next. In synced groups it would resend the same
-    /// request in a tight loop.
-    async fn throttle_lost_entries(&self, result: &StreamAppendResult<TypeConfig>) {
-        let times = self.follower_acks.lock().record(result);
-        if times < 2 {
-            return;
+    /// Logs an error if the follower lacks an entry that it had acknowledged and has not announced that.
+    /// Returns whether it did so. In any case openraft backtracks and sends the entries again.
+    fn report_lost_entries(&self, result: &StreamAppendResult<TypeConfig>) -> bool {
+        let mut acknowledged = self.acknowledged.lock();
+        match result {
+            Ok(last) => {
+                *acknowledged = acknowledged.max(*last);
+                return false;
+            }
+            Err(StreamAppendError::Conflict(entry)) if Some(*entry) <= *acknowledged => *acknowledged = None,
+            Err(StreamAppendError::Conflict(_) | StreamAppendError::HigherVote(_)) => return false,
         }
-        if times == 2 {
-            tracing::error!(
-                group = %self.network.group,
-                "node {} lacks what it had acknowledged: it was started from an older copy of its store directory, or its \
-                 disk lost what was synced; remove the node and start it with an empty directory",
-                self.target
-            );
+        drop(acknowledged);
+        if self.network.is_volatile || self.network.rebuilding.lock().contains(&self.target) {
+            return false;
         }
-        tokio::time::sleep(LOST_ENTRIES_RETRY).await;
+        tracing::error!(
+            group = %self.network.group,
+            "node {} lacks what it had acknowledged: it was started from an older copy of its store directory, or its \
+             disk lost what was synced; remove the node and start it with an empty directory",
+            self.target
+        );
+        true
     }
 
     /// Whether the node is alive. Probes it if there was no recent contact.
@@ -397,8 +378,6 @@ const NO_SPACE_RETRY: Duration = Duration::from_secs(5);
 /// Initial backoff after a node rejected a snapshot; its group may be about to open. Doubles each time, up to
 /// [`NO_SPACE_RETRY`].
 const REJECTED_RETRY: Duration = Duration::from_millis(50);
-/// Interval between resends to a node that has lost entries that it acknowledged.
-const LOST_ENTRIES_RETRY: Duration = Duration::from_secs(5);
 /// Each offer reads the snapshot again to measure its size. The backoff is at least this multiple of the time
 /// that took.
 const READ_TIME_BACKOFF_FACTOR: u32 = 20;
@@ -560,6 +539,8 @@ mod tests {
             applied: Arc::new(Applied::new()),
             members: RwLock::default(),
             catching_up: Mutex::default(),
+            is_volatile: false,
+            rebuilding: Mutex::default(),
             sent_from: AtomicU64::new(0),
             snapshot_permits: Arc::default(),
         })
@@ -593,24 +574,17 @@ mod tests {
         assert_eq!(filled_to(800, 2000, 1201), u64::MAX);
     }
 
-    #[tokio::test(start_paused = true)]
-    async fn resends_to_a_follower_that_lost_acknowledged_entries_are_throttled() {
+    #[tokio::test]
+    async fn lost_entries_are_reported_once_unless_the_follower_announced_a_rebuild() {
         let link = Link::new(&network(LocalNetwork::new(7).transport(NodeId(1))), FOLLOWER);
         let entry = |index| LogId::new(LeaderId { term: 1, node_id: NodeId(1) }, index);
-        let has = |index| Ok(Some(entry(index)));
-        let lacks = |index| Err(StreamAppendError::Conflict(entry(index)));
-        let waits = async |result: StreamAppendResult<TypeConfig>| {
-            let begun = Instant::now();
-            link.throttle_lost_entries(&result).await;
-            begun.elapsed() >= LOST_ENTRIES_RETRY
-        };
+        let has = |index| link.report_lost_entries(&Ok(Some(entry(index))));
+        let lacks = |index| link.report_lost_entries(&Err(StreamAppendError::Conflict(entry(index))));
 
-        assert!(!waits(has(5)).await);
-        assert!(!waits(lacks(9)).await && !waits(lacks(9)).await, "it never had that");
-        assert!(!waits(lacks(5)).await && !waits(lacks(3)).await, "openraft goes back");
-        assert!(waits(lacks(3)).await, "openraft does not");
-        assert!(!waits(lacks(9)).await && waits(lacks(3)).await, "it lacks what was sent behind that, too");
-        assert!(!waits(has(6)).await && !waits(lacks(3)).await);
+        assert!(!has(5) && !lacks(9), "it never had that");
+        assert!(lacks(5) && !lacks(3));
+        link.network.rebuilding.lock().insert(FOLLOWER);
+        assert!(!has(6) && !lacks(6));
     }
 
     /// A transport whose peers reject every request.

@@ -19,7 +19,7 @@ use tokio::time::Instant;
 
 use crate::election::suspects::Suspects;
 use crate::group::registry::{Groups, SUSPICION_WAIT};
-use crate::group::{GroupCore, Stopping};
+use crate::group::{Group, GroupCore, Stopping};
 use crate::replication::codec::{self, LEADER_QUIESCED, Malformed, Reader, Writer as _};
 use crate::replication::messages::{Failure, Kind, SNAPSHOT_DECLINED, response_frame};
 use crate::store::state_machine::{SnapshotData, write_completion};
@@ -40,6 +40,24 @@ pub(crate) struct Transfer {
     /// When the transfer began or its last chunk arrived.
     last_chunk_at: Instant,
     writer: SnapshotWriter,
+    progress: SnapshotProgress,
+}
+
+/// How much of a snapshot has arrived.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub struct SnapshotProgress {
+    /// Bytes received so far.
+    pub received_bytes: u64,
+    /// The size that the leader announced, which is approximate.
+    pub total_bytes: u64,
+}
+
+impl Group {
+    /// The progress of the snapshot that this replica is receiving, if any.
+    #[must_use]
+    pub fn snapshot_progress(&self) -> Option<SnapshotProgress> {
+        self.0.transfer.lock().as_ref().map(|transfer| transfer.progress)
+    }
 }
 
 /// Why a request is rejected.
@@ -78,6 +96,9 @@ impl Receiver for Groups {
         let (group, kind) = (frame.group, frame.kind);
         if kind == Kind::NodeHeartbeat as u8 {
             return ready(self.on_node_heartbeat(from, &frame));
+        }
+        if kind == Kind::Survey as u8 {
+            return self.on_survey(from, &frame);
         }
         match self.group(group) {
             Some(open) => self.handle_frame(&open.0, from, frame),
@@ -151,7 +172,7 @@ impl Groups {
             }
             Kind::SnapshotChunk => snapshot_chunk(group, from, frame),
             Kind::SnapshotEnd => snapshot_end(group, from, &frame.head),
-            Kind::NodeHeartbeat | Kind::Failed => Err(Refused::UnknownKind(frame.kind)),
+            Kind::NodeHeartbeat | Kind::Survey | Kind::Failed => Err(Refused::UnknownKind(frame.kind)),
         }
     }
 }
@@ -365,8 +386,9 @@ fn snapshot_begin(
     let begun = match group.storage.import(group.id, bytes) {
         Ok(writer) => {
             tracing::info!(group = %group.id, %meta, "receiving a snapshot");
-            *transfer =
-                Some(Transfer { number, vote, meta, next_chunk: 0, last_chunk_at: Instant::now(), writer });
+            let progress = SnapshotProgress { received_bytes: 0, total_bytes: bytes };
+            let last_chunk_at = Instant::now();
+            *transfer = Some(Transfer { number, vote, meta, next_chunk: 0, last_chunk_at, writer, progress });
             number
         }
         Err(levee_storage::Error::DiskFull { .. }) => SNAPSHOT_DECLINED,
@@ -388,6 +410,7 @@ fn snapshot_chunk(group: &Arc<GroupCore>, from: NodeId, frame: Frame) -> Result<
         return Err(Refused::NoTransfer);
     }
     transfer.next_chunk += 1;
+    transfer.progress.received_bytes += payload.len() as u64;
     transfer.last_chunk_at = Instant::now();
     let (done, written) = write_completion();
     transfer.writer.push(&payload, done);
