@@ -55,10 +55,20 @@ pub(crate) enum Failpoint {
     SegmentsEmpty,
     /// The empty segments are deleted.
     SegmentsRemoved,
+    /// Small blocks are copied to the value log, but their rows are not replaced by pointers.
+    InlineCopied,
+    /// Some of those rows are replaced, not yet synced.
+    InlineMoved,
+    /// A secure delete has overwritten the garbage in the value log.
+    SegmentsWiped,
+    /// It has overwritten the write-ahead log files.
+    LogsWiped,
+    /// It has compacted the tables, but is not recorded as complete.
+    TablesWiped,
 }
 
 impl Failpoint {
-    const ALL: [Self; 20] = [
+    const ALL: [Self; 25] = [
         Self::SegmentCreated,
         Self::ValuesAppended,
         Self::AppendSynced,
@@ -79,6 +89,11 @@ impl Failpoint {
         Self::ValuesMoved,
         Self::SegmentsEmpty,
         Self::SegmentsRemoved,
+        Self::InlineCopied,
+        Self::InlineMoved,
+        Self::SegmentsWiped,
+        Self::LogsWiped,
+        Self::TablesWiped,
     ];
 
     const fn name(self) -> &'static str {
@@ -103,6 +118,11 @@ impl Failpoint {
             Self::ValuesMoved => "values-moved",
             Self::SegmentsEmpty => "segments-empty",
             Self::SegmentsRemoved => "segments-removed",
+            Self::InlineCopied => "inline-copied",
+            Self::InlineMoved => "inline-moved",
+            Self::SegmentsWiped => "segments-wiped",
+            Self::LogsWiped => "logs-wiped",
+            Self::TablesWiped => "tables-wiped",
         }
     }
 }

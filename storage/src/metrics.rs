@@ -32,3 +32,7 @@ pub(crate) fn cleaned(blocks: u64, records: u64) {
     counter!("levee_storage_cleaned_blocks_total").increment(blocks);
     counter!("levee_storage_kept_records_total").increment(records);
 }
+
+pub(crate) fn wiped() {
+    counter!("levee_storage_wipes_total").increment(1);
+}

@@ -20,11 +20,12 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use bytes::{Buf, Bytes, BytesMut};
 use levee_protocol::record::Block;
 
-use crate::blocks::block_index::{TAG_CANDIDATE, TAG_DEAD, TAG_META, TAG_ROW, decode_row};
+use crate::blocks::block_index::{TAG_CANDIDATE, TAG_DEAD, TAG_ERASURE, TAG_META, TAG_ROW, decode_row};
 use crate::checksummed::{Fields, append_checksum, strip_checksum};
 use crate::engine::keys::{self, HardItem, KeyRange, Keyspace, Scope, Table};
 use crate::engine::{Engine, Scan, View, WriteSet};
 use crate::error::Error;
+use crate::gc::erasure;
 use crate::gc::reclaim::DeadRange;
 use crate::log::entry_row::EntryRow;
 use crate::log::group::{Group, LogId, encode_log_id};
@@ -335,6 +336,7 @@ pub(crate) fn install(
     for table in data_tables() {
         set.delete_range(table, old.range());
     }
+    erasure::on_install(engine, set, new);
     let generation = append_checksum(generation.to_le_bytes().to_vec());
     set.put(Table::HardState, keys::hard_state(group.id, HardItem::Generation), generation);
     set.delete(Table::HardState, keys::hard_state(group.id, HardItem::Importing));
@@ -475,7 +477,7 @@ fn is_intact(table: Table, suffix: &[u8], value: &[u8]) -> bool {
         Table::Blocks => Block::parse(Bytes::copy_from_slice(value)).is_ok() && suffix.len() == 8,
         Table::BlockIndex => match suffix.first() {
             Some(&TAG_CANDIDATE) => value.is_empty(),
-            Some(&(TAG_META | TAG_ROW)) => strip_checksum(value).is_some(),
+            Some(&(TAG_META | TAG_ROW | TAG_ERASURE)) => strip_checksum(value).is_some(),
             _ => false,
         },
         Table::Kept | Table::State => strip_checksum(value).is_some(),

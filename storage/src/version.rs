@@ -7,7 +7,7 @@
 //! | version | has |
 //! |---|---|
 //! | 2 | stream rows that cover many removed messages at once |
-//! | 3 | log commands and rows of feature level 2 |
+//! | 3 | log commands and rows of feature level 2; small blocks in the value log |
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -26,6 +26,8 @@ use crate::write::writer::Work;
 pub const FORMAT_INITIAL: u32 = 2;
 /// The newest format version that this release opens.
 pub const FORMAT_NEWEST: u32 = 3;
+/// The first format version in which small blocks are moved to the value log.
+pub(crate) const FORMAT_SMALL_VALUES: u32 = 3;
 
 const ROW_KEY: &[u8] = b"\0format";
 const FILE: &str = "format";

@@ -11,6 +11,7 @@
 //!              | 1 first_seq  -> BlockRow                      a block with live records
 //!              | 2 from_index -> Dead                          blocks to be dropped once the log is purged
 //!              | 3 first_seq  -> (empty)                       a block worth cleaning
+//!              | 0 2, 4 seq   -> see `erasures.rs`             secure deletes
 //! ```
 //!
 //! Seeks never begin at the start of a deleted range: scans start at `Meta::floor`, below which no row is
@@ -25,6 +26,7 @@ use levee_protocol::record::Block;
 use parking_lot::Mutex;
 
 use crate::blocks::block_row::{BlockRow, is_mostly_refused};
+use crate::blocks::erasures::Erasures;
 use crate::blocks::index_records::{DeadBlocks, Meta, RelocatedBounds};
 use crate::blocks::known_gaps::KnownGaps;
 use crate::blocks::numbers::{Numbers, Runs};
@@ -39,6 +41,7 @@ pub(crate) const TAG_META: u8 = 0;
 pub(crate) const TAG_ROW: u8 = 1;
 pub(crate) const TAG_DEAD: u8 = 2;
 pub(crate) const TAG_CANDIDATE: u8 = 3;
+pub(crate) const TAG_ERASURE: u8 = 4;
 
 const META: u64 = 0;
 pub(crate) const RELOCATED_BOUNDS: u64 = 1;
@@ -78,6 +81,7 @@ pub(crate) struct Index {
     pub(crate) droppable: BTreeMap<u64, DeadBlocks>,
     /// Mostly dead blocks, which are worth cleaning.
     pub(crate) candidates: BTreeSet<u64>,
+    pub(crate) erasures: Erasures,
 }
 
 struct Slot {
@@ -162,6 +166,7 @@ impl Index {
             epoch: 0,
             droppable,
             candidates,
+            erasures: Erasures::load(view, space)?,
         })
     }
 
@@ -375,6 +380,7 @@ impl Index {
         if std::mem::take(&mut self.meta_dirty) {
             batch.put(group, table, &suffix(TAG_META, META), &self.meta.encode());
         }
+        self.erasures.checkpoint(batch, self.space, self.epoch);
         self.in_flight.push(InFlight {
             epoch: self.epoch,
             rows,
@@ -401,6 +407,7 @@ impl Index {
                 }
             }
         }
+        self.erasures.checkpoint_written(epoch);
         self.evict_old_rows();
     }
 

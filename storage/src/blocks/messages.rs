@@ -161,6 +161,7 @@ impl MessageStore {
             }
             located.remove(space, row.log_index);
         }
+        let _pin = self.storage.engine().pin_values();
         let Some(value) = self.storage.engine().open_value(Table::Blocks, &space.numbered(row.log_index))?
         else {
             return Ok(None);

@@ -5,6 +5,7 @@ pub(crate) mod block_index;
 pub(crate) mod block_location;
 pub(crate) mod block_row;
 pub(crate) mod buffer_pool;
+pub(crate) mod erasures;
 pub(crate) mod index_records;
 pub(crate) mod known_gaps;
 pub(crate) mod messages;

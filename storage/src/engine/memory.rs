@@ -193,7 +193,7 @@ impl Tables {
                     Arc::make_mut(self.rows(*table)).remove(&key[..]);
                 }
                 // This engine has no value log.
-                Operation::Move { .. } => {}
+                Operation::Move { .. } | Operation::MoveInline { .. } => {}
                 Operation::DeleteRange { table, range } => {
                     let rows = Arc::make_mut(self.rows(*table));
                     let gone: Vec<_> = rows

@@ -10,12 +10,13 @@ pub(crate) mod sync_mark;
 
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 
 use crate::engine::keys::{KeyRange, Keyspace, Table};
 use crate::error::Error;
-use crate::values::{Segment, ValuePointer};
+use crate::values::{Segment, ValuePin, ValuePointer};
 
 /// Read access. The engine itself shows the newest state, a snapshot the state at its creation.
 pub(crate) trait View: Send + Sync {
@@ -81,6 +82,31 @@ pub(crate) trait Engine: View + 'static {
         Ok(())
     }
 
+    /// Moves a batch of small blocks to the value log, if there is one and a batch is due. Calls `write` like
+    /// `clean_values`, and must run on the same thread.
+    fn move_small_blocks(
+        &self,
+        _write: &mut dyn FnMut(WriteSet) -> Result<(), Error>,
+    ) -> Result<MoveProgress, Error> {
+        Ok(MoveProgress::Idle)
+    }
+
+    /// The temporary disk space that a compaction of the `blocks` table may need.
+    fn compaction_bytes(&self) -> u64 {
+        0
+    }
+
+    /// Removes from all files the blocks that were deleted before the call, and the deleted rows in these
+    /// ranges of `kept`. Slow. Must run on the thread of `clean_values`.
+    fn wipe(&self, _relocated: &[KeyRange], _pause: &mut Pause<'_>) -> Result<(), Error> {
+        Ok(())
+    }
+
+    /// Keeps `wipe` from overwriting the values that are opened from now on, while the pin is held.
+    fn pin_values(&self) -> Option<ValuePin> {
+        None
+    }
+
     /// Frees a little of the space of removed values, which may stall other I/O for some milliseconds.
     /// Returns whether there is more to free.
     fn free_some(&self) -> Result<bool, Error> {
@@ -95,6 +121,20 @@ pub(crate) trait Engine: View + 'static {
     fn disk_free(&self) -> Result<u64, Error>;
 
     fn disk_usage(&self) -> Result<DiskUsage, Error>;
+}
+
+/// Called between the steps of slow background work, to wait at least this long. An error ends the work.
+pub(crate) type Pause<'a> = dyn FnMut(Duration) -> Result<(), Error> + 'a;
+
+/// How soon [`Engine::move_small_blocks`] should be called again.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) enum MoveProgress {
+    /// Another batch is due.
+    Behind,
+    /// A batch will be due within seconds.
+    Waiting,
+    /// Nothing will be due without further writes or more disk space.
+    Idle,
 }
 
 /// A value that can be read in parts.
@@ -202,6 +242,13 @@ pub(crate) enum Operation {
     Move {
         key: Vec<u8>,
         from: ValuePointer,
+        to: ValuePointer,
+    },
+    /// Replaces a row of `blocks` by a pointer to its copy, if the row still has this value. The same
+    /// restriction applies as to `Move`.
+    MoveInline {
+        key: Bytes,
+        value: Bytes,
         to: ValuePointer,
     },
 }

@@ -22,7 +22,7 @@ use crate::write::batch::Batch;
 use crate::write::space::SpaceClass;
 
 /// The bytes of blocks that one call may read and relocate, so that cleaning never stalls a stream for long.
-const BYTES_PER_CALL: u64 = 8 << 20;
+pub(super) const BYTES_PER_CALL: u64 = 8 << 20;
 /// The number of blocks that one call examines.
 const CANDIDATES_PER_CALL: usize = 256;
 
@@ -39,6 +39,15 @@ pub struct CleanReport {
     pub more: bool,
 }
 
+/// Why a block's records are relocated.
+#[derive(Clone, Copy, Eq, PartialEq)]
+pub(super) enum Relocation {
+    /// To reclaim space, which is not worth it for a block that will soon die entirely.
+    Optional,
+    /// For a secure delete.
+    Required,
+}
+
 impl MessageStore {
     /// Drops dead blocks at or below the purge floor and relocates the records of some mostly dead ones. Call
     /// it after a checkpoint and a purge. Each call does a bounded amount of work and changes nothing a
@@ -53,6 +62,7 @@ impl MessageStore {
             self.drop_dead(purged_index, &mut report)?;
             self.relocate_mostly_dead(purged_index, &mut report)?;
             self.index.write().raise_floors(self.storage.engine())?;
+            self.carry_out_erasures(purged_index, &mut report)?;
         }
         metrics::cleaned(report.cleaned_blocks, report.relocated_records);
         if report.cleaned_blocks > 0 {
@@ -65,7 +75,9 @@ impl MessageStore {
     #[must_use]
     pub fn has_garbage(&self, purged_index: u64) -> bool {
         let index = self.index.read();
-        !index.candidates.is_empty() || index.droppable.range(..=purged_index).next().is_some()
+        !index.candidates.is_empty()
+            || index.erasures.pending().next().is_some()
+            || index.droppable.range(..=purged_index).next().is_some()
     }
 
     fn drop_dead(&self, purged_index: u64, report: &mut CleanReport) -> Result<(), Error> {
@@ -133,7 +145,7 @@ impl MessageStore {
                 report.more = true;
                 break;
             }
-            match self.relocate_block(*first_seq, purged_index, report) {
+            match self.relocate_block(*first_seq, purged_index, Relocation::Optional, report) {
                 // Relocation needs space before it frees any. It is retried after the next checkpoint.
                 Err(Error::DiskFull { .. }) => break,
                 // Continue with the other blocks. This one is retried when more of its messages are removed.
@@ -153,15 +165,17 @@ impl MessageStore {
     }
 
     /// Relocates the live records of one block and drops it, if that is allowed. Returns the bytes read.
-    fn relocate_block(
+    pub(super) fn relocate_block(
         self: &Arc<Self>,
         first_seq: u64,
         purged_index: u64,
+        why: Relocation,
         report: &mut CleanReport,
     ) -> Result<u64, Error> {
         let engine = self.storage.engine();
         let may_go = |row: &BlockRow, floor: u64| {
-            row.log_index <= purged_index && !(row.first_seq <= floor && row.has_only_dead_prefix())
+            let dies_soon = row.first_seq <= floor && row.has_only_dead_prefix();
+            row.log_index <= purged_index && (why == Relocation::Required || !dies_soon)
         };
         let (space, row) = {
             let index = self.index.read();

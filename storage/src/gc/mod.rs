@@ -1,5 +1,8 @@
 //! Garbage collection: drops dead blocks, relocates the live records of mostly dead ones, and reclaims their space.
 
 pub(crate) mod cleaning;
+pub(crate) mod erasure;
 pub(crate) mod reclaim;
 pub(crate) mod relocated;
+mod value_upkeep;
+mod wipe_requests;

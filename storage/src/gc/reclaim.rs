@@ -12,7 +12,7 @@ use std::cmp::Reverse;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::mpsc::{Receiver, RecvTimeoutError};
+use std::sync::mpsc::RecvTimeoutError;
 use std::time::Duration;
 
 use crate::background::Background;
@@ -20,6 +20,7 @@ use crate::blocks::index_records::DeadBlocks;
 use crate::engine::keys::{KeyRange, Keyspace, Table};
 use crate::engine::{Engine, WriteSet};
 use crate::error::Error;
+use crate::gc::value_upkeep::ValueUpkeep;
 use crate::write::space::now;
 use crate::write::writer::{Queue, Work};
 
@@ -32,15 +33,13 @@ const RANGES_MAX: usize = 1024;
 const REQUESTS_MAX: usize = 1024;
 
 /// The minimum interval between checks for work.
-const INTERVAL: Duration = Duration::from_secs(2);
+pub(super) const INTERVAL: Duration = Duration::from_secs(2);
 /// Cleaning values, and cleaning small rows, may each take one part in this many of the time.
-const CLEANING_SHARE: u32 = 20;
+pub(super) const CLEANING_SHARE: u32 = 20;
 /// A store is idle if less than this was written since the last check.
 const IDLE_BYTES_MAX: u64 = 1 << 20;
 /// The size of a table file. Smaller ranges are not searched for whole files to drop.
 const DROPPED_BYTES_MIN: u64 = 64 << 20;
-/// The pause between two steps of freeing space, which leaves the disk to other I/O.
-const FREEING_PAUSE: Duration = Duration::from_millis(5);
 
 /// Uses two threads, because compacting a large table takes minutes and the value log grows meanwhile.
 pub(crate) struct Reclaimer {
@@ -61,7 +60,7 @@ impl Reclaimer {
             let (engine, queue) = (Arc::clone(&engine), Arc::clone(&queue));
             let pace = WriteRate { written_bytes, last_written_bytes: 0 };
             Background::start("storage-values", 1, move |ends| {
-                reclaim_values(engine.as_ref(), &queue, pace, &ends)
+                ValueUpkeep::new(engine.as_ref(), &queue, pace, &ends).run();
             })?
         };
         let blocks = Background::start("storage-reclaim", REQUESTS_MAX, move |requests| {
@@ -300,45 +299,16 @@ impl DeadRanges {
 }
 
 /// Tracks the write rate.
-struct WriteRate {
+pub(super) struct WriteRate {
     written_bytes: Arc<AtomicU64>,
     /// The written bytes at the last check.
     last_written_bytes: u64,
 }
 
 impl WriteRate {
-    fn is_idle(&mut self) -> bool {
+    pub(super) fn is_idle(&mut self) -> bool {
         let written = self.written_bytes.load(Ordering::Relaxed);
         written - std::mem::replace(&mut self.last_written_bytes, written) < IDLE_BYTES_MAX
-    }
-}
-
-/// Cleans the value log until the channel is closed.
-fn reclaim_values(engine: &dyn Engine, queue: &Queue, mut pace: WriteRate, ends: &Receiver<()>) {
-    let mut next_look = now() + INTERVAL;
-    let mut is_freeing = false;
-    loop {
-        let until_look = next_look.saturating_duration_since(now());
-        let pause = if is_freeing { until_look.min(FREEING_PAUSE) } else { until_look };
-        if ends.recv_timeout(pause) == Err(RecvTimeoutError::Disconnected) {
-            return;
-        }
-        let started = now();
-        if started >= next_look {
-            clean_values(engine, queue, pace.is_idle());
-            next_look = now() + INTERVAL.max(started.elapsed() * CLEANING_SHARE);
-        }
-        is_freeing = engine.free_some().unwrap_or_else(|error| {
-            tracing::warn!(%error, "failed to free the space of removed value segments; will retry");
-            false
-        });
-    }
-}
-
-fn clean_values(engine: &dyn Engine, queue: &Queue, is_quiet: bool) {
-    let mut write = |set: WriteSet| queue.push_watched(None, Work::Moves(set), 0)();
-    if let Err(error) = engine.clean_values(is_quiet, &mut write) {
-        tracing::warn!(%error, "failed to reclaim the space of removed messages; will retry");
     }
 }
 

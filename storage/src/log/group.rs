@@ -101,6 +101,8 @@ pub(crate) struct Group {
     removed: AtomicBool,
     /// Whether an import is filling a new generation.
     importing: AtomicBool,
+    /// Whether a secure delete was applied since the group was opened. No checkpoint may have recorded it yet.
+    pub(crate) has_erased: AtomicBool,
     pub(crate) log: RwLock<LogState>,
     pub(crate) messages: Mutex<Weak<MessageStore>>,
 }
@@ -171,6 +173,7 @@ impl Group {
             unsynced: AtomicBool::new(false),
             removed: AtomicBool::new(false),
             importing: AtomicBool::new(false),
+            has_erased: AtomicBool::new(false),
             log: RwLock::new(log),
             messages: Mutex::new(Weak::new()),
         })

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::segment::Segment;
-use super::{ValueLog, ValuePointer, WriteMode};
+use super::{ValueLog, ValuePointer};
 
 /// The garbage, in full segments, below which copying is not worthwhile.
 const GARBAGE_SEGMENTS_MIN: u64 = 2;
@@ -159,7 +159,7 @@ impl ValueLog {
         };
         let values: Vec<Option<Bytes>> = places.iter().map(read).collect();
         let present: Vec<&[u8]> = values.iter().flatten().map(|value| &value[..]).collect();
-        let mut moved = self.append_to(&self.copies, WriteMode::Synced, &present)?.into_iter();
+        let mut moved = self.append_copies(&present)?.into_iter();
         Ok(values.iter().map(|value| value.as_ref().and_then(|_| moved.next())).collect())
     }
 }

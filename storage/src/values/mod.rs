@@ -1,4 +1,4 @@
-//! The value log: files of large values next to the database, written once and with direct I/O.
+//! The value log: files of message blocks next to the database, written once and with direct I/O.
 //!
 //! RocksDB writes a large value three times: to the write-ahead log, when its memtable is flushed, and in
 //! compactions. Here it is written once, bypassing the page cache, and the database holds a pointer to it
@@ -12,6 +12,7 @@
 mod buffer;
 mod cleaning;
 mod segment;
+mod wipe;
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -24,6 +25,7 @@ use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 
 use self::segment::Appender;
+use self::wipe::{Pins, SegmentMap};
 use crate::blocks::buffer_pool::BufferPool;
 use crate::checksummed::{Fields, append_checksum, strip_checksum};
 use crate::failpoints::{self, Failpoint};
@@ -31,6 +33,7 @@ use crate::failpoints::{self, Failpoint};
 pub(crate) use self::buffer::AlignedBuffer;
 pub(crate) use self::cleaning::Census;
 pub(crate) use self::segment::{Segment, WriteMode};
+pub(crate) use self::wipe::{LiveRanges, Usage, ValuePin};
 
 /// The target number of segments in a small log, and the ratio of the largest segment size to the smallest.
 const SEGMENTS_WANTED: u64 = 8;
@@ -81,8 +84,8 @@ pub(crate) struct ValueLog {
     active: Mutex<Option<Appender>>,
     /// The active segment for volatile values.
     volatile: Mutex<Option<Appender>>,
-    /// The active segment for copies made by cleaning. Like the others, it is sealed only at the start of a
-    /// call, when the pointers to all earlier copies are in the database.
+    /// The active segment for copies of values and of inline blocks. Like the others, it is sealed only at the
+    /// start of a call, when the pointers to all earlier copies are in the database.
     copies: Mutex<Option<Appender>>,
     next_segment: AtomicU64,
     /// Unlinked segments whose space is still to be freed.
@@ -91,10 +94,11 @@ pub(crate) struct ValueLog {
     memory: Arc<BufferPool>,
     /// Serializes syncs, so that a second caller finds little left to do.
     syncing: Mutex<()>,
+    pins: Pins,
 }
 
 impl ValueLog {
-    /// Opens or creates the log in `dir`. A segment that is not full and not volatile is continued.
+    /// Opens or creates the log in `dir`. Up to two segments that are not full and not volatile are continued.
     pub(crate) fn open(dir: &Path, segment_bytes_max: u64, memory: Arc<BufferPool>) -> io::Result<Self> {
         std::fs::create_dir_all(dir)?;
         if let Some(parent) = dir.parent() {
@@ -105,6 +109,11 @@ impl ValueLog {
         let newest = segments.values().rfind(|segment| segment.writes == WriteMode::Synced);
         if let Some(newest) = newest.filter(|newest| newest.bytes() < log.segment_bytes()) {
             *log.active.get_mut() = Some(Appender::resume(Arc::clone(newest))?);
+        }
+        // Otherwise every restart would leave a small segment of copies behind.
+        let mut older = segments.values().rev().filter(|segment| segment.writes == WriteMode::Synced).skip(1);
+        if let Some(older) = older.find(|older| older.bytes() < log.segment_bytes_max / SEGMENTS_WANTED) {
+            *log.copies.get_mut() = Some(Appender::resume(Arc::clone(older))?);
         }
         Ok(log)
     }
@@ -139,6 +148,7 @@ impl ValueLog {
             removed: Mutex::default(),
             memory,
             syncing: Mutex::new(()),
+            pins: Pins::default(),
         })
     }
 
@@ -154,6 +164,25 @@ impl ValueLog {
     /// Appends volatile values, which are on stable storage after the next [`sync`](Self::sync).
     pub(crate) fn append_volatile(&self, values: &[&[u8]]) -> io::Result<Vec<ValuePointer>> {
         self.append_to(&self.volatile, WriteMode::Volatile, values)
+    }
+
+    /// Like `append`, for the background thread, so that the writer does not wait for it.
+    pub(crate) fn append_copies(&self, values: &[&[u8]]) -> io::Result<Vec<ValuePointer>> {
+        self.append_to(&self.copies, WriteMode::Synced, values)
+    }
+
+    /// The pins that keep values from being overwritten while they are read.
+    pub(crate) fn pins(&self) -> &Pins {
+        &self.pins
+    }
+
+    /// Overwrites the garbage of a segment, unless the segment is gone.
+    pub(crate) fn wipe(&self, number: u64, map: SegmentMap) -> io::Result<()> {
+        let Some(segment) = self.segments().get(&number).cloned() else { return Ok(()) };
+        match wipe::wipe_file(&segment::file_path(&self.dir, number, segment.writes), segment.writes, map) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            wiped => wiped,
+        }
     }
 
     /// Returns once all volatile values of earlier calls are on stable storage.

@@ -184,7 +184,7 @@ impl Appender {
         writes: WriteMode,
         memory: &Arc<BufferPool>,
     ) -> io::Result<Self> {
-        let path = dir.join(format!("{number:020}.{}", writes.extension()));
+        let path = file_path(dir, number, writes);
         let mut buffer = AlignedBuffer::default();
         let mut file = open_synced(&path, &mut buffer, number)?;
         if writes == WriteMode::Volatile {
@@ -234,6 +234,10 @@ impl Appender {
         self.segment.bytes.store(end, Ordering::Release);
         Ok(places)
     }
+}
+
+pub(super) fn file_path(dir: &Path, number: u64, writes: WriteMode) -> PathBuf {
+    dir.join(format!("{number:020}.{}", writes.extension()))
 }
 
 /// Parses the number and kind from a segment's file name. Returns `None` for other files.

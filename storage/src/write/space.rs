@@ -12,9 +12,9 @@
 //! a block that no follower accepts, and a purge after it would never commit. If they fill at different
 //! rates, followers have time to signal their leader to stop proposing messages.
 //!
-//! RocksDB occasionally rewrites all messages from small writes before it deletes their old files. If that
-//! fills the disk, it stalls all writes until there is space. So messages are also refused while such a
-//! compaction would not fit.
+//! A store of format 2 keeps the messages from small writes in RocksDB, which occasionally rewrites them all
+//! before it deletes their old files. If that fills the disk, it stalls all writes until there is space. So
+//! until they have moved to the value log, messages are also refused while such a compaction would not fit.
 //!
 //! A snapshot import is written next to the data that it replaces, so it starts only if all of it fits.
 //!
@@ -27,7 +27,6 @@ use levee_protocol::ids::GroupId;
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::engine::Engine;
-use crate::engine::keys::Table;
 use crate::error::Error;
 
 /// The maximum age of a free space sample. A `statvfs` costs about a microsecond, and every append checks.
@@ -104,6 +103,10 @@ impl SpaceGate {
         let reserve = self.reserve;
         if admitted {
             tracing::info!("disk has enough space again: {free} bytes free; accepting publishes");
+        } else if merge == 0 {
+            tracing::error!(
+                "disk is nearly full: {free} bytes free, {reserve} bytes are kept in reserve; publishes are refused until space is freed"
+            );
         } else {
             tracing::error!(
                 "disk is nearly full: {free} bytes free, {reserve} bytes are kept in reserve, and {merge} bytes for compacting \
@@ -183,7 +186,7 @@ impl SpaceGate {
         let mut look = self.sample.lock();
         let is_recent = look.at.is_some_and(|at| at.elapsed() < SAMPLE_INTERVAL);
         if !is_recent || look.appended >= self.reserve / 4 {
-            let (free, merge) = (engine.disk_free()?, engine.file_bytes(Table::Blocks, &[]).1);
+            let (free, merge) = (engine.disk_free()?, engine.compaction_bytes());
             *look = SpaceSample { at: Some(now()), free, compaction_bytes: merge, appended: 0 };
         }
         Ok(look)

@@ -24,6 +24,7 @@ use crate::engine::keys::{self, HardItem, Scope, Table};
 use crate::engine::{Durability, Engine, ValueDurability, WriteSet};
 use crate::error::Error;
 use crate::failpoints::{self, Failpoint, FailpointSet};
+use crate::gc::erasure;
 use crate::log::entry_row::{EntryRow, kind};
 use crate::log::group::{Group, GroupEntry, LogEntry, LogId, LostSuffix, Sync, encode_log_id};
 use crate::metrics;
@@ -82,7 +83,7 @@ pub(crate) enum Work {
     },
     /// Writes the raw rows of an import, or discards them.
     Raw(WriteSet),
-    /// Writes the changes of cleaning: updated value pointers, or a repeated range tombstone.
+    /// Writes the changes of cleaning: updated value pointers, a repeated range tombstone, or wipe requests.
     Moves(WriteSet),
     /// A barrier, which completes when all earlier jobs are written.
     Barrier,
@@ -506,6 +507,7 @@ impl Writer {
             }
             (Work::Remove { node_row }, Some(group)) => {
                 delete_all(set, group.id);
+                erasure::on_removal(self.engine.as_ref(), set, group);
                 if let Some(key) = node_row {
                     set.delete(Table::Node, key);
                 }
@@ -514,6 +516,7 @@ impl Writer {
             }
             (Work::Reset { vote, generation, mark }, Some(group)) => {
                 delete_all(set, group.id);
+                erasure::on_removal(self.engine.as_ref(), set, group);
                 let generation = generation.to_le_bytes().to_vec();
                 set.put(Table::HardState, keys::hard_state(group.id, HardItem::Vote), append_checksum(vote));
                 set.put(

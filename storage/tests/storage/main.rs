@@ -4,12 +4,15 @@
 mod corruption;
 mod crash;
 mod disk_full;
+mod erasure;
 mod failpoints;
+mod files;
 mod import_failpoints;
 mod log;
 mod log_failpoints;
 mod messages;
 mod refused;
+mod small_blocks;
 mod snapshots;
 mod stream;
 mod summaries;

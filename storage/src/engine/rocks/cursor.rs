@@ -10,7 +10,7 @@ use super::decode_pointer;
 use crate::engine::keys::KeyRange;
 use crate::engine::{Cursor, Row, Scan};
 use crate::error::Error;
-use crate::values::{Segments, ValueLog};
+use crate::values::{Segments, ValueLog, ValuePin};
 
 const BULK_READAHEAD_BYTES: usize = 2 << 20;
 
@@ -92,6 +92,10 @@ impl<'a> BlocksCursor<'a> {
         if self.at != At::Inline {
             self.pointers.advance()?;
         }
+        // A block that moved between the creation of the two iterators is in both.
+        if self.inline.iterator.key().is_some_and(|key| self.pointers.iterator.key() == Some(key)) {
+            self.inline.advance()?;
+        }
         let backward = self.inline.how == Scan::Backward;
         self.at = match (self.inline.iterator.key(), self.pointers.iterator.key()) {
             (Some(inline), Some(place)) if (inline < place) != backward => At::Inline,
@@ -120,11 +124,12 @@ pub(super) struct ValueReader<'a> {
     values: &'a ValueLog,
     /// Captured before the view, so that segments which cleaning removes stay readable.
     segments: Segments,
+    _pin: ValuePin,
 }
 
 impl<'a> ValueReader<'a> {
     pub(super) fn new(values: &'a ValueLog) -> Self {
-        Self { segments: values.segments(), values }
+        Self { segments: values.segments(), _pin: values.pins().pin(), values }
     }
 
     /// Releases all segments but the `needed` ones, and adds those of them that were created just before the

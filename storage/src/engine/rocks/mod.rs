@@ -1,13 +1,16 @@
 //! The production engine: one RocksDB per node with one write-ahead log and a column family per table, plus
-//! the value log for blocks from large writes.
+//! the value log for blocks.
 //!
 //! A block is either in its table or in the value log, with a pointer in the column family `places`, but
-//! never in both. Small writes stay in RocksDB, where they cost one fsync instead of two.
+//! never in both. Small writes go to the table, where they cost one fsync instead of two, and
+//! `inline.rs` moves their blocks later.
 
 mod cursor;
+mod inline;
 mod setup;
 mod verify;
 mod wal;
+mod wipe;
 
 use std::collections::BTreeSet;
 use std::io;
@@ -22,19 +25,22 @@ use parking_lot::{Mutex, RwLock};
 use rocksdb::{ColumnFamily, DB, LiveFile, Snapshot, WriteBatch, WriteOptions};
 
 use self::cursor::{BlocksCursor, RocksCursor, ValueReader, read_options};
+use self::inline::{InlineBlocks, InlineChange};
 use self::setup::{database_options, families};
 pub(crate) use self::verify::{Verdict, close_gap, verify};
 pub(crate) use self::wal::Gap;
+use self::wipe::Wiped;
 use crate::blocks::buffer_pool::BufferPool;
 use crate::engine::keys::{self, KeyRange, Keyspace, Table};
 use crate::engine::sync_mark::SyncMark;
 use crate::engine::{
-    Cursor, DiskUsage, Durability, Engine, Operation, Scan, Value, ValueDurability, View, WriteSet,
+    Cursor, DiskUsage, Durability, Engine, MoveProgress, Operation, Pause, Scan, Value, ValueDurability,
+    View, WriteSet,
 };
 use crate::error::Error;
 use crate::failpoints::{self, Failpoint};
 use crate::options::{Options, Payloads, RESERVE_BYTES_MIN};
-use crate::values::{Census, ValueLog, ValuePointer, WriteMode};
+use crate::values::{Census, ValueLog, ValuePin, ValuePointer, WriteMode};
 
 const DATABASE_DIR: &str = "db";
 const VALUES_DIR: &str = "values";
@@ -80,6 +86,8 @@ pub(crate) struct RocksEngine {
     dead_rows: Mutex<Vec<(Table, KeyRange)>>,
     /// Held from appending values until their pointers are in the database.
     pointer_lock: Mutex<()>,
+    inline: InlineBlocks,
+    wiped: Mutex<Wiped>,
     dir: PathBuf,
     /// `None` while the store is only verified.
     mark: Option<SyncMark>,
@@ -110,6 +118,8 @@ impl RocksEngine {
             removed: AtomicBool::new(true),
             dead_rows: Mutex::default(),
             pointer_lock: Mutex::default(),
+            inline: InlineBlocks::default(),
+            wiped: Mutex::default(),
             dir: dir.to_path_buf(),
             mark,
         }
@@ -177,10 +187,11 @@ impl RocksEngine {
         self.db.cf_handle(POINTERS).expect("it was opened with the tables")
     }
 
-    /// Appends the large values of a set to the value log.
-    fn append_bulk(&self, set: &WriteSet) -> Result<BulkPointers, Error> {
+    /// Appends the large values of a set to the value log, and the small ones if that costs no extra fsync.
+    fn append_bulk(&self, set: &WriteSet, durability: Durability) -> Result<BulkPointers, Error> {
+        let takes_small = self.inline.is_tracking() && is_bulk(set, durability);
         let append = |wanted: ValueDurability| {
-            let large = set.operations.iter().filter_map(large_value);
+            let large = set.operations.iter().filter_map(|operation| large_value(operation, takes_small));
             let bulk: Vec<&[u8]> =
                 large.filter(|(keep, _)| *keep == wanted).map(|(_, value)| value).collect();
             let bytes: usize = bulk.iter().map(|value| value.len()).sum();
@@ -195,6 +206,7 @@ impl RocksEngine {
         Ok(BulkPointers {
             durable: places(ValueDurability::Durable)?,
             volatile: places(ValueDurability::Volatile)?,
+            takes_small,
         })
     }
 
@@ -209,15 +221,23 @@ impl RocksEngine {
         for operation in &set.operations {
             match operation {
                 Operation::Put { table, key, value, .. } => {
-                    match large_value(operation).and_then(|(keep, _)| places.next(keep)) {
+                    match large_value(operation, places.takes_small).and_then(|(keep, _)| places.next(keep)) {
                         Some(place) => batch.put_cf(self.pointers(), key, place.encode()),
-                        None => batch.put_cf(family(*table), key, value),
+                        None => {
+                            batch.put_cf(family(*table), key, value);
+                            if *table == Table::Blocks {
+                                removed
+                                    .inline
+                                    .push(InlineChange::Added { key: key.clone(), bytes: value.len() });
+                            }
+                        }
                     }
                 }
                 Operation::Delete { table, key } => {
                     batch.delete_cf(family(*table), key);
                     if *table == Table::Blocks {
                         batch.delete_cf(self.pointers(), key);
+                        removed.inline.push(InlineChange::Removed(key.clone()));
                         removed.blocks = true;
                     }
                 }
@@ -226,6 +246,7 @@ impl RocksEngine {
                     match table {
                         Table::Blocks => {
                             batch.delete_range_cf(self.pointers(), &range.from, &range.to);
+                            removed.inline.push(InlineChange::RemovedRange(range.clone()));
                             removed.blocks = true;
                         }
                         Table::BlockIndex | Table::Kept | Table::State => {
@@ -237,6 +258,15 @@ impl RocksEngine {
                 Operation::Move { key, from, to } => {
                     if self.pointer(key)? == Some(*from) {
                         batch.put_cf(self.pointers(), key, to.encode());
+                    }
+                }
+                Operation::MoveInline { key, value, to } => {
+                    // An unreadable row stays, because an error here would stop the store.
+                    let row = self.db.get_pinned_cf(family(Table::Blocks), key).ok().flatten();
+                    if row.is_some_and(|row| row[..] == value[..]) {
+                        batch.put_cf(self.pointers(), key, to.encode());
+                        batch.delete_cf(family(Table::Blocks), key);
+                        removed.inline.push(InlineChange::Removed(key.clone()));
                     }
                 }
             }
@@ -253,6 +283,10 @@ impl RocksEngine {
         for _ in 0..MOVES_MAX {
             let Some(place) = self.pointer(key)? else {
                 let value = self.db.get_pinned_cf(self.family(Table::Blocks), key)?;
+                if value.is_none() && self.pointer(key)?.is_some() {
+                    // The block moved to the value log between the two reads.
+                    continue;
+                }
                 return Ok(value.map(|value| Value::Whole(Bytes::copy_from_slice(&value))));
             };
             if let Some(segment) = self.values.segment(place) {
@@ -361,6 +395,7 @@ impl RocksEngine {
 impl View for RocksEngine {
     fn read(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Error> {
         if table == Table::Blocks {
+            let _pin = self.values.pins().pin();
             return match self.open_block(key)? {
                 Some(Value::InSegment(segment, place)) => {
                     map_read_error(key, place, segment.read(place).map(Some))
@@ -383,22 +418,24 @@ impl View for RocksEngine {
 
     fn scan<'a>(&'a self, table: Table, range: &KeyRange, how: Scan) -> Box<dyn Cursor + 'a> {
         let reader = ValueReader::new(&self.values);
-        let cursor =
-            |family| RocksCursor::new(self.db.raw_iterator_cf_opt(family, read_options(range, how)), how);
+        let cursor = |family, range: &KeyRange| {
+            RocksCursor::new(self.db.raw_iterator_cf_opt(family, read_options(range, how)), how)
+        };
         if table == Table::Blocks {
             // Two separate views, of which the second may be newer. Both show everything written before the
             // call.
-            let inline = cursor(self.family(table));
-            return Box::new(BlocksCursor::new(inline, cursor(self.pointers()), reader));
+            let empty = || KeyRange { from: range.to.clone(), to: range.to.clone() };
+            let inline = cursor(self.family(table), &self.inline.narrow(range).unwrap_or_else(empty));
+            return Box::new(BlocksCursor::new(inline, cursor(self.pointers(), range), reader));
         }
-        Box::new(cursor(self.family(table)))
+        Box::new(cursor(self.family(table), range))
     }
 }
 
 impl Engine for RocksEngine {
     fn write(&self, set: WriteSet, durability: Durability) -> Result<(), Error> {
         let placing = self.pointer_lock.lock();
-        let places = self.append_bulk(&set)?;
+        let places = self.append_bulk(&set, durability)?;
         if !places.is_empty() {
             failpoints::reached(Failpoint::ValuesAppended);
         }
@@ -406,6 +443,7 @@ impl Engine for RocksEngine {
         how.set_sync(durability == Durability::Synced);
         let (batch, removed) = self.rocks_batch(&set, places)?;
         self.db.write_opt(batch, &how)?;
+        self.inline.record(removed.inline);
         drop(placing);
         // Set after the write, so that the thread that clears the flag sees the deletion.
         if removed.blocks {
@@ -466,6 +504,7 @@ impl Engine for RocksEngine {
     }
 
     fn clean_rows(&self, is_quiet: bool) {
+        self.compact_moved_backlog();
         let worth = if is_quiet { DEAD_ROW_BYTES_MIN_IDLE } else { DEAD_ROW_BYTES_MIN };
         let ranges = std::mem::take(&mut *self.dead_rows.lock());
         let mut later = Vec::new();
@@ -503,6 +542,28 @@ impl Engine for RocksEngine {
             self.removed.store(true, Ordering::Release);
         }
         cleaned.map(drop)
+    }
+
+    fn move_small_blocks(
+        &self,
+        write: &mut dyn FnMut(WriteSet) -> Result<(), Error>,
+    ) -> Result<MoveProgress, Error> {
+        match self.payloads {
+            Payloads::ValueLog => self.move_inline_blocks(write),
+            Payloads::Tables | Payloads::BlobFiles => Ok(MoveProgress::Idle),
+        }
+    }
+
+    fn compaction_bytes(&self) -> u64 {
+        self.inline_file_bytes()
+    }
+
+    fn wipe(&self, relocated: &[KeyRange], pause: &mut Pause<'_>) -> Result<(), Error> {
+        self.wipe_deleted(relocated, pause)
+    }
+
+    fn pin_values(&self) -> Option<ValuePin> {
+        Some(self.values.pins().pin())
     }
 
     fn free_some(&self) -> Result<bool, Error> {
@@ -589,6 +650,8 @@ struct Removed {
     blocks: bool,
     /// Ranges of small rows.
     rows: Vec<(Table, KeyRange)>,
+    /// The blocks that leave the `blocks` table or enter it, in set order.
+    inline: Vec<InlineChange>,
 }
 
 /// The pointers to the large values of a set, per kind and in set order. Empty for a kind that stays in
@@ -596,6 +659,8 @@ struct Removed {
 struct BulkPointers {
     durable: std::vec::IntoIter<ValuePointer>,
     volatile: std::vec::IntoIter<ValuePointer>,
+    /// Whether durable values of any size are included.
+    takes_small: bool,
 }
 
 impl BulkPointers {
@@ -611,7 +676,7 @@ impl BulkPointers {
     }
 }
 
-/// Smaller values stay in RocksDB, because a pointer is not worth its cost.
+/// Smaller values are committed in RocksDB.
 const fn value_bytes_min(keep: ValueDurability) -> usize {
     match keep {
         ValueDurability::Durable => 4 << 10,
@@ -621,9 +686,19 @@ const fn value_bytes_min(keep: ValueDurability) -> usize {
 }
 
 /// The value of a put that may go to the value log.
-fn large_value(operation: &Operation) -> Option<(ValueDurability, &[u8])> {
+fn large_value(operation: &Operation, takes_small: bool) -> Option<(ValueDurability, &[u8])> {
     let Operation::Put { table: Table::Blocks, value, keep, .. } = operation else { return None };
-    (value.len() >= value_bytes_min(*keep)).then_some((*keep, value))
+    let is_taken =
+        value.len() >= value_bytes_min(*keep) || (takes_small && *keep == ValueDurability::Durable);
+    is_taken.then_some((*keep, value))
+}
+
+/// Whether the durable blocks of a set justify a synced append. Small ones count only if no publisher waits
+/// for the write, as in a snapshot import.
+fn is_bulk(set: &WriteSet, durability: Durability) -> bool {
+    let values = set.operations.iter().filter_map(|put| large_value(put, durability == Durability::Ordered));
+    let durable = values.filter(|(keep, _)| *keep == ValueDurability::Durable);
+    durable.map(|(_, value)| value.len()).sum::<usize>() >= BULK_BYTES_MIN
 }
 
 fn visit_pointers(mut places: RocksCursor<'_>, visit: &mut PointerVisitor<'_>) -> Result<(), Error> {

@@ -1,0 +1,91 @@
+//! A stream's secure deletes whose message may still be in a block. They are rows of `block_index`, so they
+//! are written with the checkpoint that removes the message, and a snapshot carries them with that block.
+//!
+//! ```text
+//! block_index := 0 2   -> crc32c u32                   the stream has had a secure delete
+//!              | 4 seq -> log_index u64? | crc32c u32  no index if the record was in `kept`
+//! ```
+
+use std::collections::BTreeMap;
+
+use crate::blocks::block_index::{TAG_ERASURE, TAG_META, suffix};
+use crate::checksummed::{Fields, append_checksum, strip_checksum};
+use crate::engine::keys::{self, KeyRange, Keyspace, Table};
+use crate::engine::{Scan, View};
+use crate::error::Error;
+use crate::write::batch::Batch;
+
+const HAS_ERASED: u64 = 2;
+
+/// One message to be overwritten.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Erasure {
+    pub(crate) seq: u64,
+    /// The log index of its block, unless it was relocated.
+    pub(crate) block: Option<u64>,
+}
+
+#[derive(Default)]
+pub(crate) struct Erasures {
+    /// Applied since the last checkpoint.
+    new: Vec<Erasure>,
+    /// In a queued checkpoint, with its epoch.
+    in_flight: Vec<(u64, Erasure)>,
+    /// Covered by a written checkpoint, by sequence. Only these may be carried out.
+    written: BTreeMap<u64, Erasure>,
+}
+
+impl Erasures {
+    pub(crate) fn load(view: &dyn View, space: Keyspace) -> Result<Self, Error> {
+        let range = KeyRange { from: space.tagged(TAG_ERASURE, 0), to: space.tagged(TAG_ERASURE + 1, 0) };
+        let mut cursor = view.scan(Table::BlockIndex, &range, Scan::Forward);
+        let mut written = BTreeMap::new();
+        while let Some((key, value)) = cursor.next()? {
+            let seq = keys::trailing_number(key).unwrap_or(0);
+            let value = strip_checksum(value).ok_or_else(|| {
+                let what = format!("the secure delete of message {seq}");
+                Error::corruption(space.group, Table::BlockIndex, what, "its checksum does not match")
+            })?;
+            written.insert(seq, Erasure { seq, block: Fields(value).u64() });
+        }
+        Ok(Self { written, ..Self::default() })
+    }
+
+    pub(crate) fn add(&mut self, erasure: Erasure) {
+        self.new.push(erasure);
+    }
+
+    pub(crate) fn checkpoint(&mut self, batch: &mut Batch, space: Keyspace, epoch: u64) {
+        let mut put = |tag, number, value| {
+            batch.put(space.group, Table::BlockIndex, &suffix(tag, number), &append_checksum(value));
+        };
+        if !self.new.is_empty() {
+            put(TAG_META, HAS_ERASED, Vec::new());
+        }
+        for erasure in self.new.drain(..) {
+            put(TAG_ERASURE, erasure.seq, erasure.block.into_iter().flat_map(u64::to_le_bytes).collect());
+            self.in_flight.push((epoch, erasure));
+        }
+    }
+
+    /// Completes the checkpoints up to `epoch`.
+    pub(crate) fn checkpoint_written(&mut self, epoch: u64) {
+        let done = self.in_flight.partition_point(|(of, _)| *of <= epoch);
+        self.written.extend(self.in_flight.drain(..done).map(|(_, erasure)| (erasure.seq, erasure)));
+    }
+
+    /// Those that may be carried out, oldest message first.
+    pub(crate) fn pending(&self) -> impl Iterator<Item = Erasure> {
+        self.written.values().copied()
+    }
+
+    pub(crate) fn finish(&mut self, seq: u64) {
+        self.written.remove(&seq);
+    }
+}
+
+/// Whether the stream has had a secure delete, as of the keyspace's last checkpoint.
+pub(crate) fn has_erased(view: &dyn View, space: Keyspace) -> bool {
+    // If the row is unreadable, overwriting is the safe choice.
+    !matches!(view.read(Table::BlockIndex, &space.tagged(TAG_META, HAS_ERASED)), Ok(None))
+}

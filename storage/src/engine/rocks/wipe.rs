@@ -1,0 +1,152 @@
+//! Removes deleted messages from every file of the store: value segments, write-ahead logs and table files
+//! (decision 58). Each step can be repeated after a crash.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use rocksdb::{
+    BottommostLevelCompaction, CompactOptions, DEFAULT_COLUMN_FAMILY_NAME, FlushOptions, properties,
+};
+
+use super::{DATABASE_DIR, FILLER_BYTES, FILLER_KEY, RocksEngine, value_log};
+use crate::engine::Pause;
+use crate::engine::keys::{KeyRange, Table};
+use crate::error::Error;
+use crate::failpoints::{self, Failpoint};
+use crate::values::{LiveRanges, Usage};
+
+/// The interval between checks for an export or for the backlog of inline blocks to end.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// A write-ahead log file is synced after this many writes, so that appends queue behind about a MiB at most.
+const WRITES_PER_SYNC: u64 = 256;
+
+/// The files that were overwritten since the store was opened, which later passes skip.
+#[derive(Default)]
+pub(super) struct Wiped {
+    segments: BTreeMap<u64, Usage>,
+    /// Covers all write-ahead log files with lower numbers. A recycled file gets a new number.
+    logs_below: u64,
+}
+
+impl RocksEngine {
+    pub(super) fn wipe_deleted(&self, relocated: &[KeyRange], pause: &mut Pause<'_>) -> Result<(), Error> {
+        // Compacting `blocks` rewrites all of it, which is cheap only without a backlog.
+        while self.inline.has_backlog() {
+            pause(POLL_INTERVAL)?;
+        }
+        let mut wiped = self.wiped.lock();
+        self.wipe_segments(&mut wiped.segments, pause)?;
+        failpoints::reached(Failpoint::SegmentsWiped);
+        // RocksDB recycles no log file while file deletions are disabled.
+        self.db.disable_file_deletions()?;
+        let logs_below = self.wipe_logs(wiped.logs_below);
+        self.db.enable_file_deletions()?;
+        wiped.logs_below = logs_below?;
+        failpoints::reached(Failpoint::LogsWiped);
+        self.compact_deleted(relocated);
+        failpoints::reached(Failpoint::TablesWiped);
+        Ok(())
+    }
+
+    /// Also waits until no reader has a view from before the call, which the compactions rely on.
+    fn wipe_segments(&self, wiped: &mut BTreeMap<u64, Usage>, pause: &mut Pause<'_>) -> Result<(), Error> {
+        let mut lengths: BTreeMap<u64, u64> = {
+            let _no_append_in_flight = self.pointer_lock.lock();
+            self.values.segments().iter().map(|(number, segment)| (*number, segment.bytes())).collect()
+        };
+        wiped.retain(|number, _| lengths.contains_key(number));
+        loop {
+            let mut live = LiveRanges::new(&lengths);
+            self.each_pointer(&mut |_, pointer| {
+                live.add(pointer);
+                Ok(())
+            })?;
+            // A reader may still hold a pointer that the scan did not see, and so may recovery.
+            self.values.pins().advance();
+            while self.values.pins().has_old() {
+                pause(POLL_INTERVAL)?;
+            }
+            self.db.flush_wal(true)?;
+            for (number, map) in live.finish() {
+                lengths.remove(&number);
+                let usage = map.usage();
+                if wiped.get(&number) != Some(&usage) {
+                    self.values.wipe(number, map).map_err(value_log)?;
+                    wiped.insert(number, usage);
+                    pause(Duration::ZERO)?;
+                }
+            }
+            if lengths.is_empty() {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Makes all existing write-ahead log files obsolete, and overwrites those numbered `from` or higher. The
+    /// current file counts too: it was recycled, so its end holds older writes. Returns the next `from`.
+    fn wipe_logs(&self, from: u64) -> Result<u64, Error> {
+        let failed = |error: io::Error| Error::Engine(format!("overwriting the write-ahead log: {error}"));
+        // This write waits for a switch to a recycled file that has already begun. It also makes the flush
+        // start a new file.
+        self.db.put(FILLER_KEY, [])?;
+        let logs = log_files(&self.dir.join(DATABASE_DIR)).map_err(failed)?;
+        let mut families = Vec::from(Table::ALL.map(|table| self.family(table)));
+        families.push(self.pointers());
+        families.extend(self.db.cf_handle(DEFAULT_COLUMN_FAMILY_NAME));
+        self.db.flush_cfs_opt(&families, &FlushOptions::default())?;
+        let first_live = self.db.property_int_value(properties::MIN_LOG_NUMBER_TO_KEEP)?.unwrap_or(0);
+        let next = logs.last_key_value().map_or(from, |(newest, _)| newest + 1);
+        if first_live < next {
+            return Err(Error::Engine(format!("write-ahead log file {first_live} is in use after a flush")));
+        }
+        for (_, path) in logs.range(from..) {
+            match overwrite(path) {
+                // RocksDB had already scheduled its deletion.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                result => result.map_err(failed)?,
+            }
+        }
+        Ok(next)
+    }
+
+    /// The bindings do not report a failed compaction. RocksDB then refuses writes, so the caller can not
+    /// record the pass as complete.
+    fn compact_deleted(&self, relocated: &[KeyRange]) {
+        let mut options = CompactOptions::default();
+        // A file with both a row and its tombstone may otherwise move to the last level unchanged.
+        options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
+        self.db.compact_range_cf_opt(self.family(Table::Blocks), None::<&[u8]>, None::<&[u8]>, &options);
+        for KeyRange { from, to } in relocated {
+            self.db.compact_range_cf_opt(self.family(Table::Kept), Some(from), Some(to), &options);
+        }
+    }
+}
+
+/// The write-ahead log files by number, including those that wait to be recycled.
+fn log_files(database: &Path) -> io::Result<BTreeMap<u64, PathBuf>> {
+    let mut logs = BTreeMap::new();
+    for entry in std::fs::read_dir(database)? {
+        let path = entry?.path();
+        let number = path.file_name().and_then(|name| name.to_str()?.strip_suffix(".log")?.parse().ok());
+        logs.extend(number.map(|number: u64| (number, path)));
+    }
+    Ok(logs)
+}
+
+/// Keeps the file's length and uses small writes, so that it stays as good for recycling as a prepared one.
+fn overwrite(path: &Path) -> io::Result<()> {
+    let file = File::options().write(true).open(path)?;
+    let length = file.metadata()?.len();
+    let zeros = [0; FILLER_BYTES];
+    for (writes, at) in (1_u64..).zip((0..length).step_by(FILLER_BYTES)) {
+        file.write_all_at(&zeros[..(length - at).min(FILLER_BYTES as u64) as usize], at)?;
+        if writes.is_multiple_of(WRITES_PER_SYNC) {
+            file.sync_data()?;
+        }
+    }
+    file.sync_data()
+}

@@ -1,0 +1,164 @@
+//! The background thread of the value log. It moves small blocks into the log, cleans it, frees the space of
+//! removed segments, and overwrites securely deleted messages.
+//!
+//! One thread does all of it, so that cleaning and overwriting never see a copy whose pointer is not written
+//! yet.
+
+use std::sync::mpsc::{Receiver, RecvTimeoutError};
+use std::time::{Duration, Instant};
+
+use crate::engine::{Engine, MoveProgress, WriteSet};
+use crate::error::Error;
+use crate::gc::reclaim::{CLEANING_SHARE, INTERVAL, WriteRate};
+use crate::gc::wipe_requests::WipeRequests;
+use crate::metrics;
+use crate::version::{self, FORMAT_SMALL_VALUES};
+use crate::write::space::now;
+use crate::write::writer::{Queue, Work, closed};
+
+/// The pause between two steps of freeing space or of moving a backlog, which leaves the disk to other I/O.
+const STEP_PAUSE: Duration = Duration::from_millis(5);
+/// The interval between checks while inline blocks accumulate.
+const WAITING_INTERVAL: Duration = Duration::from_millis(100);
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+/// Each wipe flushes the memtables and overwrites all new garbage, so frequent secure deletes share one.
+const WIPE_INTERVAL_MIN: Duration = Duration::from_secs(3);
+/// After a wipe, the next one waits this many times as long as it worked.
+const WIPE_PAUSE_FACTOR: u32 = 4;
+
+pub(super) struct ValueUpkeep<'a> {
+    engine: &'a dyn Engine,
+    queue: &'a Queue,
+    pace: WriteRate,
+    /// Closed when the store closes.
+    ends: &'a Receiver<()>,
+    /// Whether the store's format has small blocks in the value log.
+    moves_small_blocks: bool,
+    is_freeing: bool,
+    next_move: Instant,
+    next_cleaning: Instant,
+}
+
+impl<'a> ValueUpkeep<'a> {
+    pub(super) fn new(
+        engine: &'a dyn Engine,
+        queue: &'a Queue,
+        pace: WriteRate,
+        ends: &'a Receiver<()>,
+    ) -> Self {
+        let (next_move, next_cleaning) = (now(), now() + INTERVAL);
+        Self {
+            engine,
+            queue,
+            pace,
+            ends,
+            moves_small_blocks: false,
+            is_freeing: false,
+            next_move,
+            next_cleaning,
+        }
+    }
+
+    /// Runs until the store closes.
+    pub(super) fn run(mut self) {
+        let mut next_wipe = now();
+        loop {
+            let next = self.next_move.min(self.next_cleaning).saturating_duration_since(now());
+            if self.sleep(if self.is_freeing { next.min(STEP_PAUSE) } else { next }).is_err() {
+                return;
+            }
+            self.move_when_due();
+            // Before cleaning, which would delete segments without overwriting them.
+            if now() >= next_wipe {
+                next_wipe = match self.wipe() {
+                    Ok(None) => now() + WAITING_INTERVAL,
+                    Ok(Some(worked)) => now() + WIPE_INTERVAL_MIN.max(worked * WIPE_PAUSE_FACTOR),
+                    Err(_) if self.sleep(Duration::ZERO).is_err() => return,
+                    Err(error) => {
+                        tracing::warn!(%error, "failed to overwrite securely deleted messages; will retry");
+                        now() + RETRY_INTERVAL
+                    }
+                };
+            }
+            self.clean_when_due();
+        }
+    }
+
+    /// Fails if the store closes meanwhile.
+    fn sleep(&self, duration: Duration) -> Result<(), Error> {
+        match self.ends.recv_timeout(duration) {
+            Err(RecvTimeoutError::Disconnected) => Err(closed()),
+            Ok(()) | Err(RecvTimeoutError::Timeout) => Ok(()),
+        }
+    }
+
+    fn write(&self, set: WriteSet) -> Result<(), Error> {
+        self.queue.push_watched(None, Work::Moves(set), 0)()
+    }
+
+    fn move_when_due(&mut self) {
+        if now() < self.next_move {
+            return;
+        }
+        let pause = match self.move_small_blocks() {
+            Ok(MoveProgress::Behind) => STEP_PAUSE,
+            Ok(MoveProgress::Waiting) => WAITING_INTERVAL,
+            Ok(MoveProgress::Idle) => IDLE_INTERVAL,
+            // The store has closed, or has logged its failure.
+            Err(Error::Failed(_)) => RETRY_INTERVAL,
+            Err(error) => {
+                tracing::warn!(%error, "failed to move small messages to the value log; will retry");
+                RETRY_INTERVAL
+            }
+        };
+        self.next_move = now() + pause;
+    }
+
+    fn move_small_blocks(&mut self) -> Result<MoveProgress, Error> {
+        self.moves_small_blocks =
+            self.moves_small_blocks || version::check_row(self.engine)? >= Some(FORMAT_SMALL_VALUES);
+        if !self.moves_small_blocks {
+            return Ok(MoveProgress::Idle);
+        }
+        self.engine.move_small_blocks(&mut |set| self.write(set))
+    }
+
+    fn clean_when_due(&mut self) {
+        let started = now();
+        if started >= self.next_cleaning {
+            let is_quiet = self.pace.is_idle();
+            if let Err(error) = self.engine.clean_values(is_quiet, &mut |set| self.write(set)) {
+                tracing::warn!(%error, "failed to reclaim the space of removed messages; will retry");
+            }
+            self.next_cleaning = now() + INTERVAL.max(started.elapsed() * CLEANING_SHARE);
+        }
+        self.is_freeing = self.engine.free_some().unwrap_or_else(|error| {
+            tracing::warn!(%error, "failed to free the space of removed value segments; will retry");
+            false
+        });
+    }
+
+    /// Serves the wipe requests, if there are any, and returns how long that worked. The other duties continue
+    /// in its pauses, because it may wait long for an export.
+    fn wipe(&mut self) -> Result<Option<Duration>, Error> {
+        let engine = self.engine;
+        let Some(requests) = WipeRequests::load(engine)? else { return Ok(None) };
+        let (started, mut paused) = (now(), Duration::ZERO);
+        tracing::info!("overwriting securely deleted messages");
+        engine.wipe(&requests.relocated_ranges(), &mut |duration| {
+            let since = now();
+            self.sleep(duration)?;
+            self.move_when_due();
+            if started.elapsed() >= RETRY_INTERVAL {
+                self.clean_when_due();
+            }
+            paused += since.elapsed();
+            Ok(())
+        })?;
+        self.write(requests.completion())?;
+        tracing::info!("overwrote securely deleted messages in {:.1?}", started.elapsed());
+        metrics::wiped();
+        Ok(Some(started.elapsed().saturating_sub(paused)))
+    }
+}

@@ -1,0 +1,81 @@
+//! Durable requests to overwrite deleted data, as rows of `node`. They outlive their group, and are deleted
+//! only after a complete pass, so a crash repeats it.
+//!
+//! ```text
+//! key := "\0wipe" | group u64 | generation u32 | sequence u64      big endian; the value is empty
+//! ```
+//!
+//! A request covers all deleted blocks of the store. Of the relocated records, it covers this sequence and
+//! all other generations of the group. Sequence 0 stands for a replica that was replaced or removed.
+
+use std::collections::BTreeMap;
+
+use levee_protocol::ids::GroupId;
+
+use crate::checksummed::append_checksum;
+use crate::engine::keys::{self, KeyRange, Keyspace, Table};
+use crate::engine::{Scan, View, WriteSet};
+use crate::error::Error;
+
+const PREFIX: &[u8] = b"\0wipe";
+/// The first key above all that have the prefix.
+const PREFIX_END: &[u8] = b"\0wipf";
+/// The requests of one pass. The rest waits for the next.
+const REQUESTS_MAX: usize = 1 << 20;
+
+/// Adds a request. It must not be written before the deletions that it is meant to cover.
+pub(crate) fn request(set: &mut WriteSet, space: Keyspace, seq: u64) {
+    set.put(Table::Node, [PREFIX, &space.numbered(seq)].concat(), append_checksum(Vec::new()));
+}
+
+/// The requests that one pass serves.
+pub(crate) struct WipeRequests {
+    keys: Vec<Vec<u8>>,
+}
+
+impl WipeRequests {
+    /// Returns `None` if there is no request.
+    pub(crate) fn load(view: &dyn View) -> Result<Option<Self>, Error> {
+        let range = KeyRange { from: PREFIX.to_vec(), to: PREFIX_END.to_vec() };
+        let mut cursor = view.scan(Table::Node, &range, Scan::Forward);
+        let mut keys = Vec::new();
+        while keys.len() < REQUESTS_MAX
+            && let Some((key, _)) = cursor.next()?
+        {
+            keys.push(key.to_vec());
+        }
+        Ok((!keys.is_empty()).then_some(Self { keys }))
+    }
+
+    /// The ranges of `kept` that may hold the deleted records.
+    pub(crate) fn relocated_ranges(&self) -> Vec<KeyRange> {
+        let mut spans: BTreeMap<Keyspace, (u64, u64)> = BTreeMap::new();
+        for (space, seq) in self.keys.iter().filter_map(|key| decode(key)) {
+            // The keys are in order.
+            spans.entry(space).or_insert((seq, seq)).1 = seq;
+        }
+        let ranges = spans.into_iter().flat_map(|(space, (first, last))| {
+            let (group, own) = (keys::group_range(space.group), space.range());
+            [
+                KeyRange { from: group.from, to: own.from },
+                KeyRange { from: space.numbered(first), to: space.numbered(last.saturating_add(1)) },
+                KeyRange { from: own.to, to: group.to },
+            ]
+        });
+        ranges.collect()
+    }
+
+    /// The write that records the pass as complete.
+    pub(crate) fn completion(self) -> WriteSet {
+        let mut set = WriteSet::default();
+        self.keys.into_iter().for_each(|key| set.delete(Table::Node, key));
+        set
+    }
+}
+
+fn decode(key: &[u8]) -> Option<(Keyspace, u64)> {
+    let (group, rest) = key.strip_prefix(PREFIX)?.split_first_chunk()?;
+    let (generation, seq) = rest.split_first_chunk()?;
+    let (group, generation) = (GroupId(u64::from_be_bytes(*group)), u32::from_be_bytes(*generation));
+    Some((Keyspace { group, generation }, keys::trailing_number(seq)?))
+}

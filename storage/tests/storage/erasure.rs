@@ -1,0 +1,199 @@
+//! Secure delete: an erased message leaves every file of the store, and its neighbors stay.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use levee_protocol::ids::{GroupId, Seq};
+use levee_storage::{Batch, Durability, Options, Storage};
+
+use crate::files::{kinds_containing, wait_until};
+use crate::stream::{GROUP, Stream, id, written};
+use crate::worker::{die_at, dir};
+
+/// Has no repetitions, so that it survives the compression of table files.
+const SECRET: &str = "Zq7#xW2!kV9$jH4%";
+
+fn storage(dir: &Path) -> Arc<Storage> {
+    let options = Options {
+        value_segment_bytes: 64 << 20,
+        write_buffer_bytes: 3 << 20,
+        prepared_log_bytes: 1 << 20,
+        tail_bytes: 0,
+        read_cache_bytes: 0,
+        ..Options::default()
+    };
+    let storage = Storage::open(dir, options).unwrap();
+    storage.require_format(3).unwrap();
+    storage
+}
+
+fn large(text: &str) -> String {
+    text.repeat(4000)
+}
+
+/// Stores the secret small and large, alone and amid other messages, and relocated out of both kinds of
+/// block.
+fn publish_secrets(stream: &mut Stream) {
+    stream.publish(&[SECRET], 1);
+    stream.publish(&[&large(SECRET)], 2);
+    stream.publish(&[SECRET, "four", "five"], 3);
+    stream.publish(&[&large("six"), &large(SECRET), "eight"], 4);
+    stream.publish(&["gone", SECRET, "gone", "gone"], 5);
+    stream.publish(&[&large("gone"), SECRET, "gone", "gone"], 6);
+    for (first, last) in [(9, 9), (11, 13), (15, 16)] {
+        stream.remove(first, last);
+    }
+    stream.clean();
+    stream.publish(&["seventeen"], 7);
+    stream.checkpoint();
+}
+
+fn erase_secrets(stream: &Stream) {
+    for seq in [1, 2, 3, 7, 10, 14] {
+        assert!(stream.text(seq).unwrap().starts_with(SECRET));
+        stream.messages.erased(Seq(seq)).unwrap();
+    }
+}
+
+fn check_neighbors(stream: &Stream) {
+    let expected = [(4, "four"), (5, "five"), (6, &large("six")), (8, "eight"), (17, "seventeen")];
+    assert!(stream.scan(0) == expected.map(|(seq, text)| (seq, text.to_owned())));
+}
+
+fn wait_until_gone(dir: &Path) {
+    // A file that is renamed or compacted during one search would be missed.
+    wait_until("no file has the secret", || (0..2).all(|_| kinds_containing(dir, SECRET).is_empty()));
+}
+
+#[test]
+fn erased_messages_leave_value_segments_table_files_and_recycled_logs() {
+    let dir = tempfile::tempdir().unwrap();
+    let storage = storage(dir.path());
+    let mut stream = Stream::open(&storage);
+    // Puts the secret far into a log file, where the file's next use does not overwrite it at once.
+    let mut other = Stream::of_group(&storage, GroupId(17));
+    let mut fill = |batches| {
+        for _ in 0..batches {
+            let mut batch = Batch::new();
+            batch.put_state(GroupId(18), 1, b"filler", &[0; 64 << 10]);
+            storage.write(batch, Durability::Ordered).unwrap();
+            other.publish(&["other"], 1);
+        }
+    };
+    fill(12);
+    publish_secrets(&mut stream);
+    fill(30);
+    wait_until("the memtables are flushed", || {
+        kinds_containing(dir.path(), SECRET) == ["log", "sst", "values"]
+    });
+
+    erase_secrets(&stream);
+    stream.clean();
+
+    wait_until_gone(dir.path());
+    assert_eq!(stream.messages.purge_wanted(), None);
+    check_neighbors(&stream);
+    // These writes go to log files that were overwritten.
+    fill(120);
+    drop((stream, other, storage));
+    let storage = self::storage(dir.path());
+    check_neighbors(&Stream::open(&storage));
+    assert_eq!(Stream::of_group(&storage, GroupId(17)).log.last().unwrap().index, 12 + 30 + 120 - 1);
+}
+
+#[test]
+fn an_erased_message_stays_in_the_log_until_its_entry_is_purged() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut stream = Stream::open(&storage(dir.path()));
+    stream.publish(&["one"], 1);
+    let index = stream.publish(&["two", SECRET], 2);
+    let entry = stream.log.read(index, index + 1, usize::MAX).unwrap();
+
+    stream.messages.erased(Seq(3)).unwrap();
+    assert_eq!(stream.messages.purge_wanted(), None, "a restart would apply the entries again");
+    stream.checkpoint();
+    stream.log.purge_to(id(index - 1)).unwrap();
+    stream.messages.clean(index - 1).unwrap();
+
+    assert_eq!(stream.text(3), None);
+    assert_eq!(stream.messages.purge_wanted(), Some(index));
+    assert_eq!(stream.log.read(index, index + 1, usize::MAX).unwrap(), entry);
+}
+
+#[test]
+fn an_export_that_began_earlier_is_intact_and_its_receiver_erases_too() {
+    let [source_dir, target_dir] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let mut source = Stream::open(&storage(source_dir.path()));
+    // Comes first in the export, and is more than the export reads ahead.
+    source.publish(&[&"x".repeat(4 << 20)], 1);
+    source.publish(&["two", &large(SECRET)], 2);
+    source.messages.erased(Seq(3)).unwrap();
+    source.checkpoint();
+    let export = source.storage.export(GROUP).unwrap();
+    source.clean();
+    // Another store's pass takes as long as the source's would without the export.
+    let target = storage(target_dir.path());
+    let mut other = Stream::of_group(&target, GroupId(17));
+    other.publish(&[SECRET], 1);
+    other.messages.erased(Seq(1)).unwrap();
+    other.clean();
+    wait_until_gone(target_dir.path());
+
+    let mut import = target.import(GROUP, 0).unwrap();
+    for chunk in export {
+        written(|done| import.push(&chunk.unwrap(), done)).unwrap();
+    }
+    written(|done| import.finish(id(1), done)).unwrap();
+
+    assert_eq!(kinds_containing(target_dir.path(), SECRET), ["values"]);
+    let target = Stream::open(&target);
+    assert_eq!(target.messages.purge_wanted(), Some(1));
+    target.clean();
+    for (stream, dir) in [(source, source_dir), (target, target_dir)] {
+        wait_until_gone(dir.path());
+        assert_eq!(stream.scan(2), [(2, "two".to_owned())]);
+    }
+}
+
+#[test]
+fn removing_the_group_does_not_cancel_an_erasure() {
+    let dir = tempfile::tempdir().unwrap();
+    publish_secrets(&mut Stream::open(&storage(dir.path())));
+    let stream = Stream::open(&storage(dir.path()));
+    erase_secrets(&stream);
+
+    stream.storage.remove_group(GROUP).unwrap();
+
+    wait_until_gone(dir.path());
+}
+
+#[test]
+#[ignore = "the process that dies; started by the test below"]
+fn erases_until_it_dies() {
+    let stream = Stream::open(&storage(&dir()));
+    stream.clean();
+    wait_until("the failpoint is reached", || false);
+}
+
+#[test]
+fn a_process_that_dies_during_an_erasure_finishes_it_after_a_restart() {
+    std::thread::scope(|threads| {
+        for failpoint in ["block-emptied", "segments-wiped", "logs-wiped", "tables-wiped"] {
+            threads.spawn(move || {
+                let dir = tempfile::tempdir().unwrap();
+                let mut stream = Stream::open(&storage(dir.path()));
+                publish_secrets(&mut stream);
+                erase_secrets(&stream);
+                stream.checkpoint();
+                drop(stream);
+
+                die_at("erasure::erases_until_it_dies", failpoint, dir.path());
+
+                let stream = Stream::open(&storage(dir.path()));
+                stream.clean();
+                wait_until_gone(dir.path());
+                check_neighbors(&stream);
+            });
+        }
+    });
+}
