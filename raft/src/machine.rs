@@ -50,6 +50,12 @@ pub trait ReplicatedMachine: Send + 'static {
     /// the machine.
     fn purged(&mut self, _index: u64) {}
 
+    /// Asks for the log to be purged up to an index as soon as the live followers have those entries, because
+    /// they hold data that must be deleted. While this is `Some`, `purged` is called about every second.
+    fn purge_wanted(&self) -> Option<u64> {
+        None
+    }
+
     /// Approximate size of a snapshot. The larger it is, the more log is retained for lagging followers.
     fn bytes(&self) -> u64 {
         0

@@ -178,7 +178,7 @@ impl Model {
                 }
                 Ok(Expected::Purged(self.purge(&request.filter, request.seq, request.keep)))
             }
-            StreamCommand::DeleteMessage { seq, .. } => {
+            StreamCommand::DeleteMessage { seq, .. } | StreamCommand::EraseMessage { seq, .. } => {
                 Ok(if self.remove(seq.0) { Expected::Deleted } else { Expected::Refused })
             }
             StreamCommand::Tick { .. } => {

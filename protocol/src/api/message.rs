@@ -143,7 +143,7 @@ fn select<'a>(
 pub struct MessageDeleteRequest {
     /// The message's sequence.
     pub seq: u64,
-    /// Do not overwrite its bytes. They never are, whatever this says.
+    /// Do not overwrite its bytes.
     #[serde(skip_serializing_if = "is_false")]
     pub no_erase: bool,
 }

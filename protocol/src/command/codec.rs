@@ -43,6 +43,7 @@ mod number {
     pub(super) const EXTENDED_PROGRESS: u8 = 49;
     pub(super) const RAISE_LEVEL: u8 = 64;
     pub(super) const SITE: u8 = 65;
+    pub(super) const ERASE_MESSAGE: u8 = 70;
 }
 
 /// An encoded command, and how the log should keep it.
@@ -87,6 +88,9 @@ impl StreamCommand {
             ),
             Self::DeleteMessage { now, seq } => {
                 framed(number::DELETE_MESSAGE, &DeleteMessageBody { now: now.0, seq: seq.0 })
+            }
+            Self::EraseMessage { now, seq } => {
+                framed(number::ERASE_MESSAGE, &DeleteMessageBody { now: now.0, seq: seq.0 })
             }
             Self::Tick { now } => framed(number::TICK, &TickBody { now: now.0 }),
             Self::CreateConsumer { now, name, config, action, default_max } => framed(
@@ -166,6 +170,10 @@ impl StreamCommand {
             number::DELETE_MESSAGE => {
                 let DeleteMessageBody { now, seq } = message(body)?;
                 Ok(Self::DeleteMessage { now: Timestamp(now), seq: Seq(seq) })
+            }
+            number::ERASE_MESSAGE => {
+                let DeleteMessageBody { now, seq } = message(body)?;
+                Ok(Self::EraseMessage { now: Timestamp(now), seq: Seq(seq) })
             }
             number::TICK => {
                 let TickBody { now } = message(body)?;

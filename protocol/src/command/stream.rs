@@ -41,6 +41,13 @@ pub enum StreamCommand {
         /// The message.
         seq: Seq,
     },
+    /// Remove one message, and overwrite its bytes on every replica. Feature level 2.
+    EraseMessage {
+        /// The leader's time.
+        now: Timestamp,
+        /// The message.
+        seq: Seq,
+    },
     /// Time has passed: age limits, the duplicate window, whatever `next_tick` asked for.
     Tick {
         /// The leader's time.
@@ -140,6 +147,7 @@ impl StreamCommand {
             Self::Configure { now, .. }
             | Self::Purge { now, .. }
             | Self::DeleteMessage { now, .. }
+            | Self::EraseMessage { now, .. }
             | Self::Tick { now }
             | Self::CreateConsumer { now, .. }
             | Self::DeleteConsumer { now, .. }

@@ -121,13 +121,15 @@ async fn maintain(group: Group, dirty: &DirtyGroups) {
     }
 }
 
-async fn purge(group: &Group, floors: PurgeBounds, dirty: &DirtyGroups) {
+async fn purge(group: &Group, mut floors: PurgeBounds, dirty: &DirtyGroups) {
+    let wanted = group.0.applied.purge_wanted.load(Ordering::Relaxed);
+    floors.ordinary = floors.ordinary.max(wanted);
     let purged = group.0.log.purged().map_or(0, |id| id.index);
     let (upto, needed) = purge_to(group, floors, purged);
     let config = &group.0.config;
     // Entries may be small and many, or few and large.
     let worth_it = upto >= purged + config.purge_batch || floors.unpurged_bytes >= 2 * config.keep_bytes;
-    if upto <= purged || !worth_it {
+    if upto <= purged || !(worth_it || wanted > purged) {
         return;
     }
     let Some(raft) = group.0.instance.running() else { return };

@@ -55,6 +55,8 @@ pub(crate) struct Applied {
     pub(crate) next: AtomicU64,
     /// Next index after the last checkpoint.
     pub(crate) checkpointed_next: AtomicU64,
+    /// The index up to which the machine wants the log purged without delay; 0 if it does not.
+    pub(crate) purge_wanted: AtomicU64,
     /// The last leadership of this node whose first entry was applied here.
     pub(crate) own: watch::Sender<Option<LeaderId>>,
     /// Set while an openraft instance runs. While one is opening, openraft reads only the stored state.
@@ -66,6 +68,7 @@ impl Applied {
         Self {
             next: AtomicU64::new(0),
             checkpointed_next: AtomicU64::new(0),
+            purge_wanted: AtomicU64::new(0),
             own: watch::Sender::new(None),
             running: AtomicBool::new(false),
         }
@@ -209,6 +212,13 @@ impl StateMachine {
     pub(crate) fn start_checkpoint(&mut self) -> Result<Option<PurgeBounds>, levee_storage::Error> {
         self.take_written()?;
         self.begin_checkpoint()?;
+        let wanted = self.machine.get_mut().purge_wanted();
+        self.shared.purge_wanted.store(wanted.unwrap_or(0), Ordering::Relaxed);
+        if wanted.is_some() {
+            // Retry in the next round, even if the group is idle.
+            self.notified_purged = None;
+            self.dirty.mark(self.group);
+        }
         self.notify_purged();
         Ok(self.purge_bounds())
     }

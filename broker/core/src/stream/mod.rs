@@ -176,7 +176,11 @@ impl StreamMachine {
         match command {
             StreamCommand::Publish(block) => self.publish(&settings, block, view),
             StreamCommand::Site { command, .. } => self.apply_site(log_index, command, view),
-            StreamCommand::Purge { .. } | StreamCommand::DeleteMessage { .. } if settings.is_frozen => {
+            StreamCommand::Purge { .. }
+            | StreamCommand::DeleteMessage { .. }
+            | StreamCommand::EraseMessage { .. }
+                if settings.is_frozen =>
+            {
                 Ok(Outcome::reply(Reply::Rejected(self.frozen_error())))
             }
             StreamCommand::CreateConsumer { name, .. }
@@ -188,7 +192,9 @@ impl StreamMachine {
                 unreachable!("handled above")
             }
             StreamCommand::Purge { request, .. } => self.purge(&settings, request, view),
-            StreamCommand::DeleteMessage { seq, .. } => self.delete_message(&settings, *seq, view),
+            StreamCommand::DeleteMessage { seq, .. } | StreamCommand::EraseMessage { seq, .. } => {
+                self.delete_message(&settings, *seq, view)
+            }
             StreamCommand::Tick { .. } => self.tick(&settings, view),
             StreamCommand::CreateConsumer { name, config, action, default_max, .. } => {
                 let (action, default_max) = (*action, *default_max);

@@ -68,6 +68,7 @@ impl StreamMachine {
             | StreamCommand::Publish(_)
             | StreamCommand::Purge { .. }
             | StreamCommand::DeleteMessage { .. }
+            | StreamCommand::EraseMessage { .. }
             | StreamCommand::Tick { .. }
             | StreamCommand::CreateConsumer { .. }
             | StreamCommand::DeleteConsumer { .. }

@@ -49,7 +49,14 @@ pub(super) async fn delete(cx: &Context<'_>) -> ApiResult {
     }
     let request: MessageDeleteRequest = envelope::parse_request(cx.body, Strictness::Strict)?;
     let led = cx.local_leader()?;
-    let command = StreamCommand::DeleteMessage { now: cx.jetstream.clock().now(), seq: Seq(request.seq) };
+    let (now, seq) = (cx.jetstream.clock().now(), Seq(request.seq));
+    // Clients ask for the overwrite by default, so level 1 keeps deleting without it instead of refusing.
+    let erases = !request.no_erase && !led.replica.read(|machine, _| machine.level().is_v1());
+    let command = if erases {
+        StreamCommand::EraseMessage { now, seq }
+    } else {
+        StreamCommand::DeleteMessage { now, seq }
+    };
     match led.replica.propose(&command).await {
         Ok(Reply::Deleted) => Ok(cx.request.endpoint.success(&Done::OK)),
         Ok(Reply::Rejected(error)) => Err(error),

@@ -176,7 +176,12 @@ fn apply(replica: &Replica, log_index: u64, command: &StreamCommand) -> Result<R
                 for reading in &readings {
                     reading.copy_before_removal(first, last, &StoredMessages(&replica.messages));
                 }
-                replica.messages.removed(first, last)?;
+                match command {
+                    StreamCommand::EraseMessage { seq, .. } if (first, last) == (*seq, *seq) => {
+                        replica.messages.erased(*seq)?;
+                    }
+                    _ => replica.messages.removed(first, last)?,
+                }
             }
         }
     }
@@ -242,6 +247,10 @@ impl ReplicatedMachine for Machine {
             let (cleaner, messages) = (Arc::clone(&self.cleaner), Arc::clone(&self.replica.messages));
             tasks::spawn_blocking("clean stored messages", move || cleaner.run(&messages));
         }
+    }
+
+    fn purge_wanted(&self) -> Option<u64> {
+        self.replica.messages.purge_wanted()
     }
 
     fn bytes(&self) -> u64 {

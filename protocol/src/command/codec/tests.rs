@@ -111,6 +111,7 @@ fn commands() -> impl Strategy<Value = StreamCommand> {
             StreamCommand::Purge { now, request: PurgeRequest { filter, seq, keep } }
         }),
         (times(), any::<u64>()).prop_map(|(now, seq)| StreamCommand::DeleteMessage { now, seq: Seq(seq) }),
+        (times(), any::<u64>()).prop_map(|(now, seq)| StreamCommand::EraseMessage { now, seq: Seq(seq) }),
         times().prop_map(|now| StreamCommand::Tick { now }),
         (times(), names(), consumers(), 0_u32..3, any::<i64>()).prop_map(
             |(now, name, config, action, default_max)| {
@@ -286,6 +287,7 @@ fn bytes_of_stream_commands_are_pinned() {
     let consumer = StreamCommand::RestoreConsumer { now, name: name(), consumer: Box::default() };
     assert_eq!(consumer.encode().into_bytes()[0], 33);
     pinned(&StreamCommand::DeleteMessage { now, seq: Seq(7) }, "120908070605040302011007");
+    pinned(&StreamCommand::EraseMessage { now, seq: Seq(7) }, "460908070605040302011007");
     pinned(&StreamCommand::Purge { now, request }, "110908070605040302011203612e3e18ac022001");
     pinned(
         &StreamCommand::DeleteConsumer { now, name: name(), incarnation: None },
