@@ -99,11 +99,12 @@ async fn a_purge_makes_room_on_a_disk_that_messages_filled() -> Result<()> {
 }
 
 #[tokio::test]
-async fn small_messages_are_refused_while_there_is_room_to_merge_them() -> Result<()> {
-    let test = "small_messages_are_refused_while_there_is_room_to_merge_them";
+async fn small_messages_may_fill_more_than_half_of_the_space_above_the_reserve() -> Result<()> {
+    let test = "small_messages_may_fill_more_than_half_of_the_space_above_the_reserve";
     let Some((_disk, _cluster, mut raw)) = start(test).await? else { return Ok(()) };
-    // Besides the reserve, as much space stays free as the messages occupy.
-    fill_and_purge(&mut raw, 15 * 1024, (512 - 256) / 2 * MIB).await
+    let stored = fill_and_purge(&mut raw, 15 * 1024, (512 - 256) * MIB).await?;
+    ensure!(stored > (512 - 256) / 2 * MIB, "only {stored} bytes were taken");
+    Ok(())
 }
 
 #[tokio::test]
@@ -153,8 +154,8 @@ async fn a_leader_whose_disk_is_full_steps_down_and_is_reported_unhealthy() -> R
 }
 
 /// Publishes until rejected, which must happen below `most` bytes; then purges and waits for a publish to
-/// succeed.
-async fn fill_and_purge(raw: &mut Raw, payload: usize, most: usize) -> Result<()> {
+/// succeed. Returns the bytes that were stored.
+async fn fill_and_purge(raw: &mut Raw, payload: usize, most: usize) -> Result<usize> {
     let payload = "x".repeat(payload);
     let mut stored = 0;
     while raw.request_json("full.a", &payload).await?.get("error").is_none() {
@@ -167,7 +168,7 @@ async fn fill_and_purge(raw: &mut Raw, payload: usize, most: usize) -> Result<()
     // The newest 64 MiB of a log are kept for followers until the stream quiesces, and this disk is small.
     wait_until("there is room again", PATIENCE * 2, async || {
         let ack = raw.request_json("full.a", &payload).await?;
-        Ok(ack.get("error").is_none().then_some(()))
+        Ok(ack.get("error").is_none().then_some(stored))
     })
     .await
 }

@@ -11,4 +11,5 @@ mod old_store;
 mod power_cut;
 mod refused_start;
 mod republished;
+mod secure_delete;
 mod site;

@@ -1,0 +1,137 @@
+//! A secure delete removes a message's bytes from every file of every replica.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Result, ensure};
+use async_nats::{Client, HeaderMap};
+use levee_tests::client::{api, api_ok, lead, replicas_current};
+use levee_tests::cluster::Cluster;
+use levee_tests::program::Program;
+use levee_tests::wait::{PATIENCE, wait_until};
+use levee_tests::{base64, skip};
+use regex::bytes::Regex;
+use serde_json::{Value, json};
+
+/// Has no repetitions, so that it survives the compression of table files.
+const SECRET: &str = "Zq7#xW2!kV9$jH4%";
+const STREAMS: [(&str, &str); 2] = [("FILE", "file"), ("MEMORY", "memory")];
+
+/// The blocks of a stream: the secret small and large, alone and amid other messages.
+fn blocks() -> Vec<Vec<String>> {
+    let (small, large) = (SECRET.to_owned(), SECRET.repeat(4000));
+    vec![
+        vec![small.clone()],
+        vec!["alone".into()],
+        vec![large.clone()],
+        vec!["before".into(), small, "after".into()],
+        vec!["large before".repeat(4000), large, "after".into()],
+    ]
+}
+
+/// Publishes an atomic batch, which is stored as one block.
+async fn publish(client: &Client, stream: &str, payloads: &[String]) -> Result<()> {
+    let id = rand::random::<u64>().to_string();
+    for (number, payload) in (1..).zip(payloads) {
+        let mut headers = HeaderMap::new();
+        headers.insert("Nats-Batch-Id", id.as_str());
+        headers.insert("Nats-Batch-Sequence", number.to_string());
+        if number < payloads.len() {
+            client.publish_with_headers(stream.to_owned(), headers, payload.clone().into()).await?;
+        } else {
+            headers.insert("Nats-Batch-Commit", "1");
+            let ack = client.request_with_headers(stream.to_owned(), headers, payload.clone().into()).await?;
+            let ack: Value = serde_json::from_slice(&ack.payload)?;
+            ensure!(ack.get("error").is_none(), "{ack}");
+        }
+    }
+    Ok(())
+}
+
+fn files_with_secret(dir: &Path) -> Result<Vec<PathBuf>> {
+    let secret = Regex::new(&regex::escape(SECRET))?;
+    let mut found = Vec::new();
+    for entry in std::fs::read_dir(dir)? {
+        let path = entry?.path();
+        if path.is_dir() {
+            found.extend(files_with_secret(&path)?);
+        } else if secret.is_match(&std::fs::read(&path)?) {
+            found.push(path);
+        }
+    }
+    Ok(found)
+}
+
+async fn wait_until_gone(cluster: &Cluster, index: usize) -> Result<()> {
+    wait_until(&format!("no file of server {index} has the secret"), PATIENCE, async || {
+        // Searching is expensive, and finds the secret until a pass has completed.
+        if !cluster.node(index).log().contains("overwrote securely deleted messages") {
+            return Ok(None);
+        }
+        tokio::time::sleep(std::time::Duration::from_millis(300)).await;
+        let found = files_with_secret(cluster.node(index).store())?;
+        ensure!(found.is_empty(), "it is in {found:?}");
+        Ok(Some(()))
+    })
+    .await
+}
+
+#[tokio::test]
+async fn a_secure_delete_reaches_every_file_of_every_replica_also_one_that_was_down() -> Result<()> {
+    const NAME: &str = "a_secure_delete_reaches_every_file_of_every_replica_also_one_that_was_down";
+    if !Program::subject()?.is_levee() {
+        skip::not_claimed(NAME, "the files are Levee's");
+        return Ok(());
+    }
+    let mut cluster = Cluster::three().await?;
+    let client = cluster.client(0).await?;
+    for (name, storage) in STREAMS {
+        let config = json!({ "name": name, "storage": storage, "num_replicas": 3, "allow_atomic": true });
+        api_ok(&client, &format!("STREAM.CREATE.{name}"), &config).await?;
+        lead(&client, name, cluster.node(0).name()).await?;
+        for block in blocks() {
+            publish(&client, name, &block).await?;
+        }
+        replicas_current(&client, name, 3).await?;
+    }
+    for index in 0..3 {
+        let has_secret = async || Ok(files_with_secret(cluster.node(index).store())?.pop());
+        wait_until("the secret is stored", PATIENCE, has_secret).await?;
+    }
+    cluster.kill(2)?;
+    // The third server will get the deletes of MEMORY from the log. It lacks this entry of FILE, which the
+    // others must purge, so it will get those from a snapshot.
+    publish(&client, "FILE", &[SECRET.to_owned(), "last".to_owned()]).await?;
+    let payloads = |name| {
+        let last = (name == "FILE").then(|| vec![SECRET.to_owned(), "last".to_owned()]);
+        (1_u64..).zip(blocks().into_iter().chain(last).flatten())
+    };
+
+    for (name, _) in STREAMS {
+        for (seq, _) in payloads(name).filter(|(_, payload)| payload.contains(SECRET)) {
+            api_ok(&client, &format!("STREAM.MSG.DELETE.{name}"), &json!({ "seq": seq })).await?;
+        }
+    }
+
+    for index in 0..2 {
+        wait_until_gone(&cluster, index).await?;
+    }
+    cluster.start_with(2, &[("LEVEE_CRASH_AT", "segments-wiped")])?;
+    wait_until("the third server crashes half-way", PATIENCE, async || Ok(cluster.is_over(2).then_some(())))
+        .await?;
+    cluster.kill(2)?;
+    cluster.start(2)?;
+    wait_until_gone(&cluster, 2).await?;
+    for (node, (name, _)) in cluster.nodes().iter().flat_map(|node| STREAMS.map(|stream| (node, stream))) {
+        lead(&client, name, node.name()).await?;
+        for (seq, payload) in payloads(name) {
+            let response = api(&client, &format!("STREAM.MSG.GET.{name}"), &json!({ "seq": seq })).await?;
+            let expected = if payload.contains(SECRET) {
+                response["error"]["err_code"] == 10037
+            } else {
+                base64::decoded(&response["message"]["data"])? == payload
+            };
+            ensure!(expected, "message {seq} of {name} on {}: {response:.200}", node.name());
+        }
+    }
+    Ok(())
+}
