@@ -5,6 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use levee_broker::jetstream::consumer::driver::RequestKind;
+use levee_broker::router::MessageRef;
 use levee_broker_core::mirror::{Attachment, Delivered, server};
 use levee_broker_core::stream::Reply;
 use levee_protocol::api::{AckPolicy, AckReply, ConsumerConfig, SourceConsumer};
@@ -17,7 +19,6 @@ use tokio::time::Instant;
 
 use crate::chance::Chance;
 use crate::clients::{Told, propose};
-use crate::driver::Request;
 use crate::plan::Breakage;
 use crate::post::{Parcel, Subscription};
 use crate::streams::Which;
@@ -151,21 +152,22 @@ impl Attached {
                 let upto = upto.and_then(|text| text.parse().ok()).map_or(Seq::NONE, Seq);
                 self.world.trace.note(format_args!("{} is answered: {upto} is stored", self.consumer));
                 self.world.oracle.acks(&self.consumer, upto, b"+ACK");
-                let answer = Request::Flow { subject: answer.to.to_vec(), header: answer.header };
-                subscribers::send(&self.world, &self.consumer, answer, &mut self.chance);
+                let answer =
+                    MessageRef { subject: &answer.to, header: &answer.header, ..MessageRef::default() };
+                subscribers::send(&self.world, &self.consumer, RequestKind::Ack, answer, &mut self.chance);
             }
             if attachment.is_full() {
                 return Some(());
             }
             let Some(parcel) = inbox.next() else { break };
             match parcel {
-                Parcel::Message { ack, record } => {
-                    let ack = self.overlook(ack);
+                Parcel::Message(message) => {
+                    let ack = self.overlook(message.reply.to_vec());
                     let delivered = Delivered {
-                        subject: &record.subject,
+                        subject: &message.subject,
                         reply: &ack,
-                        header: &record.header,
-                        payload: &record.payload,
+                        header: &message.header,
+                        payload: &message.payload,
                     };
                     attachment.on_delivered(delivered, now).ok()?;
                 }

@@ -9,7 +9,9 @@ use levee_protocol::ids::ConsumerName;
 use levee_protocol::time::{Nanos, Timestamp};
 
 use crate::chance::Chance;
-use crate::letters;
+
+/// The subject of dead letters.
+pub(crate) const DEAD_LETTER_SUBJECT: &str = "dead.letters";
 
 /// Draws the consumers of a run.
 pub(crate) fn draw(chance: &mut Chance) -> Vec<ConsumerConfig> {
@@ -132,7 +134,7 @@ fn dying(chance: &mut Chance) -> ConsumerConfig {
         ack_wait: Nanos::from_millis(chance.pick(&[300, 1000])),
         ..base("dying", chance)
     };
-    with(config, &[("levee.dead_letter", letters::SUBJECT)])
+    with(config, &[("levee.dead_letter", DEAD_LETTER_SUBJECT)])
 }
 
 fn keyed(chance: &mut Chance) -> ConsumerConfig {
@@ -159,7 +161,7 @@ fn everything(chance: &mut Chance) -> ConsumerConfig {
         ..base("everything", chance)
     };
     let options = [
-        ("levee.dead_letter", letters::SUBJECT),
+        ("levee.dead_letter", DEAD_LETTER_SUBJECT),
         ("levee.key", "token:2"),
         ("levee.nak_delay_frees_slot", "true"),
     ];

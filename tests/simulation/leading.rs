@@ -1,21 +1,22 @@
-//! State that exists on a node only while it leads a stream: consumer drivers, progress batching and the
-//! ingest path, assembled as in the broker.
+//! State that exists on a node only while it leads a stream: the broker's consumers, and the simulation's
+//! tasks for copies, schedules and fast batches.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use levee_broker_core::stream::Event;
-use levee_protocol::ids::ConsumerName;
+use levee_broker::jetstream::consumer::driver::Ended;
+use levee_broker::jetstream::consumer::{Consumers, Context};
+use levee_broker::runtime::clock::Clock;
+use levee_broker_core::consumer::Ledger;
+use levee_protocol::ids::{AccountName, ConsumerName};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 
+use crate::consumer_host::{ConsumerHost, Leadership, LedStream};
 use crate::copies;
-use crate::driver::Driver;
 use crate::ingest::{self, Ingest};
-use crate::progress::{self, Collector};
 use crate::schedules;
 use crate::streams::Stream;
 use crate::world::{Host, World};
@@ -31,16 +32,11 @@ pub(crate) struct Leader {
     pub(crate) host: Arc<Host>,
     /// The stream that it leads.
     pub(crate) stream: Stream,
-    /// The term it leads.
-    pub(crate) raft_term: u64,
-    /// Batches consumers' deliveries and acks into log entries.
-    pub(crate) progress: Arc<Collector>,
+    /// The stream's consumers.
+    pub(crate) consumers: Arc<Consumers<ConsumerHost>>,
     /// The queue for fast-batch messages.
     pub(crate) ingest: Ingest,
     epoch: u64,
-    in_doubt: AtomicBool,
-    doubt: Arc<Notify>,
-    drivers: Mutex<BTreeMap<ConsumerName, Arc<Driver>>>,
     tasks: Mutex<JoinSet<()>>,
 }
 
@@ -56,8 +52,7 @@ pub(crate) async fn watch(world: Arc<World>, host: Arc<Host>, stream: Stream) {
         }
         let leader = stream.replica.leader();
         let is_same = |leader: &Arc<Leader>| now.leading && leader.epoch == now.epoch;
-        if !leader.as_ref().is_some_and(|leader| is_same(leader) && !leader.in_doubt.load(Ordering::Relaxed))
-        {
+        if !leader.as_ref().is_some_and(|leader| is_same(leader) && !leader.needs_rebuild()) {
             if leader.as_ref().is_some_and(is_same) {
                 // An accepted but unapplied entry is in doubt only if leadership, the group or the process
                 // ends.
@@ -93,35 +88,22 @@ impl Leader {
         (epoch, raft_term): (u64, u64),
         doubt: &Arc<Notify>,
     ) {
+        let consumers = consumers(world, host, stream, raft_term, doubt);
         let leader = Arc::new(Self {
             world: Arc::clone(world),
             host: Arc::clone(host),
             stream: stream.clone(),
-            raft_term,
-            progress: Arc::default(),
+            consumers: Arc::clone(&consumers),
             ingest: Ingest::default(),
             epoch,
-            in_doubt: AtomicBool::new(false),
-            doubt: Arc::clone(doubt),
-            drivers: Mutex::default(),
             tasks: Mutex::default(),
         });
-        let doubted = Arc::clone(&leader);
-        leader.spawn(async move {
-            progress::run(Arc::clone(&doubted)).await;
-            // The drivers' state may differ from the log.
-            doubted.in_doubt.store(true, Ordering::Relaxed);
-            doubted.doubt.notify_one();
-        });
+        consumers.start_proposing(Arc::clone(&consumers.host().stream), raft_term);
         stream.replica.set_leader(Some(Arc::clone(&leader)));
         copies::start(&leader);
         schedules::start(&leader);
         ingest::start(&leader);
-        let names: Vec<ConsumerName> =
-            stream.replica.read(|machine, _| machine.consumers().map(|(name, _)| name.clone()).collect());
-        for name in names {
-            leader.start_driver(&name);
-        }
+        consumers.start_drivers(&consumers.host().stream);
     }
 
     /// Spawns a task that is aborted when this leader ends.
@@ -134,49 +116,59 @@ impl Leader {
         self.stream.replica.is_alive()
     }
 
-    /// Handles the events from one batch of applied entries.
-    pub(crate) fn on_events(self: &Arc<Self>, events: &[Event]) {
-        for event in events {
-            match event {
-                Event::ConsumerCreated { name } => self.start_driver(name),
-                Event::ConsumerUpdated { name } => {
-                    if let Some(driver) = self.driver(name) {
-                        driver.ledger_changed();
-                    }
-                }
-                Event::ConsumerDeleted { name, .. } => {
-                    if let Some(driver) = self.drivers.lock().remove(name) {
-                        driver.end();
-                    }
-                }
-                Event::Configured | Event::Appended { .. } | Event::Removed { .. } => {}
-            }
-        }
-        for driver in self.drivers.lock().values() {
-            driver.on_stream_events(events);
-        }
-    }
-
-    /// The driver of a consumer, if there is such a consumer.
-    pub(crate) fn driver(&self, name: &ConsumerName) -> Option<Arc<Driver>> {
-        self.drivers.lock().get(name).cloned()
+    /// Whether a consumer has delivered and settled everything, and the log has recorded that.
+    pub(crate) fn is_drained(&self, name: &ConsumerName) -> bool {
+        let ConsumerHost { leadership, stream, .. } = self.consumers.host();
+        let incarnation = leadership.incarnations.lock().get(name).copied();
+        let is_logged = |ledger: &Ledger| {
+            Some(ledger.incarnation()) == incarnation && ledger.ack_state().num_unacked() == 0
+        };
+        let info = || self.consumers.driver(name)?.info(stream);
+        self.stream.replica.read(|machine, _| machine.consumer(name).is_some_and(is_logged))
+            && info().is_some_and(|info| info.num_ack_pending == 0 && info.num_pending == 0)
     }
 
     /// Stops at once.
     pub(crate) fn end(&self) {
-        for (_, driver) in std::mem::take(&mut *self.drivers.lock()) {
-            driver.end();
-        }
+        self.consumers.end_drivers(Ended::LeadershipLost);
+        self.consumers.stop_tasks();
         self.tasks.lock().abort_all();
     }
 
-    fn start_driver(self: &Arc<Self>, name: &ConsumerName) {
-        if self.drivers.lock().contains_key(name) {
-            return;
-        }
-        if let Some(driver) = Driver::new(self, name) {
-            self.drivers.lock().insert(name.clone(), Arc::clone(&driver));
-            self.spawn(driver.run());
-        }
+    fn needs_rebuild(&self) -> bool {
+        self.consumers.host().needs_rebuild.load(Ordering::Relaxed)
     }
+}
+
+/// Creates the consumers of a stream that `host` leads in `raft_term`.
+fn consumers(
+    world: &Arc<World>,
+    host: &Arc<Host>,
+    stream: &Stream,
+    raft_term: u64,
+    rebuild_requested: &Arc<Notify>,
+) -> Arc<Consumers<ConsumerHost>> {
+    let leadership = Leadership {
+        world: Arc::clone(world),
+        node: host.id,
+        raft_term,
+        incarnations: Mutex::default(),
+        confirmations: Mutex::default(),
+    };
+    let (host, trace) = (Arc::clone(host), Arc::clone(&world.trace));
+    Consumers::new(Context {
+        host: ConsumerHost {
+            leadership: Arc::new(leadership),
+            stream: Arc::new(LedStream {
+                stream: stream.clone(),
+                stamps_run_back: world.plan.stamps_run_back,
+            }),
+            needs_rebuild: AtomicBool::new(false),
+            rebuild_requested: Arc::clone(rebuild_requested),
+        },
+        router: Arc::clone(&world.post.router),
+        account: AccountName::global(),
+        clock: Clock::scripted(Arc::new(move || host.now(&trace))),
+        scans: Arc::default(),
+    })
 }

@@ -1,7 +1,7 @@
 //! Deterministic simulation of a cluster: three nodes in one thread and in virtual time, running the real
-//! rules, message store and Raft groups. A seed decides how the disks and the network fail, and an oracle
-//! checks the results. In some runs the nodes also run the broker's JetStream layer ([`node`]), which serves
-//! one stream end to end ([`served`]).
+//! rules, message store, Raft groups and consumer drivers. A seed decides how the disks and the network fail,
+//! and an oracle checks the results. In some runs the nodes also run the broker's JetStream layer ([`node`]),
+//! which serves one stream end to end ([`served`]).
 //!
 //! ```text
 //! cargo sim                                    the default seeds
@@ -20,18 +20,18 @@ mod attached;
 mod batches;
 mod chance;
 mod clients;
+mod consumer_host;
 mod consumers;
 mod copies;
 mod counters;
 mod deliveries;
-mod driver;
+mod dispatcher;
 mod entropy;
 mod fast;
 mod faults;
 mod ingest;
 mod keeper;
 mod leading;
-mod letters;
 mod model;
 mod network;
 mod node;
@@ -39,7 +39,6 @@ mod oracle;
 mod plan;
 mod post;
 mod process;
-mod progress;
 mod replica;
 mod restores;
 mod run;

@@ -13,7 +13,6 @@ use crate::attached;
 use crate::chance::Chance;
 use crate::consumers;
 use crate::faults::FaultKind;
-use crate::letters;
 use crate::model::WINDOW_BEYOND_RETRIES;
 use crate::streams::Which;
 
@@ -367,7 +366,7 @@ impl Plan {
             Which::Origin => self.stream.clone(),
             Which::Dead => StreamConfig {
                 name: which.name().to_owned(),
-                subjects: vec![letters::SUBJECT.to_owned()],
+                subjects: vec![consumers::DEAD_LETTER_SUBJECT.to_owned()],
                 num_replicas: 3,
                 duplicate_window: Nanos::from_secs(3600),
                 ..unlimited()

@@ -1,16 +1,22 @@
 //! The simulated network between nodes and clients. Messages to inboxes may be delayed, reordered or lost.
 //! Messages to one subscription keep their order, as on a connection.
+//!
+//! The consumers of all nodes deliver through one real router. Each inbox and subscription is a local client
+//! of it, whose messages then cross the network.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use levee_broker::router::Router;
+use levee_broker::router::local_client::{LocalClient, Received};
 use levee_broker_core::stream::publish::fast::FastResponse;
-use levee_protocol::record::Record;
+use levee_protocol::ids::AccountName;
 use parking_lot::Mutex;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::chance::Chance;
@@ -22,16 +28,14 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// message.
 const LINE_LOSSES_OUT_OF: u64 = 2000;
 
+/// More than a run ever sends at once, so that no client is a slow consumer.
+const PENDING_BYTES_MAX: usize = 64 << 20;
+
 /// A message to an inbox.
 #[derive(Clone, Debug)]
 pub(crate) enum Parcel {
     /// A consumer's delivery.
-    Message {
-        /// The ack subject.
-        ack: Vec<u8>,
-        /// The delivered record.
-        record: Record,
-    },
+    Message(Received),
     /// A status message for a request or a subscription.
     Status {
         /// The header block.
@@ -45,14 +49,22 @@ pub(crate) enum Parcel {
     Fast(FastResponse),
 }
 
-/// The channel to a subscription: each message with its earliest arrival time.
-type Line = mpsc::UnboundedSender<(Instant, Parcel)>;
+impl From<Received> for Parcel {
+    fn from(received: Received) -> Self {
+        if received.reply.starts_with(b"$JS.ACK.") {
+            Self::Message(received)
+        } else if received.header.is_empty() {
+            Self::Confirmed
+        } else {
+            let reply = Some(received.reply).filter(|reply| !reply.is_empty());
+            Self::Status { header: received.header.to_vec(), reply }
+        }
+    }
+}
 
 /// One subscriber's messages, in the order sent. Unsubscribes on drop.
 pub(crate) struct Subscription {
-    post: Arc<Post>,
-    subject: Bytes,
-    number: u64,
+    _listener: JoinSet<()>,
     parcels: mpsc::UnboundedReceiver<Parcel>,
     first: Option<Parcel>,
 }
@@ -71,23 +83,17 @@ impl Subscription {
     }
 }
 
-impl Drop for Subscription {
-    fn drop(&mut self) {
-        let mut subscriptions = self.post.subscriptions.lock();
-        if let Some(lines) = subscriptions.get_mut(&self.subject) {
-            lines.remove(&self.number);
-        }
-        drop(subscriptions);
-        self.post.interest.send_modify(|changes| *changes += 1);
-    }
+/// An open inbox. Unsubscribes on drop.
+struct Inbox {
+    _listener: JoinSet<()>,
+    parcels: mpsc::UnboundedSender<Parcel>,
 }
 
 /// All inboxes of a run.
 pub(crate) struct Post {
-    inboxes: Mutex<BTreeMap<Bytes, mpsc::UnboundedSender<Parcel>>>,
-    subscriptions: Mutex<BTreeMap<Bytes, BTreeMap<u64, Line>>>,
-    subscribed: AtomicU64,
-    interest: watch::Sender<u64>,
+    /// The router that consumers deliver through.
+    pub(crate) router: Arc<Router>,
+    inboxes: Mutex<BTreeMap<Bytes, Inbox>>,
     chance: Mutex<Chance>,
     /// Percentage of messages lost during the fault phase.
     loss: u64,
@@ -100,9 +106,7 @@ impl Post {
     pub(crate) fn new(seed: u64, loss: u64, latest: Duration) -> Self {
         Self {
             inboxes: Mutex::default(),
-            subscriptions: Mutex::default(),
-            subscribed: AtomicU64::new(0),
-            interest: watch::Sender::new(0),
+            router: Router::new(),
             chance: Mutex::new(Chance::new(seed, "post")),
             loss,
             latest,
@@ -110,23 +114,27 @@ impl Post {
         }
     }
 
-    /// Opens an inbox.
-    pub(crate) fn open(&self, inbox: &Bytes) -> mpsc::UnboundedReceiver<Parcel> {
-        let (sender, receiver) = mpsc::unbounded_channel();
-        self.inboxes.lock().insert(inbox.clone(), sender);
-        self.interest.send_modify(|changes| *changes += 1);
+    /// Opens an inbox. If it is open already, its messages go to the new receiver.
+    pub(crate) fn open(self: &Arc<Self>, inbox: &Bytes) -> mpsc::UnboundedReceiver<Parcel> {
+        let (parcels, receiver) = mpsc::unbounded_channel();
+        let mut inboxes = self.inboxes.lock();
+        if let Some(open) = inboxes.get_mut(inbox) {
+            open.parcels = parcels;
+            return receiver;
+        }
+        let (post, to) = (Arc::clone(self), inbox.clone());
+        let listener = self.listen(inbox, move |parcel| post.send(&to, parcel));
+        inboxes.insert(inbox.clone(), Inbox { _listener: listener, parcels });
         receiver
     }
 
     /// Closes an inbox.
     pub(crate) fn close(&self, inbox: &Bytes) {
         self.inboxes.lock().remove(inbox);
-        self.interest.send_modify(|changes| *changes += 1);
     }
 
     /// Adds a subscriber to a subject.
     pub(crate) fn subscribe(self: &Arc<Self>, subject: &Bytes) -> Subscription {
-        let number = self.subscribed.fetch_add(1, Ordering::Relaxed);
         let (line, mut sent) = mpsc::unbounded_channel::<(Instant, Parcel)>();
         let (arrives, parcels) = mpsc::unbounded_channel();
         tokio::spawn(async move {
@@ -137,20 +145,27 @@ impl Post {
                 }
             }
         });
-        self.subscriptions.lock().entry(subject.clone()).or_default().insert(number, line);
-        self.interest.send_modify(|changes| *changes += 1);
-        Subscription { post: Arc::clone(self), subject: subject.clone(), number, parcels, first: None }
+        let post = Arc::clone(self);
+        let listener = self.listen(subject, move |parcel| {
+            if let Some(late) = post.fate_out_of(LINE_LOSSES_OUT_OF) {
+                let _ = line.send((Instant::now() + late, parcel));
+            }
+        });
+        Subscription { _listener: listener, parcels, first: None }
     }
 
-    /// Whether the subject has an open inbox or a subscriber.
-    pub(crate) fn listens(&self, inbox: &[u8]) -> bool {
-        self.inboxes.lock().contains_key(inbox)
-            || self.subscriptions.lock().get(inbox).is_some_and(|lines| !lines.is_empty())
-    }
-
-    /// A watch that fires whenever interest is added or removed.
-    pub(crate) fn interest(&self) -> watch::Receiver<u64> {
-        self.interest.subscribe()
+    /// Subscribes at the router and passes each message to `forward`, until the result is dropped.
+    fn listen(&self, subject: &[u8], forward: impl Fn(Parcel) + Send + 'static) -> JoinSet<()> {
+        let mut client =
+            LocalClient::subscribe(&self.router, &AccountName::global(), subject, PENDING_BYTES_MAX);
+        let mut listener = JoinSet::new();
+        listener.spawn(async move {
+            loop {
+                client.by_ref().map(Parcel::from).for_each(&forward);
+                client.arrival().await;
+            }
+        });
+        listener
     }
 
     /// Stops message loss.
@@ -193,22 +208,14 @@ impl Post {
         Some(answer)
     }
 
-    /// Sends to an inbox or to a subject's subscribers. Loss is silent.
+    /// Sends to an inbox. Loss is silent.
     pub(crate) fn send(self: &Arc<Self>, to: &Bytes, parcel: Parcel) {
-        if let Some(lines) = self.subscriptions.lock().get(to) {
-            for line in lines.values() {
-                if let Some(late) = self.fate_out_of(LINE_LOSSES_OUT_OF) {
-                    let _ = line.send((Instant::now() + late, parcel.clone()));
-                }
-            }
-            return;
-        }
         let Some(late) = self.fate() else { return };
         let (post, to) = (Arc::clone(self), to.clone());
         tokio::spawn(async move {
             tokio::time::sleep(late).await;
             if let Some(inbox) = post.inboxes.lock().get(&to) {
-                let _ = inbox.send(parcel);
+                let _ = inbox.parcels.send(parcel);
             }
         });
     }

@@ -8,7 +8,7 @@ use levee_broker::jetstream::stream::StoredMessages;
 use levee_broker::jetstream::stream::machine::{load, write_rows};
 use levee_broker_core::stream::{Change, Event, MessageView, ReadFailed, StreamMachine};
 use levee_protocol::command::StreamCommand;
-use levee_protocol::ids::{ConsumerName, GroupId, NodeId, Seq};
+use levee_protocol::ids::{GroupId, NodeId, Seq};
 use levee_raft::{CommittedEntry, ReplicatedMachine, Reply};
 use levee_storage::{Batch, Error, MessageStore, Storage};
 use parking_lot::{Mutex, RwLock};
@@ -73,7 +73,8 @@ impl Replica {
     /// Marks the process as ended: errors are expected from now on.
     pub(crate) fn die(&self) {
         self.alive.store(false, Ordering::Relaxed);
-        if let Some(leader) = self.leader.lock().take() {
+        let leader = self.leader.lock().take();
+        if let Some(leader) = leader {
             leader.end();
         }
     }
@@ -97,8 +98,8 @@ impl Replica {
     }
 
     /// Reports that a consumer failed to read stored messages.
-    pub(crate) fn unreadable(&self, consumer: &ConsumerName, error: &ReadFailed) {
-        self.failed(&format!("reading for {consumer}"), &Error::Engine(error.to_string()));
+    pub(crate) fn unreadable(&self, error: &ReadFailed) {
+        self.failed("reading for a consumer", &Error::Engine(error.to_string()));
     }
 
     /// Reads back one live message and checks it against the committed one.
@@ -145,6 +146,7 @@ impl Machine {
         let outcome = machine
             .apply(entry.index, &command, &StoredMessages(&replica.messages))
             .map_err(|error| Error::Engine(error.to_string()))?;
+        let leader = replica.leader();
         for change in &outcome.changes {
             match change {
                 Change::Stored { first_seq, holes } => {
@@ -154,6 +156,9 @@ impl Machine {
                         ));
                     };
                     replica.messages.stored(entry.index, block, *first_seq, holes);
+                    if let Some(leader) = &leader {
+                        leader.consumers.note_stored(block, *first_seq, holes);
+                    }
                 }
                 Change::Removed { first, last } => {
                     replica.messages.removed(*first, *last)?;
@@ -166,8 +171,8 @@ impl Machine {
         }
         let seen = Seen { node: replica.node, incarnation: replica.incarnation, entry, command: &command };
         replica.oracle.applied(&seen, &outcome, &machine);
-        drop(machine);
-        if !outcome.events.is_empty() && replica.leader.lock().is_some() {
+        if let Some(leader) = leader.filter(|_| !outcome.events.is_empty()) {
+            leader.consumers.note_removals(&outcome.events);
             replica.events.lock().extend(outcome.events);
         }
         Ok(Box::new(outcome.reply))
@@ -186,7 +191,7 @@ impl ReplicatedMachine for Machine {
         if let Some(leader) = self.0.leader()
             && !events.is_empty()
         {
-            leader.on_events(&events);
+            leader.consumers.on_events(&events);
         }
     }
 

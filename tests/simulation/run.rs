@@ -207,8 +207,7 @@ async fn drain(world: &Arc<World>) -> Result<(), String> {
     loop {
         let done = world.leading(Which::Origin).and_then(|(_, process)| {
             let leader = process.stream(Which::Origin).replica.leader()?;
-            let left =
-                |config| leader.driver(&consumers::name(config)).is_none_or(|driver| !driver.is_done());
+            let left = |config| !leader.is_drained(&consumers::name(config));
             Some(world.plan.all_consumers().filter(|config| left(config)).map(|it| it.name.clone()).collect())
         });
         let left: Vec<String> = match done {

@@ -5,14 +5,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use levee_protocol::api::{AckPolicy, AckReply, ConsumerConfig, PullRequest};
+use levee_broker::jetstream::consumer::driver::{Request, RequestKind};
+use levee_broker::router::{Inbound, MessageRef};
+use levee_protocol::api::{AckPolicy, AckReply, ConsumerConfig};
 use levee_protocol::ids::{ConsumerName, Seq};
 use levee_protocol::time::Nanos;
 use levee_protocol::wire::headers::HeaderBlock;
+use serde_json::json;
 
 use crate::chance::Chance;
 use crate::consumers;
-use crate::driver::Request;
 use crate::post::Parcel;
 use crate::streams::Which;
 use crate::world::World;
@@ -62,26 +64,18 @@ impl Subscriber {
             let (inbox, mut parcels) = self.open();
             let batch = if closing { 200 } else { self.chance.pick(&[1, 5, 40]) };
             let expires_ms = self.chance.pick(&[200, 1000, 3000]);
-            let request = PullRequest {
-                batch,
-                expires: Nanos::from_millis(expires_ms),
-                no_wait: self.chance.percent(10),
-                ..PullRequest::default()
-            };
-            send(
-                &self.world,
-                &self.consumer,
-                Request::Pull { request, inbox: inbox.clone() },
-                &mut self.chance,
-            );
+            let (expires, no_wait) = (Nanos::from_millis(expires_ms).0, self.chance.percent(10));
+            let body = json!({ "batch": batch, "expires": expires, "no_wait": no_wait }).to_string();
+            let pull = MessageRef { reply: &inbox, payload: body.as_bytes(), ..MessageRef::default() };
+            send(&self.world, &self.consumer, RequestKind::Pull, pull, &mut self.chance);
             let patience = Duration::from_millis(u64::try_from(expires_ms).unwrap_or(0) + 300);
             let deadline = tokio::time::Instant::now() + patience;
             let mut left = batch;
             while left > 0 {
                 match tokio::time::timeout_at(deadline, parcels.recv()).await {
-                    Ok(Some(Parcel::Message { ack, .. })) => {
+                    Ok(Some(Parcel::Message(message))) => {
                         left -= 1;
-                        self.work_on(ack).await;
+                        self.work_on(message.reply).await;
                     }
                     Ok(Some(Parcel::Confirmed | Parcel::Fast(_))) => {}
                     Ok(Some(Parcel::Status { .. }) | None) | Err(_) => break,
@@ -99,12 +93,12 @@ impl Subscriber {
             let until = tokio::time::Instant::now() + stays;
             loop {
                 match tokio::time::timeout_at(until, parcels.recv()).await {
-                    Ok(Some(Parcel::Message { ack, .. })) => self.work_on(ack).await,
+                    Ok(Some(Parcel::Message(message))) => self.work_on(message.reply).await,
                     Ok(Some(Parcel::Status { header, reply })) => {
                         let stalled = HeaderBlock(&header).get("Nats-Consumer-Stalled").map(<[u8]>::to_vec);
                         if let Some(subject) = reply.map(|reply| reply.to_vec()).or(stalled) {
-                            let answer = Request::Flow { subject, header: Vec::new() };
-                            send(&self.world, &self.consumer, answer, &mut self.chance);
+                            let answer = MessageRef { subject: &subject, ..MessageRef::default() };
+                            send(&self.world, &self.consumer, RequestKind::Ack, answer, &mut self.chance);
                         }
                     }
                     Ok(Some(Parcel::Confirmed | Parcel::Fast(_))) => {}
@@ -130,7 +124,7 @@ impl Subscriber {
     }
 
     /// Starts processing a message.
-    async fn work_on(&mut self, ack: Vec<u8>) {
+    async fn work_on(&mut self, ack: Bytes) {
         if self.policy == AckPolicy::None {
             return;
         }
@@ -156,7 +150,7 @@ struct Job {
     world: Arc<World>,
     consumer: ConsumerName,
     chance: Chance,
-    ack: Vec<u8>,
+    ack: Bytes,
     confirm_to: Bytes,
     confirmed: tokio::sync::mpsc::UnboundedReceiver<Parcel>,
 }
@@ -196,12 +190,9 @@ impl Job {
         let seq = AckReply::parse(&self.ack).map_or(Seq::NONE, |ack| ack.stream_seq);
         self.world.oracle.acks(&self.consumer, seq, body);
         for _ in 0..if confirm { ACK_ATTEMPTS } else { 1 } {
-            let request = Request::Ack {
-                subject: self.ack.clone(),
-                body: body.to_vec(),
-                confirm: confirm.then(|| self.confirm_to.clone()),
-            };
-            send(&self.world, &self.consumer, request, &mut self.chance);
+            let reply = if confirm { &self.confirm_to[..] } else { &[] };
+            let ack = MessageRef { subject: &self.ack, reply, header: &[], payload: body };
+            send(&self.world, &self.consumer, RequestKind::Ack, ack, &mut self.chance);
             if !confirm {
                 return;
             }
@@ -214,15 +205,21 @@ impl Job {
 }
 
 /// Sends a request to the consumer, usually on a node that claims to lead. On any other node it is lost.
-pub(crate) fn send(world: &Arc<World>, consumer: &ConsumerName, request: Request, chance: &mut Chance) {
+pub(crate) fn send(
+    world: &Arc<World>,
+    consumer: &ConsumerName,
+    kind: RequestKind,
+    message: MessageRef<'_>,
+    chance: &mut Chance,
+) {
     let Some((_, process)) = world.target(chance) else { return };
     let Some(late) = world.post.fate() else { return };
-    let consumer = consumer.clone();
+    let (consumer, request) = (consumer.clone(), Request { kind, batch: Inbound::one(message) });
     tokio::spawn(async move {
         tokio::time::sleep(late).await;
-        let leader = process.stream(Which::Origin).replica.leader();
-        if let Some(driver) = leader.and_then(|leader| leader.driver(&consumer)) {
-            driver.take(request);
+        if let Some(leader) = process.stream(Which::Origin).replica.leader() {
+            // A request that is not handled is lost, and its client times out.
+            let _ = leader.consumers.take(&consumer, request);
         }
     });
 }

@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use tokio::sync::Semaphore;
 
+use crate::jetstream::consumer::ScanPermits;
+
 /// One semaphore for each kind of limited work.
 pub(crate) struct Permits {
-    /// Background scans that count pending messages. Each occupies a thread.
-    pub(crate) background_scans: Arc<Semaphore>,
-    /// Scans for consumer info requests, which do not queue behind background scans.
-    pub(crate) info_scans: Semaphore,
+    /// Scans that count a consumer's pending messages.
+    pub(crate) scans: Arc<ScanPermits>,
     /// Long subject listings. Each takes about 8 bytes per subject of the stream.
     pub(crate) listings: Semaphore,
     /// API requests waiting for a leader. The excess fails at once.
@@ -29,8 +29,7 @@ pub(crate) struct Permits {
 impl Default for Permits {
     fn default() -> Self {
         Self {
-            background_scans: Arc::new(Semaphore::new(4)),
-            info_scans: Semaphore::new(4),
+            scans: Arc::default(),
             listings: Semaphore::new(2),
             leader_waits: Semaphore::new(2048),
             waiting_gets: Arc::new(Semaphore::new(2048)),

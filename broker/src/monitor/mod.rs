@@ -327,7 +327,7 @@ fn consumers(
         replica.read(|machine, _| machine.consumers().map(|(name, _)| name.clone()).collect());
     let shown = names.iter().filter_map(|name| {
         let driver = leader.as_ref().and_then(|leader| leader.driver(name));
-        let told = driver.and_then(|driver| driver.info_by(jetstream, replica, Some(deadline)));
+        let told = driver.and_then(|driver| driver.info_by(replica, Some(deadline)));
         if let Some(info) = told {
             return Some(json!(ConsumerInfo { cluster: cluster.cloned(), ..info }));
         }

@@ -27,7 +27,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
 #[must_use]
 pub(crate) fn of(jetstream: &JetStream, led: &LeaderHandle, name: &ConsumerName) -> Option<ConsumerInfo> {
     let driver = led.leader.driver(name)?;
-    let mut info = driver.info(jetstream, &led.replica)?;
+    let mut info = driver.info(&led.replica)?;
     // A driver briefly outlives its deleted consumer.
     led.replica.read(|machine, _| machine.consumer(name).is_some()).then_some(())?;
     info.cluster = cluster_info(jetstream, &led.replica);

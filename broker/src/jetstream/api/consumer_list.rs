@@ -34,7 +34,7 @@ pub(super) fn infos(cx: &Context<'_>) -> ApiResult {
     let (mut consumers, mut missing) = (Vec::new(), Vec::new());
     for name in names.iter().skip(offset).take(LIST_PAGE) {
         let driver = led.leader.driver(name);
-        let known = driver.and_then(|driver| driver.info_by(cx.jetstream, &led.replica, Some(deadline)));
+        let known = driver.and_then(|driver| driver.info_by(&led.replica, Some(deadline)));
         let is_missing = known.is_none();
         // Falls back to the replicated state: clients advance the offset by the entries received, so omitting
         // a consumer would make them loop.

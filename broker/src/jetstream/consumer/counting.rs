@@ -5,16 +5,31 @@ use levee_broker_core::consumer::PendingScan;
 use levee_broker_core::stream::ReadFailed;
 use tokio::sync::Semaphore;
 
-use crate::jetstream::stream::{Replica, run_blocking};
+use crate::jetstream::consumer::host::StreamReplica;
+use crate::jetstream::stream::run_blocking;
 
 /// Number of portions read before the permit is released.
 const PORTIONS_PER_PERMIT: usize = 32;
+
+/// A node's limits on concurrent scans. The semaphores are never closed.
+pub struct ScanPermits {
+    /// Background scans. Each occupies a thread.
+    pub(super) background: Semaphore,
+    /// Scans for consumer info requests, which do not queue behind background scans.
+    pub(super) info: Semaphore,
+}
+
+impl Default for ScanPermits {
+    fn default() -> Self {
+        Self { background: Semaphore::new(4), info: Semaphore::new(4) }
+    }
+}
 
 /// Completes a scan in time slices, so that short scans do not wait for long ones and the calling task can do
 /// other work in between. Returns `None` if the result is no longer wanted.
 pub(crate) async fn complete(
     permits: &Semaphore,
-    replica: &Replica,
+    replica: &impl StreamReplica,
     mut survey: PendingScan,
     is_wanted: impl Fn() -> bool,
 ) -> Result<Option<PendingScan>, ReadFailed> {
@@ -33,7 +48,7 @@ pub(crate) async fn complete(
 /// Completes a scan synchronously. Returns `None` if no permit is free or the result is no longer wanted.
 pub(crate) fn complete_now(
     permits: &Semaphore,
-    replica: &Replica,
+    replica: &impl StreamReplica,
     mut survey: PendingScan,
     is_wanted: impl Fn() -> bool,
 ) -> Result<Option<PendingScan>, ReadFailed> {
@@ -43,7 +58,7 @@ pub(crate) fn complete_now(
 
 /// Reads up to `portions` portions while the result is wanted. Returns whether the scan is complete.
 fn read(
-    replica: &Replica,
+    replica: &impl StreamReplica,
     survey: &mut PendingScan,
     portions: usize,
     is_wanted: impl Fn() -> bool,
@@ -123,7 +138,7 @@ mod tests {
             publish(&mut stream.borrow_mut(), 1);
             true
         };
-        let read = complete(&Semaphore::new(1), &replica, unread.expect("much has to be read"), goes_on)
+        let read = complete(&Semaphore::new(1), &*replica, unread.expect("much has to be read"), goes_on)
             .await
             .unwrap();
         dispatch.set_pending_scan(read.expect("it is wanted"));

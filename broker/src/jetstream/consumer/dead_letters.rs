@@ -1,16 +1,16 @@
 //! Publishes dead letters like client messages, and reports each outcome to the consumer.
 
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, FutureExt};
 use futures::stream::{FuturesUnordered, StreamExt};
 use levee_broker_core::consumer::{DeadLetter, DeadLetterResult};
-use levee_protocol::ids::{AccountName, ConsumerName, Seq};
+use levee_protocol::ids::{ConsumerName, Seq};
 use tokio::time::Instant;
 
-use crate::jetstream::JetStream;
-use crate::jetstream::stream::ingest::internal_publish::{self, NotStored, Published};
+use crate::jetstream::consumer::Context;
+use crate::jetstream::consumer::host::{Host, Published};
 use crate::router::MessageRef;
 use crate::runtime::clock;
 use crate::runtime::metric_names::DEAD_LETTERS;
@@ -19,9 +19,8 @@ use crate::runtime::metric_names::DEAD_LETTERS;
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The in-flight dead letters of one consumer.
-pub(super) struct DeadLetterPublisher {
-    jetstream: Weak<JetStream>,
-    account: AccountName,
+pub(super) struct DeadLetterPublisher<H> {
+    cx: Arc<Context<H>>,
     in_flight: FuturesUnordered<BoxFuture<'static, Outcome>>,
     last_warning: Option<Instant>,
 }
@@ -31,7 +30,7 @@ pub(super) struct Outcome {
     pub(super) seq: Seq,
     pub(super) incarnation: u64,
     subject: String,
-    result: Result<Published, NotStored>,
+    result: Result<Published, String>,
 }
 
 impl Outcome {
@@ -40,20 +39,16 @@ impl Outcome {
     }
 }
 
-impl DeadLetterPublisher {
-    pub(super) fn new(jetstream: &Arc<JetStream>, account: AccountName) -> Self {
-        let jetstream = Arc::downgrade(jetstream);
-        Self { jetstream, account, in_flight: FuturesUnordered::new(), last_warning: None }
+impl<H: Host> DeadLetterPublisher<H> {
+    pub(super) fn new(cx: Arc<Context<H>>) -> Self {
+        Self { cx, in_flight: FuturesUnordered::new(), last_warning: None }
     }
 
     /// Starts publishing a dead letter.
     pub(super) fn send(&self, letter: DeadLetter) {
-        let (jetstream, account) = (self.jetstream.clone(), self.account.clone());
+        let cx = Arc::clone(&self.cx);
         self.in_flight.push(Box::pin(async move {
-            let result = match jetstream.upgrade() {
-                Some(jetstream) => publish(&jetstream, &account, &letter).await,
-                None => Err(NotStored::stopping()),
-            };
+            let result = publish(&cx, &letter).await;
             let subject = String::from_utf8_lossy(&letter.subject).into_owned();
             Outcome { seq: letter.seq, incarnation: letter.incarnation, subject, result }
         }));
@@ -96,16 +91,11 @@ impl DeadLetterPublisher {
 }
 
 /// Stores the dead letter, then sends it to the subject's subscribers.
-async fn publish(
-    jetstream: &Arc<JetStream>,
-    account: &AccountName,
-    letter: &DeadLetter,
-) -> Result<Published, NotStored> {
-    let (subject, header, payload) = (&letter.subject[..], &letter.header[..], &letter.payload[..]);
-    let message = MessageRef { subject, reply: &[], header, payload };
-    let published = internal_publish::publish(jetstream, account, message).await?;
+async fn publish<H: Host>(cx: &Context<H>, letter: &DeadLetter) -> Result<Published, String> {
+    let published = cx.host.store_dead_letter(letter).await?;
     if published == Published::Stored {
-        jetstream.router().send_one(account, subject, message);
+        let (subject, header, payload) = (&letter.subject[..], &letter.header[..], &letter.payload[..]);
+        cx.router.send_one(&cx.account, subject, MessageRef { subject, reply: &[], header, payload });
     }
     Ok(published)
 }

@@ -23,7 +23,7 @@ use levee_broker_core::consumer::{
 use levee_broker_core::stream::{Event, ReadFailed};
 use levee_protocol::api::{AckKind, AckReply, ConsumerInfo, PullRequest};
 use levee_protocol::command::StreamCommand;
-use levee_protocol::ids::{AccountName, ConsumerName, GroupId, Seq};
+use levee_protocol::ids::{ConsumerName, Seq};
 use levee_protocol::time::{Nanos, Timestamp};
 use levee_storage::kind::INLINE;
 use parking_lot::Mutex;
@@ -32,12 +32,14 @@ use tokio::sync::Notify;
 use self::clients::interest;
 use self::info::info_or_scan;
 use crate::jetstream::consumer::dead_letters::{DeadLetterPublisher, Outcome};
+use crate::jetstream::consumer::host::{Dispatcher, Host, StreamReplica};
 use crate::jetstream::consumer::progress::{AckTicket, Collector, haste};
+use crate::jetstream::consumer::removals::Removals;
+use crate::jetstream::consumer::{Consumers, Context};
+use crate::jetstream::stream::lock;
 use crate::jetstream::stream::no_responders::no_responders;
-use crate::jetstream::stream::{Leader, Replica, lock};
-use crate::jetstream::{JetStream, advisory};
 use crate::router::{Inbound, InboundItem, InterestWatcher, MessageRef, RouteBatch};
-use crate::runtime::clock::{self, Clock};
+use crate::runtime::clock;
 use crate::runtime::nuid;
 
 /// Steps between two flushes: bounds how long a delivery waits and how much is staged.
@@ -72,19 +74,20 @@ pub enum Ended {
 }
 
 /// Runs one consumer on the leader.
-pub struct Driver {
+pub struct Driver<H: Host> {
     name: ConsumerName,
-    account: AccountName,
+    cx: Arc<Context<H>>,
     inbox: Mutex<Inbox>,
     wake: Notify,
-    dispatch: Mutex<Dispatch>,
+    dispatch: Mutex<H::Dispatcher>,
+    /// The stream's recent removals.
+    removals: Arc<Mutex<Removals>>,
     /// The index of the first removal not yet reported to `dispatch`.
     removals_known: AtomicU64,
-    clock: Clock,
     /// Whether the consumer represents a mirror's or source's reader. Nothing is delivered to it.
     represents_reader: bool,
-    /// The stream leader that owns the task.
-    leader: Weak<Leader>,
+    /// The owner of the driver and its task.
+    consumers: Weak<Consumers<H>>,
     /// Whether the driver has a task. An idle driver has none.
     is_running: AtomicBool,
     /// Whether the driver has ended.
@@ -101,7 +104,7 @@ pub struct Driver {
 
 /// The event that causes a driver to be built.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum StartReason {
+pub(crate) enum StartReason {
     /// The consumer was just created.
     Created,
     /// This node became the leader.
@@ -109,9 +112,9 @@ pub enum StartReason {
 }
 
 /// The result of building a driver.
-pub enum Built {
+pub(crate) enum Built<H: Host> {
     /// The driver is ready.
-    Driver(Arc<Driver>),
+    Driver(Arc<Driver<H>>),
     /// The consumer no longer exists.
     Gone,
     /// Counting the pending messages needs this scan. Complete it and build again.
@@ -155,36 +158,38 @@ impl Inbox {
 }
 
 /// Messages for one consumer, kept in the buffer they arrived in.
-pub(crate) struct Request {
-    pub(crate) kind: RequestKind,
-    pub(crate) batch: Inbound,
+pub struct Request {
+    /// The kind of all the messages.
+    pub kind: RequestKind,
+    /// The messages.
+    pub batch: Inbound,
 }
 
+/// The kinds of messages that clients send to a consumer.
 #[derive(Clone, Copy, Eq, PartialEq)]
-pub(crate) enum RequestKind {
+pub enum RequestKind {
+    /// Pull requests.
     Pull,
     /// Acks and flow control replies.
     Ack,
 }
 
-impl Driver {
+impl<H: Host> Driver<H> {
     /// Takes over from the ledger. `known` is the completed scan from a previous attempt.
-    pub fn build(
-        jetstream: &JetStream,
-        replica: &Replica,
-        leader: &Arc<Leader>,
+    pub(crate) fn build(
+        consumers: &Arc<Consumers<H>>,
+        replica: &H::Replica,
         name: &ConsumerName,
         beginning: StartReason,
         known: Option<PendingScan>,
-    ) -> Result<Built, ReadFailed> {
-        let (leader, clock) = (Arc::downgrade(leader), leader.clock().clone());
-        let account = replica.assignment().account.clone();
+    ) -> Result<Built<H>, ReadFailed> {
+        let cx = &consumers.cx;
         let begun = replica.read(|machine, view| -> Result<_, ReadFailed> {
             let Some(ledger) = machine.consumer(name) else { return Ok(Err(Built::Gone)) };
-            let now = clock.now();
-            let mut dispatch = Dispatch::taking_over(ledger, machine, now);
+            let now = cx.clock.now();
+            let mut dispatch = cx.host.take_over(ledger, machine, now);
             dispatch.check_clocks(now, clock::ticks());
-            let interest = interest(jetstream, &account, &dispatch);
+            let interest = interest(cx, &dispatch);
             dispatch.bind(&interest, now);
             let info = match beginning {
                 StartReason::Created => match info_or_scan(&mut dispatch, known, (machine, view), now)? {
@@ -194,23 +199,23 @@ impl Driver {
                 // Pending messages are counted on demand.
                 StartReason::TakenOver => None,
             };
-            let removals_known = replica.with_removals(|removals| removals.next());
+            let removals_known = consumers.removals.lock().next();
             Ok(Ok((dispatch, info, ledger.config().sourcing, removals_known)))
         })?;
-        let (dispatch, first_info, stands_for_reader, removals_known) = match begun {
+        let (dispatch, first_info, represents_reader, removals_known) = match begun {
             Ok(begun) => begun,
             Err(other) => return Ok(other),
         };
         Ok(Built::Driver(Arc::new(Self {
             name: name.clone(),
-            account,
+            cx: Arc::clone(cx),
             inbox: Mutex::new(Inbox::default()),
             wake: Notify::new(),
             dispatch: Mutex::new(dispatch),
+            removals: Arc::clone(&consumers.removals),
             removals_known: AtomicU64::new(removals_known),
-            clock,
-            represents_reader: stands_for_reader,
-            leader,
+            represents_reader,
+            consumers: Arc::downgrade(consumers),
             is_running: AtomicBool::new(false),
             has_ended: AtomicBool::new(false),
             watched: Mutex::default(),
@@ -220,21 +225,21 @@ impl Driver {
     }
 
     /// Starts the task if there is work already; otherwise sets the driver's timer.
-    pub fn begin(self: &Arc<Self>, replica: &Replica) {
+    pub(super) fn begin(self: &Arc<Self>, replica: &H::Replica) {
         if self.represents_reader {
             return;
         }
         let mut dispatch = lock(&self.dispatch);
         // A push consumer needs its task to start watching the deliver subject.
         let is_busy = dispatch.deliver_subject().is_some() || dispatch.has_output();
-        let alarm = dispatch.next_timer(self.clock.now());
+        let alarm = dispatch.next_timer(self.cx.clock.now());
         if is_busy || !self.watch(replica, &dispatch) {
             drop(dispatch);
             return self.wake();
         }
         drop(dispatch);
-        if let Some(leader) = self.leader.upgrade() {
-            leader.set_timer(self, alarm);
+        if let Some(consumers) = self.consumers.upgrade() {
+            consumers.set_timer(self, alarm);
         }
     }
 
@@ -242,47 +247,47 @@ impl Driver {
     pub(crate) fn wake(self: &Arc<Self>) {
         self.wake.notify_one();
         if !self.is_running.swap(true, Ordering::SeqCst)
-            && let Some(leader) = self.leader.upgrade()
+            && let Some(consumers) = self.consumers.upgrade()
         {
-            leader.run_driver(self);
+            consumers.run_driver(self);
         }
     }
 
     /// Parks the driver, so that its task can exit, until `alarm` at the latest. Returns false if new work
     /// arrived and no other task has taken it.
-    fn park(self: &Arc<Self>, replica: &Replica, alarm: Option<Timestamp>) -> bool {
+    fn park(self: &Arc<Self>, replica: &H::Replica, alarm: Option<Timestamp>) -> bool {
         let mut dispatch = lock(&self.dispatch);
         if dispatch.has_output() || !self.watch(replica, &dispatch) {
             return false;
         }
         dispatch.release_read_ahead();
         drop(dispatch);
-        // Every driver in the leader's awake set must have a task, so leave the set first.
+        // Every driver in the running set must have a task, so leave the set first.
         self.leave();
         self.is_running.store(false, Ordering::SeqCst);
         // Set the timer last: a wakeup that fires while this task counts as running would be lost.
-        if let Some(leader) = self.leader.upgrade() {
-            leader.set_timer(self, alarm);
+        if let Some(consumers) = self.consumers.upgrade() {
+            consumers.set_timer(self, alarm);
         }
         if self.inbox.lock().is_empty() || self.is_running.swap(true, Ordering::SeqCst) {
             return true;
         }
-        if let Some(leader) = self.leader.upgrade() {
-            leader.enter(self);
+        if let Some(consumers) = self.consumers.upgrade() {
+            consumers.enter(self);
         }
         false
     }
 
     /// Registers removal watches for the open messages. Returns false if one was removed since the last poll,
     /// or if there are too many.
-    fn watch(self: &Arc<Self>, replica: &Replica, dispatch: &Dispatch) -> bool {
-        let Some(leader) = self.leader.upgrade() else { return true };
+    fn watch(self: &Arc<Self>, replica: &H::Replica, dispatch: &Dispatch) -> bool {
+        let Some(consumers) = self.consumers.upgrade() else { return true };
         // The read lock keeps entries from being applied meanwhile.
         replica.read(|machine, _| {
             if dispatch.num_open() > OPEN_MAX || !dispatch.open().all(|seq| machine.is_live(seq)) {
                 return false;
             }
-            leader.listeners().watch(&self.name, self, dispatch.open(), || self.has_ended());
+            consumers.listeners.watch(&self.name, self, dispatch.open(), || self.has_ended());
             true
         })
     }
@@ -293,8 +298,8 @@ impl Driver {
     }
 
     fn leave(self: &Arc<Self>) {
-        if let Some(leader) = self.leader.upgrade() {
-            leader.leave(self);
+        if let Some(consumers) = self.consumers.upgrade() {
+            consumers.leave(self);
         }
     }
 
@@ -321,7 +326,7 @@ impl Driver {
             }
             inbox.pulls += 1;
         } else if inbox.acks.is_none() {
-            inbox.acks = self.leader.upgrade().map(|leader| leader.progress.ticket());
+            inbox.acks = self.consumers.upgrade().map(|consumers| consumers.progress().ticket());
         }
         inbox.requests.push(request);
         drop(inbox);
@@ -330,7 +335,7 @@ impl Driver {
     }
 
     /// Notifies the driver of the first matching message, or of the removal of an open message.
-    pub fn on_notified(self: &Arc<Self>, first_match: Option<Seq>) {
+    pub(super) fn on_notified(self: &Arc<Self>, first_match: Option<Seq>) {
         let mut inbox = self.inbox.lock();
         inbox.stream_moved = true;
         inbox.first_match = [inbox.first_match, first_match].into_iter().flatten().min();
@@ -339,7 +344,7 @@ impl Driver {
     }
 
     /// Notifies a running driver of removed messages.
-    pub fn on_removals(self: &Arc<Self>, events: &[Event]) {
+    pub(super) fn on_removals(self: &Arc<Self>, events: &[Event]) {
         let (first_open, last_open) = &self.open;
         let (first_open, last_open) = (first_open.load(Ordering::SeqCst), last_open.load(Ordering::SeqCst));
         let concerns = |event: &Event| matches!(event, Event::Removed { first, last } if first.0 <= last_open && last.0 >= first_open);
@@ -350,7 +355,7 @@ impl Driver {
     }
 
     /// Notifies the driver that the consumer was updated, paused or resumed.
-    pub fn ledger_changed(self: &Arc<Self>) {
+    pub(super) fn ledger_changed(self: &Arc<Self>) {
         self.inbox.lock().ledger_changed = true;
         self.wake();
     }
@@ -366,20 +371,20 @@ impl Driver {
 
     /// Ends the driver. Waiting clients are notified here, because the task may not run again. A leader
     /// change is only reported once there is a new leader to pull from.
-    pub fn end(self: &Arc<Self>, jetstream: &JetStream, group: GroupId, why: Ended) {
+    pub(super) fn end(self: &Arc<Self>, why: Ended) {
         self.has_ended.store(true, Ordering::SeqCst);
         if let Some(subject) = self.watched.lock().take() {
             let this: Weak<Self> = Arc::downgrade(self);
             let this: Weak<dyn InterestWatcher> = this;
-            jetstream.router().watchers().remove(&self.account, &subject, &this);
+            self.cx.router.watchers().remove(&self.cx.account, &subject, &this);
         }
         let mut inbox = self.inbox.lock();
         inbox.ended = true;
         inbox.acks = None;
         let requests = std::mem::take(&mut inbox.requests);
         drop(inbox);
-        let now = self.clock.now();
-        let mut route = jetstream.router().batch();
+        let now = self.cx.clock.now();
+        let mut route = self.cx.router.batch();
         let mut dispatch = lock(&self.dispatch);
         for Request { kind, batch } in &requests {
             for item in &batch.items {
@@ -402,7 +407,7 @@ impl Driver {
             match why {
                 Ended::Deleted | Ended::Stopped => self.notify(&mut route, &notice),
                 // Other nodes are not notified if the same leader resumes.
-                Ended::Interrupted => jetstream.pulls().track(&self.account, group, &notice.to),
+                Ended::Interrupted => self.cx.host.track_pull(&notice.to),
                 // Each node notifies its own clients.
                 Ended::LeadershipLost => {}
             }
@@ -413,21 +418,16 @@ impl Driver {
     }
 
     /// Delivers until the driver ends, is dropped, or has been idle for a while.
-    pub async fn run(
-        self: Arc<Self>,
-        jetstream: Arc<JetStream>,
-        replica: Arc<Replica>,
-        progress: Arc<Collector>,
-    ) {
+    pub(super) async fn run(self: Arc<Self>, replica: Arc<H::Replica>, progress: Arc<Collector>) {
         if self.represents_reader {
             return;
         }
-        let mut route = jetstream.router().batch();
+        let mut route = self.cx.router.batch();
         let mut scratch = Vec::with_capacity(256);
-        let mut letters = DeadLetterPublisher::new(&jetstream, self.account.clone());
-        let Some(leader) = self.leader.upgrade() else { return };
-        leader.listeners().unwatch(&self.name, || self.has_ended());
-        drop(leader);
+        let mut letters = DeadLetterPublisher::new(Arc::clone(&self.cx));
+        let Some(consumers) = self.consumers.upgrade() else { return };
+        consumers.listeners.unwatch(&self.name, || self.has_ended());
+        drop(consumers);
         let mut used_at = None;
         // Holds the scan of pending messages while one is running.
         let mut counts = FuturesUnordered::new();
@@ -449,7 +449,7 @@ impl Driver {
             }
             let caught_up = self.after_commits(&replica, &mut route, &mut scratch, &letters);
             let is_counting = !counts.is_empty();
-            let turn = self.turn(&jetstream, &replica, &progress, &mut route, &mut scratch, is_counting);
+            let turn = self.turn(&replica, &progress, &mut route, &mut scratch, is_counting);
             let turn = caught_up.and(turn);
             // The turn may have withheld its progress report, whatever it returned.
             let is_held_back = progress.is_full() || matches!(turn, Ok(Turn::Throttled(_)));
@@ -470,11 +470,11 @@ impl Driver {
                     continue;
                 }
                 Ok(Turn::NeedsScan(unread)) => {
-                    counts.extend(unread.map(|unread| self.count_pending(&jetstream, &replica, unread)));
+                    counts.extend(unread.map(|unread| self.count_pending(&replica, unread)));
                     None
                 }
                 Ok(Turn::Sleep(until) | Turn::Throttled(until)) => {
-                    let wait = until.map(|until| until.since(self.clock.now()).max(Nanos::ZERO).to_std());
+                    let wait = until.map(|until| until.since(self.cx.clock.now()).max(Nanos::ZERO).to_std());
                     let linger = used_at.map_or(Duration::ZERO, |at| LINGER.saturating_sub(at.elapsed()));
                     let is_long = wait.is_none_or(|wait| wait > linger.max(SHORT_SLEEP_MAX));
                     may_rest = is_long
@@ -501,8 +501,8 @@ impl Driver {
     }
 
     /// Logs a read error, and returns the retry delay.
-    fn on_read_error(&self, replica: &Replica, error: &ReadFailed) -> Option<Duration> {
-        let stream = &replica.assignment().config.name;
+    fn on_read_error(&self, replica: &H::Replica, error: &ReadFailed) -> Option<Duration> {
+        let stream = replica.stream_name();
         tracing::error!("consumer '{}' of stream '{stream}' failed to read: {error}", self.name);
         Some(READ_RETRY)
     }
@@ -510,20 +510,20 @@ impl Driver {
     /// Sends the output that waited for a commit: deliveries of a keyed consumer, and dead letters.
     fn after_commits(
         &self,
-        replica: &Replica,
+        replica: &H::Replica,
         route: &mut RouteBatch,
         scratch: &mut Vec<u8>,
-        letters: &DeadLetterPublisher,
+        letters: &DeadLetterPublisher<H>,
     ) -> Result<(), ReadFailed> {
-        let now = self.clock.now();
+        let now = self.cx.clock.now();
         let mut dispatch = lock(&self.dispatch);
         if !dispatch.waits_for_ledger(now) {
             return Ok(());
         }
-        let stream = replica.assignment().config.name.clone();
+        let stream = replica.stream_name();
         replica.read(|machine, view| {
             let Some(ledger) = machine.consumer(&self.name) else { return Ok(()) };
-            while let Some(delivery) = dispatch.committed(ledger) {
+            while let Some(delivery) = dispatch.committed(ledger, machine) {
                 self.deliver(route, &stream, &delivery, scratch);
             }
             for letter in dispatch.dead_letters(ledger, machine, view, now)? {
@@ -535,25 +535,24 @@ impl Driver {
 
     /// Proposes deleting this incarnation of the consumer. The result arrives as a stream event; the
     /// dispatcher retries if none does.
-    fn delete_inactive(&self, replica: &Replica) {
+    fn delete_inactive(&self, replica: &H::Replica) {
         let incarnation = Some(lock(&self.dispatch).incarnation());
         let command =
-            StreamCommand::DeleteConsumer { now: self.clock.now(), name: self.name.clone(), incarnation };
+            StreamCommand::DeleteConsumer { now: self.cx.clock.now(), name: self.name.clone(), incarnation };
         replica.group().propose_then(INLINE, command.encode().into_bytes(), Box::new(drop));
     }
 
     /// Processes the inbox, then runs steps up to one flush. Runs no steps while a pending scan is active.
     fn turn(
         self: &Arc<Self>,
-        jetstream: &JetStream,
-        replica: &Replica,
+        replica: &H::Replica,
         progress: &Collector,
         route: &mut RouteBatch,
         scratch: &mut Vec<u8>,
         is_counting: bool,
     ) -> Result<Turn, ReadFailed> {
-        let (now, ticks) = (self.clock.now(), clock::ticks());
-        let stream = replica.assignment().config.name.clone();
+        let (now, ticks) = (self.cx.clock.now(), clock::ticks());
+        let stream = replica.stream_name();
         let mut dispatch = lock(&self.dispatch);
         dispatch.check_clocks(now, ticks);
         // Taken under the dispatch lock: `end` checks the inbox, then the dispatcher, and must miss no
@@ -562,10 +561,10 @@ impl Driver {
         let mut confirmations = Vec::new();
         // Published after unlocking: streams, including this one, may capture them and need these locks.
         let mut advisories = Vec::new();
-        self.take_events(&mut dispatch, jetstream, replica, &inbox, now);
+        self.take_events(&mut dispatch, replica, &inbox, now);
         if dispatch.is_full() && inbox.requests.iter().any(|request| request.kind == RequestKind::Pull) {
             // Free the slots of requests whose clients have left.
-            let interest = interest(jetstream, &self.account, &dispatch);
+            let interest = interest(&self.cx, &dispatch);
             dispatch.check_interest(&interest, now);
         }
         if dispatch.wants_pin_id() {
@@ -584,15 +583,15 @@ impl Driver {
                 }
             }
         }
-        self.check_capacity(jetstream, &mut dispatch, route);
+        self.check_capacity(&mut dispatch, route);
         let is_held_back = progress.is_full();
         dispatch.set_throttled(is_held_back);
-        let has_interest = interest(jetstream, &self.account, &dispatch);
+        let has_interest = interest(&self.cx, &dispatch);
         let turn = replica.read(|machine, view| {
             if is_counting {
                 return Ok(Turn::NeedsScan(None));
             }
-            self.take_removals(&mut dispatch, replica);
+            self.take_removals(&mut dispatch);
             self.skip_unmatched(&mut dispatch, machine);
             if let Some(unread) = dispatch.required_scan(machine, view, now)? {
                 return Ok(Turn::NeedsScan(Some(unread)));
@@ -629,7 +628,7 @@ impl Driver {
         route.flush();
         drop(dispatch);
         for advice in advisories {
-            self.advise(jetstream, route, &stream, &advice);
+            self.cx.host.advise(route, &stream, &self.name, &advice);
         }
         turn
     }
@@ -639,25 +638,25 @@ impl Driver {
         let (first_open, last_open) = dispatch.open_between();
         self.open.0.store(first_open.0, Ordering::SeqCst);
         self.open.1.store(last_open.0, Ordering::SeqCst);
-        let Some(leader) = self.leader.upgrade() else { return };
+        let Some(consumers) = self.consumers.upgrade() else { return };
         match dispatch.wake_on() {
             WakeOn::All => {
                 dispatch.start_listening();
-                leader.listeners().listen(&self.name, self, dispatch.filters(), || self.has_ended());
+                consumers.listeners.listen(&self.name, self, dispatch.filters(), || self.has_ended());
             }
-            WakeOn::Removals | WakeOn::None => leader.listeners().ignore(&self.name, || self.has_ended()),
+            WakeOn::Removals | WakeOn::None => consumers.listeners.ignore(&self.name, || self.has_ended()),
         }
     }
 
     fn on_dead_letter_outcome(
         &self,
-        replica: &Replica,
-        letters: &mut DeadLetterPublisher,
+        replica: &H::Replica,
+        letters: &mut DeadLetterPublisher<H>,
         outcome: &Outcome,
     ) {
-        letters.record_outcome(&replica.assignment().config.name, &self.name, outcome);
+        letters.record_outcome(&replica.stream_name(), &self.name, outcome);
         let mut dispatch = lock(&self.dispatch);
-        dispatch.on_dead_letter(outcome.seq, outcome.incarnation, outcome.status(), self.clock.now());
+        dispatch.on_dead_letter(outcome.seq, outcome.incarnation, outcome.status(), self.cx.clock.now());
     }
 
     fn pull(
@@ -691,7 +690,7 @@ impl Driver {
 
     fn ack(
         &self,
-        dispatch: &mut Dispatch,
+        dispatch: &mut H::Dispatcher,
         route: &mut RouteBatch,
         batch: &Inbound,
         item: &InboundItem,
@@ -704,16 +703,16 @@ impl Driver {
             dispatch.on_flow_reply(subject, batch.header(item), now);
             return Vec::new();
         };
-        let outcome = dispatch.on_ack(&ack, AckKind::parse(batch.payload(item)), now);
+        let outcome = dispatch.on_ack(&ack, AckKind::parse(batch.payload(item)), reply, now);
         if reply.is_empty() {
             return outcome.advisories;
         }
         match outcome.confirm {
             Confirm::No => {}
-            Confirm::NoResponders => no_responders(route, &self.account, reply, subject),
+            Confirm::NoResponders => no_responders(route, &self.cx.account, reply, subject),
             Confirm::Now => {
                 let empty = MessageRef { subject: reply, ..MessageRef::default() };
-                route.send(&self.account, reply, empty);
+                route.send(&self.cx.account, reply, empty);
             }
             Confirm::AfterProgress => confirmations.push(Bytes::copy_from_slice(reply)),
         }
@@ -743,7 +742,7 @@ impl Driver {
             payload: &record.payload,
         };
         // Ignore a missing subscriber: the dispatcher checked interest, and redelivers what is lost since.
-        let _ = route.send(&self.account, &delivery.to, message);
+        let _ = route.send(&self.cx.account, &delivery.to, message);
     }
 
     fn notify(&self, route: &mut RouteBatch, notice: &Notice) {
@@ -753,11 +752,7 @@ impl Driver {
             header: &notice.header,
             payload: &[],
         };
-        let _ = route.send(&self.account, &notice.to, message);
-    }
-
-    fn advise(&self, jetstream: &JetStream, route: &mut RouteBatch, stream: &str, advice: &Advisory) {
-        advisory::consumer(jetstream, route, &self.account, stream, &self.name, advice);
+        let _ = route.send(&self.cx.account, &notice.to, message);
     }
 }
 

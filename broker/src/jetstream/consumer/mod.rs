@@ -2,13 +2,23 @@
 //! stream's log.
 //!
 //! The rules are in `broker-core`: the replicated `Ledger` and the leader's `Dispatch`. This module provides
-//! the inbox, the timers, delivery through the router, and dead-letter publishing.
+//! the inbox, the timers, delivery through the router, and dead-letter publishing. [`Consumers`] is the entry
+//! point. It reaches the rest of the node only through its [`Context`] and the traits in [`host`].
 
-pub(crate) mod counting;
+mod consumers;
+mod context;
+mod counting;
 mod dead_letters;
 pub mod driver;
-pub(crate) mod listeners;
+pub mod host;
+mod listeners;
+pub(crate) mod pause;
 pub mod progress;
 pub(crate) mod pulls;
-pub(crate) mod startup_buffer;
-pub(crate) mod timers;
+mod removals;
+mod startup_buffer;
+mod timers;
+
+pub use consumers::Consumers;
+pub use context::Context;
+pub use counting::ScanPermits;

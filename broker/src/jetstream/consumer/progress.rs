@@ -13,14 +13,12 @@ use levee_broker_core::consumer::Dispatch;
 use levee_broker_core::stream::{Reply as Decided, StreamMachine};
 use levee_protocol::command::StreamCommand;
 use levee_protocol::command::progress::{ConsumerProgress, Progress};
-use levee_protocol::ids::AccountName;
 use levee_raft::{Outbox, Reply, Urgency};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::jetstream::stream::Replica;
-use crate::router::Router;
-use crate::runtime::clock::Clock;
+use crate::jetstream::consumer::Context;
+use crate::jetstream::consumer::host::{Host, StreamReplica};
 
 /// Consumer progress that is not in the log yet, and the reply subjects of the acks to confirm with it.
 #[derive(Default)]
@@ -139,8 +137,7 @@ impl Drop for CloseGuard<'_> {
 
 /// How long a consumer's progress may be delayed for batching. Held deliveries wait for its commit, and acked
 /// messages occupy space until it removes them.
-#[must_use]
-pub fn haste(machine: &StreamMachine, dispatch: &Dispatch) -> Urgency {
+pub(super) fn haste(machine: &StreamMachine, dispatch: &Dispatch) -> Urgency {
     match dispatch.waits_for_commit() {
         true => Urgency::Now,
         false if machine.acks_remove() => Urgency::Soon,
@@ -151,42 +148,40 @@ pub fn haste(machine: &StreamMachine, dispatch: &Dispatch) -> Urgency {
 /// Proposes progress and confirms acks until dropped, or until an entry's outcome is unknown. The drivers
 /// assume that the entry is in the log, so they must then be rebuilt. Clients resend unconfirmed acks to the
 /// current leader.
-pub async fn run(
+pub(super) async fn run<H: Host>(
     collector: Arc<Collector>,
     raft_term: u64,
-    replica: Arc<Replica>,
-    router: Arc<Router>,
-    clock: Clock,
+    replica: Arc<H::Replica>,
+    cx: Arc<Context<H>>,
 ) {
-    let account = replica.assignment().account.clone();
     let _guard = CloseGuard(&collector);
     // How many reports each entry in flight holds, oldest first.
     let in_flight = Mutex::new(VecDeque::new());
     let encode = |consumers: Vec<ConsumerProgress>| {
         in_flight.lock().push_back(consumers.len() as u64);
-        let progress = Progress { now: replica.now(&clock), consumers };
+        let progress = Progress { now: replica.now(&cx.clock), consumers };
         StreamCommand::Progress(progress).encode().into_bytes()
     };
     let confirm = |confirmations: Vec<Bytes>, reply| {
         let reports = in_flight.lock().pop_front().unwrap_or(0);
         collector.advance(|counts| counts.applied += reports);
         if stream_existed(reply) {
-            confirm(&router, &account, &confirmations);
+            confirm(&cx, &confirmations);
         }
     };
     collector.outbox.run(replica.group(), raft_term, encode, confirm).await;
 }
 
 /// Whether the stream existed when an entry was applied. If not, there is nothing to confirm.
-#[must_use]
-pub fn stream_existed(reply: Reply) -> bool {
+fn stream_existed(reply: Reply) -> bool {
     matches!(reply.downcast::<Decided>(), Ok(reply) if !matches!(*reply, Decided::Rejected(_)))
 }
 
-fn confirm(router: &Arc<Router>, account: &AccountName, confirmations: &[Bytes]) {
-    let mut route = router.batch();
+fn confirm<H: Host>(cx: &Context<H>, confirmations: &[Bytes]) {
+    cx.host.on_acks_applied(confirmations);
+    let mut route = cx.router.batch();
     for to in confirmations {
-        route.answer(account, to, b"");
+        route.answer(&cx.account, to, b"");
     }
 }
 

@@ -11,7 +11,8 @@ use levee_protocol::time::{Nanos, Timestamp};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::jetstream::stream::Leader;
+use crate::jetstream::consumer::Consumers;
+use crate::jetstream::consumer::host::Host;
 use crate::runtime::clock::Clock;
 
 /// The maximum sleep, in case the wall clock is changed.
@@ -79,8 +80,8 @@ impl Timers {
         self.set.lock().remove(name);
     }
 
-    /// Wakes consumers when their timers expire, until the leader is dropped.
-    pub(crate) async fn watch(self: Arc<Self>, leader: Weak<Leader>, clock: Clock) {
+    /// Wakes consumers when their timers expire, until they are dropped.
+    pub(crate) async fn watch<H: Host>(self: Arc<Self>, consumers: Weak<Consumers<H>>, clock: Clock) {
         loop {
             let now = clock.now();
             let (due, next) = {
@@ -88,8 +89,8 @@ impl Timers {
                 (set.take_due(now), set.by_time.first().map(|(due, _)| *due))
             };
             {
-                let Some(leader) = leader.upgrade() else { return };
-                for driver in due.iter().filter_map(|name| leader.driver(name)) {
+                let Some(consumers) = consumers.upgrade() else { return };
+                for driver in due.iter().filter_map(|name| consumers.driver(name)) {
                     driver.wake();
                 }
             }

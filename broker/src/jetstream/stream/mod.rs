@@ -16,7 +16,6 @@ pub mod no_responders;
 mod read_failures;
 pub mod reads;
 pub mod remote_info;
-pub mod removals;
 #[cfg(test)]
 pub(crate) mod testing;
 pub mod ticker;
@@ -42,7 +41,6 @@ use crate::jetstream::backup::cursor::ArchiveCursor;
 use crate::runtime::clock::Clock;
 
 pub use leader::Leader;
-use removals::Removals;
 
 /// A longer wait for a stream's lock continues as blocking work: the holder is scanning the whole stream.
 pub(crate) const SHORT_WAIT: Duration = Duration::from_millis(1);
@@ -63,8 +61,6 @@ pub struct Replica {
     storage: Arc<Storage>,
     /// Events from apply since the last flush; only a leader reads them.
     events: Mutex<Vec<Event>>,
-    /// Recent removals, kept while a consumer tracks them.
-    removals: Mutex<Removals>,
     /// The cursors of archives in progress.
     archive_cursors: Mutex<Vec<Weak<ArchiveCursor>>>,
     leader: ArcSwapOption<Leader>,
@@ -89,7 +85,6 @@ impl Replica {
             messages: storage.messages(group_id)?,
             storage: Arc::clone(storage),
             events: Mutex::new(Vec::new()),
-            removals: Mutex::default(),
             archive_cursors: Mutex::default(),
             leader: ArcSwapOption::empty(),
         }))
@@ -138,7 +133,6 @@ impl Replica {
     pub fn set_leader(&self, leader: Option<Arc<Leader>>) {
         if leader.is_none() {
             self.events.lock().clear();
-            self.removals.lock().clear();
         }
         self.leader.store(leader);
     }
@@ -167,38 +161,19 @@ impl Replica {
         self.has_standbys.load(Ordering::Relaxed)
     }
 
-    /// Runs `look` on the recent removals.
-    pub fn with_removals<T>(&self, look: impl FnOnce(&Removals) -> T) -> T {
-        look(&self.removals.lock())
-    }
-
     /// Marks the listeners that match a block's records, except those at `holes`, before the records become
     /// visible.
     fn note_stored(&self, log_index: u64, block: &Block, first_seq: Seq, holes: &[u32]) {
         let Some(leader) = self.leader() else { return };
         // A replica that does not lead reads little: what it removes.
         self.messages.cache_block(log_index, block);
-        let mut holes = holes.iter().copied().peekable();
-        let stored = (0..block.count()).filter(|position| holes.next_if_eq(position).is_none());
-        leader.listeners().stored(first_seq, stored.map(|position| block.record(position).subject));
+        leader.consumers.note_stored(block, first_seq, holes);
     }
 
     /// Records an entry's removals before they become visible.
     fn note_removals(&self, events: &[Event]) {
-        let Some(leader) = self.leader() else { return };
-        for event in events {
-            if let Event::Removed { first, last } = event {
-                leader.listeners().removed(*first, *last);
-            }
-        }
-        let mut removals = self.removals.lock();
-        if !leader.has_running_driver() {
-            return removals.clear();
-        }
-        for event in events {
-            if let Event::Removed { first, last } = event {
-                removals.push(*first, *last);
-            }
+        if let Some(leader) = self.leader() {
+            leader.consumers.note_removals(events);
         }
     }
 

@@ -1,26 +1,21 @@
 //! Checks whether deliveries have subscribers, and whether those keep up.
 
 use levee_broker_core::consumer::Dispatch;
-use levee_protocol::ids::AccountName;
 
 use super::Driver;
-use crate::jetstream::JetStream;
+use crate::jetstream::consumer::Context;
+use crate::jetstream::consumer::host::Host;
 use crate::router::outbound::Pressure;
 use crate::router::table::Interest;
 use crate::router::{AccountTable, RouteBatch};
 
-impl Driver {
+impl<H: Host> Driver<H> {
     /// Suspends delivery to clients whose outbound buffers are nearly full: more would disconnect them, or
     /// drop messages to their node. A client that reads nothing is disconnected anyway, which ends its
     /// interest.
-    pub(super) fn check_capacity(
-        &self,
-        jetstream: &JetStream,
-        dispatch: &mut Dispatch,
-        route: &mut RouteBatch,
-    ) {
+    pub(super) fn check_capacity(&self, dispatch: &mut Dispatch, route: &mut RouteBatch) {
         if route.take_near_limit() || dispatch.has_backpressure() {
-            let table = jetstream.router().account(&self.account);
+            let table = self.cx.router.account(&self.cx.account);
             dispatch.check_capacity(&|subject| subject_has_capacity(&table, subject));
         }
     }
@@ -48,16 +43,14 @@ fn subject_has_capacity(table: &AccountTable, subject: &[u8]) -> bool {
 
 /// Returns the interest check. On a queue group's deliver subject only its members count; on other subjects
 /// every subscriber does.
-pub(super) fn interest<'a>(
-    jetstream: &'a JetStream,
-    account: &'a AccountName,
+pub(super) fn interest<'a, H>(
+    cx: &'a Context<H>,
     dispatch: &Dispatch,
-) -> impl Fn(&[u8]) -> bool + use<'a> {
-    let router = jetstream.router();
+) -> impl Fn(&[u8]) -> bool + use<'a, H> {
     let grouped = dispatch.deliver_group().map(|(subject, group)| (subject.to_owned(), group.to_owned()));
     move |subject| {
         let is_for_group = |(deliver, _): &&(String, String)| subject == deliver.as_bytes();
         let group = grouped.as_ref().filter(is_for_group).map_or("", |(_, group)| group.as_str());
-        router.has_group_interest(account, subject, group.as_bytes())
+        cx.router.has_group_interest(&cx.account, subject, group.as_bytes())
     }
 }

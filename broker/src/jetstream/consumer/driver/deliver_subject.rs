@@ -5,29 +5,29 @@ use std::sync::{Arc, Weak};
 use levee_broker_core::consumer::Dispatch;
 
 use super::Driver;
-use crate::jetstream::JetStream;
+use crate::jetstream::consumer::host::Host;
 use crate::router::InterestWatcher;
 
-impl Driver {
+impl<H: Host> Driver<H> {
     /// Registers for interest changes on the deliver subject. Returns whether the registration is new.
-    pub(super) fn watch_interest(self: &Arc<Self>, jetstream: &JetStream, dispatch: &Dispatch) -> bool {
+    pub(super) fn watch_interest(self: &Arc<Self>, dispatch: &Dispatch) -> bool {
         let mut watched = self.watched.lock();
         if watched.as_ref() == dispatch.deliver_subject() {
             return false;
         }
         let this: Weak<Self> = Arc::downgrade(self);
-        let (this, watchers): (Weak<dyn InterestWatcher>, _) = (this, jetstream.router().watchers());
+        let (this, watchers): (Weak<dyn InterestWatcher>, _) = (this, self.cx.router.watchers());
         if let Some(before) = watched.take() {
-            watchers.remove(&self.account, &before, &this);
+            watchers.remove(&self.cx.account, &before, &this);
         }
         let Some(subject) = dispatch.deliver_subject() else { return false };
-        watchers.add(&self.account, subject, this, || self.has_ended());
+        watchers.add(&self.cx.account, subject, this, || self.has_ended());
         *watched = Some(subject.clone());
         true
     }
 }
 
-impl InterestWatcher for Driver {
+impl<H: Host> InterestWatcher for Driver<H> {
     fn interest_changed(self: Arc<Self>) {
         self.inbox.lock().interest_changed = true;
         self.wake();

@@ -8,20 +8,17 @@ use levee_broker_core::stream::StreamMachine;
 use levee_protocol::time::Timestamp;
 
 use super::{Driver, Inbox};
-use crate::jetstream::JetStream;
-use crate::jetstream::stream::Replica;
+use crate::jetstream::consumer::host::{Dispatcher, Host, StreamReplica};
 
-impl Driver {
+impl<H: Host> Driver<H> {
     /// Reports the stream's removals. Call it under the stream lock, right before the dispatcher reads the
     /// stream.
-    pub(super) fn take_removals(&self, dispatch: &mut Dispatch, replica: &Replica) {
-        let number = replica.with_removals(|removals| {
-            for (first, last) in removals.since(self.removals_known.load(Ordering::Relaxed)) {
-                dispatch.on_removed(first, last);
-            }
-            removals.next()
-        });
-        self.removals_known.store(number, Ordering::Relaxed);
+    pub(super) fn take_removals(&self, dispatch: &mut Dispatch) {
+        let removals = self.removals.lock();
+        for (first, last) in removals.since(self.removals_known.load(Ordering::Relaxed)) {
+            dispatch.on_removed(first, last);
+        }
+        self.removals_known.store(removals.next(), Ordering::Relaxed);
     }
 
     /// Lets the dispatcher skip the messages appended since it began to listen, if none matched. Call it
@@ -29,7 +26,7 @@ impl Driver {
     pub(super) fn skip_unmatched(&self, dispatch: &mut Dispatch, machine: &StreamMachine) {
         if !dispatch.filters().is_empty()
             && !self.has_ended()
-            && self.leader.upgrade().is_some_and(|leader| leader.listeners().is_armed(&self.name))
+            && self.consumers.upgrade().is_some_and(|consumers| consumers.listeners.is_armed(&self.name))
         {
             dispatch.on_match(machine.last_seq().next());
         }
@@ -37,9 +34,8 @@ impl Driver {
 
     pub(super) fn take_events(
         self: &Arc<Self>,
-        dispatch: &mut Dispatch,
-        jetstream: &JetStream,
-        replica: &Replica,
+        dispatch: &mut H::Dispatcher,
+        replica: &H::Replica,
         inbox: &Inbox,
         now: Timestamp,
     ) {
@@ -53,7 +49,7 @@ impl Driver {
                 }
             });
         }
-        let is_new = self.watch_interest(jetstream, dispatch);
+        let is_new = self.watch_interest(dispatch);
         if inbox.interest_changed || is_new {
             dispatch.on_interest_changed();
         }

@@ -9,12 +9,12 @@ use levee_protocol::time::Timestamp;
 use tokio::time::Instant;
 
 use super::{Driver, interest, sleep};
-use crate::jetstream::JetStream;
 use crate::jetstream::consumer::counting;
-use crate::jetstream::stream::{Replica, lock};
+use crate::jetstream::consumer::host::{Dispatcher, Host, StreamReplica};
+use crate::jetstream::stream::lock;
 use crate::runtime::clock;
 
-impl Driver {
+impl<H: Host> Driver<H> {
     /// Takes the consumer info from before the first delivery, without cluster info. Only the first caller
     /// gets it.
     pub fn take_first_info(&self) -> Option<ConsumerInfo> {
@@ -22,36 +22,34 @@ impl Driver {
     }
 
     /// The current consumer info, without cluster info. `None` if it is not available now.
-    pub fn info(self: &Arc<Self>, jetstream: &JetStream, replica: &Replica) -> Option<ConsumerInfo> {
-        self.info_by(jetstream, replica, None)
+    pub fn info(self: &Arc<Self>, replica: &H::Replica) -> Option<ConsumerInfo> {
+        self.info_by(replica, None)
     }
 
     /// Like `info`, but also `None` if the pending scan misses the deadline. The task then counts in the
     /// background, so that a retry can succeed.
     pub fn info_by(
         self: &Arc<Self>,
-        jetstream: &JetStream,
-        replica: &Replica,
+        replica: &H::Replica,
         deadline: Option<Instant>,
     ) -> Option<ConsumerInfo> {
-        let info = self.read_info(jetstream, replica, deadline);
+        let info = self.read_info(replica, deadline);
         info.inspect_err(|error| tracing::error!("consumer '{}': {error}", self.name)).ok().flatten()
     }
 
     fn read_info(
         self: &Arc<Self>,
-        jetstream: &JetStream,
-        replica: &Replica,
+        replica: &H::Replica,
         deadline: Option<Instant>,
     ) -> Result<Option<ConsumerInfo>, ReadFailed> {
         let mut known = None;
         loop {
-            let unread = match self.try_info(jetstream, replica, known)? {
+            let unread = match self.try_info(replica, known)? {
                 Ok(info) => return Ok(Some(info)),
                 Err(unread) => unread,
             };
             let is_in_time = || deadline.is_none_or(|deadline| clock::monotonic() < deadline);
-            let permits = &jetstream.permits().info_scans;
+            let permits = &self.cx.scans.info;
             known = counting::complete_now(permits, replica, unread, || !self.has_ended() && is_in_time())?;
             if known.is_none() {
                 // The task completes the count before it delivers anything.
@@ -66,11 +64,10 @@ impl Driver {
     /// Returns the consumer info, or the scan that it requires. `known` is a previously completed scan.
     fn try_info(
         self: &Arc<Self>,
-        jetstream: &JetStream,
-        replica: &Replica,
+        replica: &H::Replica,
         known: Option<PendingScan>,
     ) -> Result<Result<ConsumerInfo, PendingScan>, ReadFailed> {
-        let now = self.clock.now();
+        let now = self.cx.clock.now();
         // Same lock order as in `turn`: first the dispatcher, then the state machine.
         let mut dispatch = lock(&self.dispatch);
         let info = replica.read(|machine, view| {
@@ -86,10 +83,10 @@ impl Driver {
                     now,
                 );
             }
-            self.take_removals(&mut dispatch, replica);
+            self.take_removals(&mut dispatch);
             self.skip_unmatched(&mut dispatch, machine);
             // Interest may not have been checked since the last message or request.
-            let interest = interest(jetstream, &self.account, &dispatch);
+            let interest = interest(&self.cx, &dispatch);
             dispatch.check_interest(&interest, now);
             info_or_scan(&mut dispatch, known, (machine, view), now)
         });
@@ -103,8 +100,8 @@ impl Driver {
     }
 
     /// Completes the scan that the pending count requires.
-    pub(super) async fn count_pending(&self, jetstream: &JetStream, replica: &Replica, unread: PendingScan) {
-        let permits = &jetstream.permits().background_scans;
+    pub(super) async fn count_pending(&self, replica: &H::Replica, unread: PendingScan) {
+        let permits = &self.cx.scans.background;
         match counting::complete(permits, replica, unread, || !self.has_ended()).await {
             Ok(Some(read)) => lock(&self.dispatch).set_pending_scan(read),
             Ok(None) => {}
@@ -113,14 +110,14 @@ impl Driver {
     }
 
     /// Adopts the applied configuration now, so that no delivery starts after a pause is applied.
-    pub(crate) fn apply_config(&self, replica: &Replica) {
-        let now = self.clock.now();
+    pub(crate) fn apply_config(&self, replica: &H::Replica) {
+        let now = self.cx.clock.now();
         let mut dispatch = lock(&self.dispatch);
         replica.read(|machine, _| self.sync_config(&mut dispatch, machine, now));
     }
 
     /// Adopts an applied update that the task has not processed yet.
-    fn sync_config(&self, dispatch: &mut Dispatch, machine: &StreamMachine, now: Timestamp) {
+    fn sync_config(&self, dispatch: &mut H::Dispatcher, machine: &StreamMachine, now: Timestamp) {
         if let Some(ledger) = machine.consumer(&self.name)
             && !dispatch.is_current(ledger)
         {
@@ -154,15 +151,17 @@ mod tests {
 
     use super::*;
     use crate::frontend::nats::testing::wait_until;
+    use crate::jetstream::JetStream;
     use crate::jetstream::consumer::driver::{Built, Request, RequestKind, StartReason};
     use crate::jetstream::meta::testing::{lead, serving};
-    use crate::jetstream::stream::LeaderHandle;
+    use crate::jetstream::stream::leader::ConsumerHost;
     use crate::jetstream::stream::testing::create_consumer;
+    use crate::jetstream::stream::{LeaderHandle, Replica};
     use crate::router::local_client::LocalClient;
     use crate::router::{Inbound, MessageRef};
 
     /// A consumer that matches half of the messages, in the middle of a stream too long to scan at once.
-    async fn far_behind() -> (Arc<JetStream>, Arc<Replica>, Arc<Driver>) {
+    async fn far_behind() -> (Arc<JetStream>, Arc<Replica>, Arc<Driver<ConsumerHost>>) {
         let jetstream = serving().await;
         let (subjects, max_msgs) = (vec!["s.*".into()], -1);
         let config = StreamConfig { name: "S".into(), subjects, max_msgs, ..StreamConfig::default() };
@@ -187,16 +186,16 @@ mod tests {
         };
         let command = create_consumer(replica.now(jetstream.clock()), &name, config);
         replica.propose(&command).await.unwrap();
-        let built = Driver::build(&jetstream, &replica, &leader, &name, StartReason::TakenOver, None);
+        let built = Driver::build(&leader.consumers, &*replica, &name, StartReason::TakenOver, None);
         let Ok(Built::Driver(driver)) = built else { panic!("there is no such consumer") };
         (jetstream, replica, driver)
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_count_that_misses_its_deadline_is_ready_for_a_retry() {
-        let (jetstream, replica, driver) = far_behind().await;
+        let (_jetstream, replica, driver) = far_behind().await;
         let pending_by_now = || {
-            let info = driver.info_by(&jetstream, &replica, Some(clock::monotonic()));
+            let info = driver.info_by(&replica, Some(clock::monotonic()));
             info.map(|info| info.num_pending)
         };
 
@@ -215,7 +214,7 @@ mod tests {
             let message = MessageRef { subject, reply: b"client", payload, ..MessageRef::default() };
             driver.take(Request { kind, batch: Inbound::one(message) })
         };
-        let stopped = jetstream.permits().background_scans.acquire_many(4).await.unwrap();
+        let stopped = jetstream.permits().scans.background.acquire_many(4).await.unwrap();
         assert!(take(RequestKind::Pull, b"", b""));
         wait_until("the task drains its inbox", || driver.inbox.lock().requests.is_empty()).await;
         // The task has finished its turn, and waits for a scan permit.

@@ -5,14 +5,14 @@ use levee_broker_core::consumer::Notice;
 use levee_protocol::api::PullRequest;
 
 use super::Driver;
+use crate::jetstream::consumer::host::Host;
 use crate::router::Inbound;
 
-impl Driver {
+impl<H: Host> Driver<H> {
     /// Rejects requests as if `max_waiting` were reached. A request with heartbeats gets no status; its
     /// client notices the missing heartbeats.
     pub(super) fn reject_pulls(&self, batch: &Inbound) {
-        let Some(jetstream) = self.leader.upgrade().and_then(|leader| leader.jetstream()) else { return };
-        let mut route = jetstream.router().batch();
+        let mut route = self.cx.router.batch();
         for item in &batch.items {
             let request = PullRequest::parse(batch.payload(item));
             if request.is_ok_and(|request| !request.idle_heartbeat.is_zero()) {

@@ -2,23 +2,26 @@
 
 use levee_protocol::api::{ConsumerConfig, ConsumerCreateAction, StreamConfig};
 use levee_protocol::command::ConsumerProgress;
+use levee_protocol::ids::AccountName;
 use levee_protocol::record::BlockBuilder;
 use levee_raft::Urgency;
 use levee_storage::kind::BLOCK;
 
 use super::*;
 use crate::frontend::nats::testing::wait_until;
+use crate::jetstream::JetStream;
 use crate::jetstream::consumer::progress;
 use crate::jetstream::meta::testing::{lead, serving};
-use crate::jetstream::stream::LeaderHandle;
+use crate::jetstream::stream::leader::ConsumerHost;
 use crate::jetstream::stream::testing::create_consumer;
+use crate::jetstream::stream::{LeaderHandle, Replica};
 use crate::router::local_client::LocalClient;
 use crate::runtime::tasks;
 
 /// Time for a woken task to start running.
 const SOON: Duration = Duration::from_millis(20);
 
-impl Driver {
+impl Driver<ConsumerHost> {
     /// Stops the driver's task from processing anything.
     pub(crate) fn stop_task(&self) {
         self.inbox.lock().ended = true;
@@ -33,7 +36,7 @@ impl Driver {
 }
 
 /// A node that leads a stream with a consumer, and an unstarted driver for that consumer.
-async fn driver(deliver_subject: &str) -> (Arc<JetStream>, Arc<Replica>, Arc<Driver>) {
+async fn driver(deliver_subject: &str) -> (Arc<JetStream>, Arc<Replica>, Arc<Driver<ConsumerHost>>) {
     let jetstream = serving().await;
     let config = StreamConfig { name: "S".into(), subjects: vec!["S".into()], ..StreamConfig::default() };
     let LeaderHandle { replica, leader } = lead(&jetstream, &AccountName::global(), config).await;
@@ -45,7 +48,7 @@ async fn driver(deliver_subject: &str) -> (Arc<JetStream>, Arc<Replica>, Arc<Dri
     };
     let command = create_consumer(replica.now(jetstream.clock()), &name, config);
     replica.propose(&command).await.unwrap();
-    let built = Driver::build(&jetstream, &replica, &leader, &name, StartReason::TakenOver, None);
+    let built = Driver::build(&leader.consumers, &*replica, &name, StartReason::TakenOver, None);
     let Ok(Built::Driver(driver)) = built else { panic!("there is no such consumer") };
     (jetstream, replica, driver)
 }
@@ -57,7 +60,7 @@ async fn a_new_deliver_subject_is_watched_even_after_an_interest_change() {
     driver.inbox.lock().interest_changed = true;
 
     let (mut route, mut scratch) = (jetstream.router().batch(), Vec::new());
-    driver.turn(&jetstream, &replica, &Collector::default(), &mut route, &mut scratch, false).unwrap();
+    driver.turn(&replica, &Collector::default(), &mut route, &mut scratch, false).unwrap();
     let _client = LocalClient::subscribe(jetstream.router(), &AccountName::global(), b"d", 1 << 20);
 
     assert!(driver.inbox.lock().interest_changed, "the subscription is reported");
@@ -65,7 +68,7 @@ async fn a_new_deliver_subject_is_watched_even_after_an_interest_change() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ending_a_driver_answers_the_request_that_its_task_is_about_to_take() {
-    let (jetstream, replica, driver) = driver("").await;
+    let (jetstream, _replica, driver) = driver("").await;
     let mut client = LocalClient::subscribe(jetstream.router(), &AccountName::global(), b"waits", 1 << 20);
     let batch = Inbound::one(MessageRef { reply: b"waits", ..MessageRef::default() });
 
@@ -74,7 +77,7 @@ async fn ending_a_driver_answers_the_request_that_its_task_is_about_to_take() {
     std::thread::sleep(SOON);
     assert_eq!(driver.inbox.lock().requests.len(), 1);
     drop(dispatch);
-    driver.end(&jetstream, replica.group_id(), Ended::Deleted);
+    driver.end(Ended::Deleted);
 
     let told = client.next().expect("the client is notified");
     assert!(told.header.starts_with(b"NATS/1.0 409 Consumer Deleted"), "{told:?}");
@@ -113,8 +116,7 @@ async fn a_client_that_is_slower_than_its_consumer_gets_everything_in_portions()
     driver.is_running.store(true, Ordering::SeqCst);
     assert!(driver.take(Request { kind: RequestKind::Pull, batch: Inbound::one(request) }));
     let (mut route, mut scratch) = (jetstream.router().batch(), Vec::new());
-    let mut turn =
-        || driver.turn(&jetstream, &replica, &Collector::default(), &mut route, &mut scratch, false);
+    let mut turn = || driver.turn(&replica, &Collector::default(), &mut route, &mut scratch, false);
 
     let mut came = 0;
     while came < MESSAGES {
@@ -140,13 +142,12 @@ async fn a_clock_that_is_set_forward_deletes_no_consumer_in_use() {
     };
     replica.propose(&command).await.unwrap();
     driver.apply_config(&replica);
-    assert!(driver.dispatch.lock().next_timer(driver.clock.now()).is_some(), "it has a threshold");
+    assert!(driver.dispatch.lock().next_timer(driver.cx.clock.now()).is_some(), "it has a threshold");
     let (mut route, mut scratch) = (jetstream.router().batch(), Vec::new());
-    let mut turn =
-        || driver.turn(&jetstream, &replica, &Collector::default(), &mut route, &mut scratch, false);
+    let mut turn = || driver.turn(&replica, &Collector::default(), &mut route, &mut scratch, false);
     assert!(matches!(turn().unwrap(), Turn::Sleep(_)));
 
-    let _ = driver.clock.now_after(driver.clock.now().plus(Nanos(5 * hour.0)));
+    let _ = driver.cx.clock.now_after(driver.cx.clock.now().plus(Nanos(5 * hour.0)));
 
     assert!(matches!(turn().unwrap(), Turn::Sleep(_)));
 }
@@ -178,13 +179,12 @@ async fn a_consumer_waits_while_the_log_is_far_behind_and_resumes_by_itself() {
     driver.is_running.store(true, Ordering::SeqCst);
     assert!(driver.take(Request { kind: RequestKind::Pull, batch: Inbound::one(request) }));
 
-    let run = Arc::clone(&driver).run(Arc::clone(&jetstream), Arc::clone(&replica), Arc::clone(&collector));
+    let run = Arc::clone(&driver).run(Arc::clone(&replica), Arc::clone(&collector));
     tasks::spawn("consumer driver", run);
     tokio::time::sleep(SOON).await;
     assert_eq!(client.next(), None);
 
     let raft_term = replica.group().leadership().borrow().raft_term;
-    let (router, clock) = (Arc::clone(jetstream.router()), driver.clock.clone());
-    tasks::spawn("consumer progress", progress::run(collector, raft_term, replica, router, clock));
+    tasks::spawn("consumer progress", progress::run(collector, raft_term, replica, Arc::clone(&driver.cx)));
     wait_until("the message is delivered", || client.next().is_some()).await;
 }

@@ -5,9 +5,6 @@
 //! are in the log, and the next leader continues from there.
 
 use std::collections::BTreeSet;
-use std::future::{Future, poll_fn};
-use std::pin::pin;
-use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -15,9 +12,9 @@ use futures::future::try_join_all;
 use levee_protocol::api::AckPolicy;
 use levee_protocol::ids::{ConsumerName, NodeId};
 use levee_raft::{Group, Urgency};
-use tokio::sync::watch;
 
 use crate::jetstream::JetStream;
+use crate::jetstream::consumer::pause::PausedConsumers;
 use crate::jetstream::stream::Replica;
 use crate::jetstream::stream::leader::Leader;
 use crate::router::local_client::LocalClient;
@@ -93,8 +90,7 @@ impl Leader {
         if without_acks.is_empty() {
             return None;
         }
-        self.paused_consumers.send_replace(without_acks);
-        let still = PausedConsumers(&self.paused_consumers);
+        let still = self.consumers.pause(without_acks);
         tokio::time::sleep(STEP_MAX).await;
         if tokio::time::timeout(PROGRESS_COMMIT_TIMEOUT, self.progress_committed(replica)).await.is_err() {
             tracing::debug!("consumer progress of group {} is not committed yet", replica.group_id());
@@ -124,37 +120,6 @@ async fn without_acks(replica: &Replica) -> BTreeSet<ConsumerName> {
             return consumers.map(|(name, _)| name.clone()).collect();
         }
         tokio::time::sleep(STEP_MAX).await;
-    }
-}
-
-/// Runs a consumer's future, without polling it while the consumer is paused.
-pub(super) async fn unless_paused(
-    mut still: watch::Receiver<BTreeSet<ConsumerName>>,
-    consumer: &ConsumerName,
-    work: impl Future<Output = ()>,
-) {
-    let mut work = pin!(work);
-    loop {
-        let is_done = poll_fn(|cx| {
-            if still.borrow().contains(consumer) {
-                return Poll::Ready(false);
-            }
-            work.as_mut().poll(cx).map(|()| true)
-        })
-        .await;
-        if is_done || still.wait_for(|still| !still.contains(consumer)).await.is_err() {
-            return;
-        }
-    }
-}
-
-/// Keeps consumers paused until dropped.
-#[must_use]
-struct PausedConsumers<'a>(&'a watch::Sender<BTreeSet<ConsumerName>>);
-
-impl Drop for PausedConsumers<'_> {
-    fn drop(&mut self) {
-        self.0.send_replace(BTreeSet::new());
     }
 }
 

@@ -13,7 +13,7 @@ const RUNS_MAX: usize = 4096;
 
 /// The most recently removed sequence ranges, numbered.
 #[derive(Debug, Default)]
-pub struct Removals {
+pub(super) struct Removals {
     /// The number of the oldest retained range.
     first: u64,
     runs: VecDeque<(Seq, Seq)>,
@@ -21,7 +21,7 @@ pub struct Removals {
 
 impl Removals {
     /// Records an inclusive range as removed.
-    pub fn push(&mut self, first: Seq, last: Seq) {
+    pub(super) fn push(&mut self, first: Seq, last: Seq) {
         if self.runs.len() == RUNS_MAX {
             self.runs.pop_front();
             self.first += 1;
@@ -30,19 +30,19 @@ impl Removals {
     }
 
     /// Discards all retained ranges.
-    pub fn clear(&mut self) {
+    pub(super) fn clear(&mut self) {
         self.first = self.next();
         self.runs.clear();
     }
 
     /// The number that the next range will get.
     #[must_use]
-    pub fn next(&self) -> u64 {
+    pub(super) fn next(&self) -> u64 {
         self.first + self.runs.len() as u64
     }
 
     /// The retained ranges from `number` on.
-    pub fn since(&self, number: u64) -> impl Iterator<Item = (Seq, Seq)> {
+    pub(super) fn since(&self, number: u64) -> impl Iterator<Item = (Seq, Seq)> {
         let known = usize::try_from(number.saturating_sub(self.first)).unwrap_or(usize::MAX);
         self.runs.iter().skip(known).copied()
     }

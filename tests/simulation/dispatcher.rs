@@ -1,0 +1,232 @@
+//! Wraps the dispatcher of a real consumer driver: reports its deliveries and acks to the oracle, and injects
+//! the run's bug, if that concerns consumers.
+
+use std::ops::{Deref, DerefMut};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use levee_broker::jetstream::consumer::host::Dispatcher;
+use levee_broker_core::consumer::{AckOutcome, Advisory, Confirm, Delivery, Dispatch, Ledger, Step};
+use levee_broker_core::stream::{MessageView, ReadFailed, StreamMachine};
+use levee_protocol::api::{AckKind, AckReply};
+use levee_protocol::ids::{ConsumerName, Seq};
+use levee_protocol::time::Timestamp;
+use levee_protocol::wire::headers::HeaderBlock;
+
+use crate::consumer_host::{Confirmation, Leadership};
+use crate::deliveries::Expiry;
+use crate::model::Message;
+use crate::plan::Breakage;
+
+/// One consumer's dispatcher on one leader.
+pub(crate) struct CheckedDispatcher {
+    dispatch: Dispatch,
+    name: ConsumerName,
+    leadership: Arc<Leadership>,
+    /// Unique among the run's dispatchers; changes with each reset.
+    number: u64,
+    /// The latest incarnation that the driver has passed on.
+    latest_incarnation: u64,
+    /// The latest pause deadline that the driver has passed on.
+    paused_until: Option<Timestamp>,
+}
+
+impl CheckedDispatcher {
+    /// Takes over from the ledger.
+    pub(crate) fn new(
+        leadership: &Arc<Leadership>,
+        ledger: &Ledger,
+        machine: &StreamMachine,
+        now: Timestamp,
+    ) -> Self {
+        let Leadership { world, node, raft_term, .. } = &**leadership;
+        let altered = altered(ledger, world.plan.breakage);
+        let dispatch = Dispatch::taking_over(altered.as_ref().unwrap_or(ledger), machine, now);
+        let (name, incarnation) = (crate::consumers::name(ledger.config()), dispatch.incarnation());
+        let number = world.oracle.takes_over(&name, incarnation, ledger.config().clone(), *raft_term);
+        world.trace.note(format_args!("{node} drives {name} ({number})"));
+        leadership.incarnations.lock().insert(name.clone(), incarnation);
+        Self {
+            dispatch,
+            name,
+            leadership: Arc::clone(leadership),
+            number,
+            latest_incarnation: incarnation,
+            paused_until: ledger.config().pause_until,
+        }
+    }
+
+    /// Checks a delivery that did not wait for a commit.
+    fn check_immediate(&self, delivery: &Delivery, expiry: Expiry) {
+        let (oracle, name, seq) = (&self.leadership.world.oracle, &self.name, delivery.record.seq);
+        if expiry.covers(&Message::of(&delivery.record.borrowed())) {
+            oracle.violated(format!("{name} sends {seq}, which has expired"));
+        }
+        if let Some(until) = self.pause(expiry.now) {
+            oracle.violated(format!("{name} sends {seq} and is paused until {until}"));
+        }
+        if self.dispatch.incarnation() != self.latest_incarnation {
+            oracle.violated(format!("{name} sends {seq} and has heard of a reset"));
+        }
+    }
+
+    /// Reports a delivery to the oracle. Returns false if the injected bug drops it.
+    fn report_delivery(&self, delivery: &Delivery, machine: &StreamMachine) -> bool {
+        let Leadership { world, node, .. } = &*self.leadership;
+        let seq = delivery.record.seq;
+        if world.plan.breakage == Breakage::DeliveriesAreSkipped && seq.0.is_multiple_of(17) {
+            return false;
+        }
+        world.trace.note(format_args!(
+            "{} of {node} sends {seq} as {} (attempt {})",
+            self.name, delivery.consumer_seq, delivery.attempt
+        ));
+        world.oracle.sends(self.number, delivery, machine);
+        true
+    }
+
+    fn report_advisory(&self, advice: &Advisory) {
+        if let Advisory::MaxDeliveries { stream_seq, .. } | Advisory::Terminated { stream_seq, .. } = advice {
+            self.leadership.world.oracle.lets_go(self.number, *stream_seq);
+        }
+    }
+
+    fn pause(&self, now: Timestamp) -> Option<Timestamp> {
+        self.paused_until.filter(|until| *until > now)
+    }
+}
+
+impl Dispatcher for CheckedDispatcher {
+    fn poll(
+        &mut self,
+        machine: &StreamMachine,
+        view: &dyn MessageView,
+        interest: &dyn Fn(&[u8]) -> bool,
+        now: Timestamp,
+    ) -> Result<Step, ReadFailed> {
+        let world = Arc::clone(&self.leadership.world);
+        let expiry = Expiry { now, max_age: world.plan.stream.max_age };
+        world.oracle.polls(expiry);
+        loop {
+            let step = self.dispatch.poll(machine, view, interest, now)?;
+            match &step {
+                Step::Deliver(delivery) => {
+                    self.check_immediate(delivery, expiry);
+                    if !self.report_delivery(delivery, machine) {
+                        continue;
+                    }
+                }
+                Step::Advisory(advice) => self.report_advisory(advice),
+                // The driver polls again after other tasks have run.
+                Step::Sleep(_) if self.dispatch.has_yielded() => {}
+                Step::Sleep(_) if self.dispatch.num_waiting() > 0 && self.pause(now).is_none() => {
+                    world.oracle.sleeps(self.number, self.dispatch.num_pending(machine, view)?);
+                }
+                Step::Sleep(_) | Step::Notify(_) | Step::Inactive => {}
+            }
+            return Ok(step);
+        }
+    }
+
+    fn committed(&mut self, ledger: &Ledger, machine: &StreamMachine) -> Option<Delivery> {
+        if self.dispatch.incarnation() != self.latest_incarnation {
+            let problem = format!("{} waits for marks of before, and has heard of a reset", self.name);
+            self.leadership.world.oracle.violated(problem);
+        }
+        loop {
+            let delivery = self.dispatch.committed(ledger)?;
+            if self.report_delivery(&delivery, machine) {
+                return Some(delivery);
+            }
+        }
+    }
+
+    fn on_ack(&mut self, ack: &AckReply<'_>, kind: AckKind<'_>, reply: &[u8], now: Timestamp) -> AckOutcome {
+        let Leadership { world, node, confirmations, .. } = &*self.leadership;
+        let outcome = match (world.plan.breakage, kind) {
+            (Breakage::AcksAreForgotten, AckKind::Ack) => {
+                AckOutcome { confirm: Confirm::AfterProgress, ..AckOutcome::default() }
+            }
+            _ => self.dispatch.on_ack(ack, kind, now),
+        };
+        world.trace.note(format_args!(
+            "{} of {node} receives {kind:?} of {} as {}: {:?}",
+            self.name, ack.stream_seq, ack.consumer_seq, outcome.confirm
+        ));
+        if outcome.confirm != Confirm::No || outcome.next.is_some() {
+            world.oracle.hears(self.number, ack.stream_seq, kind);
+        }
+        for advice in &outcome.advisories {
+            self.report_advisory(advice);
+        }
+        if outcome.confirm == Confirm::AfterProgress && !reply.is_empty() {
+            confirmations.lock().push_back(Confirmation {
+                consumer: self.name.clone(),
+                incarnation: self.dispatch.incarnation(),
+                seq: ack.stream_seq,
+                reply: Bytes::copy_from_slice(reply),
+            });
+        }
+        outcome
+    }
+
+    fn on_flow_reply(&mut self, subject: &[u8], header: &[u8], now: Timestamp) {
+        let stored = HeaderBlock(header).get_str("Nats-Last-Stream");
+        if let Some(seq) = stored.and_then(|text| text.parse().ok()).map(Seq) {
+            self.leadership.world.oracle.hears(self.number, seq, AckKind::Ack);
+        }
+        self.dispatch.on_flow_reply(subject, header, now);
+    }
+
+    fn on_configured(&mut self, ledger: &Ledger, now: Timestamp) {
+        let Leadership { world, raft_term, incarnations, .. } = &*self.leadership;
+        let before = self.dispatch.incarnation();
+        let is_adopted = match world.plan.breakage {
+            Breakage::ChangesAreForgotten => ledger.incarnation() != before,
+            Breakage::ResetsAreForgotten => ledger.incarnation() == before,
+            _ => true,
+        };
+        if is_adopted {
+            self.dispatch.on_configured(ledger, now);
+        }
+        let (config, incarnation) = (ledger.config(), self.dispatch.incarnation());
+        (self.latest_incarnation, self.paused_until) = (ledger.incarnation(), config.pause_until);
+        if incarnation == before {
+            world.oracle.configured(self.number, config);
+        } else {
+            self.number = world.oracle.takes_over(&self.name, incarnation, config.clone(), *raft_term);
+            incarnations.lock().insert(self.name.clone(), incarnation);
+        }
+    }
+}
+
+impl Deref for CheckedDispatcher {
+    type Target = Dispatch;
+
+    fn deref(&self) -> &Dispatch {
+        &self.dispatch
+    }
+}
+
+impl DerefMut for CheckedDispatcher {
+    fn deref_mut(&mut self) -> &mut Dispatch {
+        &mut self.dispatch
+    }
+}
+
+/// A ledger whose configuration differs from the log's, if the injected bug calls for one.
+fn altered(ledger: &Ledger, breakage: Breakage) -> Option<Ledger> {
+    let mut config = ledger.config().clone();
+    match breakage {
+        Breakage::LeadersForgetOptions => {
+            config.metadata.remove("levee.key");
+            (config.max_deliver, config.max_ack_pending) = (-1, -1);
+        }
+        Breakage::ChangesAreForgotten => config.pause_until = None,
+        Breakage::LeadersAreMean => config.max_ack_pending = 1,
+        _ => return None,
+    }
+    let mut ledger = ledger.clone();
+    ledger.update(config);
+    Some(ledger)
+}
