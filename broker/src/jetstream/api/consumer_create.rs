@@ -112,7 +112,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
         };
     let mut info = info.ok_or_else(|| match given {
         Some(_) => ApiError::not_available(),
-        None => non_retryable(&format!("consumer '{name}' is created, but nobody can tell of it now")),
+        None => non_retryable(&format!("consumer '{name}' was created, but its state is not available now")),
     })?;
     info.config = info.config.map(|config| config.shown());
     Ok(cx.request.endpoint.success(&info))
