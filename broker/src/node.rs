@@ -452,7 +452,7 @@ async fn start_jetstream(
     replication::start(&jetstream);
     membership::register_leave_rpc(&jetstream, leaving, stop);
     membership::log_join_refusals(peers, jetstream.identity().name.clone());
-    jetstream.advertise_membership();
+    jetstream.nodes().advertise_membership();
     tasks.spawn("feature level", upgrade::follow_level(Arc::clone(&jetstream)));
     tasks.spawn("follow peer events", follow_peers(Arc::clone(&jetstream)));
     if config.cluster.is_some() {
@@ -490,7 +490,7 @@ async fn join(
     let Membership::Member { uid, origin } = membership else {
         unreachable!("belonging to a cluster is being a member")
     };
-    jetstream.advertise_membership();
+    jetstream.nodes().advertise_membership();
     transport.set_cluster_uid(uid.clone());
     let groups = Groups::new(jetstream.node(), storage, transport, levee_raft::Config::default());
     jetstream.attach_groups(Arc::clone(&groups));

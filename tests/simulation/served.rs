@@ -58,7 +58,7 @@ enum Answer {
 /// Registers all nodes with the meta group and creates the stream.
 pub(crate) async fn found(world: &World) {
     for node in nodes(world) {
-        decide(world, |now| MetaCommand::RegisterNode { now, node: node.registration() }).await;
+        decide(world, |now| MetaCommand::RegisterNode { now, node: node.identity().registration() }).await;
     }
     let alive: Vec<NodeId> = world.voters().into_iter().collect();
     let create = |now| MetaCommand::CreateStream {

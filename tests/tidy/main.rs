@@ -76,7 +76,7 @@ const NAMES: &[(&str, &[&str])] = &[
     (
         "has_cluster_name",
         &[
-            "broker/src/jetstream/mod.rs",
+            "broker/src/jetstream/identity.rs",
             "broker/src/jetstream/api/",
             "broker/src/monitor/mod.rs",
             "broker/src/jetstream/meta/membership.rs",

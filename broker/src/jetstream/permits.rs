@@ -1,12 +1,13 @@
 //! The limits on concurrent work of one node. The semaphores are never closed.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
 
 use tokio::sync::Semaphore;
 
 use crate::jetstream::consumer::ScanPermits;
 
-/// One semaphore for each kind of limited work.
+/// One semaphore or counter for each kind of limited work.
 pub(crate) struct Permits {
     /// Scans that count a consumer's pending messages.
     pub(crate) scans: Arc<ScanPermits>,
@@ -24,6 +25,13 @@ pub(crate) struct Permits {
     pub(crate) reservations: Semaphore,
     /// Removals of deleted streams.
     pub(crate) removals: Semaphore,
+    /// Readers that long-poll an origin stream; the others poll once a second. Each is an RPC in flight, and a
+    /// peer accepts a bounded number of those.
+    pub(crate) waiting_readers: Arc<Semaphore>,
+    /// Atomic batches that are open in the streams that this node leads. The configuration sets the limit.
+    pub(crate) open_batches: Arc<AtomicUsize>,
+    /// Fast batches, likewise.
+    pub(crate) open_fast_batches: Arc<AtomicUsize>,
 }
 
 impl Default for Permits {
@@ -37,6 +45,9 @@ impl Default for Permits {
             long_reads: Arc::new(Semaphore::new(8)),
             reservations: Semaphore::new(1),
             removals: Semaphore::new(4),
+            waiting_readers: Arc::new(Semaphore::new(256)),
+            open_batches: Arc::default(),
+            open_fast_batches: Arc::default(),
         }
     }
 }

@@ -23,6 +23,7 @@ use levee_protocol::ids::{AccountName, GroupId, NodeId};
 use levee_storage::SpaceClass;
 use parking_lot::Mutex;
 
+use crate::cluster::Peers;
 use crate::cluster::kinds::Forward;
 use crate::jetstream::{JetStream, advisory};
 use crate::router::Inbound;
@@ -415,7 +416,7 @@ fn sample(jetstream: &JetStream) -> UsageByStream {
     let quota = jetstream.quota();
     let landed = quota.landed();
     let (mut here, mut led) = (Used::default(), UsageByStream::new());
-    for replica in jetstream.replicas() {
+    for replica in jetstream.replicas().all() {
         // As of the last command: a stream may be locked for long, and sampling must not block.
         let bytes = replica.bytes.load(Ordering::Acquire);
         let assignment = replica.assignment();
@@ -455,7 +456,7 @@ pub async fn watch(jetstream: Arc<JetStream>) {
             advisory::out_of_storage(&jetstream);
         }
         was_full = full;
-        send_reports(&jetstream, &led, &news);
+        send_reports(jetstream.quota(), jetstream.peers(), &led, &news);
         tokio::time::sleep(SAMPLE_INTERVAL).await;
     }
 }
@@ -466,18 +467,16 @@ fn changes(before: &UsageByStream, now: &UsageByStream) -> UsageByStream {
 }
 
 /// Sends changes to all peers, and a full report to new ones.
-fn send_reports(jetstream: &JetStream, led: &UsageByStream, news: &UsageByStream) {
-    let quota = jetstream.quota();
+fn send_reports(quota: &Quota, peers: &Peers, led: &UsageByStream, news: &UsageByStream) {
     let newcomers = std::mem::take(&mut *quota.needs_full_report.lock());
     if news.is_empty() && newcomers.is_empty() {
         return;
     }
     let news = report(news);
     let all = if newcomers.is_empty() { Bytes::new() } else { report(&quota.full_report(led)) };
-    for peer in jetstream.peers().peers() {
+    for peer in peers.peers() {
         let report = if newcomers.contains(&peer.node) { &all } else { &news };
-        if !report.is_empty() && jetstream.peers().forward(peer.node, Forward::Usage, report.clone()).is_err()
-        {
+        if !report.is_empty() && peers.forward(peer.node, Forward::Usage, report.clone()).is_err() {
             // The peer is too far behind and the report was dropped.
             quota.schedule_full_report(peer.node);
         }

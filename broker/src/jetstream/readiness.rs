@@ -11,6 +11,8 @@ use levee_protocol::ids::GroupId;
 use tokio::time::Instant;
 
 use crate::jetstream::JetStream;
+use crate::jetstream::directory::Directory;
+use crate::jetstream::meta::Meta;
 use crate::jetstream::meta::bootstrap::{Membership, MembershipAdvert, Origin};
 
 /// How often readiness is polled.
@@ -26,12 +28,12 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns when every stream has a serving leader, or when progress stalls.
 pub(crate) async fn wait(jetstream: &JetStream) {
-    let (began, was_bound) = (Instant::now(), jetstream.cluster_uid().is_some());
+    let (began, was_bound) = (Instant::now(), jetstream.nodes().cluster_uid().is_some());
     let mut fewest = usize::MAX;
     let mut moved_at = began;
     let mut told = false;
     loop {
-        let missing = missing(jetstream);
+        let missing = missing(jetstream.meta(), jetstream.directory());
         if missing == Some(0) || (!was_bound && is_new_cluster(jetstream, began)) {
             return;
         }
@@ -61,7 +63,7 @@ pub(crate) async fn wait(jetstream: &JetStream) {
 /// Whether a node that started without a cluster has no streams to wait for: it is bootstrapping a cluster
 /// with others, or has discovered none.
 fn is_new_cluster(jetstream: &JetStream, began: Instant) -> bool {
-    match jetstream.membership() {
+    match jetstream.nodes().membership() {
         Membership::Fresh | Membership::Asking { .. } => {
             began.elapsed() >= DISCOVERY_TIMEOUT && !is_waiting_to_join(jetstream)
         }
@@ -82,16 +84,15 @@ fn is_waiting_to_join(jetstream: &JetStream) -> bool {
 }
 
 /// How many streams have no leader that serves them; `None` while this node does not know which streams there are.
-fn missing(jetstream: &JetStream) -> Option<usize> {
-    let meta = jetstream.meta().group()?;
-    if meta.leader_seen().is_none() || !meta.is_current() {
+fn missing(meta: &Meta, directory: &Directory) -> Option<usize> {
+    let group = meta.group()?;
+    if group.leader_seen().is_none() || !group.is_current() {
         return None;
     }
-    let assigned: Vec<GroupId> = jetstream.meta().read(|meta| {
+    let assigned: Vec<GroupId> = meta.read(|meta| {
         let served = meta.all_streams().filter(|assignment| !assignment.restoring);
         served.map(|assignment| assignment.group).collect()
     });
-    let directory = jetstream.directory();
     let is_missing = |group: &GroupId| directory.is_gone(*group) || directory.ready_leader(*group).is_none();
     Some(assigned.into_iter().filter(is_missing).count())
 }
@@ -139,14 +140,15 @@ mod tests {
         let network = LocalNetwork::new(7);
         let nodes = testing::three(&network).await;
         let (follower, disk) = nodes.iter().find(|(node, _)| !testing::leads(node)).unwrap();
-        wait_until("it has heard the leader", || missing(follower) == Some(0)).await;
+        wait_until("it has heard the leader", || missing(follower.meta(), follower.directory()) == Some(0))
+            .await;
         follower.groups().shutdown().await;
 
         network.isolate(follower.node());
         let alone = testing::lonely(follower.node(), disk, &network);
         testing::open_meta(&alone, &[1, 2, 3].map(NodeId)).await;
         for _ in 0..50 {
-            assert_eq!(missing(&alone), None);
+            assert_eq!(missing(alone.meta(), alone.directory()), None);
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
@@ -161,8 +163,8 @@ mod tests {
         jetstream.directory().adopt(stream.group, Some(&stream));
 
         jetstream.directory().elected(stream.group, 1, there);
-        assert_eq!(missing(&jetstream), Some(1));
+        assert_eq!(missing(jetstream.meta(), jetstream.directory()), Some(1));
         jetstream.directory().leads(stream.group, 1, there);
-        assert_eq!(missing(&jetstream), Some(0));
+        assert_eq!(missing(jetstream.meta(), jetstream.directory()), Some(0));
     }
 }

@@ -172,19 +172,19 @@ impl MonitoringSource for Monitor {
         let jetstream = self.jetstream.as_ref()?;
         let config = Arc::clone(&self.active_config.load().config);
         let limits = config.jetstream.as_ref()?;
-        let calls = jetstream.api_counts(None);
+        let calls = jetstream.api_stats().totals(None);
         let mut facts = JetStreamFacts {
             max_memory: limits.max_memory_bytes(),
             max_storage: self.max_storage,
             api_total: calls.total,
             api_errors: calls.errors,
             api_level: level::API_LEVEL,
-            api_of_accounts: jetstream.api_counts_by_account(),
+            api_of_accounts: jetstream.api_stats().by_account(),
             meta: meta_facts(jetstream),
             ..JetStreamFacts::default()
         };
         let deadline = clock::monotonic() + PENDING_SCAN_TIMEOUT;
-        for replica in jetstream.replicas() {
+        for replica in jetstream.replicas().all() {
             let stream = stream_facts(jetstream, &replica, detail, deadline);
             let assignment = replica.assignment();
             let reserved = u64::try_from(assignment.config.max_bytes).unwrap_or(0);
@@ -262,7 +262,7 @@ fn meta_facts(jetstream: &JetStream) -> Option<MetaFacts> {
     };
     Some(MetaFacts {
         cluster,
-        leader: group.leader_seen().map(|leader| jetstream.node_name(leader)),
+        leader: group.leader_seen().map(|leader| jetstream.nodes().name(leader)),
         replicas: members::others(jetstream, group),
         size: group.stable_voters().len(),
         pending: 0,

@@ -32,7 +32,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
         cx.jetstream.meta().read(|machine| machine.streams(cx.account).map(Counted::of).collect());
     let wanted = streams.iter().map(|stream| (stream.group, 0)).collect();
     let mut sizes = remote_info::available_sizes(cx.jetstream, wanted).await;
-    let ApiCalls { total, errors } = cx.jetstream.api_counts(Some(cx.account));
+    let ApiCalls { total, errors } = cx.jetstream.api_stats().totals(Some(cx.account));
     let mut account = AccountInfo {
         limits: cx.account_limits(),
         domain: cx.jetstream.domain().to_owned(),

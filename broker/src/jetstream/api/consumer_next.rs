@@ -23,6 +23,6 @@ pub(super) fn take(
     }
     let pull = driver::Request { kind: RequestKind::Pull, batch: batch.only(item) };
     if !leader.take(request.consumer, pull) {
-        super::no_responders(jetstream, account, batch.reply(item), batch.subject(item));
+        super::no_responders(jetstream.router(), account, batch.reply(item), batch.subject(item));
     }
 }

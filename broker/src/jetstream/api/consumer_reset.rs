@@ -24,7 +24,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     };
     // Not retried: a second reset would redeliver what was delivered since.
     let mut info = consumer_info::of(cx.jetstream, &led, &name)
-        .ok_or_else(|| non_retryable("it is reset, but nobody can tell of it now"))?;
+        .ok_or_else(|| non_retryable("the consumer was reset, but its state is not available now"))?;
     info.config = info.config.map(|config| config.shown());
     Ok(cx.request.endpoint.success(&ConsumerReset { info, reset_seq }))
 }
@@ -43,12 +43,12 @@ mod tests {
         let create =
             json!({ "stream_name": "S", "config": { "durable_name": "C", "ack_policy": "explicit" } });
         ask(&jetstream, Endpoint::ConsumerCreate, &create.to_string()).await.unwrap();
-        for leader in jetstream.replicas().iter().filter_map(|replica| replica.leader()) {
+        for leader in jetstream.replicas().all().iter().filter_map(|replica| replica.leader()) {
             leader.stop_consumers();
         }
 
         let answer = ask(&jetstream, Endpoint::ConsumerReset, "").await;
 
-        assert_eq!(answer, Err(non_retryable("it is reset, but nobody can tell of it now")));
+        assert_eq!(answer, Err(non_retryable("the consumer was reset, but its state is not available now")));
     }
 }

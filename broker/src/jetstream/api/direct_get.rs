@@ -107,7 +107,7 @@ pub(super) fn take(
     // Copied, because the chunk that it arrived in may be much larger.
     let get = Inbound::one(MessageRef { subject, reply, payload, ..MessageRef::default() });
     read_queue::push_get(jetstream, led, get).unwrap_or_else(|Full| {
-        no_responders(jetstream, &led.replica.assignment().account, reply, subject);
+        no_responders(jetstream.router(), &led.replica.assignment().account, reply, subject);
         Load::High
     })
 }

@@ -66,6 +66,7 @@ use crate::jetstream::api::peer_call::call;
 use crate::jetstream::api::read_queue::Load;
 use crate::jetstream::stream::{Leader, forward, no_responders};
 use crate::jetstream::{JetStream, advisory};
+use crate::router::Router;
 use crate::router::{self, Inbound, InboundItem, MessageRef};
 use crate::runtime::{clock, tasks};
 
@@ -137,7 +138,7 @@ pub fn accept(
                         refusal => refusal,
                     };
                     if let Some(answer) = answer {
-                        send(&jetstream, &from.account, call.reply(item), &answer);
+                        send(jetstream.router(), &from.account, call.reply(item), &answer);
                         audit(&jetstream, &from.account, &client, (&call, item), &answer);
                     }
                 });
@@ -181,9 +182,9 @@ fn audit(
 }
 
 /// Sends a response, unless the request has no reply subject.
-fn send(jetstream: &JetStream, account: &AccountName, to: &[u8], payload: &[u8]) {
+fn send(router: &Arc<Router>, account: &AccountName, to: &[u8], payload: &[u8]) {
     if !to.is_empty() {
-        jetstream.router().batch().answer(account, to, payload);
+        router.batch().answer(account, to, payload);
     }
 }
 
@@ -230,7 +231,7 @@ async fn answer(
     Some(match try_until_answered(turns, &jetstream.permits().leader_waits, begun, attempt).await? {
         Ok(answer) => answer,
         Err(error) => {
-            jetstream.count_api(caller.account, true);
+            jetstream.api_stats().record(caller.account, true);
             parse(jetstream, subject)?.endpoint.failure(&error)
         }
     })
@@ -311,7 +312,7 @@ async fn try_once(
     if is_unavailable(&answer) {
         return Some(answer);
     }
-    jetstream.count_api(account, answer.is_err());
+    jetstream.api_stats().record(account, answer.is_err());
     Some(Ok(answer.unwrap_or_else(|error| endpoint.failure(&error))))
 }
 
@@ -334,7 +335,7 @@ async fn relay_to_peer(
             HandlerNode::Unknown => false,
         })
     };
-    let mut answer = pin!(call(jetstream, node, caller, subject, body, hops));
+    let mut answer = pin!(call(jetstream.peers(), node, caller, subject, body, hops));
     loop {
         if let Ok(answer) = tokio::time::timeout(LIVENESS_POLL_INTERVAL, answer.as_mut()).await {
             return answer;
@@ -535,7 +536,7 @@ fn stream_request(
         _ => jetstream.directory().group(account, request.stream),
     };
     let Some(group) = found else {
-        no_responders(jetstream, account, batch.reply(item), batch.subject(item));
+        no_responders(jetstream.router(), account, batch.reply(item), batch.subject(item));
         return Routed::Done;
     };
     let is_pull = request.endpoint == Endpoint::ConsumerNext;
@@ -608,9 +609,9 @@ fn required_level(header: &[u8]) -> Result<(), ApiError> {
     HeaderBlock(header).get_str("Nats-Required-Api-Level").map_or(Ok(()), level::check_required)
 }
 
-fn no_responders(jetstream: &JetStream, account: &AccountName, to: &[u8], subject: &[u8]) {
+fn no_responders(router: &Arc<Router>, account: &AccountName, to: &[u8], subject: &[u8]) {
     if !to.is_empty() {
-        no_responders::no_responders(&mut jetstream.router().batch(), account, to, subject);
+        no_responders::no_responders(&mut router.batch(), account, to, subject);
     }
 }
 

@@ -21,7 +21,7 @@ pub(super) async fn begin(cx: &Context<'_>) -> ApiResult {
         name,
         from: source_node(cx, &request)?,
         tags: request.tags,
-        alive: cx.jetstream.reachable_nodes(),
+        alive: cx.jetstream.nodes().reachable(),
     };
     propose_move(cx, &account, &command).await
 }

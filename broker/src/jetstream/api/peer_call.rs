@@ -9,6 +9,7 @@ use levee_protocol::api::advisory::ClientInfo;
 use levee_protocol::ids::{AccountName, NodeId};
 
 use crate::cluster::CallError;
+use crate::cluster::Peers;
 use crate::cluster::kinds::Call;
 use crate::cluster::rpc::{Body, Malformed, Rpc};
 use crate::jetstream::JetStream;
@@ -46,14 +47,14 @@ pub(crate) fn register_rpcs(jetstream: &Arc<JetStream>) {
 
 /// Sends an API request to a peer.
 pub(super) async fn call(
-    jetstream: &JetStream,
+    peers: &Peers,
     node: NodeId,
     caller: Caller<'_>,
     subject: &[u8],
     body: &[u8],
     hops: u8,
 ) -> Result<Bytes, CallError> {
-    jetstream.peers().call(node, ApiRpc, pack(caller, subject, body, hops), CALL_TIMEOUT).await
+    peers.call(node, ApiRpc, pack(caller, subject, body, hops), CALL_TIMEOUT).await
 }
 
 fn pack(caller: Caller<'_>, subject: &[u8], body: &[u8], hops: u8) -> PackedRequest {

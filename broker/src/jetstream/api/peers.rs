@@ -24,7 +24,7 @@ pub(super) async fn stream(cx: &Context<'_>) -> ApiResult {
         account: cx.account.clone(),
         name,
         from: holder(cx, &assignment, &peer).ok_or_else(ApiError::peer_not_member)?,
-        alive: cx.jetstream.reachable_nodes(),
+        alive: cx.jetstream.nodes().reachable(),
     };
     match cx.jetstream.meta().propose(&command).await {
         Ok(MetaReply::Updated { .. }) => Ok(cx.request.endpoint.success(&Done::OK)),
@@ -56,7 +56,7 @@ pub(super) async fn remove_server(cx: &Context<'_>) -> ApiResult {
     let command = MetaCommand::RemoveNode {
         now: cx.jetstream.clock().now(),
         node: server.id,
-        alive: cx.jetstream.reachable_nodes(),
+        alive: cx.jetstream.nodes().reachable(),
     };
     match cx.jetstream.meta().propose(&command).await {
         Ok(MetaReply::Removed) => {
@@ -74,7 +74,7 @@ pub(super) async fn evacuate_server(cx: &Context<'_>) -> ApiResult {
     let command = MetaCommand::EvacuateNode {
         now: cx.jetstream.clock().now(),
         node: server.id,
-        alive: cx.jetstream.reachable_nodes(),
+        alive: cx.jetstream.nodes().reachable(),
     };
     match cx.jetstream.meta().propose(&command).await {
         Ok(MetaReply::Evacuated) => {
@@ -106,6 +106,6 @@ fn requested_server(cx: &Context<'_>) -> Result<NodeRegistration, ApiError> {
 
 /// The stream's replica node with this name or peer id.
 fn holder(cx: &Context<'_>, assignment: &StreamAssignment, peer: &str) -> Option<NodeId> {
-    let is_meant = |node: &NodeId| peer_id(*node) == peer || cx.jetstream.node_name(*node) == peer;
+    let is_meant = |node: &NodeId| peer_id(*node) == peer || cx.jetstream.nodes().name(*node) == peer;
     assignment.replicas.iter().copied().find(is_meant)
 }

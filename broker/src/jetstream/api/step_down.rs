@@ -103,7 +103,7 @@ fn preferred_voter(cx: &Context<'_>, group: &Group, name: &str) -> Result<NodeId
     if name == cx.jetstream.identity().name {
         return Err(ApiError::no_suitable_peers(format!("preferred server {name:?} is already leader")));
     }
-    let named = group.status().voters.into_iter().find(|node| cx.jetstream.node_name(*node) == name);
+    let named = group.status().voters.into_iter().find(|node| cx.jetstream.nodes().name(*node) == name);
     named.ok_or_else(|| ApiError::no_suitable_peers(format!("preferred server {name:?} not known")))
 }
 

@@ -181,7 +181,7 @@ pub(super) async fn propose(
 ) -> Result<MetaReply, ApiError> {
     membership::wait_for_nodes(cx.jetstream, config.replica_count()).await;
     let _turn = lock_reservations(&cx.jetstream.permits().reservations, cx.jetstream.quota(), &config).await;
-    let nodes = cx.jetstream.alive_nodes();
+    let nodes = cx.jetstream.nodes().alive();
     let alive = nodes_with_capacity(cx, &config, &nodes);
     let is_full = alive.len() < nodes.len();
     if is_full && !cx.jetstream.identity().has_cluster_name() {

@@ -39,7 +39,7 @@ pub(super) fn handle(cx: &Context<'_>) -> ApiResult {
         Err(_) => Page::default(),
     };
     let mut info = remote_info::of(cx.jetstream, &led.replica);
-    info.cluster.get_or_insert_with(|| members::this_node_leads(cx.jetstream));
+    info.cluster.get_or_insert_with(|| members::this_node_leads(cx.jetstream.identity()));
     info.alternates = alternates(cx);
     info.config = info.config.shown();
 
@@ -77,7 +77,7 @@ pub(super) async fn without_quorum(cx: &Context<'_>) -> Option<Vec<u8>> {
     let mut info = remote_info::from_replicas(cx.jetstream, &[&stream]).await.remove(&stream.group)?;
     info.alternates = alternates(cx);
     info.config = info.config.shown();
-    cx.jetstream.count_api(cx.account, false);
+    cx.jetstream.api_stats().record(cx.account, false);
     Some(cx.request.endpoint.success(&StreamDescribed { total: 0, offset: 0, limit: 0, info }))
 }
 
@@ -105,8 +105,8 @@ fn alternates(cx: &Context<'_>) -> Vec<StreamAlternate> {
 pub(super) fn without_leader(jetstream: &JetStream, stream: &StreamAssignment) -> StreamInfo {
     let cluster = jetstream.identity().has_cluster_name().then(|| {
         let peer = |node: &NodeId| PeerInfo {
-            name: jetstream.node_name(*node),
-            offline: !members::is_connected(jetstream, *node),
+            name: jetstream.nodes().name(*node),
+            offline: !jetstream.nodes().is_connected(*node),
             peer: members::peer_id(*node),
             ..PeerInfo::default()
         };

@@ -27,7 +27,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
         now: cx.jetstream.clock().now(),
         account: cx.account.clone(),
         config: Box::new(config),
-        alive: cx.jetstream.reachable_nodes(),
+        alive: cx.jetstream.nodes().reachable(),
         limits: cx.account_limits(),
         leader,
     };

@@ -33,14 +33,14 @@ pub(super) fn wait(
         return;
     }
     let Ok(place) = Arc::clone(&jetstream.permits().waiting_gets).try_acquire_owned() else {
-        return no_responders(jetstream, account, reply, subject);
+        return no_responders(jetstream.router(), account, reply, subject);
     };
     let get = Inbound::one(MessageRef { subject, reply, payload, ..MessageRef::default() });
     let (jetstream, account) = (Arc::clone(jetstream), account.clone());
     tasks::spawn("direct get that waits for a leader", async move {
         if !retry_until_served(since, || try_serve(&jetstream, &account, &get)).await {
             let item = &get.items[0];
-            no_responders(&jetstream, &account, get.reply(item), get.subject(item));
+            no_responders(jetstream.router(), &account, get.reply(item), get.subject(item));
         }
         drop(place);
     });
@@ -70,7 +70,7 @@ async fn try_serve(jetstream: &Arc<JetStream>, account: &AccountName, get: &Inbo
     let _turn = jetstream.permits().gets_in_flight.acquire().await;
     let caller = Caller { account, client: &ClientInfo::default() };
     let frame = forward::encode(account, group, get);
-    let answer = call(jetstream, leader, caller, get.subject(item), &frame, 0).await;
+    let answer = call(jetstream.peers(), leader, caller, get.subject(item), &frame, 0).await;
     answer.is_ok_and(|taken| !taken.is_empty())
 }
 

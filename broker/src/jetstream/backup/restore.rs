@@ -38,6 +38,7 @@ use serde::{Deserialize, Serialize};
 use tokio::task::unconstrained;
 
 use crate::cluster::CallError;
+use crate::cluster::Peers;
 use crate::cluster::kinds::Call;
 use crate::cluster::rpc::{self, Body, Json, Malformed, Rpc};
 use crate::jetstream::JetStream;
@@ -127,7 +128,7 @@ pub async fn begin(
     let started = clock::monotonic();
     while started.elapsed() < LEADER_TIMEOUT {
         if let Some(leader) = jetstream.directory().leader(group)
-            && let Ok(response) = call_node(jetstream, leader, request.clone()).await
+            && let Ok(response) = call_node(jetstream.peers(), leader, request.clone()).await
         {
             match response {
                 Response::NotLeader | Response::Ended(_) => {}
@@ -145,12 +146,8 @@ pub async fn abort(jetstream: &Arc<JetStream>, group: GroupId) {
     end(jetstream, group, false).await;
 }
 
-async fn call_node(
-    jetstream: &Arc<JetStream>,
-    node: NodeId,
-    request: Request,
-) -> Result<Response, CallError> {
-    jetstream.peers().call(node, RestoreRpc, Json(request), CALL_TIMEOUT).await
+async fn call_node(peers: &Peers, node: NodeId, request: Request) -> Result<Response, CallError> {
+    peers.call(node, RestoreRpc, Json(request), CALL_TIMEOUT).await
 }
 
 pub(crate) fn register_rpcs(jetstream: &Arc<JetStream>) {
@@ -173,7 +170,7 @@ async fn end(jetstream: &Arc<JetStream>, group: GroupId, complete: bool) -> bool
         let leader = jetstream.meta().group().and_then(|meta| meta.leadership().borrow().leader);
         if let Some(leader) = leader
             && let Ok(Response::Ended(exists)) =
-                call_node(jetstream, leader, Request::End { group, complete }).await
+                call_node(jetstream.peers(), leader, Request::End { group, complete }).await
         {
             return exists;
         }

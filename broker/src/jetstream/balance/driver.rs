@@ -196,7 +196,7 @@ impl Driver {
             by_target.entry(transfer.to).or_default().push(*transfer);
         }
         let offers = by_target.into_iter().map(|(to, transfers)| async move {
-            let acceptance = offer::send(jetstream, to, &transfers).await;
+            let acceptance = offer::send(jetstream.peers(), to, &transfers).await;
             let accepted = transfers.iter().filter(|transfer| acceptance.groups.contains(&transfer.group.0));
             join_all(accepted.map(|accepted| transfer::hand_over(jetstream, *accepted))).await;
             (to, acceptance)

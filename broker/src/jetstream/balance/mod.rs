@@ -65,7 +65,7 @@ pub(crate) async fn stop(jetstream: &JetStream) {
     balancer.is_stopping.store(true, Ordering::SeqCst);
     let finished = async {
         drop(balancer.transferring.lock().await);
-        while balancer.incoming.is_any_pending(jetstream) {
+        while balancer.incoming.is_any_pending(jetstream.replicas()) {
             tokio::time::sleep(STOP_POLL_INTERVAL).await;
         }
     };

@@ -13,11 +13,12 @@ use parking_lot::Mutex;
 use prost::Message;
 use tokio::time::Instant;
 
+use crate::cluster::Peers;
 use crate::cluster::kinds::Call;
 use crate::cluster::rpc::{Proto, Rpc};
 use crate::jetstream::JetStream;
 use crate::jetstream::balance::transfer::LAG_MAX;
-use crate::jetstream::stream::members;
+use crate::jetstream::replicas::Replicas;
 use crate::runtime::clock;
 
 const OFFER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -68,15 +69,15 @@ pub(super) struct Acceptance {
 pub(super) struct Incoming(Mutex<BTreeMap<GroupId, Instant>>);
 
 impl Incoming {
-    pub(super) fn is_any_pending(&self, jetstream: &JetStream) -> bool {
+    pub(super) fn is_any_pending(&self, replicas: &Replicas) -> bool {
         let mut incoming = self.0.lock();
-        prune(&mut incoming, jetstream);
+        prune(&mut incoming, replicas);
         !incoming.is_empty()
     }
 }
 
 /// Offers the leaderships of `transfers` to server `to`.
-pub(super) async fn send(jetstream: &JetStream, to: NodeId, transfers: &[Transfer]) -> Acceptance {
+pub(super) async fn send(peers: &Peers, to: NodeId, transfers: &[Transfer]) -> Acceptance {
     let offered = |transfer: &Transfer| OfferedStream {
         group: transfer.group.0,
         source_leaders: match transfer.reason {
@@ -84,9 +85,9 @@ pub(super) async fn send(jetstream: &JetStream, to: NodeId, transfers: &[Transfe
             Reason::Balance { source_leaders } => Some(source_leaders),
         },
     };
-    let peers = jetstream.peers().peers().into_iter().map(|peer| peer.node.0).collect();
-    let offer = Offer { streams: transfers.iter().map(offered).collect(), peers };
-    let response = jetstream.peers().call(to, OfferLeadersRpc, Proto(offer), OFFER_TIMEOUT).await;
+    let connected = peers.peers().into_iter().map(|peer| peer.node.0).collect();
+    let offer = Offer { streams: transfers.iter().map(offered).collect(), peers: connected };
+    let response = peers.call(to, OfferLeadersRpc, Proto(offer), OFFER_TIMEOUT).await;
     response.map(|Proto(acceptance)| acceptance).unwrap_or_default()
 }
 
@@ -108,12 +109,12 @@ fn accept(jetstream: &JetStream, offer: &Offer) -> Acceptance {
     let is_fit = balancer.is_settled.load(Ordering::Relaxed)
         && !balancer.is_stopping.load(Ordering::SeqCst)
         && jetstream.storage().has_space(SpaceClass::Messages)
-        && offer.peers.iter().all(|node| members::is_connected(jetstream, NodeId(*node)));
+        && offer.peers.iter().all(|node| jetstream.nodes().is_connected(NodeId(*node)));
     if !is_fit {
         return acceptance;
     }
-    prune(&mut incoming, jetstream);
-    let leading = jetstream.replicas().iter().filter(|replica| replica.leader().is_some()).count();
+    prune(&mut incoming, jetstream.replicas());
+    let leading = jetstream.replicas().all().iter().filter(|replica| replica.leader().is_some()).count();
     for &OfferedStream { group, source_leaders } in &offer.streams {
         let others = leading + incoming.len() - usize::from(incoming.contains_key(&GroupId(group)));
         let is_wanted =
@@ -139,8 +140,7 @@ fn can_lead(jetstream: &JetStream, group: GroupId) -> bool {
     })
 }
 
-fn prune(incoming: &mut BTreeMap<GroupId, Instant>, jetstream: &JetStream) {
-    incoming.retain(|group, since| {
-        since.elapsed() < INCOMING_TIMEOUT && jetstream.local_leader(*group).is_none()
-    });
+fn prune(incoming: &mut BTreeMap<GroupId, Instant>, replicas: &Replicas) {
+    incoming
+        .retain(|group, since| since.elapsed() < INCOMING_TIMEOUT && replicas.local_leader(*group).is_none());
 }

@@ -75,7 +75,7 @@ async fn answer_capacity(jetstream: Arc<JetStream>, (): ()) -> Proto<Report> {
         return Proto(Report::default());
     }
     let (mut replicas, mut in_files) = (Vec::new(), 0);
-    for replica in jetstream.replicas() {
+    for replica in jetstream.replicas().all() {
         replicas.push(ReportedReplica { group: replica.group_id().0, bytes: replica.bytes() });
         if replica.assignment().config.storage == StorageType::File {
             in_files += replica.bytes();
@@ -157,7 +157,7 @@ pub(crate) async fn command(
 
 /// The streams that are moving.
 pub(crate) fn status(jetstream: &JetStream) -> RebalanceStatus {
-    let online = jetstream.reachable_nodes();
+    let online = jetstream.nodes().reachable();
     jetstream.meta().read(|machine| {
         let moving = machine.all_streams().filter(|stream| stream.moving.is_some()).map(|stream| {
             let offline: BTreeSet<&NodeId> =
@@ -179,7 +179,7 @@ async fn measure(jetstream: &JetStream) -> Result<Measurements, ApiError> {
     if let Some(old) = peers.peers().iter().find(|peer| !peers.supports(peer.node, FeatureLevel::V2)) {
         return Err(ApiError::rebalance_needs_upgrade(&old.name));
     }
-    let reports = jetstream.alive_nodes().into_iter().map(|node| async move {
+    let reports = jetstream.nodes().alive().into_iter().map(|node| async move {
         let Proto(report) = peers.call(node, CapacityRpc, (), MEASURE_TIMEOUT).await.ok()?;
         Some((node, report))
     });

@@ -47,8 +47,8 @@ pub(crate) fn successor_by_tags(jetstream: &JetStream, replica: &Replica) -> Opt
 /// Whether a change of leader would abort a backup, or an atomic or fast batch. Batches are counted for the whole server.
 pub(super) fn is_busy(jetstream: &JetStream, replica: &Replica) -> bool {
     let config = &replica.assignment().config;
-    (config.allow_atomic && jetstream.open_batches().load(Ordering::Acquire) > 0)
-        || (config.allow_batched && jetstream.open_fast_batches().load(Ordering::Acquire) > 0)
+    (config.allow_atomic && jetstream.permits().open_batches.load(Ordering::Acquire) > 0)
+        || (config.allow_batched && jetstream.permits().open_fast_batches.load(Ordering::Acquire) > 0)
         || jetstream.transfers().has(replica.group_id())
 }
 
@@ -61,7 +61,7 @@ pub(super) async fn hand_over(jetstream: &JetStream, Transfer { group, to, reaso
         return;
     }
     let assignment = replica.assignment();
-    let (account, name, server) = (&assignment.account, &assignment.config.name, jetstream.node_name(to));
+    let (account, name, server) = (&assignment.account, &assignment.config.name, jetstream.nodes().name(to));
     let reason = match reason {
         Reason::Tags => REASON_TAGS,
         Reason::Balance { .. } => REASON_BALANCE,

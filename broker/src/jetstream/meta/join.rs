@@ -54,7 +54,7 @@ impl Joiner {
         match self.bootstrap.adopt(uid, requester) {
             Ok(true) => {
                 if let Some(jetstream) = self.jetstream.upgrade() {
-                    jetstream.advertise_membership();
+                    jetstream.nodes().advertise_membership();
                 }
                 true
             }

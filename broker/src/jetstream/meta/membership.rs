@@ -17,6 +17,7 @@ use levee_raft::{Group, GroupStatus};
 use crate::cluster::Peers;
 use crate::cluster::kinds::{Call, Forward};
 use crate::cluster::rpc::{self, Body, Malformed, Rpc};
+use crate::jetstream::meta::Meta;
 use crate::jetstream::meta::bootstrap::MembershipAdvert;
 use crate::jetstream::meta::join::InviteRpc;
 use crate::jetstream::{JetStream, advisory, upgrade};
@@ -100,12 +101,12 @@ pub async fn run(jetstream: Arc<JetStream>, uid: String) {
 /// a moment later.
 pub async fn wait_for_nodes(jetstream: &JetStream, wanted: usize) {
     let arrive = async {
-        while jetstream.alive_nodes().len() < wanted {
+        while jetstream.nodes().alive().len() < wanted {
             let on_their_way =
                 jetstream.peers().peers().into_iter().filter(|peer| peer.jetstream).any(|peer| {
                     // A node without a cluster is about to be invited.
                     let comes = MembershipAdvert::decode(&peer.meta).is_some_and(|standing| {
-                        standing.uid.is_none() || standing.uid == jetstream.cluster_uid()
+                        standing.uid.is_none() || standing.uid == jetstream.nodes().cluster_uid()
                     });
                     // A node with another node's name cannot join until that node is removed.
                     let is_missing = |machine: &MetaMachine| {
@@ -126,14 +127,14 @@ pub async fn wait_for_nodes(jetstream: &JetStream, wanted: usize) {
 }
 
 async fn admit_nodes(jetstream: &Arc<JetStream>, group: &Group, uid: &str, refused: &mut Refused) {
-    let mut present = vec![jetstream.registration()];
-    present.retain(|node| !was_removed(jetstream, node.id));
+    let mut present = vec![jetstream.identity().registration()];
+    present.retain(|node| !was_removed(jetstream.meta(), node.id));
     for peer in jetstream.peers().peers() {
         let Some(standing) = MembershipAdvert::decode(&peer.meta).filter(|_| peer.jetstream) else {
             continue;
         };
         match standing.uid.as_deref() {
-            Some(bound) if bound == uid && was_removed(jetstream, peer.node) => {}
+            Some(bound) if bound == uid && was_removed(jetstream.meta(), peer.node) => {}
             Some(bound) if bound == uid => present.push(NodeRegistration {
                 id: peer.node,
                 name: peer.name.clone(),
@@ -146,7 +147,7 @@ async fn admit_nodes(jetstream: &Arc<JetStream>, group: &Group, uid: &str, refus
         }
     }
     for node in present {
-        if !is_registered(jetstream, &node) && !register(jetstream, &node, refused).await {
+        if !is_registered(jetstream.meta(), &node) && !register(jetstream, &node, refused).await {
             continue;
         }
         // A node whose join was interrupted already votes, but the joint configuration needs a larger quorum
@@ -180,11 +181,12 @@ async fn decommission_removed(jetstream: &Arc<JetStream>, group: &Group, uid: &s
     let present = jetstream.peers().peers().into_iter().filter(|peer| peer.jetstream && bound(&peer.meta));
     let mut removed: BTreeSet<NodeId> =
         present.map(|peer| peer.node).chain(voters.union(&learners).copied()).collect();
-    removed.retain(|node| was_removed(jetstream, *node));
+    removed.retain(|node| was_removed(jetstream.meta(), *node));
     for node in removed {
         if node == jetstream.node() {
-            let is_other =
-                |other: &&NodeId| !was_removed(jetstream, **other) && jetstream.peers().is_connected(**other);
+            let is_other = |other: &&NodeId| {
+                !was_removed(jetstream.meta(), **other) && jetstream.peers().is_connected(**other)
+            };
             if let Some(to) = voters.iter().find(is_other)
                 && let Err(error) = group.transfer(*to).await
             {
@@ -194,7 +196,7 @@ async fn decommission_removed(jetstream: &Arc<JetStream>, group: &Group, uid: &s
         }
         let is_here = jetstream.peers().is_connected(node);
         let has_something =
-            is_here && (holds_streams(jetstream, node) || !can_leave(jetstream, node, uid).await);
+            is_here && (holds_streams(jetstream.meta(), node) || !can_leave(jetstream, node, uid).await);
         let is_member = voters.contains(&node) || learners.contains(&node);
         if is_member == has_something {
             if is_here && !is_member {
@@ -229,7 +231,7 @@ async fn decommission_removed(jetstream: &Arc<JetStream>, group: &Group, uid: &s
 /// Assigns replicas on new nodes to streams that lost one to a node removal. Does nothing if the nodes and
 /// streams are unchanged since `last`.
 async fn add_missing_replicas(jetstream: &JetStream, last: &mut (Vec<NodeId>, u64)) {
-    let now = (jetstream.reachable_nodes(), *jetstream.meta().changes().borrow());
+    let now = (jetstream.nodes().reachable(), *jetstream.meta().changes().borrow());
     if *last == now {
         return;
     }
@@ -244,12 +246,12 @@ async fn add_missing_replicas(jetstream: &JetStream, last: &mut (Vec<NodeId>, u6
     }
 }
 
-fn was_removed(jetstream: &JetStream, node: NodeId) -> bool {
-    jetstream.meta().read(|machine| machine.was_removed(node))
+fn was_removed(meta: &Meta, node: NodeId) -> bool {
+    meta.read(|machine| machine.was_removed(node))
 }
 
-fn holds_streams(jetstream: &JetStream, node: NodeId) -> bool {
-    jetstream.meta().read(|machine| machine.all_streams().any(|stream| stream.replicas.contains(&node)))
+fn holds_streams(meta: &Meta, node: NodeId) -> bool {
+    meta.read(|machine| machine.all_streams().any(|stream| stream.replicas.contains(&node)))
 }
 
 async fn can_leave(jetstream: &JetStream, node: NodeId, uid: &str) -> bool {
@@ -316,7 +318,9 @@ pub struct Leaving {
 impl Leaving {
     /// Handles a [`LeaveRpc`]. Returns the response, and whether this is the first accepted order to leave.
     fn handle_request(&self, jetstream: &JetStream, request: &LeaveRequest) -> (bool, bool) {
-        if jetstream.cluster_uid().is_none_or(|own| own != request.uid) || !jetstream.has_no_replicas() {
+        if jetstream.nodes().cluster_uid().is_none_or(|own| own != request.uid)
+            || !jetstream.replicas().holds_none()
+        {
             return (false, false);
         }
         let goes = request.what == LEAVE && !self.is_ordered.swap(true, Ordering::AcqRel);
@@ -340,8 +344,8 @@ async fn invite(jetstream: &Arc<JetStream>, node: NodeId, name: &str, uid: &str)
     }
 }
 
-fn is_registered(jetstream: &JetStream, node: &NodeRegistration) -> bool {
-    jetstream.meta().read(|machine| machine.node(node.id).is_some_and(|known| known == node))
+fn is_registered(meta: &Meta, node: &NodeRegistration) -> bool {
+    meta.read(|machine| machine.node(node.id).is_some_and(|known| known == node))
 }
 
 async fn register(jetstream: &JetStream, node: &NodeRegistration, refused: &mut Refused) -> bool {
@@ -392,7 +396,7 @@ mod tests {
             begun.elapsed()
         };
 
-        jetstream.peers().meet_silent(NodeId(3), &jetstream.node_name(lost), fresh.clone());
+        jetstream.peers().meet_silent(NodeId(3), &jetstream.nodes().name(lost), fresh.clone());
         assert!(waited().await < REGISTRATION_TIMEOUT);
         jetstream.peers().meet_silent(NodeId(4), "n4", fresh);
         assert!(waited().await >= REGISTRATION_TIMEOUT);

@@ -16,6 +16,7 @@ use levee_protocol::api::StorageType;
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::ids::{GroupId, NodeId};
 use levee_raft::JoinMode;
+use levee_storage::Storage;
 use tokio::sync::Semaphore;
 use tokio::sync::mpsc::{self, Receiver, Sender};
 use tokio::time::Instant;
@@ -23,6 +24,7 @@ use tokio::time::Instant;
 use crate::cluster::kinds::Call;
 use crate::cluster::rpc::{self, Body, Malformed, Rpc};
 use crate::jetstream::JetStream;
+use crate::jetstream::meta::Meta;
 use crate::jetstream::stream::Replica;
 use crate::jetstream::stream::leader::{self, Leader};
 use crate::jetstream::stream::machine::Machine;
@@ -61,7 +63,7 @@ pub async fn run(jetstream: Arc<JetStream>) {
     let mut look = ReconcileState {
         openings,
         removals: Scope::default(),
-        leftovers: stored_groups(&jetstream),
+        leftovers: stored_groups(jetstream.storage()),
         new_from: None,
         unresponsive: BTreeSet::new(),
     };
@@ -80,7 +82,7 @@ pub async fn run(jetstream: Arc<JetStream>) {
         // leaders.
         for group in &touched {
             look.openings.backoffs.remove(group);
-            let assignment = assignment_of(&jetstream, *group);
+            let assignment = assignment_of(jetstream.meta(), *group);
             jetstream.directory().adopt(*group, assignment.as_ref());
             if assignment.is_none() {
                 jetstream.pulls().remove_stream(*group);
@@ -93,7 +95,7 @@ pub async fn run(jetstream: Arc<JetStream>) {
             }
         }
         look.new_from = is_current.then_some(next_group);
-        jetstream.set_reconciled(left.is_empty() && look.openings.groups.is_empty());
+        jetstream.replicas().set_reconciled(left.is_empty() && look.openings.groups.is_empty());
         tokio::select! {
             () = tokio::time::sleep(RETRY), if !left.is_empty() => again.append(&mut left),
             changed = changes.changed() => match changed {
@@ -179,13 +181,13 @@ impl Openings {
     }
 }
 
-fn assignment_of(jetstream: &JetStream, group: GroupId) -> Option<StreamAssignment> {
-    jetstream.meta().read(|machine| machine.stream_of_group(group).cloned())
+fn assignment_of(meta: &Meta, group: GroupId) -> Option<StreamAssignment> {
+    meta.read(|machine| machine.stream_of_group(group).cloned())
 }
 
 /// Groups with data from an earlier run of this node.
-fn stored_groups(jetstream: &JetStream) -> BTreeSet<GroupId> {
-    let stored = jetstream.storage().groups().unwrap_or_else(|error| {
+fn stored_groups(storage: &Storage) -> BTreeSet<GroupId> {
+    let stored = storage.groups().unwrap_or_else(|error| {
         tracing::error!("can't list leftover data of streams that are no longer on this server: {error}");
         Vec::new()
     });
@@ -197,7 +199,7 @@ fn all_groups(jetstream: &JetStream) -> BTreeSet<GroupId> {
     let mut groups: BTreeSet<_> =
         jetstream.meta().read(|machine| machine.all_streams().map(|assignment| assignment.group).collect());
     groups.extend(jetstream.directory().groups());
-    groups.extend(jetstream.replicas().iter().map(|replica| replica.group_id()));
+    groups.extend(jetstream.replicas().all().iter().map(|replica| replica.group_id()));
     groups
 }
 
@@ -211,7 +213,7 @@ async fn reconcile_group(jetstream: &Arc<JetStream>, group: GroupId, look: &mut 
         return false;
     }
     let node = jetstream.node();
-    let assignment = assignment_of(jetstream, group);
+    let assignment = assignment_of(jetstream.meta(), group);
     let replica = jetstream.replica(group);
     if replica.is_some() {
         look.leftovers.remove(&group);
@@ -273,7 +275,7 @@ fn initial_assignment(node: NodeId, assignment: &StreamAssignment) -> Option<Str
 async fn close_if_moved(jetstream: &Arc<JetStream>, group: GroupId, look: &mut ReconcileState) -> bool {
     let Some(replica) = jetstream.replica(group) else { return true };
     let is_elsewhere = |assignment: &StreamAssignment| !assignment.replicas.contains(&jetstream.node());
-    let Some(elsewhere) = assignment_of(jetstream, group).filter(is_elsewhere) else { return true };
+    let Some(elsewhere) = assignment_of(jetstream.meta(), group).filter(is_elsewhere) else { return true };
     // If it leads, it carries out the move to the other nodes.
     update_assignment(&replica, elsewhere);
     if !is_removed_from_group(jetstream, group, Some(&replica), look).await {
@@ -281,8 +283,8 @@ async fn close_if_moved(jetstream: &Arc<JetStream>, group: GroupId, look: &mut R
     }
     // The response may be stale: this replica may have been added back since, and acknowledged entries that
     // few others have. From here on it acknowledges nothing, so the next response stays true.
-    jetstream.set_reconciled(false);
-    unregister(jetstream, &replica, Leader::leadership_lost);
+    jetstream.replicas().set_reconciled(false);
+    jetstream.replicas().remove(&replica, Leader::leadership_lost);
     jetstream.groups().close(group).await;
     look.leftovers.insert(group);
     true
@@ -418,7 +420,7 @@ async fn open(jetstream: &Arc<JetStream>, assignment: StreamAssignment) -> Resul
     let group =
         jetstream.groups().open(group_id, sync, Box::new(Machine::new(Arc::clone(&replica))), birth).await?;
     replica.attach(group);
-    jetstream.insert_replica(Arc::clone(&replica));
+    jetstream.replicas().insert(Arc::clone(&replica));
     leader::watch(jetstream, replica);
     Ok(())
 }
@@ -443,22 +445,13 @@ async fn reset_replica(
     assignment: StreamAssignment,
 ) -> Result<(), OpenFailed> {
     // Unregistered until it is open again.
-    unregister(jetstream, replica, Leader::leadership_lost);
+    jetstream.replicas().remove(replica, Leader::leadership_lost);
     jetstream.groups().reset(replica.group_id()).await?;
     open(jetstream, assignment).await
 }
 
-/// Unregisters the replica and ends its leadership.
-fn unregister(jetstream: &JetStream, replica: &Replica, end: fn(&Leader)) {
-    jetstream.take_replica(replica.group_id());
-    if let Some(leader) = replica.leader() {
-        end(&leader);
-    }
-    replica.set_leader(None);
-}
-
 fn close(jetstream: &Arc<JetStream>, replica: &Replica, removals: &Scope) {
-    unregister(jetstream, replica, Leader::stream_deleted);
+    jetstream.replicas().remove(replica, Leader::stream_deleted);
     replica.group().prepare_removal();
     let what = format!("stream '{}', which is deleted,", replica.assignment().config.name);
     remove_deleted(jetstream, replica.group_id(), what, removals);

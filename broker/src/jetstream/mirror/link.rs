@@ -80,7 +80,7 @@ impl Link for Cluster {
             match jetstream.peers().call(leader, OriginRpc, Proto(request), timeout).await {
                 Ok(Some(Proto(answer))) => answer,
                 Err(CallError::Malformed(error)) => {
-                    tracing::error!("from server {}: {error}", jetstream.node_name(leader));
+                    tracing::error!("from server {}: {error}", jetstream.nodes().name(leader));
                     unreachable()
                 }
                 Ok(None) | Err(_) => unreachable(),

@@ -13,7 +13,9 @@ use levee_protocol::time::Nanos;
 use levee_raft::Group;
 
 use crate::jetstream::JetStream;
+use crate::jetstream::meta::Meta;
 use crate::jetstream::stream::Replica;
+use crate::runtime::clock::Clock;
 
 /// The check interval. A reader missing in two consecutive checks is gone: this node's view of the cluster
 /// may lag, but not that long.
@@ -34,11 +36,11 @@ pub async fn run(jetstream: Weak<JetStream>) {
         if !jetstream.meta().group().is_some_and(is_current) {
             continue;
         }
-        for replica in jetstream.replicas() {
+        for replica in jetstream.replicas().all() {
             if replica.leader().is_none() {
                 continue;
             }
-            for name in orphans(&jetstream, &replica) {
+            for name in orphans(jetstream.meta(), jetstream.clock(), &replica) {
                 let orphan: (GroupId, ConsumerName) = (replica.group_id(), name);
                 if before.contains(&orphan) {
                     let (now, name) = (replica.now(jetstream.clock()), orphan.1.clone());
@@ -53,9 +55,9 @@ pub async fn run(jetstream: Weak<JetStream>) {
     }
 }
 
-fn orphans(jetstream: &JetStream, replica: &Replica) -> Vec<ConsumerName> {
+fn orphans(meta: &Meta, clock: &Clock, replica: &Replica) -> Vec<ConsumerName> {
     let assignment = replica.assignment();
-    let is_fresh = jetstream.clock().now().since(assignment.created) < RESTORED_GRACE_PERIOD;
+    let is_fresh = clock.now().since(assignment.created) < RESTORED_GRACE_PERIOD;
     if is_fresh && replica.read(|machine, _| machine.restored_to() > 0) {
         return Vec::new();
     }
@@ -67,7 +69,7 @@ fn orphans(jetstream: &JetStream, replica: &Replica) -> Vec<ConsumerName> {
     if sourcing.is_empty() {
         return Vec::new();
     }
-    jetstream.meta().read(|meta| {
+    meta.read(|meta| {
         let find = |name: &str| {
             let name = StreamName::parse(name).ok()?;
             meta.stream(&assignment.account, &name).map(|stream| &stream.config)

@@ -211,7 +211,7 @@ impl Receiver {
         if !self.link.waits_in_rpc() {
             return Some(self.link.fetch(self.next_request(FetchMode::Wait(WAIT_MS))?).await);
         }
-        let waiting = self.jetstream.upgrade()?.waiting_readers();
+        let waiting = Arc::clone(&self.jetstream.upgrade()?.permits().waiting_readers);
         let place = waiting.try_acquire();
         let how = if place.is_ok() { FetchMode::Wait(WAIT_MS) } else { FetchMode::Immediate };
         if place.is_err() && is_attached {

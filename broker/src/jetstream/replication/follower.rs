@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::jetstream::JetStream;
+use crate::jetstream::replicas::Replicas;
 use crate::jetstream::replication::feed::{Failed, Feed, RemoteOrigin};
 use crate::jetstream::replication::store::store;
 use crate::jetstream::stream::{Replica, run_blocking};
@@ -83,7 +84,7 @@ impl Follower {
     /// Stores the updates of one feed, and returns why it ended.
     async fn follow(&self, jetstream: &Arc<JetStream>, replica: &Replica) -> Failed {
         loop {
-            let position = position(jetstream, replica)?;
+            let position = position(jetstream.replicas(), replica)?;
             // A feed from a server that has died fails only when its link times out, so the new leader announces itself.
             let subscribed = tokio::select! {
                 subscribed = self.origin.subscribe(jetstream, self.request(false), Some(position)) => subscribed,
@@ -158,12 +159,12 @@ impl Follower {
 }
 
 /// What the standby has, and what its seed can give. `None` once it is promoted.
-fn position(jetstream: &JetStream, replica: &Replica) -> Option<StandbyPosition> {
+fn position(replicas: &Replicas, replica: &Replica) -> Option<StandbyPosition> {
     let position = replica.read(|machine, _| {
         standby::confirmed_seq(machine).map(|_| standby::position(machine, Runs::default()))
     })?;
     let seeded = replica.assignment().seed.and_then(|seed| {
-        let stream = jetstream.replica(seed.group)?;
+        let stream = replicas.get(seed.group)?;
         Some(run_blocking(|| {
             stream.read(|machine, _| seed::available(machine, position.last_seq, seed.through))
         }))

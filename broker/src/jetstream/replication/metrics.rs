@@ -30,7 +30,7 @@ const GAUGES: [Gauge; 5] = [
 /// Appends the metrics in Prometheus' text format: `levee_mirror_*` at a copy, `levee_standby_*` at an origin.
 pub(crate) fn render(jetstream: &JetStream, out: &mut String) {
     let (mut origins, mut standbys) = (Vec::new(), Vec::new());
-    for replica in jetstream.replicas() {
+    for replica in jetstream.replicas().all() {
         let Some(leader) = replica.leader() else { continue };
         let assignment = replica.assignment();
         let config = &assignment.config;

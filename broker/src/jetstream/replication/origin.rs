@@ -101,7 +101,9 @@ async fn route(jetstream: &Arc<JetStream>, account: &AccountName, subscribe: Sub
     let group = jetstream.directory().group(account, &subscribe.request.stream);
     let leader = group.and_then(|group| jetstream.directory().leader(group));
     match leader.filter(|leader| *leader != jetstream.node()) {
-        Some(leader) if subscribe.may_tunnel => tunnel::carry(jetstream, leader, &subscribe, ends).await,
+        Some(leader) if subscribe.may_tunnel => {
+            tunnel::carry(jetstream.peers(), leader, &subscribe, ends).await
+        }
         Some(_) | None => serve(jetstream, account, subscribe, ends).await,
     }
 }
@@ -132,7 +134,7 @@ pub(super) async fn serve(
 fn redirect(jetstream: &JetStream, group: Option<GroupId>) -> Update {
     let leader = group.and_then(|group| jetstream.directory().leader(group));
     let leader =
-        leader.filter(|leader| *leader != jetstream.node()).map(|leader| jetstream.node_name(leader));
+        leader.filter(|leader| *leader != jetstream.node()).map(|leader| jetstream.nodes().name(leader));
     let answer = FetchAnswer { elsewhere: true, ..FetchAnswer::default() };
     Update { answer, leader: leader.unwrap_or_default(), ..Update::default() }
 }

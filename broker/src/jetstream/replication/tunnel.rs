@@ -16,6 +16,7 @@ use prost::Message;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
+use crate::cluster::Peers;
 use crate::cluster::kinds::Call;
 use crate::cluster::rpc::{Body, Malformed, Rpc};
 use crate::jetstream::JetStream;
@@ -95,14 +96,14 @@ struct Tunnel {
 }
 
 /// Has `leader` serve the feed, until either end closes it.
-pub(super) async fn carry(jetstream: &JetStream, leader: NodeId, subscribe: &Subscribe, ends: Ends) {
+pub(super) async fn carry(peers: &Peers, leader: NodeId, subscribe: &Subscribe, ends: Ends) {
     let id = Rng::new().draw();
     let call = |kind: u8, body: Vec<u8>| async move {
         let request = Request { kind, id, body: body.into() };
-        let response = jetstream.peers().call(leader, FeedTunnelRpc, request, CALL_TIMEOUT).await;
+        let response = peers.call(leader, FeedTunnelRpc, request, CALL_TIMEOUT).await;
         response.ok().flatten().map(|Update(update)| update)
     };
-    if !jetstream.peers().supports(leader, FeatureLevel::V2)
+    if !peers.supports(leader, FeatureLevel::V2)
         || call(kind::OPEN, subscribe.encode_to_vec()).await.is_none()
     {
         return;

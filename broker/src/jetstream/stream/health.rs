@@ -8,7 +8,6 @@ use levee_storage::SpaceClass;
 use serde::Serialize;
 
 use crate::jetstream::JetStream;
-use crate::jetstream::stream::members;
 
 /// The scope of a health check.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
@@ -96,7 +95,7 @@ pub(crate) fn problems(jetstream: &JetStream, question: &HealthQuery) -> Vec<Hea
     if question.only_meta {
         return Vec::new();
     }
-    let reachable = jetstream.reachable_nodes();
+    let reachable = jetstream.nodes().reachable();
     if question.account.is_none()
         && jetstream.meta().read(|machine| machine.can_add_missing_replicas(&reachable))
     {
@@ -120,7 +119,7 @@ fn replica_problem(jetstream: &JetStream, group: &Group, leader: NodeId) -> Opti
         return Some("this replica does not vote yet");
     }
     // Without a link, publishes from this node's clients can't reach the leader.
-    (!members::is_connected(jetstream, leader)).then_some("its leader is not connected to this server")
+    (!jetstream.nodes().is_connected(leader)).then_some("its leader is not connected to this server")
 }
 
 /// The local streams that the query selects, except those being restored.

@@ -8,19 +8,20 @@ use levee_protocol::command::meta::{Move, StreamAssignment};
 use levee_protocol::ids::NodeId;
 use levee_raft::Group;
 
+use crate::jetstream::Identity;
 use crate::jetstream::JetStream;
 use crate::jetstream::stream::Replica;
 
 /// The leader and followers; only the leader on a standalone node.
 #[must_use]
 pub fn cluster_or_leader(jetstream: &JetStream, replica: &Replica) -> ClusterInfo {
-    cluster_info(jetstream, replica).unwrap_or_else(|| this_node_leads(jetstream))
+    cluster_info(jetstream, replica).unwrap_or_else(|| this_node_leads(jetstream.identity()))
 }
 
 /// The cluster info of any stream on a standalone node.
 #[must_use]
-pub fn this_node_leads(jetstream: &JetStream) -> ClusterInfo {
-    ClusterInfo { leader: jetstream.identity().name.clone(), ..ClusterInfo::default() }
+pub fn this_node_leads(identity: &Identity) -> ClusterInfo {
+    ClusterInfo { leader: identity.name.clone(), ..ClusterInfo::default() }
 }
 
 /// The leader and followers as this replica sees them. `None` on a standalone node.
@@ -32,7 +33,7 @@ pub fn cluster_info(jetstream: &JetStream, replica: &Replica) -> Option<ClusterI
     }
     let leader = match replica.leader() {
         Some(_) => jetstream.identity().name.clone(),
-        None => replica.group().leader_seen().map(|node| jetstream.node_name(node)).unwrap_or_default(),
+        None => replica.group().leader_seen().map(|node| jetstream.nodes().name(node)).unwrap_or_default(),
     };
     let mut cluster = ClusterInfo { name: name.clone(), leader, ..ClusterInfo::default() };
     let assignment = replica.assignment();
@@ -51,7 +52,7 @@ pub fn cluster_info(jetstream: &JetStream, replica: &Replica) -> Option<ClusterI
 
 /// The target and origin of a stream's move.
 fn desired(jetstream: &JetStream, assignment: &StreamAssignment, moving: &Move) -> DesiredCluster {
-    let peer = |node: &NodeId| DesiredPeer { name: jetstream.node_name(*node), peer: peer_id(*node) };
+    let peer = |node: &NodeId| DesiredPeer { name: jetstream.nodes().name(*node), peer: peer_id(*node) };
     DesiredCluster {
         created: moving.since,
         name: jetstream.identity().cluster.clone(),
@@ -77,7 +78,7 @@ pub fn others(jetstream: &JetStream, group: &Group) -> Vec<PeerInfo> {
     let nodes = status.voters.union(&status.learners).filter(|node| **node != jetstream.node());
     let mut others: Vec<PeerInfo> = nodes
         .map(|node| PeerInfo {
-            name: jetstream.node_name(*node),
+            name: jetstream.nodes().name(*node),
             current: leader == Some(*node),
             offline: !jetstream.peers().is_connected(*node),
             peer: peer_id(*node),
@@ -100,7 +101,7 @@ pub fn followers(jetstream: &JetStream, group: &Group) -> Vec<PeerInfo> {
         .map(|follower| {
             let online = jetstream.peers().is_connected(follower.node);
             PeerInfo {
-                name: jetstream.node_name(follower.node),
+                name: jetstream.nodes().name(follower.node),
                 // A caught-up learner cannot replace a voter yet.
                 current: online && voters.contains(&follower.node) && follower.matched >= status.committed,
                 offline: !online,
@@ -129,7 +130,7 @@ pub fn peer_id(node: NodeId) -> String {
 /// Whether any node that could lead the stream is connected.
 #[must_use]
 pub fn may_be_led(jetstream: &JetStream, stream: &StreamAssignment) -> bool {
-    holders(stream).any(|node| is_connected(jetstream, *node))
+    holders(stream).any(|node| jetstream.nodes().is_connected(*node))
 }
 
 /// Whether a quorum of the stream's nodes is connected.
@@ -139,19 +140,13 @@ pub fn has_quorum(jetstream: &JetStream, stream: &StreamAssignment) -> bool {
         Some(moving) if !moving.held_by.is_empty() => &moving.held_by,
         _ => &stream.replicas,
     };
-    let here = voters.iter().filter(|node| is_connected(jetstream, **node)).count();
+    let here = voters.iter().filter(|node| jetstream.nodes().is_connected(**node)).count();
     2 * here > voters.len()
 }
 
 /// The nodes that have its messages, or will.
 pub fn holders(stream: &StreamAssignment) -> impl Iterator<Item = &NodeId> {
     stream.replicas.iter().chain(stream.moving.iter().flat_map(|moving| &moving.held_by))
-}
-
-/// Whether a node takes part now: this one, or one that is connected.
-#[must_use]
-pub fn is_connected(jetstream: &JetStream, node: NodeId) -> bool {
-    node == jetstream.node() || jetstream.peers().is_connected(node)
 }
 
 #[cfg(test)]

@@ -17,7 +17,7 @@ use serde_json::json;
 use crate::cluster::kinds::Call;
 use crate::cluster::rpc::{self, Body, Json, Malformed, Rpc};
 use crate::jetstream::JetStream;
-use crate::jetstream::stream::members::{cluster_info, holders, is_connected};
+use crate::jetstream::stream::members::{cluster_info, holders};
 use crate::jetstream::stream::{LeaderHandle, Replica, ticker};
 
 /// How long a create or update waits for the stream's leader. Clients wait five seconds.
@@ -185,7 +185,7 @@ pub async fn from_replicas(
 ) -> BTreeMap<GroupId, StreamInfo> {
     let mut by_node: BTreeMap<NodeId, Vec<(GroupId, u64)>> = BTreeMap::new();
     for stream in streams {
-        for node in holders(stream).filter(|node| is_connected(jetstream, **node)) {
+        for node in holders(stream).filter(|node| jetstream.nodes().is_connected(**node)) {
             by_node.entry(*node).or_default().push((stream.group, 0));
         }
     }
@@ -261,7 +261,7 @@ pub async fn reachable(jetstream: &Arc<JetStream>, group: GroupId, revision: u64
 
 /// Connected peers that follow the meta log. A removed node does so until its replicas have moved.
 fn meta_followers(jetstream: &JetStream) -> Vec<NodeId> {
-    let mut nodes = jetstream.reachable_nodes();
+    let mut nodes = jetstream.nodes().reachable();
     jetstream.meta().read(|machine| {
         nodes.retain(|node| machine.node(*node).is_some() || machine.was_removed(*node));
     });
@@ -279,7 +279,7 @@ fn proxies(jetstream: &JetStream) -> Vec<NodeId> {
 async fn reachable_here(jetstream: &JetStream, group: GroupId, revision: u64) {
     let mut waited = Duration::ZERO;
     // Two nodes that just joined may not be connected to each other yet.
-    let is_near = |node| is_connected(jetstream, node);
+    let is_near = |node| jetstream.nodes().is_connected(node);
     let has_come = || match revision {
         DELETED => jetstream.directory().is_gone(group),
         revision => jetstream.directory().leader_as_of(group, revision).is_some_and(is_near),

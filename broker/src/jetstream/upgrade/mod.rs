@@ -98,7 +98,7 @@ pub(crate) async fn finalize(jetstream: &JetStream) -> Result<UpgradeFinalized, 
         tracing::info!("upgrade finalized: the feature level rises from {previous_level} to {level}");
         // Followers apply the entry a moment later, and the operator's next request may go to one of them.
         let wait = |node| jetstream.peers().call(node, LevelAppliedRpc, Proto(level.0), APPLY_TIMEOUT);
-        join_all(jetstream.alive_nodes().into_iter().map(wait)).await;
+        join_all(jetstream.nodes().alive().into_iter().map(wait)).await;
     }
     Ok(UpgradeFinalized { previous_level, level })
 }

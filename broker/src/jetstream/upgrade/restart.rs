@@ -66,7 +66,8 @@ pub(super) async fn blockers(
         return blockers;
     }
     let (reporting, first_release): (Vec<NodeId>, Vec<NodeId>) = jetstream
-        .alive_nodes()
+        .nodes()
+        .alive()
         .into_iter()
         .partition(|node| jetstream.peers().supports(*node, FeatureLevel::V2));
     let reports = join_all(reporting.iter().map(|node| reported_by(jetstream, *node)));
@@ -80,7 +81,7 @@ pub(super) async fn blockers(
 }
 
 async fn reported_by(jetstream: &JetStream, node: NodeId) -> Vec<String> {
-    let name = jetstream.node_name(node);
+    let name = jetstream.nodes().name(node);
     match jetstream.peers().call(node, HealthRpc, (), CHECK_TIMEOUT).await {
         Ok(Proto(HealthReport { checked: true, problems })) => {
             problems.iter().map(|problem| format!("server {name}: {problem}")).collect()

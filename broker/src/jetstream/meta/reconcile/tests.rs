@@ -171,7 +171,7 @@ fn create_moved(jetstream: &JetStream) -> GroupId {
     let (account, name) = (AccountName::global(), StreamName::parse("MOVED").unwrap());
     let command = MetaCommand::MoveReplica { now: Timestamp(2), account, name, from, alive: vec![from, to] };
     jetstream.meta().machine.write().apply(3, &command);
-    assert_eq!(assignment_of(jetstream, group).unwrap().replicas, [to]);
+    assert_eq!(assignment_of(jetstream.meta(), group).unwrap().replicas, [to]);
     group
 }
 

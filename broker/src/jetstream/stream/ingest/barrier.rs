@@ -95,9 +95,9 @@ pub fn on_request(jetstream: &Arc<JetStream>, node: NodeId, mut frame: Bytes) {
 }
 
 /// Handles a peer's [`Forward::BarrierReply`].
-pub fn on_reply(jetstream: &JetStream, mut frame: Bytes) {
+pub fn on_reply(pending_barriers: &PendingBarriers, mut frame: Bytes) {
     if frame.remaining() >= 8
-        && let Some(tell) = jetstream.pending_barriers().open.lock().remove(&frame.get_u64_le())
+        && let Some(tell) = pending_barriers.open.lock().remove(&frame.get_u64_le())
     {
         let _ = tell.send(());
     }

@@ -193,7 +193,7 @@ struct Draft<'a> {
 impl Composer {
     pub(crate) fn new(jetstream: &Arc<JetStream>, inherited: Seq) -> Self {
         let limits = jetstream.limits().batches;
-        let batches = Batches::new(limits, jetstream.open_batches());
+        let batches = Batches::new(limits, Arc::clone(&jetstream.permits().open_batches));
         let fast = FastBatches::new(limits.fast_per_stream_max, limits.idle_max);
         let since = clock::monotonic();
         Self {
@@ -339,9 +339,11 @@ impl Composer {
                 return;
             }
             Ok(fast) => {
-                let (open, max) =
-                    (self.jetstream.open_fast_batches(), self.jetstream.limits().batches.fast_on_node_max);
-                let place = || BatchPermit::take(&open, max);
+                let (open, max) = (
+                    &self.jetstream.permits().open_fast_batches,
+                    self.jetstream.limits().batches.fast_on_node_max,
+                );
+                let place = || BatchPermit::take(open, max);
                 let ticket = self.fast.offer(&fast, place, self.since.elapsed(), &mut said);
                 self.fast.note_reply(fast.id, &reply);
                 (fast.id, ticket)
