@@ -2,9 +2,10 @@
 
 use std::path::PathBuf;
 
-use levee_protocol::ids::GroupId;
+use levee_protocol::ids::{GroupId, Seq};
 
 use crate::engine::keys::Table;
+use crate::repair::{Finding, Item};
 
 /// An I/O failure, corrupt data, or an invalid call.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -53,9 +54,7 @@ pub enum Error {
         index: u64,
     },
     /// Stored data does not match its checksum or its metadata. It is never served.
-    #[error(
-        "group {group}: {what} in table {table:?} is corrupt: {reason}; restore this replica from the others"
-    )]
+    #[error("group {group}: {what} in table {table:?} is corrupt: {reason}")]
     Corruption {
         /// The group, or 0 for node rows.
         group: GroupId,
@@ -65,6 +64,8 @@ pub enum Error {
         what: String,
         /// The kind of corruption.
         reason: String,
+        /// The block or record, if a copy from another replica can replace it.
+        finding: Option<Finding>,
     },
     /// A row that a caller stored does not decode, although its checksum matches.
     #[error("{0}; the store may be from a newer release")]
@@ -118,7 +119,38 @@ impl Error {
         what: impl Into<String>,
         reason: impl ToString,
     ) -> Self {
-        Self::Corruption { group, table, what: what.into(), reason: reason.to_string() }
+        Self::Corruption { group, table, what: what.into(), reason: reason.to_string(), finding: None }
+    }
+
+    /// Attributes a failed read to the block at this log index. Errors of other tables are unchanged.
+    pub(crate) fn in_block(self, group: GroupId, index: u64, sequences: Option<(Seq, Seq)>) -> Self {
+        match self {
+            Self::Corruption { table: Table::Blocks, reason, .. } | Self::Engine(reason) => {
+                let finding = Some(Finding::new(Item::Block(index), sequences));
+                let what = format!("block {index}");
+                Self::Corruption { group, table: Table::Blocks, what, reason, finding }
+            }
+            other => other,
+        }
+    }
+
+    pub(crate) fn corrupt_record(group: GroupId, seq: Seq) -> Self {
+        Self::Corruption {
+            group,
+            table: Table::Kept,
+            what: format!("message {seq}"),
+            reason: "its checksum does not match".to_owned(),
+            finding: Some(Finding::new(Item::Record(seq), Some((seq, seq)))),
+        }
+    }
+
+    /// The corrupt block or record that a read failed on.
+    #[must_use]
+    pub fn finding(&self) -> Option<Finding> {
+        match self {
+            Self::Corruption { finding, .. } => *finding,
+            _ => None,
+        }
     }
 }
 

@@ -12,6 +12,7 @@ mod gc;
 mod log;
 mod metrics;
 mod options;
+mod repair;
 mod snapshot;
 mod storage;
 mod values;
@@ -31,6 +32,9 @@ pub use log::entry_log::EntryLog;
 pub use log::entry_row::kind;
 pub use log::group::{LogEntry, LogId, Sync};
 pub use options::{Options, Payloads};
+pub use repair::{
+    Confirmed, Finding, Item, Offer, Relocation, RepairState, VerifyPosition, VerifyStep, Wanted,
+};
 pub use snapshot::{SnapshotReader, SnapshotWriter};
 pub use storage::{RowVisitor, Storage};
 pub use verified::VerifiedStore;

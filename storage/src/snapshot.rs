@@ -18,6 +18,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 
 use bytes::{Buf, Bytes, BytesMut};
+use levee_protocol::ids::Seq;
 use levee_protocol::record::Block;
 
 use crate::blocks::block_index::{TAG_CANDIDATE, TAG_DEAD, TAG_ERASURE, TAG_META, TAG_ROW, decode_row};
@@ -69,9 +70,11 @@ impl SnapshotReader {
                 let _reading = storage.export_started();
                 storage.engine().with_snapshot(&mut |view| {
                     let _ = row_sender.send(read_state_row(view, space, kind, &key));
-                    let _ = bytes_sender.send(export_bytes(storage.engine(), view, space));
+                    let bytes = export_bytes(storage.engine(), view, space);
+                    let _ = bytes_sender.send(bytes.inspect_err(|error| storage.report(error)));
                     let mut chunks = ChunkWriter::new(&chunk_sender);
                     if let Err(Stop::Failed(error)) = export(view, space, &mut chunks) {
+                        storage.report(&error);
                         let _ = chunk_sender.send(Err(error));
                     }
                 });
@@ -440,12 +443,10 @@ fn export_rows(
             continue;
         }
         if !is_intact(table, suffix, value) {
-            return Err(Stop::Failed(Error::corruption(
-                space.group,
-                table,
-                "a row",
-                "its checksum does not match",
-            )));
+            return Err(Stop::Failed(match keys::trailing_number(key).filter(|_| table == Table::Kept) {
+                Some(seq) => Error::corrupt_record(space.group, Seq(seq)),
+                None => Error::corruption(space.group, table, "a row", "its checksum does not match"),
+            }));
         }
         chunks.row(table, suffix, value)?;
     }
@@ -457,11 +458,11 @@ fn export_blocks(view: &dyn View, space: Keyspace, chunks: &mut ChunkWriter<'_>)
     let mut rows = view.scan(Table::BlockIndex, &block_rows(space), Scan::Bulk);
     while let Some((key, value)) = rows.next()? {
         let row = decode_row(space, key, value)?;
-        let damaged = |why: &str| {
-            Error::corruption(space.group, Table::Blocks, format!("block {}", row.log_index), why)
-        };
+        let in_block = |error| row.attribute(space.group, error);
+        let damaged = |why: &str| in_block(Error::corruption(space.group, Table::Blocks, "a block", why));
         let block = view
-            .read(Table::Blocks, &space.numbered(row.log_index))?
+            .read(Table::Blocks, &space.numbered(row.log_index))
+            .map_err(in_block)?
             .ok_or_else(|| damaged("it is missing"))?;
         let block = Block::parse(block).map_err(|error| damaged(&error.to_string()))?;
         if !row.describes(&block) {

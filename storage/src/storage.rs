@@ -29,6 +29,7 @@ use crate::log::entry_log::EntryLog;
 use crate::log::group::{Group, GroupEntry, Sync};
 use crate::metrics;
 use crate::options::{Options, RESERVE_BYTES_MIN};
+use crate::repair::findings::Findings;
 use crate::snapshot::{self, SnapshotReader, SnapshotWriter};
 use crate::verified::VerifiedStore;
 use crate::version::{self, FORMAT_NEWEST};
@@ -58,6 +59,7 @@ pub struct Storage {
     exports: Arc<AtomicUsize>,
     written_bytes: Arc<AtomicU64>,
     opening: Mutex<()>,
+    findings: Findings,
     /// The format version on disk. Locked while it is raised.
     format: Mutex<u32>,
     // Declared last, so that the database closes before the directory is unlocked.
@@ -147,6 +149,7 @@ impl Storage {
             exports,
             written_bytes,
             opening: Mutex::new(()),
+            findings: Findings::default(),
             format: Mutex::new(format),
             engine,
             lock,
@@ -194,7 +197,8 @@ impl Storage {
         self.run(None, work, 0)
     }
 
-    /// Opens or creates the log of a group. Scans the stored log and refuses one with a gap or corruption.
+    /// Opens or creates the log of a group. Scans the stored log and refuses one with a gap or a corrupt row.
+    /// Corrupt blocks become findings.
     pub fn entry_log(self: &Arc<Self>, group: GroupId, sync: Sync) -> Result<EntryLog, Error> {
         let group = self.group(group)?;
         EntryLog::open(self, group, sync)
@@ -387,6 +391,15 @@ impl Storage {
         self.engine.as_ref()
     }
 
+    pub(crate) fn recorded(&self) -> &Findings {
+        &self.findings
+    }
+
+    /// The group, if it was opened and not removed since.
+    pub(crate) fn opened_group(&self, id: GroupId) -> Option<Arc<Group>> {
+        self.queue.groups.read().get(&id).and_then(GroupEntry::live).cloned()
+    }
+
     pub(crate) fn queue(&self) -> &Queue {
         &self.queue
     }
@@ -506,7 +519,7 @@ impl Storage {
 
     /// Returns the group, creating it if it does not exist or was removed.
     fn group(&self, id: GroupId) -> Result<Arc<Group>, Error> {
-        let known = || self.queue.groups.read().get(&id).and_then(GroupEntry::live).cloned();
+        let known = || self.opened_group(id);
         if let Some(group) = known() {
             return Ok(group);
         }

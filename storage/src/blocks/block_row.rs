@@ -10,10 +10,12 @@
 //! first sequence.
 
 use bytes::Bytes;
+use levee_protocol::ids::{GroupId, Seq};
 use levee_protocol::record::{Block, RecordFlags};
 
 use crate::blocks::numbers::{Numbers, Runs};
 use crate::checksummed::{Fields, append_checksum, strip_checksum};
+use crate::error::Error;
 
 const VERSION_WITHOUT_SUMMARY: u8 = 1;
 const VERSION: u8 = 2;
@@ -114,6 +116,11 @@ impl BlockRow {
     /// Whether this is the block that the row was written for.
     pub(crate) fn describes(&self, block: &Block) -> bool {
         block.checksum() == self.checksum && block.count() == self.count
+    }
+
+    /// Attributes a failed read to this row's block.
+    pub(crate) fn attribute(&self, group: GroupId, error: Error) -> Error {
+        error.in_block(group, self.log_index, Some((Seq(self.first_seq), Seq(self.last_seq()))))
     }
 
     /// The offset of the summary in the block. It precedes the record offsets and the checksum.

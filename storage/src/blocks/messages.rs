@@ -89,11 +89,16 @@ impl MessageStore {
         if first > last {
             return Ok(());
         }
-        self.index.write().removed(self.storage.engine(), first.0, last.0)
+        let removed = self.index.write().removed(self.storage.engine(), first.0, last.0);
+        removed.inspect_err(|error| self.storage.report(error))
     }
 
     /// Reads the message with this sequence. May return a removed one; the state machine is authoritative.
     pub fn record(&self, seq: Seq) -> Result<Option<Record>, Error> {
+        self.find_record(seq).inspect_err(|error| self.storage.report(error))
+    }
+
+    fn find_record(&self, seq: Seq) -> Result<Option<Record>, Error> {
         let mut lost = None;
         for _ in 0..READ_ATTEMPTS {
             let (row, space, kept) = {
@@ -104,14 +109,15 @@ impl MessageStore {
             if row.is_dead(seq.0) {
                 return Ok(None);
             }
+            let in_block = |error| row.attribute(space.group, error);
             let whole = |block: Block| Ok(Some(block.record_owned(row.position(seq.0), seq)));
             if let Some(block) = self.block_in_memory(space, &row)? {
                 return whole(block);
             }
-            if let Some(record) = self.read_single_record(space, &row, seq)? {
+            if let Some(record) = self.read_single_record(space, &row, seq).map_err(in_block)? {
                 return Ok(Some(record));
             }
-            if let Some(block) = self.read_block(space, &row)? {
+            if let Some(block) = self.read_block(space, &row).map_err(in_block)? {
                 return whole(block);
             }
             if let Some(record) = self.read_relocated(space, kept, seq)? {
@@ -264,22 +270,17 @@ impl MessageStore {
     }
 
     pub(crate) fn decode_relocated(&self, seq: Seq, row: &Bytes) -> Result<Record, Error> {
-        relocated::decode(seq, row).ok_or_else(|| {
-            Error::corruption(
-                self.group.id,
-                Table::Kept,
-                format!("message {seq}"),
-                "its checksum does not match",
-            )
-        })
+        relocated::decode(seq, row).ok_or_else(|| Error::corrupt_record(self.group.id, seq))
     }
 
     pub(crate) fn corruption_error(&self, row: &BlockRow, reason: impl std::fmt::Display) -> Error {
-        Error::corruption(self.group.id, Table::Blocks, format!("block {}", row.log_index), reason)
+        row.attribute(self.group.id, Error::corruption(self.group.id, Table::Blocks, "a block", reason))
     }
 
     pub(crate) fn missing_block_error(&self, row: Option<&BlockRow>) -> Error {
-        let what = row.map_or_else(|| "a block".into(), |row| format!("block {}", row.log_index));
-        Error::corruption(self.group.id, Table::Blocks, what, "it is missing")
+        match row {
+            Some(row) => self.corruption_error(row, "it is missing"),
+            None => Error::corruption(self.group.id, Table::Blocks, "a block", "it is missing"),
+        }
     }
 }

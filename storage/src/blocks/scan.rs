@@ -63,6 +63,10 @@ impl MessageStore {
     }
 
     fn scan_with(&self, from: Seq, look: &mut dyn BlockScanner) -> Result<(), Error> {
+        self.scan_rows(from, look).inspect_err(|error| self.storage.report(error))
+    }
+
+    fn scan_rows(&self, from: Seq, look: &mut dyn BlockScanner) -> Result<(), Error> {
         let mut at = from.0;
         let mut looks_left = READ_ATTEMPTS;
         let mut limit = ROWS_FIRST_FETCH;
@@ -81,7 +85,8 @@ impl MessageStore {
                     return Ok(());
                 }
                 at = start;
-                match look.block(space, row, at, &rows[at_row + 1..])? {
+                let visited = look.block(space, row, at, &rows[at_row + 1..]);
+                match visited.map_err(|error| row.attribute(space.group, error))? {
                     Some(ControlFlow::Break(())) => return Ok(()),
                     Some(ControlFlow::Continue(())) => {
                         looks_left = READ_ATTEMPTS;
@@ -268,7 +273,8 @@ impl<'a> BlockReader<'a> {
             self.cursor = Some((space, cursor, row.log_index));
         }
         let Some((_, cursor, at)) = &mut self.cursor else { return Ok(None) };
-        while let Some((key, value)) = cursor.next()? {
+        // An error may be that of a dead block on the way. The caller then reads this one by its key.
+        while let Ok(Some((key, value))) = cursor.next() {
             let index = keys::trailing_number(key).unwrap_or(u64::MAX);
             *at = index.saturating_add(1);
             if index == row.log_index {

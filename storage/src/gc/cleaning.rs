@@ -7,7 +7,10 @@
 
 use std::sync::Arc;
 
-use crate::blocks::block_index::{TAG_CANDIDATE, TAG_DEAD, TAG_ROW, suffix};
+use bytes::Bytes;
+use parking_lot::RwLockWriteGuard;
+
+use crate::blocks::block_index::{Index, TAG_CANDIDATE, TAG_DEAD, TAG_ROW, suffix};
 use crate::blocks::block_row::BlockRow;
 use crate::blocks::index_records::DeadBlocks;
 use crate::blocks::messages::MessageStore;
@@ -154,6 +157,7 @@ impl MessageStore {
                         group = self.group.id.0,
                         "cannot read a block, so the space of its removed messages is not reclaimed: {error}"
                     );
+                    self.storage.report(&error);
                     self.index.write().remove_candidate(*first_seq);
                 }
                 emptied => bytes += emptied?,
@@ -189,28 +193,34 @@ impl MessageStore {
         self.storage.queue().reserve(0);
         // Read without the index lock, which would block the stream. No other thread drops this stream's
         // blocks.
-        let block = self.block(space, &row)?;
-        let mut index = self.index.write();
+        let block = self.block(space, &row).map_err(|error| row.attribute(space.group, error))?;
+        let index = self.index.write();
         // Messages may have been removed meanwhile, and only live records may be relocated.
         let row = index.cleanable(engine, first_seq)?.filter(|_| index.space == space);
         let Some(row) = row.filter(|row| may_go(row, index.meta.floor)) else { return Ok(bytes) };
-        let Some(block) = block else {
-            return Err(Error::corruption(
-                space.group,
-                Table::Blocks,
-                format!("block {}", row.log_index),
-                "it is missing",
-            ));
-        };
+        let block = block.ok_or_else(|| self.missing_block_error(Some(&row)))?;
+        let live = row.live_from(0).map(|(seq, position)| (seq, relocated::encode(block.record(position))));
+        self.replace_block(index, &row, live)?;
+        report.relocated_records += u64::from(row.live());
+        report.cleaned_blocks += 1;
+        Ok(bytes)
+    }
+
+    /// Queues the replacement of a cleanable block with its live records, given as rows of `kept`.
+    pub(crate) fn replace_block(
+        self: &Arc<Self>,
+        mut index: RwLockWriteGuard<'_, Index>,
+        row: &Arc<BlockRow>,
+        live: impl IntoIterator<Item = (u64, Bytes)>,
+    ) -> Result<(), Error> {
+        let (space, first_seq) = (index.space, row.first_seq);
         let mut batch = Batch::new();
         batch.require_space(space);
-        for (seq, position) in row.live_from(0) {
-            let kept = relocated::encode(block.record(position));
+        for (seq, kept) in live {
             batch.put(space.group, Table::Kept, &seq.to_be_bytes(), &kept);
-            report.relocated_records += 1;
         }
-        drop_row(&mut batch, space, &row);
-        index.begin_relocation(&row, &mut batch);
+        drop_row(&mut batch, space, row);
+        index.begin_relocation(row, &mut batch);
         let store = Arc::downgrade(self);
         batch.on_written(move || {
             failpoints::reached(Failpoint::BlockRelocated);
@@ -222,8 +232,7 @@ impl MessageStore {
         self.storage.enqueue(batch, Durability::Ordered)?;
         drop(index);
         self.storage.kick();
-        report.cleaned_blocks += 1;
-        Ok(bytes)
+        Ok(())
     }
 }
 

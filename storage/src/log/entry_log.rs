@@ -8,10 +8,12 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
+
 use crate::engine::Scan;
 use crate::engine::keys::{self, KeyRange, Table};
 use crate::error::Error;
-use crate::log::entry_row::{EntryRow, has_valid_checksum, kind};
+use crate::log::entry_row::{EntryRow, LoggedBlocks, has_valid_checksum, kind};
 use crate::log::group::{Group, LogEntry, LogId, Sync};
 use crate::metrics;
 use crate::storage::Storage;
@@ -29,7 +31,9 @@ pub struct EntryLog {
 impl EntryLog {
     pub(crate) fn open(storage: &Arc<Storage>, group: Arc<Group>, sync: Sync) -> Result<Self, Error> {
         group.set_sync(sync);
-        if let Some(lost) = group.recover_log(storage.engine())? {
+        let recovered = group.recover_log(storage.engine())?;
+        recovered.corrupt_blocks.iter().for_each(|error| storage.report(error));
+        if let Some(lost) = recovered.lost_suffix {
             let entries = lost.to - lost.from + 1;
             tracing::warn!(
                 group = group.id.0,
@@ -93,6 +97,26 @@ impl EntryLog {
     /// Reads the entries in `from..to_exclusive`, up to the end of the log and about `bytes_max`, but at
     /// least one if there is any. Fails with `Purged` if the first was purged.
     pub fn read(&self, from: u64, to_exclusive: u64, bytes_max: usize) -> Result<Vec<LogEntry>, Error> {
+        self.read_with(from, to_exclusive, bytes_max, OnCorruptBlock::Fail)
+    }
+
+    /// Like `read`, but the entry of a corrupt block has an empty payload, which no intact block has.
+    pub fn read_past_corruption(
+        &self,
+        from: u64,
+        to_exclusive: u64,
+        bytes_max: usize,
+    ) -> Result<Vec<LogEntry>, Error> {
+        self.read_with(from, to_exclusive, bytes_max, OnCorruptBlock::LeaveEmpty)
+    }
+
+    fn read_with(
+        &self,
+        from: u64,
+        to_exclusive: u64,
+        bytes_max: usize,
+        on_corrupt: OnCorruptBlock,
+    ) -> Result<Vec<LogEntry>, Error> {
         let mut found = Vec::new();
         let mut budget = Budget { left: bytes_max };
         loop {
@@ -117,9 +141,10 @@ impl EntryLog {
             };
             // Entries before the tail are on disk. Those evicted during this read are found in the next
             // iteration.
-            if let Err(error) = self.read_stored(next, end, &mut budget, &mut found) {
+            if let Err(error) = self.read_stored(next, end, on_corrupt, &mut budget, &mut found) {
                 // Report a concurrent purge as such, not as corruption.
                 self.check_not_purged(self.purged(), next)?;
+                self.storage.report(&error);
                 return Err(error);
             }
         }
@@ -132,7 +157,7 @@ impl EntryLog {
         {
             return Ok(Some(purged));
         }
-        Ok(self.read(index, index.saturating_add(1), 0)?.first().map(|entry| entry.id))
+        Ok(self.read_past_corruption(index, index.saturating_add(1), 0)?.first().map(|entry| entry.id))
     }
 
     /// The id of the newest entry, the purge floor if no entry follows it, or `None` if the log never had
@@ -321,6 +346,7 @@ impl EntryLog {
         &self,
         from: u64,
         to: u64,
+        on_corrupt: OnCorruptBlock,
         budget: &mut Budget,
         found: &mut Vec<LogEntry>,
     ) -> Result<(), Error> {
@@ -328,8 +354,7 @@ impl EntryLog {
         let space = self.group.space();
         let rows = KeyRange { from: keys::entry(group, from), to: keys::entry(group, to) };
         let mut rows = engine.scan(Table::Entries, &rows, Scan::Forward);
-        let blocks = KeyRange { from: space.numbered(from), to: space.numbered(to) };
-        let mut blocks = engine.scan(Table::Blocks, &blocks, Scan::Forward);
+        let mut blocks = LoggedBlocks::new(engine, space, to, Scan::Forward);
         for index in from..to {
             let row = match rows.next()? {
                 Some((key, value)) if keys::trailing_number(key) == Some(index) => {
@@ -338,13 +363,16 @@ impl EntryLog {
                 _ => return Err(Error::LogGap { group, index }),
             };
             let entry = if row.kind == kind::BLOCK {
-                match blocks.next()? {
-                    Some((key, block)) if keys::trailing_number(key) == Some(index) => {
-                        row.check_block(group, block)?;
-                        LogEntry { id: row.id, kind: row.kind, payload: bytes::Bytes::copy_from_slice(block) }
+                let read = blocks.next(&row, Bytes::copy_from_slice);
+                let payload = match read.map_err(|error| error.in_block(group, index, None)) {
+                    Err(error) if on_corrupt == OnCorruptBlock::LeaveEmpty && error.finding().is_some() => {
+                        self.check_not_purged(self.purged(), index)?;
+                        self.storage.report(&error);
+                        Bytes::new()
                     }
-                    _ => return Err(row.missing_block_error(group)),
-                }
+                    read => read?,
+                };
+                LogEntry { id: row.id, kind: row.kind, payload }
             } else {
                 row.inline()
             };
@@ -380,6 +408,13 @@ fn check_contiguous(
         term = entry.id.raft_term;
     }
     Ok(())
+}
+
+/// How a read of the log treats a block that cannot be read.
+#[derive(Clone, Copy, Eq, PartialEq)]
+enum OnCorruptBlock {
+    Fail,
+    LeaveEmpty,
 }
 
 /// The bytes that may still be read. The first entry always fits, so that a reader makes progress.

@@ -11,7 +11,8 @@ use bytes::Bytes;
 use levee_protocol::ids::{GroupId, NodeId};
 
 use crate::checksummed::{Fields, append_checksum, strip_checksum};
-use crate::engine::keys::Table;
+use crate::engine::keys::{self, KeyRange, Keyspace, Table};
+use crate::engine::{Cursor, Scan, View};
 use crate::error::Error;
 use crate::log::group::{LogEntry, LogId};
 
@@ -34,8 +35,8 @@ const BLOCK_CHECKSUM_BYTES: usize = 4;
 pub(crate) struct EntryRow<'a> {
     pub(crate) id: LogId,
     pub(crate) kind: u8,
-    size: u32,
-    checksum: u32,
+    pub(crate) size: u32,
+    pub(crate) checksum: u32,
     inline: &'a [u8],
 }
 
@@ -99,8 +100,41 @@ impl<'a> EntryRow<'a> {
         }
     }
 
-    pub(crate) fn missing_block_error(&self, group: GroupId) -> Error {
+    fn missing_block_error(&self, group: GroupId) -> Error {
         Error::corruption(group, Table::Blocks, format!("block {}", self.id.index), "it is missing")
+    }
+}
+
+/// Reads the blocks of consecutive log entries. It continues after one that is missing or corrupt.
+pub(crate) struct LoggedBlocks<'a> {
+    view: &'a dyn View,
+    space: Keyspace,
+    to: u64,
+    how: Scan,
+    cursor: Option<Box<dyn Cursor + 'a>>,
+}
+
+impl<'a> LoggedBlocks<'a> {
+    /// A reader of blocks before the index `to`.
+    pub(crate) fn new(view: &'a dyn View, space: Keyspace, to: u64, how: Scan) -> Self {
+        Self { view, space, to, how, cursor: None }
+    }
+
+    /// Verifies the block of the next entry that has one, and passes it to `take`.
+    pub(crate) fn next<T>(&mut self, row: &EntryRow<'_>, take: impl FnOnce(&[u8]) -> T) -> Result<T, Error> {
+        let Self { view, space, to, how, .. } = *self;
+        let cursor = self.cursor.get_or_insert_with(|| {
+            let range = KeyRange { from: space.numbered(row.id.index), to: space.numbered(to) };
+            view.scan(Table::Blocks, &range, how)
+        });
+        let read = match cursor.next() {
+            Ok(Some((key, block))) if keys::trailing_number(key) == Some(row.id.index) => {
+                row.check_block(space.group, block).map(|()| take(block))
+            }
+            Ok(_) => Err(row.missing_block_error(space.group)),
+            Err(error) => Err(error),
+        };
+        read.inspect_err(|_| self.cursor = None)
     }
 }
 

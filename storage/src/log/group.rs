@@ -16,7 +16,7 @@ use crate::checksummed::{Fields, append_checksum, strip_checksum};
 use crate::engine::keys::{self, HardItem, KeyRange, Keyspace, Table};
 use crate::engine::{Engine, Scan};
 use crate::error::Error;
-use crate::log::entry_row::{EntryRow, kind};
+use crate::log::entry_row::{EntryRow, LoggedBlocks, kind};
 
 /// Identifies an entry: two logs that agree on it agree on everything before it.
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
@@ -63,6 +63,14 @@ pub(crate) struct LostSuffix {
     /// The last index that has a row.
     pub(crate) to: u64,
     pub(crate) committed: Option<LogId>,
+}
+
+/// The result of scanning a log.
+#[derive(Default)]
+pub(crate) struct Recovered {
+    pub(crate) lost_suffix: Option<LostSuffix>,
+    /// The errors of the blocks that cannot be read. Their entries stay in the log.
+    pub(crate) corrupt_blocks: Vec<Error>,
 }
 
 /// The state of a group that was opened since the store was opened.
@@ -180,21 +188,22 @@ impl Group {
     }
 
     /// Scans the whole log once and checks for gaps, decreasing terms and bad checksums. A group that fails
-    /// this must not serve, because the missing entries may have been acknowledged.
+    /// this must not serve, because the missing entries may have been acknowledged. A corrupt block does not
+    /// fail it: the entry's row identifies the block, so another replica can supply it.
     ///
     /// In an unsynced log, a power failure may have lost any block that no checkpoint covers. The log then
     /// ends before the first such block, and the suffix to delete from disk is returned.
-    pub(crate) fn recover_log(&self, engine: &dyn Engine) -> Result<Option<LostSuffix>, Error> {
+    pub(crate) fn recover_log(&self, engine: &dyn Engine) -> Result<Recovered, Error> {
         let mut log = self.log.write();
         if log.recovered {
-            return Ok(None);
+            return Ok(Recovered::default());
         }
         let first = log.purged.map_or(0, |purged| purged.index + 1);
         let space = self.space();
         let entries = KeyRange { from: keys::entry(self.id, first), to: keys::group_range(self.id).to };
-        let blocks = KeyRange { from: space.numbered(first), to: space.range().to };
         let mut rows = engine.scan(Table::Entries, &entries, Scan::Bulk);
-        let mut blocks = engine.scan(Table::Blocks, &blocks, Scan::Bulk);
+        let mut blocks = LoggedBlocks::new(engine, space, u64::MAX, Scan::Bulk);
+        let mut corrupt_blocks = Vec::new();
         let checkpointed = Meta::load(engine, space)?.next_index;
         let may_lose = |index| self.sync() == Sync::Never && index >= checkpointed;
         let mut last = log.purged;
@@ -215,20 +224,16 @@ impl Group {
                 ));
             }
             if row.kind == kind::BLOCK {
-                let found = match blocks.next() {
-                    Ok(Some((key, block))) if keys::trailing_number(key) == Some(index) => {
-                        row.check_block(self.id, block)
-                    }
-                    Ok(_) => Err(row.missing_block_error(self.id)),
-                    Err(error) => Err(error),
-                };
-                match found {
+                match blocks.next(&row, |_| ()) {
                     Ok(()) => {}
                     Err(Error::Corruption { .. }) if may_lose(index) => {
                         lost_from = Some(index);
                         break;
                     }
-                    Err(error) => return Err(error),
+                    Err(error) => match error.in_block(self.id, index, None) {
+                        error if error.finding().is_some() => corrupt_blocks.push(error),
+                        error => return Err(error),
+                    },
                 }
             }
             last = Some(row.id);
@@ -252,7 +257,7 @@ impl Group {
         log.last = last;
         log.written = last.map(|last| last.index);
         log.recovered = true;
-        Ok(lost)
+        Ok(Recovered { lost_suffix: lost, corrupt_blocks })
     }
 
     pub(crate) fn space(&self) -> Keyspace {

@@ -11,6 +11,7 @@
 
 mod buffer;
 mod cleaning;
+mod lost_files;
 mod segment;
 mod wipe;
 
@@ -207,7 +208,8 @@ impl ValueLog {
     }
 
     fn seal_if_full(&self, appender: &mut Option<Appender>) {
-        if appender.as_ref().is_some_and(|appender| appender.segment().bytes() >= self.segment_bytes()) {
+        let is_full = |segment: &Segment| segment.bytes() >= self.segment_bytes() || segment.is_retired();
+        if appender.as_ref().is_some_and(|appender| is_full(appender.segment())) {
             *appender = None;
         }
     }
@@ -260,7 +262,7 @@ impl ValueLog {
         let Some(segment) = self.segments().get(&number).cloned() else { return Ok(()) };
         let file = segment.delete()?;
         self.change_segments(|segments| segments.remove(&number));
-        self.removed.lock().push((segment, file));
+        self.removed.lock().extend(file.map(|file| (segment, file)));
         Ok(())
     }
 }

@@ -18,9 +18,9 @@
 use std::fs::{File, OpenOptions};
 use std::io::{self, IoSliceMut};
 use std::num::NonZero;
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
@@ -71,6 +71,10 @@ pub(crate) struct Segment {
     bytes: AtomicU64,
     /// The prefix of a volatile file known to be on stable storage. 0 for a file from an earlier process.
     synced: AtomicU64,
+    /// Set when the file has lost values. Nothing is appended to it then.
+    is_retired: AtomicBool,
+    /// Cleared when the file is deleted here, or was found deleted or truncated.
+    is_watched: AtomicBool,
     /// The buffer pool for reads.
     memory: Arc<BufferPool>,
 }
@@ -87,9 +91,12 @@ impl Segment {
         let bytes = file.metadata()?.len();
         let mut head = [0; HEADER_BYTES];
         if bytes > 0 {
-            file.read_exact_at(&mut head, 0)
-                .and_then(|()| check_header(&head, number))
-                .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))?;
+            match file.read_exact_at(&mut head, 0).ok().and_then(|()| strip_checksum(&head)) {
+                Some(fields) => check_header(fields, number)
+                    .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))?,
+                // No value depends on the header, and each has its own checksum.
+                None => tracing::warn!("the header of value log segment {number} is corrupt; ignoring it"),
+            }
         }
         Ok(Self::new(path, number, writes, file, bytes, memory))
     }
@@ -104,7 +111,32 @@ impl Segment {
     ) -> Self {
         let (path, direct, memory) = (path.to_path_buf(), OnceLock::new(), Arc::clone(memory));
         let (bytes, synced) = (AtomicU64::new(bytes), AtomicU64::new(0));
-        Self { number, writes, path, file, direct, bytes, synced, memory }
+        let (is_retired, is_watched) = (AtomicBool::new(false), AtomicBool::new(true));
+        Self { number, writes, path, file, direct, bytes, synced, is_retired, is_watched, memory }
+    }
+
+    pub(crate) fn retire(&self) {
+        self.is_retired.store(true, Ordering::Release);
+    }
+
+    pub(crate) fn is_retired(&self) -> bool {
+        self.is_retired.load(Ordering::Acquire)
+    }
+
+    /// Whether the file has no name any more. It stays readable until the process ends.
+    pub(crate) fn is_deleted(&self) -> bool {
+        self.file.metadata().is_ok_and(|metadata| metadata.nlink() == 0)
+    }
+
+    /// Reports once that the file was deleted or truncated from outside.
+    pub(crate) fn check_file(&self) -> io::Result<Option<&'static str>> {
+        // Read first, because an append extends the file before it counts the bytes.
+        let written = self.bytes();
+        let metadata = self.file.metadata()?;
+        // A file that is continued after a crash counts as padded.
+        let is_truncated = metadata.len().next_multiple_of(ALIGNMENT as u64) < written;
+        let fate = if metadata.nlink() == 0 { Some("deleted") } else { is_truncated.then_some("truncated") };
+        Ok(fate.filter(|_| self.is_watched.swap(false, Ordering::AcqRel)))
     }
 
     /// Bytes that were written to it.
@@ -160,11 +192,16 @@ impl Segment {
         Ok(())
     }
 
-    /// Unlinks the file. Its space stays allocated while the returned handle is open.
-    pub(crate) fn delete(&self) -> io::Result<File> {
-        let file = OpenOptions::new().write(true).open(&self.path)?;
+    /// Unlinks the file. Its space stays allocated while the returned handle is open. Returns `None` if the
+    /// file was already deleted.
+    pub(crate) fn delete(&self) -> io::Result<Option<File>> {
+        self.is_watched.store(false, Ordering::Release);
+        let file = match OpenOptions::new().write(true).open(&self.path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            file => file?,
+        };
         std::fs::remove_file(&self.path)?;
-        Ok(file)
+        Ok(Some(file))
     }
 }
 
@@ -282,9 +319,8 @@ fn encode_header(number: u64) -> Bytes {
     append_checksum(head)
 }
 
-fn check_header(head: &[u8], number: u64) -> io::Result<()> {
+fn check_header(fields: &[u8], number: u64) -> io::Result<()> {
     let damaged = |reason: &str| Err(io::Error::new(io::ErrorKind::InvalidData, reason.to_owned()));
-    let Some(fields) = strip_checksum(head) else { return damaged("its header does not match its checksum") };
     let Some(rest) = fields.strip_prefix(MAGIC) else { return damaged("it is not a value segment") };
     let mut fields = Fields(rest);
     match (fields.u8(), fields.u64()) {

@@ -185,19 +185,30 @@ fn little_garbage_is_left_where_it_is() {
 }
 
 #[test]
-fn a_file_that_is_no_segment_is_refused_by_name() {
-    for (name, damage) in [("head", 0), ("number", 14)] {
-        let dir = tempfile::tempdir().unwrap();
-        append(&ValueLog::open(dir.path(), SEGMENT_BYTES, Arc::default()).unwrap(), 1, 5000);
-        let path = dir.path().join(format!("{:020}.values", 1));
-        let mut bytes = fs::read(&path).unwrap();
-        bytes[damage] ^= 1;
-        fs::write(&path, bytes).unwrap();
+fn a_corrupt_header_costs_no_value() {
+    let dir = tempfile::tempdir().unwrap();
+    let log = ValueLog::open(dir.path(), SEGMENT_BYTES, Arc::default()).unwrap();
+    let place = log.append(&[b"value"]).unwrap()[0];
+    let path = dir.path().join(format!("{:020}.values", 1));
+    let mut bytes = fs::read(&path).unwrap();
+    bytes[14] ^= 1;
+    fs::write(&path, bytes).unwrap();
 
-        let refused = ValueLog::open(dir.path(), SEGMENT_BYTES, Arc::default()).err().unwrap().to_string();
+    let log = ValueLog::open(dir.path(), SEGMENT_BYTES, Arc::default()).unwrap();
 
-        assert!(refused.contains("00001.values") && refused.contains("checksum"), "{name}: {refused}");
-    }
+    assert_eq!(log.read(place).unwrap().unwrap(), &b"value"[..]);
+}
+
+#[test]
+fn a_segment_under_the_name_of_another_is_refused_by_name() {
+    let dir = tempfile::tempdir().unwrap();
+    append(&ValueLog::open(dir.path(), SEGMENT_BYTES, Arc::default()).unwrap(), 1, 5000);
+    let path = |number: u64| dir.path().join(format!("{number:020}.values"));
+    fs::rename(path(1), path(2)).unwrap();
+
+    let refused = ValueLog::open(dir.path(), SEGMENT_BYTES, Arc::default()).err().unwrap().to_string();
+
+    assert!(refused.contains("00002.values") && refused.contains("segment number"), "{refused}");
 }
 
 #[test]

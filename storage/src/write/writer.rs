@@ -85,6 +85,8 @@ pub(crate) enum Work {
     Raw(WriteSet),
     /// Writes the changes of cleaning: updated value pointers, a repeated range tombstone, or wipe requests.
     Moves(WriteSet),
+    /// Replaces corrupt values with good copies.
+    Rewrite(Replacements),
     /// A barrier, which completes when all earlier jobs are written.
     Barrier,
     /// Syncs the volatile values queued earlier. Used when there is no flusher thread.
@@ -106,6 +108,9 @@ pub(crate) enum Work {
         mark: Mark,
     },
 }
+
+/// Builds the changes of a rewrite from the state that all earlier jobs have left.
+pub(crate) type Replacements = Box<dyn FnOnce(&dyn Engine) -> Result<WriteSet, Error> + Send>;
 
 /// The key and value of a node row that must be written atomically with another change.
 pub(crate) type Mark = (Vec<u8>, Vec<u8>);
@@ -375,7 +380,7 @@ impl Writer {
         let mut batch = Assembled::default();
         for job in jobs {
             // These jobs depend on the effects of earlier ones, which must be written first.
-            if let Work::Install { .. } | Work::Moves(_) | Work::SyncValues = job.work {
+            if let Work::Install { .. } | Work::Moves(_) | Work::Rewrite(_) | Work::SyncValues = job.work {
                 self.finish(std::mem::take(&mut batch));
                 self.assemble(&mut batch, job);
                 self.finish(std::mem::take(&mut batch));
@@ -492,6 +497,10 @@ impl Writer {
                 set.extend(rows);
             }
             (Work::Moves(rows), _) => set.extend(rows),
+            (Work::Rewrite(replacements), _) => {
+                set.extend(replacements(self.engine.as_ref())?);
+                batch.sync = true;
+            }
             (Work::Barrier, _) => {}
             (Work::SyncValues, _) => self.engine.sync_values()?,
             (Work::Install { generation, applied, mark }, Some(group)) => {

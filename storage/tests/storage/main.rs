@@ -12,6 +12,7 @@ mod log;
 mod log_failpoints;
 mod messages;
 mod refused;
+mod repair;
 mod small_blocks;
 mod snapshots;
 mod stream;

@@ -70,7 +70,7 @@ fn remove(path: &Path) {
 #[test]
 fn a_refused_store_is_left_unchanged() {
     type Damage = fn(&Path);
-    let cases: [(&str, Damage); 19] = [
+    let cases: [(&str, Damage); 16] = [
         ("a flipped bit in the log", |dir| flip(&newest(&dir.join("db"), ".log"))),
         ("a truncated log", |dir| halve(&newest(&dir.join("db"), ".log"))),
         ("a missing log", |dir| remove(&newest(&dir.join("db"), ".log"))),
@@ -81,11 +81,6 @@ fn a_refused_store_is_left_unchanged() {
         ("a missing manifest", |dir| remove(&newest(&dir.join("db"), "MANIFEST"))),
         ("a missing CURRENT", |dir| remove(&dir.join("db/CURRENT"))),
         ("a missing database", |dir| remove(&dir.join("db"))),
-        ("a truncated segment", |dir| halve(&newest(&dir.join("values"), ".values"))),
-        ("a corrupt segment header", |dir| {
-            change(&newest(&dir.join("values"), ".values"), |bytes| bytes[0] ^= 1)
-        }),
-        ("missing segments", |dir| remove(&dir.join("values"))),
         ("a corrupt mark", |dir| flip(&dir.join("synced"))),
         ("a mark ahead of the log", |dir| {
             let sequence = 1_000_000_u64.to_le_bytes();

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use levee_protocol::ids::Seq;
-use levee_storage::{Batch, Durability, Error, Options, Payloads, SpaceClass, Storage, Sync};
+use levee_storage::{Batch, Durability, Options, Payloads, SpaceClass, Storage};
 
 use crate::stream::{GROUP, Stream, written};
 
@@ -267,53 +267,6 @@ fn an_export_shows_what_is_removed_and_moved_while_it_runs() {
 
     check(&Stream::open(&imported), 1..=100);
     check(&stream, 100..=100);
-}
-
-#[test]
-fn a_missing_or_truncated_segment_is_refused_by_name() {
-    for damage in [remove as fn(&Path), cut] {
-        let dir = tempfile::tempdir().unwrap();
-        {
-            let mut stream = Stream::open(&Storage::open(dir.path(), options()).unwrap());
-            publish(&mut stream, 1..=30);
-        }
-        let damaged = segments(dir.path()).remove(1);
-        damage(&damaged);
-
-        let refused = Storage::open(dir.path(), options()).err().unwrap().to_string();
-
-        assert!(refused.contains("value segment 2"), "{refused}");
-        assert!(refused.contains(&dir.path().display().to_string()), "{refused}");
-    }
-}
-
-fn remove(segment: &Path) {
-    fs::remove_file(segment).unwrap();
-}
-
-fn cut(segment: &Path) {
-    let bytes = fs::metadata(segment).unwrap().len();
-    fs::File::options().write(true).open(segment).unwrap().set_len(bytes / 2).unwrap();
-}
-
-#[test]
-fn a_flipped_bit_in_a_segment_is_an_error_and_never_other_data() {
-    let dir = tempfile::tempdir().unwrap();
-    {
-        let mut stream = Stream::open(&Storage::open(dir.path(), options()).unwrap());
-        publish(&mut stream, 1..=30);
-        stream.checkpoint();
-    }
-    let damaged = segments(dir.path()).remove(1);
-    let mut bytes = fs::read(&damaged).unwrap();
-    // In the middle of the first value, clear of the header and the padding.
-    bytes[64 << 10] ^= 0x10;
-    fs::write(&damaged, bytes).unwrap();
-
-    let storage = Storage::open(dir.path(), options()).unwrap();
-    let refused = storage.entry_log(GROUP, Sync::Always).err().unwrap();
-
-    assert!(matches!(refused, Error::Corruption { group: GROUP, .. }), "{refused}");
 }
 
 #[test]

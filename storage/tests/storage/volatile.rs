@@ -134,26 +134,32 @@ fn a_log_without_a_checkpoint_may_be_lost_as_a_whole() {
 }
 
 #[test]
-fn a_lost_block_that_a_checkpoint_covers_is_refused() {
+fn a_lost_block_that_a_checkpoint_covers_stays_in_the_log_as_a_finding() {
     let dir = tempfile::tempdir().unwrap();
     twenty(dir.path(), 10);
 
     zero(dir.path(), 10);
 
     let storage = Storage::open(dir.path(), Options::default()).unwrap();
-    let refused = storage.entry_log(GROUP, Sync::Never).map(drop);
-    assert!(matches!(refused, Err(Error::Corruption { .. })), "{refused:?}");
+    assert_whole_but_for_one_block(&storage, Sync::Never);
 }
 
 #[test]
-fn a_lost_block_of_a_synced_log_is_refused() {
+fn a_lost_block_of_a_synced_log_stays_in_it_as_a_finding() {
     let dir = tempfile::tempdir().unwrap();
     twenty(dir.path(), 10);
 
     zero(dir.path(), 15);
 
     let storage = Storage::open(dir.path(), Options::default()).unwrap();
-    let refused = storage.entry_log(GROUP, Sync::Always).map(drop);
+    assert_whole_but_for_one_block(&storage, Sync::Always);
+}
+
+fn assert_whole_but_for_one_block(storage: &Arc<Storage>, sync: Sync) {
+    let log = storage.entry_log(GROUP, sync).unwrap();
+    assert_eq!(log.last().unwrap().index, 19);
+    assert_eq!(storage.findings(GROUP).len(), 1);
+    let refused = log.read(0, 20, usize::MAX);
     assert!(matches!(refused, Err(Error::Corruption { .. })), "{refused:?}");
 }
 

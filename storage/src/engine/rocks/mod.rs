@@ -7,6 +7,7 @@
 
 mod cursor;
 mod inline;
+mod lost_values;
 mod setup;
 mod verify;
 mod wal;
@@ -40,7 +41,7 @@ use crate::engine::{
 use crate::error::Error;
 use crate::failpoints::{self, Failpoint};
 use crate::options::{Options, Payloads, RESERVE_BYTES_MIN};
-use crate::values::{Census, ValueLog, ValuePin, ValuePointer, WriteMode};
+use crate::values::{Census, ValueLog, ValuePin, ValuePointer};
 
 const DATABASE_DIR: &str = "db";
 const VALUES_DIR: &str = "values";
@@ -88,6 +89,8 @@ pub(crate) struct RocksEngine {
     pointer_lock: Mutex<()>,
     inline: InlineBlocks,
     wiped: Mutex<Wiped>,
+    /// The segments whose values are to be verified.
+    suspect_segments: Mutex<BTreeSet<u64>>,
     dir: PathBuf,
     /// `None` while the store is only verified.
     mark: Option<SyncMark>,
@@ -105,6 +108,7 @@ impl RocksEngine {
         let values = ValueLog::open(&dir.join(VALUES_DIR), options.value_segment_bytes, Arc::clone(memory))
             .map_err(|error| refused(dir, error))?;
         let engine = Self::new(dir, options, db, values, Some(mark));
+        engine.find_dangling_pointers().map_err(|error| refused(dir, error))?;
         engine.prepare_logs(options.prepared_log_bytes).map_err(|error| broken(error.to_string()))?;
         Ok(engine)
     }
@@ -120,6 +124,7 @@ impl RocksEngine {
             pointer_lock: Mutex::default(),
             inline: InlineBlocks::default(),
             wiped: Mutex::default(),
+            suspect_segments: Mutex::default(),
             dir: dir.to_path_buf(),
             mark,
         }
@@ -146,17 +151,6 @@ impl RocksEngine {
             self.db.flush()?;
         }
         Ok(())
-    }
-
-    /// Checks that every pointer refers to an existing segment of sufficient size. Volatile values lost in a
-    /// crash are detected when their Raft log is opened.
-    fn check_pointers(&self) -> Result<(), Error> {
-        let segments = self.values.segments();
-        self.each_pointer(&mut |key, place| match segments.get(&place.segment) {
-            Some(segment) if segment.writes == WriteMode::Volatile || segment.holds(place) => Ok(()),
-            Some(_) => Err(lost_value_error(key, place, "the file is truncated")),
-            None => Err(lost_value_error(key, place, "the file is missing")),
-        })
     }
 
     fn each_pointer(&self, visit: &mut PointerVisitor<'_>) -> Result<(), Error> {
@@ -568,6 +562,14 @@ impl Engine for RocksEngine {
 
     fn free_some(&self) -> Result<bool, Error> {
         self.values.free_some().map_err(value_log)
+    }
+
+    fn suspect_neighbors(&self, key: &[u8]) {
+        self.suspect_segment_of(key);
+    }
+
+    fn find_lost_values(&self, visit: &mut dyn FnMut(&[u8])) -> Result<(), Error> {
+        self.visit_lost_values(visit)
     }
 
     fn sync_values(&self) -> Result<(), Error> {

@@ -56,9 +56,6 @@ pub(crate) fn verify(dir: &Path, options: &Options) -> Result<Verdict, Error> {
     let values = ValueLog::open_read_only(&dir.join(VALUES_DIR), options.value_segment_bytes, Arc::default())
         .map_err(|error| refused(dir, error))?;
     let engine = RocksEngine::new(dir, options, db, values, None);
-    engine
-        .check_pointers()
-        .map_err(|error| Error::Open { dir: dir.to_path_buf(), reason: error.to_string() })?;
     crate::version::check_row(&engine)?;
     Ok(match prefix.gap {
         Some(gap) => Verdict::Torn(gap),
