@@ -69,6 +69,12 @@ impl Impairments {
         self.reported.lock().insert(node, groups.take(REPORTED_MAX).collect());
     }
 
+    /// Records whether this node's replica is unreadable. Returns whether that changed.
+    pub(crate) fn set_unreadable(&self, group: GroupId, is_unreadable: bool) -> bool {
+        let mut own = self.own.lock();
+        if is_unreadable { own.insert(group) } else { own.remove(&group) }
+    }
+
     /// Whether a leader resigned since the last call.
     pub(crate) fn take_resigned(&self) -> bool {
         self.has_resigned.swap(false, Ordering::AcqRel)
@@ -182,8 +188,7 @@ impl Group {
     /// Records whether this replica fails to read its stored data. While it does, it leaves leadership to a
     /// replica that can. Returns whether that changed.
     pub fn set_unreadable(&self, is_unreadable: bool) -> bool {
-        let mut own = self.0.election_triggers.impairments.own.lock();
-        if is_unreadable { own.insert(self.0.id) } else { own.remove(&self.0.id) }
+        self.0.election_triggers.impairments.set_unreadable(self.0.id, is_unreadable)
     }
 
     /// Whether this replica is recorded as failing to read its stored data.

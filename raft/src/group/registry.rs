@@ -24,6 +24,7 @@ use crate::machine::ReplicatedMachine;
 use crate::quiesce;
 use crate::quiesce::instance::{Configs, Instance, Opening};
 use crate::rebuild::{Rebuilds, read_loss};
+use crate::repair::Repairs;
 use crate::replication::codec;
 use crate::replication::network::{Network, SnapshotPermits};
 use crate::runtime::tasks::{run_blocking, spawn};
@@ -63,6 +64,7 @@ pub struct Groups {
     pub(crate) election_triggers: Arc<ElectionTriggers>,
     pub(crate) diverged_groups: Arc<DivergedGroups>,
     pub(crate) rebuilds: Rebuilds,
+    pub(crate) repairs: Arc<Repairs>,
     snapshot_permits: Arc<SnapshotPermits>,
     /// Notified when a group has been opened.
     opened: Notify,
@@ -97,6 +99,7 @@ impl Groups {
             election_triggers: Arc::default(),
             diverged_groups: Arc::default(),
             rebuilds: Rebuilds::default(),
+            repairs: Arc::default(),
             snapshot_permits: Arc::default(),
             opened: Notify::new(),
             this: Weak::clone(this),
@@ -107,6 +110,7 @@ impl Groups {
         spawn("checkpoints", checkpoints::run(groups.this.clone()));
         spawn("elections", election::run(groups.this.clone()));
         spawn("resting", quiesce::run(groups.this.clone()));
+        groups.start_repairs();
         groups
     }
 
@@ -225,7 +229,10 @@ impl Groups {
             transfer: Mutex::new(None),
             machine_dropped: Mutex::new(Some(when_gone)),
         });
-        core.open(Opening::Started).await?;
+        self.repairs.begin_opening(&core);
+        let opened = core.open(Opening::Started).await;
+        self.repairs.end_opening(&core, opened.is_err());
+        opened?;
         core.clear_vote_floor_if_reached();
         self.prompt_leader(&core);
         self.election_triggers.mark(group);

@@ -28,6 +28,8 @@ pub(crate) enum Kind {
     NodeHeartbeat = 8,
     /// From a replica that has lost state. Response: the receiver's vote, last log id and voters.
     Survey = 9,
+    /// Requests good copies of corrupt blocks and records. Response: the copies that the receiver has.
+    Copies = 20,
     /// The response to a failed request.
     Failed = 255,
 }
@@ -48,6 +50,7 @@ impl Kind {
             Self::SnapshotEnd,
             Self::NodeHeartbeat,
             Self::Survey,
+            Self::Copies,
             Self::Failed,
         ]
         .into_iter()

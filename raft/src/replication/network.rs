@@ -310,6 +310,12 @@ impl Link {
         codec::Reader::new(&begun.await?).number().map_err(malformed)
     }
 
+    fn export_failed(&self, error: &levee_storage::Error) -> RpcError {
+        let (group, target) = (self.network.group, self.target);
+        tracing::error!(%group, %target, "cannot send a snapshot, because reading it failed: {error}");
+        NetworkError::new(error).into()
+    }
+
     async fn send_snapshot(
         &self,
         transfer: u64,
@@ -322,7 +328,7 @@ impl Link {
             let (back, chunk) = read_blocking(reader, |reader| reader.next()).await?;
             reader = back;
             let Some(chunk) = chunk else { break };
-            let chunk = chunk.map_err(|error| NetworkError::new(&error))?;
+            let chunk = chunk.map_err(|error| self.export_failed(&error))?;
             let mut head = BytesMut::new();
             head.put_number(transfer);
             head.put_number(count);
@@ -459,7 +465,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
                 return Err(NetworkError::from_string("a snapshot without content").into());
             };
             let (reader, bytes) = read_blocking(reader, |reader| reader.bytes()).await?;
-            let bytes = bytes.map_err(|error| NetworkError::new(&error))?;
+            let bytes = bytes.map_err(|error| self.export_failed(&error))?;
             let reading = begun.elapsed();
             let (group, target) = (self.network.group, self.target);
             let turns = self.network.snapshot_permits.of(group, target, bytes);
@@ -480,7 +486,15 @@ impl RaftNetworkV2<TypeConfig> for Link {
                 }
                 Ok(transfer) => {
                     tracing::info!(%group, %target, meta = %snapshot.meta, "sending a snapshot");
-                    return self.send_snapshot(transfer, reader).await;
+                    let sent = self.send_snapshot(transfer, reader).await;
+                    if let Err(RpcError::Network(_)) = sent {
+                        // The export may have met corruption. The next one fails too until that is repaired.
+                        drop(turn);
+                        self.snapshot_backoff =
+                            (2 * self.snapshot_backoff).clamp(REJECTED_RETRY, NO_SPACE_RETRY);
+                        tokio::time::sleep(self.snapshot_backoff).await;
+                    }
+                    return sent;
                 }
                 Err(error) => {
                     self.snapshot_backoff = (2 * self.snapshot_backoff).clamp(REJECTED_RETRY, NO_SPACE_RETRY);

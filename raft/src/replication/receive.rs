@@ -97,6 +97,9 @@ impl Receiver for Groups {
         if kind == Kind::NodeHeartbeat as u8 {
             return ready(self.on_node_heartbeat(from, &frame));
         }
+        if kind == Kind::Copies as u8 {
+            return self.on_copies_request(frame);
+        }
         if kind == Kind::Survey as u8 {
             return self.on_survey(from, &frame);
         }
@@ -172,7 +175,9 @@ impl Groups {
             }
             Kind::SnapshotChunk => snapshot_chunk(group, from, frame),
             Kind::SnapshotEnd => snapshot_end(group, from, &frame.head),
-            Kind::NodeHeartbeat | Kind::Survey | Kind::Failed => Err(Refused::UnknownKind(frame.kind)),
+            Kind::NodeHeartbeat | Kind::Survey | Kind::Copies | Kind::Failed => {
+                Err(Refused::UnknownKind(frame.kind))
+            }
         }
     }
 }

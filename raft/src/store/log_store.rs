@@ -6,6 +6,9 @@
 //!
 //! Unsynced groups report an append once it is written, unless it changes the membership: a replica that lost
 //! such a change would count votes and acknowledgements against a quorum that no longer exists.
+//!
+//! A read that needs a corrupt block waits briefly for its repair. After that, applying fails and stops the
+//! group until the block is repaired, while replication only pauses.
 
 use std::fmt::Debug;
 use std::io;
@@ -17,15 +20,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::Stream;
 use levee_protocol::ids::GroupId;
-use levee_storage::kind::MEMBERSHIP;
-use levee_storage::{Batch, Durability, EntryLog, Error, LogEntry, Storage, Sync};
+use levee_storage::kind::{BLOCK, MEMBERSHIP};
+use levee_storage::{Batch, Durability, EntryLog, Error, Item, LogEntry, Storage, Sync};
 use openraft::OptionalSend;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use parking_lot::Mutex;
 
 use crate::replication::codec;
 use crate::runtime::tasks::run_blocking;
-use crate::store::state_machine::write_completion;
+use crate::store::state_machine::{read_applied_row, write_completion};
 use crate::types::{Entry, LogId, TypeConfig, Vote, log_id, stored_log_id};
 
 /// The log of one group. Clones share it; openraft reads through clones.
@@ -48,6 +51,9 @@ impl<F: FnOnce(Result<(), Error>) + Send + 'static> Written for F {}
 
 /// Interval between retries of an append while the disk is full.
 const DISK_FULL_RETRY: Duration = Duration::from_millis(200);
+/// How long a read waits for the repair of a block. Checkpoints of the group wait for an apply that does.
+const REPAIR_WAIT: Duration = Duration::from_secs(2);
+const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 impl LogStore {
     pub(crate) fn new(
@@ -110,12 +116,49 @@ impl LogStore {
         refused.lock().take().map_or(Ok(()), Err)
     }
 
-    fn read(&self, from: u64, to: u64, max_bytes: usize) -> Result<Vec<Entry>, io::Error> {
+    /// Reads about `read_bytes` of entries, up to the first corrupt block. Returns `None` if that is the first
+    /// entry and is not repaired in time.
+    async fn read(&self, from: u64, to: u64) -> Result<Option<Vec<Entry>>, io::Error> {
+        let mut stored = self.read_stored(from, to, self.read_bytes)?;
+        if stored.first().is_some_and(is_corrupt) {
+            self.wait_for_repair(from).await;
+            stored = self.read_stored(from, to, self.read_bytes)?;
+            if stored.first().is_some_and(is_corrupt) {
+                return Ok(None);
+            }
+        }
+        let intact = stored.into_iter().take_while(|stored| !is_corrupt(stored));
+        intact.map(|stored| self.decode(stored)).collect::<Result<_, _>>().map(Some)
+    }
+
+    fn read_stored(&self, from: u64, to: u64, bytes_max: usize) -> Result<Vec<LogEntry>, io::Error> {
         if from >= to {
             return Ok(Vec::new());
         }
-        let stored = self.log.read(from, to, max_bytes).map_err(io::Error::other)?;
-        stored.into_iter().map(|stored| self.decode(stored)).collect()
+        self.log.read_past_corruption(from, to, bytes_max).map_err(io::Error::other)
+    }
+
+    async fn wait_for_repair(&self, index: u64) {
+        let is_pending =
+            || self.storage.wait_for_repair(self.group, Item::Block(index), Duration::ZERO).is_some();
+        let repaired = async {
+            while is_pending() && !self.closing.load(Ordering::Acquire) {
+                tokio::time::sleep(REPAIR_POLL_INTERVAL).await;
+            }
+        };
+        let _ = tokio::time::timeout(REPAIR_WAIT, repaired).await;
+    }
+
+    /// Whether openraft applies this entry while it opens the group. Of other entries it then needs only the
+    /// ids and the memberships.
+    fn is_replayed(&self, index: u64) -> Result<bool, io::Error> {
+        let checkpoint = read_applied_row(&self.storage, self.group).map_err(io::Error::other)?;
+        let checkpointed = checkpoint.and_then(|checkpoint| checkpoint.last_log_id).map(|id| id.index);
+        Ok(Some(index) > checkpointed && Some(index) <= self.log.committed().map(|id| id.index))
+    }
+
+    fn corrupt_block_error(&self, index: u64) -> io::Error {
+        io::Error::other(format!("group {}: log entry {index} is corrupt and not repaired yet", self.group))
     }
 
     fn decode(&self, stored: LogEntry) -> Result<Entry, io::Error> {
@@ -154,10 +197,9 @@ impl RaftLogReader<TypeConfig> for LogStore {
     {
         let (from, to) = self.bounds(&range);
         let pieces = ChunkedReader { store: self.clone(), next: from, to, ready: Vec::new().into_iter() };
-        futures::stream::unfold(
-            pieces,
-            |mut pieces| async move { pieces.next().map(|entry| (entry, pieces)) },
-        )
+        futures::stream::unfold(pieces, |mut pieces| async move {
+            pieces.next().await.map(|entry| (entry, pieces))
+        })
     }
 
     async fn try_get_log_entries<R>(&mut self, range: R) -> Result<Vec<Entry>, io::Error>
@@ -165,7 +207,17 @@ impl RaftLogReader<TypeConfig> for LogStore {
         R: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
         let (from, to) = self.bounds(&range);
-        self.read(from, to, usize::MAX)
+        let mut entries = Vec::new();
+        for stored in self.read_stored(from, to, usize::MAX)? {
+            let index = stored.id.index;
+            if is_corrupt(&stored) && self.is_replayed(index)? {
+                let repaired = self.read(index, index + 1).await?;
+                entries.extend(repaired.ok_or_else(|| self.corrupt_block_error(index))?);
+            } else {
+                entries.push(self.decode(stored)?);
+            }
+        }
+        Ok(entries)
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
@@ -176,7 +228,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
-        let read = self.read(start, end, self.read_bytes);
+        // openraft sends a heartbeat in place of an empty read, and then reads again.
+        let read = self.read(start, end).await.map(Option::unwrap_or_default);
         // openraft purges nothing that it is sending, and sends a snapshot to a follower that needs purged
         // entries. So this reader's replication has been cancelled, which it notices next. An error would
         // stop the group.
@@ -185,6 +238,10 @@ impl RaftLogReader<TypeConfig> for LogStore {
         }
         read
     }
+}
+
+fn is_corrupt(entry: &LogEntry) -> bool {
+    entry.kind == BLOCK && entry.payload.is_empty()
 }
 
 /// Reads a range in chunks.
@@ -196,14 +253,15 @@ struct ChunkedReader {
 }
 
 impl ChunkedReader {
-    fn next(&mut self) -> Option<Result<Entry, io::Error>> {
+    async fn next(&mut self) -> Option<Result<Entry, io::Error>> {
         if let Some(entry) = self.ready.next() {
             return Some(Ok(entry));
         }
         if self.next >= self.to {
             return None;
         }
-        match self.store.read(self.next, self.to, self.store.read_bytes) {
+        let read = self.store.read(self.next, self.to).await;
+        match read.and_then(|read| read.ok_or_else(|| self.store.corrupt_block_error(self.next))) {
             Ok(entries) if entries.is_empty() => {
                 let (group, next) = (self.store.group, self.next);
                 self.next = self.to;

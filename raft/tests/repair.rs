@@ -1,0 +1,165 @@
+//! Corrupt blocks in the log are repaired from other replicas.
+#![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "tests")]
+
+mod support;
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use levee_protocol::ids::{GroupId, NodeId};
+use levee_protocol::record::BlockBuilder;
+use levee_protocol::time::Timestamp;
+use levee_raft::{Config, JoinMode, RepairOutcome};
+use levee_storage::kind::BLOCK;
+use levee_storage::{MemoryDisk, Options, RepairState, Storage, Sync, Table, VerifyPosition};
+use parking_lot::Mutex;
+
+use crate::support::{Cluster, ListMachine, Node, ids, until};
+
+const GROUP: GroupId = GroupId(16);
+const BLOCKS: usize = 6;
+
+/// Starts a node that keeps no block in memory, so that every read meets the corruption on its disk.
+fn start(cluster: &mut Cluster, number: u64, disk: MemoryDisk) {
+    let (id, options) = (NodeId(number), Options { tail_bytes: 0, ..Options::default() });
+    let storage = Storage::open_memory(disk.clone(), options).unwrap();
+    let node = Node::on(id, disk, storage, cluster.network.transport(id), cluster.config.clone());
+    cluster.nodes.insert(number, node);
+}
+
+async fn founded(count: u64) -> Cluster {
+    // No checkpoints, so that a restart applies the whole log again.
+    let config = Config { checkpoint_after: std::time::Duration::from_secs(3600), ..Config::default() };
+    let mut cluster = Cluster::new(0, config);
+    (1..=count).for_each(|number| start(&mut cluster, number, MemoryDisk::new()));
+    cluster.found(GROUP).await;
+    cluster
+}
+
+async fn publish(cluster: &Cluster) -> Vec<Bytes> {
+    let leader = cluster.nodes[&cluster.leader(GROUP).await].group(GROUP);
+    for number in 0..BLOCKS {
+        let mut block = BlockBuilder::default();
+        block.push(b"orders", b"", number.to_string().as_bytes());
+        leader.propose(BLOCK, block.finish(Timestamp(1)).as_bytes().clone()).await.unwrap();
+    }
+    cluster.converged(GROUP, BLOCKS).await
+}
+
+fn scrub(node: &Node) -> usize {
+    node.storage.verify(GROUP, VerifyPosition::default(), u64::MAX).unwrap().corrupt.len()
+}
+
+async fn until_whole(cluster: &Cluster) {
+    let is_whole = |node: &Node| !node.storage.is_corrupt(GROUP) && !node.group(GROUP).is_unreadable();
+    until("all findings to be repaired", || cluster.nodes.values().all(is_whole).then_some(())).await;
+    assert!(cluster.nodes.values().all(|node| scrub(node) == 0));
+}
+
+async fn until_state(node: &Node, state: RepairState) {
+    until("the state of the repair", || (node.storage.findings(GROUP).first()?.state == state).then_some(()))
+        .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_block_needs_one_good_copy_on_any_replica() {
+    let cluster = founded(3).await;
+    publish(&cluster).await;
+    let outcomes = Arc::new(Mutex::new(Vec::new()));
+    let seen = Arc::clone(&outcomes);
+    cluster.nodes[&1].groups.on_repair(Box::new(move |event| seen.lock().push(event.outcome.clone())));
+    for (number, blocks) in [(1, [0, 1]), (2, [0, 2]), (3, [1, 2])] {
+        assert!(blocks.into_iter().all(|block| cluster.nodes[&number].disk.flip_bit(Table::Blocks, block)));
+    }
+
+    assert!(cluster.nodes.values().all(|node| scrub(node) == 2));
+
+    until_whole(&cluster).await;
+    assert!(outcomes.lock().contains(&RepairOutcome::Found));
+    assert!(outcomes.lock().contains(&RepairOutcome::Repaired(NodeId(2))));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_replica_that_is_down_may_have_the_good_copy() {
+    let mut cluster = founded(3).await;
+    let published = publish(&cluster).await;
+    let down = cluster.kill(3);
+    assert!(cluster.nodes.values().all(|node| node.disk.flip_bit(Table::Blocks, 1)));
+
+    scrub(&cluster.nodes[&1]);
+    until_state(&cluster.nodes[&1], RepairState::Waiting).await;
+    start(&mut cluster, 3, down);
+    cluster.nodes.get_mut(&3).unwrap().open(GROUP, JoinMode::Existing).await;
+
+    until_whole(&cluster).await;
+    assert_eq!(cluster.converged(GROUP, BLOCKS).await, published);
+}
+
+#[tokio::test(start_paused = true)]
+async fn without_a_good_copy_nothing_is_discarded_and_the_group_goes_on() {
+    let cluster = founded(3).await;
+    publish(&cluster).await;
+    assert!(cluster.nodes.values().all(|node| node.disk.flip_bit(Table::Blocks, 1)));
+
+    scrub(&cluster.nodes[&1]);
+
+    for node in cluster.nodes.values() {
+        until_state(node, RepairState::NoGoodCopy).await;
+    }
+    support::put_somewhere(&cluster, GROUP, "more").await;
+    assert!(cluster.nodes[&2].disk.flip_bit(Table::Blocks, 1), "the bit flips back");
+    until_whole(&cluster).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn replicas_that_all_restart_with_corrupt_unapplied_entries_repair_each_other() {
+    let mut cluster = founded(3).await;
+    let published = publish(&cluster).await;
+    for number in 1..=3 {
+        let disk = cluster.kill(number);
+        // The last block is not known to be committed.
+        let block = [0, 2, BLOCKS as u64 - 1][number as usize - 1];
+        assert!(disk.flip_bit(Table::Blocks, block));
+        start(&mut cluster, number, disk);
+    }
+
+    let opening = cluster.nodes.values_mut().map(|node| node.open(GROUP, JoinMode::Existing));
+    futures::future::join_all(opening).await;
+
+    assert_eq!(cluster.converged(GROUP, BLOCKS).await, published);
+    until_whole(&cluster).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_group_that_fails_to_open_is_repaired_and_reported_for_reopening() {
+    let mut cluster = founded(3).await;
+    let published = publish(&cluster).await;
+    let disk = cluster.kill(3);
+    assert!(disk.flip_bit(Table::Blocks, 0));
+    start(&mut cluster, 3, disk);
+    cluster.network.isolate(NodeId(3));
+    let node = &cluster.nodes[&3];
+    let machine = ListMachine::load(&node.storage, GROUP).0;
+    assert!(node.groups.open(GROUP, Sync::Always, machine, JoinMode::Existing).await.is_err());
+
+    cluster.network.heal();
+
+    assert_eq!(node.groups.wait_for_repaired().await, [GROUP].into());
+    cluster.nodes.get_mut(&3).unwrap().open(GROUP, JoinMode::Existing).await;
+    assert_eq!(cluster.converged(GROUP, BLOCKS).await, published);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_with_a_corrupt_block_fills_a_new_member() {
+    let mut cluster = founded(2).await;
+    let published = publish(&cluster).await;
+    let leader = cluster.leader(GROUP).await;
+    assert!(cluster.nodes[&leader].disk.flip_bit(Table::Blocks, 2));
+    start(&mut cluster, 3, MemoryDisk::new());
+    cluster.nodes.get_mut(&3).unwrap().open(GROUP, JoinMode::Joining).await;
+
+    cluster.nodes[&leader].group(GROUP).change_voters(ids(1..=3)).await.unwrap();
+
+    assert_eq!(cluster.converged(GROUP, BLOCKS).await, published);
+    until_whole(&cluster).await;
+}
