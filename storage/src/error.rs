@@ -67,6 +67,10 @@ pub enum Error {
         /// The block or record, if a copy from another replica can replace it.
         finding: Option<Finding>,
     },
+    /// The group may have lost rows to a corrupt file, and serves none until it is reset. See
+    /// [`Storage::loss`](crate::Storage::loss).
+    #[error("group {0} has lost rows to a corrupt file of the store")]
+    Lost(GroupId),
     /// A row that a caller stored does not decode, although its checksum matches.
     #[error("{0}; the store may be from a newer release")]
     Undecodable(String),

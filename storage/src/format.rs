@@ -4,8 +4,10 @@
 //! <dir>/LEVEE    locked while in use; names the holder
 //! <dir>/format   the format version (version.rs)
 //! <dir>/synced   how far the disk was synced (mark.rs)
-//! <dir>/db/      RocksDB
+//! <dir>/db/      RocksDB; after a salvage `db.<n>`, until the next start (engine/rocks/salvage/directories.rs)
 //! <dir>/values/  segments of the value log (values/segment.rs)
+//! <dir>/raft-state   identity, votes and log ends, in case the store is set aside (engine/rocks/state_file.rs)
+//! <dir>/set-aside/   damaged stores and table files (engine/rocks/salvage/set_aside.rs)
 //! ```
 //!
 //! nats-server keeps its streams in the same directory, under `<dir>/<account>/streams/<stream>/`. They are

@@ -7,9 +7,11 @@ mod checksummed;
 mod engine;
 mod error;
 mod failpoints;
+mod file_scrub;
 mod format;
 mod gc;
 mod log;
+mod loss;
 mod metrics;
 mod options;
 mod repair;
@@ -26,11 +28,13 @@ pub use engine::keys::Table;
 pub use engine::memory::MemoryDisk;
 pub use engine::{DiskUsage, Durability};
 pub use error::Error;
+pub use file_scrub::{FileProgress, FileScrub};
 pub use format::streams_of_nats_server;
 pub use gc::cleaning::CleanReport;
 pub use log::entry_log::EntryLog;
 pub use log::entry_row::kind;
 pub use log::group::{LogEntry, LogId, Sync};
+pub use loss::{Loss, Replaced};
 pub use options::{Options, Payloads};
 pub use repair::{
     Confirmed, Finding, Item, Offer, Relocation, RepairState, VerifyPosition, VerifyStep, Wanted,

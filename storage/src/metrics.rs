@@ -24,6 +24,14 @@ pub(crate) fn failed() {
     gauge!("levee_storage_failed").set(1.0);
 }
 
+pub(crate) fn salvaged() {
+    counter!("levee_storage_salvages_total").increment(1);
+}
+
+pub(crate) fn set_aside(bytes: u64) {
+    gauge!("levee_storage_set_aside_bytes").set(bytes as f64);
+}
+
 pub(crate) fn disk_full() {
     counter!("levee_storage_disk_full_refusals_total").increment(1);
 }

@@ -37,6 +37,9 @@ pub struct Options {
     /// Free disk space below which messages are refused. Default 256 MiB, never less than 64 MiB: queued and
     /// buffered writes and running compactions must still fit, or the storage fails until it is restarted.
     pub reserve_bytes: u64,
+    /// Whether other servers can refill this store. If so, a store that cannot be opened or has lost synced
+    /// writes is set aside and replaced. Default false, which refuses such a store.
+    pub has_peers: bool,
 }
 
 /// Where message blocks are stored. A store can be opened with any variant, whichever it was written with.
@@ -69,6 +72,7 @@ impl Default for Options {
             value_segment_bytes: 128 << 20,
             prepared_log_bytes: 16 << 20,
             reserve_bytes: 256 << 20,
+            has_peers: false,
         }
     }
 }

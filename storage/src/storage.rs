@@ -194,12 +194,17 @@ impl Storage {
     /// Stores a node row and blocks until it is synced.
     pub fn put_node_row(&self, key: &str, value: &[u8]) -> Result<(), Error> {
         let work = Work::NodeRow { key: key.as_bytes().to_vec(), value: value.to_vec() };
-        self.run(None, work, 0)
+        self.run(None, work, 0)?;
+        if let Some(rocks) = self.engine.rocks() {
+            rocks.node_row_changed();
+        }
+        Ok(())
     }
 
     /// Opens or creates the log of a group. Scans the stored log and refuses one with a gap or a corrupt row.
     /// Corrupt blocks become findings.
     pub fn entry_log(self: &Arc<Self>, group: GroupId, sync: Sync) -> Result<EntryLog, Error> {
+        self.check_not_lost(group)?;
         let group = self.group(group)?;
         EntryLog::open(self, group, sync)
     }

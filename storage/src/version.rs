@@ -7,7 +7,7 @@
 //! | version | has |
 //! |---|---|
 //! | 2 | stream rows that cover many removed messages at once |
-//! | 3 | log commands and rows of feature level 2; small blocks in the value log |
+//! | 3 | log commands and rows of feature level 2; small blocks in the value log; lost groups |
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -28,9 +28,11 @@ pub const FORMAT_INITIAL: u32 = 2;
 pub const FORMAT_NEWEST: u32 = 3;
 /// The first format version in which small blocks are moved to the value log.
 pub(crate) const FORMAT_SMALL_VALUES: u32 = 3;
+/// The first format version that marks lost groups.
+pub(crate) const FORMAT_WITH_LOSSES: u32 = 3;
 
-const ROW_KEY: &[u8] = b"\0format";
-const FILE: &str = "format";
+pub(crate) const ROW_KEY: &[u8] = b"\0format";
+pub(crate) const FILE: &str = "format";
 const FILE_UNFINISHED: &str = "format.tmp";
 /// The file's first line is this text and the version. Later lines are ignored.
 const FILE_PREFIX: &str = "levee store format ";

@@ -71,7 +71,8 @@ async fn a_corrupt_write_ahead_log_is_left_as_it_is_and_can_be_repaired() -> Res
         files(cluster.node(0).store())?.into_iter().find_map(find).context("no log has it")?;
     flip(&log, offset, 0)?;
 
-    assert_refused_unchanged(&mut cluster, "the write-ahead log is truncated or corrupt").await?;
+    assert_refused_unchanged(&mut cluster, "the write-ahead log or the MANIFEST is truncated or corrupt")
+        .await?;
 
     flip(&log, offset, 0)?;
     cluster.start(0)?;

@@ -17,11 +17,12 @@ use crate::jetstream::meta::bootstrap::Membership;
 pub(super) async fn verify(config: &Arc<Config>) -> Result<Option<VerifiedStore>, StartError> {
     let Some(dir) = data_dir(config) else { return Ok(None) };
     let config = Arc::clone(config);
-    let verify = move || VerifiedStore::verify(&dir, Options::default(), |storage| dry_run(storage, &config));
+    let options = Options { has_peers: config.cluster.is_some(), ..Options::default() };
+    let verify = move || VerifiedStore::verify(&dir, options, |storage| dry_run(storage, &config));
     blocking(verify).await.map(Some)
 }
 
-/// Recovers or creates the store.
+/// Recovers, salvages, replaces or creates the store.
 pub(super) async fn open(verified: Option<VerifiedStore>) -> Result<Option<Arc<Storage>>, StartError> {
     let Some(verified) = verified else { return Ok(None) };
     Ok(Some(blocking(move || verified.open()).await?))

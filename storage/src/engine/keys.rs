@@ -4,7 +4,7 @@
 //! |---|---|---|---|
 //! | `entries` | group, index | log id, kind, checksum; small payload inline | log append, truncate, purge |
 //! | `blocks` | group, generation, index | a publish batch as it was proposed | log append; truncate, cleaning |
-//! | `hard_state` | group, item | vote, committed, purge floor, generation | log store |
+//! | `hard_state` | group, item | vote, committed, purge floor, generation, loss | log store |
 //! | `block_index` | group, generation, tag, number | sequence ranges of blocks, dead blocks | checkpoint, cleaning |
 //! | `kept` | group, generation, sequence | one record relocated from a mostly dead block | cleaning, checkpoint |
 //! | `state` | group, generation, kind, key | the state machine's rows, opaque | checkpoint |
@@ -152,6 +152,10 @@ pub(crate) enum HardItem {
     Purged = 3,
     Generation = 4,
     Importing = 5,
+    /// The group may have lost rows.
+    Lost = 6,
+    /// The last entry that was appended. Only among the redundant rows.
+    Appended = 7,
 }
 
 pub(crate) fn entry(group: GroupId, index: u64) -> Vec<u8> {

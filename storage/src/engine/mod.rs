@@ -43,6 +43,11 @@ pub(crate) trait Engine: View + 'static {
     /// are on stable storage. After an error, the state of the disk is unknown.
     fn write(&self, set: WriteSet, durability: Durability) -> Result<(), Error>;
 
+    /// The RocksDB engine behind this one, for what concerns its files.
+    fn rocks(&self) -> Option<&rocks::RocksEngine> {
+        None
+    }
+
     /// Records how far the store is synced, if the engine tracks that. The writer calls it after a synced
     /// write, once the callbacks have run.
     fn advance_sync_mark(&self) -> Result<(), Error> {

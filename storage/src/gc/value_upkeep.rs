@@ -131,6 +131,9 @@ impl<'a> ValueUpkeep<'a> {
             if let Err(error) = self.engine.clean_values(is_quiet, &mut |set| self.write(set)) {
                 tracing::warn!(%error, "failed to reclaim the space of removed messages; will retry");
             }
+            if let Some(rocks) = self.engine.rocks() {
+                rocks.poll_state_file();
+            }
             self.next_cleaning = now() + INTERVAL.max(started.elapsed() * CLEANING_SHARE);
         }
         self.is_freeing = self.engine.free_some().unwrap_or_else(|error| {

@@ -70,6 +70,12 @@ impl<'a> EntryRow<'a> {
         Self::fields(index, value).ok_or_else(|| damaged("it does not decode"))
     }
 
+    /// The id in a row, without verifying the row.
+    pub(crate) fn id(index: u64, value: &[u8]) -> Option<LogId> {
+        let mut fields = Fields(value.get(2..)?);
+        Some(LogId { raft_term: fields.u64()?, node: NodeId(fields.u64()?), index })
+    }
+
     fn fields(index: u64, value: &'a [u8]) -> Option<Self> {
         let mut fields = Fields(value);
         fields.u8()?;

@@ -404,7 +404,7 @@ pub(crate) fn encode_log_id(id: LogId) -> Bytes {
     append_checksum(value)
 }
 
-fn decode_log_id(value: &[u8]) -> Option<LogId> {
+pub(crate) fn decode_log_id(value: &[u8]) -> Option<LogId> {
     let mut fields = Fields(value);
     let id = LogId { raft_term: fields.u64()?, node: NodeId(fields.u64()?), index: fields.u64()? };
     fields.end()?;

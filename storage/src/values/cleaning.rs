@@ -41,6 +41,11 @@ impl Census {
         }
     }
 
+    /// Exempts the segments below this number from cleaning.
+    pub(crate) fn spare_below(&mut self, segment: u64) {
+        self.live.retain(|number, _| *number >= segment);
+    }
+
     /// The live bytes in these segments.
     pub(crate) fn live_in(&self, segments: &BTreeSet<u64>) -> u64 {
         segments.iter().filter_map(|number| self.live.get(number)).sum()

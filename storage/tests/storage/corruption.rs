@@ -108,53 +108,6 @@ fn blocks_after_a_corrupt_one_are_still_cleaned() {
 }
 
 #[test]
-fn a_flipped_byte_in_a_table_file_is_an_error_and_never_other_data() {
-    let dir = tempfile::tempdir().unwrap();
-    let text = "x".repeat(1000);
-    let written = {
-        let options = Options { write_buffer_bytes: 4 << 20, ..Options::default() };
-        let mut stream = Stream::open(&Storage::open(dir.path(), options).unwrap());
-        for number in 0..400 {
-            stream.publish(&[text.as_str(); 20], number);
-        }
-        stream.checkpoint();
-        stream.last_seq
-    };
-    let tables = files(&dir.path().join("db"), "sst");
-    assert!(!tables.is_empty(), "enough was written for a flush");
-    let mut errors = 0;
-    for table in &tables {
-        let whole = fs::read(table).unwrap();
-        let mut damaged = whole.clone();
-        let middle = damaged.len() / 2;
-        damaged[middle] ^= 0x10;
-        fs::write(table, &damaged).unwrap();
-
-        let outcome = (|| {
-            let storage = Storage::open(dir.path(), Options::default())?;
-            storage.entry_log(GROUP, Sync::Always)?;
-            let messages = storage.messages(GROUP)?;
-            let mut next = 1;
-            messages.scan(levee_protocol::ids::Seq(0), &mut |seq, record| {
-                assert_eq!((seq.0, record.payload), (next, text.as_bytes()));
-                next += 1;
-                std::ops::ControlFlow::Continue(())
-            })?;
-            Ok::<_, Error>(next - 1)
-        })();
-
-        match outcome {
-            Ok(found) => assert_eq!(found, written),
-            Err(_) => errors += 1,
-        }
-        if table.exists() {
-            fs::write(table, &whole).unwrap();
-        }
-    }
-    assert!(errors > 0, "{} files were corrupted without an error", tables.len());
-}
-
-#[test]
 fn a_write_ahead_log_that_lost_acknowledged_writes_is_refused() {
     for damage in [cut as fn(&mut Vec<u8>), flip] {
         let dir = tempfile::tempdir().unwrap();

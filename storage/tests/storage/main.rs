@@ -13,6 +13,8 @@ mod log_failpoints;
 mod messages;
 mod refused;
 mod repair;
+mod salvage;
+mod set_aside;
 mod small_blocks;
 mod snapshots;
 mod stream;

@@ -70,18 +70,15 @@ fn remove(path: &Path) {
 #[test]
 fn a_refused_store_is_left_unchanged() {
     type Damage = fn(&Path);
-    let cases: [(&str, Damage); 16] = [
+    let cases: [(&str, Damage); 13] = [
         ("a flipped bit in the log", |dir| flip(&newest(&dir.join("db"), ".log"))),
         ("a truncated log", |dir| halve(&newest(&dir.join("db"), ".log"))),
         ("a missing log", |dir| remove(&newest(&dir.join("db"), ".log"))),
-        ("a truncated table", |dir| halve(&newest(&dir.join("db"), ".sst"))),
-        ("a missing table", |dir| remove(&newest(&dir.join("db"), ".sst"))),
         ("a flipped bit in the manifest", |dir| flip(&newest(&dir.join("db"), "MANIFEST"))),
         ("a truncated manifest", |dir| halve(&newest(&dir.join("db"), "MANIFEST"))),
         ("a missing manifest", |dir| remove(&newest(&dir.join("db"), "MANIFEST"))),
         ("a missing CURRENT", |dir| remove(&dir.join("db/CURRENT"))),
         ("a missing database", |dir| remove(&dir.join("db"))),
-        ("a corrupt mark", |dir| flip(&dir.join("synced"))),
         ("a mark ahead of the log", |dir| {
             let sequence = 1_000_000_u64.to_le_bytes();
             let checksum = crc32c::crc32c(&sequence).to_le_bytes();

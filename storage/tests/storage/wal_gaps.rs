@@ -81,7 +81,7 @@ impl Crashed {
     fn assert_refused_unchanged(&self) {
         let before = fingerprint(&self.dir);
         let refused = Storage::open(&self.dir, options()).err().unwrap().to_string();
-        assert!(refused.contains("the write-ahead log is truncated or corrupt"), "{refused}");
+        assert!(refused.contains("the write-ahead log or the MANIFEST is truncated"), "{refused}");
         assert_eq!(fingerprint(&self.dir), before);
     }
 }

@@ -18,14 +18,26 @@ pub(super) struct RocksCursor<'a> {
     iterator: DBRawIterator<'a>,
     how: Scan,
     started: bool,
+    /// Whether the iterator is already at the next row.
+    is_ahead: bool,
 }
 
 impl<'a> RocksCursor<'a> {
     pub(super) fn new(iterator: DBRawIterator<'a>, how: Scan) -> Self {
-        Self { iterator, how, started: false }
+        Self { iterator, how, started: false, is_ahead: false }
+    }
+
+    /// Seeks to the first row now, so that a failure shows before the cursor is handed out.
+    pub(super) fn started(mut self) -> Result<Self, Error> {
+        self.advance()?;
+        self.is_ahead = true;
+        Ok(self)
     }
 
     fn advance(&mut self) -> Result<(), Error> {
+        if std::mem::take(&mut self.is_ahead) {
+            return Ok(());
+        }
         match (self.started, self.how) {
             (false, Scan::Forward | Scan::Bulk) => self.iterator.seek_to_first(),
             (false, Scan::Backward) => self.iterator.seek_to_last(),

@@ -17,10 +17,9 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use rocksdb::properties;
 
-use super::cursor::{RocksCursor, read_options};
 use super::{RocksEngine, value_log};
 use crate::engine::keys::{KeyRange, Table};
-use crate::engine::{Cursor, Engine, MoveProgress, Operation, Scan, WriteSet};
+use crate::engine::{Engine, MoveProgress, Operation, WriteSet};
 use crate::error::Error;
 use crate::failpoints::{self, Failpoint};
 use crate::write::space::now;
@@ -205,7 +204,7 @@ impl RocksEngine {
     /// Reclaims the space of a backlog that was moved. May be slow.
     pub(super) fn compact_moved_backlog(&self) {
         // A snapshot would keep the moved rows alive.
-        if self.db.property_int_value(properties::NUM_SNAPSHOTS).is_ok_and(|count| count == Some(0))
+        if self.db().property_int_value(properties::NUM_SNAPSHOTS).is_ok_and(|count| count == Some(0))
             && self.inline.needs_compaction.swap(false, Ordering::Relaxed)
         {
             self.compact(Table::Blocks);
@@ -214,14 +213,13 @@ impl RocksEngine {
 
     fn move_due(&self, write: &mut dyn FnMut(WriteSet) -> Result<(), Error>) -> Result<(), Error> {
         let due = self.inline.state.lock().due(now());
-        let table = self.family(Table::Blocks);
         let mut blocks = Vec::with_capacity(due.len());
         // An unreadable block must not keep the others in the table.
         let mut unreadable = Ok(());
         for key in due {
-            match self.db.get_cf(table, &key) {
+            match self.with_database(|db| Ok(db.get_cf(db.family(Table::Blocks), &key)?)) {
                 Ok(value) => blocks.extend(value.map(|value| (key, Bytes::from(value)))),
-                Err(error) => unreadable = Err(error.into()),
+                Err(error) => unreadable = Err(error),
             }
         }
         self.move_blocks(blocks, write).and(unreadable)
@@ -229,9 +227,8 @@ impl RocksEngine {
 
     fn move_backlog(&self, write: &mut dyn FnMut(WriteSet) -> Result<(), Error>) -> Result<(), Error> {
         let Some(backlog) = self.inline.state.lock().backlog.clone() else { return Ok(()) };
-        let options = read_options(&KeyRange { from: backlog.from.clone(), ..KeyRange::all() }, Scan::Bulk);
-        let rows = self.db.raw_iterator_cf_opt(self.family(Table::Blocks), options);
-        let mut rows = RocksCursor::new(rows, Scan::Bulk);
+        let range = KeyRange { from: backlog.from.clone(), ..KeyRange::all() };
+        let mut rows = self.scan_family(Table::Blocks.name(), &range);
         let (mut blocks, mut bytes, mut rest) = (Vec::new(), 0, None);
         while let Some((key, value)) = rows.next()? {
             if bytes >= BATCH_BYTES_MAX || blocks.len() >= BATCH_BLOCKS_MAX {

@@ -2,10 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use super::cursor::{RocksCursor, read_options};
-use super::{RocksEngine, value_log};
+use super::{POINTERS, RocksEngine, value_log};
 use crate::engine::keys::KeyRange;
-use crate::engine::{Cursor as _, Scan};
 use crate::error::Error;
 use crate::log::entry_row::has_valid_checksum;
 use crate::values::{ValuePointer, WriteMode};
@@ -33,7 +31,7 @@ impl RocksEngine {
     }
 
     pub(super) fn suspect_segment_of(&self, key: &[u8]) {
-        if let Ok(Some(place)) = self.pointer(key) {
+        if let Ok(Some(place)) = Self::pointer(&self.db(), key) {
             self.suspect_segments.lock().insert(place.segment);
         }
     }
@@ -49,7 +47,7 @@ impl RocksEngine {
         drop(self.pointer_lock.lock());
         self.each_decodable_pointer(&mut |key, place| {
             // Cleaning may have moved the value since the cursor was created.
-            let is_current = || self.pointer(key).is_ok_and(|now| now == Some(place));
+            let is_current = || Self::pointer(&self.db(), key).is_ok_and(|now| now == Some(place));
             if suspects.contains(&place.segment) && !self.is_intact(place) && is_current() {
                 visit(key);
             }
@@ -64,8 +62,7 @@ impl RocksEngine {
 
     /// A pointer that does not decode is reported by the read of its block.
     fn each_decodable_pointer(&self, visit: &mut dyn FnMut(&[u8], ValuePointer)) -> Result<(), Error> {
-        let options = read_options(&KeyRange::all(), Scan::Bulk);
-        let mut rows = RocksCursor::new(self.db.raw_iterator_cf_opt(self.pointers(), options), Scan::Bulk);
+        let mut rows = self.scan_family(POINTERS, &KeyRange::all());
         while let Some((key, row)) = rows.next()? {
             if let Some(place) = ValuePointer::decode(row) {
                 visit(key, place);

@@ -6,9 +6,14 @@
 //! `inline.rs` moves their blocks later.
 
 mod cursor;
+mod database;
 mod inline;
 mod lost_values;
+mod redundant;
+mod salvage;
+mod scan;
 mod setup;
+mod state_file;
 mod verify;
 mod wal;
 mod wipe;
@@ -22,12 +27,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use levee_protocol::ids::GroupId;
-use parking_lot::{Mutex, RwLock};
-use rocksdb::{ColumnFamily, DB, LiveFile, Snapshot, WriteBatch, WriteOptions};
+use parking_lot::{Mutex, ReentrantMutex, RwLock};
+use rocksdb::{LiveFile, Snapshot, WriteBatch};
 
 use self::cursor::{BlocksCursor, RocksCursor, ValueReader, read_options};
+use self::database::Database;
 use self::inline::{InlineBlocks, InlineChange};
-use self::setup::{database_options, families};
+pub(crate) use self::salvage::start::{Damage, mend, only_copy};
+#[allow(unused_imports, reason = "for the read-only store")]
+pub(crate) use self::salvage::{DamagedFile, ScrubPosition, open_best_effort};
+use self::salvage::{Salvages, start};
+use self::scan::{Failed, Watched};
 pub(crate) use self::verify::{Verdict, close_gap, verify};
 pub(crate) use self::wal::Gap;
 use self::wipe::Wiped;
@@ -70,23 +80,24 @@ const DEAD_ROWS_MAX: usize = 4096;
 /// The number of attempts a reader makes when cleaning moves a value concurrently.
 const MOVES_MAX: usize = 8;
 
-const RESTORE: &str =
-    "if this server's streams have replicas elsewhere, move the directory away and let them restore it";
-
 /// Visitor that receives a key of `blocks` and its value pointer.
 type PointerVisitor<'a> = dyn FnMut(&[u8], ValuePointer) -> Result<(), Error> + 'a;
 
 pub(crate) struct RocksEngine {
-    db: DB,
+    /// Replaced by a salvage.
+    db: RwLock<Arc<Database>>,
     values: ValueLog,
-    payloads: Payloads,
+    options: Options,
     reserve_bytes: u64,
     /// Whether a block was removed since the last cleaning pass.
     removed: AtomicBool,
     /// Ranges of small rows that were deleted, and may still take space.
     dead_rows: Mutex<Vec<(Table, KeyRange)>>,
-    /// Held from appending values until their pointers are in the database.
-    pointer_lock: Mutex<()>,
+    /// Held from appending values until their pointers are in the database, and during a salvage. Reentrant,
+    /// because a write may start one.
+    pointer_lock: ReentrantMutex<()>,
+    salvages: Salvages,
+    saved: Mutex<state_file::Saved>,
     inline: InlineBlocks,
     wiped: Mutex<Wiped>,
     /// The segments whose values are to be verified.
@@ -100,28 +111,29 @@ impl RocksEngine {
     /// Opens or creates the database in `dir`, which the caller has locked and [verified](verify()).
     pub(crate) fn open(dir: &Path, options: &Options, memory: &Arc<BufferPool>) -> Result<Self, Error> {
         let broken = |reason: String| Error::Open { dir: dir.to_path_buf(), reason };
-        let database = dir.join(DATABASE_DIR);
-        std::fs::create_dir_all(&database).map_err(|error| broken(error.to_string()))?;
+        let db = start::open(dir, options)?;
         let mark = SyncMark::open(&dir.join(MARK_FILE)).map_err(|error| broken(error.to_string()))?;
-        let db = DB::open_cf_descriptors(&database_options(&database, options), &database, families(options))
-            .map_err(|error| refused(dir, error))?;
         let values = ValueLog::open(&dir.join(VALUES_DIR), options.value_segment_bytes, Arc::clone(memory))
             .map_err(|error| refused(dir, error))?;
         let engine = Self::new(dir, options, db, values, Some(mark));
-        engine.find_dangling_pointers().map_err(|error| refused(dir, error))?;
-        engine.prepare_logs(options.prepared_log_bytes).map_err(|error| broken(error.to_string()))?;
+        engine.with_database(|_| engine.find_dangling_pointers()).map_err(|error| refused(dir, error))?;
+        let prepared = engine.with_database(|db| engine.prepare_logs(db, options.prepared_log_bytes));
+        prepared.map_err(|error| broken(error.to_string()))?;
+        engine.save_state_file();
         Ok(engine)
     }
 
-    fn new(dir: &Path, options: &Options, db: DB, values: ValueLog, mark: Option<SyncMark>) -> Self {
+    fn new(dir: &Path, options: &Options, db: Database, values: ValueLog, mark: Option<SyncMark>) -> Self {
         Self {
-            db,
+            db: RwLock::new(Arc::new(db)),
             values,
-            payloads: options.payloads,
+            options: options.clone(),
             reserve_bytes: options.reserve_bytes.max(RESERVE_BYTES_MIN),
             removed: AtomicBool::new(true),
             dead_rows: Mutex::default(),
-            pointer_lock: Mutex::default(),
+            pointer_lock: ReentrantMutex::default(),
+            salvages: Salvages::default(),
+            saved: Mutex::default(),
             inline: InlineBlocks::default(),
             wiped: Mutex::default(),
             suspect_segments: Mutex::default(),
@@ -130,9 +142,18 @@ impl RocksEngine {
         }
     }
 
+    /// The current database. Reads and writes go through `with_database`, which survives corruption.
+    fn db(&self) -> Arc<Database> {
+        Arc::clone(&self.db.read())
+    }
+
+    fn is_read_only(&self) -> bool {
+        self.mark.is_none()
+    }
+
     /// Preallocates two files that RocksDB will recycle as its log. Without them, the first fsyncs of a
     /// process, and those after each switch to a new file, would cost about twice as much.
-    fn prepare_logs(&self, bytes: usize) -> Result<(), Error> {
+    fn prepare_logs(&self, db: &Database, bytes: usize) -> Result<(), Error> {
         let needed = self.reserve_bytes + (PREPARED_LOGS * bytes) as u64;
         if bytes == 0 || self.disk_free()? < needed {
             // A full disk must not keep a node from starting, because only a running node can delete data.
@@ -144,25 +165,17 @@ impl RocksEngine {
                 let mut batch = WriteBatch::default();
                 // Goes to the write-ahead log only.
                 batch.put_log_data(&filler);
-                self.db.write(batch)?;
+                db.write(batch)?;
             }
             // Writing and flushing a row makes RocksDB start a new log file and release this one.
-            self.db.put(FILLER_KEY, [])?;
-            self.db.flush()?;
+            db.put(FILLER_KEY, redundant::COMPLETE)?;
+            db.flush()?;
         }
         Ok(())
     }
 
     fn each_pointer(&self, visit: &mut PointerVisitor<'_>) -> Result<(), Error> {
-        let options = read_options(&KeyRange::all(), Scan::Bulk);
-        visit_pointers(
-            RocksCursor::new(self.db.raw_iterator_cf_opt(self.pointers(), options), Scan::Bulk),
-            visit,
-        )
-    }
-
-    fn family(&self, table: Table) -> &ColumnFamily {
-        self.db.cf_handle(table.name()).expect("every table was opened as a column family")
+        visit_pointers(&mut *self.scan_family(POINTERS, &KeyRange::all()), visit)
     }
 
     /// Whether some file holds only keys of the range and can be dropped. RocksDB does not drop files of
@@ -174,11 +187,7 @@ impl RocksEngine {
                 && file.start_key.as_ref().is_some_and(|start| *start >= range.from)
                 && file.end_key.as_ref().is_some_and(|end| *end <= range.to)
         };
-        Ok(self.db.live_files()?.iter().any(is_within))
-    }
-
-    fn pointers(&self) -> &ColumnFamily {
-        self.db.cf_handle(POINTERS).expect("it was opened with the tables")
+        Ok(self.db().live_files()?.iter().any(is_within))
     }
 
     /// Appends the large values of a set to the value log, and the small ones if that costs no extra fsync.
@@ -190,7 +199,7 @@ impl RocksEngine {
                 large.filter(|(keep, _)| *keep == wanted).map(|(_, value)| value).collect();
             let bytes: usize = bulk.iter().map(|value| value.len()).sum();
             match wanted {
-                _ if self.payloads != Payloads::ValueLog || bulk.is_empty() => Ok(Vec::new()),
+                _ if self.options.payloads != Payloads::ValueLog || bulk.is_empty() => Ok(Vec::new()),
                 ValueDurability::Durable if bytes < BULK_BYTES_MIN => Ok(Vec::new()),
                 ValueDurability::Durable => self.values.append(&bulk),
                 ValueDurability::Volatile => self.values.append_volatile(&bulk),
@@ -205,10 +214,14 @@ impl RocksEngine {
     }
 
     /// Converts the set to a RocksDB batch, and reports what it deletes.
-    fn rocks_batch(&self, set: &WriteSet, mut places: BulkPointers) -> Result<(WriteBatch, Removed), Error> {
+    fn rocks_batch(
+        db: &Database,
+        set: &WriteSet,
+        mut places: BulkPointers,
+    ) -> Result<(WriteBatch, Removed), Error> {
         // Looking up a column family by name costs as much as a put, so do it lazily and once.
         let mut families = [None; Table::ALL.len()];
-        let mut family = |table: Table| *families[table.slot()].get_or_insert_with(|| self.family(table));
+        let mut family = |table: Table| *families[table.slot()].get_or_insert_with(|| db.family(table));
         let mut removed = Removed::default();
         let mut batch =
             WriteBatch::with_capacity_bytes(if places.is_empty() { set.bytes + 64 } else { 4096 });
@@ -216,7 +229,7 @@ impl RocksEngine {
             match operation {
                 Operation::Put { table, key, value, .. } => {
                     match large_value(operation, places.takes_small).and_then(|(keep, _)| places.next(keep)) {
-                        Some(place) => batch.put_cf(self.pointers(), key, place.encode()),
+                        Some(place) => batch.put_cf(db.pointers(), key, place.encode()),
                         None => {
                             batch.put_cf(family(*table), key, value);
                             if *table == Table::Blocks {
@@ -230,7 +243,7 @@ impl RocksEngine {
                 Operation::Delete { table, key } => {
                     batch.delete_cf(family(*table), key);
                     if *table == Table::Blocks {
-                        batch.delete_cf(self.pointers(), key);
+                        batch.delete_cf(db.pointers(), key);
                         removed.inline.push(InlineChange::Removed(key.clone()));
                         removed.blocks = true;
                     }
@@ -239,7 +252,7 @@ impl RocksEngine {
                     batch.delete_range_cf(family(*table), &range.from, &range.to);
                     match table {
                         Table::Blocks => {
-                            batch.delete_range_cf(self.pointers(), &range.from, &range.to);
+                            batch.delete_range_cf(db.pointers(), &range.from, &range.to);
                             removed.inline.push(InlineChange::RemovedRange(range.clone()));
                             removed.blocks = true;
                         }
@@ -250,15 +263,15 @@ impl RocksEngine {
                     }
                 }
                 Operation::Move { key, from, to } => {
-                    if self.pointer(key)? == Some(*from) {
-                        batch.put_cf(self.pointers(), key, to.encode());
+                    if Self::pointer(db, key)? == Some(*from) {
+                        batch.put_cf(db.pointers(), key, to.encode());
                     }
                 }
                 Operation::MoveInline { key, value, to } => {
                     // An unreadable row stays, because an error here would stop the store.
-                    let row = self.db.get_pinned_cf(family(Table::Blocks), key).ok().flatten();
+                    let row = db.get_pinned_cf(family(Table::Blocks), key).ok().flatten();
                     if row.is_some_and(|row| row[..] == value[..]) {
-                        batch.put_cf(self.pointers(), key, to.encode());
+                        batch.put_cf(db.pointers(), key, to.encode());
                         batch.delete_cf(family(Table::Blocks), key);
                         removed.inline.push(InlineChange::Removed(key.clone()));
                     }
@@ -268,16 +281,16 @@ impl RocksEngine {
         Ok((batch, removed))
     }
 
-    fn pointer(&self, key: &[u8]) -> Result<Option<ValuePointer>, Error> {
-        let row = self.db.get_pinned_cf(self.pointers(), key)?;
+    fn pointer(db: &Database, key: &[u8]) -> Result<Option<ValuePointer>, Error> {
+        let row = db.get_pinned_cf(db.pointers(), key)?;
         row.map(|row| decode_pointer(key, &row)).transpose()
     }
 
-    fn open_block(&self, key: &[u8]) -> Result<Option<Value>, Error> {
+    fn open_block(&self, db: &Database, key: &[u8]) -> Result<Option<Value>, Error> {
         for _ in 0..MOVES_MAX {
-            let Some(place) = self.pointer(key)? else {
-                let value = self.db.get_pinned_cf(self.family(Table::Blocks), key)?;
-                if value.is_none() && self.pointer(key)?.is_some() {
+            let Some(place) = Self::pointer(db, key)? else {
+                let value = db.get_pinned_cf(db.family(Table::Blocks), key)?;
+                if value.is_none() && Self::pointer(db, key)?.is_some() {
                     // The block moved to the value log between the two reads.
                     continue;
                 }
@@ -287,7 +300,7 @@ impl RocksEngine {
                 return Ok(Some(Value::InSegment(segment, place)));
             }
         }
-        match self.pointer(key)? {
+        match Self::pointer(db, key)? {
             Some(place) => Err(lost_value_error(key, place, "the file is missing")),
             None => Ok(None),
         }
@@ -352,6 +365,8 @@ impl RocksEngine {
             census.count(place);
             Ok(())
         })?;
+        // After the count, which may itself find that pointers are lost.
+        census.spare_below(self.db().held_segments());
         Ok(census)
     }
 
@@ -361,7 +376,7 @@ impl RocksEngine {
             return Ok(false);
         }
         // The deletion of their pointers may not be durable yet, and a pointer must never dangle.
-        self.db.flush_wal(true)?;
+        self.db().flush_wal(true)?;
         failpoints::reached(Failpoint::SegmentsEmpty);
         self.values.remove_dead(census).map_err(value_log)?;
         failpoints::reached(Failpoint::SegmentsRemoved);
@@ -388,41 +403,29 @@ impl RocksEngine {
 
 impl View for RocksEngine {
     fn read(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Error> {
-        if table == Table::Blocks {
-            let _pin = self.values.pins().pin();
-            return match self.open_block(key)? {
-                Some(Value::InSegment(segment, place)) => {
-                    map_read_error(key, place, segment.read(place).map(Some))
-                }
-                Some(Value::Whole(value)) => Ok(Some(value)),
-                None => Ok(None),
-            };
+        let _pin = (table == Table::Blocks).then(|| self.values.pins().pin());
+        match self.open_value(table, key)? {
+            Some(Value::InSegment(segment, place)) => {
+                map_read_error(key, place, segment.read(place).map(Some))
+            }
+            Some(Value::Whole(value)) => Ok(Some(value)),
+            None => Ok(None),
         }
-        let value = self.db.get_pinned_cf(self.family(table), key)?;
-        Ok(value.map(|value| Bytes::copy_from_slice(&value)))
     }
 
     fn open_value(&self, table: Table, key: &[u8]) -> Result<Option<Value>, Error> {
-        if table == Table::Blocks {
-            self.open_block(key)
-        } else {
-            Ok(self.read(table, key)?.map(Value::Whole))
-        }
+        self.with_database(|db| {
+            db.check_key(table, key)?;
+            if table == Table::Blocks {
+                return self.open_block(db, key);
+            }
+            let value = db.get_pinned_cf(db.family(table), key)?;
+            Ok(value.map(|value| Value::Whole(Bytes::copy_from_slice(&value))))
+        })
     }
 
     fn scan<'a>(&'a self, table: Table, range: &KeyRange, how: Scan) -> Box<dyn Cursor + 'a> {
-        let reader = ValueReader::new(&self.values);
-        let cursor = |family, range: &KeyRange| {
-            RocksCursor::new(self.db.raw_iterator_cf_opt(family, read_options(range, how)), how)
-        };
-        if table == Table::Blocks {
-            // Two separate views, of which the second may be newer. Both show everything written before the
-            // call.
-            let empty = || KeyRange { from: range.to.clone(), to: range.to.clone() };
-            let inline = cursor(self.family(table), &self.inline.narrow(range).unwrap_or_else(empty));
-            return Box::new(BlocksCursor::new(inline, cursor(self.pointers(), range), reader));
-        }
-        Box::new(cursor(self.family(table), range))
+        self.scan_table(table, range, how)
     }
 }
 
@@ -433,10 +436,10 @@ impl Engine for RocksEngine {
         if !places.is_empty() {
             failpoints::reached(Failpoint::ValuesAppended);
         }
-        let mut how = WriteOptions::default();
-        how.set_sync(durability == Durability::Synced);
-        let (batch, removed) = self.rocks_batch(&set, places)?;
-        self.db.write_opt(batch, &how)?;
+        let removed = self.with_database(|db| {
+            let (batch, removed) = Self::rocks_batch(db, &set, places.clone())?;
+            db.commit(batch, &set, durability).map(|()| removed)
+        })?;
         self.inline.record(removed.inline);
         drop(placing);
         // Set after the write, so that the thread that clears the flag sees the deletion.
@@ -451,26 +454,33 @@ impl Engine for RocksEngine {
         Ok(())
     }
 
+    fn rocks(&self) -> Option<&Self> {
+        Some(self)
+    }
+
     fn advance_sync_mark(&self) -> Result<(), Error> {
         let Some(mark) = &self.mark else { return Ok(()) };
-        mark.advance(self.db.latest_sequence_number())
+        mark.advance(self.db().latest_sequence_number())
             .map_err(|error| Error::Engine(format!("sync mark: {error}")))
     }
 
     fn with_snapshot(&self, read: &mut dyn FnMut(&dyn View)) {
         let reader = RwLock::new(ValueReader::new(&self.values));
-        read(&RocksSnapshot { engine: self, reader, snapshot: self.db.snapshot() });
+        let db = self.db();
+        read(&RocksSnapshot { engine: self, db: &db, reader, snapshot: db.snapshot() });
     }
 
     fn compact(&self, table: Table) {
-        self.db.compact_range_cf(self.family(table), None::<&[u8]>, None::<&[u8]>);
+        let db = self.db();
+        db.compact_range_cf(db.family(table), None::<&[u8]>, None::<&[u8]>);
     }
 
     fn file_bytes(&self, table: Table, ranges: &[KeyRange]) -> (u64, u64) {
-        let family = self.family(table);
+        let db = self.db();
+        let family = db.family(table);
         let ranges: Vec<_> = ranges.iter().map(|range| rocksdb::Range::new(&range.from, &range.to)).collect();
-        let all = self.db.property_int_value_cf(family, rocksdb::properties::LIVE_SST_FILES_SIZE);
-        (self.db.get_approximate_sizes_cf(family, &ranges).iter().sum(), all.ok().flatten().unwrap_or(0))
+        let all = db.property_int_value_cf(family, rocksdb::properties::LIVE_SST_FILES_SIZE);
+        (db.get_approximate_sizes_cf(family, &ranges).iter().sum(), all.ok().flatten().unwrap_or(0))
     }
 
     fn drop_files(
@@ -490,9 +500,10 @@ impl Engine for RocksEngine {
         write(dead)?;
         // The files are deleted immediately, but the writes that made them obsolete may not be durable yet.
         // Recovery with an older checkpoint or purge floor would need the files.
-        self.db.flush_wal(true)?;
+        self.db().flush_wal(true)?;
         failpoints::reached(Failpoint::FilesDead);
-        self.db.delete_file_in_range_cf(self.family(table), &range.from, &range.to)?;
+        let db = self.db();
+        db.delete_file_in_range_cf(db.family(table), &range.from, &range.to)?;
         failpoints::reached(Failpoint::FilesDropped);
         Ok(())
     }
@@ -516,7 +527,8 @@ impl Engine for RocksEngine {
             if dead < worth || self.disk_free().unwrap_or(0) < needed {
                 later.push((table, range));
             } else {
-                self.db.compact_range_cf(self.family(table), Some(&range.from), Some(&range.to));
+                let db = self.db();
+                db.compact_range_cf(db.family(table), Some(&range.from), Some(&range.to));
             }
         }
         self.dead_rows.lock().extend(later);
@@ -542,7 +554,7 @@ impl Engine for RocksEngine {
         &self,
         write: &mut dyn FnMut(WriteSet) -> Result<(), Error>,
     ) -> Result<MoveProgress, Error> {
-        match self.payloads {
+        match self.options.payloads {
             Payloads::ValueLog => self.move_inline_blocks(write),
             Payloads::Tables | Payloads::BlobFiles => Ok(MoveProgress::Idle),
         }
@@ -587,7 +599,7 @@ impl Engine for RocksEngine {
         let failed = |error: io::Error| Error::Engine(error.to_string());
         let stat = rustix::fs::statvfs(&self.dir).map_err(|error| failed(error.into()))?;
         let mut used = self.values.bytes();
-        for file in std::fs::read_dir(self.dir.join(DATABASE_DIR)).map_err(failed)? {
+        for file in std::fs::read_dir(self.db().path()).map_err(failed)? {
             // A file that compaction removed meanwhile counts as nothing.
             used += file.map_err(failed)?.metadata().map_or(0, |metadata| metadata.len());
         }
@@ -597,46 +609,61 @@ impl Engine for RocksEngine {
 
 impl Drop for RocksEngine {
     fn drop(&mut self) {
-        // Waits, so that a directory that was just closed can be opened, copied or removed.
-        self.db.cancel_all_background_work(true);
+        self.save_state_file();
     }
 }
 
 struct RocksSnapshot<'db> {
     engine: &'db RocksEngine,
+    db: &'db Arc<Database>,
     /// Pins the segments of all groups until `narrow_to` selects one.
     reader: RwLock<ValueReader<'db>>,
     snapshot: Snapshot<'db>,
 }
 
-impl View for RocksSnapshot<'_> {
-    fn read(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Error> {
+impl RocksSnapshot<'_> {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Error> {
+        self.db.check_key(table, key)?;
         if table == Table::Blocks
-            && let Some(row) = self.snapshot.get_pinned_cf(self.engine.pointers(), key)?
+            && let Some(row) = self.snapshot.get_pinned_cf(self.db.pointers(), key)?
         {
             return self.reader.read().read(key, &row).map(Some);
         }
-        let value = self.snapshot.get_pinned_cf(self.engine.family(table), key)?;
+        let value = self.snapshot.get_pinned_cf(self.db.family(table), key)?;
         Ok(value.map(|value| Bytes::copy_from_slice(&value)))
     }
 
+    fn watched<'a>(&'a self, rows: impl Cursor + 'a) -> Box<dyn Cursor + 'a> {
+        Box::new(Watched { rows: Box::new(rows), engine: self.engine, db: self.db })
+    }
+}
+
+/// A snapshot cannot move to a salvaged database. It starts the salvage and fails, and its caller starts over.
+impl View for RocksSnapshot<'_> {
+    fn read(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Error> {
+        self.get(table, key).inspect_err(|error| _ = self.engine.recover(self.db, error))
+    }
+
     fn scan<'a>(&'a self, table: Table, range: &KeyRange, how: Scan) -> Box<dyn Cursor + 'a> {
+        if let Err(error) = self.db.check_range(table, range) {
+            return Box::new(Failed(error));
+        }
         let cursor = |family| {
             RocksCursor::new(self.snapshot.raw_iterator_cf_opt(family, read_options(range, how)), how)
         };
         if table == Table::Blocks {
-            let inline = cursor(self.engine.family(table));
+            let inline = cursor(self.db.family(table));
             let reader = self.reader.read().clone();
-            return Box::new(BlocksCursor::new(inline, cursor(self.engine.pointers()), reader));
+            return self.watched(BlocksCursor::new(inline, cursor(self.db.pointers()), reader));
         }
-        Box::new(cursor(self.engine.family(table)))
+        self.watched(cursor(self.db.family(table)))
     }
 
     fn narrow_to(&self, space: Keyspace) -> Result<(), Error> {
         let options = read_options(&space.range(), Scan::Bulk);
-        let places = self.snapshot.raw_iterator_cf_opt(self.engine.pointers(), options);
+        let places = self.snapshot.raw_iterator_cf_opt(self.db.pointers(), options);
         let mut needed = BTreeSet::new();
-        visit_pointers(RocksCursor::new(places, Scan::Bulk), &mut |_, place| {
+        visit_pointers(&mut *self.watched(RocksCursor::new(places, Scan::Bulk)), &mut |_, place| {
             needed.insert(place.segment);
             Ok(())
         })?;
@@ -658,6 +685,7 @@ struct Removed {
 
 /// The pointers to the large values of a set, per kind and in set order. Empty for a kind that stays in
 /// RocksDB.
+#[derive(Clone)]
 struct BulkPointers {
     durable: std::vec::IntoIter<ValuePointer>,
     volatile: std::vec::IntoIter<ValuePointer>,
@@ -703,7 +731,7 @@ fn is_bulk(set: &WriteSet, durability: Durability) -> bool {
     durable.map(|(_, value)| value.len()).sum::<usize>() >= BULK_BYTES_MIN
 }
 
-fn visit_pointers(mut places: RocksCursor<'_>, visit: &mut PointerVisitor<'_>) -> Result<(), Error> {
+fn visit_pointers(places: &mut dyn Cursor, visit: &mut PointerVisitor<'_>) -> Result<(), Error> {
     while let Some((key, row)) = places.next()? {
         visit(key, decode_pointer(key, row)?)?;
     }
@@ -730,7 +758,7 @@ fn map_read_error(
 }
 
 fn refused(dir: &Path, reason: impl std::fmt::Display) -> Error {
-    Error::Open { dir: dir.to_path_buf(), reason: format!("{reason}; {RESTORE}") }
+    Error::Open { dir: dir.to_path_buf(), reason: reason.to_string() }
 }
 
 fn value_log(error: io::Error) -> Error {
@@ -770,7 +798,7 @@ mod tests {
             engine.write(set, Durability::Synced).unwrap();
         }
         let segment = |space: Keyspace| {
-            let place = engine.pointer(&space.numbered(1)).unwrap().unwrap();
+            let place = RocksEngine::pointer(&engine.db(), &space.numbered(1)).unwrap().unwrap();
             File::open(dir.path().join(format!("values/{:020}.values", place.segment))).unwrap()
         };
         let segments = [exported, other].map(segment);

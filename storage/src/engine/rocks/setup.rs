@@ -51,6 +51,14 @@ pub(super) fn read_only_options() -> RocksOptions {
     db
 }
 
+/// For a read-only instance that opens although table files are unreadable. It also skips corrupt records of the
+/// write-ahead log, so the log must not have a gap.
+pub(super) fn lenient_options() -> RocksOptions {
+    let mut db = read_only_options();
+    db.set_paranoid_checks(false);
+    db
+}
+
 pub(super) fn database_options(dir: &Path, options: &Options) -> RocksOptions {
     let mut db = read_only_options();
     db.create_if_missing(true);
@@ -120,8 +128,8 @@ pub(super) fn families(options: &Options) -> Vec<ColumnFamilyDescriptor> {
     families
 }
 
-/// Options common to all column families. They suffice for RocksDB's mandatory default family, which holds no
-/// data.
+/// Options common to all column families. They suffice for RocksDB's mandatory default family, which holds only
+/// the redundant rows.
 fn default_options(options: &Options) -> RocksOptions {
     let mut family = RocksOptions::default();
     // One memtable of this size also triggers a flush of all. RocksDB preallocates a tenth more for a new log

@@ -4,14 +4,17 @@
 //! records after a corrupt one. So every reason to refuse a store is checked here first, on a read-only
 //! instance.
 
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use rocksdb::{ColumnFamilyDescriptor, DB, DEFAULT_COLUMN_FAMILY_NAME, properties};
 
-use super::setup::{families, read_only_options};
-use super::wal::{self, Gap, Manifest};
+use super::database::Database;
+use super::salvage::start::{Damage, cannot_open, check_replaceable};
+use super::salvage::{directories, is_corruption, manifest, set_aside};
+use super::setup::{lenient_options, read_only_options};
+use super::wal::{self, Gap};
 use super::{DATABASE_DIR, MARK_FILE, RocksEngine, VALUES_DIR, refused};
 use crate::engine::keys::{KeyRange, Table};
 use crate::engine::sync_mark::SyncMark;
@@ -28,39 +31,87 @@ pub(crate) enum Verdict {
     Intact(Box<DryRun>),
     /// It has everything that was synced, and a gap in the unsynced end of its write-ahead log.
     Torn(Gap),
+    /// It must be [mended](super::mend) first, after closing the gap if there is one.
+    Damaged(Damage, Option<Gap>),
 }
 
-/// Refuses a store that is corrupt or has lost synced writes.
+/// Refuses a store that can neither be opened nor mended.
 pub(crate) fn verify(dir: &Path, options: &Options) -> Result<Verdict, Error> {
-    let database = dir.join(DATABASE_DIR);
-    let synced = SyncMark::read(&dir.join(MARK_FILE)).map_err(|error| refused(dir, error))?;
+    let verdict = match examine(dir, options) {
+        Err(Error::Engine(cause)) if is_corruption(&Error::Engine(cause.clone())) => {
+            unusable(format!("RocksDB cannot open it: {cause}"))
+        }
+        verdict => verdict.map_err(|error| cannot_open(dir, error))?,
+    };
+    if let Verdict::Damaged(Damage::Store(cause), _) = &verdict {
+        check_replaceable(dir, cause, options)?;
+    }
+    Ok(verdict)
+}
+
+fn unusable(cause: String) -> Verdict {
+    Verdict::Damaged(Damage::Store(cause), None)
+}
+
+fn examine(dir: &Path, options: &Options) -> Result<Verdict, Error> {
+    if let Some(cause) = set_aside::interrupted(dir) {
+        return Ok(unusable(cause));
+    }
+    let database = directories::current(dir).map_err(|error| refused(dir, error))?;
+    let synced = match SyncMark::read(&dir.join(MARK_FILE)) {
+        Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+            tracing::warn!("{error}, so this start cannot check that no synced write is missing");
+            0
+        }
+        synced => synced.map_err(|error| refused(dir, error))?,
+    };
     if synced == 0 && !holds_data(&database) && !holds_data(&dir.join(VALUES_DIR)) {
         return Ok(Verdict::Empty);
     }
-    if !database.exists() {
+    if !database.try_exists().map_err(|error| refused(dir, error))? {
         // The bindings create it even for a read-only instance.
-        return Err(refused(dir, format!("its directory `{DATABASE_DIR}` is missing")));
+        return Ok(unusable(format!("its directory `{DATABASE_DIR}` is missing")));
     }
-    let manifest = manifest(dir).map_err(|error| refused(dir, error))?;
+    // RocksDB reports some files that it may not read as missing.
+    check_readable(&database).map_err(|error| refused(dir, error))?;
+    let (manifest, tables) = manifest::read(&database, options)?;
     let prefix = wal::ordered_prefix(&database, manifest)
         .map_err(|error| refused(dir, format!("cannot read the write-ahead log: {error}")))?;
-    let db = DB::open_cf_descriptors_read_only(&read_only_options(), &database, families(options), false)
-        .map_err(|error| refused(dir, error))?;
+    let (db, are_tables_damaged) = match Database::open_read_only(&database, &read_only_options(), options) {
+        Err(error) if is_corruption(&error) => {
+            (Database::open_read_only(&database, &lenient_options(), options)?, true)
+        }
+        db => (db?, tables.iter().any(|name| !database.join(name).exists())),
+    };
     let recovered = prefix.last_sequence.min(db.latest_sequence_number());
     if recovered < synced {
-        let reason = format!(
-            "it was synced up to write {synced} and now ends at {recovered}: the write-ahead log is truncated or corrupt"
-        );
-        return Err(refused(dir, reason));
+        return Ok(unusable(format!(
+            "it was synced up to write {synced} and now ends at {recovered}: the write-ahead log or the MANIFEST is \
+             truncated or corrupt"
+        )));
     }
     let values = ValueLog::open_read_only(&dir.join(VALUES_DIR), options.value_segment_bytes, Arc::default())
         .map_err(|error| refused(dir, error))?;
     let engine = RocksEngine::new(dir, options, db, values, None);
-    crate::version::check_row(&engine)?;
-    Ok(match prefix.gap {
-        Some(gap) => Verdict::Torn(gap),
-        None => Verdict::Intact(Box::new(DryRun(engine))),
-    })
+    let checked = crate::version::check_row(&engine).and_then(|_| engine.db().load_lost());
+    match checked {
+        Err(error) if !is_corruption(&error) => Err(error),
+        _ if are_tables_damaged || checked.is_err() => Ok(Verdict::Damaged(Damage::Tables, prefix.gap)),
+        _ => Ok(prefix.gap.map_or_else(|| Verdict::Intact(Box::new(DryRun(engine))), Verdict::Torn)),
+    }
+}
+
+fn check_readable(database: &Path) -> io::Result<()> {
+    for entry in std::fs::read_dir(database)? {
+        let path = entry?.path();
+        match std::fs::File::open(&path) {
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+                return Err(io::Error::new(error.kind(), format!("{}: {error}", path.display())));
+            }
+            _ => {}
+        }
+    }
+    Ok(())
 }
 
 /// Removes the unsynced writes that follow a gap, which RocksDB would replay out of order.
@@ -78,21 +129,8 @@ fn holds_data(dir: &Path) -> bool {
     })
 }
 
-/// Reads only the manifest, by opening no table and pointing RocksDB at a log directory without logs.
-fn manifest(dir: &Path) -> Result<Manifest, rocksdb::Error> {
-    let mut options = read_only_options();
-    options.set_wal_dir(dir);
-    let family = ColumnFamilyDescriptor::new(DEFAULT_COLUMN_FAMILY_NAME, rocksdb::Options::default());
-    let db = DB::open_cf_descriptors_read_only(&options, dir.join(DATABASE_DIR), [family], false)?;
-    let first_log = db.property_int_value(properties::MIN_LOG_NUMBER_TO_KEEP)?;
-    Ok(Manifest {
-        first_log: first_log.expect("every RocksDB instance has this property"),
-        last_sequence: db.latest_sequence_number(),
-    })
-}
-
 /// A read-only store that accepts writes and discards them, so that start-up code can be tried on it.
-pub(crate) struct DryRun(RocksEngine);
+pub(crate) struct DryRun(pub(super) RocksEngine);
 
 impl View for DryRun {
     fn read(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Error> {
@@ -107,6 +145,10 @@ impl View for DryRun {
 impl Engine for DryRun {
     fn write(&self, _: WriteSet, _: Durability) -> Result<(), Error> {
         Ok(())
+    }
+
+    fn rocks(&self) -> Option<&RocksEngine> {
+        Some(&self.0)
     }
 
     fn with_snapshot(&self, read: &mut dyn FnMut(&dyn View)) {

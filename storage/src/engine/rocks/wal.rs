@@ -21,7 +21,7 @@ use std::path::{Path, PathBuf};
 
 use crate::checksummed::Fields;
 
-const BLOCK_BYTES: usize = 32 << 10;
+pub(super) const BLOCK_BYTES: usize = 32 << 10;
 const HEADER_BYTES: usize = 11;
 /// The checksum covers the header from its type on, and the fragment.
 const CHECKSUMMED_FROM: usize = 6;
@@ -99,8 +99,18 @@ pub(super) fn ordered_prefix(database: &Path, manifest: Manifest) -> io::Result<
     Ok(Prefix { last_sequence: next.map_or(manifest.last_sequence, |next| next - 1), gap: None })
 }
 
+/// The sequence number of the newest write in any log file, whether or not it can be replayed.
+pub(super) fn highest_sequence(database: &Path) -> io::Result<u64> {
+    let mut highest = 0;
+    for (number, path) in if database.exists() { live_logs(database, 0)? } else { Vec::new() } {
+        let writes = batches(&path, number)?.into_iter().filter(|batch| batch.count > 0);
+        highest = writes.map(|batch| batch.sequence + u64::from(batch.count) - 1).fold(highest, u64::max);
+    }
+    Ok(highest)
+}
+
 /// The files that RocksDB would replay, oldest first.
-fn live_logs(database: &Path, first_log: u64) -> io::Result<Vec<(u64, PathBuf)>> {
+pub(super) fn live_logs(database: &Path, first_log: u64) -> io::Result<Vec<(u64, PathBuf)>> {
     let mut logs = Vec::new();
     for entry in std::fs::read_dir(database)? {
         let path = entry?.path();
@@ -163,7 +173,10 @@ fn record(bytes: &[u8], number: u64) -> Option<(u8, &[u8])> {
         return None;
     }
     let end = HEADER_BYTES + usize::from(length);
-    let checksum = crc32c::crc32c(bytes.get(CHECKSUMMED_FROM..end)?);
-    (checksum.rotate_right(15).wrapping_add(CHECKSUM_MASK) == masked)
-        .then(|| (kind, &bytes[HEADER_BYTES..end]))
+    (masked_checksum(bytes.get(CHECKSUMMED_FROM..end)?) == masked).then(|| (kind, &bytes[HEADER_BYTES..end]))
+}
+
+/// The checksum of a record in a log or a MANIFEST.
+pub(super) fn masked_checksum(bytes: &[u8]) -> u32 {
+    crc32c::crc32c(bytes).rotate_right(15).wrapping_add(CHECKSUM_MASK)
 }

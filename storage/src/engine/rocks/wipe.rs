@@ -8,11 +8,10 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use rocksdb::{
-    BottommostLevelCompaction, CompactOptions, DEFAULT_COLUMN_FAMILY_NAME, FlushOptions, properties,
-};
+use rocksdb::{BottommostLevelCompaction, CompactOptions, properties};
 
-use super::{DATABASE_DIR, FILLER_BYTES, FILLER_KEY, RocksEngine, value_log};
+use super::database::Database;
+use super::{FILLER_BYTES, FILLER_KEY, RocksEngine, redundant, value_log};
 use crate::engine::Pause;
 use crate::engine::keys::{KeyRange, Table};
 use crate::error::Error;
@@ -42,12 +41,13 @@ impl RocksEngine {
         self.wipe_segments(&mut wiped.segments, pause)?;
         failpoints::reached(Failpoint::SegmentsWiped);
         // RocksDB recycles no log file while file deletions are disabled.
-        self.db.disable_file_deletions()?;
-        let logs_below = self.wipe_logs(wiped.logs_below);
-        self.db.enable_file_deletions()?;
+        let db = self.db();
+        db.disable_file_deletions()?;
+        let logs_below = Self::wipe_logs(&db, wiped.logs_below);
+        db.enable_file_deletions()?;
         wiped.logs_below = logs_below?;
         failpoints::reached(Failpoint::LogsWiped);
-        self.compact_deleted(relocated);
+        Self::compact_deleted(&db, relocated)?;
         failpoints::reached(Failpoint::TablesWiped);
         Ok(())
     }
@@ -65,12 +65,16 @@ impl RocksEngine {
                 live.add(pointer);
                 Ok(())
             })?;
+            if self.db().held_segments() > 0 {
+                let reason = "the value log may hold the only copy of messages of a group that has lost rows";
+                return Err(Error::Engine(reason.into()));
+            }
             // A reader may still hold a pointer that the scan did not see, and so may recovery.
             self.values.pins().advance();
             while self.values.pins().has_old() {
                 pause(POLL_INTERVAL)?;
             }
-            self.db.flush_wal(true)?;
+            self.db().flush_wal(true)?;
             for (number, map) in live.finish() {
                 lengths.remove(&number);
                 let usage = map.usage();
@@ -88,17 +92,14 @@ impl RocksEngine {
 
     /// Makes all existing write-ahead log files obsolete, and overwrites those numbered `from` or higher. The
     /// current file counts too: it was recycled, so its end holds older writes. Returns the next `from`.
-    fn wipe_logs(&self, from: u64) -> Result<u64, Error> {
+    fn wipe_logs(db: &Database, from: u64) -> Result<u64, Error> {
         let failed = |error: io::Error| Error::Engine(format!("overwriting the write-ahead log: {error}"));
         // This write waits for a switch to a recycled file that has already begun. It also makes the flush
         // start a new file.
-        self.db.put(FILLER_KEY, [])?;
-        let logs = log_files(&self.dir.join(DATABASE_DIR)).map_err(failed)?;
-        let mut families = Vec::from(Table::ALL.map(|table| self.family(table)));
-        families.push(self.pointers());
-        families.extend(self.db.cf_handle(DEFAULT_COLUMN_FAMILY_NAME));
-        self.db.flush_cfs_opt(&families, &FlushOptions::default())?;
-        let first_live = self.db.property_int_value(properties::MIN_LOG_NUMBER_TO_KEEP)?.unwrap_or(0);
+        db.put(FILLER_KEY, redundant::COMPLETE)?;
+        let logs = log_files(db.path()).map_err(failed)?;
+        db.flush_all()?;
+        let first_live = db.property_int_value(properties::MIN_LOG_NUMBER_TO_KEEP)?.unwrap_or(0);
         let next = logs.last_key_value().map_or(from, |(newest, _)| newest + 1);
         if first_live < next {
             return Err(Error::Engine(format!("write-ahead log file {first_live} is in use after a flush")));
@@ -113,16 +114,19 @@ impl RocksEngine {
         Ok(next)
     }
 
-    /// The bindings do not report a failed compaction. RocksDB then refuses writes, so the caller can not
-    /// record the pass as complete.
-    fn compact_deleted(&self, relocated: &[KeyRange]) {
+    fn compact_deleted(db: &Database, relocated: &[KeyRange]) -> Result<(), Error> {
         let mut options = CompactOptions::default();
         // A file with both a row and its tombstone may otherwise move to the last level unchanged.
         options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
-        self.db.compact_range_cf_opt(self.family(Table::Blocks), None::<&[u8]>, None::<&[u8]>, &options);
+        db.compact_range_cf_opt(db.family(Table::Blocks), None::<&[u8]>, None::<&[u8]>, &options);
         for KeyRange { from, to } in relocated {
-            self.db.compact_range_cf_opt(self.family(Table::Kept), Some(from), Some(to), &options);
+            db.compact_range_cf_opt(db.family(Table::Kept), Some(from), Some(to), &options);
         }
+        if db.is_stopped() {
+            return Err(Error::Engine("a salvage interrupted the compaction".into()));
+        }
+        // The bindings do not report a failed compaction, but RocksDB then refuses writes.
+        Ok(db.put(FILLER_KEY, redundant::COMPLETE)?)
     }
 }
 
