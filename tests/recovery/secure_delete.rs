@@ -62,13 +62,15 @@ fn files_with_secret(dir: &Path) -> Result<Vec<PathBuf>> {
 }
 
 async fn wait_until_gone(cluster: &Cluster, index: usize) -> Result<()> {
-    wait_until(&format!("no file of server {index} has the secret"), PATIENCE, async || {
-        // Searching is expensive, and finds the secret until a pass has completed.
-        if !cluster.node(index).log().contains("overwrote securely deleted messages") {
-            return Ok(None);
+    let node = cluster.node(index);
+    let (mut searched_after, mut found) = (0, vec![node.store().to_owned()]);
+    wait_until(&format!("no file of {} has the secret", node.name()), PATIENCE, async || {
+        // A search is expensive, so there is one per completed pass.
+        let passes = node.log().matches("overwrote securely deleted messages").count();
+        if passes > searched_after {
+            found = files_with_secret(node.store())?;
+            searched_after = passes;
         }
-        tokio::time::sleep(std::time::Duration::from_millis(300)).await;
-        let found = files_with_secret(cluster.node(index).store())?;
         ensure!(found.is_empty(), "it is in {found:?}");
         Ok(Some(()))
     })

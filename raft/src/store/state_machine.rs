@@ -215,9 +215,7 @@ impl StateMachine {
         let wanted = self.machine.get_mut().purge_wanted();
         self.shared.purge_wanted.store(wanted.unwrap_or(0), Ordering::Relaxed);
         if wanted.is_some() {
-            // Retry in the next round, even if the group is idle.
             self.notified_purged = None;
-            self.dirty.mark(self.group);
         }
         self.notify_purged();
         Ok(self.purge_bounds())
@@ -228,6 +226,10 @@ impl StateMachine {
             return Ok(());
         }
         self.dirty.clean(self.group);
+        if self.machine.get_mut().purge_wanted().is_some() {
+            // The next round purges or notifies the machine again, even if the group is idle.
+            self.dirty.mark(self.group);
+        }
         if self.applied == self.checkpointed.last_log_id {
             return Ok(());
         }
