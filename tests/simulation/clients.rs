@@ -14,14 +14,14 @@ use levee_protocol::time::{Nanos, Timestamp};
 use levee_raft::ProposeError;
 use levee_storage::kind::{BLOCK, INLINE};
 
-use crate::chance::Chance;
 use crate::consumers;
-use crate::plan::Breakage;
-use crate::streams::{Stream, Which};
+use crate::plan::InjectedBug;
+use crate::rng::Rng;
+use crate::streams::{Stream, StreamKind};
 use crate::world::{Host, World};
 
 /// The outcome of a proposal, as seen by its client.
-pub(crate) enum Told {
+pub(crate) enum ProposalOutcome {
     /// Committed, with this reply.
     Answer(Box<Reply>),
     /// Not accepted into the log.
@@ -31,11 +31,15 @@ pub(crate) enum Told {
 }
 
 /// Retries a command until it is committed.
-pub(crate) async fn insist(world: &World, which: Which, command: impl Fn(Timestamp) -> StreamCommand) {
-    let mut chance = Chance::new(world.seed, "insist");
+pub(crate) async fn propose_until_committed(
+    world: &World,
+    which: StreamKind,
+    command: impl Fn(Timestamp) -> StreamCommand,
+) {
+    let mut rng = Rng::new(world.seed, "insist");
     loop {
-        if let Some((host, process)) = world.target_of(which, &mut chance)
-            && let Told::Answer(_) =
+        if let Some((host, process)) = world.target_of(which, &mut rng)
+            && let ProposalOutcome::Answer(_) =
                 propose(world, &host, process.stream(which), &command, Duration::from_secs(5)).await
         {
             return;
@@ -50,28 +54,28 @@ pub(crate) async fn propose(
     host: &Host,
     stream: &Stream,
     command: impl Fn(Timestamp) -> StreamCommand,
-    patience: Duration,
-) -> Told {
+    timeout: Duration,
+) -> ProposalOutcome {
     let (kind, sent) = match command(world.stamp(host, stream)).encode() {
         Encoded::Block(bytes) => (BLOCK, bytes),
         Encoded::Inline(bytes) => (INLINE, bytes),
     };
     let proposal = stream.group.propose(kind, sent.clone());
-    match tokio::time::timeout(patience, proposal).await {
+    match tokio::time::timeout(timeout, proposal).await {
         Ok(Ok((index, reply))) => match reply.downcast::<Reply>() {
             Ok(reply) => {
                 world.oracles[&stream.which].acknowledged_at(index, &sent, &reply);
-                Told::Answer(reply)
+                ProposalOutcome::Answer(reply)
             }
             Err(_) => {
                 world.oracle.violated(format!("entry {index} was answered with something else than a reply"));
-                Told::Nothing
+                ProposalOutcome::Nothing
             }
         },
         Ok(Err(ProposeError::NotLeader { .. } | ProposeError::Full | ProposeError::NoSpace)) => {
-            Told::NotTaken
+            ProposalOutcome::NotTaken
         }
-        Ok(Err(ProposeError::Unknown { .. } | ProposeError::Stopped)) | Err(_) => Told::Nothing,
+        Ok(Err(ProposeError::Unknown { .. } | ProposeError::Stopped)) | Err(_) => ProposalOutcome::Nothing,
     }
 }
 
@@ -99,9 +103,9 @@ struct Item {
 }
 
 impl Item {
-    fn push(&self, breakage: Breakage, block: &mut BlockBuilder) {
+    fn push(&self, injected_bug: InjectedBug, block: &mut BlockBuilder) {
         let mut header = String::new();
-        if self.id && (breakage != Breakage::RetryWithoutId || self.attempts == 0) {
+        if self.id && (injected_bug != InjectedBug::RetryWithoutId || self.attempts == 0) {
             header.push_str(&format!("Nats-Msg-Id: {}\r\n", self.word));
         }
         if let Some(expected) = self.expected_last {
@@ -118,31 +122,31 @@ impl Item {
 
 /// Publishes batches one at a time, retrying each until it gets a reply.
 pub(crate) async fn publisher(world: Arc<World>, number: u64) {
-    let mut chance = Chance::new(world.seed, &format!("publisher {number}"));
+    let mut rng = Rng::new(world.seed, &format!("publisher {number}"));
     let mut next = 0;
     let mut last_known = 0;
     loop {
-        tokio::time::sleep(chance.millis(0, world.plan.publish_pause_ms)).await;
+        tokio::time::sleep(rng.millis(0, world.plan.publish_pause_ms)).await;
         if world.is_closing() {
             return;
         }
-        let size = chance.pick(&[1, 1, 2, 5, 20]);
+        let size = rng.pick(&[1, 1, 2, 5, 20]);
         let mut batch: Vec<Item> = (0..size)
             .map(|_| {
                 next += 1;
                 Item {
                     word: format!("p{number}-{next}"),
-                    id: chance.percent(80),
-                    expected_last: chance.percent(5).then_some(last_known),
-                    subject: chance.below(12),
-                    filling: usize::try_from(chance.pick(&[0, 20, 300])).unwrap_or(0),
-                    asks: if chance.percent(world.plan.asking) { chance.pick(&ASKS) } else { "" },
+                    id: rng.percent(80),
+                    expected_last: rng.percent(5).then_some(last_known),
+                    subject: rng.below(12),
+                    filling: usize::try_from(rng.pick(&[0, 20, 300])).unwrap_or(0),
+                    asks: if rng.percent(world.plan.asking) { rng.pick(&ASKS) } else { "" },
                     attempts: 0,
                 }
             })
             .collect();
         while !batch.is_empty() {
-            attempt(&world, &mut chance, &mut batch, &mut last_known).await;
+            attempt(&world, &mut rng, &mut batch, &mut last_known).await;
             if world.oracle.violation().is_some() {
                 return;
             }
@@ -151,19 +155,20 @@ pub(crate) async fn publisher(world: Arc<World>, number: u64) {
 }
 
 /// Sends a batch once and removes the messages that need no retry.
-async fn attempt(world: &World, chance: &mut Chance, batch: &mut Vec<Item>, last_known: &mut u64) {
-    let Some((host, process)) = world.target(chance) else {
-        return tokio::time::sleep(chance.millis(20, 200)).await;
+async fn attempt(world: &World, rng: &mut Rng, batch: &mut Vec<Item>, last_known: &mut u64) {
+    let Some((host, process)) = world.target(rng) else {
+        return tokio::time::sleep(rng.millis(20, 200)).await;
     };
-    let patience = chance.pick(&[150, 800, 4000]);
+    let timeout = rng.pick(&[150, 800, 4000]);
     let command = |now| {
         let mut block = BlockBuilder::default();
-        batch.iter().for_each(|item| item.push(world.plan.breakage, &mut block));
+        batch.iter().for_each(|item| item.push(world.plan.injected_bug, &mut block));
         StreamCommand::Publish(block.finish(now))
     };
-    match propose(world, &host, process.stream(Which::Origin), command, Duration::from_millis(patience)).await
+    match propose(world, &host, process.stream(StreamKind::Origin), command, Duration::from_millis(timeout))
+        .await
     {
-        Told::Answer(reply) => {
+        ProposalOutcome::Answer(reply) => {
             let Reply::Publish(replies) = *reply else {
                 world.oracle.violated(format!("a publish was answered with {reply:?}"));
                 return batch.clear();
@@ -188,45 +193,42 @@ async fn attempt(world: &World, chance: &mut Chance, batch: &mut Vec<Item>, last
                 }
             }
         }
-        Told::NotTaken => tokio::time::sleep(chance.millis(5, 150)).await,
-        Told::Nothing => {
+        ProposalOutcome::NotTaken => tokio::time::sleep(rng.millis(5, 150)).await,
+        ProposalOutcome::Nothing => {
             batch.retain(|item| item.id);
             batch.iter_mut().for_each(|item| item.attempts += 1);
-            tokio::time::sleep(chance.millis(0, 100)).await;
+            tokio::time::sleep(rng.millis(0, 100)).await;
         }
     }
 }
 
 /// Deletes messages, purges, changes limits, pauses and updates consumers, and advances the stream's clock.
 pub(crate) async fn operator(world: Arc<World>) {
-    let mut chance = Chance::new(world.seed, "operator");
+    let mut rng = Rng::new(world.seed, "operator");
     let mut ordinary = world.plan.stream.clone();
     while !world.is_closing() {
-        tokio::time::sleep(chance.millis(20, 600)).await;
-        let Some((host, process)) = world.target(&mut chance) else { continue };
+        tokio::time::sleep(rng.millis(20, 600)).await;
+        let Some((host, process)) = world.target(&mut rng) else { continue };
         let (first, last) = process
-            .stream(Which::Origin)
+            .stream(StreamKind::Origin)
             .replica
             .read(|machine, _| (machine.first_seq().0, machine.last_seq().0));
-        let some_seq = chance.between(first.min(last), last + 1);
-        let which = chance.below(100);
+        let some_seq = rng.between(first.min(last), last + 1);
+        let which = rng.below(100);
         let created = world.created();
         let command: Box<dyn Fn(Timestamp) -> StreamCommand + Send + Sync> = match which {
             0..50 => Box::new(move |now| StreamCommand::DeleteMessage { now, seq: Seq(some_seq) }),
             50..58 => {
-                let request = match chance.below(4) {
+                let request = match rng.below(4) {
                     0 => PurgeRequest { seq: some_seq, ..PurgeRequest::default() },
-                    1 => PurgeRequest { keep: chance.between(1, 30), ..PurgeRequest::default() },
-                    2 => PurgeRequest {
-                        filter: format!("sim.{}", chance.below(12)),
-                        ..PurgeRequest::default()
-                    },
+                    1 => PurgeRequest { keep: rng.between(1, 30), ..PurgeRequest::default() },
+                    2 => PurgeRequest { filter: format!("sim.{}", rng.below(12)), ..PurgeRequest::default() },
                     _ => PurgeRequest::default(),
                 };
                 Box::new(move |now| StreamCommand::Purge { now, request: request.clone() })
             }
             58..62 => {
-                ordinary.max_msgs = chance.pick(&[-1, 30, 200, world.plan.stream.max_msgs]);
+                ordinary.max_msgs = rng.pick(&[-1, 30, 200, world.plan.stream.max_msgs]);
                 let config = ordinary.clone();
                 Box::new(move |now| StreamCommand::Configure {
                     now,
@@ -236,12 +238,12 @@ pub(crate) async fn operator(world: Arc<World>) {
                 })
             }
             62..72 if !world.plan.consumers.is_empty() => {
-                let at = usize::try_from(chance.below(world.plan.consumers.len() as u64)).unwrap_or(0);
+                let at = usize::try_from(rng.below(world.plan.consumers.len() as u64)).unwrap_or(0);
                 let config = world.plan.consumers[at].clone();
-                let span = Nanos::from_millis(chance.pick(&[0, 200, 600, 2000]));
+                let span = Nanos::from_millis(rng.pick(&[0, 200, 600, 2000]));
                 let span = Some(span).filter(|span| *span > Nanos::ZERO);
-                let bounds = (chance.pick(&[300, 1000, 4000]), chance.pick(&[1, 3, 10, 100]));
-                if chance.percent(50) {
+                let bounds = (rng.pick(&[300, 1000, 4000]), rng.pick(&[1, 3, 10, 100]));
+                if rng.percent(50) {
                     Box::new(move |now| consumers::pause(&config, span, now))
                 } else {
                     Box::new(move |now| consumers::update(&config, bounds, now))
@@ -249,28 +251,28 @@ pub(crate) async fn operator(world: Arc<World>) {
             }
             _ => Box::new(|now| StreamCommand::Tick { now }),
         };
-        propose(&world, &host, process.stream(Which::Origin), command, Duration::from_secs(1)).await;
+        propose(&world, &host, process.stream(StreamKind::Origin), command, Duration::from_secs(1)).await;
     }
 }
 
 /// Reads from a random node and checks that it sees everything acknowledged before the read.
 pub(crate) async fn reader(world: Arc<World>) {
-    let mut chance = Chance::new(world.seed, "reader");
+    let mut rng = Rng::new(world.seed, "reader");
     while !world.is_closing() {
-        tokio::time::sleep(chance.millis(5, 150)).await;
+        tokio::time::sleep(rng.millis(5, 150)).await;
         let running = world.processes();
         if running.is_empty() {
             continue;
         }
-        let at = usize::try_from(chance.below(running.len() as u64)).unwrap_or(0);
+        let at = usize::try_from(rng.below(running.len() as u64)).unwrap_or(0);
         let (host, process) = &running[at];
         let (_, acknowledged) = world.oracle.acknowledged();
-        if world.plan.breakage != Breakage::ReadWithoutBarrier
-            && process.stream(Which::Origin).group.read_barrier().await.is_err()
+        if world.plan.injected_bug != InjectedBug::ReadWithoutBarrier
+            && process.stream(StreamKind::Origin).group.read_barrier().await.is_err()
         {
             continue;
         }
-        let applied = process.stream(Which::Origin).group.applied_next();
+        let applied = process.stream(StreamKind::Origin).group.applied_next();
         if applied <= acknowledged {
             world.oracle.violated(format!(
                 "{}: a read returned before entry {acknowledged}, which was acknowledged; the next there is {applied}",

@@ -21,11 +21,11 @@ use levee_raft::Group;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::clients::{Told, propose};
+use crate::clients::{ProposalOutcome, propose};
 use crate::dispatcher::CheckedDispatcher;
-use crate::plan::Breakage;
+use crate::plan::InjectedBug;
 use crate::replica::Replica;
-use crate::streams::{Stream, Which};
+use crate::streams::{Stream, StreamKind};
 use crate::world::World;
 
 /// Timeout for the proposal of a dead letter.
@@ -89,10 +89,10 @@ impl Host for ConsumerHost {
     async fn store_dead_letter(&self, letter: &DeadLetter) -> Result<Published, String> {
         let Leadership { world, node, .. } = &*self.leadership;
         world.trace.note(format_args!("{node} publishes dead letter {}", letter.seq));
-        if world.plan.breakage == Breakage::LettersAreLost {
+        if world.plan.injected_bug == InjectedBug::LettersAreLost {
             return Ok(Published::Stored);
         }
-        let stored = world.post.call(propose_dead_letter(world, letter)).await;
+        let stored = world.client_network.call(propose_dead_letter(world, letter)).await;
         stored.flatten().ok_or_else(|| "the outcome is unknown".to_owned())
     }
 
@@ -123,14 +123,14 @@ impl Host for ConsumerHost {
 
 /// Proposes a dead letter on the leader of the dead-letter stream.
 async fn propose_dead_letter(world: &World, letter: &DeadLetter) -> Option<Published> {
-    let (host, process) = world.leading(Which::Dead)?;
+    let (host, process) = world.leading(StreamKind::Dead)?;
     let command = |now| {
         let mut block = BlockBuilder::default();
         block.push(&letter.subject, &letter.header, &letter.payload);
         StreamCommand::Publish(block.finish(now))
     };
-    let outcome = propose(world, &host, process.stream(Which::Dead), command, DEAD_LETTER_TIMEOUT).await;
-    let Told::Answer(reply) = outcome else { return None };
+    let outcome = propose(world, &host, process.stream(StreamKind::Dead), command, DEAD_LETTER_TIMEOUT).await;
+    let ProposalOutcome::Answer(reply) = outcome else { return None };
     let Reply::Publish(replies) = *reply else { return None };
     match replies.as_slice() {
         [PublishReply::Stored { .. }] => Some(Published::Stored),

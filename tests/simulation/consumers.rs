@@ -8,21 +8,21 @@ use levee_protocol::command::StreamCommand;
 use levee_protocol::ids::ConsumerName;
 use levee_protocol::time::{Nanos, Timestamp};
 
-use crate::chance::Chance;
+use crate::rng::Rng;
 
 /// The subject of dead letters.
 pub(crate) const DEAD_LETTER_SUBJECT: &str = "dead.letters";
 
 /// Draws the consumers of a run.
-pub(crate) fn draw(chance: &mut Chance) -> Vec<ConsumerConfig> {
+pub(crate) fn draw(rng: &mut Rng) -> Vec<ConsumerConfig> {
     let kinds = [explicit, all, none, pushed, dying, keyed, freeing, everything];
     // A few at a time, so that each gets its share of a run.
-    let first = chance.below(kinds.len() as u64);
-    let step = chance.pick(&[1, 3, 5]);
-    (0..chance.between(2, 4))
+    let first = rng.below(kinds.len() as u64);
+    let step = rng.pick(&[1, 3, 5]);
+    (0..rng.between(2, 4))
         .map(|at| {
             let at = usize::try_from((first + at * step) % kinds.len() as u64).unwrap_or(0);
-            kinds[at](chance)
+            kinds[at](rng)
         })
         .collect()
 }
@@ -71,20 +71,20 @@ pub(crate) fn name(config: &ConsumerConfig) -> ConsumerName {
     ConsumerName::parse(&config.durable_name).expect("the names of a run are valid")
 }
 
-fn base(name: &str, chance: &mut Chance) -> ConsumerConfig {
+fn base(name: &str, rng: &mut Rng) -> ConsumerConfig {
     let mut config = ConsumerConfig {
         durable_name: name.to_owned(),
         name: name.to_owned(),
-        ack_wait: Nanos::from_millis(chance.pick(&[300, 1000, 4000])),
-        max_deliver: chance.pick(&[-1, -1, 1, 2, 5]),
-        max_ack_pending: chance.pick(&[3, 10, 100, 1000]),
+        ack_wait: Nanos::from_millis(rng.pick(&[300, 1000, 4000])),
+        max_deliver: rng.pick(&[-1, -1, 1, 2, 5]),
+        max_ack_pending: rng.pick(&[3, 10, 100, 1000]),
         ..ConsumerConfig::default()
     };
-    if config.max_deliver > 2 && chance.percent(40) {
+    if config.max_deliver > 2 && rng.percent(40) {
         config.backoff = [100, 400, 1500].map(Nanos::from_millis).to_vec();
         config.ack_wait = Nanos::ZERO;
     }
-    if chance.percent(60) {
+    if rng.percent(60) {
         config.filter_subjects = ["sim.1", "sim.2", "sim.3"].map(str::to_owned).to_vec();
     }
     config
@@ -96,16 +96,16 @@ fn with(mut config: ConsumerConfig, options: &[(&str, &str)]) -> ConsumerConfig 
     config
 }
 
-fn explicit(chance: &mut Chance) -> ConsumerConfig {
-    ConsumerConfig { ack_policy: AckPolicy::Explicit, ..base("explicit", chance) }
+fn explicit(rng: &mut Rng) -> ConsumerConfig {
+    ConsumerConfig { ack_policy: AckPolicy::Explicit, ..base("explicit", rng) }
 }
 
-fn all(chance: &mut Chance) -> ConsumerConfig {
-    ConsumerConfig { ack_policy: AckPolicy::All, ..base("all", chance) }
+fn all(rng: &mut Rng) -> ConsumerConfig {
+    ConsumerConfig { ack_policy: AckPolicy::All, ..base("all", rng) }
 }
 
-fn none(chance: &mut Chance) -> ConsumerConfig {
-    let filter_subjects = base("none", chance).filter_subjects;
+fn none(rng: &mut Rng) -> ConsumerConfig {
+    let filter_subjects = base("none", rng).filter_subjects;
     ConsumerConfig {
         durable_name: "none".to_owned(),
         name: "none".to_owned(),
@@ -115,50 +115,50 @@ fn none(chance: &mut Chance) -> ConsumerConfig {
     }
 }
 
-fn pushed(chance: &mut Chance) -> ConsumerConfig {
-    let flow_control = chance.percent(50);
+fn pushed(rng: &mut Rng) -> ConsumerConfig {
+    let flow_control = rng.percent(50);
     ConsumerConfig {
-        ack_policy: chance.pick(&[AckPolicy::Explicit, AckPolicy::All]),
+        ack_policy: rng.pick(&[AckPolicy::Explicit, AckPolicy::All]),
         deliver_subject: "deliver.pushed".to_owned(),
         flow_control,
         idle_heartbeat: if flow_control { Nanos::from_millis(500) } else { Nanos::ZERO },
-        ..base("pushed", chance)
+        ..base("pushed", rng)
     }
 }
 
-fn dying(chance: &mut Chance) -> ConsumerConfig {
+fn dying(rng: &mut Rng) -> ConsumerConfig {
     let config = ConsumerConfig {
         ack_policy: AckPolicy::Explicit,
-        max_deliver: chance.pick(&[1, 2, 3]),
+        max_deliver: rng.pick(&[1, 2, 3]),
         backoff: Vec::new(),
-        ack_wait: Nanos::from_millis(chance.pick(&[300, 1000])),
-        ..base("dying", chance)
+        ack_wait: Nanos::from_millis(rng.pick(&[300, 1000])),
+        ..base("dying", rng)
     };
     with(config, &[("levee.dead_letter", DEAD_LETTER_SUBJECT)])
 }
 
-fn keyed(chance: &mut Chance) -> ConsumerConfig {
-    let config = ConsumerConfig { ack_policy: AckPolicy::Explicit, ..base("keyed", chance) };
+fn keyed(rng: &mut Rng) -> ConsumerConfig {
+    let config = ConsumerConfig { ack_policy: AckPolicy::Explicit, ..base("keyed", rng) };
     with(config, &[("levee.key", "token:2")])
 }
 
-fn freeing(chance: &mut Chance) -> ConsumerConfig {
+fn freeing(rng: &mut Rng) -> ConsumerConfig {
     let config = ConsumerConfig {
         ack_policy: AckPolicy::Explicit,
-        max_ack_pending: chance.pick(&[2, 5, 20]),
-        ..base("freeing", chance)
+        max_ack_pending: rng.pick(&[2, 5, 20]),
+        ..base("freeing", rng)
     };
     with(config, &[("levee.nak_delay_frees_slot", "true")])
 }
 
-fn everything(chance: &mut Chance) -> ConsumerConfig {
+fn everything(rng: &mut Rng) -> ConsumerConfig {
     let config = ConsumerConfig {
         ack_policy: AckPolicy::Explicit,
-        max_deliver: chance.pick(&[2, 3]),
+        max_deliver: rng.pick(&[2, 3]),
         backoff: Vec::new(),
-        ack_wait: Nanos::from_millis(chance.pick(&[300, 1000])),
-        max_ack_pending: chance.pick(&[3, 10, 100]),
-        ..base("everything", chance)
+        ack_wait: Nanos::from_millis(rng.pick(&[300, 1000])),
+        max_ack_pending: rng.pick(&[3, 10, 100]),
+        ..base("everything", rng)
     };
     let options = [
         ("levee.dead_letter", DEAD_LETTER_SUBJECT),

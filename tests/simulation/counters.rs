@@ -13,11 +13,11 @@ use levee_protocol::subject::Filter;
 use levee_protocol::time::Timestamp;
 use parking_lot::Mutex;
 
-use crate::chance::Chance;
-use crate::clients::{Told, propose};
+use crate::clients::{ProposalOutcome, propose};
 use crate::model::WORD_HEADER;
-use crate::plan::Breakage;
-use crate::streams::{Stream, Which};
+use crate::plan::InjectedBug;
+use crate::rng::Rng;
+use crate::streams::{Stream, StreamKind};
 use crate::world::World;
 
 /// Number of counters in a run.
@@ -25,7 +25,7 @@ const COUNTERS: u64 = 3;
 
 /// Increments by clients, per counter.
 #[derive(Default)]
-pub(crate) struct Tallies(Mutex<BTreeMap<u64, Tally>>);
+pub(crate) struct Increments(Mutex<BTreeMap<u64, Tally>>);
 
 /// Increments of one counter, with positive and negative ones summed separately.
 #[derive(Clone, Copy, Debug, Default)]
@@ -34,7 +34,7 @@ struct Tally {
     acknowledged: (i64, i64),
 }
 
-impl Tallies {
+impl Increments {
     fn of(&self, counter: u64) -> Tally {
         self.0.lock().get(&counter).copied().unwrap_or_default()
     }
@@ -76,44 +76,44 @@ struct Item {
 
 /// Adds to counters, a few increments at a time.
 pub(crate) async fn adder(world: Arc<World>, number: u64) {
-    let mut chance = Chance::new(world.seed, &format!("adder {number}"));
+    let mut rng = Rng::new(world.seed, &format!("adder {number}"));
     let mut next = 0;
     loop {
-        tokio::time::sleep(chance.millis(0, 200)).await;
+        tokio::time::sleep(rng.millis(0, 200)).await;
         if world.is_closing() {
             return;
         }
-        let mut items: Vec<Item> = (0..chance.pick(&[1, 1, 2, 4]))
+        let mut items: Vec<Item> = (0..rng.pick(&[1, 1, 2, 4]))
             .map(|_| {
                 next += 1;
                 Item {
-                    counter: chance.below(COUNTERS),
-                    increment: chance.pick(&[1, 1, 7, 1000, -3]),
+                    counter: rng.below(COUNTERS),
+                    increment: rng.pick(&[1, 1, 7, 1000, -3]),
                     word: format!("a{number}-{next}"),
-                    id: chance.percent(85),
+                    id: rng.percent(85),
                     attempts: 0,
                 }
             })
             .collect();
         for item in &items {
-            world.tallies.sends(item.counter, item.increment);
+            world.increments.sends(item.counter, item.increment);
         }
         while !items.is_empty() && world.oracle.violation().is_none() {
-            attempt(&world, &mut chance, &mut items).await;
+            attempt(&world, &mut rng, &mut items).await;
         }
     }
 }
 
 /// Sends increments once and removes those that need no retry.
-async fn attempt(world: &World, chance: &mut Chance, items: &mut Vec<Item>) {
-    let Some((host, process)) = world.target_of(Which::Counters, chance) else {
-        return tokio::time::sleep(chance.millis(20, 200)).await;
+async fn attempt(world: &World, rng: &mut Rng, items: &mut Vec<Item>) {
+    let Some((host, process)) = world.target_of(StreamKind::Counters, rng) else {
+        return tokio::time::sleep(rng.millis(20, 200)).await;
     };
-    let stream = process.stream(Which::Counters);
-    let patience = Duration::from_millis(chance.pick(&[150, 800, 4000]));
+    let stream = process.stream(StreamKind::Counters);
+    let timeout = Duration::from_millis(rng.pick(&[150, 800, 4000]));
     let command = |now| written(world, stream, items, now);
-    match propose(world, &host, stream, command, patience).await {
-        Told::Answer(reply) => {
+    match propose(world, &host, stream, command, timeout).await {
+        ProposalOutcome::Answer(reply) => {
             let Reply::Publish(replies) = *reply else {
                 world.oracle.violated(format!("increments were answered with {reply:?}"));
                 return items.clear();
@@ -127,7 +127,7 @@ async fn attempt(world: &World, chance: &mut Chance, items: &mut Vec<Item>) {
                     false
                 }
                 Some(PublishReply::Stored { .. } | PublishReply::Duplicate { .. }) => {
-                    world.tallies.acknowledged(item.counter, item.increment);
+                    world.increments.acknowledged(item.counter, item.increment);
                     false
                 }
                 other => {
@@ -136,11 +136,11 @@ async fn attempt(world: &World, chance: &mut Chance, items: &mut Vec<Item>) {
                 }
             });
         }
-        Told::NotTaken => tokio::time::sleep(chance.millis(5, 150)).await,
-        Told::Nothing => {
+        ProposalOutcome::NotTaken => tokio::time::sleep(rng.millis(5, 150)).await,
+        ProposalOutcome::Nothing => {
             items.retain(|item| item.id);
             items.iter_mut().for_each(|item| item.attempts += 1);
-            tokio::time::sleep(chance.millis(0, 100)).await;
+            tokio::time::sleep(rng.millis(0, 100)).await;
         }
     }
 }
@@ -152,7 +152,7 @@ fn written(world: &World, stream: &Stream, items: &[Item], now: Timestamp) -> St
     stream.replica.read(|machine, view| {
         for item in items {
             let subject = subject(item.counter).into_bytes();
-            let is_another = world.plan.breakage == Breakage::RetriesCountAgain && item.attempts > 0;
+            let is_another = world.plan.injected_bug == InjectedBug::RetriesCountAgain && item.attempts > 0;
             let word =
                 if is_another { format!("{}+{}", item.word, item.attempts) } else { item.word.clone() };
             let id = if item.id { format!("Nats-Msg-Id: {word}\r\n") } else { String::new() };
@@ -171,13 +171,13 @@ fn written(world: &World, stream: &Stream, items: &[Item], now: Timestamp) -> St
 
 /// Checks the counters on a random node, after a read barrier.
 pub(crate) async fn summer(world: Arc<World>) {
-    let mut chance = Chance::new(world.seed, "summer");
+    let mut rng = Rng::new(world.seed, "summer");
     while !world.is_closing() {
-        tokio::time::sleep(chance.millis(20, 300)).await;
-        let Some((_, process)) = world.target_of(Which::Counters, &mut chance) else { continue };
-        let stream = process.stream(Which::Counters);
-        let counter = chance.below(COUNTERS);
-        let before = world.tallies.of(counter);
+        tokio::time::sleep(rng.millis(20, 300)).await;
+        let Some((_, process)) = world.target_of(StreamKind::Counters, &mut rng) else { continue };
+        let stream = process.stream(StreamKind::Counters);
+        let counter = rng.below(COUNTERS);
+        let before = world.increments.of(counter);
         if stream.group.read_barrier().await.is_err() || !stream.replica.is_alive() {
             continue;
         }
@@ -196,12 +196,12 @@ fn look(world: &World, stream: &Stream, counter: u64, before: Tally) -> Result<(
     let last = last.map_err(|error| error.to_string())?;
     let shown = last.map_or(Some(0), |record| shown(&record.payload));
     let shown = shown.ok_or_else(|| format!("counter {counter} shows no sum"))?;
-    check(counter, shown, before, world.tallies.of(counter))
+    check(counter, shown, before, world.increments.of(counter))
 }
 
 /// Checks a replica's counters at the end of a run.
 pub(crate) fn inspect(world: &World, stream: &Stream) -> Result<(), String> {
-    (0..COUNTERS).try_for_each(|counter| look(world, stream, counter, world.tallies.of(counter)))
+    (0..COUNTERS).try_for_each(|counter| look(world, stream, counter, world.increments.of(counter)))
 }
 
 /// The sum in a message.

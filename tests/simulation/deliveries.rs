@@ -20,7 +20,7 @@
 //! checks therefore compare terms, and count only the attempts recorded in the log (decision 3).
 //!
 //! A consumer starts a new incarnation when it is reset, or deleted and recreated. Each incarnation has its
-//! own `Book`. Acks do not identify an incarnation, so an ack counts for the one that receives it.
+//! own `IncarnationRecord`. Acks do not identify an incarnation, so an ack counts for the one that receives it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -48,12 +48,12 @@ pub(crate) type Copied = Arc<Mutex<BTreeMap<String, u64>>>;
 /// The oracle's state for all consumers.
 #[derive(Default)]
 pub(crate) struct Deliveries {
-    books: BTreeMap<Life, Book>,
+    books: BTreeMap<Incarnation, IncarnationRecord>,
     /// Existing consumers and their current incarnations.
     living: BTreeMap<ConsumerName, u64>,
-    said: BTreeMap<ConsumerName, Said>,
+    said: BTreeMap<ConsumerName, ClientAcks>,
     /// Leader-side consumer state, by driver number.
-    working: BTreeMap<u64, Working>,
+    working: BTreeMap<u64, DriverState>,
     letters: Letters,
     copied: Copied,
     /// As of the latest time that any leader's clock has shown.
@@ -86,18 +86,18 @@ impl Expiry {
 }
 
 /// A consumer and one of its incarnations.
-type Life = (ConsumerName, u64);
+type Incarnation = (ConsumerName, u64);
 
 /// Acks and terminations sent by a consumer's clients.
 #[derive(Default)]
-struct Said {
+struct ClientAcks {
     acked: BTreeSet<Seq>,
     terminated: BTreeSet<Seq>,
 }
 
 /// The record of one incarnation of one consumer.
 #[derive(Default)]
-struct Book {
+struct IncarnationRecord {
     config: ConsumerConfig,
     filters: Vec<Filter>,
     /// Its start sequence.
@@ -127,8 +127,8 @@ struct Logged {
 }
 
 /// One leader's state for one consumer.
-struct Working {
-    life: Life,
+struct DriverState {
+    life: Incarnation,
     raft_term: u64,
     /// Attempts in the log at takeover, plus this leader's deliveries since.
     attempts: BTreeMap<Seq, u32>,
@@ -149,7 +149,7 @@ impl Logged {
     }
 }
 
-impl Book {
+impl IncarnationRecord {
     fn of(config: ConsumerConfig) -> Self {
         let filters = config.filters().filter_map(|filter| Filter::parse(filter).ok()).collect();
         Self { config, filters, ..Self::default() }
@@ -205,8 +205,8 @@ impl Deliveries {
     ) -> u64 {
         let life = (name.clone(), incarnation);
         let places = places(&config);
-        let book = self.books.entry(life.clone()).or_insert_with(|| Book::of(config));
-        let working = Working {
+        let book = self.books.entry(life.clone()).or_insert_with(|| IncarnationRecord::of(config));
+        let working = DriverState {
             life,
             raft_term,
             places,
@@ -232,7 +232,7 @@ impl Deliveries {
     /// Records that a leader has seen a new configuration.
     pub(crate) fn configured(&mut self, number: u64, config: &ConsumerConfig) {
         let Some(working) = self.working.get_mut(&number) else { return };
-        let is_keyed = self.books.get(&working.life).is_some_and(Book::is_keyed);
+        let is_keyed = self.books.get(&working.life).is_some_and(IncarnationRecord::is_keyed);
         // Deliveries that wait for a commit already hold their slots.
         let before = working.places.filter(|_| is_keyed);
         working.places = places(config).map(|now| before.map_or(now, |before| before.max(now)));
@@ -300,7 +300,7 @@ impl Deliveries {
     }
 
     /// Records that a leader received an ack.
-    pub(crate) fn hears(&mut self, number: u64, seq: Seq, kind: AckKind<'_>) {
+    pub(crate) fn receives_ack(&mut self, number: u64, seq: Seq, kind: AckKind<'_>) {
         let Some(working) = self.working.get_mut(&number) else { return };
         let Some(book) = self.books.get(&working.life) else { return };
         match kind {
@@ -335,7 +335,7 @@ impl Deliveries {
     }
 
     /// Records that a leader has finished with a message.
-    pub(crate) fn lets_go(&mut self, number: u64, seq: Seq) {
+    pub(crate) fn releases(&mut self, number: u64, seq: Seq) {
         if let Some(working) = self.working.get_mut(&number) {
             working.hands.remove(&seq);
             working.delayed.remove(&seq);
@@ -434,7 +434,7 @@ impl Deliveries {
             None => drop(self.living.remove(name)),
             Some(ledger) if now != before => {
                 self.living.insert(name.clone(), ledger.incarnation());
-                let book = Book { start, ..Book::of(ledger.config().clone()) };
+                let book = IncarnationRecord { start, ..IncarnationRecord::of(ledger.config().clone()) };
                 let book = self.books.entry((name.clone(), ledger.incarnation())).or_insert(book);
                 book.begins(ledger).map_err(|what| format!("{name}: {what}"))?;
             }
@@ -444,7 +444,7 @@ impl Deliveries {
         names.iter().try_for_each(|name| self.compare(name, model, machine))
     }
 
-    fn book(&self, name: &ConsumerName) -> Option<&Book> {
+    fn book(&self, name: &ConsumerName) -> Option<&IncarnationRecord> {
         self.books.get(&(name.clone(), *self.living.get(name)?))
     }
 
@@ -495,7 +495,7 @@ impl Deliveries {
     }
 }
 
-impl Book {
+impl IncarnationRecord {
     /// Checks that a new incarnation starts with no earlier state.
     fn begins(&mut self, ledger: &Ledger) -> Result<(), String> {
         let marks = ledger.ack_state();
@@ -514,7 +514,7 @@ impl Book {
         &mut self,
         row: &ConsumerProgress,
         (model, expiry): (&Model, Expiry),
-        said: &Said,
+        said: &ClientAcks,
         (letters, copied): (&BTreeMap<(String, u64, u64), u64>, Seq),
     ) -> Result<(), String> {
         let keyed = self.is_keyed();

@@ -16,7 +16,7 @@ use levee_protocol::wire::headers::HeaderBlock;
 use crate::consumer_host::{Confirmation, Leadership};
 use crate::deliveries::Expiry;
 use crate::model::Message;
-use crate::plan::Breakage;
+use crate::plan::InjectedBug;
 
 /// One consumer's dispatcher on one leader.
 pub(crate) struct CheckedDispatcher {
@@ -40,7 +40,7 @@ impl CheckedDispatcher {
         now: Timestamp,
     ) -> Self {
         let Leadership { world, node, raft_term, .. } = &**leadership;
-        let altered = altered(ledger, world.plan.breakage);
+        let altered = altered(ledger, world.plan.injected_bug);
         let dispatch = Dispatch::taking_over(altered.as_ref().unwrap_or(ledger), machine, now);
         let (name, incarnation) = (crate::consumers::name(ledger.config()), dispatch.incarnation());
         let number = world.oracle.takes_over(&name, incarnation, ledger.config().clone(), *raft_term);
@@ -74,7 +74,7 @@ impl CheckedDispatcher {
     fn report_delivery(&self, delivery: &Delivery, machine: &StreamMachine) -> bool {
         let Leadership { world, node, .. } = &*self.leadership;
         let seq = delivery.record.seq;
-        if world.plan.breakage == Breakage::DeliveriesAreSkipped && seq.0.is_multiple_of(17) {
+        if world.plan.injected_bug == InjectedBug::DeliveriesAreSkipped && seq.0.is_multiple_of(17) {
             return false;
         }
         world.trace.note(format_args!(
@@ -87,7 +87,7 @@ impl CheckedDispatcher {
 
     fn report_advisory(&self, advice: &Advisory) {
         if let Advisory::MaxDeliveries { stream_seq, .. } | Advisory::Terminated { stream_seq, .. } = advice {
-            self.leadership.world.oracle.lets_go(self.number, *stream_seq);
+            self.leadership.world.oracle.releases(self.number, *stream_seq);
         }
     }
 
@@ -143,8 +143,8 @@ impl Dispatcher for CheckedDispatcher {
 
     fn on_ack(&mut self, ack: &AckReply<'_>, kind: AckKind<'_>, reply: &[u8], now: Timestamp) -> AckOutcome {
         let Leadership { world, node, confirmations, .. } = &*self.leadership;
-        let outcome = match (world.plan.breakage, kind) {
-            (Breakage::AcksAreForgotten, AckKind::Ack) => {
+        let outcome = match (world.plan.injected_bug, kind) {
+            (InjectedBug::AcksAreForgotten, AckKind::Ack) => {
                 AckOutcome { confirm: Confirm::AfterProgress, ..AckOutcome::default() }
             }
             _ => self.dispatch.on_ack(ack, kind, now),
@@ -154,7 +154,7 @@ impl Dispatcher for CheckedDispatcher {
             self.name, ack.stream_seq, ack.consumer_seq, outcome.confirm
         ));
         if outcome.confirm != Confirm::No || outcome.next.is_some() {
-            world.oracle.hears(self.number, ack.stream_seq, kind);
+            world.oracle.receives_ack(self.number, ack.stream_seq, kind);
         }
         for advice in &outcome.advisories {
             self.report_advisory(advice);
@@ -173,7 +173,7 @@ impl Dispatcher for CheckedDispatcher {
     fn on_flow_reply(&mut self, subject: &[u8], header: &[u8], now: Timestamp) {
         let stored = HeaderBlock(header).get_str("Nats-Last-Stream");
         if let Some(seq) = stored.and_then(|text| text.parse().ok()).map(Seq) {
-            self.leadership.world.oracle.hears(self.number, seq, AckKind::Ack);
+            self.leadership.world.oracle.receives_ack(self.number, seq, AckKind::Ack);
         }
         self.dispatch.on_flow_reply(subject, header, now);
     }
@@ -181,9 +181,9 @@ impl Dispatcher for CheckedDispatcher {
     fn on_configured(&mut self, ledger: &Ledger, now: Timestamp) {
         let Leadership { world, raft_term, incarnations, .. } = &*self.leadership;
         let before = self.dispatch.incarnation();
-        let is_adopted = match world.plan.breakage {
-            Breakage::ChangesAreForgotten => ledger.incarnation() != before,
-            Breakage::ResetsAreForgotten => ledger.incarnation() == before,
+        let is_adopted = match world.plan.injected_bug {
+            InjectedBug::ChangesAreForgotten => ledger.incarnation() != before,
+            InjectedBug::ResetsAreForgotten => ledger.incarnation() == before,
             _ => true,
         };
         if is_adopted {
@@ -215,15 +215,15 @@ impl DerefMut for CheckedDispatcher {
 }
 
 /// A ledger whose configuration differs from the log's, if the injected bug calls for one.
-fn altered(ledger: &Ledger, breakage: Breakage) -> Option<Ledger> {
+fn altered(ledger: &Ledger, injected_bug: InjectedBug) -> Option<Ledger> {
     let mut config = ledger.config().clone();
-    match breakage {
-        Breakage::LeadersForgetOptions => {
+    match injected_bug {
+        InjectedBug::LeadersForgetOptions => {
             config.metadata.remove("levee.key");
             (config.max_deliver, config.max_ack_pending) = (-1, -1);
         }
-        Breakage::ChangesAreForgotten => config.pause_until = None,
-        Breakage::LeadersAreMean => config.max_ack_pending = 1,
+        InjectedBug::ChangesAreForgotten => config.pause_until = None,
+        InjectedBug::LeadersUnderDeliver => config.max_ack_pending = 1,
         _ => return None,
     }
     let mut ledger = ledger.clone();

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use levee_storage::Table;
 
-use crate::chance::Chance;
-use crate::network::Odds;
-use crate::served;
-use crate::streams::Which;
+use crate::end_to_end;
+use crate::peer_network::FaultRates;
+use crate::rng::Rng;
+use crate::streams::StreamKind;
 use crate::world::{Host, Loss, World};
 
 /// A kind of fault.
@@ -38,7 +38,7 @@ pub(crate) enum FaultKind {
     /// Connections between two nodes break.
     Reset,
     /// Individual messages are dropped, delayed or duplicated.
-    BadWeather,
+    LossyNetwork,
     /// All messages have high latency.
     SlowNetwork,
     /// Leadership is transferred.
@@ -64,7 +64,7 @@ impl FaultKind {
         Self::Partition,
         Self::OneWay,
         Self::Reset,
-        Self::BadWeather,
+        Self::LossyNetwork,
         Self::SlowNetwork,
         Self::Transfer,
         Self::Clock,
@@ -83,17 +83,17 @@ impl FaultKind {
 }
 
 /// Injects faults for the planned duration.
-pub(crate) async fn trouble(world: Arc<World>) {
-    let mut chance = Chance::new(world.seed, "faults");
-    let until = tokio::time::Instant::now() + world.plan.trouble;
+pub(crate) async fn inject(world: Arc<World>) {
+    let mut rng = Rng::new(world.seed, "faults");
+    let until = tokio::time::Instant::now() + world.plan.fault_phase;
     let mut lasting = tokio::task::JoinSet::new();
     loop {
-        tokio::time::sleep(chance.millis(0, world.plan.fault_pause_ms)).await;
+        tokio::time::sleep(rng.millis(0, world.plan.fault_pause_ms)).await;
         if tokio::time::Instant::now() >= until || world.oracle.violation().is_some() {
             break;
         }
-        let kind = chance.pick(&world.plan.faults);
-        let fault = Fault { world: Arc::clone(&world), chance: Chance::new(chance.draw(), "fault") };
+        let kind = rng.pick(&world.plan.faults);
+        let fault = Fault { world: Arc::clone(&world), rng: Rng::new(rng.draw(), "fault") };
         world.trace.note(format_args!("fault: {kind:?}"));
         lasting.spawn(fault.happen(kind));
         while lasting.len() > 2 {
@@ -110,7 +110,7 @@ pub(crate) async fn trouble(world: Arc<World>) {
 /// One fault, from its beginning to its end.
 struct Fault {
     world: Arc<World>,
-    chance: Chance,
+    rng: Rng,
 }
 
 impl Fault {
@@ -143,7 +143,7 @@ impl Fault {
                 world.network.heal();
             }
             FaultKind::IsolateServedLeader => {
-                world.network.isolate(served::leader(&world).unwrap_or(host.id));
+                world.network.isolate(end_to_end::leader(&world).unwrap_or(host.id));
                 self.pause(2000, 2500).await;
                 world.network.heal();
             }
@@ -158,14 +158,19 @@ impl Fault {
                 world.network.heal();
             }
             FaultKind::Reset => world.network.reset(host.id, self.other(&host).id),
-            FaultKind::BadWeather => {
-                let mut odds = || self.chance.pick(&[0, 0, 10, 60, 200]);
-                world.weather.set(Odds { lost: odds() / 4, broken: odds(), late: odds(), twice: odds() });
+            FaultKind::LossyNetwork => {
+                let mut rates = || self.rng.pick(&[0, 0, 10, 60, 200]);
+                world.fault_rates.set(FaultRates {
+                    lost: rates() / 4,
+                    broken: rates(),
+                    late: rates(),
+                    twice: rates(),
+                });
                 self.pause(500, 6000).await;
-                world.weather.set(Odds::default());
+                world.fault_rates.set(FaultRates::default());
             }
             FaultKind::SlowNetwork => {
-                let most = Duration::from_millis(self.chance.pick(&[50, 150, 500]));
+                let most = Duration::from_millis(self.rng.pick(&[50, 150, 500]));
                 world.network.set_delay(most / 5, most);
                 self.pause(500, 4000).await;
                 world.network.set_delay(world.plan.delay.0, world.plan.delay.1);
@@ -177,11 +182,11 @@ impl Fault {
                 }
             }
             FaultKind::Clock => {
-                let skew = i64::try_from(self.chance.between(0, 4_000_000_000)).unwrap_or(0) - 2_000_000_000;
+                let skew = i64::try_from(self.rng.between(0, 4_000_000_000)).unwrap_or(0) - 2_000_000_000;
                 host.skew.store(skew, Ordering::Relaxed);
             }
             FaultKind::BrokenDisk => {
-                host.disk.fail_after(Some(self.chance.below(20)));
+                host.disk.fail_after(Some(self.rng.below(20)));
                 self.pause(100, 3000).await;
                 host.disk.fail_after(None);
                 // A failed store reports the failure and rejects further writes; an operator restarts the
@@ -193,7 +198,7 @@ impl Fault {
             }
             FaultKind::SlowDisk => self.slow_disk(&host).await,
             FaultKind::LostBlock => {
-                host.disk.lose_row(Table::Blocks, self.chance.draw());
+                host.disk.lose_row(Table::Blocks, self.rng.draw());
             }
         }
     }
@@ -218,7 +223,7 @@ impl Fault {
 
     /// Stalls writes, occasionally letting some through.
     async fn slow_disk(&mut self, host: &Arc<Host>) {
-        let rounds = self.chance.between(1, 30);
+        let rounds = self.rng.between(1, 30);
         for _ in 0..rounds {
             host.disk.pause();
             self.pause(5, 120).await;
@@ -233,17 +238,17 @@ impl Fault {
     }
 
     fn loss(&mut self) -> Loss {
-        Loss::AllBut(self.chance.pick(&[0, 0, 30, 70, 100]))
+        Loss::AllBut(self.rng.pick(&[0, 0, 30, 70, 100]))
     }
 
     fn any_host(&mut self) -> Arc<Host> {
-        let at = self.chance.below(self.world.hosts.len() as u64);
+        let at = self.rng.below(self.world.hosts.len() as u64);
         Arc::clone(&self.world.hosts[usize::try_from(at).unwrap_or(0)])
     }
 
-    fn any_stream(&mut self) -> Which {
-        let streams: Vec<Which> = self.world.oracles.keys().copied().collect();
-        self.chance.pick(&streams)
+    fn any_stream(&mut self) -> StreamKind {
+        let streams: Vec<StreamKind> = self.world.oracles.keys().copied().collect();
+        self.rng.pick(&streams)
     }
 
     fn other(&mut self, host: &Host) -> Arc<Host> {
@@ -256,7 +261,7 @@ impl Fault {
     }
 
     async fn pause(&mut self, low_ms: u64, high_ms: u64) {
-        let pause = self.chance.millis(low_ms, high_ms);
+        let pause = self.rng.millis(low_ms, high_ms);
         tokio::time::sleep(pause).await;
     }
 }

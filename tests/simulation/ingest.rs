@@ -18,11 +18,11 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::Instant;
 
-use crate::fast::SUBJECT;
-use crate::leading::Leader;
-use crate::plan::Breakage;
-use crate::post::Parcel;
-use crate::streams::Which;
+use crate::client_network::ClientMessage;
+use crate::fast_batches::SUBJECT;
+use crate::leader::Leader;
+use crate::plan::InjectedBug;
+use crate::streams::StreamKind;
 
 /// Maximum blocks in flight.
 const IN_FLIGHT_MAX: usize = 4;
@@ -59,7 +59,7 @@ impl Ingest {
 
 /// Starts proposing, if the stream has fast batches.
 pub(crate) fn start(leader: &Arc<Leader>) {
-    if leader.stream.which == Which::Batches {
+    if leader.stream.which == StreamKind::Batches {
         leader.spawn(run(Arc::clone(leader)));
     }
 }
@@ -115,7 +115,7 @@ impl Composer {
         for message in taken {
             let Some(ticket) = self.offer(&message.reply) else { continue };
             block.push(SUBJECT, &message.header, &message.body);
-            if ticket.is_chained && leader.world.plan.breakage != Breakage::ChainsAreLoose {
+            if ticket.is_chained && leader.world.plan.injected_bug != InjectedBug::ChainsAreLoose {
                 let next = u8::try_from(chains.len() + 1).expect("a block has few messages");
                 block.chain_last(*chains.entry(ticket.id().to_owned()).or_insert(next));
             }
@@ -137,7 +137,7 @@ impl Composer {
 
     fn propose(&mut self, block: BlockBuilder, mut askers: Vec<(Bytes, Ticket)>) {
         let leader = Arc::clone(&self.leader);
-        if leader.world.plan.breakage == Breakage::OutcomesAreAssumed {
+        if leader.world.plan.injected_bug == InjectedBug::OutcomesAreAssumed {
             let stored = PublishReply::Stored { seq: Seq::NONE, before: None };
             for (reply, ticket) in std::mem::take(&mut askers) {
                 self.tell(&reply, &ticket, &stored);
@@ -159,7 +159,7 @@ impl Composer {
         let replies = match outcome {
             Ok((index, reply)) => match reply.downcast::<Reply>().map(|reply| *reply) {
                 Ok(reply) => {
-                    let oracle = &self.leader.world.oracles[&Which::Batches];
+                    let oracle = &self.leader.world.oracles[&StreamKind::Batches];
                     oracle.acknowledged_at(index, &proposed.sent, &reply);
                     let Reply::Publish(replies) = reply else {
                         return oracle.violated(format!("fast batches were answered with {reply:?}"));
@@ -188,8 +188,8 @@ impl Composer {
         let inbox = reply.slice(..reply.iter().position(|byte| *byte == b'.').unwrap_or(reply.len()));
         for said in said {
             world.trace.note(format_args!("{} to {reply:?}: {said:?}", self.leader.host.id));
-            world.told.said(&inbox, &said);
-            world.post.send(&inbox, Parcel::Fast(said));
+            world.responses.said(&inbox, &said);
+            world.client_network.send(&inbox, ClientMessage::Fast(said));
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Deterministic simulation of a cluster: three nodes in one thread and in virtual time, running the real
 //! rules, message store, Raft groups and consumer drivers. A seed decides how the disks and the network fail,
 //! and an oracle checks the results. In some runs the nodes also run the broker's JetStream layer ([`node`]),
-//! which serves one stream end to end ([`served`]).
+//! which serves one stream end to end ([`end_to_end`]).
 //!
 //! ```text
 //! cargo sim                                    the default seeds
@@ -16,41 +16,41 @@
 //! identical replicas that hold every acknowledged write exactly once. The oracle checks throughout.
 #![allow(clippy::disallowed_methods, reason = "everything here runs in virtual time and in one thread")]
 
-mod attached;
-mod batches;
-mod chance;
+mod atomic_batches;
+mod client_network;
 mod clients;
 mod consumer_host;
+mod consumer_resets;
 mod consumers;
-mod copies;
 mod counters;
 mod deliveries;
 mod dispatcher;
+mod end_to_end;
 mod entropy;
-mod fast;
+mod fast_batches;
 mod faults;
 mod ingest;
-mod keeper;
-mod leading;
+mod leader;
+mod mirrors;
 mod model;
-mod network;
 mod node;
 mod oracle;
+mod peer_network;
 mod plan;
-mod post;
 mod process;
 mod replica;
 mod restores;
+mod rng;
 mod run;
 mod schedules;
-mod served;
 mod sites;
+mod source_consumers;
 mod streams;
 mod subscribers;
 mod trace;
 mod world;
 
-use plan::Breakage;
+use plan::InjectedBug;
 use process::{Ended, Run, many, number};
 
 /// Default number of seeds: a few dozen, which take well under a minute.
@@ -85,7 +85,7 @@ fn seeds_keep_every_promise() {
 
 #[test]
 fn the_same_seed_writes_the_same_trace() {
-    let seeds = (1..).filter(|seed| plan::Plan::draw(*seed, Breakage::None).repeats_exactly).take(4);
+    let seeds = (1..).filter(|seed| plan::Plan::draw(*seed, InjectedBug::None).repeats_exactly).take(4);
     for seed in seeds {
         let again = |label| Run { keep_trace: true, label, ..Run::of(seed) };
         let runs = [again("once"), again("again")];
@@ -110,7 +110,7 @@ fn the_same_seed_writes_the_same_trace() {
 #[test]
 fn the_oracle_notices_acks_before_the_sync() {
     must_notice(
-        Breakage::AckBeforeSync,
+        InjectedBug::AckBeforeSync,
         &[
             "acknowledged",
             "was applied there before",
@@ -125,44 +125,47 @@ fn the_oracle_notices_acks_before_the_sync() {
 
 #[test]
 fn the_oracle_notices_a_retry_that_is_stored_twice() {
-    must_notice(Breakage::RetryWithoutId, &["is stored twice"]);
+    must_notice(InjectedBug::RetryWithoutId, &["is stored twice"]);
 }
 
 #[test]
 fn the_oracle_notices_a_replica_that_decides_differently() {
     must_notice(
-        Breakage::OneReplicaDiffers,
+        InjectedBug::OneReplicaDiffers,
         &["the outcome was", "the stream had", "the state is not", "the model"],
     );
 }
 
 #[test]
 fn the_oracle_notices_a_disk_that_loses_synced_messages() {
-    must_notice(Breakage::DiskForgetsBlocks, &["does not read", "is not there", "does not start", "failed"]);
+    must_notice(
+        InjectedBug::DiskForgetsBlocks,
+        &["does not read", "is not there", "does not start", "failed"],
+    );
 }
 
 #[test]
 fn the_oracle_notices_deliveries_after_a_confirmed_ack() {
-    must_notice(Breakage::AcksAreForgotten, &["its ack was confirmed", "in clients' hands"]);
+    must_notice(InjectedBug::AcksAreForgotten, &["its ack was confirmed", "in clients' hands"]);
 }
 
 #[test]
 fn the_oracle_notices_unsent_messages_marked_as_delivered() {
     must_notice(
-        Breakage::DeliveriesAreSkipped,
+        InjectedBug::DeliveriesAreSkipped,
         &["never sent", "which nobody was sent", "never delivered", "could be had"],
     );
 }
 
 #[test]
 fn the_oracle_notices_dead_letters_that_are_not_stored() {
-    must_notice(Breakage::LettersAreLost, &["settled as Terminated without a reason"]);
+    must_notice(InjectedBug::LettersAreLost, &["settled as Terminated without a reason"]);
 }
 
 #[test]
 fn the_oracle_notices_a_consumer_that_ignores_its_configuration() {
     must_notice(
-        Breakage::LeadersForgetOptions,
+        InjectedBug::LeadersForgetOptions,
         &[
             "more often than",
             "is marked with attempt",
@@ -176,31 +179,31 @@ fn the_oracle_notices_a_consumer_that_ignores_its_configuration() {
 
 #[test]
 fn the_oracle_notices_a_consumer_that_ignores_its_pause() {
-    must_notice(Breakage::ChangesAreForgotten, &["is paused until", "in clients' hands", "could be had"]);
+    must_notice(InjectedBug::ChangesAreForgotten, &["is paused until", "in clients' hands", "could be had"]);
 }
 
 #[test]
 fn the_oracle_notices_a_consumer_that_ignores_its_reset() {
     must_notice(
-        Breakage::ResetsAreForgotten,
+        InjectedBug::ResetsAreForgotten,
         &["has heard of a reset", "after everything healed", "in clients' hands", "could be had"],
     );
 }
 
 #[test]
 fn the_oracle_notices_an_increment_that_counts_twice() {
-    must_notice(Breakage::RetriesCountAgain, &["shows"]);
+    must_notice(InjectedBug::RetriesCountAgain, &["shows"]);
 }
 
 #[test]
 fn the_oracle_notices_a_partial_batch() {
-    must_notice(Breakage::BatchesAreTorn, &["only part of", "part of it must not be"]);
+    must_notice(InjectedBug::BatchesAreTorn, &["only part of", "part of it must not be"]);
 }
 
 #[test]
 fn the_oracle_notices_a_hole_in_a_fast_batch() {
     must_notice(
-        Breakage::ChainsAreLoose,
+        InjectedBug::ChainsAreLoose,
         &["there is a hole in it", "more is there than was counted", "is stored twice"],
     );
 }
@@ -208,61 +211,61 @@ fn the_oracle_notices_a_hole_in_a_fast_batch() {
 #[test]
 fn the_oracle_notices_acks_of_unstored_messages() {
     must_notice(
-        Breakage::OutcomesAreAssumed,
+        InjectedBug::OutcomesAreAssumed,
         &["acknowledged is not there", "a hole in it", "stored twice", "ends at another sequence"],
     );
 }
 
 #[test]
 fn the_oracle_notices_a_missed_schedule() {
-    must_notice(Breakage::SchedulesAreForgotten, &["nothing comes of what is scheduled"]);
+    must_notice(InjectedBug::SchedulesAreForgotten, &["nothing comes of what is scheduled"]);
 }
 
 #[test]
 fn the_oracle_notices_a_consumer_that_stalls() {
-    must_notice(Breakage::LeadersAreMean, &["could be had"]);
+    must_notice(InjectedBug::LeadersUnderDeliver, &["could be had"]);
 }
 
 #[test]
 fn the_oracle_notices_a_copy_that_lacks_messages() {
-    must_notice(Breakage::OriginForgets, &["is not there", "lags behind"]);
+    must_notice(InjectedBug::OriginForgets, &["is not there", "lags behind"]);
 }
 
 #[test]
 fn the_oracle_notices_an_ack_of_messages_that_the_copy_lacks() {
-    must_notice(Breakage::AnswersAreEarly, &["is acked, and its copy has"]);
+    must_notice(InjectedBug::AnswersAreEarly, &["is acked, and its copy has"]);
 }
 
 #[test]
 fn the_oracle_notices_a_copy_that_ignores_delivery_gaps() {
     // Few lost deliveries end up as a gap: three of these seeds show it. The bug may also keep consumers from
     // finishing.
-    must_notice_in(32, Breakage::GapsAreOverlooked, &["is not there", "come to no end"]);
+    must_notice_in(32, InjectedBug::GapsAreOverlooked, &["is not there", "come to no end"]);
 }
 
 #[test]
 fn the_oracle_notices_a_restore_that_lacks_messages() {
-    must_notice(Breakage::RestoreLeavesOut, &["of the archive is not there"]);
+    must_notice(InjectedBug::RestoreLeavesOut, &["of the archive is not there"]);
 }
 
 #[test]
 fn the_oracle_notices_a_stale_read() {
-    must_notice(Breakage::ReadWithoutBarrier, &["a read returned before"]);
+    must_notice(InjectedBug::ReadWithoutBarrier, &["a read returned before"]);
 }
 
 #[test]
 fn the_oracle_notices_a_get_that_a_deposed_leader_answers() {
-    must_notice(Breakage::LeaderReadsAlone, &["a direct get returned"]);
+    must_notice(InjectedBug::LeaderReadsAlone, &["a direct get returned"]);
 }
 
 /// Runs a few seeds. At least one must fail, and every failure must contain one of `words`.
-fn must_notice(breakage: Breakage, words: &[&str]) {
-    must_notice_in(8, breakage, words);
+fn must_notice(injected_bug: InjectedBug, words: &[&str]) {
+    must_notice_in(8, injected_bug, words);
 }
 
-fn must_notice_in(seeds: u64, breakage: Breakage, words: &[&str]) {
+fn must_notice_in(seeds: u64, injected_bug: InjectedBug, words: &[&str]) {
     let runs: Vec<Run> =
-        (1..=seeds).map(|seed| Run { breakage, label: breakage.name(), ..Run::of(seed) }).collect();
+        (1..=seeds).map(|seed| Run { injected_bug, label: injected_bug.name(), ..Run::of(seed) }).collect();
 
     let ended = many(&runs);
 
@@ -273,9 +276,9 @@ fn must_notice_in(seeds: u64, breakage: Breakage, words: &[&str]) {
             Ended::Kept(_) => None,
         })
         .collect();
-    assert!(!noticed.is_empty(), "{breakage:?} went unnoticed in {} runs", runs.len());
+    assert!(!noticed.is_empty(), "{injected_bug:?} went unnoticed in {} runs", runs.len());
     for why in noticed {
-        assert!(words.iter().any(|word| why.contains(word)), "{breakage:?} was noticed as: {why}");
+        assert!(words.iter().any(|word| why.contains(word)), "{injected_bug:?} was noticed as: {why}");
     }
 }
 

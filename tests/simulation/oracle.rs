@@ -18,7 +18,7 @@ use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 
 use crate::deliveries::{Copied, Deliveries, Expiry, Letters};
 use crate::model::{Expected, Model, Totals, Verdict};
-use crate::streams::Which;
+use crate::streams::StreamKind;
 use crate::trace::Trace;
 
 /// How often the whole state is compared, in log entries. Counters are compared after every entry.
@@ -37,12 +37,12 @@ pub(crate) struct Seen<'a> {
 }
 
 /// The violations found in a run.
-pub(crate) struct Verdicts {
+pub(crate) struct Violations {
     trace: Arc<Trace>,
     violations: Mutex<Vec<String>>,
 }
 
-impl Verdicts {
+impl Violations {
     /// Creates an empty list.
     pub(crate) fn new(trace: Arc<Trace>) -> Self {
         Self { trace, violations: Mutex::default() }
@@ -51,9 +51,9 @@ impl Verdicts {
 
 /// Records and checks the actions of one stream's replicas and the replies to its clients.
 pub(crate) struct Oracle {
-    which: Which,
+    which: StreamKind,
     trace: Arc<Trace>,
-    verdicts: Arc<Verdicts>,
+    verdicts: Arc<Violations>,
     state: Mutex<State>,
     deliveries: Mutex<Deliveries>,
     letters: Letters,
@@ -106,8 +106,8 @@ struct Entry {
 impl Oracle {
     /// An oracle that has seen nothing.
     pub(crate) fn new(
-        which: Which,
-        verdicts: &Arc<Verdicts>,
+        which: StreamKind,
+        verdicts: &Arc<Violations>,
         deliveries: Deliveries,
         letters: Letters,
         attached: Option<Attached>,
@@ -126,7 +126,7 @@ impl Oracle {
     /// Records a violation.
     pub(crate) fn violated(&self, what: String) {
         let what = match self.which {
-            Which::Origin => what,
+            StreamKind::Origin => what,
             other => format!("stream {}: {what}", other.name()),
         };
         self.trace.note(format_args!("VIOLATION {what}"));
@@ -186,13 +186,13 @@ impl Oracle {
     }
 
     /// Records that a leader received an ack.
-    pub(crate) fn hears(&self, number: u64, seq: Seq, kind: AckKind<'_>) {
-        self.deliveries.lock().hears(number, seq, kind);
+    pub(crate) fn receives_ack(&self, number: u64, seq: Seq, kind: AckKind<'_>) {
+        self.deliveries.lock().receives_ack(number, seq, kind);
     }
 
     /// Records that a leader has finished with a message.
-    pub(crate) fn lets_go(&self, number: u64, seq: Seq) {
-        self.deliveries.lock().lets_go(number, seq);
+    pub(crate) fn releases(&self, number: u64, seq: Seq) {
+        self.deliveries.lock().releases(number, seq);
     }
 
     /// Checks that a driver may sleep while pull requests are waiting.
@@ -291,7 +291,7 @@ impl Oracle {
                 | StreamCommand::ResetConsumer { .. }
                 | StreamCommand::DeleteConsumer { .. },
             ) => self.deliveries.lock().changes(seen.command, &self.state.lock().model, machine),
-            (Place::First, StreamCommand::Publish(block)) if self.which == Which::Dead => {
+            (Place::First, StreamCommand::Publish(block)) if self.which == StreamKind::Dead => {
                 self.note_letters(block, &outcome.reply);
                 Ok(())
             }

@@ -9,16 +9,16 @@ use levee_protocol::api::{
 use levee_protocol::time::Nanos;
 use levee_raft::Config;
 
-use crate::attached;
-use crate::chance::Chance;
 use crate::consumers;
 use crate::faults::FaultKind;
 use crate::model::WINDOW_BEYOND_RETRIES;
-use crate::streams::Which;
+use crate::rng::Rng;
+use crate::source_consumers;
+use crate::streams::StreamKind;
 
 /// A deliberately injected bug, to test that the oracle detects it.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(crate) enum Breakage {
+pub(crate) enum InjectedBug {
     /// No bug.
     None,
     /// The log acknowledges entries before syncing them.
@@ -56,7 +56,7 @@ pub(crate) enum Breakage {
     /// Leaders ignore schedules.
     SchedulesAreForgotten,
     /// Leaders allow only one outstanding message, regardless of the configuration.
-    LeadersAreMean,
+    LeadersUnderDeliver,
     /// Origins omit messages from their responses.
     OriginForgets,
     /// The restoring client skips part of the archive.
@@ -67,7 +67,7 @@ pub(crate) enum Breakage {
     GapsAreOverlooked,
 }
 
-impl Breakage {
+impl InjectedBug {
     /// All variants.
     pub(crate) const ALL: [Self; 23] = [
         Self::None,
@@ -88,7 +88,7 @@ impl Breakage {
         Self::ChainsAreLoose,
         Self::OutcomesAreAssumed,
         Self::SchedulesAreForgotten,
-        Self::LeadersAreMean,
+        Self::LeadersUnderDeliver,
         Self::OriginForgets,
         Self::RestoreLeavesOut,
         Self::AnswersAreEarly,
@@ -116,7 +116,7 @@ impl Breakage {
             Self::ChainsAreLoose => "chains-are-loose",
             Self::OutcomesAreAssumed => "outcomes-are-assumed",
             Self::SchedulesAreForgotten => "schedules-are-forgotten",
-            Self::LeadersAreMean => "leaders-are-mean",
+            Self::LeadersUnderDeliver => "leaders-under-deliver",
             Self::OriginForgets => "origin-forgets",
             Self::RestoreLeavesOut => "restore-leaves-out",
             Self::AnswersAreEarly => "answers-are-early",
@@ -141,9 +141,9 @@ pub(crate) struct Plan {
     /// Whether there are streams that mirror and source others.
     pub(crate) copies: bool,
     /// User-created consumers through which some of the copies read the origin stream.
-    pub(crate) attached: Vec<(Which, ConsumerConfig)>,
+    pub(crate) attached: Vec<(StreamKind, ConsumerConfig)>,
     /// Streams with publishers of their own.
-    pub(crate) further: Vec<Which>,
+    pub(crate) further: Vec<StreamKind>,
     /// Increments retained per counter.
     counted: i64,
     /// Whether a stream is restored from an archive.
@@ -157,7 +157,7 @@ pub(crate) struct Plan {
     /// The fault kinds to draw from; a kind that is listed twice is twice as likely.
     pub(crate) faults: Vec<FaultKind>,
     /// Duration of the fault phase.
-    pub(crate) trouble: Duration,
+    pub(crate) fault_phase: Duration,
     /// Longest pause between two faults, in milliseconds.
     pub(crate) fault_pause_ms: u64,
     /// Number of publishers, each of which waits for every reply.
@@ -173,104 +173,104 @@ pub(crate) struct Plan {
     /// threads, and the scheduler then decides the order of simultaneous events.
     pub(crate) repeats_exactly: bool,
     /// The injected bug.
-    pub(crate) breakage: Breakage,
+    pub(crate) injected_bug: InjectedBug,
 }
 
 impl Plan {
     /// The plan of a seed.
-    pub(crate) fn draw(seed: u64, breakage: Breakage) -> Self {
-        let mut chance = Chance::new(seed, "plan");
+    pub(crate) fn draw(seed: u64, injected_bug: InjectedBug) -> Self {
+        let mut rng = Rng::new(seed, "plan");
         // Snapshots and stalled disks are mutually exclusive: an import waits for its writes on the only
         // thread that could resume the disk.
-        let snapshots = chance.percent(50) || breakage == Breakage::LeaderReadsAlone;
+        let snapshots = rng.percent(50) || injected_bug == InjectedBug::LeaderReadsAlone;
         let kinds = if snapshots { FaultKind::with_snapshots() } else { FaultKind::with_slow_disks() };
         // Vary the number of kinds: a run with only power cuts finds different bugs than a run with every
         // fault.
-        let mut faults: Vec<FaultKind> = (0..chance.between(2, 20)).map(|_| chance.pick(&kinds)).collect();
+        let mut faults: Vec<FaultKind> = (0..rng.between(2, 20)).map(|_| rng.pick(&kinds)).collect();
         faults.push(FaultKind::PowerCut);
         faults.push(FaultKind::Isolate);
-        if breakage == Breakage::DiskForgetsBlocks {
+        if injected_bug == InjectedBug::DiskForgetsBlocks {
             faults.extend([FaultKind::LostBlock; 20]);
         }
-        if breakage == Breakage::AckBeforeSync {
+        if injected_bug == InjectedBug::AckBeforeSync {
             faults.extend([FaultKind::PowerCutOfAll; 20]);
         }
-        let quick = chance.percent(50);
+        let quick = rng.percent(50);
         let millis = Duration::from_millis;
-        let delay = chance.pick(&[(0, 2), (1, 5), (5, 40)]);
+        let delay = rng.pick(&[(0, 2), (1, 5), (5, 40)]);
         Self {
-            stream: stream(&mut chance),
+            stream: stream(&mut rng),
             raft: Config {
                 heartbeat: if quick { millis(60) } else { millis(200) },
                 election_min: if quick { millis(250) } else { millis(600) },
                 election_max: if quick { millis(400) } else { millis(900) },
                 group_heartbeat: if quick { millis(500) } else { millis(5000) },
                 quorum_lost_after: if quick { millis(900) } else { millis(1800) },
-                append_timeout: chance.pick(&[millis(500), Duration::from_secs(3), Duration::from_secs(15)]),
-                checkpoint_after: chance.pick(&[millis(50), millis(200), millis(1000)]),
-                checkpoint_bytes: chance.pick(&[4 << 10, 16 << 20]),
+                append_timeout: rng.pick(&[millis(500), Duration::from_secs(3), Duration::from_secs(15)]),
+                checkpoint_after: rng.pick(&[millis(50), millis(200), millis(1000)]),
+                checkpoint_bytes: rng.pick(&[4 << 10, 16 << 20]),
                 checkpoint_rows: if quick { 4 } else { 4096 },
-                append_entries: chance.pick(&[4, 64, 1024]),
-                append_bytes: chance.pick(&[512, 16 << 10, 1 << 20]),
-                appends_in_flight: chance.pick(&[1, 4, 16]),
-                keep_entries: if snapshots { chance.pick(&[1, 8, 64]) } else { 1 << 40 },
+                append_entries: rng.pick(&[4, 64, 1024]),
+                append_bytes: rng.pick(&[512, 16 << 10, 1 << 20]),
+                appends_in_flight: rng.pick(&[1, 4, 16]),
+                keep_entries: if snapshots { rng.pick(&[1, 8, 64]) } else { 1 << 40 },
                 keep_bytes: 1 << 40,
-                keep_lagging_bytes: if snapshots { chance.pick(&[1 << 10, 32 << 10]) } else { 1 << 40 },
-                purge_batch: if snapshots { chance.pick(&[4, 16, 64]) } else { 1 << 40 },
-                snapshot_chunks_in_flight: chance.pick(&[1, 4]),
+                keep_lagging_bytes: if snapshots { rng.pick(&[1 << 10, 32 << 10]) } else { 1 << 40 },
+                purge_batch: if snapshots { rng.pick(&[4, 16, 64]) } else { 1 << 40 },
+                snapshot_chunks_in_flight: rng.pick(&[1, 4]),
                 snapshot_timeout: Duration::from_secs(5),
                 ..Config::default()
             },
             faults,
-            trouble: chance.millis(12_000, 30_000),
-            fault_pause_ms: chance.pick(&[300, 1000, 3000]),
-            publishers: chance.between(2, 5),
-            publish_pause_ms: chance.pick(&[5, 40, 150]),
+            fault_phase: rng.millis(12_000, 30_000),
+            fault_pause_ms: rng.pick(&[300, 1000, 3000]),
+            publishers: rng.between(2, 5),
+            publish_pause_ms: rng.pick(&[5, 40, 150]),
             delay: (millis(delay.0), millis(delay.1)),
-            stamps_run_back: chance.percent(25),
+            stamps_run_back: rng.percent(25),
             repeats_exactly: !snapshots,
-            consumers: consumers::draw(&mut chance),
+            consumers: consumers::draw(&mut rng),
             begins_again: false,
             further: Vec::new(),
             counted: -1,
-            subscribers: chance.between(1, 3),
-            client_loss: chance.pick(&[0, 0, 2, 10]),
+            subscribers: rng.between(1, 3),
+            client_loss: rng.pick(&[0, 0, 2, 10]),
             asking: 0,
             serves: false,
-            restores: chance.percent(40) || breakage == Breakage::RestoreLeavesOut,
-            copies: chance.percent(50) || breakage == Breakage::OriginForgets || attaches(breakage),
+            restores: rng.percent(40) || injected_bug == InjectedBug::RestoreLeavesOut,
+            copies: rng.percent(50) || injected_bug == InjectedBug::OriginForgets || attaches(injected_bug),
             attached: Vec::new(),
-            breakage,
+            injected_bug,
         }
-        .varied(&mut chance)
-        .extended(&mut Chance::new(seed, "what else is in the plan"))
-        .attached(&mut Chance::new(seed, "consumers made by hand"))
+        .varied(&mut rng)
+        .extended(&mut Rng::new(seed, "what else is in the plan"))
+        .attached(&mut Rng::new(seed, "consumers made by hand"))
     }
 
     /// Enables further features in some runs.
-    fn extended(mut self, chance: &mut Chance) -> Self {
-        self.begins_again = chance.percent(40) || self.breakage == Breakage::ResetsAreForgotten;
+    fn extended(mut self, rng: &mut Rng) -> Self {
+        self.begins_again = rng.percent(40) || self.injected_bug == InjectedBug::ResetsAreForgotten;
         let kinds = [
-            (Which::Counters, Breakage::RetriesCountAgain),
-            (Which::Batches, Breakage::BatchesAreTorn),
-            (Which::Batches, Breakage::ChainsAreLoose),
-            (Which::Batches, Breakage::OutcomesAreAssumed),
-            (Which::Schedules, Breakage::SchedulesAreForgotten),
+            (StreamKind::Counters, InjectedBug::RetriesCountAgain),
+            (StreamKind::Batches, InjectedBug::BatchesAreTorn),
+            (StreamKind::Batches, InjectedBug::ChainsAreLoose),
+            (StreamKind::Batches, InjectedBug::OutcomesAreAssumed),
+            (StreamKind::Schedules, InjectedBug::SchedulesAreForgotten),
         ];
-        for (which, breakage) in kinds {
-            let is_drawn = chance.percent(25) && self.breakage == Breakage::None;
-            if (is_drawn || self.breakage == breakage) && !self.further.contains(&which) {
+        for (which, injected_bug) in kinds {
+            let is_drawn = rng.percent(25) && self.injected_bug == InjectedBug::None;
+            if (is_drawn || self.injected_bug == injected_bug) && !self.further.contains(&which) {
                 self.further.push(which);
             }
         }
-        self.counted = chance.pick(&[-1, 1, 5]);
+        self.counted = rng.pick(&[-1, 1, 5]);
         let drowsy = [Duration::from_millis(40), Duration::from_millis(400), Duration::from_secs(3)];
-        if chance.percent(60) {
-            self.raft.quiesce_after = chance.pick(&drowsy);
+        if rng.percent(60) {
+            self.raft.quiesce_after = rng.pick(&drowsy);
         }
         // The broker also uses other threads, and blocks this one on some writes.
-        self.serves = chance.percent(70) && !self.repeats_exactly && self.breakage == Breakage::None;
-        if self.breakage == Breakage::LeaderReadsAlone {
+        self.serves = rng.percent(70) && !self.repeats_exactly && self.injected_bug == InjectedBug::None;
+        if self.injected_bug == InjectedBug::LeaderReadsAlone {
             // Far apart, because the end of one partition heals all.
             (self.serves, self.faults, self.fault_pause_ms) = (true, Vec::new(), 5000);
         }
@@ -281,16 +281,16 @@ impl Plan {
     }
 
     /// Makes copies read through user-created consumers in some runs.
-    fn attached(mut self, chance: &mut Chance) -> Self {
-        let is_drawn = chance.percent(60) && self.breakage == Breakage::None;
+    fn attached(mut self, rng: &mut Rng) -> Self {
+        let is_drawn = rng.percent(60) && self.injected_bug == InjectedBug::None;
         // Readers reset their consumers to the ack floor, which the model of interest retention does not
         // track.
         let can_be = self.copies && self.stream.retention != RetentionPolicy::Interest;
-        if !can_be || !(is_drawn || attaches(self.breakage)) {
+        if !can_be || !(is_drawn || attaches(self.injected_bug)) {
             return self;
         }
-        let mut copies = vec![Which::Mirror, Which::Sourced];
-        match chance.below(3) {
+        let mut copies = vec![StreamKind::Mirror, StreamKind::Sourced];
+        match rng.below(3) {
             0 => drop(copies.pop()),
             1 => drop(copies.remove(0)),
             _ => {}
@@ -299,8 +299,8 @@ impl Plan {
             copies.truncate(1);
             self.consumers.clear();
         }
-        self.attached = copies.into_iter().map(|copy| (copy, attached::config(copy, chance))).collect();
-        if self.breakage == Breakage::GapsAreOverlooked {
+        self.attached = copies.into_iter().map(|copy| (copy, source_consumers::config(copy, rng))).collect();
+        if self.injected_bug == InjectedBug::GapsAreOverlooked {
             self.client_loss = 30;
         }
         self
@@ -312,8 +312,8 @@ impl Plan {
     }
 
     /// How a copy reads one of its origins.
-    pub(crate) fn source(&self, copy: Which, origin: Which) -> StreamSource {
-        let attached = self.attached.iter().find(|(of, _)| *of == copy && origin == Which::Origin);
+    pub(crate) fn source(&self, copy: StreamKind, origin: StreamKind) -> StreamSource {
+        let attached = self.attached.iter().find(|(of, _)| *of == copy && origin == StreamKind::Origin);
         StreamSource {
             name: origin.name().to_owned(),
             consumer: attached.map(|(_, config)| SourceConsumer {
@@ -325,65 +325,65 @@ impl Plan {
     }
 
     /// Enables further stream options in some runs.
-    fn varied(mut self, chance: &mut Chance) -> Self {
-        if chance.percent(40) {
+    fn varied(mut self, rng: &mut Rng) -> Self {
+        if rng.percent(40) {
             self.stream.allow_msg_ttl = true;
             self.stream.allow_rollup_hdrs = true;
             // Whether a rollup message fits within the limits is a separate rule.
             self.stream.discard = DiscardPolicy::Old;
-            self.asking = chance.pick(&[2, 10, 30]);
+            self.asking = rng.pick(&[2, 10, 30]);
         }
-        if chance.percent(25) {
+        if rng.percent(25) {
             self.stream.retention = RetentionPolicy::WorkQueue;
             let explicit = |config: &ConsumerConfig| config.ack_policy == AckPolicy::Explicit;
             // Work-queue consumers may not overlap, so one is enough.
             self.consumers.retain(explicit);
             self.consumers.truncate(1);
-        } else if chance.percent(25) && self.breakage == Breakage::None {
+        } else if rng.percent(25) && self.injected_bug == InjectedBug::None {
             self.stream.retention = RetentionPolicy::Interest;
             self.consumers.retain(|config| config.ack_policy == AckPolicy::Explicit);
         }
         // Messages that are stored twice cannot be distinguished in copies.
-        if chance.percent(20) && !self.copies && self.breakage == Breakage::None {
-            self.stream.duplicate_window = Nanos::from_millis(chance.pick(&[200, 1000, 5000]));
+        if rng.percent(20) && !self.copies && self.injected_bug == InjectedBug::None {
+            self.stream.duplicate_window = Nanos::from_millis(rng.pick(&[200, 1000, 5000]));
         }
         self
     }
 
     /// The streams of the run.
-    pub(crate) fn streams(&self) -> Vec<Which> {
+    pub(crate) fn streams(&self) -> Vec<StreamKind> {
         let dies = |config: &ConsumerConfig| config.metadata.contains_key("levee.dead_letter");
-        let dead = self.consumers.iter().any(dies).then_some(Which::Dead);
-        let copies = [Which::Mirror, Which::Sourced].into_iter().filter(|_| self.copies);
-        let restored = self.restores.then_some(Which::Restored);
-        let first = [Which::Origin].into_iter().chain(dead).chain(copies).chain(restored);
+        let dead = self.consumers.iter().any(dies).then_some(StreamKind::Dead);
+        let copies = [StreamKind::Mirror, StreamKind::Sourced].into_iter().filter(|_| self.copies);
+        let restored = self.restores.then_some(StreamKind::Restored);
+        let first = [StreamKind::Origin].into_iter().chain(dead).chain(copies).chain(restored);
         first.chain(self.further.iter().copied()).collect()
     }
 
     /// A stream's initial configuration.
-    pub(crate) fn config(&self, which: Which) -> StreamConfig {
+    pub(crate) fn config(&self, which: StreamKind) -> StreamConfig {
         match which {
-            Which::Origin => self.stream.clone(),
-            Which::Dead => StreamConfig {
+            StreamKind::Origin => self.stream.clone(),
+            StreamKind::Dead => StreamConfig {
                 name: which.name().to_owned(),
                 subjects: vec![consumers::DEAD_LETTER_SUBJECT.to_owned()],
                 num_replicas: 3,
                 duplicate_window: Nanos::from_secs(3600),
                 ..unlimited()
             },
-            Which::Mirror => StreamConfig {
+            StreamKind::Mirror => StreamConfig {
                 name: which.name().to_owned(),
                 num_replicas: 3,
-                mirror: Some(self.source(which, Which::Origin)),
+                mirror: Some(self.source(which, StreamKind::Origin)),
                 ..unlimited()
             },
-            Which::Restored => StreamConfig {
+            StreamKind::Restored => StreamConfig {
                 name: which.name().to_owned(),
                 subjects: self.stream.subjects.clone(),
                 num_replicas: 3,
                 ..unlimited()
             },
-            Which::Sourced => StreamConfig {
+            StreamKind::Sourced => StreamConfig {
                 name: which.name().to_owned(),
                 num_replicas: 3,
                 sources: self
@@ -394,7 +394,7 @@ impl Plan {
                     .collect(),
                 ..unlimited()
             },
-            Which::Counters => StreamConfig {
+            StreamKind::Counters => StreamConfig {
                 name: which.name().to_owned(),
                 subjects: vec!["count.*".to_owned()],
                 num_replicas: 3,
@@ -403,7 +403,7 @@ impl Plan {
                 max_msgs_per_subject: self.counted,
                 ..unlimited()
             },
-            Which::Batches => StreamConfig {
+            StreamKind::Batches => StreamConfig {
                 name: which.name().to_owned(),
                 subjects: vec!["batch.*".to_owned()],
                 num_replicas: 3,
@@ -412,7 +412,7 @@ impl Plan {
                 allow_batched: true,
                 ..unlimited()
             },
-            Which::Schedules => StreamConfig {
+            StreamKind::Schedules => StreamConfig {
                 name: which.name().to_owned(),
                 subjects: vec!["plan.>".to_owned(), "fired.>".to_owned()],
                 num_replicas: 3,
@@ -440,8 +440,8 @@ pub(crate) fn served() -> StreamConfig {
 }
 
 /// Whether the injected bug concerns copies that read through user-created consumers.
-fn attaches(breakage: Breakage) -> bool {
-    matches!(breakage, Breakage::AnswersAreEarly | Breakage::GapsAreOverlooked)
+fn attaches(injected_bug: InjectedBug) -> bool {
+    matches!(injected_bug, InjectedBug::AnswersAreEarly | InjectedBug::GapsAreOverlooked)
 }
 
 fn unlimited() -> StreamConfig {
@@ -454,16 +454,16 @@ fn unlimited() -> StreamConfig {
     }
 }
 
-fn stream(chance: &mut Chance) -> StreamConfig {
+fn stream(rng: &mut Rng) -> StreamConfig {
     let unlimited = [-1, -1, -1];
-    let discard = if chance.percent(25) { DiscardPolicy::New } else { DiscardPolicy::Old };
+    let discard = if rng.percent(25) { DiscardPolicy::New } else { DiscardPolicy::Old };
     let mut config = StreamConfig {
         name: "SIM".to_owned(),
         subjects: vec!["sim.>".to_owned()],
         max_consumers: -1,
-        max_msgs: chance.pick(&[-1, -1, 50, 400]),
-        max_bytes: chance.pick(&[-1, -1, 20_000]),
-        max_msgs_per_subject: chance.pick(&unlimited).max(chance.pick(&[-1, -1, 1, 5, 70])),
+        max_msgs: rng.pick(&[-1, -1, 50, 400]),
+        max_bytes: rng.pick(&[-1, -1, 20_000]),
+        max_msgs_per_subject: rng.pick(&unlimited).max(rng.pick(&[-1, -1, 1, 5, 70])),
         discard,
         num_replicas: 3,
         // Longer than a run and all its clock jumps, so a retried publish always finds its id.
@@ -471,7 +471,7 @@ fn stream(chance: &mut Chance) -> StreamConfig {
         ..StreamConfig::default()
     };
     if discard == DiscardPolicy::Old {
-        config.max_age = Nanos::from_millis(chance.pick(&[0, 0, 0, 2000, 8000]));
+        config.max_age = Nanos::from_millis(rng.pick(&[0, 0, 0, 2000, 8000]));
     }
     config
 }

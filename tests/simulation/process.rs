@@ -7,11 +7,11 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use crate::entropy;
-use crate::plan::{Breakage, Plan};
+use crate::plan::{InjectedBug, Plan};
 use crate::run;
 
 /// Timeout for one run. A run takes about a second.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const AT_ONCE: usize = 2;
 
 /// The parameters that identify a run.
@@ -20,7 +20,7 @@ pub(crate) struct Run {
     /// The seed of all randomness.
     pub(crate) seed: u64,
     /// The injected bug.
-    pub(crate) breakage: Breakage,
+    pub(crate) injected_bug: InjectedBug,
     /// Part of its files' names.
     pub(crate) label: &'static str,
     /// Keep the trace even if all goes well.
@@ -39,7 +39,7 @@ pub(crate) enum Ended {
 impl Run {
     /// The run of a seed.
     pub(crate) fn of(seed: u64) -> Self {
-        Self { seed, breakage: Breakage::None, label: "seed", keep_trace: false }
+        Self { seed, injected_bug: InjectedBug::None, label: "seed", keep_trace: false }
     }
 
     /// The path of its trace.
@@ -62,7 +62,7 @@ impl Run {
         Command::new(this)
             .args(["--exact", "one_run", "--ignored", "--nocapture", "--test-threads=1"])
             .env("LEVEE_SIM_RUN", self.seed.to_string())
-            .env("LEVEE_SIM_BREAKAGE", self.breakage.name())
+            .env("LEVEE_SIM_BUG", self.injected_bug.name())
             .env("LEVEE_SIM_TRACE", self.trace_file())
             .env("LEVEE_SIM_RESULT", self.file("result"))
             .stdin(Stdio::null())
@@ -77,7 +77,7 @@ impl Run {
         let status = loop {
             match child.try_wait().expect("a child can be waited for") {
                 Some(status) => break Some(status),
-                None if started.elapsed() > PATIENCE => break None,
+                None if started.elapsed() > TIMEOUT => break None,
                 None => thread::sleep(Duration::from_millis(5)),
             }
         };
@@ -88,10 +88,10 @@ impl Run {
         let result = fs::read_to_string(self.file("result")).unwrap_or_default();
         let _ = fs::remove_file(self.file("result"));
         let ended = match (status, result.split_once(' ')) {
-            (None, _) => Ended::Broken(format!("it hangs; {}", self.last_words())),
+            (None, _) => Ended::Broken(format!("it hangs; {}", self.output_tail())),
             (Some(_), Some(("kept", summary))) => Ended::Kept(summary.to_owned()),
             (Some(_), Some(("broken", why))) => Ended::Broken(why.to_owned()),
-            (Some(status), _) => Ended::Broken(format!("it ended with {status}; {}", self.last_words())),
+            (Some(status), _) => Ended::Broken(format!("it ended with {status}; {}", self.output_tail())),
         };
         if matches!(ended, Ended::Kept(_)) {
             let _ = fs::remove_file(self.file("output"));
@@ -102,7 +102,7 @@ impl Run {
         ended
     }
 
-    fn last_words(&self) -> String {
+    fn output_tail(&self) -> String {
         let output = fs::read_to_string(self.file("output")).unwrap_or_default();
         let lines: Vec<&str> = output.lines().filter(|line| !line.trim().is_empty()).collect();
         lines[lines.len().saturating_sub(12)..].join("\n  ")
@@ -139,13 +139,14 @@ pub(crate) fn number(name: &str) -> Option<u64> {
 /// Executes the run that the environment selects.
 pub(crate) fn one_run() {
     let Some(seed) = number("LEVEE_SIM_RUN") else { return };
-    let breakage = std::env::var("LEVEE_SIM_BREAKAGE").unwrap_or_default();
-    let breakage = Breakage::ALL.into_iter().find(|known| known.name() == breakage).unwrap_or(Breakage::None);
+    let injected_bug = std::env::var("LEVEE_SIM_BUG").unwrap_or_default();
+    let injected_bug =
+        InjectedBug::ALL.into_iter().find(|known| known.name() == injected_bug).unwrap_or(InjectedBug::None);
     let file = |name| PathBuf::from(std::env::var_os(name).expect("the parent names its files"));
     entropy::seed(seed);
     assert!(entropy::is_ours(), "random bytes come from somewhere else; no run would repeat");
     // A fresh thread, whose random sequence is unused.
-    let run = thread::spawn(move || run::run(seed, Plan::draw(seed, breakage)));
+    let run = thread::spawn(move || run::run(seed, Plan::draw(seed, injected_bug)));
     let Ok((trace, outcome)) = run.join() else { panic!("the run panicked") };
     fs::write(file("LEVEE_SIM_TRACE"), trace).expect("the trace is writable");
     let result = match outcome {

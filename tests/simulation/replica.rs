@@ -13,11 +13,11 @@ use levee_raft::{CommittedEntry, ReplicatedMachine, Reply};
 use levee_storage::{Batch, Error, MessageStore, Storage};
 use parking_lot::{Mutex, RwLock};
 
-use crate::chance::Chance;
-use crate::leading::Leader;
+use crate::leader::Leader;
 use crate::oracle::{Oracle, Seen};
-use crate::plan::Breakage;
-use crate::streams::Which;
+use crate::plan::InjectedBug;
+use crate::rng::Rng;
+use crate::streams::StreamKind;
 
 /// One node's replica, for the lifetime of its process.
 pub(crate) struct Replica {
@@ -35,8 +35,8 @@ pub(crate) struct Replica {
     alive: AtomicBool,
     leader: Mutex<Option<Arc<Leader>>>,
     events: Mutex<Vec<Event>>,
-    breakage: Breakage,
-    chance: Mutex<Chance>,
+    injected_bug: InjectedBug,
+    rng: Mutex<Rng>,
 }
 
 impl Replica {
@@ -44,10 +44,10 @@ impl Replica {
     pub(crate) fn load(
         storage: &Arc<Storage>,
         oracle: &Arc<Oracle>,
-        which: Which,
+        which: StreamKind,
         (node, incarnation): (NodeId, u64),
-        chance: Chance,
-        breakage: Breakage,
+        rng: Rng,
+        injected_bug: InjectedBug,
     ) -> Result<Arc<Self>, Error> {
         Ok(Arc::new(Self {
             node,
@@ -60,8 +60,8 @@ impl Replica {
             alive: AtomicBool::new(true),
             leader: Mutex::default(),
             events: Mutex::default(),
-            breakage,
-            chance: Mutex::new(chance),
+            injected_bug,
+            rng: Mutex::new(rng),
         }))
     }
 
@@ -110,7 +110,7 @@ impl Replica {
             if last < first {
                 return;
             }
-            let from = self.chance.lock().between(first, last);
+            let from = self.rng.lock().between(first, last);
             (from..=last).map(Seq).find(|seq| machine.is_live(*seq))
         };
         let Some(seq) = seq else { return };
@@ -136,7 +136,7 @@ impl Machine {
         let replica = &*self.0;
         let mut command =
             StreamCommand::decode(entry.payload.clone()).map_err(|error| Error::Engine(error.to_string()))?;
-        if replica.breakage == Breakage::OneReplicaDiffers
+        if replica.injected_bug == InjectedBug::OneReplicaDiffers
             && replica.node == NodeId(2)
             && let StreamCommand::DeleteMessage { seq, .. } = &mut command
         {

@@ -13,15 +13,15 @@ use levee_protocol::record::{Block, BlockBuilder, RecordFlags, RecordRef};
 use levee_protocol::time::Timestamp;
 use parking_lot::Mutex;
 
-use crate::chance::Chance;
-use crate::clients::{Told, propose};
+use crate::clients::{ProposalOutcome, propose};
 use crate::model::Message;
-use crate::plan::Breakage;
-use crate::streams::{Stream, Which};
+use crate::plan::InjectedBug;
+use crate::rng::Rng;
+use crate::streams::{Stream, StreamKind};
 use crate::world::World;
 
 /// Timeout for a reply.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 /// Messages per block.
 const BLOCK_MESSAGES: usize = 20;
 
@@ -56,24 +56,24 @@ enum Stage {
 
 /// Restores an archive of the origin stream once.
 pub(crate) async fn restorer(world: Arc<World>) {
-    let mut chance = Chance::new(world.seed, "restorer");
-    tokio::time::sleep(chance.millis(2000, 12_000)).await;
+    let mut rng = Rng::new(world.seed, "restorer");
+    tokio::time::sleep(rng.millis(2000, 12_000)).await;
     while !world.is_closing() {
-        if world.leading(Which::Restored).is_some() && take_down(&world) {
+        if world.leading(StreamKind::Restored).is_some() && take_down(&world) {
             break;
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     if !world.is_closing() {
-        restore(&world, &mut chance).await;
+        restore(&world, &mut rng).await;
     }
 }
 
 /// Takes a point-in-time archive of the origin stream.
 fn take_down(world: &World) -> bool {
-    let Some((_, process)) = world.leading(Which::Origin) else { return false };
+    let Some((_, process)) = world.leading(StreamKind::Origin) else { return false };
     let mut archive = Progress::default();
-    let read = process.stream(Which::Origin).replica.read(|machine, view| {
+    let read = process.stream(StreamKind::Origin).replica.read(|machine, view| {
         let state = machine.state();
         (archive.first, archive.last) = (state.first_seq, state.last_seq);
         archive.last_time = machine.clock();
@@ -91,7 +91,7 @@ fn take_down(world: &World) -> bool {
     is_read
 }
 
-async fn restore(world: &World, chance: &mut Chance) {
+async fn restore(world: &World, rng: &mut Rng) {
     let (first, last, last_time, messages) = {
         let archive = world.restore.0.lock();
         (archive.first, archive.last, archive.last_time, archive.messages.clone())
@@ -102,16 +102,16 @@ async fn restore(world: &World, chance: &mut Chance) {
     }
     let messages: Vec<(Seq, Message)> = messages.into_iter().collect();
     for (number, run) in messages.chunks(BLOCK_MESSAGES).enumerate() {
-        if world.plan.breakage == Breakage::RestoreLeavesOut && number == 1 {
+        if world.plan.injected_bug == InjectedBug::RestoreLeavesOut && number == 1 {
             continue;
         }
         if !decide(world, |now| StreamCommand::Restore(block(run, now))).await {
             return;
         }
-        if chance.percent(10) {
+        if rng.percent(10) {
             interfere(world).await;
         }
-        tokio::time::sleep(chance.millis(0, 40)).await;
+        tokio::time::sleep(rng.millis(0, 40)).await;
     }
     world.restore.0.lock().stage = Stage::Unknown;
     if decide(world, |now| StreamCommand::RestoreEnd { now, last, last_time }).await {
@@ -144,24 +144,24 @@ fn block(run: &[(Seq, Message)], now: Timestamp) -> Block {
 
 /// Proposes a command. Returns whether it was committed and not rejected.
 async fn decide(world: &World, command: impl Fn(Timestamp) -> StreamCommand) -> bool {
-    let Some((host, process)) = world.leading(Which::Restored) else { return false };
-    let told = propose(world, &host, process.stream(Which::Restored), command, PATIENCE).await;
-    match told {
-        Told::Answer(reply) if matches!(*reply, Reply::Rejected(_)) => {
+    let Some((host, process)) = world.leading(StreamKind::Restored) else { return false };
+    let outcome = propose(world, &host, process.stream(StreamKind::Restored), command, TIMEOUT).await;
+    match outcome {
+        ProposalOutcome::Answer(reply) if matches!(*reply, Reply::Rejected(_)) => {
             world.oracle.violated(format!("a step of a restore was answered with {reply:?}"));
             false
         }
-        Told::Answer(_) => true,
-        Told::NotTaken | Told::Nothing => false,
+        ProposalOutcome::Answer(_) => true,
+        ProposalOutcome::NotTaken | ProposalOutcome::Nothing => false,
     }
 }
 
 /// Attempts a purge during the restore, which must be rejected.
 async fn interfere(world: &World) {
-    let Some((host, process)) = world.leading(Which::Restored) else { return };
+    let Some((host, process)) = world.leading(StreamKind::Restored) else { return };
     let purge = |now| StreamCommand::Purge { now, request: Default::default() };
-    let told = propose(world, &host, process.stream(Which::Restored), purge, PATIENCE).await;
-    if let Told::Answer(reply) = told
+    let outcome = propose(world, &host, process.stream(StreamKind::Restored), purge, TIMEOUT).await;
+    if let ProposalOutcome::Answer(reply) = outcome
         && !matches!(*reply, Reply::Rejected(_))
     {
         world.oracle.violated(format!("a purge of a stream that is being restored gave {reply:?}"));

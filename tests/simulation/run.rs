@@ -12,27 +12,27 @@ use levee_protocol::ids::Seq;
 use levee_protocol::time::{Nanos, Timestamp};
 use levee_raft::Group;
 
-use crate::batches;
+use crate::atomic_batches;
 use crate::clients;
+use crate::consumer_resets;
 use crate::consumers;
-use crate::copies;
 use crate::counters;
-use crate::fast;
+use crate::end_to_end;
+use crate::fast_batches;
 use crate::faults;
-use crate::keeper;
+use crate::mirrors;
 use crate::oracle::totals;
 use crate::plan::Plan;
 use crate::restores;
 use crate::schedules;
-use crate::served;
-use crate::streams::{Stream, Which};
+use crate::streams::{Stream, StreamKind};
 use crate::subscribers;
 use crate::world::{Loss, Process, World};
 
 /// How long the cluster may take to converge after the faults end.
-const REST_WITHIN: Duration = Duration::from_secs(60);
+const CONVERGE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long consumers may take to finish, as long as they make progress.
-const DRAINED_WITHIN: Duration = Duration::from_secs(1200);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1200);
 
 /// The age of the streams and consumers when a run begins. Leaders are stricter about acks to younger
 /// consumers.
@@ -62,7 +62,7 @@ pub(crate) fn run(seed: u64, plan: Plan) -> (String, Result<String, String>) {
 
 async fn stages(world: &Arc<World>) -> Result<String, String> {
     world.trace.note(format_args!("{:?}", world.plan));
-    found(world).await?;
+    bootstrap(world).await?;
 
     let mut working = tokio::task::JoinSet::new();
     for number in 0..world.plan.publishers {
@@ -73,33 +73,37 @@ async fn stages(world: &Arc<World>) -> Result<String, String> {
     }
     if world.plan.serves {
         for number in 0..2 {
-            working.spawn(served::publisher(Arc::clone(world), number));
-            working.spawn(served::reader(Arc::clone(world), number));
+            working.spawn(end_to_end::publisher(Arc::clone(world), number));
+            working.spawn(end_to_end::reader(Arc::clone(world), number));
         }
     }
     working.spawn(clients::operator(Arc::clone(world)));
     if world.plan.begins_again {
-        working.spawn(keeper::keeper(Arc::clone(world)));
+        working.spawn(consumer_resets::reset_consumers(Arc::clone(world)));
     }
     working.spawn(clients::reader(Arc::clone(world)));
     working.spawn(clients::reader(Arc::clone(world)));
     for which in &world.plan.further {
         for number in 0..2 {
             match which {
-                Which::Counters => working.spawn(counters::adder(Arc::clone(world), number)),
-                Which::Batches => working.spawn(batches::batcher(Arc::clone(world), number)),
-                Which::Schedules => working.spawn(schedules::planner(Arc::clone(world), number)),
-                Which::Origin | Which::Dead | Which::Mirror | Which::Sourced | Which::Restored => continue,
+                StreamKind::Counters => working.spawn(counters::adder(Arc::clone(world), number)),
+                StreamKind::Batches => working.spawn(atomic_batches::batcher(Arc::clone(world), number)),
+                StreamKind::Schedules => working.spawn(schedules::planner(Arc::clone(world), number)),
+                StreamKind::Origin
+                | StreamKind::Dead
+                | StreamKind::Mirror
+                | StreamKind::Sourced
+                | StreamKind::Restored => continue,
             };
         }
         match which {
-            Which::Counters => drop(working.spawn(counters::summer(Arc::clone(world)))),
-            Which::Batches => {
-                working.spawn(batches::reader(Arc::clone(world)));
+            StreamKind::Counters => drop(working.spawn(counters::summer(Arc::clone(world)))),
+            StreamKind::Batches => {
+                working.spawn(atomic_batches::reader(Arc::clone(world)));
                 for number in 0..3 {
-                    working.spawn(fast::publisher(Arc::clone(world), number));
+                    working.spawn(fast_batches::publisher(Arc::clone(world), number));
                 }
-                working.spawn(fast::reader(Arc::clone(world)));
+                working.spawn(fast_batches::reader(Arc::clone(world)));
             }
             _ => {}
         }
@@ -111,7 +115,7 @@ async fn stages(world: &Arc<World>) -> Result<String, String> {
             subscribing.spawn(subscribers::subscriber(Arc::clone(world), config.clone(), number));
         }
     }
-    faults::trouble(Arc::clone(world)).await;
+    faults::inject(Arc::clone(world)).await;
 
     world.heal().await;
     tokio::time::sleep(Duration::from_secs(2)).await;
@@ -122,12 +126,12 @@ async fn stages(world: &Arc<World>) -> Result<String, String> {
         }
         Ok::<_, String>(())
     };
-    match tokio::time::timeout(REST_WITHIN, finish).await {
+    match tokio::time::timeout(CONVERGE_TIMEOUT, finish).await {
         Ok(finished) => finished?,
         Err(_) => {
             return Err(format!(
-                "clients still wait {REST_WITHIN:?} after everything healed: {}",
-                standing(world)
+                "clients still wait {CONVERGE_TIMEOUT:?} after everything healed: {}",
+                describe_nodes(world)
             ));
         }
     }
@@ -137,7 +141,7 @@ async fn stages(world: &Arc<World>) -> Result<String, String> {
     fire(world).await?;
     world.end();
     while subscribing.join_next().await.is_some() {}
-    rest(world).await?;
+    converge(world).await?;
     inspect(world)?;
     world.oracle.consumers_are_done()?;
 
@@ -147,7 +151,7 @@ async fn stages(world: &Arc<World>) -> Result<String, String> {
     for host in &world.hosts {
         world.start(host).await;
     }
-    rest(world).await?;
+    converge(world).await?;
     inspect(world)?;
     for host in &world.hosts {
         world.crash(host, Loss::AllBut(0)).await;
@@ -156,7 +160,7 @@ async fn stages(world: &Arc<World>) -> Result<String, String> {
 }
 
 /// Creates the streams and consumers, and waits until every node has them.
-async fn found(world: &Arc<World>) -> Result<(), String> {
+async fn bootstrap(world: &Arc<World>) -> Result<(), String> {
     for host in &world.hosts {
         world.start(host).await;
     }
@@ -164,7 +168,7 @@ async fn found(world: &Arc<World>) -> Result<(), String> {
     let work = async {
         for which in world.plan.streams() {
             let config = world.plan.config(which);
-            clients::insist(world, which, |now| StreamCommand::Configure {
+            clients::propose_until_committed(world, which, |now| StreamCommand::Configure {
                 now: now.plus(Nanos(-AGE.0)),
                 created,
                 revision: 1,
@@ -174,16 +178,19 @@ async fn found(world: &Arc<World>) -> Result<(), String> {
         }
         for config in world.plan.all_consumers() {
             let long_ago = |now: Timestamp| now.plus(Nanos(-AGE.0));
-            clients::insist(world, Which::Origin, |now| consumers::creation(config, long_ago(now))).await;
+            clients::propose_until_committed(world, StreamKind::Origin, |now| {
+                consumers::creation(config, long_ago(now))
+            })
+            .await;
         }
         if world.plan.serves {
-            served::found(world).await;
+            end_to_end::bootstrap(world).await;
         }
     };
-    if tokio::time::timeout(REST_WITHIN, work).await.is_err() {
-        return Err(format!("the group did not begin: {}", standing(world)));
+    if tokio::time::timeout(CONVERGE_TIMEOUT, work).await.is_err() {
+        return Err(format!("the group did not begin: {}", describe_nodes(world)));
     }
-    rest(world).await
+    converge(world).await
 }
 
 /// Ensures that every consumer exists and none is paused.
@@ -191,13 +198,20 @@ async fn resume(world: &Arc<World>) -> Result<(), String> {
     let work = async {
         for config in &world.plan.consumers {
             // The outcome of the last deletion may be unknown.
-            clients::insist(world, Which::Origin, |now| consumers::creation(config, now)).await;
-            clients::insist(world, Which::Origin, |now| consumers::pause(config, None, now)).await;
+            clients::propose_until_committed(world, StreamKind::Origin, |now| {
+                consumers::creation(config, now)
+            })
+            .await;
+            clients::propose_until_committed(world, StreamKind::Origin, |now| {
+                consumers::pause(config, None, now)
+            })
+            .await;
         }
     };
-    let resumed = tokio::time::timeout(REST_WITHIN, work).await;
-    resumed
-        .map_err(|_| format!("consumers could not be resumed after everything healed: {}", standing(world)))
+    let resumed = tokio::time::timeout(CONVERGE_TIMEOUT, work).await;
+    resumed.map_err(|_| {
+        format!("consumers could not be resumed after everything healed: {}", describe_nodes(world))
+    })
 }
 
 /// Waits until consumers have delivered and settled everything. This may take long, but must not stall.
@@ -205,8 +219,8 @@ async fn drain(world: &Arc<World>) -> Result<(), String> {
     let began = tokio::time::Instant::now();
     let mut moved = (began, 0);
     loop {
-        let done = world.leading(Which::Origin).and_then(|(_, process)| {
-            let leader = process.stream(Which::Origin).replica.leader()?;
+        let done = world.leading(StreamKind::Origin).and_then(|(_, process)| {
+            let leader = process.stream(StreamKind::Origin).replica.leader()?;
             let left = |config| !leader.is_drained(&consumers::name(config));
             Some(world.plan.all_consumers().filter(|config| left(config)).map(|it| it.name.clone()).collect())
         });
@@ -219,15 +233,18 @@ async fn drain(world: &Arc<World>) -> Result<(), String> {
             return Err(violation);
         }
         let last = world.oracle.last_index();
-        if began.elapsed() > DRAINED_WITHIN {
+        if began.elapsed() > DRAIN_TIMEOUT {
             return Err(format!(
                 "consumers {left:?} come to no end after everything healed: {}",
-                standing(world)
+                describe_nodes(world)
             ));
         } else if last > moved.1 {
             moved = (tokio::time::Instant::now(), last);
-        } else if moved.0.elapsed() > REST_WITHIN {
-            return Err(format!("consumers {left:?} stall after everything healed: {}", standing(world)));
+        } else if moved.0.elapsed() > CONVERGE_TIMEOUT {
+            return Err(format!(
+                "consumers {left:?} stall after everything healed: {}",
+                describe_nodes(world)
+            ));
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
@@ -236,9 +253,9 @@ async fn drain(world: &Arc<World>) -> Result<(), String> {
 /// Waits until all copies have caught up with their origins.
 async fn catch_up(world: &Arc<World>) -> Result<(), String> {
     for which in world.plan.streams().into_iter().filter(|which| which.is_copy()) {
-        let at_the_end = || copies::has_caught_up(world, which).then_some(());
-        if world.until(REST_WITHIN, at_the_end).await.is_none() {
-            let stalls = || format!("{} lags behind its origins: {}", which.name(), standing(world));
+        let at_the_end = || mirrors::has_caught_up(world, which).then_some(());
+        if world.until(CONVERGE_TIMEOUT, at_the_end).await.is_none() {
+            let stalls = || format!("{} lags behind its origins: {}", which.name(), describe_nodes(world));
             return Err(world.oracle.violation().unwrap_or_else(stalls));
         }
     }
@@ -249,8 +266,8 @@ async fn catch_up(world: &Arc<World>) -> Result<(), String> {
 async fn fire(world: &Arc<World>) -> Result<(), String> {
     for oracle in world.plan.further.iter().map(|which| &world.oracles[which]) {
         let is_done = || oracle.model().nothing_is_scheduled().then_some(());
-        if world.until(REST_WITHIN, is_done).await.is_none() {
-            let stalls = || format!("nothing comes of what is scheduled: {}", standing(world));
+        if world.until(CONVERGE_TIMEOUT, is_done).await.is_none() {
+            let stalls = || format!("nothing comes of what is scheduled: {}", describe_nodes(world));
             return Err(world.oracle.violation().unwrap_or_else(stalls));
         }
     }
@@ -258,52 +275,52 @@ async fn fire(world: &Arc<World>) -> Result<(), String> {
 }
 
 /// Waits until one node leads each stream, all agree, and all have applied everything.
-async fn rest(world: &Arc<World>) -> Result<(), String> {
+async fn converge(world: &Arc<World>) -> Result<(), String> {
     loop {
         for which in world.plan.streams() {
-            rest_of(world, which).await?;
+            converge_stream(world, which).await?;
         }
         if world.plan.serves {
-            rest_of_served(world).await?;
+            converge_end_to_end(world).await?;
         }
         // Schedules of one stream may have fired while another converged.
-        if world.plan.streams().into_iter().all(|which| is_at_rest(world, which)) {
+        if world.plan.streams().into_iter().all(|which| has_converged(world, which)) {
             return Ok(());
         }
     }
 }
 
-async fn rest_of_served(world: &World) -> Result<(), String> {
-    let at_rest = || served::is_at_rest(world).then_some(());
-    if tokio::time::timeout(REST_WITHIN, served::nudge(world)).await.is_ok()
-        && world.until(REST_WITHIN, at_rest).await.is_some()
+async fn converge_end_to_end(world: &World) -> Result<(), String> {
+    let converged = || end_to_end::has_converged(world).then_some(());
+    if tokio::time::timeout(CONVERGE_TIMEOUT, end_to_end::nudge(world)).await.is_ok()
+        && world.until(CONVERGE_TIMEOUT, converged).await.is_some()
     {
         return Ok(());
     }
-    let restless = || format!("what the product serves finds no rest: {}", standing(world));
+    let restless = || format!("what the product serves finds no rest: {}", describe_nodes(world));
     Err(world.oracle.violation().unwrap_or_else(restless))
 }
 
-async fn rest_of(world: &Arc<World>, which: Which) -> Result<(), String> {
+async fn converge_stream(world: &Arc<World>, which: StreamKind) -> Result<(), String> {
     // Followers learn that an entry is committed only when another follows it.
-    let nudge = clients::insist(world, which, |now| StreamCommand::Tick { now });
-    if tokio::time::timeout(REST_WITHIN, nudge).await.is_err() {
+    let nudge = clients::propose_until_committed(world, which, |now| StreamCommand::Tick { now });
+    if tokio::time::timeout(CONVERGE_TIMEOUT, nudge).await.is_err() {
         return Err(format!(
-            "nothing is committed {REST_WITHIN:?} after everything healed: {}",
-            standing(world)
+            "nothing is committed {CONVERGE_TIMEOUT:?} after everything healed: {}",
+            describe_nodes(world)
         ));
     }
-    match world.until(REST_WITHIN, || is_at_rest(world, which).then_some(())).await {
+    match world.until(CONVERGE_TIMEOUT, || has_converged(world, which).then_some(())).await {
         Some(()) => Ok(()),
         None => Err(world
             .oracle
             .violation()
-            .unwrap_or_else(|| format!("{} finds no rest: {}", which.name(), standing(world)))),
+            .unwrap_or_else(|| format!("{} finds no rest: {}", which.name(), describe_nodes(world)))),
     }
 }
 
 /// Whether the stream has one leader, and all replicas have applied its entries.
-fn is_at_rest(world: &World, which: Which) -> bool {
+fn has_converged(world: &World, which: StreamKind) -> bool {
     let oracle = &world.oracles[&which];
     let running = world.processes();
     let leading: Vec<_> = running.iter().filter(|(_, it)| it.leads(which)).collect();
@@ -324,12 +341,12 @@ fn inspect(world: &World) -> Result<(), String> {
         inspect_stream(world, which).map_err(|problem| format!("stream {}: {problem}", which.name()))?;
     }
     if world.plan.serves {
-        served::inspect(world).map_err(|problem| format!("what the product serves: {problem}"))?;
+        end_to_end::inspect(world).map_err(|problem| format!("what the product serves: {problem}"))?;
     }
     Ok(())
 }
 
-fn inspect_stream(world: &World, which: Which) -> Result<(), String> {
+fn inspect_stream(world: &World, which: StreamKind) -> Result<(), String> {
     let model = world.oracles[&which].model();
     let mut rows: Option<Vec<StateRow>> = None;
     for (host, process) in world.processes() {
@@ -345,15 +362,19 @@ fn inspect_stream(world: &World, which: Which) -> Result<(), String> {
             Some(_) => {}
         }
         let inspected = match which {
-            Which::Origin | Which::Dead | Which::Counters | Which::Batches | Which::Schedules => {
-                inspect_messages(stream, model.live())
-            }
-            Which::Mirror | Which::Sourced => copies::inspect(world, stream),
-            Which::Restored => restores::inspect(world, stream),
+            StreamKind::Origin
+            | StreamKind::Dead
+            | StreamKind::Counters
+            | StreamKind::Batches
+            | StreamKind::Schedules => inspect_messages(stream, model.live()),
+            StreamKind::Mirror | StreamKind::Sourced => mirrors::inspect(world, stream),
+            StreamKind::Restored => restores::inspect(world, stream),
         };
         let inspected = inspected.and_then(|()| match which {
-            Which::Counters => counters::inspect(world, stream),
-            Which::Batches => batches::inspect(stream).and_then(|()| fast::inspect(world, stream)),
+            StreamKind::Counters => counters::inspect(world, stream),
+            StreamKind::Batches => {
+                atomic_batches::inspect(stream).and_then(|()| fast_batches::inspect(world, stream))
+            }
             _ => Ok(()),
         });
         inspected.map_err(|problem| format!("{of}: {problem}"))?;
@@ -396,18 +417,18 @@ fn inspect_messages(stream: &Stream, live: &BTreeMap<u64, crate::model::Message>
 }
 
 /// Describes every node's state, for a failure message.
-fn standing(world: &World) -> String {
+fn describe_nodes(world: &World) -> String {
     let one = |host: &Arc<crate::world::Host>| {
         let Some(process) = host.process() else { return format!("{} does not run", host.id) };
         let own = process.streams().map(|stream| (stream.which.name(), stream.group.clone()));
-        let served = process.jetstream().into_iter().flat_map(|node| served::groups(node));
-        let groups = own.chain(served).map(|(name, group)| standing_of(&process, name, &group));
+        let served = process.jetstream().into_iter().flat_map(|node| end_to_end::groups(node));
+        let groups = own.chain(served).map(|(name, group)| describe_group(&process, name, &group));
         format!("{}: {}", host.id, groups.collect::<Vec<_>>().join(", "))
     };
     world.hosts.iter().map(one).collect::<Vec<_>>().join("; ")
 }
 
-fn standing_of(process: &Process, name: &str, group: &Group) -> String {
+fn describe_group(process: &Process, name: &str, group: &Group) -> String {
     let status = group.status();
     format!(
         "{name} {:?} term {} last {:?} committed {:?} applied {:?} purged {:?} stopped {:?} store {:?}",

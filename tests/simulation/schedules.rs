@@ -16,11 +16,11 @@ use levee_protocol::time::{Nanos, Timestamp};
 use levee_protocol::wire::headers::HeaderBlock;
 use levee_storage::kind::BLOCK;
 
-use crate::chance::Chance;
-use crate::clients::{Told, propose};
-use crate::leading::Leader;
-use crate::plan::Breakage;
-use crate::streams::Which;
+use crate::clients::{ProposalOutcome, propose};
+use crate::leader::Leader;
+use crate::plan::InjectedBug;
+use crate::rng::Rng;
+use crate::streams::StreamKind;
 use crate::world::World;
 
 /// Minimum and maximum interval between the leader's checks.
@@ -137,8 +137,8 @@ fn whole_second(time: Timestamp) -> Timestamp {
 
 /// Starts storing due messages, if the stream has schedules.
 pub(crate) fn start(leader: &Arc<Leader>) {
-    let forgets = leader.world.plan.breakage == Breakage::SchedulesAreForgotten;
-    if leader.stream.which == Which::Schedules && !forgets {
+    let forgets = leader.world.plan.injected_bug == InjectedBug::SchedulesAreForgotten;
+    if leader.stream.which == StreamKind::Schedules && !forgets {
         leader.spawn(tick(Arc::clone(leader)));
     }
 }
@@ -210,54 +210,54 @@ impl Plan {
 
 /// Creates, changes and cancels schedules. Cancels all recurring ones at the end.
 pub(crate) async fn planner(world: Arc<World>, number: u64) {
-    let mut chance = Chance::new(world.seed, &format!("planner {number}"));
+    let mut rng = Rng::new(world.seed, &format!("planner {number}"));
     let mut next = 0;
     let mut repeating: BTreeMap<String, bool> = BTreeMap::new();
     while !world.is_closing() {
-        tokio::time::sleep(chance.millis(50, 1500)).await;
-        let subject = format!("plan.{number}.{}", chance.below(PLANS));
-        if chance.percent(10) {
-            delete(&world, &mut chance, &subject).await;
+        tokio::time::sleep(rng.millis(50, 1500)).await;
+        let subject = format!("plan.{number}.{}", rng.below(PLANS));
+        if rng.percent(10) {
+            delete(&world, &mut rng, &subject).await;
             continue;
         }
         next += 1;
         let plan = Plan {
-            pattern: draw_pattern(&world, &mut chance),
+            pattern: draw_pattern(&world, &mut rng),
             word: format!("s{number}-{next}"),
-            ttl: chance.pick(&["", "", "Nats-Schedule-TTL: 2s\r\n"]),
+            ttl: rng.pick(&["", "", "Nats-Schedule-TTL: 2s\r\n"]),
             subject: subject.clone(),
             attempts: 0,
         };
         repeating.insert(subject, plan.repeats());
-        publish(&world, &mut chance, plan).await;
+        publish(&world, &mut rng, plan).await;
     }
     for (subject, _) in repeating.into_iter().filter(|(_, repeats)| *repeats) {
         next += 1;
         let word = format!("s{number}-{next}");
-        publish(&world, &mut chance, Plan { subject, word, pattern: None, ttl: "", attempts: 0 }).await;
+        publish(&world, &mut rng, Plan { subject, word, pattern: None, ttl: "", attempts: 0 }).await;
     }
 }
 
-fn draw_pattern(world: &World, chance: &mut Chance) -> Option<String> {
-    match chance.below(100) {
+fn draw_pattern(world: &World, rng: &mut Rng) -> Option<String> {
+    match rng.below(100) {
         0..60 => {
-            let soon = Nanos::from_millis(chance.pick(&[0, 100, 700, 3000]));
+            let soon = Nanos::from_millis(rng.pick(&[0, 100, 700, 3000]));
             let now = world.hosts.first().map_or(Timestamp::ZERO, |host| world.now(host));
             Some(format!("@at {}", now.plus(soon)))
         }
-        60..85 => Some(format!("@every {}", chance.pick(&["1s", "1500ms", "4s"]))),
+        60..85 => Some(format!("@every {}", rng.pick(&["1s", "1500ms", "4s"]))),
         _ => None,
     }
 }
 
 /// Retries a publish until it gets a reply.
-async fn publish(world: &World, chance: &mut Chance, mut plan: Plan) {
+async fn publish(world: &World, rng: &mut Rng, mut plan: Plan) {
     while world.oracle.violation().is_none() {
-        let Some((host, process)) = world.target_of(Which::Schedules, chance) else {
-            tokio::time::sleep(chance.millis(20, 200)).await;
+        let Some((host, process)) = world.target_of(StreamKind::Schedules, rng) else {
+            tokio::time::sleep(rng.millis(20, 200)).await;
             continue;
         };
-        let stream = process.stream(Which::Schedules);
+        let stream = process.stream(StreamKind::Schedules);
         let header = plan.header();
         let header = stream.replica.read(|machine, _| {
             let intent = PublishIntent::parse(header.as_bytes()).unwrap_or_default();
@@ -272,9 +272,9 @@ async fn publish(world: &World, chance: &mut Chance, mut plan: Plan) {
             block.push(plan.subject.as_bytes(), &header, format!("{} planned", plan.word).as_bytes());
             StreamCommand::Publish(block.finish(now))
         };
-        let patience = Duration::from_millis(chance.pick(&[150, 800, 4000]));
-        match propose(world, &host, stream, command, patience).await {
-            Told::Answer(reply) => match &*reply {
+        let timeout = Duration::from_millis(rng.pick(&[150, 800, 4000]));
+        match propose(world, &host, stream, command, timeout).await {
+            ProposalOutcome::Answer(reply) => match &*reply {
                 Reply::Publish(replies)
                     if matches!(replies[..], [PublishReply::Stored { .. }])
                         || plan.attempts > 0 && matches!(replies[..], [PublishReply::Duplicate { .. }]) =>
@@ -283,19 +283,19 @@ async fn publish(world: &World, chance: &mut Chance, mut plan: Plan) {
                 }
                 other => world.oracle.violated(format!("{} was answered with {other:?}", plan.word)),
             },
-            Told::NotTaken => tokio::time::sleep(chance.millis(5, 150)).await,
-            Told::Nothing => {
+            ProposalOutcome::NotTaken => tokio::time::sleep(rng.millis(5, 150)).await,
+            ProposalOutcome::Nothing => {
                 plan.attempts += 1;
-                tokio::time::sleep(chance.millis(0, 100)).await;
+                tokio::time::sleep(rng.millis(0, 100)).await;
             }
         }
     }
 }
 
 /// Removes the newest message of a subject.
-async fn delete(world: &World, chance: &mut Chance, subject: &str) {
-    let Some((host, process)) = world.target_of(Which::Schedules, chance) else { return };
-    let stream = process.stream(Which::Schedules);
+async fn delete(world: &World, rng: &mut Rng, subject: &str) {
+    let Some((host, process)) = world.target_of(StreamKind::Schedules, rng) else { return };
+    let stream = process.stream(StreamKind::Schedules);
     let Ok(filter) = Filter::parse(subject) else { return };
     let Some(seq) = stream.replica.read(|machine, _| machine.last_for(&filter)) else { return };
     propose(world, &host, stream, |now| StreamCommand::DeleteMessage { now, seq }, Duration::from_secs(1))

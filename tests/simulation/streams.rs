@@ -11,7 +11,7 @@ use crate::world::World;
 
 /// Identifies a stream of the run.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
-pub(crate) enum Which {
+pub(crate) enum StreamKind {
     /// The stream that clients publish to and consumers read.
     Origin,
     /// The stream for consumers' dead letters.
@@ -30,7 +30,7 @@ pub(crate) enum Which {
     Schedules,
 }
 
-impl Which {
+impl StreamKind {
     /// Its group.
     pub(crate) fn group(self) -> GroupId {
         GroupId(match self {
@@ -89,7 +89,7 @@ impl Which {
 #[derive(Clone)]
 pub(crate) struct Stream {
     /// The stream's identity.
-    pub(crate) which: Which,
+    pub(crate) which: StreamKind,
     /// Its group.
     pub(crate) group: Group,
     /// Its replica.

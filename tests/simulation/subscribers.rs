@@ -13,10 +13,10 @@ use levee_protocol::time::Nanos;
 use levee_protocol::wire::headers::HeaderBlock;
 use serde_json::json;
 
-use crate::chance::Chance;
+use crate::client_network::ClientMessage;
 use crate::consumers;
-use crate::post::Parcel;
-use crate::streams::Which;
+use crate::rng::Rng;
+use crate::streams::StreamKind;
 use crate::world::World;
 
 /// Maximum attempts for an ack that gets no confirmation.
@@ -33,7 +33,7 @@ struct Subscriber {
     consumer: ConsumerName,
     policy: AckPolicy,
     label: String,
-    chance: Chance,
+    rng: Rng,
     inboxes: u64,
     work: tokio::task::JoinSet<()>,
 }
@@ -42,7 +42,7 @@ struct Subscriber {
 pub(crate) async fn subscriber(world: Arc<World>, config: ConsumerConfig, number: u64) {
     let label = format!("{} {number}", config.name);
     let subscriber = Subscriber {
-        chance: Chance::new(world.seed, &label),
+        rng: Rng::new(world.seed, &label),
         consumer: consumers::name(&config),
         policy: config.ack_policy,
         label,
@@ -58,50 +58,50 @@ impl Subscriber {
         while !self.world.is_over() {
             let closing = self.world.is_closing();
             if !closing {
-                let pause = self.chance.millis(0, 300);
+                let pause = self.rng.millis(0, 300);
                 tokio::time::sleep(pause).await;
             }
-            let (inbox, mut parcels) = self.open();
-            let batch = if closing { 200 } else { self.chance.pick(&[1, 5, 40]) };
-            let expires_ms = self.chance.pick(&[200, 1000, 3000]);
-            let (expires, no_wait) = (Nanos::from_millis(expires_ms).0, self.chance.percent(10));
+            let (inbox, mut messages) = self.open();
+            let batch = if closing { 200 } else { self.rng.pick(&[1, 5, 40]) };
+            let expires_ms = self.rng.pick(&[200, 1000, 3000]);
+            let (expires, no_wait) = (Nanos::from_millis(expires_ms).0, self.rng.percent(10));
             let body = json!({ "batch": batch, "expires": expires, "no_wait": no_wait }).to_string();
             let pull = MessageRef { reply: &inbox, payload: body.as_bytes(), ..MessageRef::default() };
-            send(&self.world, &self.consumer, RequestKind::Pull, pull, &mut self.chance);
-            let patience = Duration::from_millis(u64::try_from(expires_ms).unwrap_or(0) + 300);
-            let deadline = tokio::time::Instant::now() + patience;
+            send(&self.world, &self.consumer, RequestKind::Pull, pull, &mut self.rng);
+            let timeout = Duration::from_millis(u64::try_from(expires_ms).unwrap_or(0) + 300);
+            let deadline = tokio::time::Instant::now() + timeout;
             let mut left = batch;
             while left > 0 {
-                match tokio::time::timeout_at(deadline, parcels.recv()).await {
-                    Ok(Some(Parcel::Message(message))) => {
+                match tokio::time::timeout_at(deadline, messages.recv()).await {
+                    Ok(Some(ClientMessage::Message(message))) => {
                         left -= 1;
                         self.work_on(message.reply).await;
                     }
-                    Ok(Some(Parcel::Confirmed | Parcel::Fast(_))) => {}
-                    Ok(Some(Parcel::Status { .. }) | None) | Err(_) => break,
+                    Ok(Some(ClientMessage::Confirmed | ClientMessage::Fast(_))) => {}
+                    Ok(Some(ClientMessage::Status { .. }) | None) | Err(_) => break,
                 }
             }
-            self.world.post.close(&inbox);
+            self.world.client_network.close(&inbox);
         }
     }
 
     async fn listen(mut self, config: &ConsumerConfig) {
         let subject = Bytes::copy_from_slice(config.deliver_subject.as_bytes());
         while !self.world.is_over() {
-            let mut parcels = self.world.post.open(&subject);
-            let stays = self.chance.millis(500, 8000);
+            let mut messages = self.world.client_network.open(&subject);
+            let stays = self.rng.millis(500, 8000);
             let until = tokio::time::Instant::now() + stays;
             loop {
-                match tokio::time::timeout_at(until, parcels.recv()).await {
-                    Ok(Some(Parcel::Message(message))) => self.work_on(message.reply).await,
-                    Ok(Some(Parcel::Status { header, reply })) => {
+                match tokio::time::timeout_at(until, messages.recv()).await {
+                    Ok(Some(ClientMessage::Message(message))) => self.work_on(message.reply).await,
+                    Ok(Some(ClientMessage::Status { header, reply })) => {
                         let stalled = HeaderBlock(&header).get("Nats-Consumer-Stalled").map(<[u8]>::to_vec);
                         if let Some(subject) = reply.map(|reply| reply.to_vec()).or(stalled) {
                             let answer = MessageRef { subject: &subject, ..MessageRef::default() };
-                            send(&self.world, &self.consumer, RequestKind::Ack, answer, &mut self.chance);
+                            send(&self.world, &self.consumer, RequestKind::Ack, answer, &mut self.rng);
                         }
                     }
-                    Ok(Some(Parcel::Confirmed | Parcel::Fast(_))) => {}
+                    Ok(Some(ClientMessage::Confirmed | ClientMessage::Fast(_))) => {}
                     Ok(None) | Err(_) => break,
                 }
                 if self.world.is_over() {
@@ -109,18 +109,18 @@ impl Subscriber {
                 }
             }
             if !self.world.is_closing() {
-                self.world.post.close(&subject);
-                let away = self.chance.millis(0, 1500);
+                self.world.client_network.close(&subject);
+                let away = self.rng.millis(0, 1500);
                 tokio::time::sleep(away).await;
             }
         }
     }
 
-    fn open(&mut self) -> (Bytes, tokio::sync::mpsc::UnboundedReceiver<Parcel>) {
+    fn open(&mut self) -> (Bytes, tokio::sync::mpsc::UnboundedReceiver<ClientMessage>) {
         self.inboxes += 1;
         let inbox = Bytes::from(format!("_INBOX.{}.{}", self.label.replace(' ', "."), self.inboxes));
-        let parcels = self.world.post.open(&inbox);
-        (inbox, parcels)
+        let messages = self.world.client_network.open(&inbox);
+        (inbox, messages)
     }
 
     /// Starts processing a message.
@@ -136,7 +136,7 @@ impl Subscriber {
         let job = Job {
             world: Arc::clone(&self.world),
             consumer: self.consumer.clone(),
-            chance: Chance::new(self.chance.draw(), "job"),
+            rng: Rng::new(self.rng.draw(), "job"),
             ack,
             confirm_to,
             confirmed,
@@ -149,40 +149,40 @@ impl Subscriber {
 struct Job {
     world: Arc<World>,
     consumer: ConsumerName,
-    chance: Chance,
+    rng: Rng,
     ack: Bytes,
     confirm_to: Bytes,
-    confirmed: tokio::sync::mpsc::UnboundedReceiver<Parcel>,
+    confirmed: tokio::sync::mpsc::UnboundedReceiver<ClientMessage>,
 }
 
 impl Job {
     async fn run(mut self) {
         if self.world.is_closing() {
             self.say(b"+ACK", true).await;
-            return self.world.post.close(&self.confirm_to);
+            return self.world.client_network.close(&self.confirm_to);
         }
-        let takes = self.chance.pick(&[0, 0, 20, 200, 900]);
-        let takes = self.chance.millis(0, takes);
+        let takes = self.rng.pick(&[0, 0, 20, 200, 900]);
+        let takes = self.rng.millis(0, takes);
         tokio::time::sleep(takes).await;
-        match self.chance.below(100) {
+        match self.rng.below(100) {
             0..30 => self.say(b"+ACK", true).await,
             30..58 => self.say(b"+ACK", false).await,
             58..66 => self.say(b"-NAK", false).await,
             66..76 => {
-                let delay = self.chance.pick(&[50, 400, 2000]);
+                let delay = self.rng.pick(&[50, 400, 2000]);
                 self.say(format!("-NAK {delay}ms").as_bytes(), false).await;
             }
             76..80 => self.say(b"+TERM no use", true).await,
             80..86 => {
                 self.say(b"+WPI", false).await;
-                let takes = self.chance.millis(0, 400);
+                let takes = self.rng.millis(0, 400);
                 tokio::time::sleep(takes).await;
                 self.say(b"+ACK", true).await;
             }
             // Send no ack.
             _ => {}
         }
-        self.world.post.close(&self.confirm_to);
+        self.world.client_network.close(&self.confirm_to);
     }
 
     /// Sends an ack. With `confirm`, retries while no confirmation arrives.
@@ -192,12 +192,12 @@ impl Job {
         for _ in 0..if confirm { ACK_ATTEMPTS } else { 1 } {
             let reply = if confirm { &self.confirm_to[..] } else { &[] };
             let ack = MessageRef { subject: &self.ack, reply, header: &[], payload: body };
-            send(&self.world, &self.consumer, RequestKind::Ack, ack, &mut self.chance);
+            send(&self.world, &self.consumer, RequestKind::Ack, ack, &mut self.rng);
             if !confirm {
                 return;
             }
-            let patience = self.chance.millis(200, 1500);
-            if tokio::time::timeout(patience, self.confirmed.recv()).await.is_ok() {
+            let timeout = self.rng.millis(200, 1500);
+            if tokio::time::timeout(timeout, self.confirmed.recv()).await.is_ok() {
                 return;
             }
         }
@@ -210,14 +210,14 @@ pub(crate) fn send(
     consumer: &ConsumerName,
     kind: RequestKind,
     message: MessageRef<'_>,
-    chance: &mut Chance,
+    rng: &mut Rng,
 ) {
-    let Some((_, process)) = world.target(chance) else { return };
-    let Some(late) = world.post.fate() else { return };
+    let Some((_, process)) = world.target(rng) else { return };
+    let Some(late) = world.client_network.draw_latency() else { return };
     let (consumer, request) = (consumer.clone(), Request { kind, batch: Inbound::one(message) });
     tokio::spawn(async move {
         tokio::time::sleep(late).await;
-        if let Some(leader) = process.stream(Which::Origin).replica.leader() {
+        if let Some(leader) = process.stream(StreamKind::Origin).replica.leader() {
             // A request that is not handled is lost, and its client times out.
             let _ = leader.consumers.take(&consumer, request);
         }

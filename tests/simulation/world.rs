@@ -13,20 +13,20 @@ use levee_storage::{MemoryDisk, Options, Storage, Sync};
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 
-use crate::chance::Chance;
-use crate::counters::Tallies;
+use crate::client_network::ClientNetwork;
+use crate::counters::Increments;
 use crate::deliveries::{Copied, Deliveries, Letters};
-use crate::fast::Told;
-use crate::leading;
-use crate::network::{BadTransport, Odds, Weather};
+use crate::end_to_end::Acks;
+use crate::fast_batches::Responses;
+use crate::leader;
 use crate::node::Node;
-use crate::oracle::{Attached, Oracle, Verdicts};
-use crate::plan::{Breakage, Plan};
-use crate::post::Post;
+use crate::oracle::{Attached, Oracle, Violations};
+use crate::peer_network::{FaultRates, FaultyTransport, SharedFaultRates};
+use crate::plan::{InjectedBug, Plan};
 use crate::replica::{Machine, Replica};
 use crate::restores::Restore;
-use crate::served::Acks;
-use crate::streams::{Stream, Which};
+use crate::rng::Rng;
+use crate::streams::{Stream, StreamKind};
 use crate::trace::Trace;
 
 /// Virtual time begins here, on every node.
@@ -43,21 +43,21 @@ pub(crate) struct World {
     /// The oracle of the origin stream.
     pub(crate) oracle: Arc<Oracle>,
     /// The oracle of each stream.
-    pub(crate) oracles: BTreeMap<Which, Arc<Oracle>>,
+    pub(crate) oracles: BTreeMap<StreamKind, Arc<Oracle>>,
     /// Leaders' responses about fast batches.
-    pub(crate) told: Told,
+    pub(crate) responses: Responses,
     /// Increments sent to counters.
-    pub(crate) tallies: Tallies,
+    pub(crate) increments: Increments,
     /// The archive being restored.
     pub(crate) restore: Restore,
     /// Acks from the stream that the broker serves.
     pub(crate) acks: Acks,
     /// The network between nodes and clients.
-    pub(crate) post: Arc<Post>,
+    pub(crate) client_network: Arc<ClientNetwork>,
     /// The network between nodes.
     pub(crate) network: Arc<LocalNetwork>,
     /// That network's message fault rates.
-    pub(crate) weather: Arc<Weather>,
+    pub(crate) fault_rates: Arc<SharedFaultRates>,
     /// The nodes, running or not.
     pub(crate) hosts: Vec<Arc<Host>>,
     /// Set when clients must finish their current work and start no more.
@@ -87,9 +87,9 @@ pub(crate) struct Process {
     pub(crate) storage: Arc<Storage>,
     /// Its groups.
     pub(crate) groups: Arc<Groups>,
-    streams: BTreeMap<Which, Stream>,
+    streams: BTreeMap<StreamKind, Stream>,
     node: Option<Node>,
-    transport: Arc<BadTransport>,
+    transport: Arc<FaultyTransport>,
 }
 
 /// The fate of unsynced writes when a process ends.
@@ -105,17 +105,17 @@ impl World {
     /// Three nodes that do not run yet.
     pub(crate) fn new(seed: u64, plan: Plan) -> Arc<Self> {
         let trace = Arc::new(Trace::new());
-        let verdicts = Arc::new(Verdicts::new(Arc::clone(&trace)));
+        let verdicts = Arc::new(Violations::new(Arc::clone(&trace)));
         let (letters, copied) = (Letters::default(), Copied::default());
-        let oracles: BTreeMap<Which, Arc<Oracle>> = plan
+        let oracles: BTreeMap<StreamKind, Arc<Oracle>> = plan
             .streams()
             .into_iter()
             .map(|which| {
                 let deliveries = Deliveries::new(Arc::clone(&letters), Arc::clone(&copied));
-                let source = plan.source(which, Which::Origin);
+                let source = plan.source(which, StreamKind::Origin);
                 let attached = source.consumer.as_ref().map(|consumer| Attached {
                     consumer: consumer.name.clone(),
-                    key: if which == Which::Mirror { String::new() } else { source.key() },
+                    key: if which == StreamKind::Mirror { String::new() } else { source.key() },
                     copied: Arc::clone(&copied),
                 });
                 let letters = Arc::clone(&letters);
@@ -136,17 +136,17 @@ impl World {
         };
         Arc::new(Self {
             seed,
-            oracle: Arc::clone(&oracles[&Which::Origin]),
+            oracle: Arc::clone(&oracles[&StreamKind::Origin]),
             oracles,
-            told: Told::default(),
-            tallies: Tallies::default(),
+            responses: Responses::default(),
+            increments: Increments::default(),
             restore: Restore::default(),
             acks: Acks::default(),
-            post: Arc::new(Post::new(seed, plan.client_loss, plan.delay.1)),
+            client_network: Arc::new(ClientNetwork::new(seed, plan.client_loss, plan.delay.1)),
             plan,
             trace,
             network,
-            weather: Arc::default(),
+            fault_rates: Arc::default(),
             closing: AtomicBool::new(false),
             over: AtomicBool::new(false),
             hosts: (1..=3).map(host).collect(),
@@ -165,27 +165,27 @@ impl World {
     }
 
     /// Picks a node for a client's request: usually one that claims to lead the origin stream, sometimes any.
-    pub(crate) fn target(&self, chance: &mut Chance) -> Option<(Arc<Host>, Arc<Process>)> {
-        self.target_of(Which::Origin, chance)
+    pub(crate) fn target(&self, rng: &mut Rng) -> Option<(Arc<Host>, Arc<Process>)> {
+        self.target_of(StreamKind::Origin, rng)
     }
 
     /// Like `target`, for any stream.
-    pub(crate) fn target_of(&self, which: Which, chance: &mut Chance) -> Option<(Arc<Host>, Arc<Process>)> {
-        self.target_where(|process| process.leads(which), chance)
+    pub(crate) fn target_of(&self, which: StreamKind, rng: &mut Rng) -> Option<(Arc<Host>, Arc<Process>)> {
+        self.target_where(|process| process.leads(which), rng)
     }
 
     /// Like `target`, with `leads` deciding which processes count as leaders.
     pub(crate) fn target_where(
         &self,
         leads: impl Fn(&Process) -> bool,
-        chance: &mut Chance,
+        rng: &mut Rng,
     ) -> Option<(Arc<Host>, Arc<Process>)> {
         let mut running = self.processes();
-        if chance.percent(90) {
+        if rng.percent(90) {
             running.retain(|(_, process)| leads(process));
         }
         let count = u64::try_from(running.len()).ok().filter(|count| *count > 0)?;
-        Some(running.swap_remove(usize::try_from(chance.below(count)).ok()?))
+        Some(running.swap_remove(usize::try_from(rng.below(count)).ok()?))
     }
 
     /// When the stream was created.
@@ -214,7 +214,7 @@ impl World {
     }
 
     /// A process that claims to lead and has applied all earlier entries.
-    pub(crate) fn leading(&self, which: Which) -> Option<(Arc<Host>, Arc<Process>)> {
+    pub(crate) fn leading(&self, which: StreamKind) -> Option<(Arc<Host>, Arc<Process>)> {
         self.processes().into_iter().find(|(_, process)| process.leads(which))
     }
 
@@ -257,22 +257,22 @@ impl World {
 
     async fn open(&self, host: &Arc<Host>, incarnation: u64) -> Result<Process, levee_raft::Error> {
         let storage = Storage::open_memory(host.disk.clone(), Options::default())?;
-        let transport = BadTransport::new(
+        let transport = FaultyTransport::new(
             self.network.transport(host.id),
-            Arc::clone(&self.weather),
+            Arc::clone(&self.fault_rates),
             self.seed,
             format!("{}.{incarnation}", host.id),
         );
-        let way: Arc<dyn Transport> = Arc::<BadTransport>::clone(&transport);
+        let way: Arc<dyn Transport> = Arc::<FaultyTransport>::clone(&transport);
         let groups = Groups::new(host.id, Arc::clone(&storage), way, self.plan.raft.clone());
-        let sync = if self.plan.breakage == Breakage::AckBeforeSync { Sync::Never } else { Sync::Always };
+        let sync =
+            if self.plan.injected_bug == InjectedBug::AckBeforeSync { Sync::Never } else { Sync::Always };
         let birth = if incarnation == 1 { JoinMode::Bootstrap(self.voters()) } else { JoinMode::Existing };
         let mut streams = BTreeMap::new();
         for (which, oracle) in &self.oracles {
-            let chance =
-                Chance::new(self.seed, &format!("reads of {} on {}.{incarnation}", which.name(), host.id));
+            let rng = Rng::new(self.seed, &format!("reads of {} on {}.{incarnation}", which.name(), host.id));
             let life = (host.id, incarnation);
-            let replica = Replica::load(&storage, oracle, *which, life, chance, self.plan.breakage)?;
+            let replica = Replica::load(&storage, oracle, *which, life, rng, self.plan.injected_bug)?;
             let machine = Box::new(Machine(Arc::clone(&replica)));
             let group = groups.open(which.group(), sync, machine, birth.clone()).await?;
             streams.insert(*which, Stream { which: *which, group, replica });
@@ -288,7 +288,7 @@ impl World {
     /// Watches leadership changes: traces them, and starts or stops the leader-side state.
     fn follow(self: &Arc<Self>, host: &Arc<Host>, incarnation: u64, process: &Process) {
         for stream in process.streams.values() {
-            tokio::spawn(leading::watch(Arc::clone(self), Arc::clone(host), stream.clone()));
+            tokio::spawn(leader::watch(Arc::clone(self), Arc::clone(host), stream.clone()));
             let mut leadership = stream.group.leadership();
             let (node, name) = (host.id, stream.which.name());
             let (trace, oracle) = (Arc::clone(&self.trace), Arc::clone(&self.oracles[&stream.which]));
@@ -349,8 +349,8 @@ impl World {
         self.network.heal();
         self.network.set_delay(self.plan.delay.0, self.plan.delay.1);
         self.network.set_resets(0);
-        self.weather.set(Odds::default());
-        self.post.heal();
+        self.fault_rates.set(FaultRates::default());
+        self.client_network.heal();
         for host in &self.hosts {
             host.disk.set_free(None);
             host.disk.resume();
@@ -388,7 +388,7 @@ impl World {
 
 impl Process {
     /// One of its streams.
-    pub(crate) fn stream(&self, which: Which) -> &Stream {
+    pub(crate) fn stream(&self, which: StreamKind) -> &Stream {
         &self.streams[&which]
     }
 
@@ -398,7 +398,7 @@ impl Process {
     }
 
     /// Whether it claims to lead a stream.
-    pub(crate) fn leads(&self, which: Which) -> bool {
+    pub(crate) fn leads(&self, which: StreamKind) -> bool {
         self.stream(which).group.leadership().borrow().leading
     }
 

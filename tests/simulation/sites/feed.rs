@@ -10,9 +10,9 @@ use levee_protocol::feed::{Progress, Subscribe, Update};
 use levee_protocol::mirror::{FetchRequest, Reader};
 use prost::Message;
 
-use super::Breakage;
+use super::InjectedBug;
 use super::site::Site;
-use crate::chance::Chance;
+use crate::rng::Rng;
 
 /// Steps without an update after which the standby takes the link for dead.
 const SILENT_STEPS_MAX: u64 = 150;
@@ -26,11 +26,11 @@ struct Wire(Vec<(u64, Bytes)>);
 pub(super) struct Faults(pub(super) u64);
 
 impl Wire {
-    fn send(&mut self, frame: Vec<u8>, step: u64, Faults(share): Faults, chance: &mut Chance) {
-        let (frame, copies) = (Bytes::from(frame), 1 + u64::from(chance.percent(share)));
+    fn send(&mut self, frame: Vec<u8>, step: u64, Faults(share): Faults, rng: &mut Rng) {
+        let (frame, copies) = (Bytes::from(frame), 1 + u64::from(rng.percent(share)));
         for _ in 0..copies {
-            let delay = if chance.percent(share) { chance.between(3, 12) } else { 2 };
-            if !chance.percent(share) {
+            let delay = if rng.percent(share) { rng.between(3, 12) } else { 2 };
+            if !rng.percent(share) {
                 self.0.push((step + delay, frame.clone()));
             }
         }
@@ -53,7 +53,7 @@ pub(super) struct Feed {
     pub(super) confirmed_seq: u64,
     /// Messages that the origin has sent.
     pub(super) transferred: u64,
-    breakage: Breakage,
+    injected_bug: InjectedBug,
 }
 
 impl Feed {
@@ -61,7 +61,7 @@ impl Feed {
         origin: &mut Site,
         copy: &Site,
         window_bytes: u64,
-        breakage: Breakage,
+        injected_bug: InjectedBug,
     ) -> Result<Self, ApiError> {
         let last_seq = copy.machine().last_seq().0;
         let seeded =
@@ -82,7 +82,7 @@ impl Feed {
             silent_steps: 0,
             confirmed_seq: last_seq,
             transferred: 0,
-            breakage,
+            injected_bug,
         })
     }
 
@@ -92,7 +92,7 @@ impl Feed {
         (origin, copy): (&Site, &mut Site),
         step: u64,
         faults: Faults,
-        chance: &mut Chance,
+        rng: &mut Rng,
     ) -> bool {
         for frame in self.reports.arrived(step) {
             let progress = Progress::decode(frame).expect("a report decodes");
@@ -100,31 +100,30 @@ impl Feed {
             self.confirmed_seq = self.confirmed_seq.max(progress.stored_seq);
         }
         // At times the origin is slow, so that consumers remove messages before they are sent.
-        for _ in 0..chance.below(3) {
+        for _ in 0..rng.below(3) {
             match self.sender.poll(origin.machine(), &origin.stream.view, origin.now) {
                 Ok(Next::Send(mut update)) => {
-                    if self.breakage == Breakage::OmitsRemovedIds {
+                    if self.injected_bug == InjectedBug::OmitsRemovedIds {
                         update.removed_ids.clear();
                     }
                     self.transferred += update.answer.seqs.len() as u64;
-                    self.updates.send(update.encode_to_vec(), step, faults, chance);
+                    self.updates.send(update.encode_to_vec(), step, faults, rng);
                 }
                 Ok(Next::Continue | Next::Wait(_)) => {}
                 Err(_) => return false,
             }
         }
         self.silent_steps += 1;
-        chance.percent(30)
-            || (self.receive(copy, step, faults, chance) && self.silent_steps < SILENT_STEPS_MAX)
+        rng.percent(30) || (self.receive(copy, step, faults, rng) && self.silent_steps < SILENT_STEPS_MAX)
     }
 
-    fn receive(&mut self, copy: &mut Site, step: u64, faults: Faults, chance: &mut Chance) -> bool {
+    fn receive(&mut self, copy: &mut Site, step: u64, faults: Faults, rng: &mut Rng) -> bool {
         let mut updates = Vec::new();
         let mut is_in_order = true;
         for frame in self.updates.arrived(step) {
             let update = Update::decode(frame.clone()).expect("an update decodes");
             match self.reader.accept(&update, frame.len()) {
-                _ if self.breakage == Breakage::IgnoresOrder => updates.push(update),
+                _ if self.injected_bug == InjectedBug::IgnoresOrder => updates.push(update),
                 Ok(true) if is_in_order => updates.push(update),
                 Ok(_) => {}
                 Err(_) => is_in_order = false,
@@ -138,7 +137,7 @@ impl Feed {
             let confirmed = standby::confirmed_seq(copy.machine()).filter(|_| stored == Some(Ok(())));
             let Some(confirmed) = confirmed else { return false };
             let report = self.reader.progress(self.window_bytes, confirmed, String::new());
-            self.reports.send(report.encode_to_vec(), step, faults, chance);
+            self.reports.send(report.encode_to_vec(), step, faults, rng);
         }
         is_in_order
     }

@@ -16,7 +16,7 @@ const SEEDS: u64 = 200;
 
 /// A deliberate fault in the protocol, to show that the checks notice it.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-enum Breakage {
+enum InjectedBug {
     None,
     /// The standby takes updates in the order of their arrival.
     IgnoresOrder,
@@ -34,7 +34,7 @@ fn sites_converge_through_reordering_duplication_and_loss() {
     let mut totals = world::Counts::default();
 
     for seed in first..first + count {
-        match World::new(seed, Breakage::None).run() {
+        match World::new(seed, InjectedBug::None).run() {
             Ok(counts) => totals.add(&counts),
             Err(why) => {
                 panic!("seed {seed}: {why}\n  repeat it: LEVEE_SIM_SEED={seed} cargo sim sites_converge")
@@ -48,9 +48,9 @@ fn sites_converge_through_reordering_duplication_and_loss() {
 
 #[test]
 fn the_checks_of_sites_notice_a_broken_protocol() {
-    for breakage in [Breakage::IgnoresOrder, Breakage::OmitsRemovedIds, Breakage::AcksEarly] {
-        let noticed = (1..=SEEDS).any(|seed| World::new(seed, breakage).run().is_err());
+    for injected_bug in [InjectedBug::IgnoresOrder, InjectedBug::OmitsRemovedIds, InjectedBug::AcksEarly] {
+        let noticed = (1..=SEEDS).any(|seed| World::new(seed, injected_bug).run().is_err());
 
-        assert!(noticed, "{breakage:?} went unnoticed");
+        assert!(noticed, "{injected_bug:?} went unnoticed");
     }
 }

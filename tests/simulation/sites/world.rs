@@ -11,10 +11,10 @@ use levee_protocol::command::site::{Fence, SiteCommand};
 use levee_protocol::ids::{ConsumerName, Seq};
 use levee_protocol::time::{Nanos, Timestamp};
 
-use super::Breakage;
+use super::InjectedBug;
 use super::feed::{Faults, Feed};
 use super::site::{Site, messages_of};
-use crate::chance::Chance;
+use crate::rng::Rng;
 
 const STEP: Nanos = Nanos::from_millis(10);
 /// Steps within which a standby must catch up on a healed link.
@@ -49,8 +49,8 @@ impl Counts {
 }
 
 pub(super) struct World {
-    chance: Chance,
-    breakage: Breakage,
+    rng: Rng,
+    injected_bug: InjectedBug,
     origin: Site,
     /// The standby; between a promotion and the rejoin, the old origin.
     copy: Site,
@@ -76,18 +76,18 @@ macro_rules! check {
 }
 
 impl World {
-    pub(super) fn new(seed: u64, breakage: Breakage) -> Self {
-        let mut chance = Chance::new(seed, "sites");
+    pub(super) fn new(seed: u64, injected_bug: InjectedBug) -> Self {
+        let mut rng = Rng::new(seed, "sites");
         let retentions = [RetentionPolicy::Limits, RetentionPolicy::WorkQueue, RetentionPolicy::Interest];
         let mut config = StreamConfig {
             name: "S".into(),
             subjects: vec!["s.>".into()],
-            retention: chance.pick(&retentions),
+            retention: rng.pick(&retentions),
             duplicate_window: Nanos::from_secs(3600),
             ..StreamConfig::default()
         };
-        draw_limits(&mut config, &mut chance);
-        let (start, skew) = (Timestamp(1 << 60), Nanos::from_millis(chance.pick(&[-2000, 0, 2000])));
+        draw_limits(&mut config, &mut rng);
+        let (start, skew) = (Timestamp(1 << 60), Nanos::from_millis(rng.pick(&[-2000, 0, 2000])));
         Self {
             copy: Site::new("west", standby_config(&config, "east", 1), start.plus(skew)),
             origin: Site::new("east", config, start),
@@ -99,19 +99,19 @@ impl World {
             confirmed_seq: 0,
             transferred: 0,
             counts: Counts::default(),
-            chance,
-            breakage,
+            rng,
+            injected_bug,
         }
     }
 
     pub(super) fn run(mut self) -> Result<Counts, String> {
         self.catch_up()?;
         for _ in 0..4 {
-            self.faults = Faults(self.chance.pick(&[0, 3, 15]));
-            for _ in 0..self.chance.between(50, 400) {
+            self.faults = Faults(self.rng.pick(&[0, 3, 15]));
+            for _ in 0..self.rng.between(50, 400) {
                 self.work()?;
             }
-            if self.chance.percent(30) { self.switch_over()? } else { self.fail_over()? }
+            if self.rng.percent(30) { self.switch_over()? } else { self.fail_over()? }
         }
         self.switch_over()?;
         Ok(self.counts)
@@ -119,11 +119,11 @@ impl World {
 
     /// One step of clients, faults and replication.
     fn work(&mut self) -> Result<(), String> {
-        if let Some((seq, id)) = act(&mut self.origin, &mut self.next_id, &mut self.chance) {
+        if let Some((seq, id)) = act(&mut self.origin, &mut self.next_id, &mut self.rng) {
             self.ids.insert(seq, id);
         }
-        if self.chance.percent(1) {
-            if self.chance.percent(50) { &mut self.origin } else { &mut self.copy }.restart()?;
+        if self.rng.percent(1) {
+            if self.rng.percent(50) { &mut self.origin } else { &mut self.copy }.restart()?;
             self.end_feed();
         }
         self.replicate()
@@ -134,16 +134,16 @@ impl World {
         (self.origin.now, self.copy.now) = (self.origin.now.plus(STEP), self.copy.now.plus(STEP));
         self.copy.apply(&StreamCommand::Tick { now: self.copy.now });
         let Some(feed) = &mut self.feed else {
-            if self.chance.percent(10) {
-                let window_bytes = self.chance.pick(&[100, 2000, 1 << 20]);
-                let feed = Feed::subscribe(&mut self.origin, &self.copy, window_bytes, self.breakage);
+            if self.rng.percent(10) {
+                let window_bytes = self.rng.pick(&[100, 2000, 1 << 20]);
+                let feed = Feed::subscribe(&mut self.origin, &self.copy, window_bytes, self.injected_bug);
                 self.feed = Some(feed.map_err(|error| format!("the origin refuses its standby: {error}"))?);
             }
             return Ok(());
         };
-        let goes_on = feed.step((&self.origin, &mut self.copy), self.step, self.faults, &mut self.chance);
+        let goes_on = feed.step((&self.origin, &mut self.copy), self.step, self.faults, &mut self.rng);
         self.confirmed_seq = self.confirmed_seq.max(feed.confirmed_seq);
-        if self.breakage == Breakage::AcksEarly {
+        if self.injected_bug == InjectedBug::AcksEarly {
             self.confirmed_seq = self.origin.machine().last_seq().0;
         }
         if !goes_on {
@@ -199,7 +199,7 @@ impl World {
 
     /// The link is cut, and both sites accept writes until it heals.
     fn fail_over(&mut self) -> Result<(), String> {
-        if self.chance.percent(20) {
+        if self.rng.percent(20) {
             self.catch_up()?;
         }
         let (old, copy) = (self.origin.messages(), self.copy.messages());
@@ -207,9 +207,9 @@ impl World {
         let lacking = old.range(..=last_seq).find(|(seq, message)| copy.get(seq) != Some(message));
         check!(lacking.is_none(), "the standby lacks {lacking:?}");
         self.promote()?;
-        for _ in 0..self.chance.pick(&[0, 30]) {
-            act(&mut self.copy, &mut self.next_id, &mut self.chance);
-            self.ids.extend(act(&mut self.origin, &mut self.next_id, &mut self.chance));
+        for _ in 0..self.rng.pick(&[0, 30]) {
+            act(&mut self.copy, &mut self.next_id, &mut self.rng);
+            self.ids.extend(act(&mut self.origin, &mut self.next_id, &mut self.rng));
         }
         fence(&mut self.copy, self.origin.name, Some(self.origin.info().epoch))?;
         self.rejoin().map(drop)
@@ -281,22 +281,22 @@ fn fence(site: &mut Site, by: &str, epoch: Option<u64>) -> Result<(), String> {
 }
 
 /// One action of a client. Returns the sequence and id of a message that was stored.
-fn act(site: &mut Site, next_id: &mut u64, chance: &mut Chance) -> Option<(u64, u64)> {
-    let (now, group) = (site.now, chance.below(3));
+fn act(site: &mut Site, next_id: &mut u64, rng: &mut Rng) -> Option<(u64, u64)> {
+    let (now, group) = (site.now, rng.below(3));
     let consumer = ConsumerName::parse(&format!("c{group}")).expect("a valid name");
-    let some_seq = chance.between(0, site.machine().last_seq().0);
-    match chance.below(100) {
+    let some_seq = rng.between(0, site.machine().last_seq().0);
+    match rng.below(100) {
         0..50 => {
             *next_id += 1;
-            let reply = site.publish(&format!("s.{group}.{}", chance.below(6)), *next_id);
+            let reply = site.publish(&format!("s.{group}.{}", rng.below(6)), *next_id);
             return if let PublishReply::Stored { seq, .. } = reply { Some((seq.0, *next_id)) } else { None };
         }
-        50..80 => site.consume(&consumer, chance.percent(80)),
+        50..80 => site.consume(&consumer, rng.percent(80)),
         80..85 => site.create_consumer(&consumer, &format!("s.{group}.*")),
         85 => drop(site.apply(&StreamCommand::DeleteConsumer { now, name: consumer, incarnation: None })),
         86..93 => drop(site.apply(&StreamCommand::DeleteMessage { now, seq: Seq(some_seq) })),
         93 => {
-            let filter = if chance.percent(70) { format!("s.{group}.*") } else { String::new() };
+            let filter = if rng.percent(70) { format!("s.{group}.*") } else { String::new() };
             site.apply(&StreamCommand::Purge {
                 now,
                 request: PurgeRequest { filter, seq: some_seq, keep: 0 },
@@ -304,7 +304,7 @@ fn act(site: &mut Site, next_id: &mut u64, chance: &mut Chance) -> Option<(u64, 
         }
         94 => {
             let mut config = site.config();
-            draw_limits(&mut config, chance);
+            draw_limits(&mut config, rng);
             site.configure(config);
         }
         _ => drop(site.apply(&StreamCommand::Tick { now })),
@@ -312,9 +312,9 @@ fn act(site: &mut Site, next_id: &mut u64, chance: &mut Chance) -> Option<(u64, 
     None
 }
 
-fn draw_limits(config: &mut StreamConfig, chance: &mut Chance) {
-    config.max_msgs = chance.pick(&[-1, -1, 20, 200]);
-    config.max_msgs_per_subject = chance.pick(&[-1, -1, 1, 5]);
-    config.max_age = Nanos::from_secs(chance.pick(&[0, 0, 0, 2]));
+fn draw_limits(config: &mut StreamConfig, rng: &mut Rng) {
+    config.max_msgs = rng.pick(&[-1, -1, 20, 200]);
+    config.max_msgs_per_subject = rng.pick(&[-1, -1, 1, 5]);
+    config.max_age = Nanos::from_secs(rng.pick(&[0, 0, 0, 2]));
     config.store_metadata();
 }

@@ -14,15 +14,15 @@ use levee_raft::transport::{Frame, Lane, Receiver, ResponseFuture, TransportErro
 use levee_raft::{LocalTransport, Transport};
 use parking_lot::Mutex;
 
-use crate::chance::Chance;
+use crate::rng::Rng;
 
 /// The current message fault rates, shared by all nodes.
 #[derive(Default)]
-pub(crate) struct Weather(Mutex<Odds>);
+pub(crate) struct SharedFaultRates(Mutex<FaultRates>);
 
 /// Probabilities, per thousand messages.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Odds {
+pub(crate) struct FaultRates {
     /// Dropped silently.
     pub(crate) lost: u64,
     /// The connection breaks instead.
@@ -33,33 +33,40 @@ pub(crate) struct Odds {
     pub(crate) twice: u64,
 }
 
-impl Weather {
+impl SharedFaultRates {
     /// Sets the rates for subsequent messages.
-    pub(crate) fn set(&self, odds: Odds) {
-        *self.0.lock() = odds;
+    pub(crate) fn set(&self, rates: FaultRates) {
+        *self.0.lock() = rates;
     }
 }
 
 /// One process's transport, with fault injection.
-pub(crate) struct BadTransport {
+pub(crate) struct FaultyTransport {
     inner: Arc<LocalTransport>,
-    weather: Arc<Weather>,
+    fault_rates: Arc<SharedFaultRates>,
     /// One generator per peer and lane, so that draws on one do not shift the others.
-    chances: Mutex<BTreeMap<(NodeId, bool), Chance>>,
+    rngs: Mutex<BTreeMap<(NodeId, bool), Rng>>,
     seed: u64,
     name: String,
     dead: AtomicBool,
 }
 
-impl BadTransport {
+impl FaultyTransport {
     /// A transport for the incarnation of a node that `name` identifies.
     pub(crate) fn new(
         inner: Arc<LocalTransport>,
-        weather: Arc<Weather>,
+        fault_rates: Arc<SharedFaultRates>,
         seed: u64,
         name: String,
     ) -> Arc<Self> {
-        Arc::new(Self { inner, weather, chances: Mutex::default(), seed, name, dead: AtomicBool::new(false) })
+        Arc::new(Self {
+            inner,
+            fault_rates,
+            rngs: Mutex::default(),
+            seed,
+            name,
+            dead: AtomicBool::new(false),
+        })
     }
 
     /// Marks the process as dead: it sends nothing more.
@@ -68,15 +75,15 @@ impl BadTransport {
     }
 
     fn fate(&self, to: NodeId, lane: Lane) -> Fate {
-        let odds = *self.weather.0.lock();
+        let rates = *self.fault_rates.0.lock();
         let bulk = lane == Lane::Bulk;
-        let mut chances = self.chances.lock();
-        let chance = chances
+        let mut rngs = self.rngs.lock();
+        let rng = rngs
             .entry((to, bulk))
-            .or_insert_with(|| Chance::new(self.seed, &format!("{} to {to} {bulk}", self.name)));
-        let drawn = chance.below(1000);
-        let later = chance.millis(1, 400);
-        let bounds = [odds.lost, odds.broken, odds.late, odds.twice];
+            .or_insert_with(|| Rng::new(self.seed, &format!("{} to {to} {bulk}", self.name)));
+        let drawn = rng.below(1000);
+        let later = rng.millis(1, 400);
+        let bounds = [rates.lost, rates.broken, rates.late, rates.twice];
         let mut bound = 0;
         for (share, fate) in
             bounds.into_iter().zip([Fate::Lost, Fate::Broken, Fate::Late(later), Fate::Twice(later)])
@@ -99,7 +106,7 @@ enum Fate {
     Twice(Duration),
 }
 
-impl Transport for BadTransport {
+impl Transport for FaultyTransport {
     fn start(&self, receiver: Weak<dyn Receiver>) {
         self.inner.start(receiver);
     }

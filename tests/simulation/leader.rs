@@ -15,8 +15,8 @@ use tokio::sync::Notify;
 use tokio::task::JoinSet;
 
 use crate::consumer_host::{ConsumerHost, Leadership, LedStream};
-use crate::copies;
 use crate::ingest::{self, Ingest};
+use crate::mirrors;
 use crate::schedules;
 use crate::streams::Stream;
 use crate::world::{Host, World};
@@ -100,7 +100,7 @@ impl Leader {
         });
         consumers.start_proposing(Arc::clone(&consumers.host().stream), raft_term);
         stream.replica.set_leader(Some(Arc::clone(&leader)));
-        copies::start(&leader);
+        mirrors::start(&leader);
         schedules::start(&leader);
         ingest::start(&leader);
         consumers.start_drivers(&consumers.host().stream);
@@ -166,7 +166,7 @@ fn consumers(
             needs_rebuild: AtomicBool::new(false),
             rebuild_requested: Arc::clone(rebuild_requested),
         },
-        router: Arc::clone(&world.post.router),
+        router: Arc::clone(&world.client_network.router),
         account: AccountName::global(),
         clock: Clock::scripted(Arc::new(move || host.now(&trace))),
         scans: Arc::default(),

@@ -15,10 +15,10 @@ use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use crate::chance::Chance;
+use crate::client_network::ClientMessage;
 use crate::ingest::Arrived;
-use crate::post::Parcel;
-use crate::streams::{Stream, Which};
+use crate::rng::Rng;
+use crate::streams::{Stream, StreamKind};
 use crate::world::World;
 
 /// The subject of all fast-batch messages.
@@ -30,7 +30,7 @@ const PING_AFTER: Duration = Duration::from_millis(300);
 
 /// Leaders' responses, per batch.
 #[derive(Default)]
-pub(crate) struct Told(Mutex<BTreeMap<Bytes, Batch>>);
+pub(crate) struct Responses(Mutex<BTreeMap<Bytes, Batch>>);
 
 /// One batch, according to its leader's responses.
 #[derive(Clone, Debug)]
@@ -50,7 +50,7 @@ struct Batch {
     missing: BTreeSet<u64>,
 }
 
-impl Told {
+impl Responses {
     /// Records a leader's response about a batch.
     pub(crate) fn said(&self, id: &Bytes, said: &FastResponse) {
         let mut batches = self.0.lock();
@@ -92,34 +92,34 @@ struct Job {
 
 /// Publishes jobs one at a time.
 pub(crate) async fn publisher(world: Arc<World>, number: u64) {
-    let mut chance = Chance::new(world.seed, &format!("publisher of fast batches {number}"));
+    let mut rng = Rng::new(world.seed, &format!("publisher of fast batches {number}"));
     let mut next = 0;
     loop {
-        tokio::time::sleep(chance.millis(0, 400)).await;
+        tokio::time::sleep(rng.millis(0, 400)).await;
         if world.is_closing() {
             return;
         }
         next += 1;
         let mut job = Job {
             word: format!("f{number}-{next}"),
-            size: chance.pick(&[1, 2, 5, 12, 40]),
-            gap: if chance.percent(50) { Gap::Fail } else { Gap::Ok },
-            ids: chance.percent(70),
-            flow: chance.pick(&[1, 2, 5, 20]),
-            outstanding: chance.between(1, 2),
-            commits: chance.percent(50),
+            size: rng.pick(&[1, 2, 5, 12, 40]),
+            gap: if rng.percent(50) { Gap::Fail } else { Gap::Ok },
+            ids: rng.percent(70),
+            flow: rng.pick(&[1, 2, 5, 20]),
+            outstanding: rng.between(1, 2),
+            commits: rng.percent(50),
             done: 0,
             attempts: 0,
         };
-        while job.attempt(&world, &mut chance).await {
-            tokio::time::sleep(chance.millis(0, 150)).await;
+        while job.attempt(&world, &mut rng).await {
+            tokio::time::sleep(rng.millis(0, 150)).await;
         }
     }
 }
 
 impl Job {
     /// Publishes the remaining messages in one batch. Returns whether another attempt is needed.
-    async fn attempt(&mut self, world: &Arc<World>, chance: &mut Chance) -> bool {
+    async fn attempt(&mut self, world: &Arc<World>, rng: &mut Rng) -> bool {
         self.attempts += 1;
         let id = Bytes::from(format!("{}-{}", self.word, self.attempts));
         let batch = Batch {
@@ -131,20 +131,20 @@ impl Job {
             ended: None,
             missing: BTreeSet::new(),
         };
-        world.told.0.lock().insert(id.clone(), batch);
+        world.responses.0.lock().insert(id.clone(), batch);
         let mut sending = Sending {
             world,
             job: self,
-            inbox: world.post.open(&id),
+            inbox: world.client_network.open(&id),
             id: id.clone(),
             sent: 0,
             acked: None,
             flow: 0,
-            gives_up: (!world.post.is_reliable()).then(|| chance.millis(500, 4000)),
+            gives_up: (!world.client_network.is_reliable()).then(|| rng.millis(500, 4000)),
         };
-        let ended = sending.publish(chance).await;
+        let ended = sending.publish(rng).await;
         let acked = sending.acked.unwrap_or(0);
-        world.post.close(&id);
+        world.client_network.close(&id);
         match ended {
             Ended::After(count) if self.gap == Gap::Fail => self.done += count,
             // Missing messages are not resent.
@@ -169,7 +169,7 @@ struct Sending<'a> {
     world: &'a Arc<World>,
     job: &'a Job,
     id: Bytes,
-    inbox: mpsc::UnboundedReceiver<Parcel>,
+    inbox: mpsc::UnboundedReceiver<ClientMessage>,
     /// The last message that was sent.
     sent: u64,
     /// The last acked message; `None` until the batch is known to have begun.
@@ -182,11 +182,11 @@ struct Sending<'a> {
 }
 
 impl Sending<'_> {
-    async fn publish(&mut self, chance: &mut Chance) -> Ended {
+    async fn publish(&mut self, rng: &mut Rng) -> Ended {
         let count = self.job.size - self.job.done;
         for position in 1..=count {
-            if chance.percent(20) {
-                tokio::time::sleep(chance.millis(0, 20)).await;
+            if rng.percent(20) {
+                tokio::time::sleep(rng.millis(0, 20)).await;
             }
             let op = match position {
                 _ if position == count && self.job.commits => 2,
@@ -194,7 +194,7 @@ impl Sending<'_> {
                 _ => 1,
             };
             self.sent = position;
-            self.send(op, chance.percent(8));
+            self.send(op, rng.percent(8));
             if op != 2
                 && let Some(ended) = self.hear(Self::may_go_on).await
             {
@@ -219,16 +219,18 @@ impl Sending<'_> {
         let began = Instant::now();
         while !is_enough(self) {
             match tokio::time::timeout(PING_AFTER, self.inbox.recv()).await {
-                Ok(Some(Parcel::Fast(FastResponse::Ack { seq, msgs }))) => {
+                Ok(Some(ClientMessage::Fast(FastResponse::Ack { seq, msgs }))) => {
                     self.acked = self.acked.max(Some(seq));
                     self.flow = u64::from(msgs);
                 }
-                Ok(Some(Parcel::Fast(FastResponse::Ended { count, .. }))) => {
+                Ok(Some(ClientMessage::Fast(FastResponse::Ended { count, .. }))) => {
                     return Some(Ended::After(count));
                 }
-                Ok(Some(Parcel::Fast(FastResponse::Refused(_))) | None) => return Some(Ended::Unknown),
+                Ok(Some(ClientMessage::Fast(FastResponse::Refused(_))) | None) => {
+                    return Some(Ended::Unknown);
+                }
                 Ok(Some(_)) => {}
-                Err(_) if self.gives_up.is_some_and(|patience| began.elapsed() > patience) => {
+                Err(_) if self.gives_up.is_some_and(|timeout| began.elapsed() > timeout) => {
                     return Some(Ended::Unknown);
                 }
                 Err(_) => self.send(4, false),
@@ -257,9 +259,9 @@ impl Sending<'_> {
             header: header.into(),
             body: format!("{word}:{position} attempt {}", self.job.attempts).into(),
         };
-        let leading = self.world.leading(Which::Batches);
-        let leader = leading.and_then(|(_, process)| process.stream(Which::Batches).replica.leader());
-        if let (Some(leader), Some(_)) = (leader, self.world.post.fate()) {
+        let leading = self.world.leading(StreamKind::Batches);
+        let leader = leading.and_then(|(_, process)| process.stream(StreamKind::Batches).replica.leader());
+        if let (Some(leader), Some(_)) = (leader, self.world.client_network.draw_latency()) {
             leader.ingest.accept(message);
         }
     }
@@ -267,16 +269,16 @@ impl Sending<'_> {
 
 /// Checks a random node after a read barrier.
 pub(crate) async fn reader(world: Arc<World>) {
-    let mut chance = Chance::new(world.seed, "reader of fast batches");
+    let mut rng = Rng::new(world.seed, "reader of fast batches");
     while !world.is_closing() {
-        tokio::time::sleep(chance.millis(20, 400)).await;
-        let Some((host, process)) = world.target_of(Which::Batches, &mut chance) else { continue };
-        let stream = process.stream(Which::Batches);
-        let told = world.told.0.lock().clone();
+        tokio::time::sleep(rng.millis(20, 400)).await;
+        let Some((host, process)) = world.target_of(StreamKind::Batches, &mut rng) else { continue };
+        let stream = process.stream(StreamKind::Batches);
+        let responses = world.responses.0.lock().clone();
         if stream.group.read_barrier().await.is_err() || !stream.replica.is_alive() {
             continue;
         }
-        if let Err(what) = look(stream, &told) {
+        if let Err(what) = look(stream, &responses) {
             world.oracle.violated(format!("{}: {what}", host.id));
         }
     }
@@ -284,7 +286,7 @@ pub(crate) async fn reader(world: Arc<World>) {
 
 /// Checks a replica at the end of a run.
 pub(crate) fn inspect(world: &World, stream: &Stream) -> Result<(), String> {
-    look(stream, &world.told.0.lock())
+    look(stream, &world.responses.0.lock())
 }
 
 /// A stored message of a job.
@@ -296,7 +298,7 @@ struct Held {
     seq: Seq,
 }
 
-fn look(stream: &Stream, told: &BTreeMap<Bytes, Batch>) -> Result<(), String> {
+fn look(stream: &Stream, responses: &BTreeMap<Bytes, Batch>) -> Result<(), String> {
     let mut held: BTreeMap<String, Vec<Held>> = BTreeMap::new();
     let scanned = stream.replica.read(|machine, view| {
         view.scan(Seq(1), &mut |seq, record| {
@@ -313,7 +315,7 @@ fn look(stream: &Stream, told: &BTreeMap<Bytes, Batch>) -> Result<(), String> {
         })
     });
     scanned.map_err(|error| error.to_string())?;
-    for (id, batch) in told {
+    for (id, batch) in responses {
         let held = held.get(&batch.job).map(Vec::as_slice).unwrap_or_default();
         batch.check(held).map_err(|what| format!("fast batch {}: {what}: {batch:?}, {held:?}", shown(id)))?;
     }

@@ -17,21 +17,21 @@ use levee_protocol::time::Nanos;
 use levee_protocol::wire::headers::HeaderBlock;
 use tokio::time::Instant;
 
-use crate::chance::Chance;
-use crate::clients::{Told, propose};
-use crate::plan::Breakage;
-use crate::post::{Parcel, Subscription};
-use crate::streams::Which;
+use crate::client_network::{ClientMessage, Subscription};
+use crate::clients::{ProposalOutcome, propose};
+use crate::plan::InjectedBug;
+use crate::rng::Rng;
+use crate::streams::StreamKind;
 use crate::subscribers;
 use crate::world::{Host, World};
 
 /// Minimum interval between resets of the consumer.
 const ATTACH_INTERVAL: Duration = Duration::from_millis(500);
 /// Timeout for the reset.
-const ATTACH_PATIENCE: Duration = Duration::from_secs(5);
+const ATTACH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Configuration of a consumer on the origin stream that delivers to this copy.
-pub(crate) fn config(copy: Which, chance: &mut Chance) -> ConsumerConfig {
+pub(crate) fn config(copy: StreamKind, rng: &mut Rng) -> ConsumerConfig {
     let name = format!("to-{}", copy.name());
     ConsumerConfig {
         deliver_subject: format!("deliver.{name}"),
@@ -41,7 +41,7 @@ pub(crate) fn config(copy: Which, chance: &mut Chance) -> ConsumerConfig {
         flow_control: true,
         idle_heartbeat: Nanos::from_secs(1),
         max_deliver: -1,
-        max_ack_pending: chance.pick(&[1, 5, 20, 50]),
+        max_ack_pending: rng.pick(&[1, 5, 20, 50]),
         ..ConsumerConfig::default()
     }
 }
@@ -52,7 +52,7 @@ pub(crate) struct Attached {
     host: Arc<Host>,
     consumer: ConsumerName,
     deliver_subject: Bytes,
-    chance: Chance,
+    rng: Rng,
     inbox: Option<Subscription>,
     attachment: Option<Attachment>,
     attached_at: Option<Instant>,
@@ -65,7 +65,7 @@ impl Attached {
     pub(crate) fn new(world: &Arc<World>, host: &Arc<Host>, consumer: &SourceConsumer) -> Self {
         let name = ConsumerName::parse(&consumer.name).expect("the names of a run are valid");
         Self {
-            chance: Chance::new(world.seed, &format!("{name} on {}", host.id)),
+            rng: Rng::new(world.seed, &format!("{name} on {}", host.id)),
             world: Arc::clone(world),
             host: Arc::clone(host),
             consumer: name,
@@ -104,30 +104,33 @@ impl Attached {
             tokio::time::sleep_until(before + ATTACH_INTERVAL).await;
         }
         self.attached_at = Some(Instant::now());
-        let mut inbox = self.inbox.take().unwrap_or_else(|| self.world.post.subscribe(&self.deliver_subject));
+        let mut inbox =
+            self.inbox.take().unwrap_or_else(|| self.world.client_network.subscribe(&self.deliver_subject));
         while inbox.next().is_some() {}
         let request = FetchRequest {
             consumer: self.consumer.to_string(),
             reader: Some(reader),
             ..FetchRequest::default()
         };
-        let answer = self.world.post.call(self.reset(request)).await.flatten();
+        let answer = self.world.client_network.call(self.reset(request)).await.flatten();
         self.inbox = Some(inbox);
         let Some(answer) = answer.filter(|answer| answer.attached) else { return elsewhere() };
         let now = self.world.now(&self.host);
         self.taken = (0, Seq(answer.through));
-        let (stream, consumer) = (Which::Origin.name(), self.consumer.as_str());
+        let (stream, consumer) = (StreamKind::Origin.name(), self.consumer.as_str());
         self.attachment.insert(Attachment::new(stream, consumer, answer, now)).take(now)
     }
 
     /// Resets the consumer as the origin's leader would.
     async fn reset(&self, request: FetchRequest) -> Option<FetchAnswer> {
-        let (host, process) = self.world.leading(Which::Origin)?;
-        let stream = process.stream(Which::Origin);
+        let (host, process) = self.world.leading(StreamKind::Origin)?;
+        let stream = process.stream(StreamKind::Origin);
         stream.replica.leader()?;
         let name = stream.replica.read(|machine, _| server::attachable(machine, &request)).ok()?;
         let command = |now| StreamCommand::ResetConsumer { now, name: name.clone(), seq: Seq::NONE };
-        let Told::Answer(reply) = propose(&self.world, &host, stream, command, ATTACH_PATIENCE).await else {
+        let ProposalOutcome::Answer(reply) =
+            propose(&self.world, &host, stream, command, ATTACH_TIMEOUT).await
+        else {
             return None;
         };
         let Reply::Reset { seq } = *reply else { return None };
@@ -143,8 +146,8 @@ impl Attached {
     ) -> Option<()> {
         let now = self.world.now(&self.host);
         loop {
-            let known = match self.world.plan.breakage {
-                Breakage::AnswersAreEarly => Reader { stored: u64::MAX, ..reader.clone() },
+            let known = match self.world.plan.injected_bug {
+                InjectedBug::AnswersAreEarly => Reader { stored: u64::MAX, ..reader.clone() },
                 _ => reader.clone(),
             };
             if let Some(answer) = attachment.flow_reply(&known) {
@@ -154,14 +157,14 @@ impl Attached {
                 self.world.oracle.acks(&self.consumer, upto, b"+ACK");
                 let answer =
                     MessageRef { subject: &answer.to, header: &answer.header, ..MessageRef::default() };
-                subscribers::send(&self.world, &self.consumer, RequestKind::Ack, answer, &mut self.chance);
+                subscribers::send(&self.world, &self.consumer, RequestKind::Ack, answer, &mut self.rng);
             }
             if attachment.is_full() {
                 return Some(());
             }
-            let Some(parcel) = inbox.next() else { break };
-            match parcel {
-                Parcel::Message(message) => {
+            let Some(incoming) = inbox.next() else { break };
+            match incoming {
+                ClientMessage::Message(message) => {
                     let ack = self.overlook(message.reply.to_vec());
                     let delivered = Delivered {
                         subject: &message.subject,
@@ -171,25 +174,25 @@ impl Attached {
                     };
                     attachment.on_delivered(delivered, now).ok()?;
                 }
-                Parcel::Status { header, reply } => {
+                ClientMessage::Status { header, reply } => {
                     let reply = reply.unwrap_or_default();
-                    if reply.is_empty() && self.world.plan.breakage == Breakage::GapsAreOverlooked {
+                    if reply.is_empty() && self.world.plan.injected_bug == InjectedBug::GapsAreOverlooked {
                         continue;
                     }
                     let status = Delivered { header: &header, reply: &reply, ..Delivered::default() };
                     attachment.on_delivered(status, now).ok()?;
                 }
-                Parcel::Confirmed | Parcel::Fast(_) => {}
+                ClientMessage::Confirmed | ClientMessage::Fast(_) => {}
             }
         }
         (!attachment.has_timed_out(now)).then_some(())
     }
 
-    /// Renumbers a delivery to the expected consumer sequence under `Breakage::GapsAreOverlooked`.
+    /// Renumbers a delivery to the expected consumer sequence under `InjectedBug::GapsAreOverlooked`.
     fn overlook(&mut self, ack: Vec<u8>) -> Vec<u8> {
         match AckReply::parse(&ack) {
             Some(reply)
-                if self.world.plan.breakage == Breakage::GapsAreOverlooked
+                if self.world.plan.injected_bug == InjectedBug::GapsAreOverlooked
                     && reply.stream_seq > self.taken.1 =>
             {
                 self.taken = (self.taken.0 + 1, reply.stream_seq);

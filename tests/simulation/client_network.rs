@@ -19,7 +19,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::chance::Chance;
+use crate::rng::Rng;
 
 /// Time after which a call fails if its request or response is lost.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -33,7 +33,7 @@ const PENDING_BYTES_MAX: usize = 64 << 20;
 
 /// A message to an inbox.
 #[derive(Clone, Debug)]
-pub(crate) enum Parcel {
+pub(crate) enum ClientMessage {
     /// A consumer's delivery.
     Message(Received),
     /// A status message for a request or a subscription.
@@ -49,7 +49,7 @@ pub(crate) enum Parcel {
     Fast(FastResponse),
 }
 
-impl From<Received> for Parcel {
+impl From<Received> for ClientMessage {
     fn from(received: Received) -> Self {
         if received.reply.starts_with(b"$JS.ACK.") {
             Self::Message(received)
@@ -65,20 +65,20 @@ impl From<Received> for Parcel {
 /// One subscriber's messages, in the order sent. Unsubscribes on drop.
 pub(crate) struct Subscription {
     _listener: JoinSet<()>,
-    parcels: mpsc::UnboundedReceiver<Parcel>,
-    first: Option<Parcel>,
+    messages: mpsc::UnboundedReceiver<ClientMessage>,
+    first: Option<ClientMessage>,
 }
 
 impl Subscription {
     /// The next received message, if any.
-    pub(crate) fn next(&mut self) -> Option<Parcel> {
-        self.first.take().or_else(|| self.parcels.try_recv().ok())
+    pub(crate) fn next(&mut self) -> Option<ClientMessage> {
+        self.first.take().or_else(|| self.messages.try_recv().ok())
     }
 
     /// Waits until a message is available. Cancel safe.
     pub(crate) async fn arrival(&mut self) {
         if self.first.is_none() {
-            self.first = self.parcels.recv().await;
+            self.first = self.messages.recv().await;
         }
     }
 }
@@ -86,28 +86,28 @@ impl Subscription {
 /// An open inbox. Unsubscribes on drop.
 struct Inbox {
     _listener: JoinSet<()>,
-    parcels: mpsc::UnboundedSender<Parcel>,
+    messages: mpsc::UnboundedSender<ClientMessage>,
 }
 
 /// All inboxes of a run.
-pub(crate) struct Post {
+pub(crate) struct ClientNetwork {
     /// The router that consumers deliver through.
     pub(crate) router: Arc<Router>,
     inboxes: Mutex<BTreeMap<Bytes, Inbox>>,
-    chance: Mutex<Chance>,
+    rng: Mutex<Rng>,
     /// Percentage of messages lost during the fault phase.
     loss: u64,
     latest: Duration,
     is_reliable: AtomicBool,
 }
 
-impl Post {
+impl ClientNetwork {
     /// Creates a network with no open inboxes.
     pub(crate) fn new(seed: u64, loss: u64, latest: Duration) -> Self {
         Self {
             inboxes: Mutex::default(),
             router: Router::new(),
-            chance: Mutex::new(Chance::new(seed, "post")),
+            rng: Mutex::new(Rng::new(seed, "post")),
             loss,
             latest,
             is_reliable: AtomicBool::new(false),
@@ -115,16 +115,16 @@ impl Post {
     }
 
     /// Opens an inbox. If it is open already, its messages go to the new receiver.
-    pub(crate) fn open(self: &Arc<Self>, inbox: &Bytes) -> mpsc::UnboundedReceiver<Parcel> {
-        let (parcels, receiver) = mpsc::unbounded_channel();
+    pub(crate) fn open(self: &Arc<Self>, inbox: &Bytes) -> mpsc::UnboundedReceiver<ClientMessage> {
+        let (messages, receiver) = mpsc::unbounded_channel();
         let mut inboxes = self.inboxes.lock();
         if let Some(open) = inboxes.get_mut(inbox) {
-            open.parcels = parcels;
+            open.messages = messages;
             return receiver;
         }
-        let (post, to) = (Arc::clone(self), inbox.clone());
-        let listener = self.listen(inbox, move |parcel| post.send(&to, parcel));
-        inboxes.insert(inbox.clone(), Inbox { _listener: listener, parcels });
+        let (client_network, to) = (Arc::clone(self), inbox.clone());
+        let listener = self.listen(inbox, move |incoming| client_network.send(&to, incoming));
+        inboxes.insert(inbox.clone(), Inbox { _listener: listener, messages });
         receiver
     }
 
@@ -135,33 +135,33 @@ impl Post {
 
     /// Adds a subscriber to a subject.
     pub(crate) fn subscribe(self: &Arc<Self>, subject: &Bytes) -> Subscription {
-        let (line, mut sent) = mpsc::unbounded_channel::<(Instant, Parcel)>();
-        let (arrives, parcels) = mpsc::unbounded_channel();
+        let (line, mut sent) = mpsc::unbounded_channel::<(Instant, ClientMessage)>();
+        let (arrives, messages) = mpsc::unbounded_channel();
         tokio::spawn(async move {
-            while let Some((at, parcel)) = sent.recv().await {
+            while let Some((at, incoming)) = sent.recv().await {
                 tokio::time::sleep_until(at).await;
-                if arrives.send(parcel).is_err() {
+                if arrives.send(incoming).is_err() {
                     return;
                 }
             }
         });
-        let post = Arc::clone(self);
-        let listener = self.listen(subject, move |parcel| {
-            if let Some(late) = post.fate_out_of(LINE_LOSSES_OUT_OF) {
-                let _ = line.send((Instant::now() + late, parcel));
+        let client_network = Arc::clone(self);
+        let listener = self.listen(subject, move |incoming| {
+            if let Some(late) = client_network.draw_latency_out_of(LINE_LOSSES_OUT_OF) {
+                let _ = line.send((Instant::now() + late, incoming));
             }
         });
-        Subscription { _listener: listener, parcels, first: None }
+        Subscription { _listener: listener, messages, first: None }
     }
 
     /// Subscribes at the router and passes each message to `forward`, until the result is dropped.
-    fn listen(&self, subject: &[u8], forward: impl Fn(Parcel) + Send + 'static) -> JoinSet<()> {
+    fn listen(&self, subject: &[u8], forward: impl Fn(ClientMessage) + Send + 'static) -> JoinSet<()> {
         let mut client =
             LocalClient::subscribe(&self.router, &AccountName::global(), subject, PENDING_BYTES_MAX);
         let mut listener = JoinSet::new();
         listener.spawn(async move {
             loop {
-                client.by_ref().map(Parcel::from).for_each(&forward);
+                client.by_ref().map(ClientMessage::from).for_each(&forward);
                 client.arrival().await;
             }
         });
@@ -179,28 +179,28 @@ impl Post {
     }
 
     /// Draws a message's latency; `None` if it is lost.
-    pub(crate) fn fate(&self) -> Option<Duration> {
-        self.fate_out_of(100)
+    pub(crate) fn draw_latency(&self) -> Option<Duration> {
+        self.draw_latency_out_of(100)
     }
 
     /// Like `fate`, with a loss rate of `loss` in `out_of`.
-    fn fate_out_of(&self, out_of: u64) -> Option<Duration> {
-        let mut chance = self.chance.lock();
-        let lost = chance.below(out_of) < self.loss;
+    fn draw_latency_out_of(&self, out_of: u64) -> Option<Duration> {
+        let mut rng = self.rng.lock();
+        let lost = rng.below(out_of) < self.loss;
         let most = u64::try_from(self.latest.as_millis()).unwrap_or(0);
-        let late = chance.millis(0, most.max(1));
+        let late = rng.millis(0, most.max(1));
         (!lost || self.is_reliable()).then_some(late)
     }
 
     /// Simulates a request and its response. `None` if either is lost.
     pub(crate) async fn call<T>(&self, answered: impl Future<Output = T>) -> Option<T> {
-        let Some(there) = self.fate() else {
+        let Some(there) = self.draw_latency() else {
             tokio::time::sleep(CALL_TIMEOUT).await;
             return None;
         };
         tokio::time::sleep(there).await;
         let answer = answered.await;
-        let Some(back) = self.fate() else {
+        let Some(back) = self.draw_latency() else {
             tokio::time::sleep(CALL_TIMEOUT).await;
             return None;
         };
@@ -209,13 +209,13 @@ impl Post {
     }
 
     /// Sends to an inbox. Loss is silent.
-    pub(crate) fn send(self: &Arc<Self>, to: &Bytes, parcel: Parcel) {
-        let Some(late) = self.fate() else { return };
-        let (post, to) = (Arc::clone(self), to.clone());
+    pub(crate) fn send(self: &Arc<Self>, to: &Bytes, incoming: ClientMessage) {
+        let Some(late) = self.draw_latency() else { return };
+        let (client_network, to) = (Arc::clone(self), to.clone());
         tokio::spawn(async move {
             tokio::time::sleep(late).await;
-            if let Some(inbox) = post.inboxes.lock().get(&to) {
-                let _ = inbox.parcels.send(parcel);
+            if let Some(inbox) = client_network.inboxes.lock().get(&to) {
+                let _ = inbox.messages.send(incoming);
             }
         });
     }

@@ -20,9 +20,9 @@ use levee_raft::Group;
 use parking_lot::Mutex;
 use serde_json::Value;
 
-use crate::chance::Chance;
 use crate::oracle::rows;
-use crate::plan::{self, Breakage};
+use crate::plan::{self, InjectedBug};
+use crate::rng::Rng;
 use crate::world::{Process, World};
 
 /// The group that meta assigns to the first stream. The simulation's own streams begin at 20: meta must not
@@ -30,11 +30,11 @@ use crate::world::{Process, World};
 const STREAM: GroupId = GroupId::FIRST_STREAM;
 
 /// Timeout for a reply from the meta group.
-const META_PATIENCE: Duration = Duration::from_secs(5);
+const META_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a reader waits before it sends its next get. Short, so that it meets a deposed leader several
 /// times.
-const GET_PATIENCE: Duration = Duration::from_millis(300);
+const GET_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// The replies that publishers received.
 #[derive(Default)]
@@ -56,7 +56,7 @@ enum Answer {
 }
 
 /// Registers all nodes with the meta group and creates the stream.
-pub(crate) async fn found(world: &World) {
+pub(crate) async fn bootstrap(world: &World) {
     for node in nodes(world) {
         decide(world, |now| MetaCommand::RegisterNode { now, node: node.identity().registration() }).await;
     }
@@ -77,7 +77,7 @@ async fn decide(world: &World, command: impl Fn(Timestamp) -> MetaCommand) {
     loop {
         for node in nodes(world) {
             let command = command(node.clock().now());
-            match tokio::time::timeout(META_PATIENCE, node.meta().propose(&command)).await {
+            match tokio::time::timeout(META_TIMEOUT, node.meta().propose(&command)).await {
                 Ok(Ok(MetaReply::Rejected(error))) => {
                     return world.oracle.violated(format!("meta refuses {command:?}: {error:?}"));
                 }
@@ -91,9 +91,9 @@ async fn decide(world: &World, command: impl Fn(Timestamp) -> MetaCommand) {
 
 /// Publishes messages one at a time, retrying each until it is acknowledged.
 pub(crate) async fn publisher(world: Arc<World>, number: u64) {
-    let mut chance = Chance::new(world.seed, &format!("publisher of what is served {number}"));
+    let mut rng = Rng::new(world.seed, &format!("publisher of what is served {number}"));
     for next in 1_u64.. {
-        tokio::time::sleep(chance.millis(0, world.plan.publish_pause_ms)).await;
+        tokio::time::sleep(rng.millis(0, world.plan.publish_pause_ms)).await;
         if world.is_closing() {
             return;
         }
@@ -102,7 +102,7 @@ pub(crate) async fn publisher(world: Arc<World>, number: u64) {
             // The node resends messages that may already be stored, so a duplicate ack proves nothing about
             // earlier attempts.
             let header = format!("NATS/1.0\r\nNats-Msg-Id: {word}\r\nAttempt: {attempt}\r\n\r\n");
-            match publish(&world, &mut chance, &word, &header).await {
+            match publish(&world, &mut rng, &word, &header).await {
                 Answer::Stored { seq } => {
                     world.trace.note(format_args!("{word} is acknowledged as {seq}"));
                     world.acks.stored.lock().insert(word, seq);
@@ -113,16 +113,16 @@ pub(crate) async fn publisher(world: Arc<World>, number: u64) {
                 }
                 Answer::Silence => {}
             }
-            tokio::time::sleep(chance.millis(5, 150)).await;
+            tokio::time::sleep(rng.millis(5, 150)).await;
         }
     }
 }
 
 /// Publishes a message once, as a client connected to some node. Only a leader can accept it.
-async fn publish(world: &World, chance: &mut Chance, word: &str, header: &str) -> Answer {
+async fn publish(world: &World, rng: &mut Rng, word: &str, header: &str) -> Answer {
     let leads =
         |process: &Process| process.jetstream().is_some_and(|node| node.local_leader(STREAM).is_some());
-    let Some((host, process)) = world.target_where(leads, chance) else { return Answer::NotStored };
+    let Some((host, process)) = world.target_where(leads, rng) else { return Answer::NotStored };
     let Some(router) = process.jetstream().map(|node| Arc::clone(node.router())) else {
         return Answer::NotStored;
     };
@@ -130,8 +130,8 @@ async fn publish(world: &World, chance: &mut Chance, word: &str, header: &str) -
     let connection = Arc::downgrade(&process);
     drop(process);
     let account = AccountName::global();
-    let reply = format!("_INBOX.{word}.{}", chance.draw());
-    let subject = format!("served.{}", chance.below(12));
+    let reply = format!("_INBOX.{word}.{}", rng.draw());
+    let subject = format!("served.{}", rng.below(12));
     let mut inbox = LocalClient::subscribe(&router, &account, reply.as_bytes(), 1 << 20);
     let message = MessageRef {
         subject: subject.as_bytes(),
@@ -143,7 +143,7 @@ async fn publish(world: &World, chance: &mut Chance, word: &str, header: &str) -
         // A freshly started node does not know the stream yet.
         return Answer::NotStored;
     }
-    let patience = Duration::from_millis(chance.pick(&[150, 800, 4000]));
+    let timeout = Duration::from_millis(rng.pick(&[150, 800, 4000]));
     let answer = async {
         loop {
             match inbox.next() {
@@ -152,7 +152,7 @@ async fn publish(world: &World, chance: &mut Chance, word: &str, header: &str) -
             }
         }
     };
-    let answer = tokio::time::timeout(patience, answer).await;
+    let answer = tokio::time::timeout(timeout, answer).await;
     // Connections end with their process, even if parts of it linger in the simulation.
     let is_connected = host.process().is_some_and(|running| Arc::downgrade(&running).ptr_eq(&connection));
     let Some(answer) = answer.ok().filter(|_| is_connected) else { return Answer::Silence };
@@ -168,11 +168,11 @@ async fn publish(world: &World, chance: &mut Chance, word: &str, header: &str) -
 /// Gets the last message from any node that believes it leads. The result must include every message that was
 /// acknowledged before the get was sent.
 pub(crate) async fn reader(world: Arc<World>, number: u64) {
-    let mut chance = Chance::new(world.seed, &format!("reader of what is served {number}"));
+    let mut rng = Rng::new(world.seed, &format!("reader of what is served {number}"));
     while !world.is_closing() {
-        tokio::time::sleep(chance.millis(5, 150)).await;
+        tokio::time::sleep(rng.millis(5, 150)).await;
         let acknowledged = world.acks.stored.lock().values().max().copied().unwrap_or(Seq::NONE);
-        if let Some((node, last)) = get_last(&world, &mut chance).await
+        if let Some((node, last)) = get_last(&world, &mut rng).await
             && last < acknowledged
         {
             world.oracle.violated(format!(
@@ -183,20 +183,20 @@ pub(crate) async fn reader(world: Arc<World>, number: u64) {
 }
 
 /// The queried node and the sequence that it returned. `None` if the get was refused or timed out.
-async fn get_last(world: &World, chance: &mut Chance) -> Option<(NodeId, Seq)> {
+async fn get_last(world: &World, rng: &mut Rng) -> Option<(NodeId, Seq)> {
     let leads =
         |process: &Process| process.jetstream().is_some_and(|node| node.local_leader(STREAM).is_some());
     // The process is not kept while the get waits; see `publish`.
     let (node, mut inbox) = {
-        let (host, process) = world.target_where(leads, chance)?;
+        let (host, process) = world.target_where(leads, rng)?;
         let jetstream = process.jetstream()?;
-        if world.plan.breakage == Breakage::LeaderReadsAlone {
+        if world.plan.injected_bug == InjectedBug::LeaderReadsAlone {
             return Some((
                 host.id,
                 jetstream.local_leader(STREAM)?.replica.read(|machine, _| machine.last_seq()),
             ));
         }
-        let (account, reply) = (AccountName::global(), format!("_INBOX.get.{}", chance.draw()));
+        let (account, reply) = (AccountName::global(), format!("_INBOX.get.{}", rng.draw()));
         let inbox = LocalClient::subscribe(jetstream.router(), &account, reply.as_bytes(), 1 << 20);
         let get = MessageRef {
             subject: b"$JS.API.DIRECT.GET.SERVED",
@@ -215,7 +215,7 @@ async fn get_last(world: &World, chance: &mut Chance) -> Option<(NodeId, Seq)> {
             }
         }
     };
-    let answer = tokio::time::timeout(GET_PATIENCE, answer).await.ok()?;
+    let answer = tokio::time::timeout(GET_TIMEOUT, answer).await.ok()?;
     if answer.header.starts_with(b"NATS/1.0 404") {
         return Some((node, Seq::NONE));
     }
@@ -242,7 +242,7 @@ pub(crate) fn leader(world: &World) -> Option<NodeId> {
 }
 
 /// Whether one node leads the stream, all have applied the same entries, and all have caught up with meta.
-pub(crate) fn is_at_rest(world: &World) -> bool {
+pub(crate) fn has_converged(world: &World) -> bool {
     let nodes = nodes(world);
     let applied = |node: &Arc<JetStream>| Some(node.replica(STREAM)?.group().applied_next());
     let applied: Option<BTreeSet<u64>> = nodes.iter().map(applied).collect();

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 /// A seeded generator (splitmix64): good enough for random choices, and identical on every platform.
 #[derive(Clone, Debug)]
-pub(crate) struct Chance(u64);
+pub(crate) struct Rng(u64);
 
-impl Chance {
+impl Rng {
     /// The generator of one actor of one run.
     pub(crate) fn new(seed: u64, actor: &str) -> Self {
         let mut state = seed ^ 0x6c65_7665_6521_7369;

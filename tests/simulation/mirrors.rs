@@ -13,13 +13,13 @@ use levee_protocol::record::Block;
 use levee_protocol::wire::headers::{HeaderBlock, HeaderBuilder};
 use levee_storage::kind::BLOCK;
 
-use crate::attached::Attached;
-use crate::chance::Chance;
 use crate::deliveries::Expiry;
-use crate::leading::Leader;
+use crate::leader::Leader;
 use crate::model::{Message, Model, identity};
-use crate::plan::Breakage;
-use crate::streams::{Stream, Which};
+use crate::plan::InjectedBug;
+use crate::rng::Rng;
+use crate::source_consumers::Attached;
+use crate::streams::{Stream, StreamKind};
 use crate::world::World;
 
 /// How long an origin waits for a message.
@@ -35,13 +35,13 @@ struct Reader {
     leader: Arc<Leader>,
     copier: Copier,
     puller: Puller,
-    chance: Chance,
+    rng: Rng,
 }
 
 /// How a reader fetches from the origin.
 enum Link {
     /// By requests to the origin's current leader.
-    Cluster { world: Arc<World>, origin: Which },
+    Cluster { world: Arc<World>, origin: StreamKind },
     /// Through a user-created consumer.
     Attached(Box<Attached>),
 }
@@ -65,7 +65,7 @@ pub(crate) fn start(leader: &Arc<Leader>) {
             None => Link::Cluster { world: Arc::clone(&leader.world), origin },
         };
         let copier =
-            if which == Which::Mirror { Copier::of_mirror(&source) } else { Copier::of_source(&source) };
+            if which == StreamKind::Mirror { Copier::of_mirror(&source) } else { Copier::of_source(&source) };
         let copier = copier.expect("a source without transforms is valid");
         let has = leader.stream.replica.read(|machine, _| machine.source(copier.key()));
         let puller = if copier.mirrors() {
@@ -74,8 +74,8 @@ pub(crate) fn start(leader: &Arc<Leader>) {
             Puller::of_source(&source, &has)
         };
         let label = format!("reader of {} for {}", origin.name(), which.name());
-        let chance = Chance::new(leader.world.seed, &label);
-        let reader = Reader { leader: Arc::clone(leader), copier, puller, chance };
+        let rng = Rng::new(leader.world.seed, &label);
+        let reader = Reader { leader: Arc::clone(leader), copier, puller, rng };
         leader.spawn(reader.run(link));
     }
 }
@@ -156,7 +156,7 @@ impl Reader {
         };
         loop {
             let now = world.stamp(host, stream);
-            let draw = &mut || self.chance.draw();
+            let draw = &mut || self.rng.draw();
             let next =
                 stream.replica.read(|machine, view| self.copier.block((machine, view), &copied, now, draw));
             match next {
@@ -179,12 +179,12 @@ async fn propose(stream: &Stream, block: &Block) -> Result<(), NotStored> {
 }
 
 /// Sends a request to the origin's leader and returns the response. Either may be lost.
-async fn fetch(world: &Arc<World>, origin: Which, request: FetchRequest) -> FetchAnswer {
+async fn fetch(world: &Arc<World>, origin: StreamKind, request: FetchRequest) -> FetchAnswer {
     let elsewhere = || FetchAnswer { elsewhere: true, ..FetchAnswer::default() };
-    world.post.call(answer(world, origin, request)).await.flatten().unwrap_or_else(elsewhere)
+    world.client_network.call(answer(world, origin, request)).await.flatten().unwrap_or_else(elsewhere)
 }
 
-async fn answer(world: &Arc<World>, origin: Which, mut request: FetchRequest) -> Option<FetchAnswer> {
+async fn answer(world: &Arc<World>, origin: StreamKind, mut request: FetchRequest) -> Option<FetchAnswer> {
     let (host, process) = world.leading(origin)?;
     let replica = &process.stream(origin).replica;
     let until = tokio::time::Instant::now() + Duration::from_millis(request.wait_ms);
@@ -198,7 +198,7 @@ async fn answer(world: &Arc<World>, origin: Which, mut request: FetchRequest) ->
             replica.read(|machine, view| server::respond_at(machine, view, &request, now)).ok()?;
         answer.from = *began.get_or_insert(answer.from);
         if !answer.seqs.is_empty() || tokio::time::Instant::now() >= until {
-            if world.plan.breakage == Breakage::OriginForgets && answer.seqs.len() > 1 {
+            if world.plan.injected_bug == InjectedBug::OriginForgets && answer.seqs.len() > 1 {
                 forget_the_last(&mut answer);
             }
             return Some(answer);
@@ -221,12 +221,12 @@ fn forget_the_last(answer: &mut FetchAnswer) {
 }
 
 /// Whether the copy has caught up with its origins.
-pub(crate) fn has_caught_up(world: &World, which: Which) -> bool {
+pub(crate) fn has_caught_up(world: &World, which: StreamKind) -> bool {
     let Some((_, process)) = world.leading(which) else { return false };
     let replica = &process.stream(which).replica;
     which.origins(world).into_iter().all(|origin| {
         let source = world.plan.source(which, origin);
-        let key = if which == Which::Mirror { String::new() } else { source.key() };
+        let key = if which == StreamKind::Mirror { String::new() } else { source.key() };
         let last = world.oracles[&origin].unexpired().last().copied().unwrap_or(0);
         replica.read(|machine, _| machine.source(&key)).seq >= last
     })
@@ -252,7 +252,7 @@ pub(crate) fn inspect(world: &World, stream: &Stream) -> Result<(), String> {
         let acked = consumer.map(|it| world.oracles[&origin].acked_by_flow(&it.name)).unwrap_or_default();
         let wanted: BTreeSet<u64> = world.oracles[&origin].unexpired().into_iter().chain(acked).collect();
         let model = world.oracles[&origin].model();
-        if stream.which == Which::Mirror {
+        if stream.which == StreamKind::Mirror {
             inspect_mirror(&held, &model, &wanted)?;
         } else {
             inspect_sourced(&held, &model, &wanted)

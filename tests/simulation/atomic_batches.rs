@@ -10,10 +10,10 @@ use levee_protocol::command::StreamCommand;
 use levee_protocol::ids::Seq;
 use levee_protocol::record::{BlockBuilder, RecordFlags};
 
-use crate::chance::Chance;
-use crate::clients::{Told, propose};
-use crate::plan::Breakage;
-use crate::streams::{Stream, Which};
+use crate::clients::{ProposalOutcome, propose};
+use crate::plan::InjectedBug;
+use crate::rng::Rng;
+use crate::streams::{Stream, StreamKind};
 use crate::world::World;
 
 /// A header that the stream does not allow: any message that carries it is rejected.
@@ -34,16 +34,16 @@ struct Batch {
 }
 
 impl Batch {
-    fn draw(chance: &mut Chance, word: String) -> Self {
-        let size = chance.pick(&[1, 2, 3, 8, 30]);
-        let at = usize::try_from(chance.below(size)).unwrap_or(0);
+    fn draw(rng: &mut Rng, word: String) -> Self {
+        let size = rng.pick(&[1, 2, 3, 8, 30]);
+        let at = usize::try_from(rng.below(size)).unwrap_or(0);
         Self {
             word,
             size: usize::try_from(size).unwrap_or(1),
-            ids: chance.percent(80),
-            spoiled: chance.percent(15).then_some(at),
-            before: chance.pick(&[0, 0, 1, 3]),
-            after: chance.pick(&[0, 0, 1, 3]),
+            ids: rng.percent(80),
+            spoiled: rng.percent(15).then_some(at),
+            before: rng.pick(&[0, 0, 1, 3]),
+            after: rng.pick(&[0, 0, 1, 3]),
             attempts: 0,
         }
     }
@@ -53,7 +53,7 @@ impl Batch {
         self.before..=self.before + self.size - 1
     }
 
-    fn write(&self, breakage: Breakage, block: &mut BlockBuilder) {
+    fn write(&self, injected_bug: InjectedBug, block: &mut BlockBuilder) {
         for at in 0..self.before {
             self.write_single(&format!("{}<{at}", self.word), block);
         }
@@ -71,7 +71,7 @@ impl Batch {
                 header.push_str(SPOILS);
             }
             header.push_str("\r\n");
-            let is_torn = breakage == Breakage::BatchesAreTorn && at == self.size / 2;
+            let is_torn = injected_bug == InjectedBug::BatchesAreTorn && at == self.size / 2;
             let ends = if is_last || is_torn { RecordFlags::ENDS_BATCH } else { RecordFlags::PUBLISHED };
             let body = format!("{}:{at}:{} of a batch", self.word, self.size);
             let subject = format!("batch.{}", at % 3);
@@ -110,34 +110,34 @@ impl Batch {
 
 /// Publishes batches one at a time, retrying each until it gets a reply.
 pub(crate) async fn batcher(world: Arc<World>, number: u64) {
-    let mut chance = Chance::new(world.seed, &format!("batcher {number}"));
+    let mut rng = Rng::new(world.seed, &format!("batcher {number}"));
     let mut next = 0;
     loop {
-        tokio::time::sleep(chance.millis(0, 300)).await;
+        tokio::time::sleep(rng.millis(0, 300)).await;
         if world.is_closing() {
             return;
         }
         next += 1;
-        let mut batch = Batch::draw(&mut chance, format!("b{number}-{next}"));
-        while world.oracle.violation().is_none() && attempt(&world, &mut chance, &mut batch).await {}
+        let mut batch = Batch::draw(&mut rng, format!("b{number}-{next}"));
+        while world.oracle.violation().is_none() && attempt(&world, &mut rng, &mut batch).await {}
     }
 }
 
 /// Sends a batch once. Returns whether to retry it.
-async fn attempt(world: &World, chance: &mut Chance, batch: &mut Batch) -> bool {
-    let Some((host, process)) = world.target_of(Which::Batches, chance) else {
-        tokio::time::sleep(chance.millis(20, 200)).await;
+async fn attempt(world: &World, rng: &mut Rng, batch: &mut Batch) -> bool {
+    let Some((host, process)) = world.target_of(StreamKind::Batches, rng) else {
+        tokio::time::sleep(rng.millis(20, 200)).await;
         return true;
     };
-    let stream = process.stream(Which::Batches);
-    let patience = Duration::from_millis(chance.pick(&[150, 800, 4000]));
+    let stream = process.stream(StreamKind::Batches);
+    let timeout = Duration::from_millis(rng.pick(&[150, 800, 4000]));
     let command = |now| {
         let mut block = BlockBuilder::default();
-        batch.write(world.plan.breakage, &mut block);
+        batch.write(world.plan.injected_bug, &mut block);
         StreamCommand::Publish(block.finish(now))
     };
-    match propose(world, &host, stream, command, patience).await {
-        Told::Answer(reply) => {
+    match propose(world, &host, stream, command, timeout).await {
+        ProposalOutcome::Answer(reply) => {
             let checked = match &*reply {
                 Reply::Publish(replies) => batch.check(replies),
                 other => Err(format!("batch {} was answered with {other:?}", batch.word)),
@@ -147,13 +147,13 @@ async fn attempt(world: &World, chance: &mut Chance, batch: &mut Batch) -> bool 
             }
             false
         }
-        Told::NotTaken => {
-            tokio::time::sleep(chance.millis(5, 150)).await;
+        ProposalOutcome::NotTaken => {
+            tokio::time::sleep(rng.millis(5, 150)).await;
             true
         }
-        Told::Nothing => {
+        ProposalOutcome::Nothing => {
             batch.attempts += 1;
-            tokio::time::sleep(chance.millis(0, 100)).await;
+            tokio::time::sleep(rng.millis(0, 100)).await;
             batch.ids
         }
     }
@@ -161,16 +161,16 @@ async fn attempt(world: &World, chance: &mut Chance, batch: &mut Batch) -> bool 
 
 /// Reads a random node's whole replica at random times.
 pub(crate) async fn reader(world: Arc<World>) {
-    let mut chance = Chance::new(world.seed, "reader of batches");
+    let mut rng = Rng::new(world.seed, "reader of batches");
     while !world.is_closing() {
-        tokio::time::sleep(chance.millis(20, 400)).await;
+        tokio::time::sleep(rng.millis(20, 400)).await;
         let running = world.processes();
         if running.is_empty() {
             continue;
         }
-        let at = usize::try_from(chance.below(running.len() as u64)).unwrap_or(0);
+        let at = usize::try_from(rng.below(running.len() as u64)).unwrap_or(0);
         let (host, process) = &running[at];
-        let stream = process.stream(Which::Batches);
+        let stream = process.stream(StreamKind::Batches);
         if let Err(what) = inspect(stream)
             && stream.replica.is_alive()
         {
