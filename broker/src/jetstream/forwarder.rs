@@ -35,7 +35,7 @@ use crate::jetstream::forwarder::pending::{Batch, Destination, Effects, Pending,
 use crate::jetstream::stream::forward;
 use crate::jetstream::stream::forward::receipt::{self, Fate, Ticket};
 use crate::jetstream::stream::ingest::{Admission, Ingest};
-use crate::router::{Arrival, ClientInfo, Inbound, Resolved, Router, Sink};
+use crate::router::{Arrival, ClientInfo, Inbound, Resolved, Router, Sink, SinkId};
 use crate::runtime::rng::Rng;
 use crate::runtime::{clock, tasks};
 
@@ -363,8 +363,8 @@ struct StreamSink {
 }
 
 impl Sink for StreamSink {
-    fn id(&self) -> u64 {
-        self.group.0
+    fn id(&self) -> SinkId {
+        SinkId::Stream(self.group)
     }
 
     fn accept(&self, from: &Arc<ClientInfo>, batch: Inbound) -> Option<BoxFuture<'static, ()>> {

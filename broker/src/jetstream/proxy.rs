@@ -31,7 +31,6 @@ use crate::jetstream::services::addressee;
 use crate::jetstream::stream::forward;
 use crate::jetstream::stream::no_responders::no_responders;
 use crate::jetstream::stream::remote_info::ReachableRpc;
-use crate::router::sink::API_SINK;
 use crate::router::{ClientInfo, Inbound, InboundItem, Resolved, Router, Services, Sink};
 use crate::runtime::{clock, tasks};
 
@@ -273,8 +272,9 @@ impl Services for Proxy {
 }
 
 impl Sink for Proxy {
-    fn id(&self) -> u64 {
-        API_SINK
+    /// A request must not overtake acks of the same chunk.
+    fn is_flushed_last(&self) -> bool {
+        true
     }
 
     fn accept(&self, from: &Arc<ClientInfo>, batch: Inbound) -> Option<BoxFuture<'static, ()>> {

@@ -17,7 +17,6 @@ use crate::jetstream::consumer::driver::{Request, RequestKind};
 use crate::jetstream::remote_api::{self, RemoteApi};
 use crate::jetstream::stream::no_responders::reject_all;
 use crate::jetstream::stream::{LeaderHandle, forward};
-use crate::router::sink::{ACK_SINK, API_SINK};
 use crate::router::{Arrival, ClientInfo, Inbound, InboundItem, Resolved, Services, Sink};
 
 const API_PREFIX: &[u8] = b"$JS.API.";
@@ -92,10 +91,6 @@ struct AckSink {
 }
 
 impl Sink for AckSink {
-    fn id(&self) -> u64 {
-        ACK_SINK
-    }
-
     fn accept(&self, from: &Arc<ClientInfo>, batch: Inbound) -> Option<BoxFuture<'static, ()>> {
         let passed_on = dispatch_acks(&self.jetstream, &from.account, &batch, Arrival::Client);
         self.jetstream.peers().wait_for_drain(passed_on)
@@ -183,8 +178,9 @@ struct ApiSink {
 }
 
 impl Sink for ApiSink {
-    fn id(&self) -> u64 {
-        API_SINK
+    /// A request must not overtake acks of the same chunk.
+    fn is_flushed_last(&self) -> bool {
+        true
     }
 
     fn accept(&self, from: &Arc<ClientInfo>, batch: Inbound) -> Option<BoxFuture<'static, ()>> {

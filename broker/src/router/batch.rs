@@ -9,7 +9,7 @@ use levee_protocol::ids::AccountName;
 use crate::router::route::{AccountRoutes, RouteScope, RoutesByAccount, settle_uncounted};
 use crate::router::sink::{ClientInfo, Inbound};
 use crate::router::stage::{Recipients, Stage, Staged};
-use crate::router::{MessageRef, Router};
+use crate::router::{MessageRef, Router, SinkId};
 
 /// Stages many messages and flushes them once. Keep one for its owner's lifetime, because it caches routes.
 pub struct RouteBatch {
@@ -17,7 +17,7 @@ pub struct RouteBatch {
     stage: Stage,
     accounts: RoutesByAccount,
     /// Sinks that were full after their last batch, by id, with futures that resolve when they have capacity.
-    full: BTreeMap<u64, BoxFuture<'static, ()>>,
+    full: BTreeMap<SinkId, BoxFuture<'static, ()>>,
 }
 
 impl RouteBatch {
@@ -55,8 +55,7 @@ impl RouteBatch {
     /// must wait for [`Self::capacity`].
     pub fn publish(&mut self, account: &AccountName, message: MessageRef<'_>) -> usize {
         let copies = self.send(account, message.subject, message);
-        let Some(services) = self.router.services() else { return copies };
-        let resolved = services.resolve(account, message.subject);
+        let resolved = self.router.services().resolve(account, message.subject);
         if resolved.sinks.is_empty() {
             return copies;
         }

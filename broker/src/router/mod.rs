@@ -1,4 +1,4 @@
-//! Routes messages to local clients, interested peers and JetStream services.
+//! Routes messages to local clients, interested peers and services.
 //!
 //! A publisher (a session, a peer's message stream, a consumer) looks up each subject once and keeps the
 //! result in a [`route`] cache until interest in one of its subjects changes. It collects outgoing messages
@@ -19,7 +19,7 @@
 //! | [`local_client`] | a client inside this process |
 //! | [`interest`] | interest propagation to and from peers |
 //! | [`outbound`], [`peer_queue`] | the write queues of clients and peers |
-//! | [`sink`] | the traits that JetStream implements to receive publishes |
+//! | [`services`], [`sink`] | the registry of services, such as JetStream, and how they receive publishes |
 
 pub(crate) mod batch;
 pub(crate) mod changes;
@@ -33,6 +33,7 @@ pub(crate) mod peer_queue;
 pub(crate) mod pending_flushes;
 pub(crate) mod publisher;
 pub(crate) mod route;
+pub(crate) mod services;
 pub(crate) mod sink;
 pub(crate) mod stage;
 pub(crate) mod subscriber;
@@ -41,14 +42,15 @@ pub(crate) mod watchers;
 pub(crate) mod yield_budget;
 
 use std::collections::HashMap;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use foldhash::fast::RandomState;
 use levee_protocol::ids::AccountName;
 use parking_lot::RwLock;
 
 pub use batch::RouteBatch;
-pub use sink::{Arrival, ClientInfo, ConnectionKind, Inbound, InboundItem, Resolved, Services, Sink};
+pub use services::{Resolved, Services};
+pub use sink::{Arrival, ClientInfo, ConnectionKind, Inbound, InboundItem, Sink, SinkId};
 pub use subscriber::Subscriber;
 pub use table::{AccountTable, Subscription};
 pub use watchers::InterestWatcher;
@@ -56,6 +58,7 @@ pub use watchers::InterestWatcher;
 use crate::router::peer_queue::Link;
 use changes::InterestLog;
 use interest::LocalInterest;
+use services::ServiceRegistry;
 use table::{Interest, RemoteInterest, unsubscribe_all};
 use watchers::Watchers;
 
@@ -67,7 +70,7 @@ pub(crate) const REPORT_BYTES_MAX: usize = if cfg!(test) { 64 << 10 } else { 8 <
 pub struct Router {
     accounts: RwLock<HashMap<AccountName, Arc<AccountTable>, RandomState>>,
     changes: InterestLog,
-    services: OnceLock<Arc<dyn Services>>,
+    services: ServiceRegistry,
     local_interest: LocalInterest,
     watchers: Watchers,
 }
@@ -92,16 +95,26 @@ impl Router {
         Arc::new(Self {
             accounts: RwLock::new(HashMap::default()),
             changes: InterestLog::default(),
-            services: OnceLock::new(),
+            services: ServiceRegistry::default(),
             local_interest: LocalInterest::default(),
             watchers: Watchers::default(),
         })
     }
 
-    /// Attaches the JetStream services. Call it once, before accepting clients.
-    pub fn attach_services(&self, services: Arc<dyn Services>) {
-        assert!(self.services.set(services).is_ok(), "services are attached once");
+    /// Registers services for the subjects that start with `prefix`, in one account or in all.
+    pub fn register_services(
+        &self,
+        account: Option<AccountName>,
+        prefix: &[u8],
+        services: Arc<dyn Services>,
+    ) {
+        self.services.register(account, prefix, services);
         self.invalidate_routes();
+    }
+
+    /// Registers services for all subjects of all accounts, as streams need.
+    pub fn attach_services(&self, services: Arc<dyn Services>) {
+        self.register_services(None, b"", services);
     }
 
     /// Stage many messages, then flush once. Used by consumers (deliveries), acks, API replies, advisories.
@@ -166,14 +179,13 @@ impl Router {
         self.accounts.read().values().map(|table| (table.name.clone(), table.len())).collect()
     }
 
-    pub(crate) fn services(&self) -> Option<&Arc<dyn Services>> {
-        self.services.get()
+    pub(crate) fn services(&self) -> &ServiceRegistry {
+        &self.services
     }
 
     /// The interest and service generations. Caches are valid while both are unchanged.
     pub(crate) fn generations(&self) -> (u64, u64) {
-        let services = self.services.get().map_or(0, |services| services.generation());
-        (self.changes.count(), services)
+        (self.changes.count(), self.services.generation())
     }
 
     pub(crate) fn changes(&self) -> &InterestLog {

@@ -165,8 +165,8 @@ impl Route {
                 }
             }
         });
-        if let Some(services) = router.services().filter(|_| !view.local_only) {
-            let resolved = services.resolve(&table.name, subject);
+        if !view.local_only {
+            let resolved = router.services().resolve(&table.name, subject);
             self.responders = resolved.responders;
             self.sinks.extend(resolved.sinks.into_iter().map(|sink| stage.sink_slot(sink)));
         }

@@ -1,38 +1,28 @@
-//! The interface through which JetStream receives clients' publishes.
+//! The interface through which services receive clients' publishes.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use levee_protocol::ids::AccountName;
+use levee_broker_core::permission::Permissions;
+use levee_protocol::ids::{AccountName, GroupId};
 use levee_protocol::wire::Span;
 
 use crate::router::MessageRef;
 
-/// The node's services for publishers: streams that capture subjects, the JetStream API, acks.
-pub trait Services: Send + Sync + 'static {
-    /// The sinks of a subject. Called once per subject and connection while [`Self::generation`] is
-    /// unchanged, or per message for subjects that rarely repeat.
-    fn resolve(&self, account: &AccountName, subject: &[u8]) -> Resolved;
-
-    /// Changes when a result of [`Self::resolve`] may have changed.
-    fn generation(&self) -> u64;
-}
-
-/// The sinks of a publish.
-#[derive(Clone, Default)]
-pub struct Resolved {
-    /// Each of them receives it.
-    pub sinks: Vec<Arc<dyn Sink>>,
-    /// Whether a sink counts as a responder for "no responders". A stream without a leader does not.
-    pub responders: bool,
-}
-
 /// A receiver of batches of publishes.
 pub trait Sink: Send + Sync {
-    /// Sinks with the same id are the same: what one read chunk holds for them is one batch.
-    fn id(&self) -> u64;
+    /// Sinks with the same id are the same: what one read chunk holds for them is one batch. By default that is one
+    /// object.
+    fn id(&self) -> SinkId {
+        SinkId::Object(std::ptr::from_ref(self).addr())
+    }
+
+    /// Whether it gets its batch of a read chunk after all other sinks, so that it overtakes none of them.
+    fn is_flushed_last(&self) -> bool {
+        false
+    }
 
     /// Takes everything one read chunk held for this sink, in order. If it is full now, it returns a future, and
     /// the session does not read its socket before that completes. Called from the session's task; it must not
@@ -45,11 +35,14 @@ pub trait Sink: Send + Sync {
     }
 }
 
-/// Sinks of streams have the numbers of their groups as ids; these are below the first stream's.
-pub(crate) const API_SINK: u64 = 2;
-pub(crate) const ACK_SINK: u64 = 3;
-pub(crate) const TRANSFER_SINK: u64 = 4;
-pub(crate) const REMOTE_API_SINK: u64 = 5;
+/// The identity of a sink.
+#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub enum SinkId {
+    /// The ingest of a stream, for which each route has an object of its own.
+    Stream(GroupId),
+    /// The address of any other sink.
+    Object(usize),
+}
 
 /// How a batch came to this node.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -200,6 +193,8 @@ pub struct ClientInfo {
     pub kind: ConnectionKind,
     /// The user it authenticated as.
     pub user: String,
+    /// That user's permissions; `None` if unrestricted, or if another server checks them.
+    pub permissions: Option<Arc<Permissions>>,
     /// The application's name for the connection.
     pub name: String,
     /// The client library's language.
@@ -224,6 +219,7 @@ impl ClientInfo {
             remote: None,
             kind: ConnectionKind::Nats,
             user: String::new(),
+            permissions: None,
             name: String::new(),
             lang: String::new(),
             version: String::new(),

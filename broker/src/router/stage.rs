@@ -17,7 +17,7 @@ use crate::router::peer_frames::{self, Hop};
 use crate::router::peer_queue::Link;
 use crate::router::pending_flushes::FlushToken;
 use crate::router::route::{Route, Target, settle};
-use crate::router::sink::{API_SINK, ClientInfo, Inbound, InboundItem, Sink};
+use crate::router::sink::{ClientInfo, Inbound, InboundItem, Sink};
 use crate::router::table::{Admission, Subscription};
 use crate::router::{MessageRef, Router, Subscriber};
 use crate::runtime::rng::Rng;
@@ -483,17 +483,9 @@ impl Stage {
             let batch = Inbound { chunk: chunk.clone(), items: std::mem::take(&mut slot.items) };
             full.extend(slot.to.accept(from, batch.compacted()));
         };
-        // The API comes last, so that a request does not overtake acks of the same chunk.
-        let mut api = None;
-        for slot in self.sinks.iter_mut().filter(|slot| !slot.items.is_empty()) {
-            if slot.to.id() == API_SINK {
-                api = Some(slot);
-            } else {
-                flush(slot);
-            }
-        }
-        if let Some(slot) = api {
-            flush(slot);
+        for is_last in [false, true] {
+            let slots = self.sinks.iter_mut().filter(|slot| !slot.items.is_empty());
+            slots.filter(|slot| is_last || !slot.to.is_flushed_last()).for_each(&mut flush);
         }
     }
 

@@ -60,7 +60,7 @@ impl Session {
             return yield_budget::FULL_BUDGET;
         }
         let told = json!({
-            "server": self.server(),
+            "server": self.sessions.server_summary(),
             "request": { "header": shown(op.header.of(buf)), "msgsize": op.header.len() + op.payload.len() },
             "events": events,
         });

@@ -6,6 +6,7 @@
 //! | this one | the read loop and its backpressure |
 //! | [`ops`] | the protocol operations |
 //! | [`message_trace`] | message tracing |
+//! | [`user_info`] | `$SYS.REQ.USER.INFO` |
 //! | [`handle`] | the shared part of a session |
 //! | [`quota`] | connection quotas of accounts |
 //! | [`registry`] | all sessions of the node: admission, keep-alive, lame duck, listings |
@@ -27,6 +28,7 @@ pub(crate) mod reload_signal;
 pub(crate) mod testing;
 #[cfg(test)]
 mod tests;
+mod user_info;
 
 use std::pin::Pin;
 use std::sync::Arc;

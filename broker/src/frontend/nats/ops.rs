@@ -5,10 +5,9 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use levee_broker_core::permission::{Grant, Permissions};
+use levee_broker_core::permission::Permissions;
 use levee_protocol::subject;
 use levee_protocol::wire::{ClientOp, ConnectOptions, PublishOp, Span, encode, quoted};
-use serde_json::{Value, json};
 
 use crate::auth::permissions::PermissionChecker;
 use crate::auth::users::Identity;
@@ -18,7 +17,7 @@ use crate::router::closing::CloseReason;
 use crate::router::publisher::{Refusal, RouteId};
 use crate::router::stage::Staged;
 use crate::router::table::unsubscribe_all;
-use crate::router::{ClientInfo, InboundItem, MessageRef, Subscription, yield_budget};
+use crate::router::{ClientInfo, InboundItem, MessageRef, Subscription};
 use crate::runtime::clock;
 
 impl Session {
@@ -102,10 +101,7 @@ impl Session {
         let item =
             InboundItem { subject: op.subject, reply: op.reply, header: op.header, payload: op.payload };
         let published = self.publisher.publish(at, &staged, item, self.options.no_responders);
-        if subject == USER_INFO && !reply.is_empty() {
-            // The server answers this itself, regardless of subscribers.
-            self.send_user_info(reply);
-        } else if published.has_no_responders {
+        if published.has_no_responders {
             self.publisher.send_no_responders(subject, reply);
         }
         published.copies
@@ -133,42 +129,6 @@ impl Session {
             Refusal::Subject => self.violation("Publish to", subject),
             Refusal::Reply => self.violation("Publish with Reply of", reply),
         }
-    }
-
-    /// This server, as it introduces itself in answers and events.
-    pub(super) fn server(&self) -> Value {
-        let info = self.sessions.info();
-        let mut server = json!({
-            "name": info.server_name,
-            "host": info.host,
-            "id": info.server_id,
-            "ver": info.version,
-            "jetstream": info.jetstream,
-            "flags": u8::from(info.jetstream),
-            "seq": 0,
-            "time": self.sessions.now(),
-        });
-        for (name, text) in [("cluster", info.cluster), ("domain", info.domain)] {
-            if !text.is_empty() {
-                server[name] = text.into();
-            }
-        }
-        server
-    }
-
-    #[cold]
-    fn send_user_info(&mut self, reply: &[u8]) {
-        let account = &self.client.account;
-        let mut who = json!({
-            "user": self.client.user, "account": account.as_str(), "account_name": account.as_str(),
-        });
-        if let Some(guard) = self.publisher.guard() {
-            who["permissions"] = shown(guard.permissions().grant());
-        }
-        let answer = json!({ "server": self.server(), "data": who }).to_string();
-        let message = MessageRef { subject: reply, payload: answer.as_bytes(), ..MessageRef::default() };
-        self.sessions.router().send_one(account, reply, message);
-        self.publisher.add_looked_up(yield_budget::FULL_BUDGET);
     }
 
     fn subscribe(&mut self, subject: &[u8], queue: &[u8], sid: &[u8]) {
@@ -399,6 +359,7 @@ impl Session {
             remote: Some(self.handle.remote),
             kind: self.handle.kind(),
             user: identity.user,
+            permissions: identity.permissions,
             name: self.options.name.clone(),
             lang: self.options.lang.clone(),
             version: self.options.version.clone(),
@@ -459,28 +420,6 @@ impl Session {
     }
 }
 
-/// Permissions as `$SYS.REQ.USER.INFO` reports them.
-fn shown(grant: &Grant) -> Value {
-    fn lists<T: ToString>(allow: &[T], deny: &[T]) -> Value {
-        let mut out = json!({});
-        for (name, list) in [("allow", allow), ("deny", deny)] {
-            if !list.is_empty() {
-                out[name] = list.iter().map(T::to_string).collect();
-            }
-        }
-        out
-    }
-    let (publish, subscribe) = (&grant.publish, &grant.subscribe);
-    let mut out = json!({
-        "publish": lists(&publish.allow, &publish.deny),
-        "subscribe": lists(&subscribe.allow, &subscribe.deny),
-    });
-    if let Some(responses) = &grant.responses {
-        out["responses"] = json!({ "max": responses.max, "ttl": responses.expires.0 });
-    }
-    out
-}
-
 /// What follows the subject in a PUB is what follows the sid in a MSG, if the client wrote it the usual way: one
 /// blank between arguments, sizes without leading zeros, CRLF. Then it is copied in one piece.
 #[inline]
@@ -516,8 +455,6 @@ fn digits(number: usize) -> usize {
     }
 }
 
-/// Clients of any account may request their identity on this subject.
-const USER_INFO: &[u8] = b"$SYS.REQ.USER.INFO";
 /// The queue group of nats-server's own services, which no client joins.
 const SYSTEM_GROUP: &[u8] = b"_sys_";
 const VIOLATION_LOG_PAUSE: Duration = Duration::from_secs(1);

@@ -14,13 +14,14 @@ use levee_protocol::ids::AccountName;
 use levee_protocol::time::Timestamp;
 use levee_protocol::wire::{ConnectOptions, ServerInfo, encode};
 use parking_lot::{Mutex, RwLock};
+use serde_json::{Value, json};
 
 use crate::auth::hashing::Hashing;
 use crate::auth::users::{AuthConfig, Identity};
 use crate::config::connection_limits::SessionLimits;
 use crate::frontend::nats::listener_config::ListenerConfig;
 use crate::frontend::nats::quota::ConnectionQuota;
-use crate::frontend::nats::{ConnectionView, Session, SessionHandle, SubscriptionView};
+use crate::frontend::nats::{ConnectionView, Session, SessionHandle, SubscriptionView, user_info};
 use crate::net::tcp::{self, ReadHalf, TcpStream, WriteHalf};
 use crate::router::Router;
 use crate::router::closing::CloseReason;
@@ -121,6 +122,7 @@ impl Sessions {
             lame_duck: AtomicBool::new(false),
             tasks: tasks::Scope::default(),
         });
+        user_info::register(&sessions);
         let keeper = keep_alive(Arc::downgrade(&sessions), sessions.check_interval());
         sessions.tasks.spawn("keep sessions alive", keeper);
         sessions
@@ -296,6 +298,27 @@ impl Sessions {
     #[must_use]
     pub fn info(&self) -> ServerInfo {
         self.info.read().clone()
+    }
+
+    /// This server, as it identifies itself in responses and events.
+    pub(super) fn server_summary(&self) -> Value {
+        let info = self.info();
+        let mut server = json!({
+            "name": info.server_name,
+            "host": info.host,
+            "id": info.server_id,
+            "ver": info.version,
+            "jetstream": info.jetstream,
+            "flags": u8::from(info.jetstream),
+            "seq": 0,
+            "time": self.now(),
+        });
+        for (name, text) in [("cluster", info.cluster), ("domain", info.domain)] {
+            if !text.is_empty() {
+                server[name] = text.into();
+            }
+        }
+        server
     }
 
     /// Announces lame duck mode, waits for `grace`, then closes the clients one by one over `spread`. Stop

@@ -623,8 +623,8 @@ impl Services for Ingest {
 }
 
 impl Sink for Ingest {
-    fn id(&self) -> u64 {
-        17
+    fn id(&self) -> crate::router::SinkId {
+        crate::router::SinkId::Stream(levee_protocol::ids::GroupId(17))
     }
 
     fn accept(&self, from: &Arc<ClientInfo>, batch: Inbound) -> Option<BoxFuture<'static, ()>> {

@@ -32,7 +32,6 @@ use crate::cluster::kinds::Forward;
 use crate::jetstream::JetStream;
 use crate::jetstream::backup::permits::{TransferPermit, TransferPermits};
 use crate::jetstream::stream::{forward, no_responders};
-use crate::router::sink::TRANSFER_SINK;
 use crate::router::{ClientInfo, Inbound, Resolved, Sink};
 use crate::runtime::nuid;
 
@@ -276,10 +275,6 @@ impl TransferSink {
 }
 
 impl Sink for TransferSink {
-    fn id(&self) -> u64 {
-        TRANSFER_SINK
-    }
-
     fn accept(&self, from: &Arc<ClientInfo>, batch: Inbound) -> Option<BoxFuture<'static, ()>> {
         let mut wait = None;
         for item in &batch.items {

@@ -32,7 +32,8 @@ struct Client {
 
 /// Describes a client to the server that handles its requests.
 pub(crate) fn encode_client(from: &ClientInfo) -> Vec<u8> {
-    let ClientInfo { account: _, cid, remote, kind, user, name, lang, version } = from.clone();
+    let ClientInfo { account: _, cid, remote, kind, user, permissions: _, name, lang, version } =
+        from.clone();
     let is_websocket = kind == ConnectionKind::WebSocket;
     serde_json::to_vec(&Client { cid, remote, is_websocket, user, name, lang, version })
         .expect("plain data encodes")
@@ -43,7 +44,7 @@ pub(crate) fn decode_client(json: &[u8], account: AccountName) -> Option<ClientI
     let Client { cid, remote, is_websocket, user, name, lang, version } =
         serde_json::from_slice(json).ok()?;
     let kind = if is_websocket { ConnectionKind::WebSocket } else { ConnectionKind::Nats };
-    Some(ClientInfo { account, cid, remote, kind, user, name, lang, version })
+    Some(ClientInfo { account, cid, remote, kind, user, permissions: None, name, lang, version })
 }
 
 /// Packs requests about one stream; [`GroupId::META`] stands for none.
@@ -64,9 +65,8 @@ pub(crate) fn decode(mut frame: Bytes) -> Result<(ClientInfo, GroupId, Inbound),
 /// Hands the requests to this node's services. The client's socket is on another node, so their backpressure is ignored,
 /// and their own limits apply.
 pub(crate) fn take(jetstream: &JetStream, from: &Arc<ClientInfo>, batch: &Inbound) {
-    let Some(services) = jetstream.router().services() else { return };
     for item in &batch.items {
-        let resolved = services.resolve(&from.account, batch.subject(item));
+        let resolved = jetstream.router().services().resolve(&from.account, batch.subject(item));
         if !resolved.responders {
             reject_all(jetstream, &from.account, batch, &[*item]);
             continue;

@@ -163,8 +163,8 @@ impl Requests {
             return;
         }
         // No subject with a purpose names a site, so none takes a second link.
-        let services = self.jetstream.router().services().filter(|_| purpose.is_some());
-        let resolved = services.map(|services| services.resolve(&self.account, subject));
+        let resolved =
+            purpose.is_some().then(|| self.jetstream.router().services().resolve(&self.account, subject));
         let Some(sink) =
             resolved.filter(|resolved| resolved.responders).and_then(|mut resolved| resolved.sinks.pop())
         else {

@@ -41,7 +41,6 @@ use crate::jetstream::JetStream;
 use crate::jetstream::remote_api::frame::{Decoder, Kind};
 use crate::jetstream::remote_api::outgoing::Outgoing;
 use crate::jetstream::remote_api::subject::Remote;
-use crate::router::sink::REMOTE_API_SINK;
 use crate::router::{ClientInfo, Inbound, InboundItem, MessageRef, Resolved, Router, Sink};
 use crate::site::{LinkError, Links, Service};
 
@@ -78,10 +77,6 @@ impl RemoteApi {
 }
 
 impl Sink for RemoteApi {
-    fn id(&self) -> u64 {
-        REMOTE_API_SINK
-    }
-
     fn accept(&self, from: &Arc<ClientInfo>, batch: Inbound) -> Option<BoxFuture<'static, ()>> {
         // What the server itself publishes, such as a trace, has a subject that a client chose without needing permission.
         from.remote?;
