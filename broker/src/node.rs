@@ -258,7 +258,8 @@ impl Node {
             "client port",
             door.clone().accept_clients(listeners.client, manner, Arc::clone(&sessions)),
         );
-        let (mut upgrades, entrance) = (None, clients::websocket_listener_config(&config, &addresses));
+        let (mut upgrades, entrance) =
+            (None, clients::websocket_listener_config(&config, &addresses, &sessions));
         if let (Some(listener), Some(websocket), Some(entrance)) =
             (listeners.websocket, &config.websocket, entrance)
         {

@@ -24,22 +24,22 @@ impl Drop for HashingPermit {
 }
 
 impl Hashing {
-    pub(crate) fn new(turns: usize) -> Arc<Self> {
-        Arc::new(Self { free: Semaphore::new(turns), released: Notify::new() })
+    pub(crate) fn new(permits: usize) -> Arc<Self> {
+        Arc::new(Self { free: Semaphore::new(permits), released: Notify::new() })
     }
 
     /// Waits for a permit. Cancel safe: the next waiter is notified instead.
     pub(crate) async fn acquire(self: &Arc<Self>) -> HashingPermit {
         loop {
-            let given_back = self.released.notified();
-            tokio::pin!(given_back);
+            let released = self.released.notified();
+            tokio::pin!(released);
             // Register before the check, so that no release is missed.
-            given_back.as_mut().enable();
+            released.as_mut().enable();
             if let Ok(free) = self.free.try_acquire() {
                 free.forget();
                 return HashingPermit(Arc::clone(self));
             }
-            given_back.await;
+            released.await;
         }
     }
 }
@@ -62,9 +62,9 @@ mod tests {
         drop(taken);
         drop(third);
 
-        let turn = second.as_mut().now_or_never();
-        assert!(turn.is_some() && first.as_mut().now_or_never().is_none());
-        drop(turn);
+        let permit = second.as_mut().now_or_never();
+        assert!(permit.is_some() && first.as_mut().now_or_never().is_none());
+        drop(permit);
         assert!(first.as_mut().now_or_never().is_some());
     }
 }

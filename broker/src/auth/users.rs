@@ -5,12 +5,22 @@ use std::sync::Arc;
 use foldhash::HashMap;
 use levee_broker_core::permission::Permissions;
 use levee_protocol::ids::AccountName;
-use levee_protocol::wire::ConnectOptions;
 use parking_lot::Mutex;
 use subtle::ConstantTimeEq as _;
 
 /// The user name that monitoring shows for token authentication.
 const TOKEN_USER: &str = "[REDACTED]";
+
+/// The credentials that a client presents, in any protocol. Those that it omits are empty.
+#[derive(Clone, Copy, Default)]
+pub struct Credentials<'a> {
+    /// The user name.
+    pub user: &'a str,
+    /// That user's password.
+    pub password: &'a str,
+    /// A shared token.
+    pub token: &'a str,
+}
 
 /// Client authentication settings. The default accepts all clients.
 #[derive(Clone, Debug, Default)]
@@ -141,14 +151,14 @@ impl AuthConfig {
 }
 
 /// Verifies credentials against a configuration, with its users indexed by name.
-pub(crate) struct Credentials {
+pub(crate) struct Users {
     pub(crate) config: AuthConfig,
     by_name: HashMap<String, usize>,
     /// Verified plaintexts by configured hash, so that they are not hashed again.
     verified: Mutex<HashMap<String, Secret>>,
 }
 
-impl Credentials {
+impl Users {
     /// If a name occurs twice, the first user counts.
     pub(crate) fn new(config: AuthConfig) -> Self {
         let mut by_name = HashMap::default();
@@ -163,8 +173,8 @@ impl Credentials {
     }
 
     /// Whether checking these credentials takes long.
-    pub(crate) fn is_slow(&self, options: &ConnectOptions) -> bool {
-        let known = self.user(&options.user).map(|user| &user.password);
+    pub(crate) fn is_slow(&self, given: &Credentials<'_>) -> bool {
+        let known = self.user(given.user).map(|user| &user.password);
         self.config.token.iter().chain(known).any(Secret::is_hash)
     }
 
@@ -174,47 +184,47 @@ impl Credentials {
         &self,
         before: &Self,
         user: &str,
-        options: &ConnectOptions,
+        given: &Credentials<'_>,
     ) -> Option<Identity> {
         if self.config.token != before.config.token {
             return None;
         }
         if self.config.token.is_some() {
-            let is_by_token = user == TOKEN_USER && !options.auth_token.is_empty();
+            let is_by_token = user == TOKEN_USER && !given.token.is_empty();
             return is_by_token.then(|| Identity::unrestricted(AccountName::global(), TOKEN_USER));
         }
-        let known = self.user(user).filter(|_| user == options.user)?;
+        let known = self.user(user).filter(|_| user == given.user)?;
         (before.user(user)?.password == known.password).then(|| known.identity())
     }
 
-    /// Checks the credentials of a CONNECT. `None` is a violation, whatever is wrong with them.
-    pub(crate) fn identify(&self, options: &ConnectOptions) -> Option<Identity> {
-        self.identify_by(options, |secret, given| self.verify(secret, given))
+    /// Checks credentials. `None` is a violation, whatever is wrong with them.
+    pub(crate) fn identify(&self, given: &Credentials<'_>) -> Option<Identity> {
+        self.identify_by(given, |secret, given| self.verify(secret, given))
     }
 
     /// Like [`Self::identify`], but never slow: a secret that would need hashing is rejected.
-    pub(crate) fn identify_cached(&self, options: &ConnectOptions) -> Option<Identity> {
-        self.identify_by(options, |secret, given| self.verify_cached(secret, given))
+    pub(crate) fn identify_cached(&self, given: &Credentials<'_>) -> Option<Identity> {
+        self.identify_by(given, |secret, given| self.verify_cached(secret, given))
     }
 
-    fn identify_by(&self, options: &ConnectOptions, is: impl Fn(&Secret, &str) -> bool) -> Option<Identity> {
+    fn identify_by(&self, given: &Credentials<'_>, is: impl Fn(&Secret, &str) -> bool) -> Option<Identity> {
         if !self.config.is_required() {
-            return Some(Identity::unrestricted(AccountName::global(), &*options.user));
+            return Some(Identity::unrestricted(AccountName::global(), given.user));
         }
-        if options.user.is_empty() && options.pass.is_empty() && options.auth_token.is_empty() {
+        if given.user.is_empty() && given.password.is_empty() && given.token.is_empty() {
             return self.config.anonymous();
         }
         if let Some(secret) = &self.config.token
-            && is(secret, &options.auth_token)
+            && is(secret, given.token)
         {
             return Some(Identity::unrestricted(AccountName::global(), TOKEN_USER));
         }
-        let known = self.user(&options.user);
+        let known = self.user(given.user);
         // An unknown user costs as much as a wrong password.
-        let nobody = Secret::new("no user has this name");
-        let secret = known.map_or(&nobody, |user| &user.password);
-        let believed = is(secret, &options.pass);
-        known.filter(|_| believed).map(User::identity)
+        let unknown = Secret::new("no user has this name");
+        let secret = known.map_or(&unknown, |user| &user.password);
+        let is_right = is(secret, given.password);
+        known.filter(|_| is_right).map(User::identity)
     }
 
     fn verify(&self, secret: &Secret, given: &str) -> bool {
@@ -243,22 +253,17 @@ mod tests {
     use super::*;
     use crate::frontend::nats::testing::user;
 
-    fn connect(user: &str, pass: &str, auth_token: &str) -> ConnectOptions {
-        ConnectOptions {
-            user: user.into(),
-            pass: pass.into(),
-            auth_token: auth_token.into(),
-            ..ConnectOptions::default()
-        }
+    fn connect<'a>(user: &'a str, password: &'a str, token: &'a str) -> Credentials<'a> {
+        Credentials { user, password, token }
     }
 
-    fn users(users: Vec<User>) -> Credentials {
-        Credentials::new(AuthConfig { users, ..AuthConfig::default() })
+    fn users(users: Vec<User>) -> Users {
+        Users::new(AuthConfig { users, ..AuthConfig::default() })
     }
 
     #[test]
     fn without_configuration_everybody_is_in_the_global_account() {
-        let open = Credentials::new(AuthConfig::default());
+        let open = Users::new(AuthConfig::default());
 
         assert!(!open.config.is_required());
         assert_eq!(open.identify(&connect("x", "y", "")).unwrap().account, AccountName::global());
@@ -292,7 +297,7 @@ mod tests {
     #[test]
     fn a_token_authenticates_only_as_a_token() {
         let token = Some(Secret::new("t0k"));
-        let auth = Credentials::new(AuthConfig { token, ..AuthConfig::default() });
+        let auth = Users::new(AuthConfig { token, ..AuthConfig::default() });
 
         assert!(auth.identify(&connect("", "", "t0k")).is_some());
         assert_eq!(auth.identify(&connect("t0k", "", "")), None);
@@ -302,7 +307,7 @@ mod tests {
 
     #[test]
     fn clients_without_credentials_are_guests_if_guests_are_allowed() {
-        let auth = Credentials::new(AuthConfig {
+        let auth = Users::new(AuthConfig {
             users: vec![user("guest", "g", "G")],
             guest: Some(Identity::unrestricted(AccountName::parse("G").unwrap(), "guest")),
             ..AuthConfig::default()
@@ -315,9 +320,9 @@ mod tests {
 
     #[test]
     fn auth_required_is_advertised_unless_guests_map_to_a_user() {
-        let nobody = Some(Identity::unrestricted(AccountName::global(), ""));
+        let unknown = Some(Identity::unrestricted(AccountName::global(), ""));
         let auth =
-            AuthConfig { users: vec![user("tooling", "t", "SYS")], guest: nobody, ..AuthConfig::default() };
+            AuthConfig { users: vec![user("tooling", "t", "SYS")], guest: unknown, ..AuthConfig::default() };
 
         assert!(auth.advertises_auth_required() && !auth.rejects_anonymous());
         assert!(!AuthConfig::default().advertises_auth_required());
@@ -368,11 +373,10 @@ mod tests {
         assert_eq!(account("ann", "ann").as_deref(), Some("C"));
         assert_eq!(account("bob", "bob"), None, "its password is another one");
         assert_eq!(account("eve", "eve"), None);
-        assert_eq!(account("ann", ""), None, "it was let in without a password");
+        assert_eq!(account("ann", ""), None, "it was accepted without a password");
 
-        let token = |text: &str| {
-            Credentials::new(AuthConfig { token: Some(Secret::new(text)), ..AuthConfig::default() })
-        };
+        let token =
+            |text: &str| Users::new(AuthConfig { token: Some(Secret::new(text)), ..AuthConfig::default() });
         let is_known = |now: &str, given: &str| {
             token(now).reauthenticate_unchanged(&token("t0k"), TOKEN_USER, &connect("", "", given)).is_some()
         };

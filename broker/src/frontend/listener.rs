@@ -39,7 +39,7 @@ impl AcceptGate {
     }
 
     /// Accepts clients on a port until [`AcceptGate::close`]. Before this call they wait in the listen backlog.
-    pub async fn accept_clients(self, listener: TcpListener, manner: Handshake, sessions: Arc<Sessions>) {
+    pub async fn accept_clients(self, listener: TcpListener, handshake: Handshake, sessions: Arc<Sessions>) {
         self.opened.store(true, Ordering::Relaxed);
         loop {
             // Cancel safe: both only wait.
@@ -47,7 +47,7 @@ impl AcceptGate {
                 accepted = listener.accept() => accepted,
                 () = self.closed.stopped() => return,
             };
-            match &manner {
+            match &handshake {
                 Handshake::Plain => sessions.accept(stream, remote),
                 Handshake::Encrypted(encrypted) => encrypted.accept(&sessions, stream, remote),
                 Handshake::WebSocket(upgrades) => upgrades.accept(&sessions, stream, remote),

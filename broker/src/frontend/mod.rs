@@ -37,9 +37,9 @@ pub async fn gossip_connect_urls(peers: Arc<Peers>, sessions: Arc<Sessions>) {
             sessions.set_connect_urls(own, others);
             sessions.set_websocket_urls(own_by_websocket, others_by_websocket);
         }
-        let (told, (agreed, is_made_up)) = (sessions.info().cluster, peers.cluster_name());
-        if !told.is_empty() && told != agreed {
-            sessions.change_info(|info| (info.cluster, info.cluster_dynamic) = (agreed, is_made_up));
+        let (reported, (agreed, is_generated)) = (sessions.info().cluster, peers.cluster_name());
+        if !reported.is_empty() && reported != agreed {
+            sessions.change_info(|info| (info.cluster, info.cluster_dynamic) = (agreed, is_generated));
         }
         match events.recv().await {
             Ok(_) | Err(RecvError::Lagged(_)) => {}
@@ -55,36 +55,36 @@ const REPEAT_AFTER: u32 = 20;
 
 /// Exchanges connection counts with other nodes, for accounts with a connection limit. Runs until dropped.
 pub async fn gossip_connected(peers: Arc<Peers>, sessions: Arc<Sessions>) {
-    let heard = Arc::clone(&sessions);
-    let hear = move |from: NodeId, frame: Bytes| match serde_json::from_slice(&frame) {
-        Ok(connected) => heard.quota().take_report(from, connected),
+    let receiver = Arc::clone(&sessions);
+    let receive = move |from: NodeId, frame: Bytes| match serde_json::from_slice(&frame) {
+        Ok(connected) => receiver.quota().take_report(from, connected),
         Err(error) => tracing::error!("invalid connection counts from server {from}: {error}"),
     };
-    peers.on_forward(Forward::Connected, Arc::new(hear));
+    peers.on_forward(Forward::Connected, Arc::new(receive));
     let mut events = peers.events();
-    let mut told = Connected::new();
+    let mut reported = Connected::new();
     for round in 0_u32.. {
-        let mut is_told = round % REPEAT_AFTER != 0;
+        let mut is_reported = round % REPEAT_AFTER != 0;
         // Cancel safe: an event that is not received stays queued.
         match tokio::time::timeout(POLL_INTERVAL, events.recv()).await {
             Err(_) | Ok(Ok(PeerEvent::Down(_) | PeerEvent::Changed(_) | PeerEvent::Refused { .. })) => {}
-            Ok(Ok(PeerEvent::Up(_)) | Err(RecvError::Lagged(_))) => is_told = false,
+            Ok(Ok(PeerEvent::Up(_)) | Err(RecvError::Lagged(_))) => is_reported = false,
             Ok(Err(RecvError::Closed)) => return,
         }
         // Checked every round: a report may still be in flight when its node is known to be down.
         sessions.quota().retain_nodes(|node| peers.is_connected(node));
         let connected = sessions.quota().here();
-        if connected.is_empty() && told.is_empty() {
+        if connected.is_empty() && reported.is_empty() {
             // No account has a limit.
             continue;
         }
-        if !is_told || connected != told {
+        if !is_reported || connected != reported {
             let frame = Bytes::from(serde_json::to_vec(&connected).expect("names are strings"));
             for peer in peers.peers() {
                 // A disconnected peer gets the counts when it reconnects.
                 let _ = peers.forward(peer.node, Forward::Connected, frame.clone());
             }
-            told = connected;
+            reported = connected;
         }
     }
 }

@@ -57,19 +57,19 @@ struct Refusal {
 }
 
 impl Upgrades {
-    /// Uses TLS if `encrypted` is set. Clients are only accepted while `door` is open.
+    /// Uses TLS if `encrypted` is set. Clients are only accepted while `gate` is open.
     #[must_use]
     pub fn new(
         settings: &WebSocket,
-        entrance: ListenerConfig,
+        listener: ListenerConfig,
         encrypted: Option<Arc<ClientTlsAcceptor>>,
-        door: AcceptGate,
+        gate: AcceptGate,
     ) -> Arc<Self> {
         Arc::new(Self {
             settings: settings.clone(),
-            listener_config: Arc::new(ArcSwap::from_pointee(entrance)),
+            listener_config: Arc::new(ArcSwap::from_pointee(listener)),
             encrypted,
-            gate: door,
+            gate: gate,
             handshakes: Arc::default(),
             handshakes_max: tcp::handshakes_max(),
         })
@@ -77,8 +77,8 @@ impl Upgrades {
 
     /// Replaces the authentication settings for new clients. It does not reauthorize existing ones; see
     /// [`Sessions::change`].
-    pub fn set_listener_config(&self, entrance: ListenerConfig) {
-        self.listener_config.store(Arc::new(entrance));
+    pub fn set_listener_config(&self, listener: ListenerConfig) {
+        self.listener_config.store(Arc::new(listener));
     }
 
     /// Serves a newly accepted connection. Stalled handshakes do not delay it: beyond `handshakes_max` they
@@ -90,10 +90,10 @@ impl Upgrades {
             return;
         }
         let (upgrades, sessions) = (Arc::clone(self), Arc::clone(sessions));
-        let place = Arc::clone(&self.handshakes);
+        let permit = Arc::clone(&self.handshakes);
         tasks::spawn("WebSocket handshake", async move {
             upgrades.admit(&sessions, stream, remote).await;
-            drop(place);
+            drop(permit);
         });
     }
 
@@ -137,16 +137,16 @@ impl Upgrades {
         remote: SocketAddr,
     ) -> Option<Upgrade> {
         let mut request = BytesMut::new();
-        let judged = loop {
+        let validated = loop {
             request.reserve(READ_MIN);
             if !matches!(reader.read(&mut request).await, Ok(1..)) {
                 return None;
             }
-            if let Some(judged) = self.validate(&request).transpose() {
-                break judged;
+            if let Some(validated) = self.validate(&request).transpose() {
+                break validated;
             }
         };
-        match judged {
+        match validated {
             Ok(upgrade) => {
                 write_all(writer, upgrade.response.as_bytes()).await?;
                 Some(upgrade)
@@ -339,12 +339,13 @@ mod tests {
     const MESSAGE: u8 = 0x82;
     const CLOSE: u8 = 0x88;
 
-    fn upgrades(settings: &WebSocket, door: AcceptGate) -> Arc<Upgrades> {
+    fn upgrades(settings: &WebSocket, gate: AcceptGate) -> Arc<Upgrades> {
         let minute = Duration::from_secs(60);
         let listen = Listen { host: "ws".into(), port: 443 };
-        let entrance = ListenerConfig::new(AuthConfig::default(), minute, minute);
-        let entrance = entrance.by_websocket(WebSocketPort { listen, is_encrypted: false });
-        Upgrades::new(settings, entrance, None, door)
+        let listener =
+            ListenerConfig::new(crate::frontend::nats::testing::open_authenticator(), minute, minute);
+        let listener = listener.by_websocket(WebSocketPort { listen, is_encrypted: false });
+        Upgrades::new(settings, listener, None, gate)
     }
 
     /// A valid request with one header replaced, or removed if `value` is empty.
@@ -365,8 +366,8 @@ mod tests {
 
     /// The status and reason with which a request is rejected.
     fn refusal(settings: &WebSocket, request: &str) -> Option<(u16, String)> {
-        let judged = upgrades(settings, AcceptGate::default()).validate(request.as_bytes());
-        judged.err().map(|refusal| (refusal.status.as_u16(), refusal.reason))
+        let validated = upgrades(settings, AcceptGate::default()).validate(request.as_bytes());
+        validated.err().map(|refusal| (refusal.status.as_u16(), refusal.reason))
     }
 
     #[test]
@@ -472,14 +473,14 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn stalled_handshakes_block_no_client_while_there_is_capacity() {
         let limits = SessionLimits { max_connections: 2, ..SessionLimits::default() };
-        let (server, door) = (Server::with(limits, AuthConfig::default()), AcceptGate::default());
-        let upgrades = upgrades(&WebSocket::default(), door.clone());
+        let (server, gate) = (Server::with(limits, AuthConfig::default()), AcceptGate::default());
+        let upgrades = upgrades(&WebSocket::default(), gate.clone());
         let mut silent = vec![Arc::clone(&upgrades.handshakes); upgrades.handshakes_max];
         let listener = tcp::listen("127.0.0.1:0".parse().unwrap()).unwrap();
         let address = listener.local_addr().unwrap();
         let tasks = tasks::Scope::default();
         let manner = Handshake::WebSocket(Arc::clone(&upgrades));
-        tasks.spawn("port", door.accept_clients(listener, manner, Arc::clone(&server.sessions)));
+        tasks.spawn("port", gate.accept_clients(listener, manner, Arc::clone(&server.sessions)));
 
         let _client = connect(address).await;
         silent.extend([Arc::clone(&upgrades.handshakes), Arc::clone(&upgrades.handshakes)]);
@@ -491,13 +492,13 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn clients_of_websocket_are_clients_like_others() {
         let limits = SessionLimits { max_connections: 1, ..SessionLimits::default() };
-        let (server, door) = (Server::with(limits, AuthConfig::default()), AcceptGate::default());
-        let upgrades = upgrades(&WebSocket::default(), door.clone());
+        let (server, gate) = (Server::with(limits, AuthConfig::default()), AcceptGate::default());
+        let upgrades = upgrades(&WebSocket::default(), gate.clone());
         let listener = tcp::listen("127.0.0.1:0".parse().unwrap()).unwrap();
         let address = listener.local_addr().unwrap();
         let tasks = tasks::Scope::default();
         let manner = Handshake::WebSocket(upgrades);
-        tasks.spawn("port", door.clone().accept_clients(listener, manner, Arc::clone(&server.sessions)));
+        tasks.spawn("port", gate.clone().accept_clients(listener, manner, Arc::clone(&server.sessions)));
 
         let mut client = connect(address).await;
         let (first, info) = frame(&mut client).await.unwrap();
@@ -520,7 +521,7 @@ mod tests {
         assert_eq!(frame(&mut late).await, Some((MESSAGE, error.to_vec())));
         assert_eq!(frame(&mut late).await, Some((CLOSE, b"\x03\xF0Maximum Connections Exceeded".to_vec())));
 
-        door.close();
+        gate.close();
         server.sessions.shutdown(Duration::from_secs(10)).await;
         assert_eq!(frame(&mut client).await, Some((CLOSE, b"\x03\xE9Server Shutdown".to_vec())));
         assert_eq!(frame(&mut client).await, None);

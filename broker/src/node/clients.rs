@@ -15,7 +15,7 @@ use crate::config::tls::Tls;
 use crate::config::{
     Addresses, Authorization, Config, ConnectionTypes, LEVEE_VERSION, Listen, Login, NATS_VERSION,
 };
-use crate::frontend::nats::{ListenerConfig, WebSocketPort};
+use crate::frontend::nats::{ListenerConfig, Sessions, WebSocketPort};
 use crate::net::tcp;
 
 /// A write deadline that never expires in practice.
@@ -76,7 +76,11 @@ pub(super) fn session_limits(config: &Config) -> SessionLimits {
 }
 
 /// The settings of the WebSocket listener, if any, including its authentication.
-pub(super) fn websocket_listener_config(config: &Config, addresses: &Addresses) -> Option<ListenerConfig> {
+pub(super) fn websocket_listener_config(
+    config: &Config,
+    addresses: &Addresses,
+    sessions: &Sessions,
+) -> Option<ListenerConfig> {
     let websocket = config.websocket.as_ref()?;
     let listen = addresses.ws.as_ref().or(addresses.wss.as_ref())?.clone();
     let mut own = config.clone();
@@ -89,8 +93,8 @@ pub(super) fn websocket_listener_config(config: &Config, addresses: &Addresses) 
     let auth_timeout = websocket.auth_timeout.unwrap_or(config.auth_timeout);
     let ping_interval = websocket.ping_interval.unwrap_or(config.ping_interval);
     let auth = auth(&own, websocket.tls.as_ref(), |types| types.websocket);
-    let entrance = ListenerConfig::new(auth, auth_timeout, ping_interval);
-    Some(entrance.by_websocket(WebSocketPort { listen, is_encrypted: websocket.tls.is_some() }))
+    let listener = ListenerConfig::new(sessions.authenticator(auth), auth_timeout, ping_interval);
+    Some(listener.by_websocket(WebSocketPort { listen, is_encrypted: websocket.tls.is_some() }))
 }
 
 /// The authentication settings for a port with this `tls`, limited to users whose connection types pass

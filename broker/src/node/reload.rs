@@ -41,7 +41,7 @@ impl Reload<'_> {
             }
             jetstream.balancer().configure(&config);
         }
-        let entrance = clients::websocket_listener_config(&config, &node.addresses);
+        let entrance = clients::websocket_listener_config(&config, &node.addresses, &node.sessions);
         if let Some((upgrades, entrance)) = node.upgrades.as_ref().zip(entrance) {
             upgrades.set_listener_config(entrance);
         }

@@ -101,6 +101,11 @@ impl SessionHandle {
         self.encryption.get()
     }
 
+    /// The client's own certificate, if it presented one.
+    pub(crate) fn certificate(&self) -> Option<&Certificate> {
+        self.encryption()?.certificates.first()
+    }
+
     /// Call once, before the session begins.
     pub(crate) fn set_encryption(&self, encryption: Encryption) {
         // There is one handshake.

@@ -28,7 +28,7 @@ impl Session {
     }
 
     async fn reauthorize(&mut self) -> Result<(), Ending> {
-        let entrance = self.sessions.listener_of(&self.handle);
+        let listener = self.sessions.listener_of(&self.handle);
         self.limits = self.sessions.limits();
         self.parser.set_limits(Limits {
             max_control_line: self.limits.max_control_line,
@@ -36,17 +36,17 @@ impl Session {
         });
         if self.publisher.account.is_none() {
             // It has sent nothing yet.
-            entrance.await_credentials(&self.handle);
-            self.listener = entrance;
+            listener.await_credentials(&self.handle);
+            self.listener = listener;
             return Ok(());
         }
         let identity = if self.connected {
             let known = PreviousAuth { before: &self.listener, user: &self.client.user };
-            self.sessions.identify(&entrance, Some(known), &self.options, &self.handle).await
+            self.sessions.identify(&listener, Some(known), &self.options, &self.handle).await
         } else {
-            entrance.guest(&self.handle)
+            listener.guest(&self.handle)
         };
-        self.listener = entrance;
+        self.listener = listener;
         let Some(identity) = identity else { return Err(self.reauthentication_failed()) };
         if identity.account != self.client.account {
             return Err(Ending::silently(CloseReason::ClientClosed));
@@ -59,7 +59,7 @@ impl Session {
     /// Closes a client that failed reauthorization. A removed user gets no error until it reconnects.
     fn reauthentication_failed(&self) -> Ending {
         let user = &self.options.user;
-        if user.is_empty() || self.listener.credentials.user(user).is_some() {
+        if user.is_empty() || self.listener.authenticator.has_user(user) {
             self.authentication_failed(user)
         } else {
             Ending::silently(CloseReason::ClientClosed)

@@ -1,6 +1,5 @@
 //! All sessions of the node: admission, keep-alive, cluster updates in INFO, listings and lame duck mode.
 
-use std::borrow::Cow;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -17,7 +16,8 @@ use parking_lot::{Mutex, RwLock};
 use serde_json::{Value, json};
 
 use crate::auth::hashing::Hashing;
-use crate::auth::users::{AuthConfig, Identity};
+use crate::auth::users::{AuthConfig, Credentials, Identity};
+use crate::auth::{Authenticator, QuickCheck};
 use crate::config::connection_limits::SessionLimits;
 use crate::frontend::nats::listener_config::ListenerConfig;
 use crate::frontend::nats::quota::ConnectionQuota;
@@ -98,18 +98,20 @@ impl Sessions {
         mut info: ServerInfo,
     ) -> Arc<Self> {
         info.max_payload = limits.max_payload as u64;
-        let places = ConnectionQuota::new(limits.connection_quotas());
+        let quota = ConnectionQuota::new(limits.connection_quotas());
         info.auth_required = auth.advertises_auth_required();
-        let entrance = ListenerConfig::new(auth, limits.auth_timeout, limits.ping_interval);
+        let hashing = Hashing::new(hashing_max());
+        let authenticator = Authenticator::new(auth, Arc::clone(&hashing));
+        let listener = ListenerConfig::new(authenticator, limits.auth_timeout, limits.ping_interval);
         let sessions = Arc::new(Self {
             router,
             clock,
             limits: ArcSwap::from_pointee(limits),
-            quota: places,
+            quota,
             domain_prefix: (!info.domain.is_empty())
                 .then(|| format!("$JS.{}.API.", info.domain).into_bytes().into()),
-            listener: ArcSwap::from_pointee(entrance),
-            hashing: Hashing::new(hashing_max()),
+            listener: ArcSwap::from_pointee(listener),
+            hashing,
             info: RwLock::new(info),
             other_urls: RwLock::new(Vec::new()),
             other_websocket_urls: RwLock::new(Vec::new()),
@@ -123,8 +125,8 @@ impl Sessions {
             tasks: tasks::Scope::default(),
         });
         user_info::register(&sessions);
-        let keeper = keep_alive(Arc::downgrade(&sessions), sessions.check_interval());
-        sessions.tasks.spawn("keep sessions alive", keeper);
+        let checks = keep_alive(Arc::downgrade(&sessions), sessions.check_interval());
+        sessions.tasks.spawn("keep sessions alive", checks);
         sessions
     }
 
@@ -191,11 +193,11 @@ impl Sessions {
     pub(crate) fn serve(self: &Arc<Self>, handle: Arc<SessionHandle>, reader: ReadHalf) {
         let now = clock::ticks();
         handle.liveness.accepted.store(now, Ordering::Relaxed);
-        let entrance = self.listener_of(&handle);
-        let timeout = entrance.auth_timeout.max(tcp::HANDSHAKE_TIMEOUT);
+        let listener = self.listener_of(&handle);
+        let timeout = listener.auth_timeout.max(tcp::HANDSHAKE_TIMEOUT);
         handle.liveness.first_op_due.store(now.saturating_add(nanos(timeout)), Ordering::Relaxed);
-        entrance.await_credentials(&handle);
-        handle.liveness.next_ping.store(now + until_first_ping(&entrance), Ordering::Relaxed);
+        listener.await_credentials(&handle);
+        handle.liveness.next_ping.store(now + until_first_ping(&listener), Ordering::Relaxed);
         tasks::spawn("session read", Session::new(Arc::clone(self), handle, reader).run());
     }
 
@@ -260,22 +262,22 @@ impl Sessions {
     /// Sets the client URLs of this node and the others, and notifies clients if they changed.
     pub fn set_connect_urls(&self, own: Vec<String>, others: Vec<String>) {
         self.other_urls.write().clone_from(&others);
-        let is_told = |client: &SessionHandle| client.websocket().is_none();
-        self.change_urls(|info| &mut info.connect_urls, [own, others].concat(), is_told);
+        let is_notified = |client: &SessionHandle| client.websocket().is_none();
+        self.change_urls(|info| &mut info.connect_urls, [own, others].concat(), is_notified);
     }
 
     /// Like [`Self::set_connect_urls`], for WebSocket ports and clients.
     pub fn set_websocket_urls(&self, own: Vec<String>, others: Vec<String>) {
         self.other_websocket_urls.write().clone_from(&others);
-        let is_told = |client: &SessionHandle| client.websocket().is_some();
-        self.change_urls(|info| &mut info.ws_connect_urls, [own, others].concat(), is_told);
+        let is_notified = |client: &SessionHandle| client.websocket().is_some();
+        self.change_urls(|info| &mut info.ws_connect_urls, [own, others].concat(), is_notified);
     }
 
     fn change_urls(
         &self,
         known: fn(&mut ServerInfo) -> &mut Vec<String>,
         urls: Vec<String>,
-        is_told: fn(&SessionHandle) -> bool,
+        is_notified: fn(&SessionHandle) -> bool,
     ) {
         {
             let mut info = self.info.write();
@@ -285,7 +287,7 @@ impl Sessions {
             }
             *known = urls;
         }
-        self.broadcast_info(is_told);
+        self.broadcast_info(is_notified);
     }
 
     /// Changes the INFO template and notifies connected clients.
@@ -336,13 +338,13 @@ impl Sessions {
         self.broadcast_info(|_| true);
         tokio::time::sleep(grace).await;
         let handles = self.handles();
-        let (mut chance, mut next) = (Rng::new(), clock::monotonic());
+        let (mut rng, mut next) = (Rng::new(), clock::monotonic());
         let between =
             (spread / u32::try_from(handles.len().max(1)).unwrap_or(u32::MAX)).min(CLOSE_SPACING_MAX);
         for handle in handles {
             handle.outbound.end(CloseReason::ServerShutdown, &[]);
             // Between half of the interval and all of it, so that clients do not reconnect in step.
-            next += between / 2 + (between / 2).mul_f64(chance.below(1000) as f64 / 1000.0);
+            next += between / 2 + (between / 2).mul_f64(rng.below(1000) as f64 / 1000.0);
             // A sleep takes a millisecond at least, in which many may be due.
             if clock::monotonic() < next {
                 tokio::time::sleep_until(next).await;
@@ -351,8 +353,8 @@ impl Sessions {
         }
     }
 
-    /// Closes all connections now, and waits up to `patience` for their queued output to be written.
-    pub async fn shutdown(&self, patience: Duration) {
+    /// Closes all connections now, and waits up to `timeout` for their queued output to be written.
+    pub async fn shutdown(&self, timeout: Duration) {
         self.tasks.stop();
         let handles = self.handles();
         for handle in &handles {
@@ -363,7 +365,7 @@ impl Sessions {
                 handle.outbound.closed().await;
             }
         };
-        let _ = tokio::time::timeout(patience, closed).await;
+        let _ = tokio::time::timeout(timeout, closed).await;
     }
 
     /// The wall-clock time.
@@ -384,10 +386,15 @@ impl Sessions {
         let (max_connections, max_payload) = (limits.max_connections, limits.max_payload as u64);
         let auth_required = auth.advertises_auth_required();
         self.quota.change(limits.connection_quotas());
-        self.listener.store(Arc::new(ListenerConfig::new(auth, limits.auth_timeout, limits.ping_interval)));
+        let authenticator = self.authenticator(auth);
+        self.listener.store(Arc::new(ListenerConfig::new(
+            authenticator,
+            limits.auth_timeout,
+            limits.ping_interval,
+        )));
         self.limits.store(Arc::new(limits));
-        let told = self.info();
-        if (told.max_payload, told.auth_required) != (max_payload, auth_required) {
+        let advertised = self.info();
+        if (advertised.max_payload, advertised.auth_required) != (max_payload, auth_required) {
             self.change_info(|info| (info.max_payload, info.auth_required) = (max_payload, auth_required));
         }
         let mut handles = self.handles();
@@ -404,6 +411,12 @@ impl Sessions {
             }
             tracing::info!("Closed {} connections to fall within max_connections", handles.len());
         }
+    }
+
+    /// An authenticator for another port. All ports share the capacity for checking hashes.
+    #[must_use]
+    pub fn authenticator(&self, auth: AuthConfig) -> Authenticator {
+        Authenticator::new(auth, Arc::clone(&self.hashing))
     }
 
     /// The limits in force.
@@ -437,31 +450,28 @@ impl Sessions {
     /// authentication timeout.
     pub(crate) async fn identify(
         &self,
-        entrance: &ListenerConfig,
+        listener: &ListenerConfig,
         known: Option<PreviousAuth<'_>>,
         options: &ConnectOptions,
         handle: &SessionHandle,
     ) -> Option<Identity> {
-        let options =
-            handle.websocket().map_or(Cow::Borrowed(options), |visit| visit.cookies.complete(options));
-        let options = entrance.with_cert_user(&options, handle)?;
-        if !entrance.credentials.is_slow(&options) {
-            return entrance.credentials.identify(&options);
+        let authenticator = &listener.authenticator;
+        let given = Credentials { user: &options.user, password: &options.pass, token: &options.auth_token };
+        let given = handle.websocket().map_or(given, |websocket| websocket.cookies.complete(given));
+        let given = authenticator.with_cert_user(given, handle.certificate())?;
+        if let QuickCheck::Decided(identity) = authenticator.check_quickly(given) {
+            return identity;
         }
-        let is_in = known.is_some() || !handle.subscriber.subscriptions.lock().is_empty();
+        let is_admitted = known.is_some() || !handle.subscriber.subscriptions.lock().is_empty();
         if let Some(PreviousAuth { before, user }) = known
-            && let Some(identity) =
-                entrance.credentials.reauthenticate_unchanged(&before.credentials, user, &options)
+            && let Some(identity) = authenticator.check_unchanged(&before.authenticator, user, given)
         {
-            return Some(identity);
-        }
-        if let Some(identity) = entrance.credentials.identify_cached(&options) {
             return Some(identity);
         }
         // A client that awaits the response to its CONNECT would mistake a PING for it.
         handle.liveness.next_ping.store(u64::MAX, Ordering::Relaxed);
-        let patience = if is_in { entrance.auth_timeout } else { Duration::MAX };
-        let Ok(turn) = tokio::time::timeout(patience, self.hashing.acquire()).await else {
+        let timeout = if is_admitted { listener.auth_timeout } else { Duration::MAX };
+        let Ok(permit) = tokio::time::timeout(timeout, authenticator.hashing_permit()).await else {
             // The secret may be right, and a client that receives a violation may not reconnect.
             handle.outbound.end(CloseReason::AuthenticationTimeout, &[]);
             return None;
@@ -469,25 +479,14 @@ impl Sessions {
         if handle.outbound.ended().is_some() {
             return None;
         }
-        // Another client of the same user may have verified the secret meanwhile.
-        let mut identity = entrance.credentials.identify_cached(&options);
-        if identity.is_none() {
-            let (auth, options) = (Arc::clone(&entrance.credentials), options.into_owned());
-            let hashed = tokio::task::spawn_blocking(move || {
-                let identity = auth.identify(&options);
-                // Hashing continues, and holds the permit, if the client disconnects.
-                drop(turn);
-                identity
-            });
-            identity = hashed.await.ok()?;
-        }
-        handle.liveness.next_ping.store(clock::ticks() + until_first_ping(entrance), Ordering::Relaxed);
+        let identity = authenticator.check_hash(given, permit).await;
+        handle.liveness.next_ping.store(clock::ticks() + until_first_ping(listener), Ordering::Relaxed);
         identity
     }
 
     /// The current settings of a client's listener.
     pub(crate) fn listener_of(&self, handle: &SessionHandle) -> Arc<ListenerConfig> {
-        handle.websocket().map_or(&self.listener, |visit| &*visit.listener).load_full()
+        handle.websocket().map_or(&self.listener, |websocket| &*websocket.listener).load_full()
     }
 
     pub(crate) fn info_for(&self, handle: &SessionHandle) -> ServerInfo {
@@ -538,9 +537,9 @@ impl Sessions {
         self.alive.read().values().cloned().collect()
     }
 
-    fn broadcast_info(&self, is_told: fn(&SessionHandle) -> bool) {
+    fn broadcast_info(&self, is_notified: fn(&SessionHandle) -> bool) {
         for handle in self.handles() {
-            if handle.takes_info.load(Ordering::Relaxed) && is_told(&handle) {
+            if handle.takes_info.load(Ordering::Relaxed) && is_notified(&handle) {
                 let mut line = Vec::with_capacity(512);
                 encode::info(&mut line, &self.info_for(&handle));
                 handle.outbound.push(&mut line, TrafficCount::default(), Delivery::Task);
@@ -556,34 +555,34 @@ impl Sessions {
 
     /// Pings the client if due, or closes it if it did not respond or authenticate in time.
     fn check_liveness(&self, handle: &SessionHandle, now: u64) {
-        let pulse = &handle.liveness;
-        let auth_due = pulse.auth_due.load(Ordering::Relaxed);
+        let liveness = &handle.liveness;
+        let auth_due = liveness.auth_due.load(Ordering::Relaxed);
         // A client that needs no credentials has a deadline, too: silent connections must not use up `max_connections`.
-        let first_op_due = pulse.first_op_due.load(Ordering::Relaxed);
+        let first_op_due = liveness.first_op_due.load(Ordering::Relaxed);
         if [auth_due, first_op_due].iter().any(|due| (1..=now).contains(due)) {
             close_with(handle, CloseReason::AuthenticationTimeout, "Authentication Timeout");
             return;
         }
         // A client that must authenticate is not pinged before it does.
-        if auth_due != 0 || pulse.next_ping.load(Ordering::Relaxed) > now {
+        if auth_due != 0 || liveness.next_ping.load(Ordering::Relaxed) > now {
             return;
         }
         let interval = nanos(self.listener_of(handle).ping_interval);
-        pulse.next_ping.store(now + interval, Ordering::Relaxed);
+        liveness.next_ping.store(now + interval, Ordering::Relaxed);
         let since = |then: &AtomicU64| now.saturating_sub(then.load(Ordering::Relaxed));
         let needs_round_trip =
-            pulse.pinged.load(Ordering::Relaxed) == 0 || since(&pulse.pinged) > nanos(ROUND_TRIP_FRESH);
-        if since(&pulse.active) < interval && !needs_round_trip {
+            liveness.pinged.load(Ordering::Relaxed) == 0 || since(&liveness.pinged) > nanos(ROUND_TRIP_FRESH);
+        if since(&liveness.active) < interval && !needs_round_trip {
             return;
         }
-        if pulse.unanswered.load(Ordering::Relaxed) >= self.limits.load().ping_max {
+        if liveness.unanswered.load(Ordering::Relaxed) >= self.limits.load().ping_max {
             self.stale_connections.fetch_add(1, Ordering::Relaxed);
             tracing::debug!("{} - Stale Client Connection - Closing", handle.label());
             close_with(handle, CloseReason::StaleConnection, "Stale Connection");
             return;
         }
-        pulse.pinged.store(now, Ordering::Relaxed);
-        pulse.unanswered.fetch_add(1, Ordering::Relaxed);
+        liveness.pinged.store(now, Ordering::Relaxed);
+        liveness.unanswered.fetch_add(1, Ordering::Relaxed);
         handle.outbound.push(&mut encode::PING.to_vec(), TrafficCount::default(), Delivery::Task);
     }
 }
@@ -603,16 +602,16 @@ async fn keep_alive(sessions: std::sync::Weak<Sessions>, interval: Duration) {
 }
 
 /// The delay until the first PING, in nanoseconds, with jitter.
-fn until_first_ping(entrance: &ListenerConfig) -> u64 {
-    let first_ping = entrance.ping_interval.min(FIRST_PING);
+fn until_first_ping(listener: &ListenerConfig) -> u64 {
+    let first_ping = listener.ping_interval.min(FIRST_PING);
     let jitter = first_ping.mul_f64(Rng::new().below(1000) as f64 / 5000.0);
     nanos(first_ping + jitter)
 }
 
 fn close_with(handle: &SessionHandle, reason: CloseReason, error: &str) {
-    let mut last_words = Vec::new();
-    encode::err(&mut last_words, error);
-    handle.outbound.end(reason, &last_words);
+    let mut final_error = Vec::new();
+    encode::err(&mut final_error, error);
+    handle.outbound.end(reason, &final_error);
 }
 
 fn nanos(span: Duration) -> u64 {
@@ -648,9 +647,9 @@ mod tests {
             account: AccountName::global(),
             permissions: None,
         };
-        let patience = Duration::from_secs(1);
+        let timeout = Duration::from_secs(1);
         let limits =
-            SessionLimits { auth_timeout: patience, ping_interval: patience, ..SessionLimits::default() };
+            SessionLimits { auth_timeout: timeout, ping_interval: timeout, ..SessionLimits::default() };
         let server = Server::with(limits, AuthConfig { users: vec![ann], ..AuthConfig::default() });
         let mut others = Vec::new();
         for _ in 0..hashing_max() {
@@ -662,9 +661,9 @@ mod tests {
         let mut leaves = server.dial().await;
         leaves.send(connect).await;
 
-        tokio::time::sleep(patience * 2).await;
+        tokio::time::sleep(timeout * 2).await;
         drop(leaves);
-        wait_until("who left is not waited for", || server.sessions.connections().len() == 1).await;
+        wait_until("the client that left is removed", || server.sessions.connections().len() == 1).await;
         drop(others);
 
         stays.expect("PONG\r\n").await;

@@ -161,3 +161,8 @@ pub(crate) async fn wait_until(what: &str, mut is: impl FnMut() -> bool) {
     }
     panic!("never: {what}");
 }
+
+/// Accepts every client.
+pub(crate) fn open_authenticator() -> crate::auth::Authenticator {
+    crate::auth::Authenticator::new(AuthConfig::default(), crate::auth::hashing::Hashing::new(1))
+}

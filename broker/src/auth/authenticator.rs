@@ -1,0 +1,154 @@
+//! Authenticates the clients of a port, whatever their protocol.
+
+use std::sync::Arc;
+
+use crate::auth::cert_users::CertUserMap;
+use crate::auth::hashing::{Hashing, HashingPermit};
+use crate::auth::users::{AuthConfig, Credentials, Identity, Users};
+use crate::net::certificate::Certificate;
+
+/// The authentication settings of one port, until the next reload.
+pub struct Authenticator {
+    users: Arc<Users>,
+    /// Set if users are identified by their certificates.
+    cert_users: Option<CertUserMap>,
+    /// Shared by all ports of the node.
+    hashing: Arc<Hashing>,
+}
+
+/// The result of a check that never blocks.
+#[derive(Debug)]
+pub(crate) enum QuickCheck {
+    /// The client's identity, or `None` if it is rejected.
+    Decided(Option<Identity>),
+    /// Only [`Authenticator::check_hash`] can tell.
+    NeedsHashing,
+}
+
+impl Authenticator {
+    pub(crate) fn new(config: AuthConfig, hashing: Arc<Hashing>) -> Self {
+        let cert_users = config.maps_certificates.then(|| CertUserMap::new(&config.users));
+        Self { users: Arc::new(Users::new(config)), cert_users, hashing }
+    }
+
+    /// The settings that it enforces.
+    #[must_use]
+    pub fn config(&self) -> &AuthConfig {
+        &self.users.config
+    }
+
+    /// The identity of a client; `None` whatever is wrong with its credentials. `certificate` is the client's own, as
+    /// verified by TLS. Cancel safe.
+    pub async fn authenticate(
+        &self,
+        given: Credentials<'_>,
+        certificate: Option<&Certificate>,
+    ) -> Option<Identity> {
+        let given = self.with_cert_user(given, certificate)?;
+        match self.check_quickly(given) {
+            QuickCheck::Decided(identity) => identity,
+            QuickCheck::NeedsHashing => self.check_hash(given, self.hashing_permit().await).await,
+        }
+    }
+
+    /// The identity of a client that presents no credentials other than a certificate.
+    pub(crate) fn guest(&self, certificate: Option<&Certificate>) -> Option<Identity> {
+        let guest = self.config().anonymous()?;
+        if self.cert_users.is_none() {
+            return Some(guest);
+        }
+        let given = self.with_cert_user(Credentials::default(), certificate)?;
+        // No password was given, and an empty one is not checked against a hash.
+        if self.users.is_slow(&given) { None } else { self.users.identify(&given) }
+    }
+
+    /// Replaces the user with that of the certificate, if this port maps certificates. `None` if there is no such user.
+    pub(crate) fn with_cert_user<'a>(
+        &'a self,
+        given: Credentials<'a>,
+        certificate: Option<&Certificate>,
+    ) -> Option<Credentials<'a>> {
+        let Some(cert_users) = &self.cert_users else { return Some(given) };
+        Some(Credentials { user: cert_users.find(certificate?)?, ..given })
+    }
+
+    /// Checks plaintext secrets, and hashed ones that were verified before.
+    pub(crate) fn check_quickly(&self, given: Credentials<'_>) -> QuickCheck {
+        if !self.users.is_slow(&given) {
+            return QuickCheck::Decided(self.users.identify(&given));
+        }
+        let cached = self.users.identify_cached(&given);
+        cached.map_or(QuickCheck::NeedsHashing, |identity| QuickCheck::Decided(Some(identity)))
+    }
+
+    /// The current identity of a client that `before` authenticated as `user`, if its secret is unchanged.
+    pub(crate) fn check_unchanged(
+        &self,
+        before: &Self,
+        user: &str,
+        given: Credentials<'_>,
+    ) -> Option<Identity> {
+        self.users.reauthenticate_unchanged(&before.users, user, &given)
+    }
+
+    /// Waits for capacity to check a hash. Cancel safe.
+    pub(crate) async fn hashing_permit(&self) -> HashingPermit {
+        self.hashing.acquire().await
+    }
+
+    /// Checks a hashed secret on a blocking thread.
+    pub(crate) async fn check_hash(&self, given: Credentials<'_>, permit: HashingPermit) -> Option<Identity> {
+        // Another client of the same user may have verified the secret meanwhile.
+        if let Some(identity) = self.users.identify_cached(&given) {
+            return Some(identity);
+        }
+        let users = Arc::clone(&self.users);
+        let [user, password, token] = [given.user, given.password, given.token].map(str::to_owned);
+        let hashed = tokio::task::spawn_blocking(move || {
+            let identity = users.identify(&Credentials { user: &user, password: &password, token: &token });
+            // Hashing continues, and holds the permit, if the client disconnects.
+            drop(permit);
+            identity
+        });
+        hashed.await.ok()?
+    }
+
+    /// Whether a user of this name is configured.
+    pub(crate) fn has_user(&self, name: &str) -> bool {
+        self.users.user(name).is_some()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::frontend::nats::testing::user;
+
+    #[tokio::test]
+    async fn plain_and_hashed_passwords_authenticate() {
+        let users = vec![user("ann", "plain", "A"), user("bob", &bcrypt::hash("hashed", 4).unwrap(), "B")];
+        let authenticator =
+            Authenticator::new(AuthConfig { users, ..AuthConfig::default() }, Hashing::new(1));
+        let account = async |user, password| {
+            let identity = authenticator.authenticate(Credentials { user, password, token: "" }, None).await;
+            identity.map(|identity| identity.account.to_string())
+        };
+
+        assert_eq!(account("ann", "plain").await.as_deref(), Some("A"));
+        assert_eq!(account("bob", "plain").await, None);
+        assert_eq!(account("bob", "hashed").await.as_deref(), Some("B"));
+        assert_eq!(account("", "").await, None);
+    }
+
+    #[tokio::test]
+    async fn a_port_that_maps_certificates_rejects_a_client_without_one() {
+        let config = AuthConfig {
+            users: vec![user("ann", "", "A")],
+            maps_certificates: true,
+            ..AuthConfig::default()
+        };
+        let given = Credentials { user: "ann", ..Credentials::default() };
+
+        assert_eq!(Authenticator::new(config, Hashing::new(1)).authenticate(given, None).await, None);
+    }
+}
