@@ -1,5 +1,8 @@
 //! A client inside this process, without a socket. Publishers, peers and consumers treat it like any other
-//! subscriber, with the same pending limit and backpressure.
+//! subscriber, with the same pending limit and backpressure. One that acts for a user also publishes, with that user's
+//! permissions; [`Requester`] adds request and response.
+
+mod requester;
 
 use std::collections::VecDeque;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -7,22 +10,66 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
+use futures::future::{BoxFuture, FutureExt, join_all};
 use levee_protocol::ids::AccountName;
+use levee_protocol::subject::is_valid_literal;
 
+pub use self::requester::{Request, RequestError, Requester, Response};
+use crate::auth::permissions::PermissionChecker;
 use crate::router::encoding::Encoding;
 pub use crate::router::encoding::Received;
 use crate::router::outbound::Outbound;
-use crate::router::{ClientInfo, Router, Subscriber, Subscription};
+use crate::router::publisher::{self, Publisher};
+use crate::router::stage::Staged;
+use crate::router::{ClientInfo, InboundItem, MessageRef, Router, Subscriber, Subscription};
 
 /// Numbers of local clients, far from those of connections.
 static NEXT: AtomicU64 = AtomicU64::new(1 << 62);
 
+/// The user for which a local client acts.
+#[derive(Clone, Debug)]
+pub struct LocalUser {
+    /// Its identity and permissions. The client gets a number of its own.
+    pub client: ClientInfo,
+    /// The prefix of API requests that name this server's domain, if it has one.
+    pub domain_prefix: Option<Box<[u8]>>,
+    /// The limit on the header and payload of a message together.
+    pub max_payload: usize,
+}
+
+/// Why a local client may not publish a message.
+#[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
+pub enum Refusal {
+    /// The user's permissions deny the subject, or it is reserved.
+    #[error("the user may not publish to this subject")]
+    Subject,
+    /// The reply subject is reserved.
+    #[error("the reply subject is reserved")]
+    Reply,
+    /// The subject is too long, or has wildcards, white space or empty tokens.
+    #[error("invalid subject")]
+    InvalidSubject,
+    /// The message is larger than `max_payload`.
+    #[error("maximum payload exceeded")]
+    MaxPayload,
+}
+
 /// Subscriptions and the messages that arrived for them. Its own subscription ends when it is dropped.
 pub struct LocalClient {
     subscriber: SubscribeHandle,
-    _subscription: Option<LocalSubscription>,
+    subscription: Option<LocalSubscription>,
     outbound: Arc<Outbound>,
     ready: VecDeque<Received>,
+    /// Only for a client that acts for a user.
+    publishing: Option<Box<Publishing>>,
+}
+
+struct Publishing {
+    publisher: Publisher,
+    client: Arc<ClientInfo>,
+    max_payload: usize,
+    /// The messages since the last flush.
+    chunk: Vec<u8>,
 }
 
 impl LocalClient {
@@ -34,7 +81,22 @@ impl LocalClient {
         max_pending: usize,
     ) -> Self {
         let client = Self::without_subscription(router, max_pending);
-        Self { _subscription: Some(client.subscriber.subscribe(account, subject, b"", 1)), ..client }
+        Self { subscription: Some(client.subscriber.subscribe(account, subject, b"", 1)), ..client }
+    }
+
+    /// A client that publishes for a user. It is cut off if more than `max_pending` bytes are unread.
+    #[must_use]
+    pub fn connect(router: &Arc<Router>, user: LocalUser, max_pending: usize) -> Self {
+        let local = Self::without_subscription(router, max_pending);
+        let owner = &local.subscriber.owner;
+        let client = Arc::new(ClientInfo { cid: owner.cid, ..user.client });
+        owner.set_client(Arc::clone(&client));
+        let mut publisher = Publisher::new(Arc::clone(router), Arc::clone(owner));
+        publisher.account = Some(router.account(&client.account));
+        let guard = |permissions| Arc::new(PermissionChecker::new(permissions, user.domain_prefix.as_deref()));
+        publisher.set_guard(client.permissions.clone().map(guard));
+        let publishing = Publishing { publisher, client, max_payload: user.max_payload, chunk: Vec::new() };
+        Self { publishing: Some(Box::new(publishing)), ..local }
     }
 
     /// A client for the subscriptions that are made through [`Self::subscriber`].
@@ -46,7 +108,58 @@ impl LocalClient {
             Subscriber::new(ClientInfo::unnamed(cid, nowhere), Arc::clone(&outbound), Encoding::Structured);
         owner.headers.store(true, Ordering::Relaxed);
         let subscriber = SubscribeHandle { router: Arc::clone(router), owner };
-        Self { subscriber, _subscription: None, outbound, ready: VecDeque::new() }
+        Self { subscriber, subscription: None, outbound, ready: VecDeque::new(), publishing: None }
+    }
+
+    /// Subscribes to an inbox in the client's account, in place of its earlier subscription. Subscribe permissions do
+    /// not apply, so `inbox` must be chosen by this process and be unguessable.
+    pub fn listen(&mut self, inbox: &[u8]) {
+        let account = self.subscriber.owner.client().account.clone();
+        self.subscription = Some(self.subscriber.subscribe(&account, inbox, b"", 1));
+    }
+
+    /// Stages a message until [`Self::flush`]. A request that nothing receives gets "no responders". A client that acts
+    /// for no user may publish nothing.
+    pub fn publish(&mut self, message: MessageRef<'_>) -> Result<(), Refusal> {
+        let Publishing { publisher, max_payload, chunk, .. } =
+            self.publishing.as_deref_mut().ok_or(Refusal::Subject)?;
+        let MessageRef { subject, reply, header, payload } = message;
+        if !is_valid_literal(subject) {
+            return Err(Refusal::InvalidSubject);
+        }
+        if header.len() + payload.len() > *max_payload {
+            return Err(Refusal::MaxPayload);
+        }
+        if chunk.is_empty() {
+            publisher.refresh_routes();
+        }
+        let route = publisher.authorize(subject, reply).map_err(|refusal| match refusal {
+            publisher::Refusal::NoAccount | publisher::Refusal::Subject => Refusal::Subject,
+            publisher::Refusal::Reply => Refusal::Reply,
+        })?;
+        let item = InboundItem::append(chunk, message);
+        if publisher.publish(route, &Staged { message, to: subject, tail: &[] }, item, true).has_no_responders {
+            publisher.send_no_responders(subject, reply);
+        }
+        Ok(())
+    }
+
+    /// The size of the messages since the last flush.
+    #[must_use]
+    pub fn staged_bytes(&self) -> usize {
+        self.publishing.as_ref().map_or(0, |publishing| publishing.chunk.len())
+    }
+
+    /// Sends the staged messages. If a service is full, returns a future to await before publishing more.
+    #[must_use]
+    pub fn flush(&mut self) -> Option<BoxFuture<'static, ()>> {
+        let Publishing { publisher, client, chunk, .. } = self.publishing.as_deref_mut()?;
+        let mut full = Vec::new();
+        publisher.flush_messages();
+        publisher.stage.flush_sinks(client, &std::mem::take(chunk).into(), &mut full);
+        publisher.stage.flush_own();
+        full.extend(publisher.stage.take_drain());
+        (!full.is_empty()).then(|| join_all(full).map(drop).boxed())
     }
 
     /// A handle that adds subscriptions to this client.
@@ -60,7 +173,8 @@ impl LocalClient {
     }
 
     /// Whether the pending limit was exceeded. Later messages are lost.
-    pub(crate) fn has_overflowed(&self) -> bool {
+    #[must_use]
+    pub fn has_overflowed(&self) -> bool {
         self.outbound.ended().is_some()
     }
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use foldhash::fast::RandomState;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, FutureExt};
 use levee_protocol::ids::{AccountName, NodeId};
 use levee_protocol::wire::encode;
 
@@ -525,12 +525,13 @@ impl Stage {
     /// Waits, for a bounded time, for the most congested destination. True if NATS would call it a stall.
     pub(crate) async fn wait_for_drain(&mut self) -> bool {
         let Some(to) = self.congested.take() else { return false };
-        let pressure = to.pressure();
-        match to {
-            Congested::Subscriber(client) => client.outbound.wait_for_drain(pressure).await,
-            Congested::Link(link) => link.wait_for_drain(pressure).await,
-        }
-        pressure == Pressure::Hard
+        to.wait_for_drain().await == Pressure::Hard
+    }
+
+    /// Like [`Self::wait_for_drain`], for a publisher that does other work meanwhile. `None` if nothing is congested.
+    pub(crate) fn take_drain(&mut self) -> Option<BoxFuture<'static, ()>> {
+        let to = self.congested.take().filter(Congested::is_congested)?;
+        Some(to.wait_for_drain().map(drop).boxed())
     }
 
     /// Waits briefly for that destination to drain, for a producer that can wait again.
@@ -552,6 +553,16 @@ impl Congested {
             Self::Subscriber(client) => client.outbound.pressure(),
             Self::Link(link) => link.pressure(),
         }
+    }
+
+    /// Returns the pressure before the wait.
+    async fn wait_for_drain(self) -> Pressure {
+        let pressure = self.pressure();
+        match self {
+            Self::Subscriber(client) => client.outbound.wait_for_drain(pressure).await,
+            Self::Link(link) => link.wait_for_drain(pressure).await,
+        }
+        pressure
     }
 
     fn is_congested(&self) -> bool {
