@@ -69,7 +69,7 @@ impl Upgrades {
             settings: settings.clone(),
             listener_config: Arc::new(ArcSwap::from_pointee(listener)),
             encrypted,
-            gate: gate,
+            gate,
             handshakes: Arc::default(),
             handshakes_max: tcp::handshakes_max(),
         })

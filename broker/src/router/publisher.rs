@@ -188,11 +188,6 @@ impl Publisher {
     pub(crate) fn take_looked_up(&mut self) -> usize {
         self.routes.take_looked_up()
     }
-
-    /// Adds work that the frontend did itself, so that it yields in time.
-    pub(crate) fn add_looked_up(&mut self, count: usize) {
-        self.routes.add_looked_up(count);
-    }
 }
 
 /// Subjects of the system itself, which no client may use.
