@@ -1,10 +1,4 @@
-//! Listeners. Each turns connections into sessions or serves requests itself; none depends on streams or
-//! Raft.
-
-pub mod encrypted;
-pub mod listener;
-pub mod nats;
-pub mod websocket;
+//! What the servers of a cluster exchange about their clients: advertised URLs and connection counts.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -8,7 +8,6 @@ use levee_broker_core::permission::Permissions;
 use levee_protocol::ids::AccountName;
 use levee_protocol::wire::ServerInfo;
 
-use super::host_and_port;
 use crate::auth::users::{AuthConfig, Identity, Secret, User};
 use crate::config::connection_limits::SessionLimits;
 use crate::config::tls::Tls;
@@ -22,12 +21,12 @@ use crate::net::tcp;
 const NEVER: Duration = Duration::from_secs(100 * 365 * 86400);
 
 /// The URLs advertised to clients.
-pub(super) fn client_urls(config: &Config, addresses: &Addresses) -> Vec<String> {
+pub(crate) fn client_urls(config: &Config, addresses: &Addresses) -> Vec<String> {
     urls(config, config.client_advertise.as_deref(), &addresses.client)
 }
 
 /// The URLs advertised to WebSocket clients.
-pub(super) fn websocket_urls(config: &Config, addresses: &Addresses) -> Vec<String> {
+pub(crate) fn websocket_urls(config: &Config, addresses: &Addresses) -> Vec<String> {
     let listen = addresses.ws.as_ref().or(addresses.wss.as_ref());
     let Some((websocket, listen)) = config.websocket.as_ref().zip(listen) else { return Vec::new() };
     urls(config, websocket.advertise.as_deref(), listen)
@@ -53,7 +52,7 @@ fn urls(config: &Config, advertise: Option<&str>, listen: &Listen) -> Vec<String
     }
 }
 
-pub(super) fn session_limits(config: &Config) -> SessionLimits {
+pub(crate) fn session_limits(config: &Config) -> SessionLimits {
     let unlimited =
         |limit: Option<u64>| limit.map_or(0, |limit| usize::try_from(limit).unwrap_or(usize::MAX));
     SessionLimits {
@@ -76,7 +75,7 @@ pub(super) fn session_limits(config: &Config) -> SessionLimits {
 }
 
 /// The settings of the WebSocket listener, if any, including its authentication.
-pub(super) fn websocket_listener_config(
+pub(crate) fn websocket_listener_config(
     config: &Config,
     addresses: &Addresses,
     sessions: &Sessions,
@@ -99,7 +98,7 @@ pub(super) fn websocket_listener_config(
 
 /// The authentication settings for a port with this `tls`, limited to users whose connection types pass
 /// `may`.
-pub(super) fn auth(config: &Config, tls: Option<&Tls>, may: fn(ConnectionTypes) -> bool) -> AuthConfig {
+pub(crate) fn auth(config: &Config, tls: Option<&Tls>, may: fn(ConnectionTypes) -> bool) -> AuthConfig {
     // As on nats-server, a single user is not mapped from a certificate.
     let is_single = matches!(config.authorization, Authorization::User(_));
     let maps = !is_single && tls.is_some_and(|tls| tls.verify_and_map);
@@ -142,7 +141,7 @@ fn needs_certificate(config: &Config, login: &Login) -> bool {
         && (types.standard && maps(config.tls.as_ref()) || types.websocket && maps(of_websocket))
 }
 
-pub(super) fn server_info(
+pub(crate) fn server_info(
     config: &Config,
     addresses: &Addresses,
     server_id: &str,
@@ -175,5 +174,28 @@ pub(super) fn server_info(
         api_level: u64::from(levee_protocol::api::level::API_LEVEL),
         levee: LEVEE_VERSION.to_owned(),
         ..ServerInfo::default()
+    }
+}
+
+/// `host`, `host:port` or `[v6]:port`. An IPv6 address without a port needs no brackets.
+pub(crate) fn host_and_port(text: &str, default_port: u16) -> Listen {
+    let parts = text.rsplit_once(':').filter(|_| text.parse::<IpAddr>().is_err());
+    let parts = parts.and_then(|(host, port)| Some((host, port.parse().ok()?)));
+    let (host, port) = parts.unwrap_or((text, default_port));
+    Listen { host: host.trim_matches(['[', ']']).to_owned(), port }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_ipv6_address_is_advertised_with_the_port_of_the_listener_unless_it_has_one() {
+        let check =
+            |text: &str, advertised: &str| assert_eq!(host_and_port(text, 4222).to_string(), advertised);
+
+        check("[2001:db8::1]:80", "[2001:db8::1]:80");
+        check("[2001:db8::1]", "[2001:db8::1]:4222");
+        check("2001:db8::1", "[2001:db8::1]:4222");
     }
 }

@@ -1,6 +1,7 @@
 //! Starts the links to other sites, before the node has joined its cluster.
 
-use super::{StartError, resolve};
+use super::StartError;
+use super::listeners::resolve;
 use crate::auth::keyring::Keyring;
 use crate::config::Config;
 use crate::jetstream::JetStream;

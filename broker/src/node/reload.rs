@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{Node, clients, routes};
+use super::{Node, routes};
 use crate::account::Accounts;
 use crate::cluster::Credentials;
 use crate::config::{ActiveConfig, Config, ConfigError};
@@ -26,8 +26,8 @@ impl Reload<'_> {
     /// Applies the configuration and disconnects clients that are no longer authorized.
     pub fn apply(self) {
         let (node, config) = (self.node, Arc::new(self.config));
-        let in_force = ActiveConfig { config: Arc::clone(&config), since: node.sessions.now() };
-        let before = Arc::clone(&node.active_config.swap(Arc::new(in_force)).config);
+        let active = ActiveConfig { config: Arc::clone(&config), since: node.sessions.now() };
+        let before = Arc::clone(&node.active_config.swap(Arc::new(active)).config);
         for change in before.changes(&config) {
             tracing::info!("Reloaded: {change}");
         }
@@ -41,12 +41,9 @@ impl Reload<'_> {
             }
             jetstream.balancer().configure(&config);
         }
-        let entrance = clients::websocket_listener_config(&config, &node.addresses, &node.sessions);
-        if let Some((upgrades, entrance)) = node.upgrades.as_ref().zip(entrance) {
-            upgrades.set_listener_config(entrance);
+        for frontend in &node.frontends {
+            frontend.reload(&config);
         }
-        let auth = clients::auth(&config, config.tls.as_ref(), |types| types.standard);
-        node.sessions.change(clients::session_limits(&config), auth);
         if let Some(cluster) = config.cluster.as_ref().filter(|_| before.cluster != config.cluster) {
             node.peers.set_credentials(Credentials::new(cluster.authorization.as_ref(), &cluster.routes));
             node.peers.set_routes(routes(&config));

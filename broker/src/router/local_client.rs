@@ -93,7 +93,8 @@ impl LocalClient {
         owner.set_client(Arc::clone(&client));
         let mut publisher = Publisher::new(Arc::clone(router), Arc::clone(owner));
         publisher.account = Some(router.account(&client.account));
-        let guard = |permissions| Arc::new(PermissionChecker::new(permissions, user.domain_prefix.as_deref()));
+        let guard =
+            |permissions| Arc::new(PermissionChecker::new(permissions, user.domain_prefix.as_deref()));
         publisher.set_guard(client.permissions.clone().map(guard));
         let publishing = Publishing { publisher, client, max_payload: user.max_payload, chunk: Vec::new() };
         Self { publishing: Some(Box::new(publishing)), ..local }
@@ -138,7 +139,8 @@ impl LocalClient {
             publisher::Refusal::Reply => Refusal::Reply,
         })?;
         let item = InboundItem::append(chunk, message);
-        if publisher.publish(route, &Staged { message, to: subject, tail: &[] }, item, true).has_no_responders {
+        if publisher.publish(route, &Staged { message, to: subject, tail: &[] }, item, true).has_no_responders
+        {
             publisher.send_no_responders(subject, reply);
         }
         Ok(())

@@ -1,0 +1,34 @@
+//! Frontends: the protocols by which clients reach the router. None depends on streams or Raft.
+
+pub mod encrypted;
+mod gossip;
+pub mod listener;
+pub mod nats;
+pub(crate) mod nats_ports;
+pub(crate) mod settings;
+pub mod websocket;
+
+use std::time::Duration;
+
+use async_trait::async_trait;
+
+pub use self::gossip::{gossip_connect_urls, gossip_connected};
+use crate::config::Config;
+use crate::runtime::tasks;
+
+/// The lifecycle of a frontend. Its ports are open before the node's store is, so that a taken port changes nothing.
+#[async_trait]
+pub trait Frontend: Send + Sync {
+    /// Starts accepting clients. Called once, when the node is ready.
+    fn start(&mut self, tasks: &tasks::Scope);
+
+    /// Applies a validated configuration, and disconnects clients that it no longer authorizes.
+    fn reload(&self, config: &Config);
+
+    /// Lame duck mode: waits for `grace`, then disconnects the clients over `spread`. The node's
+    /// [`listener::AcceptGate`] is closed by then.
+    async fn drain(&self, grace: Duration, spread: Duration);
+
+    /// Disconnects all clients, and waits up to `timeout` for their output to be written.
+    async fn stop(&self, timeout: Duration);
+}
