@@ -13,6 +13,7 @@ mod rebalance;
 mod redrive;
 mod serve;
 mod site;
+mod table;
 mod tuning;
 mod upgrade;
 

@@ -11,7 +11,6 @@ mod rejoin;
 mod report;
 mod status;
 mod switchover;
-mod table;
 
 use std::collections::BTreeSet;
 use std::process::ExitCode;
@@ -23,6 +22,7 @@ use levee_protocol::subject::is_valid_literal;
 
 use crate::connection::Connection;
 use crate::progress::{self, Progress, Unit, Visibility};
+use crate::table;
 
 /// Streams that are worked on at a time.
 const CONCURRENCY: usize = 128;

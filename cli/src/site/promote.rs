@@ -3,9 +3,10 @@
 use anyhow::{Result, ensure};
 use levee_protocol::api::site::{PromoteRequest, Promoted, Replication, Role};
 
+use crate::site::Options;
 use crate::site::api::Snapshot;
 use crate::site::report::{Outcome, Report, Row};
-use crate::site::{Options, table};
+use crate::table;
 
 pub(super) async fn run(options: &Options) -> Result<()> {
     let (here, from) = (Snapshot::connect(&options.connection).await?, options.from.as_str());

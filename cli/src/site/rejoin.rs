@@ -6,7 +6,8 @@ use levee_protocol::api::site::{RejoinRequest, Rejoined, Replication, Role};
 use crate::site::api::Snapshot;
 use crate::site::protect::create_standby;
 use crate::site::report::{Outcome, Report, Row};
-use crate::site::{Options, catch_up, is_same_stream, table};
+use crate::site::{Options, catch_up, is_same_stream};
+use crate::table;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Rejoin {

@@ -4,7 +4,8 @@ use anyhow::{Result, ensure};
 use levee_protocol::api::site::{Lag, Rejoined, Replication};
 use serde::Serialize;
 
-use crate::site::{Options, table};
+use crate::site::Options;
+use crate::table;
 
 /// The names are those of the JSON output.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, Serialize)]

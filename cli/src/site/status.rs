@@ -7,7 +7,7 @@ use levee_protocol::api::site::{Lag, LinkStatus, Replication, Role, SiteStatus};
 use crate::connection::Connection;
 use crate::site::api::Snapshot;
 use crate::site::stream_name;
-use crate::site::table::{self, NONE};
+use crate::table::{self, NONE};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Status {

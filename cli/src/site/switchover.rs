@@ -9,7 +9,8 @@ use levee_protocol::api::site::{
 
 use crate::site::api::Snapshot;
 use crate::site::report::{Outcome, Report, Row};
-use crate::site::{Options, catch_up, is_same_stream, table};
+use crate::site::{Options, catch_up, is_same_stream};
+use crate::table;
 
 /// What is left to do for a stream.
 #[derive(Clone, Debug, Eq, PartialEq)]

@@ -8,10 +8,10 @@ use levee_protocol::api::site::Lag;
 use levee_protocol::time::Nanos;
 
 /// The cell for a value that does not apply.
-pub(super) const NONE: &str = "-";
+pub(crate) const NONE: &str = "-";
 
 /// Columns that are empty in all rows are left out.
-pub(super) fn render<const N: usize>(
+pub(crate) fn render<const N: usize>(
     header: [&str; N],
     rows: impl IntoIterator<Item = [String; N]>,
 ) -> String {
@@ -30,21 +30,21 @@ pub(super) fn render<const N: usize>(
 }
 
 /// Names and errors come from servers and their clients, and must not control the terminal.
-pub(super) fn printable(text: &str) -> String {
+pub(crate) fn printable(text: &str) -> String {
     text.chars().map(|char| if char.is_control() { char::REPLACEMENT_CHARACTER } else { char }).collect()
 }
 
 /// Writes to stdout. A closed pipe does not stop a failover halfway.
-pub(super) fn print(text: &str) {
+pub(crate) fn print(text: &str) {
     let _ = std::io::stdout().write_all(text.as_bytes());
 }
 
 /// `1 stream`, `1,200 messages`.
-pub(super) fn count(number: u64, noun: &str) -> String {
+pub(crate) fn count(number: u64, noun: &str) -> String {
     format!("{} {noun}{}", HumanCount(number), if number == 1 { "" } else { "s" })
 }
 
-pub(super) fn duration(span: Nanos) -> String {
+pub(crate) fn duration(span: Nanos) -> String {
     let span = span.to_std();
     match span.as_secs() {
         0 if span.as_millis() < 10 => format!("{:.1} ms", span.as_secs_f64() * 1000.0),
@@ -56,7 +56,7 @@ pub(super) fn duration(span: Nanos) -> String {
 }
 
 /// How far a copy was behind at the last contact.
-pub(super) fn lag(lag: Option<&Lag>) -> String {
+pub(crate) fn lag(lag: Option<&Lag>) -> String {
     match lag.filter(|lag| lag.last_contact.is_some()) {
         None => "unknown".to_owned(),
         Some(lag) if lag.messages == 0 => "0".to_owned(),
@@ -66,7 +66,7 @@ pub(super) fn lag(lag: Option<&Lag>) -> String {
     }
 }
 
-pub(super) fn last_contact(lag: Option<&Lag>) -> String {
+pub(crate) fn last_contact(lag: Option<&Lag>) -> String {
     lag.and_then(|lag| lag.last_contact)
         .map_or_else(|| "unknown".to_owned(), |ago| format!("{} ago", duration(ago)))
 }
