@@ -564,6 +564,12 @@ impl Node {
         &self.name
     }
 
+    /// The process id, while the node runs.
+    #[must_use]
+    pub fn pid(&self) -> Option<u32> {
+        self.child.as_ref().map(Child::id)
+    }
+
     /// `host:port` for clients.
     #[must_use]
     pub fn address(&self) -> &str {

@@ -21,35 +21,53 @@ pub fn is_within() -> bool {
     std::env::var_os(WITHIN).is_some()
 }
 
+/// Why no private network can be created here. `None` if one can.
+#[must_use]
+pub fn unavailable() -> Option<String> {
+    if !rustix::process::geteuid().is_root() {
+        return Some("only root may make network namespaces".into());
+    }
+    for tool in ["unshare", "nsenter", "ip"] {
+        if !["/usr/bin", "/usr/sbin", "/bin", "/sbin"].iter().any(|dir| Path::new(dir).join(tool).exists()) {
+            return Some(format!("there is no `{tool}` (packages util-linux and iproute2)"));
+        }
+    }
+    if !Command::new("unshare").args(["--net", "true"]).status().is_ok_and(|status| status.success()) {
+        return Some("this kernel, or this container, gives no network namespaces".into());
+    }
+    None
+}
+
 /// Runs one test of the calling suite inside a private network, or skips it if none can be created.
 ///
 /// # Errors
 /// When the test fails there.
 pub fn run_within(test: &str) -> Result<()> {
-    if !rustix::process::geteuid().is_root() {
-        return skip::missing(test, "only root may make network namespaces");
+    if let Some(why) = unavailable() {
+        return skip::missing(test, &why);
     }
-    for tool in ["unshare", "nsenter", "ip"] {
-        if !["/usr/bin", "/usr/sbin", "/bin", "/sbin"].iter().any(|dir| Path::new(dir).join(tool).exists()) {
-            return skip::missing(test, &format!("there is no `{tool}` (packages util-linux and iproute2)"));
-        }
-    }
-    if !Command::new("unshare").args(["--net", "true"]).status().is_ok_and(|status| status.success()) {
-        return skip::missing(test, "this kernel, or this container, gives no network namespaces");
-    }
-    let this = std::env::current_exe().context("where the tests are")?;
-    let done = Command::new("unshare")
-        .args(["--net", "--"])
-        .arg(this)
-        .args(["--exact", test, "--nocapture"])
-        .env(WITHIN, "1")
-        .output()
-        .context("unshare")?;
+    let done = command_within(test)?.output().context("unshare")?;
     let said = String::from_utf8_lossy(&done.stdout);
     println!("{said}{}", String::from_utf8_lossy(&done.stderr));
     ensure!(done.status.success(), "{test} failed within its network");
     ensure!(said.contains("1 passed"), "no test {test} ran within the network");
     Ok(())
+}
+
+/// Like [`run_within`], for a long test whose output must appear as it runs. Check [`unavailable`] first.
+///
+/// # Errors
+/// When the test fails there.
+pub fn run_within_uncaptured(test: &str) -> Result<()> {
+    ensure!(command_within(test)?.status().context("unshare")?.success(), "{test} failed within its network");
+    Ok(())
+}
+
+fn command_within(test: &str) -> Result<Command> {
+    let this = std::env::current_exe().context("where the tests are")?;
+    let mut command = Command::new("unshare");
+    command.args(["--net", "--"]).arg(this).args(["--exact", test, "--nocapture"]).env(WITHIN, "1");
+    Ok(command)
 }
 
 /// One network namespace per node.
