@@ -6,6 +6,7 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use rocksdb::{BottommostLevelCompaction, CompactOptions, properties};
@@ -29,6 +30,8 @@ pub(super) struct Wiped {
     segments: BTreeMap<u64, Usage>,
     /// Covers all write-ahead log files with lower numbers. A recycled file gets a new number.
     logs_below: u64,
+    /// The database of those files. A salvage replaces it by one with its own file numbers.
+    database: Weak<Database>,
 }
 
 impl RocksEngine {
@@ -42,6 +45,9 @@ impl RocksEngine {
         failpoints::reached(Failpoint::SegmentsWiped);
         // RocksDB recycles no log file while file deletions are disabled.
         let db = self.db();
+        if wiped.database.as_ptr() != Arc::as_ptr(&db) {
+            (wiped.database, wiped.logs_below) = (Arc::downgrade(&db), 0);
+        }
         db.disable_file_deletions()?;
         let logs_below = Self::wipe_logs(&db, wiped.logs_below);
         db.enable_file_deletions()?;
