@@ -287,7 +287,7 @@ mod tests {
 
     use super::*;
     use crate::engine::keys::Keyspace;
-    use crate::engine::{Durability, View};
+    use crate::engine::{Durability, Scan, View};
     use crate::options::Options;
 
     const SPACE: Keyspace = Keyspace { group: GroupId(16), generation: 0 };
@@ -348,7 +348,8 @@ mod tests {
         let mut cursor = engine.scan(Table::Blocks, &SPACE.range(), Scan::Forward);
         let rows = std::iter::from_fn(|| cursor.next().unwrap().map(|(_, value)| value.to_vec()));
         assert_eq!(rows.collect::<Vec<_>>(), [b"old", b"new"]);
-        let has_pointer = [1, 2, 3].map(|index| engine.pointer(&SPACE.numbered(index)).unwrap().is_some());
+        let has_pointer = [1, 2, 3]
+            .map(|index| RocksEngine::pointer(&engine.db(), &SPACE.numbered(index)).unwrap().is_some());
         assert_eq!(has_pointer, [true, false, false]);
     }
 }
