@@ -14,6 +14,7 @@ mod log;
 mod loss;
 mod metrics;
 mod options;
+mod read_only;
 mod repair;
 mod snapshot;
 mod storage;
@@ -36,6 +37,7 @@ pub use log::entry_row::kind;
 pub use log::group::{LogEntry, LogId, Sync};
 pub use loss::{Loss, Replaced};
 pub use options::{Options, Payloads};
+pub use read_only::{BlockCheck, DamagedFile, LogBounds, ReadOnlyStore};
 pub use repair::{
     Confirmed, Finding, Item, Offer, Relocation, RepairState, VerifyPosition, VerifyStep, Wanted,
 };

@@ -2,4 +2,5 @@
 
 pub(crate) mod checkpoints;
 pub(crate) mod log_store;
+mod position;
 pub(crate) mod state_machine;

@@ -33,7 +33,7 @@ use crate::failpoints::{self, Failpoint};
 
 pub(crate) use self::buffer::AlignedBuffer;
 pub(crate) use self::cleaning::Census;
-pub(crate) use self::segment::{Segment, WriteMode};
+pub(crate) use self::segment::{Segment, WriteMode, has_corrupt_header};
 pub(crate) use self::wipe::{LiveRanges, Usage, ValuePin};
 
 /// The target number of segments in a small log, and the ratio of the largest segment size to the smallest.

@@ -277,6 +277,14 @@ pub(super) fn file_path(dir: &Path, number: u64, writes: WriteMode) -> PathBuf {
     dir.join(format!("{number:020}.{}", writes.extension()))
 }
 
+/// Whether `path` is a segment whose header does not match its checksum. Its values may still be intact.
+pub(crate) fn has_corrupt_header(path: &Path) -> bool {
+    let mut head = [0; HEADER_BYTES];
+    parse_file_name(path).is_some()
+        && File::open(path).is_ok_and(|file| file.read_exact_at(&mut head, 0).is_ok())
+        && strip_checksum(&head).is_none()
+}
+
 /// Parses the number and kind from a segment's file name. Returns `None` for other files.
 pub(crate) fn parse_file_name(path: &Path) -> Option<(u64, WriteMode)> {
     let writes = WriteMode::ALL

@@ -34,9 +34,8 @@ use self::cursor::{BlocksCursor, RocksCursor, ValueReader, read_options};
 use self::database::Database;
 use self::inline::{InlineBlocks, InlineChange};
 pub(crate) use self::salvage::start::{Damage, mend, only_copy};
-#[allow(unused_imports, reason = "for the read-only store")]
-pub(crate) use self::salvage::{DamagedFile, ScrubPosition, open_best_effort};
 use self::salvage::{Salvages, start};
+pub(crate) use self::salvage::{ScrubPosition, open_best_effort};
 use self::scan::{Failed, Watched};
 pub(crate) use self::verify::{Verdict, close_gap, verify};
 pub(crate) use self::wal::Gap;

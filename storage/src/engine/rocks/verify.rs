@@ -18,7 +18,7 @@ use super::wal::{self, Gap};
 use super::{DATABASE_DIR, MARK_FILE, RocksEngine, VALUES_DIR, refused};
 use crate::engine::keys::{KeyRange, Table};
 use crate::engine::sync_mark::SyncMark;
-use crate::engine::{Cursor, DiskUsage, Durability, Engine, Scan, View, WriteSet};
+use crate::engine::{Cursor, DiskUsage, Durability, Engine, Scan, Value, View, WriteSet};
 use crate::error::Error;
 use crate::options::Options;
 use crate::values::ValueLog;
@@ -135,6 +135,10 @@ pub(crate) struct DryRun(pub(super) RocksEngine);
 impl View for DryRun {
     fn read(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Error> {
         self.0.read(table, key)
+    }
+
+    fn open_value(&self, table: Table, key: &[u8]) -> Result<Option<Value>, Error> {
+        self.0.open_value(table, key)
     }
 
     fn scan<'a>(&'a self, table: Table, range: &KeyRange, how: Scan) -> Box<dyn Cursor + 'a> {

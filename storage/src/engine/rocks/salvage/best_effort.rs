@@ -26,7 +26,6 @@ use crate::values::ValueLog;
 /// Opens the store in `dir` and returns its damaged files, the value log's apart. Groups that may lack rows
 /// because of a table file are marked as lost, but stay readable. With a damaged write-ahead log or MANIFEST,
 /// any group may lack its newest rows. `progress` gets the bytes of table files checked, and their total.
-#[allow(dead_code, reason = "for the read-only store")]
 pub(crate) fn open_best_effort(
     dir: &Path,
     options: &Options,
