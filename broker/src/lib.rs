@@ -10,6 +10,7 @@ pub mod jetstream;
 pub mod monitor;
 pub mod net;
 pub mod node;
+pub mod offline;
 pub mod router;
 pub mod runtime;
 pub mod site;

@@ -44,7 +44,7 @@ use crate::runtime::clock::Clock;
 use crate::runtime::rng::Rng;
 use crate::runtime::tasks;
 
-const NODE_ID_ROW: &str = "node_id";
+pub(crate) const NODE_ID_ROW: &str = "node_id";
 /// How long a stopping node waits, after transferring leadership, for work in flight: its groups' entries,
 /// and messages to slow clients.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);

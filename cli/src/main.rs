@@ -13,6 +13,7 @@ mod rebalance;
 mod redrive;
 mod serve;
 mod site;
+mod store;
 mod table;
 mod tuning;
 mod upgrade;
@@ -61,6 +62,9 @@ enum Command {
     /// Replicate streams between sites and fail over: status, protect, switchover, promote, rejoin.
     #[command(subcommand)]
     Site(Box<site::Site>),
+    /// Read the store of a stopped server, even a damaged one, without changing it: inspect, verify, export.
+    #[command(subcommand)]
+    Store(Box<store::Store>),
     /// Upgrade a cluster one server at a time: show its status, or finalize it.
     #[command(subcommand)]
     Upgrade(Box<upgrade::Upgrade>),
@@ -129,6 +133,7 @@ fn main() -> ExitCode {
         Some(Command::Migrate(migrate)) => migrate.run(),
         Some(Command::Redrive(redrive)) => redrive.run(),
         Some(Command::Site(site)) => site.run(),
+        Some(Command::Store(store)) => store.run(),
         Some(Command::Upgrade(upgrade)) => upgrade.run(),
         Some(Command::Serve { flags }) => serve::run(serve::Name::Levee, &program, flags.into_iter()),
         None => ExitCode::SUCCESS,

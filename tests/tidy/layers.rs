@@ -18,6 +18,7 @@ const LAYERS: &[&str] = &[
     "jetstream",
     "monitor",
     "node",
+    "offline",
 ];
 
 /// Imports that the order would allow but that are forbidden: JetStream reaches clients through the router.

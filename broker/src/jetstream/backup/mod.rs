@@ -48,7 +48,7 @@ const WAITING_MESSAGES_MAX: usize = 65_536;
 /// (`raft/src/transport/wire.rs`). It covers the largest `max_payload` plus headers added by streams, and a
 /// consumer with two million unacked messages. Lower configured limits do not apply: the stream's data may
 /// predate them.
-const ENTRY_BYTES_MAX: usize = 144 << 20;
+pub(crate) const ENTRY_BYTES_MAX: usize = 144 << 20;
 
 /// The transfers of this node.
 #[derive(Default)]

@@ -1,0 +1,187 @@
+//! Reads the store of a stopped server without changing it: what `levee store` inspects, verifies and exports.
+//!
+//! A stream is loaded from its last checkpoint, and the log entries behind it are applied in memory by the same rules as in a
+//! server. Damage never ends a run: it becomes a [`Problem`] in the [`Report`], and the run continues with whatever is still
+//! readable. Memory holds one stream's state at a time, and the storage caches.
+//!
+//! | file | contents |
+//! |---|---|
+//! | `catalog` | the server and its streams, from the meta group |
+//! | `log` | the walk over a group's log |
+//! | `stream` | one stream, rebuilt from its checkpoint and log |
+//! | `messages` | the walk over a stream's messages, around corrupt blocks |
+//! | `archive` | the directories that `nats stream restore` takes |
+//! | `report` | the result, which is also the JSON output |
+
+mod archive;
+mod catalog;
+mod log;
+mod messages;
+mod report;
+mod stream;
+
+use std::path::{Path, PathBuf};
+
+use levee_protocol::ids::GroupId;
+use levee_storage::{DamagedFile, ReadOnlyStore};
+
+use self::archive::Output;
+use self::catalog::{Catalog, Listed};
+use self::log::LogOptions;
+pub use self::report::{
+    ConsumerReport, Exported, LogReport, Problem, Report, Sequences, ServerReport, StreamReport,
+};
+use self::stream::StoredStream;
+
+const LACKS_ROWS: &str = "a damaged table file may have held some of its rows";
+
+/// What to do with a store.
+#[derive(Clone, Debug)]
+pub enum Task {
+    /// Lists its contents. Checks the table files, but reads no messages.
+    Inspect,
+    /// Reads every file, log entry and message.
+    Verify,
+    /// Writes an archive of each stream.
+    Export(Export),
+}
+
+/// The options of an export.
+#[derive(Clone, Debug)]
+pub struct Export {
+    /// The directory to create.
+    pub output: PathBuf,
+    /// Whether to stop at the last log entry that the server knew to be committed.
+    pub committed_only: bool,
+    /// Whether to leave the consumers out.
+    pub no_consumers: bool,
+}
+
+/// The streams to look at. An empty list selects all.
+#[derive(Clone, Debug, Default)]
+pub struct Selection {
+    /// Names of accounts.
+    pub accounts: Vec<String>,
+    /// Names of streams.
+    pub streams: Vec<String>,
+}
+
+/// How far the current step of a run is.
+#[derive(Clone, Copy, Debug)]
+pub struct Position<'a> {
+    /// What is being read.
+    pub what: &'a str,
+    /// Its bytes that are done.
+    pub done: u64,
+    /// All its bytes.
+    pub total: u64,
+}
+
+/// Why a run has no report.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// The directory is not a store, is in use, or cannot be read at all.
+    #[error(transparent)]
+    Store(#[from] levee_storage::Error),
+    /// The selection names an account or a stream that the store does not have.
+    #[error("the store has no {0}; `levee store inspect` lists what it has")]
+    NotFound(String),
+    /// The output directory exists.
+    #[error("{0} already exists; name a new directory")]
+    OutputExists(PathBuf),
+    /// The export would change the store.
+    #[error("{0} is inside the store, which must not change; name a directory elsewhere")]
+    OutputInStore(PathBuf),
+    /// The output cannot be written.
+    #[error("cannot write {path}: {error}")]
+    Write {
+        /// The file or directory.
+        path: PathBuf,
+        /// The error from the OS.
+        error: std::io::Error,
+    },
+}
+
+/// Runs a task on the store in `dir` or `dir/jetstream`. Blocks until it is done. No server can start on the store meanwhile.
+pub fn run(
+    dir: &Path,
+    task: &Task,
+    selection: &Selection,
+    progress: &mut dyn FnMut(Position<'_>),
+) -> Result<Report, Error> {
+    let nested = dir.join("jetstream");
+    let dir = if nested.is_dir() { &nested } else { dir };
+    if let Task::Export(export) = task {
+        Output::check(export, dir)?;
+    }
+    let store =
+        ReadOnlyStore::open(dir, &mut |done, total| progress(Position { what: "table files", done, total }))?;
+    let options = LogOptions {
+        checks_all: matches!(task, Task::Verify),
+        committed_only: matches!(task, Task::Export(export) if export.committed_only),
+    };
+    let mut problems: Vec<Problem> = store.damaged_files().iter().map(file_problem).collect();
+    let catalog = Catalog::load(&store, options, &mut problems);
+    let selected = catalog.select(&store, selection)?;
+    let output = match task {
+        Task::Export(export) => Some(Output::create(export)?),
+        Task::Inspect | Task::Verify => None,
+    };
+
+    let mut streams = Vec::new();
+    for (number, listed) in selected.iter().enumerate() {
+        let what = format!("{} ({} of {})", listed.name, number + 1, selected.len());
+        let mut progress = |done, total| progress(Position { what: &what, done, total });
+        progress(0, 0);
+        streams.push(read_stream(&store, listed, options, output.as_ref(), &mut progress)?);
+    }
+    let report = Report::new(catalog.server(&store), streams, problems);
+    if let Some(output) = output {
+        output.finish(&report)?;
+    }
+    Ok(report)
+}
+
+fn read_stream(
+    store: &ReadOnlyStore,
+    listed: &Listed,
+    options: LogOptions,
+    output: Option<&Output<'_>>,
+    progress: &mut dyn FnMut(u64, u64),
+) -> Result<StreamReport, Error> {
+    let mut report = listed.report();
+    if !listed.is_held {
+        return Ok(report);
+    }
+    if store.may_lack_rows(listed.group) {
+        report.problems.push(Problem::new(LACKS_ROWS.to_owned()));
+    }
+    let Some(stream) = StoredStream::load(store, listed, options, &mut report) else { return Ok(report) };
+    if let Some(output) = output {
+        output.export(&stream, listed, &mut report, progress)?;
+    } else if options.checks_all {
+        let read = messages::walk(&stream, progress, &mut |_, _| Ok(()))?;
+        report.problems.extend(read.problems);
+    }
+    Ok(report)
+}
+
+fn file_problem(file: &DamagedFile) -> Problem {
+    Problem { file: Some(file.path.clone()), ..Problem::new(file.reason.clone()) }
+}
+
+/// The text of a storage error without its advice for a running server.
+fn reason(error: &levee_storage::Error) -> String {
+    match error {
+        levee_storage::Error::Corruption { what, reason, .. } => format!("{what} is corrupt: {reason}"),
+        levee_storage::Error::LogGap { index, .. } => format!("log entry {index} is missing"),
+        other => other.to_string(),
+    }
+}
+
+/// The first log index that a group's checkpoint does not cover.
+fn after_checkpoint(store: &ReadOnlyStore, group: GroupId) -> Result<u64, String> {
+    let index =
+        levee_raft::Groups::checkpointed_index(store.storage(), group).map_err(|error| error.to_string())?;
+    Ok(index.map_or(0, |index| index + 1))
+}
