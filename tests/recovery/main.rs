@@ -7,6 +7,7 @@ mod full_disk;
 mod killed;
 mod load;
 mod moments;
+mod offline;
 mod old_store;
 mod power_cut;
 mod refused_start;

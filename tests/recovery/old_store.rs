@@ -15,7 +15,7 @@ use tokio::io::AsyncReadExt as _;
 
 const ARCHIVE: &[u8] = include_bytes!("old_store/store.tar.gz");
 const ANSWERS: &str = include_str!("old_store/answers.json");
-const ACCOUNTS: &str = include_str!("old_store/accounts.conf");
+pub(crate) const ACCOUNTS: &str = include_str!("old_store/accounts.conf");
 /// Longer strings are recorded as a length and a checksum.
 const TEXT_MAX: usize = 1024;
 
@@ -82,7 +82,7 @@ fn store_format(cluster: &Cluster) -> Result<String> {
     Ok(std::fs::read_to_string(cluster.node(0).store().join("jetstream/format"))?)
 }
 
-fn unpack(store: &Path) -> Result<()> {
+pub(crate) fn unpack(store: &Path) -> Result<()> {
     std::fs::create_dir_all(store)?;
     std::fs::write(store.join("store.tar.gz"), ARCHIVE)?;
     let status = Command::new("tar").args(["-xmzf", "store.tar.gz"]).current_dir(store).status()?;
