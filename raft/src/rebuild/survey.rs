@@ -90,7 +90,8 @@ fn request(group: GroupId, head: Bytes) -> Frame {
 async fn report(core: &Arc<GroupCore>) -> Result<Report, Error> {
     let is_intact = core.may_campaign() && *core.stopping.borrow() == Stopping::No;
     let Some(bounds) = core.bounds() else { return Ok(Report::Unbounded) };
-    if !is_intact {
+    // The store may know of a loss for which the replica has not been closed yet.
+    if !is_intact || run_blocking(|| core.storage.loss(core.id))?.is_some() {
         return Ok(Report::Bounded(bounds));
     }
     // Read after the log, and not from the metrics, which may lack a membership that the log already has.
