@@ -80,4 +80,6 @@ pub enum Call {
     OfferLeaders = 50,
     /// How much the peer can store, and the size of its replicas. Feature level 2.
     Capacity = 51,
+    /// Why the peer's replica of a stream cannot be rebuilt. Feature level 2.
+    OfflineReason = 70,
 }

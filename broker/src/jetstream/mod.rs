@@ -22,6 +22,7 @@ mod permits;
 pub(crate) mod proxy;
 pub mod quota;
 pub(crate) mod readiness;
+pub(crate) mod rebuild;
 pub mod remote_api;
 pub mod replicas;
 pub mod replication;
@@ -53,6 +54,7 @@ use crate::jetstream::meta::bootstrap::Bootstrap;
 use crate::jetstream::nodes::Nodes;
 use crate::jetstream::permits::Permits;
 use crate::jetstream::quota::Quota;
+use crate::jetstream::rebuild::Rebuilds;
 use crate::jetstream::replicas::Replicas;
 use crate::jetstream::stream::ingest::barrier::PendingBarriers;
 use crate::jetstream::stream::{LeaderHandle, Replica};
@@ -77,6 +79,7 @@ pub struct JetStream {
     /// Forwarded requests that may block on their stream.
     lanes: Lanes,
     replicas: Replicas,
+    rebuilds: Rebuilds,
     accounts: ArcSwap<Accounts>,
     quota: Quota,
     limits: Limits,
@@ -131,6 +134,7 @@ impl JetStream {
             balancer: Balancer::default(),
             permits: Permits::default(),
             replicas: Replicas::default(),
+            rebuilds: Rebuilds::default(),
             api_stats: ApiStats::default(),
         });
         jetstream.peers().set_clock(jetstream.clock.clone());
@@ -299,6 +303,11 @@ impl JetStream {
     #[must_use]
     pub fn replicas(&self) -> &Replicas {
         &self.replicas
+    }
+
+    /// The replicas that have lost state.
+    pub(crate) fn rebuilds(&self) -> &Rebuilds {
+        &self.rebuilds
     }
 
     /// Shorthand for [`Replicas::get`].

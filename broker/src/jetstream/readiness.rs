@@ -37,7 +37,10 @@ pub(crate) async fn wait(jetstream: &JetStream) {
         if missing == Some(0) || (!was_bound && is_new_cluster(jetstream, began)) {
             return;
         }
-        let is_outside = began.elapsed() < JOIN_TIMEOUT && is_waiting_to_join(jetstream);
+        // A blocked rebuild may last, and the health check must be able to say why.
+        let is_outside = began.elapsed() < JOIN_TIMEOUT
+            && is_waiting_to_join(jetstream)
+            && !jetstream.rebuilds().is_blocked(GroupId::META);
         if is_outside && !told && began.elapsed() >= PROGRESS_TIMEOUT {
             told = true;
             tracing::warn!(

@@ -7,6 +7,7 @@ use crate::jetstream::meta::bootstrap::Bootstrap;
 use crate::jetstream::meta::{join, reconcile};
 use crate::jetstream::mirror::origin;
 use crate::jetstream::proxy::catalog;
+use crate::jetstream::rebuild::offline;
 use crate::jetstream::stream::ingest::internal_publish;
 use crate::jetstream::stream::{adoption, remote_info};
 use crate::jetstream::{JetStream, api, balance, replication, upgrade};
@@ -23,5 +24,6 @@ pub(crate) fn register(jetstream: &Arc<JetStream>, bootstrap: &Arc<Bootstrap>) {
     adoption::register_rpcs(jetstream);
     restore::register_rpcs(jetstream);
     upgrade::register_rpcs(jetstream);
+    offline::register_rpcs(jetstream);
     balance::register_rpcs(jetstream);
 }

@@ -14,8 +14,8 @@ use crate::frontend::nats::Totals;
 use crate::runtime::metric_names::{
     CONNECTIONS, CONNECTIONS_TOTAL, DEAD_LETTERS, DISK_FULL, FORWARDS_REFUSED, IN_BYTES, IN_MSGS,
     LEADER_TRANSFERS, LEADERS_MISPLACED, OUT_BYTES, OUT_MSGS, PEER_DROPPED, PEER_PENDING, PEER_RECEIVED,
-    PEER_SENT, PEERS, REASON_BALANCE, REASON_TAGS, SLOW_CONSUMERS, STALE_CONNECTIONS, STALLS, STORAGE_FAILED,
-    STREAM_LEADERS, SUBSCRIPTIONS,
+    PEER_SENT, PEERS, REASON_BALANCE, REASON_TAGS, REBUILDS, REBUILDS_BLOCKED, REBUILDS_RUNNING,
+    SLOW_CONSUMERS, STALE_CONNECTIONS, STALLS, STORAGE_FAILED, STREAM_LEADERS, SUBSCRIPTIONS,
 };
 
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
@@ -50,14 +50,19 @@ pub fn install() {
         describe_gauge!(STREAM_LEADERS, "Streams that this server leads");
         describe_gauge!(LEADERS_MISPLACED, "Streams led here whose leader tags prefer another replica");
         describe_counter!(LEADER_TRANSFERS, "Leaderships that this server transferred by itself");
+        describe_gauge!(REBUILDS_RUNNING, "Replicas that have lost data and are being rebuilt");
+        describe_gauge!(REBUILDS_BLOCKED, "Replicas that have lost data and cannot be rebuilt now");
+        describe_counter!(REBUILDS, "Replicas that were rebuilt from their peers");
         // Shown from the start: Prometheus sees an increase only where there was a value before.
-        for rare in [FORWARDS_REFUSED, DEAD_LETTERS, DISK_FULL] {
+        for rare in [REBUILDS, FORWARDS_REFUSED, DEAD_LETTERS, DISK_FULL] {
             counter!(rare).increment(0);
         }
         for reason in [REASON_TAGS, REASON_BALANCE] {
             counter!(LEADER_TRANSFERS, "reason" => reason).increment(0);
         }
-        gauge!(STORAGE_FAILED).set(0.0);
+        for name in [STORAGE_FAILED, REBUILDS_RUNNING, REBUILDS_BLOCKED] {
+            gauge!(name).set(0.0);
+        }
         Some(handle)
     });
 }

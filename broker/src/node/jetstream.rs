@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
-use levee_protocol::ids::{GroupId, NodeId};
+use levee_protocol::ids::NodeId;
 use levee_raft::{Groups, GrpcTransport, JoinMode};
 use levee_storage::Storage;
 
@@ -15,11 +15,11 @@ use crate::config::stream_limits::Limits;
 use crate::config::{Addresses, Config};
 use crate::jetstream::meta::bootstrap::{Bootstrap, Membership, Origin};
 use crate::jetstream::meta::membership::{self, Leaving};
-use crate::jetstream::meta::{self, Meta, reconcile};
+use crate::jetstream::meta::{Meta, reconcile};
 use crate::jetstream::mirror::orphans;
 use crate::jetstream::quota::{self, Quota};
 use crate::jetstream::services::StreamServices;
-use crate::jetstream::{Identity, JetStream, balance, replication, rpcs, upgrade};
+use crate::jetstream::{Identity, JetStream, balance, rebuild, replication, rpcs, upgrade};
 use crate::router::Router;
 use crate::runtime::clock::Clock;
 use crate::runtime::rng::Rng;
@@ -138,16 +138,21 @@ async fn join(
         Origin::Promised => JoinMode::Promised,
         Origin::Invited => JoinMode::Joining,
     };
-    let machine = meta::machine::Machine::new(Arc::clone(jetstream.meta()));
-    let group = groups.open(GroupId::META, levee_storage::Sync::Always, Box::new(machine), join_mode).await?;
-    jetstream.meta().attach(group);
+    rebuild::meta::open(&jetstream, join_mode).await?;
     tasks::spawn("meta membership", membership::run(Arc::clone(&jetstream), uid));
     tasks::spawn("limits of the streams", quota::watch(Arc::clone(&jetstream)));
     tasks::spawn("remove orphaned consumers", orphans::run(Arc::downgrade(&jetstream)));
     tasks::spawn("reconcile streams", reconcile::run(Arc::clone(&jetstream)));
-    loop {
-        tokio::time::sleep(ANNOUNCE_INTERVAL).await;
-        jetstream.announce_all();
+    let announce = async {
+        loop {
+            tokio::time::sleep(ANNOUNCE_INTERVAL).await;
+            jetstream.announce_all();
+        }
+    };
+    // Cancel safe: the server stops when either ends.
+    tokio::select! {
+        error = rebuild::meta::follow_requests(&jetstream) => Err(error.into()),
+        never = announce => never,
     }
 }
 

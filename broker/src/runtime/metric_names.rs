@@ -48,6 +48,13 @@ pub const REASON_TAGS: &str = "leader_tags";
 /// The reason of a transfer that evens out leader counts.
 pub const REASON_BALANCE: &str = "balance";
 
+/// Replicas that have lost data and are being rebuilt.
+pub const REBUILDS_RUNNING: &str = "levee_rebuilds_running";
+/// Replicas that have lost data and cannot be rebuilt now.
+pub const REBUILDS_BLOCKED: &str = "levee_rebuilds_blocked";
+/// Completed rebuilds.
+pub const REBUILDS: &str = "levee_rebuilds_total";
+
 /// Writes that the store rejected for lack of space. The store updates it.
 pub const DISK_FULL: &str = "levee_storage_disk_full_refusals_total";
 /// Whether the store failed. The store updates it.

@@ -64,6 +64,7 @@ use crate::cluster::kinds::Forward;
 use crate::jetstream::api::context::{ApiResult, Context, non_retryable};
 use crate::jetstream::api::peer_call::call;
 use crate::jetstream::api::read_queue::Load;
+use crate::jetstream::rebuild::offline;
 use crate::jetstream::stream::{Leader, forward, no_responders};
 use crate::jetstream::{JetStream, advisory};
 use crate::router::Router;
@@ -232,7 +233,15 @@ async fn answer(
         Ok(answer) => answer,
         Err(error) => {
             jetstream.api_stats().record(caller.account, true);
-            parse(jetstream, subject)?.endpoint.failure(&error)
+            let request = parse(jetstream, subject)?;
+            let needs_stream =
+                matches!(request.endpoint.scope(), Scope::Stream | Scope::Consumer | Scope::Replica);
+            let offline = if needs_stream {
+                offline::error(jetstream, caller.account, request.stream).await
+            } else {
+                None
+            };
+            request.endpoint.failure(&offline.unwrap_or(error))
         }
     })
 }

@@ -47,7 +47,7 @@ impl ReplicatedMachine for Machine {
         // These commands compare subjects with those of all streams of the account.
         let may_take_long =
             matches!(command, MetaCommand::CreateStream { .. } | MetaCommand::UpdateStream { .. });
-        let applying = || self.meta.machine.write().apply(entry.index, &command);
+        let applying = || self.meta.write(|machine| machine.apply(entry.index, &command));
         let reply = if may_take_long { run_blocking(applying) } else { applying() };
         Ok(Box::new(reply))
     }
@@ -57,7 +57,7 @@ impl ReplicatedMachine for Machine {
     }
 
     fn checkpoint(&mut self, batch: &mut Batch) -> Result<(), Error> {
-        let rows = self.meta.machine.write().dirty_rows();
+        let rows = self.meta.write(MetaMachine::dirty_rows);
         write_rows(batch, GroupId::META, rows);
         Ok(())
     }
@@ -65,7 +65,7 @@ impl ReplicatedMachine for Machine {
     fn reload(&mut self) -> Result<(), Error> {
         let loaded = load(&self.meta.storage)?;
         require_store_format(&self.meta.storage, loaded.level())?;
-        *self.meta.machine.write() = loaded;
+        self.meta.write(|machine| *machine = loaded);
         self.meta.changed.send_modify(|count| *count += 1);
         Ok(())
     }

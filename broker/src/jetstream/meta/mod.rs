@@ -20,13 +20,15 @@ use levee_protocol::ids::GroupId;
 use levee_raft::{Group, ProposeError};
 use levee_storage::Storage;
 use levee_storage::kind::INLINE;
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 
 /// This node's copy of the meta state.
 pub struct Meta {
-    group: OnceLock<Group>,
+    group: OnceLock<Attached>,
     machine: RwLock<MetaMachine>,
+    /// While the replica is being rebuilt, the copy that it applies to instead of `machine`.
+    staged: Mutex<Option<MetaMachine>>,
     storage: Arc<Storage>,
     /// Counts changes of the machine.
     changed: watch::Sender<u64>,
@@ -34,28 +36,63 @@ pub struct Meta {
     caught_up: watch::Sender<bool>,
 }
 
+/// An opened meta group, and the one that replaced it in a rebuild. Closed groups are kept, so that readers
+/// need neither a lock nor a clone.
+struct Attached {
+    group: Group,
+    next: Box<OnceLock<Self>>,
+}
+
 impl Meta {
-    /// Loads the state as of the last checkpoint.
+    /// Loads the state as of the last checkpoint. It is empty if the store has lost it.
     pub fn load(storage: &Arc<Storage>) -> Result<Arc<Self>, levee_storage::Error> {
+        let machine = match machine::load(storage) {
+            Err(levee_storage::Error::Lost(_)) => MetaMachine::default(),
+            loaded => loaded?,
+        };
         Ok(Arc::new(Self {
             group: OnceLock::new(),
-            machine: RwLock::new(machine::load(storage)?),
+            machine: RwLock::new(machine),
+            staged: Mutex::new(None),
             storage: Arc::clone(storage),
             changed: watch::Sender::new(0),
             caught_up: watch::Sender::new(false),
         }))
     }
 
-    /// The meta group's Raft group, once it is open.
+    /// The meta group's Raft group, once it is open. During a rebuild this is the closed one.
     #[must_use]
     pub fn group(&self) -> Option<&Group> {
-        self.group.get()
+        std::iter::successors(self.group.get(), |attached| attached.next.get()).last().map(|last| &last.group)
     }
 
-    /// Attaches the opened group to the state.
+    /// Attaches the opened group to the state. A staged copy becomes the state.
     pub fn attach(&self, group: Group) {
-        assert!(self.group.set(group).is_ok(), "the meta group opens once");
+        let mut staged = self.staged.lock();
+        if let Some(rebuilt) = staged.take() {
+            *self.machine.write() = rebuilt;
+        }
+        drop(staged);
+        let mut slot = &self.group;
+        while let Some(attached) = slot.get() {
+            slot = &attached.next;
+        }
+        assert!(slot.set(Attached { group, next: Box::default() }).is_ok(), "one task opens the meta group");
         self.changed.send_modify(|count| *count += 1);
+    }
+
+    /// Makes the group that is opened next apply to a separate copy, until it is attached.
+    pub(crate) fn stage(&self) -> Result<(), levee_storage::Error> {
+        *self.staged.lock() = Some(machine::load(&self.storage)?);
+        Ok(())
+    }
+
+    /// Changes the copy that the group applies to.
+    fn write<T>(&self, change: impl FnOnce(&mut MetaMachine) -> T) -> T {
+        match &mut *self.staged.lock() {
+            Some(staged) => change(staged),
+            None => change(&mut self.machine.write()),
+        }
     }
 
     /// Reads the state.
@@ -93,21 +130,25 @@ impl Meta {
 
     /// Waits until this copy has caught up, and then notifies the watchers of `caught_up`.
     async fn catch_up(&self) {
-        let Some(group) = self.group.get() else { return };
-        let (mut changes, mut leadership) = (self.changes(), group.leadership());
-        while !group.is_current() {
+        let mut changes = self.changes();
+        // Looked up each time, because a rebuild replaces the group.
+        while let Some(group) = self.group() {
+            let mut leadership = group.leadership();
+            if group.is_current() {
+                self.caught_up.send_replace(true);
+                return;
+            }
             // Neither channel closes while this copy exists.
             tokio::select! {
                 _ = changes.changed() => {}
                 _ = leadership.changed() => {}
             }
         }
-        self.caught_up.send_replace(true);
     }
 
     /// Proposes a command and returns its reply. Fails on every node but the leader.
     pub async fn propose(&self, command: &MetaCommand) -> Result<MetaReply, ProposeError> {
-        let group = self.group.get().ok_or(ProposeError::NotLeader { leader: None })?;
+        let group = self.group().ok_or(ProposeError::NotLeader { leader: None })?;
         let (_, reply) = group.propose(INLINE, command.encode().into_bytes()).await?;
         Ok(*reply.downcast::<MetaReply>().expect("the meta machine answers with a MetaReply"))
     }

@@ -1,5 +1,6 @@
 //! Reconciles this node's stream replicas with the meta state: opens new ones, closes and deletes obsolete
-//! ones, and passes on changed assignments. It also resets diverged replicas of memory streams. Runs on every
+//! ones, and passes on changed assignments. It also resets diverged replicas of memory streams, and
+//! runs the rebuilds of replicas that have lost state. Runs on every
 //! node, driven by changes of the meta state.
 //!
 //! A replica that meta has moved elsewhere keeps voting until its group's leader removes it, and until then
@@ -25,6 +26,7 @@ use crate::cluster::kinds::Call;
 use crate::cluster::rpc::{self, Body, Malformed, Rpc};
 use crate::jetstream::JetStream;
 use crate::jetstream::meta::Meta;
+use crate::jetstream::rebuild::{self, stream::Next};
 use crate::jetstream::stream::Replica;
 use crate::jetstream::stream::leader::{self, Leader};
 use crate::jetstream::stream::machine::Machine;
@@ -105,14 +107,19 @@ pub async fn run(jetstream: Arc<JetStream>) {
             // Streams created from then on are known to be new.
             caught = caught_up.changed(), if !is_current => if caught.is_err() { return },
             overruled = jetstream.groups().wait_for_diverged() => again.extend(overruled),
+            lost = jetstream.rebuilds().wait_for_streams() => again.extend(lost),
             Some((group, is_open)) = opened.recv() => {
                 look.openings.ended(group, is_open);
+                if jetstream.rebuilds().problem(group).is_some() {
+                    look.openings.limit_backoff(group, rebuild::RETRY_MAX);
+                }
                 if !is_open {
                     // Its data is removed if meta unassigns it.
                     look.leftovers.insert(group);
                 }
                 // The assignment may have changed meanwhile.
-                if is_open { &mut again } else { &mut left }.insert(group);
+                let is_due = is_open || jetstream.rebuilds().is_requested(group);
+                if is_due { &mut again } else { &mut left }.insert(group);
             }
         }
     }
@@ -153,16 +160,9 @@ impl Openings {
         let (jetstream, turns, done) = (Arc::clone(jetstream), Arc::clone(&self.permits), self.done.clone());
         self.groups.insert(group);
         self.tasks.spawn("open a stream", async move {
-            let turn = turns.acquire().await;
-            let name = assignment.config.name.clone();
-            let opened = open(&jetstream, assignment).await;
-            if let Err(error) = &opened {
-                tracing::error!("stream '{name}' can't be opened on this server: {error}");
-            }
-            // Release the permit before sending: the receiver may be waiting for another node.
-            drop(turn);
+            let is_open = open_or_rebuild(&jetstream, assignment, &turns).await;
             // The receiver is gone when the node stops.
-            let _ = done.send((group, opened.is_ok())).await;
+            let _ = done.send((group, is_open)).await;
         });
         true
     }
@@ -173,6 +173,12 @@ impl Openings {
         if !is_open {
             let length = last.map_or(RETRY, |last| (last.length * 2).min(RETRY_MAX));
             self.backoffs.insert(group, OpenBackoff { length, until: clock::monotonic() + length });
+        }
+    }
+
+    fn limit_backoff(&mut self, group: GroupId, length_max: Duration) {
+        if let Some(pause) = self.backoffs.get_mut(&group).filter(|pause| pause.length > length_max) {
+            *pause = OpenBackoff { length: length_max, until: clock::monotonic() + length_max };
         }
     }
 
@@ -208,6 +214,16 @@ async fn reconcile_group(jetstream: &Arc<JetStream>, group: GroupId, look: &mut 
     if look.openings.groups.contains(&group) {
         // It is reconciled again once it is open.
         return true;
+    }
+    if jetstream.rebuilds().is_requested(group) {
+        let is_stored = jetstream.replica(group).is_some() || look.leftovers.contains(&group);
+        match assignment_of(jetstream.meta(), group).filter(|_| is_stored) {
+            Some(assignment) => {
+                look.openings.backoffs.remove(&group);
+                return look.openings.start(jetstream, assignment);
+            }
+            None => jetstream.rebuilds().forget(group),
+        }
     }
     if !close_if_moved(jetstream, group, look).await {
         return false;
@@ -406,6 +422,32 @@ fn update_assignment(replica: &Replica, assignment: StreamAssignment) {
     }
 }
 
+/// Opens a replica, after emptying it if it has lost state. Returns whether it is open.
+async fn open_or_rebuild(
+    jetstream: &Arc<JetStream>,
+    assignment: StreamAssignment,
+    turns: &Semaphore,
+) -> bool {
+    let opened = match rebuild::stream::prepare(jetstream, &assignment).await {
+        Ok(Next::Open) => {
+            let _turn = turns.acquire().await;
+            open(jetstream, assignment.clone()).await
+        }
+        Ok(Next::Keep) => return true,
+        Ok(Next::Retry) => return false,
+        Err(error) => Err(error.into()),
+    };
+    let Err(error) = opened else { return true };
+    tracing::error!("stream '{}' can't be opened on this server: {error}", assignment.config.name);
+    let error = match error {
+        OpenFailed::Storage(error) => levee_raft::Error::from(error),
+        OpenFailed::Raft(error) => error,
+        OpenFailed::Load(_) => return false,
+    };
+    rebuild::stream::request_if_lost(jetstream, &assignment, &error);
+    false
+}
+
 async fn open(jetstream: &Arc<JetStream>, assignment: StreamAssignment) -> Result<(), OpenFailed> {
     let group_id = assignment.group;
     let sync = match assignment.config.storage {
@@ -421,6 +463,7 @@ async fn open(jetstream: &Arc<JetStream>, assignment: StreamAssignment) -> Resul
         jetstream.groups().open(group_id, sync, Box::new(Machine::new(Arc::clone(&replica))), birth).await?;
     replica.attach(group);
     jetstream.replicas().insert(Arc::clone(&replica));
+    rebuild::stream::follow_progress(jetstream, &replica);
     leader::watch(jetstream, replica);
     Ok(())
 }
@@ -469,6 +512,7 @@ fn remove_deleted(jetstream: &Arc<JetStream>, group: GroupId, what: String, remo
 }
 
 async fn remove(jetstream: &JetStream, group: GroupId, what: &str) {
+    jetstream.rebuilds().forget(group);
     if let Err(error) = jetstream.groups().remove(group).await {
         tracing::error!("data of {what} could not be removed and still takes space: {error}");
     }

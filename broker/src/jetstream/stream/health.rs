@@ -85,6 +85,9 @@ pub(crate) fn problems(jetstream: &JetStream, question: &HealthQuery) -> Vec<Hea
     if !question.only_meta && !jetstream.storage().has_space(SpaceClass::Messages) {
         return of_jetstream("the disk is nearly full: this server stores no new messages");
     }
+    if let Some(reason) = jetstream.rebuilds().problem(GroupId::META) {
+        return of_jetstream(&format!("JetStream is not current with the meta leader: {reason}"));
+    }
     let meta = jetstream.meta().group().and_then(|group| Some((group, group.leader_seen()?)));
     let Some((meta, leader)) = meta else {
         return of_jetstream("JetStream has not established contact with a meta leader");
@@ -170,7 +173,7 @@ fn of_stream(jetstream: &JetStream, stream: &CheckedStream, question: &HealthQue
             replica_problem(jetstream, replica.group(), leader).map(str::to_owned)
         }
     };
-    if let Some(reason) = reason {
+    if let Some(reason) = jetstream.rebuilds().problem(*group).or(reason) {
         let error = format!("JetStream stream '{account} > {name}' is not current: {reason}");
         return Some(HealthProblem {
             account: Some(account.to_string()),
