@@ -7,12 +7,15 @@ use crate::quiesce::instance::Opening;
 /// Settings shared by all groups of a node. The defaults suit nodes of one site; change the times together.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Interval of node heartbeats, which nodes that share groups send each other. Default 200 ms.
+    /// Interval of node heartbeats, which nodes that share groups send each other. Default 100 ms.
     pub heartbeat: Duration,
+    /// The time after which the groups that an unresponsive node leads hold elections. At least three times `heartbeat`.
+    /// Default 400 ms.
+    pub failure_timeout: Duration,
     /// Minimum pause between two campaigns of a node in one group. Default 600 ms.
     pub election_min: Duration,
-    /// Maximum pause between two campaigns. Also the time after which an unresponsive node counts as down,
-    /// and the groups that it leads hold elections. At least three times `heartbeat`. Default 900 ms.
+    /// Maximum pause between two campaigns. Also the time after which an unresponsive node counts as down
+    /// for everything but elections. At least `failure_timeout`. Default 900 ms.
     pub election_max: Duration,
     /// Interval of a leader's heartbeats to its followers. Every group pays for these, and little depends on
     /// them: `heartbeat` detects dead and unresponsive nodes. A leader that sends nothing in its group for
@@ -77,7 +80,8 @@ pub struct Config {
 impl Default for Config {
     fn default() -> Self {
         Self {
-            heartbeat: Duration::from_millis(200),
+            heartbeat: Duration::from_millis(100),
+            failure_timeout: Duration::from_millis(400),
             election_min: Duration::from_millis(600),
             election_max: Duration::from_millis(900),
             group_heartbeat: Duration::from_secs(10),
@@ -106,6 +110,23 @@ impl Default for Config {
 }
 
 impl Config {
+    /// The defaults, with this `failure_timeout` and the times that depend on it.
+    #[must_use]
+    pub fn with_failure_timeout(failure_timeout: Duration) -> Self {
+        let default = Self::default();
+        let election_max = default.election_max.max(failure_timeout);
+        Self {
+            // Heartbeats also carry restarts and stopped groups, so they stay frequent.
+            heartbeat: (failure_timeout / 4).min(default.heartbeat * 2),
+            failure_timeout,
+            election_min: election_max * 2 / 3,
+            election_max,
+            quorum_lost_after: election_max * 2,
+            candidate_stagger: default.candidate_stagger.max(failure_timeout / 4),
+            ..default
+        }
+    }
+
     /// Derives openraft's configuration.
     pub(crate) fn openraft(&self, opening: Opening) -> openraft::Config {
         let millis = |span: Duration| u64::try_from(span.as_millis()).unwrap_or(u64::MAX);

@@ -23,6 +23,7 @@ mod pb {
 pub use config::Config;
 pub use election::leadership::Leadership;
 pub use error::{Error, ProposeError};
+pub use group::force::ElectionState;
 pub use group::outbox::{Outbox, Urgency};
 pub use group::proposals::{Outcome, Proposal, ProposalCallback};
 pub use group::read_index::ReadIndex;

@@ -1068,3 +1068,48 @@ fn set_free(cluster: &Cluster, numbers: &[u64], free: Option<u64>) {
         }
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_forced_replica_leads_with_its_whole_log_after_a_crash_and_takes_other_survivors_back() {
+    let mut cluster = Cluster::new(5, quick());
+    cluster.found(GROUP).await;
+    put_somewhere(&cluster, GROUP, "before").await;
+    cluster.converged(GROUP, 1).await;
+    let leader = cluster.leader(GROUP).await;
+    let followers: Vec<u64> = (1..=5).filter(|number| *number != leader).collect();
+    let (source, other) = (followers[0], followers[1]);
+    for lost in [leader, followers[2], followers[3]] {
+        cluster.kill(lost);
+    }
+
+    let group = cluster.nodes[&source].group(GROUP);
+    group.force_leadership(group.election_state().raft_term + 10).await.unwrap();
+    let disk = cluster.kill(source);
+    cluster.start(source, disk);
+    let group = cluster.nodes.get_mut(&source).unwrap().open(GROUP, JoinMode::Existing).await;
+
+    assert_eq!(cluster.leader(GROUP).await, source);
+    group.set_members(ids([source, other])).await.unwrap();
+    put(&group, "after").await.unwrap();
+    assert_eq!(cluster.converged(GROUP, 2).await, [payload("before"), payload("after")]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn followers_that_lose_contact_at_different_times_do_not_replace_their_leader() {
+    let mut cluster = Cluster::new(3, quick());
+    // A contact at time 0 would count as none.
+    tokio::time::sleep(quick().heartbeat).await;
+    cluster.found(GROUP).await;
+    put_somewhere(&cluster, GROUP, "before").await;
+    let leader = cluster.leader(GROUP).await;
+    let leadership = *cluster.nodes[&leader].group(GROUP).leadership().borrow();
+
+    for follower in (1..=3).filter(|number| *number != leader) {
+        cluster.network.partition(NodeId(leader), NodeId(follower));
+        tokio::time::sleep(quick().failure_timeout * 4).await;
+        cluster.network.heal();
+        tokio::time::sleep(quick().failure_timeout).await;
+    }
+
+    assert_eq!(*cluster.nodes[&leader].group(GROUP).leadership().borrow(), leadership);
+}

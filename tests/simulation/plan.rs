@@ -202,6 +202,7 @@ impl Plan {
             stream: stream(&mut rng),
             raft: Config {
                 heartbeat: if quick { millis(60) } else { millis(200) },
+                failure_timeout: if quick { millis(250) } else { millis(700) },
                 election_min: if quick { millis(250) } else { millis(600) },
                 election_max: if quick { millis(400) } else { millis(900) },
                 group_heartbeat: if quick { millis(500) } else { millis(5000) },

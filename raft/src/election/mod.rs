@@ -9,6 +9,7 @@
 //! Voters campaign one after another, in an order that differs per group. They run a pre-vote first, so a
 //! partitioned node cannot raise the term. Voters reject candidates while they still receive from the leader.
 
+mod defense;
 mod fitness;
 pub(crate) mod leadership;
 pub(crate) mod peers;
@@ -42,8 +43,6 @@ use crate::types::{Vote, is_quorum_of};
 
 /// Interval of the election loop.
 const ROUND: Duration = Duration::from_millis(50);
-/// Rounds that may be missed before this node counts as having been paused.
-const LATE_ROUNDS: u32 = 3;
 /// Rounds between scans of all groups; the other rounds check only marked groups. Work for quiesced groups is
 /// batched into such rounds, so thread wakeups and packets do not grow with the number of groups.
 const FULL_SCAN_EVERY: u32 = 20;
@@ -128,7 +127,6 @@ pub(crate) async fn run(groups: Weak<Groups>) {
     let mut stopped = Vec::new();
     let mut round = 0u32;
     let mut next_beat = Instant::now();
-    let mut last_round = Instant::now();
     let mut died = false;
     let mut is_majority_lost = false;
     // Whether any group has changed since `members` and `stopped` were computed.
@@ -136,10 +134,7 @@ pub(crate) async fn run(groups: Weak<Groups>) {
     loop {
         let Some(node) = groups.upgrade() else { return };
         let now = Instant::now();
-        if now - last_round > ROUND * LATE_ROUNDS {
-            node.peers.discount_pause(now - last_round);
-        }
-        last_round = now;
+        node.peers.discount_stall();
         let turned = node.peers.poll_changes();
         let restless = node.election_triggers.take();
         is_stale |= !restless.is_empty();
@@ -149,6 +144,11 @@ pub(crate) async fn run(groups: Weak<Groups>) {
             members = node.members();
             stopped = node.stopped();
             is_stale = false;
+        } else {
+            // A new member needs heartbeats before the next scan, or its silence would look like a failure.
+            members.extend(
+                restless.iter().filter_map(|id| node.group(*id)).flat_map(|group| group.0.other_members()),
+            );
         }
         if now >= next_beat {
             next_beat = now + node.config.heartbeat;
@@ -162,7 +162,7 @@ pub(crate) async fn run(groups: Weak<Groups>) {
             node.on_peer_up(peer);
         }
         node.send_group_heartbeats(round);
-        let is_calm = !is_majority_lost && members.iter().all(|member| node.peers.is_alive(*member));
+        let is_calm = !is_majority_lost && !members.iter().any(|member| node.peers.has_failed(*member));
         let calm_every = healthy_scan_every(&node.config);
         let (all_every, majority_every) =
             if is_calm { (calm_every, calm_every) } else { (FULL_SCAN_EVERY, QUORUM_CHECK_EVERY) };
@@ -196,12 +196,7 @@ impl Groups {
     /// All nodes that share a group with this one.
     fn members(&self) -> BTreeSet<NodeId> {
         let mut members = BTreeSet::new();
-        self.for_each(|group| {
-            let nodes =
-                |server: &ServerMetrics| server.membership_config.nodes().map(|(node, _)| *node).collect();
-            members.extend(group.0.instance.server(nodes).unwrap_or_else(Vec::new));
-        });
-        members.remove(&self.node());
+        self.for_each(|group| members.extend(group.0.other_members()));
         members
     }
 
@@ -359,9 +354,7 @@ impl Groups {
         }
         let gone = match seen.leader {
             Some(leader) if leader != core.node => {
-                let is_gone = !self.peers.is_alive(leader)
-                    || core.leader_lost_term.load(Ordering::Acquire) == seen.raft_term
-                    || self.suspects.contains(leader);
+                let is_gone = core.has_lost(leader, seen.raft_term, &self.suspects);
                 if !is_gone && core.has_leader_contact() {
                     return None;
                 }
@@ -382,7 +375,7 @@ impl Groups {
     /// Whether a quorum of the voters is reachable, counting this node.
     fn may_win(&self, server: &ServerMetrics) -> bool {
         let is_there =
-            |voter| voter == server.id || (self.peers.is_alive(voter) && !self.suspects.contains(voter));
+            |voter| voter == server.id || !(self.peers.has_failed(voter) || self.suspects.contains(voter));
         let mut configs = server.membership_config.membership().get_joint_config().iter();
         configs.all(|voters| is_quorum_of(voters, is_there))
     }
@@ -474,11 +467,24 @@ fn voters(server: &ServerMetrics) -> BTreeSet<NodeId> {
 }
 
 impl GroupCore {
+    fn other_members(&self) -> Vec<NodeId> {
+        let others = |server: &ServerMetrics| {
+            server
+                .membership_config
+                .nodes()
+                .map(|(node, _)| *node)
+                .filter(|node| *node != self.node)
+                .collect()
+        };
+        self.instance.server(others).unwrap_or_default()
+    }
+
     /// Records that `leader` no longer leads this group. Returns false if it was not the known leader.
     pub(crate) fn mark_leader_lost(&self, leader: NodeId) -> bool {
         let seen = *self.leadership.borrow();
         let did_lead = seen.leader == Some(leader) && leader != self.node;
         if did_lead {
+            self.is_leader_loss_tentative.store(false, Ordering::Release);
             self.leader_lost_term.store(seen.raft_term, Ordering::Release);
             self.election_triggers.mark(self.id);
         }
@@ -489,7 +495,20 @@ impl GroupCore {
     /// request predates its leadership.
     pub(crate) fn mark_leader_lost_if_candidate(&self, vote: &Vote) -> bool {
         let candidate = vote.leader_id();
-        candidate.term > self.leadership.borrow().raft_term && self.mark_leader_lost(candidate.node_id)
+        let raft_term = self.leadership.borrow().raft_term;
+        let is_lost = candidate.term > raft_term && self.mark_leader_lost(candidate.node_id);
+        if is_lost {
+            self.is_leader_loss_tentative.store(true, Ordering::Release);
+        }
+        is_lost
+    }
+
+    /// Handles an append of `raft_term`. Its leader has won after all, if a vote request made it seem lost.
+    pub(crate) fn revoke_tentative_loss(&self, raft_term: u64) {
+        if self.is_leader_loss_tentative.load(Ordering::Acquire) {
+            // Fails for the append of another term, which proves nothing.
+            let _ = self.leader_lost_term.compare_exchange(raft_term, 0, Ordering::AcqRel, Ordering::Relaxed);
+        }
     }
 
     /// Time since the leader's last request; `None` if none arrived since this node opened the group.

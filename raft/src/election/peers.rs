@@ -1,4 +1,4 @@
-//! Node liveness. Nodes that share groups exchange one heartbeat every few hundred milliseconds for all their
+//! Node liveness. Nodes that share groups exchange one heartbeat several times a second for all their
 //! groups together. Any other frame from a node counts as a heartbeat too.
 //!
 //! Safety does not depend on node heartbeats. They only let replicas decide when to campaign without frequent
@@ -14,7 +14,13 @@ use levee_protocol::ids::{GroupId, NodeId};
 use parking_lot::RwLock;
 use tokio::time::Instant;
 
+use crate::config::Config;
+use crate::election::ROUND;
 use crate::replication::codec::{Malformed, Reader, Writer as _};
+
+/// The most that one round of the election loop adds to a peer's silence. If the round takes longer, this node was stalled, and
+/// may not have read what the peer sent.
+const ROUND_MAX: Duration = ROUND.saturating_add(Duration::from_millis(10));
 
 /// The liveness of the other nodes.
 #[derive(Debug)]
@@ -22,6 +28,10 @@ pub(crate) struct Peers {
     start: Instant,
     /// Time without contact after which a node counts as down.
     timeout: Duration,
+    /// The shorter time after which it loses its leaderships.
+    failure_timeout: Duration,
+    /// When the election loop last ran, in milliseconds after `start`.
+    round_at: AtomicU64,
     /// A random id that changes with each start of this node.
     incarnation: u64,
     known: RwLock<HashMap<NodeId, Peer>>,
@@ -46,9 +56,16 @@ pub(crate) struct LivenessChanges {
 }
 
 impl Peers {
-    pub(crate) fn new(patience: Duration) -> Self {
+    pub(crate) fn new(config: &Config) -> Self {
         let incarnation = RandomState::new().hash_one("incarnation").max(1);
-        Self { start: Instant::now(), timeout: patience, incarnation, known: RwLock::default() }
+        Self {
+            start: Instant::now(),
+            timeout: config.election_max,
+            failure_timeout: config.failure_timeout,
+            round_at: AtomicU64::new(0),
+            incarnation,
+            known: RwLock::default(),
+        }
     }
 
     /// Records contact with the node.
@@ -77,21 +94,39 @@ impl Peers {
         self.since_contact(peer) < self.timeout
     }
 
-    /// Discounts a pause of this node: frames that peers sent meanwhile have not been read yet.
-    pub(crate) fn discount_pause(&self, span: Duration) {
-        let span = u64::try_from(span.as_millis()).unwrap_or(u64::MAX);
+    /// Whether the node has been silent for so long that the groups which it leads hold elections.
+    pub(crate) fn has_failed(&self, peer: NodeId) -> bool {
+        self.until_failed(peer).is_zero()
+    }
+
+    /// How much longer the node may stay silent before it has failed.
+    pub(crate) fn until_failed(&self, peer: NodeId) -> Duration {
+        // The caller may be the first task to run after a stall.
+        let stall = self.stall();
+        self.failure_timeout.saturating_sub(self.since_contact(peer).saturating_sub(stall))
+    }
+
+    /// Begins a round of the election loop. The time by which it is late does not count against any peer.
+    pub(crate) fn discount_stall(&self) {
+        let span = u64::try_from(self.stall().as_millis()).unwrap_or(u64::MAX);
         let now = self.millis();
         for known in self.known.read().values() {
             let heard = known.contact_at.load(Ordering::Relaxed);
             known.contact_at.fetch_max(heard.saturating_add(span).min(now), Ordering::Relaxed);
         }
+        self.round_at.store(now, Ordering::Release);
+    }
+
+    /// How overdue the next round of the election loop is.
+    fn stall(&self) -> Duration {
+        self.since(self.round_at.load(Ordering::Acquire)).saturating_sub(ROUND_MAX)
     }
 
     /// Returns the nodes that became unresponsive or responsive again since the last call.
     pub(crate) fn poll_changes(&self) -> LivenessChanges {
         let mut turned = LivenessChanges::default();
         for (peer, known) in self.known.read().iter() {
-            let is_silent = self.since(known.contact_at.load(Ordering::Relaxed)) >= self.timeout;
+            let is_silent = self.since(known.contact_at.load(Ordering::Relaxed)) >= self.failure_timeout;
             match (known.was_unresponsive.swap(is_silent, Ordering::Relaxed), is_silent) {
                 (false, true) => turned.unresponsive.push(*peer),
                 (true, false) => turned.recovered.push(*peer),
@@ -153,7 +188,7 @@ mod tests {
 
     #[test]
     fn a_node_heartbeat_round_trips() {
-        let peers = Peers::new(PATIENCE);
+        let peers = Peers::new(&Config::default());
         let stopped = [GroupId(3), GroupId(u64::MAX)];
 
         assert_eq!(
@@ -167,7 +202,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_node_is_alive_while_in_contact_and_each_change_is_reported_once() {
-        let peers = Peers::new(PATIENCE);
+        let peers = Peers::new(&Config::default());
         assert!(peers.is_alive(PEER), "a node that just started gives the others time");
         peers.record_contact(PEER);
         tokio::time::advance(PATIENCE).await;
@@ -184,18 +219,35 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_local_pause_does_not_make_peers_unresponsive() {
-        let peers = Peers::new(PATIENCE);
+        let peers = Peers::new(&Config::default());
         peers.record_contact(PEER);
         tokio::time::advance(PATIENCE * 3).await;
+        assert!(!peers.has_failed(PEER), "not even before the election loop has noticed the pause");
 
-        peers.discount_pause(PATIENCE * 3 - Duration::from_millis(100));
+        peers.discount_stall();
 
-        assert_eq!(peers.since_contact(PEER), Duration::from_millis(100));
+        assert_eq!(peers.since_contact(PEER), ROUND_MAX);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_silent_peer_fails_after_the_timeout_and_later_if_this_node_is_slow() {
+        let silence_until_failed = async |round: Duration| {
+            let (peers, began) = (Peers::new(&Config::default()), Instant::now());
+            peers.record_contact(PEER);
+            while !peers.has_failed(PEER) {
+                tokio::time::advance(round).await;
+                peers.discount_stall();
+            }
+            began.elapsed()
+        };
+
+        assert_eq!(silence_until_failed(ROUND).await, Config::default().failure_timeout);
+        assert_eq!(silence_until_failed(ROUND * 3).await, ROUND * 3 * 7);
     }
 
     #[test]
     fn another_process_under_the_same_name_is_noticed() {
-        let peers = Peers::new(PATIENCE);
+        let peers = Peers::new(&Config::default());
         peers.record_contact(PEER);
 
         assert_eq!(peers.record_heartbeat(PEER, 5), None);

@@ -69,6 +69,7 @@ impl GroupCore {
             self.current_from.store(0, Ordering::Release);
         }
         self.leader_contact_at.store(self.peers.millis(), Ordering::Relaxed);
+        self.revoke_tentative_loss(request.vote.leader_id().term);
         if self.current_from.load(Ordering::Relaxed) > 0 {
             return;
         }

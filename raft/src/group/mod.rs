@@ -1,5 +1,6 @@
 //! The handle to one group on this node: proposals, reads, leadership and membership changes.
 
+pub(crate) mod force;
 pub(crate) mod health;
 pub(crate) mod outbox;
 pub(crate) mod proposals;
@@ -71,6 +72,8 @@ pub(crate) struct GroupCore {
     pub(crate) quorum_lost_since: Mutex<Option<tokio::time::Instant>>,
     /// The term whose leader is known to no longer lead; 0 for none.
     pub(crate) leader_lost_term: AtomicU64,
+    /// Whether the only evidence of that is a vote request of the leader, which may predate its leadership.
+    pub(crate) is_leader_loss_tentative: AtomicBool,
     /// When the leader's last request arrived, in milliseconds of the `peers` clock; 0 if none has.
     pub(crate) leader_contact_at: AtomicU64,
     /// The next index to apply at which this replica counts as caught up with its leader; 0 while unknown.
@@ -434,6 +437,23 @@ impl Group {
         match self.0.raft().await?.change_membership(voters, false).await {
             Ok(_) => Ok(()),
             Err(error) => Err(self.change_refused(error)),
+        }
+    }
+
+    /// Makes exactly these members the voters. Omitted voters stay as learners. The new ones must have caught up.
+    pub async fn choose_voters(&self, voters: BTreeSet<NodeId>) -> Result<(), Error> {
+        self.wait_for_quorum_of(&voters).await?;
+        let changed = self.0.raft().await?.change_membership(voters, true).await;
+        changed.map(drop).map_err(|error| self.change_refused(error))
+    }
+
+    /// Whether this leader knows that a member is nearly caught up and has the latest membership.
+    #[must_use]
+    pub fn is_caught_up(&self, node: NodeId) -> bool {
+        match self.0.instance.running() {
+            Some(raft) => is_caught_up(&raft.metrics().borrow_watched(), node),
+            // A leader quiesces only when every member has its whole log.
+            None => self.0.has_member(node),
         }
     }
 

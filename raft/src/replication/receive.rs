@@ -301,7 +301,7 @@ fn pre_vote(
     group: &Arc<GroupCore>,
     from: NodeId,
     head: &[u8],
-    suspects: &Suspects,
+    suspects: &Arc<Suspects>,
 ) -> Result<HandlerFuture, Refused> {
     let (request, _) = codec::decode_vote_request(head)?;
     check_sender(&request.vote, from)?;
@@ -328,9 +328,14 @@ fn pre_vote(
         // The candidate is evidently not receiving this leader's heartbeats.
         group.send_heartbeat();
     }
-    let id = group.id;
+    let (id, voter, suspects) = (group.id, Arc::clone(group), Arc::clone(suspects));
     Ok(respond_resumed(group, move |raft| async move {
+        let is_defended = voter.defends_leader(&suspects).await;
         match raft.pre_vote(request).await {
+            Ok(response) if is_defended => {
+                let refusal = VoteResponse { vote_granted: false, ..response };
+                response_frame(id, Kind::PreVote, codec::encode_vote_response(&refusal))
+            }
             Ok(response) => response_frame(id, Kind::PreVote, codec::encode_vote_response(&response)),
             Err(error) => Failure::frame(id, &error),
         }

@@ -5,7 +5,7 @@
 //! one write. Calls are queued while a connection is being established. If it fails, or breaks later, all of
 //! them fail at once, and new calls fail until the next attempt.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::convert::Infallible;
 use std::future::{Ready, poll_fn, ready};
 use std::io;
@@ -68,6 +68,8 @@ struct Shared {
     node: NodeId,
     format: u32,
     cluster_uid: RwLock<String>,
+    /// The peers whose connections outlast the latest change of `cluster_uid`.
+    kept: watch::Sender<BTreeSet<NodeId>>,
     addresses: Arc<dyn AddressBook>,
     memory: Arc<BufferPool>,
     receiver: OnceLock<Weak<dyn Receiver>>,
@@ -126,6 +128,7 @@ impl GrpcTransport {
             node,
             format,
             cluster_uid: RwLock::new(cluster_uid),
+            kept: watch::Sender::default(),
             addresses,
             memory,
             receiver: OnceLock::new(),
@@ -137,6 +140,12 @@ impl GrpcTransport {
     /// Sets the cluster that this node belongs to, once it is known.
     pub fn set_cluster_uid(&self, cluster_uid: String) {
         *self.0.cluster_uid.write() = cluster_uid;
+    }
+
+    /// Moves this node to another cluster, and closes its connections to all peers but `kept`, which move along.
+    pub fn change_cluster_uid(&self, cluster_uid: String, kept: BTreeSet<NodeId>) {
+        self.set_cluster_uid(cluster_uid);
+        self.0.kept.send_replace(kept);
     }
 
     /// A server for the cluster port, tuned for high throughput from few peers.
@@ -214,6 +223,12 @@ impl Shared {
         Arc::clone(peer)
     }
 
+    /// Resolves when this node moves to another cluster without `peer`. Call it before a handshake reads the uid.
+    fn left_behind(&self, peer: NodeId) -> impl Future<Output = ()> + use<> {
+        let mut kept = self.kept.subscribe();
+        async move { while kept.changed().await.is_ok() && kept.borrow_and_update().contains(&peer) {} }
+    }
+
     fn receiver(&self) -> Option<Arc<dyn Receiver>> {
         self.receiver.get().and_then(Weak::upgrade)
     }
@@ -268,6 +283,7 @@ impl Dialer {
         let mut complained = false;
         loop {
             self.peer.open.store(true, Ordering::Release);
+            let left_behind = self.shared.left_behind(self.node);
             let error = match self.dial().await {
                 Ok((outbound, inbound)) => {
                     if !was_up || complained {
@@ -275,7 +291,10 @@ impl Dialer {
                     }
                     (was_up, complained, backoff) = (true, false, BACKOFF_FIRST);
                     self.shared.report_transition(self.node, PeerTransition::Up);
-                    self.exchange(outbound, inbound).await;
+                    tokio::select! {
+                        () = left_behind => {}
+                        () = self.exchange(outbound, inbound) => {}
+                    }
                     tracing::debug!(peer = %self.node, lane = ?self.lane, "connection lost");
                     // Redial at once: the result distinguishes a dead process from a network fault.
                     self.fail_queued();
@@ -616,6 +635,7 @@ impl RaftService {
             // This lasts only milliseconds while a cluster bootstraps, and the peer retries at once.
             return Err(Status::unavailable("this node does not know its cluster yet"));
         }
+        let left_behind = self.0.left_behind(Self::sender(request.metadata()).unwrap_or(self.0.node));
         let hello = self.check(request.metadata()).map_err(|reason| {
             let address = |remote: SocketAddr| SocketAddr::new(remote.ip().to_canonical(), remote.port());
             let remote =
@@ -633,6 +653,7 @@ impl RaftService {
         spawn("raft responses", async move {
             tokio::select! {
                 _ = stopped.wait_for(|stopped| *stopped) => {}
+                () = left_behind => {}
                 () = serve(hello.from, receiver, requests, answers) => {}
             }
         });
