@@ -24,6 +24,7 @@ impl JetStream {
                 self.directory.leaderless(group, leadership.raft_term, self.node());
             }
         }
+        self.forwarder.link_changed();
     }
 
     /// Sends a newly connected peer the groups that this node leads, and their storage usage.
@@ -58,6 +59,7 @@ impl JetStream {
     fn on_leader_announced(&self, group: GroupId, raft_term: u64, leader: NodeId) {
         if self.directory.leads(group, raft_term, leader) {
             self.pulls.notify_leader_change(group);
+            self.forwarder.link_changed();
         }
         // This node may have been the leader until it was removed from the group.
         if let Some(replica) = self.replica(group) {

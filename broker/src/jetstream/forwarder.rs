@@ -133,7 +133,7 @@ impl Forwarder {
         }
     }
 
-    /// A peer's link went down or was replaced: batches in flight on it are dealt with now, not at the next poll.
+    /// A peer's link or a stream's leader changed: batches in flight are dealt with now, not at the next poll.
     pub(crate) fn link_changed(&self) {
         self.wake.notify_one();
     }
@@ -239,7 +239,8 @@ impl Forwarder {
         Arc::clone(streams.active.entry(group).or_default())
     }
 
-    /// Moves one stream's batches on after its leader changed or time passed. True if it still holds some.
+    /// Moves one stream's batches on after its leader changed or time passed. True if some wait for a leader, or for
+    /// the receipts of a former one.
     fn check(&self, group: GroupId, stream: &Stream) -> bool {
         let mut pending = stream.pending.lock();
         if pending.is_idle() {
@@ -247,7 +248,8 @@ impl Forwarder {
         }
         let (was_holding, now) = (pending.is_holding(), clock::monotonic());
         let (destination, route) = self.route(group).unzip();
-        if pending.in_flight_to().is_some_and(|to| Some(to) != destination && self.is_lost(to)) {
+        let former = pending.in_flight_to().filter(|to| Some(*to) != destination);
+        if former.is_some_and(|to| self.is_lost(to) || (destination.is_some() && self.has_failed(to))) {
             pending.abandon_sent();
         }
         let mut sending = Sending { forwarder: self, group, route: route.as_ref() };
@@ -263,7 +265,16 @@ impl Forwarder {
             // Publishers wait for `pending`, which counts the same batches.
             drop(ingest.proceed(false));
         }
-        is_holding
+        is_holding || former.is_some()
+    }
+
+    /// Whether Raft's node heartbeats, which are more frequent than a link's, find a former destination unresponsive.
+    fn has_failed(&self, former: Destination) -> bool {
+        let Some(jetstream) = self.jetstream.upgrade().filter(|_| former.connection.is_some()) else {
+            return false;
+        };
+        // Only the members of the meta group are sure to exchange them.
+        *jetstream.meta().caught_up().borrow() && jetstream.groups().has_failed(former.node)
     }
 
     /// Whether a former destination will send no more receipts. One that is still connected does, and they are awaited:
