@@ -178,6 +178,18 @@ impl Servers {
         Ok(start)
     }
 
+    /// Suspends one server until [`Self::thaw`]. Its connections stay open.
+    pub fn freeze(&self, node: usize) -> anyhow::Result<Instant> {
+        let start = Instant::now();
+        self.signal(node, rustix::process::Signal::STOP)?;
+        Ok(start)
+    }
+
+    /// Lets a frozen server continue.
+    pub fn thaw(&self, node: usize) -> anyhow::Result<()> {
+        self.signal(node, rustix::process::Signal::CONT)
+    }
+
     /// Retries `ready` until it succeeds or times out.
     pub fn wait_until<T>(&self, ready: impl Fn(&Self) -> anyhow::Result<T>) -> anyhow::Result<T> {
         let deadline = Instant::now() + READY_WITHIN;
@@ -264,15 +276,17 @@ impl Servers {
         Ok(())
     }
 
+    fn signal(&self, node: usize, signal: rustix::process::Signal) -> anyhow::Result<()> {
+        let pid = rustix::process::Pid::from_child(&self.processes[node]);
+        rustix::process::kill_process(pid, signal).context("a server ended by itself")
+    }
+
     fn stop(&mut self, stop: Stop) -> anyhow::Result<()> {
         let signal = match stop {
             Stop::Gracefully => rustix::process::Signal::TERM,
             Stop::Killed => rustix::process::Signal::KILL,
         };
-        for process in &self.processes {
-            let pid = rustix::process::Pid::from_child(process);
-            rustix::process::kill_process(pid, signal).context("a server ended by itself")?;
-        }
+        (0..self.processes.len()).try_for_each(|node| self.signal(node, signal))?;
         for mut process in self.processes.drain(..) {
             process.wait()?;
         }
