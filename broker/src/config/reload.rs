@@ -81,6 +81,9 @@ impl Config {
         check_cluster_reload(cluster.as_ref(), new.cluster.as_ref())?;
         check_jetstream_reload(jetstream.as_ref(), new.jetstream.as_ref())?;
         check_links_reload(levee.links.as_ref(), new.levee.links.as_ref())?;
+        let [old_timeout, new_timeout] =
+            [levee, &new.levee].map(|levee| format_duration(levee.failure_timeout));
+        require_same_text("levee.failure_timeout", old_timeout, new_timeout)?;
         require_same_text("PidFile", path(pid_file), path(&new.pid_file))?;
         require_same_text("PortsFileDir", path(ports_file_dir), path(&new.ports_file_dir))
     }

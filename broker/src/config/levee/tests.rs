@@ -42,6 +42,18 @@ fn leaders_are_balanced_unless_that_is_turned_off() {
 }
 
 #[test]
+fn the_failure_timeout_has_limits_and_does_not_reload() {
+    let with = |timeout: &str| load(&format!("levee {{ failure_timeout: \"{timeout}\" }}"));
+    let (default, stretched) = (load("levee {}").unwrap(), with("2s").unwrap());
+
+    assert_eq!([&default, &stretched].map(|config| config.levee.failure_timeout.as_millis()), [400, 2000]);
+    assert!(default.may_become(&stretched).is_err());
+    check_refused(with("199ms"), "between 200ms and 10s");
+    check_refused(with("11s"), "between 200ms and 10s");
+    check_refused(with("soon"), "error parsing failure_timeout");
+}
+
+#[test]
 fn remotes_are_read_with_their_defaults() {
     let config = with_remotes(
         r#"{ site: west, urls: ["quic://w1:1", "quic://[::1]", "quic://w1:1/"], accounts: [SHOP], max_bandwidth: 100MB }
