@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use tokio::process::Command;
 use tokio::task::JoinHandle;
 
-use crate::moving::{is_levee, meta_voters};
+use crate::moving::{is_levee, meta_members};
 
 const LEADER_TAGS: &str = "levee.leader_tags";
 /// Pauses between a publisher's messages and between two polls of all leaders, to leave CPU for other tests.
@@ -246,7 +246,7 @@ async fn rebalance_fills_a_new_server_within_tags_and_capacity_and_leaders_follo
     let jetstream = "unique_tag: \"az:\"".to_owned();
     let mut cluster =
         Cluster::with(Setup { nodes: 4, started: 3, single, jetstream, ..Setup::default() }).await?;
-    meta_voters(&cluster, 3).await?;
+    meta_members(&cluster, 3).await?;
     let client = cluster.client(0).await?;
     let mut streams = create_plain(&client, 4).await?;
     streams.push(create(&client, "SSD", json!({ "placement": { "tags": ["ssd"] } })).await?);

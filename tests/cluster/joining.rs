@@ -12,7 +12,7 @@ use levee_tests::wait::{PATIENCE, wait_until};
 use levee_tests::workload::fill;
 use serde_json::Value;
 
-use crate::moving::{is_levee, meta_voters};
+use crate::moving::{is_levee, meta_members};
 
 fn replicated(name: &str) -> Config {
     Config {
@@ -114,7 +114,7 @@ async fn a_node_joins_though_the_leader_that_admits_it_is_killed() -> Result<()>
         cluster.answers(joins).await?;
         cluster.start(leads)?;
         cluster.answers(leads).await?;
-        meta_voters(&cluster, joins + 1).await?;
+        meta_members(&cluster, joins + 1).await?;
     }
 
     let client = cluster.client(4).await?;

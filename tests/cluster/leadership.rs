@@ -10,7 +10,7 @@ use levee_tests::cluster::{Cluster, Setup};
 use levee_tests::wait::{PATIENCE, wait_until};
 use serde_json::{Value, json};
 
-use crate::moving::meta_voters;
+use crate::moving::meta_members;
 
 /// The request timeout of some clients.
 const SOON: Duration = Duration::from_secs(2);
@@ -64,7 +64,7 @@ async fn streams_whose_server_is_gone_are_listed_and_counted_without_waiting_for
 #[tokio::test]
 async fn a_stream_without_a_quorum_can_be_inspected_and_is_not_missing() -> Result<()> {
     let mut cluster = Cluster::with(Setup { nodes: 5, ..Setup::default() }).await?;
-    meta_voters(&cluster, 5).await?;
+    meta_members(&cluster, 5).await?;
     let client = cluster.client(0).await?;
     let config = json!({ "name": "ORDERS", "subjects": ["ORDERS"], "num_replicas": 3 });
     api_ok(&client, "STREAM.CREATE.ORDERS", &config).await?;

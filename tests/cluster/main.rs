@@ -12,6 +12,7 @@ mod health;
 mod joining;
 mod leader_transfer;
 mod leadership;
+mod meta_voters;
 mod mirrors;
 mod moving;
 mod moving_at_random;

@@ -36,8 +36,8 @@ pub(crate) fn is_levee(test: &str) -> Result<bool> {
 }
 
 /// Waits until the meta group has this many voters, as seen by the first node.
-pub(crate) async fn meta_voters(cluster: &Cluster, wanted: usize) -> Result<()> {
-    wait_until(&format!("{wanted} nodes vote in the meta group"), PATIENCE, async || {
+pub(crate) async fn meta_members(cluster: &Cluster, wanted: usize) -> Result<()> {
+    wait_until(&format!("{wanted} nodes are in the meta group"), PATIENCE, async || {
         let jsz = cluster.node(0).monitoring("/jsz").await?;
         ensure!(jsz["meta_cluster"]["cluster_size"] == wanted, "{}", jsz["meta_cluster"]);
         Ok(Some(()))
@@ -295,14 +295,14 @@ async fn a_dead_node_is_removed_and_another_takes_its_place() -> Result<()> {
         Ok(Some(()))
     })
     .await?;
-    meta_voters(&cluster, 2).await?;
+    meta_members(&cluster, 2).await?;
     fill(&cluster, "KEPT", 50).await?;
 
     cluster.start(3)?;
     cluster.answers(3).await?;
     // Two of three are a quorum only if the new node is a voter in both groups.
     replicas_current(&client, "KEPT", 3).await?;
-    meta_voters(&cluster, 3).await?;
+    meta_members(&cluster, 3).await?;
     cluster.kill(1)?;
     let client = cluster.client(3).await?;
     let mut publisher = Publisher::new(cluster.any_client().await?, "KEPT.b".to_owned());

@@ -267,8 +267,10 @@ pub struct MetaFacts {
     pub leader: Option<String>,
     /// The other nodes. Only the leader knows their status.
     pub replicas: Vec<PeerInfo>,
-    /// Voters.
+    /// The number of voters and learners.
     pub size: usize,
+    /// The names of the voters, sorted.
+    pub voters: Vec<String>,
     /// Entries committed and not yet applied here.
     pub pending: u64,
 }

@@ -260,11 +260,16 @@ fn meta_facts(jetstream: &JetStream) -> Option<MetaFacts> {
         // It is not in the cluster yet.
         return Some(MetaFacts { cluster, ..MetaFacts::default() });
     };
+    let status = group.status();
+    let mut voters: Vec<String> =
+        group.stable_voters().into_iter().map(|node| jetstream.nodes().name(node)).collect();
+    voters.sort_unstable();
     Some(MetaFacts {
         cluster,
         leader: group.leader_seen().map(|leader| jetstream.nodes().name(leader)),
         replicas: members::others(jetstream, group),
-        size: group.stable_voters().len(),
+        size: status.voters.len() + status.learners.len(),
+        voters,
         pending: 0,
     })
 }

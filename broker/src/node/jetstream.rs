@@ -129,8 +129,9 @@ async fn join(
         unreachable!("belonging to a cluster is being a member")
     };
     jetstream.nodes().advertise_membership();
-    transport.set_cluster_uid(uid.clone());
-    let groups = Groups::new(jetstream.node(), storage, transport, levee_raft::Config::default());
+    transport.set_cluster_uid(uid);
+    let timing = levee_raft::Config::with_failure_timeout(config.levee.failure_timeout);
+    let groups = Groups::new(jetstream.node(), storage, transport, timing);
     jetstream.attach_groups(Arc::clone(&groups));
 
     let join_mode = match origin {
@@ -139,7 +140,7 @@ async fn join(
         Origin::Invited => JoinMode::Joining,
     };
     rebuild::meta::open(&jetstream, join_mode).await?;
-    tasks::spawn("meta membership", membership::run(Arc::clone(&jetstream), uid));
+    tasks::spawn("meta membership", membership::run(Arc::clone(&jetstream)));
     tasks::spawn("limits of the streams", quota::watch(Arc::clone(&jetstream)));
     tasks::spawn("remove orphaned consumers", orphans::run(Arc::downgrade(&jetstream)));
     tasks::spawn("reconcile streams", reconcile::run(Arc::clone(&jetstream)));

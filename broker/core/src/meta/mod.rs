@@ -12,6 +12,7 @@
 //! | `sites` | promotion and rejoin; sites whose new streams get standbys |
 //! | `level` | the feature level of the cluster and its streams |
 //! | `moves` | replica moves; node evacuation and removal |
+//! | [`voters`] | the choice of the nodes that vote in this group |
 //! | [`placement`] | the choice of replicas and a preferred leader |
 
 mod level;
@@ -21,6 +22,7 @@ pub mod placement;
 mod sites;
 mod state;
 mod streams;
+pub mod voters;
 
 #[cfg(test)]
 mod tests;

@@ -11,6 +11,7 @@ use levee_raft::Group;
 
 use crate::jetstream::api::context::{ApiResult, Context};
 use crate::jetstream::balance;
+use crate::jetstream::meta::voters;
 use crate::jetstream::stream::LeaderHandle;
 use crate::runtime::clock;
 
@@ -41,9 +42,35 @@ pub(super) async fn consumer(cx: &Context<'_>) -> ApiResult {
 
 pub(super) async fn meta(cx: &Context<'_>) -> ApiResult {
     let group = cx.jetstream.meta().group().ok_or_else(ApiError::not_available)?;
-    let to = successor(cx, group, &placement(cx)?, None).await?;
+    let placement = placement(cx)?;
+    let to = match successor(cx, group, &placement, None).await {
+        Ok(voter) => voter,
+        Err(error) => {
+            let learner = placed_learner(cx, group, &placement).ok_or(error)?;
+            voters::promote(cx.jetstream, group, learner).await.map_err(ApiError::raft_general)?;
+            learner
+        }
+    };
     group.transfer(to).await.map_err(ApiError::raft_general)?;
     Ok(cx.request.endpoint.success(&Done::OK))
+}
+
+/// A learner that is caught up and matches the placement.
+fn placed_learner(cx: &Context<'_>, group: &Group, placement: &Placement) -> Option<NodeId> {
+    let (nodes, meta) = (cx.jetstream.nodes(), cx.jetstream.meta());
+    group.status().learners.into_iter().find(|node| {
+        let is_wanted = match placement.preferred.as_str() {
+            "" => is_placed(cx, placement, *node),
+            name => nodes.name(*node) == name,
+        };
+        let is_member = meta.read(|machine| machine.node(*node).is_some());
+        is_wanted && is_member && nodes.is_connected(*node) && group.is_caught_up(*node)
+    })
+}
+
+fn is_placed(cx: &Context<'_>, Placement { cluster, tags, .. }: &Placement, node: NodeId) -> bool {
+    (cluster.is_empty() || *cluster == cx.jetstream.identity().cluster)
+        && cx.jetstream.meta().read(|machine| machine.has_tags(node, tags))
 }
 
 /// The requested placement of the next leader.
@@ -72,7 +99,7 @@ async fn transfer_stream_leadership(cx: &Context<'_>, led: &LeaderHandle, placem
 async fn successor(
     cx: &Context<'_>,
     group: &Group,
-    Placement { cluster, tags, preferred }: &Placement,
+    placement @ Placement { preferred, .. }: &Placement,
     by_tags: Option<NodeId>,
 ) -> Result<NodeId, ApiError> {
     if !preferred.is_empty() {
@@ -81,15 +108,12 @@ async fn successor(
             return Ok(node);
         }
     }
-    let is_placed = |node: NodeId| {
-        (cluster.is_empty() || *cluster == cx.jetstream.identity().cluster)
-            && cx.jetstream.meta().read(|machine| machine.has_tags(node, tags))
-    };
     let status = group.status();
     let followers = status.voters.iter().copied().filter(|node| *node != cx.jetstream.node());
     followers
         .filter(|node| {
-            cx.jetstream.peers().is_connected(*node) && (!preferred.is_empty() || is_placed(*node))
+            cx.jetstream.peers().is_connected(*node)
+                && (!preferred.is_empty() || is_placed(cx, placement, *node))
         })
         // The follower with most of the log takes over fastest.
         .max_by_key(|node| {

@@ -1,4 +1,4 @@
-//! Manages cluster membership on the meta leader. It invites new nodes, registers them and makes them voters,
+//! Manages cluster membership on the meta leader. It invites new nodes, registers them and adds them as learners,
 //! and decommissions removed nodes once they hold no data. It runs on every node but acts only on the leader,
 //! except for [`dial_members`], with which every node finds the others.
 
@@ -20,6 +20,7 @@ use crate::cluster::rpc::{self, Body, Malformed, Rpc};
 use crate::jetstream::meta::Meta;
 use crate::jetstream::meta::bootstrap::MembershipAdvert;
 use crate::jetstream::meta::join::InviteRpc;
+use crate::jetstream::meta::voters::Voters;
 use crate::jetstream::{JetStream, advisory, upgrade};
 use crate::runtime::{clock, tasks};
 
@@ -68,7 +69,8 @@ pub async fn dial_members(jetstream: Arc<JetStream>) {
 }
 
 /// Manages the membership for as long as the node runs.
-pub async fn run(jetstream: Arc<JetStream>, uid: String) {
+pub async fn run(jetstream: Arc<JetStream>) {
+    let mut voters = Voters::default();
     let mut refused = Refused::new();
     let mut filled = (Vec::new(), 0);
     let mut led = false;
@@ -83,8 +85,14 @@ pub async fn run(jetstream: Arc<JetStream>, uid: String) {
             advisory::meta_leadership(&jetstream, group);
         }
         led = leads;
+        if !leads {
+            voters = Voters::default();
+        }
         if leads && upgrade::start_new_cluster(&jetstream).await {
+            // A recovery changes it.
+            let uid = jetstream.nodes().cluster_uid().unwrap_or_default();
             admit_nodes(&jetstream, group, &uid, &mut refused).await;
+            voters.adjust(&jetstream, group).await;
             decommission_removed(&jetstream, group, &uid).await;
             add_missing_replicas(&jetstream, &mut filled).await;
         }
@@ -150,16 +158,13 @@ async fn admit_nodes(jetstream: &Arc<JetStream>, group: &Group, uid: &str, refus
         if !is_registered(jetstream.meta(), &node) && !register(jetstream, &node, refused).await {
             continue;
         }
-        // A node whose join was interrupted already votes, but the joint configuration needs a larger quorum
-        // until the change is completed.
-        if group.stable_voters().contains(&node.id) {
+        let GroupStatus { voters, learners, .. } = group.status();
+        if voters.contains(&node.id) || learners.contains(&node.id) {
             continue;
         }
         tracing::info!("server {} joins the JetStream meta group", node.name);
-        let mut voters = group.status().voters;
-        voters.insert(node.id);
         // Do not wait indefinitely for a node that dies while joining: others need to join, and it can retry.
-        match tokio::time::timeout(JOIN_TIMEOUT, group.change_voters(voters)).await {
+        match tokio::time::timeout(JOIN_TIMEOUT, group.add_learner(node.id)).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {
                 tracing::warn!("server {} could not join the meta group yet: {error}", node.name);

@@ -1,7 +1,8 @@
 //! The meta group on this node: the cluster's nodes, its streams, and their placement.
 //!
 //! [`machine`] applies committed commands. [`bootstrap`] forms the cluster, once in its lifetime.
-//! [`membership`] runs on the meta leader and adds nodes. [`reconcile`] runs on every node, and opens and
+//! [`membership`] runs on the meta leader and adds nodes, and `voters` decides which of them vote.
+//! [`reconcile`] runs on every node, and opens and
 //! closes stream replicas to match the meta state.
 
 pub mod bootstrap;
@@ -11,6 +12,7 @@ pub mod membership;
 pub mod reconcile;
 #[cfg(test)]
 pub(crate) mod testing;
+pub(crate) mod voters;
 
 use std::sync::{Arc, OnceLock};
 

@@ -118,7 +118,8 @@ fn replica_problem(jetstream: &JetStream, group: &Group, leader: NodeId) -> Opti
     if !group.is_current() || !group.keeps_up() {
         return Some("this replica is catching up");
     }
-    if !group.stable_voters().contains(&jetstream.node()) {
+    // Learners of the meta group may never vote.
+    if group.id() != GroupId::META && !group.stable_voters().contains(&jetstream.node()) {
         return Some("this replica does not vote yet");
     }
     // Without a link, publishes from this node's clients can't reach the leader.

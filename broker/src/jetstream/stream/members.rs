@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use levee_protocol::api::{ClusterInfo, DesiredCluster, DesiredOrigin, DesiredPeer, PeerInfo};
 use levee_protocol::command::meta::{Move, StreamAssignment};
-use levee_protocol::ids::NodeId;
+use levee_protocol::ids::{GroupId, NodeId};
 use levee_raft::Group;
 
 use crate::jetstream::Identity;
@@ -93,7 +93,11 @@ pub fn others(jetstream: &JetStream, group: &Group) -> Vec<PeerInfo> {
 #[must_use]
 pub fn followers(jetstream: &JetStream, group: &Group) -> Vec<PeerInfo> {
     let status = group.status();
-    let voters = group.stable_voters();
+    let mut voters = group.stable_voters();
+    if group.id() == GroupId::META {
+        // Its learners are not waiting to become voters.
+        voters.extend(&status.learners);
+    }
     let mut followers: Vec<PeerInfo> = status
         .replicas
         .iter()

@@ -175,7 +175,8 @@ pub(super) fn meta(meta: &MetaFacts) -> Value {
         out.insert("replicas".to_owned(), json!(meta.replicas));
     }
     out.insert("cluster_size".to_owned(), json!(meta.size));
-    out.insert("quorum_needed".to_owned(), json!(meta.size / 2 + 1));
+    out.insert("quorum_needed".to_owned(), json!(meta.voters.len() / 2 + 1));
+    out.insert("voters".to_owned(), json!(meta.voters));
     out.insert("pending".to_owned(), json!(meta.pending));
     Value::Object(out)
 }
