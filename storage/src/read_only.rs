@@ -135,7 +135,7 @@ impl ReadOnlyStore {
         &self.groups
     }
 
-    /// Whether a damaged table file, now or while the server ran, may have held rows of this group.
+    /// Whether a damaged file, now or while the server ran, may have held rows of this group.
     #[must_use]
     pub fn may_lack_rows(&self, group: GroupId) -> bool {
         self.lost.contains(&group)

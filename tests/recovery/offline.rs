@@ -1,7 +1,6 @@
 //! `levee store` on the stores of stopped servers, intact and damaged, and the restore of its exports by the `nats` CLI.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::SystemTime;
@@ -67,17 +66,17 @@ impl Run {
     }
 }
 
-/// The modification time of everything below `path`, and a hash of each file.
-fn contents(path: &Path) -> Result<BTreeMap<PathBuf, (SystemTime, u64)>> {
-    let (mut found, mut hasher) = (BTreeMap::new(), DefaultHasher::new());
+/// The modification time of everything below `path`, and the bytes of each file.
+fn contents(path: &Path) -> Result<BTreeMap<PathBuf, (SystemTime, Vec<u8>)>> {
+    let (mut found, mut bytes) = (BTreeMap::new(), Vec::new());
     if path.is_dir() {
         for entry in std::fs::read_dir(path)? {
             found.extend(contents(&entry?.path())?);
         }
     } else {
-        std::fs::read(path)?.hash(&mut hasher);
+        bytes = std::fs::read(path)?;
     }
-    found.insert(path.to_owned(), (path.metadata()?.modified()?, hasher.finish()));
+    found.insert(path.to_owned(), (path.metadata()?.modified()?, bytes));
     Ok(found)
 }
 
@@ -298,7 +297,9 @@ async fn a_damaged_value_log_or_manifest_is_named_and_everything_else_is_exporte
         ((1..=12).collect(), [relative(&copy, &segment)?].into())
     );
 
+    // A store that was set aside has no lock file.
     let copy = stopped.copy("manifest")?;
+    std::fs::remove_file(copy.join("LEVEE"))?;
     for (path, _) in disk::files(&copy)? {
         if text(&path)?.contains("MANIFEST-") {
             std::fs::remove_file(path)?;
@@ -319,7 +320,8 @@ async fn a_flipped_bit_in_any_table_file_is_named_and_no_message_is_dropped_sile
     let client = target.client(0).await?;
     let mut tables = disk::files(&stopped.cluster.node(0).store().join("jetstream/db"))?;
     tables.retain(|(path, _)| path.extension().is_some_and(|extension| extension == "sst"));
-    let mut restores = 0;
+    ensure!(tables.len() >= 5, "{tables:?}");
+    let mut incomplete = BTreeSet::new();
 
     for (table, _) in tables {
         let name = text(Path::new(table.file_name().context("a name")?))?;
@@ -327,9 +329,9 @@ async fn a_flipped_bit_in_any_table_file_is_named_and_no_message_is_dropped_sile
         let export = copy.with_extension("export");
         disk::flip(&copy.join("db").join(name), 10, 0)?;
 
-        Run::of("verify", &copy, &[])?.says(DAMAGED, &format!("db/{name}"))?;
-        let report = Run::unchecked("export", &copy, &[text(&export)?, "--json"])?.report(DAMAGED)?;
+        let report = Run::of("export", &copy, &[text(&export)?, "--json"])?.report(DAMAGED)?;
 
+        ensure!(report["problems"][0]["file"] == format!("db/{name}"), "{report:#}");
         for (name, expected) in &stopped.expected {
             let stream = stream(&report, name)?;
             let mut messages = Vec::new();
@@ -341,11 +343,12 @@ async fn a_flipped_bit_in_any_table_file_is_named_and_no_message_is_dropped_sile
             let expected = expected["messages"].as_array().context("messages")?;
             ensure!(messages.iter().all(|message| expected.contains(message)), "{stream:#}");
             ensure!(messages == *expected || stream["problems"] != json!([]), "{stream:#}");
-            restores += usize::from(messages == *expected);
+            incomplete.extend((messages != *expected).then(|| table.clone()));
         }
         std::fs::remove_dir_all(copy)?;
     }
-    ensure!(restores > 0, "no stream was restored in full");
+    // Only the pointers into the value log have no substitute, because the logs are still whole.
+    ensure!(incomplete.len() <= 1, "messages were lost with each of {incomplete:?}");
     Ok(())
 }
 

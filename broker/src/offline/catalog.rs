@@ -63,6 +63,13 @@ impl Catalog {
         options: LogOptions,
         problems: &mut Vec<Problem>,
     ) -> Result<(), Problem> {
+        if let Some(log) = StoredLog::instead_of_checkpoint(store, GroupId::META) {
+            let mut machine = MetaMachine::new();
+            if apply_all(&mut machine, &log).is_ok() {
+                (self.meta, self.log) = (Some(machine), Some(log.report()));
+                return Ok(());
+            }
+        }
         let loaded = meta::machine::load(store.storage()).map_err(|error| Problem::new(reason(&error)))?;
         let machine = self.meta.insert(loaded);
         let unapplied = after_checkpoint(store, GroupId::META).map_err(Problem::new)?;
@@ -74,15 +81,7 @@ impl Catalog {
         if options.checks_all {
             problems.extend(log.check_applied());
         }
-        // Also the unconfirmed entries: a stream that has data here was created, whatever the stored commit index says.
-        for index in log.to_apply(LogOptions { committed_only: false, ..options }) {
-            let stopped = |cause| log.stopped_at(index, cause);
-            let Some(payload) = log.command(index).map_err(stopped)? else { continue };
-            let command =
-                MetaCommand::decode(&payload).map_err(|error| stopped(Problem::new(error.to_string())))?;
-            machine.apply(index, &command);
-        }
-        Ok(())
+        apply_all(machine, &log)
     }
 
     /// The selected streams by account and name, and then those without an account.
@@ -165,6 +164,18 @@ impl Catalog {
             set_aside: store.set_aside().iter().map(|dir| dir.display().to_string()).collect(),
         }
     }
+}
+
+/// Applies the unconfirmed entries too: a stream that has data here was created, whatever the stored commit index says.
+fn apply_all(machine: &mut MetaMachine, log: &StoredLog<'_>) -> Result<(), Problem> {
+    for index in log.to_apply(LogOptions { checks_all: false, committed_only: false }) {
+        let stopped = |cause| log.stopped_at(index, cause);
+        let Some(payload) = log.command(index).map_err(stopped)? else { continue };
+        let command =
+            MetaCommand::decode(&payload).map_err(|error| stopped(Problem::new(error.to_string())))?;
+        machine.apply(index, &command);
+    }
+    Ok(())
 }
 
 impl Listed {

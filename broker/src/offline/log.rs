@@ -6,8 +6,8 @@ use bytes::Bytes;
 use levee_protocol::ids::GroupId;
 use levee_storage::{ReadOnlyStore, kind};
 
-use super::reason;
 use super::report::{LogReport, Problem};
+use super::{after_checkpoint, reason};
 
 /// Which part of a log is read.
 #[derive(Clone, Copy, Debug)]
@@ -40,6 +40,15 @@ impl<'a> StoredLog<'a> {
         let unconfirmed = bounds.committed.map_or(0, |index| index + 1).max(unapplied);
 
         Ok(Self { store, group, entries: bounds.first..bounds.end.max(unconfirmed), unapplied, unconfirmed })
+    }
+
+    /// The whole log, if a damaged table file may have taken rows of the group's checkpoint and no entry is purged yet.
+    /// Applying it to an empty state needs none of those rows.
+    pub(super) fn instead_of_checkpoint(store: &'a ReadOnlyStore, group: GroupId) -> Option<Self> {
+        let log = Self::open(store, group, 0).ok().filter(|_| store.may_lack_rows(group))?;
+        let covered = after_checkpoint(store, group).unwrap_or(0);
+        let log = Self { unconfirmed: log.unconfirmed.max(covered), ..log };
+        (log.continues_checkpoint() && log.entries.end >= covered.max(1)).then_some(log)
     }
 
     /// Counts every entry as committed, as it is in a group that has only ever had this voter.

@@ -33,7 +33,7 @@ pub use self::report::{
 };
 use self::stream::StoredStream;
 
-const LACKS_ROWS: &str = "a damaged table file may have held some of its rows";
+const LACKS_ROWS: &str = "it may have lost rows to a damaged file";
 
 /// What to do with a store.
 #[derive(Clone, Debug)]

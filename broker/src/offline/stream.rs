@@ -35,7 +35,8 @@ impl<'a> StoredStream<'a> {
         options: LogOptions,
         report: &mut StreamReport,
     ) -> Option<Self> {
-        let loaded = Self::replayed(store, listed, options, report);
+        let whole = Self::from_whole_log(store, listed, options, report);
+        let loaded = whole.map_or_else(|| Self::from_checkpoint(store, listed, options, report), Ok);
         let mut stream = loaded.map_err(|problem| report.problems.push(problem)).ok()?;
         if stream.has_state && store.last_indexed(&stream.messages) > stream.machine.last_seq() {
             report.problems.push(stream.lose_state("the checkpoint is older than the index of messages"));
@@ -47,7 +48,25 @@ impl<'a> StoredStream<'a> {
         Some(stream)
     }
 
-    fn replayed(
+    /// `None` if the checkpoint is to be used: it is intact, or the log cannot replace it.
+    fn from_whole_log(
+        store: &'a ReadOnlyStore,
+        listed: &Listed,
+        options: LogOptions,
+        report: &mut StreamReport,
+    ) -> Option<Self> {
+        let mut log = StoredLog::instead_of_checkpoint(store, listed.group)?;
+        if listed.is_sole_voter {
+            log.confirm_all();
+        }
+        let messages = store.storage().messages(listed.group).ok()?;
+        let mut stream = Self { store, messages, machine: StreamMachine::new(), has_state: true };
+        stream.apply_all(&log, log.to_apply(options), report).ok()?;
+        report.log = Some(log.report());
+        Some(stream)
+    }
+
+    fn from_checkpoint(
         store: &'a ReadOnlyStore,
         listed: &Listed,
         options: LogOptions,

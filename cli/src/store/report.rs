@@ -68,17 +68,14 @@ pub(super) fn inspected(report: &Report) -> String {
 
 pub(super) fn verified(report: &Report) -> String {
     let held = || report.streams.iter().filter(|stream| stream.held);
-    let messages: u64 = held().filter_map(|stream| stream.state.as_ref()).map(|state| state.messages).sum();
-    let checked = format!("{} with {}", count(held().count() as u64, "stream"), count(messages, "message"));
+    let streams = count(held().count() as u64, "stream");
     let summary = if report.damaged {
-        let damaged = held().filter(|stream| !stream.problems.is_empty()).count() as u64;
-        format!(
-            "The store is damaged. Of {checked}, {} damaged and {} unreadable.",
-            count(damaged, "stream") + if damaged == 1 { " is" } else { " are" },
-            count(unreadable(report), "message") + if unreadable(report) == 1 { " is" } else { " are" },
-        )
+        let damaged = held().filter(|stream| !stream.problems.is_empty()).count();
+        let unreadable = count(unreadable(report), "message");
+        format!("The store is damaged: {damaged} of {streams} affected, {unreadable} unreadable.")
     } else {
-        format!("Verified {checked}. No damage found.")
+        let messages = held().filter_map(|stream| stream.state.as_ref()).map(|state| state.messages).sum();
+        format!("Verified {streams} with {}. No damage found.", count(messages, "message"))
     };
     sections([problems(report), summary])
 }
