@@ -177,7 +177,7 @@ async fn a_stream_in_memory_shows_that_a_cut_loses_what_is_not_synced() -> Resul
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn files_of_purged_messages_go_after_the_purge_is_on_the_disk() -> Result<()> {
     const NAME: &str = "files_of_purged_messages_go_after_the_purge_is_on_the_disk";
-    const KEPT_FROM: u64 = 5900;
+    const KEPT_FROM: u64 = 3100;
     if !Program::subject()?.is_levee() {
         skip::not_claimed(NAME, "about Levee's own files");
         return Ok(());
@@ -190,30 +190,16 @@ async fn files_of_purged_messages_go_after_the_purge_is_on_the_disk() -> Result<
     let js = patient(site.cluster.client(0).await?);
     js.create_stream(config("BULK", 1)).await?;
     let mut last = 0;
-    // Each restart flushes the log to a file, and several are merged into one that can be deleted whole. The
-    // final messages move the end of the log far enough away from it.
-    for (starts, messages) in [(true, 600), (true, 600), (true, 600), (true, 600), (true, 600), (false, 3000)]
-    {
-        let js = patient(site.cluster.client(0).await?);
-        for _ in 0..messages {
-            let subject = if last < KEPT_FROM { "BULK.purged" } else { "BULK.kept" };
-            last = js.publish(subject, "x".repeat(3000).into()).await?.await?.sequence;
-        }
-        if starts {
-            site.cluster.kill_all(|| ())?;
-            site.cluster.start(0)?;
-            site.cluster.ready().await?;
-        }
+    // These are small writes, which are moved to the value log. Its first segment ends far enough before the
+    // entries that the Raft log retains.
+    while last < KEPT_FROM + 100 {
+        let subject = if last < KEPT_FROM { "BULK.purged" } else { "BULK.kept" };
+        last = js.publish(subject, "x".repeat(15 << 10).into()).await?.await?.sequence;
     }
-    let js = patient(site.cluster.client(0).await?);
     // Wait for the log to be purged as far as possible, which is not observable from outside.
     tokio::time::sleep(Duration::from_secs(3)).await;
-    let tables = site.disks[0].path().join("store/jetstream/db");
-    let bytes = || -> Result<u64> {
-        let tables =
-            files(&tables)?.into_iter().filter(|(path, _)| path.extension().is_some_and(|end| end == "sst"));
-        Ok(tables.map(|(_, bytes)| bytes).sum())
-    };
+    let segments = site.disks[0].path().join("store/jetstream/values");
+    let bytes = || -> Result<u64> { Ok(files(&segments)?.into_iter().map(|(_, bytes)| bytes).sum()) };
     let before = bytes()?;
     // A filtered purge visits each message. It is durable in the log and is reapplied after the cut.
     js.get_stream_no_info("BULK").await?.purge().filter("BULK.purged").await?;
