@@ -172,7 +172,7 @@ pub(crate) async fn reader(world: Arc<World>) {
         let (host, process) = &running[at];
         let stream = process.stream(StreamKind::Batches);
         if let Err(what) = inspect(stream)
-            && stream.replica.is_alive()
+            && !stream.replica.may_fail()
         {
             world.oracle.violated(format!("{}: {what}", host.id));
         }

@@ -1,7 +1,6 @@
 //! Connects the broker's consumer drivers to a simulated node.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -11,11 +10,10 @@ use levee_broker::jetstream::consumer::host::{Host, Published, StreamReplica};
 use levee_broker::router::RouteBatch;
 use levee_broker::runtime::clock::Clock;
 use levee_broker_core::consumer::{Advisory, DeadLetter, Ledger};
-use levee_broker_core::stream::{MessageView, PublishReply, ReadFailed, Reply, StreamMachine};
+use levee_broker_core::stream::{MessageView, PublishReply, Reply, StreamMachine};
 use levee_protocol::command::StreamCommand;
 use levee_protocol::ids::{ConsumerName, NodeId, Seq};
-use levee_protocol::record::summary::RecordSummary;
-use levee_protocol::record::{BlockBuilder, Record, RecordRef};
+use levee_protocol::record::BlockBuilder;
 use levee_protocol::time::Timestamp;
 use levee_raft::Group;
 use parking_lot::Mutex;
@@ -24,7 +22,6 @@ use tokio::sync::Notify;
 use crate::clients::{ProposalOutcome, propose};
 use crate::dispatcher::CheckedDispatcher;
 use crate::plan::InjectedBug;
-use crate::replica::Replica;
 use crate::streams::{Stream, StreamKind};
 use crate::world::World;
 
@@ -164,35 +161,6 @@ impl StreamReplica for LedStream {
     }
 
     fn read<T>(&self, look: impl FnOnce(&StreamMachine, &dyn MessageView) -> T) -> T {
-        let replica = &*self.stream.replica;
-        replica.read(|machine, view| look(machine, &CheckedView { view, replica }))
-    }
-}
-
-/// Reports failed reads, which a driver would only log and retry.
-struct CheckedView<'a> {
-    view: &'a dyn MessageView,
-    replica: &'a Replica,
-}
-
-impl MessageView for CheckedView<'_> {
-    fn record(&self, seq: Seq) -> Result<Option<Record>, ReadFailed> {
-        self.view.record(seq).inspect_err(|error| self.replica.unreadable(error))
-    }
-
-    fn scan(
-        &self,
-        from: Seq,
-        visit: &mut dyn FnMut(Seq, RecordRef<'_>) -> ControlFlow<()>,
-    ) -> Result<(), ReadFailed> {
-        self.view.scan(from, visit).inspect_err(|error| self.replica.unreadable(error))
-    }
-
-    fn outlines(
-        &self,
-        from: Seq,
-        visit: &mut dyn FnMut(Seq, RecordSummary<'_>) -> ControlFlow<()>,
-    ) -> Result<(), ReadFailed> {
-        self.view.outlines(from, visit).inspect_err(|error| self.replica.unreadable(error))
+        self.stream.replica.read(look)
     }
 }

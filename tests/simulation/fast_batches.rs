@@ -278,7 +278,9 @@ pub(crate) async fn reader(world: Arc<World>) {
         if stream.group.read_barrier().await.is_err() || !stream.replica.is_alive() {
             continue;
         }
-        if let Err(what) = look(stream, &responses) {
+        if let Err(what) = look(stream, &responses)
+            && !stream.replica.may_fail()
+        {
             world.oracle.violated(format!("{}: {what}", host.id));
         }
     }

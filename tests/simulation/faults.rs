@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use levee_storage::Table;
 
+use crate::bit_rot;
 use crate::end_to_end;
 use crate::peer_network::FaultRates;
 use crate::rng::Rng;
@@ -49,6 +50,8 @@ pub(crate) enum FaultKind {
     BrokenDisk,
     /// A disk is slow to sync.
     SlowDisk,
+    /// Bits flip in stored messages.
+    BitRot,
     /// A disk loses a synced block. Used only to test that the oracle notices.
     LostBlock,
 }
@@ -191,12 +194,13 @@ impl Fault {
                 host.disk.fail_after(None);
                 // A failed store reports the failure and rejects further writes; an operator restarts the
                 // node.
-                if host.process().is_some_and(|process| process.storage.failed().is_some()) {
+                if host.started().is_some_and(|process| process.storage.failed().is_some()) {
                     let loss = self.loss();
                     self.gone_for(&host, loss, 1000).await;
                 }
             }
             FaultKind::SlowDisk => self.slow_disk(&host).await,
+            FaultKind::BitRot => bit_rot::inject(&world, &host, &mut self.rng),
             FaultKind::LostBlock => {
                 host.disk.lose_row(Table::Blocks, self.rng.draw());
             }

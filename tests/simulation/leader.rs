@@ -111,11 +111,6 @@ impl Leader {
         self.tasks.lock().spawn(task);
     }
 
-    /// Whether the node's process and its store are still running.
-    pub(crate) fn is_alive(&self) -> bool {
-        self.stream.replica.is_alive()
-    }
-
     /// Whether a consumer has delivered and settled everything, and the log has recorded that.
     pub(crate) fn is_drained(&self, name: &ConsumerName) -> bool {
         let ConsumerHost { leadership, stream, .. } = self.consumers.host();

@@ -17,6 +17,7 @@
 #![allow(clippy::disallowed_methods, reason = "everything here runs in virtual time and in one thread")]
 
 mod atomic_batches;
+mod bit_rot;
 mod client_network;
 mod clients;
 mod consumer_host;
@@ -38,6 +39,7 @@ mod oracle;
 mod peer_network;
 mod plan;
 mod process;
+mod reopening;
 mod replica;
 mod restores;
 mod rng;
@@ -105,6 +107,25 @@ fn the_same_seed_writes_the_same_trace() {
             runs[1].trace_file().display()
         );
     }
+}
+
+#[test]
+fn flipped_bits_are_repaired_from_other_replicas() {
+    let seeds = (1..).filter(|seed| plan::Plan::draw(*seed, InjectedBug::None).bit_rot).take(2);
+    let runs: Vec<Run> = seeds.map(|seed| Run { label: "bit-rot", ..Run::of(seed) }).collect();
+
+    let ended = many(&runs);
+
+    let has_repaired = |summary: &str| summary.ends_with("items repaired") && !summary.contains(" 0 items");
+    assert!(
+        ended.iter().all(|ended| matches!(ended, Ended::Kept(summary) if has_repaired(summary))),
+        "{ended:?}"
+    );
+}
+
+#[test]
+fn the_oracle_notices_a_read_that_returns_corrupt_bytes() {
+    must_notice_in(2, InjectedBug::ChecksumsAreIgnored, &["returned corrupt bytes"]);
 }
 
 #[test]

@@ -16,6 +16,7 @@ use levee_protocol::wire::headers::HeaderBlock;
 use levee_raft::CommittedEntry;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 
+use crate::bit_rot::Contents;
 use crate::deliveries::{Copied, Deliveries, Expiry, Letters};
 use crate::model::{Expected, Model, Totals, Verdict};
 use crate::streams::StreamKind;
@@ -51,6 +52,8 @@ impl Violations {
 
 /// Records and checks the actions of one stream's replicas and the replies to its clients.
 pub(crate) struct Oracle {
+    /// The stream's messages, in runs with bit rot.
+    pub(crate) contents: Contents,
     which: StreamKind,
     trace: Arc<Trace>,
     verdicts: Arc<Violations>,
@@ -113,6 +116,7 @@ impl Oracle {
         attached: Option<Attached>,
     ) -> Self {
         Self {
+            contents: Contents::default(),
             which,
             trace: Arc::clone(&verdicts.trace),
             verdicts: Arc::clone(verdicts),

@@ -65,11 +65,13 @@ pub(crate) enum InjectedBug {
     AnswersAreEarly,
     /// Readers ignore gaps in the consumer sequence.
     GapsAreOverlooked,
+    /// Some reads return a message with a flipped bit.
+    ChecksumsAreIgnored,
 }
 
 impl InjectedBug {
     /// All variants.
-    pub(crate) const ALL: [Self; 23] = [
+    pub(crate) const ALL: [Self; 24] = [
         Self::None,
         Self::AckBeforeSync,
         Self::RetryWithoutId,
@@ -93,6 +95,7 @@ impl InjectedBug {
         Self::RestoreLeavesOut,
         Self::AnswersAreEarly,
         Self::GapsAreOverlooked,
+        Self::ChecksumsAreIgnored,
     ];
 
     /// The name used in file names and the environment.
@@ -121,6 +124,7 @@ impl InjectedBug {
             Self::RestoreLeavesOut => "restore-leaves-out",
             Self::AnswersAreEarly => "answers-are-early",
             Self::GapsAreOverlooked => "gaps-are-overlooked",
+            Self::ChecksumsAreIgnored => "checksums-are-ignored",
         }
     }
 }
@@ -152,6 +156,8 @@ pub(crate) struct Plan {
     pub(crate) asking: u64,
     /// Whether the nodes run the broker's real JetStream layer, with a stream that it serves.
     pub(crate) serves: bool,
+    /// Whether bits flip in stored messages.
+    pub(crate) bit_rot: bool,
     /// Timing and limits of the groups.
     pub(crate) raft: Config,
     /// The fault kinds to draw from; a kind that is listed twice is twice as likely.
@@ -238,6 +244,7 @@ impl Plan {
             client_loss: rng.pick(&[0, 0, 2, 10]),
             asking: 0,
             serves: false,
+            bit_rot: false,
             restores: rng.percent(40) || injected_bug == InjectedBug::RestoreLeavesOut,
             copies: rng.percent(50) || injected_bug == InjectedBug::OriginForgets || attaches(injected_bug),
             attached: Vec::new(),
@@ -246,6 +253,22 @@ impl Plan {
         .varied(&mut rng)
         .extended(&mut Rng::new(seed, "what else is in the plan"))
         .attached(&mut Rng::new(seed, "consumers made by hand"))
+        .with_bit_rot(&mut Rng::new(seed, "bit rot"))
+    }
+
+    /// Adds bit rot to some runs.
+    fn with_bit_rot(mut self, rng: &mut Rng) -> Self {
+        // The broker's own reads wait for a repair by blocking their thread, which is the only one here.
+        let is_drawn = rng.percent(35) && !self.serves && self.injected_bug == InjectedBug::None;
+        if !is_drawn && self.injected_bug != InjectedBug::ChecksumsAreIgnored {
+            return self;
+        }
+        // A repair may purge the log, so that snapshots are needed; see `draw`.
+        self.faults.retain(|fault| *fault != FaultKind::SlowDisk);
+        self.faults.extend(vec![FaultKind::BitRot; self.faults.len().div_ceil(2)]);
+        // The counter client computes sums from the leader's store, and cannot retry a failed read.
+        self.further.retain(|which| *which != StreamKind::Counters);
+        Self { bit_rot: true, repeats_exactly: false, ..self }
     }
 
     /// Enables further features in some runs.

@@ -13,6 +13,7 @@ use levee_protocol::time::{Nanos, Timestamp};
 use levee_raft::Group;
 
 use crate::atomic_batches;
+use crate::bit_rot;
 use crate::clients;
 use crate::consumer_resets;
 use crate::consumers;
@@ -135,6 +136,7 @@ async fn stages(world: &Arc<World>) -> Result<String, String> {
             ));
         }
     }
+    repair(world).await?;
     resume(world).await?;
     drain(world).await?;
     catch_up(world).await?;
@@ -151,12 +153,23 @@ async fn stages(world: &Arc<World>) -> Result<String, String> {
     for host in &world.hosts {
         world.start(host).await;
     }
+    // The power cut may have undone the deletion of a corrupt block.
+    repair(world).await?;
     converge(world).await?;
     inspect(world)?;
     for host in &world.hosts {
         world.crash(host, Loss::AllBut(0)).await;
     }
-    Ok(world.oracle.summary(world.trace.elapsed()))
+    let summary = world.oracle.summary(world.trace.elapsed());
+    Ok(if world.plan.bit_rot { format!("{summary}, {}", world.bit_rot.summary()) } else { summary })
+}
+
+/// Waits until no disk is corrupt.
+async fn repair(world: &World) -> Result<(), String> {
+    if !world.plan.bit_rot {
+        return Ok(());
+    }
+    bit_rot::wait_for_repairs(world).await.map_err(|problem| format!("{problem}; {}", describe_nodes(world)))
 }
 
 /// Creates the streams and consumers, and waits until every node has them.
@@ -383,8 +396,9 @@ fn inspect_stream(world: &World, which: StreamKind) -> Result<(), String> {
 }
 
 fn inspect_messages(stream: &Stream, live: &BTreeMap<u64, crate::model::Message>) -> Result<(), String> {
+    let messages = stream.replica.messages().map_err(|error| error.to_string())?;
     for (seq, message) in live {
-        let record = match stream.replica.messages.record(Seq(*seq)) {
+        let record = match messages.record(Seq(*seq)) {
             Ok(Some(record)) => record,
             Ok(None) => {
                 return Err(format!("message {seq} is not there: {}", clients::shown(&message.payload)));
@@ -400,9 +414,7 @@ fn inspect_messages(stream: &Stream, live: &BTreeMap<u64, crate::model::Message>
     }
     let mut scanned = Vec::new();
     let is_live = |seq| stream.replica.read(|machine, _| machine.is_live(seq));
-    stream
-        .replica
-        .messages
+    messages
         .scan(Seq(1), &mut |seq, _| {
             if is_live(seq) {
                 scanned.push(seq.0);
@@ -419,7 +431,7 @@ fn inspect_messages(stream: &Stream, live: &BTreeMap<u64, crate::model::Message>
 /// Describes every node's state, for a failure message.
 fn describe_nodes(world: &World) -> String {
     let one = |host: &Arc<crate::world::Host>| {
-        let Some(process) = host.process() else { return format!("{} does not run", host.id) };
+        let Some(process) = host.started() else { return format!("{} does not run", host.id) };
         let own = process.streams().map(|stream| (stream.which.name(), stream.group.clone()));
         let served = process.jetstream().into_iter().flat_map(|node| end_to_end::groups(node));
         let groups = own.chain(served).map(|(name, group)| describe_group(&process, name, &group));

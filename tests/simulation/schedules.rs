@@ -166,7 +166,7 @@ fn due(leader: &Leader) -> Option<Block> {
     match stream.replica.read(|machine, view| machine.due_schedules(now, view)) {
         Ok(block) => block,
         Err(error) => {
-            if leader.is_alive() {
+            if !stream.replica.may_fail() {
                 world.oracle.violated(format!("schedules of {} can't be read: {error}", host.id));
             }
             None

@@ -11,8 +11,9 @@ use levee_protocol::time::{Nanos, Timestamp};
 use levee_raft::{Groups, JoinMode, LocalNetwork, Transport};
 use levee_storage::{MemoryDisk, Options, Storage, Sync};
 use parking_lot::Mutex;
-use tokio::task::JoinHandle;
+use tokio::task::{JoinHandle, JoinSet};
 
+use crate::bit_rot::{self, BitRot};
 use crate::client_network::ClientNetwork;
 use crate::counters::Increments;
 use crate::deliveries::{Copied, Deliveries, Letters};
@@ -23,6 +24,7 @@ use crate::node::Node;
 use crate::oracle::{Attached, Oracle, Violations};
 use crate::peer_network::{FaultRates, FaultyTransport, SharedFaultRates};
 use crate::plan::{InjectedBug, Plan};
+use crate::reopening;
 use crate::replica::{Machine, Replica};
 use crate::restores::Restore;
 use crate::rng::Rng;
@@ -52,6 +54,8 @@ pub(crate) struct World {
     pub(crate) restore: Restore,
     /// Acks from the stream that the broker serves.
     pub(crate) acks: Acks,
+    /// The injected corruption and its repairs.
+    pub(crate) bit_rot: BitRot,
     /// The network between nodes and clients.
     pub(crate) client_network: Arc<ClientNetwork>,
     /// The network between nodes.
@@ -77,18 +81,23 @@ pub(crate) struct Host {
     /// Its process, while it has one.
     running: Mutex<Option<Arc<Process>>>,
     starts: AtomicU64,
+    /// The process's task that reopens replicas.
+    reopening: Mutex<JoinSet<()>>,
     /// Held while the process starts or ends; contains the previous process's shutdown task.
-    lifecycle: tokio::sync::Mutex<Option<JoinHandle<()>>>,
+    pub(crate) lifecycle: tokio::sync::Mutex<Option<JoinHandle<()>>>,
 }
 
 /// A node's process.
+#[derive(Clone)]
 pub(crate) struct Process {
     /// Its store.
     pub(crate) storage: Arc<Storage>,
     /// Its groups.
     pub(crate) groups: Arc<Groups>,
     streams: BTreeMap<StreamKind, Stream>,
-    node: Option<Node>,
+    /// The streams that corruption has kept from opening so far.
+    unopened: BTreeSet<StreamKind>,
+    node: Option<Arc<Node>>,
     transport: Arc<FaultyTransport>,
 }
 
@@ -131,6 +140,7 @@ impl World {
                 skew: AtomicI64::new(0),
                 running: Mutex::default(),
                 starts: AtomicU64::new(0),
+                reopening: Mutex::default(),
                 lifecycle: tokio::sync::Mutex::default(),
             })
         };
@@ -142,6 +152,7 @@ impl World {
             increments: Increments::default(),
             restore: Restore::default(),
             acks: Acks::default(),
+            bit_rot: BitRot::default(),
             client_network: Arc::new(ClientNetwork::new(seed, plan.client_loss, plan.delay.1)),
             plan,
             trace,
@@ -236,7 +247,7 @@ impl World {
     /// Starts a node, unless it is running.
     pub(crate) async fn start(self: &Arc<Self>, host: &Arc<Host>) {
         let mut lifecycle = host.lifecycle.lock().await;
-        if host.process().is_some() {
+        if host.started().is_some() {
             return;
         }
         if let Some(leaving) = lifecycle.take() {
@@ -244,19 +255,28 @@ impl World {
         }
         host.disk.resume();
         host.disk.fail_after(None);
-        let incarnation = host.starts.fetch_add(1, Ordering::Relaxed) + 1;
+        let incarnation = host.next_incarnation();
         self.trace.note(format_args!("{}.{incarnation} starts", host.id));
         match self.open(host, incarnation).await {
             Ok(process) => {
-                self.follow(host, incarnation, &process);
+                process.streams().for_each(|stream| self.follow(host, incarnation, stream));
+                if self.plan.bit_rot {
+                    let groups = Arc::clone(&process.groups);
+                    host.reopening.lock().spawn(reopening::run(Arc::clone(self), Arc::clone(host), groups));
+                }
                 *host.running.lock() = Some(Arc::new(process));
             }
             Err(error) => self.oracle.violated(format!("{}.{incarnation} does not start: {error}", host.id)),
         }
     }
 
-    async fn open(&self, host: &Arc<Host>, incarnation: u64) -> Result<Process, levee_raft::Error> {
-        let storage = Storage::open_memory(host.disk.clone(), Options::default())?;
+    async fn open(
+        self: &Arc<Self>,
+        host: &Arc<Host>,
+        incarnation: u64,
+    ) -> Result<Process, levee_raft::Error> {
+        let options = if self.plan.bit_rot { bit_rot::uncached() } else { Options::default() };
+        let storage = Storage::open_memory(host.disk.clone(), options)?;
         let transport = FaultyTransport::new(
             self.network.transport(host.id),
             Arc::clone(&self.fault_rates),
@@ -265,57 +285,83 @@ impl World {
         );
         let way: Arc<dyn Transport> = Arc::<FaultyTransport>::clone(&transport);
         let groups = Groups::new(host.id, Arc::clone(&storage), way, self.plan.raft.clone());
+        let (world, node) = (Arc::clone(self), host.id);
+        groups.on_repair(Box::new(move |event| bit_rot::on_repair(&world, node, event)));
+        let join = if incarnation == 1 { JoinMode::Bootstrap(self.voters()) } else { JoinMode::Existing };
+        let unopened = self.oracles.keys().copied().collect();
+        let mut process =
+            Process { storage, groups, streams: BTreeMap::new(), unopened, node: None, transport };
+        for which in self.oracles.keys() {
+            if let Some(stream) = self.open_stream(host, &process, *which, incarnation, join.clone()).await? {
+                process.insert(stream);
+            }
+        }
+        if self.plan.serves {
+            let node =
+                Node::open((host, &self.trace), &process.storage, &process.groups, self.voters()).await?;
+            process.node = Some(Arc::new(node));
+        }
+        Ok(process)
+    }
+
+    /// Opens a stream's replica. `None` if it must be repaired or rebuilt first.
+    pub(crate) async fn open_stream(
+        &self,
+        host: &Host,
+        Process { storage, groups, .. }: &Process,
+        which: StreamKind,
+        incarnation: u64,
+        join: JoinMode,
+    ) -> Result<Option<Stream>, levee_raft::Error> {
+        if groups.is_lost(which.group())? {
+            return Ok(None);
+        }
         let sync =
             if self.plan.injected_bug == InjectedBug::AckBeforeSync { Sync::Never } else { Sync::Always };
-        let birth = if incarnation == 1 { JoinMode::Bootstrap(self.voters()) } else { JoinMode::Existing };
-        let mut streams = BTreeMap::new();
-        for (which, oracle) in &self.oracles {
-            let rng = Rng::new(self.seed, &format!("reads of {} on {}.{incarnation}", which.name(), host.id));
-            let life = (host.id, incarnation);
-            let replica = Replica::load(&storage, oracle, *which, life, rng, self.plan.injected_bug)?;
-            let machine = Box::new(Machine(Arc::clone(&replica)));
-            let group = groups.open(which.group(), sync, machine, birth.clone()).await?;
-            streams.insert(*which, Stream { which: *which, group, replica });
+        let rng = Rng::new(self.seed, &format!("reads of {} on {}.{incarnation}", which.name(), host.id));
+        let replica =
+            Replica::load(storage, &self.oracles[&which], which, (host.id, incarnation), rng, &self.plan)?;
+        match groups.open(which.group(), sync, Box::new(Machine(Arc::clone(&replica))), join).await {
+            Ok(group) => Ok(Some(Stream { which, group, replica })),
+            Err(error) if self.plan.bit_rot && storage.is_corrupt(which.group()) => {
+                self.trace.note(format_args!("{} cannot open {}: {error}", host.id, which.name()));
+                replica.die();
+                replica.close();
+                Ok(None)
+            }
+            Err(error) => Err(error),
         }
-        let node = if self.plan.serves {
-            Some(Node::open((host, &self.trace), &storage, &groups, self.voters()).await?)
-        } else {
-            None
-        };
-        Ok(Process { storage, groups, streams, node, transport })
     }
 
     /// Watches leadership changes: traces them, and starts or stops the leader-side state.
-    fn follow(self: &Arc<Self>, host: &Arc<Host>, incarnation: u64, process: &Process) {
-        for stream in process.streams.values() {
-            tokio::spawn(leader::watch(Arc::clone(self), Arc::clone(host), stream.clone()));
-            let mut leadership = stream.group.leadership();
-            let (node, name) = (host.id, stream.which.name());
-            let (trace, oracle) = (Arc::clone(&self.trace), Arc::clone(&self.oracles[&stream.which]));
-            tokio::spawn(async move {
-                loop {
-                    let now = *leadership.borrow_and_update();
-                    let leader = now.leader.map_or(0, |leader| leader.0);
-                    let leading = if now.leading { ", leading" } else { "" };
-                    trace.note(format_args!(
-                        "{node}.{incarnation} sees {leader} lead term {} of {name}{leading}",
-                        now.raft_term
-                    ));
-                    if now.leading {
-                        oracle.leads(now.raft_term, node, incarnation);
-                    }
-                    if leadership.changed().await.is_err() {
-                        return;
-                    }
+    pub(crate) fn follow(self: &Arc<Self>, host: &Arc<Host>, incarnation: u64, stream: &Stream) {
+        tokio::spawn(leader::watch(Arc::clone(self), Arc::clone(host), stream.clone()));
+        let mut leadership = stream.group.leadership();
+        let (node, name) = (host.id, stream.which.name());
+        let (trace, oracle) = (Arc::clone(&self.trace), Arc::clone(&self.oracles[&stream.which]));
+        tokio::spawn(async move {
+            loop {
+                let now = *leadership.borrow_and_update();
+                let leader = now.leader.map_or(0, |leader| leader.0);
+                let leading = if now.leading { ", leading" } else { "" };
+                trace.note(format_args!(
+                    "{node}.{incarnation} sees {leader} lead term {} of {name}{leading}",
+                    now.raft_term
+                ));
+                if now.leading {
+                    oracle.leads(now.raft_term, node, incarnation);
                 }
-            });
-        }
+                if leadership.changed().await.is_err() {
+                    return;
+                }
+            }
+        });
     }
 
     /// Ends a node's process without warning.
     pub(crate) async fn crash(&self, host: &Arc<Host>, loss: Loss) {
         let mut lifecycle = host.lifecycle.lock().await;
-        let Some(process) = host.running.lock().take() else { return };
+        let Some(process) = host.take_process() else { return };
         process.die();
         process.transport.die();
         let unsynced = host.disk.unsynced_writes();
@@ -335,7 +381,7 @@ impl World {
     /// Shuts a node's process down gracefully.
     pub(crate) async fn stop(&self, host: &Arc<Host>) {
         let _lifecycle = host.lifecycle.lock().await;
-        let Some(process) = host.running.lock().take() else { return };
+        let Some(process) = host.take_process() else { return };
         self.trace.note(format_args!("{} stops", host.id));
         host.disk.resume();
         while process.storage.step() {}
@@ -355,7 +401,7 @@ impl World {
             host.disk.set_free(None);
             host.disk.resume();
             host.disk.fail_after(None);
-            let process = host.process();
+            let process = host.started();
             if let Some(process) = &process {
                 while process.storage.step() {}
             }
@@ -404,7 +450,12 @@ impl Process {
 
     /// The broker's real JetStream layer, in runs that have it.
     pub(crate) fn jetstream(&self) -> Option<&Arc<JetStream>> {
-        self.node.as_ref().map(Node::jetstream)
+        self.node.as_deref().map(Node::jetstream)
+    }
+
+    fn insert(&mut self, stream: Stream) {
+        self.unopened.remove(&stream.which);
+        self.streams.insert(stream.which, stream);
     }
 
     /// Closes all groups.
@@ -424,9 +475,31 @@ impl Process {
 }
 
 impl Host {
-    /// Its process, if it has one.
+    /// Its process, if that has opened all streams. Clients use no other.
     pub(crate) fn process(&self) -> Option<Arc<Process>> {
+        self.started().filter(|process| process.unopened.is_empty())
+    }
+
+    /// Its process, if it has one.
+    pub(crate) fn started(&self) -> Option<Arc<Process>> {
         self.running.lock().clone()
+    }
+
+    /// The number of the next process, or of the next replica that a process reopens.
+    pub(crate) fn next_incarnation(&self) -> u64 {
+        self.starts.fetch_add(1, Ordering::Relaxed) + 1
+    }
+
+    /// Makes a reopened stream part of its process.
+    pub(crate) fn replace_stream(&self, stream: Stream) {
+        if let Some(process) = self.running.lock().as_mut() {
+            Arc::make_mut(process).insert(stream);
+        }
+    }
+
+    fn take_process(&self) -> Option<Arc<Process>> {
+        self.reopening.lock().abort_all();
+        self.running.lock().take()
     }
 
     /// Its clock.
