@@ -13,6 +13,7 @@ mod joining;
 mod leader_transfer;
 mod leadership;
 mod meta_voters;
+mod linearizability;
 mod mirrors;
 mod moving;
 mod moving_at_random;

@@ -13,6 +13,7 @@ pub mod checker;
 pub mod client;
 pub mod cluster;
 pub mod disk;
+pub mod history;
 pub mod network;
 pub mod place;
 pub mod ports;

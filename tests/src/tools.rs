@@ -13,6 +13,12 @@ pub fn nats_cli() -> Option<PathBuf> {
     find("LEVEE_NATS_CLI", "nats")
 }
 
+/// The linearizability checker, built from `tests/linearizability`.
+#[must_use]
+pub fn history_checker() -> Option<PathBuf> {
+    find("LEVEE_HISTORY_CHECKER", "check-history")
+}
+
 /// A Python with nats-py.
 #[must_use]
 pub fn python() -> Option<PathBuf> {

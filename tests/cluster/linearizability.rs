@@ -1,0 +1,199 @@
+//! Key-value gets, creates and updates are linearizable while servers are killed, paused and partitioned.
+//!
+//! `LEVEE_HISTORY_SEED=17` runs another seed, `LEVEE_HISTORY_ROUNDS=50` a longer history.
+
+mod checker;
+mod clients;
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use async_nats::jetstream::{self, kv};
+use futures::future::{join, join_all};
+use levee_tests::client::leader;
+use levee_tests::cluster::{Cluster, Setup};
+use levee_tests::history::{self, Action, Operation, Verdict, Written};
+use levee_tests::network::{self, Network};
+use levee_tests::wait::{PATIENCE, wait_until};
+use levee_tests::{skip, tools};
+use rand::rngs::StdRng;
+use rand::seq::SliceRandom as _;
+use rand::{Rng as _, SeedableRng as _};
+
+use self::clients::{Recorder, revision};
+
+const NAME: &str = "linearizability::key_value_histories_are_linearizable_under_kills_pauses_and_partitions";
+const NODES: usize = 3;
+/// Client `n` stays with server `n % NODES`. The first of each server only reads, so that gets keep arriving
+/// at a deposed leader while its writes time out.
+const CLIENTS: usize = 4 * NODES;
+/// The writes that must succeed during a fault, and again after it.
+const WRITES_PER_PHASE: usize = 5;
+
+#[derive(Clone, Copy, Debug)]
+enum Fault {
+    Kill,
+    Pause,
+    Partition,
+}
+
+#[tokio::test]
+async fn key_value_histories_are_linearizable_under_kills_pauses_and_partitions() -> Result<()> {
+    let Some(checker) = tools::history_checker() else {
+        return skip::missing(NAME, "check-history is not built; run deploy/test");
+    };
+    if !network::is_within() {
+        return tokio::task::spawn_blocking(|| network::run_within(NAME)).await?;
+    }
+    let (seed, rounds) = (variable("LEVEE_HISTORY_SEED", 1)?, variable("LEVEE_HISTORY_ROUNDS", 1)?);
+    let mut network = Network::new(NODES)?;
+    let mut cluster =
+        Cluster::with(Setup { nodes: NODES, hosts: network.hosts(), ..Setup::default() }).await?;
+
+    let history = record(&mut cluster, &mut network, seed, rounds).await?;
+
+    println!("seed {seed}: {}", summary(&history));
+    let file = cluster.dir().join("history");
+    if let Verdict::Violation(output) = history::check(&checker, &history, &file).await? {
+        if cluster.program().is_levee() {
+            bail!("{output}\nLEVEE_TESTS_KEEP=1 keeps the history and the diagram");
+        }
+        skip::not_claimed(NAME, "nats-server lets any replica answer, and this history is not linearizable");
+        return Ok(());
+    }
+    let stale = with_stale_read(history).context("no get follows a write")?;
+    let verdict = history::check(&checker, &stale, &file.with_extension("stale")).await?;
+    ensure!(verdict != Verdict::Linearizable, "the checker accepts this history with a stale read");
+    Ok(())
+}
+
+/// Runs the clients during `rounds` rounds of faults.
+async fn record(
+    cluster: &mut Cluster,
+    network: &mut Network,
+    seed: u64,
+    rounds: u64,
+) -> Result<Vec<Operation>> {
+    let config =
+        kv::Config { bucket: "LINEAR".into(), history: 1, num_replicas: NODES, ..Default::default() };
+    jetstream::new(cluster.client(0).await?).create_key_value(config).await?;
+    let mut stores = Vec::new();
+    for client in 0..CLIENTS {
+        let context = jetstream::new(cluster.client(client % NODES).await?);
+        let open = async || Ok(Some(context.get_key_value("LINEAR").await?));
+        stores.push(wait_until("the server knows the bucket", PATIENCE, open).await?);
+    }
+    let recorder = Recorder::new();
+    let clients = stores.iter().enumerate().map(|(client, store)| {
+        recorder.run_client(client, store.clone(), if client < NODES { 0.0 } else { 0.6 }, seed)
+    });
+    let faults = async {
+        let injected = inject(cluster, network, &recorder, seed, rounds).await;
+        recorder.stop();
+        injected
+    };
+    join(faults, join_all(clients)).await.0?;
+    let read_all = async || Ok(recorder.read_all(0, &stores[0]).await.then_some(()));
+    wait_until("all keys are read", PATIENCE, read_all).await?;
+    Ok(recorder.into_history())
+}
+
+/// Each round has every kind of fault once. The first round hits the leader, later ones sometimes a follower.
+async fn inject(
+    cluster: &mut Cluster,
+    network: &mut Network,
+    recorder: &Recorder,
+    seed: u64,
+    rounds: u64,
+) -> Result<()> {
+    let mut rng = StdRng::seed_from_u64(seed);
+    let observer = cluster.any_client().await?;
+    wait_for_writes(recorder, |_| true).await?;
+    for round in 0..rounds {
+        let mut faults = [Fault::Kill, Fault::Pause, Fault::Partition];
+        faults.shuffle(&mut rng);
+        for fault in faults {
+            let leading = cluster.index_of(&leader(&observer, "KV_LINEAR").await?)?;
+            let node = if round > 0 && rng.random_bool(0.25) { (leading + 1) % NODES } else { leading };
+            let what = format!("{fault:?} of n{}, while n{} leads", node + 1, leading + 1);
+            println!("{:?}: {what}", recorder.now());
+            match fault {
+                Fault::Kill => drop(cluster.kill(node)?),
+                Fault::Pause => cluster.pause(node)?,
+                Fault::Partition => network.isolate(node)?,
+            }
+            wait_for_writes(recorder, |other| other != node)
+                .await
+                .with_context(|| format!("during {what}"))?;
+            // Varies which of the affected server's timeouts have expired when it returns.
+            tokio::time::sleep(Duration::from_millis(rng.random_range(0..1000))).await;
+            match fault {
+                Fault::Kill => cluster.start(node)?,
+                Fault::Pause => cluster.resume(node)?,
+                Fault::Partition => network.heal()?,
+            }
+            wait_for_writes(recorder, |other| other == node)
+                .await
+                .with_context(|| format!("after {what}"))?;
+        }
+    }
+    Ok(())
+}
+
+/// Waits until new writes succeed through the selected servers.
+async fn wait_for_writes(recorder: &Recorder, is_selected: impl Fn(usize) -> bool) -> Result<()> {
+    let since = recorder.now();
+    let counts = |operation: &Operation| {
+        operation.called >= since && is_selected(operation.client % NODES) && is_stored(&operation.action)
+    };
+    wait_until("writes succeed", PATIENCE, async || {
+        Ok((recorder.count(counts) >= WRITES_PER_PHASE).then_some(()))
+    })
+    .await
+}
+
+fn is_stored(action: &Action) -> bool {
+    !matches!(action, Action::Get(_)) && revision(action).is_some()
+}
+
+/// Changes the last get that was called after an update had returned, so that it returns the replaced entry.
+fn with_stale_read(mut history: Vec<Operation>) -> Option<Vec<Operation>> {
+    let replaced_entry = |get: &Operation| {
+        let of_key = || history.iter().filter(|other| other.key == get.key && other.returned < get.called);
+        let replaced = of_key().rev().find_map(|other| match other.action {
+            Action::Update(_, expected, Written::Revision(_)) => Some(expected),
+            _ => None,
+        })?;
+        of_key().find_map(|other| match &other.action {
+            Action::Get(Some((value, revision)))
+            | Action::Create(value, Written::Revision(revision))
+            | Action::Update(value, _, Written::Revision(revision)) => {
+                (*revision == replaced).then(|| (value.clone(), replaced))
+            }
+            _ => None,
+        })
+    };
+    let gets = history.iter().enumerate().filter(|(_, operation)| matches!(operation.action, Action::Get(_)));
+    let (at, entry) = gets.rev().find_map(|(at, get)| Some((at, replaced_entry(get)?)))?;
+    history[at].action = Action::Get(Some(entry));
+    Some(history)
+}
+
+fn summary(history: &[Operation]) -> String {
+    let (mut gets, mut stored, mut conflicts, mut unknown) = (0, 0, 0, 0);
+    for operation in history {
+        match &operation.action {
+            Action::Get(_) => gets += 1,
+            Action::Create(_, written) | Action::Update(_, _, written) => match written {
+                Written::Revision(_) => stored += 1,
+                Written::Conflict => conflicts += 1,
+                Written::Unknown => unknown += 1,
+            },
+        }
+    }
+    format!("{gets} gets; writes: {stored} stored, {conflicts} conflicts, {unknown} unknown")
+}
+
+fn variable(name: &str, default: u64) -> Result<u64> {
+    std::env::var(name).map_or(Ok(default), |text| text.parse().with_context(|| format!("{name}={text}")))
+}
