@@ -146,13 +146,8 @@ impl Database {
         }
     }
 
-    /// Like `check_key`, for a range within one group. Scans across groups are maintenance, and pass.
     pub(super) fn check_range(&self, table: Table, range: &KeyRange) -> Result<(), Error> {
-        let is_within = |group| range.to <= keys::group_range(GroupId(group)).to;
-        if self.has_lost() && keys::leading_number(&range.from).is_some_and(is_within) {
-            return self.check_key(table, &range.from);
-        }
-        Ok(())
+        group_of(table, range).map_or(Ok(()), |group| self.check_group(group))
     }
 
     /// The number below which value log segments may hold the only copy of a value that has lost its pointer.
@@ -208,6 +203,13 @@ impl Drop for AfterClose {
             remove(path);
         }
     }
+}
+
+/// The group whose loss forbids a scan. Scans across groups are maintenance, and have none.
+pub(super) fn group_of(table: Table, range: &KeyRange) -> Option<GroupId> {
+    let group = keys::leading_number(&range.from)?;
+    let is_within = range.to[..] <= group.checked_add(1)?.to_be_bytes()[..];
+    (is_within && !matches!(table, Table::HardState | Table::Node)).then_some(GroupId(group))
 }
 
 pub(super) fn family_names() -> impl Iterator<Item = &'static str> {

@@ -6,18 +6,19 @@
 
 use std::sync::Arc;
 
+use levee_protocol::ids::GroupId;
 use self_cell::self_cell;
 
 use super::RocksEngine;
 use super::cursor::{BlocksCursor, ValueReader};
-use super::database::Database;
+use super::database::{Database, group_of};
 use crate::engine::keys::{KeyRange, Table};
 use crate::engine::{Cursor, Row, Scan};
 use crate::error::Error;
 
 impl RocksEngine {
     pub(super) fn scan_table(&self, table: Table, range: &KeyRange, how: Scan) -> Box<dyn Cursor + '_> {
-        self.open_cursor(&|engine, db| {
+        self.open_cursor(group_of(table, range), &|engine, db| {
             db.check_range(table, range)?;
             if table != Table::Blocks {
                 return Ok(Box::new(db.rows(db.family(table), range, how).started()?));
@@ -34,17 +35,17 @@ impl RocksEngine {
 
     /// The raw rows of a column family, including those of lost groups.
     pub(super) fn scan_family(&self, family: &str, range: &KeyRange) -> Box<dyn Cursor + '_> {
-        self.open_cursor(&|_, db| Ok(Box::new(db.rows(db.named(family), range, Scan::Bulk).started()?)))
+        self.open_cursor(None, &|_, db| Ok(Box::new(db.rows(db.named(family), range, Scan::Bulk).started()?)))
     }
 
-    fn open_cursor(&self, open: &Opener<'_>) -> Box<dyn Cursor + '_> {
+    fn open_cursor(&self, group: Option<GroupId>, open: &Opener<'_>) -> Box<dyn Cursor + '_> {
         let opened = self.with_database(|db| {
             Pinned::try_new((self, Arc::clone(db)), |(engine, db)| {
                 Ok(Watched { rows: open(engine, db)?, engine, db })
             })
         });
         match opened {
-            Ok(cursor) => Box::new(cursor),
+            Ok(rows) => Box::new(GroupCursor { rows, group }),
             Err(error) => Box::new(Failed(error)),
         }
     }
@@ -77,9 +78,17 @@ self_cell!(
     }
 );
 
-impl Cursor for Pinned<'_> {
+/// Reports a group that the salvage has found lost as such, so that its reader does not look for a corrupt block.
+struct GroupCursor<'a> {
+    rows: Pinned<'a>,
+    group: Option<GroupId>,
+}
+
+impl Cursor for GroupCursor<'_> {
     fn next(&mut self) -> Result<Option<Row<'_>>, Error> {
-        self.with_dependent_mut(|_, rows| rows.next())
+        let (engine, group) = (self.rows.borrow_owner().0, self.group);
+        let lost = || engine.check_not_lost(group?).err();
+        self.rows.with_dependent_mut(|_, rows| rows.next()).map_err(|error| lost().unwrap_or(error))
     }
 }
 
