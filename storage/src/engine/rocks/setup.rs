@@ -48,6 +48,8 @@ pub(super) fn read_only_options() -> RocksOptions {
     // Replays read files in order: let the kernel read ahead.
     db.set_advise_random_on_open(false);
     db.set_max_open_files(512);
+    // With that limit, an open loads only a few files. The default starts 15 threads for each column family.
+    db.set_max_file_opening_threads(1);
     db
 }
 
