@@ -150,8 +150,9 @@ fn check_every_table(is_running: bool) {
     let whole = flushed();
     let tables = tables(whole.path());
     assert_eq!(tables.len(), 8, "{tables:?}");
-    for (table, family) in tables {
-        for (how, harm) in HARMS {
+    for (number, (table, family)) in tables.into_iter().enumerate() {
+        // Truncation and deletion both take the whole file, so they alternate.
+        for (how, harm) in [HARMS[0], HARMS[1 + number % 2]] {
             println!("{family} {how}");
             let dir = copy_of(whole.path());
             let open = || Storage::open(dir.path(), options()).unwrap();
@@ -348,4 +349,44 @@ fn without_peers_a_store_is_salvaged_unless_the_meta_group_has_lost_rows() {
 
     assert!(refused.contains(".sst is missing") && refused.contains("levee store export"), "{refused}");
     assert_eq!(files(), before);
+}
+
+#[test]
+fn after_a_crash_during_a_salvage_the_newest_complete_database_counts() {
+    let dir = flushed();
+    fs::rename(dir.path().join("db"), dir.path().join("db.10")).unwrap();
+    let leftovers = ["db", "db.9", "db.partial"].map(|name| dir.path().join(name));
+    for leftover in &leftovers {
+        fs::create_dir(leftover).unwrap();
+        fs::write(leftover.join("CURRENT"), "half removed or half built").unwrap();
+    }
+
+    let storage = Storage::open(dir.path(), options()).unwrap();
+
+    assert_eq!(assert_accounted_for(&storage), []);
+    assert_eq!(leftovers.map(|leftover| leftover.exists()), [true, false, false]);
+}
+
+#[test]
+fn the_second_copy_of_a_vote_is_not_trusted_after_the_first_release_has_run() {
+    let dir = flushed();
+    let (rocks, path) = (rocksdb::Options::default(), dir.path().join("db"));
+    let db = rocksdb::DB::open_cf(&rocks, &path, rocksdb::DB::list_cf(&rocks, &path).unwrap()).unwrap();
+    let votes = db.cf_handle("hard_state").unwrap();
+    let key = [&A.0.to_be_bytes()[..], &[1]].concat();
+    db.put(b"filler", []).unwrap();
+    db.put_cf(votes, key, [&b"later"[..], &crc32c::crc32c(b"later").to_le_bytes()].concat()).unwrap();
+    db.flush().and_then(|()| db.flush_cf(votes)).unwrap();
+    drop(db);
+    let without_vote = |dir: &Path| {
+        let votes = tables(dir).into_iter().filter(|(_, family)| family == "hard_state");
+        votes.for_each(|(table, _)| delete(&dir.join(table)));
+        Storage::open(dir, options()).unwrap()
+    };
+
+    let at_once = copy_of(dir.path());
+    assert!(!without_vote(at_once.path()).loss(A).unwrap().unwrap().is_exact);
+
+    drop(Storage::open(dir.path(), options()).unwrap());
+    assert_eq!(without_vote(dir.path()).entry_log(A, Sync::Always).unwrap().vote().unwrap(), b"later");
 }

@@ -13,7 +13,7 @@ use levee_protocol::ids::GroupId;
 
 use super::super::database::Database;
 use super::super::redundant::RaftState;
-use super::super::setup::read_only_options;
+use super::super::setup::lenient_options;
 use super::super::{DATABASE_DIR, MARK_FILE, RocksEngine, VALUES_DIR, state_file, wal};
 use super::directories::{self, sync};
 use super::io_error;
@@ -119,20 +119,19 @@ fn move_store(dir: &Path, moving: &Path, cause: &str) -> io::Result<()> {
 /// The newest Raft state that a damaged store reveals, and whether nothing was written after it.
 fn last_known(store: &Path, options: &Options) -> (RaftState, bool) {
     let database = store.join(DATABASE_DIR);
-    let from_database = || {
-        // The bindings create a missing directory.
-        let db =
-            database.exists().then(|| Database::open_read_only(&database, &read_only_options(), options))?;
-        let db = db.ok()?;
-        Some((db.latest_sequence_number(), RaftState::read(&db).ok()?))
-    };
+    // The bindings create a missing directory.
+    let db = database.exists().then(|| Database::open_read_only(&database, &lenient_options(), options));
+    let db = db.and_then(Result::ok);
+    let recovered = db.as_ref().map_or(0, |db| db.latest_sequence_number());
     let synced = SyncMark::read(&store.join(MARK_FILE)).ok().filter(|synced| *synced > 0);
-    let newest = synced.zip(wal::highest_sequence(&database).ok()).map(|(synced, logged)| synced.max(logged));
+    let logged = wal::highest_sequence(&database).ok();
+    let newest = synced.zip(logged).map(|(synced, logged)| synced.max(logged).max(recovered));
     match state_file::read(store) {
         Some((sequence, state)) if newest.is_some_and(|newest| sequence >= newest) => (state, true),
         saved => {
             // Both may be behind, and the database may have skipped writes. So take the rows of both.
-            let mut known: Vec<_> = saved.into_iter().chain(from_database()).collect();
+            let read = db.and_then(|db| RaftState::read(&db).ok()).map(|state| (recovered, state));
+            let mut known: Vec<_> = saved.into_iter().chain(read).collect();
             known.sort_by_key(|(sequence, _)| *sequence);
             let rows = known.into_iter().flat_map(|(_, state)| state.rows).collect();
             (RaftState { rows, is_complete: true }, false)
