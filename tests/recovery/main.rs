@@ -1,5 +1,6 @@
 //! Recovery tests: simultaneous power loss on all nodes, crashes at any point, corrupt files and a full disk.
 
+mod corrupt_table;
 mod damage;
 mod facts;
 mod file_limit;
