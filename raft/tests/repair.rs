@@ -4,13 +4,14 @@
 mod support;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use levee_protocol::ids::{GroupId, NodeId};
 use levee_protocol::record::BlockBuilder;
 use levee_protocol::time::Timestamp;
 use levee_raft::{Config, JoinMode, RepairOutcome};
-use levee_storage::kind::BLOCK;
+use levee_storage::kind::{BLOCK, INLINE};
 use levee_storage::{MemoryDisk, Options, RepairState, Storage, Sync, Table, VerifyPosition};
 use parking_lot::Mutex;
 
@@ -29,7 +30,7 @@ fn start(cluster: &mut Cluster, number: u64, disk: MemoryDisk) {
 
 async fn founded(count: u64) -> Cluster {
     // No checkpoints, so that a restart applies the whole log again.
-    let config = Config { checkpoint_after: std::time::Duration::from_secs(3600), ..Config::default() };
+    let config = Config { checkpoint_after: Duration::from_secs(3600), ..Config::default() };
     let mut cluster = Cluster::new(0, config);
     (1..=count).for_each(|number| start(&mut cluster, number, MemoryDisk::new()));
     cluster.found(GROUP).await;
@@ -161,5 +162,69 @@ async fn a_leader_with_a_corrupt_block_fills_a_new_member() {
     cluster.nodes[&leader].group(GROUP).change_voters(ids(1..=3)).await.unwrap();
 
     assert_eq!(cluster.converged(GROUP, BLOCKS).await, published);
+    until_whole(&cluster).await;
+}
+
+/// Makes the leader append a block that reaches no follower and is then corrupted, and `more` entries after it.
+async fn strand_corrupt_block(cluster: &Cluster, more: usize) -> u64 {
+    let number = cluster.leader(GROUP).await;
+    let (node, leader) = (&cluster.nodes[&number], cluster.nodes[&number].group(GROUP));
+    let last = leader.status().last_index.unwrap() + 1 + more as u64;
+    cluster.network.isolate(NodeId(number));
+    let mut block = BlockBuilder::default();
+    block.push(b"orders", b"", b"stranded");
+    leader.propose_then(BLOCK, block.finish(Timestamp(1)).as_bytes().clone(), Box::new(drop));
+    (0..more).for_each(|_| leader.propose_then(INLINE, "behind it".into(), Box::new(drop)));
+    until("the entries to be appended", || (leader.status().last_index == Some(last)).then_some(())).await;
+    assert!(node.disk.flip_bit(Table::Blocks, BLOCKS as u64));
+    number
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_that_cannot_replicate_an_uncommitted_block_steps_down() {
+    for more in [0, 200] {
+        let mut cluster = founded(3).await;
+        publish(&cluster).await;
+        let leader = strand_corrupt_block(&cluster, more).await;
+        // The restart of the followers drops the appends in flight, which hold the intact block.
+        for follower in (1..=3).filter(|number| *number != leader) {
+            let disk = cluster.kill(follower);
+            start(&mut cluster, follower, disk);
+            cluster.nodes.get_mut(&follower).unwrap().open(GROUP, JoinMode::Existing).await;
+        }
+
+        cluster.network.heal();
+
+        let stored = support::put_somewhere(&cluster, GROUP, "more");
+        tokio::time::timeout(Duration::from_secs(30), stored).await.expect("the group accepts writes again");
+        cluster.converged(GROUP, BLOCKS + 1).await;
+        until_whole(&cluster).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_leader_that_cannot_replicate_an_uncommitted_block_steps_down() {
+    let mut cluster = founded(3).await;
+    publish(&cluster).await;
+    let leader = strand_corrupt_block(&cluster, 0).await;
+    let disks: Vec<_> = (1..=3).map(|number| (number, cluster.kill(number))).collect();
+    cluster.network.heal();
+    let late = leader % 3 + 1;
+
+    // With one node down, only the one with the longest log can win.
+    for (number, disk) in disks.iter().filter(|(number, _)| *number != late) {
+        start(&mut cluster, *number, disk.clone());
+        cluster.nodes.get_mut(number).unwrap().open(GROUP, JoinMode::Existing).await;
+    }
+    let follower = cluster.nodes[&(late % 3 + 1)].group(GROUP);
+    let term = follower.status().raft_term;
+    let has_won = || follower.status().raft_term > term && follower.status().leader == Some(NodeId(leader));
+    until("the corrupt replica to win", || has_won().then_some(())).await;
+    start(&mut cluster, late, disks[late as usize - 1].1.clone());
+    cluster.nodes.get_mut(&late).unwrap().open(GROUP, JoinMode::Existing).await;
+
+    let stored = support::put_somewhere(&cluster, GROUP, "more");
+    tokio::time::timeout(Duration::from_secs(30), stored).await.expect("the group accepts writes again");
+    cluster.converged(GROUP, BLOCKS + 1).await;
     until_whole(&cluster).await;
 }

@@ -218,12 +218,14 @@ impl Group {
         if fitter.is_empty() {
             return None;
         }
-        let replicas = self.status().replicas;
+        let status = self.status();
+        // No follower can get past a corrupt entry that only this leader has, however many queue behind it.
+        // The transfer then fails, the leader resigns, and the next one truncates the entry.
+        let needed = if self.is_unreadable() { status.committed } else { status.last_index };
         let is_near = |node| {
-            let mut replicas = replicas.iter();
-            replicas.any(|replica| {
-                replica.node == node && replica.matched.is_some() && replica.lag <= SUCCESSOR_LAG_MAX
-            })
+            let replica = status.replicas.iter().find(|replica| replica.node == node);
+            let matched = replica.and_then(|replica| replica.matched);
+            matched.is_some_and(|matched| needed.unwrap_or(0).saturating_sub(matched) <= SUCCESSOR_LAG_MAX)
         };
         self.successor(|node| fitter.contains(&node) && is_near(node))
     }
