@@ -13,6 +13,7 @@ mod rebalance;
 mod redrive;
 mod serve;
 mod site;
+mod skip;
 mod store;
 mod table;
 mod tuning;
@@ -62,6 +63,8 @@ enum Command {
     /// Replicate streams between sites and fail over: status, protect, switchover, promote, rejoin.
     #[command(subcommand)]
     Site(Box<site::Site>),
+    /// Remove the corrupt messages of a stream of which no replica has a good copy.
+    Skip(Box<skip::Skip>),
     /// Read the store of a stopped server, even a damaged one, without changing it: inspect, verify, export.
     #[command(subcommand)]
     Store(Box<store::Store>),
@@ -133,6 +136,7 @@ fn main() -> ExitCode {
         Some(Command::Migrate(migrate)) => migrate.run(),
         Some(Command::Redrive(redrive)) => redrive.run(),
         Some(Command::Site(site)) => site.run(),
+        Some(Command::Skip(skip)) => skip.run(),
         Some(Command::Store(store)) => store.run(),
         Some(Command::Upgrade(upgrade)) => upgrade.run(),
         Some(Command::Serve { flags }) => serve::run(serve::Name::Levee, &program, flags.into_iter()),

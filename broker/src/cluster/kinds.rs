@@ -80,6 +80,10 @@ pub enum Call {
     OfferLeaders = 50,
     /// How much the peer can store, and the size of its replicas. Feature level 2.
     Capacity = 51,
+    /// The messages of a stream of which the peer has found no good copy. Feature level 2.
+    LostMessages = 60,
+    /// Removes such messages. Feature level 2.
+    SkipLost = 61,
     /// Why the peer's replica of a stream cannot be rebuilt. Feature level 2.
     OfflineReason = 70,
 }

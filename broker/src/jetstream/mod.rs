@@ -24,6 +24,7 @@ pub mod quota;
 pub(crate) mod readiness;
 pub(crate) mod rebuild;
 pub mod remote_api;
+mod repair;
 pub mod replicas;
 pub mod replication;
 pub(crate) mod rpcs;

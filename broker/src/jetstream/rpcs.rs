@@ -8,6 +8,7 @@ use crate::jetstream::meta::{join, reconcile};
 use crate::jetstream::mirror::origin;
 use crate::jetstream::proxy::catalog;
 use crate::jetstream::rebuild::offline;
+use crate::jetstream::repair::skip;
 use crate::jetstream::stream::ingest::internal_publish;
 use crate::jetstream::stream::{adoption, remote_info};
 use crate::jetstream::{JetStream, api, balance, replication, upgrade};
@@ -26,4 +27,5 @@ pub(crate) fn register(jetstream: &Arc<JetStream>, bootstrap: &Arc<Bootstrap>) {
     upgrade::register_rpcs(jetstream);
     offline::register_rpcs(jetstream);
     balance::register_rpcs(jetstream);
+    skip::register_rpcs(jetstream);
 }

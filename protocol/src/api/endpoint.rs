@@ -182,6 +182,8 @@ endpoints! {
     RebalanceMove "LEVEE.REBALANCE.MOVE" Nothing Meta Json System "levee_rebalance_move_response" "";
     /// List the streams that are moving.
     RebalanceStatus "LEVEE.REBALANCE.STATUS" Nothing Meta Empty System "levee_rebalance_status_response" "";
+    /// List or remove the messages of which no replica has a good copy. Meta, because the stream may have stopped.
+    SkipLost "LEVEE.SKIP" Stream Meta Json Anyone "levee_skip_response" "";
     /// Links, and the replication state of the account's streams.
     SiteStatus "LEVEE.SITE.STATUS" Nothing Meta Json Anyone "levee_site_status_response" "";
     /// Give a standby to every stream that another site creates.

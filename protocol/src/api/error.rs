@@ -294,6 +294,8 @@ api_errors! {
     60050 409 replica_move_refused(reason) "the replica can not be moved: {reason}";
     60051 409 rebalance_needs_upgrade(server) "server {server} runs an earlier release, whose publishes fail during moves; upgrade it first";
     60060 409 import_parts_missing(offset) "the parts of the update before offset {offset} are missing; send it again";
+    60075 500 messages_lost(reason) "{reason}";
+    60076 409 skip_refused(reason) "{reason}";
 }
 
 #[cfg(test)]

@@ -52,6 +52,7 @@ pub mod rebalance;
 pub mod response;
 pub mod schedule;
 pub mod site;
+pub mod skip;
 pub mod stream_check;
 pub mod stream_config;
 pub mod stream_info;

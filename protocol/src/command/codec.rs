@@ -44,6 +44,7 @@ mod number {
     pub(super) const RAISE_LEVEL: u8 = 64;
     pub(super) const SITE: u8 = 65;
     pub(super) const ERASE_MESSAGE: u8 = 70;
+    pub(super) const SKIP_LOST: u8 = 71;
 }
 
 /// An encoded command, and how the log should keep it.
@@ -91,6 +92,10 @@ impl StreamCommand {
             }
             Self::EraseMessage { now, seq } => {
                 framed(number::ERASE_MESSAGE, &DeleteMessageBody { now: now.0, seq: seq.0 })
+            }
+            Self::SkipLost { now, ranges } => {
+                let bounds = ranges.iter().flat_map(|(first, last)| [first.0, last.0]).collect();
+                framed(number::SKIP_LOST, &SkipLostBody { now: now.0, bounds })
             }
             Self::Tick { now } => framed(number::TICK, &TickBody { now: now.0 }),
             Self::CreateConsumer { now, name, config, action, default_max } => framed(
@@ -174,6 +179,11 @@ impl StreamCommand {
             number::ERASE_MESSAGE => {
                 let DeleteMessageBody { now, seq } = message(body)?;
                 Ok(Self::EraseMessage { now: Timestamp(now), seq: Seq(seq) })
+            }
+            number::SKIP_LOST => {
+                let SkipLostBody { now, bounds } = message(body)?;
+                let ranges = bounds.chunks_exact(2).map(|range| (Seq(range[0]), Seq(range[1]))).collect();
+                Ok(Self::SkipLost { now: Timestamp(now), ranges })
             }
             number::TICK => {
                 let TickBody { now } = message(body)?;
@@ -442,6 +452,15 @@ struct DeleteMessageBody {
     now: i64,
     #[prost(uint64, tag = "2")]
     seq: u64,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct SkipLostBody {
+    #[prost(sfixed64, tag = "1")]
+    now: i64,
+    /// The first and the last sequence of each range.
+    #[prost(uint64, repeated, tag = "2")]
+    bounds: Vec<u64>,
 }
 
 #[derive(Clone, PartialEq, Message)]

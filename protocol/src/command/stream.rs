@@ -48,6 +48,13 @@ pub enum StreamCommand {
         /// The message.
         seq: Seq,
     },
+    /// Remove messages without reading them, because no replica has a good copy. Feature level 2.
+    SkipLost {
+        /// The leader's time.
+        now: Timestamp,
+        /// Inclusive ranges of sequences. All other messages must be readable.
+        ranges: Vec<(Seq, Seq)>,
+    },
     /// Time has passed: age limits, the duplicate window, whatever `next_tick` asked for.
     Tick {
         /// The leader's time.
@@ -148,6 +155,7 @@ impl StreamCommand {
             | Self::Purge { now, .. }
             | Self::DeleteMessage { now, .. }
             | Self::EraseMessage { now, .. }
+            | Self::SkipLost { now, .. }
             | Self::Tick { now }
             | Self::CreateConsumer { now, .. }
             | Self::DeleteConsumer { now, .. }

@@ -440,6 +440,11 @@ impl Index {
         );
     }
 
+    /// Whether a relocated record was removed, and the next checkpoint deletes its row.
+    pub(crate) fn is_relocated_removed(&self, seq: u64) -> bool {
+        self.relocated_removed.iter().any(|range| range.contains(&seq))
+    }
+
     /// Removes the row after its relocation was written.
     pub(crate) fn finish_relocation(&mut self, first_seq: u64) {
         if self.rows.get(&first_seq).is_some_and(|slot| slot.state == SlotState::Relocating)

@@ -131,7 +131,10 @@ impl MessageStore {
         let mut cursor = self.storage.engine().scan(Table::Kept, &range, Scan::Forward);
         while let Some((key, value)) = cursor.next()? {
             let seq = Seq(keys::trailing_number(key).unwrap_or(0));
-            let record = self.decode_relocated(seq, &Bytes::copy_from_slice(value))?;
+            let record = match self.decode_relocated(seq, &Bytes::copy_from_slice(value)) {
+                Err(_) if self.index.read().is_relocated_removed(seq.0) => continue,
+                record => record?,
+            };
             visited += 1;
             if look.relocated(seq, record.borrowed()).is_break() {
                 return Ok((ControlFlow::Break(()), visited));

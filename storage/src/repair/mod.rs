@@ -61,7 +61,12 @@ impl Finding {
     /// The sequences of these findings, as ascending ranges that do not touch.
     #[must_use]
     pub fn sequences_of(findings: &[Self]) -> Vec<(Seq, Seq)> {
-        let mut ranges: Vec<(Seq, Seq)> = findings.iter().filter_map(|finding| finding.sequences).collect();
+        Self::merge_sequences(findings.iter().filter_map(|finding| finding.sequences).collect())
+    }
+
+    /// Sorts inclusive ranges, and merges those that touch.
+    #[must_use]
+    pub fn merge_sequences(mut ranges: Vec<(Seq, Seq)>) -> Vec<(Seq, Seq)> {
         ranges.sort_unstable();
         ranges.dedup_by(|next, range| {
             let touches = next.0 <= range.1.next();

@@ -461,7 +461,7 @@ impl Backlog {
         let (mut misses, mut passed) = (0, 0);
         let mut stopped = false;
         let mut read_to = self.read_to;
-        view.scan(self.read_to.next(), &mut |seq, record| {
+        let scanned = view.scan(self.read_to.next(), &mut |seq, record| {
             if seq > last {
                 return ControlFlow::Break(());
             }
@@ -476,7 +476,13 @@ impl Backlog {
             let is_enough = found.layout.len() >= room || found.bytes.len() + found.shared >= READ_BYTES_MAX;
             stopped = is_enough || misses >= MISSES_MAX || passed >= SKIPPED_MAX;
             if stopped { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-        })?;
+        });
+        // The messages before an unreadable one are delivered, and the next call reports it.
+        if scanned.is_err() && !found.layout.is_empty() {
+            stopped = true;
+        } else {
+            scanned?;
+        }
         self.examined += passed as u64;
         if let Err(error) = found.records(view, &mut self.ahead) {
             // The next call retries after the last record that could be read.
@@ -621,7 +627,7 @@ mod tests {
             let mut world = awaited(deliver_policy, 5, SHARE_BYTES_MIN);
             let World { machine, view, now, dispatch, .. } = &mut world;
             let damaged = Watched(view, |seq| match seq {
-                Seq(3) => Err(ReadFailed("for now".into())),
+                Seq(3) => Err(ReadFailed::Other("for now".into())),
                 _ => Ok(()),
             });
 

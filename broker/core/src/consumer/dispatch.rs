@@ -106,7 +106,11 @@ pub struct Dispatch {
     announced_pause: Option<Timestamp>,
     /// The stream's last sequence when this leader took over.
     began_at: Seq,
+    /// Until this time, pull requests wait although the next message is lost.
+    loss_reported_until: Timestamp,
 }
+
+const LOSS_REPORT_INTERVAL: Nanos = Nanos(500_000_000);
 
 /// The stream changes that must wake a consumer. It discovers the others at its next poll.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
@@ -176,6 +180,7 @@ impl Dispatch {
             used_at: now,
             inactive_at: None,
             last_clock_check: None,
+            loss_reported_until: Timestamp::ZERO,
             // The previous leader has already announced an existing pause.
             began_at: stream.last_seq(),
             announced_pause: if now.since(ledger.created) > NEW_CONSUMER_AGE_MAX {
@@ -455,7 +460,7 @@ impl Dispatch {
                     self.has_yielded = true;
                     break Some(now);
                 }
-                Err(error) => return Err(error),
+                Err(error) => return self.report_loss(&error, now).ok_or(error),
             }
         };
         if let Some(step) = self.outbox.pop_front() {
@@ -708,6 +713,21 @@ impl Dispatch {
     }
 
     /// Queues a status. One that ends a request is sent after that request's held deliveries.
+    /// Ends the waiting pull requests with the reason if the next message is lost, and returns the first step of
+    /// that. At most once per interval, because clients pull again at once.
+    fn report_loss(&mut self, error: &ReadFailed, now: Timestamp) -> Option<Step> {
+        if matches!(error, ReadFailed::Lost(..))
+            && !self.waiting.is_empty()
+            && now >= self.loss_reported_until
+        {
+            self.loss_reported_until = now.plus(LOSS_REPORT_INTERVAL);
+            for notice in self.waiting.fail(&error.to_string()) {
+                self.notify(notice);
+            }
+        }
+        self.outbox.pop_front()
+    }
+
     fn notify(&mut self, notice: Notice) {
         self.outbox.extend(queue_after_held(&mut self.held, notice).map(Step::Notify));
     }

@@ -123,7 +123,7 @@ impl Notice {
         !self.header.starts_with(b"NATS/1.0 100")
     }
 
-    fn ended(to: Bytes, status: &str, left: Unfilled) -> Self {
+    pub(crate) fn ended(to: Bytes, status: &str, left: Unfilled) -> Self {
         let header = format!(
             "NATS/1.0 {status}\r\nNats-Pending-Messages: {}\r\nNats-Pending-Bytes: {}\r\n\r\n",
             left.messages, left.bytes

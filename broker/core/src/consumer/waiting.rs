@@ -265,6 +265,17 @@ impl Waiting {
         });
     }
 
+    /// Ends all requests, because the next message cannot be read.
+    pub(crate) fn fail(&mut self, reason: &str) -> Vec<Notice> {
+        self.wanted = 0;
+        self.wake = None;
+        let status = format!("409 {reason}");
+        self.queue
+            .drain(..)
+            .map(|waiter| Notice::ended(waiter.inbox.clone(), &status, waiter.unserved()))
+            .collect()
+    }
+
     /// Ends all requests.
     pub(crate) fn close(&mut self, why: Closed) -> Vec<Notice> {
         self.wanted = 0;

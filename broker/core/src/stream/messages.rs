@@ -453,17 +453,45 @@ impl Messages {
     /// Rebuilds the counters and the subject index from the stored messages. Used when a purge removes more
     /// than it keeps, and when the indexing mode changes.
     pub(crate) fn rebuild_index(&mut self, count: u64, reads: &Reads<'_>) -> Result<(), ReadFailed> {
+        self.rebuild_index_around(&[], count, reads)
+    }
+
+    /// Like `rebuild_index`, without reading the runs of removed messages that contain one of the sequences in
+    /// `unreadable`, which is ascending.
+    pub(crate) fn rebuild_index_around(
+        &mut self,
+        unreadable: &[u64],
+        count: u64,
+        reads: &Reads<'_>,
+    ) -> Result<(), ReadFailed> {
         self.subjects.clear();
         self.last_unknown.clear();
         self.count = 0;
         self.bytes = 0;
         self.first_time = Timestamp::ZERO;
         self.first_time_unknown = false;
-        if count == 0 {
-            return Ok(());
+        let mut next = self.first;
+        while self.count < count {
+            let until = unreadable.get(unreadable.partition_point(|seq| *seq <= next)).copied();
+            let from = next;
+            next = self.index_run((from, until.unwrap_or(u64::MAX)), count, reads)?;
+            if next == from {
+                return Err(ReadFailed::missing(Seq(next)));
+            }
         }
-        let mut expected = self.first;
-        reads.scan(self.first, &mut |seq, record| {
+        Ok(())
+    }
+
+    /// Counts and indexes the live messages in `from..until`, up to a total of `count`. Returns the next live
+    /// sequence.
+    fn index_run(
+        &mut self,
+        (from, until): (u64, u64),
+        count: u64,
+        reads: &Reads<'_>,
+    ) -> Result<u64, ReadFailed> {
+        let mut expected = from;
+        reads.scan(from, &mut |seq, record| {
             if seq < expected {
                 return ControlFlow::Continue(());
             }
@@ -482,9 +510,13 @@ impl Messages {
                 self.keep_history,
             );
             expected = self.deleted.next_outside(seq + 1);
-            if self.count == count { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+            if self.count == count || expected > until {
+                ControlFlow::Break(())
+            } else {
+                ControlFlow::Continue(())
+            }
         })?;
-        if self.count == count { Ok(()) } else { Err(ReadFailed::missing(Seq(expected))) }
+        Ok(expected)
     }
 
     /// Removes the messages of one subject below `below`: all, or all but its newest.

@@ -13,7 +13,7 @@
 //! | `consumers` | the stream's consumers |
 //! | `index/` | the subject index, with lookup by leading tokens and by prefix; removed sequences |
 //! | `publish/` | expectations, sequencing, rollup, the duplicate window, batches, counters and schedules |
-//! | `retention/` | limits, work-queue and interest retention, TTLs, delete markers and purges |
+//! | `retention/` | limits, work-queue and interest retention, TTLs, delete markers, purges and lost messages |
 //! | [`mirror`] | messages copied from mirrored and sourced streams |
 //! | `site` | its role between sites: origin, standby or fenced |
 //! | [`restore`] | restore from an archive |
@@ -195,6 +195,7 @@ impl StreamMachine {
             StreamCommand::DeleteMessage { seq, .. } | StreamCommand::EraseMessage { seq, .. } => {
                 self.delete_message(&settings, *seq, view)
             }
+            StreamCommand::SkipLost { ranges, .. } => self.skip_lost(ranges, view),
             StreamCommand::Tick { .. } => self.tick(&settings, view),
             StreamCommand::CreateConsumer { name, config, action, default_max, .. } => {
                 let (action, default_max) = (*action, *default_max);

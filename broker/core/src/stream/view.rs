@@ -2,6 +2,7 @@
 
 use std::ops::ControlFlow;
 
+use levee_protocol::api::skip::name_sequences;
 use levee_protocol::ids::Seq;
 use levee_protocol::record::summary::RecordSummary;
 use levee_protocol::record::{Record, RecordRef};
@@ -42,13 +43,25 @@ pub trait MessageView {
 
 /// The disk failed or expected data is missing. Never a rejection: the group stops and reports the error.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
-#[error("reading stored messages failed: {0}")]
-pub struct ReadFailed(pub String);
+pub enum ReadFailed {
+    /// The messages from the first to the last sequence are corrupt here, and may yet be repaired.
+    #[error("corruption in {} is being repaired", name_sequences(&[(*.0, *.1)]))]
+    Repairing(Seq, Seq),
+    /// The messages from the first to the last sequence are corrupt on every replica.
+    #[error("corruption in {}, and no replica has a good copy; see `levee skip`", name_sequences(&[(*.0, *.1)]))]
+    Lost(Seq, Seq),
+    /// The replica has lost rows of its store, and is about to be rebuilt.
+    #[error("this replica is being rebuilt")]
+    Rebuilding,
+    /// Any other failure.
+    #[error("reading stored messages failed: {0}")]
+    Other(String),
+}
 
 impl ReadFailed {
     /// The error for a live message that is missing from the store.
     #[must_use]
     pub fn missing(seq: Seq) -> Self {
-        Self(format!("message {seq} should be stored and is not"))
+        Self::Other(format!("message {seq} should be stored and is not"))
     }
 }

@@ -22,12 +22,12 @@ use tokio::sync::Semaphore;
 
 use crate::jetstream::JetStream;
 use crate::jetstream::api::read_queue::{self, Full, Load};
-use crate::jetstream::api::{no_responders, parse};
+use crate::jetstream::api::{no_responders, parse, waiting_get};
 use crate::jetstream::stream::members::has_quorum;
 use crate::jetstream::stream::reads::{Lookup, LookupFailed, filters, find, replace_expired};
 use crate::jetstream::stream::{LeaderHandle, Replica, run_blocking};
 use crate::router::{Inbound, InboundItem, MessageRef, RouteBatch};
-use crate::runtime::tasks;
+use crate::runtime::{clock, tasks};
 
 /// The most subjects a multi-last request may match.
 const MULTI_LAST_MAX: usize = 1024;
@@ -101,7 +101,9 @@ pub(super) fn take(
         return Load::Low;
     }
     if read_queue::may_bypass(led) {
-        serve(jetstream, &led.replica, &mut jetstream.router().batch(), batch, item);
+        if !serve(jetstream, &led.replica, &mut jetstream.router().batch(), batch, item) {
+            waiting_get::wait(jetstream, &led.replica.assignment().account, batch, item, clock::monotonic());
+        }
         return Load::Low;
     }
     // Copied, because the chunk that it arrived in may be much larger.
@@ -112,15 +114,17 @@ pub(super) fn take(
     })
 }
 
-/// Answers a get from this replica's state. The caller has passed the read barrier.
+/// Answers a get from this replica's state. The caller has passed the read barrier. Returns false, having sent
+/// nothing, if the get must wait for a repair.
+#[must_use]
 pub(super) fn serve(
     jetstream: &Arc<JetStream>,
     replica: &Arc<Replica>,
     route: &mut RouteBatch,
     batch: &Inbound,
     item: &InboundItem,
-) {
-    let Some(request) = parse(jetstream, batch.subject(item)) else { return };
+) -> bool {
+    let Some(request) = parse(jetstream, batch.subject(item)) else { return true };
     let to = batch.reply(item);
     let wanted = GetRequest::parse(batch.payload(item), request.rest);
     if wanted.as_ref().is_ok_and(may_take_long)
@@ -133,8 +137,9 @@ pub(super) fn serve(
             answer(&jetstream, &replica, &mut jetstream.router().batch(), wanted, &to);
             drop(turn);
         });
+        true
     } else {
-        answer(jetstream, replica, route, wanted, to);
+        answer(jetstream, replica, route, wanted, to)
     }
 }
 
@@ -144,13 +149,14 @@ fn may_take_long(wanted: &GetRequest) -> bool {
     looks_back || usize::try_from(wanted.batch).is_ok_and(|batch| batch > READ_MAX)
 }
 
+/// Returns false, having sent nothing, if a get of a single message must wait for a repair.
 fn answer(
     jetstream: &JetStream,
     replica: &Replica,
     route: &mut RouteBatch,
     wanted: Result<GetRequest, DirectStatus>,
     to: &[u8],
-) {
+) -> bool {
     let assignment = replica.assignment();
     let (account, stream) = (&assignment.account, &assignment.config.name);
     // Other output may be pending for the client, too.
@@ -158,18 +164,24 @@ fn answer(
     let now = replica.now(jetstream.clock());
     let permits = &jetstream.permits().long_reads;
     let mut answer = GetResponder { permits, route, account, to, stream, now, sent_bytes_max };
+    let mut is_single = false;
     let outcome = wanted.map_err(Refused::Status).and_then(|wanted| {
         let resolved = wanted.resolve()?;
+        is_single = matches!(resolved, DirectGet::One(_));
         answer.send(replica, &resolved, wanted.no_hdr)
     });
     match outcome {
         Ok(()) => {}
         Err(Refused::Status(status)) => answer.status(status),
+        Err(Refused::Read(ReadFailed::Repairing(..) | ReadFailed::Rebuilding)) if is_single => return false,
         Err(Refused::Read(error)) => {
-            tracing::error!("stream '{stream}': {error}");
+            if let ReadFailed::Other(_) = error {
+                tracing::error!("stream '{stream}': {error}");
+            }
             answer.header(HeaderBuilder::status(500, &error.to_string()));
         }
     }
+    true
 }
 
 /// Why there is no message to send.

@@ -1,6 +1,6 @@
 //! `$JS.API.STREAM.MSG.GET.*` and `$JS.API.STREAM.MSG.DELETE.*`: single messages, through the leader.
 
-use levee_broker_core::stream::Reply;
+use levee_broker_core::stream::{ReadFailed, Reply};
 use levee_protocol::api::envelope::{self, Strictness};
 use levee_protocol::api::response::{Done, MessageFound};
 use levee_protocol::api::{ApiError, GetRequest, MessageDeleteRequest, StoredMessage};
@@ -28,6 +28,11 @@ pub(super) async fn get(cx: &Context<'_>) -> ApiResult {
         .map_err(|error| match error {
             // An invalid filter matches no subject.
             LookupFailed::Filter(_) => ApiError::no_message_found(),
+            // The dispatcher retries, on another leader if this one steps down.
+            LookupFailed::Read(ReadFailed::Repairing(..) | ReadFailed::Rebuilding) => {
+                ApiError::not_available()
+            }
+            LookupFailed::Read(error @ ReadFailed::Lost(..)) => ApiError::messages_lost(error),
             LookupFailed::Read(error) => {
                 tracing::error!("stream '{}': {error}", cx.request.stream);
                 ApiError::stream_general(error)

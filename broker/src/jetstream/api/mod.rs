@@ -28,6 +28,7 @@ mod read_queue;
 mod rebalance;
 mod request_limiter;
 mod site;
+mod skip;
 mod step_down;
 mod stream_create;
 mod stream_delete;
@@ -477,6 +478,7 @@ async fn handle(cx: &Context<'_>) -> ApiResult {
         Endpoint::StreamCancelMove | Endpoint::AccountStreamCancelMove => moves::cancel(cx).await,
         Endpoint::UpgradeStatus => upgrade::status(cx).await,
         Endpoint::UpgradeFinalize => upgrade::finalize(cx).await,
+        Endpoint::SkipLost => skip::handle(cx).await,
         Endpoint::RebalancePlan => rebalance::plan(cx).await,
         Endpoint::RebalanceMove => rebalance::start_move(cx).await,
         Endpoint::RebalanceStatus => rebalance::status(cx),

@@ -175,7 +175,11 @@ async fn serve(jetstream: &Arc<JetStream>, replica: &Arc<Replica>, reads: Vec<Re
     let mut route = jetstream.router().batch();
     for (read, served) in reads.into_iter().zip(1_usize..) {
         match read {
-            Read::DirectGet(get) => direct_get::serve(jetstream, replica, &mut route, &get, &get.items[0]),
+            Read::DirectGet(get) => {
+                if !direct_get::serve(jetstream, replica, &mut route, &get, &get.items[0]) {
+                    retry_elsewhere(jetstream, replica, vec![Read::DirectGet(get)], clock::monotonic());
+                }
+            }
             Read::Waiter(waiter) => {
                 // The request may have been cancelled.
                 let _ = waiter.send(());

@@ -1,5 +1,5 @@
 //! Direct gets that could not be served on arrival: the stream has no leader, the receiving node forwarded to
-//! a former leader, or no quorum confirmed the leader that had queued them.
+//! a former leader, no quorum confirmed the leader that had queued them, or the message is being repaired.
 //!
 //! Clients report a rejected get to the application as an error, so a get waits as long as an API request
 //! before it is rejected. It has been forwarded at most once and is not forwarded again: the node where it
@@ -77,11 +77,8 @@ async fn try_serve(jetstream: &Arc<JetStream>, account: &AccountName, get: &Inbo
 /// Answers a get if this node leads the group and a quorum confirms that.
 async fn serve_here(jetstream: &Arc<JetStream>, group: GroupId, get: &Inbound) -> bool {
     let Some(led) = jetstream.local_leader(group) else { return false };
-    let is_confirmed = read_queue::barrier(jetstream, &led).await;
-    if is_confirmed {
-        direct_get::serve(jetstream, &led.replica, &mut jetstream.router().batch(), get, &get.items[0]);
-    }
-    is_confirmed
+    read_queue::barrier(jetstream, &led).await
+        && direct_get::serve(jetstream, &led.replica, &mut jetstream.router().batch(), get, &get.items[0])
 }
 
 /// Serves a get that waits on a peer. The response is empty if it can't be served now.

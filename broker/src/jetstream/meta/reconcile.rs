@@ -24,12 +24,12 @@ use tokio::time::Instant;
 
 use crate::cluster::kinds::Call;
 use crate::cluster::rpc::{self, Body, Malformed, Rpc};
-use crate::jetstream::JetStream;
 use crate::jetstream::meta::Meta;
 use crate::jetstream::rebuild::{self, stream::Next};
 use crate::jetstream::stream::Replica;
 use crate::jetstream::stream::leader::{self, Leader};
 use crate::jetstream::stream::machine::Machine;
+use crate::jetstream::{JetStream, repair};
 use crate::runtime::clock;
 use crate::runtime::tasks::Scope;
 
@@ -54,6 +54,8 @@ struct ReconcileState {
     new_from: Option<GroupId>,
     /// Nodes that did not respond in this pass. Other groups do not wait for them again.
     unresponsive: BTreeSet<NodeId>,
+    /// Groups to open again if they have stopped on corrupt data, some of which was repaired or skipped since.
+    repaired: BTreeSet<GroupId>,
 }
 
 /// Follows the meta state for as long as the node runs.
@@ -61,6 +63,7 @@ pub async fn run(jetstream: Arc<JetStream>) {
     let (mut changes, mut caught_up) = (jetstream.meta().changes(), jetstream.meta().caught_up());
     let (meta, tasks) = (Arc::clone(jetstream.meta()), Scope::default());
     tasks.spawn("catch up with meta", async move { meta.catch_up().await });
+    repair::log_events(&jetstream);
     let (openings, mut opened) = Openings::new();
     let mut look = ReconcileState {
         openings,
@@ -68,6 +71,7 @@ pub async fn run(jetstream: Arc<JetStream>) {
         leftovers: stored_groups(jetstream.storage()),
         new_from: None,
         unresponsive: BTreeSet::new(),
+        repaired: BTreeSet::new(),
     };
     // Groups to reconcile although meta did not change them: in the next pass, and after a delay.
     let (mut again, mut left) = (BTreeSet::new(), BTreeSet::new());
@@ -108,6 +112,11 @@ pub async fn run(jetstream: Arc<JetStream>) {
             caught = caught_up.changed(), if !is_current => if caught.is_err() { return },
             overruled = jetstream.groups().wait_for_diverged() => again.extend(overruled),
             lost = jetstream.rebuilds().wait_for_streams() => again.extend(lost),
+            repaired = jetstream.groups().wait_for_repaired() => {
+                look.openings.backoffs.retain(|group, _| !repaired.contains(group));
+                again.extend(&repaired);
+                look.repaired.extend(repaired);
+            }
             Some((group, is_open)) = opened.recv() => {
                 look.openings.ended(group, is_open);
                 if jetstream.rebuilds().problem(group).is_some() {
@@ -225,6 +234,9 @@ async fn reconcile_group(jetstream: &Arc<JetStream>, group: GroupId, look: &mut 
             None => jetstream.rebuilds().forget(group),
         }
     }
+    if look.repaired.remove(&group) && close_if_stopped(jetstream, group).await {
+        look.leftovers.insert(group);
+    }
     if !close_if_moved(jetstream, group, look).await {
         return false;
     }
@@ -284,6 +296,16 @@ fn initial_assignment(node: NodeId, assignment: &StreamAssignment) -> Option<Str
         moving: None,
         ..assignment.clone()
     })
+}
+
+/// Closes a replica that has stopped, so that it is opened again from its last checkpoint. Returns whether it did.
+async fn close_if_stopped(jetstream: &JetStream, group: GroupId) -> bool {
+    let Some(replica) = jetstream.replica(group).filter(|replica| replica.group().has_stopped()) else {
+        return false;
+    };
+    jetstream.replicas().remove(&replica, Leader::leadership_lost);
+    jetstream.groups().close(group).await;
+    true
 }
 
 /// Closes a replica that is now assigned to other nodes, once its group has removed it. Its data stays.

@@ -15,8 +15,10 @@ use levee_protocol::record::summary::RecordSummary;
 use levee_protocol::record::{Record, RecordRef};
 use levee_raft::{APPLIED_ROW_KIND, CommittedEntry, ReplicatedMachine, Reply};
 use levee_storage::{Batch, Error, MessageStore, Storage};
+use parking_lot::RwLockWriteGuard;
 
-use crate::jetstream::stream::{Replica, StoredMessages, run_blocking};
+use crate::jetstream::stream::repair_wait::RepairedMessages;
+use crate::jetstream::stream::{Replica, SHORT_WAIT, run_blocking};
 use crate::jetstream::upgrade::require_store_format;
 use crate::runtime::tasks;
 
@@ -151,15 +153,27 @@ impl MessageView for BlockingScanView<'_> {
     }
 }
 
+/// A reader may hold the lock while it waits for a repair, which needs this thread's other tasks to run.
+fn write_lock(replica: &Replica) -> RwLockWriteGuard<'_, StreamMachine> {
+    let machine = &replica.machine;
+    let short_wait = || machine.try_write_for(SHORT_WAIT);
+    machine.try_write().or_else(short_wait).unwrap_or_else(|| run_blocking(|| machine.write()))
+}
+
 /// Applies a command to the state machine, then to the message store.
 fn apply(replica: &Replica, log_index: u64, command: &StreamCommand) -> Result<Reply, Error> {
     if let StreamCommand::RaiseLevel { level } = command {
         require_store_format(&replica.storage, *level)?;
     }
-    let mut machine = replica.machine.write();
-    let outcome = machine
-        .apply(log_index, command, &BlockingScanView(&StoredMessages(&replica.messages)))
-        .map_err(|error| Error::Undecodable(error.to_string()))?;
+    let mut machine = write_lock(replica);
+    let outcome = machine.apply(log_index, command, &BlockingScanView(&RepairedMessages(replica))).map_err(
+        |error| {
+            if let ReadFailed::Lost(..) | ReadFailed::Repairing(..) = error {
+                replica.storage.set_stopped_at(replica.group_id, Some(log_index));
+            }
+            Error::Engine(error.to_string())
+        },
+    )?;
     let readings = replica.archive_cursors();
     let mut is_stored = false;
     for change in outcome.changes {
@@ -174,7 +188,7 @@ fn apply(replica: &Replica, log_index: u64, command: &StreamCommand) -> Result<R
             }
             Change::Removed { first, last } => {
                 for reading in &readings {
-                    reading.copy_before_removal(first, last, &StoredMessages(&replica.messages));
+                    reading.copy_before_removal(first, last, &RepairedMessages(replica));
                 }
                 match command {
                     StreamCommand::EraseMessage { seq, .. } if (first, last) == (*seq, *seq) => {
@@ -210,6 +224,9 @@ impl ReplicatedMachine for Machine {
         let command = StreamCommand::decode(entry.payload).map_err(|error| {
             Error::Undecodable(format!("log entry {} of group {}: {error}", entry.index, replica.group_id))
         })?;
+        if let Some(skip) = replica.skips.before(entry.index) {
+            run_blocking(|| apply(replica, entry.index, &skip))?;
+        }
         // These are frequent and fast. Others may scan the whole stream.
         let is_short = matches!(
             command,
@@ -233,7 +250,7 @@ impl ReplicatedMachine for Machine {
     }
 
     fn checkpoint(&mut self, batch: &mut Batch) -> Result<(), Error> {
-        let rows = self.replica.machine.write().dirty_rows();
+        let rows = write_lock(&self.replica).dirty_rows();
         write_rows(batch, self.replica.group_id, rows);
         self.replica.messages.checkpoint(batch);
         Ok(())
@@ -295,6 +312,7 @@ mod tests {
     use levee_storage::{Durability, LogEntry, LogId, MemoryDisk, Sync, Table};
 
     use super::*;
+    use crate::jetstream::stream::StoredMessages;
     use crate::jetstream::stream::testing::Logged;
     use crate::runtime::clock::Clock;
 

@@ -16,6 +16,8 @@ pub mod no_responders;
 mod read_failures;
 pub mod reads;
 pub mod remote_info;
+mod repair_wait;
+pub(crate) mod skips;
 #[cfg(test)]
 pub(crate) mod testing;
 pub mod ticker;
@@ -59,6 +61,7 @@ pub struct Replica {
     has_standbys: AtomicBool,
     messages: Arc<MessageStore>,
     storage: Arc<Storage>,
+    skips: skips::SkipsBeforeEntries,
     /// Events from apply since the last flush; only a leader reads them.
     events: Mutex<Vec<Event>>,
     /// The cursors of archives in progress.
@@ -73,6 +76,7 @@ impl Replica {
         assignment: StreamAssignment,
     ) -> Result<Arc<Self>, levee_storage::Error> {
         let group_id = assignment.group;
+        storage.set_stopped_at(group_id, None);
         let loaded = machine::load(storage, group_id)?;
         Ok(Arc::new(Self {
             group_id,
@@ -84,6 +88,7 @@ impl Replica {
             machine: RwLock::new(loaded),
             messages: storage.messages(group_id)?,
             storage: Arc::clone(storage),
+            skips: skips::SkipsBeforeEntries::load(storage, group_id)?,
             events: Mutex::new(Vec::new()),
             archive_cursors: Mutex::default(),
             leader: ArcSwapOption::empty(),
@@ -243,5 +248,5 @@ impl MessageView for StoredMessages<'_> {
 }
 
 fn read_failed(error: levee_storage::Error) -> ReadFailed {
-    ReadFailed(error.to_string())
+    ReadFailed::Other(error.to_string())
 }

@@ -1,5 +1,5 @@
 //! Detects that a replica cannot read its stored messages, so that its group moves leadership to one that can
-//! (decision 46).
+//! (decision 46). Corrupt blocks and records are left to the repair, which marks the replica itself.
 //!
 //! The first failed read marks the replica and is then retried in the background. The mark is cleared when
 //! that read succeeds: the fault was transient, the message was removed, or a snapshot replaced it.
@@ -15,7 +15,8 @@ use levee_protocol::record::{Record, RecordRef};
 use levee_raft::Group;
 use levee_storage::MessageStore;
 
-use crate::jetstream::stream::{Replica, StoredMessages, run_blocking};
+use crate::jetstream::stream::repair_wait::RepairedMessages;
+use crate::jetstream::stream::{Replica, run_blocking};
 use crate::runtime::tasks;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -33,8 +34,8 @@ enum FailedRead {
 
 impl MessageView for MonitoredMessages<'_> {
     fn record(&self, seq: Seq) -> Result<Option<Record>, ReadFailed> {
-        let record = StoredMessages(&self.0.messages).record(seq);
-        record.inspect_err(|error| self.report(FailedRead::Record(seq), error))
+        let record = RepairedMessages(self.0).record(seq);
+        record.map_err(|error| self.report(FailedRead::Record(seq), error))
     }
 
     fn scan(
@@ -43,11 +44,11 @@ impl MessageView for MonitoredMessages<'_> {
         visit: &mut dyn FnMut(Seq, RecordRef<'_>) -> ControlFlow<()>,
     ) -> Result<(), ReadFailed> {
         let mut next = from;
-        let scanned = StoredMessages(&self.0.messages).scan(from, &mut |seq, record| {
+        let scanned = RepairedMessages(self.0).scan(from, &mut |seq, record| {
             next = Seq(seq.0 + 1);
             visit(seq, record)
         });
-        scanned.inspect_err(|error| self.report(FailedRead::Scan(next), error))
+        scanned.map_err(|error| self.report(FailedRead::Scan(next), error))
     }
 
     fn outlines(
@@ -56,16 +57,23 @@ impl MessageView for MonitoredMessages<'_> {
         visit: &mut dyn FnMut(Seq, RecordSummary<'_>) -> ControlFlow<()>,
     ) -> Result<(), ReadFailed> {
         let mut next = from;
-        let scanned = StoredMessages(&self.0.messages).outlines(from, &mut |seq, outline| {
+        let scanned = RepairedMessages(self.0).outlines(from, &mut |seq, outline| {
             next = Seq(seq.0 + 1);
             visit(seq, outline)
         });
-        scanned.inspect_err(|error| self.report(FailedRead::Outlines(next), error))
+        scanned.map_err(|error| self.report(FailedRead::Outlines(next), error))
     }
 }
 
 impl MonitoredMessages<'_> {
-    fn report(&self, read: FailedRead, error: &ReadFailed) {
+    /// Returns the error for clients. That of the store may name files.
+    fn report(&self, read: FailedRead, error: ReadFailed) -> ReadFailed {
+        let ReadFailed::Other(cause) = error else { return error };
+        self.mark_unreadable(read, &cause);
+        ReadFailed::Other("the server's log has the cause".to_owned())
+    }
+
+    fn mark_unreadable(&self, read: FailedRead, error: &str) {
         let Some(group) = self.0.group.get() else { return };
         if !group.set_unreadable(true) {
             return;

@@ -594,7 +594,8 @@ mod tests {
         publish(&mut bench, "@at 1970-01-01T00:00:01Z", 100, b"x");
         let now = Timestamp(1_000_000_000);
         // This is the last schedule in subject order.
-        let damaged = |seq: Seq| if seq == Seq(100) { Ok(()) } else { Err(ReadFailed("damaged".into())) };
+        let damaged =
+            |seq: Seq| if seq == Seq(100) { Ok(()) } else { Err(ReadFailed::Other("damaged".into())) };
 
         let block = bench.machine.due_schedules(now, &Watched(&bench.view, damaged)).unwrap().unwrap();
         assert_eq!((block.count(), block.record(0).subject), (2, &b"s.99"[..]));

@@ -82,7 +82,7 @@ impl MessageView for ScanBudget<'_> {
             flow
         })?;
         if self.is_exhausted.get() {
-            return Err(ReadFailed("scan budget exceeded".into()));
+            return Err(ReadFailed::Other("scan budget exceeded".into()));
         }
         Ok(())
     }

@@ -3,6 +3,7 @@
 pub(crate) mod expiry;
 pub(crate) mod interest;
 pub(crate) mod limits;
+mod lost;
 pub(crate) mod markers;
 pub(crate) mod purge;
 

@@ -80,7 +80,14 @@ fn connected(node: u64, routes: Vec<String>) -> (Arc<Peers>, String, Scope) {
 
 fn look(openings: Openings) -> ReconcileState {
     let (leftovers, silent) = (BTreeSet::new(), BTreeSet::new());
-    ReconcileState { openings, removals: Scope::default(), leftovers, new_from: None, unresponsive: silent }
+    ReconcileState {
+        openings,
+        removals: Scope::default(),
+        leftovers,
+        new_from: None,
+        unresponsive: silent,
+        repaired: BTreeSet::new(),
+    }
 }
 
 fn delete(jetstream: &JetStream, stream: &str) {

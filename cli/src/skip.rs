@@ -1,0 +1,100 @@
+//! `levee skip`: removes the messages of a stream of which no replica has a good copy.
+
+use std::process::ExitCode;
+
+use anyhow::{Context as _, bail};
+use async_nats::{Client, RequestErrorKind};
+use levee_protocol::api::skip::{SkipRequest, SkipResponse};
+use levee_protocol::api::{ApiError, Endpoint};
+use levee_protocol::ids::StreamName;
+
+use crate::connection::Connection;
+use crate::progress::confirm;
+
+/// Remove the corrupt messages of a stream of which no replica has a good copy, so that consumers go on. Shows
+/// them and asks first. Intact messages are never removed.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Skip {
+    /// The stream.
+    stream: String,
+    #[command(flatten)]
+    connection: Connection,
+    /// Only show what is lost.
+    #[arg(long, conflicts_with = "yes")]
+    dry_run: bool,
+    /// Do not ask for confirmation. Required without a terminal.
+    #[arg(short, long)]
+    yes: bool,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+impl Skip {
+    pub(crate) fn run(self) -> ExitCode {
+        crate::run("skip", self.skip())
+    }
+
+    async fn skip(&self) -> anyhow::Result<()> {
+        StreamName::parse(&self.stream).with_context(|| format!("stream name {:?}", self.stream))?;
+        let client = self.connection.connect("levee skip").await?;
+        let mut response = self.request(&client, &SkipRequest::default()).await?;
+        if !self.json {
+            print!("{}", self.describe(&response));
+        }
+        if !self.dry_run && !response.lost.is_empty() {
+            if self.json && !self.yes {
+                eprint!("{}", self.describe(&response));
+            }
+            confirm("Remove these messages for good?", self.yes)?;
+            response = self.request(&client, &SkipRequest { confirmed: response.lost }).await?;
+            match (self.json, response.skipped) {
+                (true, _) => {}
+                (false, true) => println!("Removed. Consumers go on with the next message."),
+                (false, false) => println!("No message is lost any more."),
+            }
+        }
+        if self.json {
+            println!("{}", serde_json::to_string_pretty(&response)?);
+        }
+        Ok(())
+    }
+
+    fn describe(&self, response: &SkipResponse) -> String {
+        let stream = &self.stream;
+        if response.lost.is_empty() {
+            return format!("No message of stream {stream} is known to be lost.\n");
+        }
+        let count: u64 = response.lost.iter().map(|range| range.last.saturating_sub(range.first) + 1).sum();
+        let mut lines = vec![format!(
+            "No replica of stream {stream} has a good copy of these sequences ({count} in all):"
+        )];
+        lines.extend(response.lost.iter().map(|range| format!("  {range}")));
+        if response.stopped {
+            lines.push("The stream has stopped on them, and resumes once they are removed.".to_owned());
+        }
+        lines.join("\n") + "\n"
+    }
+
+    async fn request(&self, client: &Client, request: &SkipRequest) -> anyhow::Result<SkipResponse> {
+        let subject =
+            format!("{}.{}.{}", self.connection.api_prefix()?, Endpoint::SkipLost.words(), self.stream);
+        let response = match client.request(subject, serde_json::to_vec(request)?.into()).await {
+            Err(error) if error.kind() == RequestErrorKind::NoResponders => {
+                bail!("the server does not support this command: it lacks JetStream, or needs an upgrade")
+            }
+            response => response?,
+        };
+        let mut document: serde_json::Value =
+            serde_json::from_slice(&response.payload).context("the response")?;
+        if let Some(error) = document.get_mut("error") {
+            let error: ApiError = serde_json::from_value(error.take()).context("the response")?;
+            if error == ApiError::not_available() {
+                return Err(error)
+                    .context("the stream or the cluster has no leader; start the servers that are down");
+            }
+            return Err(error.into());
+        }
+        serde_json::from_value(document).context("the response")
+    }
+}
