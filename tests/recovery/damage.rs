@@ -9,7 +9,6 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use levee_tests::client::{api_ok, lead, leader, replicas_current};
 use levee_tests::cluster::Cluster;
 use levee_tests::disk::{files, flip, truncate};
 use levee_tests::program::Program;
@@ -225,53 +224,4 @@ async fn a_replica_that_lost_its_whole_store_takes_nothing_from_the_others() -> 
     .await?;
     let says = "can't join|joins the JetStream meta group|is connected";
     cluster.node(0).logs("somebody says what becomes of the node", PATIENCE, says).await
-}
-
-#[tokio::test]
-async fn a_leader_that_cannot_read_a_message_steps_down_until_it_can() -> Result<()> {
-    const NAME: &str = "a_leader_that_cannot_read_a_message_steps_down_until_it_can";
-    let mut cluster = Cluster::three().await?;
-    if !cluster.program().is_levee() {
-        skip::not_claimed(NAME, "about Levee's own files");
-        return Ok(());
-    }
-    let client = cluster.client(1).await?;
-    let config = json!({ "name": "HURT", "subjects": ["hurt.>"], "num_replicas": 3 });
-    api_ok(&client, "STREAM.CREATE.HURT", &config).await?;
-    // Large enough for the value log.
-    let text = payload(1).repeat(64);
-    client.request("hurt.a", text.clone().into()).await?;
-    replicas_current(&client, "HURT", 3).await?;
-    // A restart empties the caches.
-    cluster.stop(0).await?;
-    cluster.start(0)?;
-    cluster.ready().await?;
-    let damaged = cluster.node(0);
-    lead(&client, "HURT", damaged.name()).await?;
-    let holds_message = |(file, _): (PathBuf, u64)| {
-        let offset =
-            std::fs::read(&file).ok()?.windows(64).position(|bytes| *bytes == text.as_bytes()[..64])?;
-        Some((file, offset as u64))
-    };
-    let values = files(&damaged.store().join("jetstream/values"))?;
-    let (file, offset) = values.into_iter().find_map(holds_message).context("the message is in no file")?;
-
-    flip(&file, offset, 0)?;
-
-    wait_until("the message is read from another replica", PATIENCE, async || {
-        api_ok(&client, "STREAM.MSG.GET.HURT", &json!({ "seq": 1 })).await.map(Some)
-    })
-    .await?;
-    assert_ne!(leader(&client, "HURT").await?, damaged.name());
-    let reports = async |what: &str, text: &str| {
-        wait_until(what, PATIENCE, async || {
-            Ok(damaged.monitoring("/healthz").await?.to_string().contains(text).then_some(()))
-        })
-        .await
-    };
-    reports("the damage is reported", "cannot read its messages").await?;
-
-    flip(&file, offset, 0)?;
-    reports("it is healthy again", "\"ok\"").await?;
-    lead(&client, "HURT", damaged.name()).await
 }

@@ -12,6 +12,7 @@ mod offline;
 mod old_store;
 mod power_cut;
 mod refused_start;
+mod repair;
 mod republished;
 mod secure_delete;
 mod site;
