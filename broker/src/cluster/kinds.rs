@@ -86,4 +86,12 @@ pub enum Call {
     SkipLost = 61,
     /// Why the peer's replica of a stream cannot be rebuilt. Feature level 2.
     OfflineReason = 70,
+    /// What the peer holds, for a recovery from a lost quorum. Feature level 2.
+    RecoverySurvey = 75,
+    /// The peer takes the cluster uid of a recovery, or records its end. Feature level 2.
+    RecoveryFence = 76,
+    /// The peer becomes the only voter of groups that have lost their quorum. Feature level 2.
+    RecoveryForce = 77,
+    /// To the meta leader: removes the nodes that a recovery leaves behind. Feature level 2.
+    RecoveryRemove = 78,
 }

@@ -9,6 +9,7 @@
 //! | [`kinds`] | the kinds of forwards and calls |
 //! | [`rpc`] | typed calls and their encodings |
 //! | `levels` | which builds may join at the cluster's feature level |
+//! | `generation` | which nodes belong to this cluster, across recoveries |
 //! | `outgoing` | turns the queue to a peer into frames |
 //! | `connection` | whether the streams to a peer are still the same |
 //! | `dial` | dials configured and gossiped addresses, with backoff |
@@ -30,6 +31,7 @@ mod connection;
 mod credentials;
 mod dial;
 mod gate;
+pub(crate) mod generation;
 pub mod kinds;
 mod levels;
 mod outgoing;
@@ -203,6 +205,8 @@ pub struct Peers {
     tls: OnceLock<Arc<RouteTls>>,
     /// A node has opened a link to this one, and can be dialed, too.
     arrived: Notify,
+    /// A peer has shown that the cluster was recovered without this node.
+    left_behind: Notify,
     tasks: tasks::Scope,
     stop: tasks::Stop,
 }
@@ -291,6 +295,7 @@ impl Peers {
             revision: 0,
             server_id: String::new(),
             known: Vec::new(),
+            survivors: Vec::new(),
             min_level: LevelRange::SUPPORTED.min.0,
             max_level: LevelRange::SUPPORTED.max.0,
         };
@@ -313,6 +318,7 @@ impl Peers {
             credentials: ArcSwap::default(),
             tls: OnceLock::new(),
             arrived: Notify::new(),
+            left_behind: Notify::new(),
             tasks: tasks::Scope::default(),
             stop: tasks::Stop::new(),
         });
@@ -559,19 +565,11 @@ impl Peers {
                 other.server_name, own.server_name
             ));
         }
+        self.check_cluster(&own, other)?;
         if other.server_name == own.server_name {
             return Err(format!(
                 "server name '{}' is used by two servers; names must be unique",
                 own.server_name
-            ));
-        }
-        if !other.cluster_uid.is_empty()
-            && !own.cluster_uid.is_empty()
-            && other.cluster_uid != own.cluster_uid
-        {
-            return Err(format!(
-                "the store directory of server '{}' belongs to another cluster ({}) than that of server '{}' ({})",
-                other.server_name, other.cluster_uid, own.server_name, own.cluster_uid
             ));
         }
         let state = self.state.lock();

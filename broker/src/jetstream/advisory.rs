@@ -4,6 +4,7 @@
 use levee_broker_core::consumer::{Advisory as Advice, UnpinReason};
 use levee_protocol::api::PeerInfo;
 use levee_protocol::api::advisory::{Abandoned, Action, Advisory, ApiAudit, ClientInfo, Delivered, Stamp};
+use levee_protocol::api::recovery::Rescued;
 use levee_protocol::command::meta::NodeRegistration;
 use levee_protocol::ids::{AccountName, ConsumerName};
 use levee_raft::Group;
@@ -111,6 +112,14 @@ pub fn server_removed(jetstream: &JetStream, node: &NodeRegistration) {
         server_id: peer_id(node.id),
         cluster: jetstream.identity().cluster.clone(),
     };
+    publish_one(jetstream, jetstream.accounts().system(), &advisory);
+}
+
+/// Reports that this node has accepted a `META.RESCUE`.
+pub fn meta_rescue(jetstream: &JetStream, rescued: &Rescued) {
+    let Rescued { server, server_id, prev_quorum, new_quorum } = rescued.clone();
+    let cluster = jetstream.identity().cluster.clone();
+    let advisory = Advisory::MetaRescue { server, server_id, prev_quorum, new_quorum, cluster };
     publish_one(jetstream, jetstream.accounts().system(), &advisory);
 }
 

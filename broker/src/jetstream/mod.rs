@@ -23,6 +23,7 @@ pub(crate) mod proxy;
 pub mod quota;
 pub(crate) mod readiness;
 pub(crate) mod rebuild;
+pub(crate) mod recovery;
 pub mod remote_api;
 mod repair;
 pub mod replicas;
@@ -56,6 +57,7 @@ use crate::jetstream::nodes::Nodes;
 use crate::jetstream::permits::Permits;
 use crate::jetstream::quota::Quota;
 use crate::jetstream::rebuild::Rebuilds;
+use crate::jetstream::recovery::Recovery;
 use crate::jetstream::replicas::Replicas;
 use crate::jetstream::stream::ingest::barrier::PendingBarriers;
 use crate::jetstream::stream::{LeaderHandle, Replica};
@@ -88,6 +90,7 @@ pub struct JetStream {
     replication: replication::Shared,
     pending_barriers: PendingBarriers,
     balancer: Balancer,
+    recovery: Recovery,
     permits: Permits,
     api_stats: ApiStats,
 }
@@ -133,6 +136,7 @@ impl JetStream {
             replication: replication::Shared::default(),
             pending_barriers: PendingBarriers::default(),
             balancer: Balancer::default(),
+            recovery: Recovery::default(),
             permits: Permits::default(),
             replicas: Replicas::default(),
             rebuilds: Rebuilds::default(),
@@ -245,6 +249,11 @@ impl JetStream {
     /// The state of leader placement.
     pub(crate) fn balancer(&self) -> &Balancer {
         &self.balancer
+    }
+
+    /// This node's part in recoveries from a lost quorum.
+    pub(crate) fn recovery(&self) -> &Recovery {
+        &self.recovery
     }
 
     /// The message router.

@@ -11,7 +11,7 @@ use crate::jetstream::rebuild::offline;
 use crate::jetstream::repair::skip;
 use crate::jetstream::stream::ingest::internal_publish;
 use crate::jetstream::stream::{adoption, remote_info};
-use crate::jetstream::{JetStream, api, balance, replication, upgrade};
+use crate::jetstream::{JetStream, api, balance, recovery, replication, upgrade};
 
 pub(crate) fn register(jetstream: &Arc<JetStream>, bootstrap: &Arc<Bootstrap>) {
     join::register_rpcs(jetstream, bootstrap);
@@ -28,4 +28,5 @@ pub(crate) fn register(jetstream: &Arc<JetStream>, bootstrap: &Arc<Bootstrap>) {
     offline::register_rpcs(jetstream);
     balance::register_rpcs(jetstream);
     skip::register_rpcs(jetstream);
+    recovery::register_rpcs(jetstream);
 }

@@ -19,7 +19,7 @@ use crate::jetstream::meta::{Meta, reconcile};
 use crate::jetstream::mirror::orphans;
 use crate::jetstream::quota::{self, Quota};
 use crate::jetstream::services::StreamServices;
-use crate::jetstream::{Identity, JetStream, balance, rebuild, replication, rpcs, upgrade};
+use crate::jetstream::{Identity, JetStream, balance, rebuild, recovery, replication, rpcs, upgrade};
 use crate::router::Router;
 use crate::runtime::clock::Clock;
 use crate::runtime::rng::Rng;
@@ -90,6 +90,7 @@ pub(super) async fn start(
     replication::start(&jetstream);
     membership::register_leave_rpc(&jetstream, leaving, stop);
     membership::log_join_refusals(peers, jetstream.identity().name.clone());
+    recovery::resume_fence(&jetstream, transport);
     jetstream.nodes().advertise_membership();
     tasks.spawn("feature level", upgrade::follow_level(Arc::clone(&jetstream)));
     tasks.spawn("follow peer events", follow_peers(Arc::clone(&jetstream)));
@@ -97,6 +98,9 @@ pub(super) async fn start(
         jetstream.balancer().configure(config);
         tasks.spawn("leader placement", balance::run(Arc::clone(&jetstream)));
         tasks.spawn("discover members", membership::dial_members(Arc::clone(&jetstream)));
+        let left_behind =
+            recovery::stop_when_left_behind(Arc::clone(&jetstream), Arc::clone(leaving), stop.clone());
+        tasks.spawn("stop when left behind", left_behind);
     }
     if config.cluster.is_none() && matches!(bootstrap.membership(), Membership::Fresh) {
         bootstrap.bootstrap_alone(generate_uid())?;

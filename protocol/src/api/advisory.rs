@@ -237,6 +237,19 @@ pub enum Advisory {
         /// The cluster's name.
         cluster: String,
     },
+    /// A server accepted a `META.RESCUE`.
+    MetaRescue {
+        /// Server name.
+        server: String,
+        /// Server id.
+        server_id: String,
+        /// The meta group's quorum before.
+        prev_quorum: usize,
+        /// The requested quorum.
+        new_quorum: usize,
+        /// The cluster's name.
+        cluster: String,
+    },
     /// A server was permanently removed from the cluster.
     ServerRemoved {
         /// Server name.
@@ -421,6 +434,7 @@ impl Advisory {
             }
             Self::DomainLeaderElected { .. } => format!("{ADVISORY}.DOMAIN.LEADER_ELECTED"),
             Self::ServerOutOfStorage { .. } => format!("{ADVISORY}.SERVER.OUT_OF_STORAGE"),
+            Self::MetaRescue { .. } => format!("{ADVISORY}.SERVER.META_RESCUE"),
             Self::ServerRemoved { .. } => format!("{ADVISORY}.SERVER.REMOVED"),
         }
     }
@@ -451,6 +465,7 @@ impl Advisory {
             Self::ConsumerQuorumLost { .. } => "io.nats.jetstream.advisory.v1.consumer_quorum_lost",
             Self::DomainLeaderElected { .. } => "io.nats.jetstream.advisory.v1.domain_leader_elected",
             Self::ServerOutOfStorage { .. } => "io.nats.jetstream.advisory.v1.server_out_of_space",
+            Self::MetaRescue { .. } => "io.nats.jetstream.advisory.v1.meta_rescue",
             Self::ServerRemoved { .. } => "io.nats.jetstream.advisory.v1.server_removed",
         }
     }

@@ -160,7 +160,7 @@ endpoints! {
     AccountInfo "INFO" Nothing Meta Special Anyone "account_info_response" "";
     /// Transfer the meta group's leadership.
     MetaStepDown "META.LEADER.STEPDOWN" Nothing Meta Json System "meta_leader_stepdown_response" "";
-    /// Lower the number of votes the meta group needs, after nodes are lost for good.
+    /// Continue without the nodes that are lost for good.
     MetaRescue "META.RESCUE" Nothing Local Json System "meta_rescue_response" "\"server\":\"\",\"server_id\":\"\"";
     /// Permanently remove a node.
     ServerRemove "SERVER.REMOVE" Nothing Meta Json System "meta_server_remove_response" "";
@@ -184,6 +184,12 @@ endpoints! {
     RebalanceStatus "LEVEE.REBALANCE.STATUS" Nothing Meta Empty System "levee_rebalance_status_response" "";
     /// List or remove the messages of which no replica has a good copy. Meta, because the stream may have stopped.
     SkipLost "LEVEE.SKIP" Stream Meta Json Anyone "levee_skip_response" "";
+    /// What a recovery from a lost quorum would do. Local, because there may be no meta leader.
+    RecoverPlan "LEVEE.RECOVER.PLAN" Nothing Local Empty System "levee_recover_plan_response" "";
+    /// Start that recovery.
+    RecoverStart "LEVEE.RECOVER.START" Nothing Local Json System "levee_recover_status_response" "";
+    /// Its progress.
+    RecoverStatus "LEVEE.RECOVER.STATUS" Nothing Local Empty System "levee_recover_status_response" "";
     /// Links, and the replication state of the account's streams.
     SiteStatus "LEVEE.SITE.STATUS" Nothing Meta Json Anyone "levee_site_status_response" "";
     /// Give a standby to every stream that another site creates.
@@ -267,6 +273,10 @@ impl Endpoint {
                 | Self::RebalancePlan
                 | Self::RebalanceMove
                 | Self::RebalanceStatus
+                | Self::MetaRescue
+                | Self::RecoverPlan
+                | Self::RecoverStart
+                | Self::RecoverStatus
         )
     }
 

@@ -16,6 +16,7 @@ use crate::api::json_syntax::describe_syntax_error;
 use crate::api::message::{GetRequest, MessageDeleteRequest};
 use crate::api::pull::PullRequest;
 use crate::api::rebalance::ReplicaMove;
+use crate::api::recovery::{RecoveryRequest, RescueRequest};
 use crate::api::site::{
     FenceRequest, InfoRequest, LeaderNotice, PromoteRequest, ProtectRule, RejoinRequest, StatusRequest,
 };
@@ -192,7 +193,9 @@ plain_bodies!(
     PeerRequest,
     PullRequest,
     PurgeRequest,
+    RecoveryRequest,
     ReplicaMove,
+    RescueRequest,
     RestoreRequest,
     ServerPeerRequest,
     SnapshotRequest,

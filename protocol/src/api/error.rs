@@ -296,6 +296,7 @@ api_errors! {
     60060 409 import_parts_missing(offset) "the parts of the update before offset {offset} are missing; send it again";
     60075 500 messages_lost(reason) "{reason}";
     60076 409 skip_refused(reason) "{reason}";
+    60090 409 recovery_refused(reason) "{reason}";
 }
 
 #[cfg(test)]

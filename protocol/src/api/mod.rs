@@ -26,6 +26,7 @@
 //! | [`site`] | standbys, promotion and rejoin between sites |
 //! | [`leader_tags`] | a stream's preference for the servers that lead it |
 //! | [`rebalance`] | plans and moves that even out the servers' replicas |
+//! | [`recovery`] | recovery from a lost quorum |
 //! | [`upgrade`] | the status and result of a rolling upgrade |
 
 pub mod account_info;
@@ -49,6 +50,7 @@ pub mod message;
 pub mod publish;
 pub mod pull;
 pub mod rebalance;
+pub mod recovery;
 pub mod response;
 pub mod schedule;
 pub mod site;

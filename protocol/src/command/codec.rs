@@ -298,6 +298,7 @@ impl MetaCommand {
             Self::RaiseLevel { .. } => 32,
             Self::ChangeRole { .. } => 33,
             Self::SetProtectRule { .. } => 34,
+            Self::Recover { .. } => 40,
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Commands of the meta group: cluster membership, streams and their placement.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -173,6 +173,15 @@ pub enum MetaCommand {
         account: AccountName,
         /// The rule.
         rule: ProtectRule,
+    },
+    /// Removes nodes that can never connect again, also from streams that have no quorum without them. Feature level 2.
+    Recover {
+        /// The leader's time.
+        now: Timestamp,
+        /// The nodes, including any that were removed before.
+        lost: Vec<NodeId>,
+        /// The surviving nodes that have each stream's data, the one with the latest log first.
+        holders: BTreeMap<GroupId, Vec<NodeId>>,
     },
 }
 

@@ -13,12 +13,14 @@
 //! | `level` | the feature level of the cluster and its streams |
 //! | `moves` | replica moves; node evacuation and removal |
 //! | [`voters`] | the choice of the nodes that vote in this group |
+//! | `recovery` | the removal of nodes after a lost quorum |
 //! | [`placement`] | the choice of replicas and a preferred leader |
 
 mod level;
 mod moves;
 mod nodes;
 pub mod placement;
+mod recovery;
 mod sites;
 mod state;
 mod streams;
@@ -134,6 +136,10 @@ impl MetaMachine {
                 self.change_role(now, (account, limits), (config, *revision), change)
             }
             MetaCommand::SetProtectRule { account, rule } => Ok(self.set_protect_rule(account, rule)),
+            MetaCommand::Recover { now, lost, holders } => {
+                let now = self.advance_clock(*now);
+                Ok(self.recover(now, lost, holders))
+            }
         };
         answer.unwrap_or_else(MetaReply::Rejected)
     }

@@ -26,6 +26,7 @@ mod peer_call;
 mod peers;
 mod read_queue;
 mod rebalance;
+mod recover;
 mod request_limiter;
 mod site;
 mod skip;
@@ -492,14 +493,11 @@ async fn handle(cx: &Context<'_>) -> ApiResult {
         | Endpoint::SiteRejoin
         | Endpoint::SiteRefresh
         | Endpoint::SiteImport => Box::pin(site::handle(cx)).await,
-        Endpoint::MetaRescue => Err(not_supported_yet(cx.request.endpoint)),
+        Endpoint::MetaRescue => Box::pin(recover::rescue(cx)).await,
+        Endpoint::RecoverPlan => Box::pin(recover::plan(cx)).await,
+        Endpoint::RecoverStart => Box::pin(recover::start(cx)).await,
+        Endpoint::RecoverStatus => recover::status(cx),
     }
-}
-
-fn not_supported_yet(endpoint: Endpoint) -> ApiError {
-    let mut error = ApiError::bad_request();
-    error.description = format!("{} is not supported by Levee yet", endpoint.words());
-    error
 }
 
 /// Routes pull requests and direct gets to their stream's leader. `asked` is the group for which a peer

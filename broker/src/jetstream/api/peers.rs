@@ -10,9 +10,9 @@ use levee_protocol::command::MetaCommand;
 use levee_protocol::command::meta::{NodeRegistration, StreamAssignment};
 use levee_protocol::ids::NodeId;
 
-use crate::jetstream::advisory;
 use crate::jetstream::api::context::{ApiResult, Context, removal_failed};
 use crate::jetstream::stream::members::peer_id;
+use crate::jetstream::{advisory, recovery};
 
 pub(super) async fn stream(cx: &Context<'_>) -> ApiResult {
     let peer = requested_peer(cx)?;
@@ -46,7 +46,13 @@ pub(super) fn consumer(cx: &Context<'_>) -> ApiResult {
 }
 
 pub(super) async fn remove_server(cx: &Context<'_>) -> ApiResult {
-    let server = requested_server(cx)?;
+    let server = match requested_server(cx) {
+        // nats-server's procedure removes the lost servers after `META.RESCUE`, which here has removed them.
+        Err(error) if error == ApiError::server_not_member() && was_lost(cx) => {
+            return Ok(cx.request.endpoint.success(&Done::OK));
+        }
+        server => server?,
+    };
     let members = cx.jetstream.meta().read(|machine| machine.nodes().count());
     if members == 1 {
         let mut error = ApiError::peer_remap_failed();
@@ -83,6 +89,11 @@ pub(super) async fn evacuate_server(cx: &Context<'_>) -> ApiResult {
         }
         Ok(_) | Err(_) => Err(ApiError::not_available()),
     }
+}
+
+fn was_lost(cx: &Context<'_>) -> bool {
+    let request = envelope::parse_request::<ServerPeerRequest>(cx.body, Strictness::Strict);
+    request.is_ok_and(|request| recovery::was_lost(cx.jetstream, &request.peer))
 }
 
 fn requested_peer(cx: &Context<'_>) -> Result<String, ApiError> {

@@ -78,7 +78,7 @@ pub enum Origin {
     },
     /// It promised before there was a cluster, so it votes from the first entry on.
     Promised,
-    /// It was invited into an existing cluster, and votes once the leader promotes it.
+    /// It was invited into an existing cluster, and votes if the leader promotes it.
     Invited,
 }
 
@@ -208,8 +208,8 @@ impl Bootstrap {
         self.set(&mut self.changing.lock(), Membership::Member { uid, origin: Origin::Founded { founders } })
     }
 
-    /// Handles a peer's request to bootstrap or join `uid`, and returns whether this node is bound to it. A
-    /// binding is permanent.
+    /// Handles a peer's request to bootstrap or join `uid`, and returns whether this node is bound to it. No
+    /// request of this kind changes a binding.
     pub fn adopt(&self, uid: &str, asker: JoinRequester<'_>) -> Result<bool, levee_storage::Error> {
         let mut changing = self.changing.lock();
         let origin = match (self.membership(), asker) {
@@ -228,6 +228,13 @@ impl Bootstrap {
         };
         self.set(&mut changing, Membership::Member { uid: uid.to_owned(), origin })?;
         Ok(true)
+    }
+
+    /// Moves this node to the uid that a recovery from a lost quorum has given its cluster.
+    pub(crate) fn rebind(&self, uid: &str) -> Result<(), levee_storage::Error> {
+        let mut changing = self.changing.lock();
+        let Membership::Member { origin, .. } = self.membership() else { return Ok(()) };
+        self.set(&mut changing, Membership::Member { uid: uid.to_owned(), origin })
     }
 
     /// Stores a new membership. The first argument shows that the caller holds `changing`, which makes the

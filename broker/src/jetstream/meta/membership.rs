@@ -332,6 +332,11 @@ impl Leaving {
         (true, goes)
     }
 
+    /// Records that this node has to leave, although no meta leader has ordered it.
+    pub(crate) fn order(&self) {
+        self.is_ordered.store(true, Ordering::Release);
+    }
+
     /// Whether this node was ordered to leave.
     #[must_use]
     pub fn is_ordered(&self) -> bool {
