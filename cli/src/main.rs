@@ -10,6 +10,7 @@ mod logging;
 mod migrate;
 mod progress;
 mod rebalance;
+mod recover;
 mod redrive;
 mod serve;
 mod site;
@@ -58,6 +59,8 @@ enum Command {
     Rebalance(Box<rebalance::Rebalance>),
     /// Copy an account from a running nats-server, follow it, and cut over.
     Migrate(Box<migrate::Migrate>),
+    /// Continue with the surviving servers after a quorum is lost for good.
+    Recover(Box<recover::Recover>),
     /// Publish dead letters back to the subjects they came from.
     Redrive(Box<redrive::Redrive>),
     /// Replicate streams between sites and fail over: status, protect, switchover, promote, rejoin.
@@ -134,6 +137,7 @@ fn main() -> ExitCode {
         Some(Command::Dev(dev)) => dev.run(),
         Some(Command::Rebalance(rebalance)) => rebalance.run(),
         Some(Command::Migrate(migrate)) => migrate.run(),
+        Some(Command::Recover(recover)) => recover.run(),
         Some(Command::Redrive(redrive)) => redrive.run(),
         Some(Command::Site(site)) => site.run(),
         Some(Command::Skip(skip)) => skip.run(),

@@ -1,0 +1,134 @@
+//! `levee recover`: shows what a recovery from a lost quorum would cost, asks, and follows it to its end.
+
+mod report;
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::{Context as _, bail};
+use async_nats::{Client, RequestErrorKind};
+use levee_protocol::api::recovery::{RecoveryPlan, RecoveryRequest, RecoveryStatus};
+use levee_protocol::api::{ApiError, Endpoint};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::connection::Connection;
+use crate::progress;
+use crate::table::{print, printable};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const RUN_AGAIN: &str = "the recovery is not complete; run the command again";
+
+/// Continue with the surviving servers after a quorum is lost for good. With accounts configured, connect as a user of the
+/// system account.
+///
+/// Start every server that still works, and connect to one of them. All others are removed from the cluster and can never
+/// return. If the recovery is interrupted, run the command again.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Recover {
+    /// Show what would be lost, and change nothing.
+    #[arg(long)]
+    dry_run: bool,
+    /// Do not ask for confirmation.
+    #[arg(short, long)]
+    yes: bool,
+    /// Print JSON, and no progress.
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    connection: Connection,
+}
+
+/// What `--json` prints.
+#[derive(Serialize)]
+struct Outcome<'a> {
+    recovered: bool,
+    #[serde(flatten)]
+    plan: &'a RecoveryPlan,
+}
+
+impl Recover {
+    pub(crate) fn run(self) -> ExitCode {
+        crate::run("recover", self.recover())
+    }
+
+    async fn recover(&self) -> anyhow::Result<()> {
+        let connection = &self.connection;
+        let api =
+            Api { prefix: connection.api_prefix()?, client: connection.connect("levee recover").await? };
+        let plan: RecoveryPlan = api.request(Endpoint::RecoverPlan, Vec::new()).await?;
+        if !self.json {
+            print(&report::plan(&plan));
+        }
+        if !self.dry_run {
+            if self.json && !self.yes {
+                eprint!("{}", report::plan(&plan));
+            }
+            progress::confirm("Recover the cluster? This can't be undone.", self.yes)?;
+            let request = serde_json::to_vec(&RecoveryRequest { servers: plan.servers.clone() })?;
+            let status = api.request(Endpoint::RecoverStart, request).await?;
+            self.follow(&api, status).await?;
+        }
+        if self.json {
+            let outcome = Outcome { recovered: !self.dry_run, plan: &plan };
+            print(&format!("{}\n", serde_json::to_string_pretty(&outcome)?));
+        } else if !self.dry_run {
+            print(&report::done(&plan));
+        }
+        Ok(())
+    }
+
+    async fn follow(&self, api: &Api, mut status: RecoveryStatus) -> anyhow::Result<()> {
+        let mut shown = String::new();
+        loop {
+            match status {
+                RecoveryStatus::Done => return Ok(()),
+                RecoveryStatus::Failed { reason } => bail!("{}; {RUN_AGAIN}", printable(&reason)),
+                RecoveryStatus::Idle => bail!("the server restarted; {RUN_AGAIN}"),
+                RecoveryStatus::Running { step } if step != shown && !self.json => {
+                    eprintln!("  {}", printable(&step));
+                    shown = step;
+                }
+                RecoveryStatus::Running { .. } => {}
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let polled = api.request(Endpoint::RecoverStatus, Vec::new()).await.ok();
+            status = polled.context(
+                "the server stopped responding; run the command again to see whether it has finished",
+            )?;
+        }
+    }
+}
+
+struct Api {
+    client: Client,
+    prefix: String,
+}
+
+impl Api {
+    async fn request<T: DeserializeOwned>(&self, endpoint: Endpoint, body: Vec<u8>) -> anyhow::Result<T> {
+        let response = match self
+            .client
+            .request(format!("{}.{}", self.prefix, endpoint.words()), body.into())
+            .await
+        {
+            Ok(response) => response,
+            Err(error) => match error.kind() {
+                RequestErrorKind::NoResponders => {
+                    bail!("the server does not support this command: it lacks JetStream, or needs an upgrade")
+                }
+                RequestErrorKind::TimedOut => {
+                    bail!("no response; with accounts configured, connect as a user of the system account")
+                }
+                _ => return Err(error.into()),
+            },
+        };
+        let mut document: serde_json::Value =
+            serde_json::from_slice(&response.payload).context("the response")?;
+        if let Some(error) = document.get_mut("error") {
+            let error: ApiError = serde_json::from_value(error.take()).context("the response")?;
+            bail!("{}", printable(&error.description));
+        }
+        serde_json::from_value(document).context("the response")
+    }
+}

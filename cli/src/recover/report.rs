@@ -1,0 +1,84 @@
+//! The text of `levee recover`.
+
+use std::fmt::Write as _;
+
+use levee_protocol::api::recovery::{RecoveryPlan, RecoveryServer, RecoveryStream};
+
+use crate::table::{count, printable, render};
+
+pub(super) fn plan(plan: &RecoveryPlan) -> String {
+    let mut text = render(["SERVER", "STATE"], plan.servers.iter().map(server_row));
+    if !plan.streams.is_empty() {
+        let header =
+            ["ACCOUNT", "STREAM", "REPLICAS", "CONTINUES FROM", "MESSAGES", "CONSUMERS", "MAY BE LOST"];
+        let _ = write!(text, "\n{}", render(header, plan.streams.iter().map(stream_row)));
+    }
+    let unlisted = (plan.streams_recoverable + plan.streams_lost).saturating_sub(plan.streams.len());
+    if unlisted > 0 {
+        let _ = writeln!(text, "and {unlisted} more");
+    }
+    let _ = writeln!(
+        text,
+        "\nStreams: {} with a quorum, {} to recover, {} without a surviving replica.",
+        plan.streams_intact, plan.streams_recoverable, plan.streams_lost
+    );
+    if plan.streams_recoverable > 0 {
+        text.push_str("Consumers of recovered streams may deliver acknowledged messages again.\n");
+    }
+    if let Some(source) = &plan.meta_source {
+        let source = printable(source);
+        let _ = writeln!(
+            text,
+            "The meta group continues from {source}: changes to streams that {source} has not received are lost."
+        );
+    }
+    if plan.servers.iter().any(|server| !server.survives) {
+        text.push_str("Lost servers can never return. If one can still be started, start it instead.\n");
+    }
+    if plan.finalizes_upgrade {
+        text.push_str("The upgrade is finalized: no server can be rolled back afterwards.\n");
+    }
+    if plan.resumes {
+        text.push_str("An earlier recovery was interrupted. This one completes it.\n");
+    }
+    text
+}
+
+pub(super) fn done(plan: &RecoveryPlan) -> String {
+    let mut text = "The cluster has recovered.\n".to_owned();
+    if plan.servers.iter().any(|server| !server.survives) {
+        text.push_str("Start new servers with empty store directories, and the streams return to their replica counts.\n");
+    }
+    if plan.streams_lost > 0 {
+        let streams = count(plan.streams_lost as u64, "stream");
+        let _ = writeln!(
+            text,
+            "Still unavailable: {streams} without a replica. Delete, and restore from a backup."
+        );
+    }
+    text
+}
+
+fn server_row(server: &RecoveryServer) -> [String; 2] {
+    [server.name.clone(), if server.survives { "survives" } else { "lost, will be removed" }.to_owned()]
+}
+
+fn stream_row(stream: &RecoveryStream) -> [String; 7] {
+    let [from, messages, consumers, at_risk] = match &stream.source {
+        None => ["-", "-", "-", "everything: no replica survives"].map(str::to_owned),
+        Some(source) => {
+            let stored = source.last_time.map(|time| format!(" ({time})")).unwrap_or_default();
+            let at_risk = format!("messages after sequence {}{stored}", source.last_seq);
+            [source.server.clone(), source.messages.to_string(), source.consumers.to_string(), at_risk]
+        }
+    };
+    [
+        stream.account.clone(),
+        stream.name.clone(),
+        stream.replicas.to_string(),
+        from,
+        messages,
+        consumers,
+        at_risk,
+    ]
+}
