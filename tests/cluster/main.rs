@@ -13,6 +13,7 @@ mod joining;
 mod leader_transfer;
 mod leadership;
 mod linearizability;
+mod lost_quorum;
 mod meta_voters;
 mod mirrors;
 mod moving;
