@@ -549,7 +549,10 @@ mod tests {
             transport,
             config: Arc::default(),
             suspects: Arc::default(),
-            peers: Arc::new(Peers::new(Duration::from_secs(60))),
+            peers: Arc::new(Peers::new(&Config {
+                election_max: Duration::from_secs(60),
+                ..Config::default()
+            })),
             applied: Arc::new(Applied::new()),
             members: RwLock::default(),
             catching_up: Mutex::default(),
