@@ -105,6 +105,11 @@ impl Dispatcher for CheckedDispatcher {
         now: Timestamp,
     ) -> Result<Step, ReadFailed> {
         let world = Arc::clone(&self.leadership.world);
+        if world.oracle.violation().is_some() {
+            // The driver backs off after an error. With an injected bug it might otherwise spin, and virtual time
+            // would stand still.
+            return Err(ReadFailed::missing(Seq::NONE));
+        }
         let expiry = Expiry { now, max_age: world.plan.stream.max_age };
         world.oracle.polls(expiry);
         loop {
