@@ -11,6 +11,7 @@ mod backpressure;
 mod committed;
 mod deliver;
 mod flow;
+mod loss;
 mod step;
 
 use std::collections::{BTreeSet, VecDeque};
@@ -109,8 +110,6 @@ pub struct Dispatch {
     /// Until this time, pull requests wait although the next message is lost.
     loss_reported_until: Timestamp,
 }
-
-const LOSS_REPORT_INTERVAL: Nanos = Nanos(500_000_000);
 
 /// The stream changes that must wake a consumer. It discovers the others at its next poll.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
@@ -713,21 +712,6 @@ impl Dispatch {
     }
 
     /// Queues a status. One that ends a request is sent after that request's held deliveries.
-    /// Ends the waiting pull requests with the reason if the next message is lost, and returns the first step of
-    /// that. At most once per interval, because clients pull again at once.
-    fn report_loss(&mut self, error: &ReadFailed, now: Timestamp) -> Option<Step> {
-        if matches!(error, ReadFailed::Lost(..))
-            && !self.waiting.is_empty()
-            && now >= self.loss_reported_until
-        {
-            self.loss_reported_until = now.plus(LOSS_REPORT_INTERVAL);
-            for notice in self.waiting.fail(&error.to_string()) {
-                self.notify(notice);
-            }
-        }
-        self.outbox.pop_front()
-    }
-
     fn notify(&mut self, notice: Notice) {
         self.outbox.extend(queue_after_held(&mut self.held, notice).map(Step::Notify));
     }
