@@ -35,6 +35,12 @@ impl Accounts {
         &self.system
     }
 
+    /// The account whose clients can operate the cluster: the global one if no accounts are configured.
+    #[must_use]
+    pub fn operator(&self) -> AccountName {
+        if self.is_shared { AccountName::global() } else { self.system.clone() }
+    }
+
     /// The names of all accounts.
     pub fn names(&self) -> impl Iterator<Item = &AccountName> {
         self.known.keys()

@@ -12,6 +12,7 @@ mod progress;
 mod rebalance;
 mod recover;
 mod redrive;
+mod scrub;
 mod serve;
 mod site;
 mod skip;
@@ -63,6 +64,8 @@ enum Command {
     Recover(Box<recover::Recover>),
     /// Publish dead letters back to the subjects they came from.
     Redrive(Box<redrive::Redrive>),
+    /// Verify the stored data of all servers, compare replicas, and repair what is corrupt.
+    Scrub(Box<scrub::Scrub>),
     /// Replicate streams between sites and fail over: status, protect, switchover, promote, rejoin.
     #[command(subcommand)]
     Site(Box<site::Site>),
@@ -139,6 +142,7 @@ fn main() -> ExitCode {
         Some(Command::Migrate(migrate)) => migrate.run(),
         Some(Command::Recover(recover)) => recover.run(),
         Some(Command::Redrive(redrive)) => redrive.run(),
+        Some(Command::Scrub(scrub)) => scrub.run(),
         Some(Command::Site(site)) => site.run(),
         Some(Command::Skip(skip)) => skip.run(),
         Some(Command::Store(store)) => store.run(),

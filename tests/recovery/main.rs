@@ -14,5 +14,6 @@ mod power_cut;
 mod refused_start;
 mod repair;
 mod republished;
+mod scrub;
 mod secure_delete;
 mod site;

@@ -84,6 +84,12 @@ pub enum Call {
     LostMessages = 60,
     /// Removes such messages. Feature level 2.
     SkipLost = 61,
+    /// Starts or stops the peer's scrub, or only requests its status. Feature level 2.
+    Scrub = 65,
+    /// The digest of a range of a replica's messages. Feature level 2.
+    Digest = 66,
+    /// The peer's replica differs from a quorum and must be rebuilt. Feature level 2.
+    RebuildOutlier = 67,
     /// Why the peer's replica of a stream cannot be rebuilt. Feature level 2.
     OfflineReason = 70,
     /// What the peer holds, for a recovery from a lost quorum. Feature level 2.

@@ -1,10 +1,12 @@
 //! The `levee` block: options that nats-server does not have.
 
 mod links;
+mod scrub;
 
 use std::time::Duration;
 
 pub use self::links::{Links, Remote};
+pub use self::scrub::Scrub;
 use super::Config;
 use super::grammar::{Entry, Problem};
 use super::options::{all_or_problems, block_of, boolean, duration, each, other};
@@ -19,6 +21,8 @@ pub struct Levee {
     pub failure_timeout: Duration,
     /// Links to other sites. Default: none.
     pub links: Option<Links>,
+    /// The background verification of stored data.
+    pub scrub: Scrub,
 }
 
 impl Default for Levee {
@@ -27,6 +31,7 @@ impl Default for Levee {
             balance_leaders: true,
             failure_timeout: levee_raft::Config::default().failure_timeout,
             links: None,
+            scrub: Scrub::default(),
         }
     }
 }
@@ -40,6 +45,7 @@ pub(super) fn read(config: &mut Config, entry: &Entry) -> Result<(), Vec<Problem
                 failure_timeout(config, entry).map(|timeout| levee.failure_timeout = timeout)
             }
             "links" => return links::read(config, entry).map(|links| levee.links = Some(links)),
+            "scrub" => return scrub::read(config, entry).map(|scrub| levee.scrub = scrub),
             _ => other(config, entry, key, &[], &[], "levee."),
         };
         done.map_err(|problem| vec![problem])

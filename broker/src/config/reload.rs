@@ -110,6 +110,8 @@ impl Config {
                 ("lame_duck_duration", format_duration(config.lame_duck_duration)),
                 ("lame_duck_grace_period", format_duration(config.lame_duck_grace_period)),
                 ("levee.balance_leaders", config.levee.balance_leaders.to_string()),
+                ("levee.scrub.interval", format_duration(config.levee.scrub.interval.unwrap_or_default())),
+                ("levee.scrub.rate", config.levee.scrub.rate.to_string()),
             ]
         };
         let changed = values(self).into_iter().zip(values(new)).filter(|(old, new)| old != new);

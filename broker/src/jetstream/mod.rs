@@ -29,6 +29,7 @@ mod repair;
 pub mod replicas;
 pub mod replication;
 pub(crate) mod rpcs;
+pub(crate) mod scrub;
 pub mod services;
 mod shutdown;
 pub mod stream;
@@ -59,6 +60,7 @@ use crate::jetstream::quota::Quota;
 use crate::jetstream::rebuild::Rebuilds;
 use crate::jetstream::recovery::Recovery;
 use crate::jetstream::replicas::Replicas;
+use crate::jetstream::scrub::Scrubber;
 use crate::jetstream::stream::ingest::barrier::PendingBarriers;
 use crate::jetstream::stream::{LeaderHandle, Replica};
 use crate::router::Router;
@@ -91,6 +93,7 @@ pub struct JetStream {
     pending_barriers: PendingBarriers,
     balancer: Balancer,
     recovery: Recovery,
+    scrubber: Scrubber,
     permits: Permits,
     api_stats: ApiStats,
 }
@@ -137,6 +140,7 @@ impl JetStream {
             pending_barriers: PendingBarriers::default(),
             balancer: Balancer::default(),
             recovery: Recovery::default(),
+            scrubber: Scrubber::default(),
             permits: Permits::default(),
             replicas: Replicas::default(),
             rebuilds: Rebuilds::default(),
@@ -254,6 +258,11 @@ impl JetStream {
     /// This node's part in recoveries from a lost quorum.
     pub(crate) fn recovery(&self) -> &Recovery {
         &self.recovery
+    }
+
+    /// The state of the scrub.
+    pub(crate) fn scrubber(&self) -> &Scrubber {
+        &self.scrubber
     }
 
     /// The message router.

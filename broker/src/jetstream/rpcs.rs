@@ -11,7 +11,7 @@ use crate::jetstream::rebuild::offline;
 use crate::jetstream::repair::skip;
 use crate::jetstream::stream::ingest::internal_publish;
 use crate::jetstream::stream::{adoption, remote_info};
-use crate::jetstream::{JetStream, api, balance, recovery, replication, upgrade};
+use crate::jetstream::{JetStream, api, balance, recovery, replication, scrub, upgrade};
 
 pub(crate) fn register(jetstream: &Arc<JetStream>, bootstrap: &Arc<Bootstrap>) {
     join::register_rpcs(jetstream, bootstrap);
@@ -29,4 +29,5 @@ pub(crate) fn register(jetstream: &Arc<JetStream>, bootstrap: &Arc<Bootstrap>) {
     balance::register_rpcs(jetstream);
     skip::register_rpcs(jetstream);
     recovery::register_rpcs(jetstream);
+    scrub::register_rpcs(jetstream);
 }

@@ -12,10 +12,12 @@ use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use crate::cluster::PeerView;
 use crate::frontend::nats::Totals;
 use crate::runtime::metric_names::{
-    CONNECTIONS, CONNECTIONS_TOTAL, DEAD_LETTERS, DISK_FULL, FORWARDS_REFUSED, IN_BYTES, IN_MSGS,
-    LEADER_TRANSFERS, LEADERS_MISPLACED, OUT_BYTES, OUT_MSGS, PEER_DROPPED, PEER_PENDING, PEER_RECEIVED,
-    PEER_SENT, PEERS, REASON_BALANCE, REASON_TAGS, REBUILDS, REBUILDS_BLOCKED, REBUILDS_RUNNING,
-    SLOW_CONSUMERS, STALE_CONNECTIONS, STALLS, STORAGE_FAILED, STREAM_LEADERS, SUBSCRIPTIONS,
+    CONNECTIONS, CONNECTIONS_TOTAL, CORRUPTION_FOUND, CORRUPTION_REPAIRED, CORRUPTION_UNRESOLVED,
+    DEAD_LETTERS, DISK_FULL, FORWARDS_REFUSED, IN_BYTES, IN_MSGS, LEADER_TRANSFERS, LEADERS_MISPLACED,
+    OUT_BYTES, OUT_MSGS, PEER_DROPPED, PEER_PENDING, PEER_RECEIVED, PEER_SENT, PEERS, REASON_BALANCE,
+    REASON_TAGS, REBUILDS, REBUILDS_BLOCKED, REBUILDS_RUNNING, SCRUB_BYTES, SCRUB_CORRUPT_FILES,
+    SCRUB_LAST_COMPLETED, SCRUB_MISMATCHES, SCRUB_PASSES, SCRUB_RUNNING, SLOW_CONSUMERS, STALE_CONNECTIONS,
+    STALLS, STORAGE_FAILED, STREAM_LEADERS, SUBSCRIPTIONS,
 };
 
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
@@ -53,6 +55,7 @@ pub fn install() {
         describe_gauge!(REBUILDS_RUNNING, "Replicas that have lost data and are being rebuilt");
         describe_gauge!(REBUILDS_BLOCKED, "Replicas that have lost data and cannot be rebuilt now");
         describe_counter!(REBUILDS, "Replicas that were rebuilt from their peers");
+        describe_scrub();
         // Shown from the start: Prometheus sees an increase only where there was a value before.
         for rare in [REBUILDS, FORWARDS_REFUSED, DEAD_LETTERS, DISK_FULL] {
             counter!(rare).increment(0);
@@ -65,6 +68,25 @@ pub fn install() {
         }
         Some(handle)
     });
+}
+
+fn describe_scrub() {
+    let counters = [
+        (SCRUB_PASSES, "Completed scrubs of all data"),
+        (SCRUB_BYTES, "Bytes that scrubs verified against their checksums"),
+        (SCRUB_CORRUPT_FILES, "Corrupt database files that scrubs found"),
+        (SCRUB_MISMATCHES, "Differences between replicas that scrubs found"),
+        (CORRUPTION_FOUND, "Blocks, records and tables that were found corrupt"),
+        (CORRUPTION_REPAIRED, "Blocks and records that were repaired in place"),
+    ];
+    for (name, help) in counters {
+        describe_counter!(name, help);
+        counter!(name).increment(0);
+    }
+    describe_gauge!(SCRUB_RUNNING, "Whether a scrub is running");
+    describe_gauge!(SCRUB_LAST_COMPLETED, "When a scrub of all data was last completed, or 0");
+    describe_gauge!(CORRUPTION_UNRESOLVED, "Replicas with corruption or differences that are not repaired");
+    gauge!(SCRUB_RUNNING).set(0.0);
 }
 
 /// Updates the metrics of the message path before [`render`]. `peers` lists all peers since the start, and

@@ -19,7 +19,7 @@ use crate::jetstream::meta::{Meta, reconcile};
 use crate::jetstream::mirror::orphans;
 use crate::jetstream::quota::{self, Quota};
 use crate::jetstream::services::StreamServices;
-use crate::jetstream::{Identity, JetStream, balance, rebuild, recovery, replication, rpcs, upgrade};
+use crate::jetstream::{Identity, JetStream, balance, rebuild, recovery, replication, rpcs, scrub, upgrade};
 use crate::router::Router;
 use crate::runtime::clock::Clock;
 use crate::runtime::rng::Rng;
@@ -92,6 +92,7 @@ pub(super) async fn start(
     membership::log_join_refusals(peers, jetstream.identity().name.clone());
     recovery::resume_fence(&jetstream, transport);
     jetstream.nodes().advertise_membership();
+    jetstream.scrubber().configure(config);
     tasks.spawn("feature level", upgrade::follow_level(Arc::clone(&jetstream)));
     tasks.spawn("follow peer events", follow_peers(Arc::clone(&jetstream)));
     if config.cluster.is_some() {
@@ -137,6 +138,9 @@ async fn join(
     let timing = levee_raft::Config::with_failure_timeout(config.levee.failure_timeout);
     let groups = Groups::new(jetstream.node(), storage, transport, timing);
     jetstream.attach_groups(Arc::clone(&groups));
+    // Ends with this task.
+    let scrub_task = tasks::Scope::default();
+    scrub_task.spawn("scrub", scrub::start(Arc::clone(&jetstream)));
 
     let join_mode = match origin {
         Origin::Founded { founders } => JoinMode::Bootstrap(founders),

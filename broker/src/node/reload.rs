@@ -40,6 +40,7 @@ impl Reload<'_> {
                 jetstream.router().invalidate_routes();
             }
             jetstream.balancer().configure(&config);
+            jetstream.scrubber().configure(&config);
         }
         for frontend in &node.frontends {
             frontend.reload(&config);

@@ -55,6 +55,25 @@ pub const REBUILDS_BLOCKED: &str = "levee_rebuilds_blocked";
 /// Completed rebuilds.
 pub const REBUILDS: &str = "levee_rebuilds_total";
 
+/// Whether a scrub is running.
+pub const SCRUB_RUNNING: &str = "levee_scrub_running";
+/// Completed scrubs of all data.
+pub const SCRUB_PASSES: &str = "levee_scrub_passes_total";
+/// When the last of them ended, or 0.
+pub const SCRUB_LAST_COMPLETED: &str = "levee_scrub_last_completed_timestamp_seconds";
+/// Bytes that scrubs verified against their checksums.
+pub const SCRUB_BYTES: &str = "levee_scrub_verified_bytes_total";
+/// Corrupt database files that scrubs found.
+pub const SCRUB_CORRUPT_FILES: &str = "levee_scrub_corrupt_files_total";
+/// Differences between replicas.
+pub const SCRUB_MISMATCHES: &str = "levee_scrub_mismatches_total";
+/// Blocks, records and tables that were found corrupt.
+pub const CORRUPTION_FOUND: &str = "levee_corruption_found_total";
+/// Those that were repaired in place.
+pub const CORRUPTION_REPAIRED: &str = "levee_corruption_repaired_total";
+/// Problems of this server's replicas that are not resolved.
+pub const CORRUPTION_UNRESOLVED: &str = "levee_corruption_unresolved";
+
 /// Writes that the store rejected for lack of space. The store updates it.
 pub const DISK_FULL: &str = "levee_storage_disk_full_refusals_total";
 /// Whether the store failed. The store updates it.

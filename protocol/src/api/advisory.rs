@@ -7,6 +7,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::api::envelope::push_json;
+use crate::api::scrub::{Problem, ScrubPass};
 use crate::api::stream_config::{is_false, is_zero};
 use crate::api::stream_info::{PeerInfo, StreamState};
 use crate::ids::Seq;
@@ -250,6 +251,26 @@ pub enum Advisory {
         /// The cluster's name.
         cluster: String,
     },
+    /// A server has found corruption, or the outcome of its repair has changed. Levee only.
+    Corruption {
+        /// Server name.
+        server: String,
+        /// The corruption.
+        #[serde(flatten)]
+        problem: Box<Problem>,
+    },
+    /// A server has completed a scrub. Levee only.
+    ScrubComplete {
+        /// Server name.
+        server: String,
+        /// The pass.
+        #[serde(flatten)]
+        pass: Box<ScrubPass>,
+        /// The server's problems, including those that were resolved during the pass.
+        problems: u64,
+        /// How many of them are unresolved.
+        unresolved: u64,
+    },
     /// A server was permanently removed from the cluster.
     ServerRemoved {
         /// Server name.
@@ -435,6 +456,11 @@ impl Advisory {
             Self::DomainLeaderElected { .. } => format!("{ADVISORY}.DOMAIN.LEADER_ELECTED"),
             Self::ServerOutOfStorage { .. } => format!("{ADVISORY}.SERVER.OUT_OF_STORAGE"),
             Self::MetaRescue { .. } => format!("{ADVISORY}.SERVER.META_RESCUE"),
+            Self::Corruption { problem, .. } if problem.stream.is_empty() => {
+                format!("{ADVISORY}.SERVER.CORRUPTION")
+            }
+            Self::Corruption { problem, .. } => format!("{ADVISORY}.STREAM.CORRUPTION.{}", problem.stream),
+            Self::ScrubComplete { .. } => format!("{ADVISORY}.SERVER.SCRUB_COMPLETE"),
             Self::ServerRemoved { .. } => format!("{ADVISORY}.SERVER.REMOVED"),
         }
     }
@@ -466,6 +492,8 @@ impl Advisory {
             Self::DomainLeaderElected { .. } => "io.nats.jetstream.advisory.v1.domain_leader_elected",
             Self::ServerOutOfStorage { .. } => "io.nats.jetstream.advisory.v1.server_out_of_space",
             Self::MetaRescue { .. } => "io.nats.jetstream.advisory.v1.meta_rescue",
+            Self::Corruption { .. } => "io.nats.jetstream.advisory.v1.levee_corruption",
+            Self::ScrubComplete { .. } => "io.nats.jetstream.advisory.v1.levee_scrub_complete",
             Self::ServerRemoved { .. } => "io.nats.jetstream.advisory.v1.server_removed",
         }
     }

@@ -190,6 +190,12 @@ endpoints! {
     RecoverStart "LEVEE.RECOVER.START" Nothing Local Json System "levee_recover_status_response" "";
     /// Its progress.
     RecoverStatus "LEVEE.RECOVER.STATUS" Nothing Local Empty System "levee_recover_status_response" "";
+    /// Start a scrub on the servers. Local, so that it works without a meta leader.
+    ScrubStart "LEVEE.SCRUB.START" Nothing Local Json System "levee_scrub_response" "";
+    /// Stop the running scrubs.
+    ScrubStop "LEVEE.SCRUB.STOP" Nothing Local Empty System "levee_scrub_response" "";
+    /// The servers' scrubs and the corruption that they know of.
+    ScrubStatus "LEVEE.SCRUB.STATUS" Nothing Local Empty System "levee_scrub_response" "";
     /// Links, and the replication state of the account's streams.
     SiteStatus "LEVEE.SITE.STATUS" Nothing Meta Json Anyone "levee_site_status_response" "";
     /// Give a standby to every stream that another site creates.

@@ -17,6 +17,7 @@ use crate::api::message::{GetRequest, MessageDeleteRequest};
 use crate::api::pull::PullRequest;
 use crate::api::rebalance::ReplicaMove;
 use crate::api::recovery::{RecoveryRequest, RescueRequest};
+use crate::api::scrub::ScrubRequest;
 use crate::api::site::{
     FenceRequest, InfoRequest, LeaderNotice, PromoteRequest, ProtectRule, RejoinRequest, StatusRequest,
 };
@@ -197,6 +198,7 @@ plain_bodies!(
     ReplicaMove,
     RescueRequest,
     RestoreRequest,
+    ScrubRequest,
     ServerPeerRequest,
     SnapshotRequest,
     StepDownRequest,

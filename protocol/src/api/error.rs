@@ -296,6 +296,7 @@ api_errors! {
     60060 409 import_parts_missing(offset) "the parts of the update before offset {offset} are missing; send it again";
     60075 500 messages_lost(reason) "{reason}";
     60076 409 skip_refused(reason) "{reason}";
+    60080 400 scrub_refused(reason) "{reason}";
     60090 409 recovery_refused(reason) "{reason}";
 }
 
@@ -306,7 +307,7 @@ mod tests {
     #[test]
     fn numbers_are_unique_and_ascending() {
         assert!(ERRORS.windows(2).all(|pair| pair[0].err_code < pair[1].err_code));
-        assert_eq!(ERRORS.len(), 243);
+        assert_eq!(ERRORS.len(), 247);
     }
 
     #[test]

@@ -27,6 +27,7 @@
 //! | [`leader_tags`] | a stream's preference for the servers that lead it |
 //! | [`rebalance`] | plans and moves that even out the servers' replicas |
 //! | [`recovery`] | recovery from a lost quorum |
+//! | [`scrub`] | passes that verify stored data, and the corruption that they find |
 //! | [`upgrade`] | the status and result of a rolling upgrade |
 
 pub mod account_info;
@@ -53,6 +54,7 @@ pub mod rebalance;
 pub mod recovery;
 pub mod response;
 pub mod schedule;
+pub mod scrub;
 pub mod site;
 pub mod skip;
 pub mod stream_check;

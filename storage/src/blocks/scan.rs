@@ -57,6 +57,11 @@ impl MessageStore {
         self.scan_with(from, &mut RecordScanner { blocks: BlockReader::new(self), visited: 0, visit })
     }
 
+    /// Like `scan`, but neither uses nor fills the block cache, and prefetches nothing. For a pass over cold data.
+    pub fn scan_uncached(&self, from: Seq, visit: &mut RecordVisitor<'_>) -> Result<(), Error> {
+        self.scan_with(from, &mut UncachedScanner { blocks: BlockReader::new(self), visit })
+    }
+
     /// Like `scan`, but visits only the metadata of messages, which reads little from disk.
     pub fn summaries(&self, from: Seq, visit: &mut SummaryVisitor<'_>) -> Result<(), Error> {
         self.scan_with(from, &mut SummaryScanner { blocks: BlockReader::new(self), visit })
@@ -193,6 +198,32 @@ impl BlockScanner for RecordScanner<'_, '_> {
     }
 }
 
+/// Visits whole messages, past the block cache.
+struct UncachedScanner<'a, 'v> {
+    blocks: BlockReader<'a>,
+    visit: &'a mut RecordVisitor<'v>,
+}
+
+impl BlockScanner for UncachedScanner<'_, '_> {
+    fn block(
+        &mut self,
+        space: Keyspace,
+        row: &BlockRow,
+        from: u64,
+        _behind: &[Arc<BlockRow>],
+    ) -> Result<Option<ControlFlow<()>>, Error> {
+        let Some(block) = self.blocks.read_uncached(space, row)? else { return Ok(None) };
+        Ok(Some(
+            row.live_from(from)
+                .try_for_each(|(seq, position)| (self.visit)(Seq(seq), block.record(position))),
+        ))
+    }
+
+    fn relocated(&mut self, seq: Seq, record: RecordRef<'_>) -> ControlFlow<()> {
+        (self.visit)(seq, record)
+    }
+}
+
 /// Visits message metadata, from the block's summary if it has one and otherwise from the block.
 struct SummaryScanner<'a, 'v> {
     blocks: BlockReader<'a>,
@@ -264,6 +295,18 @@ impl<'a> BlockReader<'a> {
             // The cursor shows an older state than the row.
             None => self.store.block(space, row),
         }
+    }
+
+    fn read_uncached(&mut self, space: Keyspace, row: &BlockRow) -> Result<Option<Block>, Error> {
+        // A block in the log's tail may not be written yet.
+        if let Some(bytes) = self.store.group.tail_block(row.log_index) {
+            return self.store.parse(row, bytes).map(Some);
+        }
+        if let Some(block) = self.read_ahead(space, row)? {
+            return Ok(Some(block));
+        }
+        let bytes = self.store.storage.engine().read(Table::Blocks, &space.numbered(row.log_index))?;
+        bytes.map(|bytes| self.store.parse(row, bytes)).transpose()
     }
 
     fn read_ahead(&mut self, space: Keyspace, row: &BlockRow) -> Result<Option<Block>, Error> {

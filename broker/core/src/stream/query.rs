@@ -106,6 +106,12 @@ impl StreamMachine {
         self.messages.is_live(seq.0)
     }
 
+    /// The first live message at or after `from`.
+    #[must_use]
+    pub fn next_live(&self, from: Seq) -> Option<Seq> {
+        self.messages.next_live(from.0).map(Seq)
+    }
+
     /// The subject of a recently removed message, if it was recorded.
     pub(crate) fn subject_of_removed(&self, seq: Seq) -> Option<&[u8]> {
         self.messages.departures.subject(seq.0)

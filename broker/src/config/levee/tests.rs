@@ -33,6 +33,20 @@ fn check_refused(loaded: Result<Config, String>, expected: &str) {
 }
 
 #[test]
+fn the_scrub_has_a_schedule_unless_its_interval_is_zero() {
+    let scrub = |text: &str| load(&format!("levee {{ scrub {{ {text} }} }}"));
+    let (default, off) = (scrub("").unwrap(), scrub("interval: \"0\", rate: 2MB").unwrap());
+
+    assert!(default.levee.scrub.interval.is_some());
+    assert_eq!((off.levee.scrub.interval, off.levee.scrub.rate), (None, 2 << 20));
+    assert_eq!(default.may_become(&off), Ok(()));
+    check_refused(scrub("interval: \"5ms\""), "at least 1s");
+    check_refused(scrub("rate: 0"), "at least 1MB");
+    check_refused(scrub("rate: -1"), "at least 1MB");
+    check_refused(scrub("speed: 1"), "speed");
+}
+
+#[test]
 fn leaders_are_balanced_unless_that_is_turned_off() {
     let (on, off) = (load("levee {}").unwrap(), load("levee { balance_leaders: false }").unwrap());
 

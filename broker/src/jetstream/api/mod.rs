@@ -28,6 +28,7 @@ mod read_queue;
 mod rebalance;
 mod recover;
 mod request_limiter;
+mod scrub;
 mod site;
 mod skip;
 mod step_down;
@@ -483,6 +484,9 @@ async fn handle(cx: &Context<'_>) -> ApiResult {
         Endpoint::RebalancePlan => rebalance::plan(cx).await,
         Endpoint::RebalanceMove => rebalance::start_move(cx).await,
         Endpoint::RebalanceStatus => rebalance::status(cx),
+        Endpoint::ScrubStart => scrub::start(cx).await,
+        Endpoint::ScrubStop => scrub::stop(cx).await,
+        Endpoint::ScrubStatus => scrub::status(cx).await,
         Endpoint::SiteStatus
         | Endpoint::SiteProtect
         | Endpoint::SiteInfo

@@ -88,6 +88,9 @@ pub(crate) fn problems(jetstream: &JetStream, question: &HealthQuery) -> Vec<Hea
     if let Some(reason) = jetstream.rebuilds().problem(GroupId::META) {
         return of_jetstream(&format!("JetStream is not current with the meta leader: {reason}"));
     }
+    if let Some(problem) = jetstream.scrubber().unresolved_problem(GroupId::META) {
+        return of_jetstream(&format!("JetStream's meta group is not intact: {problem}"));
+    }
     let meta = jetstream.meta().group().and_then(|group| Some((group, group.leader_seen()?)));
     let Some((meta, leader)) = meta else {
         return of_jetstream("JetStream has not established contact with a meta leader");
@@ -174,8 +177,13 @@ fn of_stream(jetstream: &JetStream, stream: &CheckedStream, question: &HealthQue
             replica_problem(jetstream, replica.group(), leader).map(str::to_owned)
         }
     };
-    if let Some(reason) = jetstream.rebuilds().problem(*group).or(reason) {
-        let error = format!("JetStream stream '{account} > {name}' is not current: {reason}");
+    // A rebuild or corruption is usually the cause of the other reason.
+    let not_current = |reason: String| format!("is not current: {reason}");
+    let reason = (jetstream.rebuilds().problem(*group).map(not_current))
+        .or_else(|| Some(format!("is not intact: {}", jetstream.scrubber().unresolved_problem(*group)?)))
+        .or_else(|| reason.map(not_current));
+    if let Some(reason) = reason {
+        let error = format!("JetStream stream '{account} > {name}' {reason}");
         return Some(HealthProblem {
             account: Some(account.to_string()),
             stream: Some(name.clone()),

@@ -18,7 +18,7 @@ use levee_storage::{Batch, Error, MessageStore, Storage};
 use parking_lot::RwLockWriteGuard;
 
 use crate::jetstream::stream::repair_wait::RepairedMessages;
-use crate::jetstream::stream::{Replica, SHORT_WAIT, run_blocking};
+use crate::jetstream::stream::{RELOADING, Replica, SHORT_WAIT, run_blocking};
 use crate::jetstream::upgrade::require_store_format;
 use crate::runtime::tasks;
 
@@ -207,6 +207,7 @@ fn apply(replica: &Replica, log_index: u64, command: &StreamCommand) -> Result<R
         replica.note_removals(&outcome.events);
     }
     replica.update_cached(&machine);
+    replica.applied_next.store(log_index + 1, Ordering::Release);
     let forgotten = machine.take_discarded_index();
     drop(machine);
     if let Some(forgotten) = forgotten {
@@ -237,6 +238,10 @@ impl ReplicatedMachine for Machine {
     }
 
     fn flushed(&mut self) {
+        // After a snapshot, the group's applied index is current by now.
+        if self.replica.applied_next.load(Ordering::Relaxed) == RELOADING {
+            self.replica.applied_next.store(0, Ordering::Release);
+        }
         let events = std::mem::take(&mut *self.replica.events.lock());
         if let Some(leader) = self.replica.leader()
             && !events.is_empty()
@@ -281,6 +286,7 @@ impl ReplicatedMachine for Machine {
                 reading.abort("the stream was replaced by what another node has of it: begin again");
             }
         };
+        replica.applied_next.store(RELOADING, Ordering::Release);
         replica.messages.reload()?;
         // Their messages are not there any more.
         give_up_readings();

@@ -47,6 +47,9 @@ pub use leader::Leader;
 /// A longer wait for a stream's lock continues as blocking work: the holder is scanning the whole stream.
 pub(crate) const SHORT_WAIT: Duration = Duration::from_millis(1);
 
+/// The value of `Replica::applied_next` while a snapshot replaces the state.
+const RELOADING: u64 = u64::MAX;
+
 /// This node's copy of one stream.
 pub struct Replica {
     group_id: GroupId,
@@ -59,6 +62,9 @@ pub struct Replica {
     clock: AtomicI64,
     /// Whether it has standbys in other sites, readable without the lock.
     has_standbys: AtomicBool,
+    /// The index after that of the last command, set under the state machine's lock. 0 if there was none since the state
+    /// was loaded.
+    applied_next: AtomicU64,
     messages: Arc<MessageStore>,
     storage: Arc<Storage>,
     skips: skips::SkipsBeforeEntries,
@@ -86,6 +92,7 @@ impl Replica {
             clock: AtomicI64::new(loaded.clock().0),
             has_standbys: AtomicBool::new(!loaded.standbys().is_empty()),
             machine: RwLock::new(loaded),
+            applied_next: AtomicU64::new(0),
             messages: storage.messages(group_id)?,
             storage: Arc::clone(storage),
             skips: skips::SkipsBeforeEntries::load(storage, group_id)?,
@@ -121,6 +128,18 @@ impl Replica {
     /// The bytes of its messages as of the last command, without waiting for the stream.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes.load(Ordering::Acquire)
+    }
+
+    /// The log index up to which the state is applied, exclusive. Exact inside [`Self::read`], unlike the group's, which
+    /// follows a moment later. `None` while a snapshot replaces the state.
+    pub(crate) fn applied_next(&self) -> Option<u64> {
+        let own = self.applied_next.load(Ordering::Acquire);
+        (own != RELOADING).then(|| own.max(self.group().applied_next()))
+    }
+
+    /// The stored messages, without the state machine's lock. They may include removed ones.
+    pub(crate) fn stored_messages(&self) -> &MessageStore {
+        &self.messages
     }
 
     /// Replaces the assignment.

@@ -1,0 +1,49 @@
+//! The rate limit of a server's scrub reads, for its own pass and for the digests that other servers request.
+
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+/// The least that a step costs, so that thousands of empty streams are paced too.
+const STEP_COST_MIN: u64 = 16 << 10;
+/// The longest single wait, which keeps digest responses within their timeout. The rest delays later steps.
+pub(super) const WAIT_MAX: Duration = Duration::from_secs(10);
+
+#[derive(Default)]
+pub(super) struct Pacer {
+    /// When the bytes that were read so far are paid for.
+    paid_at: Mutex<Option<Instant>>,
+}
+
+impl Pacer {
+    /// Waits for as long as `bytes` take at `rate` bytes per second, after the bytes of earlier calls. Idle time earns no
+    /// burst.
+    pub(super) async fn wait(&self, bytes: u64, rate: u64) {
+        let now = Instant::now();
+        let cost = Duration::from_secs_f64(bytes.max(STEP_COST_MIN) as f64 / rate as f64);
+        let until = {
+            let mut paid_at = self.paid_at.lock();
+            let from = paid_at.map_or(now, |paid_at| paid_at.max(now));
+            *paid_at.insert(from + cost)
+        };
+        tokio::time::sleep_until(until.min(now + WAIT_MAX)).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn concurrent_readers_share_the_rate_and_idle_time_earns_no_burst() {
+        let pacer = Pacer::default();
+        pacer.wait(1 << 20, 1 << 20).await;
+        tokio::time::sleep(Duration::from_secs(60)).await;
+        let began = Instant::now();
+
+        tokio::join!(pacer.wait(2 << 20, 1 << 20), pacer.wait(1 << 20, 1 << 20));
+
+        assert_eq!(began.elapsed().as_secs(), 3);
+    }
+}

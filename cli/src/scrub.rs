@@ -1,0 +1,97 @@
+//! `levee scrub`: starts a pass on the servers, follows it, and reports what it found.
+
+mod api;
+mod follow;
+mod report;
+
+use std::process::ExitCode;
+
+use levee_protocol::api::Endpoint;
+use levee_protocol::api::scrub::{ScrubRequest, ServerScrub};
+use serde::Serialize;
+
+use self::api::Api;
+use self::report::Verdict;
+use crate::connection::Connection;
+use crate::progress::Visibility;
+use crate::table;
+
+/// Verify the stored data of all servers now, and compare the replicas of each stream. Corruption is repaired where a good
+/// copy exists. With accounts configured, connect as a user of the system account.
+///
+/// The pass runs on the servers, at their `levee.scrub.rate`. It continues if this command is interrupted, and another run
+/// follows it again.
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "Exit status: 0 no corruption, 1 the command failed, 2 wrong usage, 3 corruption was found and \
+    repaired, 4 corruption remains, 5 some data could not be checked."
+)]
+pub(crate) struct Scrub {
+    /// Verify only this stream.
+    stream: Option<String>,
+    /// The stream's account, if several accounts have a stream of that name.
+    #[arg(long, value_name = "NAME", requires = "stream")]
+    account: Option<String>,
+    /// Start nothing; show each server's latest pass and the known corruption.
+    #[arg(long, conflicts_with = "stream")]
+    status: bool,
+    /// Stop the running passes.
+    #[arg(long, conflicts_with_all = ["stream", "status"])]
+    stop: bool,
+    /// Print JSON, and no progress.
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    connection: Connection,
+}
+
+/// What `--json` prints.
+#[derive(Serialize)]
+struct Document<'a> {
+    result: Verdict,
+    servers: &'a [ServerScrub],
+}
+
+impl Scrub {
+    pub(crate) fn run(self) -> ExitCode {
+        let mut exit_code = ExitCode::FAILURE;
+        crate::run("scrub", async {
+            exit_code = self.scrub().await?;
+            Ok(())
+        });
+        exit_code
+    }
+
+    async fn scrub(&self) -> anyhow::Result<ExitCode> {
+        let api = Api::connect(&self.connection).await?;
+        let (servers, text): (_, fn(&[ServerScrub]) -> String) = if self.stop {
+            (api.request(Endpoint::ScrubStop, Vec::new()).await?, report::status)
+        } else if self.status {
+            (api.status().await?, report::status)
+        } else {
+            (self.run_pass(&api).await?, report::result)
+        };
+        let result = Verdict::of(&servers);
+        if self.json {
+            table::print(&(serde_json::to_string_pretty(&Document { result, servers: &servers })? + "\n"));
+        } else {
+            table::print(&text(&servers));
+        }
+        if self.stop {
+            let has_stopped_all = servers.iter().all(|server| server.error.is_empty());
+            return Ok(if has_stopped_all { ExitCode::SUCCESS } else { Verdict::Incomplete.exit_code() });
+        }
+        Ok(result.exit_code())
+    }
+
+    async fn run_pass(&self, api: &Api) -> anyhow::Result<Vec<ServerScrub>> {
+        let request = ScrubRequest {
+            stream: self.stream.clone().unwrap_or_default(),
+            account: self.account.clone().unwrap_or_default(),
+        };
+        // An unset shell variable must not start a pass over everything.
+        anyhow::ensure!(self.stream.is_none() || !request.stream.is_empty(), "the stream's name is empty");
+        let started = api.request(Endpoint::ScrubStart, serde_json::to_vec(&request)?).await?;
+        follow::until_done(api, started, Visibility::silent_if(self.json)).await
+    }
+}
