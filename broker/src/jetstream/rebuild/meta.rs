@@ -35,7 +35,7 @@ pub(crate) async fn open(jetstream: &Arc<JetStream>, birth: JoinMode) -> Result<
     } else {
         match open_group(jetstream, birth).await {
             Ok(group) => jetstream.meta().attach(group),
-            Err(error) if is_loss(&error) && jetstream.identity().has_cluster_name() => {
+            Err(error) if is_loss(&error) => {
                 losses::mark(jetstream, META, &error.to_string()).await?;
                 rebuild(jetstream).await?;
             }
