@@ -16,4 +16,5 @@ mod repair;
 mod republished;
 mod scrub;
 mod secure_delete;
+mod self_repair;
 mod site;
