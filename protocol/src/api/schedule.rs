@@ -3,7 +3,7 @@
 //! Pure: the time comes in, and the rules of time zones are part of the program.
 
 use jiff::civil::{Date, DateTime};
-use jiff::tz::TimeZone;
+use jiff::tz::{TimeZone, TimeZoneDatabase};
 use jiff::{SignedDuration, Zoned};
 
 use crate::api::duration_text::parse_duration;
@@ -49,7 +49,10 @@ impl Schedule {
         let mut cron = Cron::parse(fields).ok_or_else(invalid)?;
         cron.zone = match zone {
             None | Some("Local") => TimeZone::UTC,
-            Some(zone) => TimeZone::get(zone).map_err(|_| ApiError::schedule_time_zone_invalid())?,
+            // Not the system's database, which may differ between replicas.
+            Some(zone) => {
+                TimeZoneDatabase::bundled().get(zone).map_err(|_| ApiError::schedule_time_zone_invalid())?
+            }
         };
         Ok(Self::Cron(Box::new(cron)))
     }
