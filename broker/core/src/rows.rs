@@ -50,11 +50,13 @@ pub enum RowKind {
     Site = 33,
     /// Stream: a durable consumer that a promotion reactivates. Key: its name. Feature level 2.
     ParkedConsumer = 34,
+    /// Meta: one resource. Key: its account and path. Feature level 2.
+    MetaResource = 40,
 }
 
 impl RowKind {
     /// Every kind, in order of their numbers.
-    pub const ALL: [Self; 17] = [
+    pub const ALL: [Self; 18] = [
         Self::State,
         Self::Subject,
         Self::Consumer,
@@ -72,6 +74,7 @@ impl RowKind {
         Self::Level,
         Self::Site,
         Self::ParkedConsumer,
+        Self::MetaResource,
     ];
 
     /// The kind with this number.
@@ -192,7 +195,7 @@ mod tests {
     fn row_kinds_are_pinned_and_unique() {
         let numbers: Vec<u8> = RowKind::ALL.into_iter().map(|kind| kind as u8).collect();
 
-        assert_eq!(numbers, [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 16, 17, 18, 32, 33, 34]);
+        assert_eq!(numbers, [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 16, 17, 18, 32, 33, 34, 40]);
         assert_eq!(numbers.iter().collect::<BTreeSet<_>>().len(), numbers.len());
         for kind in RowKind::ALL {
             assert_eq!(RowKind::from_number(kind as u8), Ok(kind));

@@ -100,4 +100,8 @@ pub enum Call {
     RecoveryForce = 77,
     /// To the meta leader: removes the nodes that a recovery leaves behind. Feature level 2.
     RecoveryRemove = 78,
+    /// Change a resource, or learn how far the meta leader has applied.
+    Resources = 80,
+    /// The state of a trigger, from the event gateway of its stream's leader.
+    TriggerStatus = 81,
 }

@@ -28,6 +28,7 @@ pub mod remote_api;
 mod repair;
 pub mod replicas;
 pub mod replication;
+pub mod resources;
 pub(crate) mod rpcs;
 pub(crate) mod scrub;
 pub mod services;

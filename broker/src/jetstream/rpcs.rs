@@ -11,7 +11,7 @@ use crate::jetstream::rebuild::offline;
 use crate::jetstream::repair::skip;
 use crate::jetstream::stream::ingest::internal_publish;
 use crate::jetstream::stream::{adoption, remote_info};
-use crate::jetstream::{JetStream, api, balance, recovery, replication, scrub, upgrade};
+use crate::jetstream::{JetStream, api, balance, recovery, replication, resources, scrub, upgrade};
 
 pub(crate) fn register(jetstream: &Arc<JetStream>, bootstrap: &Arc<Bootstrap>) {
     join::register_rpcs(jetstream, bootstrap);
@@ -26,6 +26,7 @@ pub(crate) fn register(jetstream: &Arc<JetStream>, bootstrap: &Arc<Bootstrap>) {
     restore::register_rpcs(jetstream);
     upgrade::register_rpcs(jetstream);
     offline::register_rpcs(jetstream);
+    resources::register_rpcs(jetstream);
     balance::register_rpcs(jetstream);
     skip::register_rpcs(jetstream);
     recovery::register_rpcs(jetstream);

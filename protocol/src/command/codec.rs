@@ -299,6 +299,7 @@ impl MetaCommand {
             Self::ChangeRole { .. } => 33,
             Self::SetProtectRule { .. } => 34,
             Self::Recover { .. } => 40,
+            Self::ChangeResource(_) => 41,
         }
     }
 }

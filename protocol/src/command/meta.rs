@@ -183,6 +183,21 @@ pub enum MetaCommand {
         /// The surviving nodes that have each stream's data, the one with the latest log first.
         holders: BTreeMap<GroupId, Vec<NodeId>>,
     },
+    /// Writes or deletes a resource. Feature level 2.
+    ChangeResource(ResourceChange),
+}
+
+/// A change of a document that a frontend keeps in the meta state.
+#[derive(Clone, Debug, Eq, PartialEq, Serialize, Deserialize)]
+pub struct ResourceChange {
+    /// The owning account.
+    pub account: AccountName,
+    /// Pairs of a collection and a name, without control characters. All pairs but the last name its parent, which must exist.
+    pub path: Vec<String>,
+    /// The revision that it must have; 0 if it must not exist.
+    pub revision: u64,
+    /// The new document. `None` deletes the resource and its descendants.
+    pub body: Option<String>,
 }
 
 /// The effect of a [`MetaCommand::ChangeRole`] on a stream's group.

@@ -10,6 +10,7 @@
 //! | `streams` | create, update, delete; subject overlap |
 //! | `nodes` | node registration |
 //! | `sites` | promotion and rejoin; sites whose new streams get standbys |
+//! | `resources` | the documents of the event gateway |
 //! | `level` | the feature level of the cluster and its streams |
 //! | `moves` | replica moves; node evacuation and removal |
 //! | [`voters`] | the choice of the nodes that vote in this group |
@@ -21,6 +22,7 @@ mod moves;
 mod nodes;
 pub mod placement;
 mod recovery;
+mod resources;
 mod sites;
 mod state;
 mod streams;
@@ -35,6 +37,7 @@ use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::ids::NodeId;
 use levee_protocol::time::{Nanos, Timestamp};
 
+pub use resources::Resource;
 pub use state::{MetaMachine, Touched};
 
 /// The reply to a meta command.
@@ -61,6 +64,8 @@ pub enum MetaReply {
     LevelRaised,
     /// The rule for a site is as requested.
     RuleSet,
+    /// The resource was written or deleted.
+    ResourceChanged,
     /// A new stream.
     Created(Box<StreamAssignment>),
     /// A stream with exactly this configuration exists; nothing changed.
@@ -80,7 +85,7 @@ pub enum MetaReply {
 
 impl MetaMachine {
     /// Applies one committed command.
-    pub fn apply(&mut self, _log_index: u64, command: &MetaCommand) -> MetaReply {
+    pub fn apply(&mut self, log_index: u64, command: &MetaCommand) -> MetaReply {
         let answer = match command {
             MetaCommand::RegisterNode { now, node } => {
                 self.advance_clock(*now);
@@ -135,6 +140,7 @@ impl MetaMachine {
                 let now = self.advance_clock(*now);
                 self.change_role(now, (account, limits), (config, *revision), change)
             }
+            MetaCommand::ChangeResource(change) => self.resources.change(log_index, change),
             MetaCommand::SetProtectRule { account, rule } => Ok(self.set_protect_rule(account, rule)),
             MetaCommand::Recover { now, lost, holders } => {
                 let now = self.advance_clock(*now);

@@ -12,6 +12,7 @@ use levee_protocol::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::placement::Load;
+use super::resources::Resources;
 use crate::rows::{RowKind, StateRow, level_of_row, level_row};
 
 /// First byte of every row's value. Persisted: a new layout gets a new number, and old ones stay readable.
@@ -29,6 +30,7 @@ pub struct MetaMachine {
     /// Removed nodes. Removal is permanent.
     pub(super) removed: BTreeSet<NodeId>,
     pub(super) protect_rules: Vec<(AccountName, ProtectRule)>,
+    pub(super) resources: Resources,
     streams: BTreeMap<AccountName, BTreeMap<StreamName, StreamAssignment>>,
     /// The stream that captures each subject. Derived from `streams`.
     pub(super) captures: BTreeMap<AccountName, Trie<StreamName>>,
@@ -84,6 +86,7 @@ impl MetaMachine {
             nodes: BTreeMap::new(),
             removed: BTreeSet::new(),
             protect_rules: Vec::new(),
+            resources: Resources::default(),
             streams: BTreeMap::new(),
             captures: BTreeMap::new(),
             groups: BTreeMap::new(),
@@ -256,7 +259,7 @@ impl MetaMachine {
 
     /// The rows that changed since this was last called.
     pub fn dirty_rows(&mut self) -> Vec<StateRow> {
-        let mut rows = Vec::new();
+        let mut rows = self.resources.dirty_rows();
         let streams = std::mem::take(&mut self.dirty_streams);
         let nodes = std::mem::take(&mut self.dirty_nodes);
         if std::mem::take(&mut self.dirty_counters) || !streams.is_empty() || !nodes.is_empty() {
@@ -285,6 +288,7 @@ impl MetaMachine {
             );
         }
         rows.extend(self.nodes.values().map(node_row));
+        rows.extend(self.resources.all_rows());
         rows
     }
 
@@ -314,6 +318,7 @@ impl MetaMachine {
                     let node: NodeRegistration = from_value(row.kind, &value)?;
                     machine.nodes.insert(node.id, node);
                 }
+                RowKind::MetaResource => machine.resources.load(from_value(row.kind, &value)?),
                 RowKind::State
                 | RowKind::Subject
                 | RowKind::Consumer
@@ -385,7 +390,7 @@ fn node_row(node: &NodeRegistration) -> StateRow {
     StateRow::put(RowKind::MetaNode, &node.id.0.to_be_bytes(), to_value(node))
 }
 
-fn to_value(value: &impl Serialize) -> Vec<u8> {
+pub(super) fn to_value(value: &impl Serialize) -> Vec<u8> {
     let mut bytes = vec![VERSION];
     serde_json::to_writer(&mut bytes, value).expect("these structures have only string keys");
     bytes

@@ -335,7 +335,7 @@ impl Loading {
                 let name = name.ok_or_else(|| Undecodable("consumer row has an invalid name".into()))?;
                 machine.consumers.insert(name, Ledger::decode(value)?);
             }
-            RowKind::Meta | RowKind::MetaStream | RowKind::MetaNode => {
+            RowKind::Meta | RowKind::MetaStream | RowKind::MetaNode | RowKind::MetaResource => {
                 return Err(Undecodable(format!("{kind:?} row in a stream's state")));
             }
         }

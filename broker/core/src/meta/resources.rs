@@ -1,0 +1,163 @@
+//! Resources: small documents that frontends keep in the meta state, per account. The event gateway's buses, triggers,
+//! event types and hooks are such. Meta does not interpret them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use levee_protocol::api::ApiError;
+use levee_protocol::command::meta::ResourceChange;
+use levee_protocol::ids::AccountName;
+use serde::{Deserialize, Serialize};
+
+use super::state::to_value;
+use super::{MetaMachine, MetaReply};
+use crate::rows::{RowKind, StateRow};
+
+/// The limit on the resources of an account.
+const COUNT_MAX: usize = 10_000;
+/// The limit on their documents together. Every server keeps them in memory.
+const BYTES_MAX: usize = 64 << 20;
+
+type Key = (AccountName, Vec<String>);
+
+/// One resource. The field names are stored.
+#[derive(Clone, Debug, Eq, PartialEq, Serialize, Deserialize)]
+pub struct Resource {
+    /// Its account.
+    pub account: AccountName,
+    /// Pairs of a collection and a name. All pairs but the last name its parent.
+    pub path: Vec<String>,
+    /// The log index of its last change.
+    pub revision: u64,
+    /// Its document.
+    pub body: String,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Resources {
+    all: BTreeMap<Key, Resource>,
+    dirty: BTreeSet<Key>,
+}
+
+impl MetaMachine {
+    /// The resources of all accounts. A parent precedes its children.
+    pub fn resources(&self) -> impl Iterator<Item = &Resource> {
+        self.resources.all.values()
+    }
+}
+
+impl Resources {
+    pub(super) fn change(&mut self, log_index: u64, change: &ResourceChange) -> Result<MetaReply, ApiError> {
+        let ResourceChange { account, path, revision, body } = change;
+        let key = (account.clone(), path.clone());
+        let parent = path
+            .len()
+            .checked_sub(2)
+            .filter(|end| *end > 0)
+            .map(|end| (account.clone(), path[..end].to_vec()));
+        let is_orphan = parent.is_some_and(|parent| !self.all.contains_key(&parent));
+        if is_orphan || self.all.get(&key).map_or(0, |resource| resource.revision) != *revision {
+            return Err(ApiError::resource_changed());
+        }
+        let Some(body) = body else {
+            let deleted: Vec<Key> = self.within(&key).map(|(key, _)| key.clone()).collect();
+            for key in deleted {
+                self.all.remove(&key);
+                self.dirty.insert(key);
+            }
+            return Ok(MetaReply::ResourceChanged);
+        };
+        let account_key = (account.clone(), Vec::new());
+        let others = self.within(&account_key).filter(|(other, _)| **other != key);
+        let (count, bytes) =
+            others.fold((1, body.len()), |(count, bytes), (_, other)| (count + 1, bytes + other.body.len()));
+        if count > COUNT_MAX || bytes > BYTES_MAX {
+            return Err(ApiError::resource_limit_reached(COUNT_MAX, BYTES_MAX >> 20));
+        }
+        self.load(Resource {
+            account: account.clone(),
+            path: path.clone(),
+            revision: log_index,
+            body: body.clone(),
+        });
+        self.dirty.insert(key);
+        Ok(MetaReply::ResourceChanged)
+    }
+
+    /// A resource and its descendants.
+    fn within<'a>(&'a self, root: &'a Key) -> impl Iterator<Item = (&'a Key, &'a Resource)> {
+        self.all
+            .range::<Key, _>(root..)
+            .take_while(|((account, path), _)| *account == root.0 && path.starts_with(&root.1))
+    }
+
+    pub(super) fn load(&mut self, resource: Resource) {
+        self.all.insert((resource.account.clone(), resource.path.clone()), resource);
+    }
+
+    pub(super) fn dirty_rows(&mut self) -> Vec<StateRow> {
+        std::mem::take(&mut self.dirty).iter().map(|key| self.row(key)).collect()
+    }
+
+    pub(super) fn all_rows(&self) -> impl Iterator<Item = StateRow> {
+        self.all.keys().map(|key| self.row(key))
+    }
+
+    fn row(&self, key: &Key) -> StateRow {
+        // Names contain no control characters.
+        let row_key = format!("{}\0{}", key.0.as_str(), key.1.join("\0"));
+        match self.all.get(key) {
+            Some(resource) => StateRow::put(RowKind::MetaResource, row_key.as_bytes(), to_value(resource)),
+            None => StateRow::delete(RowKind::MetaResource, row_key.as_bytes()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use levee_protocol::command::MetaCommand;
+
+    use super::*;
+
+    fn change(machine: &mut MetaMachine, index: u64, path: &str, revision: u64, body: Option<&str>) -> bool {
+        let (account, path) = (AccountName::global(), path.split('/').map(str::to_owned).collect());
+        let change = ResourceChange { account, path, revision, body: body.map(str::to_owned) };
+        machine.apply(index, &MetaCommand::ChangeResource(change)) == MetaReply::ResourceChanged
+    }
+
+    fn paths(machine: &MetaMachine) -> Vec<String> {
+        machine
+            .resources()
+            .map(|resource| format!("{}@{}", resource.path.join("/"), resource.revision))
+            .collect()
+    }
+
+    #[test]
+    fn a_change_needs_the_current_revision_and_a_parent() {
+        let mut machine = MetaMachine::new();
+
+        assert!(!change(&mut machine, 1, "buses/a/triggers/t", 0, Some("{}")));
+        assert!(change(&mut machine, 2, "buses/a", 0, Some("{}")));
+        assert!(!change(&mut machine, 3, "buses/a", 0, Some("{}")));
+        assert!(change(&mut machine, 4, "buses/a", 2, Some("{}")));
+        assert!(change(&mut machine, 5, "buses/a/triggers/t", 0, Some("{}")));
+
+        assert_eq!(paths(&machine), ["buses/a@4", "buses/a/triggers/t@5"]);
+    }
+
+    #[test]
+    fn a_deletion_takes_the_children_and_checkpoints_follow() {
+        let mut machine = MetaMachine::new();
+        for (index, path) in (1..).zip(["buses/a", "buses/a/triggers/t", "buses/ab"]) {
+            assert!(change(&mut machine, index, path, 0, Some("{}")));
+        }
+        let mut rows = machine.dirty_rows();
+
+        assert!(change(&mut machine, 4, "buses/a", 1, None));
+
+        rows.extend(machine.dirty_rows());
+        let newest: BTreeMap<_, _> = rows.into_iter().map(|row| ((row.kind, row.key.clone()), row)).collect();
+        assert_eq!(paths(&machine), ["buses/ab@3"]);
+        assert_eq!(paths(&MetaMachine::load(newest.into_values()).unwrap()), ["buses/ab@3"]);
+        assert_eq!(paths(&MetaMachine::load(machine.all_rows().into_iter()).unwrap()), ["buses/ab@3"]);
+    }
+}
