@@ -18,6 +18,7 @@ mod backpressure;
 mod link;
 pub mod origin;
 pub mod orphans;
+pub mod reader;
 mod receiver;
 mod remote;
 
