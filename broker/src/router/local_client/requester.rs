@@ -50,6 +50,14 @@ pub enum RequestError {
 
 type Outcome = Result<Received, RequestError>;
 
+struct Queued {
+    /// Published first, without reply subjects.
+    preceding: Vec<Request>,
+    request: Request,
+    /// `None` for a message that expects no response.
+    respond: Option<oneshot::Sender<Outcome>>,
+}
+
 /// The future response to a request. Dropping it abandons the request.
 pub struct Response(oneshot::Receiver<Outcome>);
 
@@ -63,7 +71,7 @@ impl Response {
 /// A handle that sends requests. Its task ends when the last clone is dropped.
 #[derive(Clone)]
 pub struct Requester {
-    queue: mpsc::Sender<(Request, oneshot::Sender<Outcome>)>,
+    queue: mpsc::Sender<Queued>,
 }
 
 impl Requester {
@@ -79,17 +87,23 @@ impl Requester {
         Self { queue }
     }
 
-    /// Queues a request, and waits if the queue is full. Requests are published in the order of these calls.
-    pub async fn send(&self, request: Request) -> Response {
+    /// Queues messages and a request, which nothing separates. Waits if the queue is full. If a message is refused, the
+    /// rest is not published.
+    pub async fn send(&self, preceding: Vec<Request>, request: Request) -> Response {
         let (respond, response) = oneshot::channel();
         // If the task has ended, the sender is dropped and the response says so.
-        let _ = self.queue.send((request, respond)).await;
+        let _ = self.queue.send(Queued { preceding, request, respond: Some(respond) }).await;
         Response(response)
+    }
+
+    /// Queues a message that expects no response. It is dropped if it is refused.
+    pub async fn publish(&self, request: Request) {
+        let _ = self.queue.send(Queued { preceding: Vec::new(), request, respond: None }).await;
     }
 
     /// Sends a request and waits for its response, without a timeout. Cancel safe, but the request may have been sent.
     pub async fn request(&self, request: Request) -> Outcome {
-        self.send(request).await.wait().await
+        self.send(Vec::new(), request).await.wait().await
     }
 
     /// Whether every further request fails with [`RequestError::Closed`].
@@ -109,13 +123,22 @@ struct Pending {
 }
 
 impl Pending {
-    fn publish(&mut self, client: &mut LocalClient, request: &Request, respond: oneshot::Sender<Outcome>) {
+    fn publish(&mut self, client: &mut LocalClient, Queued { preceding, request, respond }: Queued) {
         use std::io::Write as _;
+        let mut publish = |Request { subject, header, payload }: &Request, reply: &[u8]| {
+            client.publish(MessageRef { subject, reply, header, payload })
+        };
+        let Some(respond) = respond else {
+            let _ = publish(&request, b"");
+            return;
+        };
         let (id, prefix) = (self.next_id, self.inbox.len());
         self.next_id += 1;
         write!(self.inbox, "{id}").expect("writing to a vector does not fail");
-        let Request { subject, header, payload } = request;
-        let published = client.publish(MessageRef { subject, reply: &self.inbox, header, payload });
+        let published = preceding
+            .iter()
+            .try_for_each(|message| publish(message, b""))
+            .and_then(|()| publish(&request, &self.inbox));
         self.inbox.truncate(prefix);
         match published {
             Ok(()) => drop(self.responses.insert(id, respond)),
@@ -140,11 +163,7 @@ fn is_no_responders(header: &[u8]) -> bool {
     matches!(HeaderBlock(header).status(), Some((503, _)))
 }
 
-async fn run(
-    mut client: LocalClient,
-    mut pending: Pending,
-    mut queued: mpsc::Receiver<(Request, oneshot::Sender<Outcome>)>,
-) {
+async fn run(mut client: LocalClient, mut pending: Pending, mut queued: mpsc::Receiver<Queued>) {
     let mut backpressure = None;
     while !client.has_overflowed() {
         // Cancel safe: all three only wait.
@@ -154,7 +173,7 @@ async fn run(
             first = queued.recv(), if backpressure.is_none() => {
                 let Some(mut next) = first else { return };
                 loop {
-                    pending.publish(&mut client, &next.0, next.1);
+                    pending.publish(&mut client, next);
                     let has_room = client.staged_bytes() < BATCH_BYTES_MAX;
                     let Some(more) = has_room.then(|| queued.try_recv().ok()).flatten() else { break };
                     next = more;
