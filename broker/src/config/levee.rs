@@ -1,15 +1,19 @@
 //! The `levee` block: options that nats-server does not have.
 
+mod event_gateway;
 mod links;
+mod rate_limits;
 mod scrub;
 
 use std::time::Duration;
 
+pub use self::event_gateway::EventGateway;
 pub use self::links::{Links, Remote};
+pub use self::rate_limits::{Rate, RateLimit};
 pub use self::scrub::Scrub;
-use super::Config;
 use super::grammar::{Entry, Problem};
 use super::options::{all_or_problems, block_of, boolean, duration, each, other};
+use super::{Config, Source};
 
 /// Options that nats-server does not have.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -23,6 +27,10 @@ pub struct Levee {
     pub links: Option<Links>,
     /// The background verification of stored data.
     pub scrub: Scrub,
+    /// The event gateway. Default: none.
+    pub event_gateway: Option<EventGateway>,
+    /// Limits on the publishes of accounts and users. Default: none.
+    pub rate_limits: Vec<RateLimit>,
 }
 
 impl Default for Levee {
@@ -32,7 +40,29 @@ impl Default for Levee {
             failure_timeout: levee_raft::Config::default().failure_timeout,
             links: None,
             scrub: Scrub::default(),
+            event_gateway: None,
+            rate_limits: Vec::new(),
         }
+    }
+}
+
+impl Levee {
+    /// Checks what depends on other blocks of the configuration.
+    pub(super) fn validate(&self, config: &Config) -> Result<(), String> {
+        if self.event_gateway.is_some() && config.jetstream.is_none() {
+            return Err("levee.event_gateway needs JetStream on this server: add `jetstream {}`".to_owned());
+        }
+        self.links.iter().try_for_each(|links| links.validate(config))?;
+        self.rate_limits.iter().try_for_each(|limit| limit.validate(config))
+    }
+
+    /// Checks that the certificate files can be read and used.
+    pub(super) fn check_files(&self, source: &dyn Source) -> Result<(), String> {
+        if let Some(tls) = self.event_gateway.as_ref().and_then(|gateway| gateway.tls.as_ref()) {
+            let keys = tls.read(source).and_then(|files| tls.keys(&files));
+            keys.map_err(|reason| format!("levee.event_gateway.tls: {reason}"))?;
+        }
+        self.links.iter().try_for_each(|links| links.check_files(source))
     }
 }
 
@@ -46,6 +76,10 @@ pub(super) fn read(config: &mut Config, entry: &Entry) -> Result<(), Vec<Problem
             }
             "links" => return links::read(config, entry).map(|links| levee.links = Some(links)),
             "scrub" => return scrub::read(config, entry).map(|scrub| levee.scrub = scrub),
+            "event_gateway" => {
+                return event_gateway::read(config, entry).map(|read| levee.event_gateway = Some(read));
+            }
+            "rate_limits" => return rate_limits::read(config, entry).map(|read| levee.rate_limits = read),
             _ => other(config, entry, key, &[], &[], "levee."),
         };
         done.map_err(|problem| vec![problem])

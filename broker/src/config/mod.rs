@@ -591,9 +591,7 @@ impl Config {
                 None => ConfigError::Invalid(message),
             })?;
         }
-        if let Some(links) = &config.levee.links {
-            links.check_files(source).map_err(ConfigError::Invalid)?;
-        }
+        config.levee.check_files(source).map_err(ConfigError::Invalid)?;
         Ok(config)
     }
 
@@ -647,9 +645,7 @@ impl Config {
     pub fn validate(&self) -> Result<(), ConfigError> {
         let refuse = |message: String| Err(ConfigError::Invalid(message));
         accounts::validate(self)?;
-        if let Some(links) = &self.levee.links {
-            links.validate(self).map_err(ConfigError::Invalid)?;
-        }
+        self.levee.validate(self).map_err(ConfigError::Invalid)?;
         if self.lame_duck_grace_period >= self.lame_duck_duration {
             return refuse(format!(
                 "lame duck grace period ({}) should be strictly lower than lame duck duration ({})",

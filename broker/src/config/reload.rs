@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use levee_protocol::time::Timestamp;
 
-use super::levee::Links;
+use super::levee::{EventGateway, Links};
 use super::{
     Authorization, Cluster, Config, ConfigError, JetStream, Listen, Log, WebSocket, format_duration,
 };
@@ -84,6 +84,7 @@ impl Config {
         let [old_timeout, new_timeout] =
             [levee, &new.levee].map(|levee| format_duration(levee.failure_timeout));
         require_same_text("levee.failure_timeout", old_timeout, new_timeout)?;
+        check_gateway_reload(levee.event_gateway.as_ref(), new.levee.event_gateway.as_ref())?;
         require_same_text("PidFile", path(pid_file), path(&new.pid_file))?;
         require_same_text("PortsFileDir", path(ports_file_dir), path(&new.ports_file_dir))
     }
@@ -175,6 +176,17 @@ fn check_jetstream_reload(old: Option<&JetStream>, new: Option<&JetStream>) -> R
     require_same_text("JetStreamUniqueTag", text(unique_tag), text(&new.unique_tag))?;
     require_equal("JetStreamLimits", limits, &new.limits)?;
     require_equal("JetStreamLimits", batches, &new.batches)
+}
+
+fn check_gateway_reload(old: Option<&EventGateway>, new: Option<&EventGateway>) -> Result<(), ConfigError> {
+    require_same_text("levee.event_gateway", old.is_some(), new.is_some())?;
+    let Some((old, new)) = old.zip(new) else { return Ok(()) };
+    let EventGateway { listen, tls, allowed_origins: _, allow_sinks: _, max_connections, max_open_streams } =
+        old;
+    require_same_text("levee.event_gateway.listen", listen, &new.listen)?;
+    require_same_text("levee.event_gateway.max_connections", *max_connections, new.max_connections)?;
+    require_same_text("levee.event_gateway.max_open_streams", *max_open_streams, new.max_open_streams)?;
+    require_equal("levee.event_gateway.tls", tls, &new.tls)
 }
 
 fn check_links_reload(old: Option<&Links>, new: Option<&Links>) -> Result<(), ConfigError> {
