@@ -38,6 +38,8 @@ pub struct SessionLimits {
     pub system_account: AccountName,
     /// The parts of messages that trace logging shows. Default: everything.
     pub traced: Traced,
+    /// The limits on the publishes of accounts and users.
+    pub rates: Vec<super::levee::RateLimit>,
 }
 
 /// Limits of an account's clients. `None` is no limit, and zero is a limit like others.
@@ -90,6 +92,7 @@ impl Default for SessionLimits {
             max_closed_clients: 10_000,
             accounts: BTreeMap::new(),
             system_account: AccountName::system(),
+            rates: Vec::new(),
             traced: Traced::default(),
         }
     }

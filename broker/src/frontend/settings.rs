@@ -70,6 +70,7 @@ pub(crate) fn session_limits(config: &Config) -> SessionLimits {
         accounts: config.accounts.iter().map(|account| (account.name.clone(), account.limits)).collect(),
         system_account: config.system_account(),
         traced: config.log.traced,
+        rates: config.levee.rate_limits.clone(),
         ..SessionLimits::default()
     }
 }

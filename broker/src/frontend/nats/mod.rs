@@ -45,6 +45,7 @@ pub use handle::{ConnectionView, Encryption, SessionHandle, SubscriptionView};
 pub use listener_config::{ListenerConfig, WebSocketPort};
 pub use registry::{Sessions, Totals};
 
+use crate::auth::rate_limits::Throttle;
 use crate::config::connection_limits::SessionLimits;
 use crate::frontend::nats::quota::ConnectionPermit;
 use crate::net::tcp::ReadHalf;
@@ -72,6 +73,9 @@ pub(crate) struct Session {
     /// Its permit in the account's connection quota, if there is one.
     permit: Option<ConnectionPermit>,
     max_subscriptions: Option<u64>,
+    /// Its rate limits, and the messages and bytes after which it waits for them.
+    throttle: Throttle,
+    throttle_slice: Option<(u64, u64)>,
     violations: Violations,
     /// The limits and listener settings in effect until the next reload signal.
     limits: Arc<SessionLimits>,
@@ -178,6 +182,8 @@ impl Session {
             ponged: false,
             permit: None,
             max_subscriptions: None,
+            throttle: Throttle::default(),
+            throttle_slice: None,
             violations: Violations::default(),
             trace_backpressure: Vec::new(),
             pause: None,
@@ -354,6 +360,12 @@ impl Session {
                 if self.publisher.stage.staged() > STAGED_MAX || turn.should_yield_after(copies + looked_up) {
                     return Step::Pause;
                 }
+                if self
+                    .throttle_slice
+                    .is_some_and(|(msgs, bytes)| self.received.msgs >= msgs || self.received.bytes >= bytes)
+                {
+                    return Step::Pause;
+                }
                 continue;
             }
             self.at = next;
@@ -413,6 +425,9 @@ impl Session {
             self.at = 0;
         }
         self.publisher.stage.flush_own();
+        if self.throttle_slice.is_some() && self.received.msgs > 0 {
+            full.push(Box::pin(self.throttle.clone().take(self.received.msgs, self.received.bytes)));
+        }
         if self.received.msgs > 0 || self.is_active {
             self.is_active = false;
             self.handle.liveness.active.store(self.last_received, Ordering::Relaxed);

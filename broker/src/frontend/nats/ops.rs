@@ -348,6 +348,8 @@ impl Session {
             return Err(Ending::account_full());
         };
         self.permit = place;
+        self.throttle = self.sessions.rate_limits().of(&identity.account, &identity.user);
+        self.throttle_slice = self.throttle.slice();
         let limits = self.limits.of(&identity.account);
         self.max_subscriptions = limits.max_subscriptions;
         if let Some(max) = limits.max_payload {

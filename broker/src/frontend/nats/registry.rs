@@ -16,6 +16,7 @@ use parking_lot::{Mutex, RwLock};
 use serde_json::{Value, json};
 
 use crate::auth::hashing::Hashing;
+use crate::auth::rate_limits::RateLimits;
 use crate::auth::users::{AuthConfig, Credentials, Identity};
 use crate::auth::{Authenticator, QuickCheck};
 use crate::config::connection_limits::SessionLimits;
@@ -38,6 +39,7 @@ pub struct Sessions {
     /// The settings of the client port. WebSocket connections carry their own.
     listener: ArcSwap<ListenerConfig>,
     quota: ConnectionQuota,
+    rate_limits: RateLimits,
     domain_prefix: Option<Box<[u8]>>,
     hashing: Arc<Hashing>,
     info: RwLock<ServerInfo>,
@@ -103,7 +105,10 @@ impl Sessions {
         let hashing = Hashing::new(hashing_max());
         let authenticator = Authenticator::new(auth, Arc::clone(&hashing));
         let listener = ListenerConfig::new(authenticator, limits.auth_timeout, limits.ping_interval);
+        let rate_limits = RateLimits::default();
+        rate_limits.configure(&limits.rates);
         let sessions = Arc::new(Self {
+            rate_limits,
             router,
             clock,
             limits: ArcSwap::from_pointee(limits),
@@ -385,6 +390,7 @@ impl Sessions {
     pub fn change(&self, limits: SessionLimits, auth: AuthConfig) {
         let (max_connections, max_payload) = (limits.max_connections, limits.max_payload as u64);
         let auth_required = auth.advertises_auth_required();
+        self.rate_limits.configure(&limits.rates);
         self.quota.change(limits.connection_quotas());
         let authenticator = self.authenticator(auth);
         self.listener.store(Arc::new(ListenerConfig::new(
@@ -423,6 +429,12 @@ impl Sessions {
     #[must_use]
     pub fn limits(&self) -> Arc<SessionLimits> {
         self.limits.load_full()
+    }
+
+    /// The token buckets of accounts and users.
+    #[must_use]
+    pub fn rate_limits(&self) -> &RateLimits {
+        &self.rate_limits
     }
 
     /// The connection quotas of accounts.
