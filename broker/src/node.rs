@@ -10,6 +10,7 @@
 //! have leaders.
 
 mod cluster_port;
+mod gateway;
 mod jetstream;
 mod links;
 mod listeners;
@@ -25,6 +26,7 @@ use levee_protocol::ids::NodeId;
 use levee_raft::GrpcTransport;
 use levee_storage::Storage;
 
+pub use self::gateway::{GatewayFactory, GatewayParts, GatewayPort};
 use self::listeners::Listeners;
 pub use self::reload::Reload;
 pub use self::store::unmigrated_streams;
@@ -65,6 +67,9 @@ pub enum StartError {
     /// The certificates can't be used.
     #[error("tls: {0}")]
     Tls(String),
+    /// The configuration has an event gateway, and the program that embeds the node has none.
+    #[error("levee.event_gateway is set, but this program has no event gateway")]
+    NoGateway,
     /// The store directory can't be used.
     #[error(transparent)]
     Storage(#[from] levee_storage::Error),
@@ -104,6 +109,11 @@ pub struct Node {
 impl Node {
     /// Opens the store and the ports, and starts accepting clients.
     pub async fn start(config: Config) -> Result<Self, StartError> {
+        Self::start_with(config, None).await
+    }
+
+    /// Like [`Self::start`], for a program that has an event gateway.
+    pub async fn start_with(config: Config, gateway: Option<GatewayFactory>) -> Result<Self, StartError> {
         crate::monitor::prometheus::install();
         let config = Arc::new(config);
         let clock = Clock::system();
@@ -120,6 +130,9 @@ impl Node {
         let websocket_keyring = of_websocket.map(Keyring::open).transpose().map_err(StartError::Tls)?;
         let route_tls = cluster_port::open_tls(&active_config)?;
         let listeners = Listeners::open(&config)?;
+        let gateway_port = gateway::open(&config, gateway)?;
+        let of_gateway = gateway_port.as_ref().and_then(|port| port.listener.local_addr().ok());
+        let own_addresses = listeners.bound().chain(of_gateway).collect();
         let site_transport = links::open(&config)?;
         let addresses = listeners.addresses(&config);
         // Last, because it writes: a start that is refused above leaves the store unchanged.
@@ -252,6 +265,10 @@ impl Node {
         let websocket = listeners.websocket.map(|listener| Port { listener, keyring: websocket_keyring });
         let nats = NatsPorts::new(&config, &addresses, &sessions, &accept_gate, client, websocket);
         let mut frontends: Vec<Box<dyn Frontend>> = vec![Box::new(nats)];
+        if let (Some(build), Some(port), Some(jetstream)) = (gateway, gateway_port, jetstream.clone()) {
+            let (config, gate, sessions) = (Arc::clone(&config), accept_gate.clone(), Arc::clone(&sessions));
+            frontends.push(build(GatewayParts { config, port, own_addresses, gate, sessions, jetstream }));
+        }
         for frontend in &mut frontends {
             frontend.start(&tasks);
         }

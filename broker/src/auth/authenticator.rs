@@ -2,9 +2,11 @@
 
 use std::sync::Arc;
 
+use levee_protocol::ids::AccountName;
+
 use crate::auth::cert_users::CertUserMap;
 use crate::auth::hashing::{Hashing, HashingPermit};
-use crate::auth::users::{AuthConfig, Credentials, Identity, Users};
+use crate::auth::users::{AuthConfig, Credentials, Identity, User, Users};
 use crate::net::certificate::Certificate;
 
 /// The authentication settings of one port, until the next reload.
@@ -111,6 +113,19 @@ impl Authenticator {
             identity
         });
         hashed.await.ok()?
+    }
+
+    /// The current identity of a user that authenticated earlier, for work that goes on in its name. `None` if it was removed.
+    #[must_use]
+    pub fn identity_of(&self, user: &str) -> Option<Identity> {
+        let config = self.config();
+        if !config.is_required() || config.token.is_some() {
+            return Some(Identity::unrestricted(AccountName::global(), user));
+        }
+        self.users
+            .user(user)
+            .map(User::identity)
+            .or_else(|| config.anonymous().filter(|guest| guest.user == user))
     }
 
     /// Whether a user of this name is configured.

@@ -38,6 +38,11 @@ impl AcceptGate {
         self.closed.stop();
     }
 
+    /// Resolves when it is closed. Cancel safe.
+    pub async fn closed(&self) {
+        self.closed.stopped().await;
+    }
+
     /// Accepts clients on a port until [`AcceptGate::close`]. Before this call they wait in the listen backlog.
     pub async fn accept_clients(self, listener: TcpListener, handshake: Handshake, sessions: Arc<Sessions>) {
         self.opened.store(true, Ordering::Relaxed);

@@ -5,7 +5,7 @@ mod gossip;
 pub mod listener;
 pub mod nats;
 pub(crate) mod nats_ports;
-pub(crate) mod settings;
+pub mod settings;
 pub mod websocket;
 
 use std::time::Duration;

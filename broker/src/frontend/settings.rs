@@ -99,7 +99,8 @@ pub(crate) fn websocket_listener_config(
 
 /// The authentication settings for a port with this `tls`, limited to users whose connection types pass
 /// `may`.
-pub(crate) fn auth(config: &Config, tls: Option<&Tls>, may: fn(ConnectionTypes) -> bool) -> AuthConfig {
+#[must_use]
+pub fn auth(config: &Config, tls: Option<&Tls>, may: fn(ConnectionTypes) -> bool) -> AuthConfig {
     // As on nats-server, a single user is not mapped from a certificate.
     let is_single = matches!(config.authorization, Authorization::User(_));
     let maps = !is_single && tls.is_some_and(|tls| tls.verify_and_map);
@@ -138,8 +139,10 @@ fn needs_certificate(config: &Config, login: &Login) -> bool {
     let maps = |tls: Option<&Tls>| tls.is_some_and(|tls| tls.verify_and_map);
     let of_websocket = config.websocket.as_ref().and_then(|websocket| websocket.tls.as_ref());
     let types = login.connection_types;
+    let of_gateway = config.levee.event_gateway.as_ref().and_then(|gateway| gateway.tls.as_ref());
     login.password.is_empty()
-        && (types.standard && maps(config.tls.as_ref()) || types.websocket && maps(of_websocket))
+        && (types.standard && (maps(config.tls.as_ref()) || maps(of_gateway))
+            || types.websocket && maps(of_websocket))
 }
 
 pub(crate) fn server_info(

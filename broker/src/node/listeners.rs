@@ -27,6 +27,12 @@ impl Listeners {
         })
     }
 
+    /// The addresses that they are bound to.
+    pub(super) fn bound(&self) -> impl Iterator<Item = SocketAddr> {
+        let optional = [&self.websocket, &self.cluster, &self.monitoring].into_iter().flatten();
+        optional.chain([&self.client]).filter_map(|listener| listener.local_addr().ok())
+    }
+
     /// The configured addresses with the ports actually bound.
     pub(super) fn addresses(&self, config: &Config) -> Addresses {
         let got = |at: &Listen, listener: &tcp::TcpListener| {

@@ -167,6 +167,8 @@ pub enum ConnectionKind {
     Nats,
     /// The NATS protocol over WebSocket.
     WebSocket,
+    /// The event gateway.
+    Http,
 }
 
 impl ConnectionKind {
@@ -176,6 +178,7 @@ impl ConnectionKind {
         match self {
             Self::Nats => "nats",
             Self::WebSocket => "websocket",
+            Self::Http => "http",
         }
     }
 }
