@@ -1,0 +1,245 @@
+//! The filters of a trigger: the dialects of the CloudEvents Subscriptions API, NATS wildcards and data patterns.
+
+mod data;
+
+use std::cell::OnceCell;
+
+use serde_json::Value;
+
+use self::data::Pattern;
+use crate::cesql::Expression;
+use crate::{Event, Invalid, event, json};
+
+/// The limit on the filters of a trigger, nested ones and each attribute included.
+pub const FILTERS_MAX: usize = 256;
+/// The limit on nested `all`, `any` and `not`.
+pub const DEPTH_MAX: usize = 16;
+
+/// A validated filter.
+#[derive(Clone, Debug)]
+pub struct Filter(Node);
+
+#[derive(Clone, Debug)]
+enum Node {
+    Attribute { name: String, test: Test, value: String },
+    All(Vec<Self>),
+    Any(Vec<Self>),
+    Not(Box<Self>),
+    Cesql(Expression),
+    Subject(levee_protocol::subject::Filter),
+    Data(Pattern),
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Test {
+    Exact,
+    Prefix,
+    Suffix,
+}
+
+/// An event that filters are applied to. Its data is parsed at most once.
+pub struct Candidate<'a> {
+    event: &'a Event,
+    subject: &'a str,
+    data: OnceCell<Option<Value>>,
+}
+
+impl<'a> Candidate<'a> {
+    /// An event, and the subject that it is stored on.
+    #[must_use]
+    pub fn new(event: &'a Event, subject: &'a str) -> Self {
+        Self { event, subject, data: OnceCell::new() }
+    }
+
+    fn data(&self) -> Option<&Value> {
+        self.data
+            .get_or_init(|| self.event.may_have_json().then(|| json::parse(&self.event.data).ok())?)
+            .as_ref()
+    }
+}
+
+impl Filter {
+    /// Parses a list of filters, all of which must match.
+    pub fn parse(filters: &[Value]) -> Result<Self, Invalid> {
+        Parser { count: 0 }.list(filters, 0).map(|all| Self(Node::All(all)))
+    }
+
+    /// Whether an event passes.
+    #[must_use]
+    pub fn matches(&self, candidate: &Candidate<'_>) -> bool {
+        self.0.matches(candidate)
+    }
+
+    /// False if no event of this type can pass. It rules out many events at the cost of one.
+    #[must_use]
+    pub fn may_match_type(&self, kind: &str) -> bool {
+        self.0.may_match_type(kind)
+    }
+}
+
+impl Test {
+    fn passes(self, found: &str, wanted: &str) -> bool {
+        match self {
+            Self::Exact => found == wanted,
+            Self::Prefix => found.starts_with(wanted),
+            Self::Suffix => found.ends_with(wanted),
+        }
+    }
+}
+
+impl Node {
+    fn matches(&self, candidate: &Candidate<'_>) -> bool {
+        match self {
+            Self::Attribute { name, test, value } => {
+                candidate.event.get(name).is_some_and(|found| test.passes(found, value))
+            }
+            Self::All(nodes) => nodes.iter().all(|node| node.matches(candidate)),
+            Self::Any(nodes) => nodes.iter().any(|node| node.matches(candidate)),
+            Self::Not(node) => !node.matches(candidate),
+            Self::Cesql(expression) => expression.matches(candidate.event),
+            Self::Subject(filter) => filter.matches(candidate.subject.as_bytes()),
+            Self::Data(pattern) => candidate.data().is_some_and(|data| pattern.matches(data)),
+        }
+    }
+
+    fn may_match_type(&self, kind: &str) -> bool {
+        match self {
+            Self::Attribute { name, test, value } => name != "type" || test.passes(kind, value),
+            Self::All(nodes) => nodes.iter().all(|node| node.may_match_type(kind)),
+            Self::Any(nodes) => nodes.iter().any(|node| node.may_match_type(kind)),
+            Self::Not(_) | Self::Cesql(_) | Self::Subject(_) | Self::Data(_) => true,
+        }
+    }
+}
+
+struct Parser {
+    count: usize,
+}
+
+impl Parser {
+    fn count(&mut self) -> Result<(), Invalid> {
+        self.count += 1;
+        if self.count > FILTERS_MAX {
+            return Err(Invalid::new(format_args!("a trigger has at most {FILTERS_MAX} filters")));
+        }
+        Ok(())
+    }
+
+    fn list(&mut self, filters: &[Value], depth: usize) -> Result<Vec<Node>, Invalid> {
+        filters
+            .iter()
+            .enumerate()
+            .map(|(at, filter)| self.filter(filter, depth).map_err(|error| error.within(at)))
+            .collect()
+    }
+
+    fn filter(&mut self, filter: &Value, depth: usize) -> Result<Node, Invalid> {
+        if depth > DEPTH_MAX {
+            return Err(Invalid::new(format_args!("filters are nested deeper than {DEPTH_MAX} levels")));
+        }
+        let (dialect, argument) =
+            only_member(filter).ok_or_else(|| Invalid::new("a filter is an object with one dialect"))?;
+        self.dialect(dialect, argument, depth).map_err(|error| error.within(dialect))
+    }
+
+    fn dialect(&mut self, dialect: &str, argument: &Value, depth: usize) -> Result<Node, Invalid> {
+        let text = || argument.as_str().ok_or_else(|| Invalid::new("expected a string"));
+        let list = || {
+            argument
+                .as_array()
+                .filter(|list| !list.is_empty())
+                .ok_or_else(|| Invalid::new("expected a list of filters"))
+        };
+        let node = match dialect {
+            "exact" => return self.attributes(argument, Test::Exact),
+            "prefix" => return self.attributes(argument, Test::Prefix),
+            "suffix" => return self.attributes(argument, Test::Suffix),
+            "all" => Node::All(self.list(list()?, depth + 1)?),
+            "any" => Node::Any(self.list(list()?, depth + 1)?),
+            "not" => Node::Not(self.filter(argument, depth + 1)?.into()),
+            "cesql" => Node::Cesql(Expression::parse(text()?).map_err(Invalid::new)?),
+            "subject" => {
+                Node::Subject(levee_protocol::subject::Filter::parse(text()?).map_err(Invalid::new)?)
+            }
+            "data" => Node::Data(Pattern::parse(argument)?),
+            _ => {
+                return Err(Invalid::new(
+                    "the dialects are exact, prefix, suffix, all, any, not, cesql, subject and data",
+                ));
+            }
+        };
+        self.count()?;
+        Ok(node)
+    }
+
+    fn attributes(&mut self, argument: &Value, test: Test) -> Result<Node, Invalid> {
+        let members = argument.as_object().filter(|members| !members.is_empty());
+        let members = members.ok_or_else(|| Invalid::new("expected an object of attributes and strings"))?;
+        let node = |(name, value): (&String, &Value)| {
+            self.count()?;
+            event::check_name(name).map_err(|error| error.within(name))?;
+            let value = value.as_str().filter(|value| !value.is_empty());
+            let value = value.ok_or_else(|| Invalid::at(name, "expected a string that is not empty"))?;
+            Ok(Node::Attribute { name: name.clone(), test, value: value.to_owned() })
+        };
+        members.iter().map(node).collect::<Result<_, _>>().map(Node::All)
+    }
+}
+
+fn only_member(value: &Value) -> Option<(&str, &Value)> {
+    let members = value.as_object().filter(|members| members.len() == 1)?;
+    members.iter().next().map(|(name, value)| (name.as_str(), value))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn matches(filter: &Value) -> bool {
+        let event = Event::new("1", "/shop/eu", "order.created", r#"{"total": 120}"#.into()).unwrap();
+        let filter = Filter::parse(std::slice::from_ref(filter)).unwrap();
+        let matches = filter.matches(&Candidate::new(&event, "bus.orders.order.created"));
+        assert!(!matches || filter.may_match_type("order.created"));
+        matches
+    }
+
+    #[test]
+    fn each_dialect_selects() {
+        for (filter, expected) in [
+            (json!({"exact": {"type": "order.created", "source": "/shop/eu"}}), true),
+            (json!({"exact": {"type": "order.created", "missing": "x"}}), false),
+            (json!({"prefix": {"type": "order."}}), true),
+            (json!({"suffix": {"source": "/us"}}), false),
+            (json!({"any": [{"exact": {"type": "x"}}, {"exact": {"id": "1"}}]}), true),
+            (json!({"all": [{"exact": {"type": "x"}}, {"exact": {"id": "1"}}]}), false),
+            (json!({"not": {"exact": {"type": "x"}}}), true),
+            (json!({"cesql": "source LIKE '%eu'"}), true),
+            (json!({"subject": "bus.*.order.>"}), true),
+            (json!({"subject": "bus.other.>"}), false),
+            (json!({"data": {"total": [{"numeric": [">", 100]}]}}), true),
+        ] {
+            assert_eq!(matches(&filter), expected, "{filter}");
+        }
+    }
+
+    #[test]
+    fn an_invalid_filter_is_refused_with_its_position() {
+        let error =
+            |filter: Value| Filter::parse(&[json!({"cesql": "TRUE"}), filter]).unwrap_err().to_string();
+
+        assert!(error(json!({"regex": "x"})).starts_with("/1/regex: the dialects are"));
+        assert!(error(json!({"exact": {"a": "b"}, "cesql": "TRUE"})).starts_with("/1: a filter is"));
+        assert_eq!(
+            error(json!({"any": [{"not": {"cesql": "a ="}}]})),
+            "/1/any/0/not/cesql: expected an expression at character 4"
+        );
+        assert!(error(json!({"exact": {"Type": "x"}})).starts_with("/1/exact/Type:"));
+        assert!(error(json!({"any": vec![json!({"cesql": "TRUE"}); 300]})).contains("at most 256"));
+        assert!(
+            error((0..20).fold(json!({"cesql": "TRUE"}), |inner, _| json!({"not": inner})))
+                .contains("nested deeper")
+        );
+    }
+}
