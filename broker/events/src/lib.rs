@@ -1,1 +1,32 @@
 //! The rules of the event gateway, free of I/O: events, filters, schemas, transforms, signatures and retries.
+//!
+//! | module | contents |
+//! |---|---|
+//! | [`event`], [`codec`] | a CloudEvent, and its forms in HTTP, JSON and NATS |
+//! | [`filter`], [`cesql`] | the filter dialects of triggers |
+//! | [`template`] | the subject of an event |
+//! | [`schema`] | JSON Schemas and their compatibility |
+//! | [`transform`] | jq programs |
+//! | [`delivery`], [`sink`] | retries; destinations and the addresses that they may have |
+//! | [`signature`], [`hook`] | signing and verifying webhooks |
+//! | [`resource`] | buses, triggers, event types and hooks, as users write them |
+#![cfg_attr(test, allow(clippy::unwrap_used))]
+
+pub mod cesql;
+pub mod codec;
+pub mod delivery;
+pub mod event;
+pub mod filter;
+mod glob;
+pub mod hook;
+mod invalid;
+pub mod json;
+pub mod resource;
+pub mod schema;
+pub mod signature;
+pub mod sink;
+pub mod template;
+pub mod transform;
+
+pub use event::Event;
+pub use invalid::Invalid;
