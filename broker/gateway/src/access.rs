@@ -1,0 +1,241 @@
+//! Authenticates HTTP clients as NATS users. Each user has one client inside the broker, which all of its requests share,
+//! so that concurrent requests reach a stream as one batch.
+
+use std::collections::HashMap;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::extract::FromRequestParts;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use http::request::Parts;
+use http::{StatusCode, header};
+use levee_broker::auth::Authenticator;
+use levee_broker::auth::rate_limits::Throttle;
+use levee_broker::auth::users::{Credentials, Identity};
+use levee_broker::config::Config;
+use levee_broker::config::tls::Tls;
+use levee_broker::frontend::nats::Sessions;
+use levee_broker::frontend::settings;
+use levee_broker::router::local_client::{LocalUser, Request, Requester};
+use levee_broker::router::{ClientInfo, ConnectionKind};
+use levee_protocol::api::ApiError;
+use levee_protocol::ids::AccountName;
+use parking_lot::RwLock;
+use serde_json::Value;
+
+use crate::gateway::Gateway;
+use crate::problem::Problem;
+use crate::server::Connection;
+
+/// How long a request waits for JetStream, which itself gives up after 4 s without a leader.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
+/// What a dead letter may have beyond `max_payload`, so that the largest event can still become one.
+const ANNOTATION_BYTES_MAX: usize = 32 << 10;
+
+/// The users of one configuration.
+pub(crate) struct Access {
+    sessions: Arc<Sessions>,
+    authenticator: Authenticator,
+    /// By account and user. The gateway's own client in an account has no user.
+    clients: RwLock<HashMap<(AccountName, Option<String>), Arc<Client>>>,
+}
+
+impl Access {
+    pub(crate) fn new(config: &Config, tls: Option<&Tls>, sessions: &Arc<Sessions>) -> Self {
+        let authenticator = sessions.authenticator(settings::auth(config, tls, |types| types.standard));
+        Self { sessions: Arc::clone(sessions), authenticator, clients: RwLock::default() }
+    }
+
+    async fn authenticate(&self, request: &Parts) -> Result<Arc<Client>, Problem> {
+        let authorization = request.headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
+        // Without users, any name would be accepted and get a client of its own.
+        let authorization = authorization.filter(|_| self.authenticator.config().is_required());
+        let (scheme, value) = authorization.and_then(|value| value.split_once(' ')).unwrap_or_default();
+        let basic = scheme
+            .eq_ignore_ascii_case("basic")
+            .then(|| String::from_utf8(STANDARD.decode(value.trim()).ok()?).ok());
+        let given = match &basic {
+            Some(basic) => {
+                let pair = basic.as_deref().and_then(|pair| pair.split_once(':'));
+                let (user, password) =
+                    pair.ok_or_else(|| unauthorized("Basic credentials are user:password in Base64"))?;
+                Credentials { user, password, token: "" }
+            }
+            None => Credentials { token: value.trim(), ..Credentials::default() },
+        };
+        let connection = request.extensions.get::<Arc<Connection>>();
+        let certificate = connection.and_then(|connection| connection.certificate.as_ref());
+        let identity =
+            tokio::time::timeout(TIMEOUT, self.authenticator.authenticate(given, certificate)).await;
+        let Some(identity) =
+            identity.map_err(|_| Problem::unavailable("too many passwords are being checked"))?
+        else {
+            if let Some(connection) =
+                connection.filter(|connection| authorization.is_some() && connection.is_first_failure())
+            {
+                tracing::warn!(
+                    "{} - event gateway - authentication error - User {:?}",
+                    connection.remote,
+                    given.user
+                );
+            }
+            return Err(unauthorized("the credentials are missing or wrong"));
+        };
+        Ok(self.client((identity.account.clone(), Some(identity.user.clone())), identity))
+    }
+
+    /// The client of the user that wrote a trigger or hook, with that user's current permissions.
+    pub(crate) fn on_behalf_of(&self, account: &AccountName, user: &str) -> Result<Arc<Client>, Problem> {
+        let identity = self.authenticator.identity_of(user).filter(|identity| identity.account == *account);
+        let identity = identity.ok_or_else(|| {
+            Problem::unavailable(format_args!(
+                "this publishes as user {user:?}, which is no user of the gateway in its account"
+            ))
+        })?;
+        Ok(self.client((account.clone(), Some(user.to_owned())), identity))
+    }
+
+    /// An unrestricted client, for what the gateway does itself after it has checked a user's permissions.
+    pub(crate) fn own_client(&self, account: &AccountName) -> Arc<Client> {
+        self.client((account.clone(), None), Identity::unrestricted(account.clone(), ""))
+    }
+
+    fn client(&self, key: (AccountName, Option<String>), identity: Identity) -> Arc<Client> {
+        if let Some(client) = self.clients.read().get(&key).filter(|client| !client.requester.is_closed()) {
+            return Arc::clone(client);
+        }
+        let client = Client::new(&self.sessions, identity);
+        self.clients.write().insert(key, Arc::clone(&client));
+        client
+    }
+}
+
+fn unauthorized(detail: &str) -> Problem {
+    Problem::new(StatusCode::UNAUTHORIZED, detail)
+}
+
+/// A user's connection to the broker.
+pub(crate) struct Client {
+    pub(crate) identity: Identity,
+    pub(crate) requester: Requester,
+    pub(crate) throttle: Throttle,
+    /// The limit on the headers and payload of a message.
+    pub(crate) max_payload: usize,
+}
+
+impl Client {
+    pub(crate) fn new(sessions: &Sessions, identity: Identity) -> Arc<Self> {
+        let limit = sessions.limits().of(&identity.account).max_payload;
+        let max_payload = limit.and_then(|max| usize::try_from(max).ok()).unwrap_or(1 << 20);
+        let user = local_user(sessions, &identity, max_payload + ANNOTATION_BYTES_MAX);
+        let throttle = sessions.rate_limits().of(&identity.account, &identity.user);
+        Arc::new(Self {
+            requester: Requester::start(sessions.router(), user),
+            identity,
+            throttle,
+            max_payload,
+        })
+    }
+
+    pub(crate) fn account(&self) -> &AccountName {
+        &self.identity.account
+    }
+
+    pub(crate) fn may_publish(&self, subject: &str) -> bool {
+        self.identity
+            .permissions
+            .as_ref()
+            .is_none_or(|permissions| permissions.may_publish(subject.as_bytes()))
+    }
+
+    /// Whether the user's subscribe permissions deny messages of this subject.
+    pub(crate) fn is_denied(&self, subject: &[u8]) -> bool {
+        self.identity
+            .permissions
+            .as_ref()
+            .is_some_and(|permissions| permissions.denies_delivery(subject, b""))
+    }
+
+    /// Fails unless the user may publish to this subject.
+    pub(crate) fn require(&self, subject: &str) -> Result<(), Problem> {
+        if self.may_publish(subject) {
+            return Ok(());
+        }
+        Err(Problem::new(
+            StatusCode::FORBIDDEN,
+            format_args!("this needs the permission to publish to {subject:?}"),
+        ))
+    }
+
+    /// Fails unless the user may create this consumer, in either form of the request.
+    pub(crate) fn require_consumer(
+        &self,
+        stream: &str,
+        name: &str,
+        filter: Option<&str>,
+    ) -> Result<(), Problem> {
+        let create = format!("$JS.API.CONSUMER.CREATE.{stream}.{name}");
+        if filter.is_some_and(|filter| self.may_publish(&format!("{create}.{filter}"))) {
+            return Ok(());
+        }
+        self.require(&create)
+    }
+
+    /// Sends a request to `$JS.API.<endpoint>`. A body of `null` is none.
+    pub(crate) async fn api(&self, endpoint: &str, body: &Value) -> Result<Value, Problem> {
+        let payload = if body.is_null() { String::new() } else { body.to_string() };
+        let request = Request {
+            subject: format!("$JS.API.{endpoint}").into(),
+            payload: payload.into(),
+            ..Request::default()
+        };
+        let response = tokio::time::timeout(TIMEOUT, self.requester.request(request)).await;
+        let response = response.map_err(|_| Problem::unavailable("JetStream did not respond in time"))??;
+        let mut response: Value = serde_json::from_slice(&response.payload).map_err(Problem::unavailable)?;
+        match response.get_mut("error") {
+            Some(error) => {
+                Err(serde_json::from_value::<ApiError>(error.take()).map_err(Problem::unavailable)?.into())
+            }
+            None => Ok(response),
+        }
+    }
+
+    /// Like [`Self::api`] without a body, for a stream or consumer that may not exist.
+    pub(crate) async fn api_if_exists(&self, endpoint: &str) -> Result<Option<Value>, Problem> {
+        match self.api(endpoint, &Value::Null).await {
+            Err(problem) if problem.is(StatusCode::NOT_FOUND) => Ok(None),
+            other => other.map(Some),
+        }
+    }
+}
+
+/// A user as the router sees it. Its requests have many addresses, so it shows none.
+pub(crate) fn local_user(sessions: &Sessions, identity: &Identity, max_payload: usize) -> LocalUser {
+    let client = ClientInfo {
+        account: identity.account.clone(),
+        kind: ConnectionKind::Http,
+        user: identity.user.clone(),
+        permissions: identity.permissions.clone(),
+        name: "event gateway".to_owned(),
+        ..ClientInfo::unnamed(0, SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)))
+    };
+    LocalUser { client, domain_prefix: sessions.domain_prefix().map(Into::into), max_payload }
+}
+
+/// The authenticated client of a request.
+#[derive(Clone)]
+pub(crate) struct Caller(pub(crate) Arc<Client>);
+
+impl FromRequestParts<Arc<Gateway>> for Caller {
+    type Rejection = Problem;
+
+    async fn from_request_parts(request: &mut Parts, gateway: &Arc<Gateway>) -> Result<Self, Problem> {
+        // A request that came over NATS has its client already.
+        if let Some(caller) = request.extensions.remove::<Self>() {
+            return Ok(caller);
+        }
+        gateway.settings().access.authenticate(request).await.map(Self)
+    }
+}

@@ -1,0 +1,226 @@
+//! This server's compiled copy of the resources in the meta state. Requests read it without a lock.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+
+use arc_swap::ArcSwap;
+use levee_broker::auth::rate_limits::Buckets;
+use levee_broker::config::levee::Rate;
+use levee_broker::jetstream::meta::Meta;
+use levee_broker::jetstream::resources;
+use levee_events::Invalid;
+use levee_events::json::convert;
+use levee_events::resource::{Bus, EventType, HookSpec, Trigger};
+use levee_protocol::ids::AccountName;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::gateway::Gateway;
+use crate::metrics::BusMetrics;
+use crate::problem::Problem;
+
+/// The collections in the paths of resources. They are stored.
+pub(crate) const BUSES: &str = "buses";
+pub(crate) const TRIGGERS: &str = "triggers";
+pub(crate) const TYPES: &str = "types";
+pub(crate) const HOOKS: &str = "hooks";
+
+/// What the meta state has of a resource. The field names are stored.
+#[derive(PartialEq, Deserialize, Serialize)]
+pub(crate) struct Document {
+    /// As its user wrote it.
+    pub(crate) spec: Value,
+    /// That user. Triggers and hooks publish with its permissions.
+    pub(crate) user: String,
+}
+
+/// One revision of a resource.
+pub(crate) struct Entry<T> {
+    pub(crate) revision: u64,
+    pub(crate) document: Document,
+    pub(crate) value: T,
+}
+
+pub(crate) type Entries<T> = BTreeMap<String, Arc<Entry<T>>>;
+
+/// A bus, with its state on this server.
+pub(crate) struct LiveBus {
+    pub(crate) name: String,
+    pub(crate) rules: Bus,
+    pub(crate) buckets: Buckets,
+    pub(crate) metrics: BusMetrics,
+    /// When a schema violation was last logged, in the clock's ticks.
+    pub(crate) warned_at: AtomicU64,
+}
+
+/// A bus and its children.
+#[derive(Clone)]
+pub(crate) struct BusNode {
+    pub(crate) bus: Arc<Entry<LiveBus>>,
+    pub(crate) triggers: Entries<Trigger>,
+    pub(crate) types: Entries<EventType>,
+}
+
+#[derive(Default)]
+pub(crate) struct AccountResources {
+    pub(crate) buses: BTreeMap<String, Arc<BusNode>>,
+    pub(crate) hooks: Entries<HookSpec>,
+}
+
+/// All resources at one moment.
+#[derive(Default)]
+pub(crate) struct Snapshot(pub(crate) HashMap<AccountName, AccountResources>);
+
+impl Snapshot {
+    pub(crate) fn find_bus(&self, account: &AccountName, name: &str) -> Option<&Arc<BusNode>> {
+        self.0.get(account)?.buses.get(name)
+    }
+
+    pub(crate) fn bus(&self, account: &AccountName, name: &str) -> Result<&Arc<BusNode>, Problem> {
+        self.find_bus(account, name).ok_or_else(|| Problem::not_found("bus", name))
+    }
+}
+
+#[derive(Clone)]
+enum Compiled {
+    Bus(Arc<Entry<LiveBus>>),
+    Trigger(Arc<Entry<Trigger>>),
+    Type(Arc<Entry<EventType>>),
+    Hook(Arc<Entry<HookSpec>>),
+    /// A later release wrote it.
+    Unusable,
+}
+
+#[derive(Default)]
+pub(crate) struct Catalog {
+    snapshot: ArcSwap<Snapshot>,
+    /// By revision, which is a log index and so names one resource.
+    compiled: Mutex<HashMap<u64, Compiled>>,
+}
+
+impl Catalog {
+    /// The resources as this server knows them.
+    pub(crate) fn snapshot(&self) -> Arc<Snapshot> {
+        self.snapshot.load_full()
+    }
+
+    /// Compiles what has changed. Schemas and programs take long to compile, so this blocks.
+    fn refresh(&self, meta: &Meta) {
+        let mut known = self.compiled.lock();
+        let resources = meta.read(|meta| {
+            let is_unchanged = meta.resources().count() == known.len()
+                && meta.resources().all(|one| known.contains_key(&one.revision));
+            let resources = meta.resources().map(|one| {
+                let body = if known.contains_key(&one.revision) { String::new() } else { one.body.clone() };
+                (one.account.clone(), one.path.clone(), one.revision, body)
+            });
+            (!is_unchanged).then(|| resources.collect::<Vec<_>>())
+        });
+        let Some(resources) = resources else { return };
+        let (mut snapshot, mut compiled) = (Snapshot::default(), HashMap::new());
+        for (account, path, revision, body) in resources {
+            let resource = known.remove(&revision).unwrap_or_else(|| {
+                compile(&account, &path, revision, &body).unwrap_or_else(|error| {
+                    tracing::error!(
+                        "the event gateway ignores {:?} of account {account}: {error}",
+                        path.join("/")
+                    );
+                    Compiled::Unusable
+                })
+            });
+            compiled.insert(revision, resource.clone());
+            snapshot.0.entry(account).or_default().insert(&path, resource);
+        }
+        *known = compiled;
+        self.snapshot.store(Arc::new(snapshot));
+    }
+}
+
+impl AccountResources {
+    /// A bus comes before its children.
+    fn insert(&mut self, path: &[String], resource: Compiled) {
+        let [_, parent, ..] = path else { return };
+        let name = path.last().cloned().unwrap_or_default();
+        match (resource, self.buses.get_mut(parent)) {
+            (Compiled::Trigger(trigger), Some(bus)) => {
+                drop(Arc::make_mut(bus).triggers.insert(name, trigger))
+            }
+            (Compiled::Type(kind), Some(bus)) => drop(Arc::make_mut(bus).types.insert(name, kind)),
+            (Compiled::Bus(bus), _) => {
+                self.buses
+                    .insert(name, Arc::new(BusNode { bus, triggers: Entries::new(), types: Entries::new() }));
+            }
+            (Compiled::Hook(hook), _) => drop(self.hooks.insert(name, hook)),
+            _ => {}
+        }
+    }
+}
+
+fn compile(account: &AccountName, path: &[String], revision: u64, body: &str) -> Result<Compiled, Invalid> {
+    fn entry<T>(revision: u64, value: T, document: Document) -> Arc<Entry<T>> {
+        Arc::new(Entry { revision, document, value })
+    }
+    let document: Document = serde_json::from_str(body).map_err(Invalid::new)?;
+    let spec = &document.spec;
+    Ok(match path.iter().map(String::as_str).collect::<Vec<_>>()[..] {
+        [BUSES, name] => {
+            Compiled::Bus(entry(revision, live_bus(account, name, Bus::new(name, convert(spec)?)?), document))
+        }
+        [BUSES, _, TRIGGERS, _] => {
+            Compiled::Trigger(entry(revision, Trigger::new(convert(spec)?)?, document))
+        }
+        [BUSES, _, TYPES, _] => Compiled::Type(entry(revision, EventType::new(convert(spec)?)?, document)),
+        [HOOKS, _] => Compiled::Hook(entry(revision, convert::<HookSpec>(spec)?.validated()?, document)),
+        _ => return Err(Invalid::new("unknown kind of resource")),
+    })
+}
+
+fn live_bus(account: &AccountName, name: &str, rules: Bus) -> LiveBus {
+    let number = |limit: Option<std::num::NonZeroU32>| limit.map(|limit| u64::from(limit.get()));
+    let rate = rules.spec.rate_limit.map(|limit| Rate {
+        messages_per_second: number(limit.events_per_second),
+        bytes_per_second: number(limit.bytes_per_second),
+        burst: number(limit.burst),
+    });
+    let (buckets, metrics) = (Buckets::new(rate.unwrap_or_default()), BusMetrics::new(account, name));
+    LiveBus { name: name.to_owned(), rules, buckets, metrics, warned_at: AtomicU64::new(0) }
+}
+
+/// The resources of this server's meta state, as it is now.
+pub(crate) async fn refreshed(gateway: &Arc<Gateway>) -> Arc<Snapshot> {
+    let shared = Arc::clone(gateway);
+    // After a panic the last snapshot stays.
+    let _ = tokio::task::spawn_blocking(move || shared.catalog.refresh(shared.jetstream.meta())).await;
+    gateway.catalog.snapshot()
+}
+
+/// The resources with every change that was acknowledged before the call, on any server.
+pub(crate) async fn current(gateway: &Arc<Gateway>) -> Result<Arc<Snapshot>, Problem> {
+    resources::catch_up(&gateway.jetstream).await?;
+    Ok(refreshed(gateway).await)
+}
+
+/// Finds a bus. One that this server does not know may just have been created through another.
+pub(crate) async fn bus(
+    gateway: &Arc<Gateway>,
+    account: &AccountName,
+    name: &str,
+) -> Result<Arc<BusNode>, Problem> {
+    if let Some(bus) = gateway.catalog.snapshot.load().find_bus(account, name).cloned() {
+        return Ok(bus);
+    }
+    current(gateway).await?.bus(account, name).cloned()
+}
+
+/// Keeps the catalog up to date. Runs until dropped.
+pub(crate) async fn follow(gateway: Arc<Gateway>) {
+    let mut changes = gateway.jetstream.meta().changes();
+    loop {
+        refreshed(&gateway).await;
+        if changes.changed().await.is_err() {
+            return;
+        }
+    }
+}

@@ -1,0 +1,109 @@
+//! The state that the gateway's parts share.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use arc_swap::ArcSwap;
+use levee_broker::config::Config;
+use levee_broker::config::levee::EventGateway;
+use levee_broker::frontend::listener::AcceptGate;
+use levee_broker::frontend::nats::Sessions;
+use levee_broker::jetstream::JetStream;
+use levee_broker::runtime::tasks::Stop;
+use levee_events::sink::AddressPolicy;
+use tokio::sync::Semaphore;
+
+use crate::access::Access;
+use crate::body::BodyBudget;
+use crate::catalog::Catalog;
+use crate::read::Tails;
+use crate::trigger::Triggers;
+
+pub(crate) struct Gateway {
+    pub(crate) sessions: Arc<Sessions>,
+    pub(crate) jetstream: Arc<JetStream>,
+    pub(crate) gate: AcceptGate,
+    /// Ends connections and open streams.
+    pub(crate) closing: Stop,
+    pub(crate) catalog: Catalog,
+    pub(crate) bodies: BodyBudget,
+    pub(crate) open_streams: Arc<Semaphore>,
+    pub(crate) tails: Tails,
+    pub(crate) triggers: Triggers,
+    settings: ArcSwap<Settings>,
+}
+
+/// What a reload replaces.
+pub(crate) struct Settings {
+    config: Config,
+    pub(crate) options: EventGateway,
+    pub(crate) access: Access,
+    pub(crate) sinks: Arc<AddressPolicy>,
+    /// Ends the open streams that were authorized by users or permissions which have changed since.
+    pub(crate) revoked: Stop,
+}
+
+impl Gateway {
+    pub(crate) fn new(
+        config: &Config,
+        own_addresses: Vec<SocketAddr>,
+        gate: AcceptGate,
+        sessions: Arc<Sessions>,
+        jetstream: Arc<JetStream>,
+    ) -> Arc<Self> {
+        let settings = Settings::new(config, own_addresses, &sessions, Stop::new());
+        Arc::new(Self {
+            sessions,
+            jetstream,
+            gate,
+            closing: Stop::new(),
+            catalog: Catalog::default(),
+            bodies: BodyBudget::default(),
+            open_streams: Arc::new(Semaphore::new(settings.options.max_open_streams)),
+            tails: Tails::default(),
+            triggers: Triggers::default(),
+            settings: ArcSwap::from_pointee(settings),
+        })
+    }
+
+    pub(crate) fn settings(&self) -> Arc<Settings> {
+        self.settings.load_full()
+    }
+
+    pub(crate) fn reload(&self, config: &Config) {
+        let before = self.settings();
+        let old = &before.config;
+        let keeps_users = (&old.authorization, &old.accounts, &old.no_auth_user)
+            == (&config.authorization, &config.accounts, &config.no_auth_user);
+        let revoked = if keeps_users { before.revoked.clone() } else { Stop::new() };
+        self.settings.store(Arc::new(Settings::new(
+            config,
+            before.sinks.listeners.clone(),
+            &self.sessions,
+            revoked,
+        )));
+        if !keeps_users {
+            before.revoked.stop();
+        }
+    }
+}
+
+impl Settings {
+    fn new(config: &Config, listeners: Vec<SocketAddr>, sessions: &Arc<Sessions>, revoked: Stop) -> Self {
+        let options =
+            config.levee.event_gateway.clone().expect("the node has checked that the gateway is configured");
+        Self {
+            access: Access::new(config, options.tls.as_ref(), sessions),
+            sinks: Arc::new(AddressPolicy { allowed: options.allow_sinks.clone(), listeners }),
+            config: config.clone(),
+            options,
+            revoked,
+        }
+    }
+
+    /// The limit on HTTP connections, which take file descriptors like those of NATS clients.
+    pub(crate) fn connections_max(&self) -> usize {
+        let of_server = self.config.max_connections.and_then(|max| usize::try_from(max).ok());
+        self.options.max_connections.min(of_server.unwrap_or(usize::MAX))
+    }
+}

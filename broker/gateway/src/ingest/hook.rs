@@ -1,0 +1,77 @@
+//! The route of inbound webhooks. The signature authenticates the request, and so selects the account.
+
+use std::sync::Arc;
+
+use axum::extract::{Path, Request, State};
+use axum::response::Response;
+use http::StatusCode;
+use levee_events::hook::Delivery;
+use levee_events::resource::HookSpec;
+use levee_protocol::ids::AccountName;
+
+use super::store::{Carried, Stored};
+use super::{fresh_id, publish_one};
+use crate::catalog::{self, Entry, Snapshot};
+use crate::gateway::Gateway;
+use crate::problem::Problem;
+
+/// Receive a provider's webhook.
+///
+/// It needs no NATS credentials. The signature is verified over the raw body, and the provider's delivery id deduplicates.
+#[utoipa::path(
+    post, path = "/v1/hooks/{name}", tag = "events", operation_id = "receive_webhook", security(()),
+    params(("name" = String, Path)),
+    request_body(content(("*/*"))),
+    responses(
+        (status = 202, description = "Committed", body = Stored),
+        (status = "default", description = "Not stored", body = Problem, content_type = "application/problem+json"),
+    )
+)]
+pub(crate) async fn receive(
+    State(gateway): State<Arc<Gateway>>,
+    Path(name): Path<String>,
+    request: Request,
+) -> Result<Response, Problem> {
+    let mut hooks = named(&gateway.catalog.snapshot(), &name);
+    if hooks.is_empty() {
+        hooks = named(&*catalog::current(&gateway).await?, &name);
+    }
+    if hooks.is_empty() {
+        return Err(Problem::not_found("hook", &name));
+    }
+    let (head, body) = request.into_parts();
+    let (limit, now) = (gateway.sessions.limits().max_payload, gateway.sessions.now());
+    let body = gateway.bodies.read(body, limit).await?;
+    let (account, hook, _body, event) = {
+        let header = |name: &str| head.headers.get(name)?.to_str().ok();
+        let is_signed = |hook: &HookSpec| {
+            hook.secrets.iter().any(|secret| {
+                hook.dialect.verifies(secret, &Delivery { header: &header, body: &body.bytes, now })
+            })
+        };
+        let (account, hook) =
+            hooks.into_iter().find(|(_, hook)| is_signed(&hook.value)).ok_or_else(|| {
+                Problem::new(StatusCode::UNAUTHORIZED, "the signature is missing, wrong or expired")
+            })?;
+        let body = body.decoded(&head.headers, limit)?;
+        let event = hook.value.dialect.event(
+            &name,
+            &Delivery { header: &header, body: &body.bytes, now },
+            &fresh_id(),
+        )?;
+        (account, hook, body, event)
+    };
+    let client = gateway.settings().access.on_behalf_of(&account, &hook.document.user)?;
+    let bus = catalog::bus(&gateway, &account, &hook.value.bus).await?;
+    let response = publish_one(&client, &bus, event, &Carried::of_request(&head.headers)?).await;
+    response.inspect_err(|problem| bus.bus.value.metrics.count_refusal(problem.status))
+}
+
+/// The hooks of this name, in any account.
+fn named(snapshot: &Snapshot, name: &str) -> Vec<(AccountName, Arc<Entry<HookSpec>>)> {
+    snapshot
+        .0
+        .iter()
+        .filter_map(|(account, resources)| Some((account.clone(), Arc::clone(resources.hooks.get(name)?))))
+        .collect()
+}
