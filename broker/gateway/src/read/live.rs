@@ -1,0 +1,199 @@
+//! Sends a cursor's items as Server-Sent Events or over WebSocket. A reader has one page in flight, and is closed if it does
+//! not take that in time.
+
+use std::convert::Infallible;
+use std::io::Write as _;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::extract::ws::{CloseFrame, Message, WebSocket, WebSocketUpgrade, close_code};
+use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
+use futures::SinkExt as _;
+use http::header;
+use levee_broker::runtime::tasks::{self, Stop};
+use serde_json::json;
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
+
+use super::cursor::{Cursor, Item};
+use crate::metrics;
+use crate::server::Connection;
+
+pub(crate) const MEDIA_TYPE: &str = "text/event-stream";
+/// Proxies close connections that are silent for longer.
+const KEEP_ALIVE: Duration = Duration::from_secs(15);
+/// How long a reader may take to accept a page.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Has a browser reconnect after a second.
+const RETRY: &str = "retry: 1000\n";
+/// A WebSocket client has nothing to send but control frames.
+const INBOUND_BYTES_MAX: usize = 4096;
+
+/// An open event stream.
+pub(super) struct Reader {
+    cursor: Cursor,
+    /// The requested start, if the stream was created again since.
+    reset_from: Option<u64>,
+    /// Either ends the reader.
+    stops: [Stop; 2],
+    _permit: OwnedSemaphorePermit,
+}
+
+impl Drop for Reader {
+    fn drop(&mut self) {
+        metrics::open_streams().decrement(1.0);
+    }
+}
+
+impl Reader {
+    pub(super) fn new(
+        cursor: Cursor,
+        reset_from: Option<u64>,
+        stops: [Stop; 2],
+        permit: OwnedSemaphorePermit,
+    ) -> Self {
+        metrics::open_streams().increment(1.0);
+        Self { cursor, reset_from, stops, _permit: permit }
+    }
+
+    /// The next items, or none when it is time for a keep-alive. The error says why the reader ends. Cancel safe.
+    async fn next(&mut self) -> Result<Vec<Item>, String> {
+        if let Some(requested) = self.reset_from.take() {
+            return Ok(vec![Item::Gap { requested, first: self.cursor.next }]);
+        }
+        tokio::select! {
+            biased;
+            () = self.stops[0].stopped() => Err("the server is stopping".to_owned()),
+            () = self.stops[1].stopped() => Err("users or permissions have changed".to_owned()),
+            items = tokio::time::timeout(KEEP_ALIVE, self.cursor.next()) => items.unwrap_or_else(|_| Ok(Vec::new())),
+        }
+    }
+
+    pub(super) fn into_event_stream(mut self, connection: Option<Arc<Connection>>) -> Response {
+        let (chunks, mut receiver) = mpsc::channel::<Bytes>(1);
+        // An id without data is no event, but a browser resumes after it.
+        let mut chunk = format!("{RETRY}id: {}\n\n", self.cursor.next - 1).into_bytes();
+        tasks::spawn("event stream", async move {
+            let mut has_ended = false;
+            loop {
+                match chunks.send_timeout(std::mem::take(&mut chunk).into(), WRITE_TIMEOUT).await {
+                    Ok(()) if !has_ended => {}
+                    Err(mpsc::error::SendTimeoutError::Timeout(_)) => {
+                        return connection.iter().for_each(|connection| connection.abort.stop());
+                    }
+                    Ok(()) | Err(_) => return,
+                }
+                let items = tokio::select! {
+                    items = self.next() => items,
+                    () = chunks.closed() => return,
+                };
+                has_ended = items.is_err();
+                put_events(&items, self.cursor.next - 1, &mut chunk)
+                    .expect("writing to a vector does not fail");
+            }
+        });
+        let chunks = futures::stream::poll_fn(move |context| {
+            receiver.poll_recv(context).map(|chunk| chunk.map(Ok::<_, Infallible>))
+        });
+        event_stream(Body::from_stream(chunks))
+    }
+
+    pub(super) fn into_websocket(self, upgrade: WebSocketUpgrade) -> Response {
+        let upgrade = upgrade.protocols(["cloudevents.json"]).read_buffer_size(INBOUND_BYTES_MAX);
+        upgrade
+            .max_message_size(INBOUND_BYTES_MAX)
+            .max_frame_size(INBOUND_BYTES_MAX)
+            .on_upgrade(|socket| self.serve_websocket(socket))
+    }
+
+    async fn serve_websocket(mut self, mut socket: WebSocket) {
+        loop {
+            // Cancel safe: both only wait. Receiving also answers pings.
+            let items = tokio::select! {
+                items = self.next() => items,
+                inbound = socket.recv() => match inbound {
+                    Some(Ok(Message::Text(_) | Message::Binary(_))) => Err("this socket is read-only; POST events to a bus".to_owned()),
+                    Some(Ok(_)) => continue,
+                    Some(Err(_)) | None => return,
+                },
+            };
+            let has_ended = items.is_err();
+            let messages = match items {
+                Ok(items) if items.is_empty() => vec![Message::Ping(Bytes::new())],
+                Ok(items) => items.iter().map(|item| message(item, self.cursor.stream())).collect(),
+                Err(reason) => {
+                    // A close frame has room for 123 bytes.
+                    let reason: String = reason.chars().filter(char::is_ascii).take(120).collect();
+                    vec![Message::Close(Some(CloseFrame { code: close_code::AWAY, reason: reason.into() }))]
+                }
+            };
+            let mut messages = futures::stream::iter(messages.into_iter().map(Ok));
+            if !matches!(
+                tokio::time::timeout(WRITE_TIMEOUT, socket.send_all(&mut messages)).await,
+                Ok(Ok(()))
+            ) || has_ended
+            {
+                return;
+            }
+        }
+    }
+}
+
+/// The JSON of an event is one line, so its text can not become a field.
+fn put_events(items: &Result<Vec<Item>, String>, position: u64, out: &mut Vec<u8>) -> std::io::Result<()> {
+    match items {
+        Ok(items) if items.is_empty() => write!(out, ": keep-alive\nid: {position}\n\n"),
+        Ok(items) => items.iter().try_for_each(|item| match item {
+            Item::Event { seq, json } => {
+                out.reserve(json.len() + 40);
+                write!(out, "id: {seq}\ndata: ")?;
+                out.extend_from_slice(json);
+                out.write_all(b"\n\n")
+            }
+            Item::Gap { requested, first } => {
+                write!(
+                    out,
+                    "event: gap\nid: {}\ndata: {}\n\n",
+                    first - 1,
+                    json!({"requested": requested, "first": first})
+                )
+            }
+        }),
+        Err(reason) => write!(out, ": {}\n\n", reason.escape_debug()),
+    }
+}
+
+/// WebSocket has no ids, so each event gets its sequence as the attribute `leveeseq`.
+fn message(item: &Item, stream: &str) -> Message {
+    Message::text(match item {
+        Item::Event { seq, json } => {
+            let members = String::from_utf8_lossy(json.strip_suffix(b"}").unwrap_or(json));
+            format!(r#"{members},"leveeseq":"{seq}"}}"#)
+        }
+        Item::Gap { requested, first } => {
+            let (id, source, data) = (
+                format!("gap-{requested}"),
+                format!("/streams/{stream}"),
+                json!({"requested": requested, "first": first}),
+            );
+            json!({"specversion": "1.0", "id": id, "source": source, "type": "io.levee.gap", "data": data})
+                .to_string()
+        }
+    })
+}
+
+fn event_stream(body: Body) -> Response {
+    let headers = [
+        (header::CONTENT_TYPE, MEDIA_TYPE),
+        (header::CACHE_CONTROL, "no-store"),
+        // nginx would otherwise hold events back.
+        (header::HeaderName::from_static("x-accel-buffering"), "no"),
+    ];
+    (headers, body).into_response()
+}
+
+/// The response to an `EventSource` in place of 503. After any error status it would never reconnect.
+pub(crate) fn retry_later() -> Response {
+    event_stream(format!("{RETRY}: temporarily unavailable\n\n").into())
+}

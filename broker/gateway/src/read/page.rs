@@ -1,0 +1,150 @@
+//! Fetches consecutive messages from a stream's leader, wherever that is.
+
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::StatusCode;
+use levee_broker::jetstream::JetStream;
+use levee_broker::jetstream::mirror::reader;
+use levee_events::Event;
+use levee_events::codec::{stored, structured};
+use levee_events::resource::Start;
+use levee_protocol::ids::{AccountName, Seq};
+use levee_protocol::mirror::FetchRequest;
+use levee_protocol::record::Record;
+
+use crate::problem::Problem;
+
+/// The size at which a page is closed.
+const PAGE_BYTES: u64 = 256 << 10;
+/// How long a request waits for a stream to have a leader.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(4);
+pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// A stream of this cluster.
+#[derive(Clone)]
+pub(crate) struct Source {
+    pub(crate) jetstream: Arc<JetStream>,
+    pub(crate) account: AccountName,
+    pub(crate) stream: String,
+}
+
+/// The messages from `from` to `through`.
+pub(crate) struct Page {
+    /// Distinguishes the stream from an earlier one of its name.
+    pub(crate) identity: String,
+    pub(crate) from: u64,
+    pub(crate) through: u64,
+    /// The stream's first and last sequence.
+    pub(crate) first_seq: u64,
+    pub(crate) last_seq: u64,
+    pub(crate) entries: Vec<Entry>,
+}
+
+/// A message. Readers share its event and JSON, which are computed once.
+pub(crate) struct Entry {
+    pub(crate) record: Record,
+    event: OnceLock<Event>,
+    json: OnceLock<Bytes>,
+}
+
+impl Entry {
+    pub(crate) fn subject(&self) -> &str {
+        std::str::from_utf8(&self.record.subject).unwrap_or_default()
+    }
+
+    pub(crate) fn message<'a>(&'a self, stream: &'a str) -> stored::Message<'a> {
+        let Record { seq, timestamp, header, payload, .. } = &self.record;
+        stored::Message { stream, seq: seq.0, time: *timestamp, subject: self.subject(), header, payload }
+    }
+
+    /// The event, with the default type and source if it wraps another message.
+    pub(crate) fn event(&self, stream: &str) -> &Event {
+        self.event.get_or_init(|| self.message(stream).to_event(None))
+    }
+
+    pub(crate) fn json(&self, stream: &str) -> Bytes {
+        self.json.get_or_init(|| json_of(self.event(stream))).clone()
+    }
+}
+
+pub(crate) fn json_of(event: &Event) -> Bytes {
+    let mut json = Vec::new();
+    structured::encode(event, &mut json);
+    json.into()
+}
+
+impl Source {
+    /// The page that starts at a sequence. If there is nothing yet, it waits up to `wait`.
+    pub(crate) async fn page(&self, from: u64, wait: Duration) -> Result<Page, Problem> {
+        self.fetch(FetchRequest { from, wait_ms: wait.as_millis() as u64, ..FetchRequest::default() }).await
+    }
+
+    /// Like [`Self::fetch`], but waits for an election.
+    pub(crate) async fn fetch_patiently(&self, request: FetchRequest) -> Result<Page, Problem> {
+        let attempts = async {
+            loop {
+                match self.fetch(request.clone()).await {
+                    Err(problem)
+                        if problem.is(StatusCode::SERVICE_UNAVAILABLE) && problem.err_code.is_none() => {}
+                    outcome => return outcome,
+                }
+                tokio::time::sleep(RETRY_INTERVAL).await;
+            }
+        };
+        tokio::time::timeout(LEADER_TIMEOUT, attempts).await.unwrap_or_else(|_| Err(no_leader()))
+    }
+
+    /// The sequence at which reading starts.
+    pub(crate) async fn resolve(&self, start: Start) -> Result<u64, Problem> {
+        let start_time = if let Start::Time(time) = start { Some(time.0) } else { None };
+        let page = self
+            .fetch_patiently(FetchRequest { start_time, bytes_max: 1, ..FetchRequest::default() })
+            .await?;
+        Ok(match start {
+            Start::New => page.last_seq + 1,
+            Start::Last => page.last_seq.max(page.first_seq).max(1),
+            Start::All | Start::Time(_) => page.from,
+            Start::Sequence(seq) => seq,
+        })
+    }
+
+    async fn fetch(&self, mut request: FetchRequest) -> Result<Page, Problem> {
+        if request.bytes_max == 0 {
+            request.bytes_max = PAGE_BYTES;
+        }
+        let answer = reader::fetch(&self.jetstream, &self.account, &self.stream, request).await;
+        if let Some(problem) = answer.refusal().map(Problem::from) {
+            // The leader's directory, or this server's, may be behind the meta state.
+            return Err(if problem.is(StatusCode::NOT_FOUND) && self.exists() {
+                no_leader()
+            } else {
+                problem
+            });
+        }
+        if answer.elsewhere {
+            return Err(no_leader());
+        }
+        let block = answer.messages().map_err(Problem::unavailable)?;
+        let records = block
+            .iter()
+            .flat_map(|block| (0..).zip(&answer.seqs).map(|(at, seq)| block.record_owned(at, Seq(*seq))));
+        let entries =
+            records.map(|record| Entry { record, event: OnceLock::new(), json: OnceLock::new() }).collect();
+        let (from, through, first_seq, last_seq) =
+            (answer.from, answer.through, answer.first_seq, answer.last_seq);
+        Ok(Page { identity: answer.identity, from, through, first_seq, last_seq, entries })
+    }
+
+    /// Whether this server's meta state has the stream.
+    pub(crate) fn exists(&self) -> bool {
+        let Ok(name) = levee_protocol::ids::StreamName::parse(&self.stream) else { return false };
+        let is_served = self.jetstream.accounts().may_have_streams(&self.account);
+        is_served && self.jetstream.meta().read(|meta| meta.stream(&self.account, &name).is_some())
+    }
+}
+
+fn no_leader() -> Problem {
+    Problem::unavailable("the stream has no leader")
+}
