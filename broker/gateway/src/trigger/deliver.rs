@@ -1,0 +1,299 @@
+//! One attempt to deliver an event, and what follows from it: a reply to the bus, a retry, a pause or a dead letter.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use http::StatusCode;
+use levee_events::Event;
+use levee_events::codec::stored::{ANNOTATIONS, HOPS};
+use levee_events::delivery::Next;
+use levee_events::sink::Sink;
+use levee_protocol::time::Timestamp;
+use levee_protocol::wire::headers::HeaderBlock;
+
+use super::status::Progress;
+use super::webhook::Webhook;
+use super::{REDRIVEN_TO, Route, consumer};
+use crate::catalog;
+use crate::gateway::Gateway;
+use crate::ingest::admit;
+use crate::ingest::store::{self, Carried, Draft};
+use crate::problem::Problem;
+
+/// How often an event and its causes may be published by triggers. It ends loops.
+const HOPS_MAX: u32 = 16;
+/// The least delay before a dead letter is tried again.
+const DEAD_LETTER_RETRY_MIN: Duration = Duration::from_secs(1);
+
+/// An event that matched.
+pub(super) struct Delivery {
+    pub(super) seq: u64,
+    /// Counted from 1.
+    pub(super) attempt: u64,
+    pub(super) time: Timestamp,
+    pub(super) subject: String,
+    pub(super) header: Bytes,
+    pub(super) event: Event,
+}
+
+/// What the consumer is told.
+#[derive(Clone, Copy)]
+pub(super) enum Verdict {
+    /// The sink or the dead-letter sink has the event.
+    Done,
+    Retry(Duration),
+    /// The consumer is paused, and keeps the event.
+    Paused,
+}
+
+/// A sink's refusal, or the failure to reach it.
+pub(super) struct Failure {
+    /// `None` without a response.
+    pub(super) status: Option<u16>,
+    pub(super) retry_after: Option<Duration>,
+    pub(super) reason: String,
+    /// The start of the response.
+    pub(super) body: Bytes,
+}
+
+impl Failure {
+    pub(super) fn without_response(reason: String) -> Self {
+        Self { status: None, retry_after: None, reason, body: Bytes::new() }
+    }
+}
+
+impl From<Problem> for Failure {
+    fn from(problem: Problem) -> Self {
+        Self {
+            status: Some(problem.status),
+            retry_after: problem.retry_after,
+            reason: problem.detail,
+            body: Bytes::new(),
+        }
+    }
+}
+
+fn unprocessable(reason: impl std::fmt::Display) -> Failure {
+    Problem::new(StatusCode::UNPROCESSABLE_ENTITY, reason).into()
+}
+
+/// What the steps of an attempt share.
+struct Attempt<'a> {
+    gateway: &'a Arc<Gateway>,
+    route: &'a Arc<Route>,
+    delivery: &'a Delivery,
+    carried: Carried,
+}
+
+impl Delivery {
+    pub(super) async fn attempt(
+        mut self,
+        gateway: &Arc<Gateway>,
+        route: &Arc<Route>,
+        progress: &Progress,
+    ) -> Verdict {
+        if HeaderBlock(&self.header).get(REDRIVEN_TO).is_some() {
+            ANNOTATIONS.into_iter().filter(|name| *name != HOPS).for_each(|name| self.event.remove(name));
+        }
+        let attempt = Attempt {
+            gateway,
+            route,
+            delivery: &self,
+            carried: Carried::of_message(&self.header, &self.event),
+        };
+        let Err(failure) = attempt.deliver().await else {
+            progress.metrics.delivered.increment(1);
+            return Verdict::Done;
+        };
+        let policy = &route.trigger.value.policy;
+        let report = |error: String| progress.fail(gateway.sessions.now(), Some(self.seq), error);
+        report(format!("attempt {} failed: {}", self.attempt, failure.reason));
+        let done = match policy.next(self.attempt, failure.status, failure.retry_after) {
+            Next::Acknowledge => Ok(Verdict::Done),
+            Next::Retry(delay) => {
+                progress.metrics.retried.increment(1);
+                Ok(Verdict::Retry(delay))
+            }
+            Next::Pause => {
+                let client = route.settings.access.own_client(&route.account);
+                consumer::pause(&client, route.stream(), &route.consumer)
+                    .await
+                    .map(|()| Verdict::Paused)
+                    .map_err(Failure::from)
+            }
+            Next::DeadLetter => Box::pin(attempt.dead_letter(&failure)).await.map(|()| {
+                progress.metrics.dead_lettered.increment(1);
+                Verdict::Done
+            }),
+        };
+        // The event is never dropped: it stays in the consumer, and the sink gets another chance.
+        done.unwrap_or_else(|second| {
+            report(format!(
+                "{}, and then the dead letter or the pause failed: {}",
+                failure.reason, second.reason
+            ));
+            Verdict::Retry(policy.backoff(self.attempt).max(DEAD_LETTER_RETRY_MIN))
+        })
+    }
+}
+
+impl Attempt<'_> {
+    async fn deliver(&self) -> Result<(), Failure> {
+        let (trigger, original) = (&self.route.trigger, &self.delivery.event);
+        let mut transformed = None;
+        if trigger.value.transform.is_some() {
+            let (trigger, event) = (Arc::clone(trigger), original.clone());
+            let apply = move || {
+                trigger.value.transform.as_ref().map_or(Ok(None), |transform| transform.apply(&event))
+            };
+            let output = tokio::task::spawn_blocking(apply).await.map_err(unprocessable)?;
+            let Some(event) =
+                output.map_err(|error| unprocessable(format_args!("the transform failed: {error}")))?
+            else {
+                return Ok(());
+            };
+            transformed = Some(event);
+        }
+        let event = transformed.as_ref().unwrap_or(original);
+        let Some(reply) =
+            self.send(&trigger.value.sink, self.route.webhook.as_ref(), event, HOPS_MAX).await?
+        else {
+            return Ok(());
+        };
+        let published = Box::pin(self.to_bus(&self.route.bus.value.name, reply, HOPS_MAX)).await;
+        published.map_err(|failure| Failure {
+            reason: format!("the reply was not stored: {}", failure.reason),
+            ..failure
+        })
+    }
+
+    /// Returns a webhook's reply.
+    async fn send(
+        &self,
+        sink: &Sink,
+        webhook: Option<&Webhook>,
+        event: &Event,
+        hops_max: u32,
+    ) -> Result<Option<Event>, Failure> {
+        match (sink, webhook) {
+            (Sink::Bus(bus), _) => Box::pin(self.to_bus(bus, event.clone(), hops_max)).await.map(|()| None),
+            (Sink::Subject(subject), _) => {
+                Box::pin(self.to_subject(subject, event.clone(), hops_max)).await.map(|()| None)
+            }
+            (Sink::Url(_), Some(webhook)) => {
+                let reply_bytes_max = self.gateway.sessions.limits().max_payload;
+                webhook
+                    .send(
+                        event,
+                        &self.route.trigger.value,
+                        &self.carried,
+                        self.gateway.sessions.now(),
+                        reply_bytes_max,
+                    )
+                    .await
+            }
+            (Sink::Url(url), None) => Err(Failure::without_response(format!("{url} has no client"))),
+        }
+    }
+
+    /// Counts a hop on an event that this delivery causes.
+    fn hop(&self, event: &mut Event, hops_max: u32) -> Result<(), Failure> {
+        let hops = self
+            .delivery
+            .event
+            .get(HOPS)
+            .and_then(|hops| hops.parse::<u32>().ok())
+            .unwrap_or(0)
+            .saturating_add(1);
+        if hops > hops_max {
+            return Err(unprocessable(format_args!(
+                "the event has passed {HOPS_MAX} triggers, which looks like a loop"
+            )));
+        }
+        event.annotate(HOPS, &hops.to_string());
+        Ok(())
+    }
+
+    async fn to_bus(&self, bus: &str, mut event: Event, hops_max: u32) -> Result<(), Failure> {
+        self.hop(&mut event, hops_max)?;
+        let client = self
+            .route
+            .settings
+            .access
+            .on_behalf_of(&self.route.account, &self.route.trigger.document.user)?;
+        let bus = catalog::bus(self.gateway, &self.route.account, bus).await?;
+        admit::publish(&client, &bus, vec![event], &self.carried, false).await?;
+        Ok(())
+    }
+
+    /// A stream that captures the subject has to store the event. Otherwise a subscriber has to exist.
+    async fn to_subject(&self, subject: &str, mut event: Event, hops_max: u32) -> Result<(), Failure> {
+        self.hop(&mut event, hops_max)?;
+        let account = &self.route.account;
+        let client = self.route.settings.access.on_behalf_of(account, &self.route.trigger.document.user)?;
+        client.require(subject)?;
+        let mut draft = Draft::of_event(subject.to_owned(), &event, &self.message_id());
+        self.carried.add_to(&mut draft.header, false);
+        if self.gateway.jetstream.directory().capturing(account, subject.as_bytes()).is_some() {
+            store::one(&client, draft.finish()).await?;
+        } else if self.gateway.sessions.router().has_interest(account, subject.as_bytes()) {
+            let message = draft.finish();
+            store::check_size(&client, &message)?;
+            client.requester.publish(message).await;
+        } else {
+            return Err(Problem::unavailable("the subject has no stream and no subscriber").into());
+        }
+        Ok(())
+    }
+
+    /// The same for each attempt of this trigger on this message, and different for any other.
+    fn message_id(&self) -> String {
+        format!("{} {} {}", self.route.consumer, self.delivery.seq, self.delivery.time.0)
+    }
+
+    /// Sends the event as it was stored, with Knative's error attributes.
+    async fn dead_letter(&self, failure: &Failure) -> Result<(), Failure> {
+        let (trigger, mut event) = (&self.route.trigger.value, self.delivery.event.clone());
+        let data = if failure.body.is_empty() { failure.reason.as_bytes() } else { &failure.body };
+        event.annotate("knativeerrordest", &trigger.sink.to_string());
+        event.annotate("knativeerrorcode", &failure.status.unwrap_or(500).to_string());
+        event.annotate("knativeerrordata", &STANDARD.encode(&data[..data.len().min(768)]));
+        // Past twice the limit, dead letters are in a loop themselves.
+        let is_looping = self.hop(&mut event.clone(), 2 * HOPS_MAX).is_err();
+        match &trigger.dead_letter_sink {
+            // Its bus would drop it as a duplicate of the original.
+            Some(Sink::Bus(bus)) if *bus == self.route.bus.value.name => self.store_dead_letter(&event).await,
+            Some(sink) if !is_looping => {
+                self.send(sink, self.route.dead_letter_webhook.as_ref(), &event, u32::MAX).await.map(drop)
+            }
+            _ => self.store_dead_letter(&event).await,
+        }
+    }
+
+    /// The headers are those of a consumer's dead letters, so that `levee redrive` takes it.
+    async fn store_dead_letter(&self, event: &Event) -> Result<(), Failure> {
+        let (route, bus) = (self.route, &self.route.bus.value.rules);
+        let name = route.consumer.rsplit(':').next().unwrap_or_default();
+        let subject = format!("{}.{name}", bus.dead_letter_prefix);
+        let client = route.settings.access.own_client(&route.account);
+        if self.gateway.jetstream.directory().capturing(&route.account, subject.as_bytes()).is_none() {
+            consumer::provide_dead_letters(&client, bus).await?;
+        }
+        let mut draft = Draft::of_event(subject, event, &self.message_id());
+        self.carried.add_to(&mut draft.header, false);
+        draft.header.push(REDRIVEN_TO, &route.consumer).push("Levee-Dead-Consumer", &route.consumer);
+        draft
+            .header
+            .push("Levee-Dead-Stream", route.stream())
+            .push("Levee-Dead-Subject", &self.delivery.subject);
+        draft
+            .header
+            .push_number("Levee-Dead-Sequence", self.delivery.seq)
+            .push_number("Levee-Dead-Deliveries", self.delivery.attempt);
+        store::one(&client, draft.finish()).await?;
+        Ok(())
+    }
+}

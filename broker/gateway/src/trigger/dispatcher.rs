@@ -1,0 +1,269 @@
+//! The task of one trigger. It alternates between two states.
+//!
+//! *Active*, it keeps a pull open, acknowledges what does not match, and delivers the rest. After a whole pull without a
+//! match and with nothing unacknowledged, it *parks*: the stream's [`super::scanner`] then reads on its behalf, and the
+//! consumer is moved to the next match in one step. So a trigger costs next to nothing for events that it does not want.
+
+use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt as _, StreamExt as _};
+use http::StatusCode;
+use levee_broker::auth::users::Identity;
+use levee_broker::router::MessageRef;
+use levee_broker::router::local_client::{LocalClient, Received};
+use levee_broker::runtime::{clock, nuid};
+use levee_events::codec::stored;
+use levee_events::filter::Candidate;
+use levee_protocol::api::{AckReply, ConsumerInfo};
+use levee_protocol::wire::headers::HeaderBlock;
+use tokio::sync::watch;
+
+use super::deliver::{Delivery, Verdict};
+use super::status::Progress;
+use super::{REDRIVEN_TO, Route, consumer, scanner};
+use crate::access::local_user;
+use crate::gateway::Gateway;
+use crate::problem::Problem;
+
+/// `max_ack_pending` bounds what a pull delivers, so its batch need not.
+const PULL: &[u8] = br#"{"batch":1000000,"expires":1000000000}"#;
+/// A pull that has not ended by then was lost with a leader.
+const PULL_TIMEOUT: Duration = Duration::from_secs(3);
+/// The pause after a pull that ended early or a request that failed.
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+/// A parked trigger records its position this often, and notices if an operator moved its consumer.
+const PARKED_MAX: Duration = Duration::from_secs(30);
+/// The consumer's `max_ack_pending` and the router's backpressure keep the inbox far below this.
+const INBOX_BYTES_MAX: usize = 1 << 30;
+
+pub(super) async fn run(gateway: Arc<Gateway>, routes: watch::Receiver<Arc<Route>>, progress: Arc<Progress>) {
+    let route = Arc::clone(&routes.borrow());
+    let user = local_user(&gateway.sessions, &Identity::unrestricted(route.account.clone(), ""), 1024);
+    let mut client = LocalClient::connect(gateway.sessions.router(), user, INBOX_BYTES_MAX);
+    let inbox = format!("_INBOX.{}", nuid::generate(22));
+    client.listen(inbox.as_bytes());
+    let (held, waiting, in_flight) = (HashMap::new(), VecDeque::new(), FuturesUnordered::new());
+    let mut dispatcher =
+        Dispatcher { gateway, routes, route, progress, client, inbox, held, waiting, in_flight };
+    loop {
+        if let Err(problem) = dispatcher.park_if_idle().await {
+            dispatcher.report(&problem);
+            tokio::time::sleep(RETRY_INTERVAL * 4).await;
+            continue;
+        }
+        dispatcher.work().await;
+    }
+}
+
+struct Dispatcher {
+    gateway: Arc<Gateway>,
+    routes: watch::Receiver<Arc<Route>>,
+    route: Arc<Route>,
+    progress: Arc<Progress>,
+    client: LocalClient,
+    inbox: String,
+    /// The ack subjects of the events that wait or are in flight, by sequence.
+    held: HashMap<u64, Bytes>,
+    waiting: VecDeque<Delivery>,
+    in_flight: FuturesUnordered<BoxFuture<'static, (u64, Verdict)>>,
+}
+
+impl Dispatcher {
+    /// Pulls and delivers, until a pull has ended without a match and nothing is held.
+    async fn work(&mut self) {
+        let mut progress_due = tokio::time::interval(consumer::ACK_WAIT / 3);
+        progress_due.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut pull_due = std::pin::pin!(tokio::time::sleep(Duration::ZERO));
+        let mut has_matched = true;
+        loop {
+            // Cancel safe: all only wait.
+            tokio::select! {
+                () = self.client.arrival() => {}
+                Some((seq, verdict)) = self.in_flight.next() => self.settle(seq, verdict),
+                _ = progress_due.tick() => self.report_progress(),
+                () = &mut pull_due => {
+                    if !std::mem::take(&mut has_matched) && self.held.is_empty() {
+                        return;
+                    }
+                    self.pull();
+                    pull_due.as_mut().reset(clock::monotonic() + PULL_TIMEOUT);
+                }
+            }
+            self.update_route();
+            while let Some(Some((seq, verdict))) = self.in_flight.next().now_or_never() {
+                self.settle(seq, verdict);
+            }
+            while let Some(message) = self.client.next() {
+                match HeaderBlock(&message.header).status().filter(|_| message.reply.is_empty()) {
+                    Some((408, _)) => pull_due.as_mut().reset(clock::monotonic()),
+                    Some(_) => pull_due.as_mut().reset(clock::monotonic() + RETRY_INTERVAL),
+                    None => has_matched |= self.receive(message),
+                }
+            }
+            self.start_deliveries();
+            // Acks and pulls are bounded by what the consumer delivered, so they need no backpressure.
+            drop(self.client.flush());
+        }
+    }
+
+    fn update_route(&mut self) {
+        if self.routes.has_changed().unwrap_or(false) {
+            self.route = Arc::clone(&self.routes.borrow_and_update());
+        }
+    }
+
+    fn pull(&mut self) {
+        let subject = format!("$JS.API.CONSUMER.MSG.NEXT.{}.{}", self.route.stream(), self.route.consumer);
+        let request = MessageRef {
+            subject: subject.as_bytes(),
+            reply: self.inbox.as_bytes(),
+            header: b"",
+            payload: PULL,
+        };
+        // The client is unrestricted, and a lost pull is repeated.
+        let _ = self.client.publish(request);
+    }
+
+    /// Queues a message or acknowledges it. Returns whether it matched.
+    fn receive(&mut self, message: Received) -> bool {
+        let Some(ack) = AckReply::parse(&message.reply) else { return false };
+        let (seq, attempt, time) = (ack.stream_seq.0, ack.attempt, ack.timestamp);
+        self.progress.metrics.lag.set((ack.pending + self.held.len() as u64) as f64);
+        if let Some(reply) = self.held.get_mut(&seq) {
+            // A redelivery of an event that is still being worked on.
+            *reply = message.reply;
+            return true;
+        }
+        let (route, subject) = (&self.route, String::from_utf8_lossy(&message.subject));
+        let stored = stored::Message {
+            stream: route.stream(),
+            seq,
+            time,
+            subject: &subject,
+            header: &message.header,
+            payload: &message.payload,
+        };
+        let event = stored.to_event(route.bus.value.rules.wrap_as());
+        let is_wanted = match HeaderBlock(&message.header).get(REDRIVEN_TO) {
+            Some(consumer) if consumer != route.consumer.as_bytes() => false,
+            _ => route.trigger.value.filter.matches(&Candidate::new(&event, &subject)),
+        };
+        if is_wanted {
+            self.waiting.push_back(Delivery {
+                seq,
+                attempt,
+                time,
+                subject: subject.into_owned(),
+                header: message.header,
+                event,
+            });
+            self.held.insert(seq, message.reply);
+        } else {
+            acknowledge(&mut self.client, &message.reply, b"+ACK");
+        }
+        is_wanted
+    }
+
+    fn start_deliveries(&mut self) {
+        while self.in_flight.len() < self.route.trigger.value.max_in_flight as usize
+            && let Some(delivery) = self.waiting.pop_front()
+        {
+            let (gateway, route, progress) =
+                (Arc::clone(&self.gateway), Arc::clone(&self.route), Arc::clone(&self.progress));
+            self.in_flight.push(
+                async move { (delivery.seq, delivery.attempt(&gateway, &route, &progress).await) }.boxed(),
+            );
+        }
+        self.progress.set_in_flight(self.in_flight.len());
+    }
+
+    fn settle(&mut self, seq: u64, verdict: Verdict) {
+        let Some(reply) = self.held.remove(&seq) else { return };
+        match verdict {
+            Verdict::Done => acknowledge(&mut self.client, &reply, b"+ACK"),
+            Verdict::Retry(delay) => {
+                acknowledge(
+                    &mut self.client,
+                    &reply,
+                    format!(r#"-NAK {{"delay":{}}}"#, delay.as_nanos()).as_bytes(),
+                );
+            }
+            Verdict::Paused => {
+                let waiting = self.waiting.drain(..).filter_map(|delivery| self.held.remove(&delivery.seq));
+                for reply in waiting.chain([reply]) {
+                    acknowledge(&mut self.client, &reply, b"-NAK");
+                }
+            }
+        }
+    }
+
+    /// Keeps the consumer from redelivering what is held.
+    fn report_progress(&mut self) {
+        for reply in self.held.values() {
+            acknowledge(&mut self.client, reply, b"+WPI");
+        }
+    }
+
+    /// Returns when there may be work.
+    async fn park_if_idle(&mut self) -> Result<(), Problem> {
+        // The position from which the scanner has read, and the first sequence that may match.
+        let mut scanned: Option<(u64, scanner::Found)> = None;
+        loop {
+            self.update_route();
+            let route = Arc::clone(&self.route);
+            let client = route.settings.access.own_client(&route.account);
+            let info = consumer::info(&client, route.stream(), &route.consumer).await?;
+            self.progress.metrics.lag.set((info.num_pending + info.num_ack_pending) as f64);
+            let (mut next, may_skip) = (next_seq(&info), scanner::may_skip(&self.gateway, &route));
+            if info.num_ack_pending > 0 || (!may_skip && info.num_pending > 0) {
+                return Ok(());
+            }
+            if let Some((from, found)) = scanned.take() {
+                if from == next && found.seq > next && may_skip {
+                    consumer::skip_to(&client, route.stream(), &route.consumer, found.seq).await?;
+                    next = found.seq;
+                }
+                if found.is_match {
+                    return Ok(());
+                }
+            }
+            self.progress.metrics.lag.set(0.0);
+            self.progress.is_parked.store(true, Ordering::Relaxed);
+            // Cancel safe: the scanner drops a wait that is abandoned. A changed trigger starts over with its new filter.
+            scanned = tokio::select! {
+                found = scanner::wait(&self.gateway, &route, next, may_skip, PARKED_MAX) => Some((next, found)),
+                Ok(()) = self.routes.changed() => None,
+            };
+            self.route = Arc::clone(&self.routes.borrow());
+            self.progress.is_parked.store(false, Ordering::Relaxed);
+            if scanned.as_ref().is_some_and(|(_, found)| found.is_match && (found.seq == next || !may_skip)) {
+                return Ok(());
+            }
+        }
+    }
+
+    fn report(&self, problem: &Problem) {
+        let error = if problem.is(StatusCode::NOT_FOUND) {
+            format!("its consumer {} was deleted; PUT the trigger to create it again", self.route.consumer)
+        } else {
+            format!("its consumer is unavailable: {}", problem.detail)
+        };
+        self.progress.fail(self.gateway.sessions.now(), None, error);
+    }
+}
+
+/// The first sequence that the consumer has not delivered.
+fn next_seq(info: &ConsumerInfo) -> u64 {
+    info.delivered.stream_seq.0 + 1
+}
+
+/// A lost ack causes a redelivery.
+fn acknowledge(client: &mut LocalClient, subject: &[u8], payload: &[u8]) {
+    let _ = client.publish(MessageRef { subject, payload, ..MessageRef::default() });
+}

@@ -1,0 +1,159 @@
+//! Triggers. Each is a durable consumer, and a dispatcher on the server that leads its stream. The consumer holds all state
+//! that must survive a leader change: the position, the attempt counts and the backoff.
+//!
+//! | file | contents |
+//! |---|---|
+//! | this one | starts and stops dispatchers as triggers and leaders change |
+//! | [`consumer`] | the consumer and the dead-letter stream |
+//! | [`dispatcher`] | pulls, filters and acknowledges |
+//! | [`scanner`] | watches a stream for the triggers that have nothing to do |
+//! | [`deliver`] | one attempt, with its reply or its dead letter |
+//! | [`webhook`], [`connector`] | HTTP requests to sinks, and the addresses that they may have |
+//! | [`status`] | what `GET` shows |
+
+mod connector;
+pub(crate) mod consumer;
+mod deliver;
+mod dispatcher;
+mod scanner;
+pub(crate) mod status;
+pub(crate) mod webhook;
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use levee_broker::runtime::tasks;
+use levee_events::resource::Trigger;
+use levee_events::sink::Sink;
+use levee_protocol::ids::AccountName;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+use self::scanner::Scanners;
+use self::status::Progress;
+use self::webhook::Webhook;
+use crate::catalog::{Entry, LiveBus, Snapshot};
+use crate::gateway::{Gateway, Settings};
+
+/// The header of a dead letter that names its trigger's consumer. After a redrive, other triggers skip the message.
+pub(crate) const REDRIVEN_TO: &str = "Levee-Trigger";
+/// How often changes of triggers and leaders are checked for.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The account, the bus and the name of a trigger.
+type Key = (AccountName, String, String);
+
+/// The triggers that run on this server.
+#[derive(Default)]
+pub(crate) struct Triggers {
+    running: Mutex<HashMap<Key, Running>>,
+    scanners: Scanners,
+}
+
+struct Running {
+    route: watch::Sender<Arc<Route>>,
+    progress: Arc<Progress>,
+    _task: tasks::Scope,
+}
+
+/// One revision of a trigger, ready to deliver.
+struct Route {
+    account: AccountName,
+    bus: Arc<Entry<LiveBus>>,
+    trigger: Arc<Entry<Trigger>>,
+    consumer: String,
+    settings: Arc<Settings>,
+    /// For the sink and the dead-letter sink, if they are URLs. Each has its own connections.
+    webhook: Option<Webhook>,
+    dead_letter_webhook: Option<Webhook>,
+}
+
+impl Route {
+    fn new(
+        key: &Key,
+        bus: &Arc<Entry<LiveBus>>,
+        trigger: &Arc<Entry<Trigger>>,
+        settings: &Arc<Settings>,
+    ) -> Arc<Self> {
+        let rules = &trigger.value;
+        let webhook = |sink: &Sink, auth| match sink {
+            Sink::Url(url) => Some(Webhook::new(url, auth, &settings.sinks)),
+            Sink::Bus(_) | Sink::Subject(_) => None,
+        };
+        Arc::new(Self {
+            account: key.0.clone(),
+            consumer: consumer::name(&bus.value, &key.2),
+            webhook: webhook(&rules.sink, rules.spec.auth.as_ref()),
+            dead_letter_webhook: rules.dead_letter_sink.as_ref().and_then(|sink| webhook(sink, None)),
+            bus: Arc::clone(bus),
+            trigger: Arc::clone(trigger),
+            settings: Arc::clone(settings),
+        })
+    }
+
+    fn stream(&self) -> &str {
+        &self.bus.value.rules.stream
+    }
+}
+
+/// Runs the dispatchers of the streams that this server leads. Runs until dropped.
+pub(crate) async fn supervise(gateway: Arc<Gateway>) {
+    status::register_rpc(&gateway);
+    let mut seen: Option<(Arc<Snapshot>, Arc<Settings>, Vec<bool>)> = None;
+    while !gateway.closing.is_stopped() {
+        let (catalog, settings) = (gateway.catalog.snapshot(), gateway.settings());
+        let leads: Vec<bool> =
+            buses(&catalog).map(|(account, node)| leads(&gateway, account, &node.bus.value)).collect();
+        let is_unchanged = seen.as_ref().is_some_and(|seen| {
+            Arc::ptr_eq(&seen.0, &catalog) && Arc::ptr_eq(&seen.1, &settings) && seen.2 == leads
+        });
+        if !is_unchanged {
+            reconcile(&gateway, &catalog, &settings, &leads);
+            seen = Some((catalog, settings, leads));
+        }
+        tokio::time::sleep(CHECK_INTERVAL).await;
+    }
+    gateway.triggers.running.lock().clear();
+}
+
+fn buses(catalog: &Snapshot) -> impl Iterator<Item = (&AccountName, &Arc<crate::catalog::BusNode>)> {
+    let all = catalog
+        .0
+        .iter()
+        .flat_map(|(account, resources)| resources.buses.values().map(move |node| (account, node)));
+    all.filter(|(_, node)| !node.triggers.is_empty())
+}
+
+fn leads(gateway: &Gateway, account: &AccountName, bus: &LiveBus) -> bool {
+    let group = gateway.jetstream.directory().group(account, &bus.rules.stream);
+    group.is_some_and(|group| gateway.jetstream.local_leader(group).is_some())
+}
+
+/// A dispatcher that is dropped leaves its deliveries unacknowledged, and the next one repeats them.
+fn reconcile(gateway: &Arc<Gateway>, catalog: &Snapshot, settings: &Arc<Settings>, leads: &[bool]) {
+    let mut running = gateway.triggers.running.lock();
+    let mut before = std::mem::take(&mut *running);
+    for ((account, node), _) in buses(catalog).zip(leads).filter(|(_, leads)| **leads) {
+        for (name, trigger) in &node.triggers {
+            let key = (account.clone(), node.bus.value.name.clone(), name.clone());
+            let route = || Route::new(&key, &node.bus, trigger, settings);
+            let dispatcher = before.remove(&key).unwrap_or_else(|| start(gateway, &key, route()));
+            let known = Arc::clone(&dispatcher.route.borrow());
+            if !(Arc::ptr_eq(&known.bus, &node.bus)
+                && Arc::ptr_eq(&known.trigger, trigger)
+                && Arc::ptr_eq(&known.settings, settings))
+            {
+                dispatcher.route.send_replace(route());
+            }
+            running.insert(key, dispatcher);
+        }
+    }
+}
+
+fn start(gateway: &Arc<Gateway>, key: &Key, route: Arc<Route>) -> Running {
+    let ((route, routes), progress, task) =
+        (watch::channel(route), Arc::new(Progress::new(key)), tasks::Scope::default());
+    task.spawn("trigger", dispatcher::run(Arc::clone(gateway), routes, Arc::clone(&progress)));
+    Running { route, progress, _task: task }
+}

@@ -1,0 +1,149 @@
+//! The state of a trigger. Its dispatcher knows it, so other servers ask the stream's leader.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use levee_broker::cluster::kinds::Call;
+use levee_broker::cluster::rpc::{Json, Rpc};
+use levee_broker::runtime::clock;
+use levee_protocol::ids::AccountName;
+use levee_protocol::time::Timestamp;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use super::{Key, consumer};
+use crate::catalog::LiveBus;
+use crate::gateway::Gateway;
+use crate::metrics::TriggerMetrics;
+
+const TIMEOUT: Duration = Duration::from_secs(2);
+const LOG_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The state of a trigger.
+#[derive(Deserialize, Serialize, ToSchema)]
+pub(crate) struct Status {
+    /// `running`; `paused` after a 410 or `nats consumer pause`; or `waiting` while no server dispatches it.
+    state: String,
+    /// The messages that it has not finished, whether they match or not. Absent while the stream has no leader.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    lag: Option<u64>,
+    /// The deliveries in progress.
+    in_flight: u64,
+    /// The last failure since the current server took the trigger over.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    last_error: Option<LastError>,
+}
+
+/// A failure of a trigger.
+#[derive(Clone, Deserialize, Serialize, ToSchema)]
+struct LastError {
+    /// When it happened, in RFC 3339.
+    time: String,
+    /// The sequence of the event, if it is about one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    seq: Option<u64>,
+    /// What happened.
+    error: String,
+}
+
+/// What a dispatcher reports.
+pub(super) struct Progress {
+    label: String,
+    pub(super) metrics: TriggerMetrics,
+    in_flight: AtomicU64,
+    /// Whether it waits for a matching event. Its consumer then lags only by messages that it will skip.
+    pub(super) is_parked: AtomicBool,
+    last_error: Mutex<Option<LastError>>,
+    /// In the clock's ticks.
+    logged_at: AtomicU64,
+}
+
+impl Progress {
+    pub(super) fn new((account, bus, name): &Key) -> Self {
+        Self {
+            label: format!("trigger '{account} > {bus} > {name}'"),
+            metrics: TriggerMetrics::new(account, bus, name),
+            in_flight: AtomicU64::new(0),
+            is_parked: AtomicBool::new(false),
+            last_error: Mutex::default(),
+            logged_at: AtomicU64::new(0),
+        }
+    }
+
+    pub(super) fn set_in_flight(&self, count: usize) {
+        self.in_flight.store(count as u64, Ordering::Relaxed);
+        self.metrics.in_flight.set(count as f64);
+    }
+
+    /// Records a failure, and logs it unless another was logged recently.
+    pub(super) fn fail(&self, now: Timestamp, seq: Option<u64>, error: String) {
+        let last = self.logged_at.load(Ordering::Relaxed);
+        if last == 0 || clock::since(last) >= LOG_INTERVAL {
+            self.logged_at.store(clock::ticks().max(1), Ordering::Relaxed);
+            tracing::warn!("{}: {}", self.label, error.replace(char::is_control, " "));
+        }
+        *self.last_error.lock() = Some(LastError { time: now.to_string(), seq, error });
+    }
+}
+
+/// The field names are part of the protocol between servers.
+#[derive(Deserialize, Serialize)]
+struct Report {
+    in_flight: u64,
+    is_parked: bool,
+    last_error: Option<LastError>,
+}
+
+/// Asks a server about a trigger. It responds with nothing if it does not run it.
+struct StatusRpc;
+
+impl Rpc for StatusRpc {
+    const KIND: Call = Call::TriggerStatus;
+    type Request = Json<Key>;
+    type Response = Option<Json<Report>>;
+}
+
+pub(super) fn register_rpc(gateway: &Arc<Gateway>) {
+    gateway.jetstream.peers().serve(StatusRpc, gateway, report);
+}
+
+async fn report(gateway: Arc<Gateway>, Json(key): Json<Key>) -> Option<Json<Report>> {
+    let progress = Arc::clone(&gateway.triggers.running.lock().get(&key)?.progress);
+    let (in_flight, is_parked) =
+        (progress.in_flight.load(Ordering::Relaxed), progress.is_parked.load(Ordering::Relaxed));
+    let last_error = progress.last_error.lock().clone();
+    Some(Json(Report { in_flight, is_parked, last_error }))
+}
+
+pub(crate) async fn of(gateway: &Gateway, account: &AccountName, bus: &LiveBus, name: &str) -> Status {
+    let (jetstream, stream) = (&gateway.jetstream, &bus.rules.stream);
+    let client = gateway.settings().access.own_client(account);
+    let info = consumer::info(&client, stream, &consumer::name(bus, name)).await.ok();
+    let mut report = None;
+    if let Some(leader) =
+        jetstream.directory().group(account, stream).and_then(|group| jetstream.directory().leader(group))
+    {
+        let key = (account.clone(), bus.name.clone(), name.to_owned());
+        report = jetstream
+            .peers()
+            .call(leader, StatusRpc, Json(key), TIMEOUT)
+            .await
+            .ok()
+            .flatten()
+            .map(|Json(report)| report);
+    }
+    let state = match (&info, &report) {
+        (Some(info), _) if info.paused => "paused",
+        (Some(_), Some(_)) => "running",
+        _ => "waiting",
+    };
+    let is_idle = state == "running" && report.as_ref().is_some_and(|report| report.is_parked);
+    Status {
+        state: state.to_owned(),
+        lag: info.map(|info| if is_idle { 0 } else { info.num_pending + info.num_ack_pending }),
+        in_flight: report.as_ref().map_or(0, |report| report.in_flight),
+        last_error: report.and_then(|report| report.last_error),
+    }
+}

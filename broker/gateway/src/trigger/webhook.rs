@@ -1,0 +1,288 @@
+//! HTTP requests to one sink: encoding, credentials, the signature, and reading the response. Redirects are not followed.
+
+use std::error::Error;
+use std::net::IpAddr;
+use std::sync::{Arc, LazyLock};
+use std::time::{Duration, UNIX_EPOCH};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, Uri, header};
+use http_body_util::{BodyExt as _, Full};
+use hyper::body::Incoming;
+use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
+use hyper_util::client::legacy::Client;
+use hyper_util::rt::{TokioExecutor, TokioTimer};
+use levee_broker::config::LEVEE_VERSION;
+use levee_events::codec::{self, Decoded, binary};
+use levee_events::event::CONTENT_TYPE;
+use levee_events::resource::{Auth, Format, Trigger};
+use levee_events::sink::AddressPolicy;
+use levee_events::{Event, Invalid, delivery, signature};
+use levee_protocol::time::Timestamp;
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::{ClientConfig, RootCertStore};
+
+use super::connector::{self, Connector};
+use super::deliver::Failure;
+use crate::ingest::{self, store::Carried};
+use crate::read::page::json_of;
+
+/// How much is read of a response that is no event.
+const RESPONSE_BYTES_MAX: usize = 16 << 10;
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Headers that frame the request or carry the event, which `auth.headers` can not set.
+const RESERVED: [&str; 8] =
+    ["host", "connection", "content-length", "content-type", "transfer-encoding", "upgrade", "te", "expect"];
+
+static SYSTEM_AUTHORITIES: LazyLock<Arc<RootCertStore>> = LazyLock::new(|| {
+    let mut authorities = RootCertStore::empty();
+    authorities.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+    Arc::new(authorities)
+});
+
+/// A sink with its connections. The error is that of a stored trigger which this server can not use.
+pub(super) struct Webhook(Result<Target, Invalid>);
+
+struct Target {
+    uri: Uri,
+    headers: HeaderMap,
+    client: Client<HttpsConnector<Connector>, Full<Bytes>>,
+}
+
+/// Checks a sink's URL, and its address if it is given as one.
+pub(crate) fn check_url(url: &str, policy: &AddressPolicy) -> Result<(), Invalid> {
+    let uri = parse_url(url)?;
+    let (host, port) = connector::host_and_port(&uri);
+    let Ok(ip) = host.parse::<IpAddr>() else { return Ok(()) };
+    connector::check(policy, (ip, port).into())
+        .map_err(|reason| Invalid::new(format_args!("{ip} is not allowed: {reason}")))
+}
+
+pub(crate) fn check_auth(auth: &Auth) -> Result<(), Invalid> {
+    fixed_headers(auth)?;
+    tls(auth, false).map(drop)
+}
+
+fn parse_url(url: &str) -> Result<Uri, Invalid> {
+    let uri: Uri = url.parse().map_err(|error| Invalid::new(format_args!("not a URL: {error}")))?;
+    match uri.authority() {
+        Some(authority) if authority.as_str().contains('@') => {
+            Err(Invalid::new("credentials belong in auth, which keeps them secret"))
+        }
+        Some(authority) if !authority.host().is_empty() => Ok(uri),
+        _ => Err(Invalid::new("the URL has no host")),
+    }
+}
+
+fn fixed_headers(auth: &Auth) -> Result<HeaderMap, Invalid> {
+    let secret = |text: &str| {
+        let mut value = HeaderValue::try_from(text).map_err(|_| Invalid::new("not a valid header value"))?;
+        value.set_sensitive(true);
+        Ok::<_, Invalid>(value)
+    };
+    let mut headers = HeaderMap::new();
+    headers.extend(
+        HeaderValue::try_from(format!("levee/{LEVEE_VERSION}")).ok().map(|agent| (header::USER_AGENT, agent)),
+    );
+    for (text, value) in &auth.headers {
+        let name = HeaderName::try_from(text)
+            .ok()
+            .filter(|name| !RESERVED.contains(&name.as_str()) && !name.as_str().starts_with(binary::PREFIX));
+        let header = name
+            .ok_or_else(|| Invalid::new("not a header that a trigger can set"))
+            .and_then(|name| Ok((name, secret(value)?)));
+        let (name, value) = header.map_err(|error| error.within(text).within("headers"))?;
+        headers.insert(name, value);
+    }
+    let authorization = match (&auth.bearer, &auth.basic) {
+        (Some(_), Some(_)) => {
+            return Err(Invalid::at("basic", "a request has either a bearer token or a password"));
+        }
+        (Some(token), None) => {
+            Some(secret(&format!("Bearer {token}")).map_err(|error| error.within("bearer"))?)
+        }
+        (None, Some(basic)) => Some(secret(&format!(
+            "Basic {}",
+            STANDARD.encode(format!("{}:{}", basic.username, basic.password))
+        ))?),
+        (None, None) => None,
+    };
+    headers.extend(authorization.map(|value| (header::AUTHORIZATION, value)));
+    Ok(headers)
+}
+
+/// Loading the system's authorities takes a moment, so it is left out where they are not needed.
+fn tls(auth: &Auth, needs_authorities: bool) -> Result<ClientConfig, Invalid> {
+    let certificates = |pem: &str| {
+        let chain = CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<Vec<_>, _>>();
+        chain
+            .ok()
+            .filter(|chain| !chain.is_empty())
+            .ok_or_else(|| Invalid::new("expected certificates in PEM"))
+    };
+    let mut own = RootCertStore::empty();
+    if let Some(pem) = &auth.ca {
+        let added = certificates(pem)
+            .and_then(|all| all.into_iter().try_for_each(|one| own.add(one)).map_err(Invalid::new));
+        added.map_err(|error| error.within("ca"))?;
+    }
+    let authorities =
+        if needs_authorities && own.is_empty() { Arc::clone(&SYSTEM_AUTHORITIES) } else { Arc::new(own) };
+    let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+    let builder = builder
+        .with_safe_default_protocol_versions()
+        .map_err(Invalid::new)?
+        .with_root_certificates(authorities);
+    let Some(identity) = &auth.client_certificate else { return Ok(builder.with_no_client_auth()) };
+    let config = certificates(&identity.cert).map_err(|error| error.within("cert")).and_then(|chain| {
+        let key = PrivateKeyDer::from_pem_slice(identity.key.as_bytes())
+            .map_err(|_| Invalid::at("key", "expected a private key in PEM"))?;
+        builder.with_client_auth_cert(chain, key).map_err(|error| Invalid::at("key", error))
+    });
+    config.map_err(|error| error.within("client_certificate"))
+}
+
+impl Webhook {
+    pub(super) fn new(url: &str, auth: Option<&Auth>, policy: &Arc<AddressPolicy>) -> Self {
+        let auth = auth.cloned().unwrap_or_default();
+        Self(parse_url(url).and_then(|uri| {
+            let connector =
+                HttpsConnectorBuilder::new().with_tls_config(tls(&auth, uri.scheme_str() == Some("https"))?);
+            let connector = connector
+                .https_or_http()
+                .enable_http1()
+                .enable_http2()
+                .wrap_connector(Connector(Arc::clone(policy)));
+            let client = Client::builder(TokioExecutor::new())
+                .pool_timer(TokioTimer::new())
+                .pool_idle_timeout(IDLE_TIMEOUT)
+                .build(connector);
+            Ok(Target { uri, headers: fixed_headers(&auth)?, client })
+        }))
+    }
+
+    /// Sends an event, and returns the reply if there is one.
+    pub(super) async fn send(
+        &self,
+        event: &Event,
+        trigger: &Trigger,
+        carried: &Carried,
+        now: Timestamp,
+        reply_bytes_max: usize,
+    ) -> Result<Option<Event>, Failure> {
+        let target = self.0.as_ref().map_err(|error| Failure::without_response(error.to_string()))?;
+        let request = target
+            .request(event, trigger, carried, now)
+            .map_err(|error| Failure::without_response(error.to_string()))?;
+        let exchange = async {
+            let response = target
+                .client
+                .request(request)
+                .await
+                .map_err(|error| Failure::without_response(root_cause(&error)))?;
+            read(response, now, reply_bytes_max).await
+        };
+        let timeout = trigger.policy.timeout;
+        tokio::time::timeout(timeout, exchange)
+            .await
+            .unwrap_or_else(|_| Err(Failure::without_response(format!("no response within {timeout:?}"))))
+    }
+}
+
+impl Target {
+    fn request(
+        &self,
+        event: &Event,
+        trigger: &Trigger,
+        carried: &Carried,
+        now: Timestamp,
+    ) -> Result<Request<Full<Bytes>>, http::Error> {
+        let mut request = Request::builder().method(Method::POST).uri(self.uri.clone());
+        let body = if trigger.spec.format == Format::Json {
+            request = request.header(header::CONTENT_TYPE, codec::STRUCTURED);
+            json_of(event)
+        } else {
+            for (name, value) in event.attributes() {
+                request = match name {
+                    CONTENT_TYPE => request.header(header::CONTENT_TYPE, value),
+                    _ => request.header([binary::PREFIX, name].concat(), &*binary::encode_value(value)),
+                };
+            }
+            event.data.clone()
+        };
+        for (name, value) in &carried.trace {
+            request = request.header(*name, value);
+        }
+        if !trigger.keys.is_empty() {
+            let (id, timestamp) = (signature::webhook_id(event), (now.0 / 1_000_000_000).to_string());
+            request =
+                request.header("webhook-signature", signature::sign(&trigger.keys, &id, &timestamp, &body));
+            request = request.header("webhook-id", id).header("webhook-timestamp", timestamp);
+        }
+        // Knative's sinks reply only to a sender that says that it takes replies.
+        let mut request = request.header("prefer", "reply").body(Full::new(body))?;
+        request.headers_mut().extend(self.headers.clone());
+        Ok(request)
+    }
+}
+
+async fn read(
+    response: http::Response<Incoming>,
+    now: Timestamp,
+    reply_bytes_max: usize,
+) -> Result<Option<Event>, Failure> {
+    let (head, body) = response.into_parts();
+    let text = |name| head.headers.get(name).and_then(|value: &HeaderValue| value.to_str().ok());
+    let is_structured = text(header::CONTENT_TYPE)
+        .is_some_and(|found| codec::media_type(found).eq_ignore_ascii_case(codec::STRUCTURED));
+    if head.status == StatusCode::OK && (is_structured || head.headers.contains_key("ce-specversion")) {
+        let invalid = |reason: String| Failure {
+            status: Some(502),
+            ..Failure::without_response(format!("the reply is invalid: {reason}"))
+        };
+        let (body, is_whole) = read_up_to(body, reply_bytes_max).await;
+        if !is_whole {
+            return Err(invalid(format!("it is cut short, or larger than {reply_bytes_max} bytes")));
+        }
+        return match ingest::decode(&head.headers, &body).map_err(|problem| invalid(problem.detail))? {
+            Decoded::One(event) => Ok(Some(event)),
+            Decoded::Batch(_) | Decoded::Raw => Ok(None),
+        };
+    }
+    // Reading it to the end keeps the connection.
+    let (body, _) = read_up_to(body, RESPONSE_BYTES_MAX).await;
+    if head.status.is_success() {
+        return Ok(None);
+    }
+    let now = UNIX_EPOCH + Duration::from_nanos(now.0.unsigned_abs());
+    let retry_after = text(header::RETRY_AFTER).and_then(|value| delivery::retry_after(value, now));
+    Err(Failure {
+        status: Some(head.status.as_u16()),
+        retry_after,
+        reason: format!("the sink responded with {}", head.status),
+        body,
+    })
+}
+
+/// The start of a body, and whether that is all of it.
+async fn read_up_to(mut body: Incoming, limit: usize) -> (Bytes, bool) {
+    let mut bytes = Vec::new();
+    let is_whole = loop {
+        match body.frame().await {
+            Some(Ok(frame)) => bytes.extend_from_slice(frame.data_ref().map_or(&[][..], |data| data)),
+            end => break end.is_none(),
+        }
+        if bytes.len() > limit {
+            break false;
+        }
+    };
+    (bytes.into(), is_whole)
+}
+
+/// hyper's own errors only say in which phase the request failed.
+fn root_cause(error: &(dyn Error + 'static)) -> String {
+    std::iter::successors(Some(error), |error| (*error).source()).last().unwrap_or(error).to_string()
+}
