@@ -1,0 +1,136 @@
+//! The routes that manage resources, and the steps that they share. Each works on a catalog that has caught up with the meta
+//! leader, and writes with the revision that it read.
+
+pub(crate) mod buses;
+pub(crate) mod hooks;
+pub mod over_nats;
+pub(crate) mod triggers;
+pub(crate) mod types;
+
+use std::sync::Arc;
+
+use axum::Json;
+use axum::body::Body;
+use axum::response::{IntoResponse, Response};
+use http::{HeaderMap, StatusCode, header};
+use levee_broker::jetstream::resources;
+use levee_events::resource::{SPEC_BYTES_MAX, secrets};
+use levee_events::{Invalid, json};
+use levee_protocol::command::meta::ResourceChange;
+use serde_json::{Map, Value};
+
+use crate::access::Client;
+use crate::catalog::{self, Document, Entry};
+use crate::gateway::Gateway;
+use crate::problem::Problem;
+
+/// A request to change one resource.
+struct Change<'a, T> {
+    gateway: &'a Arc<Gateway>,
+    client: &'a Client,
+    path: &'a [&'a str],
+    existing: Option<&'a Entry<T>>,
+}
+
+impl<'a, T> Change<'a, T> {
+    /// Checks `If-Match` and `If-None-Match`.
+    fn begin(
+        gateway: &'a Arc<Gateway>,
+        client: &'a Client,
+        path: &'a [&'a str],
+        existing: Option<&'a Arc<Entry<T>>>,
+        headers: &HeaderMap,
+    ) -> Result<Self, Problem> {
+        resources::require_level(&gateway.jetstream)?;
+        let current = existing.map(|entry| etag(entry.revision));
+        let lists_current = |name| {
+            let tags = headers.get(name)?.to_str().unwrap_or_default().split(',').map(str::trim);
+            Some(
+                current
+                    .as_ref()
+                    .is_some_and(|current| tags.into_iter().any(|tag| tag == "*" || tag == current)),
+            )
+        };
+        if lists_current(header::IF_MATCH) == Some(false)
+            || lists_current(header::IF_NONE_MATCH) == Some(true)
+        {
+            let detail = current
+                .map_or_else(|| "it does not exist".to_owned(), |current| format!("its ETag is {current}"));
+            return Err(Problem::new(StatusCode::PRECONDITION_FAILED, detail));
+        }
+        Ok(Self { gateway, client, path, existing: existing.map(|entry| &**entry) })
+    }
+
+    /// Stores the resource, and responds with it.
+    async fn write(self, spec: Value) -> Result<Response, Problem> {
+        let document = Document { spec, user: self.client.identity.user.clone() };
+        if let Some(unchanged) = self.existing.filter(|existing| existing.document == document) {
+            return Ok(shown(unchanged));
+        }
+        self.commit(Some(serde_json::to_string(&document).expect("JSON encodes"))).await?;
+
+        let revision = self.gateway.jetstream.meta().read(|meta| {
+            meta.resources()
+                .find(|one| one.account == *self.client.account() && one.path == self.path)
+                .map_or(0, |one| one.revision)
+        });
+        let status = if self.existing.is_some() { StatusCode::OK } else { StatusCode::CREATED };
+        Ok((status, with_etag(revision, secrets::redacted(&document.spec))).into_response())
+    }
+
+    async fn delete(self) -> Result<Response, Problem> {
+        self.commit(None).await?;
+        Ok(StatusCode::NO_CONTENT.into_response())
+    }
+
+    async fn commit(&self, body: Option<String>) -> Result<(), Problem> {
+        let path = self.path.iter().map(|&part| part.to_owned()).collect();
+        let revision = self.existing.map_or(0, |existing| existing.revision);
+        let change = ResourceChange { account: self.client.account().clone(), path, revision, body };
+        resources::change(&self.gateway.jetstream, change).await?;
+        catalog::refreshed(self.gateway).await;
+        Ok(())
+    }
+}
+
+/// Reads the JSON of a resource. An empty body is `{}`.
+async fn read_spec(gateway: &Gateway, headers: &HeaderMap, body: Body) -> Result<Value, Problem> {
+    let body = gateway.bodies.read(body, SPEC_BYTES_MAX).await?.decoded(headers, SPEC_BYTES_MAX)?;
+    let spec = if body.bytes.is_empty() { Value::Object(Map::new()) } else { json::parse(&body.bytes)? };
+    if !spec.is_object() {
+        return Err(Problem::bad_request("a resource is a JSON object"));
+    }
+    Ok(spec)
+}
+
+/// Validates a resource on a blocking thread, because schemas and programs take long to compile.
+async fn validate<T: Send + 'static>(
+    spec: &Value,
+    check: impl FnOnce(&Value) -> Result<T, Invalid> + Send + 'static,
+) -> Result<T, Problem> {
+    let spec = spec.clone();
+    Ok(tokio::task::spawn_blocking(move || check(&spec)).await.map_err(Problem::unavailable)??)
+}
+
+fn etag(revision: u64) -> String {
+    format!("\"{revision}\"")
+}
+
+fn with_etag(revision: u64, body: Value) -> Response {
+    ([(header::ETAG, etag(revision))], Json(body)).into_response()
+}
+
+fn shown<T>(entry: &Entry<T>) -> Response {
+    with_etag(entry.revision, secrets::redacted(&entry.document.spec))
+}
+
+/// An object of resources by name.
+fn listed<'a, T: 'a>(entries: impl Iterator<Item = (&'a String, &'a Arc<Entry<T>>)>) -> Response {
+    let members = entries.map(|(name, entry)| (name.clone(), secrets::redacted(&entry.document.spec)));
+    Json(members.collect::<Map<String, Value>>()).into_response()
+}
+
+/// The subject of the JetStream request whose permission stands for an operation on a bus.
+fn stream_api(operation: &str, stream: &str) -> String {
+    format!("$JS.API.STREAM.{operation}.{stream}")
+}

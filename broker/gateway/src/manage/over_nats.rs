@@ -1,0 +1,117 @@
+//! The management routes for NATS clients, so that `levee apply` needs one connection and one set of credentials.
+
+use std::sync::Arc;
+
+use axum::Router;
+use axum::body::Body;
+use futures::future::{BoxFuture, FutureExt as _};
+use http::{Method, StatusCode};
+use levee_broker::auth::users::Identity;
+use levee_broker::router::{ClientInfo, Inbound, Resolved, Services, Sink};
+use levee_broker::runtime::tasks;
+use levee_protocol::ids::AccountName;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use tower_service::Service as _;
+
+use crate::access::{Caller, Client};
+use crate::gateway::Gateway;
+use crate::problem::Problem;
+
+/// The subject of requests. Only a server with a gateway responds, and only to its own clients.
+pub const SUBJECT: &str = "$LEVEE.API.GATEWAY";
+
+/// A request to a route that manages resources.
+#[derive(Debug, Deserialize, Serialize)]
+#[serde(deny_unknown_fields)]
+pub struct Request {
+    /// `GET`, `PUT` or `DELETE`.
+    pub method: String,
+    /// The path, with its query.
+    pub path: String,
+    /// The resource to write.
+    #[serde(default)]
+    pub body: Value,
+}
+
+/// The route's response.
+#[derive(Debug, Deserialize, Serialize)]
+pub struct Response {
+    /// The HTTP status.
+    pub status: u16,
+    /// The JSON body, or `null`.
+    pub body: Value,
+}
+
+pub(crate) fn register(gateway: &Arc<Gateway>, routes: Router) {
+    let bridge = Arc::new(Bridge { gateway: Arc::clone(gateway), routes });
+    gateway.sessions.router().register_services(None, SUBJECT.as_bytes(), Arc::new(Service(bridge)));
+}
+
+struct Service(Arc<dyn Sink>);
+
+impl Services for Service {
+    fn resolve(&self, _: &AccountName, subject: &[u8]) -> Resolved {
+        if subject != SUBJECT.as_bytes() {
+            return Resolved::default();
+        }
+        Resolved { sinks: vec![Arc::clone(&self.0)], responders: true }
+    }
+}
+
+#[derive(Clone)]
+struct Bridge {
+    gateway: Arc<Gateway>,
+    routes: Router,
+}
+
+impl Sink for Bridge {
+    /// The client's socket is not read until its requests are answered, which bounds them.
+    fn accept(&self, from: &Arc<ClientInfo>, batch: Inbound) -> Option<BoxFuture<'static, ()>> {
+        // The server's own publishes have subjects that a client chose without a permission check.
+        from.remote?;
+        let identity = Identity {
+            account: from.account.clone(),
+            user: from.user.clone(),
+            permissions: from.permissions.clone(),
+        };
+        let mut bridge = self.clone();
+        let task = tasks::spawn("gateway request", async move {
+            let client = Client::new(&bridge.gateway.sessions, identity);
+            for item in batch.items.iter().filter(|item| !batch.reply(item).is_empty()) {
+                let response = bridge.respond(&client, batch.payload(item)).await;
+                let response = response
+                    .unwrap_or_else(|problem| Response { status: problem.status, body: json!(problem) });
+                let mut out = bridge.gateway.sessions.router().batch();
+                out.answer(client.account(), batch.reply(item), json!(response).to_string().as_bytes());
+            }
+        });
+        Some(task.map(drop).boxed())
+    }
+}
+
+impl Bridge {
+    async fn respond(&mut self, client: &Arc<Client>, request: &[u8]) -> Result<Response, Problem> {
+        let Request { method, path, body } = serde_json::from_slice(request).map_err(Problem::bad_request)?;
+        let request =
+            http::Request::builder().method(method.as_str()).uri(path).extension(Caller(Arc::clone(client)));
+        let request = request.body(Body::from(body.to_string())).map_err(Problem::bad_request)?;
+        let is_management = matches!(
+            request.uri().path().split('/').collect::<Vec<_>>()[..],
+            ["", "v1", "buses" | "hooks"]
+                | ["", "v1", "buses" | "hooks", _]
+                | ["", "v1", "buses", _, "triggers" | "types", ..]
+        );
+        if !is_management || request.method() == Method::POST {
+            return Err(Problem::new(
+                StatusCode::NOT_FOUND,
+                "only the routes that manage resources are served over NATS",
+            ));
+        }
+        let Ok(response) = self.routes.call(request).await;
+        let status = response.status().as_u16();
+        let body =
+            axum::body::to_bytes(response.into_body(), usize::MAX).await.map_err(Problem::unavailable)?;
+        Ok(Response { status, body: serde_json::from_slice(&body).unwrap_or_default() })
+    }
+}

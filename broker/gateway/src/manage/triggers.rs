@@ -1,0 +1,157 @@
+//! Triggers. Managing one needs the permission to create its consumer.
+
+use std::sync::Arc;
+
+use axum::body::Body;
+use axum::extract::{Path, State};
+use axum::response::Response;
+use http::HeaderMap;
+use levee_events::Invalid;
+use levee_events::json::convert;
+use levee_events::resource::{Trigger, TriggerSpec, check_name, secrets};
+use levee_events::sink::Sink;
+use serde_json::json;
+
+use super::{Change, listed, read_spec, validate, with_etag};
+use crate::access::{Caller, Client};
+use crate::catalog::{self, BUSES, BusNode, Snapshot, TRIGGERS};
+use crate::gateway::Gateway;
+use crate::problem::Problem;
+use crate::trigger::status::{self, Status};
+use crate::trigger::{consumer, webhook};
+
+/// A trigger with its state. Secrets are redacted. `PUT` takes it back and ignores `status`.
+#[derive(serde::Deserialize, utoipa::ToSchema)]
+#[expect(dead_code, reason = "it only describes the response")]
+struct TriggerWithStatus {
+    #[serde(flatten)]
+    spec: TriggerSpec,
+    status: Status,
+}
+
+/// List the triggers of a bus that the user may manage, by name.
+#[utoipa::path(get, path = "/v1/buses/{bus}/triggers", tag = "triggers", operation_id = "list_triggers", params(("bus" = String, Path)), responses(
+    (status = 200, description = "The triggers", body = BTreeMap<String, TriggerSpec>),
+    (status = "default", description = "Refused", body = Problem, content_type = "application/problem+json"),
+))]
+pub(crate) async fn list(
+    State(gateway): State<Arc<Gateway>>,
+    Caller(client): Caller,
+    Path(bus): Path<String>,
+) -> Result<Response, Problem> {
+    let catalog = catalog::current(&gateway).await?;
+    let node = catalog.bus(client.account(), &bus)?;
+    Ok(listed(node.triggers.iter().filter(|(name, _)| require(&client, node, name).is_ok())))
+}
+
+/// Read a trigger, with its lag, deliveries in flight and last error.
+#[utoipa::path(get, path = "/v1/buses/{bus}/triggers/{name}", tag = "triggers", operation_id = "get_trigger",
+    params(("bus" = String, Path), ("name" = String, Path)), responses(
+    (status = 200, description = "The trigger, with an ETag", body = TriggerWithStatus),
+    (status = "default", description = "Refused", body = Problem, content_type = "application/problem+json"),
+))]
+pub(crate) async fn get(
+    State(gateway): State<Arc<Gateway>>,
+    Caller(client): Caller,
+    Path((bus, name)): Path<(String, String)>,
+) -> Result<Response, Problem> {
+    let catalog = catalog::current(&gateway).await?;
+    let node = catalog.bus(client.account(), &bus)?;
+    require(&client, node, &name)?;
+    let trigger = node.triggers.get(&name).ok_or_else(|| Problem::not_found("trigger", &name))?;
+    let mut body = secrets::redacted(&trigger.document.spec);
+    body["status"] = json!(status::of(&gateway, client.account(), &node.bus.value, &name).await);
+    Ok(with_etag(trigger.revision, body))
+}
+
+/// Create or replace a trigger. This also resumes a paused one.
+#[utoipa::path(put, path = "/v1/buses/{bus}/triggers/{name}", tag = "triggers", operation_id = "put_trigger", request_body = TriggerSpec,
+    params(("bus" = String, Path), ("name" = String, Path), ("If-Match" = Option<String>, Header)), responses(
+    (status = 201, description = "Created", body = TriggerSpec),
+    (status = 200, description = "Replaced", body = TriggerSpec),
+    (status = "default", description = "Refused", body = Problem, content_type = "application/problem+json"),
+))]
+pub(crate) async fn put(
+    State(gateway): State<Arc<Gateway>>,
+    Caller(client): Caller,
+    Path((bus, name)): Path<(String, String)>,
+    headers: HeaderMap,
+    body: Body,
+) -> Result<Response, Problem> {
+    check_name(&name)?;
+    let mut spec = read_spec(&gateway, &headers, body).await?;
+    let catalog = catalog::current(&gateway).await?;
+    let node = catalog.bus(client.account(), &bus)?;
+    require(&client, node, &name)?;
+    let (path, existing) = ([BUSES, &bus, TRIGGERS, &name], node.triggers.get(&name));
+    let change = Change::begin(&gateway, &client, &path, existing, &headers)?;
+    spec.as_object_mut().and_then(|members| members.shift_remove("status"));
+    secrets::restore(&mut spec, existing.map(|existing| &existing.document.spec))?;
+    let trigger = validate(&spec, |spec| Trigger::new(convert(spec)?)).await?;
+    check_sinks(&gateway, &client, &catalog, &trigger)?;
+    if trigger.sink == Sink::Bus(bus.clone()) && trigger.transform.is_none() {
+        return Err(Invalid::at(
+            "sink",
+            "without a transform, the bus would drop each event as a duplicate of itself",
+        )
+        .into());
+    }
+    let own = gateway.settings().access.own_client(client.account());
+    consumer::provide(&gateway, &own, &node.bus.value, &name, &trigger).await?;
+    change.write(spec).await
+}
+
+/// Delete a trigger and its position. Its dead letters stay.
+#[utoipa::path(delete, path = "/v1/buses/{bus}/triggers/{name}", tag = "triggers", operation_id = "delete_trigger",
+    params(("bus" = String, Path), ("name" = String, Path), ("If-Match" = Option<String>, Header)), responses(
+    (status = 204, description = "Deleted"),
+    (status = "default", description = "Refused", body = Problem, content_type = "application/problem+json"),
+))]
+pub(crate) async fn delete(
+    State(gateway): State<Arc<Gateway>>,
+    Caller(client): Caller,
+    Path((bus, name)): Path<(String, String)>,
+    headers: HeaderMap,
+) -> Result<Response, Problem> {
+    let catalog = catalog::current(&gateway).await?;
+    let node = catalog.bus(client.account(), &bus)?;
+    require(&client, node, &name)?;
+    let existing = node.triggers.get(&name).ok_or_else(|| Problem::not_found("trigger", &name))?;
+    let path = [BUSES, &bus, TRIGGERS, &name];
+    let change = Change::begin(&gateway, &client, &path, Some(existing), &headers)?;
+    let own = gateway.settings().access.own_client(client.account());
+    consumer::delete(&own, &node.bus.value, &name).await?;
+    change.delete().await
+}
+
+fn require(client: &Client, node: &BusNode, name: &str) -> Result<(), Problem> {
+    let bus = &node.bus.value;
+    client.require_consumer(&bus.rules.stream, &consumer::name(bus, name), Some(&bus.rules.template.filter()))
+}
+
+/// Refuses now what would fail at every delivery. Deliveries check addresses and permissions again.
+fn check_sinks(
+    gateway: &Gateway,
+    client: &Client,
+    catalog: &Snapshot,
+    trigger: &Trigger,
+) -> Result<(), Problem> {
+    let policy = &gateway.settings().sinks;
+    let check = |sink: &Sink| match sink {
+        Sink::Url(url) => webhook::check_url(url, policy),
+        Sink::Bus(bus) => catalog
+            .find_bus(client.account(), bus)
+            .map(drop)
+            .ok_or_else(|| Invalid::new("there is no such bus")),
+        Sink::Subject(subject) if client.may_publish(subject) => Ok(()),
+        Sink::Subject(_) => Err(Invalid::new("the user may not publish to this subject")),
+    };
+    check(&trigger.sink).map_err(|error| error.within("sink"))?;
+    trigger
+        .dead_letter_sink
+        .iter()
+        .try_for_each(check)
+        .map_err(|error| error.within("deadLetterSink").within("delivery"))?;
+    trigger.spec.auth.iter().try_for_each(webhook::check_auth).map_err(|error| error.within("auth"))?;
+    Ok(())
+}
