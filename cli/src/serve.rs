@@ -155,7 +155,7 @@ async fn run_node(
 
     let ports_file_dir = config.ports_file_dir.clone();
     let node = tokio::select! {
-        started = Node::start(config) => started?,
+        started = Node::start_with(config, Some(levee_gateway::frontend)) => started?,
         _ = interrupt.recv() => return Ok(()),
         _ = terminate.recv() => return Ok(()),
     };

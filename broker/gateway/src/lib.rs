@@ -1,1 +1,90 @@
-//! The event gateway: CloudEvents over HTTP in, webhooks and live streams out.
+//! The event gateway: CloudEvents over HTTP in, webhooks and live streams out. It is a frontend of the broker, and
+//! `levee-events` has its rules.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `server`, `routes` | connections; the routes, their OpenAPI document, and cross-origin rules |
+//! | `access` | authentication, and each user's client inside the broker |
+//! | `catalog` | this server's compiled copy of the resources in the meta state |
+//! | `manage` | creating, reading and deleting resources, over HTTP and over NATS |
+//! | `ingest` | from a request to a stored event |
+//! | `read` | Server-Sent Events, WebSocket and pages |
+//! | `trigger` | delivery to sinks, on the leader of a bus's stream |
+#![cfg_attr(test, allow(clippy::unwrap_used))]
+
+mod access;
+mod body;
+mod catalog;
+mod gateway;
+mod ingest;
+mod manage;
+mod metrics;
+mod problem;
+mod read;
+mod routes;
+mod server;
+mod trigger;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use levee_broker::auth::keyring;
+use levee_broker::config::Config;
+use levee_broker::frontend::Frontend;
+use levee_broker::node::{GatewayParts, GatewayPort};
+use levee_broker::runtime::tasks;
+
+use self::gateway::Gateway;
+pub use self::manage::over_nats;
+use self::server::Server;
+
+/// Builds the gateway of a node. Pass it to `Node::start_with`.
+#[must_use]
+pub fn frontend(parts: GatewayParts) -> Box<dyn Frontend> {
+    metrics::describe();
+    let GatewayParts { config, port, own_addresses, gate, sessions, jetstream } = parts;
+    let gateway = Gateway::new(&config, own_addresses, gate, sessions, jetstream);
+    let server = Server::new(&gateway, routes::router(&gateway));
+    Box::new(GatewayFrontend { gateway, server, port: Some(port) })
+}
+
+struct GatewayFrontend {
+    gateway: Arc<Gateway>,
+    server: Arc<Server>,
+    /// Until the start.
+    port: Option<GatewayPort>,
+}
+
+#[async_trait]
+impl Frontend for GatewayFrontend {
+    fn start(&mut self, tasks: &tasks::Scope) {
+        let Some(port) = self.port.take() else { return };
+        if let Ok(address) = port.listener.local_addr() {
+            let scheme = if port.keyring.is_some() { "https" } else { "http" };
+            tracing::info!("Listening for events on {scheme}://{address}");
+        }
+        if let Some(keyring) = &port.keyring {
+            tasks.spawn("certificates", Arc::clone(keyring).watch_files(keyring::POLL_INTERVAL));
+        }
+        over_nats::register(&self.gateway, self.server.router());
+        tasks.spawn("gateway catalog", catalog::follow(Arc::clone(&self.gateway)));
+        tasks.spawn("triggers", trigger::supervise(Arc::clone(&self.gateway)));
+        tasks.spawn("gateway port", Arc::clone(&self.server).accept(port));
+    }
+
+    fn reload(&self, config: &Config) {
+        self.gateway.reload(config);
+    }
+
+    /// HTTP clients hold no state here, and readers resume on another server, so they are all released after the grace.
+    async fn drain(&self, grace: Duration, _spread: Duration) {
+        tokio::time::sleep(grace).await;
+        self.gateway.closing.stop();
+    }
+
+    async fn stop(&self, timeout: Duration) {
+        self.gateway.closing.stop();
+        let _ = tokio::time::timeout(timeout, self.server.idle()).await;
+    }
+}
