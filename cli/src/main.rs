@@ -2,6 +2,7 @@
 //! rolling upgrades, and, under the name `nats-server`, stands in for that server.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+mod apply;
 mod certs;
 mod connection;
 mod dev;
@@ -52,6 +53,10 @@ enum Command {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true, hide = true)]
         flags: Vec<String>,
     },
+    /// Create or update streams, consumers, buckets, buses, triggers, event types and hooks from a file.
+    Apply(Box<apply::Apply>),
+    /// Print them as a file for `levee apply`.
+    Export(Box<apply::Export>),
     /// Write a certificate authority and server certificates for cluster routes and links.
     Certs(Box<certs::Certs>),
     /// Run three nodes, or two linked sites, on this machine, their logs side by side, until Ctrl-C.
@@ -136,6 +141,8 @@ fn main() -> ExitCode {
         return ExitCode::SUCCESS;
     }
     match arguments.command {
+        Some(Command::Apply(apply)) => apply.run(),
+        Some(Command::Export(export)) => export.run(),
         Some(Command::Certs(certs)) => certs.run(),
         Some(Command::Dev(dev)) => dev.run(),
         Some(Command::Rebalance(rebalance)) => rebalance.run(),

@@ -1,0 +1,169 @@
+//! Events on a timer. Each is a message schedule in its bus's stream, on a subject outside the bus.
+
+use anyhow::Context as _;
+use async_nats::HeaderMap;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use levee_events::codec::stored;
+use levee_events::event::CONTENT_TYPE;
+use levee_events::json::convert;
+use levee_events::resource::Bus;
+use levee_events::{Event, Invalid};
+use levee_protocol::wire::headers::HeaderBlock;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value, json};
+
+use super::api::Api;
+
+const PATTERN: &str = "Nats-Schedule";
+const TIME_ZONE: &str = "Nats-Schedule-Time-Zone";
+
+/// A schedule as a file has it.
+#[derive(Deserialize, Serialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Schedule {
+    /// Cron with five fields, or with seconds first; or `@every 1m`, `@daily` and the like.
+    schedule: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    time_zone: Option<String>,
+    #[serde(rename = "type")]
+    kind: String,
+    source: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    content_type: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    data: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    data_base64: Option<String>,
+}
+
+impl Schedule {
+    pub(super) fn parse(spec: &Value) -> Result<Self, Invalid> {
+        let schedule: Self = convert(spec)?;
+        let event = schedule.event("id")?;
+        let pattern = schedule.schedule.split_whitespace().collect::<Vec<_>>();
+        let seconds = if pattern.len() == 5 { "0 " } else { "" };
+        if schedule.time_zone.as_ref().is_some_and(|zone| !zone.bytes().all(|byte| byte.is_ascii_graphic())) {
+            return Err(Invalid::at("time_zone", "expected a name such as Europe/Berlin"));
+        }
+        Ok(Self::of(format!("{seconds}{}", pattern.join(" ")), schedule.time_zone, &event))
+    }
+
+    fn of(schedule: String, time_zone: Option<String>, event: &Event) -> Self {
+        let data = std::str::from_utf8(&event.data).ok();
+        Self {
+            schedule,
+            time_zone,
+            kind: event.kind().to_owned(),
+            source: event.source().to_owned(),
+            content_type: event.get(CONTENT_TYPE).map(str::to_owned),
+            data: data.filter(|data| !data.is_empty()).map(str::to_owned),
+            data_base64: data.is_none().then(|| STANDARD.encode(&event.data)),
+        }
+    }
+
+    /// Each firing gets its sequence appended to this id.
+    fn event(&self, id: &str) -> Result<Event, Invalid> {
+        let data = match (&self.data, &self.data_base64) {
+            (data, None) => data.clone().unwrap_or_default().into(),
+            (None, Some(text)) => {
+                Bytes::from(STANDARD.decode(text).map_err(|error| Invalid::at("data_base64", error))?)
+            }
+            (Some(_), Some(_)) => {
+                return Err(Invalid::at("data_base64", "a schedule has either data or data_base64"));
+            }
+        };
+        let mut event = Event::new(id, &self.source, &self.kind, data)?;
+        self.content_type.iter().try_for_each(|content_type| event.add(CONTENT_TYPE, content_type))?;
+        Ok(event)
+    }
+}
+
+fn subject(bus: &str, name: &str) -> String {
+    format!("schedules.{bus}.{name}")
+}
+
+async fn read(api: &Api, stream: &str, subject: &str) -> anyhow::Result<Option<Value>> {
+    let Some(response) =
+        api.jetstream(&format!("STREAM.MSG.GET.{stream}"), &json!({"last_by_subj": subject})).await?
+    else {
+        return Ok(None);
+    };
+    let part = |name: &str| STANDARD.decode(response["message"][name].as_str().unwrap_or_default());
+    let (header, data) = (part("hdrs")?, Bytes::from(part("data")?));
+    let text = |name| HeaderBlock(&header).get_str(name).map(str::to_owned);
+    Ok(text(PATTERN)
+        .zip(stored::decode(&header, &data))
+        .map(|(pattern, event)| json!(Schedule::of(pattern, text(TIME_ZONE), &event))))
+}
+
+/// The schedules of a bus, by name.
+pub(super) async fn all(api: &Api, name: &str, bus: &Bus) -> anyhow::Result<Map<String, Value>> {
+    let info = api
+        .jetstream(&format!("STREAM.INFO.{}", bus.stream), &json!({"subjects_filter": subject(name, "*")}))
+        .await?;
+    let mut schedules = Map::new();
+    for subject in info.iter().filter_map(|info| info["state"]["subjects"].as_object()).flat_map(Map::keys) {
+        let name = subject.rsplit('.').next().unwrap_or_default().to_owned();
+        schedules.extend(read(api, &bus.stream, subject).await?.map(|schedule| (name, schedule)));
+    }
+    Ok(schedules)
+}
+
+/// Writes a schedule unless `dry_run`. Returns it as it was and as it is now.
+pub(super) async fn apply(
+    api: &Api,
+    (bus_name, name): (&str, &str),
+    schedule: &Schedule,
+    dry_run: bool,
+) -> anyhow::Result<(Option<Value>, Value)> {
+    let after = json!(schedule);
+    let spec = api.get(&format!("/v1/buses/{bus_name}")).await?;
+    if spec.is_none() && dry_run {
+        return Ok((None, after));
+    }
+    let bus = Bus::new(bus_name, convert(&spec.context("its bus does not exist")?)?)?;
+    let before = read(api, &bus.stream, &subject(bus_name, name)).await?;
+    if dry_run || before.as_ref() == Some(&after) {
+        return Ok((before, after));
+    }
+    allow_schedules(api, &bus.stream, subject(bus_name, "*")).await?;
+    let (event, mut headers) = (schedule.event(name)?, HeaderMap::new());
+    for (name, value) in HeaderBlock(&stored::headers(&event).finish()).iter() {
+        headers.insert(&*String::from_utf8_lossy(name), &*String::from_utf8_lossy(value));
+    }
+    headers.insert(PATTERN, schedule.schedule.as_str());
+    headers.insert("Nats-Schedule-Target", bus.template.subject(&event));
+    // The schedule must outlive the bus's `max_age`.
+    headers.insert("Nats-TTL", "never");
+    if let Some(zone) = &schedule.time_zone {
+        headers.insert(TIME_ZONE, zone.as_str());
+    }
+    api.publish(subject(bus_name, name), headers, event.data).await?;
+    Ok((before, after))
+}
+
+async fn allow_schedules(api: &Api, stream: &str, filter: String) -> anyhow::Result<()> {
+    let info = api
+        .jetstream(&format!("STREAM.INFO.{stream}"), &Value::Null)
+        .await?
+        .context("the stream of its bus does not exist")?;
+    let mut config = info["config"].clone();
+    for setting in ["allow_msg_schedules", "allow_msg_ttl", "allow_rollup_hdrs"] {
+        config[setting] = true.into();
+    }
+    let covers = |subject: &Value| {
+        subject
+            .as_str()
+            .is_some_and(|subject| levee_protocol::subject::is_subset(filter.as_bytes(), subject.as_bytes()))
+    };
+    if let Some(subjects) = config["subjects"].as_array_mut().filter(|subjects| !subjects.iter().any(covers))
+    {
+        subjects.push(filter.clone().into());
+    }
+    if config != info["config"] {
+        api.jetstream(&format!("STREAM.UPDATE.{stream}"), &config).await?;
+    }
+    Ok(())
+}
