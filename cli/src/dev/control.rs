@@ -63,10 +63,10 @@ impl NodeStatus {
 
 impl std::fmt::Display for NodeStatus {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Self { name, ports: Ports { client, http, cluster }, .. } = self;
+        let Self { name, ports: Ports { client, http, cluster, gateway }, .. } = self;
         write!(
             out,
-            "{name}  nats://127.0.0.1:{client}  monitoring http://127.0.0.1:{http}  cluster port {cluster}  "
+            "{name}  nats://127.0.0.1:{client}  events http://127.0.0.1:{gateway}  monitoring http://127.0.0.1:{http}  cluster port {cluster}  "
         )?;
         match self.pid {
             Some(pid) => write!(out, "pid {pid}"),

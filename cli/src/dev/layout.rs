@@ -39,8 +39,15 @@ pub(super) fn one_cluster(dir: &Path, first_port: u16) -> anyhow::Result<Vec<Nod
             ["--routes", &routes.join(",")],
         ]
         .map(|flag| flag.map(OsString::from));
-        let store = ["--store_dir".into(), node_dir(dir, &name)?.into_os_string()];
-        let flags = flags.into_iter().chain([store]).flatten().collect();
+        let home = node_dir(dir, &name)?;
+        let file = home.join("levee.conf");
+        std::fs::write(
+            &file,
+            format!("# `levee dev` writes this file anew at each start.\nlevee {{ {} }}\n", gateway(&ports)),
+        )
+        .with_context(|| format!("can not write {}", file.display()))?;
+        let paths = [["--store_dir".into(), home.into_os_string()], ["-c".into(), file.into_os_string()]];
+        let flags = flags.into_iter().chain(paths).flatten().collect();
         nodes.push(NodeSpec { name, cluster: "dev", ports, flags });
     }
     Ok(nodes)
@@ -85,10 +92,11 @@ impl SiteNode {
     }
 
     fn configuration(&self, home: &Path, all: &[Self], certificates: &Directory) -> String {
-        let Self { site, name, ports: Ports { client, http, cluster }, link } = self;
+        let Self { site, name, ports: Ports { client, http, cluster, .. }, link } = self;
         let (near, far): (Vec<&Self>, Vec<&Self>) = all.iter().partition(|node| node.site == *site);
         let routes: Vec<String> = near.iter().map(|node| route(&node.ports)).collect();
         let urls: Vec<String> = far.iter().map(|node| format!("quic://127.0.0.1:{}", node.link)).collect();
+        let gateway = gateway(&self.ports);
         let remote = far.first().map_or("", |node| node.site);
         let (store, pid_file) = (quoted(home), quoted(&home.join("levee.pid")));
         let [route_tls, link_tls] =
@@ -107,6 +115,7 @@ cluster {{
 {route_tls}
 }}
 levee {{
+  {gateway}
   links {{
     listen: "127.0.0.1:{link}"
 {link_tls}
@@ -118,6 +127,14 @@ levee {{
 "#
         )
     }
+}
+
+/// The event gateway, which may call webhooks on this machine and elsewhere.
+fn gateway(ports: &Ports) -> String {
+    format!(
+        r#"event_gateway {{ listen: "127.0.0.1:{}", allow_sinks: ["0.0.0.0/0", "::/0"] }}"#,
+        ports.gateway
+    )
 }
 
 fn route(ports: &Ports) -> String {

@@ -5,12 +5,16 @@ use std::net::{TcpListener, UdpSocket};
 use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
 
+/// From the default client port to 8080.
+const GATEWAY_OFFSET: u16 = 8080 - 4222;
+
 /// The TCP ports of one node.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub(super) struct Ports {
     pub(super) client: u16,
     pub(super) http: u16,
     pub(super) cluster: u16,
+    pub(super) gateway: u16,
 }
 
 impl Ports {
@@ -34,6 +38,7 @@ impl Ports {
                     client: take(first.checked_add(at))?,
                     http: take(first.checked_add(4000 + at))?,
                     cluster: take(first.checked_add(2000 + at))?,
+                    gateway: take(first.checked_add(GATEWAY_OFFSET + at))?,
                 })
             })
             .collect()
