@@ -118,7 +118,9 @@ class Node:
 
     async def request(self, method, path, body=None, headers=None, expect=None, **options):
         data = json.dumps(body) if isinstance(body, (dict, list)) else body
-        async with self.http.request(method, self.url + path, data=data, headers=headers, **options) as response:
+        async with self.http.request(
+            method, self.url + path, data=data, headers=headers, **options
+        ) as response:
             text = await response.text()
             reply = Reply(response.status, response.headers, json.loads(text) if text else None)
         assert expect in (None, reply.status), reply

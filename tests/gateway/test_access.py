@@ -103,7 +103,9 @@ async def test_only_listed_origins_are_served(start):
     token = {"authorization": "Bearer t0k"}
     await node.create("/v1/buses/orders", headers=token)
 
-    preflight = await node.request("OPTIONS", "/v1/buses/orders", None, {"origin": "https://app.example"}, 204)
+    preflight = await node.request(
+        "OPTIONS", "/v1/buses/orders", None, {"origin": "https://app.example"}, 204
+    )
     await node.send(event(1), headers={**token, "origin": "https://app.example"})
     await node.send(event(2), headers={**token, "origin": "https://other.example"}, expect=403)
 
@@ -131,10 +133,14 @@ async def test_loopback_sinks_need_the_list_and_own_ports_are_never_dialed(start
 
 async def test_certificates_identify_clients_over_http2_and_triggers_to_sinks(start, tmp_path):
     certs = tmp_path / "certs"
-    subprocess.run([LEVEE, "certs", "--dir", certs, "--site", "s", "--server", "n=127.0.0.1"], check=True)
-    ca, cert, key = certs / "ca.pem", certs / "s" / "n.pem", certs / "s" / "n-key.pem"
+    await asyncio.to_thread(
+        subprocess.run, [LEVEE, "certs", "--dir", certs, "--site", "s", "--server", "n=127.0.0.1"], check=True
+    )
+    ca, cert, key = certs / "ca.pem", certs / "s" / "n.pem", certs / "s" / "n.key"
     tls = f"tls {{ cert_file: '{cert}', key_file: '{key}', ca_file: '{ca}', verify_and_map: true }}"
-    node = await start(top="authorization { users: [{user: n}] }", gateway=f"{tls}, allow_sinks: '127.0.0.1'")
+    node = await start(
+        top="authorization { users: [{user: n}] }", gateway=f"{tls}, allow_sinks: ['127.0.0.1']"
+    )
     mutual = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=ca)
     mutual.load_cert_chain(cert, key)
     mutual.verify_mode = ssl.CERT_REQUIRED
@@ -143,7 +149,19 @@ async def test_certificates_identify_clients_over_http2_and_triggers_to_sinks(st
 
     async def curl(method, path, body, identity=("--cert", cert, "--key", key)):
         process = await asyncio.create_subprocess_exec(
-            *("curl", "-s", "--noproxy", "*", "--cacert", ca, *identity, "-X", method, "-d", json.dumps(body)),
+            *(
+                "curl",
+                "-s",
+                "--noproxy",
+                "*",
+                "--cacert",
+                ca,
+                *identity,
+                "-X",
+                method,
+                "-d",
+                json.dumps(body),
+            ),
             *("-H", "content-type: application/cloudevents+json", "-o", "/dev/null"),
             *("-w", "%{http_version} %{http_code}", f"https://127.0.0.1:{node.gateway}{path}"),
             stdout=subprocess.PIPE,

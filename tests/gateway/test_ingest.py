@@ -78,7 +78,9 @@ async def test_raw_bodies_are_wrapped_or_published_as_they_are(node):
     await (await node.nats()).jetstream().add_stream(name="LOGS", subjects=["logs.>"])
 
     for path in ("/v1/buses/raw", "/v1/subjects/logs.web"):
-        sent = [await node.request("POST", path, b"\xff", {"idempotency-key": "k"}, expect=202) for _ in range(2)]
+        sent = [
+            await node.request("POST", path, b"\xff", {"idempotency-key": "k"}, expect=202) for _ in range(2)
+        ]
         assert [reply.body["duplicate"] for reply in sent] == [False, True]
 
     assert (await node.messages("BUS_raw"))[0]["subject"] == "bus.raw.reading"
@@ -124,7 +126,9 @@ async def test_rate_limits_refuse_http_and_slow_nats_down(start):
 
     await node.send(batches[0], headers=basic("ann"), expect=413)
     await node.send(batches[0], headers=basic("bob"))
-    refused = await node.request("POST", "/v1/buses/orders", batches[1], {**BATCH, **basic("bob")}, expect=429)
+    refused = await node.request(
+        "POST", "/v1/buses/orders", batches[1], {**BATCH, **basic("bob")}, expect=429
+    )
     ann = await node.nats(user="ann", password="pw")
     await ann.flush()
     began = time.monotonic()

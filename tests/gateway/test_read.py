@@ -100,12 +100,28 @@ async def test_chromium_follows_a_stream_through_restarts_of_its_server(start, s
       source.onmessage = (message) => report("/event", message.data);
     </script>"""
     sink.respond = lambda delivery: web.Response(text=page, content_type="text/html")
-    flags = ["--headless", "--disable-gpu", "--no-first-run", "--no-proxy-server", "--remote-debugging-port=0"]
-    flags += ["--disable-background-networking", "--disable-component-update", "--disable-sync", "--disable-quic"]
-    flags += ["--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1", f"--user-data-dir={tmp_path}/profile"]
+    flags = [
+        "--headless",
+        "--disable-gpu",
+        "--no-first-run",
+        "--no-proxy-server",
+        "--remote-debugging-port=0",
+    ]
+    flags += [
+        "--disable-background-networking",
+        "--disable-component-update",
+        "--disable-sync",
+        "--disable-quic",
+    ]
+    flags += [
+        "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
+        f"--user-data-dir={tmp_path}/profile",
+    ]
     flags += ["--no-sandbox"] if os.geteuid() == 0 else []
     program = shutil.which("chromium") or shutil.which("chromium-browser")
-    browser = subprocess.Popen([program, *flags, sink.url], stderr=subprocess.DEVNULL, start_new_session=True)
+    browser = await asyncio.create_subprocess_exec(
+        program, *flags, sink.url, stderr=subprocess.DEVNULL, start_new_session=True
+    )
     sent = []
 
     async def send(count):
@@ -129,6 +145,6 @@ async def test_chromium_follows_a_stream_through_restarts_of_its_server(start, s
         received = await sink.wait(len(sent), "/event")
     finally:
         os.killpg(browser.pid, signal.SIGKILL)
-        browser.wait()
+        await browser.wait()
 
     assert [delivery.id for delivery in received] == sent

@@ -41,7 +41,9 @@ async def test_each_trigger_gets_the_events_that_it_selects(node, sink):
     await node.send([event(f"noise-{n}", "noise") for n in range(300)])
     await node.send([event(1, region="eu", data={"total": 5}), event(2, "order.paid", data={"total": 500})])
     streams = (await node.nats()).jetstream()
-    await streams.publish("bus.orders.any", headers={f"ce-{k}": v for k, v in event("nats", "order.paid").items()})
+    await streams.publish(
+        "bus.orders.any", headers={f"ce-{k}": v for k, v in event("nats", "order.paid").items()}
+    )
     await streams.publish("bus.orders.raw", b"no event")
 
     for name, (_, expected) in triggers.items():
@@ -56,14 +58,25 @@ async def test_each_trigger_gets_the_events_that_it_selects(node, sink):
 async def test_a_delivery_is_transformed_signed_and_traced(node, sink):
     secret = "whsec_c2VjcmV0c2VjcmV0c2VjcmV0"
     auth = {"basic": {"username": "u", "password": "p"}, "headers": {"x-key": "k"}}
-    spec = {"format": "json", "transform": ".data |= {sum: add}", "signing": {"secrets": [secret]}, "auth": auth}
+    spec = {
+        "format": "json",
+        "transform": ".data |= {sum: add}",
+        "signing": {"secrets": [secret]},
+        "auth": auth,
+    }
     await node.create(TRIGGERS + "t", {**spec, "sink": sink.url})
 
     await node.send(event(1, data=[1, 2, 3]), headers={"traceparent": TRACE})
 
     [delivery] = await sink.wait(1)
-    assert standardwebhooks.Webhook(secret).verify(delivery.body, dict(delivery.headers))["data"] == {"sum": 6}
-    assert [delivery.headers[name] for name in ("traceparent", "authorization", "x-key")] == [TRACE, "Basic dTpw", "k"]
+    assert standardwebhooks.Webhook(secret).verify(delivery.body, dict(delivery.headers))["data"] == {
+        "sum": 6
+    }
+    assert [delivery.headers[name] for name in ("traceparent", "authorization", "x-key")] == [
+        TRACE,
+        "Basic dTpw",
+        "k",
+    ]
 
 
 async def test_failures_are_retried_then_dead_lettered_and_redriven_to_their_trigger(node, sink):
@@ -80,7 +93,9 @@ async def test_failures_are_retried_then_dead_lettered_and_redriven_to_their_tri
 
     await node.send([event(status) for status in (503, 400, 302)])
 
-    letters = {letter["headers"]["ce-id"]: letter["headers"] for letter in await node.messages("DEAD_orders", 3)}
+    letters = {
+        letter["headers"]["ce-id"]: letter["headers"] for letter in await node.messages("DEAD_orders", 3)
+    }
     assert collections.Counter(delivery.id for delivery in sink.at("/")) == {"503": 3, "400": 1, "302": 1}
     times = [delivery.time for delivery in sink.at("/") if delivery.id == "503"]
     assert times[1] - times[0] >= 0.14 and times[2] - times[1] >= 0.19
@@ -109,7 +124,7 @@ async def test_an_event_stays_until_the_dead_letter_sink_takes_it(node, sink):
 
 
 async def test_gone_pauses_and_a_hanging_sink_delays_no_other(node, sink):
-    sink.respond = lambda delivery: {"/gone": 410, "/": 204}.get(delivery.path) or asyncio.Future()
+    sink.respond = lambda delivery: {"/gone": 410, "/hangs": asyncio.Future()}.get(delivery.path, 204)
     for name, path in [("gone", "/gone"), ("hangs", "/hangs"), ("fine", "/")]:
         await node.create(TRIGGERS + name, {"sink": sink.url + path, "max_in_flight": 2})
 
@@ -128,7 +143,9 @@ async def test_gone_pauses_and_a_hanging_sink_delays_no_other(node, sink):
 
 async def test_replies_return_to_the_bus_up_to_a_hop_limit(node, sink):
     def reply(delivery):
-        return web.Response(headers={f"ce-{name}": value for name, value in event(int(delivery.id) + 1).items()})
+        return web.Response(
+            headers={f"ce-{name}": value for name, value in event(int(delivery.id) + 1).items()}
+        )
 
     sink.respond = reply
     await node.create("/v1/buses/audit")
@@ -167,7 +184,12 @@ async def test_events_of_one_key_arrive_in_order_through_failures(node, sink):
 async def test_the_python_sdk_sends_and_receives_in_both_modes(node, sink):
     for format in ("binary", "json"):
         await node.create(TRIGGERS + format, {"sink": f"{sink.url}/{format}", "format": format})
-    attributes = {"source": "/py", "type": "order.created", "subject": "für 100 %", "datacontenttype": "application/json"}
+    attributes = {
+        "source": "/py",
+        "type": "order.created",
+        "subject": "für 100 %",
+        "datacontenttype": "application/json",
+    }
     sent = {id: CloudEvent({**attributes, "id": id}, {"total": 120}) for id in ("binary", "structured")}
 
     for message in (sdk.to_binary_event(sent["binary"]), sdk.to_structured_event(sent["structured"])):
@@ -176,7 +198,10 @@ async def test_the_python_sdk_sends_and_receives_in_both_modes(node, sink):
     for delivery in await sink.wait(2, "/binary") + await sink.wait(2, "/json"):
         received = sdk.from_http_event(sdk.HTTPMessage(dict(delivery.headers), delivery.body))
         original = sent[received.get_id()]
-        assert (received.get_attributes(), received.get_data()) == (original.get_attributes(), original.get_data())
+        assert (received.get_attributes(), received.get_data()) == (
+            original.get_attributes(),
+            original.get_data(),
+        )
 
 
 async def test_the_go_sdk_sends_and_receives_in_both_modes(node):
@@ -243,7 +268,9 @@ async def test_ten_thousand_events_reach_a_failing_sink_while_leaders_are_killed
 
     sink.respond = respond
     await nodes[0].create("/v1/buses/orders")
-    await nodes[1].create(TRIGGERS + "t", {"sink": sink.url, "delivery": {"retry": 30, "backoffDelay": "10ms"}})
+    await nodes[1].create(
+        TRIGGERS + "t", {"sink": sink.url, "delivery": {"retry": 30, "backoffDelay": "10ms"}}
+    )
 
     await asyncio.gather(produce(), kill_leaders())
 
@@ -258,7 +285,9 @@ async def test_attempts_and_backoff_survive_a_leader_change(start, sink):
     nodes = await start(3)
     sink.respond = lambda delivery: 500
     await nodes[0].create("/v1/buses/orders")
-    await nodes[0].create(TRIGGERS + "t", {"sink": sink.url, "delivery": {"retry": 1, "backoffDelay": "PT4S"}})
+    await nodes[0].create(
+        TRIGGERS + "t", {"sink": sink.url, "delivery": {"retry": 1, "backoffDelay": "PT4S"}}
+    )
     await nodes[0].send(event(1))
     await sink.wait(1)
     leader = await leader_of(nodes, "BUS_orders")

@@ -55,7 +55,7 @@ const PACKAGES: &[(&str, &[&str])] = &[
     ("axum", &["levee-broker", "levee-gateway", "levee-benches"]),
     ("quinn*", &["levee-broker", "levee-tests"]),
     ("rustls", &["levee-broker", "levee-gateway"]),
-    ("tokio-rustls", &["levee-broker", "levee-cli"]),
+    ("tokio-rustls", &["levee-broker", "levee-gateway", "levee-cli"]),
     ("clap", &["levee-cli", "levee-benches"]),
     ("mimalloc", &["levee-cli"]),
     ("criterion", &["levee-benches"]),
@@ -71,7 +71,15 @@ const NAMES: &[(&str, &[&str])] = &[
     ("openraft", &["raft/src/"]),
     ("tonic", &["raft/src/transport/", "broker/src/cluster/", "broker/src/node.rs"]),
     ("quinn", &["broker/src/site/"]),
-    ("tokio::net", &["broker/src/net/", "cli/src/connection/raw.rs", "cli/src/dev"]),
+    (
+        "tokio::net",
+        &[
+            "broker/src/net/",
+            "cli/src/connection/raw.rs",
+            "cli/src/dev",
+            "broker/gateway/src/trigger/connector.rs",
+        ],
+    ),
     // Only answers and advisories differ.
     (
         "has_cluster_name",
@@ -258,7 +266,7 @@ fn wrong_directions(name: &str, dependencies: &[String]) -> Vec<String> {
         if dependency.starts_with("levee-") && !may.contains(&dependency.as_str()) {
             findings.push(format!("{name} must not depend on {dependency}"));
         }
-        if matches!(name, "levee-protocol" | "levee-broker-core")
+        if matches!(name, "levee-protocol" | "levee-broker-core" | "levee-events")
             && NOT_IN_PURE_CRATES.contains(&dependency.as_str())
         {
             findings.push(format!("{name} is pure and must not depend on {dependency}"));
