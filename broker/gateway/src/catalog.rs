@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::access::TIMEOUT;
 use crate::gateway::Gateway;
 use crate::metrics::BusMetrics;
 use crate::problem::Problem;
@@ -198,6 +199,16 @@ pub(crate) async fn refreshed(gateway: &Arc<Gateway>) -> Arc<Snapshot> {
 
 /// The resources with every change that was acknowledged before the call, on any server.
 pub(crate) async fn current(gateway: &Arc<Gateway>) -> Result<Arc<Snapshot>, Problem> {
+    // A new cluster raises its feature level a moment after it has a leader, and before it registers a server.
+    let meta = gateway.jetstream.meta();
+    let mut changes = meta.changes();
+    while meta.read(|meta| meta.is_new()) {
+        let changed = tokio::time::timeout(TIMEOUT, changes.changed()).await;
+        changed
+            .ok()
+            .and_then(Result::ok)
+            .ok_or_else(|| Problem::unavailable("the cluster has not formed yet"))?;
+    }
     resources::catch_up(&gateway.jetstream).await?;
     Ok(refreshed(gateway).await)
 }

@@ -170,7 +170,9 @@ async fn provide_stream(
     before: Option<&Arc<BusNode>>,
     existing: Option<Value>,
 ) -> Result<(), Problem> {
-    let servers = gateway.jetstream.meta().read(|meta| meta.nodes().count());
+    // The servers of a new cluster are connected before they are registered.
+    let registered = gateway.jetstream.meta().read(|meta| meta.nodes().count());
+    let servers = registered.max(gateway.jetstream.nodes().reachable().len());
     let replicas = if servers >= 3 { 3 } else { 1 };
     let mut config = existing
         .clone()
