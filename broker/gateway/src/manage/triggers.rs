@@ -97,8 +97,21 @@ pub(crate) async fn put(
         .into());
     }
     let own = gateway.settings().access.own_client(client.account());
-    consumer::provide(&gateway, &own, &node.bus.value, &name, &trigger).await?;
-    change.write(spec).await
+    let is_paused = consumer::provide(&gateway, &own, &node.bus.value, &name, &trigger).await?;
+    let response = change.write(spec).await?;
+    // Events that follow the response, and those that a pause held back, must not go by the old filter to the old sink.
+    let written = gateway
+        .catalog
+        .snapshot()
+        .find_bus(client.account(), &bus)
+        .and_then(|node| Some(node.triggers.get(&name)?.revision));
+    if let Some(revision) = existing.and(written) {
+        status::wait_for_revision(&gateway, client.account(), &node.bus.value, &name, revision).await;
+    }
+    if is_paused {
+        consumer::resume(&own, &node.bus.value, &name).await?;
+    }
+    Ok(response)
 }
 
 /// Delete a trigger and its position. Its dead letters stay.

@@ -26,14 +26,14 @@ pub(crate) fn name(bus: &LiveBus, trigger: &str) -> String {
     format!("trigger:{}:{trigger}", bus.name)
 }
 
-/// Creates or updates a trigger's consumer, and resumes it.
+/// Creates or updates a trigger's consumer. Returns whether it is paused.
 pub(crate) async fn provide(
     gateway: &Gateway,
     client: &Client,
     bus: &LiveBus,
     name: &str,
     trigger: &Trigger,
-) -> Result<(), Problem> {
+) -> Result<bool, Problem> {
     let (stream, consumer) = (&bus.rules.stream, self::name(bus, name));
     if trigger.dead_letter_sink.is_none() {
         provide_dead_letters(client, &bus.rules).await?;
@@ -77,10 +77,14 @@ pub(crate) async fn provide(
             )
             .await?;
     }
-    if existing.is_some_and(|info| info["paused"] == true) {
-        client.api(&format!("CONSUMER.PAUSE.{stream}.{consumer}"), &Value::Null).await?;
-    }
-    Ok(())
+    Ok(existing.is_some_and(|info| info["paused"] == true))
+}
+
+pub(crate) async fn resume(client: &Client, bus: &LiveBus, trigger: &str) -> Result<(), Problem> {
+    client
+        .api(&format!("CONSUMER.PAUSE.{}.{}", bus.rules.stream, name(bus, trigger)), &Value::Null)
+        .await
+        .map(drop)
 }
 
 pub(crate) async fn delete(client: &Client, bus: &LiveBus, trigger: &str) -> Result<(), Problem> {

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::{Key, consumer};
+use super::{CHECK_INTERVAL, Key, consumer};
 use crate::catalog::LiveBus;
 use crate::gateway::Gateway;
 use crate::metrics::TriggerMetrics;
@@ -91,6 +91,7 @@ impl Progress {
 /// The field names are part of the protocol between servers.
 #[derive(Deserialize, Serialize)]
 struct Report {
+    revision: u64,
     in_flight: u64,
     is_parked: bool,
     last_error: Option<LastError>,
@@ -110,30 +111,43 @@ pub(super) fn register_rpc(gateway: &Arc<Gateway>) {
 }
 
 async fn report(gateway: Arc<Gateway>, Json(key): Json<Key>) -> Option<Json<Report>> {
-    let progress = Arc::clone(&gateway.triggers.running.lock().get(&key)?.progress);
+    let running = gateway.triggers.running.lock();
+    let dispatcher = running.get(&key)?;
+    let (progress, revision) = (&dispatcher.progress, dispatcher.route.borrow().trigger.revision);
     let (in_flight, is_parked) =
         (progress.in_flight.load(Ordering::Relaxed), progress.is_parked.load(Ordering::Relaxed));
     let last_error = progress.last_error.lock().clone();
-    Some(Json(Report { in_flight, is_parked, last_error }))
+    Some(Json(Report { revision, in_flight, is_parked, last_error }))
+}
+
+async fn ask_leader(gateway: &Gateway, account: &AccountName, bus: &LiveBus, name: &str) -> Option<Report> {
+    let directory = gateway.jetstream.directory();
+    let leader = directory.leader(directory.group(account, &bus.rules.stream)?)?;
+    let key = (account.clone(), bus.name.clone(), name.to_owned());
+    let Json(report) = gateway.jetstream.peers().call(leader, StatusRpc, Json(key), TIMEOUT).await.ok()??;
+    Some(report)
+}
+
+/// Waits, for a limited time, until no dispatcher uses an earlier revision of a trigger.
+pub(crate) async fn wait_for_revision(
+    gateway: &Gateway,
+    account: &AccountName,
+    bus: &LiveBus,
+    name: &str,
+    revision: u64,
+) {
+    let adopted = async {
+        while ask_leader(gateway, account, bus, name).await.is_some_and(|report| report.revision < revision) {
+            tokio::time::sleep(CHECK_INTERVAL / 4).await;
+        }
+    };
+    let _ = tokio::time::timeout(TIMEOUT, adopted).await;
 }
 
 pub(crate) async fn of(gateway: &Gateway, account: &AccountName, bus: &LiveBus, name: &str) -> Status {
-    let (jetstream, stream) = (&gateway.jetstream, &bus.rules.stream);
     let client = gateway.settings().access.own_client(account);
-    let info = consumer::info(&client, stream, &consumer::name(bus, name)).await.ok();
-    let mut report = None;
-    if let Some(leader) =
-        jetstream.directory().group(account, stream).and_then(|group| jetstream.directory().leader(group))
-    {
-        let key = (account.clone(), bus.name.clone(), name.to_owned());
-        report = jetstream
-            .peers()
-            .call(leader, StatusRpc, Json(key), TIMEOUT)
-            .await
-            .ok()
-            .flatten()
-            .map(|Json(report)| report);
-    }
+    let info = consumer::info(&client, &bus.rules.stream, &consumer::name(bus, name)).await.ok();
+    let report = ask_leader(gateway, account, bus, name).await;
     let state = match (&info, &report) {
         (Some(info), _) if info.paused => "paused",
         (Some(_), Some(_)) => "running",
