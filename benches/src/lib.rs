@@ -16,6 +16,7 @@
 //! | [`rows`] | the rows of the comparison, with their targets |
 //! | [`sweeps`] | the rows of the charts |
 //! | [`sites`] | replication between two sites, for the `sites` binary |
+//! | [`gateway`] | the event gateway, for the `gateway` binary |
 //! | [`results`] | runs as lines of JSON |
 //! | [`micro`] | individual components, for timing and for counting instructions |
 //! | [`report`] | medians, ratios, tables, charts, the results page |
@@ -23,6 +24,7 @@
 pub mod client;
 pub mod disk;
 pub mod figures;
+pub mod gateway;
 pub mod load;
 pub mod messages;
 pub mod micro;

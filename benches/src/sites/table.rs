@@ -13,6 +13,8 @@ pub enum Aim {
     None,
     /// At most this, in the unit of the row.
     AtMost(f64),
+    /// At least this, in the unit of the row.
+    AtLeast(f64),
     /// At least this multiple of nats-server's figure.
     Times(f64),
 }
@@ -62,6 +64,9 @@ impl fmt::Display for Table {
                 Aim::None => String::new(),
                 Aim::AtMost(most) => {
                     format!("at most {}{}", number(most), verdict(levee.map(|cell| cell.value <= most)))
+                }
+                Aim::AtLeast(least) => {
+                    format!("at least {}{}", number(least), verdict(levee.map(|cell| cell.value >= least)))
                 }
                 Aim::Times(times) => {
                     format!("at least {times} times{}", verdict(ratio.map(|ratio| ratio >= times)))
