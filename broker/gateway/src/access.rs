@@ -34,12 +34,14 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
 /// What a dead letter may have beyond `max_payload`, so that the largest event can still become one.
 const ANNOTATION_BYTES_MAX: usize = 32 << 10;
 
+/// Account and user. The gateway's own client in an account has no user.
+type ClientKey = (AccountName, Option<String>);
+
 /// The users of one configuration.
 pub(crate) struct Access {
     sessions: Arc<Sessions>,
     authenticator: Authenticator,
-    /// By account and user. The gateway's own client in an account has no user.
-    clients: RwLock<HashMap<(AccountName, Option<String>), Arc<Client>>>,
+    clients: RwLock<HashMap<ClientKey, Arc<Client>>>,
 }
 
 impl Access {
