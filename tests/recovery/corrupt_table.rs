@@ -3,7 +3,7 @@
 use anyhow::{Context as _, Result, ensure};
 use async_nats::Client;
 use levee_tests::client::{api_ok, lead, replicas_current};
-use levee_tests::cluster::Cluster;
+use levee_tests::cluster::{Cluster, Node};
 use levee_tests::disk::{files, flip};
 use levee_tests::program::Program;
 use levee_tests::wait::{PATIENCE, wait_until};
@@ -44,6 +44,15 @@ async fn compact_by_writing_to_b(client: &Client, seq: u64) -> Result<()> {
     api_ok(client, "STREAM.MSG.DELETE.B", &json!({ "seq": seq })).await.map(drop)
 }
 
+async fn compacted(cluster: &Cluster, times: usize) -> Result<()> {
+    wait_until("the table is compacted", PATIENCE, async || {
+        let is_done =
+            |node: &Node| node.log().matches("overwrote securely deleted messages").count() >= times;
+        Ok(cluster.nodes().iter().all(is_done).then_some(()))
+    })
+    .await
+}
+
 #[tokio::test]
 async fn a_compaction_that_meets_a_flipped_bit_on_two_servers_stops_neither() -> Result<()> {
     if !Program::subject()?.is_levee() {
@@ -62,13 +71,16 @@ async fn a_compaction_that_meets_a_flipped_bit_on_two_servers_stops_neither() ->
         api_ok(&client, &format!("STREAM.CREATE.{name}"), &json!({ "name": name })).await?;
         publish(&client, name, 1).await?;
     }
+    // A new store moves everything from the table to the value log once, which is over before this compaction.
+    compact_by_writing_to_b(&client, 1).await?;
+    compacted(&cluster, 1).await?;
     for seq in 1..=MESSAGES {
         publish(&client, "A", seq).await?;
     }
     replicas_current(&client, "A", 3).await?;
-    compact_by_writing_to_b(&client, 1).await?;
+    compact_by_writing_to_b(&client, 2).await?;
+    compacted(&cluster, 2).await?;
     for node in &cluster.nodes()[..2] {
-        node.logs("the table is compacted", PATIENCE, "overwrote securely deleted messages").await?;
         let wanted = payload("A", 2);
         let find = |(path, _): (std::path::PathBuf, u64)| {
             let content =
@@ -79,9 +91,9 @@ async fn a_compaction_that_meets_a_flipped_bit_on_two_servers_stops_neither() ->
         flip(&table, offset, 0)?;
     }
 
-    compact_by_writing_to_b(&client, 2).await?;
+    compact_by_writing_to_b(&client, 3).await?;
 
-    let mut last = 2;
+    let mut last = 3;
     wait_until("both stores are salvaged", PATIENCE, async || {
         publish(&client, "B", last + 1).await?;
         last += 1;
