@@ -78,6 +78,8 @@ async def test_an_invalid_file_changes_nothing(start, tmp_path):
     file.write_text(FILE.replace("SINK", "nowhere"))
 
     assert "trigger shop/billing: /sink:" in await node.levee("apply", "-f", file, expect=1)
+    file.write_text("streams: {A: {}, B: {replicas: three}}")
+    assert "stream B: /replicas: invalid type" in await node.levee("apply", "-f", file, expect=1)
     assert json.loads(await node.levee("export", "--json")) == {}
 
 

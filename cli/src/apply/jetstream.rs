@@ -7,6 +7,7 @@ use anyhow::Context as _;
 use levee_events::Invalid;
 use levee_events::delivery::parse_duration;
 use levee_protocol::api::duration_text::format_duration;
+use levee_protocol::api::{ConsumerConfig, StreamConfig};
 use levee_protocol::ids::{ConsumerName, StreamName};
 use levee_protocol::time::Nanos;
 use serde_json::{Map, Value, json};
@@ -62,9 +63,19 @@ pub(super) fn settings(target: &Target, spec: &Value) -> Result<Map<String, Valu
         } else {
             value.clone()
         };
+        check_type(target, name, &value).map_err(|error| Invalid::at(key, error))?;
         settings.insert(name.to_owned(), value);
     }
     Ok(settings)
+}
+
+/// The server would refuse a wrong type too, but only after earlier targets were changed, and not in a dry run.
+fn check_type(target: &Target, name: &str, value: &Value) -> serde_json::Result<()> {
+    match target {
+        _ if value.is_null() => Ok(()),
+        Target::Consumer { .. } => serde_json::from_value::<ConsumerConfig>(json!({name: value})).map(drop),
+        _ => serde_json::from_value::<StreamConfig>(json!({name: value})).map(drop),
+    }
 }
 
 fn nanoseconds(value: &Value) -> Result<Value, Invalid> {
