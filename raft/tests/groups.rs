@@ -535,6 +535,28 @@ async fn leadership_is_transferred_on_request() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_transfer_reaches_a_restarted_node_that_opens_the_group_late() {
+    let mut cluster = Cluster::new(3, quick());
+    cluster.found(GROUP).await;
+    let old = cluster.leader(GROUP).await;
+    let leader = cluster.nodes[&old].group(GROUP);
+    put(&leader, "one").await.unwrap();
+    cluster.converged(GROUP, 1).await;
+    let new = (1..=3).find(|number| *number != old).unwrap();
+    let disk = cluster.kill(new);
+    cluster.start(new, disk);
+
+    let open_late = async {
+        tokio::time::sleep(Duration::from_millis(300)).await;
+        cluster.nodes.get_mut(&new).unwrap().open(GROUP, JoinMode::Existing).await
+    };
+    let (transferred, _) = tokio::join!(leader.transfer(NodeId(new)), open_late);
+
+    transferred.unwrap();
+    assert_eq!(cluster.leader(GROUP).await, new);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_whose_transfer_target_is_unresponsive_is_soon_replaced() {
     let mut cluster = Cluster::new(3, quick());
     cluster.found(GROUP).await;

@@ -44,6 +44,7 @@ use crate::types::{Fatal, LeaderId, LogId, Membership, Proposed, Raft, TypeConfi
 const NEW_VOTER_LAG_MAX: u64 = 1024;
 /// Maximum lag, in entries, at which a member counts as caught up.
 const CAUGHT_UP_LAG_MAX: u64 = 128;
+const CONTACT_ATTEMPTS: u32 = 8;
 
 /// A handle to one group of this node. Clones are the same group.
 #[derive(Clone)]
@@ -362,9 +363,11 @@ impl Group {
             return Err(Error::Impaired { group: self.0.id, node: to });
         }
         let raft = self.0.raft().await?;
+        let deadline = tokio::time::Instant::now() + self.0.config.quorum_lost_after;
+        self.contact(&raft, to).await?;
         raft.trigger().transfer_leader(to).await.map_err(|fatal| self.stopped(&fatal))?;
         let seen = leadership.wait_for(|now| now.leader == Some(to));
-        match tokio::time::timeout(self.0.config.quorum_lost_after, seen).await {
+        match tokio::time::timeout_at(deadline, seen).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(_)) => Err(self.stopped(&Fatal::Stopped)),
             Err(_) => {
@@ -372,6 +375,28 @@ impl Group {
                 Err(Error::NoQuorum { group: self.0.id, attempted: "a leader transfer" })
             }
         }
+    }
+
+    /// Sends heartbeats until a follower responds to one, for at most half the time of a transfer. A restarted
+    /// follower accepts a transfer only after an append, and openraft sends none once the transfer has begun.
+    async fn contact(&self, raft: &Raft, follower: NodeId) -> Result<(), Error> {
+        let begun = tokio::time::Instant::now();
+        let interval = self.0.config.quorum_lost_after / 2 / CONTACT_ATTEMPTS;
+        for _ in 0..CONTACT_ATTEMPTS {
+            raft.trigger().heartbeat().await.map_err(|fatal| self.stopped(&fatal))?;
+            let wait = raft.wait(Some(interval));
+            let responded = wait.metrics(
+                |metrics| {
+                    let sent = metrics.heartbeat.as_ref().and_then(|acked| *acked.get(&follower)?);
+                    sent.is_some_and(|sent| sent.elapsed() <= begun.elapsed())
+                },
+                "a heartbeat's response",
+            );
+            if responded.await.is_ok() {
+                break;
+            }
+        }
+        Ok(())
     }
 
     /// Handles another node's announcement that it leads the group as of `raft_term`. No member contacts a
