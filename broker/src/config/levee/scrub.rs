@@ -21,7 +21,7 @@ pub struct Scrub {
 
 impl Default for Scrub {
     fn default() -> Self {
-        Self { interval: Some(Duration::from_hours(7 * 24)), rate: 16 << 20 }
+        Self { interval: Some(Duration::from_secs(7 * 24 * 3600)), rate: 16 << 20 }
     }
 }
 
