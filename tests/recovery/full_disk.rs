@@ -102,6 +102,9 @@ async fn a_purge_makes_room_on_a_disk_that_messages_filled() -> Result<()> {
 async fn small_messages_may_fill_more_than_half_of_the_space_above_the_reserve() -> Result<()> {
     let test = "small_messages_may_fill_more_than_half_of_the_space_above_the_reserve";
     let Some((_disk, _cluster, mut raw)) = start(test).await? else { return Ok(()) };
+    // A new store begins to move small messages within a second. What arrives earlier needs room for a
+    // compaction until it has moved, and this disk is fast enough to run into that refusal.
+    tokio::time::sleep(std::time::Duration::from_secs(2)).await;
     let stored = fill_and_purge(&mut raw, 15 * 1024, (512 - 256) * MIB).await?;
     ensure!(stored > (512 - 256) / 2 * MIB, "only {stored} bytes were taken");
     Ok(())
