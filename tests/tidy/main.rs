@@ -40,7 +40,12 @@ const DIRECTIONS: &[(&str, &[&str])] = &[
     ("levee-broker", &["levee-protocol", "levee-broker-core", "levee-storage", "levee-raft"]),
     ("levee-events", &["levee-protocol"]),
     ("levee-gateway", &["levee-protocol", "levee-events", "levee-broker"]),
-    ("levee-cli", &["levee-broker", "levee-protocol", "levee-events", "levee-gateway"]),
+    ("levee-mqtt", &["levee-protocol", "levee-broker"]),
+    ("levee-connect", &["levee-protocol", "levee-events"]),
+    (
+        "levee-cli",
+        &["levee-broker", "levee-protocol", "levee-events", "levee-gateway", "levee-mqtt", "levee-connect"],
+    ),
 ];
 
 /// Crates that see everything and that nothing sees.
@@ -50,7 +55,7 @@ const SEE_EVERYTHING: &[&str] = &["levee-tests", "levee-simulation", "levee-benc
 const PACKAGES: &[(&str, &[&str])] = &[
     ("rocksdb*", &["levee-storage"]),
     ("openraft*", &["levee-raft"]),
-    ("tonic*", &["levee-raft", "levee-broker"]),
+    ("tonic*", &["levee-raft", "levee-broker", "levee-tests"]),
     ("metrics-exporter-prometheus", &["levee-broker"]),
     ("axum", &["levee-broker", "levee-gateway", "levee-benches"]),
     ("quinn*", &["levee-broker", "levee-tests"]),

@@ -1,0 +1,1 @@
+//! Connectors for Kafka, Postgres and Redis.
