@@ -8,6 +8,7 @@ use levee_protocol::ids::AccountName;
 
 use super::grammar::{Block, Element, Entry, Problem, Value};
 use super::options::{self, all_or_problems, boolean, credential, each, integer, storage_size, texts};
+use super::sharing::{self, Sharing};
 use super::{Authorization, Config, ConfigError, permissions};
 use crate::config::connection_limits::ConnectionLimits;
 
@@ -69,18 +70,25 @@ pub struct Account {
     pub jetstream: Option<AccountLimits>,
     /// Limits for its clients. Default: only the server's limits apply.
     pub limits: ConnectionLimits,
+    /// Exports, imports and subject mappings. Default: none.
+    pub sharing: Sharing,
 }
 
 impl Account {
     /// Creates an account without users, JetStream or limits.
     #[must_use]
     pub fn named(name: AccountName) -> Self {
-        Self { name, users: Vec::new(), jetstream: None, limits: ConnectionLimits::default() }
+        Self {
+            name,
+            users: Vec::new(),
+            jetstream: None,
+            limits: ConnectionLimits::default(),
+            sharing: Sharing::default(),
+        }
     }
 }
 
-const ACCOUNT_UNSUPPORTED: &[&str] =
-    &["exports", "imports", "mappings", "maps", "msg_trace", "nkey", "trace_dest"];
+const ACCOUNT_UNSUPPORTED: &[&str] = &["msg_trace", "nkey", "trace_dest"];
 
 const ACCOUNT_JETSTREAM_NO_EFFECT: &[(&str, &str)] =
     &[("cluster_traffic", "replication has links of its own, which belong to no account")];
@@ -151,6 +159,9 @@ fn account(config: &mut Config, entry: &Entry) -> Result<Account, Vec<Problem>> 
             account.users = users(config, entry)?;
             Ok(())
         }
+        "exports" => sharing::parse::exports(config, entry).map(|all| account.sharing.exports = all),
+        "imports" => sharing::parse::imports(config, entry).map(|all| account.sharing.imports = all),
+        "mappings" | "maps" => sharing::parse::mappings(entry).map(|all| account.sharing.mappings = all),
         "default_permissions" => {
             default_permissions = Some(permissions::read(config, entry)?);
             Ok(())
@@ -311,6 +322,7 @@ pub(super) fn validate(config: &Config) -> Result<(), ConfigError> {
             Authorization::Open | Authorization::Users(_) => {}
         }
     }
+    sharing::parse::validate(config)?;
     let mut names = BTreeSet::new();
     for (login, _) in config.logins() {
         if !names.insert(&login.user) {

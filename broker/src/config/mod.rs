@@ -24,6 +24,7 @@ mod permissions;
 mod reload;
 mod resources;
 mod routes;
+pub mod sharing;
 pub mod stream_limits;
 pub mod tls;
 mod websocket;
@@ -97,6 +98,8 @@ pub struct Config {
     pub has_authorization: bool,
     /// Accounts besides the global one, `$G`. Default: none, all clients share the global one.
     pub accounts: Vec<Account>,
+    /// Subject mappings of the global account. Default: none.
+    pub mappings: Vec<sharing::Mapping>,
     /// The system account, for cluster operators. Default: none, `$SYS`.
     pub system_account: Option<AccountName>,
     /// The user for clients without credentials. Default: none, they are rejected if there are users.
@@ -389,6 +392,7 @@ impl Default for Config {
             authorization: Authorization::Open,
             has_authorization: false,
             accounts: Vec::new(),
+            mappings: Vec::new(),
             system_account: None,
             no_auth_user: None,
             auth_timeout: Duration::from_secs(2),

@@ -36,8 +36,6 @@ const UNSUPPORTED: &[&str] = &[
     "default_js_domain",
     "default_sentinel",
     "gateway",
-    "mappings",
-    "maps",
     "mqtt",
     "ocsp",
     "ocsp_cache",
@@ -122,6 +120,9 @@ fn top(draft: &mut Draft, entry: &Entry, key: &str) -> Result<(), Vec<Problem>> 
         "authorization" => return authorization(draft, entry),
         "accounts" => return accounts::read(&mut draft.config, entry),
         "leafnodes" | "leaf" => return leafnodes::read(&mut draft.config, entry),
+        "mappings" | "maps" => {
+            return super::sharing::parse::mappings(entry).map(|mappings| draft.config.mappings = mappings);
+        }
         "levee" => return levee::read(&mut draft.config, entry),
         "websocket" | "ws" => return websocket::read(draft, entry),
         "tls" => {
@@ -509,10 +510,9 @@ fn is_disabled(key: &str, value: &Value) -> bool {
         Value::Bool(on) => !on,
         Value::Integer(number) => *number == 0,
         Value::List(list) => list.is_empty(),
-        Value::Block(block) => matches!(key, "mappings" | "maps") && block.is_empty(),
         // An empty key or secret comes from an unset variable and is a mistake.
         Value::Text(text) => key == "remote_syslog" && text.is_empty(),
-        Value::Float(_) | Value::Date(_) => false,
+        Value::Block(_) | Value::Float(_) | Value::Date(_) => false,
     }
 }
 

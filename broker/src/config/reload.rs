@@ -41,6 +41,7 @@ impl Config {
             authorization: _,
             has_authorization: _,
             accounts: _,
+            mappings: _,
             system_account,
             no_auth_user: _,
             auth_timeout: _,
@@ -125,6 +126,7 @@ impl Config {
                 self.authorization != new.authorization || self.no_auth_user != new.no_auth_user,
             ),
             ("accounts", self.accounts != new.accounts),
+            ("mappings", self.mappings != new.mappings),
             ("cluster", self.cluster != new.cluster),
             ("levee.links", self.levee.links != new.levee.links),
         ];

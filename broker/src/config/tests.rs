@@ -760,7 +760,6 @@ fn accounts_that_do_not_fit_together_are_refused() {
         "accounts { A { users: 7 } }",
         "c.conf:1:15: Expected users field to be an array, got an integer",
     );
-    refuses("accounts { A { exports: [{}] } }", "c.conf:1:15: \"accounts.exports\" is not supported yet");
     refuses("accounts { A { jetstream { R1: {} } } }", "c.conf:1:27: unknown field \"R1\"");
     refuses(
         "accounts { S { jetstream: enabled } }, system_account: S",
