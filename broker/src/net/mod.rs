@@ -3,6 +3,7 @@
 //! Nothing else in this crate opens a socket, so a simulation can replace this module. Settings come in as arguments.
 
 pub mod admission;
+pub mod authorities;
 pub mod certificate;
 pub mod tcp;
 #[cfg(test)]

@@ -2,7 +2,7 @@
 
 use std::error::Error;
 use std::net::IpAddr;
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use base64::Engine as _;
@@ -15,6 +15,7 @@ use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::Client;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use levee_broker::config::LEVEE_VERSION;
+use levee_broker::net::authorities;
 use levee_events::codec::{self, Decoded, binary};
 use levee_events::event::CONTENT_TYPE;
 use levee_events::resource::{Auth, Format, Trigger};
@@ -36,12 +37,6 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Headers that frame the request or carry the event, which `auth.headers` can not set.
 const RESERVED: [&str; 8] =
     ["host", "connection", "content-length", "content-type", "transfer-encoding", "upgrade", "te", "expect"];
-
-static SYSTEM_AUTHORITIES: LazyLock<Arc<RootCertStore>> = LazyLock::new(|| {
-    let mut authorities = RootCertStore::empty();
-    authorities.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-    Arc::new(authorities)
-});
 
 /// A sink with its connections. The error is that of a stored trigger which this server can not use.
 pub(super) struct Webhook(Result<Target, Invalid>);
@@ -129,8 +124,7 @@ fn tls(auth: &Auth, needs_authorities: bool) -> Result<ClientConfig, Invalid> {
             .and_then(|all| all.into_iter().try_for_each(|one| own.add(one)).map_err(Invalid::new));
         added.map_err(|error| error.within("ca"))?;
     }
-    let authorities =
-        if needs_authorities && own.is_empty() { Arc::clone(&SYSTEM_AUTHORITIES) } else { Arc::new(own) };
+    let authorities = if needs_authorities && own.is_empty() { authorities::system() } else { Arc::new(own) };
     let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
     let builder = builder
         .with_safe_default_protocol_versions()
