@@ -1,4 +1,5 @@
-//! Log lines in nats-server's format, which scripts parse: `[pid] 2006/01/02 15:04:05.000000 [INF] text`.
+//! Log lines in nats-server's format, which scripts parse: `[pid] 2006/01/02 15:04:05.000000 [INF] text`, or as
+//! JSON objects.
 //!
 //! Levels are `FTL ERR WRN INF DBG TRC`. There is no fatal level in `tracing`: an error with the target
 //! [`FATAL`] is shown as one. Dependencies log only errors, and warnings too with `-D`: their routine lines
@@ -9,7 +10,9 @@ use std::io::{self, IsTerminal, Write};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use anyhow::Context as _;
-use levee_broker::config::Log;
+use levee_broker::config::{Log, LogFormat};
+use serde_json::{Map, Value, json};
+use time::format_description::well_known::Rfc3339;
 use time::macros::format_description;
 use time::{OffsetDateTime, UtcOffset};
 use tracing::field::{Field, Visit};
@@ -133,38 +136,62 @@ impl<S: Subscriber> Layer<S> for Lines {
         let colors = matches!(sink, Sink::Stderr { colors: true });
         let now = OffsetDateTime::now_utc();
         let now = if config.utc { now } else { local(now) };
-        let line = |level, text: &Text| line(self.pid, config.time.then_some(now), level, text, colors);
+        let time = config.time.then_some(now);
+        let line = |level, text: &Text| match config.format {
+            LogFormat::Text => line(self.pid, time, level, text, colors),
+            LogFormat::Json => json_line(self.pid, time, level, event.metadata().target(), text),
+        };
         // There is nowhere left to report that the log can not be written.
         let _ = match sink {
             Sink::Stderr { .. } => io::stderr().write_all(line(level, &text).as_bytes()),
             Sink::File(file) => file.write(&line(level, &text)).and_then(|()| match file.rotate(now) {
-                Some(message) => file.write(&line(INFO, &Text { message, fields: String::new() })),
+                Some(message) => file.write(&line(INFO, &Text { message, fields: Vec::new() })),
                 None => Ok(()),
             }),
         };
     }
 }
 
-const INFO: (&str, &str) = ("INF", "32");
-
-fn level_of(metadata: &Metadata<'_>) -> (&'static str, &'static str) {
-    match *metadata.level() {
-        Level::ERROR if metadata.target() == FATAL => ("FTL", "31"),
-        Level::ERROR => ("ERR", "31"),
-        Level::WARN => ("WRN", "0;93"),
-        Level::INFO => INFO,
-        Level::DEBUG => ("DBG", "36"),
-        Level::TRACE => ("TRC", "33"),
-    }
+/// How each format shows a level.
+#[derive(Clone, Copy)]
+struct LevelName {
+    short: &'static str,
+    color: &'static str,
+    json: &'static str,
 }
 
-fn line(
-    pid: u32,
-    now: Option<OffsetDateTime>,
-    (level, color): (&str, &str),
-    text: &Text,
-    colors: bool,
-) -> String {
+const INFO: LevelName = LevelName { short: "INF", color: "32", json: "info" };
+
+fn level_of(metadata: &Metadata<'_>) -> LevelName {
+    let (short, color, json) = match *metadata.level() {
+        Level::ERROR if metadata.target() == FATAL => ("FTL", "31", "fatal"),
+        Level::ERROR => ("ERR", "31", "error"),
+        Level::WARN => ("WRN", "0;93", "warn"),
+        Level::INFO => return INFO,
+        Level::DEBUG => ("DBG", "36", "debug"),
+        Level::TRACE => ("TRC", "33", "trace"),
+    };
+    LevelName { short, color, json }
+}
+
+fn json_line(pid: u32, now: Option<OffsetDateTime>, level: LevelName, target: &str, text: &Text) -> String {
+    let mut line = Map::new();
+    line.extend(now.and_then(|now| now.format(&Rfc3339).ok()).map(|now| ("time".to_owned(), now.into())));
+    let fixed = [
+        ("level", json!(level.json)),
+        ("message", json!(text.message)),
+        ("target", json!(target)),
+        ("pid", json!(pid)),
+    ];
+    line.extend(fixed.map(|(name, value)| (name.to_owned(), value)));
+    for (name, value) in &text.fields {
+        line.entry(*name).or_insert_with(|| value.as_str().into());
+    }
+    format!("{}\n", Value::Object(line))
+}
+
+fn line(pid: u32, now: Option<OffsetDateTime>, level: LevelName, text: &Text, colors: bool) -> String {
+    let LevelName { short: level, color, .. } = level;
     let mut line = format!("[{pid}] ");
     let shape = format_description!("[year]/[month]/[day] [hour]:[minute]:[second].[subsecond digits:6] ");
     if let Some(now) = now.and_then(|now| now.format(&shape).ok()) {
@@ -173,7 +200,8 @@ fn line(
     // Writing to a string does not fail.
     let _ = if colors { write!(line, "[\x1b[{color}m{level}\x1b[0m] ") } else { write!(line, "[{level}] ") };
     // Messages contain client input, which must not break the line.
-    for c in text.message.chars().chain(text.fields.chars()) {
+    let fields = text.fields.iter().flat_map(|(name, value)| [" ", name, "=", value]);
+    for c in text.message.chars().chain(fields.flat_map(str::chars)) {
         match c {
             '\n' => line.push_str("\\n"),
             '\r' => line.push_str("\\r"),
@@ -188,24 +216,19 @@ fn line(
 #[derive(Default)]
 struct Text {
     message: String,
-    fields: String,
+    fields: Vec<(&'static str, String)>,
 }
 
 impl Visit for Text {
     fn record_str(&mut self, field: &Field, value: &str) {
-        if field.name() == "message" {
-            self.message.push_str(value);
-        } else {
-            let _ = write!(self.fields, " {}={value}", field.name());
-        }
+        self.record_debug(field, &format_args!("{value}"));
     }
 
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
-        let _ = if field.name() == "message" {
-            write!(self.message, "{value:?}")
-        } else {
-            write!(self.fields, " {}={value:?}", field.name())
-        };
+        match field.name() {
+            "message" => self.message = format!("{value:?}"),
+            name => self.fields.push((name, format!("{value:?}"))),
+        }
     }
 }
 
@@ -229,17 +252,28 @@ mod tests {
 
     #[test]
     fn a_line_has_the_shape_that_scripts_read() {
-        let text = Text { message: "Server is ready".to_owned(), fields: " peer=n2".to_owned() };
+        let text = Text { message: "Server is ready".to_owned(), fields: vec![("peer", "n2".to_owned())] };
         let at = OffsetDateTime::from_unix_timestamp_nanos(1_700_000_000_012_345_678).ok();
 
         assert_eq!(
-            line(42, at, ("INF", "32"), &text, false),
+            line(42, at, INFO, &text, false),
             "[42] 2023/11/14 22:13:20.012345 [INF] Server is ready peer=n2\n"
         );
-        assert_eq!(line(42, None, ("INF", "32"), &text, false), "[42] [INF] Server is ready peer=n2\n");
+        assert_eq!(line(42, None, INFO, &text, false), "[42] [INF] Server is ready peer=n2\n");
+        assert_eq!(line(42, None, INFO, &text, true), "[42] [\x1b[32mINF\x1b[0m] Server is ready peer=n2\n");
+    }
+
+    #[test]
+    fn a_json_line_is_one_line_and_fields_do_not_replace_its_keys() {
+        let fields = vec![("peer", "n\"2".to_owned()), ("level", "fatal".to_owned())];
+        let text = Text { message: "日本\n\x1b".to_owned(), fields };
+        let at = OffsetDateTime::from_unix_timestamp(1_700_000_000).ok();
+
         assert_eq!(
-            line(42, None, ("INF", "32"), &text, true),
-            "[42] [\x1b[32mINF\x1b[0m] Server is ready peer=n2\n"
+            json_line(42, at, INFO, "levee", &text),
+            r#"{"time":"2023-11-14T22:13:20Z","level":"info","message":"日本\n\u001b","target":"levee","pid":42,"peer":"n\"2"}"#
+                .to_owned()
+                + "\n"
         );
     }
 
@@ -264,8 +298,8 @@ mod tests {
 
     #[test]
     fn what_a_client_sends_can_not_start_a_line() {
-        let text = Text { message: "name \"x\n[1] [FTL] \x1b[2J\"".to_owned(), fields: String::new() };
+        let text = Text { message: "name \"x\n[1] [FTL] \x1b[2J\"".to_owned(), fields: Vec::new() };
 
-        assert_eq!(line(1, None, ("ERR", ""), &text, false), "[1] [ERR] name \"x\\n[1] [FTL] \\u{1b}[2J\"\n");
+        assert_eq!(line(1, None, INFO, &text, false), "[1] [INF] name \"x\\n[1] [FTL] \\u{1b}[2J\"\n");
     }
 }

@@ -397,6 +397,7 @@ Server Options:
 Logging Options:
     -l, --log <file>                 File to redirect log output
         --log_size_limit <bytes>     Size after which the log file is rotated (default: never)
+        --log_format <text|json>     Format of log lines (default: text)
     -T, --logtime                    Timestamp log entries (default: true)
         --logtime_utc                Timestamps in UTC instead of local timezone (default: false)
     -D, --debug                      Enable debugging output

@@ -28,6 +28,7 @@ pub struct Flags {
     client_advertise: Option<String>,
     ports_file_dir: Option<String>,
     log: Option<String>,
+    log_format: Option<super::LogFormat>,
     log_size_limit: Option<i64>,
     logtime: Option<bool>,
     logtime_utc: Option<bool>,
@@ -155,6 +156,7 @@ impl Flags {
             "client_advertise" => self.client_advertise = Some(value.text()?),
             "ports_file_dir" => self.ports_file_dir = Some(value.text()?),
             "l" | "log" => self.log = Some(value.text()?),
+            "log_format" => self.log_format = Some(value.text()?.parse().map_err(ConfigError::Flag)?),
             "log_size_limit" => self.log_size_limit = Some(value.number()?),
             "T" | "logtime" => self.logtime = Some(value.switch()?),
             "logtime_utc" => self.logtime_utc = Some(value.switch()?),
@@ -259,6 +261,7 @@ pub(super) fn apply(draft: &mut Draft, flags: &Flags) -> Result<(), ConfigError>
     if let Some(limit) = flags.log_size_limit {
         config.log.file_bytes_max = u64::try_from(limit).ok().filter(|limit| *limit > 0);
     }
+    config.log.format = flags.log_format.unwrap_or(config.log.format);
     config.log.time = flags.logtime.unwrap_or(config.log.time);
     config.log.utc = flags.logtime_utc.unwrap_or(config.log.utc);
     config.log.debug = flags.debug.unwrap_or(config.log.debug);

@@ -19,6 +19,7 @@ pub mod flags;
 pub mod grammar;
 mod leafnodes;
 pub mod levee;
+mod log_format;
 mod options;
 mod permissions;
 mod reload;
@@ -42,6 +43,7 @@ pub use self::flags::{Flags, Signal, SignalTarget};
 use self::grammar::Position;
 pub use self::grammar::{Problem, Source};
 use self::levee::Levee;
+pub use self::log_format::LogFormat;
 pub use self::reload::ActiveConfig;
 pub use self::resources::{disk_free, memory_total};
 pub use self::routes::Route;
@@ -310,6 +312,8 @@ pub struct Log {
     pub trace: bool,
     /// The part of each message that trace lines show. Default: all of it.
     pub traced: Traced,
+    /// The format of lines. Default: nats-server's text.
+    pub format: LogFormat,
     /// Whether lines carry their time. Default: yes.
     pub time: bool,
     /// Whether times are UTC. Default: no, local time.
@@ -329,6 +333,7 @@ impl Default for Log {
             debug: false,
             trace: false,
             traced: Traced::default(),
+            format: LogFormat::Text,
             time: true,
             utc: false,
             file: None,
