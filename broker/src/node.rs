@@ -70,6 +70,9 @@ pub enum StartError {
     /// The configuration has an event gateway, and the program that embeds the node has none.
     #[error("levee.event_gateway is set, but this program has no event gateway")]
     NoGateway,
+    /// The exporter of spans can't be built, for example from its environment variables.
+    #[error("levee.opentelemetry: {0}")]
+    OpenTelemetry(String),
     /// The store directory can't be used.
     #[error(transparent)]
     Storage(#[from] levee_storage::Error),
@@ -135,6 +138,11 @@ impl Node {
         let own_addresses = listeners.bound().chain(of_gateway).collect();
         let site_transport = links::open(&config)?;
         let addresses = listeners.addresses(&config);
+        let tasks = tasks::Scope::default();
+        if let Some(export) = &config.levee.opentelemetry {
+            let started = crate::monitor::otlp::start(export, &name, &tasks);
+            started.map_err(|error| StartError::OpenTelemetry(error.to_string()))?;
+        }
         // Last, because it writes: a start that is refused above leaves the store unchanged.
         let storage = store::open(verified).await?;
         let node = node_id(storage.as_deref(), &config)?;
@@ -176,7 +184,6 @@ impl Node {
         );
 
         let leaving = Arc::new(Leaving::default());
-        let tasks = tasks::Scope::default();
         tasks.spawn("metrics", crate::monitor::prometheus::run_upkeep());
         let stop = tasks::Stop::new();
         let memory = storage.as_ref().map(|storage| Arc::clone(storage.buffer_pool())).unwrap_or_default();

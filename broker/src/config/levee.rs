@@ -2,6 +2,7 @@
 
 mod event_gateway;
 mod links;
+mod opentelemetry;
 mod rate_limits;
 mod scrub;
 
@@ -9,10 +10,11 @@ use std::time::Duration;
 
 pub use self::event_gateway::EventGateway;
 pub use self::links::{Links, Remote};
+pub use self::opentelemetry::OpenTelemetry;
 pub use self::rate_limits::{Rate, RateLimit};
 pub use self::scrub::Scrub;
 use super::grammar::{Entry, Problem};
-use super::options::{all_or_problems, block_of, boolean, duration, each, other};
+use super::options::{all_or_problems, block_of, boolean, duration, each, other, text};
 use super::{Config, Source};
 
 /// Options that nats-server does not have.
@@ -29,6 +31,8 @@ pub struct Levee {
     pub scrub: Scrub,
     /// The event gateway. Default: none.
     pub event_gateway: Option<EventGateway>,
+    /// The export of spans. Default: none.
+    pub opentelemetry: Option<OpenTelemetry>,
     /// Limits on the publishes of accounts and users. Default: none.
     pub rate_limits: Vec<RateLimit>,
 }
@@ -41,6 +45,7 @@ impl Default for Levee {
             links: None,
             scrub: Scrub::default(),
             event_gateway: None,
+            opentelemetry: None,
             rate_limits: Vec::new(),
         }
     }
@@ -74,10 +79,16 @@ pub(super) fn read(config: &mut Config, entry: &Entry) -> Result<(), Vec<Problem
             "failure_timeout" => {
                 failure_timeout(config, entry).map(|timeout| levee.failure_timeout = timeout)
             }
+            "log_format" => text(entry)
+                .and_then(|name| name.parse().map_err(|error: String| entry.problem(error)))
+                .map(|format| config.log.format = format),
             "links" => return links::read(config, entry).map(|links| levee.links = Some(links)),
             "scrub" => return scrub::read(config, entry).map(|scrub| levee.scrub = scrub),
             "event_gateway" => {
                 return event_gateway::read(config, entry).map(|read| levee.event_gateway = Some(read));
+            }
+            "opentelemetry" => {
+                return opentelemetry::read(config, entry).map(|read| levee.opentelemetry = Some(read));
             }
             "rate_limits" => return rate_limits::read(config, entry).map(|read| levee.rate_limits = read),
             _ => other(config, entry, key, &[], &[], "levee."),

@@ -86,6 +86,7 @@ impl Config {
             [levee, &new.levee].map(|levee| format_duration(levee.failure_timeout));
         require_same_text("levee.failure_timeout", old_timeout, new_timeout)?;
         check_gateway_reload(levee.event_gateway.as_ref(), new.levee.event_gateway.as_ref())?;
+        require_equal("levee.opentelemetry", &levee.opentelemetry, &new.levee.opentelemetry)?;
         require_same_text("PidFile", path(pid_file), path(&new.pid_file))?;
         require_same_text("PortsFileDir", path(ports_file_dir), path(&new.ports_file_dir))
     }
@@ -112,6 +113,7 @@ impl Config {
                 ("lame_duck_duration", format_duration(config.lame_duck_duration)),
                 ("lame_duck_grace_period", format_duration(config.lame_duck_grace_period)),
                 ("levee.balance_leaders", config.levee.balance_leaders.to_string()),
+                ("levee.log_format", config.log.format.to_string()),
                 ("levee.scrub.interval", format_duration(config.levee.scrub.interval.unwrap_or_default())),
                 ("levee.scrub.rate", config.levee.scrub.rate.to_string()),
             ]

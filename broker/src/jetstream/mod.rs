@@ -33,6 +33,7 @@ pub(crate) mod rpcs;
 pub(crate) mod scrub;
 pub mod services;
 mod shutdown;
+mod spans;
 pub mod stream;
 pub mod upgrade;
 

@@ -2,6 +2,7 @@
 
 pub mod http;
 pub mod http_port;
+pub(crate) mod otlp;
 pub mod prometheus;
 
 use std::collections::BTreeMap;

@@ -277,7 +277,7 @@ pub(crate) fn uptime() -> u64 {
     (uptime.tv_sec * 1_000_000_000 + uptime.tv_nsec).cast_unsigned()
 }
 
-/// The uncorrected system time. Only for sending to other nodes and comparing with theirs.
+/// The uncorrected system time. Only for times that are compared with those of other machines.
 #[allow(clippy::disallowed_methods, reason = "this is the door that the lint points to")]
 pub(crate) fn wall() -> Timestamp {
     let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();

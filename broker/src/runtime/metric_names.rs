@@ -34,6 +34,11 @@ pub const PEER_PENDING: &str = "levee_peer_pending_bytes";
 /// Publishes of other nodes' clients refused because a stream's queue was full.
 pub const FORWARDS_REFUSED: &str = "levee_forwarded_publishes_refused_total";
 
+/// Spans that the OpenTelemetry collector accepted.
+pub const SPANS_EXPORTED: &str = "levee_spans_exported_total";
+/// Spans that were dropped because the collector was unreachable or too slow.
+pub const SPANS_DROPPED: &str = "levee_spans_dropped_total";
+
 /// Messages stored as dead letters.
 pub const DEAD_LETTERS: &str = "levee_dead_letters_total";
 

@@ -5,4 +5,5 @@ pub mod clock;
 pub mod metric_names;
 pub mod nuid;
 pub mod rng;
+pub(crate) mod spans;
 pub mod tasks;

@@ -117,3 +117,15 @@ fn remotes_can_be_reloaded_and_the_listener_can_not() {
     let refusal = old.may_become(&listening.unwrap()).unwrap_err().to_string();
     assert_eq!(refusal, "config reload not supported for levee.links.listen: old=, new=0.0.0.0:7722");
 }
+
+#[test]
+fn telemetry_options_are_validated() {
+    let otel = |text: &str| load(&format!("levee {{ opentelemetry {{ {text} }} }}"));
+
+    let loaded = otel("endpoint: \"https://collector:4317\", sample_ratio: 0.5").unwrap();
+    assert_eq!(loaded.levee.opentelemetry.unwrap().sample_threshold, 1 << 63);
+    check_refused(otel(""), "needs an endpoint");
+    check_refused(otel("endpoint: \"http://collector:4318/v1/traces\""), "OTLP/gRPC");
+    check_refused(otel("endpoint: \"http://collector\", sample_ratio: 5"), "between 0 and 1");
+    check_refused(load("levee { log_format: xml }"), "text or json");
+}

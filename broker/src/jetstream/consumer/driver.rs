@@ -36,6 +36,7 @@ use crate::jetstream::consumer::host::{Dispatcher, Host, StreamReplica};
 use crate::jetstream::consumer::progress::{AckTicket, Collector, haste};
 use crate::jetstream::consumer::removals::Removals;
 use crate::jetstream::consumer::{Consumers, Context};
+use crate::jetstream::spans;
 use crate::jetstream::stream::lock;
 use crate::jetstream::stream::no_responders::no_responders;
 use crate::router::{Inbound, InboundItem, InterestWatcher, MessageRef, RouteBatch};
@@ -723,7 +724,7 @@ impl<H: Host> Driver<H> {
     }
 
     fn deliver(&self, route: &mut RouteBatch, stream: &str, delivery: &Delivery, ack_subject: &mut Vec<u8>) {
-        let record = &delivery.record;
+        let (record, traced_since) = (&delivery.record, spans::now());
         ack_subject.clear();
         AckReply {
             stream,
@@ -743,6 +744,9 @@ impl<H: Host> Driver<H> {
         };
         // Ignore a missing subscriber: the dispatcher checked interest, and redelivers what is lost since.
         let _ = route.send(&self.cx.account, &delivery.to, message);
+        if let Some(start) = traced_since {
+            spans::delivered(start, &self.cx.account, stream, self.name.as_str(), delivery);
+        }
     }
 
     fn notify(&self, route: &mut RouteBatch, notice: &Notice) {

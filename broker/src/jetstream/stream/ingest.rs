@@ -31,7 +31,8 @@ use levee_broker_core::stream::publish::fast::FastResponse;
 use levee_broker_core::stream::{Composition, PublishReply, Reply};
 use levee_protocol::api::{ApiError, PubAck, StreamConfig, fast_batch, stored_header};
 use levee_protocol::ids::{AccountName, GroupId};
-use levee_protocol::record::RECORD_ROOM_BYTES;
+use levee_protocol::record::{Block, RECORD_ROOM_BYTES};
+use levee_protocol::time::Timestamp;
 use levee_raft::ProposeError;
 use levee_storage::kind::BLOCK;
 use parking_lot::{Mutex, MutexGuard};
@@ -42,6 +43,7 @@ use self::zero_loss::Unconfirmed;
 use crate::jetstream::JetStream;
 use crate::jetstream::quota::{self, Charge};
 use crate::jetstream::replication::Standbys;
+use crate::jetstream::spans::{self, TracedBlock};
 use crate::jetstream::stream::Replica;
 use crate::jetstream::stream::forward::receipt::Fate;
 use crate::jetstream::stream::ingest::compose::{Acks, Composed, Composer};
@@ -108,6 +110,12 @@ enum BlockSource {
 }
 
 impl BlockSource {
+    /// See [`TracedBlock::arrivals`]. Empty for a composed block, whose records do not correspond to its batches.
+    fn arrivals(&self) -> Vec<(Timestamp, usize)> {
+        let Self::Plain(batches) = self else { return Vec::new() };
+        batches.iter().map_while(|arrived| Some((arrived.at?, arrived.batch.items.len()))).collect()
+    }
+
     /// Approximate memory use.
     fn bytes(&self) -> usize {
         match self {
@@ -378,7 +386,7 @@ impl Ingest {
             }
         }
         let block = memory.finish(block, replica.now(jetstream.clock()));
-        self.propose_block(replica, block.as_bytes().clone(), BlockSource::Plain(batches), charge);
+        self.propose_block(replica, &block, BlockSource::Plain(batches), charge);
     }
 
     fn propose_composed(
@@ -408,14 +416,14 @@ impl Ingest {
         }
         match composed {
             Some(composed) => {
-                let block = composed.block.as_bytes().clone();
+                let block = composed.block.clone();
                 let asked = BlockSource::Composed { composed: Box::new(composed), batches, is_partial };
                 // Earlier messages of atomic batches, whose quota charge was released when they were
                 // buffered.
-                let waited = block.len().saturating_sub(charged);
+                let waited = block.as_bytes().len().saturating_sub(charged);
                 // If they exceed the quota, the whole block is rejected.
                 match quota::admit(&jetstream, &replica.assignment(), waited) {
-                    Ok(more) => self.propose_block(replica, block, asked, (charge, more)),
+                    Ok(more) => self.propose_block(replica, &block, asked, (charge, more)),
                     Err(error) => self.done(asked, Err(Refused::With(error))),
                 }
             }
@@ -433,16 +441,29 @@ impl Ingest {
     fn propose_block(
         self: &Arc<Self>,
         replica: &Replica,
-        block: Bytes,
+        block: &Block,
         asked: BlockSource,
         charge: impl Send + 'static,
     ) {
         let ingest = Arc::clone(self);
+        let traced = spans::now().map(|proposed| {
+            let (account, stream) = (replica.assignment().account.clone(), self.stream.name.clone());
+            Box::new(TracedBlock {
+                account,
+                stream,
+                block: block.clone(),
+                arrivals: asked.arrivals(),
+                proposed,
+            })
+        });
         let then = Box::new(move |outcome: Result<_, ProposeError>| {
             drop(charge);
+            if let Some(traced) = traced {
+                traced.finish(&outcome);
+            }
             ingest.done(asked, outcome.map_err(Refused::from));
         });
-        replica.group().propose_then(BLOCK, block, then);
+        replica.group().propose_then(BLOCK, block.as_bytes().clone(), then);
     }
 
     /// Handles a block's outcome. Called in block order.

@@ -3,8 +3,10 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use levee_protocol::ids::{AccountName, NodeId};
+use levee_protocol::time::Timestamp;
 use tokio::sync::oneshot;
 
+use crate::jetstream::spans;
 use crate::jetstream::stream::forward::receipt::{Origin, Ticket};
 use crate::router::{Arrival, Inbound};
 
@@ -61,6 +63,8 @@ pub(crate) struct Arrived {
     pub(crate) account: AccountName,
     pub(crate) batch: Inbound,
     pub(crate) origin: Origin,
+    /// When it was queued, if tracing is on.
+    pub(crate) at: Option<Timestamp>,
     arrival: Arrival,
 }
 
@@ -106,7 +110,13 @@ impl Queue {
             self.forwarded_messages += batch.items.len();
             self.forwarded_bytes += batch.chunk.len();
         }
-        self.waiting.push_back(Arrived { account: account.clone(), batch, origin, arrival });
+        self.waiting.push_back(Arrived {
+            account: account.clone(),
+            batch,
+            origin,
+            at: spans::now(),
+            arrival,
+        });
     }
 
     /// Requeues a batch at the front. It is answered a second time, and pending barriers wait for that too.
@@ -124,6 +134,7 @@ impl Queue {
             account,
             batch,
             origin: Origin::PutBack,
+            at: None,
             arrival: Arrival::Client,
         });
     }
