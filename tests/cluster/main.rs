@@ -27,6 +27,7 @@ mod proxy;
 mod reading;
 mod redrive;
 mod restoring;
+mod telemetry;
 mod tls;
 mod upgrade;
 mod waiting;
