@@ -63,7 +63,7 @@ impl Access {
                 let pair = basic.as_deref().and_then(|pair| pair.split_once(':'));
                 let (user, password) =
                     pair.ok_or_else(|| unauthorized("Basic credentials are user:password in Base64"))?;
-                Credentials { user, password, token: "" }
+                Credentials { user, password, ..Credentials::default() }
             }
             None => Credentials { token: value.trim(), ..Credentials::default() },
         };
@@ -71,7 +71,7 @@ impl Access {
         let certificate = connection.and_then(|connection| connection.certificate.as_ref());
         let identity =
             tokio::time::timeout(TIMEOUT, self.authenticator.authenticate(given, certificate)).await;
-        let Some(identity) =
+        let Ok(identity) =
             identity.map_err(|_| Problem::unavailable("too many passwords are being checked"))?
         else {
             if let Some(connection) =

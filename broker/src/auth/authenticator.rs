@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use levee_protocol::ids::AccountName;
 
+use crate::auth::Rejection;
 use crate::auth::cert_users::CertUserMap;
 use crate::auth::hashing::{Hashing, HashingPermit};
 use crate::auth::users::{AuthConfig, Credentials, Identity, User, Users};
@@ -21,8 +22,8 @@ pub struct Authenticator {
 /// The result of a check that never blocks.
 #[derive(Debug)]
 pub(crate) enum QuickCheck {
-    /// The client's identity, or `None` if it is rejected.
-    Decided(Option<Identity>),
+    /// The client's identity, or why it is rejected.
+    Decided(Result<Identity, Rejection>),
     /// Only [`Authenticator::check_hash`] can tell.
     NeedsHashing,
 }
@@ -39,18 +40,40 @@ impl Authenticator {
         &self.users.config
     }
 
-    /// The identity of a client; `None` whatever is wrong with its credentials. `certificate` is the client's own, as
-    /// verified by TLS. Cancel safe.
+    /// The identity of a client. `certificate` is the client's own, as verified by TLS. Cancel safe.
     pub async fn authenticate(
         &self,
         given: Credentials<'_>,
         certificate: Option<&Certificate>,
-    ) -> Option<Identity> {
-        let given = self.with_cert_user(given, certificate)?;
+    ) -> Result<Identity, Rejection> {
+        let given = self.with_cert_user(given, certificate).ok_or(Rejection::Credentials)?;
         match self.check_quickly(given) {
             QuickCheck::Decided(identity) => identity,
-            QuickCheck::NeedsHashing => self.check_hash(given, self.hashing_permit().await).await,
+            QuickCheck::NeedsHashing => {
+                self.check_hash(given, self.hashing_permit().await).await.ok_or(Rejection::Credentials)
+            }
         }
+    }
+
+    /// The identity after a reload of a client that was authenticated as `before` with these credentials. Cancel safe.
+    pub async fn reauthenticate(
+        &self,
+        before: &Identity,
+        given: Credentials<'_>,
+        certificate: Option<&Certificate>,
+    ) -> Result<Identity, Rejection> {
+        let identity = self.authenticate(given, certificate).await?;
+        if identity.account != before.account {
+            return Err(Rejection::Other(format!("the user has moved to account {}", identity.account)));
+        }
+        Ok(identity)
+    }
+
+    /// Resolves when an identity stops being valid other than by a reload. Cancel safe.
+    pub async fn revoked(&self, identity: &Identity) -> Rejection {
+        let Some(expiry) = identity.expires else { return std::future::pending().await };
+        tokio::time::sleep(expiry.at.since(crate::runtime::clock::wall()).to_std()).await;
+        expiry.rejection()
     }
 
     /// The identity of a client that presents no credentials other than a certificate.
@@ -76,11 +99,14 @@ impl Authenticator {
 
     /// Checks plaintext secrets, and hashed ones that were verified before.
     pub(crate) fn check_quickly(&self, given: Credentials<'_>) -> QuickCheck {
+        if let Some(outcome) = self.users.identify_nkey(&given) {
+            return QuickCheck::Decided(outcome);
+        }
         if !self.users.is_slow(&given) {
-            return QuickCheck::Decided(self.users.identify(&given));
+            return QuickCheck::Decided(self.users.identify(&given).ok_or(Rejection::Credentials));
         }
         let cached = self.users.identify_cached(&given);
-        cached.map_or(QuickCheck::NeedsHashing, |identity| QuickCheck::Decided(Some(identity)))
+        cached.map_or(QuickCheck::NeedsHashing, |identity| QuickCheck::Decided(Ok(identity)))
     }
 
     /// The current identity of a client that `before` authenticated as `user`, if its secret is unchanged.
@@ -107,7 +133,9 @@ impl Authenticator {
         let users = Arc::clone(&self.users);
         let [user, password, token] = [given.user, given.password, given.token].map(str::to_owned);
         let hashed = tokio::task::spawn_blocking(move || {
-            let identity = users.identify(&Credentials { user: &user, password: &password, token: &token });
+            let given =
+                Credentials { user: &user, password: &password, token: &token, ..Credentials::default() };
+            let identity = users.identify(&given);
             // Hashing continues, and holds the permit, if the client disconnects.
             drop(permit);
             identity
@@ -124,6 +152,7 @@ impl Authenticator {
         }
         self.users
             .user(user)
+            .or_else(|| self.users.nkey_user(user))
             .map(User::identity)
             .or_else(|| config.anonymous().filter(|guest| guest.user == user))
     }
@@ -145,8 +174,10 @@ mod tests {
         let authenticator =
             Authenticator::new(AuthConfig { users, ..AuthConfig::default() }, Hashing::new(1));
         let account = async |user, password| {
-            let identity = authenticator.authenticate(Credentials { user, password, token: "" }, None).await;
-            identity.map(|identity| identity.account.to_string())
+            let identity = authenticator
+                .authenticate(Credentials { user, password, ..Credentials::default() }, None)
+                .await;
+            identity.ok().map(|identity| identity.account.to_string())
         };
 
         assert_eq!(account("ann", "plain").await.as_deref(), Some("A"));
@@ -164,6 +195,9 @@ mod tests {
         };
         let given = Credentials { user: "ann", ..Credentials::default() };
 
-        assert_eq!(Authenticator::new(config, Hashing::new(1)).authenticate(given, None).await, None);
+        assert_eq!(
+            Authenticator::new(config, Hashing::new(1)).authenticate(given, None).await,
+            Err(Rejection::Credentials)
+        );
     }
 }

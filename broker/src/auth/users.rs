@@ -8,25 +8,19 @@ use levee_protocol::ids::AccountName;
 use parking_lot::Mutex;
 use subtle::ConstantTimeEq as _;
 
+pub use crate::auth::{Credentials, Identity};
+use crate::auth::{Rejection, nkey};
+
 /// The user name that monitoring shows for token authentication.
 const TOKEN_USER: &str = "[REDACTED]";
-
-/// The credentials that a client presents, in any protocol. Those that it omits are empty.
-#[derive(Clone, Copy, Default)]
-pub struct Credentials<'a> {
-    /// The user name.
-    pub user: &'a str,
-    /// That user's password.
-    pub password: &'a str,
-    /// A shared token.
-    pub token: &'a str,
-}
 
 /// Client authentication settings. The default accepts all clients.
 #[derive(Clone, Debug, Default)]
 pub struct AuthConfig {
     /// Users with passwords.
     pub users: Vec<User>,
+    /// Users with NKeys. The name of each is its public key, and its password is not used.
+    pub nkeys: Vec<User>,
     /// A shared token.
     pub token: Option<Secret>,
     /// The identity of clients without credentials, when authentication is configured.
@@ -101,30 +95,17 @@ impl std::fmt::Debug for Secret {
     }
 }
 
-/// An authenticated client's identity.
-#[derive(Clone, Debug, Eq, PartialEq)]
-pub struct Identity {
-    /// Its account.
-    pub account: AccountName,
-    /// Its user name; for monitoring. A token shows as `[REDACTED]`.
-    pub user: String,
-    /// Its permissions; `None` if unrestricted.
-    pub permissions: Option<Arc<Permissions>>,
-}
-
-impl Identity {
-    /// An identity with all permissions in an account.
-    #[must_use]
-    pub fn unrestricted(account: AccountName, user: impl Into<String>) -> Self {
-        Self { account, user: user.into(), permissions: None }
-    }
-}
-
 impl AuthConfig {
     /// Whether CONNECT has to carry credentials.
     #[must_use]
     pub fn is_required(&self) -> bool {
-        !self.users.is_empty() || self.token.is_some() || self.has_others
+        !self.users.is_empty() || self.token.is_some() || self.has_others || self.needs_nonce()
+    }
+
+    /// Whether clients must be sent a nonce to sign.
+    #[must_use]
+    pub fn needs_nonce(&self) -> bool {
+        !self.nkeys.is_empty()
     }
 
     /// Whether a client without credentials is rejected.
@@ -154,6 +135,7 @@ impl AuthConfig {
 pub(crate) struct Users {
     pub(crate) config: AuthConfig,
     by_name: HashMap<String, usize>,
+    by_nkey: HashMap<String, usize>,
     /// Verified plaintexts by configured hash, so that they are not hashed again.
     verified: Mutex<HashMap<String, Secret>>,
 }
@@ -165,11 +147,25 @@ impl Users {
         for (at, user) in config.users.iter().enumerate() {
             by_name.entry(user.name.clone()).or_insert(at);
         }
-        Self { config, by_name, verified: Mutex::default() }
+        let by_nkey = config.nkeys.iter().enumerate().map(|(at, user)| (user.name.clone(), at)).collect();
+        Self { config, by_name, by_nkey, verified: Mutex::default() }
     }
 
     pub(crate) fn user(&self, name: &str) -> Option<&User> {
         self.by_name.get(name).map(|at| &self.config.users[*at])
+    }
+
+    pub(crate) fn nkey_user(&self, public_key: &str) -> Option<&User> {
+        self.by_nkey.get(public_key).map(|at| &self.config.nkeys[*at])
+    }
+
+    /// Checks the signature of an NKey user. `None` if the credentials are of another kind.
+    pub(crate) fn identify_nkey(&self, given: &Credentials<'_>) -> Option<Result<Identity, Rejection>> {
+        if given.nkey.is_empty() || self.config.nkeys.is_empty() {
+            return None;
+        }
+        let user = self.nkey_user(given.nkey).ok_or(Rejection::Credentials);
+        Some(user.and_then(|user| nkey::verify(&user.name, given).map(|()| user.identity())))
     }
 
     /// Whether checking these credentials takes long.
@@ -254,7 +250,7 @@ mod tests {
     use crate::frontend::nats::testing::user;
 
     fn connect<'a>(user: &'a str, password: &'a str, token: &'a str) -> Credentials<'a> {
-        Credentials { user, password, token }
+        Credentials { user, password, token, ..Credentials::default() }
     }
 
     fn users(users: Vec<User>) -> Users {

@@ -15,8 +15,10 @@ use crate::config::connection_limits::ConnectionLimits;
 /// A user of the configuration.
 #[derive(Clone, Eq, PartialEq)]
 pub struct Login {
-    /// The name in CONNECT.
+    /// The name in CONNECT, or the public key of an NKey user.
     pub user: String,
+    /// Whether the user authenticates with a signature instead of a password. Default: no.
+    pub is_nkey: bool,
     /// The password, or its bcrypt hash. Default: empty.
     pub password: String,
     /// Publish and subscribe permissions. Default: unrestricted.
@@ -25,18 +27,26 @@ pub struct Login {
     pub connection_types: ConnectionTypes,
 }
 
-/// The subset of nats-server's connection types that Levee supports.
+/// The ways in which a user may connect.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct ConnectionTypes {
     /// `STANDARD`: the client port.
     pub standard: bool,
     /// `WEBSOCKET`
     pub websocket: bool,
+    /// `LEAFNODE`
+    pub leafnode: bool,
+    /// `LEAFNODE_WS`
+    pub leafnode_ws: bool,
+    /// `MQTT`
+    pub mqtt: bool,
+    /// `MQTT_WS`
+    pub mqtt_ws: bool,
 }
 
 impl Default for ConnectionTypes {
     fn default() -> Self {
-        Self { standard: true, websocket: true }
+        Self { standard: true, websocket: true, leafnode: true, leafnode_ws: true, mqtt: true, mqtt_ws: true }
     }
 }
 
@@ -44,7 +54,13 @@ impl Login {
     /// Creates a user without restrictions.
     #[must_use]
     pub fn unrestricted(user: String, password: String) -> Self {
-        Self { user, password, permissions: None, connection_types: ConnectionTypes::default() }
+        Self {
+            user,
+            is_nkey: false,
+            password,
+            permissions: None,
+            connection_types: ConnectionTypes::default(),
+        }
     }
 }
 
@@ -99,9 +115,9 @@ const LIMITS_NO_EFFECT: &[(&str, &str)] = &[
 ];
 
 const USER_UNSUPPORTED: &[&str] =
-    &["allowed_connection_types", "clients", "connection_types", "nkey", "proxy_required", "account"];
+    &["allowed_connection_types", "clients", "connection_types", "proxy_required", "account"];
 
-/// nats-server's connection types. Levee supports the first two.
+/// nats-server's connection types. Levee supports all but the last.
 const CONNECTION_TYPES: &[&str] =
     &["STANDARD", "WEBSOCKET", "LEAFNODE", "LEAFNODE_WS", "MQTT", "MQTT_WS", "IN_PROCESS"];
 
@@ -206,9 +222,11 @@ pub(super) fn users(config: &mut Config, entry: &Entry) -> Result<Vec<Login>, Ve
 
 fn user(config: &mut Config, element: &Element, block: &Block) -> Result<Login, Vec<Problem>> {
     let mut login = Login::unrestricted(String::new(), String::new());
+    let mut nkey = None;
     all_or_problems(each(block, |entry, key| {
         let done = match key {
             "user" | "username" => credential(entry).map(|user| login.user = user),
+            "nkey" => user_nkey(entry).map(|key| nkey = Some(key)),
             "permission" | "permissions" | "authorization" => {
                 login.permissions = Some(permissions::read(config, entry)?);
                 Ok(())
@@ -227,10 +245,23 @@ fn user(config: &mut Config, element: &Element, block: &Block) -> Result<Login, 
         };
         done.map_err(|problem| vec![problem])
     }))?;
+    if let Some(key) = nkey {
+        if !login.user.is_empty() || !login.password.is_empty() {
+            return Err(vec![element.problem("Nkey users do not take usernames or passwords")]);
+        }
+        (login.user, login.is_nkey) = (key, true);
+    }
     if login.user.is_empty() {
         return Err(vec![element.problem("User entry requires a user")]);
     }
     Ok(login)
+}
+
+/// The public key of a user. The error does not repeat the value, which may be a seed.
+pub(super) fn user_nkey(entry: &Entry) -> Result<String, Problem> {
+    let key = credential(entry)?;
+    let is_valid = key.starts_with('U') && nkeys::KeyPair::from_public_key(&key).is_ok();
+    if is_valid { Ok(key) } else { Err(entry.problem("Not a valid public nkey for a user")) }
 }
 
 /// `None` if the list has no supported type, or has an unknown one.
@@ -247,9 +278,11 @@ fn connection_types(value: &Value) -> Option<ConnectionTypes> {
         _ => Vec::new(),
     };
     let has = |wanted: &str| types.iter().any(|name| name == wanted);
-    let found = ConnectionTypes { standard: has(CONNECTION_TYPES[0]), websocket: has(CONNECTION_TYPES[1]) };
+    let allowed = std::array::from_fn(|at| has(CONNECTION_TYPES[at]));
+    let [standard, websocket, leafnode, leafnode_ws, mqtt, mqtt_ws] = allowed;
+    let found = ConnectionTypes { standard, websocket, leafnode, leafnode_ws, mqtt, mqtt_ws };
     let are_known = types.iter().all(|name| CONNECTION_TYPES.contains(&name.as_str()));
-    (are_known && (found.standard || found.websocket)).then_some(found)
+    (are_known && allowed.contains(&true)).then_some(found)
 }
 
 /// Parses an account's `jetstream: enabled` or limits block. Omitted limits are unlimited.

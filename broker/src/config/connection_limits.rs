@@ -53,6 +53,18 @@ pub struct ConnectionLimits {
     pub max_payload: Option<u64>,
 }
 
+impl ConnectionLimits {
+    /// These limits, lowered to a user's own on subscriptions and payloads.
+    #[must_use]
+    pub fn within(self, other: Self) -> Self {
+        Self {
+            max_subscriptions: lower(self.max_subscriptions, other.max_subscriptions),
+            max_payload: lower(self.max_payload, other.max_payload),
+            ..self
+        }
+    }
+}
+
 impl SessionLimits {
     /// The effective limits for clients of an account.
     #[must_use]

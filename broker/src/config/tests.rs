@@ -131,7 +131,7 @@ fn known_options_that_are_missing_here_are_refused_with_a_sentence() {
     refuses("jetstream { key: \"\" }", "c.conf:1:12: \"jetstream.key\" is not supported yet");
     refuses("syslog: true", "c.conf:1:0: \"syslog\" is not supported yet");
     refuses(
-        "authorization { users: [{ user: a, allowed_connection_types: [MQTT] }] }",
+        "authorization { users: [{ user: a, allowed_connection_types: [IN_PROCESS] }] }",
         "c.conf:1:35: \"users.allowed_connection_types\" is not supported yet",
     );
 }
@@ -213,12 +213,9 @@ fn unsupported_options_are_accepted_if_disabled() {
     )
     .unwrap();
 
-    let types: Vec<_> = config.logins().map(|(login, _)| login.connection_types).collect();
-    assert_eq!(
-        types,
-        [ConnectionTypes::default(), ConnectionTypes { standard: true, websocket: false }],
-        "other ways than these two do not exist"
-    );
+    let types = config.logins().map(|(login, _)| login.connection_types);
+    let types: Vec<_> = types.map(|types| (types.standard, types.websocket, types.mqtt)).collect();
+    assert_eq!(types, [(true, true, false), (true, false, false)]);
     assert_eq!(
         config,
         Config { accounts: config.accounts.clone(), file: config.file.clone(), ..Config::default() }

@@ -108,15 +108,16 @@ pub fn auth(config: &Config, tls: Option<&Tls>, may: fn(ConnectionTypes) -> bool
         let is_guest = config.no_auth_user.as_ref() == Some(&login.user);
         may(login.connection_types) && (is_single || maps || is_guest || !needs_certificate(config, login))
     });
-    let users = logins.map(|(login, account)| User {
+    let (nkeys, users): (Vec<_>, Vec<_>) = logins.partition(|(login, _)| login.is_nkey);
+    let user = |(login, account): (&Login, AccountName)| User {
         name: login.user.clone(),
         password: Secret::new(login.password.clone()),
         account,
         permissions: login.permissions.clone().map(|grant| Arc::new(Permissions::new(grant))),
-    });
-    let users: Vec<User> = users.collect();
+    };
+    let [nkeys, users]: [Vec<User>; 2] = [nkeys, users].map(|logins| logins.into_iter().map(user).collect());
     let guest = match &config.no_auth_user {
-        Some(name) => users.iter().find(|user| user.name == *name).map(User::identity),
+        Some(name) => users.iter().chain(&nkeys).find(|user| user.name == *name).map(User::identity),
         None if config.lets_strangers_in() => Some(Identity::unrestricted(AccountName::global(), "")),
         None => None,
     };
@@ -126,8 +127,9 @@ pub fn auth(config: &Config, tls: Option<&Tls>, may: fn(ConnectionTypes) -> bool
     };
     AuthConfig {
         maps_certificates: maps && !users.is_empty(),
-        has_others: config.logins().count() > users.len(),
+        has_others: config.logins().count() > users.len() + nkeys.len(),
         users,
+        nkeys,
         token,
         guest,
     }
@@ -141,6 +143,7 @@ fn needs_certificate(config: &Config, login: &Login) -> bool {
     let types = login.connection_types;
     let of_gateway = config.levee.event_gateway.as_ref().and_then(|gateway| gateway.tls.as_ref());
     login.password.is_empty()
+        && !login.is_nkey
         && (types.standard && (maps(config.tls.as_ref()) || maps(of_gateway))
             || types.websocket && maps(of_websocket))
 }

@@ -1,5 +1,7 @@
 //! Close reasons, with their monitoring texts and WebSocket status codes.
 
+use crate::auth::Rejection;
+
 /// Why a connection ended.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum CloseReason {
@@ -11,6 +13,10 @@ pub enum CloseReason {
     AuthenticationTimeout,
     /// Wrong or no credentials.
     AuthenticationFailure,
+    /// The JWT of its user or account expired.
+    AuthenticationExpired,
+    /// Its user was revoked.
+    Revocation,
     /// Over `max_pending`.
     SlowConsumerPendingBytes,
     /// A write took longer than `write_deadline`.
@@ -52,6 +58,8 @@ impl CloseReason {
             Self::ServerShutdown => "Server Shutdown",
             Self::AuthenticationTimeout => "Authentication Timeout",
             Self::AuthenticationFailure => "Authentication Failure",
+            Self::AuthenticationExpired => "Authentication Expired",
+            Self::Revocation => "Credentials Revoked",
             Self::SlowConsumerPendingBytes => "Slow Consumer (Pending Bytes)",
             Self::SlowConsumerWriteDeadline => "Slow Consumer (Write Deadline)",
             Self::WriteError => "Write Error",
@@ -79,6 +87,8 @@ impl CloseReason {
             Self::ParseError | Self::ProtocolViolation | Self::BadClientProtocolVersion => 1002,
             Self::AuthenticationTimeout
             | Self::AuthenticationFailure
+            | Self::AuthenticationExpired
+            | Self::Revocation
             | Self::SlowConsumerPendingBytes
             | Self::SlowConsumerWriteDeadline
             | Self::MaximumConnectionsExceeded
@@ -109,5 +119,17 @@ impl CloseReason {
     #[must_use]
     pub fn is_slow_consumer(self) -> bool {
         matches!(self, Self::SlowConsumerPendingBytes | Self::SlowConsumerWriteDeadline)
+    }
+}
+
+impl From<&Rejection> for CloseReason {
+    fn from(rejection: &Rejection) -> Self {
+        match rejection {
+            Rejection::Credentials | Rejection::Signature | Rejection::Other(_) => {
+                Self::AuthenticationFailure
+            }
+            Rejection::UserExpired | Rejection::AccountExpired => Self::AuthenticationExpired,
+            Rejection::Revoked => Self::Revocation,
+        }
     }
 }

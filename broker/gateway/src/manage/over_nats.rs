@@ -71,9 +71,8 @@ impl Sink for Bridge {
         // The server's own publishes have subjects that a client chose without a permission check.
         from.remote?;
         let identity = Identity {
-            account: from.account.clone(),
-            user: from.user.clone(),
             permissions: from.permissions.clone(),
+            ..Identity::unrestricted(from.account.clone(), from.user.clone())
         };
         let mut bridge = self.clone();
         let task = tasks::spawn("gateway request", async move {

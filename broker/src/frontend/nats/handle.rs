@@ -6,9 +6,11 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use arc_swap::ArcSwapOption;
 use levee_protocol::ids::AccountName;
 use levee_protocol::time::Timestamp;
 
+use crate::auth::Identity;
 use crate::frontend::nats::listener_config::WebSocketInfo;
 use crate::frontend::nats::reload_signal::ReloadSignal;
 use crate::net::certificate::Certificate;
@@ -32,6 +34,10 @@ pub struct SessionHandle {
     pub(crate) liveness: Liveness,
     pub(crate) reload_signal: ReloadSignal,
     pub(crate) takes_info: AtomicBool,
+    /// The nonce of the first INFO, if it had one.
+    pub(crate) nonce: OnceLock<String>,
+    /// Set once the client is in an account.
+    pub(crate) identity: ArcSwapOption<Identity>,
     encryption: OnceLock<Arc<Encryption>>,
     websocket: OnceLock<WebSocketInfo>,
     received: [AtomicU64; 2],
@@ -78,6 +84,8 @@ impl SessionHandle {
             liveness: pulse,
             reload_signal: ReloadSignal::default(),
             takes_info: AtomicBool::new(false),
+            nonce: OnceLock::new(),
+            identity: ArcSwapOption::empty(),
             encryption: OnceLock::new(),
             websocket: OnceLock::new(),
             received: [AtomicU64::new(0), AtomicU64::new(0)],

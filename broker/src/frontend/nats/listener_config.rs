@@ -98,6 +98,7 @@ impl Cookies {
             user: or(given.user, &self.user),
             password: or(given.password, &self.pass),
             token: or(given.token, &self.auth_token),
+            ..given
         }
     }
 }
@@ -112,7 +113,7 @@ mod tests {
         let cookies = Cookies { user: "ann".into(), pass: "kept".into(), auth_token: String::new() };
         let given = Credentials { password: "given", ..Credentials::default() };
         let complete = |cookies: &Cookies| {
-            let Credentials { user, password, token } = cookies.complete(given);
+            let Credentials { user, password, token, .. } = cookies.complete(given);
             [user, password, token].map(str::to_owned)
         };
 

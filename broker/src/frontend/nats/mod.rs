@@ -5,6 +5,7 @@
 //! |---|---|
 //! | this one | the read loop and its backpressure |
 //! | [`ops`] | the protocol operations |
+//! | [`authenticate`] | the credentials of CONNECT |
 //! | [`message_trace`] | message tracing |
 //! | [`user_info`] | `$SYS.REQ.USER.INFO` |
 //! | [`handle`] | the shared part of a session |
@@ -16,6 +17,7 @@
 //! A chunk ends with a flush, in an order that PONG depends on: other clients and peers first, then
 //! JetStream, then the client's own responses.
 
+mod authenticate;
 pub mod handle;
 pub mod listener_config;
 mod message_trace;

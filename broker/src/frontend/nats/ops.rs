@@ -10,7 +10,8 @@ use levee_protocol::subject;
 use levee_protocol::wire::{ClientOp, ConnectOptions, PublishOp, Span, encode, quoted};
 
 use crate::auth::permissions::PermissionChecker;
-use crate::auth::users::Identity;
+use crate::auth::{Identity, Rejection};
+use crate::frontend::nats::authenticate;
 use crate::frontend::nats::message_trace::Trace;
 use crate::frontend::nats::{Ending, READ_MAX, READ_MIN, Session};
 use crate::router::closing::CloseReason;
@@ -249,9 +250,8 @@ impl Session {
         }
         // CONNECT arrived in time, however long verifying it takes.
         self.handle.liveness.auth_due.store(0, Ordering::Relaxed);
-        let Some(identity) = self.identify(&options).await? else {
-            return Err(self.authentication_failed(&options.user));
-        };
+        let identity = self.identify(&options).await?;
+        let identity = identity.map_err(|rejection| self.authentication_failed(&options, &rejection))?;
         if self.connected || identity.account != self.client.account {
             // This includes subscriptions made as a guest of another account.
             self.drop_subscriptions();
@@ -279,9 +279,9 @@ impl Session {
 
     /// Authenticates the client. If it disconnects during a slow check, it stops waiting for a hashing
     /// permit.
-    async fn identify(&mut self, options: &ConnectOptions) -> Result<Option<Identity>, Ending> {
+    async fn identify(&mut self, options: &ConnectOptions) -> Result<Result<Identity, Rejection>, Ending> {
         self.listener = self.sessions.listener_of(&self.handle);
-        let identify = self.sessions.identify(&self.listener, None, options, &self.handle);
+        let identify = authenticate::identify(&self.listener, None, options, &self.handle);
         tokio::pin!(identify);
         while self.buf.len() < READ_MAX {
             self.buf.reserve(READ_MIN);
@@ -304,14 +304,21 @@ impl Session {
 
     /// Closes the connection after authentication failed, for any reason.
     #[cold]
-    pub(super) fn authentication_failed(&self, user: &str) -> Ending {
+    pub(super) fn authentication_failed(&self, options: &ConnectOptions, rejection: &Rejection) -> Ending {
         if let Some(reason) = self.handle.outbound.ended() {
             // It was closed while it waited, so its credentials were never checked.
             return Ending::silently(reason);
         }
         let label = self.handle.label();
-        let user = if user.is_empty() { String::new() } else { format!(" - User {user:?}") };
-        tracing::warn!("{label} - authentication error{user}");
+        let user = match (&options.user, &options.nkey) {
+            (user, _) if !user.is_empty() => format!(" - User {user:?}"),
+            // Anything else in this field may be a seed.
+            (_, nkey) if nkey.starts_with('U') => format!(" - Nkey {nkey:?}"),
+            _ => String::new(),
+        };
+        let cause =
+            if *rejection == Rejection::Credentials { String::new() } else { format!(": {rejection}") };
+        tracing::warn!("{label} - authentication error{user}{cause}");
         Ending::unauthorized()
     }
 
@@ -350,7 +357,8 @@ impl Session {
         self.permit = place;
         self.throttle = self.sessions.rate_limits().of(&identity.account, &identity.user);
         self.throttle_slice = self.throttle.slice();
-        let limits = self.limits.of(&identity.account);
+        let limits = self.limits.of(&identity.account).within(identity.limits);
+        self.handle.identity.store(Some(Arc::new(identity.clone())));
         self.max_subscriptions = limits.max_subscriptions;
         if let Some(max) = limits.max_payload {
             self.parser.set_max_payload(usize::try_from(max).unwrap_or(usize::MAX));

@@ -9,8 +9,8 @@ use levee_broker_core::permission::Permissions;
 use levee_protocol::wire::parse::Limits;
 use levee_protocol::wire::quoted;
 
-use crate::auth::users::Identity;
-use crate::frontend::nats::registry::PreviousAuth;
+use crate::auth::{Identity, Rejection};
+use crate::frontend::nats::authenticate::{self, PreviousAuth};
 use crate::frontend::nats::{Ending, Session};
 use crate::router::Subscription;
 use crate::router::closing::CloseReason;
@@ -42,12 +42,12 @@ impl Session {
         }
         let identity = if self.connected {
             let known = PreviousAuth { before: &self.listener, user: &self.client.user };
-            self.sessions.identify(&listener, Some(known), &self.options, &self.handle).await
+            authenticate::identify(&listener, Some(known), &self.options, &self.handle).await
         } else {
-            listener.guest(&self.handle)
+            listener.guest(&self.handle).ok_or(Rejection::Credentials)
         };
         self.listener = listener;
-        let Some(identity) = identity else { return Err(self.reauthentication_failed()) };
+        let identity = identity.map_err(|rejection| self.reauthentication_failed(&rejection))?;
         if identity.account != self.client.account {
             return Err(Ending::silently(CloseReason::ClientClosed));
         }
@@ -57,10 +57,10 @@ impl Session {
     }
 
     /// Closes a client that failed reauthorization. A removed user gets no error until it reconnects.
-    fn reauthentication_failed(&self) -> Ending {
+    fn reauthentication_failed(&self, rejection: &Rejection) -> Ending {
         let user = &self.options.user;
         if user.is_empty() || self.listener.authenticator.has_user(user) {
-            self.authentication_failed(user)
+            self.authentication_failed(&self.options, rejection)
         } else {
             Ending::silently(CloseReason::ClientClosed)
         }

@@ -11,14 +11,14 @@ use arc_swap::ArcSwap;
 use foldhash::HashMap;
 use levee_protocol::ids::AccountName;
 use levee_protocol::time::Timestamp;
-use levee_protocol::wire::{ConnectOptions, ServerInfo, encode};
+use levee_protocol::wire::{ServerInfo, encode};
 use parking_lot::{Mutex, RwLock};
 use serde_json::{Value, json};
 
 use crate::auth::hashing::Hashing;
 use crate::auth::rate_limits::RateLimits;
-use crate::auth::users::{AuthConfig, Credentials, Identity};
-use crate::auth::{Authenticator, QuickCheck};
+use crate::auth::users::AuthConfig;
+use crate::auth::{Authenticator, nkey};
 use crate::config::connection_limits::SessionLimits;
 use crate::frontend::nats::listener_config::ListenerConfig;
 use crate::frontend::nats::quota::ConnectionQuota;
@@ -53,12 +53,6 @@ pub struct Sessions {
     stalls: AtomicU64,
     lame_duck: AtomicBool,
     tasks: tasks::Scope,
-}
-
-/// The user as which a client authenticated, and the listener settings at that time.
-pub(crate) struct PreviousAuth<'a> {
-    pub(crate) before: &'a ListenerConfig,
-    pub(crate) user: &'a str,
 }
 
 #[derive(Default)]
@@ -171,7 +165,11 @@ impl Sessions {
     /// The initial INFO line for a client.
     pub(crate) fn hello(&self, handle: &SessionHandle) -> Vec<u8> {
         let mut hello = Vec::with_capacity(512);
-        encode::info(&mut hello, &self.info_for(handle));
+        let mut info = self.info_for(handle);
+        if self.listener_of(handle).authenticator.config().needs_nonce() {
+            info.nonce.clone_from(handle.nonce.get_or_init(nkey::nonce));
+        }
+        encode::info(&mut hello, &info);
         hello
     }
 
@@ -455,47 +453,6 @@ impl Sessions {
         &self.router
     }
 
-    /// Verifies the credentials of a CONNECT. Hashes are checked on a blocking thread, with limited
-    /// concurrency, and not for a client that was closed while it waited. The check is skipped for a `known`
-    /// client whose secret is unchanged, and for any secret that was verified before. An already admitted
-    /// client keeps receiving messages meanwhile, so it is closed if it gets no permit within the
-    /// authentication timeout.
-    pub(crate) async fn identify(
-        &self,
-        listener: &ListenerConfig,
-        known: Option<PreviousAuth<'_>>,
-        options: &ConnectOptions,
-        handle: &SessionHandle,
-    ) -> Option<Identity> {
-        let authenticator = &listener.authenticator;
-        let given = Credentials { user: &options.user, password: &options.pass, token: &options.auth_token };
-        let given = handle.websocket().map_or(given, |websocket| websocket.cookies.complete(given));
-        let given = authenticator.with_cert_user(given, handle.certificate())?;
-        if let QuickCheck::Decided(identity) = authenticator.check_quickly(given) {
-            return identity;
-        }
-        let is_admitted = known.is_some() || !handle.subscriber.subscriptions.lock().is_empty();
-        if let Some(PreviousAuth { before, user }) = known
-            && let Some(identity) = authenticator.check_unchanged(&before.authenticator, user, given)
-        {
-            return Some(identity);
-        }
-        // A client that awaits the response to its CONNECT would mistake a PING for it.
-        handle.liveness.next_ping.store(u64::MAX, Ordering::Relaxed);
-        let timeout = if is_admitted { listener.auth_timeout } else { Duration::MAX };
-        let Ok(permit) = tokio::time::timeout(timeout, authenticator.hashing_permit()).await else {
-            // The secret may be right, and a client that receives a violation may not reconnect.
-            handle.outbound.end(CloseReason::AuthenticationTimeout, &[]);
-            return None;
-        };
-        if handle.outbound.ended().is_some() {
-            return None;
-        }
-        let identity = authenticator.check_hash(given, permit).await;
-        handle.liveness.next_ping.store(clock::ticks() + until_first_ping(listener), Ordering::Relaxed);
-        identity
-    }
-
     /// The current settings of a client's listener.
     pub(crate) fn listener_of(&self, handle: &SessionHandle) -> Arc<ListenerConfig> {
         handle.websocket().map_or(&self.listener, |websocket| &*websocket.listener).load_full()
@@ -505,7 +462,8 @@ impl Sessions {
         let mut info = self.info.read().clone();
         info.client_id = handle.cid;
         info.client_ip = handle.remote.ip().to_canonical().to_string();
-        if let Some(max) = self.limits.load().of(&handle.client().account).max_payload {
+        let of_user = handle.identity.load().as_ref().map(|identity| identity.limits).unwrap_or_default();
+        if let Some(max) = self.limits.load().of(&handle.client().account).within(of_user).max_payload {
             info.max_payload = info.max_payload.min(max);
         }
         self.listener_of(handle).adapt_info(&mut info);
@@ -607,14 +565,25 @@ async fn keep_alive(sessions: std::sync::Weak<Sessions>, interval: Duration) {
         let Some(sessions) = sessions.upgrade() else { return };
         let now = clock::ticks();
         COARSE_TICKS.store(now, Ordering::Relaxed);
+        let time = sessions.now();
         for handle in sessions.handles() {
+            close_if_expired(&handle, time);
             sessions.check_liveness(&handle, now);
         }
     }
 }
 
+fn close_if_expired(handle: &SessionHandle, now: Timestamp) {
+    let expires = handle.identity.load().as_ref().and_then(|identity| identity.expires);
+    if let Some(expiry) = expires.filter(|expiry| expiry.at <= now && handle.outbound.ended().is_none()) {
+        let rejection = expiry.rejection();
+        tracing::info!("{} - closing the connection: {rejection}", handle.label());
+        close_with(handle, (&rejection).into(), rejection.error_text().unwrap_or_default());
+    }
+}
+
 /// The delay until the first PING, in nanoseconds, with jitter.
-fn until_first_ping(listener: &ListenerConfig) -> u64 {
+pub(super) fn until_first_ping(listener: &ListenerConfig) -> u64 {
     let first_ping = listener.ping_interval.min(FIRST_PING);
     let jitter = first_ping.mul_f64(Rng::new().below(1000) as f64 / 5000.0);
     nanos(first_ping + jitter)

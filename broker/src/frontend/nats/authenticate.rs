@@ -1,0 +1,86 @@
+//! Passes the credentials of a CONNECT to the port's authenticator.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use levee_protocol::wire::ConnectOptions;
+
+use crate::auth::{ClientDetails, ConnectionType, Credentials, Identity, QuickCheck, Rejection, TlsDetails};
+use crate::frontend::nats::registry::until_first_ping;
+use crate::frontend::nats::{ListenerConfig, SessionHandle};
+use crate::router::closing::CloseReason;
+use crate::runtime::clock;
+
+/// The user as which a client authenticated, and the listener settings at that time.
+pub(super) struct PreviousAuth<'a> {
+    pub(super) before: &'a ListenerConfig,
+    pub(super) user: &'a str,
+}
+
+/// Verifies the credentials of a CONNECT. Hashes are checked on a blocking thread, with limited concurrency, and not for
+/// a client that was closed while it waited. The check is skipped for a `known` client whose secret is unchanged, and
+/// for any secret that was verified before. An already admitted client keeps receiving messages meanwhile, so it is
+/// closed if it gets no permit within the authentication timeout.
+pub(super) async fn identify(
+    listener: &ListenerConfig,
+    known: Option<PreviousAuth<'_>>,
+    options: &ConnectOptions,
+    handle: &SessionHandle,
+) -> Result<Identity, Rejection> {
+    let authenticator = &listener.authenticator;
+    let given = credentials(options, handle);
+    let given = authenticator.with_cert_user(given, handle.certificate()).ok_or(Rejection::Credentials)?;
+    if let QuickCheck::Decided(outcome) = authenticator.check_quickly(given) {
+        return outcome;
+    }
+    let is_admitted = known.is_some() || !handle.subscriber.subscriptions.lock().is_empty();
+    if let Some(PreviousAuth { before, user }) = known
+        && let Some(identity) = authenticator.check_unchanged(&before.authenticator, user, given)
+    {
+        return Ok(identity);
+    }
+    // A client that awaits the response to its CONNECT would mistake a PING for it.
+    handle.liveness.next_ping.store(u64::MAX, Ordering::Relaxed);
+    let timeout = if is_admitted { listener.auth_timeout } else { Duration::MAX };
+    let Ok(permit) = tokio::time::timeout(timeout, authenticator.hashing_permit()).await else {
+        // The secret may be right, and a client that receives a violation may not reconnect.
+        handle.outbound.end(CloseReason::AuthenticationTimeout, &[]);
+        return Err(Rejection::Credentials);
+    };
+    if handle.outbound.ended().is_some() {
+        return Err(Rejection::Credentials);
+    }
+    let identity = authenticator.check_hash(given, permit).await;
+    handle.liveness.next_ping.store(clock::ticks() + until_first_ping(listener), Ordering::Relaxed);
+    identity.ok_or(Rejection::Credentials)
+}
+
+fn credentials<'a>(options: &'a ConnectOptions, handle: &'a SessionHandle) -> Credentials<'a> {
+    let websocket = handle.websocket();
+    let client = ClientDetails {
+        connection: if websocket.is_some() { ConnectionType::WebSocket } else { ConnectionType::Standard },
+        address: Some(handle.remote.ip().to_canonical()),
+        id: handle.cid,
+        name: &options.name,
+        lang: &options.lang,
+        version: &options.version,
+        protocol: options.protocol,
+        mqtt_id: "",
+        tls: handle.encryption().map(|tls| TlsDetails {
+            version: tls.version,
+            cipher_suite: &tls.cipher_suite,
+            certificates: &tls.certificates,
+        }),
+    };
+    let given = Credentials {
+        user: &options.user,
+        password: &options.pass,
+        token: &options.auth_token,
+        nkey: &options.nkey,
+        jwt: &options.jwt,
+        signature: &options.signature,
+        nonce: handle.nonce.get().map_or("", String::as_str),
+        client,
+    };
+    websocket.map_or(given, |websocket| websocket.cookies.complete(given))
+}

@@ -1,0 +1,4 @@
+//! Authentication by NKeys, JWTs and auth callout.
+
+mod login;
+mod nkey;
