@@ -6,6 +6,7 @@ mod election;
 mod error;
 mod group;
 mod machine;
+mod metrics;
 mod quiesce;
 mod rebuild;
 mod repair;

@@ -12,10 +12,14 @@ pub(crate) fn write_started() -> Instant {
 }
 
 pub(crate) fn write_finished(started: Instant, bytes: usize, durability: Durability) {
-    histogram!("levee_storage_write_seconds").record(started.elapsed().as_secs_f64());
+    let seconds = started.elapsed().as_secs_f64();
+    histogram!("levee_storage_write_seconds").record(seconds);
     counter!("levee_storage_written_bytes_total").increment(bytes as u64);
     match durability {
-        Durability::Synced => counter!("levee_storage_syncs_total").increment(1),
+        Durability::Synced => {
+            histogram!("levee_storage_fsync_seconds").record(seconds);
+            counter!("levee_storage_syncs_total").increment(1);
+        }
         Durability::Ordered => counter!("levee_storage_unsynced_writes_total").increment(1),
     }
 }

@@ -638,6 +638,10 @@ impl GroupCore {
             // The node may have lost and regained leadership between two updates.
             let other_term = known.raft_term != now.raft_term;
             lost = known.leading && (!now.leading || other_term);
+            // Term 0 is a replica that has just been created or opened.
+            if known.raft_term != 0 && now.raft_term > known.raft_term {
+                crate::metrics::election();
+            }
             let began = now.leading && (!known.leading || other_term);
             let now = Leadership { epoch: known.epoch + u64::from(began), ..now };
             if (known.leader, known.raft_term) != (now.leader, now.raft_term) {

@@ -18,9 +18,11 @@ use openraft::raft::ClientWriteResult;
 use openraft::raft::responder::Responder;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
 use crate::error::ProposeError;
 use crate::machine::Reply;
+use crate::metrics;
 use crate::types::TypeConfig;
 
 /// The outcome of a proposal: its log index and the machine's reply.
@@ -66,6 +68,7 @@ struct Tickets {
 struct Open {
     callback: ProposalCallback,
     stage: ProposalStage,
+    proposed_at: Instant,
 }
 
 /// The progress of a proposal.
@@ -82,10 +85,11 @@ enum ProposalStage {
 impl PendingProposals {
     /// Registers a proposal, and returns the responder for openraft and a ticket.
     pub(crate) fn register<T>(self: &Arc<Self>, then: ProposalCallback) -> (ProposalResponder<T>, u64) {
+        let open = Open { callback: then, stage: ProposalStage::Offered, proposed_at: Instant::now() };
         let mut tickets = self.0.lock();
         tickets.last += 1;
         let ticket = tickets.last;
-        tickets.open.insert(ticket, Open { callback: then, stage: ProposalStage::Offered });
+        tickets.open.insert(ticket, open);
         drop(tickets);
         (ProposalResponder { waiting: Some(Arc::clone(self)), ticket, result: PhantomData }, ticket)
     }
@@ -98,6 +102,7 @@ impl PendingProposals {
     /// Fails all pending proposals with "outcome unknown".
     pub(crate) fn release_all(&self, leader: Option<NodeId>) {
         let open = std::mem::take(&mut self.0.lock().open);
+        metrics::proposals_failed(open.len());
         for Open { callback: then, .. } in open.into_values() {
             then(Err(ProposeError::Unknown { leader }));
         }
@@ -129,7 +134,11 @@ impl PendingProposals {
     /// Resolves a proposal if it is still pending.
     pub(crate) fn resolve(&self, ticket: u64, outcome: Outcome) {
         let open = self.0.lock().open.remove(&ticket);
-        if let Some(Open { callback: then, .. }) = open {
+        if let Some(Open { callback: then, proposed_at, .. }) = open {
+            match outcome {
+                Ok(_) => metrics::committed(proposed_at),
+                Err(_) => metrics::proposals_failed(1),
+            }
             then(outcome);
         }
     }

@@ -261,6 +261,7 @@ impl GroupCore {
     }
 
     async fn resume(self: &Arc<Self>) {
+        crate::metrics::resumed();
         let Err(error) = self.open(Opening::Resumed).await else { return };
         if *self.stopping.borrow() == Stopping::No {
             tracing::error!(group = %self.id, "failed to resume quiesced group; it is unavailable on this server: {error}");
