@@ -35,6 +35,8 @@ pub enum Forward {
     SiteRelay = 40,
     /// An operator's step-down hands a group to the receiver, which is to keep it. Feature level 2.
     LeaderPinned = 50,
+    /// A `$SYS.REQ` request from outside the system account, which every node answers. Feature level 2.
+    SystemRequest = 90,
 }
 
 /// RPCs, sent with [`Peers::call`](super::Peers::call). Each has one implementation of [`Rpc`](super::rpc::Rpc).
@@ -104,4 +106,6 @@ pub enum Call {
     Resources = 80,
     /// The state of a trigger, from the event gateway of its stream's leader.
     TriggerStatus = 81,
+    /// Answered at once, to measure the round trip. Feature level 2.
+    Echo = 90,
 }

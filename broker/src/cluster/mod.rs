@@ -22,6 +22,7 @@
 //! | `tls` | mutual TLS between nodes, and which certificates belong to this cluster |
 //! | `binding` | which node the holder of a certificate may act as |
 //! | `connect` | opens connections for links and Raft |
+//! | `round_trip` | the round-trip time to each peer |
 //! | `clock_skew` | clock skew detection |
 
 mod binding;
@@ -36,6 +37,7 @@ pub mod kinds;
 mod levels;
 mod outgoing;
 mod receive;
+mod round_trip;
 mod routes;
 pub mod rpc;
 mod service;
@@ -252,6 +254,7 @@ struct Peer {
     subscriptions: usize,
     /// The credentials that it accepted.
     credentials: Option<PeerCredentials>,
+    round_trip: Option<Duration>,
 }
 
 impl Peer {
@@ -632,6 +635,7 @@ impl Peers {
             is_configured: false,
             subscriptions: 0,
             credentials: None,
+            round_trip: None,
         });
         if let Some(address) = address {
             peer.is_configured = self.is_configured(&address);
