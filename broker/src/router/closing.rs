@@ -47,6 +47,8 @@ pub enum CloseReason {
     NoRespondersRequiresHeaders,
     /// Required TLS is missing, or the handshake found no common parameters.
     TlsHandshakeFailure,
+    /// An operator closed it with a system request.
+    Kicked,
 }
 
 impl CloseReason {
@@ -75,6 +77,7 @@ impl CloseReason {
             Self::MessageHeaderViolation => "Message Header Violation",
             Self::NoRespondersRequiresHeaders => "No Responders Requires Headers",
             Self::TlsHandshakeFailure => "TLS Handshake Failure",
+            Self::Kicked => "Kicked",
         }
     }
 
@@ -89,6 +92,7 @@ impl CloseReason {
             | Self::AuthenticationFailure
             | Self::AuthenticationExpired
             | Self::Revocation
+            | Self::Kicked
             | Self::SlowConsumerPendingBytes
             | Self::SlowConsumerWriteDeadline
             | Self::MaximumConnectionsExceeded

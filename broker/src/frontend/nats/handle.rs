@@ -38,6 +38,10 @@ pub struct SessionHandle {
     pub(crate) nonce: OnceLock<String>,
     /// Set once the client is in an account.
     pub(crate) identity: ArcSwapOption<Identity>,
+    /// Whether its connect event was reported, so that a disconnect event must follow.
+    pub(crate) is_announced: AtomicBool,
+    /// The user as which it failed to authenticate.
+    pub(crate) refused_user: OnceLock<String>,
     encryption: OnceLock<Arc<Encryption>>,
     websocket: OnceLock<WebSocketInfo>,
     received: [AtomicU64; 2],
@@ -86,6 +90,8 @@ impl SessionHandle {
             takes_info: AtomicBool::new(false),
             nonce: OnceLock::new(),
             identity: ArcSwapOption::empty(),
+            is_announced: AtomicBool::new(false),
+            refused_user: OnceLock::new(),
             encryption: OnceLock::new(),
             websocket: OnceLock::new(),
             received: [AtomicU64::new(0), AtomicU64::new(0)],

@@ -11,6 +11,7 @@
 //! | [`handle`] | the shared part of a session |
 //! | [`quota`] | connection quotas of accounts |
 //! | [`registry`] | all sessions of the node: admission, keep-alive, lame duck, listings |
+//! | [`observer`] | connection events, and system requests about one client |
 //! | [`listener_config`] | the settings of each client listener |
 //! | [`reauthorize`], [`reload_signal`] | applies a configuration reload to connected clients |
 //!
@@ -21,6 +22,7 @@ mod authenticate;
 pub mod handle;
 pub mod listener_config;
 mod message_trace;
+mod observer;
 mod ops;
 pub mod quota;
 mod reauthorize;
@@ -45,6 +47,7 @@ use tokio::time::Sleep;
 
 pub use handle::{ConnectionView, Encryption, SessionHandle, SubscriptionView};
 pub use listener_config::{ListenerConfig, WebSocketPort};
+pub use observer::{ClientControlError, ConnectionObserver};
 pub use registry::{Sessions, Totals};
 
 use crate::auth::rate_limits::Throttle;

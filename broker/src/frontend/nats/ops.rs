@@ -272,6 +272,7 @@ impl Session {
             self.sessions.router().invalidate_routes();
         }
         self.publisher.clear_routes();
+        self.sessions.announce_connect(&self.handle);
         self.ok();
         self.publisher.stage.flush_own();
         Ok(())
@@ -309,6 +310,8 @@ impl Session {
             // It was closed while it waited, so its credentials were never checked.
             return Ending::silently(reason);
         }
+        let claimed = if options.user.is_empty() { &options.nkey } else { &options.user };
+        self.handle.refused_user.get_or_init(|| claimed.clone());
         let label = self.handle.label();
         let user = match (&options.user, &options.nkey) {
             (user, _) if !user.is_empty() => format!(" - User {user:?}"),

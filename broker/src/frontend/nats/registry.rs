@@ -3,8 +3,8 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
@@ -21,6 +21,7 @@ use crate::auth::users::AuthConfig;
 use crate::auth::{Authenticator, nkey};
 use crate::config::connection_limits::SessionLimits;
 use crate::frontend::nats::listener_config::ListenerConfig;
+use crate::frontend::nats::observer::ConnectionObserver;
 use crate::frontend::nats::quota::ConnectionQuota;
 use crate::frontend::nats::{ConnectionView, Session, SessionHandle, SubscriptionView, user_info};
 use crate::net::tcp::{self, ReadHalf, TcpStream, WriteHalf};
@@ -52,6 +53,7 @@ pub struct Sessions {
     stale_connections: AtomicU64,
     stalls: AtomicU64,
     lame_duck: AtomicBool,
+    pub(super) observer: OnceLock<Weak<dyn ConnectionObserver>>,
     tasks: tasks::Scope,
 }
 
@@ -121,6 +123,7 @@ impl Sessions {
             stale_connections: AtomicU64::new(0),
             stalls: AtomicU64::new(0),
             lame_duck: AtomicBool::new(false),
+            observer: OnceLock::new(),
             tasks: tasks::Scope::default(),
         });
         user_info::register(&sessions);
@@ -306,7 +309,7 @@ impl Sessions {
     }
 
     /// This server, as it identifies itself in responses and events.
-    pub(super) fn server_summary(&self) -> Value {
+    pub(crate) fn server_summary(&self) -> Value {
         let info = self.info();
         let mut server = json!({
             "name": info.server_name,
@@ -494,13 +497,19 @@ impl Sessions {
         while closed.recent.len() >= kept {
             closed.recent.pop_front();
         }
-        closed.recent.push_back(view);
+        closed.recent.push_back(view.clone());
         drop(closed);
+        self.announce_close(handle, &view, reason);
         if reason.is_slow_consumer() {
             self.slow_consumers.fetch_add(1, Ordering::Relaxed);
             tracing::warn!("{} - {}", handle.label(), reason.text());
         }
         tracing::debug!("{} - Client connection closed: {}", handle.label(), reason.text());
+    }
+
+    /// The open connection with this number.
+    pub(super) fn handle(&self, cid: u64) -> Option<Arc<SessionHandle>> {
+        self.alive.read().get(&cid).cloned()
     }
 
     fn handles(&self) -> Vec<Arc<SessionHandle>> {
@@ -557,7 +566,7 @@ impl Sessions {
     }
 }
 
-async fn keep_alive(sessions: std::sync::Weak<Sessions>, interval: Duration) {
+async fn keep_alive(sessions: Weak<Sessions>, interval: Duration) {
     let mut ticker = tokio::time::interval(interval);
     ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
