@@ -40,6 +40,7 @@ use crate::frontend::{self, Frontend, settings};
 use crate::jetstream::meta::membership::Leaving;
 use crate::jetstream::proxy::Proxy;
 use crate::jetstream::{JetStream, readiness};
+use crate::monitor::system::System;
 use crate::monitor::{Monitor, http};
 use crate::router::{Router, peer_frames};
 use crate::runtime::clock::Clock;
@@ -101,6 +102,7 @@ pub struct Node {
     jetstream: Option<Arc<JetStream>>,
     /// On a cluster node without JetStream.
     proxy: Option<Arc<Proxy>>,
+    system: Arc<System>,
     accept_gate: AcceptGate,
     stop: tasks::Stop,
     leaving: Arc<Leaving>,
@@ -191,6 +193,7 @@ impl Node {
         let transport =
             GrpcTransport::new(node, peer_frames::FORMAT, String::new(), addresses_of_peers, memory);
         if let Some(listener) = listeners.cluster {
+            tasks.spawn("round trips", peers.measure_round_trips());
             cluster_port::serve(listener, route_tls, &active_config, &peers, &transport, &tasks);
         }
 
@@ -232,26 +235,28 @@ impl Node {
             tasks.spawn("certificates", Arc::clone(keyring).watch_files(keyring::POLL_INTERVAL));
         }
         let accept_gate = AcceptGate::default();
+        let monitor = Arc::new(Monitor {
+            id: server_id.clone(),
+            name: name.clone(),
+            active_config: Arc::clone(&active_config),
+            addresses: addresses.clone(),
+            keyring: keyring.clone(),
+            websocket_keyring: websocket_keyring.clone(),
+            max_storage,
+            accept_gate: accept_gate.clone(),
+            started,
+            clock: clock.clone(),
+            sessions: Arc::clone(&sessions),
+            peers: Arc::clone(&peers),
+            jetstream: jetstream.clone(),
+        });
+        let reports = http::Monitoring::new(Arc::<Monitor>::clone(&monitor));
+        let system = System::start(monitor, Arc::clone(&reports), &tasks);
         if let Some(listener) = listeners.monitoring {
-            let monitor = Monitor {
-                id: server_id.clone(),
-                name: name.clone(),
-                active_config: Arc::clone(&active_config),
-                addresses: addresses.clone(),
-                keyring: keyring.clone(),
-                websocket_keyring: websocket_keyring.clone(),
-                max_storage,
-                accept_gate: accept_gate.clone(),
-                started,
-                clock: clock.clone(),
-                sessions: Arc::clone(&sessions),
-                peers: Arc::clone(&peers),
-                jetstream: jetstream.clone(),
-            };
             let (stopped, keyring) = (stop.clone(), keyring.clone().filter(|_| config.https.is_some()));
             tasks.spawn("monitoring", async move {
                 let until = async move { stopped.stopped().await };
-                if let Err(error) = http::serve(listener, keyring, Arc::new(monitor), until).await {
+                if let Err(error) = http::serve(listener, keyring, reports, until).await {
                     tracing::error!("monitoring stopped: {error}");
                 }
             });
@@ -287,6 +292,7 @@ impl Node {
             peers,
             jetstream,
             proxy,
+            system,
             accept_gate,
             stop,
             leaving,
@@ -315,6 +321,7 @@ impl Node {
     /// Stops accepting clients, transfers leadership, and gradually moves clients to other servers.
     pub async fn lame_duck(&self) {
         tracing::info!("Entering lame duck mode, stop accepting new clients");
+        self.system.announce_lame_duck();
         self.accept_gate.close();
         // Other nodes stop advertising it to their clients.
         self.peers.set_client_urls(Vec::new());
@@ -331,6 +338,7 @@ impl Node {
     /// Transfers leadership, closes clients, and checkpoints in-memory state.
     pub async fn stop(&self) {
         tracing::info!("Initiating Shutdown...");
+        self.system.announce_shutdown();
         self.accept_gate.close();
         if let Some(jetstream) = &self.jetstream {
             // A group that takes too long recovers from its log at the next start.

@@ -193,11 +193,13 @@ async fn run_node(
             }
             _ = hangup.recv() => {
                 trapped("hangup");
-                if let Err(error) = reload(&node, files, logging, read) {
-                    for problem in format!("{error:#}").lines() {
-                        tracing::error!("Failed to reload server configuration: {problem}");
-                    }
-                }
+                log_failure(&reload(&node, files, logging, read));
+            }
+            request = node.reload_requested() => {
+                tracing::info!("Reloading the configuration on a system request");
+                let outcome = reload(&node, files, logging, read);
+                log_failure(&outcome);
+                request.respond(outcome.map_err(|error| format!("{error:#}")));
             }
             _ = reopen.recv() => {
                 trapped("user defined signal 1");
@@ -230,6 +232,14 @@ fn reload(node: &Node, files: Files, logging: &Logging, read: Read<'_>) -> anyho
     }
     reload.apply();
     Ok(())
+}
+
+fn log_failure(reloaded: &anyhow::Result<()>) {
+    if let Err(error) = reloaded {
+        for problem in format!("{error:#}").lines() {
+            tracing::error!("Failed to reload server configuration: {problem}");
+        }
+    }
 }
 
 /// Waits for the end of lame duck mode, or for SIGINT. SIGTERM is ignored: systemd and the kubelet send it as

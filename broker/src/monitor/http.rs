@@ -7,9 +7,14 @@
 mod accountz;
 mod connz;
 mod healthz;
+mod ipqueuesz;
 mod jsz;
+mod leafz;
 mod process;
+mod raftz;
+mod report;
 mod routez;
+mod statsz;
 mod subsz;
 mod varz;
 
@@ -31,13 +36,15 @@ use levee_protocol::api::{PeerInfo, StorageType};
 use levee_protocol::ids::AccountName;
 use levee_protocol::time::Timestamp;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde_json::Value;
 
+pub(crate) use self::report::{Report, ReportError};
 use crate::auth::keyring::Keyring;
 use crate::config::{Config, Listen};
 use crate::frontend::nats::{Encryption, SubscriptionView, Totals};
 use crate::jetstream::ApiCalls;
 use crate::jetstream::stream::health::{HealthProblem, HealthQuery};
+use crate::monitor::groups::{GroupFacts, QueueFacts};
 use crate::monitor::http_port::{HttpPort, track_request};
 use crate::net::admission::Slot;
 use crate::net::tcp::TcpListener;
@@ -62,6 +69,10 @@ pub trait MonitoringSource: Send + Sync + 'static {
     fn subscriptions(&self) -> Vec<SubscriptionView>;
     /// JetStream state at the requested level of detail. `None` if JetStream is disabled.
     fn jetstream(&self, detail: StreamDetail) -> Option<JetStreamFacts>;
+    /// The Raft groups with a replica here, in any order.
+    fn groups(&self) -> Vec<GroupFacts>;
+    /// Internal queues, in any order.
+    fn queues(&self) -> Vec<QueueFacts>;
     /// Whether clients are accepted: not before their streams are available, and not in lame duck mode.
     fn accepts_clients(&self) -> bool;
     /// The problems found by the requested health check; empty if healthy.
@@ -202,6 +213,8 @@ pub struct RouteFacts {
     pub start: Timestamp,
     /// When it last carried something.
     pub last_activity: Timestamp,
+    /// The last measured round trip.
+    pub rtt: Option<Duration>,
     /// Bytes waiting to be sent.
     pub pending_bytes: u64,
     /// Messages in.
@@ -265,6 +278,8 @@ pub struct MetaFacts {
     pub cluster: String,
     /// Name of the leader, if there is one.
     pub leader: Option<String>,
+    /// The leader's peer id.
+    pub leader_id: Option<String>,
     /// The other nodes. Only the leader knows their status.
     pub replicas: Vec<PeerInfo>,
     /// The number of voters and learners.
@@ -273,6 +288,8 @@ pub struct MetaFacts {
     pub voters: Vec<String>,
     /// Entries committed and not yet applied here.
     pub pending: u64,
+    /// Entries applied here since the last checkpoint.
+    pub since_checkpoint: u64,
 }
 
 /// A stream with a local replica. The API documents are empty unless requested.
@@ -311,13 +328,20 @@ pub struct StreamFacts {
 }
 
 /// Query parameters. Those with an empty value are ignored.
-#[derive(Deserialize)]
+#[derive(Default, Deserialize)]
 #[serde(from = "HashMap<String, String>")]
-struct Parameters(HashMap<String, String>);
+pub(crate) struct Parameters(HashMap<String, String>);
 
 impl Parameters {
     fn get(&self, name: &str) -> Option<&String> {
         self.0.get(name)
+    }
+
+    /// Sets a parameter, unless the value is empty.
+    pub(crate) fn set(&mut self, name: &str, value: &str) {
+        if !value.is_empty() {
+            self.0.insert(name.to_owned(), value.to_owned());
+        }
     }
 }
 
@@ -328,8 +352,8 @@ impl From<HashMap<String, String>> for Parameters {
     }
 }
 
-/// State shared by the handlers.
-struct Monitoring {
+/// The state from which reports are built, shared by the monitoring port and the system account.
+pub struct Monitoring {
     source: Arc<dyn MonitoringSource>,
     process: process::Process,
     /// Requests by path, as `/varz` shows them.
@@ -337,6 +361,14 @@ struct Monitoring {
 }
 
 impl Monitoring {
+    /// Reports on `source`.
+    #[must_use]
+    pub fn new(source: Arc<dyn MonitoringSource>) -> Arc<Self> {
+        let paths = PATHS.iter().map(|(path, _)| *path).chain(["/"]);
+        let requests = paths.map(|path| (path, AtomicU64::new(0))).collect();
+        Arc::new(Self { source, process: process::Process::default(), requests })
+    }
+
     fn count(&self, path: &str) {
         if let Some(count) = self.requests.get(path) {
             count.fetch_add(1, Ordering::Relaxed);
@@ -355,27 +387,28 @@ const PATHS: &[(&str, &str)] = &[
     ("/routez", "Routes"),
     ("/gatewayz", "Gateways"),
     ("/leafz", "Leafnodes"),
+    ("/raftz", "Raft Groups"),
+    ("/ipqueuesz", "Queues"),
     ("/healthz", "Health Probe"),
     ("/metrics", "Prometheus"),
 ];
 
 /// All monitoring routes below `base_path`, for the caller to serve.
-pub fn router(source: Arc<dyn MonitoringSource>, base_path: &str) -> Router {
-    let requests = PATHS.iter().map(|(path, _)| (*path, AtomicU64::new(0))).chain([("/", AtomicU64::new(0))]);
-    let monitoring =
-        Arc::new(Monitoring { source, process: process::Process::default(), requests: requests.collect() });
+pub fn router(monitoring: Arc<Monitoring>, base_path: &str) -> Router {
     let routes = Router::new()
         .route("/", get(index))
-        .route("/varz", get(varz))
-        .route("/connz", document_route("/connz", connz::document))
-        .route("/routez", get(routez))
-        .route("/subsz", document_route("/subsz", subsz::document))
-        .route("/subscriptionsz", document_route("/subsz", subsz::document))
-        .route("/jsz", document_route("/jsz", jsz::document))
-        .route("/accountz", document_route("/accountz", accountz::document))
-        .route("/accstatz", document_route("/accstatz", accountz::statistics))
-        .route("/gatewayz", get(gatewayz))
-        .route("/leafz", get(leafz))
+        .route("/varz", report_route("/varz", Report::Varz))
+        .route("/connz", report_route("/connz", Report::Connz))
+        .route("/routez", report_route("/routez", Report::Routez))
+        .route("/subsz", report_route("/subsz", Report::Subsz))
+        .route("/subscriptionsz", report_route("/subsz", Report::Subsz))
+        .route("/jsz", report_route("/jsz", Report::Jsz))
+        .route("/accountz", report_route("/accountz", Report::Accountz))
+        .route("/accstatz", report_route("/accstatz", Report::Accstatz))
+        .route("/gatewayz", report_route("/gatewayz", Report::Gatewayz))
+        .route("/leafz", report_route("/leafz", Report::Leafz))
+        .route("/raftz", report_route("/raftz", Report::Raftz))
+        .route("/ipqueuesz", report_route("/ipqueuesz", Report::Ipqueuesz))
         .route("/healthz", get(healthz))
         .route("/metrics", get(metrics))
         .with_state(monitoring);
@@ -412,25 +445,25 @@ async fn redirect_repeated_slashes(request: Request<Body>) -> Response {
 pub async fn serve(
     listener: TcpListener,
     keyring: Option<Arc<Keyring>>,
-    source: Arc<dyn MonitoringSource>,
+    monitoring: Arc<Monitoring>,
     stop: impl Future<Output = ()> + Send + 'static,
 ) -> std::io::Result<()> {
     match keyring {
-        Some(keyring) => serve_on(HttpPort::encrypted(listener, keyring)?, source, stop).await,
-        None => serve_on(HttpPort::plain(listener)?, source, stop).await,
+        Some(keyring) => serve_on(HttpPort::encrypted(listener, keyring)?, monitoring, stop).await,
+        None => serve_on(HttpPort::plain(listener)?, monitoring, stop).await,
     }
 }
 
 async fn serve_on<L: Listener<Addr = SocketAddr>>(
     listener: L,
-    source: Arc<dyn MonitoringSource>,
+    monitoring: Arc<Monitoring>,
     stop: impl Future<Output = ()> + Send + 'static,
 ) -> std::io::Result<()>
 where
     Slot: for<'a> Connected<IncomingStream<'a, L>>,
 {
-    let base_path = source.server().config.http_base_path.clone();
-    let router = router(source, &base_path).layer(axum::middleware::from_fn(track_request));
+    let base_path = monitoring.source.server().config.http_base_path.clone();
+    let router = router(monitoring, &base_path).layer(axum::middleware::from_fn(track_request));
     axum::serve(listener, router.into_make_service_with_connect_info::<Slot>())
         .with_graceful_shutdown(stop)
         .await
@@ -459,54 +492,17 @@ fn escape(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
 }
 
-/// A route that serves a document and counts requests under `path`. The document is built on a blocking
-/// thread: that is slow with a million subscriptions or thousands of streams, and details may require reads.
-fn document_route(
-    path: &'static str,
-    document: fn(&dyn MonitoringSource, &Parameters) -> Result<Value, String>,
-) -> MethodRouter<Arc<Monitoring>> {
+/// A route that serves a report and counts requests under `path`.
+fn report_route(path: &'static str, report: Report) -> MethodRouter<Arc<Monitoring>> {
     get(move |State(monitoring): State<Arc<Monitoring>>, Query(parameters): Query<Parameters>| async move {
         monitoring.count(path);
-        let made = tokio::task::spawn_blocking(move || {
-            respond(&parameters, document(monitoring.source.as_ref(), &parameters))
-        });
+        let made =
+            tokio::task::spawn_blocking(move || respond(&parameters, monitoring.report(report, &parameters)));
         let lost = |error: tokio::task::JoinError| {
             (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response()
         };
         made.await.unwrap_or_else(lost)
     })
-}
-
-async fn varz(State(monitoring): State<Arc<Monitoring>>, Query(parameters): Query<Parameters>) -> Response {
-    monitoring.count("/varz");
-    let requests = monitoring.requests.iter().map(|(path, count)| (*path, count.load(Ordering::Relaxed)));
-    let requests: BTreeMap<&str, u64> = requests.filter(|(_, count)| *count > 0).collect();
-    let document = varz::document(monitoring.source.as_ref(), &monitoring.process, &requests);
-    document_response(&parameters, StatusCode::OK, &document)
-}
-
-async fn routez(State(monitoring): State<Arc<Monitoring>>, Query(parameters): Query<Parameters>) -> Response {
-    monitoring.count("/routez");
-    document_response(&parameters, StatusCode::OK, &routez::document(monitoring.source.as_ref()))
-}
-
-/// There are no gateways, and the document says so as nats-server's does.
-async fn gatewayz(
-    State(monitoring): State<Arc<Monitoring>>,
-    Query(parameters): Query<Parameters>,
-) -> Response {
-    monitoring.count("/gatewayz");
-    let ServerFacts { id, now, .. } = monitoring.source.server();
-    let document = json!({ "server_id": id, "now": now, "outbound_gateways": {}, "inbound_gateways": {} });
-    document_response(&parameters, StatusCode::OK, &document)
-}
-
-/// There are no leaf nodes, and the document says so as nats-server's does.
-async fn leafz(State(monitoring): State<Arc<Monitoring>>, Query(parameters): Query<Parameters>) -> Response {
-    monitoring.count("/leafz");
-    let ServerFacts { id, now, .. } = monitoring.source.server();
-    let document = json!({ "server_id": id, "now": now, "leafnodes": 0, "leafs": [] });
-    document_response(&parameters, StatusCode::OK, &document)
 }
 
 async fn healthz(
@@ -527,10 +523,10 @@ async fn metrics(State(monitoring): State<Arc<Monitoring>>) -> Response {
 }
 
 /// Responds with the document, or with 400 and the error.
-fn respond(parameters: &Parameters, document: Result<impl Serialize, String>) -> Response {
+fn respond(parameters: &Parameters, document: Result<Value, ReportError>) -> Response {
     match document {
         Ok(document) => document_response(parameters, StatusCode::OK, &document),
-        Err(message) => (StatusCode::BAD_REQUEST, message).into_response(),
+        Err(error) => (StatusCode::BAD_REQUEST, error.to_string()).into_response(),
     }
 }
 

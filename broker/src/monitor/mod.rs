@@ -1,9 +1,11 @@
 //! The node's monitoring data, gathered from its components on request.
 
+pub mod groups;
 pub mod http;
 pub mod http_port;
 pub(crate) mod otlp;
 pub mod prometheus;
+pub mod system;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,8 +24,10 @@ use crate::config::{ActiveConfig, Addresses};
 use crate::frontend::listener::AcceptGate;
 use crate::frontend::nats::{ConnectionView, Sessions, SubscriptionView, Totals};
 use crate::jetstream::JetStream;
+use crate::jetstream::consumer::follower;
 use crate::jetstream::stream::health::{self, HealthProblem, HealthQuery};
 use crate::jetstream::stream::{Replica, members};
+use crate::monitor::groups::{GroupFacts, QueueFacts, entries_between};
 use crate::monitor::http::{
     ConnectionFacts, JetStreamFacts, MetaFacts, MonitoringSource, RouteFacts, ServerFacts, StreamDetail,
     StreamFacts, TrafficFacts,
@@ -32,6 +36,8 @@ use crate::runtime::clock::{self, Clock};
 
 /// How long one request may spend counting consumers' pending messages. Prometheus waits ten seconds.
 const PENDING_SCAN_TIMEOUT: Duration = Duration::from_secs(3);
+/// The part of that time in which followers may count. The nats CLI waits 300 ms between the responses of servers.
+const FOLLOWER_SCAN_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// The components that monitoring reads from.
 pub struct Monitor {
@@ -154,6 +160,7 @@ impl MonitoringSource for Monitor {
                     port: port.parse().unwrap_or(0),
                     start: now.plus(Nanos(-connected_for)),
                     last_activity: now,
+                    rtt: self.peers.round_trip(peer.node),
                     pending_bytes: peer.pending_bytes as u64,
                     in_msgs: peer.received.msgs,
                     out_msgs: peer.sent.msgs,
@@ -184,9 +191,9 @@ impl MonitoringSource for Monitor {
             meta: meta_facts(jetstream),
             ..JetStreamFacts::default()
         };
-        let deadline = clock::monotonic() + PENDING_SCAN_TIMEOUT;
+        let started = clock::monotonic();
         for replica in jetstream.replicas().all() {
-            let stream = stream_facts(jetstream, &replica, detail, deadline);
+            let stream = stream_facts(jetstream, &replica, detail, started);
             let assignment = replica.assignment();
             let reserved = u64::try_from(assignment.config.max_bytes).unwrap_or(0);
             match assignment.config.storage {
@@ -203,6 +210,14 @@ impl MonitoringSource for Monitor {
             facts.streams.push(stream);
         }
         Some(facts)
+    }
+
+    fn groups(&self) -> Vec<GroupFacts> {
+        self.jetstream.as_deref().map_or_else(Vec::new, groups::groups)
+    }
+
+    fn queues(&self) -> Vec<QueueFacts> {
+        self.jetstream.as_deref().map_or_else(Vec::new, groups::queues)
     }
 
     fn accepts_clients(&self) -> bool {
@@ -268,10 +283,12 @@ fn meta_facts(jetstream: &JetStream) -> Option<MetaFacts> {
     Some(MetaFacts {
         cluster,
         leader: group.leader_seen().map(|leader| jetstream.nodes().name(leader)),
+        leader_id: group.leader_seen().map(members::peer_id),
         replicas: members::others(jetstream, group),
         size: status.voters.len() + status.learners.len(),
         voters,
-        pending: 0,
+        pending: entries_between(status.applied, status.committed),
+        since_checkpoint: entries_between(status.checkpointed, status.applied),
     })
 }
 
@@ -279,7 +296,7 @@ fn stream_facts(
     jetstream: &Arc<JetStream>,
     replica: &Arc<Replica>,
     detail: StreamDetail,
-    deadline: Instant,
+    started: Instant,
 ) -> StreamFacts {
     let assignment = replica.assignment();
     let (state, consumer_count) = replica.read(|machine, _| (machine.state(), machine.consumers().count()));
@@ -304,7 +321,7 @@ fn stream_facts(
     }
     let cluster = members::cluster_or_leader(jetstream, replica);
     let consumers = match detail {
-        StreamDetail::Consumers => consumers(jetstream, replica, &cluster, deadline),
+        StreamDetail::Consumers => consumers(jetstream, replica, &cluster, started),
         StreamDetail::Sums | StreamDetail::Stream => Vec::new(),
     };
     StreamFacts {
@@ -319,13 +336,13 @@ fn stream_facts(
     }
 }
 
-/// The consumers of a stream. A follower shows their replicated state, without the pending count. A leader
-/// omits those it can't describe by the deadline, because exporters would read a missing count as 0.
+/// The consumers of a stream. A follower shows their replicated state, and omits a pending count that takes too
+/// long. A leader omits the whole consumer then, because exporters would read a missing count as 0.
 fn consumers(
     jetstream: &Arc<JetStream>,
     replica: &Arc<Replica>,
     cluster: &ClusterInfo,
-    deadline: Instant,
+    started: Instant,
 ) -> Vec<Value> {
     let (leader, assignment) = (replica.leader(), replica.assignment());
     let cluster = jetstream.identity().has_cluster_name().then_some(cluster);
@@ -333,7 +350,7 @@ fn consumers(
         replica.read(|machine, _| machine.consumers().map(|(name, _)| name.clone()).collect());
     let shown = names.iter().filter_map(|name| {
         let driver = leader.as_ref().and_then(|leader| leader.driver(name));
-        let told = driver.and_then(|driver| driver.info_by(replica, Some(deadline)));
+        let told = driver.and_then(|driver| driver.info_by(replica, Some(started + PENDING_SCAN_TIMEOUT)));
         if let Some(info) = told {
             return Some(json!(ConsumerInfo { cluster: cluster.cloned(), ..info }));
         }
@@ -343,8 +360,13 @@ fn consumers(
         let (stream, now) = (&assignment.config.name, jetstream.clock().now());
         let info =
             replica.read(|machine, _| machine.consumer(name).map(|ledger| ledger.info(stream, now)))?;
-        let mut shown = json!(ConsumerInfo { cluster: cluster.cloned(), ..info });
-        shown.as_object_mut().map(|fields| fields.remove("num_pending"));
+        let (permits, deadline) = (&jetstream.permits().scans, started + FOLLOWER_SCAN_TIMEOUT);
+        let pending = follower::num_pending(permits, &**replica, name, now, deadline);
+        let num_pending = pending.unwrap_or(0);
+        let mut shown = json!(ConsumerInfo { cluster: cluster.cloned(), num_pending, ..info });
+        if pending.is_none() {
+            shown.as_object_mut().map(|fields| fields.remove("num_pending"));
+        }
         Some(shown)
     });
     shown.collect()

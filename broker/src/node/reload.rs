@@ -6,6 +6,7 @@ use super::{Node, routes};
 use crate::account::Accounts;
 use crate::cluster::Credentials;
 use crate::config::{ActiveConfig, Config, ConfigError};
+use crate::monitor::system::ReloadRequest;
 
 /// A validated configuration that the running node can apply.
 pub struct Reload<'a> {
@@ -19,6 +20,11 @@ impl Node {
     pub fn reload(&self, config: Config) -> Result<Reload<'_>, ConfigError> {
         self.active_config.load().config.may_become(&config)?;
         Ok(Reload { node: self, config })
+    }
+
+    /// Waits until the system account requests a reload, which the caller is to perform. Cancel safe.
+    pub async fn reload_requested(&self) -> ReloadRequest {
+        self.system.reload_requested().await
     }
 }
 

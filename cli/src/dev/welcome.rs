@@ -14,6 +14,7 @@ pub(super) fn one_cluster(dir: &Path, nodes: &[NodeStatus]) {
     let port = nodes.first().map_or(4222, |node| node.ports.client);
     let server = if port == 4222 { String::new() } else { format!("-s nats://127.0.0.1:{port} ") };
     println!("\nTry: nats {server}{ADD_STREAM}");
+    println!("     nats {server}server list");
     if let Some(node) = nodes.first() {
         println!("Or:  curl -X PUT http://127.0.0.1:{}/v1/buses/orders", node.ports.gateway);
     }

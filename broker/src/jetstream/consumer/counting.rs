@@ -17,11 +17,13 @@ pub struct ScanPermits {
     pub(super) background: Semaphore,
     /// Scans for consumer info requests, which do not queue behind background scans.
     pub(super) info: Semaphore,
+    /// Scans for the monitoring reports of followers.
+    pub(super) followers: Semaphore,
 }
 
 impl Default for ScanPermits {
     fn default() -> Self {
-        Self { background: Semaphore::new(4), info: Semaphore::new(4) }
+        Self { background: Semaphore::new(4), info: Semaphore::new(4), followers: Semaphore::new(2) }
     }
 }
 

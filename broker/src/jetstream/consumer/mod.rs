@@ -10,6 +10,7 @@ mod context;
 mod counting;
 mod dead_letters;
 pub mod driver;
+pub(crate) mod follower;
 pub mod host;
 mod listeners;
 pub(crate) mod pause;

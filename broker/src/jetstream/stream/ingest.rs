@@ -191,6 +191,11 @@ impl Ingest {
         &self.stream.name
     }
 
+    /// See [`Queue::depth`].
+    pub(crate) fn depth(&self) -> (usize, usize) {
+        self.queue.lock().depth()
+    }
+
     /// Removes and rejects fast batch messages if the stream does not allow them.
     fn without_refused_batches(&self, account: &AccountName, mut batch: Inbound) -> Inbound {
         if !batch.items.iter().any(is_fast_in(&batch.chunk)) {

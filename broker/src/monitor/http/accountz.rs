@@ -1,5 +1,7 @@
 //! `/accountz` and `/accstatz`: accounts and their client traffic.
 
+use std::collections::HashSet;
+
 use levee_protocol::ids::AccountName;
 use serde_json::{Value, json};
 
@@ -38,13 +40,17 @@ pub(super) fn document(source: &dyn MonitoringSource, parameters: &Parameters) -
     Ok(document)
 }
 
-/// Client traffic since startup, by account. Accounts without connections are only listed with `unused`.
+/// Client traffic since startup, by account. Accounts without connections are only listed with `unused`. `acc`
+/// selects accounts by names that are separated by spaces.
 pub(super) fn statistics(source: &dyn MonitoringSource, parameters: &Parameters) -> Result<Value, String> {
     let unused = boolean(parameters, "unused")?;
     let server = source.server();
     let mut traffic = source.account_traffic();
     let accounts = Accounts::of(&server.config);
-    let shown = accounts.names().filter_map(|name| {
+    let selected: Option<HashSet<&str>> = parameters.get("acc").map(|names| names.split(' ').collect());
+    let names =
+        accounts.names().filter(|name| selected.as_ref().is_none_or(|all| all.contains(name.as_str())));
+    let shown = names.filter_map(|name| {
         let of_account = traffic.remove(name).unwrap_or_default();
         (unused || of_account.connections > 0).then(|| {
             json!({

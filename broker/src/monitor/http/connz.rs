@@ -4,11 +4,13 @@ use std::cmp::Reverse;
 use std::collections::HashMap;
 
 use levee_protocol::ids::AccountName;
+use levee_protocol::subject::is_subset;
 use levee_protocol::time::Timestamp;
 use serde_json::{Map, Value, json};
 
 use super::{ConnectionFacts, MonitoringSource, Parameters, boolean, count, subsz, uptime};
 use crate::config::format_duration;
+use crate::frontend::nats::SubscriptionView;
 
 /// Connections in one page unless the request says otherwise.
 const LIMIT_DEFAULT: usize = 1024;
@@ -47,11 +49,22 @@ pub(super) fn document(source: &dyn MonitoringSource, parameters: &Parameters) -
     });
     sort(&mut connections, parameters.get("sort").map_or("", String::as_str), state, server.now)?;
 
-    let mut by_connection: HashMap<u64, Vec<_>> = HashMap::new();
-    if subscriptions {
+    let filter = parameters.get("filter_subject").filter(|filter| *filter != ">");
+    if filter.is_some() && parameters.get("acc").is_none() {
+        return Err("filter by subject only valid with account filtering".to_owned());
+    }
+    let mut by_connection: HashMap<u64, Vec<SubscriptionView>> = HashMap::new();
+    if subscriptions || filter.is_some() {
         for subscription in source.subscriptions() {
             by_connection.entry(subscription.cid).or_default().push(subscription);
         }
+    }
+    if let Some(filter) = filter {
+        let is_within = |own: &SubscriptionView| is_subset(own.subject.as_bytes(), filter.as_bytes());
+        connections.retain(|one| by_connection.get(&one.cid).is_some_and(|own| own.iter().any(is_within)));
+    }
+    if !subscriptions {
+        by_connection.clear();
     }
     let total = connections.len();
     let page = connections.iter().skip(offset).take(limit).map(|connection| {

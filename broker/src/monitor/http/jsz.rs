@@ -7,8 +7,8 @@ use serde_json::{Map, Value, json};
 
 use super::varz::nanos;
 use super::{
-    JetStreamFacts, MetaFacts, MonitoringSource, Parameters, ServerFacts, StreamDetail, StreamFacts, boolean,
-    count, integer,
+    JetStreamFacts, MetaFacts, MonitoringSource, Parameters, ReportError, ServerFacts, StreamDetail,
+    StreamFacts, boolean, count, integer,
 };
 use crate::account::Accounts;
 use crate::config::SyncInterval;
@@ -17,7 +17,7 @@ use crate::config::stream_limits::BatchLimits;
 /// Accounts in one page unless the request says otherwise.
 const LIMIT_DEFAULT: usize = 1024;
 
-pub(super) fn document(source: &dyn MonitoringSource, parameters: &Parameters) -> Result<Value, String> {
+pub(super) fn document(source: &dyn MonitoringSource, parameters: &Parameters) -> Result<Value, ReportError> {
     let server = source.server();
     let detail = Detail {
         streams: boolean(parameters, "streams")?,
@@ -42,7 +42,7 @@ pub(super) fn document(source: &dyn MonitoringSource, parameters: &Parameters) -
         _ => StreamDetail::Sums,
     });
     if only_meta_leader && !facts.as_ref().is_some_and(|facts| leads(&server, facts)) {
-        return Err("filtered response: not leader".to_owned());
+        return Err(ReportError::NotLeader);
     }
     let Some(facts) = facts else {
         let mut out = stats(&server, &JetStreamFacts::default());
@@ -171,6 +171,9 @@ pub(super) fn meta(meta: &MetaFacts) -> Value {
     if let Some(leader) = &meta.leader {
         out.insert("leader".to_owned(), json!(leader));
     }
+    if let Some(id) = &meta.leader_id {
+        out.insert("peer".to_owned(), json!(id));
+    }
     if !meta.replicas.is_empty() {
         out.insert("replicas".to_owned(), json!(meta.replicas));
     }
@@ -178,6 +181,7 @@ pub(super) fn meta(meta: &MetaFacts) -> Value {
     out.insert("quorum_needed".to_owned(), json!(meta.voters.len() / 2 + 1));
     out.insert("voters".to_owned(), json!(meta.voters));
     out.insert("pending".to_owned(), json!(meta.pending));
+    out.insert("snapshot".to_owned(), json!({ "pending_entries": meta.since_checkpoint }));
     Value::Object(out)
 }
 
@@ -239,6 +243,12 @@ fn stream_detail(stream: &StreamFacts, detail: Detail) -> Value {
     }
     if let Some(group) = stream.cluster.get("raft_group").filter(|_| detail.groups) {
         out.insert("stream_raft_group".to_owned(), group.clone());
+        // Consumers share the group of their stream.
+        let consumers =
+            stream.consumers.iter().map(|info| json!({ "name": info["name"], "raft_group": group }));
+        if detail.consumers {
+            out.insert("consumer_raft_groups".to_owned(), consumers.collect());
+        }
     }
     Value::Object(out)
 }

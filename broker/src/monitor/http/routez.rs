@@ -3,13 +3,14 @@
 use serde_json::{Value, json};
 
 use super::{MonitoringSource, uptime};
+use crate::config::format_duration;
 
 pub(super) fn document(source: &dyn MonitoringSource) -> Value {
     let server = source.server();
     let mut routes = source.routes();
     routes.sort_by_key(|route| route.rid);
     let shown = routes.iter().map(|route| {
-        json!({
+        let mut out = json!({
             "rid": route.rid,
             "remote_id": route.remote_id,
             "remote_name": route.remote_name,
@@ -27,7 +28,11 @@ pub(super) fn document(source: &dyn MonitoringSource) -> Value {
             "in_bytes": route.in_bytes,
             "out_bytes": route.out_bytes,
             "subscriptions": route.subscriptions,
-        })
+        });
+        if let Some(rtt) = route.rtt {
+            out["rtt"] = json!(format_duration(rtt));
+        }
+        out
     });
     json!({
         "server_id": server.id,

@@ -2,6 +2,8 @@ use std::sync::OnceLock;
 use std::sync::atomic::AtomicBool;
 use std::thread::{self, ThreadId};
 
+use serde_json::json;
+
 use super::*;
 use crate::router::outbound::TrafficCount;
 
@@ -139,6 +141,16 @@ impl MonitoringSource for Fixed {
         })
     }
 
+    fn groups(&self) -> Vec<GroupFacts> {
+        Vec::new()
+    }
+
+    fn queues(&self) -> Vec<QueueFacts> {
+        [("idle", 0), ("busy", 2)]
+            .map(|(name, pending)| QueueFacts { name: name.to_owned(), pending, in_progress: 0 })
+            .to_vec()
+    }
+
     fn accepts_clients(&self) -> bool {
         self.lets_clients_in
     }
@@ -170,7 +182,7 @@ async fn ask_of(source: Fixed, path: &str) -> (u16, String, String) {
     let listener = crate::net::tcp::listen("127.0.0.1:0".parse().unwrap()).unwrap();
     let address = listener.local_addr().unwrap();
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
-    let server = serve(listener, None, Arc::new(source), async {
+    let server = serve(listener, None, Monitoring::new(Arc::new(source)), async {
         stopped.await.ok();
     });
     let client = async {
@@ -420,6 +432,12 @@ async fn accounts_are_shown_with_their_own_counts() {
 async fn what_is_not_there_is_shown_as_none() {
     assert_eq!(document("/leafz").await["leafs"], json!([]));
     assert_eq!(document("/gatewayz").await["outbound_gateways"], json!({}));
+}
+
+#[tokio::test]
+async fn ipqueuesz_lists_empty_queues_only_on_request() {
+    assert_eq!(document("/ipqueuesz").await, json!({ "busy": { "pending": 2 } }));
+    assert_eq!(document("/ipqueuesz?all=1&queues=id").await, json!({ "idle": { "pending": 0 } }));
 }
 
 #[tokio::test]

@@ -18,7 +18,7 @@ pub(super) fn document(
     let traffic = source.traffic();
     let accounts = source.account_traffic();
     let config = &server.config;
-    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    let routes = source.routes().len();
     let mut out = Map::new();
     let mut put = |name: &str, value: Value| {
         out.insert(name.to_owned(), value);
@@ -67,7 +67,7 @@ pub(super) fn document(
         put(not_spoken, json!({}));
     }
     put("websocket", websocket(&server));
-    put("jetstream", jetstream(source, &server));
+    put("jetstream", jetstream(source, &server).unwrap_or_else(|| json!({})));
     let tls_timeout = config.tls.as_ref().map_or_else(|| Tls::default().timeout, |tls| tls.timeout);
     put("tls_timeout", json!(tls_timeout.as_secs_f64()));
     put("write_deadline", json!(nanos(config.write_deadline)));
@@ -77,14 +77,14 @@ pub(super) fn document(
     if let Some(bytes) = process.memory_bytes() {
         put("mem", json!(bytes));
     }
-    put("cores", json!(cores));
+    put("cores", json!(cores()));
     if let Some(percent) = process.cpu_percent() {
         put("cpu", json!(percent));
     }
     put("connections", json!(accounts.values().map(|account| account.connections).sum::<usize>()));
     put("total_connections", json!(traffic.total_connections));
-    put("routes", json!(source.routes().len()));
-    put("remotes", json!(0));
+    put("routes", json!(routes));
+    put("remotes", json!(routes));
     put("leafnodes", json!(0));
     put("in_msgs", json!(traffic.in_msgs));
     put("in_bytes", json!(traffic.in_bytes));
@@ -109,13 +109,21 @@ pub(super) fn document(
             config.server_metadata.iter().map(|(key, value)| (key.as_str(), value.as_str())).collect();
         put("metadata", json!(metadata));
     }
-    let of_clients = |count: u64| json!({ "clients": count, "routes": 0, "gateways": 0, "leafs": 0 });
     put("slow_consumer_stats", of_clients(traffic.slow_consumers));
     put("stale_connection_stats", of_clients(traffic.stale_connections));
     if let Some(not_after) = server.certificate_not_after {
         put("tls_cert_not_after", json!(not_after));
     }
     out
+}
+
+pub(super) fn cores() -> usize {
+    std::thread::available_parallelism().map_or(1, usize::from)
+}
+
+/// A count by kind of connection, of which only clients are counted.
+pub(super) fn of_clients(count: u64) -> Value {
+    json!({ "clients": count, "routes": 0, "gateways": 0, "leafs": 0 })
 }
 
 fn cluster(server: &ServerFacts) -> Value {
@@ -167,8 +175,9 @@ fn websocket(server: &ServerFacts) -> Value {
     out
 }
 
-fn jetstream(source: &dyn MonitoringSource, server: &ServerFacts) -> Value {
-    let Some(facts) = source.jetstream(StreamDetail::Sums) else { return json!({}) };
+/// `None` if JetStream is disabled.
+pub(super) fn jetstream(source: &dyn MonitoringSource, server: &ServerFacts) -> Option<Value> {
+    let facts = source.jetstream(StreamDetail::Sums)?;
     let mut out = Map::new();
     out.insert("config".to_owned(), super::jsz::config(server, &facts));
     out.insert("stats".to_owned(), Value::Object(super::jsz::stats(server, &facts)));
@@ -176,7 +185,7 @@ fn jetstream(source: &dyn MonitoringSource, server: &ServerFacts) -> Value {
     if let Some(meta) = &facts.meta {
         out.insert("meta".to_owned(), super::jsz::meta(meta));
     }
-    Value::Object(out)
+    Some(Value::Object(out))
 }
 
 fn i64_of(value: u64) -> i64 {

@@ -69,6 +69,11 @@ pub(crate) struct Arrived {
 }
 
 impl Queue {
+    /// The number of messages that wait, and of those in proposals that are in flight.
+    pub(crate) fn depth(&self) -> (usize, usize) {
+        (self.messages, self.in_flight.iter().map(|(messages, _)| messages).sum())
+    }
+
     /// Closes the queue and returns the batches that were not proposed.
     pub(crate) fn close(&mut self) -> VecDeque<Arrived> {
         let closed = Self { closed: true, pauses: self.pauses, ..Self::default() };
