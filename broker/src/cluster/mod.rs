@@ -642,6 +642,7 @@ impl Peers {
             peer.address = address;
         }
         peer.link.set_name(&other.server_name);
+        peer.link.set_knows_origins(other.levels().max >= FeatureLevel::V2);
         peer.update_identity(other);
         Arc::clone(&peer.link)
     }

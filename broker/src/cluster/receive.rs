@@ -239,7 +239,8 @@ impl Receiver {
             None => self.accounts.add(&self.peers.router, &account_name(routed.account)?),
         };
         let AccountRoutes { table, routes } = self.accounts.at(at);
-        let view = RouteScope { without: None, local_only: true };
+        let view = RouteScope { local_only: true, ..RouteScope::default() };
+        self.stage.origin = routed.origin;
         let route_at = routes.find(&self.peers.router, table, routed.to, view, &mut self.stage);
         let looked_up = routes.take_looked_up();
         let staged = Staged { message: routed.message, to: routed.to, tail: &[] };
@@ -261,7 +262,7 @@ impl Receiver {
             return Err(Malformed);
         }
         let table = self.peers.router.account(&account_name(wanted.account)?);
-        self.interest.set(&self.peers.router, &table, &self.link, wanted.filter, wanted.queue, wanted.count);
+        self.interest.set(&self.peers.router, &table, &self.link, &wanted);
         Ok(())
     }
 
@@ -353,6 +354,7 @@ fn reroute(stage: &mut Stage, table: &AccountTable, staged: &Staged<'_>, queue: 
         if let Interest::Remote(remote) = interest
             && *remote.queue == *queue
             && remote.link.node() != from
+            && !remote.origin.is_same_leaf(stage.origin)
             && remote.link.is_connected()
         {
             links.push(Arc::clone(&remote.link));
@@ -417,7 +419,15 @@ mod tests {
         let staged = Staged { message, to: b"a", tail: &[] };
         let mut frame = Vec::new();
         for _ in 0..MESSAGES {
-            peer_frames::put_message(&mut frame, &account, &staged, true, &[], Hop::First);
+            peer_frames::put_message(
+                &mut frame,
+                &account,
+                &staged,
+                true,
+                &[],
+                Hop::First,
+                Default::default(),
+            );
         }
         let frame = Bytes::from(frame);
 

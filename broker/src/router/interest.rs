@@ -1,5 +1,6 @@
 //! Interest propagation: one entry per subject and queue group, regardless of the number of subscribers. A
-//! peer receives the full set when its link connects, then changes in order.
+//! peer receives the full set when its link connects, then changes in order. The interest behind leaf links is
+//! counted apart, by origin, and is not sent to peers of feature level 1.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -9,20 +10,26 @@ use foldhash::fast::RandomState;
 use levee_protocol::ids::AccountName;
 use parking_lot::Mutex;
 
+use crate::router::leaf::announcer::Source;
+use crate::router::leaf::{Announcer, Origin};
 use crate::router::outbound::Pressure;
+use crate::router::peer_frames::{self, InterestRecord};
 use crate::router::peer_queue::{FRAME_BYTES, Link};
 use crate::router::table::{AccountTable, RemoteInterest};
-use crate::router::{Router, peer_frames};
+use crate::router::{Router, Subscriber};
 
 /// Counts local subscriptions and announces them on links.
 #[derive(Default)]
 pub(crate) struct LocalInterest {
     book: Mutex<LocalInterestState>,
+    /// Its lock is taken under the book's.
+    pub(super) leaves: Announcer,
 }
 
 #[derive(Default)]
 struct LocalInterestState {
     counts: HashMap<AccountName, HashMap<Box<[u8]>, u32, RandomState>, RandomState>,
+    behind_leaves: HashMap<(AccountName, Origin, Box<[u8]>), u64, RandomState>,
     links: Vec<Arc<Link>>,
 }
 
@@ -35,7 +42,11 @@ impl LocalInterest {
         *count += 1;
         // Peers need the count only to balance a queue group's messages.
         let count = *count;
-        if count == 1 || !queue.is_empty() { book.announce(account, filter, queue, count) } else { None }
+        if count == 1 || !queue.is_empty() {
+            self.announce(&book, account, filter, queue, count)
+        } else {
+            None
+        }
     }
 
     pub(crate) fn removed(&self, account: &AccountName, filter: &[u8], queue: &[u8]) {
@@ -49,8 +60,52 @@ impl LocalInterest {
             counts.remove(&key);
         }
         if count == 0 || !queue.is_empty() {
-            book.announce(account, filter, queue, count);
+            self.announce(&book, account, filter, queue, count);
         }
+    }
+
+    fn announce(
+        &self,
+        book: &LocalInterestState,
+        account: &AccountName,
+        filter: &[u8],
+        queue: &[u8],
+        count: u32,
+    ) -> Option<Arc<Link>> {
+        self.leaves.set(account, filter, queue, Source::Clients, count);
+        book.announce(&record(account, (filter, queue), Origin::NONE, count.into()))
+    }
+
+    /// Like [`Self::added`] and [`Self::removed`], for subscribers behind a link on which this node is the hub.
+    pub(super) fn changed_behind_leaf(
+        &self,
+        account: &AccountName,
+        filter: &[u8],
+        queue: &[u8],
+        origin: Origin,
+        change: i64,
+    ) -> Option<Arc<Link>> {
+        let mut book = self.book.lock();
+        let key = (account.clone(), origin, key(filter, queue));
+        let count = book.behind_leaves.remove(&key).unwrap_or(0).saturating_add_signed(change);
+        if count > 0 {
+            book.behind_leaves.insert(key, count);
+        }
+        book.announce(&record(account, (filter, queue), origin, count))
+    }
+
+    /// Starts announcing an account's interest on a leaf link. True if it is the account's first.
+    pub(super) fn attach_leaf(&self, table: &AccountTable, link: &Arc<Subscriber>) -> bool {
+        let book = self.book.lock();
+        self.leaves.attach(&table.name, link, |add| {
+            for (key, count) in book.counts.get(&table.name).into_iter().flatten() {
+                add(key.clone(), Source::Clients, *count);
+            }
+            table.for_each_remote(|remote| match remote.weight.load(Ordering::Relaxed) {
+                0 => {}
+                weight => add(key(&remote.filter, &remote.queue), Source::peer(remote), weight),
+            });
+        })
     }
 
     /// Connects a link unless it is connected: it receives a full sync, then changes. The link's lock, a leaf
@@ -62,13 +117,16 @@ impl LocalInterest {
         }
         let (mut everything, mut frame) = (Vec::new(), Vec::new());
         peer_frames::put_sync(&mut frame);
-        for (account, counts) in &book.counts {
-            for (key, count) in counts {
-                let (filter, queue) = parts(key);
-                peer_frames::put_interest(&mut frame, account, filter, queue, *count);
-                if frame.len() >= FRAME_BYTES {
-                    everything.push(std::mem::take(&mut frame));
-                }
+        let of_clients = book.counts.iter().flat_map(|(account, counts)| {
+            counts.iter().map(move |(key, count)| record(account, parts(key), Origin::NONE, (*count).into()))
+        });
+        let of_leaves = book.behind_leaves.iter().filter(|_| link.knows_origins());
+        let of_leaves =
+            of_leaves.map(|((account, origin, key), count)| record(account, parts(key), *origin, *count));
+        for record in of_clients.chain(of_leaves) {
+            peer_frames::put_interest(&mut frame, &record);
+            if frame.len() >= FRAME_BYTES {
+                everything.push(std::mem::take(&mut frame));
             }
         }
         everything.push(frame);
@@ -85,14 +143,14 @@ impl LocalInterest {
 
 impl LocalInterestState {
     /// Returns a link that is near its limit, if there is one.
-    fn announce(&self, account: &AccountName, filter: &[u8], queue: &[u8], count: u32) -> Option<Arc<Link>> {
+    fn announce(&self, record: &InterestRecord<'_>) -> Option<Arc<Link>> {
         if self.links.is_empty() {
             return None;
         }
         let mut change = Vec::with_capacity(64);
-        peer_frames::put_interest(&mut change, account, filter, queue, count);
+        peer_frames::put_interest(&mut change, record);
         let mut full = None;
-        for link in &self.links {
+        for link in self.links.iter().filter(|link| record.origin == Origin::NONE || link.knows_origins()) {
             if link.push_interest(&change) == Pressure::Hard {
                 full = Some(link);
             }
@@ -101,7 +159,17 @@ impl LocalInterestState {
     }
 }
 
-type InterestByKey = HashMap<Box<[u8]>, Arc<RemoteInterest>, RandomState>;
+fn record<'a>(
+    account: &'a AccountName,
+    (filter, queue): (&'a [u8], &'a [u8]),
+    origin: Origin,
+    count: u64,
+) -> InterestRecord<'a> {
+    let count = u32::try_from(count).unwrap_or(u32::MAX);
+    InterestRecord { account: account.as_str().as_bytes(), filter, queue, count, origin }
+}
+
+type InterestByKey = HashMap<(Origin, Box<[u8]>), Arc<RemoteInterest>, RandomState>;
 
 /// The interest that one peer has announced.
 #[derive(Default)]
@@ -116,16 +184,16 @@ impl PeerInterest {
         router: &Router,
         table: &AccountTable,
         link: &Arc<Link>,
-        filter: &[u8],
-        queue: &[u8],
-        count: u32,
+        record: &InterestRecord<'_>,
     ) {
+        let InterestRecord { filter, queue, count, origin, .. } = *record;
         let known = self.known.entry(table.name.clone()).or_default();
-        let key = key(filter, queue);
+        let key = (origin, key(filter, queue));
         match known.get(&key) {
             Some(interest) if count > 0 => {
                 interest.weight.store(count, Ordering::Relaxed);
                 router.changes().add([filter]);
+                router.leaves().set(&table.name, filter, queue, Source::peer(interest), count);
             }
             Some(_) => {
                 if let Some(gone) = known.remove(&key) {
@@ -138,6 +206,7 @@ impl PeerInterest {
                     filter: filter.into(),
                     queue: queue.into(),
                     weight: AtomicU32::new(count),
+                    origin,
                 });
                 router.add_remote(table, &interest);
                 known.insert(key, interest);
@@ -172,11 +241,11 @@ impl PeerInterest {
 }
 
 /// Neither part can contain a space, which is also the protocol's separator.
-fn key(filter: &[u8], queue: &[u8]) -> Box<[u8]> {
+pub(super) fn key(filter: &[u8], queue: &[u8]) -> Box<[u8]> {
     [filter, b" ", queue].concat().into()
 }
 
-fn parts(key: &[u8]) -> (&[u8], &[u8]) {
+pub(super) fn parts(key: &[u8]) -> (&[u8], &[u8]) {
     let blank = key.iter().position(|byte| *byte == b' ').unwrap_or(key.len());
     (&key[..blank], key.get(blank + 1..).unwrap_or_default())
 }
@@ -196,7 +265,8 @@ mod tests {
         let (table, link) = (router.account(&account), Link::new(NodeId(2)));
         let mut wants = PeerInterest::default();
         for client in 0..=CLEARED_MAX {
-            wants.set(&router, &table, &link, format!("_INBOX.{client}.*").as_bytes(), b"", 1);
+            let filter = format!("_INBOX.{client}.*");
+            wants.set(&router, &table, &link, &record(&account, (filter.as_bytes(), b""), Origin::NONE, 1));
         }
 
         assert!(wants.clear_some(&router));

@@ -18,6 +18,7 @@
 //! | [`watchers`] | notifications of interest changes on a subject |
 //! | [`local_client`] | a client inside this process |
 //! | [`interest`] | interest propagation to and from peers |
+//! | [`leaf`] | leaf links: their interest, and what crosses them |
 //! | [`outbound`], [`peer_queue`] | the write queues of clients and peers |
 //! | [`services`], [`sink`] | the registry of services, such as JetStream, and how they receive publishes |
 
@@ -26,6 +27,7 @@ pub(crate) mod changes;
 pub mod closing;
 pub(crate) mod encoding;
 pub(crate) mod interest;
+pub(crate) mod leaf;
 pub mod local_client;
 pub mod outbound;
 pub(crate) mod peer_frames;
@@ -43,6 +45,7 @@ pub(crate) mod yield_budget;
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use foldhash::fast::RandomState;
 use levee_protocol::ids::AccountName;
@@ -58,6 +61,7 @@ pub use watchers::InterestWatcher;
 use crate::router::peer_queue::Link;
 use changes::InterestLog;
 use interest::LocalInterest;
+use leaf::announcer::Source;
 use services::ServiceRegistry;
 use table::{Interest, RemoteInterest, unsubscribe_all};
 use watchers::Watchers;
@@ -196,6 +200,11 @@ impl Router {
         &self.local_interest
     }
 
+    /// The interest that is announced on leaf links.
+    pub(crate) fn leaves(&self) -> &leaf::Announcer {
+        &self.local_interest.leaves
+    }
+
     /// Returns a congested link, if any, to wait for before subscribing further.
     pub(crate) fn subscribe(&self, subscription: &Arc<Subscription>) -> Option<Arc<Link>> {
         subscription.table.insert(Interest::Local(Arc::clone(subscription)));
@@ -209,6 +218,15 @@ impl Router {
         if subscription.table.remove_local(subscription) {
             self.changes.add([&*subscription.filter]);
             self.watchers.notify(&subscription.table.name, &subscription.filter);
+            self.withdraw(subscription);
+        }
+    }
+
+    /// Notifies peers and leaf links of a subscription that was removed from its table.
+    fn withdraw(&self, subscription: &Subscription) {
+        if subscription.owner.leaf.is_some() {
+            leaf::subscriptions::propagate(self, subscription, subscription.weight(), 0);
+        } else {
             self.local_interest.removed(&subscription.table.name, &subscription.filter, &subscription.queue);
         }
     }
@@ -233,12 +251,15 @@ impl Router {
         table.insert(Interest::Remote(Arc::clone(remote)));
         self.changes.add([&*remote.filter]);
         self.watchers.notify(&table.name, &remote.filter);
+        let weight = remote.weight.load(Ordering::Relaxed);
+        self.leaves().set(&table.name, &remote.filter, &remote.queue, Source::peer(remote), weight);
     }
 
     pub(crate) fn remove_remote(&self, table: &AccountTable, remote: &Arc<RemoteInterest>) {
         table.remove_remote(remote);
         self.changes.add([&*remote.filter]);
         self.watchers.notify(&table.name, &remote.filter);
+        self.leaves().set(&table.name, &remote.filter, &remote.queue, Source::peer(remote), 0);
     }
 
     /// A link to a peer came up or broke.

@@ -4,9 +4,9 @@
 //! ```text
 //! record   := kind u8 | body_len u32 | body
 //! sync     := (nothing): the sender's earlier interest is dropped
-//! interest := text(account) | text(subject) | text(queue) | varint(count)
+//! interest := text(account) | text(subject) | text(queue) | varint(count) | [origin] u64
 //! message  := flags u8 | text(account) | text(subject) | [to] text | [reply] text | [queues] varint(n) text*n
-//!             | [header] text | payload
+//!             | [origin] u64 | [header] text | payload
 //! forward  := kind u8 | payload
 //! call     := id u64 | kind u8 | payload
 //! answer   := id u64 | status u8 | payload
@@ -15,6 +15,8 @@
 //! text     := varint(len) | bytes
 //! ```
 //!
+//! An origin names the cluster behind a leaf link, and needs feature level 2.
+//!
 //! Numbers are little endian. Kinds are pinned: never renumber, add at the end. [`FORMAT`] stays as it is, because the
 //! first release refuses any other. A new record goes only to peers that support its feature level, and a new apply rule
 //! depends on the level in the log.
@@ -22,6 +24,7 @@
 use levee_protocol::ids::AccountName;
 
 use crate::router::MessageRef;
+use crate::router::leaf::Origin;
 use crate::router::stage::Staged;
 
 /// The version of this record format.
@@ -48,6 +51,7 @@ const HAS_REPLY: u8 = 4;
 const HAS_QUEUES: u8 = 8;
 const HAS_HEADER: u8 = 16;
 const LAST_HOP: u8 = 32;
+const HAS_ORIGIN: u8 = 64;
 
 /// Whether a node that finds no member of the queue group it was sent a message for may send it to another node.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -105,18 +109,13 @@ pub(crate) fn put_sync(out: &mut Vec<u8>) {
     put(out, SYNC, &[]);
 }
 
-pub(crate) fn put_interest(
-    out: &mut Vec<u8>,
-    account: &AccountName,
-    filter: &[u8],
-    queue: &[u8],
-    count: u32,
-) {
+pub(crate) fn put_interest(out: &mut Vec<u8>, record: &InterestRecord<'_>) {
     let start = begin(out, INTEREST);
-    put_text(out, account.as_str().as_bytes());
-    put_text(out, filter);
-    put_text(out, queue);
-    put_varint(out, u64::from(count));
+    put_text(out, record.account);
+    put_text(out, record.filter);
+    put_text(out, record.queue);
+    put_varint(out, u64::from(record.count));
+    put_origin(out, record.origin);
     finish(out, start);
 }
 
@@ -127,6 +126,7 @@ pub(crate) struct InterestRecord<'a> {
     pub(crate) filter: &'a [u8],
     pub(crate) queue: &'a [u8],
     pub(crate) count: u32,
+    pub(crate) origin: Origin,
 }
 
 pub(crate) fn interest(mut body: &[u8]) -> Result<InterestRecord<'_>, Malformed> {
@@ -135,6 +135,7 @@ pub(crate) fn interest(mut body: &[u8]) -> Result<InterestRecord<'_>, Malformed>
         filter: text(&mut body)?,
         queue: text(&mut body)?,
         count: u32::try_from(varint(&mut body)?).map_err(|_| Malformed)?,
+        origin: if body.is_empty() { Origin::NONE } else { origin(&mut body)? },
     };
     if body.is_empty() { Ok(record) } else { Err(Malformed) }
 }
@@ -146,6 +147,7 @@ pub(crate) fn put_message(
     plain: bool,
     queues: &[&[u8]],
     hop: Hop,
+    origin: Origin,
 ) {
     let MessageRef { subject, reply, header, payload } = staged.message;
     let has_to = staged.to != subject;
@@ -157,7 +159,8 @@ pub(crate) fn put_message(
             | flag(!reply.is_empty(), HAS_REPLY)
             | flag(!queues.is_empty(), HAS_QUEUES)
             | flag(!header.is_empty(), HAS_HEADER)
-            | flag(hop == Hop::Last, LAST_HOP),
+            | flag(hop == Hop::Last, LAST_HOP)
+            | flag(origin != Origin::NONE, HAS_ORIGIN),
     );
     put_text(out, account.as_str().as_bytes());
     put_text(out, subject);
@@ -173,6 +176,7 @@ pub(crate) fn put_message(
             put_text(out, queue);
         }
     }
+    put_origin(out, origin);
     if !header.is_empty() {
         put_text(out, header);
     }
@@ -191,6 +195,7 @@ pub(crate) struct RoutedMessage<'a> {
     /// The groups of which a member here gets it.
     pub(crate) queues: Vec<&'a [u8]>,
     pub(crate) hop: Hop,
+    pub(crate) origin: Origin,
 }
 
 pub(crate) fn message(mut body: &[u8]) -> Result<RoutedMessage<'_>, Malformed> {
@@ -211,6 +216,7 @@ pub(crate) fn message(mut body: &[u8]) -> Result<RoutedMessage<'_>, Malformed> {
             queues.push(text(&mut body)?);
         }
     }
+    let origin = if flags & HAS_ORIGIN != 0 { origin(&mut body)? } else { Origin::NONE };
     let header = if flags & HAS_HEADER != 0 { text(&mut body)? } else { &[] };
     // They would become part of a control line.
     if [subject, to, reply].iter().any(|text| text.iter().any(|byte| matches!(byte, b' ' | b'\r' | b'\n'))) {
@@ -218,7 +224,7 @@ pub(crate) fn message(mut body: &[u8]) -> Result<RoutedMessage<'_>, Malformed> {
     }
     let message = MessageRef { subject, reply, header, payload: body };
     let hop = if flags & LAST_HOP == 0 { Hop::First } else { Hop::Last };
-    Ok(RoutedMessage { account, to, message, plain: flags & TO_PLAIN != 0, queues, hop })
+    Ok(RoutedMessage { account, to, message, plain: flags & TO_PLAIN != 0, queues, hop, origin })
 }
 
 /// Takes a fixed number of bytes from the front.
@@ -236,6 +242,16 @@ fn begin(out: &mut Vec<u8>, kind: u8) -> usize {
 fn finish(out: &mut [u8], start: usize) {
     let len = u32::try_from(out.len() - start).expect("records are bounded by max_payload");
     out[start - 4..start].copy_from_slice(&len.to_le_bytes());
+}
+
+fn put_origin(out: &mut Vec<u8>, origin: Origin) {
+    if origin != Origin::NONE {
+        out.extend_from_slice(&origin.0.to_le_bytes());
+    }
+}
+
+fn origin(body: &mut &[u8]) -> Result<Origin, Malformed> {
+    take::<8>(body).map(|bytes| Origin(u64::from_le_bytes(bytes)))
 }
 
 fn put_text(out: &mut Vec<u8>, text: &[u8]) {
@@ -296,6 +312,7 @@ mod tests {
             payload in prop::collection::vec(any::<u8>(), 0..200),
             plain in any::<bool>(),
             hop in prop_oneof![Just(Hop::First), Just(Hop::Last)],
+            origin in prop_oneof![Just(0), any::<u64>()].prop_map(Origin),
         ) {
             let to = to.unwrap_or_else(|| subject.clone());
             let reply = reply.unwrap_or_default();
@@ -304,11 +321,11 @@ mod tests {
             let queues: Vec<&[u8]> = queues.iter().map(Vec::as_slice).collect();
             let mut frame = Vec::new();
 
-            put_message(&mut frame, &AccountName::global(), &staged, plain, &queues, hop);
+            put_message(&mut frame, &AccountName::global(), &staged, plain, &queues, hop, origin);
 
             let (kind, body) = only(&frame);
             let read = message(body).unwrap();
-            prop_assert_eq!(kind, MESSAGE);
+            prop_assert_eq!((kind, read.origin), (MESSAGE, origin));
             prop_assert_eq!(read.account, b"$G");
             prop_assert_eq!((read.to, read.plain, read.queues, read.hop), (&*to, plain, queues, hop));
             prop_assert_eq!((read.message.subject, read.message.reply), (&*subject, &*reply));
@@ -330,17 +347,21 @@ mod tests {
     fn records_of_a_frame_come_apart_again() {
         let mut frame = Vec::new();
         put_sync(&mut frame);
-        put_interest(&mut frame, &AccountName::global(), b"foo.>", b"workers", 300);
+        let sent = InterestRecord {
+            account: b"$G",
+            filter: b"foo.>",
+            queue: b"workers",
+            count: 300,
+            origin: Origin(7),
+        };
+        put_interest(&mut frame, &sent);
         put(&mut frame, FORWARD, &[&[7], b"pay"]);
 
         let all: Vec<_> = records(&frame).map(Result::unwrap).collect();
 
         assert_eq!(all.iter().map(|(kind, _)| *kind).collect::<Vec<_>>(), [SYNC, INTEREST, FORWARD]);
         let wanted = interest(&frame[all[1].1.clone()]).unwrap();
-        assert_eq!(
-            wanted,
-            InterestRecord { account: b"$G", filter: b"foo.>", queue: b"workers", count: 300 }
-        );
+        assert_eq!(wanted, sent);
         assert_eq!(&frame[all[2].1.clone()], b"\x07pay");
         assert!(records(&frame[..frame.len() - 1]).last().unwrap().is_err());
     }
@@ -356,6 +377,7 @@ mod tests {
             true,
             &[],
             Hop::First,
+            Origin::NONE,
         );
 
         assert!(message(only(&frame).1).is_err());

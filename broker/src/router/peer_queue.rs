@@ -26,6 +26,7 @@ pub struct Link {
     node: NodeId,
     name: Mutex<String>,
     connected: AtomicBool,
+    knows_origins: AtomicBool,
     pending: AtomicUsize,
     stalled: AtomicBool,
     connected_at: AtomicU64,
@@ -81,6 +82,7 @@ impl Link {
             node,
             name: Mutex::default(),
             connected: AtomicBool::new(false),
+            knows_origins: AtomicBool::new(false),
             pending: AtomicUsize::new(0),
             stalled: AtomicBool::new(false),
             connected_at: AtomicU64::new(0),
@@ -107,6 +109,15 @@ impl Link {
 
     pub(crate) fn set_name(&self, name: &str) {
         name.clone_into(&mut self.name.lock());
+    }
+
+    /// Whether the peer reads the origins of interest and messages from leaf links, which need feature level 2.
+    pub(crate) fn knows_origins(&self) -> bool {
+        self.knows_origins.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_knows_origins(&self, knows: bool) {
+        self.knows_origins.store(knows, Ordering::Relaxed);
     }
 
     /// Whether it takes messages now.

@@ -13,6 +13,8 @@ use levee_protocol::subject::{has_wildcard, matches};
 use crate::auth::permissions::{PermissionChecker, Verdict};
 use crate::router::Router;
 use crate::router::encoding::Encoding;
+use crate::router::leaf::Origin;
+use crate::router::leaf::route::{LeafMembers, LeafTarget};
 use crate::router::stage::{Stage, Staged};
 use crate::router::table::{AccountTable, Interest, Subscription};
 use crate::runtime::rng::Rng;
@@ -23,6 +25,7 @@ pub(crate) struct Route {
     pub(crate) plain: Vec<Target>,
     pub(crate) queues: Vec<QueueGroup>,
     pub(crate) links: Vec<LinkTarget>,
+    pub(crate) leaves: Vec<LeafTarget>,
     pub(crate) sinks: Vec<u32>,
     pub(crate) responders: bool,
     /// Whether the publisher may publish on the subject.
@@ -58,10 +61,14 @@ impl Target {
 }
 
 /// All members of a queue group that match; one of them gets the message.
+#[derive(Default)]
 pub(crate) struct QueueGroup {
     pub(crate) name: Box<[u8]>,
     pub(crate) members: Vec<Target>,
     pub(crate) remote: Vec<RemoteMembers>,
+    pub(crate) behind_leaves: Vec<LeafMembers>,
+    /// While a message is staged: the link in [`Route::leaves`] that gets it for this group.
+    pub(crate) picked_leaf: Option<u32>,
 }
 
 /// A peer with members of a queue group.
@@ -82,18 +89,25 @@ pub(crate) struct RouteScope {
     pub(crate) without: Option<u64>,
     /// The message came from a peer: it has made its one hop, and the peer has resolved its sinks.
     pub(crate) local_only: bool,
+    /// The message came from this node's hub, which sends peers their own copies.
+    pub(crate) from_hub: bool,
+    /// The cluster behind the leaf link that the message came from.
+    pub(crate) origin: Origin,
 }
 
 impl Route {
     /// Local subscriptions on it.
     fn len(&self) -> usize {
-        self.plain.len() + self.queues.iter().map(|group| group.members.len()).sum::<usize>()
+        self.plain.len()
+            + self.leaves.len()
+            + self.queues.iter().map(|group| group.members.len()).sum::<usize>()
     }
 
     fn clear(&mut self) {
         self.plain.clear();
         self.queues.clear();
         self.links.clear();
+        self.leaves.clear();
         self.sinks.clear();
         self.responders = false;
         self.is_uncounted = false;
@@ -115,6 +129,7 @@ impl Route {
             return 0;
         }
         let looked_at = table.for_each_match(subject, |interest| match interest {
+            Interest::Local(link) if link.owner.leaf.is_some() => self.add_leaf(link, subject, view, stage),
             Interest::Local(subscription) => {
                 let cid = subscription.owner.cid;
                 if view.without == Some(cid) || !subscription.is_open() {
@@ -145,9 +160,9 @@ impl Route {
                     self.group(&subscription.queue).members.push(target);
                 }
             }
-            Interest::Remote(_) if view.local_only => {}
+            Interest::Remote(_) if view.local_only || view.from_hub => {}
             Interest::Remote(remote) => {
-                if !remote.link.is_connected() {
+                if !remote.link.is_connected() || remote.origin.is_same_leaf(view.origin) {
                     return;
                 }
                 let slot = stage.link_slot(&remote.link);
@@ -156,6 +171,9 @@ impl Route {
                         self.links.push(LinkTarget { slot });
                     }
                     return;
+                }
+                if remote.origin != Origin::NONE {
+                    return self.add_leaf_of_peer(remote, slot);
                 }
                 let weight = remote.weight.load(Ordering::Relaxed);
                 let group = self.group(&remote.queue);
@@ -175,7 +193,7 @@ impl Route {
 
     /// Keeps one random member of each queue group.
     fn choose(&mut self, chance: &mut Rng) {
-        for group in &mut self.queues {
+        for group in self.queues.iter_mut().filter(|group| group.members.len() + group.remote.len() > 0) {
             if group.members.is_empty() {
                 let chosen = chance.below(group.remote.len());
                 group.remote.swap(0, chosen);
@@ -190,9 +208,9 @@ impl Route {
     }
 
     /// A group is known by its name alone: members with different filters are one group.
-    fn group(&mut self, name: &[u8]) -> &mut QueueGroup {
+    pub(super) fn group(&mut self, name: &[u8]) -> &mut QueueGroup {
         let at = self.queues.iter().position(|known| *known.name == *name).unwrap_or_else(|| {
-            self.queues.push(QueueGroup { name: name.into(), members: Vec::new(), remote: Vec::new() });
+            self.queues.push(QueueGroup { name: name.into(), ..QueueGroup::default() });
             self.queues.len() - 1
         });
         &mut self.queues[at]

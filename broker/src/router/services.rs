@@ -17,6 +17,10 @@ pub trait Services: Send + Sync + 'static {
     fn generation(&self) -> u64 {
         0
     }
+
+    /// An account has got its first leaf link, over which only announced subjects arrive. Services that are to be reached
+    /// that way report their subjects to the router's leaf announcer, now and whenever they change.
+    fn announce(&self, _account: &AccountName) {}
 }
 
 /// The sinks of a publish.
@@ -76,6 +80,13 @@ impl ServiceRegistry {
     /// Changes when a result of [`Self::resolve`] may have changed, other than by a registration.
     pub(super) fn generation(&self) -> u64 {
         self.entries().fold(0, |sum, entry| sum.wrapping_add(entry.services.generation()))
+    }
+
+    /// See [`Services::announce`].
+    pub(super) fn announce(&self, account: &AccountName) {
+        let entries =
+            self.entries().filter(|entry| entry.account.as_ref().is_none_or(|only| only == account));
+        entries.for_each(|entry| entry.services.announce(account));
     }
 
     fn entries(&self) -> impl Iterator<Item = &Entry> {

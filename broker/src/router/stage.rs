@@ -2,6 +2,8 @@
 //! and flushed once. Two copies of a few dozen bytes per message and destination; no lock, no allocation, no
 //! system call before the flush.
 
+mod leaves;
+
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,6 +14,8 @@ use levee_protocol::ids::{AccountName, NodeId};
 use levee_protocol::wire::encode;
 
 use crate::router::closing::CloseReason;
+use crate::router::leaf::Origin;
+use crate::router::leaf::route::Via;
 use crate::router::outbound::{Delivery, Pressure, TrafficCount};
 use crate::router::peer_frames::{self, Hop};
 use crate::router::peer_queue::Link;
@@ -24,6 +28,8 @@ use crate::runtime::rng::Rng;
 
 /// One publisher's staged messages.
 pub(crate) struct Stage {
+    /// The cluster behind the leaf link that the current message came from. It does not return there.
+    pub(crate) origin: Origin,
     slots: Vec<Slot>,
     slot_of: HashMap<u64, u32, RandomState>,
     links: Vec<LinkSlot>,
@@ -111,6 +117,7 @@ impl Stage {
     /// A stage. `own` is the publisher's own connection, which is served last.
     pub(crate) fn new(own: Option<&Arc<Subscriber>>) -> Self {
         let mut stage = Self {
+            origin: Origin::NONE,
             slots: Vec::new(),
             slot_of: HashMap::default(),
             links: Vec::new(),
@@ -268,7 +275,7 @@ impl Stage {
                 self.uncounted.push(at);
             }
         }
-        if route.queues.is_empty() && route.links.is_empty() {
+        if route.queues.is_empty() && route.links.is_empty() && route.leaves.is_empty() {
             return copies;
         }
         copies + self.deliver_to_groups_and_peers(account, route, staged, wanted)
@@ -328,6 +335,11 @@ impl Stage {
                         }
                         drawn -= peer.weight as usize;
                     }
+                } else if let Some(via) = self.pick_behind_leaf(group) {
+                    self.served |= named.map_or(0, |place| 1 << place.min(63));
+                    if let Via::Peer(slot) = via {
+                        picks.push((slot, &group.name));
+                    }
                 }
             }
         }
@@ -342,6 +354,9 @@ impl Stage {
                 picks.iter().filter(|(other, _)| *other == slot).map(|(_, name)| *name).collect();
             copies += self.stage_for_peer(slot, account, staged, false, &queues, Hop::First);
             picks.retain(|(other, _)| *other != slot);
+        }
+        if !route.leaves.is_empty() {
+            copies += self.deliver_to_leaves(route, staged, wanted);
         }
         copies
     }
@@ -399,7 +414,8 @@ impl Stage {
         slot.tally.msgs += 1;
         slot.tally.bytes += (staged.message.header.len() + staged.message.payload.len()) as u64;
         let before = slot.bytes.len();
-        peer_frames::put_message(&mut slot.bytes, account, staged, plain, queues, hop);
+        let origin = if slot.to.knows_origins() { self.origin } else { Origin::NONE };
+        peer_frames::put_message(&mut slot.bytes, account, staged, plain, queues, hop, origin);
         self.staged += slot.bytes.len() - before;
         1
     }

@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 
 use crate::auth::permissions::PermissionChecker;
 use crate::router::encoding::Encoding;
+use crate::router::leaf::LeafEnd;
 use crate::router::outbound::Outbound;
 use crate::router::pending_flushes::PendingFlushes;
 use crate::router::{ClientInfo, Subscription};
@@ -22,6 +23,8 @@ pub struct Subscriber {
     pub outbound: Arc<Outbound>,
     /// The format of messages in the outbound queue.
     pub(crate) encoding: Encoding,
+    /// Set for a leaf link. It gets one copy of a message, in the leaf protocol.
+    pub(crate) leaf: Option<Arc<LeafEnd>>,
     pub(crate) pending_flushes: PendingFlushes,
     /// Whether the client takes headers.
     pub(crate) headers: AtomicBool,
@@ -36,7 +39,22 @@ pub struct Subscriber {
 impl Subscriber {
     /// A subscriber with the number of `client`. It is unrestricted and does not take headers yet.
     pub(crate) fn new(client: ClientInfo, outbound: Arc<Outbound>, encoding: Encoding) -> Arc<Self> {
+        Self::build(client, outbound, encoding, None)
+    }
+
+    /// The subscriber of a leaf link.
+    pub(crate) fn for_leaf(client: ClientInfo, outbound: Arc<Outbound>, end: Arc<LeafEnd>) -> Arc<Self> {
+        Self::build(client, outbound, Encoding::NatsText, Some(end))
+    }
+
+    fn build(
+        client: ClientInfo,
+        outbound: Arc<Outbound>,
+        encoding: Encoding,
+        leaf: Option<Arc<LeafEnd>>,
+    ) -> Arc<Self> {
         Arc::new(Self {
+            leaf,
             cid: client.cid,
             outbound,
             encoding,

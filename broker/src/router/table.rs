@@ -14,6 +14,7 @@ use levee_protocol::subject::Trie;
 use parking_lot::RwLock;
 
 use crate::auth::permissions::PermissionChecker;
+use crate::router::leaf::Origin;
 use crate::router::peer_queue::Link;
 use crate::router::{Router, Subscriber};
 
@@ -84,6 +85,8 @@ pub struct Subscription {
     pub(crate) table: Arc<AccountTable>,
     /// The owner's permissions; `None` if unrestricted.
     pub(crate) guard: Option<Arc<PermissionChecker>>,
+    /// For a leaf link: the number of subscribers behind it. Otherwise 0.
+    pub(super) weight: AtomicU32,
     delivered: AtomicU64,
     /// [`OPEN`], or after how many deliveries it ends, or [`CLOSED`].
     gate: AtomicU64,
@@ -102,6 +105,8 @@ pub(crate) struct RemoteInterest {
     /// How many of its clients are members of the queue group; more than 0 for plain subscriptions, too. 0 when it is off the
     /// table, which is changed under the table's lock.
     pub weight: AtomicU32,
+    /// The cluster behind a leaf link of the peer, if the interest is not that of its own clients.
+    pub origin: Origin,
 }
 
 /// The outcome of offering a message to a subscription.
@@ -185,6 +190,15 @@ impl AccountTable {
         count
     }
 
+    /// Visits the interest of all peers.
+    pub(super) fn for_each_remote(&self, mut visit: impl FnMut(&Arc<RemoteInterest>)) {
+        self.interests.read().trie.for_each(|_, interest| {
+            if let Interest::Remote(remote) = interest {
+                visit(remote);
+            }
+        });
+    }
+
     /// The first subscription of this node's clients to `subject` that `is_it` accepts.
     pub(crate) fn find_match(
         &self,
@@ -263,7 +277,7 @@ pub(crate) fn unsubscribe_all(router: &Router, mut gone: Vec<Arc<Subscription>>)
         let (account, filter) = (&alike[0].table.name, &alike[0].filter);
         router.watchers().notify(account, filter);
         for subscription in alike {
-            router.local_interest().removed(account, filter, &subscription.queue);
+            router.withdraw(subscription);
         }
     }
 }
@@ -290,6 +304,7 @@ impl Subscription {
             owner,
             table: Arc::clone(table),
             guard,
+            weight: AtomicU32::new(0),
             delivered: AtomicU64::new(0),
             gate: AtomicU64::new(OPEN),
             is_listed: AtomicBool::new(false),
@@ -300,6 +315,11 @@ impl Subscription {
     #[must_use]
     pub fn delivered(&self) -> u64 {
         self.delivered.load(Ordering::Relaxed)
+    }
+
+    /// For a leaf link: the number of subscribers behind it.
+    pub(super) fn weight(&self) -> u32 {
+        self.weight.load(Ordering::Relaxed)
     }
 
     /// After how many deliveries it ends; 0 is never.
@@ -404,6 +424,7 @@ mod tests {
                 filter: b"a".as_slice().into(),
                 queue: Box::default(),
                 weight: AtomicU32::new(1),
+                origin: Origin::NONE,
             });
             router.add_remote(&table, &remote);
             assert_eq!(table.len(), all.len() + 1);

@@ -1,0 +1,238 @@
+//! The interest that this node announces on leaf links.
+//!
+//! For each account that has a link, it keeps the weight of every subject and queue group by source. A link is sent the
+//! sum of the sources that it may see: all of it when it attaches, then each change. Other accounts cost nothing.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use foldhash::fast::RandomState;
+use levee_protocol::ids::AccountName;
+use parking_lot::Mutex;
+
+use super::{LOOP_PREFIX, LeafEnd, Origin, Role, encode};
+use crate::router::Subscriber;
+use crate::router::interest::{key, parts};
+use crate::router::outbound::{Delivery, TrafficCount};
+use crate::router::table::RemoteInterest;
+
+/// Announces interest on the links of all accounts.
+#[derive(Default)]
+pub(crate) struct Announcer {
+    /// Whether `accounts` is not empty, so that a node without links takes no lock.
+    has_links: AtomicBool,
+    accounts: Mutex<HashMap<AccountName, AccountInterest, RandomState>>,
+}
+
+/// A subject that a service handles without a subscription.
+#[derive(Clone, Debug, Eq, Hash, PartialEq)]
+pub(crate) struct Served {
+    pub(crate) filter: String,
+    /// Whether a hub should send its messages to this node, if the cluster has several links to it. Their order is kept
+    /// while only one node says so.
+    pub(crate) is_preferred_here: bool,
+}
+
+/// A set of served subjects that changes together: a service's name, and a number of its choice.
+pub(crate) type ServedId = (&'static str, u64);
+
+/// Where interest comes from.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(in crate::router) enum Source {
+    /// This node's clients.
+    Clients,
+    /// A peer's clients, or one of the clusters behind its links. The id is the address of its entry in the table, so
+    /// that the end of a peer's old connection does not withdraw the interest of its new one.
+    Peer { id: usize, origin: Origin },
+    /// A link of this node.
+    Leaf { cid: u64, origin: Origin, role: Role },
+    /// Services of the cluster.
+    Served,
+    /// Those of them that prefer this node.
+    ServedHere,
+}
+
+impl Source {
+    pub(in crate::router) fn peer(remote: &Arc<RemoteInterest>) -> Self {
+        Self::Peer { id: Arc::as_ptr(remote).addr(), origin: remote.origin }
+    }
+
+    fn is_announced_on(self, link: &LeafEnd, filter: &[u8]) -> bool {
+        // A loop can only be detected if its subject passes links in any role.
+        let passes_any_role = link.role == Role::Hub || filter.starts_with(LOOP_PREFIX);
+        match self {
+            Self::Clients => true,
+            Self::Peer { origin: Origin::NONE, .. } => link.role == Role::Hub,
+            Self::Peer { origin, .. } => passes_any_role && origin != link.origin && !link.is_isolated,
+            Self::Leaf { origin, role, .. } => {
+                (passes_any_role || role == Role::Hub) && origin != link.origin && !link.is_isolated
+            }
+            Self::Served => link.service_queue.is_none(),
+            // It is announced apart from the others, in the link's service queue.
+            Self::ServedHere => false,
+        }
+    }
+}
+
+type Weights = Vec<(Source, u32)>;
+
+#[derive(Default)]
+struct AccountInterest {
+    links: Vec<(Arc<Subscriber>, Arc<LeafEnd>)>,
+    entries: HashMap<Box<[u8]>, Weights, RandomState>,
+    served: HashMap<ServedId, Vec<Served>, RandomState>,
+}
+
+impl Announcer {
+    /// Whether an account has a link on this node.
+    pub(crate) fn is_linked(&self, account: &AccountName) -> bool {
+        self.has_links.load(Ordering::SeqCst) && self.accounts.lock().contains_key(account)
+    }
+
+    /// Replaces a set of served subjects, if the account has a link. `subjects` runs under the announcer's lock, so of
+    /// two concurrent calls the later one sees the newer state. It must not subscribe.
+    pub(crate) fn serve(&self, account: &AccountName, id: ServedId, subjects: impl FnOnce() -> Vec<Served>) {
+        self.with(account, |interest| interest.serve(id, subjects()));
+    }
+
+    /// The accounts that have a link on this node.
+    pub(crate) fn linked_accounts(&self) -> Vec<AccountName> {
+        self.accounts.lock().keys().cloned().collect()
+    }
+
+    /// Sets the weight of one source; 0 removes it.
+    pub(in crate::router) fn set(
+        &self,
+        account: &AccountName,
+        filter: &[u8],
+        queue: &[u8],
+        source: Source,
+        weight: u32,
+    ) {
+        self.with(account, |interest| interest.set(filter, queue, source, |_| weight));
+    }
+
+    /// Sends an account's interest to a link, and later its changes. For the account's first link, `existing` reports
+    /// the current interest by key, and the result is true.
+    pub(in crate::router) fn attach(
+        &self,
+        account: &AccountName,
+        link: &Arc<Subscriber>,
+        existing: impl FnOnce(&mut dyn FnMut(Box<[u8]>, Source, u32)),
+    ) -> bool {
+        let Some(end) = &link.leaf else { return false };
+        let mut accounts = self.accounts.lock();
+        // Set before the interest is read: a change that is not read then finds the flag, and waits for the lock.
+        self.has_links.store(true, Ordering::SeqCst);
+        let interest = accounts.entry(account.clone()).or_default();
+        let is_first = interest.links.is_empty();
+        if is_first {
+            existing(&mut |key, source, weight| {
+                interest.entries.entry(key).or_default().push((source, weight))
+            });
+        }
+        interest.links.push((Arc::clone(link), Arc::clone(end)));
+        let mut lines = Vec::new();
+        for (key, weights) in &interest.entries {
+            let (filter, queue) = parts(key);
+            if !end.rules.announces(filter) {
+                continue;
+            }
+            let weight = visible_weight(weights, end, filter, queue);
+            if weight > 0 {
+                encode::interest(&mut lines, filter, queue, weight);
+            }
+            if let Some(queue) = &end.service_queue
+                && weights.iter().any(|(source, _)| *source == Source::ServedHere)
+            {
+                encode::interest(&mut lines, filter, queue, 1);
+            }
+        }
+        // There may be any number of subscriptions, and a link that can't take them would reconnect forever.
+        link.outbound.allow_large_message(lines.len());
+        send(link, &mut lines);
+        is_first
+    }
+
+    pub(super) fn detach(&self, account: &AccountName, cid: u64) {
+        let mut accounts = self.accounts.lock();
+        let Some(interest) = accounts.get_mut(account) else { return };
+        interest.links.retain(|(link, _)| link.cid != cid);
+        if interest.links.is_empty() {
+            accounts.remove(account);
+            self.has_links.store(!accounts.is_empty(), Ordering::SeqCst);
+        }
+    }
+
+    fn with(&self, account: &AccountName, change: impl FnOnce(&mut AccountInterest)) {
+        if self.has_links.load(Ordering::SeqCst)
+            && let Some(interest) = self.accounts.lock().get_mut(account)
+        {
+            change(interest);
+        }
+    }
+}
+
+impl AccountInterest {
+    fn serve(&mut self, id: ServedId, subjects: Vec<Served>) {
+        let before = self.served.remove(&id).unwrap_or_default();
+        if before != subjects {
+            // Additions come first, so that a subject in both sets is never withdrawn.
+            for (subjects, change) in [(&subjects, 1), (&before, -1)] {
+                for Served { filter, is_preferred_here } in subjects {
+                    let counted = |count: u32| count.saturating_add_signed(change);
+                    self.set(filter.as_bytes(), b"", Source::Served, counted);
+                    if *is_preferred_here {
+                        self.set(filter.as_bytes(), b"", Source::ServedHere, counted);
+                    }
+                }
+            }
+        }
+        if !subjects.is_empty() {
+            self.served.insert(id, subjects);
+        }
+    }
+
+    /// Changes the weight of one source, and notifies the links for which the sum changes.
+    fn set(&mut self, filter: &[u8], queue: &[u8], source: Source, change: impl FnOnce(u32) -> u32) {
+        let key = key(filter, queue);
+        let mut others = self.entries.remove(&key).unwrap_or_default();
+        let known = others.iter().position(|(known, _)| *known == source);
+        let before = known.map_or(0, |at| others.swap_remove(at).1);
+        let weight = change(before);
+        // For plain interest only its existence is announced.
+        let is_news = if queue.is_empty() { (before == 0) != (weight == 0) } else { before != weight };
+        let mut line = Vec::new();
+        for (link, end) in self.links.iter().filter(|(_, end)| is_news && end.rules.announces(filter)) {
+            if let (Source::ServedHere, Some(queue)) = (source, &end.service_queue) {
+                encode::interest(&mut line, filter, queue, weight.min(1).into());
+            } else if source.is_announced_on(end, filter) {
+                let rest = visible_weight(&others, end, filter, queue);
+                if rest == 0 || !queue.is_empty() {
+                    encode::interest(&mut line, filter, queue, rest + u64::from(weight));
+                }
+            }
+            send(link, &mut line);
+        }
+        if weight > 0 {
+            others.push((source, weight));
+        }
+        if !others.is_empty() {
+            self.entries.insert(key, others);
+        }
+    }
+}
+
+/// The sum of the weights that a link may see. For plain interest, the first of them.
+fn visible_weight(weights: &Weights, link: &LeafEnd, filter: &[u8], queue: &[u8]) -> u64 {
+    let visible = weights.iter().filter(|(source, _)| source.is_announced_on(link, filter));
+    visible.take(if queue.is_empty() { 1 } else { usize::MAX }).map(|(_, weight)| u64::from(*weight)).sum()
+}
+
+/// Queues lines and empties the buffer. The link's task writes them, because locks are held here.
+fn send(link: &Subscriber, lines: &mut Vec<u8>) {
+    if !lines.is_empty() {
+        link.outbound.push(lines, TrafficCount::default(), Delivery::Task);
+    }
+}
