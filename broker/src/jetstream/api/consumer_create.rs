@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use crate::jetstream::advisory;
 use crate::jetstream::api::context::{ApiResult, Context, non_idempotent_failure, non_retryable};
-use crate::jetstream::api::{LEADER_TIMEOUT, consumer_info, stream_create};
+use crate::jetstream::api::{LEADER_TIMEOUT, consumer_info, sourcing, stream_create};
 use crate::jetstream::stream::LeaderHandle;
 use crate::jetstream::stream::members::cluster_info;
 use crate::runtime::nuid;
@@ -32,6 +32,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     let mut request: ConsumerCreateRequest = envelope::parse_request(cx.body, Strictness::Strict)?;
     let led = cx.local_leader()?;
     let given = request.bind(&cx.request)?;
+    let given = sourcing::adapt(&led, &mut request.config, given)?;
     let name = given.clone().unwrap_or_else(|| {
         ConsumerName::parse(&nuid::generate(EPHEMERAL_NAME_CHARS)).expect("letters and digits")
     });
@@ -51,9 +52,6 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     })?;
     // Its default depends on whether there is a durable consumer of this name, which apply knows.
     config.inactive_threshold = inactive_threshold;
-    if let Some(feature) = config.unsupported_yet() {
-        return Err(ApiError::consumer_create_failed(format!("{feature} is not supported by Levee yet")));
-    }
     if let Some(subject) = config.extensions()?.dead_letter
         && cx.jetstream.directory().capturing(cx.account, subject.as_bytes()).is_none()
     {
@@ -73,7 +71,8 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
         moves.then(|| (before.deliver_subject.clone(), before.deliver_group.clone()))
     });
     let router = cx.jetstream.router();
-    if moved.is_some_and(|(subject, group)| {
+    let is_restarted = sourcing::is_restarted(&config);
+    if moved.filter(|_| !is_restarted).is_some_and(|(subject, group)| {
         router.has_group_interest(cx.account, subject.as_bytes(), group.as_bytes())
     }) {
         return Err(ApiError::consumer_name_in_use());
@@ -99,6 +98,10 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
                     Action::Create,
                 );
                 first_info(cx, &led, &name).await
+            }
+            Ok(Reply::Consumer(_)) if is_restarted => {
+                sourcing::restart(cx, &led, &name).await?;
+                consumer_info::of(cx.jetstream, &led, &name)
             }
             Ok(Reply::Consumer(_)) => {
                 let info = consumer_info::of(cx.jetstream, &led, &name);

@@ -62,8 +62,11 @@ pub(super) fn infos(cx: &Context<'_>) -> ApiResult {
 fn requested(cx: &Context<'_>) -> Result<(usize, LeaderHandle, Vec<ConsumerName>), ApiError> {
     let request: NamesRequest = envelope::parse_request(cx.body, Strictness::Strict)?;
     let led = cx.local_leader()?;
-    let names: Vec<ConsumerName> =
-        led.replica.read(|machine, _| machine.consumers().map(|(name, _)| name.clone()).collect());
+    // Direct consumers serve mirrors and sources, and are not listed.
+    let names: Vec<ConsumerName> = led.replica.read(|machine, _| {
+        let listed = machine.consumers().filter(|(_, ledger)| !ledger.config().direct);
+        listed.map(|(name, _)| name.clone()).collect()
+    });
     let offset = usize::try_from(request.offset).unwrap_or(0).min(names.len());
     Ok((offset, led, names))
 }

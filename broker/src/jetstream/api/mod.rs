@@ -31,6 +31,7 @@ mod request_limiter;
 mod scrub;
 mod site;
 mod skip;
+mod sourcing;
 mod step_down;
 mod stream_create;
 mod stream_delete;
@@ -67,6 +68,7 @@ use crate::cluster::kinds::Forward;
 use crate::jetstream::api::context::{ApiResult, Context, non_retryable};
 use crate::jetstream::api::peer_call::call;
 use crate::jetstream::api::read_queue::Load;
+use crate::jetstream::api::sourcing::IdentityCheck;
 use crate::jetstream::rebuild::offline;
 use crate::jetstream::stream::{Leader, forward, no_responders};
 use crate::jetstream::{JetStream, advisory};
@@ -134,7 +136,9 @@ pub fn accept(
                     let item = &call.items[0];
                     let subject = call.subject(item);
                     let client = advisory::client(&jetstream, &from);
-                    let answer = match refusal(&jetstream, &from.account, endpoint, call.header(item)) {
+                    let identity = IdentityCheck::of(&jetstream, &from.account, subject, call.header(item));
+                    let refusal = refusal(&jetstream, &from.account, endpoint, call.header(item));
+                    let answer = match refusal.or(identity.refusal) {
                         None => {
                             let caller = Caller { account: &from.account, client: &client };
                             answer(&jetstream, &turns, caller, begun, subject, call.payload(item)).await
@@ -142,7 +146,7 @@ pub fn accept(
                         refusal => refusal,
                     };
                     if let Some(answer) = answer {
-                        send(jetstream.router(), &from.account, call.reply(item), &answer);
+                        send(jetstream.router(), &from.account, call.reply(item), &identity.header, &answer);
                         audit(&jetstream, &from.account, &client, (&call, item), &answer);
                     }
                 });
@@ -186,9 +190,9 @@ fn audit(
 }
 
 /// Sends a response, unless the request has no reply subject.
-fn send(router: &Arc<Router>, account: &AccountName, to: &[u8], payload: &[u8]) {
+fn send(router: &Arc<Router>, account: &AccountName, to: &[u8], header: &[u8], payload: &[u8]) {
     if !to.is_empty() {
-        router.batch().answer(account, to, payload);
+        router.send_one(account, to, MessageRef { subject: to, header, payload, reply: &[] });
     }
 }
 

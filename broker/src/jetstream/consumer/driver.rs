@@ -36,6 +36,7 @@ use crate::jetstream::consumer::host::{Dispatcher, Host, StreamReplica};
 use crate::jetstream::consumer::progress::{AckTicket, Collector, haste};
 use crate::jetstream::consumer::removals::Removals;
 use crate::jetstream::consumer::{Consumers, Context};
+use crate::jetstream::mirror::represents_reader;
 use crate::jetstream::spans;
 use crate::jetstream::stream::lock;
 use crate::jetstream::stream::no_responders::no_responders;
@@ -201,7 +202,7 @@ impl<H: Host> Driver<H> {
                 StartReason::TakenOver => None,
             };
             let removals_known = consumers.removals.lock().next();
-            Ok(Ok((dispatch, info, ledger.config().sourcing, removals_known)))
+            Ok(Ok((dispatch, info, represents_reader(ledger.config()), removals_known)))
         })?;
         let (dispatch, first_info, represents_reader, removals_known) = match begun {
             Ok(begun) => begun,

@@ -26,13 +26,26 @@ use std::sync::Arc;
 
 use levee_broker_core::mirror::{Copier, MirrorStatus};
 use levee_protocol::api::site::Lag;
-use levee_protocol::api::{StreamConfig, StreamInfo, StreamSource, StreamSourceInfo};
+use levee_protocol::api::{ConsumerConfig, StreamConfig, StreamInfo, StreamSource, StreamSourceInfo};
 use parking_lot::Mutex;
 
 use crate::jetstream::JetStream;
 use crate::jetstream::mirror::receiver::Receiver;
 use crate::jetstream::stream::Replica;
 use crate::runtime::tasks;
+
+/// The metadata key of a sourcing consumer whose reader uses the client protocol.
+pub(crate) const PUSHED_KEY: &str = "_levee.reader.pushed";
+
+/// Whether a consumer delivers to a mirror or source that reads through the client protocol.
+pub(crate) fn is_pushed(config: &ConsumerConfig) -> bool {
+    config.sourcing && config.metadata.contains_key(PUSHED_KEY)
+}
+
+/// Whether a consumer only records the position of a reader that fetches its messages, and delivers nothing.
+pub(crate) fn represents_reader(config: &ConsumerConfig) -> bool {
+    config.sourcing && !is_pushed(config)
+}
 
 /// The readers of a stream's origins. They live while this node leads the stream.
 #[derive(Default)]

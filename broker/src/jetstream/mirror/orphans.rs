@@ -63,7 +63,7 @@ fn orphans(meta: &Meta, clock: &Clock, replica: &Replica) -> Vec<ConsumerName> {
     }
     // Collected first, so that the meta state machine's lock is not taken under the stream's.
     let sourcing: Vec<_> = replica.read(|machine, _| {
-        let sourcing = machine.consumers().filter(|(_, ledger)| ledger.config().sourcing);
+        let sourcing = machine.consumers().filter(|(_, ledger)| super::represents_reader(ledger.config()));
         sourcing.map(|(name, ledger)| (name.clone(), ledger.config().clone())).collect()
     });
     if sourcing.is_empty() {
