@@ -5,6 +5,7 @@
 //! re-forwards a message for a stream that it does not lead.
 
 use std::collections::HashMap;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -21,6 +22,17 @@ pub struct Directory {
     leaders: RwLock<HashMap<GroupId, LeaderEntry, RandomState>>,
     /// Incremented when cached lookups may be stale.
     generation: AtomicU64,
+    observer: OnceLock<Observer>,
+}
+
+/// Called, with no lock held, after a stream or its leader changed.
+pub(crate) type Observer = Box<dyn Fn(&Directory, &AccountName, GroupId) + Send + Sync>;
+
+/// What decides the subjects on which a stream is reached.
+pub(crate) struct StreamSubjects {
+    pub(crate) name: String,
+    pub(crate) subjects: Vec<String>,
+    pub(crate) allows_direct: bool,
 }
 
 #[derive(Default)]
@@ -36,6 +48,7 @@ struct StreamEntry {
     revision: u64,
     account: AccountName,
     subjects: Vec<String>,
+    allows_direct: bool,
     settings: PublishSettings,
 }
 
@@ -94,12 +107,19 @@ impl Directory {
             streams: RwLock::new(Streams::default()),
             leaders: RwLock::default(),
             generation: AtomicU64::new(1),
+            observer: OnceLock::new(),
         }
+    }
+
+    /// Sets the observer. There is only one.
+    pub(crate) fn observe(&self, observer: Observer) {
+        let _ = self.observer.set(observer);
     }
 
     /// Applies a stream's meta assignment; `None` for a deleted stream.
     pub fn adopt(&self, group: GroupId, assignment: Option<&StreamAssignment>) {
         let mut streams = self.streams.write();
+        let account = streams.account(group).or_else(|| Some(assignment?.account.clone()));
         let was_known = streams.remove(group);
         if let Some(assignment) = assignment {
             streams.insert(assignment);
@@ -110,6 +130,33 @@ impl Directory {
             self.leaders.write().remove(&group);
         }
         self.bump_generation();
+        self.notify(account, group);
+    }
+
+    fn notify(&self, account: Option<AccountName>, group: GroupId) {
+        if let Some((observer, account)) = self.observer.get().zip(account) {
+            observer(self, &account, group);
+        }
+    }
+
+    /// The groups of an account's streams.
+    pub(crate) fn groups_of(&self, account: &AccountName) -> Vec<GroupId> {
+        let streams = self.streams.read();
+        streams
+            .by_group
+            .iter()
+            .filter(|(_, known)| known.account == *account)
+            .map(|(group, _)| *group)
+            .collect()
+    }
+
+    /// A stream's subjects.
+    pub(crate) fn subjects(&self, group: GroupId) -> Option<StreamSubjects> {
+        self.streams.read().by_group.get(&group).map(|known| StreamSubjects {
+            name: known.settings.name.clone(),
+            subjects: known.subjects.clone(),
+            allows_direct: known.allows_direct,
+        })
     }
 
     /// The groups of all adopted streams.
@@ -222,6 +269,8 @@ impl Directory {
         leaders.insert(group, belief);
         drop(leaders);
         self.bump_generation();
+        let account = self.streams.read().account(group);
+        self.notify(account, group);
         true
     }
 
@@ -245,6 +294,10 @@ impl Directory {
 }
 
 impl Streams {
+    fn account(&self, group: GroupId) -> Option<AccountName> {
+        self.by_group.get(&group).map(|known| known.account.clone())
+    }
+
     fn is_deleted(&self, group: GroupId) -> bool {
         Some(group) <= self.newest && !self.by_group.contains_key(&group)
     }
@@ -276,6 +329,7 @@ impl Streams {
             revision: assignment.revision,
             account: assignment.account.clone(),
             subjects: assignment.config.subjects.clone(),
+            allows_direct: assignment.config.allow_direct,
             settings: PublishSettings {
                 name: assignment.config.name.clone(),
                 no_ack: assignment.config.no_ack,

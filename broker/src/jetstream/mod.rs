@@ -14,6 +14,7 @@ pub mod directory;
 pub mod forwarder;
 mod identity;
 mod lanes;
+mod leaf_interest;
 pub mod meta;
 pub mod mirror;
 pub mod nodes;

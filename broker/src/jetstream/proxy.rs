@@ -26,10 +26,11 @@ use crate::cluster::{PeerEvent, Peers};
 use crate::jetstream::consumer::pulls::Pulls;
 use crate::jetstream::directory::Directory;
 use crate::jetstream::forwarder::Forwarder;
+use crate::jetstream::leaf_interest::LeafInterest;
 use crate::jetstream::proxy::catalog::Catalog;
 use crate::jetstream::services::addressee;
 use crate::jetstream::stream::forward;
-use crate::jetstream::stream::no_responders::no_responders;
+use crate::jetstream::stream::no_responders::{no_responders, reject_acks};
 use crate::jetstream::stream::remote_info::ReachableRpc;
 use crate::router::{ClientInfo, Inbound, InboundItem, Resolved, Router, Services, Sink};
 use crate::runtime::{clock, tasks};
@@ -50,6 +51,7 @@ pub(crate) struct Proxy {
     peers: Arc<Peers>,
     directory: Arc<Directory>,
     forwarder: Arc<Forwarder>,
+    leaves: Arc<LeafInterest>,
     pulls: Pulls,
     catalog: Catalog,
     /// The node that last sent the catalog. It gets the requests that are not about a stream with a known leader.
@@ -92,6 +94,7 @@ impl Proxy {
                 Arc::clone(&directory),
                 Weak::new(),
             ),
+            leaves: LeafInterest::follow(&directory, router, node, ""),
             directory,
             pulls: Pulls::new(Arc::clone(router)),
             catalog: Catalog::default(),
@@ -214,7 +217,10 @@ impl Proxy {
             Target::Request { .. } => return self.forward_requests(from, group, batch),
         };
         let Some(group) = group else {
-            self.refuse(account, batch);
+            match kind {
+                Forward::Ack => reject_acks(&self.router, account, batch, &batch.items),
+                _ => self.refuse(account, batch),
+            }
             return None;
         };
         // Without a leader these wait, and the next leader's announcement has their clients pull again.
@@ -268,6 +274,10 @@ impl Services for Proxy {
 
     fn generation(&self) -> u64 {
         self.directory.generation()
+    }
+
+    fn announce(&self, account: &AccountName) {
+        self.leaves.announce(&self.directory, account);
     }
 }
 

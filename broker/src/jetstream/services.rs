@@ -14,8 +14,9 @@ use crate::jetstream::JetStream;
 use crate::jetstream::api::{self, RequestLimiter};
 use crate::jetstream::backup::{self, TransferSink};
 use crate::jetstream::consumer::driver::{Request, RequestKind};
+use crate::jetstream::leaf_interest::LeafInterest;
 use crate::jetstream::remote_api::{self, RemoteApi};
-use crate::jetstream::stream::no_responders::reject_all;
+use crate::jetstream::stream::no_responders::reject_acks;
 use crate::jetstream::stream::{LeaderHandle, forward};
 use crate::router::{Arrival, ClientInfo, Inbound, InboundItem, Resolved, Services, Sink};
 
@@ -30,6 +31,7 @@ pub struct StreamServices {
     acks: Arc<dyn Sink>,
     transfers: Arc<dyn Sink>,
     remote: Arc<RemoteApi>,
+    leaves: Arc<LeafInterest>,
     domain_prefix: Option<Vec<u8>>,
 }
 
@@ -44,6 +46,7 @@ impl StreamServices {
             acks: Arc::new(AckSink { jetstream: Arc::clone(&jetstream) }),
             transfers: Arc::new(TransferSink::new(Arc::clone(&jetstream))),
             remote: RemoteApi::new(&jetstream),
+            leaves: LeafInterest::follow(jetstream.directory(), jetstream.router(), jetstream.node(), domain),
             domain_prefix: (!domain.is_empty()).then(|| format!("$JS.{domain}.API.").into_bytes()),
             jetstream,
         })
@@ -82,6 +85,10 @@ impl Services for StreamServices {
 
     fn generation(&self) -> u64 {
         self.jetstream.directory().generation()
+    }
+
+    fn announce(&self, account: &AccountName) {
+        self.leaves.announce(self.jetstream.directory(), account);
     }
 }
 
@@ -124,7 +131,7 @@ fn dispatch_acks(
         let items = &batch.items[at..at + run];
         at += run;
         let Some(group) = jetstream.directory().group(account, stream) else {
-            reject_all(jetstream, account, batch, items);
+            reject_acks(jetstream.router(), account, batch, items);
             continue;
         };
         // An ack that requests more messages is tracked like any other pull request.
@@ -141,7 +148,7 @@ fn dispatch_acks(
         let take = || {
             let Some(LeaderHandle { leader, .. }) = jetstream.local_leader(group) else { return false };
             if !leader.take(consumer, Request { kind: RequestKind::Ack, batch: part() }) {
-                reject_all(jetstream, account, batch, items);
+                reject_acks(jetstream.router(), account, batch, items);
             }
             true
         };

@@ -1,17 +1,30 @@
 //! "No responders" statuses for messages without a handler, so that clients retry or fail at once instead of
 //! timing out.
 
+use std::sync::Arc;
+
 use levee_protocol::ids::AccountName;
 use levee_protocol::wire::headers::HeaderBuilder;
 
 use crate::jetstream::JetStream;
-use crate::router::{Inbound, InboundItem, MessageRef, RouteBatch};
+use crate::router::{Inbound, InboundItem, MessageRef, RouteBatch, Router};
 
 /// Sends "no responders" for each of these dropped messages that has a reply subject.
 pub fn reject_all(jetstream: &JetStream, account: &AccountName, batch: &Inbound, items: &[InboundItem]) {
     let mut route = jetstream.router().batch();
     for item in items.iter().filter(|item| !batch.reply(item).is_empty()) {
         no_responders(&mut route, account, batch.reply(item), batch.subject(item));
+    }
+}
+
+/// Like [`reject_all`], for acks of an unknown consumer. It may be that of a server behind a leaf link, which then has
+/// interest in them and responds.
+pub fn reject_acks(router: &Arc<Router>, account: &AccountName, batch: &Inbound, items: &[InboundItem]) {
+    let mut route = router.batch();
+    for item in items.iter().filter(|item| !batch.reply(item).is_empty()) {
+        if !router.has_interest(account, batch.subject(item)) {
+            no_responders(&mut route, account, batch.reply(item), batch.subject(item));
+        }
     }
 }
 
