@@ -2,6 +2,7 @@
 //! rolling upgrades, and, under the name `nats-server`, stands in for that server.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+mod api;
 mod apply;
 mod certs;
 mod connection;
@@ -86,9 +87,14 @@ enum Command {
 
 /// Runs a command on this thread and prints its error, if any.
 fn run(command: &str, work: impl Future<Output = anyhow::Result<()>>) -> ExitCode {
+    run_with_exit_code(command, async { work.await.map(|()| ExitCode::SUCCESS) })
+}
+
+/// Like [`run`], for a command whose result is its exit code.
+fn run_with_exit_code(command: &str, work: impl Future<Output = anyhow::Result<ExitCode>>) -> ExitCode {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     match runtime.context("can not start").and_then(|runtime| runtime.block_on(work)) {
-        Ok(()) => ExitCode::SUCCESS,
+        Ok(exit_code) => exit_code,
         Err(error) => {
             eprintln!("levee {command}: {}", describe(&error));
             ExitCode::FAILURE
@@ -105,7 +111,8 @@ fn describe(error: &anyhow::Error) -> String {
             line.push_str(&cause);
         }
     }
-    line
+    // Errors quote servers and their clients.
+    line.lines().map(table::printable).collect::<Vec<_>>().join("\n")
 }
 
 /// An operator who knows nats-server types `levee -js -c nats.conf`, which runs the server.

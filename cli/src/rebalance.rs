@@ -1,6 +1,6 @@
 //! `levee rebalance`: shows a plan that evens out the servers' replicas, and carries it out a few moves at a time.
 
-mod api;
+pub(crate) mod api;
 mod moves;
 mod report;
 
@@ -10,8 +10,8 @@ use anyhow::ensure;
 use levee_protocol::api::rebalance::{RebalancePlan, ReplicaMove};
 use serde::Serialize;
 
-use self::api::Api;
 use self::moves::{Mover, Skipped};
+use crate::api::Api;
 use crate::connection::Connection;
 use crate::progress::{self, Visibility};
 
@@ -52,12 +52,12 @@ impl Rebalance {
     }
 
     async fn rebalance(&self) -> anyhow::Result<()> {
-        let api = Api::connect(&self.connection).await?;
+        let api = Api::connect(&self.connection, "levee rebalance").await?;
         let mut mover = Mover::new(&api, self.concurrency.into(), Visibility::silent_if(self.json));
         if !self.dry_run {
             mover.wait_for_earlier_moves().await?;
         }
-        let plan = api.plan().await?;
+        let plan = api::plan(&api).await?;
         if !self.json {
             print!("{}", report::plan(&plan));
         }
@@ -67,7 +67,7 @@ impl Rebalance {
             mover.perform(&next.moves).await?;
             // A move that was refused would be planned again and again.
             while next.truncated && mover.skipped.is_empty() {
-                next = api.plan().await?;
+                next = api::plan(&api).await?;
                 mover.perform(&next.moves).await?;
             }
             if !self.json {

@@ -6,12 +6,11 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use async_nats::{Client, RequestErrorKind};
+use levee_protocol::api::Endpoint;
 use levee_protocol::api::recovery::{RecoveryPlan, RecoveryRequest, RecoveryStatus};
-use levee_protocol::api::{ApiError, Endpoint};
 use serde::Serialize;
-use serde::de::DeserializeOwned;
 
+use crate::api::Api;
 use crate::connection::Connection;
 use crate::progress;
 use crate::table::{print, printable};
@@ -53,10 +52,8 @@ impl Recover {
     }
 
     async fn recover(&self) -> anyhow::Result<()> {
-        let connection = &self.connection;
-        let api =
-            Api { prefix: connection.api_prefix()?, client: connection.connect("levee recover").await? };
-        let plan: RecoveryPlan = api.request(Endpoint::RecoverPlan, Vec::new()).await?;
+        let api = Api::connect(&self.connection, "levee recover").await?;
+        let plan: RecoveryPlan = api.system(Endpoint::RecoverPlan).await?;
         if !self.json {
             print(&report::plan(&plan));
         }
@@ -65,8 +62,8 @@ impl Recover {
                 eprint!("{}", report::plan(&plan));
             }
             progress::confirm("Recover the cluster? This can't be undone.", self.yes)?;
-            let request = serde_json::to_vec(&RecoveryRequest { servers: plan.servers.clone() })?;
-            let status = api.request(Endpoint::RecoverStart, request).await?;
+            let request = RecoveryRequest { servers: plan.servers.clone() };
+            let status = api.system_with(Endpoint::RecoverStart, &request).await?;
             self.follow(&api, status).await?;
         }
         if self.json {
@@ -92,43 +89,10 @@ impl Recover {
                 RecoveryStatus::Running { .. } => {}
             }
             tokio::time::sleep(POLL_INTERVAL).await;
-            let polled = api.request(Endpoint::RecoverStatus, Vec::new()).await.ok();
+            let polled = api.system(Endpoint::RecoverStatus).await.ok();
             status = polled.context(
                 "the server stopped responding; run the command again to see whether it has finished",
             )?;
         }
-    }
-}
-
-struct Api {
-    client: Client,
-    prefix: String,
-}
-
-impl Api {
-    async fn request<T: DeserializeOwned>(&self, endpoint: Endpoint, body: Vec<u8>) -> anyhow::Result<T> {
-        let response = match self
-            .client
-            .request(format!("{}.{}", self.prefix, endpoint.words()), body.into())
-            .await
-        {
-            Ok(response) => response,
-            Err(error) => match error.kind() {
-                RequestErrorKind::NoResponders => {
-                    bail!("the server does not support this command: it lacks JetStream, or needs an upgrade")
-                }
-                RequestErrorKind::TimedOut => {
-                    bail!("no response; with accounts configured, connect as a user of the system account")
-                }
-                _ => return Err(error.into()),
-            },
-        };
-        let mut document: serde_json::Value =
-            serde_json::from_slice(&response.payload).context("the response")?;
-        if let Some(error) = document.get_mut("error") {
-            let error: ApiError = serde_json::from_value(error.take()).context("the response")?;
-            bail!("{}", printable(&error.description));
-        }
-        serde_json::from_value(document).context("the response")
     }
 }

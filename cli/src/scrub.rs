@@ -1,17 +1,16 @@
 //! `levee scrub`: starts a pass on the servers, follows it, and reports what it found.
 
-mod api;
 mod follow;
 mod report;
 
 use std::process::ExitCode;
 
 use levee_protocol::api::Endpoint;
-use levee_protocol::api::scrub::{ScrubRequest, ServerScrub};
+use levee_protocol::api::scrub::{ScrubRequest, ScrubStatus, ServerScrub};
 use serde::Serialize;
 
-use self::api::Api;
 use self::report::Verdict;
+use crate::api::Api;
 use crate::connection::Connection;
 use crate::progress::Visibility;
 use crate::table;
@@ -54,20 +53,15 @@ struct Document<'a> {
 
 impl Scrub {
     pub(crate) fn run(self) -> ExitCode {
-        let mut exit_code = ExitCode::FAILURE;
-        crate::run("scrub", async {
-            exit_code = self.scrub().await?;
-            Ok(())
-        });
-        exit_code
+        crate::run_with_exit_code("scrub", self.scrub())
     }
 
     async fn scrub(&self) -> anyhow::Result<ExitCode> {
-        let api = Api::connect(&self.connection).await?;
+        let api = Api::connect(&self.connection, "levee scrub").await?;
         let (servers, text): (_, fn(&[ServerScrub]) -> String) = if self.stop {
-            (api.request(Endpoint::ScrubStop, Vec::new()).await?, report::status)
+            (api.system::<ScrubStatus>(Endpoint::ScrubStop).await?.servers, report::status)
         } else if self.status {
-            (api.status().await?, report::status)
+            (status(&api).await?, report::status)
         } else {
             (self.run_pass(&api).await?, report::result)
         };
@@ -91,7 +85,11 @@ impl Scrub {
         };
         // An unset shell variable must not start a pass over everything.
         anyhow::ensure!(self.stream.is_none() || !request.stream.is_empty(), "the stream's name is empty");
-        let started = api.request(Endpoint::ScrubStart, serde_json::to_vec(&request)?).await?;
-        follow::until_done(api, started, Visibility::silent_if(self.json)).await
+        let started: ScrubStatus = api.system_with(Endpoint::ScrubStart, &request).await?;
+        follow::until_done(api, started.servers, Visibility::silent_if(self.json)).await
     }
+}
+
+async fn status(api: &Api) -> anyhow::Result<Vec<ServerScrub>> {
+    Ok(api.system::<ScrubStatus>(Endpoint::ScrubStatus).await?.servers)
 }

@@ -2,12 +2,12 @@
 
 use std::process::ExitCode;
 
-use anyhow::{Context as _, bail};
-use async_nats::{Client, RequestErrorKind};
+use anyhow::Context as _;
+use levee_protocol::api::Endpoint;
 use levee_protocol::api::skip::{SkipRequest, SkipResponse};
-use levee_protocol::api::{ApiError, Endpoint};
 use levee_protocol::ids::StreamName;
 
+use crate::api::{Api, explain_unavailable};
 use crate::connection::Connection;
 use crate::progress::confirm;
 
@@ -37,8 +37,8 @@ impl Skip {
 
     async fn skip(&self) -> anyhow::Result<()> {
         StreamName::parse(&self.stream).with_context(|| format!("stream name {:?}", self.stream))?;
-        let client = self.connection.connect("levee skip").await?;
-        let mut response = self.request(&client, &SkipRequest::default()).await?;
+        let api = Api::connect(&self.connection, "levee skip").await?;
+        let mut response = self.request(&api, &SkipRequest::default()).await?;
         if !self.json {
             print!("{}", self.describe(&response));
         }
@@ -47,7 +47,7 @@ impl Skip {
                 eprint!("{}", self.describe(&response));
             }
             confirm("Remove these messages for good?", self.yes)?;
-            response = self.request(&client, &SkipRequest { confirmed: response.lost }).await?;
+            response = self.request(&api, &SkipRequest { confirmed: response.lost }).await?;
             match (self.json, response.skipped) {
                 (true, _) => {}
                 (false, true) => println!("Removed. Consumers go on with the next message."),
@@ -76,25 +76,13 @@ impl Skip {
         lines.join("\n") + "\n"
     }
 
-    async fn request(&self, client: &Client, request: &SkipRequest) -> anyhow::Result<SkipResponse> {
-        let subject =
-            format!("{}.{}.{}", self.connection.api_prefix()?, Endpoint::SkipLost.words(), self.stream);
-        let response = match client.request(subject, serde_json::to_vec(request)?.into()).await {
-            Err(error) if error.kind() == RequestErrorKind::NoResponders => {
-                bail!("the server does not support this command: it lacks JetStream, or needs an upgrade")
-            }
-            response => response?,
-        };
-        let mut document: serde_json::Value =
-            serde_json::from_slice(&response.payload).context("the response")?;
-        if let Some(error) = document.get_mut("error") {
-            let error: ApiError = serde_json::from_value(error.take()).context("the response")?;
-            if error == ApiError::not_available() {
-                return Err(error)
-                    .context("the stream or the cluster has no leader; start the servers that are down");
-            }
-            return Err(error.into());
-        }
-        serde_json::from_value(document).context("the response")
+    async fn request(&self, api: &Api, request: &SkipRequest) -> anyhow::Result<SkipResponse> {
+        let endpoint = format!("{}.{}", Endpoint::SkipLost.words(), self.stream);
+        api.request(&endpoint, serde_json::to_vec(request)?).await.map_err(|error| {
+            explain_unavailable(
+                error,
+                "the stream or the cluster has no leader; start the servers that are down",
+            )
+        })
     }
 }

@@ -6,13 +6,14 @@ use std::io::IsTerminal as _;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Context as _, anyhow, bail, ensure};
-use async_nats::{Client, RequestErrorKind, ServerAddr};
+use anyhow::{Context as _, anyhow, ensure};
+use async_nats::ServerAddr;
+use levee_protocol::api::Endpoint;
 use levee_protocol::api::upgrade::{ServerBuild, UpgradeFinalized, UpgradeStatus};
-use levee_protocol::api::{ApiError, Endpoint};
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
+use crate::api::{Api, Unanswered};
 use crate::connection::{Connection, duration};
 use crate::progress::ask;
 
@@ -97,7 +98,7 @@ impl Status {
 impl Finalize {
     async fn run(&self) -> anyhow::Result<()> {
         // Checked here first: a meta leader that runs the first release would not respond at all.
-        let (client, status) = fetch_status(&self.connection).await?;
+        let (api, status) = fetch_status(&self.connection).await?;
         ensure!(
             status.finalize_blockers.is_empty(),
             "nothing was changed: {}",
@@ -106,10 +107,8 @@ impl Finalize {
         if status.level < status.latest_level && !self.yes && std::io::stdin().is_terminal() {
             ensure!(confirm(&status)?, "nothing was changed");
         }
-        let prefix = self.connection.without_selected_context().api_prefix()?;
-        let done: UpgradeFinalized = request(&client, &prefix, Endpoint::UpgradeFinalize)
-            .await?
-            .context("the server was rolled back")?;
+        let done: UpgradeFinalized =
+            request(&api, Endpoint::UpgradeFinalize).await?.context("the server was rolled back")?;
         if self.json {
             println!("{}", serde_json::to_string_pretty(&done)?);
         } else if done.previous_level < done.level {
@@ -130,7 +129,7 @@ fn confirm(status: &UpgradeStatus) -> std::io::Result<bool> {
 
 /// The status from the first server that gives one, and a client of that server. The first release has no such endpoint, so the
 /// servers that it advertises are tried too.
-async fn fetch_status(connection: &Connection) -> anyhow::Result<(Client, UpgradeStatus)> {
+async fn fetch_status(connection: &Connection) -> anyhow::Result<(Api, UpgradeStatus)> {
     let connection = connection.without_selected_context();
     let prefix = connection.api_prefix()?;
     let mut known = connection.servers()?;
@@ -139,14 +138,15 @@ async fn fetch_status(connection: &Connection) -> anyhow::Result<(Client, Upgrad
     while let Some(server) = untried.pop_front() {
         let asked = async {
             let client = connection.connect_to(vec![server.clone()], "levee upgrade").await?;
-            let status = request(&client, &prefix, Endpoint::UpgradeStatus).await?;
-            anyhow::Ok((client, status))
+            let api = Api { client, prefix: prefix.clone() };
+            let status = request(&api, Endpoint::UpgradeStatus).await?;
+            anyhow::Ok((api, status))
         };
         match asked.await {
-            Ok((client, Some(status))) => return Ok((client, status)),
-            Ok((client, None)) => {
+            Ok((api, Some(status))) => return Ok((api, status)),
+            Ok((api, None)) => {
                 has_first_release = true;
-                for url in client.server_info().connect_urls {
+                for url in api.client.server_info().connect_urls {
                     let advertised = format!("{}://{url}", server.scheme()).parse();
                     if let Some(advertised) = advertised.ok().filter(|server| !known.contains(server)) {
                         untried.push_back(ServerAddr::clone(&advertised));
@@ -167,27 +167,11 @@ async fn fetch_status(connection: &Connection) -> anyhow::Result<(Client, Upgrad
 }
 
 /// One API request. `None` if the server does not have the endpoint.
-async fn request<T: DeserializeOwned>(
-    client: &Client,
-    prefix: &str,
-    endpoint: Endpoint,
-) -> anyhow::Result<Option<T>> {
-    let response = match client.request(format!("{prefix}.{}", endpoint.words()), "".into()).await {
-        Ok(response) => response,
-        Err(error) => match error.kind() {
-            RequestErrorKind::NoResponders => return Ok(None),
-            RequestErrorKind::TimedOut => {
-                bail!("no response; with accounts configured, connect as a user of the system account")
-            }
-            _ => return Err(error.into()),
-        },
-    };
-    let mut document: serde_json::Value =
-        serde_json::from_slice(&response.payload).context("the response")?;
-    if let Some(error) = document.get_mut("error") {
-        return Err(serde_json::from_value::<ApiError>(error.take()).context("the response")?.into());
+async fn request<T: DeserializeOwned>(api: &Api, endpoint: Endpoint) -> anyhow::Result<Option<T>> {
+    match api.system(endpoint).await {
+        Err(error) if Unanswered::of(&error) == Some(Unanswered::NoResponders) => Ok(None),
+        response => response.map(Some),
     }
-    serde_json::from_value(document).context("the response")
 }
 
 fn report(status: &UpgradeStatus) -> String {

@@ -9,6 +9,7 @@ use levee_gateway::over_nats::{Request, Response, SUBJECT};
 use levee_protocol::api::ApiError;
 use serde_json::{Value, json};
 
+use crate::api::decode;
 use crate::connection::Connection;
 
 pub(super) struct Api {
@@ -25,8 +26,8 @@ impl Api {
     pub(super) async fn jetstream(&self, endpoint: &str, body: &Value) -> anyhow::Result<Option<Value>> {
         let body = if body.is_null() { String::new() } else { body.to_string() };
         let response = self.client.request(format!("{}.{endpoint}", self.prefix), body.into()).await;
-        match checked(&response.with_context(|| format!("request {endpoint}"))?.payload)? {
-            Err(error) if error.code == 404 => Ok(None),
+        match decode(&response.with_context(|| format!("request {endpoint}"))?.payload) {
+            Err(error) if error.downcast_ref().is_some_and(|error: &ApiError| error.code == 404) => Ok(None),
             outcome => Ok(Some(outcome?)),
         }
     }
@@ -57,8 +58,7 @@ impl Api {
         headers: HeaderMap,
         payload: Bytes,
     ) -> anyhow::Result<()> {
-        checked(&self.client.request_with_headers(subject, headers, payload).await?.payload)??;
-        Ok(())
+        decode::<Value>(&self.client.request_with_headers(subject, headers, payload).await?.payload).map(drop)
     }
 
     /// Whether the server has an event gateway.
@@ -89,14 +89,6 @@ impl Api {
             }),
         }
     }
-}
-
-fn checked(response: &[u8]) -> anyhow::Result<Result<Value, ApiError>> {
-    let mut response: Value = serde_json::from_slice(response).context("JetStream's response")?;
-    Ok(match response.get_mut("error") {
-        Some(error) => Err(serde_json::from_value(error.take())?),
-        None => Ok(response),
-    })
 }
 
 fn accepted(response: Option<Response>) -> anyhow::Result<Value> {

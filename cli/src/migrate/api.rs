@@ -3,13 +3,14 @@
 use std::rc::Rc;
 
 use anyhow::Context as _;
-use async_nats::{Client, RequestErrorKind};
+use async_nats::Client;
 use bytes::Bytes;
 use levee_protocol::api::{ApiError, ConsumerInfo, StreamInfo};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
+use crate::api::{Unanswered, decode, send};
 use crate::connection::Connection;
 
 pub(super) const CLIENT_NAME: &str = "levee migrate";
@@ -72,26 +73,17 @@ impl Api {
         endpoint: &str,
         body: Bytes,
     ) -> anyhow::Result<T> {
-        #[derive(Deserialize)]
-        struct Envelope {
-            error: Option<ApiError>,
-        }
-        let context = || format!("{endpoint} on the {}", self.side);
-        let response = match self.client.request(format!("{}.{endpoint}", self.prefix), body).await {
-            Ok(response) => response.payload,
-            Err(error) => {
-                let cause = match error.kind() {
-                    RequestErrorKind::NoResponders => "no responders: JetStream is not available",
-                    RequestErrorKind::TimedOut => "no response in time",
-                    _ => return Err(error).with_context(context),
-                };
-                return Err(Transient(cause.to_owned())).with_context(context);
+        let response = send(&self.client, format!("{}.{endpoint}", self.prefix), body).await;
+        let response = response.map_err(|error| match Unanswered::of(&error) {
+            Some(Unanswered::NoResponders) => {
+                Transient("no responders: JetStream is not available".to_owned()).into()
             }
-        };
-        if let Some(error) = serde_json::from_slice::<Envelope>(&response).with_context(context)?.error {
-            return Err(error).with_context(context);
-        }
-        serde_json::from_slice(&response).with_context(context)
+            Some(timed_out) => Transient(timed_out.to_string()).into(),
+            None => error,
+        });
+        response
+            .and_then(|response| decode(&response))
+            .with_context(|| format!("{endpoint} on the {}", self.side))
     }
 
     /// The names of all streams, or of those that store messages of `subject`.

@@ -1,60 +1,24 @@
-//! The requests of `levee rebalance`.
+//! The requests about the placement of replicas, for `levee rebalance` and `levee server`.
 
-use anyhow::{Context as _, bail};
-use async_nats::{Client, RequestErrorKind};
+use levee_protocol::api::Endpoint;
 use levee_protocol::api::rebalance::{RebalancePlan, RebalanceStatus, ReplicaMove};
-use levee_protocol::api::{ApiError, Endpoint};
-use serde::de::{DeserializeOwned, IgnoredAny};
+use serde::de::IgnoredAny;
 
-use crate::connection::Connection;
+use crate::api::{Api, explain_unavailable};
 
-/// A connection to the cluster. An error response is returned as an [`ApiError`].
-pub(super) struct Api {
-    client: Client,
-    prefix: String,
+pub(crate) async fn plan(api: &Api) -> anyhow::Result<RebalancePlan> {
+    api.system(Endpoint::RebalancePlan).await.map_err(explain)
 }
 
-impl Api {
-    pub(super) async fn connect(connection: &Connection) -> anyhow::Result<Self> {
-        Ok(Self { prefix: connection.api_prefix()?, client: connection.connect("levee rebalance").await? })
-    }
+pub(crate) async fn status(api: &Api) -> anyhow::Result<RebalanceStatus> {
+    api.system(Endpoint::RebalanceStatus).await.map_err(explain)
+}
 
-    pub(super) async fn plan(&self) -> anyhow::Result<RebalancePlan> {
-        self.request(Endpoint::RebalancePlan, Vec::new()).await
-    }
+/// Starts a move. Succeeds also if it was started before.
+pub(super) async fn start(api: &Api, next: &ReplicaMove) -> anyhow::Result<()> {
+    api.system_with::<IgnoredAny>(Endpoint::RebalanceMove, next).await.map(drop).map_err(explain)
+}
 
-    pub(super) async fn status(&self) -> anyhow::Result<RebalanceStatus> {
-        self.request(Endpoint::RebalanceStatus, Vec::new()).await
-    }
-
-    /// Starts a move. Succeeds also if it was started before.
-    pub(super) async fn start(&self, next: &ReplicaMove) -> anyhow::Result<()> {
-        self.request::<IgnoredAny>(Endpoint::RebalanceMove, serde_json::to_vec(next)?).await.map(drop)
-    }
-
-    async fn request<T: DeserializeOwned>(&self, endpoint: Endpoint, body: Vec<u8>) -> anyhow::Result<T> {
-        let subject = format!("{}.{}", self.prefix, endpoint.words());
-        let response = match self.client.request(subject, body.into()).await {
-            Ok(response) => response,
-            Err(error) => match error.kind() {
-                RequestErrorKind::NoResponders => {
-                    bail!("the server does not support this command: it lacks JetStream, or needs an upgrade")
-                }
-                RequestErrorKind::TimedOut => {
-                    bail!("no response; with accounts configured, connect as a user of the system account")
-                }
-                _ => return Err(error.into()),
-            },
-        };
-        let mut document: serde_json::Value =
-            serde_json::from_slice(&response.payload).context("the response")?;
-        if let Some(error) = document.get_mut("error") {
-            let error: ApiError = serde_json::from_value(error.take()).context("the response")?;
-            if error == ApiError::not_available() {
-                return Err(error).context("the cluster has no meta leader, or that server needs an upgrade");
-            }
-            return Err(error.into());
-        }
-        serde_json::from_value(document).context("the response")
-    }
+fn explain(error: anyhow::Error) -> anyhow::Error {
+    explain_unavailable(error, "the cluster has no meta leader, or that server needs an upgrade")
 }

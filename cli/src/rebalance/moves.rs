@@ -9,8 +9,8 @@ use levee_protocol::api::rebalance::{MovingStream, ReplicaMove};
 use serde::Serialize;
 use tokio::time::Instant;
 
-use super::api::Api;
-use super::report;
+use super::{api, report};
+use crate::api::Api;
 use crate::progress::{Progress, Unit, Visibility};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -44,7 +44,7 @@ impl<'a> Mover<'a> {
     pub(super) async fn wait_for_earlier_moves(&self) -> anyhow::Result<()> {
         let mut shown = None;
         loop {
-            let moving = self.api.status().await?.moving;
+            let moving = api::status(self.api).await?.moving;
             let active: Vec<&MovingStream> =
                 moving.iter().filter(|stream| stream.offline.is_empty()).collect();
             let Some(first) = active.first() else { return Ok(()) };
@@ -92,7 +92,7 @@ impl<'a> Mover<'a> {
         active: &mut Vec<&'m ReplicaMove>,
         progress: &Progress,
     ) -> anyhow::Result<()> {
-        let moving = self.api.status().await?.moving;
+        let moving = api::status(self.api).await?.moving;
         let state_of = |planned: &ReplicaMove| {
             moving
                 .iter()
@@ -112,7 +112,7 @@ impl<'a> Mover<'a> {
             if active.iter().any(|other| (&other.account, &other.stream) == (&next.account, &next.stream)) {
                 break;
             }
-            match self.api.start(next).await {
+            match api::start(self.api, next).await {
                 Ok(()) => active.push(next),
                 Err(error) => self.skip(next, error, progress)?,
             }

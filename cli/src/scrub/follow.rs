@@ -6,7 +6,7 @@ use anyhow::Context as _;
 use levee_protocol::api::scrub::{Outcome, PassState, ScrubPass, ServerScrub};
 use tokio::time::Instant;
 
-use super::api::Api;
+use crate::api::Api;
 use crate::progress::{Progress, Unit, Visibility};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -36,7 +36,7 @@ pub(super) async fn until_done(
     while !is_done {
         let had_ended = !servers.iter().any(Followed::is_running);
         tokio::time::sleep(POLL_INTERVAL).await;
-        let reports = match api.status().await {
+        let reports = match super::status(api).await {
             Ok(reports) => reports,
             Err(_) if responded.elapsed() < SILENCE_MAX => continue,
             Err(error) => {

@@ -4,14 +4,15 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
-use async_nats::{Client, RequestErrorKind};
+use async_nats::Client;
 use bytes::Bytes;
 use levee_protocol::api::ApiError;
 use levee_protocol::api::site::{InfoRequest, Replication, STATUS_PAGE, SiteStatus, StatusRequest};
+use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
+use crate::api::{Unanswered, decode, send};
 use crate::connection::Connection;
 
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
@@ -95,34 +96,24 @@ impl Api {
         endpoint: &str,
         body: &impl Serialize,
     ) -> Result<T> {
-        #[derive(Deserialize)]
-        struct Envelope {
-            error: Option<ApiError>,
-        }
-
         let (subject, body) = (format!("{}.{endpoint}", self.prefix), Bytes::from(serde_json::to_vec(body)?));
         let (started, mut is_retry) = (Instant::now(), false);
         loop {
-            let error = match self.client.request(subject.clone(), body.clone()).await {
-                Ok(response) => {
-                    let malformed = || format!("malformed response to {subject}");
-                    match serde_json::from_slice::<Envelope>(&response.payload).with_context(malformed)?.error
-                    {
-                        None => return serde_json::from_slice(&response.payload).with_context(malformed),
-                        Some(error) if is_transient(&error) => error.into(),
-                        Some(error) => return Err(error.into()),
-                    }
-                }
-                Err(error) => match error.kind() {
-                    RequestErrorKind::TimedOut => {
+            let error = match send(&self.client, subject.clone(), body.clone()).await {
+                Ok(response) => match decode(&response) {
+                    Err(error) if error.downcast_ref().is_some_and(is_transient) => error,
+                    outcome => return outcome,
+                },
+                Err(error) => match Unanswered::of(&error) {
+                    Some(Unanswered::TimedOut) => {
                         anyhow!("no response to {subject}; the user may lack permission for it")
                     }
-                    RequestErrorKind::NoResponders => {
+                    Some(Unanswered::NoResponders) => {
                         return Err(anyhow!(
                             "no server responds to {subject}: connect to a Levee server that has JetStream and supports sites"
                         ));
                     }
-                    _ => return Err(error).context(subject),
+                    None => return Err(error).context(subject),
                 },
             };
             if is_retry && started.elapsed() >= self.timeout {
