@@ -46,6 +46,7 @@ use crate::jetstream::ApiCalls;
 use crate::jetstream::stream::health::{HealthProblem, HealthQuery};
 use crate::monitor::groups::{GroupFacts, QueueFacts};
 use crate::monitor::http_port::{HttpPort, track_request};
+use crate::monitor::offline_streams::OfflineStream;
 use crate::net::admission::Slot;
 use crate::net::tcp::TcpListener;
 use crate::router::ConnectionKind;
@@ -269,6 +270,8 @@ pub struct JetStreamFacts {
     pub meta: Option<MetaFacts>,
     /// Streams with a replica here.
     pub streams: Vec<StreamFacts>,
+    /// Streams whose servers are all offline. Empty unless streams are requested.
+    pub offline_streams: Vec<OfflineStream>,
 }
 
 /// The meta group.

@@ -3,6 +3,7 @@
 pub mod groups;
 pub mod http;
 pub mod http_port;
+pub mod offline_streams;
 pub(crate) mod otlp;
 pub mod prometheus;
 pub mod system;
@@ -191,6 +192,9 @@ impl MonitoringSource for Monitor {
             meta: meta_facts(jetstream),
             ..JetStreamFacts::default()
         };
+        if detail != StreamDetail::Sums {
+            facts.offline_streams = offline_streams::find(jetstream);
+        }
         let started = clock::monotonic();
         for replica in jetstream.replicas().all() {
             let stream = stream_facts(jetstream, &replica, detail, started);

@@ -211,6 +211,11 @@ fn account((name, limits): &(AccountName, AccountLimits), facts: &JetStreamFacts
         let shown = streams.filter(|stream| stream.leading || !detail.leader_only);
         let shown: Vec<Value> = shown.map(|stream| stream_detail(stream, detail)).collect();
         out.insert("stream_detail".to_owned(), json!(shown));
+        let offline: Vec<_> =
+            facts.offline_streams.iter().filter(|stream| stream.account == name.as_str()).collect();
+        if !offline.is_empty() {
+            out.insert("offline_streams".to_owned(), json!(offline));
+        }
     }
     Value::Object(out)
 }
