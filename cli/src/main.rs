@@ -19,6 +19,7 @@ mod serve;
 mod site;
 mod skip;
 mod store;
+mod systemd;
 mod table;
 mod tuning;
 mod upgrade;

@@ -3,6 +3,7 @@
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use levee_broker::config::{
@@ -14,6 +15,7 @@ use serde_json::json;
 use tokio::signal::unix::{self, SignalKind, signal};
 
 use crate::logging::{FATAL, Logging};
+use crate::systemd;
 use crate::tuning::{self, Files};
 
 /// The name the program was started under, which selects its defaults and how it identifies itself.
@@ -154,11 +156,16 @@ async fn run_node(
     let mut lame_duck = signal(SignalKind::user_defined2())?;
 
     let ports_file_dir = config.ports_file_dir.clone();
+    let lame_duck_duration = config.lame_duck_duration;
+    let starting = systemd::Starting::watch();
     let node = tokio::select! {
         started = Node::start_with(config, Some(levee_gateway::frontend)) => started?,
         _ = interrupt.recv() => return Ok(()),
         _ = terminate.recv() => return Ok(()),
+        // There are no clients to move yet.
+        _ = lame_duck.recv() => return Ok(()),
     };
+    drop(starting);
     let ports_file =
         ports_file_dir.map(|dir| TemporaryFile::ports(&dir, program, &node.addresses())).transpose();
     let ports_file = match ports_file {
@@ -169,6 +176,8 @@ async fn run_node(
         }
     };
 
+    systemd::ready();
+
     let done = loop {
         // All branches are cancel safe: receiving a signal is, and `stopped` only watches.
         tokio::select! {
@@ -177,27 +186,30 @@ async fn run_node(
             stopped = node.stopped() => break exit_result(stopped),
             _ = interrupt.recv() => {
                 trapped("interrupt");
+                systemd::stopping(Duration::ZERO);
                 node.stop().await;
                 break Ok(());
             }
             _ = lame_duck.recv() => {
                 trapped("user defined signal 2");
+                systemd::stopping(lame_duck_duration);
                 wait_for_lame_duck(node.lame_duck(), &mut interrupt, &mut terminate).await;
                 node.stop().await;
                 break Ok(());
             }
             _ = terminate.recv() => {
                 trapped("terminated");
+                systemd::stopping(Duration::ZERO);
                 node.stop().await;
                 break Ok(());
             }
             _ = hangup.recv() => {
                 trapped("hangup");
-                log_failure(&reload(&node, files, logging, read));
+                log_failure(&systemd::reloading(|| reload(&node, files, logging, read)));
             }
             request = node.reload_requested() => {
                 tracing::info!("Reloading the configuration on a system request");
-                let outcome = reload(&node, files, logging, read);
+                let outcome = systemd::reloading(|| reload(&node, files, logging, read));
                 log_failure(&outcome);
                 request.respond(outcome.map_err(|error| format!("{error:#}")));
             }
@@ -378,7 +390,7 @@ fn find_other_process(program: &str) -> anyhow::Result<i32> {
     }
 }
 
-fn usage(name: Name) -> String {
+pub(crate) fn usage(name: Name) -> String {
     let (command, streams, store) = match name {
         Name::Levee => {
             ("levee serve", "-js=false                     Turn JetStream off (default: on)", "./levee-data")
