@@ -5,6 +5,7 @@
 mod api;
 mod apply;
 mod certs;
+mod check;
 mod connection;
 mod dev;
 mod log_file;
@@ -36,6 +37,9 @@ use levee_broker::config::{LEVEE_VERSION, NATS_VERSION};
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
+/// The exit code of a command that ran and found problems. 1 means that it could not run, and 2 is a usage error.
+const EXIT_PROBLEMS: u8 = 3;
+
 /// A clustered stream broker that speaks NATS. With nats-server's flags alone, as in `levee -c nats.conf`, it runs one node.
 #[derive(Debug, Parser)]
 #[command(name = "levee", disable_version_flag = true, arg_required_else_help = true)]
@@ -55,6 +59,8 @@ enum Command {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true, hide = true)]
         flags: Vec<String>,
     },
+    /// Test a configuration, its ports, the file limit, the clock and the disk before the first start.
+    Check(Box<check::Check>),
     /// Create or update streams, consumers, buckets, buses, triggers, event types and hooks from a file.
     Apply(Box<apply::Apply>),
     /// Print them as a file for `levee apply`.
@@ -152,6 +158,7 @@ fn main() -> ExitCode {
         Some(Command::Apply(apply)) => apply.run(),
         Some(Command::Export(export)) => export.run(),
         Some(Command::Certs(certs)) => certs.run(),
+        Some(Command::Check(check)) => check.run(),
         Some(Command::Dev(dev)) => dev.run(),
         Some(Command::Rebalance(rebalance)) => rebalance.run(),
         Some(Command::Migrate(migrate)) => migrate.run(),

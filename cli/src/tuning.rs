@@ -61,7 +61,8 @@ impl Files {
         }
     }
 
-    fn clamp_connections(self, max_connections: &mut Option<u64>) -> Option<String> {
+    /// Like [`Self::limit`], but returns the warning.
+    pub(crate) fn clamp_connections(self, max_connections: &mut Option<u64>) -> Option<String> {
         let Self { max: Some(max), reserved: kept } = self else { return None };
         // Clients get a share even if the store may eventually need nearly all descriptors.
         let most = max.saturating_sub(kept).max(max / 4);

@@ -1,0 +1,122 @@
+//! `levee check`: tests a configuration and this machine before a server's first start. It leaves nothing behind.
+
+mod clock;
+mod configuration;
+mod disk;
+mod network;
+
+use std::process::ExitCode;
+
+use levee_broker::config::{Config, Disk, Flags};
+use serde::Serialize;
+
+use crate::table::{self, print};
+use crate::{EXIT_PROBLEMS, tuning};
+
+/// Test a configuration, its ports, the file limit, the clock and the disk before the first start.
+///
+/// Run it as the server's user. Exits with 3 if a check fails; warnings do not change the exit code.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Check {
+    /// The server's configuration file. Without one, the defaults of `levee serve` are tested.
+    #[arg(short, long, value_name = "FILE")]
+    config: Option<String>,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+    /// Other flags of `levee serve`, after `--`.
+    #[arg(last = true, value_name = "SERVER FLAGS")]
+    flags: Vec<String>,
+}
+
+/// Ordered from best to worst.
+#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd, Serialize)]
+#[serde(rename_all = "lowercase")]
+enum Verdict {
+    Ok,
+    /// The server would run, but not as it should in production.
+    Warning,
+    /// The server would not start, or not keep its promises.
+    Failed,
+}
+
+/// The result of one check.
+#[derive(Debug, Serialize)]
+struct Finding {
+    check: &'static str,
+    result: Verdict,
+    detail: String,
+}
+
+/// What `--json` prints.
+#[derive(Serialize)]
+struct Document {
+    result: Verdict,
+    checks: Vec<Finding>,
+}
+
+impl Verdict {
+    fn of(self, check: &'static str, detail: impl Into<String>) -> Finding {
+        Finding { check, result: self, detail: detail.into() }
+    }
+
+    const fn label(self) -> &'static str {
+        match self {
+            Self::Ok => "ok",
+            Self::Warning => "warning",
+            Self::Failed => "FAILED",
+        }
+    }
+}
+
+impl Check {
+    pub(crate) fn run(self) -> ExitCode {
+        crate::run_with_exit_code("check", async { self.report() })
+    }
+
+    fn report(&self) -> anyhow::Result<ExitCode> {
+        let checks = self.findings();
+        let result = checks.iter().map(|finding| finding.result).max().unwrap_or(Verdict::Ok);
+        if self.json {
+            print(&format!("{}\n", serde_json::to_string_pretty(&Document { result, checks })?));
+        } else {
+            let row = |finding: Finding| {
+                [finding.check.to_owned(), finding.result.label().to_owned(), finding.detail]
+            };
+            print(&table::render(["CHECK", "RESULT", "DETAIL"], checks.into_iter().map(row)));
+        }
+        Ok(if result == Verdict::Failed { EXIT_PROBLEMS.into() } else { ExitCode::SUCCESS })
+    }
+
+    fn findings(&self) -> Vec<Finding> {
+        let file = self.config.iter().map(|path| format!("--config={path}"));
+        let flags = Flags::parse(file.chain(self.flags.iter().cloned()));
+        let config = match flags.and_then(|flags| Config::load(Config::levee_defaults(), &flags, &Disk)) {
+            Ok(config) => config,
+            // The other checks need the configuration.
+            Err(error) => {
+                return error
+                    .to_string()
+                    .lines()
+                    .map(|line| Verdict::Failed.of("configuration", line))
+                    .collect();
+            }
+        };
+        let mut findings = configuration::check(&config);
+        findings.extend(network::check(&config));
+        findings.push(open_files(&config));
+        findings.push(clock::check(&config));
+        findings.extend(config.jetstream.iter().flat_map(disk::check));
+        findings
+    }
+}
+
+/// The server raises its soft limit, so this tests the hard one. A systemd unit has its own.
+fn open_files(config: &Config) -> Finding {
+    const CHECK: &str = "open files";
+    let files = tuning::apply(config);
+    match files.clamp_connections(&mut config.max_connections.clone()) {
+        Some(warning) => Verdict::Warning.of(CHECK, warning),
+        None => Verdict::Ok.of(CHECK, "the limit is enough for the store and max_connections"),
+    }
+}

@@ -1,0 +1,57 @@
+//! Opens the configured ports, and resolves the names of the routes. It connects to nothing.
+
+use std::io;
+use std::net::{SocketAddr, ToSocketAddrs as _, UdpSocket};
+
+use levee_broker::config::{Config, Listen};
+use levee_broker::net::tcp;
+
+use super::{Finding, Verdict};
+
+/// Needs a Tokio runtime.
+pub(super) fn check(config: &Config) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    // Kept open, so that two listeners of the configuration on one port conflict.
+    let mut listeners = Vec::new();
+    for (purpose, listen) in tcp_ports(config) {
+        let opened = resolve(listen).and_then(tcp::listen).map(|listener| listeners.push(listener));
+        findings.push(port(purpose, listen, opened));
+    }
+    if let Some(listen) = config.levee.links.as_ref().and_then(|links| links.listen.as_ref()) {
+        findings.push(port("other sites, UDP", listen, resolve(listen).and_then(UdpSocket::bind).map(drop)));
+    }
+    for route in config.cluster.iter().flat_map(|cluster| &cluster.routes) {
+        if let Err(error) = resolve(&route.address) {
+            findings.push(Verdict::Warning.of("route", format!("{}: {error}", route.address)));
+        }
+    }
+    findings
+}
+
+fn tcp_ports(config: &Config) -> impl Iterator<Item = (&'static str, &Listen)> {
+    let ports = [
+        ("clients", Some(&config.listen)),
+        ("monitoring", config.http.as_ref().or(config.https.as_ref())),
+        ("other servers", config.cluster.as_ref().map(|cluster| &cluster.listen)),
+        ("WebSocket", config.websocket.as_ref().map(|websocket| &websocket.listen)),
+        ("the event gateway", config.levee.event_gateway.as_ref().map(|gateway| &gateway.listen)),
+    ];
+    ports.into_iter().filter_map(|(purpose, listen)| Some((purpose, listen?)))
+}
+
+/// The first IPv4 address, or else the first, as the server chooses.
+fn resolve(listen: &Listen) -> io::Result<SocketAddr> {
+    let found = listen.to_string().to_socket_addrs()?.min_by_key(SocketAddr::is_ipv6);
+    found.ok_or_else(|| io::Error::other("the host has no address"))
+}
+
+fn port(purpose: &str, listen: &Listen, opened: io::Result<()>) -> Finding {
+    let Err(error) = opened else { return Verdict::Ok.of("port", format!("{listen} ({purpose}) is free")) };
+    let advice = match error.kind() {
+        io::ErrorKind::AddrInUse => "; is a server running already?",
+        io::ErrorKind::AddrNotAvailable => "; this machine does not have that address",
+        io::ErrorKind::PermissionDenied => "; ports below 1024 need CAP_NET_BIND_SERVICE",
+        _ => "",
+    };
+    Verdict::Failed.of("port", format!("{listen} ({purpose}): {error}{advice}"))
+}
