@@ -17,6 +17,7 @@ mod recover;
 mod redrive;
 mod scrub;
 mod serve;
+mod server;
 mod site;
 mod skip;
 mod store;
@@ -61,6 +62,9 @@ enum Command {
     },
     /// Test a configuration, its ports, the file limit, the clock and the disk before the first start.
     Check(Box<check::Check>),
+    /// Drain a server of its replicas, or remove it from the cluster.
+    #[command(subcommand)]
+    Server(Box<server::Server>),
     /// Create or update streams, consumers, buckets, buses, triggers, event types and hooks from a file.
     Apply(Box<apply::Apply>),
     /// Print them as a file for `levee apply`.
@@ -159,6 +163,7 @@ fn main() -> ExitCode {
         Some(Command::Export(export)) => export.run(),
         Some(Command::Certs(certs)) => certs.run(),
         Some(Command::Check(check)) => check.run(),
+        Some(Command::Server(server)) => server.run(),
         Some(Command::Dev(dev)) => dev.run(),
         Some(Command::Rebalance(rebalance)) => rebalance.run(),
         Some(Command::Migrate(migrate)) => migrate.run(),

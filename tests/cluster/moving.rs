@@ -338,7 +338,7 @@ async fn a_node_that_lost_its_directory_logs_why_it_can_not_join() -> Result<()>
     cluster.node(2).logs("it says what to do", PATIENCE, "the cluster: the name n3 belongs to").await?;
     wait_until("the meta leader gives the same advice", PATIENCE, async || {
         let logs = [cluster.node(0).log(), cluster.node(1).log()].concat();
-        Ok(logs.contains(r#"'$JS.API.SERVER.REMOVE' '{"peer": "n3"}'"#).then_some(()))
+        Ok(logs.contains("`levee server remove n3`").then_some(()))
     })
     .await?;
 

@@ -46,7 +46,7 @@ type Refused = BTreeMap<NodeId, u64>;
 pub fn log_join_refusals(peers: &Peers, name: String) {
     let hear = move |_, by: Bytes| {
         tracing::error!(
-            "this server can't join the cluster: the name {name} belongs to node {}, which had another store directory; if that one is lost, remove it: nats request '$JS.API.SERVER.REMOVE' '{{\"peer\": \"{name}\"}}'; if not, give this server another server_name",
+            "this server can't join the cluster: the name {name} belongs to node {}, which had another store directory; if that one is lost, remove it: `levee server remove {name}`; if not, give this server another server_name",
             String::from_utf8_lossy(&by)
         );
     };
@@ -367,7 +367,7 @@ async fn register(jetstream: &JetStream, node: &NodeRegistration, refused: &mut 
                 // A lost notification is repeated later.
                 let _ = jetstream.peers().forward(node.id, Forward::NameTaken, by.to_string().into());
                 tracing::error!(
-                    "server {0} ({1}) can't join: the name belongs to node {by}, which had another store directory; if that one is lost, remove it: nats request '$JS.API.SERVER.REMOVE' '{{\"peer\": \"{0}\"}}'; if not, give the new server another server_name",
+                    "server {0} ({1}) can't join: the name belongs to node {by}, which had another store directory; if that one is lost, remove it: `levee server remove {0}`; if not, give the new server another server_name",
                     node.name,
                     node.id
                 );

@@ -1,0 +1,231 @@
+//! `levee server`: drains a server of its replicas, or removes it from the cluster.
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::{Context as _, bail, ensure};
+use indicatif::HumanBytes;
+use levee_protocol::api::rebalance::{MovingStream, ServerLoad};
+use levee_protocol::api::upgrade::UpgradeStatus;
+use levee_protocol::api::{Endpoint, ServerPeerRequest};
+use serde::Serialize;
+use serde::de::IgnoredAny;
+use tokio::time::Instant;
+
+use crate::api::{Api, explain_unavailable};
+use crate::connection::Connection;
+use crate::progress::{self, Progress, Unit, Visibility};
+use crate::rebalance::api as placement;
+use crate::table::{count, print, printable};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// How long the command waits for a meta leader, or for an offline server that a move needs. Long enough for a restart.
+const OUTAGE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Drain or remove a server. With accounts configured, connect as a user of the system account.
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum Server {
+    /// Move a server's replicas to other servers. It stays in the cluster.
+    ///
+    /// Give it the tag `!jetstream` first, or it may get new replicas. Fails if some replicas have no other server to go to.
+    Drain(Target),
+    /// Remove a server from the cluster for good, whether it is lost or still running.
+    ///
+    /// A running server hands over its replicas and exits. It can return only with an empty store directory.
+    Remove(Target),
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Target {
+    /// The server's name.
+    name: String,
+    /// Show what the server holds, and change nothing.
+    #[arg(long)]
+    dry_run: bool,
+    /// Do not ask for confirmation.
+    #[arg(short, long)]
+    yes: bool,
+    /// Return once the replicas have started to move.
+    #[arg(long)]
+    no_wait: bool,
+    /// Print JSON, and no progress.
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    connection: Connection,
+}
+
+/// The server before the change, and the result. `--json` prints it.
+#[derive(Serialize)]
+struct Outcome {
+    server: String,
+    online: bool,
+    replicas: u64,
+    bytes: u64,
+    dry_run: bool,
+    /// Its streams with fewer than three replicas, which have no quorum without it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    unreplicated_streams: Option<usize>,
+    /// Replicas that a drain could not move.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    remaining_replicas: Option<u64>,
+}
+
+impl Server {
+    pub(crate) fn run(self) -> ExitCode {
+        match self {
+            Self::Drain(target) => crate::run("server drain", target.drain()),
+            Self::Remove(target) => crate::run("server remove", target.remove()),
+        }
+    }
+}
+
+impl Target {
+    async fn drain(&self) -> anyhow::Result<()> {
+        let api = Api::connect(&self.connection, "levee server drain").await?;
+        let mut outcome = self.outcome(self.load(&api).await?);
+        let name = printable(&self.name);
+        self.show(&outcome.holdings());
+        if self.dry_run {
+            return self.finish(&outcome, "");
+        }
+        self.change(&api, Endpoint::ServerEvacuate, &format!("Move the replicas off {name}?")).await?;
+        let remaining = self.load(&api).await?.replicas;
+        outcome.remaining_replicas = Some(remaining);
+        let moved = count(outcome.replicas.saturating_sub(remaining), "replica");
+        self.finish(&outcome, &format!("{} {moved}.\n", if self.no_wait { "Moving" } else { "Moved" }))?;
+        ensure!(
+            remaining == 0,
+            "{name} keeps {}: no other server matches their placement and lacks a replica, or their streams have no quorum",
+            count(remaining, "replica")
+        );
+        Ok(())
+    }
+
+    async fn remove(&self) -> anyhow::Result<()> {
+        let api = Api::connect(&self.connection, "levee server remove").await?;
+        let mut outcome = self.outcome(self.load(&api).await?);
+        let builds = api.system::<UpgradeStatus>(Endpoint::UpgradeStatus).await?.servers;
+        let unreplicated =
+            builds.iter().find(|build| build.name == self.name).map_or(0, |build| build.unreplicated_streams);
+        outcome.unreplicated_streams = Some(unreplicated);
+        let name = printable(&self.name);
+        self.show(&outcome.holdings());
+        if !outcome.online && unreplicated > 0 {
+            self.show(&format!(
+                "Without it there is no quorum for {} with fewer than three replicas, and removing it does not change that.\n",
+                count(unreplicated as u64, "stream")
+            ));
+        }
+        if self.dry_run {
+            return self.finish(&outcome, "");
+        }
+        let question = format!("Remove {name}? It can never rejoin with its store directory.");
+        self.change(&api, Endpoint::ServerRemove, &question).await?;
+        self.finish(
+            &outcome,
+            &format!("Removed {name}. Start a replacement with an empty store directory.\n"),
+        )
+    }
+
+    async fn load(&self, api: &Api) -> anyhow::Result<ServerLoad> {
+        let servers = placement::plan(api).await?.servers;
+        let names: Vec<&str> = servers.iter().map(|server| server.name.as_str()).collect();
+        let found = servers.iter().find(|server| server.name == self.name).cloned();
+        found.with_context(|| {
+            format!("the cluster has no server {:?}; it has {}", self.name, names.join(", "))
+        })
+    }
+
+    fn outcome(&self, load: ServerLoad) -> Outcome {
+        let ServerLoad { name: server, online, replicas, bytes, .. } = load;
+        let dry_run = self.dry_run;
+        Outcome {
+            server,
+            online,
+            replicas,
+            bytes,
+            dry_run,
+            unreplicated_streams: None,
+            remaining_replicas: None,
+        }
+    }
+
+    /// With `--json`, stdout is reserved for the document, and only a prompt needs the text.
+    fn show(&self, text: &str) {
+        if !self.json {
+            print(text);
+        } else if !self.yes && !self.dry_run {
+            eprint!("{text}");
+        }
+    }
+
+    fn finish(&self, outcome: &Outcome, text: &str) -> anyhow::Result<()> {
+        if self.json {
+            print(&format!("{}\n", serde_json::to_string_pretty(outcome)?));
+        } else {
+            print(text);
+        }
+        Ok(())
+    }
+
+    async fn change(&self, api: &Api, endpoint: Endpoint, question: &str) -> anyhow::Result<()> {
+        progress::confirm(question, self.yes)?;
+        let request = ServerPeerRequest { peer: self.name.clone(), ..ServerPeerRequest::default() };
+        let response = api.system_with::<IgnoredAny>(endpoint, &request).await;
+        response.map_err(|error| explain_unavailable(error, "the cluster has no meta leader"))?;
+        if self.no_wait {
+            return Ok(());
+        }
+        self.follow_moves(api)
+            .await
+            .context("the change was made; its moves continue when the cluster recovers")
+    }
+
+    /// Waits until no stream is moving. Errors are retried, because a removed server may be the one that this command is
+    /// connected to, or the meta leader.
+    async fn follow_moves(&self, api: &Api) -> anyhow::Result<()> {
+        let progress = Progress::new("Moving", Unit::Count("streams"), 0, Visibility::silent_if(self.json));
+        let (mut total, mut last_success) = (0, Instant::now());
+        loop {
+            match placement::status(api).await.and_then(|status| self.active_moves(&status.moving)) {
+                Ok(0) => return Ok(()),
+                Ok(left) => {
+                    (total, last_success) = (total.max(left), Instant::now());
+                    progress.set_detail("");
+                    progress.set(total - left, total);
+                }
+                Err(error) if last_success.elapsed() >= OUTAGE_TIMEOUT => return Err(error),
+                Err(error) => {
+                    progress.set_detail(printable(&error.to_string()));
+                    progress.advance(0);
+                }
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// How many streams are moving. Fails if all of them involve another server that is offline.
+    fn active_moves(&self, moving: &[MovingStream]) -> anyhow::Result<u64> {
+        let blockers: Vec<&String> = moving
+            .iter()
+            .filter_map(|stream| stream.offline.iter().find(|name| **name != self.name))
+            .collect();
+        if let Some(server) = blockers.first().filter(|_| blockers.len() == moving.len()) {
+            bail!("server {server} is offline");
+        }
+        Ok(moving.len() as u64)
+    }
+}
+
+impl Outcome {
+    fn holdings(&self) -> String {
+        format!(
+            "Server {} is {} and holds {} ({}).\n",
+            printable(&self.server),
+            if self.online { "online" } else { "offline" },
+            count(self.replicas, "replica"),
+            HumanBytes(self.bytes)
+        )
+    }
+}
