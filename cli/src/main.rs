@@ -15,11 +15,13 @@ mod progress;
 mod rebalance;
 mod recover;
 mod redrive;
+mod reports;
 mod scrub;
 mod serve;
 mod server;
 mod site;
 mod skip;
+mod status;
 mod store;
 mod systemd;
 mod table;
@@ -62,6 +64,8 @@ enum Command {
     },
     /// Test a configuration, its ports, the file limit, the clock and the disk before the first start.
     Check(Box<check::Check>),
+    /// Show the health of a cluster: unhealthy streams, servers and leaders.
+    Status(Box<status::Status>),
     /// Drain a server of its replicas, or remove it from the cluster.
     #[command(subcommand)]
     Server(Box<server::Server>),
@@ -164,6 +168,7 @@ fn main() -> ExitCode {
         Some(Command::Certs(certs)) => certs.run(),
         Some(Command::Check(check)) => check.run(),
         Some(Command::Server(server)) => server.run(),
+        Some(Command::Status(status)) => status.run(),
         Some(Command::Dev(dev)) => dev.run(),
         Some(Command::Rebalance(rebalance)) => rebalance.run(),
         Some(Command::Migrate(migrate)) => migrate.run(),

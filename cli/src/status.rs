@@ -1,0 +1,67 @@
+//! `levee status`: the unhealthy streams, the servers, and their leaders.
+
+mod report;
+mod summary;
+
+use std::process::ExitCode;
+
+use async_nats::Client;
+use futures::future::join_all;
+use serde_json::json;
+
+use self::summary::{Observation, Summary};
+use crate::EXIT_PROBLEMS;
+use crate::connection::Connection;
+use crate::reports::{Responder, discover};
+use crate::table::print;
+
+/// `/jsz` pages by account.
+pub(crate) const ALL_ACCOUNTS: u32 = 1_000_000;
+
+/// Show the health of a cluster: unhealthy streams, servers and leaders.
+///
+/// With accounts configured, connect as a user of the system account. Exits with 3 if anything is unhealthy.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Status {
+    /// List all streams with their leaders, not only the first unhealthy ones.
+    #[arg(long)]
+    streams: bool,
+    /// Print JSON, with all streams.
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    connection: Connection,
+}
+
+impl Status {
+    pub(crate) fn run(self) -> ExitCode {
+        crate::run_with_exit_code("status", self.status())
+    }
+
+    async fn status(&self) -> anyhow::Result<ExitCode> {
+        let client = self.connection.connect("levee status").await?;
+        let summary = summarize(&client, &discover(&client, self.connection.timeout()).await?).await;
+        if self.json {
+            print(&format!("{}\n", serde_json::to_string_pretty(&summary)?));
+        } else {
+            print(&report::render(
+                &summary,
+                if self.streams { report::Streams::All } else { report::Streams::Unhealthy },
+            ));
+        }
+        Ok(if summary.healthy { ExitCode::SUCCESS } else { EXIT_PROBLEMS.into() })
+    }
+}
+
+/// Requests the servers' reports, and combines them.
+pub(crate) async fn summarize(client: &Client, servers: &[Responder]) -> Summary {
+    Summary::of(&join_all(servers.iter().map(|server| observe(client, server))).await)
+}
+
+async fn observe<'a>(client: &Client, server: &'a Responder) -> Observation<'a> {
+    let streams = json!({"accounts": true, "streams": true, "config": true, "limit": ALL_ACCOUNTS});
+    let details = json!({"details": true});
+    let (jsz, healthz) =
+        tokio::join!(server.report(client, "JSZ", &streams), server.report(client, "HEALTHZ", &details));
+    Observation::new(server, jsz, healthz)
+}
