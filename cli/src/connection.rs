@@ -117,6 +117,15 @@ impl Connection {
         self.timeout.unwrap_or(DEFAULT_TIMEOUT)
     }
 
+    /// The password and the token that [`Self::connect`] would send.
+    pub(crate) fn secrets(&self) -> Vec<String> {
+        match self.load_context().and_then(|context| self.credentials(&context)) {
+            Ok((token, Identity::Password { password, .. })) => token.into_iter().chain([password]).collect(),
+            Ok((token, _)) => token.into_iter().collect(),
+            Err(_) => Vec::new(),
+        }
+    }
+
     fn load_context(&self) -> anyhow::Result<Context> {
         match given(self.context.as_ref()) {
             Some(name) => Context::named(&name),

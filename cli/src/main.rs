@@ -23,6 +23,7 @@ mod site;
 mod skip;
 mod status;
 mod store;
+mod support;
 mod systemd;
 mod table;
 mod tuning;
@@ -69,6 +70,8 @@ enum Command {
     /// Drain a server of its replicas, or remove it from the cluster.
     #[command(subcommand)]
     Server(Box<server::Server>),
+    /// Write a diagnostics bundle with secrets masked.
+    Support(Box<support::Support>),
     /// Create or update streams, consumers, buckets, buses, triggers, event types and hooks from a file.
     Apply(Box<apply::Apply>),
     /// Print them as a file for `levee apply`.
@@ -169,6 +172,7 @@ fn main() -> ExitCode {
         Some(Command::Check(check)) => check.run(),
         Some(Command::Server(server)) => server.run(),
         Some(Command::Status(status)) => status.run(),
+        Some(Command::Support(support)) => support.run(),
         Some(Command::Dev(dev)) => dev.run(),
         Some(Command::Rebalance(rebalance)) => rebalance.run(),
         Some(Command::Migrate(migrate)) => migrate.run(),
