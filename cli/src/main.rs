@@ -10,6 +10,7 @@ mod connection;
 mod dev;
 mod log_file;
 mod logging;
+mod manual;
 mod migrate;
 mod progress;
 mod rebalance;
@@ -101,6 +102,10 @@ enum Command {
     /// Upgrade a cluster one server at a time: show its status, or finalize it.
     #[command(subcommand)]
     Upgrade(Box<upgrade::Upgrade>),
+    /// Print a shell's completion script.
+    Completions(manual::Completions),
+    /// Write a man page for each command.
+    ManPages(manual::ManPages),
 }
 
 /// Runs a command on this thread and prints its error, if any.
@@ -170,6 +175,8 @@ fn main() -> ExitCode {
         Some(Command::Export(export)) => export.run(),
         Some(Command::Certs(certs)) => certs.run(),
         Some(Command::Check(check)) => check.run(),
+        Some(Command::Completions(completions)) => completions.run(),
+        Some(Command::ManPages(pages)) => pages.run(),
         Some(Command::Server(server)) => server.run(),
         Some(Command::Status(status)) => status.run(),
         Some(Command::Support(support)) => support.run(),
