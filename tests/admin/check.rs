@@ -1,0 +1,102 @@
+//! `levee check`.
+
+use std::fs::File;
+use std::net::TcpListener;
+use std::path::Path;
+use std::time::{Duration, SystemTime};
+
+use anyhow::{Result, ensure};
+use levee_tests::place::Dir;
+use levee_tests::ports::Port;
+use levee_tests::program::Program;
+use levee_tests::tools;
+use serde_json::Value;
+use tokio::process::Command;
+
+use crate::command::{PROBLEMS, levee};
+
+async fn check(dir: &Path, config: &str, code: i32) -> Result<Value> {
+    std::fs::write(dir.join("levee.conf"), config)?;
+    levee(dir, &["check", "-c", "levee.conf", "--json"]).await?.json(code)
+}
+
+fn expect(report: &Value, check: &str, result: &str, detail: &str) -> Result<()> {
+    let matches = |found: &Value| {
+        found["check"] == check
+            && found["result"] == result
+            && found["detail"].as_str().is_some_and(|text| text.contains(detail))
+    };
+    ensure!(
+        report["checks"].as_array().into_iter().flatten().any(matches),
+        "no {check}, {result}, {detail}: {report:#}"
+    );
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_usable_machine_passes_and_nothing_is_left_behind() -> Result<()> {
+    let (dir, port) = (Dir::new("check")?, Port::take()?);
+    let config = format!("listen: \"127.0.0.1:{}\"\njetstream {{ store_dir: \"new/store\" }}", port.number());
+
+    let report = check(dir.path(), &config, 0).await?;
+
+    expect(&report, "configuration", "ok", "levee.conf is valid")?;
+    expect(&report, "port", "ok", &format!("127.0.0.1:{} (clients) is free", port.number()))?;
+    for measured in ["\"open files\"", "\"clock\"", "\"free space\"", "p99"] {
+        ensure!(report.to_string().contains(measured), "{measured}: {report:#}");
+    }
+    ensure!(std::fs::read_dir(dir.path())?.count() == 1, "only the configuration file is there");
+    Ok(())
+}
+
+#[tokio::test]
+async fn what_would_prevent_the_start_fails_with_its_cause() -> Result<()> {
+    let (dir, taken, twice) = (Dir::new("check")?, TcpListener::bind("127.0.0.1:0")?, Port::take()?);
+    let (taken, twice) = (taken.local_addr()?, format!("127.0.0.1:{}", twice.number()));
+    let config = format!(
+        "listen: \"{taken}\"\nhttp: \"{twice}\"\nwebsocket {{ listen: \"{twice}\", no_tls: true }}\n\
+         jetstream {{ store_dir: \"levee.conf/store\" }}"
+    );
+
+    let report = check(dir.path(), &config, PROBLEMS).await?;
+    expect(&report, "port", "failed", &format!("{taken} (clients): Address already in use"))?;
+    expect(&report, "port", "failed", &format!("{twice} (WebSocket): Address already in use"))?;
+    expect(&report, "store", "failed", "can not write to levee.conf: Not a directory")?;
+
+    let report = check(dir.path(), "port: -1\nbogus: 1", PROBLEMS).await?;
+    expect(&report, "configuration", "failed", "levee.conf:2:1: unknown field \"bogus\"")
+}
+
+#[tokio::test]
+async fn what_is_unfit_for_production_is_a_warning() -> Result<()> {
+    let dir = Dir::new("check")?;
+    levee(dir.path(), &["certs", "--days", "5"]).await?;
+    let path = dir.path().join("levee.conf");
+    let config = "server_name: n1\nport: -1\njetstream { store_dir: /dev/shm/levee, max_file: 1EB }\n\
+                  tls { cert_file: certs/main/n1.pem, key_file: certs/main/n1.key }\n\
+                  cluster { name: c, port: -1, routes: [\"nats://127.0.0.1:1\"] }";
+    std::fs::write(&path, config)?;
+    File::options().write(true).open(&path)?.set_modified(SystemTime::now() + Duration::from_secs(3600))?;
+
+    let mut command = Command::new("prlimit");
+    command.arg("--nofile=2048").arg(Program::subject()?.path()).args([
+        "check",
+        "-c",
+        "levee.conf",
+        "--json",
+    ]);
+    let report = serde_json::from_str(&tools::output(command.current_dir(dir.path())).await?)?;
+
+    for (check, detail) in [
+        ("security", "without credentials"),
+        ("security", "can join the cluster"),
+        ("certificate", "for clients: expires soon"),
+        ("open files", "may have 2048 files open"),
+        ("clock", "behind the modification time"),
+        ("store", "is on tmpfs"),
+        ("free space", "less than max_file"),
+    ] {
+        expect(&report, check, "warning", detail)?;
+    }
+    Ok(())
+}

@@ -1,0 +1,63 @@
+//! Runs `levee` as an operator does.
+
+use std::path::Path;
+use std::process::Stdio;
+
+use anyhow::{Context as _, Result, ensure};
+use async_nats::Client;
+use levee_tests::client::api_ok;
+use levee_tests::program::Program;
+use serde_json::{Value, json};
+use tokio::process::Command;
+
+/// The exit code of a command that found problems.
+pub(crate) const PROBLEMS: i32 = 3;
+
+/// A finished command.
+#[derive(Debug)]
+pub(crate) struct Finished {
+    pub(crate) code: i32,
+    pub(crate) stdout: String,
+    pub(crate) stderr: String,
+}
+
+impl Finished {
+    /// The document on stdout, if the command exited with `code`.
+    pub(crate) fn json(&self, code: i32) -> Result<Value> {
+        ensure!(self.code == code, "expected exit code {code}: {self:?}");
+        serde_json::from_str(&self.stdout).with_context(|| format!("{self:?}"))
+    }
+
+    /// Fails unless the command failed with an error that contains `cause`.
+    pub(crate) fn refused(&self, cause: &str) -> Result<()> {
+        ensure!(self.code == 1 && self.stderr.contains(cause), "expected {cause:?}: {self:?}");
+        Ok(())
+    }
+}
+
+/// Runs `levee` in `dir`, which is also where it looks for `nats/context`.
+pub(crate) async fn levee(dir: &Path, arguments: &[&str]) -> Result<Finished> {
+    let mut command = Command::new(Program::subject()?.path());
+    command.args(arguments).current_dir(dir).env("XDG_CONFIG_HOME", dir).stdin(Stdio::null());
+    let output = command.kill_on_drop(true).output().await?;
+    Ok(Finished {
+        code: output.status.code().context("killed by a signal")?,
+        stdout: String::from_utf8(output.stdout)?,
+        stderr: String::from_utf8(output.stderr)?,
+    })
+}
+
+/// Makes `context` the selected context of the `nats` CLI for commands that run in `dir`.
+pub(crate) fn select_context(dir: &Path, context: &Value) -> Result<()> {
+    std::fs::create_dir_all(dir.join("nats/context"))?;
+    std::fs::write(dir.join("nats/context/test.json"), context.to_string())?;
+    Ok(std::fs::write(dir.join("nats/context.txt"), "test")?)
+}
+
+/// Creates a stream with one message.
+pub(crate) async fn create_stream(client: &Client, name: &str, replicas: usize) -> Result<()> {
+    api_ok(client, &format!("STREAM.CREATE.{name}"), &json!({"name": name, "num_replicas": replicas}))
+        .await?;
+    async_nats::jetstream::new(client.clone()).publish(name.to_owned(), "message".into()).await?.await?;
+    Ok(())
+}

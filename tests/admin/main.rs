@@ -1,0 +1,8 @@
+//! The admin commands, the systemd protocol, and the packages. All of this is Levee's own, so `LEVEE_SUBJECT` does not apply.
+
+mod check;
+mod command;
+mod server;
+mod status;
+mod support;
+mod systemd;
