@@ -8,6 +8,7 @@ use arc_swap::ArcSwap;
 
 use crate::config::Disk;
 use crate::config::tls::{Files, Keys, Tls};
+use crate::runtime::metric_names::CERTIFICATE_EXPIRY;
 
 /// How often the files are read.
 pub const POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -23,6 +24,7 @@ impl Keyring {
     /// Reads the configured files. The error says how to fix the problem.
     pub fn open(settings: &Tls) -> Result<Arc<Self>, String> {
         let keys = settings.keys(&settings.read(&Disk)?)?;
+        export_expiries(settings, &keys);
         Ok(Arc::new(Self { settings: settings.clone(), current: ArcSwap::from_pointee(keys) }))
     }
 
@@ -53,6 +55,7 @@ impl Keyring {
     fn install(&self, found: &Result<Files, String>) {
         match found.as_ref().map_err(String::clone).and_then(|files| self.settings.keys(files)) {
             Ok(keys) => {
+                export_expiries(&self.settings, &keys);
                 self.current.store(Arc::new(keys));
                 tracing::info!("TLS certificates have changed: new connections get the new ones");
             }
@@ -60,6 +63,13 @@ impl Keyring {
                 tracing::error!("keeping the current TLS certificates, new ones can't be used: {reason}")
             }
         }
+    }
+}
+
+fn export_expiries(settings: &Tls, keys: &Keys) {
+    for (file, not_after) in settings.expiries(&keys.files) {
+        metrics::gauge!(CERTIFICATE_EXPIRY, "file" => file.to_owned())
+            .set((not_after.0 / 1_000_000_000) as f64);
     }
 }
 

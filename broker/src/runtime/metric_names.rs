@@ -83,3 +83,6 @@ pub const CORRUPTION_UNRESOLVED: &str = "levee_corruption_unresolved";
 pub const DISK_FULL: &str = "levee_storage_disk_full_refusals_total";
 /// Whether the store failed. The store updates it.
 pub const STORAGE_FAILED: &str = "levee_storage_failed";
+
+/// When a certificate in use expires, by its file.
+pub const CERTIFICATE_EXPIRY: &str = "levee_certificate_expiry_timestamp_seconds";

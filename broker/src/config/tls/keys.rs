@@ -105,6 +105,24 @@ impl Tls {
         Ok(Keys { clients, monitoring, certified, authorities, not_after, files: files.clone() })
     }
 
+    /// When each file expires: a chain with its first certificate to expire, and `ca_file` with its last, because it keeps an
+    /// old authority while that is replaced.
+    #[must_use]
+    pub fn expiries(&self, files: &Files) -> Vec<(&str, Timestamp)> {
+        let times = |pem: &[u8]| -> Vec<Timestamp> {
+            let certificates = CertificateDer::pem_slice_iter(pem).flatten();
+            certificates.filter_map(|der| Some(Certificate::read(&der)?.not_after)).collect()
+        };
+        let chains = self.pairs.iter().zip(&files.pairs);
+        let chains = chains.map(|(pair, (pem, _))| (pair.cert_file.as_str(), times(pem).into_iter().min()));
+        let authorities = self.ca_file.iter().zip(&files.authorities);
+        let authorities = authorities.map(|(file, pem)| (file.as_str(), times(pem).into_iter().max()));
+        // A file that serves as both expires with its chain.
+        let authorities =
+            authorities.filter(|(file, _)| self.pairs.iter().all(|pair| pair.cert_file != *file));
+        chains.chain(authorities).filter_map(|(file, time)| Some((file, time?))).collect()
+    }
+
     /// The offered suites and groups. TLS 1.3 suites are not configurable, as in nats-server.
     fn provider(&self) -> CryptoProvider {
         let mut provider = ring::default_provider();
