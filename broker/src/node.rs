@@ -249,6 +249,7 @@ impl Node {
             sessions: Arc::clone(&sessions),
             peers: Arc::clone(&peers),
             jetstream: jetstream.clone(),
+            scraper: crate::monitor::prometheus::Scraper::default(),
         });
         let reports = http::Monitoring::new(Arc::<Monitor>::clone(&monitor));
         let system = System::start(monitor, Arc::clone(&reports), &tasks);

@@ -2,6 +2,7 @@
 
 mod event_gateway;
 mod links;
+mod metrics;
 mod opentelemetry;
 mod rate_limits;
 mod scrub;
@@ -10,6 +11,7 @@ use std::time::Duration;
 
 pub use self::event_gateway::EventGateway;
 pub use self::links::{Links, Remote};
+pub use self::metrics::Metrics;
 pub use self::opentelemetry::OpenTelemetry;
 pub use self::rate_limits::{Rate, RateLimit};
 pub use self::scrub::Scrub;
@@ -29,6 +31,8 @@ pub struct Levee {
     pub links: Option<Links>,
     /// The background verification of stored data.
     pub scrub: Scrub,
+    /// Caps on the series in `/metrics`.
+    pub metrics: Metrics,
     /// The event gateway. Default: none.
     pub event_gateway: Option<EventGateway>,
     /// The export of spans. Default: none.
@@ -44,6 +48,7 @@ impl Default for Levee {
             failure_timeout: levee_raft::Config::default().failure_timeout,
             links: None,
             scrub: Scrub::default(),
+            metrics: Metrics::default(),
             event_gateway: None,
             opentelemetry: None,
             rate_limits: Vec::new(),
@@ -84,6 +89,7 @@ pub(super) fn read(config: &mut Config, entry: &Entry) -> Result<(), Vec<Problem
                 .map(|format| config.log.format = format),
             "links" => return links::read(config, entry).map(|links| levee.links = Some(links)),
             "scrub" => return scrub::read(config, entry).map(|scrub| levee.scrub = scrub),
+            "metrics" => return metrics::read(config, entry).map(|metrics| levee.metrics = metrics),
             "event_gateway" => {
                 return event_gateway::read(config, entry).map(|read| levee.event_gateway = Some(read));
             }

@@ -116,6 +116,8 @@ impl Config {
                 ("levee.log_format", config.log.format.to_string()),
                 ("levee.scrub.interval", format_duration(config.levee.scrub.interval.unwrap_or_default())),
                 ("levee.scrub.rate", config.levee.scrub.rate.to_string()),
+                ("levee.metrics.max_streams", config.levee.metrics.max_streams.to_string()),
+                ("levee.metrics.max_consumers", config.levee.metrics.max_consumers.to_string()),
             ]
         };
         let changed = values(self).into_iter().zip(values(new)).filter(|(old, new)| old != new);

@@ -28,7 +28,7 @@ use axum::Router;
 use axum::body::Body;
 use axum::extract::connect_info::Connected;
 use axum::extract::{Query, State};
-use axum::http::{Request, StatusCode, header};
+use axum::http::{HeaderMap, Request, StatusCode, header};
 use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::{MethodRouter, get};
 use axum::serve::{IncomingStream, Listener};
@@ -78,8 +78,8 @@ pub trait MonitoringSource: Send + Sync + 'static {
     fn accepts_clients(&self) -> bool;
     /// The problems found by the requested health check; empty if healthy.
     fn health(&self, question: &HealthQuery) -> Vec<HealthProblem>;
-    /// Metrics in Prometheus' text format.
-    fn metrics(&self) -> String;
+    /// Metrics in Prometheus' text format, some of them from the `/varz` document. May block on the disk.
+    fn metrics(&self, varz: &Value) -> String;
 }
 
 /// See [`MonitoringSource::server`].
@@ -519,10 +519,15 @@ async fn healthz(
     }
 }
 
-async fn metrics(State(monitoring): State<Arc<Monitoring>>) -> Response {
+async fn metrics(State(monitoring): State<Arc<Monitoring>>, headers: HeaderMap) -> Response {
     monitoring.count("/metrics");
-    let kind = [(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")];
-    (kind, monitoring.source.metrics()).into_response()
+    let scrape = tokio::task::spawn_blocking(move || {
+        let varz = varz::document(monitoring.source.as_ref(), &monitoring.process, &BTreeMap::new());
+        super::prometheus::response(&headers, monitoring.source.metrics(&varz.into()))
+    });
+    scrape
+        .await
+        .unwrap_or_else(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response())
 }
 
 /// Responds with the document, or with 400 and the error.

@@ -68,6 +68,8 @@ pub struct Monitor {
     pub peers: Arc<Peers>,
     /// Streams, if it stores any.
     pub jetstream: Option<Arc<JetStream>>,
+    /// What one scrape of `/metrics` keeps for the next.
+    pub scraper: prometheus::Scraper,
 }
 
 impl MonitoringSource for Monitor {
@@ -233,14 +235,8 @@ impl MonitoringSource for Monitor {
         self.jetstream.as_ref().map_or_else(Vec::new, |jetstream| health::problems(jetstream, question))
     }
 
-    fn metrics(&self) -> String {
-        let connected = self.peers.peers().len();
-        prometheus::observe(&self.sessions.totals(), connected, &self.peers.all_peers());
-        let mut text = prometheus::render();
-        if let Some(jetstream) = &self.jetstream {
-            crate::jetstream::replication::metrics::render(jetstream, &mut text);
-        }
-        text
+    fn metrics(&self, varz: &Value) -> String {
+        self.scraper.scrape(self, varz)
     }
 }
 
@@ -410,6 +406,7 @@ mod tests {
             sessions: Arc::clone(&server.sessions),
             peers: Arc::clone(peers),
             jetstream: None,
+            scraper: prometheus::Scraper::default(),
         }
     }
 

@@ -1,191 +1,107 @@
-//! The metrics recorder and the Prometheus exposition text.
+//! `/metrics`, in Prometheus' text format.
 //!
-//! Nothing is counted here per message. Sessions and links keep their own counters, whose sums are copied
-//! into the metrics on each scrape.
+//! Events are counted in the process-wide [`recorder`]. State is read at each scrape and written out directly, because the
+//! recorder would go on reporting a stream that is deleted or led elsewhere. A scrape only reads local state: it sends nothing
+//! to other servers and resumes no quiesced group.
+//!
+//! | module | families |
+//! |---|---|
+//! | `recorder` | counters and histograms of all crates |
+//! | `varz`, `jsz` | `nats_*`, with the names and labels of prometheus-nats-exporter (decision 67) |
+//! | `cluster`, `streams`, `replication` | Levee's own gauges |
 
-use std::sync::OnceLock;
-use std::time::Duration;
+mod backlog_age;
+mod cluster;
+mod jsz;
+mod recorder;
+mod replication;
+mod samples;
+mod streams;
+mod text;
+mod varz;
 
-use metrics::{Unit, counter, describe_counter, describe_gauge, gauge};
-use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
+use std::io::Write as _;
 
-use crate::cluster::PeerView;
-use crate::frontend::nats::Totals;
-use crate::runtime::metric_names::{
-    CONNECTIONS, CONNECTIONS_TOTAL, CORRUPTION_FOUND, CORRUPTION_REPAIRED, CORRUPTION_UNRESOLVED,
-    DEAD_LETTERS, DISK_FULL, FORWARDS_REFUSED, IN_BYTES, IN_MSGS, LEADER_TRANSFERS, LEADERS_MISPLACED,
-    OUT_BYTES, OUT_MSGS, PEER_DROPPED, PEER_PENDING, PEER_RECEIVED, PEER_SENT, PEERS, REASON_BALANCE,
-    REASON_TAGS, REBUILDS, REBUILDS_BLOCKED, REBUILDS_RUNNING, SCRUB_BYTES, SCRUB_CORRUPT_FILES,
-    SCRUB_LAST_COMPLETED, SCRUB_MISMATCHES, SCRUB_PASSES, SCRUB_RUNNING, SLOW_CONSUMERS, STALE_CONNECTIONS,
-    STALLS, STORAGE_FAILED, STREAM_LEADERS, SUBSCRIPTIONS,
-};
+use axum::http::{HeaderMap, header};
+use axum::response::{IntoResponse as _, Response};
+use flate2::Compression;
+use flate2::write::GzEncoder;
+use parking_lot::Mutex;
+use serde_json::Value;
 
-const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
+use self::backlog_age::BacklogAges;
+pub use self::recorder::{install, run_upkeep};
+use self::samples::Samples;
+use self::text::Exposition;
+use super::Monitor;
 
-static RECORDER: OnceLock<Option<PrometheusHandle>> = OnceLock::new();
+const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// Installs the process-wide metrics recorder. Does nothing the second time, or if the embedding process has
-/// its own recorder.
-pub fn install() {
-    RECORDER.get_or_init(|| {
-        let handle = PrometheusBuilder::new().install_recorder().ok()?;
-        describe_gauge!(CONNECTIONS, "Open client connections");
-        describe_counter!(CONNECTIONS_TOTAL, "Client connections since the start");
-        describe_gauge!(SUBSCRIPTIONS, "Subscriptions of open connections");
-        describe_counter!(IN_MSGS, "Messages that clients published");
-        describe_counter!(IN_BYTES, Unit::Bytes, "Bytes of messages that clients published");
-        describe_counter!(OUT_MSGS, "Messages delivered to clients");
-        describe_counter!(OUT_BYTES, Unit::Bytes, "Bytes of messages delivered to clients");
-        describe_counter!(SLOW_CONSUMERS, "Clients disconnected for being slow");
-        describe_counter!(STALE_CONNECTIONS, "Clients disconnected for not answering PING");
-        describe_counter!(STALLS, "Times that a producer was stalled for a slow client");
-        describe_gauge!(PEERS, "Connected nodes");
-        describe_counter!(PEER_SENT, "Messages routed to a node");
-        describe_counter!(PEER_RECEIVED, "Messages that a node routed here");
-        describe_counter!(PEER_DROPPED, "Messages not routed to a node because it was too far behind");
-        describe_gauge!(PEER_PENDING, Unit::Bytes, "Bytes queued for a server");
-        describe_counter!(
-            FORWARDS_REFUSED,
-            "Publishes of other nodes' clients refused because a stream's queue was full"
-        );
-        describe_counter!(DEAD_LETTERS, "Messages stored as dead letters");
-        describe_gauge!(STREAM_LEADERS, "Streams that this server leads");
-        describe_gauge!(LEADERS_MISPLACED, "Streams led here whose leader tags prefer another replica");
-        describe_counter!(LEADER_TRANSFERS, "Leaderships that this server transferred by itself");
-        describe_gauge!(REBUILDS_RUNNING, "Replicas that have lost data and are being rebuilt");
-        describe_gauge!(REBUILDS_BLOCKED, "Replicas that have lost data and cannot be rebuilt now");
-        describe_counter!(REBUILDS, "Replicas that were rebuilt from their peers");
-        describe_scrub();
-        // Shown from the start: Prometheus sees an increase only where there was a value before.
-        for rare in [REBUILDS, FORWARDS_REFUSED, DEAD_LETTERS, DISK_FULL] {
-            counter!(rare).increment(0);
-        }
-        for reason in [REASON_TAGS, REASON_BALANCE] {
-            counter!(LEADER_TRANSFERS, "reason" => reason).increment(0);
-        }
-        for name in [STORAGE_FAILED, REBUILDS_RUNNING, REBUILDS_BLOCKED] {
-            gauge!(name).set(0.0);
-        }
-        Some(handle)
-    });
+/// Produces the text of `/metrics`. Scrapes run one at a time.
+#[derive(Default)]
+pub struct Scraper {
+    backlog_ages: Mutex<BacklogAges>,
 }
 
-fn describe_scrub() {
-    let counters = [
-        (SCRUB_PASSES, "Completed scrubs of all data"),
-        (SCRUB_BYTES, "Bytes that scrubs verified against their checksums"),
-        (SCRUB_CORRUPT_FILES, "Corrupt database files that scrubs found"),
-        (SCRUB_MISMATCHES, "Differences between replicas that scrubs found"),
-        (CORRUPTION_FOUND, "Blocks, records and tables that were found corrupt"),
-        (CORRUPTION_REPAIRED, "Blocks and records that were repaired in place"),
-    ];
-    for (name, help) in counters {
-        describe_counter!(name, help);
-        counter!(name).increment(0);
-    }
-    describe_gauge!(SCRUB_RUNNING, "Whether a scrub is running");
-    describe_gauge!(SCRUB_LAST_COMPLETED, "When a scrub of all data was last completed, or 0");
-    describe_gauge!(CORRUPTION_UNRESOLVED, "Replicas with corruption or differences that are not repaired");
-    gauge!(SCRUB_RUNNING).set(0.0);
-}
-
-/// Updates the metrics of the message path before [`render`]. `peers` lists all peers since the start, and
-/// `connected` counts those connected now.
-pub fn observe(totals: &Totals, connected: usize, peers: &[PeerView]) {
-    gauge!(CONNECTIONS).set(totals.connections as f64);
-    counter!(CONNECTIONS_TOTAL).absolute(totals.total_connections);
-    gauge!(SUBSCRIPTIONS).set(totals.subscriptions as f64);
-    counter!(IN_MSGS).absolute(totals.received.msgs);
-    counter!(IN_BYTES).absolute(totals.received.bytes);
-    counter!(OUT_MSGS).absolute(totals.sent.msgs);
-    counter!(OUT_BYTES).absolute(totals.sent.bytes);
-    counter!(SLOW_CONSUMERS).absolute(totals.slow_consumers);
-    counter!(STALE_CONNECTIONS).absolute(totals.stale_connections);
-    counter!(STALLS).absolute(totals.stalls);
-    gauge!(PEERS).set(connected as f64);
-    for PeerView { name, .. } in peers {
-        // A server without its old store directory is another peer of the same name.
-        let same = || peers.iter().filter(move |peer| peer.name == *name);
-        let pending: usize = same().map(|peer| peer.pending_bytes).sum();
-        counter!(PEER_SENT, "server" => name.clone()).absolute(same().map(|peer| peer.sent.msgs).sum());
-        counter!(PEER_RECEIVED, "server" => name.clone())
-            .absolute(same().map(|peer| peer.received.msgs).sum());
-        counter!(PEER_DROPPED, "server" => name.clone()).absolute(same().map(|peer| peer.dropped).sum());
-        gauge!(PEER_PENDING, "server" => name.clone()).set(pending as f64);
+impl Scraper {
+    /// All metrics of a node whose `/varz` document is `varz`. May block on the disk.
+    pub(super) fn scrape(&self, monitor: &Monitor, varz: &Value) -> String {
+        let mut backlog_ages = self.backlog_ages.lock();
+        let peers = &monitor.peers;
+        recorder::observe(&monitor.sessions.totals(), peers.peers().len(), &peers.all_peers());
+        let mut out = Exposition::after(recorder::render());
+        cluster::write_server(monitor, varz, &mut out);
+        varz::write(varz, &mut out);
+        let Some(jetstream) = &monitor.jetstream else {
+            jsz::write_disabled(varz, &mut out);
+            return out.into_text();
+        };
+        let config = monitor.active_config.load_full();
+        let samples = Samples::take(jetstream, &config.config.levee, &mut backlog_ages);
+        cluster::write_meta(jetstream, &config.config.levee, &mut out);
+        cluster::write_storage(jetstream, &config.config, &mut out);
+        streams::write(jetstream, &samples, &mut out);
+        replication::write(jetstream, &mut out);
+        jsz::write(jetstream, varz, &samples, &mut out);
+        out.into_text()
     }
 }
 
-/// Runs the recorder's upkeep periodically, forever. Otherwise samples accumulate until [`render`] is called.
-pub async fn run_upkeep() {
-    let Some(recorder) = RECORDER.get().and_then(Option::as_ref) else { return };
-    loop {
-        tokio::time::sleep(UPKEEP_INTERVAL).await;
-        recorder.run_upkeep();
+/// The response to a scrape with these request headers. Compression matters, because every sample of a stream or consumer
+/// repeats hundreds of bytes of labels.
+pub(super) fn response(request: &HeaderMap, text: String) -> Response {
+    let headers = [(header::CONTENT_TYPE, CONTENT_TYPE), (header::VARY, "Accept-Encoding")];
+    if accepts_gzip(request) {
+        let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
+        if let Ok(compressed) = encoder.write_all(text.as_bytes()).and_then(|()| encoder.finish()) {
+            return (headers, [(header::CONTENT_ENCODING, "gzip")], compressed).into_response();
+        }
     }
+    (headers, text).into_response()
 }
 
-/// All metrics in the Prometheus text format; empty before [`install`].
-#[must_use]
-pub fn render() -> String {
-    RECORDER.get().and_then(Option::as_ref).map(PrometheusHandle::render).unwrap_or_default()
+fn accepts_gzip(request: &HeaderMap) -> bool {
+    let lists = request.get_all(header::ACCEPT_ENCODING).iter().filter_map(|list| list.to_str().ok());
+    lists.flat_map(|list| list.split(',')).any(|entry| {
+        let (coding, weight) = entry.split_once(';').unwrap_or((entry, ""));
+        let weight = weight.trim().strip_prefix("q=").and_then(|weight| weight.parse::<f32>().ok());
+        coding.trim().eq_ignore_ascii_case("gzip") && weight.is_none_or(|weight| weight > 0.0)
+    })
 }
 
 #[cfg(test)]
 mod tests {
-    use bytes::Bytes;
-    use levee_protocol::ids::NodeId;
-    use levee_storage::{MemoryDisk, SpaceClass, Storage};
+    use axum::http::HeaderValue;
 
     use super::*;
-    use crate::router::outbound::TrafficCount;
-
-    fn peer(node: u64, sent: u64, pending_bytes: usize) -> PeerView {
-        PeerView {
-            node: NodeId(node),
-            name: "n2".to_owned(),
-            version: String::new(),
-            cluster_address: String::new(),
-            client_urls: Vec::new(),
-            jetstream: true,
-            meta: Bytes::new(),
-            subscriptions: 0,
-            is_configured: false,
-            connected_for: Duration::ZERO,
-            sent: TrafficCount { msgs: sent, bytes: 0 },
-            received: TrafficCount::default(),
-            dropped: 0,
-            pending_bytes,
-        }
-    }
 
     #[test]
-    fn what_was_observed_is_rendered_under_its_name() {
-        install();
-        let totals = Totals { connections: 3, slow_consumers: 7, ..Totals::default() };
-        observe(&totals, 1, &[peer(2, 5, 9), peer(3, 4, 0)]);
+    fn gzip_is_used_only_if_the_client_accepts_it() {
+        let accepts = |list| {
+            accepts_gzip(&HeaderMap::from_iter([(header::ACCEPT_ENCODING, HeaderValue::from_static(list))]))
+        };
 
-        let text = render();
-
-        assert!(text.contains("levee_connections 3"), "{text}");
-        assert!(text.contains("levee_slow_consumers_total 7"), "{text}");
-        assert!(text.contains("levee_peers 1"), "{text}");
-        assert!(text.contains("levee_peer_sent_msgs_total{server=\"n2\"} 9"), "{text}");
-        assert!(text.contains("levee_peer_pending_bytes{server=\"n2\"} 9"), "{text}");
-    }
-
-    #[test]
-    fn rare_events_are_exported_before_they_occur() {
-        install();
-        let text = render();
-        for name in [FORWARDS_REFUSED, DEAD_LETTERS, DISK_FULL, STORAGE_FAILED] {
-            assert!(text.lines().any(|line| line.starts_with(&format!("{name} "))), "{name}: {text}");
-        }
-
-        let disk = MemoryDisk::new();
-        let storage = Storage::in_memory(disk.clone());
-        disk.set_free(Some(0));
-        assert!(storage.check_space(SpaceClass::Messages).is_err());
-
-        assert!(!render().contains(&format!("{DISK_FULL} 0")), "the store counts under another name");
+        assert!(accepts("gzip") && accepts("zstd, GZIP;q=0.5"));
+        assert!(!accepts("identity") && !accepts("gzip; q=0") && !accepts_gzip(&HeaderMap::new()));
     }
 }

@@ -47,6 +47,17 @@ fn the_scrub_has_a_schedule_unless_its_interval_is_zero() {
 }
 
 #[test]
+fn the_caps_on_metrics_reload_and_are_not_negative() {
+    let with = |text: &str| load(&format!("levee {{ metrics {{ {text} }} }}"));
+    let (default, off) = (with("").unwrap(), with("max_consumers: 0").unwrap());
+
+    assert_eq!(default.may_become(&off), Ok(()));
+    assert_eq!(default.changes(&off), ["levee.metrics.max_consumers = 0"]);
+    check_refused(with("max_streams: -1"), "levee.metrics.max_streams must not be negative");
+    check_refused(with("max_series: 1"), "max_series");
+}
+
+#[test]
 fn leaders_are_balanced_unless_that_is_turned_off() {
     let (on, off) = (load("levee {}").unwrap(), load("levee { balance_leaders: false }").unwrap());
 

@@ -12,7 +12,6 @@
 //! | `duties` | every leader | starts the tasks that the stream's role needs |
 //! | `fencing` | every leader | fences an old origin; checks for a promotion after a restart |
 //! | `protect` | the meta leader | creates standbys for new streams of other sites |
-//! | `metrics` | every server | lags |
 //!
 //! The rules are in `broker-core`: `feed` and `stream/site`.
 
@@ -22,7 +21,6 @@ pub(crate) mod fencing;
 mod follower;
 pub(crate) mod import;
 mod loops;
-pub(crate) mod metrics;
 mod origin;
 mod protect;
 mod standbys;

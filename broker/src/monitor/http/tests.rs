@@ -166,7 +166,7 @@ impl MonitoringSource for Fixed {
         vec![HealthProblem::new("JETSTREAM", error)]
     }
 
-    fn metrics(&self) -> String {
+    fn metrics(&self, _varz: &Value) -> String {
         "levee_up 1\n".to_owned()
     }
 }
