@@ -1,0 +1,368 @@
+# promtool test rules alerts.test.yml
+#
+# Each check lists all alerts that fire at that time, so it also fails if another rule fires on the same input.
+rule_files:
+  - alerts.yml
+evaluation_interval: 1m
+
+tests:
+  - name: a server that is down alerts after 30 seconds, and other jobs do not
+    interval: 1m
+    input_series:
+      - {series: 'up{job="levee", instance="n1"}', values: 1 1 0x10}
+      - {series: 'up{job="levee", instance="n2"}', values: 1 0 1x10}
+      - {series: 'up{job="postgres", instance="db"}', values: 0x12}
+    promql_expr_test:
+      - expr: &firing sum without (alertstate, severity) (ALERTS{alertstate="firing"})
+        eval_time: 1m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 3m
+        exp_samples:
+          - {labels: '{alertname="LeveeServerDown", job="levee", instance="n1"}', value: 1}
+    alert_rule_test:
+      - alertname: LeveeServerDown
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: {job: levee, instance: n1, severity: critical}
+            exp_annotations:
+              summary: Server n1 does not respond to scrapes.
+              runbook_url: file:///usr/share/doc/levee/runbooks.md#leveeserverdown
+
+  - name: a disconnected peer is a partition only if it runs
+    interval: 1m
+    input_series:
+      - {series: 'levee_member_connected{job="levee", instance="n1", server="n2"}', values: 0x10}
+      - {series: 'levee_member_connected{job="levee", instance="n1", server="n3"}', values: 0x10}
+      - {series: 'levee_build_info{job="levee", instance="n2", server_name="n2"}', values: 1x10}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 1m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 3m
+        exp_samples:
+          - {labels: '{alertname="LeveeServersPartitioned", job="levee", instance="n1", server="n2"}', value: 1}
+
+  - name: a server may catch up for ten minutes
+    interval: 1m
+    input_series:
+      - {series: 'levee_healthy{job="levee", instance="n1"}', values: 0x15}
+      - {series: 'levee_healthy{job="levee", instance="n2"}', values: 0x5 1x10}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 9m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 11m
+        exp_samples:
+          - {labels: '{alertname="LeveeServerUnhealthy", job="levee", instance="n1"}', value: 1}
+
+  - name: the meta leader is missing only when no server sees one
+    interval: 1m
+    input_series:
+      - {series: 'levee_meta_has_leader{job="levee", instance="n1"}', values: 0x10}
+      - {series: 'levee_meta_has_leader{job="levee", instance="n2"}', values: 1x4 0x5}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 4m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 7m
+        exp_samples:
+          - {labels: '{alertname="LeveeNoMetaLeader", job="levee"}', value: 1}
+
+  - name: an isolated server does not make streams unavailable, but a lost quorum does
+    interval: 1m
+    input_series:
+      - {series: 'levee_streams_without_quorum{job="levee", instance="n1"}', values: 4x10}
+      - {series: 'levee_stream_replicas{job="levee", instance="n1", role="leaderless"}', values: 4x10}
+      - {series: 'levee_meta_has_leader{job="levee", instance="n1"}', values: 0x10}
+      - {series: 'levee_streams_without_quorum{job="levee", instance="n2"}', values: 0x4 1x5}
+      - {series: 'levee_meta_has_leader{job="levee", instance="n2"}', values: 1x10}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 4m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 7m
+        exp_samples:
+          - {labels: '{alertname="LeveeStreamsUnavailable", job="levee"}', value: 1}
+
+  - name: a stream without a leader is unavailable although its servers are connected
+    interval: 1m
+    input_series:
+      - {series: 'levee_streams_without_quorum{job="levee", instance="n1"}', values: 0x10}
+      - {series: 'levee_stream_replicas{job="levee", instance="n1", role="leaderless"}', values: 0x4 1x5}
+      - {series: 'levee_meta_has_leader{job="levee", instance="n1"}', values: 1x10}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 4m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 7m
+        exp_samples:
+          - {labels: '{alertname="LeveeStreamsUnavailable", job="levee"}', value: 1}
+
+  - name: a quorum is at risk for longer than a restart takes
+    interval: 1m
+    input_series:
+      - {series: 'levee_streams_quorum_at_risk{job="levee", instance="n1"}', values: 3 3 0 0 3x10}
+      - {series: 'levee_meta_quorum_at_risk{job="levee", instance="n1"}', values: 0x14}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 8m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="LeveeQuorumAtRisk", job="levee"}', value: 1}
+
+  - name: the lag of a connected replica alerts, and that of an offline one does not
+    interval: 1m
+    input_series:
+      - {series: 'levee_replica_lag_max_entries{job="levee", instance="n1", server="n2"}', values: 5000x15}
+      - {series: 'levee_member_connected{job="levee", instance="n1", server="n2"}', values: 1x15}
+      - {series: 'levee_replica_lag_max_entries{job="levee", instance="n1", server="n3"}', values: 5000x15}
+      - {series: 'levee_member_connected{job="levee", instance="n1", server="n3"}', values: 0x15}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 9m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 11m
+        exp_samples:
+          - {labels: '{alertname="LeveeReplicaLagging", job="levee", server="n2"}', value: 1}
+
+  - name: elections are counted per group
+    interval: 1m
+    input_series:
+      - {series: 'levee_raft_elections_total{job="levee", instance="n1"}', values: 0 300x19 300+100x20}
+      - {series: 'levee_stream_replicas{job="levee", instance="n1", role="follower"}', values: 99x41}
+      - {series: 'levee_meta_has_leader{job="levee", instance="n1"}', values: 1x41}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 15m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 40m
+        exp_samples:
+          - {labels: '{alertname="LeveeFrequentElections", job="levee"}', value: 1}
+
+  - name: slow commits
+    interval: 1m
+    input_series:
+      - {series: 'levee_raft_commit_seconds_bucket{job="levee", instance="n1", le="0.5"}', values: 0+0x20}
+      - {series: 'levee_raft_commit_seconds_bucket{job="levee", instance="n1", le="1"}', values: 0+600x20}
+      - {series: 'levee_raft_commit_seconds_bucket{job="levee", instance="n1", le="+Inf"}', values: 0+600x20}
+      - {series: 'levee_raft_commit_seconds_bucket{job="levee", instance="n2", le="0.5"}', values: 0+600x20}
+      - {series: 'levee_raft_commit_seconds_bucket{job="levee", instance="n2", le="1"}', values: 0+600x20}
+      - {series: 'levee_raft_commit_seconds_bucket{job="levee", instance="n2", le="+Inf"}', values: 0+600x20}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 9m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 15m
+        exp_samples:
+          - {labels: '{alertname="LeveeSlowCommits", job="levee", instance="n1"}', value: 1}
+
+  - name: a certificate expires within two weeks
+    interval: 1m
+    input_series:
+      - {series: 'levee_certificate_expiry_timestamp_seconds{job="levee", instance="n1", file="n1.pem"}', values: 1000000x15}
+      - {series: 'levee_certificate_expiry_timestamp_seconds{job="levee", instance="n1", file="ca.pem"}', values: 2000000x15}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 11m
+        exp_samples:
+          - {labels: '{alertname="LeveeCertificateExpiring", job="levee", instance="n1", file="n1.pem"}', value: 1}
+
+  - name: an upgrade is not finalized after a day
+    interval: 5m
+    input_series:
+      - {series: 'levee_feature_level{job="levee", instance="n1"}', values: 1x300}
+      - {series: 'levee_feature_level_supported{job="levee", instance="n1"}', values: 2x300}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 23h
+        exp_samples: []
+      - expr: *firing
+        eval_time: 25h
+        exp_samples:
+          - {labels: '{alertname="LeveeUpgradeUnfinished", job="levee"}', value: 1}
+
+  - name: a full disk
+    interval: 1m
+    input_series:
+      - {series: 'levee_storage_disk_full{job="levee", instance="n1"}', values: 0 0 1x5}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 1m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 4m
+        exp_samples:
+          - {labels: '{alertname="LeveeDiskFull", job="levee", instance="n1"}', value: 1}
+
+  - name: a disk is nearly full or fills fast, and a steady one does not alert
+    interval: 1m
+    input_series:
+      - {series: 'levee_storage_disk_free_bytes{job="levee", instance="n1"}', values: 50x30}
+      - {series: 'levee_storage_disk_free_bytes{job="levee", instance="n2"}', values: 390-5x30}
+      - {series: 'levee_storage_disk_free_bytes{job="levee", instance="n3"}', values: 200x30}
+      - {series: 'levee_storage_disk_size_bytes{job="levee", instance="n1"}', values: 1000x30}
+      - {series: 'levee_storage_disk_size_bytes{job="levee", instance="n2"}', values: 1000x30}
+      - {series: 'levee_storage_disk_size_bytes{job="levee", instance="n3"}', values: 1000x30}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="LeveeDiskFilling", job="levee", instance="n1"}', value: 1}
+          - {labels: '{alertname="LeveeDiskFilling", job="levee", instance="n2"}', value: 1}
+
+  - name: only a configured limit of storage or memory alerts
+    interval: 1m
+    input_series:
+      - {series: 'nats_varz_jetstream_stats_storage{job="levee", instance="n1", server_id="A"}', values: 95x10}
+      - {series: 'levee_storage_max_file_bytes{job="levee", instance="n1"}', values: 100x10}
+      - {series: 'nats_varz_jetstream_stats_memory{job="levee", instance="n2", server_id="B"}', values: 95x10}
+      - {series: 'levee_storage_max_mem_bytes{job="levee", instance="n2"}', values: 100x10}
+      - {series: 'nats_varz_jetstream_stats_storage{job="levee", instance="n3", server_id="C"}', values: 95x10}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - {labels: '{alertname="LeveeStorageLimitNear", job="levee", instance="n1"}', value: 1}
+          - {labels: '{alertname="LeveeStorageLimitNear", job="levee", instance="n2"}', value: 1}
+
+  - name: slow syncs
+    interval: 1m
+    input_series:
+      - {series: 'levee_storage_fsync_seconds_bucket{job="levee", instance="n1", le="0.1"}', values: 0+0x20}
+      - {series: 'levee_storage_fsync_seconds_bucket{job="levee", instance="n1", le="0.25"}', values: 0+600x20}
+      - {series: 'levee_storage_fsync_seconds_bucket{job="levee", instance="n1", le="+Inf"}', values: 0+600x20}
+      - {series: 'levee_storage_fsync_seconds_bucket{job="levee", instance="n2", le="0.1"}', values: 0+600x20}
+      - {series: 'levee_storage_fsync_seconds_bucket{job="levee", instance="n2", le="0.25"}', values: 0+600x20}
+      - {series: 'levee_storage_fsync_seconds_bucket{job="levee", instance="n2", le="+Inf"}', values: 0+600x20}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 9m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 15m
+        exp_samples:
+          - {labels: '{alertname="LeveeSlowFsync", job="levee", instance="n1"}', value: 1}
+
+  - name: corruption warns at once, and is critical if it remains
+    interval: 1m
+    input_series:
+      - {series: 'levee_corruption_found_total{job="levee", instance="n1"}', values: 0 0 1x15}
+      - {series: 'levee_corruption_unresolved{job="levee", instance="n1"}', values: 0 0 1x15}
+      - {series: 'levee_rebuilds_blocked{job="levee", instance="n2"}', values: 0 0 1x15}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 1m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 3m
+        exp_samples:
+          - {labels: '{alertname="LeveeCorruptionFound", job="levee", instance="n1"}', value: 1}
+      - expr: *firing
+        eval_time: 13m
+        exp_samples:
+          - {labels: '{alertname="LeveeCorruptionFound", job="levee", instance="n1"}', value: 1}
+          - {labels: '{alertname="LeveeCorruptionUnresolved", job="levee", instance="n1"}', value: 1}
+          - {labels: '{alertname="LeveeCorruptionUnresolved", job="levee", instance="n2"}', value: 1}
+
+  - name: a lagging consumer alerts across a leader change, unless it is paused
+    interval: 1m
+    input_series:
+      - {series: 'levee_consumer_lag_seconds{job="levee", instance="n1", account="$G", stream="S", consumer="late"}', values: 1000x2 stale}
+      - {series: 'levee_consumer_lag_seconds{job="levee", instance="n2", account="$G", stream="S", consumer="late"}', values: _x3 1200x7}
+      - {series: 'levee_consumer_lag_seconds{job="levee", instance="n1", account="$G", stream="S", consumer="current"}', values: 10x10}
+      - {series: 'levee_consumer_lag_seconds{job="levee", instance="n1", account="$G", stream="S", consumer="paused"}', values: 1000x10}
+      - {series: 'levee_consumer_paused{job="levee", instance="n1", account="$G", stream="S", consumer="paused"}', values: 1x10}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 4m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - {labels: '{alertname="LeveeConsumerLagging", job="levee", account="$G", stream="S", consumer="late"}', value: 1}
+
+  - name: slow consumers alert for ten minutes
+    interval: 1m
+    input_series:
+      - {series: 'levee_slow_consumers_total{job="levee", instance="n1"}', values: 0 0 2x20}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 1m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 3m
+        exp_samples:
+          - {labels: '{alertname="LeveeSlowConsumers", job="levee", instance="n1"}', value: 1}
+      - expr: *firing
+        eval_time: 15m
+        exp_samples: []
+
+  - name: omitted series
+    interval: 1m
+    input_series:
+      - {series: 'levee_metrics_omitted{job="levee", instance="n1", kind="consumer"}', values: 5x70}
+      - {series: 'levee_metrics_omitted{job="levee", instance="n1", kind="stream"}', values: 0x70}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 59m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 61m
+        exp_samples:
+          - {labels: '{alertname="LeveeMetricsOmitted", job="levee", instance="n1", kind="consumer"}', value: 1}
+
+  - name: a link is down when no server reaches the site
+    interval: 1m
+    input_series:
+      - {series: 'levee_link_up{job="levee", instance="n1", site="west"}', values: 0x10}
+      - {series: 'levee_link_up{job="levee", instance="n2", site="west"}', values: 1x4 0x5}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 4m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 8m
+        exp_samples:
+          - {labels: '{alertname="LeveeLinkDown", job="levee", site="west"}', value: 1}
+
+  - name: a copy is behind or disconnected
+    interval: 1m
+    input_series:
+      - {series: 'levee_mirror_lag_seconds{job="levee", instance="n1", stream="LATE"}', values: 100x10}
+      - {series: 'levee_mirror_connected{job="levee", instance="n1", stream="LATE"}', values: 1x10}
+      - {series: 'levee_mirror_connected{job="levee", instance="n1", stream="CUT"}', values: 0x10}
+      - {series: 'levee_mirror_lag_seconds{job="levee", instance="n1", stream="FINE"}', values: 1x10}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 4m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - {labels: '{alertname="LeveeReplicationLagging", job="levee", stream="LATE"}', value: 1}
+          - {labels: '{alertname="LeveeReplicationLagging", job="levee", stream="CUT"}', value: 1}
+
+  - name: dead letters of a trigger alert, and retries do not
+    interval: 1m
+    input_series:
+      - {series: 'levee_trigger_events_total{job="levee", instance="n1", trigger="billing", result="dead_lettered"}', values: 0x4 1x5}
+      - {series: 'levee_trigger_events_total{job="levee", instance="n1", trigger="billing", result="retried"}', values: 0+9x10}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 4m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - {labels: '{alertname="LeveeTriggerDeadLettering", job="levee", trigger="billing"}', value: 1}
