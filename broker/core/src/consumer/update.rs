@@ -8,12 +8,14 @@ use std::collections::BTreeMap;
 use levee_protocol::api::consumer_check::INACTIVE_THRESHOLD_DEFAULT;
 use levee_protocol::api::stream_check::{Adjust, ServerLimits, consumers_max};
 use levee_protocol::api::{ApiError, ConsumerConfig, ConsumerCreateAction, RetentionPolicy, StreamConfig};
+use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::ConsumerName;
 use levee_protocol::subject::{Filter, Trie};
 use levee_protocol::time::Timestamp;
 
 use crate::consumer::ledger::{Ledger, parse_filters};
 use crate::consumer::start::initial_ack_state;
+use crate::stream::retention::only_copies;
 use crate::stream::{MessageView, ReadFailed, StreamMachine};
 
 /// A request to create or update a consumer.
@@ -117,8 +119,9 @@ fn check(
         (None, ConsumerCreateAction::Update) => return Err(ApiError::consumer_does_not_exist()),
         (None, _) => check_consumer_limit(&config, consumers, stream_config, request.default_max)?,
     }
-    if stream_config.retention == RetentionPolicy::WorkQueue && !config.direct {
-        check_work_queue(request.name, &config, consumers)?;
+    let level = stream.level();
+    if stream_config.retention == RetentionPolicy::WorkQueue && !only_copies(&config, level) {
+        check_work_queue(request.name, &config, consumers, level)?;
     }
     Ok(config)
 }
@@ -202,14 +205,15 @@ fn check_consumer_limit(
     if count >= max { Err(ApiError::maximum_consumers_reached()) } else { Ok(()) }
 }
 
-/// Every message of a work queue has exactly one consumer.
+/// Every message of a work queue has exactly one consumer, besides those of mirrors and sources.
 fn check_work_queue(
     name: &ConsumerName,
     config: &ConsumerConfig,
     consumers: &BTreeMap<ConsumerName, Ledger>,
+    level: FeatureLevel,
 ) -> Result<(), ApiError> {
     let filters = parse_filters(config);
-    let others = consumers.values().filter(|other| other.name != *name && !other.config.direct);
+    let others = consumers.values().filter(|other| other.name != *name && !only_copies(&other.config, level));
     let others: Vec<&[Filter]> = others.map(Ledger::filters).collect();
     if !others.is_empty() && filters.is_empty() {
         return Err(ApiError::workqueue_multiple_unfiltered());

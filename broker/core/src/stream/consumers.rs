@@ -34,7 +34,12 @@ impl StreamMachine {
             Creation::Updated(config) => {
                 if let Some(before) = self.consumers.update(&name, *config) {
                     let store = (&mut self.messages, &reads, &mut removals);
-                    retention::released(settings.config.retention, &self.consumers, &before, store)?;
+                    retention::released(
+                        (settings.config.retention, self.level),
+                        &self.consumers,
+                        &before,
+                        store,
+                    )?;
                     self.messages.resolve_bounds(&reads)?;
                 }
             }
@@ -69,7 +74,7 @@ impl StreamMachine {
         let reads = Reads::stored_only(view);
         let mut removals = Removals::default();
         let store = (&mut self.messages, &reads, &mut removals);
-        retention::released(settings.config.retention, &self.consumers, &ledger, store)?;
+        retention::released((settings.config.retention, self.level), &self.consumers, &ledger, store)?;
         self.messages.resolve_bounds(&reads)?;
         let mut outcome = Outcome::removed(removals, Reply::ConsumerDeleted);
         let config = Box::new(ledger.config().clone());
@@ -110,7 +115,7 @@ impl StreamMachine {
         let seq = ledger.ack_state().floor().stream.next();
         let mut removals = Removals::default();
         let store = (&mut self.messages, &reads, &mut removals);
-        retention::released(settings.config.retention, &self.consumers, &before, store)?;
+        retention::released((settings.config.retention, self.level), &self.consumers, &before, store)?;
         self.messages.resolve_bounds(&reads)?;
         self.dirty_consumers.insert(name.clone());
         let mut outcome = Outcome::removed(removals, Reply::Reset { seq });

@@ -53,7 +53,7 @@ pub mod publish;
 mod query;
 mod reads;
 pub mod restore;
-mod retention;
+pub(crate) mod retention;
 pub(crate) mod site;
 mod state;
 pub mod update;
@@ -418,7 +418,7 @@ impl StreamMachine {
         let reads = Reads::stored_only(view);
         let mut removals = Removals::default();
         let retention = settings.config.retention;
-        let may_hold = retention::may_hold(retention, &self.consumers);
+        let may_hold = retention::may_hold(retention, &self.consumers, self.level);
         for row in &progress.consumers {
             let Some(ledger) = self.consumers.get_mut(&row.name) else { continue };
             let settled = ledger.apply_progress(row, self.clock, Seq(self.messages.first), retention);
@@ -426,7 +426,13 @@ impl StreamMachine {
                 self.dirty_consumers.insert(name.clone());
             }
             let store = (&mut self.messages, &reads, &mut removals);
-            retention::settled((retention, may_hold), &self.consumers, &row.name, &settled, store)?;
+            retention::settled(
+                (retention, may_hold, self.level),
+                &self.consumers,
+                &row.name,
+                &settled,
+                store,
+            )?;
         }
         self.messages.resolve_bounds(&reads)?;
         Ok(Outcome::removed(removals, Reply::None))

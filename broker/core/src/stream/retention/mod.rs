@@ -7,7 +7,8 @@ mod lost;
 pub(crate) mod markers;
 pub(crate) mod purge;
 
-use levee_protocol::api::RetentionPolicy;
+use levee_protocol::api::{ConsumerConfig, RetentionPolicy};
+use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{ConsumerName, Seq};
 
 use super::messages::{Messages, Removals};
@@ -23,20 +24,25 @@ pub(crate) fn is_wanted(consumers: &Consumers, seq: Seq, subject: &[u8]) -> bool
     consumers.need(seq, subject, |_| true)
 }
 
+/// Whether a consumer belongs to a mirror or source, and so may share the messages of a work queue.
+pub(crate) fn only_copies(config: &ConsumerConfig, level: FeatureLevel) -> bool {
+    config.direct || (config.sourcing && level >= FeatureLevel::V2)
+}
+
 /// Whether a message settled by one consumer may have to be retained for others. In a work queue, that
-/// applies only to the direct consumers of streams that copy it. There may be thousands of consumers, so this
+/// applies only to the consumers of streams that copy it. There may be thousands of consumers, so this
 /// is evaluated once per log entry.
-pub(crate) fn may_hold(policy: RetentionPolicy, consumers: &Consumers) -> bool {
+pub(crate) fn may_hold(policy: RetentionPolicy, consumers: &Consumers, level: FeatureLevel) -> bool {
     match policy {
         RetentionPolicy::Limits => false,
         RetentionPolicy::Interest => true,
-        RetentionPolicy::WorkQueue => consumers.values().any(|ledger| ledger.config.direct),
+        RetentionPolicy::WorkQueue => consumers.values().any(|ledger| only_copies(&ledger.config, level)),
     }
 }
 
 /// Removes the messages that one consumer settled and no other consumer needs.
 pub(crate) fn settled(
-    (policy, may_hold): (RetentionPolicy, bool),
+    (policy, may_hold, level): (RetentionPolicy, bool, FeatureLevel),
     consumers: &Consumers,
     by: &ConsumerName,
     settled: &Settled,
@@ -51,8 +57,9 @@ pub(crate) fn settled(
         messages.remove_run((run.first.0, run.last.0), &mut unwanted, reads, removals)?;
     }
     // A work-queue message is done once the consumer that received it settles it, even if another would now
-    // match.
-    let counts = |ledger: &Ledger| policy == RetentionPolicy::Interest || ledger.config.direct;
+    // match. A copy does not take it from its worker.
+    let all_count = policy == RetentionPolicy::Interest || (by.config.sourcing && level >= FeatureLevel::V2);
+    let counts = |ledger: &Ledger| all_count || only_copies(&ledger.config, level);
     let mut unwanted = |seq, subject: &[u8]| !may_hold || !consumers.need(Seq(seq), subject, counts);
     for run in &settled.delivered {
         messages.remove_run((run.first.0, run.last.0), &mut unwanted, reads, removals)?;
@@ -61,18 +68,25 @@ pub(crate) fn settled(
 }
 
 /// Removes the messages that were retained only for a consumer that was deleted or changed its filters. A
-/// work queue keeps its messages for the next consumer.
+/// work queue keeps its messages for the next consumer, unless a worker has already settled them.
 pub(crate) fn released(
-    policy: RetentionPolicy,
+    (policy, level): (RetentionPolicy, FeatureLevel),
     consumers: &Consumers,
     before: &Ledger,
     (messages, reads, removals): (&mut Messages, &Reads<'_>, &mut Removals),
 ) -> Result<(), ReadFailed> {
-    if policy != RetentionPolicy::Interest {
+    let is_copy_of_queue =
+        policy == RetentionPolicy::WorkQueue && before.config.sourcing && level >= FeatureLevel::V2;
+    if policy != RetentionPolicy::Interest && !is_copy_of_queue {
         return Ok(());
     }
-    let mut unwanted =
-        |seq, subject: &[u8]| before.needs(Seq(seq), subject) && !is_wanted(consumers, Seq(seq), subject);
+    let workers: Vec<&Ledger> =
+        consumers.values().filter(|ledger| is_copy_of_queue && !only_copies(&ledger.config, level)).collect();
+    let mut unwanted = |seq, subject: &[u8]| {
+        before.needs(Seq(seq), subject)
+            && !is_wanted(consumers, Seq(seq), subject)
+            && (!is_copy_of_queue || workers.iter().any(|worker| worker.wants(subject)))
+    };
     // Releasing a consumer that is caught up costs nothing, however long the stream is.
     let first = before.first_needed().0.max(messages.first);
     // Messages that another consumer has yet to receive are retained anyway and need no scan.
