@@ -150,6 +150,8 @@ impl Node {
         let node = node_id(storage.as_deref(), &config)?;
 
         let router = Router::new();
+        router.set_sharing(&config, &name);
+        tasks.spawn("imports", Arc::clone(&router).run_imports(clock.clone()));
         let cluster_name =
             config.cluster.as_ref().map(|cluster| cluster.name.clone().unwrap_or_else(|| name.clone()));
         let peers = Peers::new(

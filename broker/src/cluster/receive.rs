@@ -341,6 +341,8 @@ impl Receiver {
 
     fn flush(&mut self) {
         self.stage.flush_others(&self.peers.router);
+        // Responses of imported services that a stream captures. The link does not wait for a full stream.
+        drop(self.stage.flush_copies());
         self.accounts.refresh(&self.peers.router, &mut self.stage);
     }
 }

@@ -4,7 +4,7 @@
 //! leader id (term, node) wins: one term can have two leaders. The view may be stale, so a node never
 //! re-forwards a message for a stream that it does not lead.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -12,7 +12,7 @@ use std::time::Duration;
 use foldhash::fast::RandomState;
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::ids::{AccountName, GroupId, NodeId};
-use levee_protocol::subject::Trie;
+use levee_protocol::subject::{Trie, has_wildcard};
 use parking_lot::RwLock;
 
 /// One node's view of streams and their leaders.
@@ -172,6 +172,22 @@ impl Directory {
         let mut found = None;
         streams.by_account.get(account)?.captures.for_each_match(subject, |group| found = Some(*group));
         found
+    }
+
+    /// Whether a stream has exactly this filter among its subjects.
+    pub(crate) fn lists_subject(&self, account: &AccountName, filter: &[u8]) -> bool {
+        let streams = self.streams.read();
+        streams.by_account.get(account).is_some_and(|streams| !streams.captures.get(filter).is_empty())
+    }
+
+    /// The subjects without wildcards of a group's stream, each with its account.
+    pub(crate) fn literal_subjects(&self, group: GroupId) -> BTreeSet<(AccountName, String)> {
+        let streams = self.streams.read();
+        let Some(StreamEntry { account, subjects, .. }) = streams.by_group.get(&group) else {
+            return BTreeSet::new();
+        };
+        let literal = subjects.iter().filter(|subject| !has_wildcard(subject.as_bytes()));
+        literal.map(|subject| (account.clone(), subject.clone())).collect()
     }
 
     /// The name of a group's stream.

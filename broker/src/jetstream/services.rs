@@ -83,6 +83,10 @@ impl Services for StreamServices {
         self.jetstream.forwarder().resolve(group)
     }
 
+    fn is_stream_subject(&self, account: &AccountName, subject: &[u8]) -> bool {
+        self.jetstream.directory().lists_subject(account, subject)
+    }
+
     fn generation(&self) -> u64 {
         self.jetstream.directory().generation()
     }

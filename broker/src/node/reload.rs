@@ -37,6 +37,7 @@ impl Reload<'_> {
         for change in before.changes(&config) {
             tracing::info!("Reloaded: {change}");
         }
+        node.sessions.router().set_sharing(&config, &node.sessions.info().server_name);
         if let Some(jetstream) = &node.jetstream {
             jetstream.change_accounts(Accounts::of(&config));
             jetstream.limits().change(&config);

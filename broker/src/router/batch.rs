@@ -8,6 +8,7 @@ use levee_protocol::ids::AccountName;
 
 use crate::router::route::{AccountRoutes, RouteScope, RoutesByAccount, settle_uncounted};
 use crate::router::sink::{ClientInfo, Inbound};
+use crate::router::stage::crossings::Capture;
 use crate::router::stage::{Recipients, Stage, Staged};
 use crate::router::{MessageRef, Router, SinkId};
 
@@ -18,20 +19,39 @@ pub struct RouteBatch {
     accounts: RoutesByAccount,
     /// Sinks that were full after their last batch, by id, with futures that resolve when they have capacity.
     full: BTreeMap<SinkId, BoxFuture<'static, ()>>,
+    /// The same for the sinks that last took deliveries or imported messages.
+    full_of_copies: Vec<BoxFuture<'static, ()>>,
 }
 
 impl RouteBatch {
     pub(crate) fn new(router: Arc<Router>) -> Self {
         let (stage, accounts) = (Stage::new(None), RoutesByAccount::default());
-        Self { router, stage, accounts, full: BTreeMap::new() }
+        Self { router, stage, accounts, full: BTreeMap::new(), full_of_copies: Vec::new() }
     }
 
     /// Routes to the local and remote subscribers of `to`, which see `message.subject` as the subject.
     /// Streams do not capture it. Returns the number of copies staged.
     pub fn send(&mut self, account: &AccountName, to: &[u8], message: MessageRef<'_>) -> usize {
+        self.stage(account, to, message, Capture::None)
+    }
+
+    /// Like [`Self::send`], for a push consumer, whose deliveries streams capture too. They receive them at
+    /// [`Self::flush_streams`], which must be called without a stream's or consumer's lock.
+    pub(crate) fn push(&mut self, account: &AccountName, to: &[u8], message: MessageRef<'_>) -> usize {
+        self.stage(account, to, message, Capture::Streams)
+    }
+
+    fn stage(
+        &mut self,
+        account: &AccountName,
+        to: &[u8],
+        message: MessageRef<'_>,
+        capture: Capture,
+    ) -> usize {
         if self.stage.staged() > STAGED_MAX {
             self.flush();
         }
+        self.stage.crossing.capture = capture;
         if self.stage.staged() == 0 {
             self.accounts.refresh(&self.router, &mut self.stage);
         }
@@ -43,7 +63,18 @@ impl RouteBatch {
         let route = routes.route(at);
         let copies = self.stage.deliver(account, at, route, &staged, Recipients::All);
         settle_uncounted(&mut self.stage, route);
+        if capture == Capture::Streams && !route.sinks.is_empty() {
+            self.stage.sink_copy(route, message);
+        }
         copies
+    }
+
+    /// Hands streams the messages that were staged for them.
+    pub(crate) fn flush_streams(&mut self) {
+        let full = self.stage.flush_copies();
+        if !full.is_empty() {
+            self.full_of_copies = full;
+        }
     }
 
     /// Sends a response to the reply subject `to`.
@@ -54,7 +85,8 @@ impl RouteBatch {
     /// Publishes like a client, to subscribers and to streams that capture the subject. High-volume callers
     /// must wait for [`Self::capacity`].
     pub fn publish(&mut self, account: &AccountName, message: MessageRef<'_>) -> usize {
-        let copies = self.send(account, message.subject, message);
+        let copies = self.stage(account, message.subject, message, Capture::All);
+        self.flush_streams();
         let resolved = self.router.services().resolve(account, message.subject);
         if resolved.sinks.is_empty() {
             return copies;
@@ -82,8 +114,9 @@ impl RouteBatch {
 
     /// Resolves when the streams that were full after a publish have capacity again; `None` if none was full.
     pub fn capacity(&mut self) -> Option<BoxFuture<'static, ()>> {
-        let full = std::mem::take(&mut self.full);
-        (!full.is_empty()).then(|| join_all(full.into_values()).map(drop).boxed())
+        let mut full = std::mem::take(&mut self.full_of_copies);
+        full.extend(std::mem::take(&mut self.full).into_values());
+        (!full.is_empty()).then(|| join_all(full).map(drop).boxed())
     }
 
     /// Flushes. Resolves when streams have capacity and other destinations have had a moment to drain.

@@ -97,15 +97,13 @@ impl LocalInterest {
     /// Starts announcing an account's interest on a leaf link. True if it is the account's first.
     pub(super) fn attach_leaf(&self, table: &AccountTable, link: &Arc<Subscriber>) -> bool {
         let book = self.book.lock();
-        self.leaves.attach(&table.name, link, |add| {
-            for (key, count) in book.counts.get(&table.name).into_iter().flatten() {
-                add(key.clone(), Source::Clients, *count);
-            }
-            table.for_each_remote(|remote| match remote.weight.load(Ordering::Relaxed) {
-                0 => {}
-                weight => add(key(&remote.filter, &remote.queue), Source::peer(remote), weight),
-            });
-        })
+        self.leaves.attach(&table.name, link, |add| book.report(table, add))
+    }
+
+    /// Starts tracking the interest of an account that imports from one with a leaf link. True if it was not yet.
+    pub(super) fn track_importer(&self, table: &AccountTable) -> bool {
+        let book = self.book.lock();
+        self.leaves.track_importer(&table.name, |add| book.report(table, add))
     }
 
     /// Connects a link unless it is connected: it receives a full sync, then changes. The link's lock, a leaf
@@ -142,6 +140,17 @@ impl LocalInterest {
 }
 
 impl LocalInterestState {
+    /// Reports an account's interest on this node and on peers, by key.
+    fn report(&self, table: &AccountTable, add: &mut dyn FnMut(Box<[u8]>, Source, u32)) {
+        for (key, count) in self.counts.get(&table.name).into_iter().flatten() {
+            add(key.clone(), Source::Clients, *count);
+        }
+        table.for_each_remote(|remote| match remote.weight.load(Ordering::Relaxed) {
+            0 => {}
+            weight => add(key(&remote.filter, &remote.queue), Source::peer(remote), weight),
+        });
+    }
+
     /// Returns a link that is near its limit, if there is one.
     fn announce(&self, record: &InterestRecord<'_>) -> Option<Arc<Link>> {
         if self.links.is_empty() {

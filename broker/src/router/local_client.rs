@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt, join_all};
 use levee_protocol::ids::AccountName;
-use levee_protocol::subject::is_valid_literal;
+use levee_protocol::subject::{is_valid_filter, is_valid_literal};
 
 pub use self::requester::{Request, RequestError, Requester, Response};
 use crate::auth::permissions::PermissionChecker;
@@ -122,10 +122,19 @@ impl LocalClient {
     /// Stages a message until [`Self::flush`]. A request that nothing receives gets "no responders". A client that acts
     /// for no user may publish nothing.
     pub fn publish(&mut self, message: MessageRef<'_>) -> Result<(), Refusal> {
+        self.stage(message, is_valid_literal)
+    }
+
+    /// Like [`Self::publish`], for an API request whose subject ends with a filter.
+    pub(crate) fn publish_with_filter(&mut self, message: MessageRef<'_>) -> Result<(), Refusal> {
+        self.stage(message, is_valid_filter)
+    }
+
+    fn stage(&mut self, message: MessageRef<'_>, is_valid: fn(&[u8]) -> bool) -> Result<(), Refusal> {
         let Publishing { publisher, max_payload, chunk, .. } =
             self.publishing.as_deref_mut().ok_or(Refusal::Subject)?;
         let MessageRef { subject, reply, header, payload } = message;
-        if !is_valid_literal(subject) {
+        if !is_valid(subject) {
             return Err(Refusal::InvalidSubject);
         }
         if header.len() + payload.len() > *max_payload {

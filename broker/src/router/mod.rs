@@ -12,6 +12,7 @@
 //! | [`publisher`] | the publishing side of a client |
 //! | [`route`] | a publisher's route cache |
 //! | [`stage`] | staged messages, per destination |
+//! | [`crossing`] | subject mappings, and imports between accounts |
 //! | [`yield_budget`] | how long a task runs before it yields |
 //! | [`batch`] | the node's own messages: deliveries, responses, advisories |
 //! | [`changes`] | recent interest changes, for selective cache invalidation |
@@ -25,6 +26,7 @@
 pub(crate) mod batch;
 pub(crate) mod changes;
 pub mod closing;
+pub(crate) mod crossing;
 pub(crate) mod encoding;
 pub(crate) mod interest;
 pub(crate) mod leaf;
@@ -77,6 +79,7 @@ pub struct Router {
     services: ServiceRegistry,
     local_interest: LocalInterest,
     watchers: Watchers,
+    crossings: crossing::registry::Registry,
 }
 
 /// A borrowed message.
@@ -102,6 +105,7 @@ impl Router {
             services: ServiceRegistry::default(),
             local_interest: LocalInterest::default(),
             watchers: Watchers::default(),
+            crossings: crossing::registry::Registry::default(),
         })
     }
 
@@ -159,6 +163,15 @@ impl Router {
     pub fn has_literal_interest(&self, account: &AccountName, subject: &[u8]) -> bool {
         let table = self.accounts.read().get(account).cloned();
         table.is_some_and(|table| table.has_literal_interest(subject))
+    }
+
+    /// Whether a stream lists exactly this subject, in the account or in one that imports the subject.
+    #[must_use]
+    pub fn is_stream_subject(&self, account: &AccountName, subject: &[u8]) -> bool {
+        let lists =
+            |table: &AccountTable, subject: &[u8]| self.services.is_stream_subject(&table.name, subject);
+        let table = self.account(account);
+        lists(&table, subject) || table.any_crossing(subject, &lists)
     }
 
     /// The watchers to notify when [`Self::has_interest`] may have changed for a subject.

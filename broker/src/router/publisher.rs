@@ -23,6 +23,8 @@ pub(crate) struct Publisher {
     guard: Option<Arc<PermissionChecker>>,
     scope: RouteScope,
     routes: RouteCache,
+    /// The subject that a mapping chose for the last refused publish.
+    refused_as: Option<Vec<u8>>,
 }
 
 /// The route of one message. Valid until the publisher's next lookup or refresh.
@@ -60,6 +62,7 @@ impl Publisher {
             guard: None,
             scope: RouteScope::default(),
             routes: RouteCache::new(),
+            refused_as: None,
         }
     }
 
@@ -91,7 +94,8 @@ impl Publisher {
         {
             return Err(Refusal::Subject);
         }
-        if self.routes.route(at).verdict != Verdict::Allowed && !self.take_response(subject) {
+        let route = self.routes.route(at);
+        if (route.verdict != Verdict::Allowed || route.is_mapped) && !self.is_permitted(at, subject) {
             return Err(Refusal::Subject);
         }
         if matches!(reply.first(), Some(b'_' | b'$'))
@@ -102,10 +106,22 @@ impl Publisher {
         Ok(RouteId(at))
     }
 
-    /// Uses up a permission to respond to a request that the client received.
-    #[cold]
-    fn take_response(&self, subject: &[u8]) -> bool {
-        self.guard.as_ref().is_some_and(|guard| guard.take_response(subject))
+    /// Checks the subject that a mapping chooses, or uses up a permission to respond to a request that the
+    /// client received.
+    fn is_permitted(&mut self, at: u32, subject: &[u8]) -> bool {
+        let Some(guard) = &self.guard else { return true };
+        let route = self.routes.route(at);
+        let verdict = route.verdict;
+        let mapped = if route.is_mapped { route.mapped(self.stage.draw_roll()) } else { None };
+        let Some(mapped) = mapped else { return verdict == Verdict::Allowed || guard.take_response(subject) };
+        let is_permitted = mapped.route.verdict == Verdict::Allowed || guard.take_response(&mapped.subject);
+        self.refused_as = (!is_permitted).then(|| mapped.subject.clone());
+        is_permitted
+    }
+
+    /// After [`Refusal::Subject`]: the subject that was denied, if a mapping chose it.
+    pub(crate) fn take_refused_subject(&mut self) -> Option<Vec<u8>> {
+        self.refused_as.take()
     }
 
     /// The route of one authorized message, with the queue group members already chosen.
@@ -173,6 +189,7 @@ impl Publisher {
     /// Clears the route cache, after the client's account, permissions or options changed.
     pub(crate) fn clear_routes(&mut self) {
         self.routes.clear(&mut self.stage);
+        self.stage.clear_caller();
     }
 
     /// Whether an idle client should call [`Self::release_routes`].

@@ -1,7 +1,7 @@
 //! Hot path: a publisher's route cache. A message on a cached subject costs one comparison or one hash
 //! lookup, no lock, no allocation.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::hash::BuildHasher;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -12,6 +12,7 @@ use levee_protocol::subject::{has_wildcard, matches};
 
 use crate::auth::permissions::{PermissionChecker, Verdict};
 use crate::router::Router;
+use crate::router::crossing::{Crossing, Entry, RouteBuilder};
 use crate::router::encoding::Encoding;
 use crate::router::leaf::Origin;
 use crate::router::leaf::route::{LeafMembers, LeafTarget};
@@ -28,6 +29,10 @@ pub(crate) struct Route {
     pub(crate) leaves: Vec<LeafTarget>,
     pub(crate) sinks: Vec<u32>,
     pub(crate) responders: bool,
+    /// The routes that continue it under other subjects or in other accounts.
+    pub(crate) crossings: Vec<Crossing>,
+    /// Whether the subject is mapped. Its crossings are then alternatives, and it has no other destinations.
+    pub(crate) is_mapped: bool,
     /// Whether the publisher may publish on the subject.
     pub(crate) verdict: Verdict,
     /// Whether it is on the stage's list of routes with deliveries to count.
@@ -103,7 +108,19 @@ impl Route {
             + self.queues.iter().map(|group| group.members.len()).sum::<usize>()
     }
 
-    fn clear(&mut self) {
+    /// Like [`Self::len`], with the crossings.
+    fn total_len(&self) -> usize {
+        self.len() + self.crossings.iter().map(|crossing| 1 + crossing.route.total_len()).sum::<usize>()
+    }
+
+    /// Whether it has no destination in its own account.
+    pub(super) fn is_empty(&self) -> bool {
+        self.len() == 0 && self.queues.is_empty() && self.links.is_empty() && self.sinks.is_empty()
+    }
+
+    pub(super) fn clear(&mut self) {
+        self.crossings.clear();
+        self.is_mapped = false;
         self.plain.clear();
         self.queues.clear();
         self.links.clear();
@@ -115,7 +132,7 @@ impl Route {
 
     /// Looks up the destinations of `subject`, unless publishing is denied. Returns the number of entries
     /// examined.
-    fn fill(
+    pub(super) fn fill(
         &mut self,
         router: &Router,
         table: &AccountTable,
@@ -186,7 +203,7 @@ impl Route {
         if !view.local_only {
             let resolved = router.services().resolve(&table.name, subject);
             self.responders = resolved.responders;
-            self.sinks.extend(resolved.sinks.into_iter().map(|sink| stage.sink_slot(sink)));
+            self.sinks.extend(resolved.sinks.into_iter().map(|sink| stage.sink_slot(&table.name, sink)));
         }
         looked_at
     }
@@ -231,6 +248,9 @@ pub(crate) fn settle(route: &mut Route) {
             target.subscription.count(std::mem::take(&mut target.uncounted));
         }
     }
+    for crossing in &mut route.crossings {
+        settle(&mut crossing.route);
+    }
 }
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -243,6 +263,10 @@ pub(crate) enum Cacheable {
 pub(crate) struct RouteCache {
     hasher: RandomState,
     index: HashMap<Box<[u8]>, u32, RandomState>,
+    /// The subjects that the crossings of cached routes lead to, whether or not those have subscribers.
+    crossed: HashSet<Box<[u8]>, RandomState>,
+    /// Whether the publisher is a client, whose subjects are mapped.
+    is_client: bool,
     /// The first is scratch space for uncached subjects.
     routes: Vec<Route>,
     last_subject: Vec<u8>,
@@ -264,6 +288,8 @@ impl RouteCache {
         let hasher = RandomState::default();
         Self {
             index: HashMap::with_hasher(hasher.clone()),
+            crossed: HashSet::with_hasher(hasher.clone()),
+            is_client: true,
             hasher,
             routes: vec![Route::default()],
             last_subject: Vec::new(),
@@ -308,10 +334,11 @@ impl RouteCache {
         let mut compared = 0;
         let passed = router.changes().skip_unrelated(known, REBUILD_BASE_COST + kept, |filter| {
             if !has_wildcard(filter) {
-                return !self.index.contains_key(filter);
+                return !self.index.contains_key(filter) && !self.crossed.contains(filter);
             }
-            compared += self.index.len();
-            compared <= COMPARED_MAX && self.index.keys().all(|subject| !matches(filter, subject))
+            compared += self.index.len() + self.crossed.len();
+            compared <= COMPARED_MAX
+                && self.index.keys().chain(&self.crossed).all(|subject| !matches(filter, subject))
         });
         self.generations = passed.map(|count| (count, now.1));
         passed.is_none() || self.is_full
@@ -325,6 +352,7 @@ impl RouteCache {
     /// Clears the cache, for a publisher whose account or options changed.
     pub(crate) fn clear(&mut self, stage: &mut Stage) {
         self.index.clear();
+        self.crossed.clear();
         self.routes.truncate(1);
         self.routes[0].clear();
         self.last_subject.clear();
@@ -351,6 +379,7 @@ impl RouteCache {
         self.clear(stage);
         self.routes = vec![Route::default()];
         self.index.shrink_to_fit();
+        self.crossed.shrink_to_fit();
     }
 
     /// The route of a subject.
@@ -385,8 +414,9 @@ impl RouteCache {
         view: RouteScope,
         stage: &mut Stage,
     ) -> u32 {
-        self.routes[0].verdict = Verdict::Allowed;
-        self.looked_up += self.routes[0].fill(router, table, subject, view, Cacheable::No, stage);
+        let (entry, mut builder) = (self.entry(view), RouteBuilder::new(router, stage, view, Cacheable::No));
+        builder.build(&mut self.routes[0], (table, subject), entry, None);
+        self.looked_up += builder.looked_up;
         self.routes[0].choose(&mut Rng::new());
         0
     }
@@ -401,19 +431,35 @@ impl RouteCache {
     ) -> u32 {
         self.is_full |=
             self.routes.len() > ROUTES_MAX || self.cached_subscriptions > CACHED_SUBSCRIPTIONS_MAX;
-        let verdict = self.guard.as_ref().map_or(Verdict::Allowed, |guard| guard.authorize_publish(subject));
+        let entry = self.entry(view);
         if self.is_full || !self.seen_before(subject) {
-            self.routes[0].verdict = verdict;
-            self.looked_up += self.routes[0].fill(router, table, subject, view, Cacheable::No, stage);
+            let mut builder = RouteBuilder::new(router, stage, view, Cacheable::No);
+            builder.build(&mut self.routes[0], (table, subject), entry, self.guard.as_deref());
+            self.looked_up += builder.looked_up;
             return 0;
         }
-        let mut route = Route { verdict, ..Route::default() };
-        self.looked_up += route.fill(router, table, subject, view, Cacheable::Yes, stage);
-        self.cached_subscriptions += route.len();
+        let (mut route, mut builder) =
+            (Route::default(), RouteBuilder::new(router, stage, view, Cacheable::Yes));
+        builder.build(&mut route, (table, subject), entry, self.guard.as_deref());
+        self.looked_up += builder.looked_up;
+        if builder.is_random {
+            self.routes[0] = route;
+            return 0;
+        }
+        self.cached_subscriptions += route.total_len() + builder.crossed.len();
+        self.crossed.extend(builder.crossed);
         let at = self.routes.len() as u32;
         self.routes.push(route);
         self.index.insert(subject.into(), at);
         at
+    }
+
+    fn entry(&self, view: RouteScope) -> Entry {
+        match (view.local_only, self.is_client) {
+            (true, _) => Entry::Peer,
+            (false, true) => Entry::Client,
+            (false, false) => Entry::Unmapped,
+        }
     }
 
     /// The number of subscriptions examined since the last call, for publishers that must yield. It includes
@@ -483,7 +529,7 @@ impl RoutesByAccount {
 
     /// Adds a cache for an account and returns its index.
     pub(crate) fn add(&mut self, router: &Router, name: &AccountName) -> usize {
-        let mut routes = RouteCache::new();
+        let mut routes = RouteCache { is_client: false, ..RouteCache::new() };
         routes.start(router);
         self.0.push(AccountRoutes { table: router.account(name), routes });
         self.0.len() - 1

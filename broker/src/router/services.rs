@@ -13,6 +13,11 @@ pub trait Services: Send + Sync + 'static {
     /// unchanged, or per message for subjects that rarely repeat.
     fn resolve(&self, account: &AccountName, subject: &[u8]) -> Resolved;
 
+    /// Whether a stream lists exactly this subject, without wildcards.
+    fn is_stream_subject(&self, _account: &AccountName, _subject: &[u8]) -> bool {
+        false
+    }
+
     /// Increases when a result of [`Self::resolve`] may have changed.
     fn generation(&self) -> u64 {
         0
@@ -75,6 +80,10 @@ impl ServiceRegistry {
             }
         }
         all
+    }
+
+    pub(super) fn is_stream_subject(&self, account: &AccountName, subject: &[u8]) -> bool {
+        self.entries().any(|entry| entry.services.is_stream_subject(account, subject))
     }
 
     /// Changes when a result of [`Self::resolve`] may have changed, other than by a registration.

@@ -2,7 +2,9 @@
 //! and flushed once. Two copies of a few dozen bytes per message and destination; no lock, no allocation, no
 //! system call before the flush.
 
+pub(crate) mod crossings;
 mod leaves;
+mod sinks;
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -13,6 +15,8 @@ use futures::future::{BoxFuture, FutureExt};
 use levee_protocol::ids::{AccountName, NodeId};
 use levee_protocol::wire::encode;
 
+use self::crossings::CrossingState;
+use self::sinks::SinkSlot;
 use crate::router::closing::CloseReason;
 use crate::router::leaf::Origin;
 use crate::router::leaf::route::Via;
@@ -21,7 +25,6 @@ use crate::router::peer_frames::{self, Hop};
 use crate::router::peer_queue::Link;
 use crate::router::pending_flushes::FlushToken;
 use crate::router::route::{Route, Target, settle};
-use crate::router::sink::{ClientInfo, Inbound, InboundItem, Sink};
 use crate::router::table::{Admission, Subscription};
 use crate::router::{MessageRef, Router, Subscriber};
 use crate::runtime::rng::Rng;
@@ -49,6 +52,7 @@ pub(crate) struct Stage {
     staged: usize,
     has_own: bool,
     rng: Rng,
+    pub(crate) crossing: CrossingState,
 }
 
 struct Slot {
@@ -81,11 +85,6 @@ struct LinkSlot {
     to: Arc<Link>,
     bytes: Vec<u8>,
     tally: TrafficCount,
-}
-
-struct SinkSlot {
-    to: Arc<dyn Sink>,
-    items: Vec<InboundItem>,
 }
 
 enum Congested {
@@ -135,6 +134,7 @@ impl Stage {
             staged: 0,
             has_own: own.is_some(),
             rng: Rng::new(),
+            crossing: CrossingState::default(),
         };
         if let Some(own) = own {
             stage.slot(own);
@@ -165,15 +165,6 @@ impl Stage {
             });
             self.links.len() as u32 - 1
         })
-    }
-
-    pub(crate) fn sink_slot(&mut self, to: Arc<dyn Sink>) -> u32 {
-        let id = to.id();
-        let known = self.sinks.iter().position(|known| known.to.id() == id);
-        known.unwrap_or_else(|| {
-            self.sinks.push(SinkSlot { to, items: Vec::new() });
-            self.sinks.len() - 1
-        }) as u32
     }
 
     /// Whether anything awaits a flush. Routes may then be evicted, but not their destinations.
@@ -249,6 +240,23 @@ impl Stage {
     /// Stages a message for all destinations of the route. Returns the number of copies.
     #[inline]
     pub(crate) fn deliver(
+        &mut self,
+        account: &AccountName,
+        at: u32,
+        route: &mut Route,
+        staged: &Staged<'_>,
+        wanted: Recipients<'_>,
+    ) -> usize {
+        let copies = self.deliver_in_account(account, at, route, staged, wanted);
+        if route.crossings.is_empty() {
+            return copies;
+        }
+        copies + self.deliver_crossings(account, at, route, staged, wanted)
+    }
+
+    /// Like [`Self::deliver`], without the route's crossings.
+    #[inline]
+    fn deliver_in_account(
         &mut self,
         account: &AccountName,
         at: u32,
@@ -420,14 +428,6 @@ impl Stage {
         1
     }
 
-    /// Notes a message of the current chunk for a sink of the route.
-    pub(crate) fn sink(&mut self, route: &Route, item: InboundItem) {
-        for &at in &route.sinks {
-            self.sinks[at as usize].items.push(item);
-            self.dirty_sinks = true;
-        }
-    }
-
     /// The names of the peers on a route.
     pub(crate) fn peers(&self, route: &Route) -> BTreeSet<String> {
         let groups = route.queues.iter().flat_map(|group| &group.remote).map(|members| members.slot);
@@ -438,11 +438,6 @@ impl Stage {
     /// The names of the streams on a route.
     pub(crate) fn streams(&self, route: &Route) -> Vec<String> {
         route.sinks.iter().filter_map(|&at| self.sinks[at as usize].to.stream()).collect()
-    }
-
-    /// Whether [`Self::flush_sinks`] needs the chunk.
-    pub(crate) fn has_sinks(&self) -> bool {
-        self.dirty_sinks
     }
 
     /// Routes with deliveries that are not counted yet.
@@ -485,24 +480,6 @@ impl Stage {
             router.subscriptions_ended(&mut self.ended);
         }
         self.staged = 0;
-    }
-
-    /// Hands the chunk to the sinks that have messages in it. The futures are to be waited for before reading on.
-    pub(crate) fn flush_sinks(
-        &mut self,
-        from: &Arc<ClientInfo>,
-        chunk: &bytes::Bytes,
-        full: &mut Vec<BoxFuture<'static, ()>>,
-    ) {
-        self.dirty_sinks = false;
-        let mut flush = |slot: &mut SinkSlot| {
-            let batch = Inbound { chunk: chunk.clone(), items: std::mem::take(&mut slot.items) };
-            full.extend(slot.to.accept(from, batch.compacted()));
-        };
-        for is_last in [false, true] {
-            let slots = self.sinks.iter_mut().filter(|slot| !slot.items.is_empty());
-            slots.filter(|slot| is_last || !slot.to.is_flushed_last()).for_each(&mut flush);
-        }
     }
 
     /// Flushes the publisher's own output.

@@ -8,12 +8,14 @@ use std::hash::BuildHasher;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
+use arc_swap::ArcSwapOption;
 use foldhash::fast::RandomState;
 use levee_protocol::ids::AccountName;
 use levee_protocol::subject::Trie;
 use parking_lot::RwLock;
 
 use crate::auth::permissions::PermissionChecker;
+use crate::router::crossing::rules::AccountRules;
 use crate::router::leaf::Origin;
 use crate::router::peer_queue::Link;
 use crate::router::{Router, Subscriber};
@@ -23,6 +25,8 @@ pub struct AccountTable {
     /// The account.
     pub name: AccountName,
     interests: RwLock<Interests>,
+    /// Its mappings and imports; `None` if it has none and exports nothing that is imported.
+    pub(super) rules: ArcSwapOption<AccountRules>,
 }
 
 #[derive(Default)]
@@ -131,7 +135,7 @@ const SWEPT_AT_ONCE_MAX: usize = 64;
 
 impl AccountTable {
     pub(crate) fn new(name: AccountName) -> Self {
-        Self { name, interests: RwLock::default() }
+        Self { name, interests: RwLock::default(), rules: ArcSwapOption::empty() }
     }
 
     pub(crate) fn insert(&self, interest: Interest) {
@@ -213,22 +217,25 @@ impl AccountTable {
         }
     }
 
-    /// Whether `subject` has a subscriber, here or on a connected peer.
+    /// Whether `subject` has a subscriber, here or on a connected peer. Importers and imported services count.
     #[must_use]
     pub fn has_interest(&self, subject: &[u8]) -> bool {
-        self.has_any(subject, |_, _| true)
+        let has = |table: &Self, subject: &[u8]| table.has_any(subject, |_, _| true);
+        has(self, subject) || self.any_crossing(subject, &has) || self.imports_service(subject)
     }
 
     /// Whether this queue group has a member, here or on a connected peer, that would get a message on `subject`.
     #[must_use]
     pub fn has_queue_interest(&self, subject: &[u8], group: &[u8]) -> bool {
-        self.has_any(subject, |_, queue| queue == group)
+        let has = |table: &Self, subject: &[u8]| table.has_any(subject, |_, queue| queue == group);
+        has(self, subject) || self.any_crossing(subject, &has)
     }
 
     /// Whether `subject` has a subscriber without wildcards, here or on a connected peer.
     #[must_use]
     pub fn has_literal_interest(&self, subject: &[u8]) -> bool {
-        self.has_any(subject, |filter, _| filter == subject)
+        let has = |table: &Self, subject: &[u8]| table.has_any(subject, |filter, _| filter == subject);
+        has(self, subject) || self.any_crossing(subject, &has)
     }
 
     /// Whether `subject` has a live subscriber whose filter and queue group `is_meant` accepts.

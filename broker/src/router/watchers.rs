@@ -8,10 +8,13 @@ use std::ops::Bound;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 
+use arc_swap::ArcSwap;
 use foldhash::fast::RandomState;
 use levee_protocol::ids::AccountName;
 use levee_protocol::subject::{has_wildcard, literal_prefix, matches};
 use parking_lot::Mutex;
+
+use crate::router::crossing::registry::StreamImports;
 
 /// Observes the interest in a subject.
 pub trait InterestWatcher: Send + Sync {
@@ -29,6 +32,7 @@ pub(crate) struct Watchers {
     accounts: Mutex<HashMap<AccountName, Subjects, RandomState>>,
     /// How many subjects are watched, so that nothing is locked while there is none.
     count: AtomicUsize,
+    stream_imports: ArcSwap<StreamImports>,
 }
 
 impl Watchers {
@@ -64,11 +68,25 @@ impl Watchers {
         }
     }
 
-    /// Notifies watchers that interest in `filter` changed. Call it after updating the table.
+    pub(super) fn set_stream_imports(&self, imports: Arc<StreamImports>) {
+        self.stream_imports.store(imports);
+    }
+
+    /// Notifies watchers that interest in `filter` changed, also in the accounts that it imports from. Call it
+    /// after updating the table.
     pub(crate) fn notify(&self, account: &AccountName, filter: &[u8]) {
         if self.count.load(Ordering::SeqCst) == 0 {
             return;
         }
+        self.notify_in(account, filter);
+        for (exporter, subjects) in self.stream_imports.load().get(account).into_iter().flatten() {
+            if let Some(exported) = subjects.filter_to_exported(filter) {
+                self.notify_in(exporter, &exported);
+            }
+        }
+    }
+
+    fn notify_in(&self, account: &AccountName, filter: &[u8]) {
         let mut told = Vec::new();
         {
             let accounts = self.accounts.lock();

@@ -15,6 +15,7 @@ use crate::frontend::nats::authenticate;
 use crate::frontend::nats::message_trace::Trace;
 use crate::frontend::nats::{Ending, READ_MAX, READ_MIN, Session};
 use crate::router::closing::CloseReason;
+use crate::router::crossing::caller::ConnectionTimes;
 use crate::router::publisher::{Refusal, RouteId};
 use crate::router::stage::Staged;
 use crate::router::table::unsubscribe_all;
@@ -127,7 +128,10 @@ impl Session {
     fn report_refusal(&mut self, refusal: Refusal, subject: &[u8], reply: &[u8]) {
         match refusal {
             Refusal::NoAccount => {}
-            Refusal::Subject => self.violation("Publish to", subject),
+            Refusal::Subject => {
+                let mapped = self.publisher.take_refused_subject();
+                self.violation("Publish to", mapped.as_deref().unwrap_or(subject));
+            }
             Refusal::Reply => self.violation("Publish with Reply of", reply),
         }
     }
@@ -234,8 +238,15 @@ impl Session {
         let pulse = &self.handle.liveness;
         if pulse.unanswered.swap(0, Ordering::Relaxed) > 0 {
             let round_trip = clock::since(pulse.pinged.load(Ordering::Relaxed)).as_nanos();
-            pulse.round_trip.store(u64::try_from(round_trip).unwrap_or(u64::MAX).max(1), Ordering::Relaxed);
+            self.set_round_trip(round_trip);
         }
+    }
+
+    fn set_round_trip(&mut self, nanos: u128) {
+        let nanos = u64::try_from(nanos).unwrap_or(u64::MAX).max(1);
+        self.handle.liveness.round_trip.store(nanos, Ordering::Relaxed);
+        let (started, round_trip) = (Some(self.handle.started), Duration::from_nanos(nanos));
+        self.publisher.stage.set_connection_times(ConnectionTimes { started, round_trip });
     }
 
     /// CONNECT, the first or another one: options, credentials, account.
@@ -259,8 +270,7 @@ impl Session {
         if !self.connected {
             // The first estimate of the round trip: from INFO to CONNECT.
             let round_trip = clock::since(self.handle.liveness.accepted.load(Ordering::Relaxed)).as_nanos();
-            let round_trip = u64::try_from(round_trip).unwrap_or(u64::MAX).max(1);
-            self.handle.liveness.round_trip.store(round_trip, Ordering::Relaxed);
+            self.set_round_trip(round_trip);
         }
         self.connected = true;
         self.handle.subscriber.headers.store(options.headers, Ordering::Relaxed);

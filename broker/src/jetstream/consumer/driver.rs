@@ -38,6 +38,7 @@ use crate::jetstream::consumer::removals::Removals;
 use crate::jetstream::consumer::{Consumers, Context};
 use crate::jetstream::mirror::represents_reader;
 use crate::jetstream::spans;
+use crate::jetstream::stream::ingest::with_republish_timeout;
 use crate::jetstream::stream::lock;
 use crate::jetstream::stream::no_responders::no_responders;
 use crate::router::{Inbound, InboundItem, InterestWatcher, MessageRef, RouteBatch};
@@ -456,6 +457,11 @@ impl<H: Host> Driver<H> {
             // The turn may have withheld its progress report, whatever it returned.
             let is_held_back = progress.is_full() || matches!(turn, Ok(Turn::Throttled(_)));
             route.flush();
+            route.flush_streams();
+            if let Some(room) = route.capacity() {
+                // Bounded, because acks and requests wait meanwhile.
+                with_republish_timeout(room).await;
+            }
             let pressure = route.pressure();
             let mut may_rest = false;
             let mut alarm = None;
@@ -522,11 +528,11 @@ impl<H: Host> Driver<H> {
         if !dispatch.waits_for_ledger(now) {
             return Ok(());
         }
-        let stream = replica.stream_name();
+        let (stream, is_push) = (replica.stream_name(), dispatch.deliver_subject().is_some());
         replica.read(|machine, view| {
             let Some(ledger) = machine.consumer(&self.name) else { return Ok(()) };
             while let Some(delivery) = dispatch.committed(ledger, machine) {
-                self.deliver(route, &stream, &delivery, scratch);
+                self.deliver(route, (&stream, is_push), &delivery, scratch);
             }
             for letter in dispatch.dead_letters(ledger, machine, view, now)? {
                 letters.send(letter);
@@ -588,7 +594,7 @@ impl<H: Host> Driver<H> {
         self.check_capacity(&mut dispatch, route);
         let is_held_back = progress.is_full();
         dispatch.set_throttled(is_held_back);
-        let has_interest = interest(&self.cx, &dispatch);
+        let (has_interest, is_push) = (interest(&self.cx, &dispatch), dispatch.deliver_subject().is_some());
         let turn = replica.read(|machine, view| {
             if is_counting {
                 return Ok(Turn::NeedsScan(None));
@@ -602,7 +608,7 @@ impl<H: Host> Driver<H> {
             for _ in 0..STEPS_PER_FLUSH {
                 match dispatch.poll(machine, view, &has_interest, now)? {
                     Step::Deliver(delivery) => {
-                        self.deliver(route, &stream, &delivery, scratch);
+                        self.deliver(route, (&stream, is_push), &delivery, scratch);
                         bytes += delivery.record.header.len() + delivery.record.payload.len();
                         if bytes >= BYTES_PER_FLUSH {
                             break;
@@ -724,7 +730,13 @@ impl<H: Host> Driver<H> {
         outcome.advisories
     }
 
-    fn deliver(&self, route: &mut RouteBatch, stream: &str, delivery: &Delivery, ack_subject: &mut Vec<u8>) {
+    fn deliver(
+        &self,
+        route: &mut RouteBatch,
+        (stream, is_push): (&str, bool),
+        delivery: &Delivery,
+        ack_subject: &mut Vec<u8>,
+    ) {
         let (record, traced_since) = (&delivery.record, spans::now());
         ack_subject.clear();
         AckReply {
@@ -744,7 +756,8 @@ impl<H: Host> Driver<H> {
             payload: &record.payload,
         };
         // Ignore a missing subscriber: the dispatcher checked interest, and redelivers what is lost since.
-        let _ = route.send(&self.cx.account, &delivery.to, message);
+        let send = if is_push { RouteBatch::push } else { RouteBatch::send };
+        send(route, &self.cx.account, &delivery.to, message);
         if let Some(start) = traced_since {
             spans::delivered(start, &self.cx.account, stream, self.name.as_str(), delivery);
         }

@@ -89,7 +89,14 @@ pub async fn run(jetstream: Arc<JetStream>) {
         for group in &touched {
             look.openings.backoffs.remove(group);
             let assignment = assignment_of(jetstream.meta(), *group);
+            let before = jetstream.directory().literal_subjects(*group);
             jetstream.directory().adopt(*group, assignment.as_ref());
+            // Push consumers may deliver into the stream.
+            for (account, subject) in
+                before.symmetric_difference(&jetstream.directory().literal_subjects(*group))
+            {
+                jetstream.router().watchers().notify(account, subject.as_bytes());
+            }
             if assignment.is_none() {
                 jetstream.pulls().remove_stream(*group);
             }

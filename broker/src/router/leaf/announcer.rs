@@ -3,6 +3,8 @@
 //! For each account that has a link, it keeps the weight of every subject and queue group by source. A link is sent the
 //! sum of the sources that it may see: all of it when it attaches, then each change. Other accounts cost nothing.
 
+mod importers;
+
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -22,7 +24,7 @@ use crate::router::table::RemoteInterest;
 pub(crate) struct Announcer {
     /// Whether `accounts` is not empty, so that a node without links takes no lock.
     has_links: AtomicBool,
-    accounts: Mutex<HashMap<AccountName, AccountInterest, RandomState>>,
+    accounts: Mutex<Accounts>,
 }
 
 /// A subject that a service handles without a subscription.
@@ -51,6 +53,8 @@ pub(in crate::router) enum Source {
     Served,
     /// Those of them that prefer this node.
     ServedHere,
+    /// Subscribers of accounts that import the subject, on this node or on peers.
+    Importer { is_of_peer: bool },
 }
 
 impl Source {
@@ -63,6 +67,7 @@ impl Source {
         let passes_any_role = link.role == Role::Hub || filter.starts_with(LOOP_PREFIX);
         match self {
             Self::Clients => true,
+            Self::Importer { is_of_peer } => !is_of_peer || link.role == Role::Hub,
             Self::Peer { origin: Origin::NONE, .. } => link.role == Role::Hub,
             Self::Peer { origin, .. } => passes_any_role && origin != link.origin && !link.is_isolated,
             Self::Leaf { origin, role, .. } => {
@@ -76,12 +81,17 @@ impl Source {
 }
 
 type Weights = Vec<(Source, u32)>;
+type Accounts = HashMap<AccountName, AccountInterest, RandomState>;
 
 #[derive(Default)]
 struct AccountInterest {
     links: Vec<(Arc<Subscriber>, Arc<LeafEnd>)>,
     entries: HashMap<Box<[u8]>, Weights, RandomState>,
     served: HashMap<ServedId, Vec<Served>, RandomState>,
+    /// Whether it is tracked for the links of its exporters, and so stays without links of its own.
+    is_importer: bool,
+    /// Its stream imports from tracked accounts, to which its interest is passed on.
+    imports: Arc<[importers::Import]>,
 }
 
 impl Announcer {
@@ -93,12 +103,19 @@ impl Announcer {
     /// Replaces a set of served subjects, if the account has a link. `subjects` runs under the announcer's lock, so of
     /// two concurrent calls the later one sees the newer state. It must not subscribe.
     pub(crate) fn serve(&self, account: &AccountName, id: ServedId, subjects: impl FnOnce() -> Vec<Served>) {
-        self.with(account, |interest| interest.serve(id, subjects()));
+        self.with(|accounts| {
+            let Some(interest) = accounts.get_mut(account) else { return };
+            let (subjects, imports) = (subjects(), Arc::clone(&interest.imports));
+            let before = interest.serve(id, subjects.clone());
+            importers::pass_served(accounts, &imports, &subjects, 1);
+            importers::pass_served(accounts, &imports, &before, -1);
+        });
     }
 
     /// The accounts that have a link on this node.
     pub(crate) fn linked_accounts(&self) -> Vec<AccountName> {
-        self.accounts.lock().keys().cloned().collect()
+        let accounts = self.accounts.lock();
+        accounts.iter().filter(|(_, known)| !known.links.is_empty()).map(|(name, _)| name.clone()).collect()
     }
 
     /// Sets the weight of one source; 0 removes it.
@@ -110,7 +127,12 @@ impl Announcer {
         source: Source,
         weight: u32,
     ) {
-        self.with(account, |interest| interest.set(filter, queue, source, |_| weight));
+        self.with(|accounts| {
+            let Some(interest) = accounts.get_mut(account) else { return };
+            let (before, imports) =
+                (interest.set(filter, queue, source, |_| weight), Arc::clone(&interest.imports));
+            importers::pass_weight(accounts, &imports, (filter, queue), source, (before, weight));
+        });
     }
 
     /// Sends an account's interest to a link, and later its changes. For the account's first link, `existing` reports
@@ -125,8 +147,8 @@ impl Announcer {
         let mut accounts = self.accounts.lock();
         // Set before the interest is read: a change that is not read then finds the flag, and waits for the lock.
         self.has_links.store(true, Ordering::SeqCst);
+        let is_first = !accounts.contains_key(account);
         let interest = accounts.entry(account.clone()).or_default();
-        let is_first = interest.links.is_empty();
         if is_first {
             existing(&mut |key, source, weight| {
                 interest.entries.entry(key).or_default().push((source, weight))
@@ -159,43 +181,54 @@ impl Announcer {
         let mut accounts = self.accounts.lock();
         let Some(interest) = accounts.get_mut(account) else { return };
         interest.links.retain(|(link, _)| link.cid != cid);
-        if interest.links.is_empty() {
+        if interest.links.is_empty() && !interest.is_importer && interest.imports.is_empty() {
             accounts.remove(account);
-            self.has_links.store(!accounts.is_empty(), Ordering::SeqCst);
+            for other in accounts.values_mut().filter(|other| !other.imports.is_empty()) {
+                other.imports =
+                    other.imports.iter().filter(|(exporter, _)| exporter != account).cloned().collect();
+            }
+        }
+        if accounts.values().all(|known| known.links.is_empty()) {
+            accounts.clear();
+            self.has_links.store(false, Ordering::SeqCst);
         }
     }
 
-    fn with(&self, account: &AccountName, change: impl FnOnce(&mut AccountInterest)) {
-        if self.has_links.load(Ordering::SeqCst)
-            && let Some(interest) = self.accounts.lock().get_mut(account)
-        {
-            change(interest);
+    fn with(&self, change: impl FnOnce(&mut Accounts)) {
+        if self.has_links.load(Ordering::SeqCst) {
+            change(&mut self.accounts.lock());
         }
     }
 }
 
 impl AccountInterest {
-    fn serve(&mut self, id: ServedId, subjects: Vec<Served>) {
+    /// Returns the former set.
+    fn serve(&mut self, id: ServedId, subjects: Vec<Served>) -> Vec<Served> {
         let before = self.served.remove(&id).unwrap_or_default();
         if before != subjects {
             // Additions come first, so that a subject in both sets is never withdrawn.
             for (subjects, change) in [(&subjects, 1), (&before, -1)] {
                 for Served { filter, is_preferred_here } in subjects {
-                    let counted = |count: u32| count.saturating_add_signed(change);
-                    self.set(filter.as_bytes(), b"", Source::Served, counted);
-                    if *is_preferred_here {
-                        self.set(filter.as_bytes(), b"", Source::ServedHere, counted);
-                    }
+                    self.count_served(filter.as_bytes(), *is_preferred_here, change);
                 }
             }
         }
         if !subjects.is_empty() {
             self.served.insert(id, subjects);
         }
+        before
     }
 
-    /// Changes the weight of one source, and notifies the links for which the sum changes.
-    fn set(&mut self, filter: &[u8], queue: &[u8], source: Source, change: impl FnOnce(u32) -> u32) {
+    fn count_served(&mut self, filter: &[u8], is_preferred_here: bool, change: i32) {
+        let counted = |count: u32| count.saturating_add_signed(change);
+        self.set(filter, b"", Source::Served, counted);
+        if is_preferred_here {
+            self.set(filter, b"", Source::ServedHere, counted);
+        }
+    }
+
+    /// Changes the weight of one source, and notifies the links for which the sum changes. Returns the former weight.
+    fn set(&mut self, filter: &[u8], queue: &[u8], source: Source, change: impl FnOnce(u32) -> u32) -> u32 {
         let key = key(filter, queue);
         let mut others = self.entries.remove(&key).unwrap_or_default();
         let known = others.iter().position(|(known, _)| *known == source);
@@ -221,6 +254,7 @@ impl AccountInterest {
         if !others.is_empty() {
             self.entries.insert(key, others);
         }
+        before
     }
 }
 

@@ -23,6 +23,7 @@ impl LeafSubscriptions {
         if router.local_interest().attach_leaf(table, link) {
             router.services().announce(&table.name);
         }
+        router.announce_imports();
         Self { router: Arc::clone(router), table: Arc::clone(table), link: Arc::clone(link) }
     }
 

@@ -26,6 +26,7 @@ impl Publisher {
         let at = self.routes.find(&self.router, account, staged.to, self.scope, &mut self.stage);
         let route = self.routes.route(at);
         let wanted = Recipients::Named { plain: true, queues };
+        self.stage.crossing.is_secondary_copy = item.is_none();
         let copies = self.stage.deliver(&account.name, at, route, staged, wanted);
         if let Some(item) = item {
             self.stage.sink(route, item);

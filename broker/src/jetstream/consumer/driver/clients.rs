@@ -16,7 +16,10 @@ impl<H: Host> Driver<H> {
     pub(super) fn check_capacity(&self, dispatch: &mut Dispatch, route: &mut RouteBatch) {
         if route.take_near_limit() || dispatch.has_backpressure() {
             let table = self.cx.router.account(&self.cx.account);
-            dispatch.check_capacity(&|subject| subject_has_capacity(&table, subject));
+            let is_full = |table: &AccountTable, subject: &[u8]| !subject_has_capacity(table, subject);
+            dispatch.check_capacity(&|subject| {
+                !is_full(&table, subject) && !table.any_crossing(subject, &is_full)
+            });
         }
     }
 }
@@ -42,15 +45,18 @@ fn subject_has_capacity(table: &AccountTable, subject: &[u8]) -> bool {
 }
 
 /// Returns the interest check. On a queue group's deliver subject only its members count; on other subjects
-/// every subscriber does.
+/// every subscriber does, and so does a stream that lists a push consumer's subject.
 pub(super) fn interest<'a, H>(
     cx: &'a Context<H>,
     dispatch: &Dispatch,
 ) -> impl Fn(&[u8]) -> bool + use<'a, H> {
     let grouped = dispatch.deliver_group().map(|(subject, group)| (subject.to_owned(), group.to_owned()));
+    let deliver_subject = dispatch.deliver_subject().filter(|_| grouped.is_none()).cloned();
     move |subject| {
         let is_for_group = |(deliver, _): &&(String, String)| subject == deliver.as_bytes();
         let group = grouped.as_ref().filter(is_for_group).map_or("", |(_, group)| group.as_str());
         cx.router.has_group_interest(&cx.account, subject, group.as_bytes())
+            || (deliver_subject.as_deref() == Some(subject)
+                && cx.router.is_stream_subject(&cx.account, subject))
     }
 }
