@@ -2,27 +2,21 @@
 //! client, and returns the deliveries as responses to the reader's fetch requests.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures::future::BoxFuture;
-use levee_broker_core::mirror::{Attachment, Delivered};
+use levee_broker_core::mirror::{Attachment, FlowReply};
 use levee_protocol::api::SourceConsumer;
 use levee_protocol::mirror::{FetchAnswer, FetchRequest, Reader};
 use levee_protocol::subject;
-use levee_protocol::time::Timestamp;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use crate::jetstream::JetStream;
+use crate::jetstream::mirror::deliveries::{ATTACH_INTERVAL, PENDING_BYTES_MAX, next_response};
 use crate::jetstream::mirror::link::{Cluster, Link, unreachable};
-use crate::router::local_client::{LocalClient, Received};
+use crate::router::local_client::LocalClient;
 use crate::router::{MessageRef, Router};
 use crate::runtime::clock;
-
-/// The inbox limit. Flow control allows 32 MiB in flight, and messages of any size must fit.
-const PENDING_BYTES_MAX: usize = 256 << 20;
-/// Minimum interval between resets of the consumer: another reader may share it and reset it too.
-const ATTACH_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A link over which the origin pushes its messages.
 pub(super) struct Attached {
@@ -55,19 +49,10 @@ impl Link for Attached {
             let (Some(mut attachment), Some(inbox)) = (attachment, &mut state.inbox) else {
                 return self.attach(&jetstream, reader, &mut state).await;
             };
-            let until = clock::monotonic() + Duration::from_millis(request.wait_ms);
-            loop {
-                let now = jetstream.clock().now();
-                if self.drain_inbox(jetstream.router(), reader, inbox, &mut attachment, now).is_none() {
-                    return unreachable();
-                }
-                if !attachment.is_empty() || clock::monotonic() >= until {
-                    let answer = attachment.take(jetstream.clock().now());
-                    state.attachment = Some(attachment);
-                    return answer;
-                }
-                let _ = tokio::time::timeout_at(until, inbox.arrival()).await;
-            }
+            let mut reply = |reply| self.reply(jetstream.router(), &reply);
+            let answer = next_response(&jetstream, &request, inbox, &mut attachment, &mut reply).await;
+            state.attachment = answer.is_some().then_some(attachment);
+            answer.unwrap_or_else(unreachable)
         })
     }
 }
@@ -101,33 +86,11 @@ impl Attached {
         state.attachment.insert(Attachment::new(stream, name, answer, now)).take(now)
     }
 
-    /// Drains the inbox, up to one full response. Returns `None` if the reader must attach again.
-    fn drain_inbox(
-        &self,
-        router: &Arc<Router>,
-        reader: &Reader,
-        inbox: &mut LocalClient,
-        attachment: &mut Attachment,
-        now: Timestamp,
-    ) -> Option<()> {
-        loop {
-            if let Some(answer) = attachment.flow_reply(reader)
-                && self.is_own_flow_subject(&answer.to)
-            {
-                let message =
-                    MessageRef { subject: &answer.to, header: &answer.header, ..MessageRef::default() };
-                router.publish_one(&self.cluster.account, message);
-            }
-            if attachment.is_full() {
-                return Some(());
-            }
-            let Some(Received { subject, reply, header, payload, .. }) = inbox.next() else { break };
-            let delivered =
-                Delivered { subject: &subject, reply: &reply, header: &header, payload: &payload };
-            attachment.on_delivered(delivered, now).ok()?;
+    fn reply(&self, router: &Arc<Router>, reply: &FlowReply) {
+        if self.is_own_flow_subject(&reply.to) {
+            let message = MessageRef { subject: &reply.to, header: &reply.header, ..MessageRef::default() };
+            router.publish_one(&self.cluster.account, message);
         }
-        let is_over = inbox.has_overflowed() || attachment.has_timed_out(now);
-        (!is_over).then_some(())
     }
 
     /// Whether `to` is this consumer's flow control subject. Without this check, a client that publishes to
@@ -143,8 +106,10 @@ mod tests {
     use std::sync::Weak;
 
     use levee_protocol::ids::AccountName;
+    use levee_protocol::time::Timestamp;
 
     use super::*;
+    use crate::jetstream::mirror::deliveries::drain_inbox;
 
     #[test]
     fn only_flow_control_of_the_consumer_is_answered() {
@@ -161,8 +126,8 @@ mod tests {
             let header = b"NATS/1.0 100 FlowControl Request\r\n\r\n";
             let request = MessageRef { subject: b"d", reply: reply.as_bytes(), header, payload: b"" };
             router.send_one(&account, b"d", request);
-            let gathered =
-                attached.drain_inbox(&router, &Reader::default(), &mut inbox, &mut attachment, now);
+            let mut send = |reply| attached.reply(&router, &reply);
+            let gathered = drain_inbox(&Reader::default(), &mut inbox, &mut attachment, now, &mut send);
 
             assert_eq!(gathered, Some(()));
             let heard: Vec<_> = std::iter::from_fn(|| answers.next()).map(|heard| heard.subject).collect();

@@ -1,12 +1,14 @@
 //! Transports to an origin. Within the cluster that is an RPC to its leader, or a user-created consumer
-//! ([`Attached`]); to another site it is a feed ([`Remote`]).
+//! ([`Attached`]); to another site it is a feed ([`Remote`]); to another account or domain it is the client
+//! protocol ([`External`]).
 
-use std::sync::Weak;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use levee_protocol::api::site::Lag;
 use levee_protocol::api::{ApiError, StreamSource, StreamSourceInfo};
+use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::ids::AccountName;
 use levee_protocol::mirror::{FetchAnswer, FetchRequest};
 
@@ -14,8 +16,10 @@ use crate::cluster::CallError;
 use crate::cluster::rpc::Proto;
 use crate::jetstream::JetStream;
 use crate::jetstream::mirror::attached::Attached;
+use crate::jetstream::mirror::external::External;
 use crate::jetstream::mirror::origin::{self, OriginRpc};
 use crate::jetstream::mirror::remote::Remote;
+use crate::site::Links;
 
 /// The RPC timeout, in addition to the time for which the origin waits for messages.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -37,16 +41,27 @@ pub(super) trait Link: Send + Sync {
 }
 
 /// Creates the link to a source of a local stream.
-pub(super) fn to(jetstream: &JetStream, source: &StreamSource, cluster: Cluster) -> Box<dyn Link> {
+pub(super) fn to(
+    jetstream: &Arc<JetStream>,
+    stream: &StreamAssignment,
+    source: &StreamSource,
+) -> Box<dyn Link> {
+    let (weak, account) = (Arc::downgrade(jetstream), &stream.account);
     if !source.is_near(jetstream.domain()) {
-        return match (source.site(), &source.consumer) {
-            (Some(site), None) => Box::new(Remote::new(cluster.jetstream, site, &cluster.account, source)),
-            (Some(_), Some(_)) => {
-                Box::new(Unsupported("a stream of another site can not be read through a consumer"))
-            }
-            (None, _) => Box::new(Unsupported("streams of other accounts can not be read by Levee yet")),
+        let external = External::new(jetstream, stream, source);
+        let Some(site) = source.site() else { return Box::new(external) };
+        let remote: Box<dyn Link> = match &source.consumer {
+            None => Box::new(Remote::new(weak, site, account, source)),
+            Some(_) => Box::new(Unsupported("a stream of another site can not be read through a consumer")),
         };
+        return Box::new(Domain {
+            name: site.to_owned(),
+            links: Arc::clone(jetstream.links()),
+            remote,
+            external,
+        });
     }
+    let cluster = Cluster { jetstream: weak, account: account.clone(), stream: source.name.clone() };
     match &source.consumer {
         Some(consumer) => Box::new(Attached::new(cluster, consumer.clone())),
         None => Box::new(cluster),
@@ -100,5 +115,33 @@ struct Unsupported(&'static str);
 impl Link for Unsupported {
     fn fetch(&self, _: FetchRequest) -> BoxFuture<'_, FetchAnswer> {
         Box::pin(std::future::ready(FetchAnswer::refused(&ApiError::stream_general(self.0))))
+    }
+}
+
+/// The link to an origin under `$JS.<name>.API`. A reload can change whether that name is a linked site.
+struct Domain {
+    name: String,
+    links: Arc<Links>,
+    remote: Box<dyn Link>,
+    external: External,
+}
+
+impl Domain {
+    fn link(&self) -> &dyn Link {
+        if self.links.is_remote(&self.name) { &*self.remote } else { &self.external }
+    }
+}
+
+impl Link for Domain {
+    fn fetch(&self, request: FetchRequest) -> BoxFuture<'_, FetchAnswer> {
+        self.link().fetch(request)
+    }
+
+    fn waits_in_rpc(&self) -> bool {
+        false
+    }
+
+    fn lag(&self, info: &StreamSourceInfo) -> Option<Lag> {
+        self.link().lag(info)
     }
 }

@@ -4,6 +4,8 @@
 //! |---|---|
 //! | `link` | the transport to an origin, wherever its leader is |
 //! | `attached` | the transport through a user-created consumer |
+//! | `external` | the transport to an origin in another account or behind a leaf link, as its client |
+//! | `deliveries` | turns a consumer's deliveries into responses, for both of them |
 //! | `remote` | the transport to an origin in another site |
 //! | `receiver` | reads one origin and proposes its messages |
 //! | `backpressure` | waits for capacity in a full stream |
@@ -15,6 +17,8 @@
 
 mod attached;
 mod backpressure;
+mod deliveries;
+mod external;
 mod link;
 pub mod origin;
 pub mod orphans;

@@ -89,12 +89,7 @@ impl Receiver {
         turn: Arc<tokio::sync::Mutex<()>>,
     ) -> Arc<Self> {
         let source = copier.source();
-        let cluster = link::Cluster {
-            jetstream: Arc::downgrade(jetstream),
-            account: replica.assignment().account.clone(),
-            stream: source.name.clone(),
-        };
-        let link = link::to(jetstream, source, cluster);
+        let link = link::to(jetstream, &replica.assignment(), source);
         let has = stored_position(replica, &copier);
         let puller = if copier.mirrors() {
             Puller::of_mirror(source, has.seq)
