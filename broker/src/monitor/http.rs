@@ -14,6 +14,7 @@ mod process;
 mod raftz;
 mod report;
 mod routez;
+mod sharing;
 mod statsz;
 mod subsz;
 mod varz;

@@ -36,6 +36,7 @@ pub(super) fn document(source: &dyn MonitoringSource, parameters: &Parameters) -
     if account == accounts.system() {
         detail["is_system"] = json!(true);
     }
+    super::sharing::describe(&mut detail, &server.config, account);
     document["account_detail"] = detail;
     Ok(document)
 }
