@@ -233,6 +233,9 @@ impl System {
             Err(ReportError::NotLeader) => return Ok(None),
             Err(ReportError::Invalid(description)) => return Err(Failure::failed(description)),
         };
+        if report == Report::Jsz {
+            name_missing_clusters(&mut data);
+        }
         Ok(match (report, account) {
             (Report::Accstatz, _) => {
                 let is_empty = data["account_statz"].as_array().is_none_or(Vec::is_empty);
@@ -261,6 +264,19 @@ impl System {
         match outcome {
             Ok(Ok(outcome)) => outcome.map_err(Failure::failed),
             Ok(Err(_)) | Err(_) => Err(Failure::failed("the reload has not finished; see the server's log")),
+        }
+    }
+}
+
+/// `nats audit gather` fails on a stream whose cluster has no name, as on a standalone server. This is the name that
+/// its archives use for such a server.
+fn name_missing_clusters(jsz: &mut Value) {
+    fn items<'a>(object: &'a mut Value, field: &str) -> impl Iterator<Item = &'a mut Value> + use<'a> {
+        object.get_mut(field).and_then(Value::as_array_mut).into_iter().flatten()
+    }
+    for stream in items(jsz, "account_details").flat_map(|account| items(account, "stream_detail")) {
+        if let Some(cluster) = stream.get_mut("cluster").and_then(Value::as_object_mut) {
+            cluster.entry("name").or_insert_with(|| json!("unclustered"));
         }
     }
 }
