@@ -13,6 +13,12 @@ pub fn nats_cli() -> Option<PathBuf> {
     find("LEVEE_NATS_CLI", "nats")
 }
 
+/// nats-surveyor.
+#[must_use]
+pub fn nats_surveyor() -> Option<PathBuf> {
+    find("LEVEE_NATS_SURVEYOR", "nats-surveyor")
+}
+
 /// The linearizability checker, built from `tests/linearizability`.
 #[must_use]
 pub fn history_checker() -> Option<PathBuf> {

@@ -1,6 +1,8 @@
 //! The system account: its requests and events, and the tools that depend on them.
 
+mod commands;
 mod events;
 mod fixture;
 mod reports;
 mod requests;
+mod surveyor;
