@@ -95,7 +95,7 @@ async fn carried(test: &str, from: &Cluster, to: &Cluster, found: &mut Differenc
             let dir = from.dir().join(format!("backup-{name}"));
             let dir = dir.to_str().context("a path")?;
             run(from.node(0).url(), &["stream", "backup", name, dir, "--no-progress"]).await?;
-            ensure!(Path::new(dir).join("stream.tar.s2").exists(), "there is no archive of {name}");
+            ensure!(Path::new(dir).join("stream.arc.s2").exists(), "there is no archive of {name}");
             run(to.node(0).url(), &["stream", "restore", dir, "--no-progress"]).await?;
         }
         found.compare(name, &seen(&source, name).await?, &seen(&target, name).await?);
