@@ -33,6 +33,7 @@ pub mod process;
 pub mod report;
 pub mod results;
 pub mod rows;
+pub mod scrape;
 pub mod servers;
 pub mod setup;
 pub mod sites;

@@ -346,7 +346,9 @@ fn with(mut first: Outcome, second: Outcome) -> Outcome {
 }
 
 /// Joins the load threads and returns their results or the first error.
-fn join<T>(threads: Vec<std::thread::ScopedJoinHandle<'_, anyhow::Result<T>>>) -> anyhow::Result<Vec<T>> {
+pub(crate) fn join<T>(
+    threads: Vec<std::thread::ScopedJoinHandle<'_, anyhow::Result<T>>>,
+) -> anyhow::Result<Vec<T>> {
     let results: Vec<_> = threads.into_iter().map(std::thread::ScopedJoinHandle::join).collect();
     results.into_iter().map(|result| result.map_err(|_| anyhow::anyhow!("a load thread panicked"))?).collect()
 }
