@@ -582,6 +582,12 @@ impl Node {
         &self.cluster
     }
 
+    /// `host:port` for monitoring.
+    #[must_use]
+    pub fn monitoring_address(&self) -> &str {
+        &self.http
+    }
+
     /// URL for clients.
     #[must_use]
     pub fn url(&self) -> String {

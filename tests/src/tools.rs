@@ -25,6 +25,18 @@ pub fn history_checker() -> Option<PathBuf> {
     find("LEVEE_HISTORY_CHECKER", "check-history")
 }
 
+/// The Prometheus server.
+#[must_use]
+pub fn prometheus() -> Option<PathBuf> {
+    find("LEVEE_PROMETHEUS", "prometheus")
+}
+
+/// Prometheus' checker of metrics, rules and configurations.
+#[must_use]
+pub fn promtool() -> Option<PathBuf> {
+    find("LEVEE_PROMTOOL", "promtool")
+}
+
 /// A Python with nats-py.
 #[must_use]
 pub fn python() -> Option<PathBuf> {
