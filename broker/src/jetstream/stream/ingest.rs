@@ -85,6 +85,8 @@ pub struct Ingest {
     /// Set while waiting for republish destinations. Streams that republish into this one may then exceed its
     /// queue limit, or a cycle would deadlock.
     is_waiting: AtomicBool,
+    /// Set once the stream's log is known to have a configuration.
+    is_configured: AtomicBool,
     /// Commit progress of the stream's standbys in other sites.
     pub(crate) standbys: Standbys,
 }
@@ -182,6 +184,7 @@ impl Ingest {
             unanswered: AtomicUsize::new(0),
             deferred: AtomicUsize::new(0),
             is_waiting: AtomicBool::new(false),
+            is_configured: AtomicBool::new(replica.read(|machine, _| machine.config().is_some())),
             standbys: Standbys::default(),
         })
     }

@@ -1,6 +1,7 @@
 //! Hot path: how batches enter an ingest, from this node's forwarder and from peers.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -21,7 +22,7 @@ pub(crate) enum Admission {
     Queued,
     /// All its messages were rejected at once.
     Answered,
-    /// It is out of order, or the leader is gone. Nothing was done with it.
+    /// It is out of order, or the leader is gone or not ready. Nothing was done with it.
     Returned,
 }
 
@@ -76,6 +77,9 @@ impl Ingest {
         (node, ticket): (NodeId, Ticket),
         arrival: Arrival,
     ) -> Admission {
+        if !self.is_configured() {
+            return Admission::Returned;
+        }
         let batch = self.without_refused_batches(account, batch);
         let mut queue = self.queue.lock();
         if queue.is_closed() || ticket.raft_term < self.raft_term || !queue.follows(node, ticket) {
@@ -91,6 +95,21 @@ impl Ingest {
         }
         queue.push(account, batch, arrival, Origin::Tracked { node, token: ticket.token });
         Admission::Queued
+    }
+
+    /// The first leader of a new stream serves before it has adopted the configuration. A publish would then fail
+    /// with "stream not found", and a push consumer that delivers into the stream would not retry.
+    fn is_configured(&self) -> bool {
+        if self.is_configured.load(Ordering::Relaxed) {
+            return true;
+        }
+        // The forwarder's lock is held, so do not wait for the stream's.
+        let replica = self.replica.upgrade();
+        let is_configured = replica.is_some_and(|replica| {
+            replica.machine.try_read().is_some_and(|machine| machine.config().is_some())
+        });
+        self.is_configured.fetch_or(is_configured, Ordering::Relaxed);
+        is_configured
     }
 
     /// Proposes what this node has queued. A future comes back when the queue is full: the publisher's socket is not read
