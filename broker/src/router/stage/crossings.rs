@@ -143,7 +143,9 @@ impl Stage {
         let mut buffer = self.pool.take();
         caller.put_header(&mut buffer, passage.header, first.share, via);
         let header_len = buffer.len();
-        let sample = Sample::start(import, (&caller, first.share), passage.header, &mut self.rng);
+        // The node's own messages include measurements, which could otherwise cause each other without end.
+        let start = || Sample::start(import, (&caller, first.share), passage.header, &mut self.rng);
+        let sample = self.has_own.then(start).flatten();
         let pending = if needs_mapping(message.reply) {
             let terms = ReplyTerms {
                 responder: &import.exporter.name,
