@@ -5,4 +5,5 @@ mod events;
 mod fixture;
 mod reports;
 mod requests;
+mod sharing;
 mod surveyor;

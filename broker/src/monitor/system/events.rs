@@ -1,4 +1,4 @@
-//! The heartbeats and events that a node publishes in the system account. None is built without a subscriber.
+//! The heartbeats and events that a node publishes in the system account. None is built without a subscriber or importer.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -137,8 +137,10 @@ impl System {
         format!("$SYS.SERVER.{}.{event}", self.monitor.id)
     }
 
+    /// Whether the event has a subscriber, or an importing account, whose streams may capture it.
     fn is_wanted(&self, subject: &str) -> bool {
-        self.router().has_interest(&self.account, subject.as_bytes())
+        let (table, subject) = (self.router().account(&self.account), subject.as_bytes());
+        table.has_interest(subject) || table.any_crossing(subject, &|_, _| true)
     }
 
     fn publish(&self, subject: &str, event: impl FnOnce() -> Value) {
