@@ -227,6 +227,7 @@ impl Node {
         links::start(&config, site_transport, jetstream.as_deref(), &tasks);
         let has_proxy = jetstream.is_none() && config.cluster.is_some();
         let proxy = has_proxy.then(|| Proxy::start(node, &router, &peers, &tasks));
+        sessions.trace_across(&peers);
         peers.start();
         tasks.spawn("connect urls", frontend::gossip_connect_urls(Arc::clone(&peers), Arc::clone(&sessions)));
 

@@ -14,6 +14,7 @@ mod leader_transfer;
 mod leadership;
 mod linearizability;
 mod lost_quorum;
+mod message_trace;
 mod meta_voters;
 mod mirrors;
 mod moving;

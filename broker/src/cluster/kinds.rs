@@ -37,6 +37,8 @@ pub enum Forward {
     LeaderPinned = 50,
     /// A `$SYS.REQ` request from outside the system account, which every node answers. Feature level 2.
     SystemRequest = 90,
+    /// A traced message was routed to the receiver, which reports its subscribers. Feature level 2.
+    TraceNotice = 110,
 }
 
 /// RPCs, sent with [`Peers::call`](super::Peers::call). Each has one implementation of [`Rpc`](super::rpc::Rpc).

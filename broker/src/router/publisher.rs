@@ -129,9 +129,19 @@ impl Publisher {
         RouteId(self.routes.find_for_one(&self.router, account, subject, self.scope, &mut self.stage))
     }
 
-    /// The destinations of a route, and the stage that knows its peers and streams.
-    pub(crate) fn destinations(&mut self, RouteId(at): RouteId) -> (&Route, &Stage) {
-        (self.routes.route(at), &self.stage)
+    /// The destinations of [`Self::route_for_one`]: the new subject if it is mapped, that subject's route, and the stage
+    /// that knows its peers and streams.
+    pub(crate) fn destinations(&mut self, RouteId(at): RouteId) -> (Option<&[u8]>, &Route, &Stage) {
+        let route = self.routes.route(at);
+        let roll =
+            route.is_mapped.then(|| self.stage.next_roll()).filter(|roll| route.mapped(*roll).is_some());
+        match roll {
+            Some(roll) => {
+                let mapped = route.mapped(roll).expect("the roll was checked");
+                (Some(&mapped.subject), &mapped.route, &self.stage)
+            }
+            None => (None, route, &self.stage),
+        }
     }
 
     /// Stages a message for all destinations of its route. `item` locates it in the chunk that

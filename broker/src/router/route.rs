@@ -210,6 +210,9 @@ impl Route {
 
     /// Keeps one random member of each queue group.
     fn choose(&mut self, chance: &mut Rng) {
+        for crossing in &mut self.crossings {
+            crossing.route.choose(chance);
+        }
         for group in self.queues.iter_mut().filter(|group| group.members.len() + group.remote.len() > 0) {
             if group.members.is_empty() {
                 let chosen = chance.below(group.remote.len());
@@ -415,7 +418,8 @@ impl RouteCache {
         stage: &mut Stage,
     ) -> u32 {
         let (entry, mut builder) = (self.entry(view), RouteBuilder::new(router, stage, view, Cacheable::No));
-        builder.build(&mut self.routes[0], (table, subject), entry, None);
+        // A mapping may draw another subject than the one that was authorized.
+        builder.build(&mut self.routes[0], (table, subject), entry, self.guard.as_deref());
         self.looked_up += builder.looked_up;
         self.routes[0].choose(&mut Rng::new());
         0

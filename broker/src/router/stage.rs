@@ -6,7 +6,7 @@ pub(crate) mod crossings;
 mod leaves;
 mod sinks;
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -428,11 +428,11 @@ impl Stage {
         1
     }
 
-    /// The names of the peers on a route.
-    pub(crate) fn peers(&self, route: &Route) -> BTreeSet<String> {
+    /// The links to the peers on a route, by slot.
+    pub(crate) fn peers(&self, route: &Route) -> BTreeMap<u32, &Link> {
         let groups = route.queues.iter().flat_map(|group| &group.remote).map(|members| members.slot);
         let slots = route.links.iter().map(|target| target.slot).chain(groups);
-        slots.map(|slot| self.links[slot as usize].to.name()).collect()
+        slots.map(|slot| (slot, &*self.links[slot as usize].to)).collect()
     }
 
     /// The names of the streams on a route.

@@ -1,18 +1,23 @@
-//! Message tracing for `nats trace`. The path of a message with a `Nats-Trace-Dest` header is reported to
-//! that subject; with `Nats-Trace-Only` the message is not delivered. The report covers what this node knows:
-//! the local subscribers, the peers and the stream that receive it. Peers report nothing themselves.
+//! Message tracing for `nats trace`. The path of a message with a `Nats-Trace-Dest` header is reported to that subject;
+//! with `Nats-Trace-Only` the message is not delivered. The publisher's server reports its subscribers, peers and streams,
+//! and each [`peer`] its own subscribers. A trace ends at leaf links and at the border of the account.
+
+mod events;
+mod peer;
 
 use bytes::BytesMut;
+use levee_protocol::ids::AccountName;
 use levee_protocol::subject;
 use levee_protocol::wire::headers::HeaderBlock;
 use levee_protocol::wire::{PublishOp, quoted};
 use serde_json::{Map, Value, json};
 
+use self::events::{CLIENT, Events};
+use self::peer::Notice;
 use crate::auth::permissions::Verdict;
-use crate::frontend::nats::Session;
+use crate::frontend::nats::{Session, Sessions};
 use crate::router::publisher::RouteId;
-use crate::router::route::{Route, Target};
-use crate::router::{MessageRef, REPORT_BYTES_MAX, yield_budget};
+use crate::router::{MessageRef, REPORT_BYTES_MAX, RouteBatch, yield_budget};
 
 /// The trace request in a message's header.
 #[derive(Debug, Eq, PartialEq)]
@@ -51,83 +56,95 @@ impl Session {
             return 0;
         }
         let at = self.publisher.route_for_one(&account, subject);
-        let events = self.events(at, subject, trace.is_only);
+        let (header, size) = (op.header.of(buf), (op.header.len() + op.payload.len()) as u64);
+        let notice = Notice {
+            account: account.name.as_str().to_owned(),
+            subject: subject.to_vec(),
+            report_to: trace.to.to_vec(),
+            header: if header.len() > HEADER_BYTES_MAX { Vec::new() } else { header.to_vec() },
+            size,
+            is_only: trace.is_only,
+            ..Notice::default()
+        };
+        let events = subject::is_valid_literal(trace.to).then(|| self.trace_route(at, notice));
         if !trace.is_only {
             self.stage_publish(at, subject, op, buf);
         }
-        if !subject::is_valid_literal(trace.to) {
+        let Some(events) = events else {
             tracing::warn!("invalid `Nats-Trace-Dest` subject {}", quoted(trace.to));
             return yield_budget::FULL_BUDGET;
-        }
-        let told = json!({
-            "server": self.sessions.server_summary(),
-            "request": { "header": shown(op.header.of(buf)), "msgsize": op.header.len() + op.payload.len() },
-            "events": events,
-        });
+        };
         // The message itself goes first.
         self.publisher.flush_messages();
-        let told = told.to_string();
-        let message = MessageRef { subject: trace.to, payload: told.as_bytes(), ..MessageRef::default() };
-        let mut batch = self.sessions.router().batch();
-        batch.publish(&account.name, message);
-        self.trace_backpressure.push(batch.flush_and_wait());
+        let report = self.sessions.send_report(&account.name, trace.to, request(header, size), events);
+        self.trace_backpressure.push(report.flush_and_wait());
         yield_budget::FULL_BUDGET
     }
 
-    /// The ingress and egress events of a message, in nats-server's format.
-    fn events(&mut self, at: RouteId, subject: &[u8], is_only: bool) -> Vec<Value> {
-        let now = json!(self.sessions.now());
-        let subject = String::from_utf8_lossy(subject);
-        let mut events = vec![json!({
-            "type": "in", "ts": now, "kind": CLIENT, "cid": self.handle.cid, "name": self.client.name,
-            "acc": self.client.account.as_str(), "subj": subject,
-        })];
-        let (route, stage) = self.publisher.destinations(at);
-        let mut room = REPORT_BYTES_MAX;
-        for (told, target) in targets(route).enumerate() {
-            let subscription = &target.subscription;
-            let mut event = json!({
-                "type": "eg", "ts": now, "kind": CLIENT, "cid": subscription.owner.cid,
-                "name": subscription.owner.client().name, "sub": String::from_utf8_lossy(&subscription.filter),
-            });
-            if !subscription.queue.is_empty() {
-                event["queue"] = String::from_utf8_lossy(&subscription.queue).into();
-            }
-            let bytes = event.to_string().len();
-            if bytes > room {
-                let error = format!("{} more subscriptions have no room here", targets(route).count() - told);
-                events.push(json!({ "type": "eg", "ts": now, "kind": CLIENT, "cid": 0, "error": error }));
-                break;
-            }
-            room -= bytes;
-            events.push(event);
+    /// The events of a message on this server. Sends the notice to the peers on its route.
+    fn trace_route(&mut self, at: RouteId, mut notice: Notice) -> Events {
+        let mut events = Events::new(self.sessions.now(), notice.is_only);
+        let subject = String::from_utf8_lossy(&notice.subject);
+        let (cid, name) = (self.handle.cid, &self.client.name);
+        events.push(
+            "in",
+            json!({ "kind": CLIENT, "cid": cid, "name": name, "acc": notice.account, "subj": subject }),
+        );
+        let (mapped, route, stage) = self.publisher.destinations(at);
+        if let Some(mapped) = mapped {
+            events.push("sm", json!({ "to": String::from_utf8_lossy(mapped) }));
+            notice.subject = mapped.to_vec();
         }
-        for peer in stage.peers(route) {
-            let error = if is_only { PEER_NOT_DELIVERED } else { PEER_NOT_TRACED };
-            events.push(
-                json!({ "type": "eg", "ts": now, "kind": ROUTER, "cid": 0, "name": peer, "error": error }),
+        events.add_local(route);
+        for (slot, link) in stage.peers(route) {
+            let groups =
+                route.queues.iter().filter(|group| group.remote.iter().any(|peer| peer.slot == slot));
+            let queues = groups.map(|group| group.name.to_vec()).collect();
+            let plain = route.links.iter().any(|peer| peer.slot == slot);
+            self.sessions.notify_peer(
+                (link.node(), &link.name()),
+                Notice { plain, queues, ..notice.clone() },
+                &mut events,
             );
         }
         for stream in stage.streams(route) {
-            let mut event = json!({ "type": "js", "ts": now, "stream": stream, "subject": subject });
+            let mut event = json!({ "stream": stream, "subject": String::from_utf8_lossy(&notice.subject) });
             if !route.responders {
                 event["error"] = "the stream has no leader".into();
             }
-            events.push(event);
+            events.push("js", event);
         }
         events
     }
 }
 
-fn targets(route: &Route) -> impl Iterator<Item = &Target> {
-    route.plain.iter().chain(route.queues.iter().flat_map(|group| &group.members))
+impl Sessions {
+    /// Stages this server's report.
+    fn send_report(&self, account: &AccountName, to: &[u8], request: Value, events: Events) -> RouteBatch {
+        let mut report =
+            json!({ "server": self.server_summary(), "request": request, "events": events.list });
+        if events.hops > 0 {
+            report["hops"] = events.hops.into();
+        }
+        let (report, mut batch) = (report.to_string(), self.router().batch());
+        batch.publish(
+            account,
+            MessageRef { subject: to, payload: report.as_bytes(), ..MessageRef::default() },
+        );
+        batch
+    }
+}
+
+/// The traced message in a report.
+fn request(header: &[u8], size: u64) -> Value {
+    json!({ "header": shown(header), "msgsize": size })
 }
 
 /// Headers by name, each with all its values. Empty for a very large block, which is several times larger in
 /// JSON.
 fn shown(header: &[u8]) -> Value {
     let mut names = Map::new();
-    if header.len() > REPORT_BYTES_MAX / 8 {
+    if header.len() > HEADER_BYTES_MAX {
         return names.into();
     }
     for (name, value) in HeaderBlock(header).iter() {
@@ -141,13 +158,10 @@ fn shown(header: &[u8]) -> Value {
 
 /// Instead of a subject, in messages that were traced before.
 const DISABLED: &[u8] = b"trace disabled";
-/// Kinds of connections.
-const CLIENT: u8 = 0;
-const ROUTER: u8 = 1;
-/// The texts of nats-server for servers that do not support tracing.
-const PEER_NOT_DELIVERED: &str = "Not delivered because remote does not support message tracing";
-const PEER_NOT_TRACED: &str =
-    "Message delivered but remote does not support message tracing so no trace event generated from there";
+/// The header that places a peer's report in the trace.
+const HOP: &str = "Nats-Trace-Hop";
+/// The largest header block that reports show.
+const HEADER_BYTES_MAX: usize = REPORT_BYTES_MAX / 8;
 
 #[cfg(test)]
 mod tests {

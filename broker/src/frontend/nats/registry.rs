@@ -19,6 +19,7 @@ use crate::auth::hashing::Hashing;
 use crate::auth::rate_limits::RateLimits;
 use crate::auth::users::AuthConfig;
 use crate::auth::{Authenticator, nkey};
+use crate::cluster::Peers;
 use crate::config::connection_limits::SessionLimits;
 use crate::frontend::nats::listener_config::ListenerConfig;
 use crate::frontend::nats::observer::ConnectionObserver;
@@ -53,6 +54,8 @@ pub struct Sessions {
     stale_connections: AtomicU64,
     stalls: AtomicU64,
     lame_duck: AtomicBool,
+    /// For message traces.
+    pub(super) peers: OnceLock<Arc<Peers>>,
     pub(super) observer: OnceLock<Weak<dyn ConnectionObserver>>,
     tasks: tasks::Scope,
 }
@@ -123,6 +126,7 @@ impl Sessions {
             stale_connections: AtomicU64::new(0),
             stalls: AtomicU64::new(0),
             lame_duck: AtomicBool::new(false),
+            peers: OnceLock::new(),
             observer: OnceLock::new(),
             tasks: tasks::Scope::default(),
         });

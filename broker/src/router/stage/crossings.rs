@@ -72,6 +72,11 @@ impl Stage {
         *self.crossing.roll.insert(self.rng.below(100) as u8)
     }
 
+    /// The roll that the next message's mapping uses, which the permission check may have drawn already.
+    pub(crate) fn next_roll(&mut self) -> u8 {
+        self.crossing.roll.unwrap_or_else(|| self.draw_roll())
+    }
+
     /// Returns the number of copies. A service that will respond counts as one.
     pub(super) fn deliver_crossings(
         &mut self,
