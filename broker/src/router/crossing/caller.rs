@@ -29,9 +29,24 @@ pub(crate) struct ConnectionTimes {
 pub(crate) struct Caller {
     pub(crate) account: AccountName,
     pub(super) round_trip: Duration,
-    /// JSON objects without their closing brace: the account alone, and all details.
-    brief: String,
-    detailed: String,
+    /// The account alone, and all details.
+    brief: Description,
+    detailed: Description,
+}
+
+/// A JSON object, split after its account, where `svc` belongs.
+struct Description {
+    head: String,
+    tail: String,
+}
+
+impl Description {
+    fn of(info: &advisory::ClientInfo) -> Self {
+        let mut head = serde_json::to_string(info).unwrap_or_default();
+        let account = format!(r#""acc":{}"#, serde_json::Value::from(info.acc.as_str()));
+        let tail = head.split_off(head.find(&account).map_or(0, |at| at + account.len()));
+        Self { head, tail }
+    }
 }
 
 impl Caller {
@@ -60,23 +75,19 @@ impl Caller {
                 ..detailed
             };
         }
-        let open = |info: &advisory::ClientInfo| {
-            let mut json = serde_json::to_string(info).unwrap_or_default();
-            json.pop();
-            json
-        };
-        let (brief, detailed) = (open(&brief), open(&detailed));
+        let (brief, detailed) = (Description::of(&brief), Description::of(&detailed));
         Arc::new(Self { account: client.account.clone(), round_trip: times.round_trip, brief, detailed })
     }
 
     /// Appends the JSON object. `via` is the account whose own import passed the request on.
     pub(super) fn put_json(&self, out: &mut Vec<u8>, share: bool, via: Option<&AccountName>) {
-        out.extend_from_slice(if share { &self.detailed } else { &self.brief }.as_bytes());
+        let Description { head, tail } = if share { &self.detailed } else { &self.brief };
+        out.extend_from_slice(head.as_bytes());
         if let Some(via) = via {
             out.extend_from_slice(br#","svc":"#);
             let _ = serde_json::to_writer(&mut *out, via.as_str());
         }
-        out.push(b'}');
+        out.extend_from_slice(tail.as_bytes());
     }
 
     /// Writes `header` to the empty `out` with this caller's `Nats-Request-Info`, in place of any that it has.
