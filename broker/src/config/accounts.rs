@@ -104,7 +104,9 @@ impl Account {
     }
 }
 
-const ACCOUNT_UNSUPPORTED: &[&str] = &["msg_trace", "nkey", "trace_dest"];
+const ACCOUNT_NO_EFFECT: &[(&str, &str)] = &[("nkey", "a configured account is known by its name")];
+
+const ACCOUNT_UNSUPPORTED: &[&str] = &["msg_trace", "trace_dest"];
 
 const ACCOUNT_JETSTREAM_NO_EFFECT: &[(&str, &str)] =
     &[("cluster_traffic", "replication has links of its own, which belong to no account")];
@@ -190,7 +192,7 @@ fn account(config: &mut Config, entry: &Entry) -> Result<Account, Vec<Problem>> 
             account.jetstream = account_limits(config, entry)?;
             Ok(())
         }
-        _ => options::other(config, entry, key, &[], ACCOUNT_UNSUPPORTED, "accounts.")
+        _ => options::other(config, entry, key, ACCOUNT_NO_EFFECT, ACCOUNT_UNSUPPORTED, "accounts.")
             .map_err(|problem| vec![problem]),
     }))?;
     permissions::apply_default(&mut account.users, default_permissions.as_ref());
