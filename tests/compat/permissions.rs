@@ -181,6 +181,9 @@ impl Speaker {
             });
         }
         let times = Regex::new(r"\d{15,}|\d{4}-\d\d-\d\dT[\d:.]+Z").expect("a pattern");
+        // The reply subjects of imported requests, and the measurements in their headers and latency events.
+        let imported =
+            Regex::new(r#"(_R_\.)[\w.]+|(\\"(?:rtt|id|service|system|total)\\":)\d+"#).expect("a pattern");
         let mut heard = Vec::new();
         for frame in frames {
             let text = match frame {
@@ -196,6 +199,7 @@ impl Speaker {
                 }
                 other => format!("{other:?}"),
             };
+            let text = imported.replace_all(&text, "$1$2(hidden)");
             heard.push(times.replace_all(&text, "(time)").into_owned());
         }
         heard
@@ -208,7 +212,7 @@ fn is_copy(one: &Frame, other: &Frame) -> bool {
     (&one.subject, &one.reply, &one.payload) == (&other.subject, &other.reply, &other.payload)
 }
 
-/// Normalizes a response: the server's identity differs, and nats-server lists permissions in any order.
+/// Normalizes a response: the server's identity differs, and nats-server lists permissions and fields in any order.
 fn sorted(mut answer: Value) -> Value {
     if let Some(server) = answer.get_mut("server") {
         *server = json!("(hidden)");
@@ -220,6 +224,7 @@ fn sorted(mut answer: Value) -> Value {
             }
         }
     }
+    answer.sort_all_objects();
     answer
 }
 
@@ -248,7 +253,7 @@ async fn run(cluster: &Cluster, steps: &[Step]) -> Result<(Vec<Vec<String>>, BTr
     Ok((heard, last))
 }
 
-async fn compare(test: &str, users: &str, file: &str) -> Result<()> {
+pub(crate) async fn compare(test: &str, users: &str, file: &str) -> Result<()> {
     let Some(pair) = Pair::start(test, users).await? else { return Ok(()) };
     let mut differences = Differences::default();
     let (mut count, mut on_purpose) = (0, 0);
