@@ -193,9 +193,24 @@ pub fn upgrade_to_websocket(
     writer: WriteHalf,
     compression: Compression,
 ) -> (ReadHalf, WriteHalf) {
+    with_frames(reader, writer, |reader, writer| websocket::split(reader, writer, compression))
+}
+
+/// Like [`upgrade_to_websocket`], for a connection that this server has opened. `received` came after the response to
+/// the upgrade.
+#[must_use]
+pub fn websocket_to_server(reader: ReadHalf, writer: WriteHalf, received: BytesMut) -> (ReadHalf, WriteHalf) {
+    with_frames(reader, writer, |reader, writer| websocket::split_as_client(reader, writer, received))
+}
+
+fn with_frames(
+    reader: ReadHalf,
+    writer: WriteHalf,
+    split: impl FnOnce(ByteReader, ByteWriter) -> (websocket::ReadHalf, websocket::WriteHalf),
+) -> (ReadHalf, WriteHalf) {
     match (reader.0, writer.0) {
         (Reader::Bytes(reader), Writer::Bytes(writer)) => {
-            let (reader, writer) = websocket::split(reader, writer, compression);
+            let (reader, writer) = split(reader, writer);
             (ReadHalf(Reader::Frames(Box::new(reader))), WriteHalf(Writer::Frames(writer)))
         }
         // Already framed.
@@ -317,6 +332,19 @@ impl WriteHalf {
             Writer::Bytes(writer) => writer.writable().await,
             Writer::Frames(half) => half.writable().await,
         }
+    }
+
+    /// Writes all of `bytes`, for a handshake that precedes the outbound queue.
+    pub async fn write_all(&self, mut bytes: &[u8]) -> io::Result<()> {
+        while !bytes.is_empty() {
+            match self.try_write(bytes) {
+                Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
+                Ok(count) => bytes = &bytes[count..],
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => self.writable().await?,
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
     }
 
     /// Sends a close frame on a WebSocket connection. Does nothing on others.

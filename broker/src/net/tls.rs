@@ -14,8 +14,11 @@ use std::sync::Arc;
 
 use bytes::BytesMut;
 use parking_lot::Mutex;
-use rustls::pki_types::CertificateDer;
-use rustls::{ProtocolVersion, ServerConfig, ServerConnection, SupportedCipherSuite};
+use rustls::pki_types::{CertificateDer, ServerName};
+use rustls::{
+    ClientConfig, ClientConnection, Connection, ProtocolVersion, ServerConfig, ServerConnection,
+    SupportedCipherSuite,
+};
 use socket2::SockRef;
 use tokio::io::Interest;
 use tokio::net::TcpStream;
@@ -34,8 +37,20 @@ const RECEIVED_MAX: usize = 16 << 10;
 
 /// Splits a connection on which the client starts TLS. Call [`ReadHalf::handshake`] first.
 pub fn split(stream: TcpStream, config: Arc<ServerConfig>) -> io::Result<(ReadHalf, WriteHalf)> {
+    split_with(stream, ServerConnection::new(config).map_err(io::Error::other)?.into())
+}
+
+/// Like [`split`], for a connection that this server has opened to `name`.
+pub fn split_as_client(
+    stream: TcpStream,
+    config: Arc<ClientConfig>,
+    name: ServerName<'static>,
+) -> io::Result<(ReadHalf, WriteHalf)> {
+    split_with(stream, ClientConnection::new(config, name).map_err(io::Error::other)?.into())
+}
+
+fn split_with(stream: TcpStream, mut tls: Connection) -> io::Result<(ReadHalf, WriteHalf)> {
     stream.set_nodelay(true)?;
-    let mut tls = ServerConnection::new(config).map_err(io::Error::other)?;
     // `ENCRYPTED_MAX` bounds the buffer instead.
     tls.set_buffer_limit(None);
     let link = Arc::new(Link { socket: stream, channel: Mutex::new(Channel { tls, unreported: 0 }) });
@@ -55,7 +70,7 @@ pub struct NegotiatedTls {
 }
 
 impl NegotiatedTls {
-    fn of(tls: &ServerConnection) -> Self {
+    fn of(tls: &Connection) -> Self {
         Self {
             version: if tls.protocol_version() == Some(ProtocolVersion::TLSv1_2) { "1.2" } else { "1.3" },
             cipher_suite: tls.negotiated_cipher_suite().map(cipher_suite_name).unwrap_or_default(),
@@ -78,7 +93,7 @@ struct Link {
 
 #[derive(Debug)]
 struct Channel {
-    tls: ServerConnection,
+    tls: Connection,
     /// Bytes that are encrypted but not yet reported as written, because the kernel does not have all of
     /// them.
     unreported: usize,
@@ -243,7 +258,7 @@ enum Flow {
     Ended,
 }
 
-fn decrypt(tls: &mut ServerConnection, mut ciphertext: &[u8], into: &mut BytesMut) -> io::Result<Flow> {
+fn decrypt(tls: &mut Connection, mut ciphertext: &[u8], into: &mut BytesMut) -> io::Result<Flow> {
     while !ciphertext.is_empty() {
         if tls.read_tls(&mut ciphertext)? == 0 {
             return Ok(Flow::Ended);
@@ -266,14 +281,14 @@ fn decrypt(tls: &mut ServerConnection, mut ciphertext: &[u8], into: &mut BytesMu
 }
 
 /// Encrypts a prefix of `buffers`, at most `ENCRYPTED_MAX` bytes, and returns its length.
-fn encrypt(tls: &mut ServerConnection, buffers: &[IoSlice<'_>]) -> io::Result<usize> {
+fn encrypt(tls: &mut Connection, buffers: &[IoSlice<'_>]) -> io::Result<usize> {
     let mut parts = [IoSlice::new(&[]); PARTS_MAX];
     let count = take_prefix(buffers, ENCRYPTED_MAX, &mut parts);
     tls.writer().write_vectored(&parts[..count])
 }
 
 /// Flushes the ciphertext. Fails with `WouldBlock` if the socket does not accept all of it.
-fn send(socket: &TcpStream, tls: &mut ServerConnection) -> io::Result<()> {
+fn send(socket: &TcpStream, tls: &mut Connection) -> io::Result<()> {
     while tls.wants_write() {
         match tls.write_tls(&mut Socket(socket)) {
             Ok(0) => return Err(ErrorKind::WriteZero.into()),

@@ -58,6 +58,7 @@ pub(crate) fn split(
         ping: None,
         close_payload: None,
         compresses: compression == Compression::On,
+        masks: false,
     };
     let link = Arc::new(Link { writer, channel: Mutex::new(channel) });
     let reader = ReadHalf {
@@ -69,6 +70,18 @@ pub(crate) fn split(
         is_eof: false,
     };
     (reader, WriteHalf(link))
+}
+
+/// Like [`split`], as the client: it masks its frames, and the server does not. `received` is the start of the input.
+pub(crate) fn split_as_client(
+    reader: ByteReader,
+    writer: ByteWriter,
+    received: BytesMut,
+) -> (ReadHalf, WriteHalf) {
+    let (mut reader, writer) = split(reader, writer, Compression::Off);
+    (reader.received, reader.frames.are_masked) = (received, false);
+    writer.0.channel.lock().masks = true;
+    (reader, writer)
 }
 
 #[derive(Debug)]
@@ -88,6 +101,19 @@ struct Channel {
     /// The close frame's payload, if the client closed or violated the protocol.
     close_payload: Option<Vec<u8>>,
     compresses: bool,
+    /// Whether this side is the client.
+    masks: bool,
+}
+
+impl Channel {
+    /// Appends a frame to those that wait.
+    fn put(&mut self, write: impl FnOnce(&mut BytesMut)) {
+        let start = self.waiting.len();
+        write(&mut self.waiting);
+        if self.masks {
+            frames::mask_last(&mut self.waiting, start, rand::random());
+        }
+    }
 }
 
 impl Link {
@@ -98,7 +124,7 @@ impl Link {
                 // Frees the buffer: most sockets accept everything at once and rarely need it.
                 channel.waiting = BytesMut::new();
                 let Some(said) = channel.ping.take() else { return Ok(()) };
-                frames::pong(&mut channel.waiting, &said);
+                channel.put(|out| frames::pong(out, &said));
             }
             match self.writer.try_write(&channel.waiting) {
                 Ok(0) => return Err(ErrorKind::WriteZero.into()),
@@ -129,6 +155,10 @@ impl Link {
         }
         let (head, size) = frames::head(BINARY, len);
         parts[0] = IoSlice::new(&head[..size]);
+        if channel.masks {
+            channel.put(|out| parts[..count].iter().for_each(|part| out.extend_from_slice(part)));
+            return Ok(len);
+        }
         let mut written = match self.writer.try_write_vectored(&parts[..count]) {
             Ok(written) => written,
             // TLS may have begun to send these bytes anyway, and gets the same ones again.
@@ -282,7 +312,7 @@ impl WriteHalf {
         let channel = &mut *self.0.channel.lock();
         let farewell = channel.close_payload.take().unwrap_or_else(|| frames::close_payload(status, reason));
         channel.ping = None;
-        frames::close(&mut channel.waiting, &farewell);
+        channel.put(|out| frames::close(out, &farewell));
         let _ = self.0.send(channel);
     }
 

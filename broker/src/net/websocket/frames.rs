@@ -30,6 +30,8 @@ const INVALID_UTF8: u16 = 1007;
 #[derive(Debug)]
 pub(super) struct Frames {
     pub(super) may_be_compressed: bool,
+    /// False for the frames of a server.
+    pub(super) are_masked: bool,
     /// The frame whose payload is being read.
     current: Option<Frame>,
     /// The form of a fragmented message that continues in another frame.
@@ -76,14 +78,14 @@ struct Head {
 
 impl Frames {
     pub(super) fn new(may_be_compressed: bool) -> Self {
-        Self { may_be_compressed, current: None, unfinished: None }
+        Self { may_be_compressed, are_masked: true, current: None, unfinished: None }
     }
 
     /// Parses the next piece; `None` if more input is needed. Consumes everything but payload, which the
     /// caller must remove.
     pub(super) fn next(&mut self, received: &mut BytesMut) -> Result<Option<Piece>, &'static str> {
         if self.current.is_none() {
-            let Some(head) = Head::read(received)? else { return Ok(None) };
+            let Some(head) = Head::read(received, self.are_masked)? else { return Ok(None) };
             if head.first & OPCODE >= CLOSE {
                 return control(&head, received);
             }
@@ -131,13 +133,13 @@ impl Frames {
 
 impl Head {
     /// `None` if it is not complete.
-    fn read(received: &[u8]) -> Result<Option<Self>, &'static str> {
+    fn read(received: &[u8], is_masked: bool) -> Result<Option<Self>, &'static str> {
         let [first, second, rest @ ..] = received else { return Ok(None) };
         if first & RESERVED != 0 {
             return Err("RSV2 and RSV3 must be clear");
         }
-        if second & MASKED == 0 {
-            return Err("mask bit missing");
+        if (second & MASKED != 0) != is_masked {
+            return Err(if is_masked { "mask bit missing" } else { "mask bit set by a server" });
         }
         let (len, rest): (u64, &[u8]) = match second & LEN {
             126 => match rest.split_first_chunk() {
@@ -153,7 +155,8 @@ impl Head {
         if i64::try_from(len).is_err() {
             return Err("invalid 64-bit payload length");
         }
-        let Some((mask, rest)) = rest.split_first_chunk() else { return Ok(None) };
+        let mask = if is_masked { rest.split_first_chunk() } else { Some((&[0; 4], rest)) };
+        let Some((mask, rest)) = mask else { return Ok(None) };
         Ok(Some(Self { first: *first, len, mask: *mask, size: received.len() - rest.len() }))
     }
 }
@@ -233,6 +236,17 @@ pub(super) fn head(first: u8, len: usize) -> ([u8; 4], usize) {
     }
     let [high, low] = (len as u16).to_be_bytes();
     ([first, 126, high, low], 4)
+}
+
+/// Masks the frame that begins at `start` and ends the buffer. Its header must come from [`head`] or be a control frame's.
+pub(super) fn mask_last(frames: &mut BytesMut, start: usize, mask: [u8; 4]) {
+    let payload = start + if frames[start + 1] == 126 { 4 } else { 2 };
+    let end = frames.len();
+    frames[start + 1] |= MASKED;
+    frames.extend_from_slice(&mask);
+    frames.copy_within(payload..end, payload + mask.len());
+    frames[payload..payload + mask.len()].copy_from_slice(&mask);
+    unmask(&mut frames[payload + mask.len()..], mask);
 }
 
 /// Takes a mask off, or puts it on.
