@@ -33,6 +33,7 @@ pub use self::store::unmigrated_streams;
 use crate::auth::keyring::{self, Keyring};
 use crate::cluster::{Credentials, Peers, PeersConfig};
 use crate::config::{ActiveConfig, Addresses, Config, LEVEE_VERSION};
+use crate::frontend::leaf::{LeafFrontend, LeafLinks};
 use crate::frontend::listener::AcceptGate;
 use crate::frontend::nats::Sessions;
 use crate::frontend::nats_ports::{NatsPorts, Port};
@@ -238,6 +239,8 @@ impl Node {
             tasks.spawn("certificates", Arc::clone(keyring).watch_files(keyring::POLL_INTERVAL));
         }
         let accept_gate = AcceptGate::default();
+        let leaves = LeafLinks::new(&config, addresses.leafnodes.clone(), &sessions, &peers, &accept_gate)
+            .map_err(StartError::Tls)?;
         let monitor = Arc::new(Monitor {
             id: server_id.clone(),
             name: name.clone(),
@@ -250,6 +253,7 @@ impl Node {
             started,
             clock: clock.clone(),
             sessions: Arc::clone(&sessions),
+            leaves: Arc::clone(&leaves),
             peers: Arc::clone(&peers),
             jetstream: jetstream.clone(),
             scraper: crate::monitor::prometheus::Scraper::default(),
@@ -280,7 +284,9 @@ impl Node {
         let client = Port { listener: listeners.client, keyring };
         let websocket = listeners.websocket.map(|listener| Port { listener, keyring: websocket_keyring });
         let nats = NatsPorts::new(&config, &addresses, &sessions, &accept_gate, client, websocket);
+        nats.accept_leaves(&leaves);
         let mut frontends: Vec<Box<dyn Frontend>> = vec![Box::new(nats)];
+        frontends.push(Box::new(LeafFrontend::new(leaves, listeners.leafnodes)));
         if let (Some(build), Some(port), Some(jetstream)) = (gateway, gateway_port, jetstream.clone()) {
             let (config, gate, sessions) = (Arc::clone(&config), accept_gate.clone(), Arc::clone(&sessions));
             frontends.push(build(GatewayParts { config, port, own_addresses, gate, sessions, jetstream }));

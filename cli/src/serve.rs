@@ -325,6 +325,7 @@ fn ports_document(addresses: &Addresses) -> String {
     put("monitoring", "http", addresses.http.as_ref());
     put("monitoring", "https", addresses.https.as_ref());
     put("cluster", "nats", addresses.cluster.as_ref());
+    put("leafnodes", "nats", addresses.leafnodes.as_ref());
     put("websocket", "ws", addresses.ws.as_ref());
     put("websocket", "wss", addresses.wss.as_ref());
     serde_json::Value::Object(document).to_string()
@@ -464,6 +465,7 @@ mod tests {
     fn the_ports_file_names_an_address_that_can_be_dialed() {
         let listen = |host: &str, port| Listen { host: host.to_owned(), port };
         let addresses = Addresses {
+            leafnodes: None,
             client: listen("0.0.0.0", 4222),
             http: Some(listen("::", 8222)),
             https: None,

@@ -35,6 +35,8 @@ pub enum Forward {
     SiteRelay = 40,
     /// An operator's step-down hands a group to the receiver, which is to keep it. Feature level 2.
     LeaderPinned = 50,
+    /// The addresses of the sender's leaf port, and its links in accounts with a limit. Feature level 2.
+    LeafReport = 130,
     /// A `$SYS.REQ` request from outside the system account, which every node answers. Feature level 2.
     SystemRequest = 90,
     /// A traced message was routed to the receiver, which reports its subscribers. Feature level 2.

@@ -76,7 +76,7 @@ pub(crate) use gate::incoming;
 pub use routes::Routes;
 pub use service::PeerService;
 pub use tls::RouteTls;
-pub(crate) use tls::client_config_by_name;
+pub(crate) use tls::{client_config_by_name, client_config_for_hub};
 
 use crate::router::outbound::{Pressure, TrafficCount};
 use crate::router::{Router, peer_frames};

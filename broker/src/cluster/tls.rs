@@ -30,7 +30,7 @@ pub(super) use self::cause::TlsError;
 pub(super) use self::policy::PeerCertificate;
 use self::policy::Policy;
 use self::verifier::Expected;
-pub(crate) use self::verifier::client_config_by_name;
+pub(crate) use self::verifier::{client_config_by_name, client_config_for_hub};
 use crate::auth::keyring::Keyring;
 use crate::config::ActiveConfig;
 use crate::config::tls::{ClusterTls, Keys};

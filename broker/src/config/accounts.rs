@@ -111,11 +111,6 @@ const ACCOUNT_UNSUPPORTED: &[&str] = &["msg_trace", "trace_dest"];
 const ACCOUNT_JETSTREAM_NO_EFFECT: &[(&str, &str)] =
     &[("cluster_traffic", "replication has links of its own, which belong to no account")];
 
-const LIMITS_NO_EFFECT: &[(&str, &str)] = &[
-    ("max_leafnodes", "leaf nodes can not connect at all"),
-    ("max_leafs", "leaf nodes can not connect at all"),
-];
-
 const USER_UNSUPPORTED: &[&str] =
     &["allowed_connection_types", "clients", "connection_types", "proxy_required", "account"];
 
@@ -338,7 +333,8 @@ fn connection_limits(config: &mut Config, entry: &Entry) -> Result<ConnectionLim
             "max_connections" | "max_conn" => limit(entry).map(|max| limits.max_connections = max),
             "max_subscriptions" | "max_subs" => limit(entry).map(|max| limits.max_subscriptions = max),
             "max_payload" | "max_pay" => limit(entry).map(|max| limits.max_payload = max),
-            _ => options::other(config, entry, key, LIMITS_NO_EFFECT, &[], "accounts.limits."),
+            "max_leafnodes" | "max_leafs" => limit(entry).map(|max| limits.max_leafnodes = max),
+            _ => options::other(config, entry, key, &[], &[], "accounts.limits."),
         };
         done.map_err(|problem| vec![problem])
     }))?;

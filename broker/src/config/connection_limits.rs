@@ -51,6 +51,8 @@ pub struct ConnectionLimits {
     pub max_subscriptions: Option<u64>,
     /// Bytes of header and body of one message.
     pub max_payload: Option<u64>,
+    /// Accepted leaf links at one time, on all nodes together.
+    pub max_leafnodes: Option<u64>,
 }
 
 impl ConnectionLimits {
@@ -73,6 +75,7 @@ impl SessionLimits {
         let of_node = |limit: usize| (limit > 0).then_some(limit as u64);
         ConnectionLimits {
             max_connections: own.max_connections,
+            max_leafnodes: own.max_leafnodes,
             max_subscriptions: lower(of_node(self.max_subscriptions), own.max_subscriptions),
             max_payload: lower(Some(self.max_payload as u64), own.max_payload),
         }

@@ -42,6 +42,7 @@ pub use self::duration::{InvalidDuration, format_duration, parse_duration};
 pub use self::flags::{Flags, Signal, SignalTarget};
 use self::grammar::Position;
 pub use self::grammar::{Problem, Source};
+pub use self::leafnodes::{LeafNodes, LeafRemote, LeafUrl, Version};
 use self::levee::Levee;
 pub use self::log_format::LogFormat;
 pub use self::reload::ActiveConfig;
@@ -137,6 +138,8 @@ pub struct Config {
     pub lame_duck_grace_period: Duration,
     /// The cluster this node is part of. Default: none.
     pub cluster: Option<Cluster>,
+    /// Leaf links, as a hub and as a leaf. Default: none.
+    pub leafnodes: LeafNodes,
     /// JetStream. Default: off when run as nats-server, on in `./levee-data` for `levee serve`.
     pub jetstream: Option<JetStream>,
     /// Options that nats-server does not have.
@@ -189,6 +192,8 @@ pub struct Addresses {
     pub wss: Option<Listen>,
     /// For other nodes.
     pub cluster: Option<Listen>,
+    /// For leaf nodes.
+    pub leafnodes: Option<Listen>,
 }
 
 /// Authentication for the global account.
@@ -414,6 +419,7 @@ impl Default for Config {
             lame_duck_duration: Duration::from_secs(120),
             lame_duck_grace_period: Duration::from_secs(10),
             cluster: None,
+            leafnodes: LeafNodes::default(),
             jetstream: None,
             levee: Levee::default(),
             log: Log::default(),
@@ -600,6 +606,7 @@ impl Config {
                 None => ConfigError::Invalid(message),
             })?;
         }
+        config.leafnodes.check_files(source).map_err(ConfigError::Invalid)?;
         config.levee.check_files(source).map_err(ConfigError::Invalid)?;
         Ok(config)
     }
@@ -654,6 +661,7 @@ impl Config {
     pub fn validate(&self) -> Result<(), ConfigError> {
         let refuse = |message: String| Err(ConfigError::Invalid(message));
         accounts::validate(self)?;
+        self.leafnodes.validate(self).map_err(ConfigError::Invalid)?;
         self.levee.validate(self).map_err(ConfigError::Invalid)?;
         if self.lame_duck_grace_period >= self.lame_duck_duration {
             return refuse(format!(

@@ -33,7 +33,6 @@ const NO_EFFECT: &[(&str, &str)] = &[
 const UNSUPPORTED: &[&str] = &[
     "account_resolver",
     "accounts_resolver",
-    "default_js_domain",
     "default_sentinel",
     "gateway",
     "mqtt",
@@ -73,7 +72,7 @@ const CLUSTER_UNSUPPORTED: &[&str] = &["accounts", "permissions"];
 
 /// Accepted inside `jetstream` without effect.
 const JETSTREAM_NO_EFFECT: &[(&str, &str)] = &[
-    ("extension_hint", "there are no leaf nodes to extend to"),
+    ("extension_hint", "JetStream is not extended over leaf links; each side has a domain of its own"),
     ("max_outstanding_catchup", "replicas catch up with flow control of their own"),
     ("max_buffered_size", "writes are buffered by bytes per server"),
     ("max_buffered_msgs", "writes are buffered by bytes per server"),
@@ -123,6 +122,7 @@ fn top(draft: &mut Draft, entry: &Entry, key: &str) -> Result<(), Vec<Problem>> 
         "mappings" | "maps" => {
             return super::sharing::parse::mappings(entry).map(|mappings| draft.config.mappings = mappings);
         }
+        "default_js_domain" => return leafnodes::read_default_domains(&mut draft.config, entry),
         "levee" => return levee::read(&mut draft.config, entry),
         "websocket" | "ws" => return websocket::read(draft, entry),
         "tls" => {
@@ -248,6 +248,12 @@ fn top_value(draft: &mut Draft, entry: &Entry, key: &str) -> Read<()> {
             if !is_disabled(key, &entry.value) && port(entry)?.is_some() {
                 note_no_effect(config, entry, key, "there is no profiling port");
             }
+        }
+        "gateway" if !is_disabled(key, &entry.value) => {
+            return Err(entry.problem(
+                "\"gateway\" is not supported: connect clusters with site links (`levee.links`), which replicate streams, \
+                 or with leaf nodes (`leafnodes`), which carry messages",
+            ));
         }
         "no_auth_user" => config.no_auth_user = optional(entry)?,
         "store_dir" | "storedir" => draft.store_in(&text(entry)?),
@@ -759,7 +765,7 @@ fn metadata(entry: &Entry) -> Read<Vec<(String, String)>> {
     block.entries().map(|entry| Ok((entry.key.clone(), text(entry)?))).collect()
 }
 
-fn keeps_slow_clients(entry: &Entry) -> Read<bool> {
+pub(super) fn keeps_slow_clients(entry: &Entry) -> Read<bool> {
     match text(entry)?.to_ascii_lowercase().as_str() {
         "default" | "close" => Ok(false),
         "retry" => Ok(true),

@@ -42,6 +42,11 @@ pub(super) fn apply_default(users: &mut [Login], default: Option<&Grant>) {
     }
 }
 
+/// A subject, or a list of them.
+pub(super) fn subjects(entry: &Entry) -> Result<Vec<Filter>, Vec<Problem>> {
+    list(entry, &subject)
+}
+
 type ReadText<T> = dyn Fn(&str) -> Result<T, String>;
 
 /// A subject, a list of them, or `{ allow, deny }` with one or a list each.

@@ -58,6 +58,7 @@ impl Config {
             lame_duck_duration: _,
             lame_duck_grace_period: _,
             cluster,
+            leafnodes,
             jetstream,
             levee,
             log: _,
@@ -80,6 +81,7 @@ impl Config {
         require_equal("Websocket", &without_users(websocket), &without_users(&new.websocket))?;
         require_same_text("SystemAccount", text(system_account), text(&new.system_account))?;
         check_cluster_reload(cluster.as_ref(), new.cluster.as_ref())?;
+        require_same_text("LeafNode listen", text(&leafnodes.listen), text(&new.leafnodes.listen))?;
         check_jetstream_reload(jetstream.as_ref(), new.jetstream.as_ref())?;
         check_links_reload(levee.links.as_ref(), new.levee.links.as_ref())?;
         let [old_timeout, new_timeout] =
@@ -132,6 +134,7 @@ impl Config {
             ("accounts", self.accounts != new.accounts),
             ("mappings", self.mappings != new.mappings),
             ("cluster", self.cluster != new.cluster),
+            ("leafnodes", self.leafnodes != new.leafnodes),
             ("levee.links", self.levee.links != new.levee.links),
         ];
         changes.extend(blocks.iter().filter(|(_, is)| *is).map(|(name, _)| (*name).to_owned()));

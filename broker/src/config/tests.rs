@@ -118,7 +118,11 @@ fn a_key_that_is_only_a_variable_is_not_unknown() {
 #[test]
 fn known_options_that_are_missing_here_are_refused_with_a_sentence() {
     refuses("tls { ocsp_peer: true }", "c.conf:1:6: \"tls.ocsp_peer\" is not supported yet");
-    refuses("Gateway: {}", "c.conf:1:0: \"gateway\" is not supported yet");
+    refuses(
+        "Gateway: {}",
+        "c.conf:1:0: \"gateway\" is not supported: connect clusters with site links (`levee.links`), which replicate streams, \
+         or with leaf nodes (`leafnodes`), which carry messages",
+    );
     refuses(
         "authorization { auth_callout: {} }",
         "c.conf:1:16: \"authorization.auth_callout\" is not supported yet",
@@ -165,11 +169,7 @@ fn options_that_charts_and_test_harnesses_set_are_accepted_with_a_note() {
         ("no_sys_acc: true", "no_sys_acc changes nothing here"),
         ("no_system: true", "no_system changes nothing here"),
         ("no_system_account: true", "no_system_account changes nothing here"),
-        ("LeafNodes {}", "leafnodes is ignored"),
-        (
-            "leaf { port: 7422, no_advertise: true, tls { cert_file: c }, remotes: [] }",
-            "leafnodes is ignored",
-        ),
+        ("leaf { port: 7422, compression: s2_auto, remotes: [] }", "leaf links are not compressed"),
     ] {
         let config = load(text, &[]).unwrap();
 
@@ -179,10 +179,11 @@ fn options_that_charts_and_test_harnesses_set_are_accepted_with_a_note() {
 }
 
 #[test]
-fn leafnodes_with_remotes_or_unknown_keys_are_refused() {
+fn faulty_leafnodes_are_refused() {
+    refuses("leafnodes { remotes: [{ account: A }] }", "c.conf:1:12: a remote needs `url` or `urls`");
     refuses(
-        "leafnodes { remotes: [{ url: \"nats://hub\" }] }",
-        "c.conf:1:12: \"leafnodes.remotes\" is not supported yet",
+        "leafnodes { remotes: [{ url: hub, account: A }] }",
+        "no local account \"A\" for remote leafnode",
     );
     refuses("leafnodes { remote: [] }", "c.conf:1:12: unknown field \"remote\"");
 }
@@ -913,7 +914,7 @@ fn accounts_limit_their_clients() {
     };
     assert_eq!(limits(0), (Some(5), Some(0), Some(1000)));
     assert_eq!(limits(1), (None, Some(7), None));
-    assert_eq!(config.notes.len(), 1, "{:?}", config.notes);
+    assert_eq!(config.accounts[0].limits.max_leafnodes, Some(3));
     refuses(
         "accounts { A { limits: 5 } }",
         "c.conf:1:15: expected a block to define accounts.limits, but it is an integer",

@@ -6,6 +6,7 @@
 mod authorities;
 pub(super) mod cluster;
 mod keys;
+pub(super) mod remote;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,9 +17,11 @@ use rustls::crypto::ring::{ALL_CIPHER_SUITES, kx_group};
 pub use self::authorities::Authorities;
 pub use self::cluster::ClusterTls;
 pub use self::keys::{Files, Keys};
+pub use self::remote::{DialKeys, RemoteTls};
 use super::grammar::{Element, Entry, Problem, Value};
 use super::options::{self, Read, all_or_problems, block_of, boolean, each, integer, mismatch, text, texts};
 use super::{Config, parse_duration};
+use crate::net::certificate::Certificate;
 use crate::net::tls::cipher_suite_name;
 
 /// TLS settings for clients, and for monitoring with `https`.
@@ -83,6 +86,14 @@ impl Default for Tls {
             pinned_certs: BTreeSet::new(),
             connection_rate_limit: None,
         }
+    }
+}
+
+impl Tls {
+    /// Whether `pinned_certs` allows a peer with this certificate.
+    #[must_use]
+    pub fn pins(&self, own: Option<&Certificate>) -> bool {
+        self.pinned_certs.is_empty() || own.is_some_and(|own| self.pinned_certs.contains(&own.key_digest))
     }
 }
 

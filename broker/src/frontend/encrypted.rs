@@ -37,7 +37,7 @@ pub struct ClientTlsAcceptor {
 }
 
 /// Halves of a connection.
-pub(super) type Halves = (ReadHalf, WriteHalf);
+pub(crate) type Halves = (ReadHalf, WriteHalf);
 
 /// The reason for rejecting a client.
 struct Refusal {
@@ -170,9 +170,7 @@ impl ClientTlsAcceptor {
             certificates: certificates.collect(),
             is_first,
         };
-        let pinned = &self.keyring.settings.pinned_certs;
-        let own = encryption.certificates.first();
-        if !pinned.is_empty() && !own.is_some_and(|own| pinned.contains(&own.key_digest)) {
+        if !self.keyring.settings.pins(encryption.certificates.first()) {
             tracing::warn!("{who} - TLS handshake error: certificate not pinned");
             return Err(Some(halves));
         }
@@ -199,7 +197,7 @@ impl Refusal {
 }
 
 /// Peeks at the client's first byte. `None` on timeout or disconnect.
-async fn first_byte(stream: &TcpStream, until: Instant) -> Option<u8> {
+pub(super) async fn first_byte(stream: &TcpStream, until: Instant) -> Option<u8> {
     let mut byte = [0];
     let seen = timeout_at(until, stream.peek(&mut byte)).await;
     matches!(seen, Ok(Ok(1..))).then_some(byte[0])

@@ -2,6 +2,7 @@
 
 pub mod encrypted;
 mod gossip;
+pub mod leaf;
 pub mod listener;
 pub mod nats;
 pub(crate) mod nats_ports;

@@ -8,6 +8,7 @@ use async_trait::async_trait;
 use crate::auth::keyring::Keyring;
 use crate::config::{Addresses, Config};
 use crate::frontend::encrypted::ClientTlsAcceptor;
+use crate::frontend::leaf::LeafLinks;
 use crate::frontend::listener::{AcceptGate, Handshake};
 use crate::frontend::nats::Sessions;
 use crate::frontend::websocket::Upgrades;
@@ -60,6 +61,11 @@ impl NatsPorts {
             upgrades,
             waiting,
         }
+    }
+
+    /// Lets leaf nodes connect to the WebSocket port.
+    pub(crate) fn accept_leaves(&self, links: &Arc<LeafLinks>) {
+        self.upgrades.iter().for_each(|upgrades| upgrades.accept_leaves(links));
     }
 }
 

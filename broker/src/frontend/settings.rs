@@ -18,7 +18,7 @@ use crate::frontend::nats::{ListenerConfig, Sessions, WebSocketPort};
 use crate::net::tcp;
 
 /// A write deadline that never expires in practice.
-const NEVER: Duration = Duration::from_secs(100 * 365 * 86400);
+pub(super) const NEVER: Duration = Duration::from_secs(100 * 365 * 86400);
 
 /// The URLs advertised to clients.
 pub(crate) fn client_urls(config: &Config, addresses: &Addresses) -> Vec<String> {
@@ -33,7 +33,7 @@ pub(crate) fn websocket_urls(config: &Config, addresses: &Addresses) -> Vec<Stri
 }
 
 /// The URLs of a port for clients of a cluster. A wildcard listener has one per local address.
-fn urls(config: &Config, advertise: Option<&str>, listen: &Listen) -> Vec<String> {
+pub(super) fn urls(config: &Config, advertise: Option<&str>, listen: &Listen) -> Vec<String> {
     let Some(cluster) = config.cluster.as_ref().filter(|cluster| !cluster.no_advertise) else {
         return Vec::new();
     };
@@ -145,7 +145,8 @@ fn needs_certificate(config: &Config, login: &Login) -> bool {
     login.password.is_empty()
         && !login.is_nkey
         && (types.standard && (maps(config.tls.as_ref()) || maps(of_gateway))
-            || types.websocket && maps(of_websocket))
+            || (types.websocket || types.leafnode_ws) && maps(of_websocket)
+            || types.leafnode && maps(config.leafnodes.tls.as_ref()))
 }
 
 pub(crate) fn server_info(

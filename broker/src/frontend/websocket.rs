@@ -2,7 +2,7 @@
 //! traffic is framed and they are ordinary sessions.
 
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use arc_swap::ArcSwap;
 use base64::Engine as _;
@@ -14,6 +14,7 @@ use tokio::time::timeout_at;
 
 use crate::config::{Origin, WebSocket};
 use crate::frontend::encrypted::{ClientTlsAcceptor, Halves};
+use crate::frontend::leaf::LeafLinks;
 use crate::frontend::listener::AcceptGate;
 use crate::frontend::nats::listener_config::{Cookies, WebSocketInfo};
 use crate::frontend::nats::{ListenerConfig, Sessions};
@@ -34,6 +35,8 @@ pub struct Upgrades {
     listener_config: Arc<ArcSwap<ListenerConfig>>,
     encrypted: Option<Arc<ClientTlsAcceptor>>,
     gate: AcceptGate,
+    /// Takes the connections to `/leafnode`.
+    leaves: OnceLock<Arc<LeafLinks>>,
     /// Each handshake in progress holds a clone, so the reference count tracks them.
     handshakes: Arc<()>,
     /// Handshakes allowed beyond `max_connections`, so that a client over the limit gets an error message.
@@ -43,6 +46,7 @@ pub struct Upgrades {
 /// The result of a valid upgrade request.
 struct Upgrade {
     response: String,
+    is_leaf: bool,
     compression: Compression,
     cookies: Cookies,
     /// The client address that a proxy reported.
@@ -70,6 +74,7 @@ impl Upgrades {
             listener_config: Arc::new(ArcSwap::from_pointee(listener)),
             encrypted,
             gate,
+            leaves: OnceLock::new(),
             handshakes: Arc::default(),
             handshakes_max: tcp::handshakes_max(),
         })
@@ -79,6 +84,13 @@ impl Upgrades {
     /// [`Sessions::change`].
     pub fn set_listener_config(&self, listener: ListenerConfig) {
         self.listener_config.store(Arc::new(listener));
+    }
+
+    /// Accepts leaf nodes too, if the node has a leaf port.
+    pub(crate) fn accept_leaves(&self, links: &Arc<LeafLinks>) {
+        if links.accepts_leaves() {
+            let _ = self.leaves.set(Arc::clone(links));
+        }
     }
 
     /// Serves a newly accepted connection. Stalled handshakes do not delay it: beyond `handshakes_max` they
@@ -116,6 +128,9 @@ impl Upgrades {
             return reject((reader, writer)).await;
         };
         let (reader, writer) = tcp::upgrade_to_websocket(reader, writer, upgrade.compression);
+        if let Some(leaves) = self.leaves.get().filter(|_| upgrade.is_leaf) {
+            return leaves.accept_websocket((reader, writer), remote, encryption);
+        }
         let handle = sessions.new_handle(Some(writer), remote);
         if let Some(encryption) = encryption {
             handle.set_encryption(encryption);
@@ -148,12 +163,12 @@ impl Upgrades {
         };
         match validated {
             Ok(upgrade) => {
-                write_all(writer, upgrade.response.as_bytes()).await?;
+                writer.write_all(upgrade.response.as_bytes()).await.ok()?;
                 Some(upgrade)
             }
             Err(refusal) => {
                 tracing::warn!("{remote} - websocket handshake error: {}", refusal.reason);
-                write_all(writer, refusal.response().as_bytes()).await?;
+                writer.write_all(refusal.response().as_bytes()).await.ok()?;
                 None
             }
         }
@@ -187,7 +202,8 @@ impl Upgrades {
         }
         let path = request.path.unwrap_or_default();
         let path = path.split('?').next().unwrap_or_default();
-        if path.ends_with("/mqtt") || path.ends_with("/leafnode") {
+        let is_leaf = path.ends_with("/leafnode");
+        if path.ends_with("/mqtt") || (is_leaf && self.leaves.get().is_none()) {
             return refuse(StatusCode::NOT_FOUND, &format!("{path} is not for clients of NATS"));
         }
         let Some(host) = all("Host").next().filter(|host| !host.is_empty()) else {
@@ -220,6 +236,7 @@ impl Upgrades {
         let forwarded_for = all("X-Forwarded-For").next().and_then(|address| address.trim().parse().ok());
         Ok(Some(Upgrade {
             response: self.response(key, compression),
+            is_leaf,
             compression,
             cookies: self.credentials(cookies),
             forwarded_for,
@@ -263,9 +280,7 @@ impl Upgrades {
     }
 
     fn response(&self, key: &str, compression: Compression) -> String {
-        let mut digest = Sha1::from(key);
-        digest.update(PROTOCOL_ID);
-        let accepted = BASE64.encode(digest.digest().bytes());
+        let accepted = accept_key(key);
         let mut answer = format!(
             "HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
              Sec-WebSocket-Accept: {accepted}\r\n"
@@ -302,15 +317,11 @@ fn offers_compression(extensions: &str) -> bool {
     })
 }
 
-async fn write_all(writer: &WriteHalf, mut bytes: &[u8]) -> Option<()> {
-    while !bytes.is_empty() {
-        match writer.try_write(bytes) {
-            Ok(count @ 1..) => bytes = &bytes[count..],
-            Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => writer.writable().await.ok()?,
-            Ok(_) | Err(_) => return None,
-        }
-    }
-    Some(())
+/// The `Sec-WebSocket-Accept` that answers a `Sec-WebSocket-Key`.
+pub(super) fn accept_key(key: &str) -> String {
+    let mut digest = Sha1::from(key);
+    digest.update(PROTOCOL_ID);
+    BASE64.encode(digest.digest().bytes())
 }
 
 /// Closes a connection so that the client can still read the response.

@@ -39,6 +39,7 @@ use levee_protocol::time::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+pub use self::leafz::LeafFacts;
 pub(crate) use self::report::{Report, ReportError};
 use crate::auth::keyring::Keyring;
 use crate::config::{Config, Listen};
@@ -67,6 +68,10 @@ pub trait MonitoringSource: Send + Sync + 'static {
     fn closed_connections(&self) -> Vec<ConnectionFacts>;
     /// Links to other nodes, in any order.
     fn routes(&self) -> Vec<RouteFacts>;
+    /// Leaf links, with or without the subjects that they have announced.
+    fn leaves(&self, _with_subjects: bool) -> LeafFacts {
+        LeafFacts::default()
+    }
     /// Subscriptions of this node's clients, in any order.
     fn subscriptions(&self) -> Vec<SubscriptionView>;
     /// JetStream state at the requested level of detail. `None` if JetStream is disabled.

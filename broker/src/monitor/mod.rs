@@ -22,6 +22,7 @@ use tokio::time::Instant;
 use crate::auth::keyring::Keyring;
 use crate::cluster::Peers;
 use crate::config::{ActiveConfig, Addresses};
+use crate::frontend::leaf::LeafLinks;
 use crate::frontend::listener::AcceptGate;
 use crate::frontend::nats::{ConnectionView, Sessions, SubscriptionView, Totals};
 use crate::jetstream::JetStream;
@@ -30,8 +31,8 @@ use crate::jetstream::stream::health::{self, HealthProblem, HealthQuery};
 use crate::jetstream::stream::{Replica, members};
 use crate::monitor::groups::{GroupFacts, QueueFacts, entries_between};
 use crate::monitor::http::{
-    ConnectionFacts, JetStreamFacts, MetaFacts, MonitoringSource, RouteFacts, ServerFacts, StreamDetail,
-    StreamFacts, TrafficFacts,
+    ConnectionFacts, JetStreamFacts, LeafFacts, MetaFacts, MonitoringSource, RouteFacts, ServerFacts,
+    StreamDetail, StreamFacts, TrafficFacts,
 };
 use crate::runtime::clock::{self, Clock};
 
@@ -64,6 +65,8 @@ pub struct Monitor {
     pub clock: Clock,
     /// Client connections.
     pub sessions: Arc<Sessions>,
+    /// Leaf links.
+    pub leaves: Arc<LeafLinks>,
     /// Other nodes.
     pub peers: Arc<Peers>,
     /// Streams, if it stores any.
@@ -100,6 +103,9 @@ impl MonitoringSource for Monitor {
     fn traffic(&self) -> TrafficFacts {
         let totals = self.sessions.totals();
         let (mut received, mut sent) = (totals.received, totals.sent);
+        let of_leaves = self.leaves.totals();
+        received += of_leaves.received;
+        sent += of_leaves.sent;
         for peer in self.peers.all_peers() {
             received += peer.received;
             sent += peer.sent;
@@ -117,6 +123,15 @@ impl MonitoringSource for Monitor {
             slow_consumers: totals.slow_consumers,
             stalled_clients: totals.stalls,
             stale_connections: totals.stale_connections,
+        }
+    }
+
+    fn leaves(&self, with_subjects: bool) -> LeafFacts {
+        LeafFacts {
+            links: self.leaves.views(with_subjects),
+            totals: self.leaves.totals(),
+            listen: self.addresses.leafnodes.clone(),
+            certificate_not_after: self.leaves.certificate_not_after(),
         }
     }
 
@@ -396,7 +411,15 @@ mod tests {
             id: "N1".to_owned(),
             name: "n1".to_owned(),
             active_config: Arc::default(),
-            addresses: Addresses { client, http: None, https: None, ws: None, wss: None, cluster: None },
+            addresses: Addresses {
+                client,
+                http: None,
+                https: None,
+                ws: None,
+                wss: None,
+                cluster: None,
+                leafnodes: None,
+            },
             keyring: None,
             websocket_keyring: None,
             max_storage: 0,
@@ -404,6 +427,14 @@ mod tests {
             started: Timestamp(1),
             clock: Clock::system(),
             sessions: Arc::clone(&server.sessions),
+            leaves: LeafLinks::new(
+                &Default::default(),
+                None,
+                &server.sessions,
+                peers,
+                &AcceptGate::default(),
+            )
+            .unwrap(),
             peers: Arc::clone(peers),
             jetstream: None,
             scraper: prometheus::Scraper::default(),

@@ -11,6 +11,7 @@ pub(super) struct Listeners {
     pub(super) client: tcp::TcpListener,
     pub(super) websocket: Option<tcp::TcpListener>,
     pub(super) cluster: Option<tcp::TcpListener>,
+    pub(super) leafnodes: Option<tcp::TcpListener>,
     pub(super) monitoring: Option<tcp::TcpListener>,
 }
 
@@ -23,13 +24,15 @@ impl Listeners {
             client: listen(&config.listen, "clients")?,
             websocket: websocket.map(|at| listen(at, "clients by WebSocket")).transpose()?,
             cluster: cluster.map(|at| listen(at, "other servers")).transpose()?,
+            leafnodes: config.leafnodes.listen.as_ref().map(|at| listen(at, "leaf nodes")).transpose()?,
             monitoring: monitoring.map(|at| listen(at, "monitoring")).transpose()?,
         })
     }
 
     /// The addresses that they are bound to.
     pub(super) fn bound(&self) -> impl Iterator<Item = SocketAddr> {
-        let optional = [&self.websocket, &self.cluster, &self.monitoring].into_iter().flatten();
+        let optional =
+            [&self.websocket, &self.cluster, &self.leafnodes, &self.monitoring].into_iter().flatten();
         optional.chain([&self.client]).filter_map(|listener| listener.local_addr().ok())
     }
 
@@ -52,6 +55,12 @@ impl Listeners {
             ws: websocket(false),
             wss: websocket(true),
             cluster: cluster.map(|(cluster, listener)| got(&cluster.listen, listener)),
+            leafnodes: config
+                .leafnodes
+                .listen
+                .as_ref()
+                .zip(self.leafnodes.as_ref())
+                .map(|(at, listener)| got(at, listener)),
         }
     }
 }
@@ -109,6 +118,9 @@ pub(super) fn announce(
         if let Some(listen) = listen {
             tracing::info!("Listening for websocket clients on {scheme}://{listen}");
         }
+    }
+    if let Some(leafnodes) = &addresses.leafnodes {
+        tracing::info!("Listening for leafnode connections on {leafnodes}");
     }
     if let Some(cluster) = &addresses.cluster {
         tracing::info!("Listening for route connections on {cluster}");

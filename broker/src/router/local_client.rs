@@ -26,6 +26,11 @@ use crate::router::{ClientInfo, InboundItem, MessageRef, Router, Subscriber, Sub
 /// Numbers of local clients, far from those of connections.
 static NEXT: AtomicU64 = AtomicU64::new(1 << 62);
 
+/// A number for a subscriber that is no client session.
+pub(crate) fn next_cid() -> u64 {
+    NEXT.fetch_add(1, Ordering::Relaxed)
+}
+
 /// The user for which a local client acts.
 #[derive(Clone, Debug)]
 pub struct LocalUser {
@@ -103,7 +108,7 @@ impl LocalClient {
     /// A client for the subscriptions that are made through [`Self::subscriber`].
     pub(crate) fn without_subscription(router: &Arc<Router>, max_pending: usize) -> Self {
         let outbound = Arc::new(Outbound::without_socket(max_pending));
-        let cid = NEXT.fetch_add(1, Ordering::Relaxed);
+        let cid = next_cid();
         let nowhere = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0));
         let owner =
             Subscriber::new(ClientInfo::unnamed(cid, nowhere), Arc::clone(&outbound), Encoding::Structured);

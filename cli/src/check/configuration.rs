@@ -56,6 +56,7 @@ fn tls_blocks(config: &Config) -> impl Iterator<Item = (&'static str, &Tls)> {
         ("clients", config.tls.as_ref()),
         ("WebSocket", config.websocket.as_ref().and_then(|websocket| websocket.tls.as_ref())),
         ("routes", config.cluster.as_ref().and_then(|cluster| Some(&cluster.tls.as_ref()?.common))),
+        ("leaf nodes", config.leafnodes.tls.as_ref()),
         ("links", config.levee.links.as_ref().map(|links| &links.tls)),
         ("the event gateway", config.levee.event_gateway.as_ref().and_then(|gateway| gateway.tls.as_ref())),
     ];

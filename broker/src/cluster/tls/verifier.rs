@@ -3,15 +3,20 @@
 use std::sync::Arc;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{ResolvesClientCert, Resumption, verify_server_name};
+use rustls::client::{
+    ResolvesClientCert, Resumption, verify_server_cert_signed_by_trust_anchor, verify_server_name,
+};
+use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
-use rustls::server::danger::ClientCertVerifier as _;
 use rustls::sign::CertifiedKey;
 use rustls::version::TLS13;
-use rustls::{ClientConfig, DigitallySignedStruct, Error, SignatureScheme};
+use rustls::{
+    ClientConfig, DEFAULT_VERSIONS, DigitallySignedStruct, Error, SignatureScheme, SupportedProtocolVersion,
+};
 
-use crate::config::tls::{Authorities, Keys};
+use crate::config::tls::{Authorities, DialKeys, Keys, RemoteTls};
+use crate::net::authorities;
 use crate::net::certificate::Certificate;
 
 /// Alternative ways to identify a dialed server whose certificate lacks the dialed host. Servers gossip IP
@@ -30,13 +35,36 @@ pub(super) struct Expected {
 
 /// The configuration for one connection. Without `expected`, any certificate passes (`insecure`).
 pub(super) fn client_config(keys: &Keys, expected: Option<Expected>) -> Result<ClientConfig, String> {
-    let authorities = keys.authorities.clone().ok_or("there is no `ca_file`")?;
-    let mut config = ClientConfig::builder_with_provider(Arc::clone(keys.clients.crypto_provider()))
-        .with_protocol_versions(&[&TLS13])
+    let authorities = Some(keys.authorities.clone().ok_or("there is no `ca_file`")?);
+    let (provider, certified) = (Arc::clone(keys.clients.crypto_provider()), keys.certified.clone());
+    build(DialKeys { provider, certified, authorities }, &[&TLS13], expected)
+}
+
+/// The configuration for a leaf link. The hub's certificate must have the dialed name, or one of `other_hosts`.
+pub(crate) fn client_config_for_hub(
+    settings: &RemoteTls,
+    keys: DialKeys,
+    other_hosts: Vec<ServerName<'static>>,
+) -> Result<ClientConfig, String> {
+    let expected = Expected { route_hosts: other_hosts, known_keys: Vec::new(), is_configured: true };
+    let only_1_3 = [&TLS13];
+    let versions = if settings.common.is_at_least_1_3 { &only_1_3 } else { DEFAULT_VERSIONS };
+    build(keys, versions, (!settings.insecure).then_some(expected))
+}
+
+fn build(
+    keys: DialKeys,
+    versions: &[&'static SupportedProtocolVersion],
+    expected: Option<Expected>,
+) -> Result<ClientConfig, String> {
+    let DialKeys { provider, certified, authorities } = keys;
+    let algorithms = provider.signature_verification_algorithms;
+    let mut config = ClientConfig::builder_with_provider(provider)
+        .with_protocol_versions(versions)
         .map_err(|error| error.to_string())?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(Verifier { authorities, expected }))
-        .with_client_cert_resolver(Arc::new(OwnCertificates(keys.certified.clone())));
+        .with_custom_certificate_verifier(Arc::new(Verifier { authorities, algorithms, expected }))
+        .with_client_cert_resolver(Arc::new(OwnCertificates(certified)));
     config.resumption = Resumption::disabled();
     Ok(config)
 }
@@ -51,7 +79,9 @@ pub(crate) fn client_config_by_name(keys: &Keys) -> Result<ClientConfig, String>
 
 #[derive(Debug)]
 struct Verifier {
-    authorities: Arc<Authorities>,
+    /// `None` for those of the system.
+    authorities: Option<Arc<Authorities>>,
+    algorithms: WebPkiSupportedAlgorithms,
     expected: Option<Expected>,
 }
 
@@ -65,8 +95,20 @@ impl ServerCertVerifier for Verifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let Some(expected) = &self.expected else { return Ok(ServerCertVerified::assertion()) };
-        self.authorities.verify_server_chain(own, intermediates, now)?;
+        if let Some(authorities) = &self.authorities {
+            authorities.verify_server_chain(own, intermediates, now)?;
+        }
         let parsed = ParsedCertificate::try_from(own)?;
+        if self.authorities.is_none() {
+            let system = authorities::system();
+            verify_server_cert_signed_by_trust_anchor(
+                &parsed,
+                &system,
+                intermediates,
+                now,
+                self.algorithms.all,
+            )?;
+        }
         let is_known = |own: Certificate| {
             expected.known_keys.contains(&own.key_digest)
                 || (!expected.is_configured && !own.site_names().is_empty())
@@ -86,7 +128,7 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.authorities.verify_tls12_signature(message, certificate, signature)
+        verify_tls12_signature(message, certificate, signature, &self.algorithms)
     }
 
     fn verify_tls13_signature(
@@ -95,11 +137,11 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.authorities.verify_tls13_signature(message, certificate, signature)
+        verify_tls13_signature(message, certificate, signature, &self.algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.authorities.supported_verify_schemes()
+        self.algorithms.supported_schemes()
     }
 }
 

@@ -75,10 +75,7 @@ impl Tls {
     /// Builds the keys from the file contents. The error says how to fix the problem.
     pub fn keys(&self, files: &Files) -> Result<Keys, String> {
         let provider = Arc::new(self.provider());
-        let mut certified = Vec::new();
-        for (pair, (certificate, key)) in self.pairs.iter().zip(&files.pairs) {
-            certified.push(Arc::new(pair.certified(certificate, key, &provider)?));
-        }
+        let certified = self.certified(files, &provider)?;
         let Some(first) = certified.first() else {
             return Err("there is no certificate: name one with `cert_file` and `key_file`".to_owned());
         };
@@ -123,8 +120,19 @@ impl Tls {
         chains.chain(authorities).filter_map(|(file, time)| Some((file, time?))).collect()
     }
 
+    pub(super) fn certified(
+        &self,
+        files: &Files,
+        provider: &CryptoProvider,
+    ) -> Result<Vec<Arc<CertifiedKey>>, String> {
+        let pairs = self.pairs.iter().zip(&files.pairs);
+        pairs
+            .map(|(pair, (certificate, key))| pair.certified(certificate, key, provider).map(Arc::new))
+            .collect()
+    }
+
     /// The offered suites and groups. TLS 1.3 suites are not configurable, as in nats-server.
-    fn provider(&self) -> CryptoProvider {
+    pub(super) fn provider(&self) -> CryptoProvider {
         let mut provider = ring::default_provider();
         if let Some(names) = &self.cipher_suites {
             provider
@@ -137,7 +145,11 @@ impl Tls {
         provider
     }
 
-    fn authorities(&self, files: &Files, provider: &Arc<CryptoProvider>) -> Result<Arc<Authorities>, String> {
+    pub(super) fn authorities(
+        &self,
+        files: &Files,
+        provider: &Arc<CryptoProvider>,
+    ) -> Result<Arc<Authorities>, String> {
         let Some((path, pem)) = self.ca_file.as_ref().zip(files.authorities.as_ref()) else {
             return Err(
                 "`verify` needs `ca_file`: name the authority that signs client certificates".to_owned()

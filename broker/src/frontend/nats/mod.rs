@@ -48,6 +48,7 @@ use tokio::time::Sleep;
 pub use handle::{ConnectionView, Encryption, SessionHandle, SubscriptionView};
 pub use listener_config::{ListenerConfig, WebSocketPort};
 pub use observer::{ClientControlError, ConnectionObserver};
+pub(crate) use ops::{tail, without_domain};
 pub use registry::{Sessions, Totals};
 
 use crate::auth::rate_limits::Throttle;

@@ -59,7 +59,8 @@ impl Session {
     /// Returns the work done, in message copies.
     #[inline]
     pub(super) fn publish(&mut self, op: &PublishOp, buf: &BytesMut) -> Result<usize, Ending> {
-        let op = &PublishOp { subject: self.without_domain(op.subject, buf), ..*op };
+        let op =
+            &PublishOp { subject: without_domain(op.subject, buf, self.sessions.domain_prefix()), ..*op };
         let subject = op.subject.of(buf);
         let reply = op.reply.of(buf);
         if op.is_hpub && !self.options.headers {
@@ -107,21 +108,6 @@ impl Session {
             self.publisher.send_no_responders(subject, reply);
         }
         published.copies
-    }
-
-    /// With a JetStream domain, clients write to key-value and object stores through `$JS.<domain>.API.$KV.>`
-    /// and `$JS.<domain>.API.$OBJ.>`. Receivers see `$KV.>` and `$OBJ.>`.
-    #[inline]
-    fn without_domain(&self, subject: Span, buf: &BytesMut) -> Span {
-        let text = subject.of(buf);
-        if text.first() == Some(&b'$')
-            && let Some(prefix) = self.sessions.domain_prefix()
-            && let Some(rest) = text.strip_prefix(prefix)
-            && (rest.starts_with(b"$KV.") || rest.starts_with(b"$OBJ."))
-        {
-            return Span { start: subject.start + prefix.len() as u32, end: subject.end };
-        }
-        subject
     }
 
     #[cold]
@@ -443,10 +429,25 @@ impl Session {
     }
 }
 
+/// With a JetStream domain, clients write to key-value and object stores through `$JS.<domain>.API.$KV.>`
+/// and `$JS.<domain>.API.$OBJ.>`. Receivers see `$KV.>` and `$OBJ.>`.
+#[inline]
+pub(crate) fn without_domain(subject: Span, buf: &[u8], domain_prefix: Option<&[u8]>) -> Span {
+    let text = subject.of(buf);
+    if text.first() == Some(&b'$')
+        && let Some(prefix) = domain_prefix
+        && let Some(rest) = text.strip_prefix(prefix)
+        && (rest.starts_with(b"$KV.") || rest.starts_with(b"$OBJ."))
+    {
+        return Span { start: subject.start + prefix.len() as u32, end: subject.end };
+    }
+    subject
+}
+
 /// What follows the subject in a PUB is what follows the sid in a MSG, if the client wrote it the usual way: one
 /// blank between arguments, sizes without leading zeros, CRLF. Then it is copied in one piece.
 #[inline]
-fn tail<'a>(op: &PublishOp, buf: &'a [u8]) -> &'a [u8] {
+pub(crate) fn tail<'a>(op: &PublishOp, buf: &'a [u8]) -> &'a [u8] {
     let body_len = op.header.len() + op.payload.len();
     let sizes = if op.is_hpub { digits(op.header.len()) + 1 + digits(body_len) } else { digits(body_len) };
     let body = if op.is_hpub { op.header.start } else { op.payload.start } as usize;

@@ -29,7 +29,7 @@ pub(super) fn document(source: &dyn MonitoringSource, parameters: &Parameters) -
         "expired": false,
         "complete": true,
         "jetstream_enabled": has_streams,
-        "leafnode_connections": 0,
+        "leafnode_connections": source.leaves(false).count(account),
         "client_connections": clients.connections,
         "subscriptions": clients.subscriptions,
     });
@@ -51,15 +51,17 @@ pub(super) fn statistics(source: &dyn MonitoringSource, parameters: &Parameters)
     let selected: Option<HashSet<&str>> = parameters.get("acc").map(|names| names.split(' ').collect());
     let names =
         accounts.names().filter(|name| selected.as_ref().is_none_or(|all| all.contains(name.as_str())));
+    let leaves = source.leaves(false);
     let shown = names.filter_map(|name| {
+        let links = leaves.count(name);
         let of_account = traffic.remove(name).unwrap_or_default();
-        (unused || of_account.connections > 0).then(|| {
+        (unused || of_account.connections + links > 0).then(|| {
             json!({
                 "acc": name,
                 "name": name,
                 "conns": of_account.connections,
-                "leafnodes": 0,
-                "total_conns": of_account.connections,
+                "leafnodes": links,
+                "total_conns": of_account.connections + links,
                 "num_subscriptions": of_account.subscriptions,
                 "sent": { "msgs": of_account.sent.msgs, "bytes": of_account.sent.bytes },
                 "received": { "msgs": of_account.received.msgs, "bytes": of_account.received.bytes },

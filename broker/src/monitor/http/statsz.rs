@@ -29,11 +29,13 @@ pub(super) fn document(source: &dyn MonitoringSource, process: &Process) -> Valu
         "active_servers": routes.len() + 1,
     });
     if traffic.slow_consumers > 0 {
-        out["slow_consumer_stats"] = varz::of_clients(traffic.slow_consumers);
+        out["slow_consumer_stats"] =
+            varz::by_kind(traffic.slow_consumers, source.leaves(false).totals.slow_consumers);
     }
     if traffic.stale_connections > 0 {
         out["stale_connections"] = json!(traffic.stale_connections);
-        out["stale_connection_stats"] = varz::of_clients(traffic.stale_connections);
+        out["stale_connection_stats"] =
+            varz::by_kind(traffic.stale_connections, source.leaves(false).totals.stale_connections);
     }
     if traffic.stalled_clients > 0 {
         out["stalled_clients"] = json!(traffic.stalled_clients);

@@ -63,7 +63,9 @@ pub(super) fn document(
     put("max_payload", json!(config.max_payload));
     put("max_pending", json!(config.max_pending));
     put("cluster", cluster(&server));
-    for not_spoken in ["gateway", "leaf", "mqtt"] {
+    let leaves = source.leaves(false);
+    put("leaf", leaves.settings(&config.leafnodes));
+    for not_spoken in ["gateway", "mqtt"] {
         put(not_spoken, json!({}));
     }
     put("websocket", websocket(&server));
@@ -85,7 +87,7 @@ pub(super) fn document(
     put("total_connections", json!(traffic.total_connections));
     put("routes", json!(routes));
     put("remotes", json!(routes));
-    put("leafnodes", json!(0));
+    put("leafnodes", json!(leaves.totals.links));
     put("in_msgs", json!(traffic.in_msgs));
     put("in_bytes", json!(traffic.in_bytes));
     put("in_client_msgs", json!(traffic.in_client_msgs));
@@ -109,8 +111,8 @@ pub(super) fn document(
             config.server_metadata.iter().map(|(key, value)| (key.as_str(), value.as_str())).collect();
         put("metadata", json!(metadata));
     }
-    put("slow_consumer_stats", of_clients(traffic.slow_consumers));
-    put("stale_connection_stats", of_clients(traffic.stale_connections));
+    put("slow_consumer_stats", by_kind(traffic.slow_consumers, leaves.totals.slow_consumers));
+    put("stale_connection_stats", by_kind(traffic.stale_connections, leaves.totals.stale_connections));
     if let Some(not_after) = server.certificate_not_after {
         put("tls_cert_not_after", json!(not_after));
     }
@@ -121,9 +123,9 @@ pub(super) fn cores() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from)
 }
 
-/// A count by kind of connection, of which only clients are counted.
-pub(super) fn of_clients(count: u64) -> Value {
-    json!({ "clients": count, "routes": 0, "gateways": 0, "leafs": 0 })
+/// A count by kind of connection, of which clients and leaf links are counted.
+pub(super) fn by_kind(clients: u64, leaves: u64) -> Value {
+    json!({ "clients": clients, "routes": 0, "gateways": 0, "leafs": leaves })
 }
 
 fn cluster(server: &ServerFacts) -> Value {

@@ -95,11 +95,6 @@ struct AccountInterest {
 }
 
 impl Announcer {
-    /// Whether an account has a link on this node.
-    pub(crate) fn is_linked(&self, account: &AccountName) -> bool {
-        self.has_links.load(Ordering::SeqCst) && self.accounts.lock().contains_key(account)
-    }
-
     /// Replaces a set of served subjects, if the account has a link. `subjects` runs under the announcer's lock, so of
     /// two concurrent calls the later one sees the newer state. It must not subscribe.
     pub(crate) fn serve(&self, account: &AccountName, id: ServedId, subjects: impl FnOnce() -> Vec<Served>) {

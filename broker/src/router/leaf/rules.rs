@@ -58,9 +58,9 @@ impl SubjectRules {
         self.0.as_ref().is_none_or(|rules| rules.may_subscribe(subject, queue))
     }
 
-    /// Whether a subject passes for any subscriber.
-    pub(crate) fn permits_any<'a>(&self, subject: &[u8], mut queues: impl Iterator<Item = &'a [u8]>) -> bool {
-        self.permits(subject, b"") || queues.any(|queue| self.permits(subject, queue))
+    /// Whether a subject that plain subscribers may not get passes for some queue group.
+    pub(crate) fn permits_some_queue(&self, subject: &[u8]) -> bool {
+        self.overlaps(subject)
     }
 
     /// Whether some subject that matches `filter` may pass.
