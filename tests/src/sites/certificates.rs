@@ -32,7 +32,11 @@ pub struct Certificates {
 }
 
 impl Certificates {
-    pub(super) fn new() -> Result<Self> {
+    /// A new CA.
+    ///
+    /// # Errors
+    /// When its certificate can not be written.
+    pub fn new() -> Result<Self> {
         let certificates = Self { ca: new_ca("trusted test CA")?, dir: Dir::new("site-certificates")? };
         std::fs::write(certificates.ca_file(), certificates.ca.pem()).context("write the CA certificate")?;
         Ok(certificates)

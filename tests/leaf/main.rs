@@ -1,0 +1,8 @@
+//! Leaf links between Levee and nats-server, with either as the hub, alone and as a cluster.
+
+mod operations;
+mod scripted;
+mod security;
+mod side;
+mod traffic;
+mod transports;
