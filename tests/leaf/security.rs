@@ -168,6 +168,19 @@ async fn a_nats_leaf_learns_its_permissions_from_a_levee_hub() -> Result<()> {
 }
 
 #[tokio::test]
+async fn a_leaf_is_held_to_the_rate_limit_of_its_user() -> Result<()> {
+    let limit = "levee { rate_limits: [{ user: link, messages_per_second: 20, burst: 1 }] }";
+    let hub = Side::start("hub", Levee(1), Options::extra(&format!("{ACCOUNTS}{limit}"))).await?;
+    let mut leaf = ScriptedLeaf::connect(&hub, as_user("link")).await?;
+
+    let began = std::time::Instant::now();
+    leaf.send(&"LMSG up.a 0\r\n\r\n".repeat(30)).await?;
+
+    ensure!(leaf.outcome().await? == "open" && began.elapsed().as_secs() >= 1);
+    Ok(())
+}
+
+#[tokio::test]
 async fn nkeys_and_the_users_of_the_leaf_port_select_the_account() -> Result<()> {
     let key = nkeys::KeyPair::new_user();
     for (hub, leaf) in [(Levee(1), Nats(1)), (Nats(1), Levee(1))] {

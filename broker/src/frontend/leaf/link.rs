@@ -19,6 +19,7 @@ use super::documents::{Info, LinkPermissions};
 use super::registry::{Counterpart, LeafLinks, LinkHandle};
 use crate::auth::Identity;
 use crate::auth::permissions::{PermissionChecker, Verdict};
+use crate::auth::rate_limits::Throttle;
 use crate::config::connection_limits::ConnectionLimits;
 use crate::frontend::nats::{tail, without_domain};
 use crate::net::tcp::ReadHalf;
@@ -112,6 +113,9 @@ pub(super) struct Link {
     read_size: usize,
     max_payload: usize,
     max_subscriptions: usize,
+    /// The rate limits of the leaf's account and user, and the messages and bytes after which it waits for them.
+    throttle: Throttle,
+    throttle_slice: Option<(u64, u64)>,
     received: TrafficCount,
 }
 
@@ -192,6 +196,8 @@ impl Link {
             read_size: READ_MIN,
             max_payload: 0,
             max_subscriptions: 0,
+            throttle: Throttle::default(),
+            throttle_slice: None,
             received: TrafficCount::default(),
         }
     }
@@ -262,13 +268,17 @@ impl Link {
         }
     }
 
-    /// The limits of the account's clients apply to links too, except that a hub may announce any number of subjects.
+    /// The limits of the account's clients apply to links too, but a hub is bound only by `max_payload`.
     fn load_limits(&mut self) {
         let limits = self.links.sessions.limits().of(&self.handle.account).within(self.user_limits);
         let bound =
             |limit: Option<u64>| limit.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX);
         self.max_payload = bound(limits.max_payload);
         self.max_subscriptions = bound(limits.max_subscriptions.filter(|_| self.handle.is_accepted));
+        if self.handle.is_accepted {
+            self.throttle = self.links.sessions.rate_limits().of(&self.handle.account, &self.client.user);
+            self.throttle_slice = self.throttle.slice();
+        }
     }
 
     async fn read(&mut self, missing: usize) -> Result<(), Ending> {
@@ -304,7 +314,10 @@ impl Link {
             };
             let should_yield = if let Op::Message { publish, queues } = op {
                 let work = self.message(&publish, queues, buf)? + self.publisher.take_looked_up();
-                self.publisher.stage.staged() > STAGED_MAX || budget.should_yield_after(work)
+                let TrafficCount { msgs, bytes } = self.received;
+                let is_throttled =
+                    self.throttle_slice.is_some_and(|slice| msgs >= slice.0 || bytes >= slice.1);
+                is_throttled || self.publisher.stage.staged() > STAGED_MAX || budget.should_yield_after(work)
             } else {
                 self.operate(op, buf)?;
                 budget.is_time_up()
@@ -464,6 +477,9 @@ impl Link {
         }
         self.publisher.stage.flush_own();
         if self.received.msgs > 0 {
+            if self.throttle_slice.is_some() {
+                full.push(Box::pin(self.throttle.clone().take(self.received.msgs, self.received.bytes)));
+            }
             *self.handle.received.lock() += std::mem::take(&mut self.received);
         }
         full
