@@ -15,6 +15,7 @@ use super::options::{
     self, Read, all_or_problems, block_of, boolean, credential, duration_or, each, mismatch, optional, other,
     text,
 };
+use super::sharing::{Destination, Mapping};
 use super::tls::{self, Tls};
 use super::{Config, Listen, Login, accounts};
 
@@ -270,6 +271,16 @@ impl LeafNodes {
     pub fn auth_timeout(&self) -> Duration {
         let with_tls = self.tls.as_ref().map(|tls| tls.timeout + Duration::from_secs(1));
         self.auth_timeout.or(with_tls).unwrap_or(Duration::from_secs(2))
+    }
+
+    /// The mappings that send the JetStream requests of accounts to their default domains.
+    pub fn default_domain_mappings(&self) -> impl Iterator<Item = (&AccountName, Mapping)> {
+        let named = self.default_domains.iter().filter(|(_, domain)| !domain.is_empty());
+        named.filter_map(|(account, domain)| {
+            let destination =
+                Destination { subject: format!("$JS.{domain}.API.>"), weight: 100, cluster: None };
+            Some((account, Mapping::new("$JS.API.>", vec![destination]).ok()?))
+        })
     }
 
     /// Checks the settings against the rest of the configuration.

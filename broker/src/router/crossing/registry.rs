@@ -100,6 +100,9 @@ impl Router {
                 draft.rules_of(account).add_mappings(mappings, cluster);
             }
         }
+        for (account, mapping) in config.leafnodes.default_domain_mappings() {
+            draft.rules_of(account).add_mappings(&[mapping], cluster);
+        }
         let mut faults = BTreeSet::new();
         let accounts = config.accounts.iter().map(|account| (&account.name, &account.sharing));
         for ResolvedImport { importer, import, export } in sharing::resolve(accounts) {
