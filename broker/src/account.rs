@@ -8,12 +8,17 @@ use levee_protocol::ids::AccountName;
 
 use crate::config::Config;
 
+/// The streams that share a storage limit: those of an account, or those with one replica count.
+pub type QuotaScope = (AccountName, Option<usize>);
+
 /// The accounts of a configuration. They have to be the same on all nodes.
 #[derive(Debug)]
 pub struct Accounts {
     system: AccountName,
     /// All accounts, with their limits if they have JetStream.
     known: BTreeMap<AccountName, Option<AccountLimits>>,
+    /// The limits by replica count of the accounts that have tiers.
+    tiers: BTreeMap<AccountName, BTreeMap<usize, AccountLimits>>,
     /// Whether all clients share one account, which then also operates the cluster.
     is_shared: bool,
 }
@@ -26,7 +31,9 @@ impl Accounts {
         let global = config.has_global_account_only().then(AccountLimits::default);
         let mut known = BTreeMap::from([(AccountName::global(), global), (system.clone(), None)]);
         known.extend(config.accounts.iter().map(|account| (account.name.clone(), account.jetstream)));
-        Self { system, known, is_shared: config.accounts.is_empty() }
+        let tiered = config.accounts.iter().filter(|account| !account.tiers.is_empty());
+        let tiers = tiered.map(|account| (account.name.clone(), account.tiers.clone())).collect();
+        Self { system, known, tiers, is_shared: config.accounts.is_empty() && config.operator.is_none() }
     }
 
     /// The system account, which operates the cluster.
@@ -50,6 +57,32 @@ impl Accounts {
     #[must_use]
     pub fn limits(&self, account: &AccountName) -> Option<AccountLimits> {
         self.known.get(account).copied().flatten()
+    }
+
+    /// An account's tiers by replica count, if it has any. Their storage limits count one replica.
+    #[must_use]
+    pub fn tiers(&self, account: &AccountName) -> Option<&BTreeMap<usize, AccountLimits>> {
+        self.tiers.get(account)
+    }
+
+    /// The limits for an account's streams with this replica count, where storage counts all replicas. `None` if the
+    /// account has tiers, but not this one.
+    #[must_use]
+    pub fn stream_limits(&self, account: &AccountName, replicas: usize) -> Option<AccountLimits> {
+        let Some(tiers) = self.tiers(account) else { return Some(self.limits(account).unwrap_or_default()) };
+        let tier = *tiers.get(&replicas)?;
+        let all = |bytes: i64| bytes.saturating_mul(i64::try_from(replicas).unwrap_or(i64::MAX));
+        Some(AccountLimits { max_memory: all(tier.max_memory), max_storage: all(tier.max_storage), ..tier })
+    }
+
+    /// The limits of each account with JetStream, or of each of its tiers.
+    pub fn quotas(&self) -> impl Iterator<Item = (QuotaScope, AccountLimits)> {
+        let tiers =
+            self.tiers.iter().flat_map(|(name, tiers)| tiers.keys().map(move |replicas| (name, *replicas)));
+        let tiers = tiers.filter_map(|(name, replicas)| {
+            Some(((name.clone(), Some(replicas)), self.stream_limits(name, replicas)?))
+        });
+        self.with_streams().map(|(name, limits)| ((name, None), limits)).chain(tiers)
     }
 
     /// Whether an account has JetStream. If it loses it, its existing streams stay on disk but are

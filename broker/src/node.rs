@@ -9,6 +9,7 @@
 //! is not available yet. If a cluster exists, they are accepted once the node has joined it and its streams
 //! have leaders.
 
+mod accounts;
 mod cluster_port;
 mod gateway;
 mod jetstream;
@@ -26,6 +27,7 @@ use levee_protocol::ids::NodeId;
 use levee_raft::GrpcTransport;
 use levee_storage::Storage;
 
+use self::accounts::AccountUpdates;
 pub use self::gateway::{GatewayFactory, GatewayParts, GatewayPort};
 use self::listeners::Listeners;
 pub use self::reload::Reload;
@@ -75,6 +77,9 @@ pub enum StartError {
     /// The exporter of spans can't be built, for example from its environment variables.
     #[error("levee.opentelemetry: {0}")]
     OpenTelemetry(String),
+    /// The account resolver can't be opened.
+    #[error("resolver: {0}")]
+    Resolver(String),
     /// The store directory can't be used.
     #[error(transparent)]
     Storage(#[from] levee_storage::Error),
@@ -108,7 +113,9 @@ pub struct Node {
     stop: tasks::Stop,
     leaving: Arc<Leaving>,
     active_config: Arc<ArcSwap<ActiveConfig>>,
-    frontends: Vec<Box<dyn Frontend>>,
+    frontends: Arc<[Box<dyn Frontend>]>,
+    /// In operator mode.
+    account_updates: Option<Arc<AccountUpdates>>,
     tasks: tasks::Scope,
 }
 
@@ -119,16 +126,18 @@ impl Node {
     }
 
     /// Like [`Self::start`], for a program that has an event gateway.
-    pub async fn start_with(config: Config, gateway: Option<GatewayFactory>) -> Result<Self, StartError> {
+    pub async fn start_with(mut config: Config, gateway: Option<GatewayFactory>) -> Result<Self, StartError> {
         crate::monitor::prometheus::install();
-        let config = Arc::new(config);
         let clock = Clock::system();
         let started = clock.now();
+        let resolver = accounts::open_resolver(&mut config, started)?;
+        let config = Arc::new(config);
         let active_config = ActiveConfig { config: Arc::clone(&config), since: started };
         let active_config = Arc::new(ArcSwap::from_pointee(active_config));
         let verified = store::verify(&config).await?;
         let max_storage = config.jetstream.as_ref().map_or(0, crate::config::JetStream::max_storage_bytes);
-        let server_id = nkeys::KeyPair::new_server().public_key();
+        let server_key = nkeys::KeyPair::new_server();
+        let server_id = server_key.public_key();
         let name = config.server_name.clone().unwrap_or_else(|| server_id.clone());
 
         let keyring = config.tls.as_ref().map(Keyring::open).transpose().map_err(StartError::Tls)?;
@@ -229,6 +238,10 @@ impl Node {
         let has_proxy = jetstream.is_none() && config.cluster.is_some();
         let proxy = has_proxy.then(|| Proxy::start(node, &router, &peers, &tasks));
         sessions.trace_across(&peers);
+        frontend::callout::start(&config, &sessions, server_key);
+        let account_updates = resolver.map(|resolver| {
+            AccountUpdates::start(resolver, &active_config, &sessions, &peers, jetstream.clone(), &tasks)
+        });
         peers.start();
         tasks.spawn("connect urls", frontend::gossip_connect_urls(Arc::clone(&peers), Arc::clone(&sessions)));
 
@@ -281,6 +294,9 @@ impl Node {
         if let Some(jetstream) = &jetstream {
             store::report_unmigrated_streams(&config, jetstream);
         }
+        if let Some(updates) = &account_updates {
+            updates.catch_up(&tasks).await;
+        }
         let client = Port { listener: listeners.client, keyring };
         let websocket = listeners.websocket.map(|listener| Port { listener, keyring: websocket_keyring });
         let nats = NatsPorts::new(&config, &addresses, &sessions, &accept_gate, client, websocket);
@@ -293,6 +309,10 @@ impl Node {
         }
         for frontend in &mut frontends {
             frontend.start(&tasks);
+        }
+        let frontends: Arc<[_]> = frontends.into();
+        if let Some(updates) = &account_updates {
+            updates.attach(&frontends);
         }
         tracing::info!("Server is ready");
 
@@ -308,6 +328,7 @@ impl Node {
             leaving,
             active_config,
             frontends,
+            account_updates,
             tasks,
         })
     }

@@ -18,7 +18,9 @@ async fn client(cluster: &Cluster, node: usize, name: &str, subscriptions: &str)
 
 #[tokio::test]
 async fn a_trace_shows_the_subscribers_of_every_server_and_delivers_only_on_request() -> Result<()> {
-    let Some(nats) = tools::nats_cli() else { return levee_tests::skip::missing("message_trace", "there is no `nats`") };
+    let Some(nats) = tools::nats_cli() else {
+        return levee_tests::skip::missing("message_trace", "there is no `nats`");
+    };
     let extra = "mappings { old: orders.new }".to_owned();
     let cluster = Cluster::with(Setup { nodes: 3, extra, ..Setup::default() }).await?;
     let mut auditor = client(&cluster, 1, "auditor", "SUB orders.> 1\r\n").await?;

@@ -11,9 +11,9 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use http::request::Parts;
 use http::{StatusCode, header};
-use levee_broker::auth::Authenticator;
 use levee_broker::auth::rate_limits::Throttle;
 use levee_broker::auth::users::{Credentials, Identity};
+use levee_broker::auth::{Authenticator, ClientDetails, Rejection};
 use levee_broker::config::Config;
 use levee_broker::config::tls::Tls;
 use levee_broker::frontend::nats::Sessions;
@@ -33,6 +33,9 @@ use crate::server::Connection;
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
 /// What a dead letter may have beyond `max_payload`, so that the largest event can still become one.
 const ANNOTATION_BYTES_MAX: usize = 32 << 10;
+
+/// The cache of clients starts over at this size, because JWTs and callouts admit any number of users.
+const CLIENTS_MAX: usize = 10_000;
 
 /// Account and user. The gateway's own client in an account has no user.
 type ClientKey = (AccountName, Option<String>);
@@ -68,24 +71,29 @@ impl Access {
             None => Credentials { token: value.trim(), ..Credentials::default() },
         };
         let connection = request.extensions.get::<Arc<Connection>>();
+        let address = connection.map(|connection| connection.remote.ip().to_canonical());
+        let given = Credentials { client: ClientDetails { address, ..ClientDetails::default() }, ..given };
         let certificate = connection.and_then(|connection| connection.certificate.as_ref());
         let identity =
             tokio::time::timeout(TIMEOUT, self.authenticator.authenticate(given, certificate)).await;
-        let Ok(identity) =
-            identity.map_err(|_| Problem::unavailable("too many passwords are being checked"))?
-        else {
+        let identity = identity.map_err(|_| Problem::unavailable("too many passwords are being checked"))?;
+        let identity = identity.map_err(|rejection| {
             if let Some(connection) =
                 connection.filter(|connection| authorization.is_some() && connection.is_first_failure())
             {
+                let (remote, user) = (connection.remote, given.user);
                 tracing::warn!(
-                    "{} - event gateway - authentication error - User {:?}",
-                    connection.remote,
-                    given.user
+                    "{remote} - event gateway - authentication error - User {user:?}: {rejection}"
                 );
             }
-            return Err(unauthorized("the credentials are missing or wrong"));
-        };
+            unauthorized("the credentials are missing or wrong")
+        })?;
         Ok(self.client((identity.account.clone(), Some(identity.user.clone())), identity))
+    }
+
+    /// Resolves when the JWT of a client's user expires or is revoked. Cancel safe.
+    pub(crate) async fn revoked(&self, client: &Client) -> Rejection {
+        self.authenticator.revoked(&client.identity).await
     }
 
     /// The client of the user that wrote a trigger or hook, with that user's current permissions.
@@ -105,11 +113,17 @@ impl Access {
     }
 
     fn client(&self, key: (AccountName, Option<String>), identity: Identity) -> Arc<Client> {
-        if let Some(client) = self.clients.read().get(&key).filter(|client| !client.requester.is_closed()) {
+        // Two JWTs of one user may grant different rights.
+        let is_usable = |client: &&Arc<Client>| !client.requester.is_closed() && client.identity == identity;
+        if let Some(client) = self.clients.read().get(&key).filter(is_usable) {
             return Arc::clone(client);
         }
         let client = Client::new(&self.sessions, identity);
-        self.clients.write().insert(key, Arc::clone(&client));
+        let mut clients = self.clients.write();
+        if clients.len() >= CLIENTS_MAX {
+            clients.clear();
+        }
+        clients.insert(key, Arc::clone(&client));
         client
     }
 }
@@ -129,7 +143,7 @@ pub(crate) struct Client {
 
 impl Client {
     pub(crate) fn new(sessions: &Sessions, identity: Identity) -> Arc<Self> {
-        let limit = sessions.limits().of(&identity.account).max_payload;
+        let limit = sessions.limits().of(&identity.account).within(identity.limits).max_payload;
         let max_payload = limit.and_then(|max| usize::try_from(max).ok()).unwrap_or(1 << 20);
         let user = local_user(sessions, &identity, max_payload + ANNOTATION_BYTES_MAX);
         let throttle = sessions.rate_limits().of(&identity.account, &identity.user);

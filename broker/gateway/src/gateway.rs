@@ -73,8 +73,10 @@ impl Gateway {
     pub(crate) fn reload(&self, config: &Config) {
         let before = self.settings();
         let old = &before.config;
-        let keeps_users = (&old.authorization, &old.accounts, &old.no_auth_user)
-            == (&config.authorization, &config.accounts, &config.no_auth_user);
+        // In operator mode, each open stream watches its own user.
+        let keeps_users = config.operator.is_some()
+            || (&old.authorization, &old.accounts, &old.no_auth_user, &old.auth_callout)
+                == (&config.authorization, &config.accounts, &config.no_auth_user, &config.auth_callout);
         let revoked = if keeps_users { before.revoked.clone() } else { Stop::new() };
         self.settings.store(Arc::new(Settings::new(
             config,

@@ -1,13 +1,14 @@
 //! Authenticates the clients of a port, whatever their protocol.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use levee_protocol::ids::AccountName;
 
-use crate::auth::Rejection;
 use crate::auth::cert_users::CertUserMap;
 use crate::auth::hashing::{Hashing, HashingPermit};
 use crate::auth::users::{AuthConfig, Credentials, Identity, User, Users};
+use crate::auth::{CalloutAuth, ExternalAuth, Rejection};
 use crate::net::certificate::Certificate;
 
 /// The authentication settings of one port, until the next reload.
@@ -17,6 +18,7 @@ pub struct Authenticator {
     cert_users: Option<CertUserMap>,
     /// Shared by all ports of the node.
     hashing: Arc<Hashing>,
+    external: Arc<ExternalAuth>,
 }
 
 /// The result of a check that never blocks.
@@ -29,9 +31,9 @@ pub(crate) enum QuickCheck {
 }
 
 impl Authenticator {
-    pub(crate) fn new(config: AuthConfig, hashing: Arc<Hashing>) -> Self {
+    pub(crate) fn new(config: AuthConfig, hashing: Arc<Hashing>, external: Arc<ExternalAuth>) -> Self {
         let cert_users = config.maps_certificates.then(|| CertUserMap::new(&config.users));
-        Self { users: Arc::new(Users::new(config)), cert_users, hashing }
+        Self { users: Arc::new(Users::new(config)), cert_users, hashing, external }
     }
 
     /// The settings that it enforces.
@@ -42,6 +44,44 @@ impl Authenticator {
 
     /// The identity of a client. `certificate` is the client's own, as verified by TLS. Cancel safe.
     pub async fn authenticate(
+        &self,
+        given: Credentials<'_>,
+        certificate: Option<&Certificate>,
+    ) -> Result<Identity, Rejection> {
+        if let Some(operator) = &self.config().operator {
+            return operator.login(&self.external, given).await;
+        }
+        let Some(callout) = &self.config().callout else {
+            return self.check_configured(given, certificate).await;
+        };
+        match self.check_exempt(callout, given, certificate).await {
+            Some(outcome) => outcome.map(|identity| callout.restrict(identity)),
+            None => callout.login(&self.external, given).await,
+        }
+    }
+
+    /// Checks a configured user that bypasses the callout. `None` if the service must decide.
+    async fn check_exempt(
+        &self,
+        callout: &CalloutAuth,
+        given: Credentials<'_>,
+        certificate: Option<&Certificate>,
+    ) -> Option<Result<Identity, Rejection>> {
+        let Credentials { user, password, token, nkey, .. } = self.with_cert_user(given, certificate)?;
+        if [user, password, token, nkey].iter().all(|text| text.is_empty()) {
+            return self.config().anonymous().map(Ok);
+        }
+        let known = self.users.nkey_user(nkey).or_else(|| self.users.user(user))?;
+        if !callout.settings.exempts(&known.name, &known.account) {
+            return None;
+        }
+        let outcome = self.check_configured(given, certificate).await;
+        // The service may know another user of this name, unless the name is one of its own.
+        (outcome.is_ok() || callout.settings.auth_users.contains(&known.name)).then_some(outcome)
+    }
+
+    /// Checks the credentials against the users of the configuration.
+    async fn check_configured(
         &self,
         given: Credentials<'_>,
         certificate: Option<&Certificate>,
@@ -62,6 +102,9 @@ impl Authenticator {
         given: Credentials<'_>,
         certificate: Option<&Certificate>,
     ) -> Result<Identity, Rejection> {
+        if let Some(outcome) = self.recheck(before) {
+            return outcome;
+        }
         let identity = self.authenticate(given, certificate).await?;
         if identity.account != before.account {
             return Err(Rejection::Other(format!("the user has moved to account {}", identity.account)));
@@ -69,11 +112,42 @@ impl Authenticator {
         Ok(identity)
     }
 
-    /// Resolves when an identity stops being valid other than by a reload. Cancel safe.
+    /// The current identity of a client that a JWT describes. `None` for a user of the configuration, or if the callout
+    /// that issued it is gone.
+    pub(crate) fn recheck(&self, before: &Identity) -> Option<Result<Identity, Rejection>> {
+        let issued = before.issued.as_ref()?;
+        match (&self.config().operator, &self.config().callout) {
+            (Some(operator), _) => Some(operator.recheck(&self.external, before, issued)),
+            (None, Some(callout)) => Some(callout.identity(issued, self.external.now())),
+            (None, None) => None,
+        }
+    }
+
+    /// Resolves when an identity expires or is revoked, or when its account's JWT changes its permissions or limits. Never
+    /// for a user of the configuration, which only a reload changes. Cancel safe.
     pub async fn revoked(&self, identity: &Identity) -> Rejection {
-        let Some(expiry) = identity.expires else { return std::future::pending().await };
-        tokio::time::sleep(expiry.at.since(crate::runtime::clock::wall()).to_std()).await;
-        expiry.rejection()
+        if identity.issued.is_none() {
+            return std::future::pending().await;
+        }
+        let (mut changes, mut current) = (self.external.changes(), identity.clone());
+        loop {
+            match self.recheck(&current) {
+                Some(Err(rejection)) => return rejection,
+                Some(Ok(now))
+                    if (&now.permissions, now.limits) != (&identity.permissions, identity.limits) =>
+                {
+                    return Rejection::other("the user's permissions have changed");
+                }
+                Some(Ok(now)) => current = now,
+                None => {}
+            }
+            let now = self.external.now();
+            if let Some(expiry) = current.expires.filter(|expiry| expiry.at <= now) {
+                return expiry.rejection();
+            }
+            let validity = current.expires.map_or(Duration::MAX, |expiry| expiry.at.since(now).to_std());
+            let _ = tokio::time::timeout(validity, changes.changed()).await;
+        }
     }
 
     /// The identity of a client that presents no credentials other than a certificate.
@@ -143,7 +217,8 @@ impl Authenticator {
         hashed.await.ok()?
     }
 
-    /// The current identity of a user that authenticated earlier, for work that goes on in its name. `None` if it was removed.
+    /// The current identity of a user that authenticated earlier, for work that goes on in its name. `None` if it was removed,
+    /// or is not a user of the configuration.
     #[must_use]
     pub fn identity_of(&self, user: &str) -> Option<Identity> {
         let config = self.config();
@@ -166,13 +241,12 @@ impl Authenticator {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::frontend::nats::testing::user;
+    use crate::frontend::nats::testing::{authenticator, user};
 
     #[tokio::test]
     async fn plain_and_hashed_passwords_authenticate() {
         let users = vec![user("ann", "plain", "A"), user("bob", &bcrypt::hash("hashed", 4).unwrap(), "B")];
-        let authenticator =
-            Authenticator::new(AuthConfig { users, ..AuthConfig::default() }, Hashing::new(1));
+        let authenticator = authenticator(AuthConfig { users, ..AuthConfig::default() });
         let account = async |user, password| {
             let identity = authenticator
                 .authenticate(Credentials { user, password, ..Credentials::default() }, None)
@@ -195,9 +269,6 @@ mod tests {
         };
         let given = Credentials { user: "ann", ..Credentials::default() };
 
-        assert_eq!(
-            Authenticator::new(config, Hashing::new(1)).authenticate(given, None).await,
-            Err(Rejection::Credentials)
-        );
+        assert_eq!(authenticator(config).authenticate(given, None).await, Err(Rejection::Credentials));
     }
 }

@@ -72,6 +72,7 @@ mod tests {
             not_after: Timestamp::ZERO,
             digest: String::new(),
             key_digest: String::new(),
+            der: Vec::new(),
         };
         let mut names = vec![
             "a@example.com",

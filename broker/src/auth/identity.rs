@@ -6,6 +6,7 @@ use levee_broker_core::permission::Permissions;
 use levee_protocol::ids::AccountName;
 use levee_protocol::time::Timestamp;
 
+use crate::auth::Issued;
 use crate::config::connection_limits::ConnectionLimits;
 
 /// An authenticated client's identity.
@@ -21,6 +22,8 @@ pub struct Identity {
     pub limits: ConnectionLimits,
     /// When the connection must be closed, if ever.
     pub expires: Option<Expiry>,
+    /// The JWTs behind it, if it is not a user of the configuration.
+    pub issued: Option<Arc<Issued>>,
 }
 
 impl Identity {
@@ -33,6 +36,7 @@ impl Identity {
             permissions: None,
             limits: ConnectionLimits::default(),
             expires: None,
+            issued: None,
         }
     }
 }
@@ -54,8 +58,8 @@ impl Expiry {
     }
 }
 
-/// Why a client is not, or no longer, authenticated. The text is for the log: a client that logs in is only told that it
-/// failed.
+/// Why a client is not, or no longer, authenticated. The text is for the log: a failed login always gets the
+/// same response.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum Rejection {
     /// The user is unknown, or its password, token or certificate is wrong.
@@ -73,17 +77,24 @@ pub enum Rejection {
     /// The account has revoked the user.
     #[error("the user JWT is revoked")]
     Revoked,
+    /// A JWT is malformed or forged.
+    #[error(transparent)]
+    Token(#[from] crate::jwt::Invalid),
     /// Any other cause, which the text names.
     #[error("{0}")]
     Other(String),
 }
 
 impl Rejection {
+    pub(super) fn other(cause: &str) -> Self {
+        Self::Other(cause.to_owned())
+    }
+
     /// The `-ERR` text for a NATS client that was connected until now, if nats-server sends one.
     #[must_use]
     pub fn error_text(&self) -> Option<&'static str> {
         match self {
-            Self::Credentials | Self::Signature => Some("Authorization Violation"),
+            Self::Credentials | Self::Signature | Self::Token(_) => Some("Authorization Violation"),
             Self::UserExpired => Some("User Authentication Expired"),
             Self::AccountExpired => Some("Account Authentication Expired"),
             Self::Revoked => Some("User Authentication Revoked"),

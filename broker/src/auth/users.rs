@@ -8,8 +8,8 @@ use levee_protocol::ids::AccountName;
 use parking_lot::Mutex;
 use subtle::ConstantTimeEq as _;
 
+use crate::auth::{CalloutAuth, OperatorAuth, Rejection, nkey};
 pub use crate::auth::{Credentials, Identity};
-use crate::auth::{Rejection, nkey};
 
 /// The user name that monitoring shows for token authentication.
 const TOKEN_USER: &str = "[REDACTED]";
@@ -29,6 +29,10 @@ pub struct AuthConfig {
     pub maps_certificates: bool,
     /// Whether there are users restricted to other connection types. They can't authenticate here.
     pub has_others: bool,
+    /// Set in operator mode, where every client needs a JWT.
+    pub operator: Option<OperatorAuth>,
+    /// Set if a service decides on all clients but the users that it exempts.
+    pub callout: Option<CalloutAuth>,
 }
 
 /// A user of the configuration.
@@ -105,20 +109,25 @@ impl AuthConfig {
     /// Whether clients must be sent a nonce to sign.
     #[must_use]
     pub fn needs_nonce(&self) -> bool {
-        !self.nkeys.is_empty()
+        !self.nkeys.is_empty() || self.is_external()
+    }
+
+    /// Whether a login may have to wait for a resolver or a callout service.
+    pub(crate) fn is_external(&self) -> bool {
+        self.operator.is_some() || self.callout.is_some()
     }
 
     /// Whether a client without credentials is rejected.
     #[must_use]
     pub fn rejects_anonymous(&self) -> bool {
-        self.is_required() && self.guest.is_none()
+        self.is_required() && self.anonymous().is_none()
     }
 
     /// Whether INFO announces `auth_required`, without which some clients send no credentials. False if
     /// anonymous clients map to a configured user.
     #[must_use]
     pub fn advertises_auth_required(&self) -> bool {
-        self.is_required() && self.guest.as_ref().is_none_or(|guest| guest.user.is_empty())
+        self.is_required() && self.anonymous().is_none_or(|guest| guest.user.is_empty())
     }
 
     /// The identity of a client that sent no CONNECT, or one without credentials.
@@ -127,7 +136,13 @@ impl AuthConfig {
         if !self.is_required() {
             return Some(Identity::unrestricted(AccountName::global(), ""));
         }
-        self.guest.clone()
+        let guest = self.guest.clone()?;
+        match &self.callout {
+            Some(callout) => {
+                callout.settings.exempts(&guest.user, &guest.account).then(|| callout.restrict(guest))
+            }
+            None => Some(guest),
+        }
     }
 }
 

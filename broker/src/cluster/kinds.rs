@@ -110,6 +110,10 @@ pub enum Call {
     Resources = 80,
     /// The state of a trigger, from the event gateway of its stream's leader.
     TriggerStatus = 81,
+    /// Account JWTs that the caller has accepted. Feature level 2.
+    PushAccounts = 140,
+    /// The account JWTs of which the peer has a later version than the caller. Feature level 2.
+    PullAccounts = 141,
     /// Answered at once, to measure the round trip. Feature level 2.
     Echo = 90,
 }

@@ -1,6 +1,6 @@
 //! Parses `accounts {}` and the users in it and in `authorization {}`. Accounts isolate subjects and streams.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use levee_broker_core::permission::Grant;
 use levee_protocol::api::AccountLimits;
@@ -84,6 +84,10 @@ pub struct Account {
     pub users: Vec<Login>,
     /// Cluster-wide JetStream limits. Default: none, JetStream is disabled for the account.
     pub jetstream: Option<AccountLimits>,
+    /// JetStream limits by replica count, which replace those in `jetstream`. Only an account JWT has them.
+    pub tiers: BTreeMap<usize, AccountLimits>,
+    /// The JWT that it was made from, in operator mode.
+    pub jwt: Option<std::sync::Arc<super::operator::AccountToken>>,
     /// Limits for its clients. Default: only the server's limits apply.
     pub limits: ConnectionLimits,
     /// Exports, imports and subject mappings. Default: none.
@@ -98,6 +102,8 @@ impl Account {
             name,
             users: Vec::new(),
             jetstream: None,
+            tiers: BTreeMap::new(),
+            jwt: None,
             limits: ConnectionLimits::default(),
             sharing: Sharing::default(),
         }

@@ -12,6 +12,7 @@
 //! `options.rs` and logged at startup.
 
 mod accounts;
+mod callout;
 pub mod connection_limits;
 mod digest;
 mod duration;
@@ -20,8 +21,9 @@ pub mod grammar;
 mod leafnodes;
 pub mod levee;
 mod log_format;
+pub mod operator;
 mod options;
-mod permissions;
+pub(crate) mod permissions;
 mod reload;
 mod resources;
 mod routes;
@@ -38,6 +40,7 @@ use levee_protocol::api::ServerLimits;
 use levee_protocol::ids::AccountName;
 
 pub use self::accounts::{Account, ConnectionTypes, Login};
+pub use self::callout::AuthCallout;
 pub use self::duration::{InvalidDuration, format_duration, parse_duration};
 pub use self::flags::{Flags, Signal, SignalTarget};
 use self::grammar::Position;
@@ -103,6 +106,10 @@ pub struct Config {
     pub accounts: Vec<Account>,
     /// Subject mappings of the global account. Default: none.
     pub mappings: Vec<sharing::Mapping>,
+    /// Operator mode. A running node puts the accounts of its resolver into `accounts`. Default: none.
+    pub operator: Option<operator::Operator>,
+    /// The service that decides on logins, without an operator. Default: none.
+    pub auth_callout: Option<AuthCallout>,
     /// The system account, for cluster operators. Default: none, `$SYS`.
     pub system_account: Option<AccountName>,
     /// The user for clients without credentials. Default: none, they are rejected if there are users.
@@ -403,6 +410,8 @@ impl Default for Config {
             has_authorization: false,
             accounts: Vec::new(),
             mappings: Vec::new(),
+            operator: None,
+            auth_callout: None,
             system_account: None,
             no_auth_user: None,
             auth_timeout: Duration::from_secs(2),
@@ -468,6 +477,7 @@ impl Source for Disk {
 struct Draft {
     config: Config,
     cluster: DraftCluster,
+    operator: operator::parse::OperatorDraft,
     /// Kept apart from JetStream, which a later flag may turn on.
     store_dir: Option<PathBuf>,
     /// Only set if explicit: the default depends on `tls`, which a later flag may also enable.
@@ -541,6 +551,7 @@ impl Draft {
         Self {
             config,
             cluster,
+            operator: operator::parse::OperatorDraft::default(),
             store_dir,
             auth_timeout: None,
             http_host_follows: false,
@@ -594,6 +605,7 @@ impl Config {
             draft.config.file = Some(ConfigFile { path: path.clone(), digest: digest::digest(&block) });
         }
         flags::apply(&mut draft, flags)?;
+        std::mem::take(&mut draft.operator).finish(&mut draft.config, source)?;
         let places = [draft.tls_at.take(), draft.websocket_tls_at.take(), draft.cluster.tls_at.take()];
         let config = draft.finish()?;
         let of_websocket = config.websocket.as_ref().and_then(|websocket| websocket.tls.as_ref());
@@ -647,7 +659,7 @@ impl Config {
     #[must_use]
     pub fn has_global_account_only(&self) -> bool {
         let system = self.system_account();
-        self.accounts.iter().all(|account| account.name == system)
+        self.operator.is_none() && self.accounts.iter().all(|account| account.name == system)
     }
 
     /// Whether clients without credentials join the global account although there are users. Configuring only
@@ -660,7 +672,11 @@ impl Config {
     /// Checks that the options are consistent.
     pub fn validate(&self) -> Result<(), ConfigError> {
         let refuse = |message: String| Err(ConfigError::Invalid(message));
-        accounts::validate(self)?;
+        match &self.operator {
+            Some(operator) => operator::parse::validate(self, operator)?,
+            None => accounts::validate(self)?,
+        }
+        self.auth_callout.iter().try_for_each(|callout| callout.validate(self))?;
         self.leafnodes.validate(self).map_err(ConfigError::Invalid)?;
         self.levee.validate(self).map_err(ConfigError::Invalid)?;
         if self.lame_duck_grace_period >= self.lame_duck_duration {

@@ -30,31 +30,8 @@ const NO_EFFECT: &[(&str, &str)] = &[
 ];
 
 /// Known to nats-server at the top level, refused here.
-const UNSUPPORTED: &[&str] = &[
-    "account_resolver",
-    "accounts_resolver",
-    "default_sentinel",
-    "gateway",
-    "mqtt",
-    "ocsp",
-    "ocsp_cache",
-    "operator",
-    "operators",
-    "proxies",
-    "proxy_protocol",
-    "remote_syslog",
-    "resolver",
-    "resolver_pinned_accounts",
-    "resolver_preload",
-    "resolver_tls",
-    "root",
-    "roots",
-    "root_operator",
-    "root_operators",
-    "syslog",
-    "trusted",
-    "trusted_keys",
-];
+const UNSUPPORTED: &[&str] =
+    &["gateway", "mqtt", "ocsp", "ocsp_cache", "proxies", "proxy_protocol", "remote_syslog", "syslog"];
 
 /// Accepted inside `cluster` without effect.
 const CLUSTER_NO_EFFECT: &[(&str, &str)] = &[
@@ -89,7 +66,7 @@ const JETSTREAM_UNSUPPORTED: &[&str] =
 
 const LIMITS_UNSUPPORTED: &[&str] = &["max_ha_assets"];
 
-const AUTHORIZATION_UNSUPPORTED: &[&str] = &["auth_callout", "auth_hook", "proxy_required"];
+const AUTHORIZATION_UNSUPPORTED: &[&str] = &["proxy_required"];
 
 /// nats-server's floor; shorter ones would move all clients at once.
 const LAME_DUCK_MIN: Duration = Duration::from_secs(30);
@@ -129,6 +106,9 @@ fn top(draft: &mut Draft, entry: &Entry, key: &str) -> Result<(), Vec<Problem>> 
             draft.config.tls = Some(tls::read(&mut draft.config, entry)?);
             draft.tls_at = Some(entry.at.clone());
             return Ok(());
+        }
+        _ if super::operator::parse::KEYS.contains(&key) => {
+            return draft.operator.read(&mut draft.config, entry, key);
         }
         _ => {}
     }
@@ -431,6 +411,10 @@ fn authorization(draft: &mut Draft, entry: &Entry) -> Result<(), Vec<Problem>> {
         let done = match key {
             "users" => {
                 users = Some(accounts::users(&mut draft.config, entry)?);
+                return Ok(());
+            }
+            "auth_callout" | "auth_hook" => {
+                draft.config.auth_callout = Some(super::callout::read(&mut draft.config, entry)?);
                 return Ok(());
             }
             "default_permissions" | "default_permission" | "permissions" => {

@@ -101,12 +101,13 @@ fn one<T>(element: &Element, read: &ReadText<T>) -> Result<T, String> {
     }
 }
 
-fn subject(text: &str) -> Result<Filter, String> {
+/// An entry of publish permissions.
+pub(crate) fn subject(text: &str) -> Result<Filter, String> {
     Filter::parse(text).map_err(|_| format!("subject {text:?} is not a valid subject"))
 }
 
 /// `subject`, or `subject queue`.
-fn subject_and_queue(text: &str) -> Result<GroupFilter, String> {
+pub(crate) fn subject_and_queue(text: &str) -> Result<GroupFilter, String> {
     let words: Vec<&str> = text.split_whitespace().collect();
     match words[..] {
         [filter] if filter.len() == text.len() => Ok(GroupFilter { filter: subject(filter)?, queue: None }),

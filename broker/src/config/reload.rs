@@ -41,6 +41,8 @@ impl Config {
             authorization: _,
             has_authorization: _,
             accounts: _,
+            operator,
+            auth_callout: _,
             mappings: _,
             system_account,
             no_auth_user: _,
@@ -80,6 +82,9 @@ impl Config {
         require_same_text("AllowNonTLS", allow_non_tls, new.allow_non_tls)?;
         require_equal("Websocket", &without_users(websocket), &without_users(&new.websocket))?;
         require_same_text("SystemAccount", text(system_account), text(&new.system_account))?;
+        let [old_operator, new_operator] =
+            [operator, &new.operator].map(|mode| mode.as_ref().map(|mode| (&mode.trust, &mode.resolver)));
+        require_equal("TrustedOperators and AccountResolver", &old_operator, &new_operator)?;
         check_cluster_reload(cluster.as_ref(), new.cluster.as_ref())?;
         require_same_text("LeafNode listen", text(&leafnodes.listen), text(&new.leafnodes.listen))?;
         check_jetstream_reload(jetstream.as_ref(), new.jetstream.as_ref())?;
@@ -131,6 +136,7 @@ impl Config {
                 "authorization",
                 self.authorization != new.authorization || self.no_auth_user != new.no_auth_user,
             ),
+            ("auth_callout", self.auth_callout != new.auth_callout),
             ("accounts", self.accounts != new.accounts),
             ("mappings", self.mappings != new.mappings),
             ("cluster", self.cluster != new.cluster),

@@ -125,7 +125,7 @@ fn known_options_that_are_missing_here_are_refused_with_a_sentence() {
     );
     refuses(
         "authorization { auth_callout: {} }",
-        "c.conf:1:16: \"authorization.auth_callout\" is not supported yet",
+        "c.conf:1:16: auth_callout needs an `issuer` and `auth_users`",
     );
     refuses(
         "cluster { tls: {} }",
@@ -154,7 +154,7 @@ fn options_have_all_the_names_that_nats_server_has_for_them() {
     assert_eq!(load("jetstream { enable: false }", &[]).unwrap().jetstream, None);
     assert_eq!(load("storedir: /s", &["-js"]).unwrap().jetstream.unwrap().store_dir, Some("/s".into()));
     for key in ["account_resolver", "accounts_resolver"] {
-        refuses(&format!("{key}: true"), &format!("c.conf:1:0: \"{key}\" is not supported yet"));
+        refuses(&format!("{key}: MEMORY"), "an account resolver needs an `operator`");
     }
     refuses(
         "accounts { A { trace_dest: traces } }",
@@ -978,7 +978,7 @@ fn an_invalid_websocket_block_is_rejected() {
         assert!(refused.contains(expected), "{inner}: {refused}");
     };
 
-    check("jwt_cookie: j", "c.conf:1:35: \"websocket.jwt_cookie\" is not supported yet");
+    check("jwt_cookie: j", "websocket.jwt_cookie needs an `operator`");
     check("nope: 1", "c.conf:1:35: unknown field \"nope\"");
     check("allowed_origins: [example.com]", "unable to parse allowed origin \"example.com\"");
     check("headers { Upgrade: x }", "websocket: invalid header \"Upgrade\" not allowed");

@@ -45,6 +45,8 @@ pub struct WebSocket {
     pub pass_cookie: Option<String>,
     /// The cookie with the token. Default: none.
     pub token_cookie: Option<String>,
+    /// The cookie with a bearer JWT, in operator mode. Default: none.
+    pub jwt_cookie: Option<String>,
     /// Time between PINGs to an idle client. Default: as on the client port. Shorten it if proxies close idle
     /// connections.
     pub ping_interval: Option<Duration>,
@@ -67,6 +69,7 @@ impl Default for WebSocket {
             user_cookie: None,
             pass_cookie: None,
             token_cookie: None,
+            jwt_cookie: None,
             ping_interval: None,
         }
     }
@@ -103,8 +106,6 @@ impl fmt::Display for Origin {
         if self.port == usual { Ok(()) } else { write!(out, ":{}", self.port) }
     }
 }
-
-const UNSUPPORTED: &[&str] = &["jwt_cookie"];
 
 /// Response headers that the server sets itself or must not send.
 const RESERVED_HEADERS: &[&str] = &["connection", "content-length", "host", "nats-no-masking", "upgrade"];
@@ -143,10 +144,11 @@ pub(super) fn read(draft: &mut Draft, entry: &Entry) -> Result<(), Vec<Problem>>
             "user_cookie" => optional(entry).map(|cookie| websocket.user_cookie = cookie),
             "pass_cookie" => optional(entry).map(|cookie| websocket.pass_cookie = cookie),
             "token_cookie" => optional(entry).map(|cookie| websocket.token_cookie = cookie),
+            "jwt_cookie" => optional(entry).map(|cookie| websocket.jwt_cookie = cookie),
             "ping_interval" => options::duration(&mut config.warnings, entry, key).map(|interval| {
                 websocket.ping_interval = Some(interval).filter(|interval| !interval.is_zero())
             }),
-            _ => options::other(config, entry, key, &[], UNSUPPORTED, "websocket."),
+            _ => options::other(config, entry, key, &[], &[], "websocket."),
         };
         done.map_err(|problem| vec![problem])
     }))?;

@@ -1,5 +1,6 @@
 //! Frontends: the protocols by which clients reach the router. None depends on streams or Raft.
 
+pub(crate) mod callout;
 pub mod encrypted;
 mod gossip;
 pub mod leaf;

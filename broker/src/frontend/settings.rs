@@ -9,6 +9,7 @@ use levee_protocol::ids::AccountName;
 use levee_protocol::wire::ServerInfo;
 
 use crate::auth::users::{AuthConfig, Identity, Secret, User};
+use crate::auth::{CalloutAuth, OperatorAuth};
 use crate::config::connection_limits::SessionLimits;
 use crate::config::tls::Tls;
 use crate::config::{
@@ -132,6 +133,8 @@ pub fn auth(config: &Config, tls: Option<&Tls>, may: fn(ConnectionTypes) -> bool
         nkeys,
         token,
         guest,
+        operator: OperatorAuth::of(config),
+        callout: CalloutAuth::of(config),
     }
 }
 

@@ -265,11 +265,12 @@ impl Upgrades {
         let mut found = Cookies::default();
         for (name, value) in cookies.filter_map(|cookie| cookie.trim().split_once('=')) {
             let value = value.strip_prefix('"').and_then(|value| value.strip_suffix('"')).unwrap_or(value);
-            let WebSocket { user_cookie, pass_cookie, token_cookie, .. } = &self.settings;
+            let WebSocket { user_cookie, pass_cookie, token_cookie, jwt_cookie, .. } = &self.settings;
             for (known, into) in [
                 (user_cookie, &mut found.user),
                 (pass_cookie, &mut found.pass),
                 (token_cookie, &mut found.auth_token),
+                (jwt_cookie, &mut found.jwt),
             ] {
                 if known.as_deref() == Some(name) {
                     value.clone_into(into);

@@ -203,7 +203,7 @@ impl JetStream {
 
     /// Replaces the accounts. Data of accounts that lose JetStream is kept but becomes unreachable.
     pub fn change_accounts(&self, accounts: Accounts) {
-        quota::change_accounts(self, accounts.with_streams());
+        quota::change_accounts(self, accounts.quotas());
         let before = self.accounts.swap(Arc::new(accounts));
         for replica in self.replicas.all() {
             let assignment = replica.assignment();

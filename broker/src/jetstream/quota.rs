@@ -23,6 +23,7 @@ use levee_protocol::ids::{AccountName, GroupId, NodeId};
 use levee_storage::SpaceClass;
 use parking_lot::Mutex;
 
+use crate::account::QuotaScope;
 use crate::cluster::Peers;
 use crate::cluster::kinds::Forward;
 use crate::jetstream::{JetStream, advisory};
@@ -64,7 +65,22 @@ struct Bound {
     reached: AtomicBool,
 }
 
-type Allowances = BTreeMap<AccountName, Allowance>;
+type Allowances = BTreeMap<QuotaScope, Allowance>;
+
+/// The quota that a stream counts toward: its tier's, or else its account's.
+fn allowance_of<'a>(
+    all: &'a Allowances,
+    stream: &StreamAssignment,
+) -> Option<(&'a QuotaScope, &'a Allowance)> {
+    if all.is_empty() {
+        return None;
+    }
+    let mut scope = (stream.account.clone(), Some(stream.config.replica_count()));
+    all.get_key_value(&scope).or_else(|| {
+        scope.1 = None;
+        all.get_key_value(&scope)
+    })
+}
 
 /// An account's storage quotas.
 #[derive(Debug)]
@@ -157,12 +173,12 @@ impl Quota {
             usage: Mutex::default(),
             needs_full_report: Mutex::default(),
         };
-        quota.bound_accounts(accounts);
+        quota.bound_accounts(accounts.into_iter().map(|(name, limits)| ((name, None), limits)));
         quota
     }
 
     /// Replaces the account limits, keeping current usage.
-    fn bound_accounts(&self, accounts: impl IntoIterator<Item = (AccountName, AccountLimits)>) {
+    fn bound_accounts(&self, accounts: impl IntoIterator<Item = (QuotaScope, AccountLimits)>) {
         let before = self.accounts.load_full();
         let bounded =
             accounts.into_iter().filter(|(_, limits)| limits.max_storage >= 0 || limits.max_memory >= 0);
@@ -181,8 +197,10 @@ impl Quota {
         if bound.is_off() || bound.is_reached() {
             return Err(ApiError::insufficient_resources());
         }
-        match self.accounts.load().get(&stream.account) {
-            Some(allowance) => allowance.take(storage, bytes.saturating_mul(stream.config.replica_count())),
+        match allowance_of(&self.accounts.load(), stream) {
+            Some((_, allowance)) => {
+                allowance.take(storage, bytes.saturating_mul(stream.config.replica_count()))
+            }
             None => Ok(Charge::default()),
         }
     }
@@ -258,7 +276,7 @@ impl Quota {
 
     /// Records the usage of the streams `led` here, and sums each account's cluster-wide usage.
     fn record_account_usage(&self, led: &UsageByStream, landed: &Landed, meta: &MetaMachine) {
-        let mut used: BTreeMap<&AccountName, Used> = BTreeMap::new();
+        let mut used: BTreeMap<&QuotaScope, Used> = BTreeMap::new();
         let mut holdings = self.usage.lock();
         for (group, holding) in led {
             record_usage(&mut holdings, *group, *holding);
@@ -269,7 +287,9 @@ impl Quota {
                 return !meta.was_allocated(*group);
             };
             let all = holding.bytes * stream.config.replica_count() as u64;
-            used.entry(&stream.account).or_default().add(stream.config.storage, all);
+            if let Some((scope, _)) = allowance_of(&landed.accounts, stream) {
+                used.entry(scope).or_default().add(stream.config.storage, all);
+            }
             true
         });
         drop(holdings);
@@ -398,14 +418,14 @@ pub fn admit_messages<'a>(
         })
     });
     // Most accounts have no bounds, and their messages need not be counted.
-    let is_bounded = jetstream.quota().accounts.load().contains_key(&stream.account);
+    let is_bounded = allowance_of(&jetstream.quota().accounts.load(), stream).is_some();
     admit(jetstream, stream, if is_bounded { sizes.sum() } else { 0 })
 }
 
 /// Replaces the account limits and samples usage immediately.
 pub fn change_accounts(
     jetstream: &JetStream,
-    accounts: impl IntoIterator<Item = (AccountName, AccountLimits)>,
+    accounts: impl IntoIterator<Item = (QuotaScope, AccountLimits)>,
 ) {
     jetstream.quota().bound_accounts(accounts);
     sample(jetstream);
@@ -421,7 +441,7 @@ fn sample(jetstream: &JetStream) -> UsageByStream {
         let bytes = replica.bytes.load(Ordering::Acquire);
         let assignment = replica.assignment();
         here.add(assignment.config.storage, bytes);
-        if landed.accounts.contains_key(&assignment.account) {
+        if allowance_of(&landed.accounts, &assignment).is_some() {
             let leadership = *replica.group().leadership().borrow();
             if leadership.leading {
                 led.insert(replica.group_id(), StreamUsage { raft_term: leadership.raft_term, bytes });
@@ -706,7 +726,7 @@ mod tests {
         let admit = |bytes| quota.admit(&stream("A", StorageType::File, 1), bytes);
         let bound = |max_storage| {
             let limits = AccountLimits { max_storage, ..AccountLimits::default() };
-            quota.bound_accounts([(AccountName::parse("A").unwrap(), limits)]);
+            quota.bound_accounts([((AccountName::parse("A").unwrap(), None), limits)]);
         };
         look(&quota, &holds(ONE, 1, 300), &meta);
         let on_its_way = admit(600).unwrap();

@@ -4,6 +4,8 @@
 mod name;
 mod site;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use levee_protocol::time::Timestamp;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
@@ -30,6 +32,8 @@ pub struct Certificate {
     pub digest: String,
     /// SHA-256 of the SubjectPublicKeyInfo, in hexadecimal.
     pub key_digest: String,
+    /// The whole certificate.
+    pub der: Vec<u8>,
 }
 
 impl Certificate {
@@ -63,7 +67,16 @@ impl Certificate {
             not_after: Timestamp(not_after.saturating_mul(1_000_000_000)),
             digest: format!("{:x}", Sha256::digest(der)),
             key_digest: format!("{:x}", Sha256::digest(certificate.public_key().raw)),
+            der: der.to_vec(),
         })
+    }
+
+    /// The certificate as PEM.
+    #[must_use]
+    pub fn to_pem(&self) -> String {
+        // 48 bytes make a line of 64 characters.
+        let lines: String = self.der.chunks(48).map(|line| STANDARD.encode(line) + "\n").collect();
+        format!("-----BEGIN CERTIFICATE-----\n{lines}-----END CERTIFICATE-----\n")
     }
 }
 

@@ -30,7 +30,8 @@ impl Node {
 
 impl Reload<'_> {
     /// Applies the configuration and disconnects clients that are no longer authorized.
-    pub fn apply(self) {
+    pub fn apply(mut self) {
+        let _guard = self.node.account_updates.as_ref().map(|updates| updates.begin_reload(&mut self.config));
         let (node, config) = (self.node, Arc::new(self.config));
         let active = ActiveConfig { config: Arc::clone(&config), since: node.sessions.now() };
         let before = Arc::clone(&node.active_config.swap(Arc::new(active)).config);
@@ -49,7 +50,7 @@ impl Reload<'_> {
             jetstream.balancer().configure(&config);
             jetstream.scrubber().configure(&config);
         }
-        for frontend in &node.frontends {
+        for frontend in node.frontends.iter() {
             frontend.reload(&config);
         }
         if let Some(cluster) = config.cluster.as_ref().filter(|_| before.cluster != config.cluster) {

@@ -129,7 +129,7 @@ impl CloseReason {
 impl From<&Rejection> for CloseReason {
     fn from(rejection: &Rejection) -> Self {
         match rejection {
-            Rejection::Credentials | Rejection::Signature | Rejection::Other(_) => {
+            Rejection::Credentials | Rejection::Signature | Rejection::Token(_) | Rejection::Other(_) => {
                 Self::AuthenticationFailure
             }
             Rejection::UserExpired | Rejection::AccountExpired => Self::AuthenticationExpired,

@@ -11,7 +11,9 @@ use axum::extract::ws::{CloseFrame, Message, WebSocket, WebSocketUpgrade, close_
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures::SinkExt as _;
+use futures::future::BoxFuture;
 use http::header;
+use levee_broker::auth::Rejection;
 use levee_broker::runtime::tasks::{self, Stop};
 use serde_json::json;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
@@ -37,6 +39,8 @@ pub(super) struct Reader {
     reset_from: Option<u64>,
     /// Either ends the reader.
     stops: [Stop; 2],
+    /// Resolves when the JWT of its user is no longer valid.
+    revoked: BoxFuture<'static, Rejection>,
     _permit: OwnedSemaphorePermit,
 }
 
@@ -51,10 +55,11 @@ impl Reader {
         cursor: Cursor,
         reset_from: Option<u64>,
         stops: [Stop; 2],
+        revoked: BoxFuture<'static, Rejection>,
         permit: OwnedSemaphorePermit,
     ) -> Self {
         metrics::open_streams().increment(1.0);
-        Self { cursor, reset_from, stops, _permit: permit }
+        Self { cursor, reset_from, stops, revoked, _permit: permit }
     }
 
     /// The next items, or none when it is time for a keep-alive. The error says why the reader ends. Cancel safe.
@@ -66,6 +71,7 @@ impl Reader {
             biased;
             () = self.stops[0].stopped() => Err("the server is stopping".to_owned()),
             () = self.stops[1].stopped() => Err("users or permissions have changed".to_owned()),
+            rejection = &mut self.revoked => Err(rejection.to_string()),
             items = tokio::time::timeout(KEEP_ALIVE, self.cursor.next()) => items.unwrap_or_else(|_| Ok(Vec::new())),
         }
     }

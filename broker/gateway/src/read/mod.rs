@@ -112,9 +112,12 @@ async fn follow(
         Some(id) => (id + 1, None),
         None => (source.resolve(start).await?, None),
     };
+    let stops = [gateway.closing.clone(), settings.revoked.clone()];
+    let user = Arc::clone(&client);
+    let revoked = Box::pin(async move { settings.access.revoked(&user).await });
     let cursor = Cursor::new(Arc::clone(&gateway), source, Selection { client, bus, subjects, cesql }, next);
     let connection = head.extensions.get::<Arc<Connection>>().cloned();
-    let reader = Reader::new(cursor, reset_from, [gateway.closing.clone(), settings.revoked.clone()], permit);
+    let reader = Reader::new(cursor, reset_from, stops, revoked, permit);
     if !head.headers.contains_key(header::UPGRADE)
         || head.headers.get(header::UPGRADE).is_some_and(|to| to == "h2c")
     {

@@ -61,6 +61,7 @@ impl Links {
         }
         let exists = |name: &AccountName| {
             *name == AccountName::global()
+                || config.operator.is_some()
                 || *name == config.system_account()
                 || config.accounts.iter().any(|account| account.name == *name)
         };

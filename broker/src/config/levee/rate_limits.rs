@@ -31,6 +31,10 @@ pub struct RateLimit {
 impl RateLimit {
     /// Checks that the account or user exists, so that a typo does not leave it unlimited.
     pub(super) fn validate(&self, config: &Config) -> Result<(), String> {
+        if config.operator.is_some() {
+            // Accounts and users arrive at run time.
+            return Ok(());
+        }
         let has_account = |name: &&AccountName| {
             **name == AccountName::global() || config.accounts.iter().any(|account| account.name == **name)
         };
@@ -38,7 +42,10 @@ impl RateLimit {
             return Err(format!("levee.rate_limits: the account \"{account}\" is not in `accounts`"));
         }
         match &self.user {
-            Some(user) if !config.logins().any(|(login, _)| login.user == *user) => {
+            Some(user)
+                if config.auth_callout.is_none()
+                    && !config.logins().any(|(login, _)| login.user == *user) =>
+            {
                 Err(format!("levee.rate_limits: there is no user {user:?}"))
             }
             _ => Ok(()),

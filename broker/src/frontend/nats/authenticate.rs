@@ -29,6 +29,15 @@ pub(super) async fn identify(
 ) -> Result<Identity, Rejection> {
     let authenticator = &listener.authenticator;
     let given = credentials(options, handle);
+    if authenticator.config().is_external() {
+        // Boxed, because it would enlarge every session's future.
+        return without_pings(
+            listener,
+            handle,
+            Box::pin(authenticator.authenticate(given, handle.certificate())),
+        )
+        .await;
+    }
     let given = authenticator.with_cert_user(given, handle.certificate()).ok_or(Rejection::Credentials)?;
     if let QuickCheck::Decided(outcome) = authenticator.check_quickly(given) {
         return outcome;
@@ -39,20 +48,31 @@ pub(super) async fn identify(
     {
         return Ok(identity);
     }
-    // A client that awaits the response to its CONNECT would mistake a PING for it.
-    handle.liveness.next_ping.store(u64::MAX, Ordering::Relaxed);
     let timeout = if is_admitted { listener.auth_timeout } else { Duration::MAX };
-    let Ok(permit) = tokio::time::timeout(timeout, authenticator.hashing_permit()).await else {
-        // The secret may be right, and a client that receives a violation may not reconnect.
-        handle.outbound.end(CloseReason::AuthenticationTimeout, &[]);
-        return Err(Rejection::Credentials);
+    let check = async {
+        let Ok(permit) = tokio::time::timeout(timeout, authenticator.hashing_permit()).await else {
+            // The secret may be right, and a client that receives a violation may not reconnect.
+            handle.outbound.end(CloseReason::AuthenticationTimeout, &[]);
+            return None;
+        };
+        if handle.outbound.ended().is_some() {
+            return None;
+        }
+        authenticator.check_hash(given, permit).await
     };
-    if handle.outbound.ended().is_some() {
-        return Err(Rejection::Credentials);
-    }
-    let identity = authenticator.check_hash(given, permit).await;
+    without_pings(listener, handle, check).await.ok_or(Rejection::Credentials)
+}
+
+/// Awaits a slow check. A client that awaits the response to its CONNECT would mistake a PING for it.
+async fn without_pings<T>(
+    listener: &ListenerConfig,
+    handle: &SessionHandle,
+    check: impl Future<Output = T>,
+) -> T {
+    handle.liveness.next_ping.store(u64::MAX, Ordering::Relaxed);
+    let outcome = check.await;
     handle.liveness.next_ping.store(clock::ticks() + until_first_ping(listener), Ordering::Relaxed);
-    identity.ok_or(Rejection::Credentials)
+    outcome
 }
 
 fn credentials<'a>(options: &'a ConnectOptions, handle: &'a SessionHandle) -> Credentials<'a> {

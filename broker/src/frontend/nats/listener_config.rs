@@ -89,6 +89,7 @@ pub(crate) struct Cookies {
     pub(crate) user: String,
     pub(crate) pass: String,
     pub(crate) auth_token: String,
+    pub(crate) jwt: String,
 }
 
 impl Cookies {
@@ -98,6 +99,7 @@ impl Cookies {
             user: or(given.user, &self.user),
             password: or(given.password, &self.pass),
             token: or(given.token, &self.auth_token),
+            jwt: or(given.jwt, &self.jwt),
             ..given
         }
     }
@@ -110,7 +112,7 @@ mod tests {
 
     #[test]
     fn a_cookie_applies_where_connect_has_no_value() {
-        let cookies = Cookies { user: "ann".into(), pass: "kept".into(), auth_token: String::new() };
+        let cookies = Cookies { user: "ann".into(), pass: "kept".into(), ..Cookies::default() };
         let given = Credentials { password: "given", ..Credentials::default() };
         let complete = |cookies: &Cookies| {
             let Credentials { user, password, token, .. } = cookies.complete(given);

@@ -139,8 +139,7 @@ impl Ending {
     }
 
     fn account_full() -> Self {
-        let error = "maximum account active connections exceeded";
-        Self::with(CloseReason::MaximumAccountConnectionsExceeded, error)
+        Self::with(CloseReason::MaximumAccountConnectionsExceeded, ACCOUNT_FULL)
     }
 
     fn silently(reason: CloseReason) -> Self {
@@ -453,6 +452,7 @@ async fn wait_for_capacity(client: &SessionHandle, mut room: BoxFuture<'static, 
     }
 }
 
+const ACCOUNT_FULL: &str = "maximum account active connections exceeded";
 const READ_MIN: usize = 4 << 10;
 const READ_MAX: usize = 256 << 10;
 /// That many small reads in a row halve the buffer.

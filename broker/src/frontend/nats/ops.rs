@@ -331,8 +331,15 @@ impl Session {
 
     /// Fails if the account is at its connection limit.
     fn become_user(&mut self, identity: Identity) -> Result<(), Ending> {
+        self.permit = None;
+        let Ok(place) = self.sessions.quota().take(&identity.account) else {
+            let (label, account) = (self.handle.label(), &identity.account);
+            tracing::warn!("{label} - maximum connections of account {account} exceeded");
+            return Err(Ending::account_full());
+        };
+        self.permit = place;
         let permissions = identity.permissions.clone();
-        self.join_account(identity)?;
+        self.join_account(identity);
         self.set_permissions(permissions);
         Ok(())
     }
@@ -345,15 +352,8 @@ impl Session {
         self.publisher.set_guard(guard);
     }
 
-    /// Acquires a permit in the account, applies its limits and publishes the client's identity.
-    pub(super) fn join_account(&mut self, identity: Identity) -> Result<(), Ending> {
-        self.permit = None;
-        let Ok(place) = self.sessions.quota().take(&identity.account) else {
-            let (label, account) = (self.handle.label(), &identity.account);
-            tracing::warn!("{label} - maximum connections of account {account} exceeded");
-            return Err(Ending::account_full());
-        };
-        self.permit = place;
+    /// Applies the limits of the user and its account, and publishes the client's identity.
+    pub(super) fn join_account(&mut self, identity: Identity) {
         self.throttle = self.sessions.rate_limits().of(&identity.account, &identity.user);
         self.throttle_slice = self.throttle.slice();
         let limits = self.limits.of(&identity.account).within(identity.limits);
@@ -376,7 +376,6 @@ impl Session {
         self.client = Arc::clone(&client);
         self.handle.subscriber.set_client(client);
         self.publisher.account = Some(self.sessions.router().account(&identity.account));
-        Ok(())
     }
 
     pub(super) fn drop_subscriptions(&mut self) {

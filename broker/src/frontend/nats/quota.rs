@@ -74,6 +74,24 @@ impl ConnectionQuota {
         }
     }
 
+    /// A permit for a client that stays connected across a change of limits, even if the account is over its limit.
+    pub(crate) fn renew(&self, account: &AccountName) -> Option<ConnectionPermit> {
+        let room = self.accounts.read().get(account).cloned()?;
+        room.taken.fetch_add(1, Ordering::Relaxed);
+        Some(ConnectionPermit(room))
+    }
+
+    /// How many of an account's `local` connections must close. Each node keeps a share of the limit in proportion to its
+    /// connections, or together they would close too many.
+    pub(crate) fn excess(&self, account: &AccountName, local: usize) -> usize {
+        let Some(max) = self.accounts.read().get(account).map(|room| room.max.load(Ordering::Relaxed)) else {
+            return 0;
+        };
+        let elsewhere: u64 = self.elsewhere.lock().values().filter_map(|there| there.get(account)).sum();
+        let kept = (local as u64).saturating_mul(max) / (local as u64 + elsewhere).max(1);
+        local.saturating_sub(usize::try_from(kept).unwrap_or(usize::MAX))
+    }
+
     /// How many are connected to this node.
     #[must_use]
     pub fn here(&self) -> Connected {

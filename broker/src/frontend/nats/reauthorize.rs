@@ -1,4 +1,4 @@
-//! Reauthorizes a connected client after a configuration reload. It stays, with the new permissions and
+//! Reauthorizes a connected client after a reload or a change of account JWTs. It stays, with the new permissions and
 //! limits, if its credentials still admit it to the same account. Otherwise it is disconnected, as on
 //! nats-server.
 
@@ -40,7 +40,11 @@ impl Session {
             self.listener = listener;
             return Ok(());
         }
-        let identity = if self.connected {
+        let rechecked =
+            self.handle.identity.load().as_ref().and_then(|before| listener.authenticator.recheck(before));
+        let identity = if let Some(outcome) = rechecked {
+            Ok(outcome.map_err(|rejection| self.revoke(&rejection))?)
+        } else if self.connected {
             let known = PreviousAuth { before: &self.listener, user: &self.client.user };
             authenticate::identify(&listener, Some(known), &self.options, &self.handle).await
         } else {
@@ -51,9 +55,19 @@ impl Session {
         if identity.account != self.client.account {
             return Err(Ending::silently(CloseReason::ClientClosed));
         }
-        self.update_identity(identity)?;
+        self.update_identity(identity);
         self.publisher.stage.flush_own();
         Ok(())
+    }
+
+    /// Closes a client whose JWT is no longer valid.
+    fn revoke(&self, rejection: &Rejection) -> Ending {
+        tracing::warn!(
+            "{} - closing the connection of user {:?}: {rejection}",
+            self.handle.label(),
+            self.client.user
+        );
+        Ending { reason: rejection.into(), error: rejection.error_text() }
     }
 
     /// Closes a client that failed reauthorization. A removed user gets no error until it reconnects.
@@ -66,13 +80,13 @@ impl Session {
         }
     }
 
-    fn update_identity(&mut self, identity: Identity) -> Result<(), Ending> {
+    fn update_identity(&mut self, identity: Identity) {
+        self.permit = self.sessions.quota().renew(&identity.account);
         let permissions = identity.permissions.clone();
-        self.join_account(identity)?;
+        self.join_account(identity);
         if self.publisher.guard().map(|guard| guard.permissions()) != permissions.as_deref() {
             self.apply_permissions(permissions);
         }
-        Ok(())
     }
 
     /// Applies changed permissions: removes subscriptions that are now denied, and filters deliveries to the

@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use crate::auth::hashing::Hashing;
 use crate::auth::rate_limits::RateLimits;
 use crate::auth::users::AuthConfig;
-use crate::auth::{Authenticator, nkey};
+use crate::auth::{Authenticator, ExternalAuth, nkey};
 use crate::cluster::Peers;
 use crate::config::connection_limits::SessionLimits;
 use crate::frontend::nats::listener_config::ListenerConfig;
@@ -44,6 +44,7 @@ pub struct Sessions {
     rate_limits: RateLimits,
     domain_prefix: Option<Box<[u8]>>,
     hashing: Arc<Hashing>,
+    external_auth: Arc<ExternalAuth>,
     info: RwLock<ServerInfo>,
     other_urls: RwLock<Vec<String>>,
     other_websocket_urls: RwLock<Vec<String>>,
@@ -102,7 +103,8 @@ impl Sessions {
         let quota = ConnectionQuota::new(limits.connection_quotas());
         info.auth_required = auth.advertises_auth_required();
         let hashing = Hashing::new(hashing_max());
-        let authenticator = Authenticator::new(auth, Arc::clone(&hashing));
+        let external_auth = ExternalAuth::new(clock.clone());
+        let authenticator = Authenticator::new(auth, Arc::clone(&hashing), Arc::clone(&external_auth));
         let listener = ListenerConfig::new(authenticator, limits.auth_timeout, limits.ping_interval);
         let rate_limits = RateLimits::default();
         rate_limits.configure(&limits.rates);
@@ -116,6 +118,7 @@ impl Sessions {
                 .then(|| format!("$JS.{}.API.", info.domain).into_bytes().into()),
             listener: ArcSwap::from_pointee(listener),
             hashing,
+            external_auth,
             info: RwLock::new(info),
             other_urls: RwLock::new(Vec::new()),
             other_websocket_urls: RwLock::new(Vec::new()),
@@ -409,6 +412,7 @@ impl Sessions {
             self.change_info(|info| (info.max_payload, info.auth_required) = (max_payload, auth_required));
         }
         let mut handles = self.handles();
+        self.close_over_quota(&handles);
         for handle in &handles {
             handle.reload_signal.signal();
         }
@@ -424,10 +428,34 @@ impl Sessions {
         }
     }
 
+    /// Closes the newest connections of each account that is over its quota.
+    fn close_over_quota(&self, handles: &[Arc<SessionHandle>]) {
+        let mut by_account = BTreeMap::<AccountName, Vec<&SessionHandle>>::new();
+        for handle in handles.iter().filter(|handle| handle.outbound.ended().is_none()) {
+            if let Some(identity) = &*handle.identity.load() {
+                by_account.entry(identity.account.clone()).or_default().push(handle);
+            }
+        }
+        for (account, mut clients) in by_account {
+            let excess = self.quota.excess(&account, clients.len());
+            clients.sort_unstable_by_key(|handle| Reverse(handle.cid));
+            for handle in clients.into_iter().take(excess) {
+                tracing::warn!("{} - maximum connections of account {account} exceeded", handle.label());
+                close_with(handle, CloseReason::MaximumAccountConnectionsExceeded, super::ACCOUNT_FULL);
+            }
+        }
+    }
+
     /// An authenticator for another port. All ports share the capacity for checking hashes.
     #[must_use]
     pub fn authenticator(&self, auth: AuthConfig) -> Authenticator {
-        Authenticator::new(auth, Arc::clone(&self.hashing))
+        Authenticator::new(auth, Arc::clone(&self.hashing), Arc::clone(&self.external_auth))
+    }
+
+    /// The account JWTs and the callout client, which all ports share.
+    #[must_use]
+    pub fn external_auth(&self) -> &ExternalAuth {
+        &self.external_auth
     }
 
     /// The limits in force.

@@ -164,5 +164,11 @@ pub(crate) async fn wait_until(what: &str, mut is: impl FnMut() -> bool) {
 
 /// Accepts every client.
 pub(crate) fn open_authenticator() -> crate::auth::Authenticator {
-    crate::auth::Authenticator::new(AuthConfig::default(), crate::auth::hashing::Hashing::new(1))
+    authenticator(AuthConfig::default())
+}
+
+/// An authenticator that shares nothing with other ports.
+pub(crate) fn authenticator(config: AuthConfig) -> crate::auth::Authenticator {
+    let external = crate::auth::ExternalAuth::new(Clock::system());
+    crate::auth::Authenticator::new(config, crate::auth::hashing::Hashing::new(1), external)
 }

@@ -5,8 +5,10 @@ use std::sync::{Arc, Weak};
 use futures::future::{BoxFuture, FutureExt};
 use levee_broker_core::permission::Grant;
 use levee_protocol::ids::AccountName;
+use levee_protocol::time::Timestamp;
 use serde_json::{Value, json};
 
+use crate::auth::Identity;
 use crate::frontend::nats::Sessions;
 use crate::router::{ClientInfo, Inbound, Resolved, Router, Services, Sink};
 use crate::runtime::tasks;
@@ -40,7 +42,11 @@ impl Sink for Responder {
         // The server's own publishes have no user.
         from.remote?;
         let sessions = self.0.upgrade()?;
-        let response = json!({ "server": sessions.server_summary(), "data": describe(from) }).to_string();
+        let mut data = describe(from);
+        if let Some(identity) = sessions.handle(from.cid).and_then(|handle| handle.identity.load_full()) {
+            describe_jwt(&mut data, &identity, sessions.now());
+        }
+        let response = json!({ "server": sessions.server_summary(), "data": data }).to_string();
         let (router, account, count) =
             (Arc::clone(sessions.router()), from.account.clone(), batch.items.len());
         let respond = move |at: usize| respond(&router, &account, batch.reply(&batch.items[at]), &response);
@@ -70,6 +76,17 @@ fn describe(client: &ClientInfo) -> Value {
         user["permissions"] = describe_grant(permissions.grant());
     }
     user
+}
+
+fn describe_jwt(user: &mut Value, identity: &Identity, now: Timestamp) {
+    let Some(issued) = &identity.issued else { return };
+    if let Some(account) = &issued.account {
+        user["account_name"] = account.token.name.as_str().into();
+        user["user_name"] = issued.user.name.as_str().into();
+    }
+    if let Some(expiry) = identity.expires {
+        user["expires"] = expiry.at.since(now).0.into();
+    }
 }
 
 fn describe_grant(grant: &Grant) -> Value {

@@ -3,6 +3,7 @@
 //! Clients request it before anything else, so it waits for no election: a leaderless stream's usage comes
 //! from the local replica, if any. There may be thousands of streams, so only the needed fields are read.
 
+use levee_protocol::api::account_info::AccountTier;
 use levee_protocol::api::{AccountInfo, ApiStats, StorageType, StreamState, level};
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::ids::GroupId;
@@ -39,8 +40,23 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
         api: ApiStats { level: level::API_LEVEL, total, errors, ..ApiStats::default() },
         ..AccountInfo::default()
     };
+    if let Some(tiers) = cx.jetstream.accounts().tiers(cx.account) {
+        let tier = |limits| AccountTier { limits, ..AccountTier::default() };
+        account.tiers.extend(tiers.iter().map(|(replicas, limits)| (format!("R{replicas}"), tier(*limits))));
+    }
     for Counted { group, storage, replicas, reserved } in streams {
         let held = sizes.remove(&group).or_else(|| local_state(cx, group)).unwrap_or_default();
+        if let Some(tier) = account.tiers.get_mut(&format!("R{replicas}")) {
+            let (used, reservations) = match storage {
+                StorageType::File => (&mut tier.storage, &mut tier.reserved_storage),
+                StorageType::Memory => (&mut tier.memory, &mut tier.reserved_memory),
+            };
+            *used += held.bytes * replicas;
+            // Like a tier's limits, its reservations count one replica.
+            *reservations += reserved / replicas;
+            tier.streams += 1;
+            tier.consumers += held.consumer_count;
+        }
         account.streams += 1;
         account.consumers += held.consumer_count;
         match storage {

@@ -44,7 +44,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
         led.replica.read(|machine, _| machine.config().cloned()).ok_or_else(ApiError::not_available)?;
     let adjust = Adjust::from_pedantic(request.pedantic);
     let inactive_threshold = config.inactive_threshold;
-    let limits = cx.limits();
+    let limits = cx.limits(stream.replica_count());
     config.apply_defaults_and_validate(&stream, &limits, adjust)?;
     led.replica.read(|machine, _| {
         let existing = machine.consumer(&name).map(|ledger| ledger.config());

@@ -34,10 +34,11 @@ impl Context<'_> {
         self.jetstream.accounts().limits(self.account).unwrap_or_default()
     }
 
-    /// This node's limits for the account's streams and consumers.
+    /// This node's limits for the account's streams with this replica count, and for their consumers.
     #[must_use]
-    pub fn limits(&self) -> ServerLimits {
-        self.account_limits().within(&self.jetstream.identity().limits)
+    pub fn limits(&self, replicas: usize) -> ServerLimits {
+        let own = self.jetstream.accounts().stream_limits(self.account, replicas).unwrap_or_default();
+        own.within(&self.jetstream.identity().limits)
     }
 
     /// The stream name in the request. An invalid name is reported as not found.

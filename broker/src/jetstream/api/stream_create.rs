@@ -43,7 +43,7 @@ pub(super) fn checked_config(
     let origins = config.mirror.iter().chain(&config.sources);
     let transformed = origins.flat_map(|origin| &origin.subject_transforms).map(|transform| &transform.src);
     check_wildcards(config.subjects.iter().chain(transformed))?;
-    let limits = cx.limits();
+    let limits = cx.limits(config.replica_count());
     match cx.request.endpoint {
         Endpoint::StreamUpdate => stream_check::validate_update(&mut config, &limits, adjust)?,
         // A sealed stream is never created as such, but it may have been when it was archived.
@@ -54,7 +54,7 @@ pub(super) fn checked_config(
     if cx.request.endpoint != Endpoint::StreamRestore {
         LeaderTags::check(&config)?;
     }
-    cx.account_limits().check_stream(&config)?;
+    super::tiers::limits(cx, &config)?.check_stream(&config)?;
     cx.jetstream.meta().read(|machine| machine.check_wildcards(cx.account, &config))?;
     check_origins(cx, &mut config)?;
     super::site::check_config(cx, &mut config)?;
@@ -187,12 +187,13 @@ pub(super) async fn propose(
     if is_full && !cx.jetstream.identity().has_cluster_name() {
         return Err(config.storage.exceeded());
     }
+    let limits = super::tiers::meta_limits(cx, &config)?;
     let command = MetaCommand::CreateStream {
         now: cx.jetstream.clock().now(),
         account: cx.account.clone(),
         config: Box::new(config),
         alive,
-        limits: cx.account_limits(),
+        limits,
         restoring,
     };
     match cx.jetstream.meta().propose(&command).await {

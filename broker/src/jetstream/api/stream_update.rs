@@ -23,12 +23,13 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
         if reserves_more(cx, &config) { stream_create::check_reservation(cx, &config).await? } else { None };
     let leader = current(cx, &config, |current| current.group)
         .and_then(|group| cx.jetstream.directory().ready_leader(group));
+    let limits = super::tiers::meta_limits(cx, &config)?;
     let command = MetaCommand::UpdateStream {
         now: cx.jetstream.clock().now(),
         account: cx.account.clone(),
         config: Box::new(config),
         alive: cx.jetstream.nodes().reachable(),
-        limits: cx.account_limits(),
+        limits,
         leader,
     };
     let decided = cx.jetstream.meta().propose(&command).await;

@@ -36,6 +36,13 @@ pub(super) fn document(source: &dyn MonitoringSource, parameters: &Parameters) -
     if account == accounts.system() {
         detail["is_system"] = json!(true);
     }
+    let configured = server.config.accounts.iter().find(|known| known.name == *account);
+    if let Some(jwt) = configured.and_then(|account| account.jwt.as_ref()) {
+        detail["jwt"] = json!(jwt.encoded);
+        detail["issuer_key"] = json!(jwt.token.issuer);
+        detail["name_tag"] = json!(jwt.token.name);
+        detail["expired"] = json!(jwt.token.has_expired(server.now));
+    }
     super::sharing::describe(&mut detail, &server.config, account);
     document["account_detail"] = detail;
     Ok(document)

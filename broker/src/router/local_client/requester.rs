@@ -78,7 +78,12 @@ impl Requester {
     /// Starts a client for this user.
     #[must_use]
     pub fn start(router: &Arc<Router>, user: LocalUser) -> Self {
-        let inbox = format!("_INBOX.{}.", nuid::generate(22)).into_bytes();
+        Self::with_inbox(router, user, "_INBOX")
+    }
+
+    /// Like [`Self::start`], with reply subjects under `prefix`.
+    pub(crate) fn with_inbox(router: &Arc<Router>, user: LocalUser, prefix: &str) -> Self {
+        let inbox = format!("{prefix}.{}.", nuid::generate(22)).into_bytes();
         let mut client = LocalClient::connect(router, user, PENDING_BYTES_MAX);
         client.listen(&[&inbox[..], b"*"].concat());
         let (queue, queued) = mpsc::channel(QUEUED_MAX);

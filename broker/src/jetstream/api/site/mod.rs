@@ -100,12 +100,13 @@ async fn change_role(
     if config == current.config && change == (RoleChange::InPlace { keeps_seed: true }) {
         return Ok(());
     }
+    let limits = super::tiers::meta_limits(cx, &config)?;
     let command = MetaCommand::ChangeRole {
         now: cx.jetstream.clock().now(),
         account: cx.account.clone(),
         config: Box::new(config),
         revision: current.revision,
-        limits: cx.account_limits(),
+        limits,
         change,
     };
     let assignment = match cx.jetstream.meta().propose(&command).await {

@@ -1,0 +1,83 @@
+//! The files of a full resolver, in nats-server's layout: `<key>.jwt`, or `<key>.jwt.deleted`. A file's modification time
+//! is the time at which its change was accepted.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
+
+use levee_protocol::ids::AccountName;
+
+use super::store::Entry;
+use crate::config::operator::Trust;
+use crate::runtime::nuid;
+
+const LIVE: &str = ".jwt";
+const DELETED: &str = ".jwt.deleted";
+
+pub(super) struct Directory(PathBuf);
+
+impl Directory {
+    pub(super) fn open(path: &Path) -> Result<Self, String> {
+        fs::create_dir_all(path).map_err(|error| format!("can not create {}: {error}", path.display()))?;
+        Ok(Self(path.to_owned()))
+    }
+
+    /// Reads all accounts. A file that is not a trusted JWT is logged and left in place.
+    pub(super) fn load(&self, trust: &Trust) -> Result<BTreeMap<AccountName, Entry>, String> {
+        let unreadable = |error: io::Error| format!("can not read {}: {error}", self.0.display());
+        let mut entries = BTreeMap::<AccountName, Entry>::new();
+        for file in fs::read_dir(&self.0).map_err(unreadable)? {
+            let path = file.map_err(unreadable)?.path();
+            let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+            let Some(key) = name.strip_suffix(LIVE).or_else(|| name.strip_suffix(DELETED)) else { continue };
+            match read(&path, key, trust) {
+                // A crash may have left both files of an account.
+                Ok(entry)
+                    if entries
+                        .get(&entry.token().key)
+                        .is_some_and(|known| known.accepted_at > entry.accepted_at) => {}
+                Ok(entry) => {
+                    entries.insert(
+                        entry.token().key.clone(),
+                        Entry { is_deleted: name.ends_with(DELETED), ..entry },
+                    );
+                }
+                Err(error) => tracing::warn!("ignoring {}: {error}", path.display()),
+            }
+        }
+        Ok(entries)
+    }
+
+    /// Replaces an account's file atomically and durably.
+    pub(super) fn write(&self, entry: &Entry) -> io::Result<()> {
+        let path = |suffix: &str| self.0.join(format!("{}{suffix}", entry.token().key));
+        let (own, other) = if entry.is_deleted { (DELETED, LIVE) } else { (LIVE, DELETED) };
+        let temporary = path(&format!(".{}.tmp", nuid::generate(8)));
+        let written = File::create(&temporary).and_then(|mut file| {
+            file.write_all(entry.token().encoded.as_bytes())?;
+            file.set_modified(UNIX_EPOCH + Duration::from_nanos(entry.accepted_at.try_into().unwrap_or(0)))?;
+            file.sync_all()?;
+            fs::rename(&temporary, path(own))
+        });
+        if written.is_err() {
+            let _ = fs::remove_file(&temporary);
+        }
+        written?;
+        match fs::remove_file(path(other)) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            Ok(()) | Err(_) => File::open(&self.0)?.sync_all(),
+        }
+    }
+}
+
+fn read(path: &Path, key: &str, trust: &Trust) -> Result<Entry, Box<dyn std::error::Error>> {
+    let token = trust.verify(fs::read_to_string(path)?.trim())?;
+    if token.key.as_str() != key {
+        return Err(format!("it holds the JWT of {}", token.key).into());
+    }
+    let modified = fs::metadata(path)?.modified()?.duration_since(UNIX_EPOCH).unwrap_or_default();
+    Ok(Entry::new(Arc::new(token), modified.as_nanos().try_into()?))
+}
