@@ -1,4 +1,12 @@
 //! Authentication by NKeys, JWTs and auth callout.
 
+mod bearer;
+mod callout;
+mod cli;
+mod issuer;
 mod login;
 mod nkey;
+mod resolver;
+mod sharing;
+mod tiers;
+mod users;

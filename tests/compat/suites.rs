@@ -21,7 +21,9 @@ const PROGRAMS: &[(&str, usize)] = &[
     ("client_tests", 62),
     ("jetstream_api_timeout_tests", 14),
     ("jetstream_tests", 105),
+    ("jwt_tests", 3),
     ("kv_tests", 34),
+    ("nkey_tests", 3),
     ("object_store", 18),
     ("pinned_client_test", 20),
     ("pull_exceeded_max_request_test", 9),
@@ -33,10 +35,7 @@ const PROGRAMS: &[(&str, usize)] = &[
 ];
 
 /// Names or name prefixes of tests that do not pass, with the reasons.
-const NOT_CLAIMED: &[(&str, &str)] = &[
-    ("client_tests client::custom_auth_callback_jwt", "JWT is not supported"),
-    ("client_tests client::multiple_auth_methods", "JWT is not supported"),
-];
+const NOT_CLAIMED: &[(&str, &str)] = &[];
 
 /// Arguments of each test program. The skipped tests connect to a server on the Internet, not to the one
 /// under test.
