@@ -268,6 +268,8 @@ impl Session {
             self.sessions.router().invalidate_routes();
         }
         self.publisher.clear_routes();
+        // The user may have been revoked while its login was checked.
+        self.may_have_reload = true;
         self.sessions.announce_connect(&self.handle);
         self.ok();
         self.publisher.stage.flush_own();
