@@ -56,6 +56,7 @@ struct Arguments {
     command: Option<Command>,
 }
 
+// A doc comment on a variant replaces that of its type, including the paragraphs that `--help` and the man page show.
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Run one node. Takes nats-server's flags: see `levee serve --help`.
@@ -64,14 +65,10 @@ enum Command {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true, hide = true)]
         flags: Vec<String>,
     },
-    /// Test a configuration, its ports, the file limit, the clock and the disk before the first start.
     Check(Box<check::Check>),
-    /// Show the health of a cluster: unhealthy streams, servers and leaders.
     Status(Box<status::Status>),
-    /// Drain a server of its replicas, or remove it from the cluster.
     #[command(subcommand)]
     Server(Box<server::Server>),
-    /// Write a diagnostics bundle with secrets masked.
     Support(Box<support::Support>),
     /// Create or update streams, consumers, buckets, buses, triggers, event types and hooks from a file.
     Apply(Box<apply::Apply>),
@@ -81,30 +78,23 @@ enum Command {
     Certs(Box<certs::Certs>),
     /// Run three nodes, or two linked sites, on this machine, their logs side by side, until Ctrl-C.
     Dev(dev::Dev),
-    /// Move replicas onto new or emptier servers.
     Rebalance(Box<rebalance::Rebalance>),
     /// Copy an account from a running nats-server, follow it, and cut over.
     Migrate(Box<migrate::Migrate>),
-    /// Continue with the surviving servers after a quorum is lost for good.
     Recover(Box<recover::Recover>),
     /// Publish dead letters back to the subjects they came from.
     Redrive(Box<redrive::Redrive>),
-    /// Verify the stored data of all servers, compare replicas, and repair what is corrupt.
     Scrub(Box<scrub::Scrub>),
     /// Replicate streams between sites and fail over: status, protect, switchover, promote, rejoin.
     #[command(subcommand)]
     Site(Box<site::Site>),
-    /// Remove the corrupt messages of a stream of which no replica has a good copy.
     Skip(Box<skip::Skip>),
     /// Read the store of a stopped server, even a damaged one, without changing it: inspect, verify, export.
     #[command(subcommand)]
     Store(Box<store::Store>),
-    /// Upgrade a cluster one server at a time: show its status, or finalize it.
     #[command(subcommand)]
     Upgrade(Box<upgrade::Upgrade>),
-    /// Print a shell's completion script.
     Completions(manual::Completions),
-    /// Write a man page for each command.
     ManPages(manual::ManPages),
 }
 

@@ -15,9 +15,10 @@ use crate::api::Api;
 use crate::connection::Connection;
 use crate::progress::{self, Visibility};
 
-/// Move replicas onto new or emptier servers. With accounts configured, connect as a user of the system account.
+/// Move replicas onto new or emptier servers.
 ///
 /// It is safe to interrupt: moves that have started finish by themselves, and another run continues from there.
+/// With accounts configured, connect as a user of the system account.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Rebalance {
     /// Show the plan and change nothing.

@@ -18,11 +18,11 @@ use crate::table::{print, printable};
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const RUN_AGAIN: &str = "the recovery is not complete; run the command again";
 
-/// Continue with the surviving servers after a quorum is lost for good. With accounts configured, connect as a user of the
-/// system account.
+/// Continue with the surviving servers after a quorum is lost for good.
 ///
 /// Start every server that still works, and connect to one of them. All others are removed from the cluster and can never
 /// return. If the recovery is interrupted, run the command again.
+/// With accounts configured, connect as a user of the system account.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Recover {
     /// Show what would be lost, and change nothing.

@@ -15,11 +15,10 @@ use crate::connection::Connection;
 use crate::progress::Visibility;
 use crate::table;
 
-/// Verify the stored data of all servers now, and compare the replicas of each stream. Corruption is repaired where a good
-/// copy exists. With accounts configured, connect as a user of the system account.
+/// Verify the stored data of all servers, compare replicas, and repair what is corrupt.
 ///
 /// The pass runs on the servers, at their `levee.scrub.rate`. It continues if this command is interrupted, and another run
-/// follows it again.
+/// follows it again. With accounts configured, connect as a user of the system account.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Exit status: 0 no corruption, 1 the command failed, 2 wrong usage, 3 corruption was found and \

@@ -22,7 +22,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long the command waits for a meta leader, or for an offline server that a move needs. Long enough for a restart.
 const OUTAGE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Drain or remove a server. With accounts configured, connect as a user of the system account.
+/// Drain a server of its replicas, or remove it from the cluster.
+///
+/// With accounts configured, connect as a user of the system account.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Server {
     /// Move a server's replicas to other servers. It stays in the cluster.
@@ -122,10 +124,7 @@ impl Target {
         }
         let question = format!("Remove {name}? It can never rejoin with its store directory.");
         self.change(&api, Endpoint::ServerRemove, &question).await?;
-        self.finish(
-            &outcome,
-            &format!("Removed {name}. Start a replacement with an empty store directory.\n"),
-        )
+        self.finish(&outcome, &format!("Removed {name}. A replacement needs an empty store directory.\n"))
     }
 
     async fn load(&self, api: &Api) -> anyhow::Result<ServerLoad> {

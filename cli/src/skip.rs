@@ -11,8 +11,9 @@ use crate::api::{Api, explain_unavailable};
 use crate::connection::Connection;
 use crate::progress::confirm;
 
-/// Remove the corrupt messages of a stream of which no replica has a good copy, so that consumers go on. Shows
-/// them and asks first. Intact messages are never removed.
+/// Remove the corrupt messages of a stream of which no replica has a good copy.
+///
+/// Consumers then go on. It shows the messages and asks first. Intact messages are never removed.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Skip {
     /// The stream.

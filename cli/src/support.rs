@@ -25,10 +25,10 @@ use crate::reports::discover;
 use crate::status::{self, ALL_ACCOUNTS};
 use crate::table::{count, print, printable};
 
-/// Write a diagnostics bundle with secrets masked: the reports of all servers, and this machine's configuration and log.
+/// Write a diagnostics bundle with secrets masked.
 ///
-/// With accounts configured, connect as a user of the system account. The bundle has no messages, but it does have names,
-/// subjects and addresses.
+/// It has the reports of all servers, and on request this machine's configuration and log. It has no messages, but it does
+/// have names, subjects and addresses. With accounts configured, connect as a user of the system account.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Support {
     /// The file to write, which must not exist. [default: levee-support-TIME.tar.gz]

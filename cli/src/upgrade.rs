@@ -19,7 +19,9 @@ use crate::progress::ask;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Upgrade a cluster one server at a time. With accounts configured, connect as a user of the system account.
+/// Upgrade a cluster one server at a time: show its status, or finalize it.
+///
+/// With accounts configured, connect as a user of the system account.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Upgrade {
     /// Show each server's version, the feature level, and whether the next server may be restarted.
