@@ -11,6 +11,8 @@ use crate::table::printable;
 
 const FILE_BYTES_MAX: u64 = 8 << 20;
 const JOURNAL_LINES_MAX: u32 = 50_000;
+/// journald splits longer lines.
+const JOURNAL_LINE_BYTES: usize = 48 << 10;
 
 pub(super) fn of_file(path: &Path) -> anyhow::Result<String> {
     let read = || {
@@ -41,10 +43,26 @@ pub(super) fn of_unit(unit: &str) -> anyhow::Result<String> {
 
 /// Trace lines show the protocol, with messages.
 fn without_traces(log: &[u8]) -> String {
-    let is_trace = |line: &&str| line.contains("[TRC]") || line.contains(r#""level":"trace""#);
-    String::from_utf8_lossy(log)
-        .lines()
-        .filter(|line| !is_trace(line))
-        .map(|line| printable(line) + "\n")
-        .collect()
+    let (mut kept, mut continues_trace) = (String::new(), false);
+    for line in String::from_utf8_lossy(log).lines() {
+        let is_trace = continues_trace || line.contains("[TRC]") || line.contains(r#""level":"trace""#);
+        continues_trace = is_trace && line.len() >= JOURNAL_LINE_BYTES;
+        if !is_trace {
+            kept.extend([printable(line).as_str(), "\n"]);
+        }
+    }
+    kept
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn trace_lines_are_dropped_with_the_parts_that_the_journal_split_off() {
+        let long = "x".repeat(JOURNAL_LINE_BYTES);
+        let log = format!("[INF] a\n[TRC] {long}\n{long}\nrest\n[WRN] b\n{{\"level\":\"trace\"}}\npanic\n");
+
+        assert_eq!(without_traces(log.as_bytes()), "[INF] a\n[WRN] b\npanic\n");
+    }
 }
