@@ -2,6 +2,7 @@
 
 mod check;
 mod command;
+mod package;
 mod server;
 mod status;
 mod support;

@@ -1,0 +1,105 @@
+//! The Debian package, built from the binary of the tests and unpacked without installing it, and the cluster of the compose
+//! file.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result, ensure};
+use levee_tests::client::replicas_current;
+use levee_tests::cluster::{Cluster, Setup};
+use levee_tests::network::{self, Network};
+use levee_tests::place::Dir;
+use levee_tests::program::Program;
+use levee_tests::tools::output;
+use tokio::process::Command;
+
+use crate::command::create_stream;
+
+fn in_repository(path: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(path)
+}
+
+async fn shell(dir: &Path, script: &str) -> Result<String> {
+    output(Command::new("bash").args(["-euo", "pipefail", "-c", script]).current_dir(dir)).await
+}
+
+#[tokio::test]
+async fn the_package_has_a_working_server_with_its_unit_and_its_documents() -> Result<()> {
+    let dir = Dir::new("package")?;
+    let dir = dir.path();
+    let mut build = Command::new(in_repository("deploy/package"));
+    build.arg("--binary").arg(Program::subject()?.path()).arg("--output").arg(dir);
+    output(build.arg("--allow-unpackaged-libraries").env("DPKG_DEB_COMPRESSOR_TYPE", "none")).await?;
+    shell(dir, "dpkg-deb --raw-extract levee_*.deb root").await?;
+
+    let expected = [
+        (
+            "cat root/DEBIAN/control",
+            &format!("Version: {}\n", env!("CARGO_PKG_VERSION").replace('-', "~"))[..],
+        ),
+        ("grep ^Depends: root/DEBIAN/control", "libc6 (>= "),
+        ("cat root/DEBIAN/conffiles", "/etc/levee/levee.conf"),
+        ("cd root && md5sum --check DEBIAN/md5sums", "usr/bin/levee: OK"),
+        ("nm root/usr/bin/levee", "no symbols"),
+        ("root/usr/bin/levee -t -c root/etc/levee/levee.conf", "is valid"),
+        ("zcat root/usr/share/man/man1/levee-server-drain.1.gz", r"\-\-dry\-run"),
+        ("zcat root/usr/share/man/man1/levee-recover.1.gz", "Start every server that still works"),
+        ("zcat root/usr/share/man/man1/levee-serve.1.gz", r"\-\-store_dir"),
+        ("ls root/usr/share/levee/monitoring/*", "overview.json"),
+        ("ls root/usr/share/doc/levee", "runbooks.md"),
+    ];
+    for (script, text) in expected {
+        let printed = shell(dir, script).await?;
+        ensure!(printed.contains(text), "{script} printed {printed}");
+    }
+    for (words, completion) in
+        [(["levee", "supp"].as_slice(), "support"), (&["levee", "serve", "--store"], "--store_dir")]
+    {
+        let (line, last) = (words.join(" "), words.len() - 1);
+        let script = format!(
+            "set +eu; . root/usr/share/bash-completion/completions/levee; COMP_WORDS=({line}); COMP_CWORD={last}\n\
+             _levee levee {} {}; echo \"${{COMPREPLY[*]}}\"",
+            words[last],
+            words[last - 1]
+        );
+        assert_eq!(shell(dir, &script).await?.trim(), completion);
+    }
+    // The unit's programs and man page must exist, so it is pointed at the unpacked ones.
+    let verify = "sed \"s|=/usr/bin/levee|=$PWD/root/usr/bin/levee|\" root/lib/systemd/system/levee.service >levee.service\n\
+                  systemd-analyze verify --man=no ./levee.service";
+    let complaints = shell(dir, verify).await?;
+    ensure!(!complaints.contains("levee.service"), "{complaints}");
+
+    output(Command::new(in_repository("tests/admin/installed")).arg(dir.join("root/usr/bin/levee")))
+        .await
+        .map(drop)
+}
+
+const COMPOSE: &str = "package::the_configuration_of_the_compose_file_forms_a_cluster";
+
+/// Network namespaces and a hosts file stand in for the containers and their DNS.
+#[tokio::test]
+async fn the_configuration_of_the_compose_file_forms_a_cluster() -> Result<()> {
+    if !network::is_within() {
+        return tokio::task::spawn_blocking(|| network::run_within(COMPOSE)).await?;
+    }
+    let (network, dir) = (Network::new(3)?, Dir::new("hosts")?);
+    let hosts_file = dir.path().join("hosts");
+    let hosts = network.hosts_that_share("levee", &hosts_file)?;
+    let names = (1..).zip(&hosts).map(|(number, host)| format!("{} n{number}\n", host.address));
+    std::fs::write(&hosts_file, names.collect::<String>())?;
+    let mut cluster = Cluster::with(Setup { nodes: 3, started: 0, hosts, ..Setup::default() }).await?;
+    let config = std::fs::read_to_string(in_repository("deploy/container/cluster.conf"))?;
+
+    for index in 0..3 {
+        let name = cluster.node(index).name().to_owned();
+        let store = cluster.node(index).store().to_str().context("the store's path")?;
+        std::fs::write(cluster.dir().join(format!("{name}.conf")), config.replace("/var/lib/levee", store))?;
+        cluster.start_with(index, &[("SERVER_NAME", &name)])?;
+    }
+    cluster.ready().await?;
+
+    let client = cluster.client(0).await?;
+    create_stream(&client, "ORDERS", 3).await?;
+    ensure!(client.server_info().connect_urls.is_empty(), "the addresses of containers are advertised");
+    replicas_current(&client, "ORDERS", 3).await
+}
