@@ -64,6 +64,14 @@ async fn credentials_of_nats_auth_work_until_their_revocation_is_pushed() -> Res
     wait_until("the stream", PATIENCE, async || nats.run(&add).await.map(Some)).await?;
     let info = nats.run(&format!("-s {second} --creds ann.creds account info")).await?;
     ensure!(info.contains("shop"), "{info}");
+    let mut status = tokio::process::Command::new(cluster.program().path());
+    status.args(["status", "--streams", "--no-context", "-s", &first, "--creds"]);
+    status.arg(nats.dir.path().join("admin.creds"));
+    if cluster.program().is_levee() {
+        let printed =
+            wait_until("levee status", PATIENCE, async || tools::output(&mut status).await.map(Some)).await?;
+        ensure!(printed.contains("ORDERS"), "{printed}");
+    }
     let ann = user_in(&nats.dir.path().join("ann.creds"))?;
     let mut clients = Vec::new();
     for node in cluster.nodes() {

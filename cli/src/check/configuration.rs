@@ -33,7 +33,7 @@ fn open_ports(config: &Config) -> Vec<String> {
     let verifies_clients = config.tls.as_ref().is_some_and(|tls| tls.verify) && !config.allow_non_tls;
     let admits_anyone =
         !config.has_credentials() || config.lets_strangers_in() || config.no_auth_user.is_some();
-    if admits_anyone && !verifies_clients && !is_loopback(&config.listen) {
+    if admits_anyone && config.operator.is_none() && !verifies_clients && !is_loopback(&config.listen) {
         details.push(format!("clients can connect to {} without credentials", config.listen));
     }
     if let Some(cluster) = &config.cluster
