@@ -290,6 +290,9 @@ impl LeafNodes {
         {
             return Err(format!("clients and leaf nodes can not both listen on {listen}"));
         }
+        if config.operator.is_some() {
+            return self.validate_with_operator();
+        }
         let exists = |name: &AccountName| {
             [AccountName::global(), config.system_account()].contains(name)
                 || config.accounts.iter().any(|account| account.name == *name)
@@ -315,6 +318,18 @@ impl LeafNodes {
                     "default_js_domain contains account name \"{name}\" with enabled JetStream"
                 ));
             }
+        }
+        Ok(())
+    }
+
+    /// The resolver may get an account later, so only the form of its name is checked.
+    fn validate_with_operator(&self) -> Result<(), String> {
+        if !self.users.is_empty() {
+            return Err("operator mode does not allow specifying users in leafnode config".to_owned());
+        }
+        let is_key = |name: &str| name.starts_with('A') && nkeys::KeyPair::from_public_key(name).is_ok();
+        if self.remotes.iter().any(|remote| !is_key(remote.account.as_str())) {
+            return Err("operator mode requires account nkeys in remotes: give each an `account`".to_owned());
         }
         Ok(())
     }

@@ -94,6 +94,7 @@ impl Converted {
         let mut account = Account { jwt: Some(Arc::clone(&token)), ..Account::named(key.clone()) };
         let limit = |limit: i64| u64::try_from(limit).ok();
         account.limits.max_connections = limit(claims.limits.conn);
+        account.limits.max_leafnodes = limit(claims.limits.leaf);
         account.limits.max_subscriptions = limit(claims.limits.subs);
         account.limits.max_payload = limit(claims.limits.payload);
         for (name, limits) in &claims.limits.tiered_limits {
