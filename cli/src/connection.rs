@@ -134,7 +134,7 @@ impl Connection {
         }
     }
 
-    async fn options(&self) -> anyhow::Result<ConnectOptions> {
+    pub(crate) async fn options(&self) -> anyhow::Result<ConnectOptions> {
         let context = self.load_context()?;
         let (token, identity) = self.credentials(&context)?;
         let mut options = match identity {

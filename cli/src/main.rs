@@ -6,6 +6,8 @@ mod api;
 mod apply;
 mod certs;
 mod check;
+#[cfg(feature = "connect")]
+mod connect;
 mod connection;
 mod dev;
 mod log_file;
@@ -76,6 +78,9 @@ enum Command {
     Export(Box<apply::Export>),
     /// Write a certificate authority and server certificates for cluster routes and links.
     Certs(Box<certs::Certs>),
+    /// Run connectors for Kafka, Postgres and Redis.
+    #[cfg(feature = "connect")]
+    Connect(Box<connect::Connect>),
     /// Run three nodes, or two linked sites, on this machine, their logs side by side, until Ctrl-C.
     Dev(dev::Dev),
     Rebalance(Box<rebalance::Rebalance>),
@@ -170,6 +175,8 @@ fn main() -> ExitCode {
         Some(Command::Server(server)) => server.run(),
         Some(Command::Status(status)) => status.run(),
         Some(Command::Support(support)) => support.run(),
+        #[cfg(feature = "connect")]
+        Some(Command::Connect(connect)) => connect.run(),
         Some(Command::Dev(dev)) => dev.run(),
         Some(Command::Rebalance(rebalance)) => rebalance.run(),
         Some(Command::Migrate(migrate)) => migrate.run(),

@@ -1,0 +1,97 @@
+//! The key-value bucket of leases and positions. Every write is a compare-and-set.
+
+use anyhow::{Context as _, bail};
+use async_nats::jetstream::{self, kv};
+use bytes::Bytes;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::config::Settings;
+use crate::nats;
+
+const WRITE_ATTEMPTS: usize = 3;
+
+/// Opens the bucket, and creates it if it does not exist.
+pub(crate) async fn open(jetstream: &jetstream::Context, settings: &Settings) -> anyhow::Result<kv::Store> {
+    if let Ok(store) = jetstream.get_key_value(settings.bucket.clone()).await {
+        return Ok(store);
+    }
+    let config = kv::Config {
+        bucket: settings.bucket.clone(),
+        description: "Leases and positions of levee connect".to_owned(),
+        history: 1,
+        num_replicas: nats::replicas(jetstream, settings.replicas),
+        ..kv::Config::default()
+    };
+    jetstream.create_key_value(config).await.with_context(|| format!("open bucket {}", settings.bucket))
+}
+
+/// A key with a JSON value, and the revision that this instance last read or wrote.
+pub(crate) struct Key {
+    store: kv::Store,
+    name: String,
+    revision: u64,
+}
+
+impl Key {
+    pub(crate) fn new(store: kv::Store, name: String) -> Self {
+        Self { store, name, revision: 0 }
+    }
+
+    pub(crate) fn revision(&self) -> u64 {
+        self.revision
+    }
+
+    /// The value, or `None` if there is none or it was deleted.
+    pub(crate) async fn read<T: DeserializeOwned>(&mut self) -> anyhow::Result<Option<T>> {
+        let entry = self.entry().await?;
+        self.revision = entry.as_ref().map_or(0, |entry| entry.revision);
+        let value = entry.filter(|entry| entry.operation == kv::Operation::Put);
+        value.map(|entry| serde_json::from_slice(&entry.value)).transpose().with_context(|| {
+            format!(
+                "key {} of bucket {} was not written by this kind of connector",
+                self.name, self.store.name
+            )
+        })
+    }
+
+    /// Writes the value. Returns false if another client has written the key since this instance last did or read it.
+    pub(crate) async fn try_write(&mut self, value: &(impl Serialize + Sync)) -> anyhow::Result<bool> {
+        let value = Bytes::from(serde_json::to_vec(value)?);
+        let mut attempts = 0;
+        loop {
+            let error = match self.store.update(&self.name, value.clone(), self.revision).await {
+                Ok(revision) => {
+                    self.revision = revision;
+                    return Ok(true);
+                }
+                Err(error) => error,
+            };
+            // After a leader change or a timeout, the write may have succeeded.
+            match self.entry().await? {
+                Some(entry) if entry.revision == self.revision => {}
+                Some(entry) if entry.value == value => {
+                    self.revision = entry.revision;
+                    return Ok(true);
+                }
+                None if self.revision == 0 => {}
+                Some(_) | None => return Ok(false),
+            }
+            attempts += 1;
+            if attempts == WRITE_ATTEMPTS {
+                return Err(error).with_context(|| format!("write key {}", self.name));
+            }
+        }
+    }
+
+    pub(crate) async fn write(&mut self, value: &(impl Serialize + Sync)) -> anyhow::Result<()> {
+        if !self.try_write(value).await? {
+            bail!("another client changed key {} of bucket {}", self.name, self.store.name);
+        }
+        Ok(())
+    }
+
+    async fn entry(&self) -> anyhow::Result<Option<kv::Entry>> {
+        self.store.entry(self.name.clone()).await.with_context(|| format!("read key {}", self.name))
+    }
+}

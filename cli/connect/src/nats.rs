@@ -1,0 +1,48 @@
+//! Connections to NATS.
+
+use std::time::Duration;
+
+use anyhow::Context as _;
+use async_nats::{ConnectOptions, Event, ServerAddr, jetstream};
+use futures::future::BoxFuture;
+
+/// Three unanswered pings close a connection.
+const PING_INTERVAL: Duration = Duration::from_secs(3);
+const RECONNECTS_MIN: usize = 5;
+
+/// Where and how the connectors connect to NATS.
+pub struct Nats {
+    /// The servers.
+    pub servers: Vec<ServerAddr>,
+    /// The prefix of the JetStream API, such as `$JS.API`.
+    pub api_prefix: String,
+    /// Makes the options of a new connection, with its credentials.
+    pub options: Box<dyn Fn() -> BoxFuture<'static, anyhow::Result<ConnectOptions>> + Send + Sync>,
+}
+
+impl Nats {
+    /// Opens a connection that fails over to another server, but closes if none is reachable. One that reconnected for
+    /// ever would send its buffered publishes after any outage, when another instance may long have stored them.
+    pub(crate) async fn connect(&self, connector: &str, purpose: &str) -> anyhow::Result<jetstream::Context> {
+        let name = connector.to_owned();
+        let options = (self.options)()
+            .await?
+            .name(format!("levee connect {connector} ({purpose})"))
+            .ping_interval(PING_INTERVAL)
+            .max_reconnects(self.servers.len().max(RECONNECTS_MIN))
+            .event_callback(move |event| {
+                // A permission violation has no other symptom than a timeout.
+                if let Event::ServerError(error) = event {
+                    tracing::warn!("connector {name}: the NATS server reports: {error}");
+                }
+                std::future::ready(())
+            });
+        let client = options.connect(self.servers.clone()).await.context("connect to NATS")?;
+        Ok(jetstream::with_prefix(client, &self.api_prefix))
+    }
+}
+
+/// The replicas of the bucket and of the dead-letter stream: as configured, or else three in a cluster.
+pub(crate) fn replicas(jetstream: &jetstream::Context, configured: Option<usize>) -> usize {
+    configured.unwrap_or_else(|| if jetstream.client().server_info().cluster.is_some() { 3 } else { 1 })
+}

@@ -1,0 +1,110 @@
+//! Runs one connector while this instance holds its lease, and restarts it with backoff after any failure.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_nats::jetstream::kv;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::backoff::Backoff;
+use crate::bucket::{self, Key};
+use crate::config::{Connector, Kind, Settings};
+use crate::context::{Context, stopped};
+use crate::lease::Lease;
+use crate::nats::Nats;
+use crate::status::Status;
+use crate::{kafka, postgres, redis_stream};
+
+/// How long a stopping connector may take to finish its batch.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+/// A failure after this long starts the backoff anew.
+const STABLE_AFTER: Duration = Duration::from_secs(30);
+
+pub(crate) struct Supervisor {
+    pub(crate) connector: Connector,
+    pub(crate) settings: Settings,
+    pub(crate) nats: Arc<Nats>,
+    pub(crate) instance: String,
+    pub(crate) status: Arc<Status>,
+    pub(crate) stopping: watch::Receiver<bool>,
+}
+
+impl Supervisor {
+    /// Returns when the process is stopping.
+    pub(crate) async fn run(self) {
+        self.retry(|| self.hold_lease()).await;
+    }
+
+    async fn retry<F: Future<Output = anyhow::Result<()>>>(&self, attempt: impl Fn() -> F) {
+        let mut backoff = Backoff::default();
+        loop {
+            let started = Instant::now();
+            let Err(error) = attempt().await else { return };
+            self.status.fail(&error);
+            if started.elapsed() > STABLE_AFTER {
+                backoff = Backoff::default();
+            }
+            if timeout(backoff.next_delay(), stopped(&self.stopping)).await.is_ok() {
+                return;
+            }
+        }
+    }
+
+    async fn hold_lease(&self) -> anyhow::Result<()> {
+        let (store, mut lease) = tokio::select! {
+            acquired = self.acquire_lease() => acquired?,
+            () = stopped(&self.stopping) => return Ok(()),
+        };
+        self.status.lease_acquired();
+        let expiry = lease.expiry();
+        let stop_timeout = async {
+            stopped(&self.stopping).await;
+            sleep(STOP_TIMEOUT).await;
+        };
+        // A connector may be canceled at any point, as by a crash.
+        let outcome = tokio::select! {
+            biased;
+            lost = lease.keep() => lost.map(drop),
+            () = self.retry(|| self.run_connector(&store, &expiry)) => Ok(()),
+            () = stop_timeout => {
+                tracing::warn!("connector {}: stopped before its batch was complete", self.connector.name);
+                Ok(())
+            }
+        };
+        self.status.lease_ended();
+        outcome?;
+        lease.release().await;
+        Ok(())
+    }
+
+    async fn acquire_lease(&self) -> anyhow::Result<(kv::Store, Lease)> {
+        let jetstream = self.nats.connect(&self.connector.name, "lease").await?;
+        let store = bucket::open(&jetstream, &self.settings).await?;
+        let key = Key::new(store.clone(), format!("lease.{}", self.connector.name));
+        Ok((store, Lease::acquire(key, &self.instance, self.settings.lease, &self.status).await?))
+    }
+
+    async fn run_connector(
+        &self,
+        store: &kv::Store,
+        expiry: &watch::Receiver<Instant>,
+    ) -> anyhow::Result<()> {
+        let cx = Context {
+            connector: &self.connector,
+            settings: &self.settings,
+            status: &self.status,
+            jetstream: self.nats.connect(&self.connector.name, "data").await?,
+            stopping: self.stopping.clone(),
+            lease_expiry: expiry.clone(),
+        };
+        let position = Key::new(store.clone(), format!("position.{}", self.connector.name));
+        match &self.connector.kind {
+            Kind::KafkaSource(spec, mapping) => kafka::source::run(&cx, spec, mapping, position).await,
+            Kind::KafkaSink(spec) => kafka::sink::run(&cx, spec).await,
+            Kind::PostgresOutbox(spec, mapping) => postgres::outbox::run(&cx, spec, mapping, position).await,
+            Kind::PostgresNotify(spec, mapping) => postgres::notify::run(&cx, spec, mapping).await,
+            Kind::RedisStream(spec, mapping) => redis_stream::run(&cx, spec, mapping).await,
+        }
+    }
+}

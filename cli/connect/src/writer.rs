@@ -1,0 +1,253 @@
+//! Stores a source's messages once and in order, with many publishes in flight.
+//!
+//! Message ids alone do not keep the order: if one pipelined publish is lost or rejected and the next is stored, the retry lands
+//! behind it. So the messages of a partition are sent as a chain, in which each has its predecessor's id in
+//! `Nats-Expected-Last-Msg-Id`. The head of a chain has no condition, and is sent only when all before it are acknowledged.
+//! Whatever is lost, delayed or repeated, and by whichever instance, the stream then has a prefix of each partition.
+//!
+//! Another publisher's message also breaks a chain. That costs a round trip, and the rest is sent as a new chain (decision 73).
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use anyhow::{Context as _, anyhow};
+use async_nats::{Client, StatusCode, Subscriber, header};
+use futures::StreamExt as _;
+use serde::Deserialize;
+use tokio::time::{sleep, timeout};
+
+use crate::backoff::Backoff;
+use crate::context::Context;
+use crate::mapping::Message;
+use crate::{dead_letters, headers};
+
+/// A batch is full at either limit.
+pub(crate) const BATCH_MESSAGES_MAX: usize = 4096;
+pub(crate) const BATCH_BYTES_MAX: usize = 4 << 20;
+/// Longer than a server holds a publish during a leader change.
+pub(crate) const ACK_TIMEOUT: Duration = Duration::from_secs(10);
+const RECONNECT_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+const SEND_TIMEOUT: Duration = Duration::from_secs(30);
+/// The JetStream errors for a message, and for its headers, that are too large.
+const TOO_LARGE: [u32; 2] = [10054, 10097];
+
+type Partition = VecDeque<Message>;
+
+/// The messages of a batch that are not stored yet.
+pub(crate) struct Batch {
+    partitions: Vec<Partition>,
+    /// The number of messages after the source's saved position.
+    unsaved: usize,
+    has_failed: bool,
+    backoff: Backoff,
+}
+
+impl Batch {
+    pub(crate) fn new(messages: Vec<Message>) -> Self {
+        let (unsaved, mut partitions) = (messages.len(), BTreeMap::<u64, Partition>::new());
+        for message in messages {
+            partitions.entry(message.partition).or_default().push_back(message);
+        }
+        let partitions = partitions.into_values().collect();
+        Self { partitions, unsaved, has_failed: false, backoff: Backoff::default() }
+    }
+}
+
+pub(crate) struct Writer<'a> {
+    cx: &'a Context<'a>,
+    client: Client,
+    inbox: String,
+    replies: Subscriber,
+    /// Numbers the reply subjects, so that a late reply is not mistaken for that of a later publish.
+    sent: usize,
+    /// Shrinks when chains break, which limits the publishes that are sent in vain.
+    chain_len_max: usize,
+}
+
+impl<'a> Writer<'a> {
+    pub(crate) async fn new(cx: &'a Context<'a>) -> anyhow::Result<Self> {
+        let client = cx.jetstream.client();
+        let inbox = client.new_inbox();
+        let replies = client.subscribe(format!("{inbox}.*")).await.context("subscribe to PubAcks")?;
+        Ok(Self { cx, client, inbox, replies, sent: 0, chain_len_max: BATCH_MESSAGES_MAX })
+    }
+
+    /// Returns `None` once every message of the batch is in its stream or is a dead letter.
+    ///
+    /// A full or missing stream may hold up a batch for longer than the duplicate window. Before it waits with a partly stored
+    /// batch, this returns the partition and offset of each partition's next message. The caller saves that position, and calls
+    /// again.
+    pub(crate) async fn store(&mut self, batch: &mut Batch) -> anyhow::Result<Option<Vec<(u64, i64)>>> {
+        while !batch.partitions.is_empty() {
+            let heads = || batch.partitions.iter().filter_map(VecDeque::front);
+            let may_wait = batch.has_failed || heads().any(|head| head.defect.is_some());
+            let remaining = batch.partitions.iter().map(VecDeque::len).sum();
+            if may_wait && remaining < batch.unsaved {
+                let next = heads().map(|head| (head.partition, head.offset)).collect();
+                batch.unsaved = remaining;
+                return Ok(Some(next));
+            }
+            if batch.has_failed {
+                sleep(batch.backoff.next_delay()).await;
+            }
+            self.cx.ensure_lease()?;
+            let failure = self.round(&mut batch.partitions).await?;
+            batch.has_failed = failure.is_some();
+            if let Some(failure) = failure {
+                self.cx.status.fail(&failure);
+            }
+            batch.partitions.retain(|partition| !partition.is_empty());
+        }
+        Ok(None)
+    }
+
+    /// Sends one chain of each partition, and removes the messages that are settled. Returns why a head was not stored.
+    async fn round(&mut self, partitions: &mut [Partition]) -> anyhow::Result<Option<anyhow::Error>> {
+        for partition in partitions.iter_mut() {
+            while let Some(message) = partition.front()
+                && let Some(defect) = &message.defect
+            {
+                dead_letters::store(self.cx, message, defect).await?;
+                partition.pop_front();
+            }
+        }
+        let connects = self.connects();
+        let (first, mut chain_lens) = (self.sent, Vec::with_capacity(partitions.len()));
+        for partition in partitions.iter_mut() {
+            let sent = timeout(SEND_TIMEOUT, self.send_chain(partition)).await;
+            chain_lens.push(sent.ok().context("the NATS server does not read")??);
+        }
+        let mut outcomes = self.receive(first, connects).await?.into_iter();
+        let (mut failure, mut longest_broken) = (None, None);
+        for (partition, chain_len) in partitions.iter_mut().zip(chain_lens) {
+            let chain: Vec<Outcome> = outcomes.by_ref().take(chain_len).collect();
+            let stored = chain.iter().take_while(|outcome| outcome.is_stored()).count();
+            let duplicates = chain[..stored].iter().filter(|outcome| **outcome == Outcome::Duplicate).count();
+            self.cx.status.records.increment((stored - duplicates) as u64);
+            self.cx.status.duplicates.increment(duplicates as u64);
+            partition.drain(..stored);
+            if stored < chain_len {
+                longest_broken = longest_broken.max(Some(stored));
+            }
+            // Only a head is rejected for its own sake. Any other message is the head of the next chain.
+            match (chain.into_iter().next(), partition.front_mut()) {
+                (Some(Outcome::TooLarge(reason)), Some(head)) => head.defect = Some(reason),
+                (Some(Outcome::Failed(reason)), Some(head)) => {
+                    let subject = head.subject.as_deref().unwrap_or_default();
+                    failure = Some(anyhow!("publish to {subject}: {reason}"));
+                }
+                _ => {}
+            }
+        }
+        self.chain_len_max = (longest_broken.unwrap_or(self.chain_len_max) * 2).clamp(1, BATCH_MESSAGES_MAX);
+        Ok(failure)
+    }
+
+    /// Returns the length of the chain, which ends before a message that can not be sent.
+    async fn send_chain(&mut self, partition: &mut Partition) -> anyhow::Result<usize> {
+        let (max_payload, first) = (self.client.max_payload(), self.sent);
+        let mut previous: Option<&str> = None;
+        for message in partition.iter_mut().take(self.chain_len_max) {
+            let (Some(subject), None) = (&message.subject, &message.defect) else { break };
+            let mut headers = message.headers.clone();
+            if let Some(previous) = previous {
+                headers.insert(header::NATS_EXPECTED_LAST_MESSAGE_ID, previous);
+            }
+            let bytes = headers::block_bytes(&headers) + message.payload.len();
+            if bytes > max_payload {
+                if previous.is_none() {
+                    message.defect =
+                        Some(format!("{bytes} bytes exceed the server's max_payload of {max_payload}"));
+                }
+                break;
+            }
+            let reply = format!("{}.{}", self.inbox, self.sent);
+            self.client
+                .publish_with_reply_and_headers(subject.clone(), reply, headers, message.payload.clone())
+                .await
+                .context("the connection to NATS is closed")?;
+            self.sent += 1;
+            previous = Some(&message.id);
+        }
+        Ok(self.sent - first)
+    }
+
+    /// The outcomes of the publishes from number `first` on. Their replies are lost if the client has reconnected.
+    async fn receive(&mut self, first: usize, connects: u64) -> anyhow::Result<Vec<Outcome>> {
+        let mut outcomes = vec![None; self.sent - first];
+        let (mut missing, mut waited) = (outcomes.len(), Duration::ZERO);
+        while missing > 0 && waited < ACK_TIMEOUT {
+            let Ok(reply) = timeout(RECONNECT_CHECK_INTERVAL, self.replies.next()).await else {
+                waited =
+                    if self.connects() == connects { waited + RECONNECT_CHECK_INTERVAL } else { ACK_TIMEOUT };
+                continue;
+            };
+            let reply = reply.context("the connection to NATS is closed")?;
+            let number = reply.subject.rsplit('.').next().and_then(|number| number.parse::<usize>().ok());
+            if let Some(outcome @ None) =
+                number.and_then(|number| outcomes.get_mut(number.checked_sub(first)?))
+            {
+                *outcome = Some(Outcome::of(&reply));
+                missing -= 1;
+            }
+        }
+        let unanswered = || Outcome::Failed("no PubAck arrived".to_owned());
+        Ok(outcomes.into_iter().map(|outcome| outcome.unwrap_or_else(unanswered)).collect())
+    }
+
+    fn connects(&self) -> u64 {
+        self.client.statistics().connects.load(Ordering::Relaxed)
+    }
+}
+
+/// The response to a publish.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub(crate) enum Outcome {
+    Stored,
+    Duplicate,
+    /// The stream will never accept this message.
+    TooLarge(String),
+    /// A retry may succeed, possibly after an operator's action.
+    Failed(String),
+}
+
+impl Outcome {
+    pub(crate) fn of(reply: &async_nats::Message) -> Self {
+        #[derive(Deserialize)]
+        struct PubAck {
+            error: Option<Rejection>,
+            #[serde(default)]
+            seq: u64,
+            #[serde(default)]
+            duplicate: bool,
+        }
+        #[derive(Deserialize)]
+        struct Rejection {
+            #[serde(default)]
+            err_code: u32,
+            description: String,
+        }
+
+        if reply.status == Some(StatusCode::NO_RESPONDERS) {
+            return Self::no_responders();
+        }
+        match serde_json::from_slice(&reply.payload) {
+            Ok(PubAck { error: Some(error), .. }) if TOO_LARGE.contains(&error.err_code) => {
+                Self::TooLarge(error.description)
+            }
+            Ok(PubAck { error: Some(error), .. }) => Self::Failed(error.description),
+            Ok(PubAck { seq: 0, .. }) | Err(_) => Self::Failed("the response is not a PubAck".to_owned()),
+            Ok(PubAck { duplicate: true, .. }) => Self::Duplicate,
+            Ok(_) => Self::Stored,
+        }
+    }
+
+    pub(crate) fn no_responders() -> Self {
+        Self::Failed("no stream captures the subject, or the stream has no leader".to_owned())
+    }
+
+    fn is_stored(&self) -> bool {
+        matches!(self, Self::Stored | Self::Duplicate)
+    }
+}

@@ -1,0 +1,80 @@
+//! `levee connect`: runs the connectors of a YAML file. They are in the crate `levee-connect`.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use anyhow::Context as _;
+use levee_broker::config::{Log, LogFormat};
+use levee_connect::{Config, Nats};
+use tokio::signal::unix::{SignalKind, signal};
+
+use crate::connection::Connection;
+use crate::logging::Logging;
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Connect {
+    /// YAML file with the connectors.
+    #[arg(short, long, value_name = "FILE")]
+    config: PathBuf,
+    /// Check the file, its secrets and its TLS files, and exit without connecting.
+    #[arg(long)]
+    check: bool,
+    /// Address of /healthz and /metrics, instead of the file's `http`.
+    #[arg(long, value_name = "HOST:PORT")]
+    http: Option<String>,
+    /// Format of the log: text or json.
+    #[arg(long, alias = "log_format", value_name = "FORMAT", default_value = "text")]
+    log_format: LogFormat,
+    /// Log debug lines too.
+    #[arg(short = 'D', long)]
+    debug: bool,
+    #[command(flatten)]
+    connection: Connection,
+}
+
+impl Connect {
+    pub(crate) fn run(self) -> ExitCode {
+        match self.run_until_stopped() {
+            Ok(()) => ExitCode::SUCCESS,
+            Err(error) => {
+                eprintln!("levee connect: {}", crate::describe(&error));
+                ExitCode::FAILURE
+            }
+        }
+    }
+
+    fn run_until_stopped(self) -> anyhow::Result<()> {
+        let mut config = Config::read(&self.config)?;
+        if self.check {
+            println!("{} is valid: {}", self.config.display(), config.names().collect::<Vec<_>>().join(", "));
+            return Ok(());
+        }
+        config.http = self.http.or(config.http);
+        // A service must not change its servers when a user selects another context.
+        let connection = self.connection.without_selected_context();
+        let nats = Nats {
+            servers: connection.servers()?,
+            api_prefix: connection.api_prefix()?,
+            options: Box::new(move || {
+                let connection = connection.clone();
+                Box::pin(async move { connection.options().await })
+            }),
+        };
+        Logging::start(&Log { debug: self.debug, format: self.log_format, ..Log::default() })?;
+        let runtime = tokio::runtime::Runtime::new().context("can not start")?;
+        let outcome = runtime.block_on(async {
+            let (mut terminate, mut interrupt) =
+                (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+            let stop = async {
+                tokio::select! {
+                    _ = terminate.recv() => {}
+                    _ = interrupt.recv() => {}
+                }
+            };
+            levee_connect::run(config, nats, stop).await
+        });
+        // A Kafka client may still be waiting for an unreachable broker.
+        runtime.shutdown_background();
+        outcome
+    }
+}
