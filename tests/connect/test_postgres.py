@@ -1,0 +1,131 @@
+"""The outbox source and the LISTEN/NOTIFY source."""
+
+import json
+
+from servers import PASSWORD
+
+
+def outbox(postgres, table, **more):
+    return {"url": postgres.url, "table": table, **more}
+
+
+async def test_a_late_commit_is_not_skipped_and_delays_no_other_row(postgres, streams, connect):
+    await streams.add()
+    table = postgres.outbox()
+    insert = f"INSERT INTO {table} (payload) VALUES (%s)"
+    instance = connect(postgres_outbox=outbox(postgres, table), subject="in.a")
+
+    with postgres.connect() as late, postgres.connect() as aborted:
+        late.execute("SAVEPOINT nested")
+        late.execute(insert, ["late"])
+        aborted.execute(insert, ["aborted"])
+        postgres.execute(insert, ["early"])
+        assert await streams.payloads(1) == [b"early"]
+        instance.stop()
+        aborted.rollback()
+    instance.start()
+
+    messages = await streams.read(2)
+    assert [(m.data, m.headers["Nats-Msg-Id"]) for m in messages] == [(b"early", "c:3"), (b"late", "c:1")]
+
+
+async def test_a_backlog_of_several_pages_is_read_in_order(postgres, streams, connect):
+    await streams.add()
+    table = postgres.outbox("payload bytea")
+    postgres.execute(f"""
+        INSERT INTO {table} (payload)
+        SELECT int4send(n) || repeat('x', CASE WHEN n < 10 THEN 900000 ELSE 0 END)::bytea
+        FROM generate_series(0, 8191) n""")
+
+    connect(postgres_outbox=outbox(postgres, table), subject="in.a")
+
+    assert [int.from_bytes(payload[:4]) for payload in await streams.payloads(8192)] == list(range(8192))
+
+
+async def test_columns_become_attributes_and_headers(postgres, streams, connect):
+    await streams.add()
+    table = postgres.outbox('"Event Type" text, at timestamptz DEFAULT now(), body jsonb, meta jsonb')
+    insert = f'INSERT INTO {table} ("Event Type", body, meta) VALUES (%s, %s, %s)'
+    for kind, meta in (("order.paid", {"trace": "t1", "n": 2}), (None, None), ("a", [1]), ("last", None)):
+        postgres.execute(insert, [kind, '{"total": 5}', json.dumps(meta)])
+
+    connect(
+        postgres_outbox=outbox(postgres, f"public.{table}", columns={"payload": "body", "headers": "meta"}),
+        subject="in.{type}",
+        cloudevents={"type": "{Event Type}", "source": "/shop", "time": "{at}"},
+    )
+
+    paid, last = await streams.read(2)
+    assert (paid.subject, json.loads(paid.data), last.subject) == ("in.order.paid", {"total": 5}, "in.last")
+    expected = {"trace": "t1", "n": "2", "ce-id": "1", "ce-datacontenttype": "application/json"}
+    assert paid.headers.items() >= expected.items() and "ce-time" in paid.headers
+    no_type, no_object = [m.headers["Levee-Dead-Reason"] for m in await streams.read(2, "CONNECT_DEAD")]
+    assert "type" in no_type and "not a JSON object" in no_object
+
+
+async def test_a_table_or_position_that_could_skip_rows_is_refused(postgres, streams, connect):
+    await streams.add()
+    postgres.execute("CREATE TABLE naive (id bigserial PRIMARY KEY, payload text)")
+    postgres.execute("INSERT INTO naive (payload) VALUES ('kept')")
+    instance = connect(postgres_outbox=outbox(postgres, "naive"), subject="in.a")
+    await instance.reaches("failing", "needs the column txid xid8 NOT NULL DEFAULT pg_current_xact_id()")
+    postgres.execute("ALTER TABLE naive ADD txid xid8 NOT NULL DEFAULT pg_current_xact_id()")
+    assert await streams.payloads(1) == [b"kept"]
+    instance.stop()
+
+    bucket = await streams.js.key_value("levee-connect")
+    position = json.loads((await bucket.get("position.c")).value)
+    position["stored"]["end"] += 1_000_000
+    await bucket.put("position.c", json.dumps(position).encode())
+    instance.start()
+    await instance.reaches("failing", "as after a restore")
+    await bucket.delete("position.c")
+    await instance.reaches("running")
+
+
+async def test_notifications_arrive_in_order_and_both_sources_outlast_a_crash(postgres, streams, connect):
+    await streams.add()
+    await streams.add("ROWS", "rows")
+    table = postgres.outbox()
+    listen = {"subject": "in.{channel}", "postgres_notify": {"url": postgres.url, "channels": ["a", 'B"']}}
+    rows = {"subject": "rows", "postgres_outbox": outbox(postgres, table)}
+    instance = connect({"connectors": {"c": listen, "rows": rows}})
+    await instance.reaches("running")
+    postgres.execute("SELECT pg_notify('a', n::text) FROM generate_series(0, 2999) n")
+    postgres.execute(f"INSERT INTO {table} (payload) VALUES ('before')")
+    assert await streams.payloads(3000) == [str(number).encode() for number in range(3000)]
+
+    postgres.kill()
+    try:
+        for name in ("c", "rows"):
+            await instance.reaches("failing", "Postgres", name)
+    finally:
+        postgres.start()
+    await instance.reaches("running")
+    postgres.execute("SELECT pg_notify('B\"', 'after')")
+    postgres.execute(f"INSERT INTO {table} (payload) VALUES ('after')")
+
+    last = (await streams.read(3001))[-1]
+    assert (last.subject, last.data) == ('in.B"', b"after")
+    assert await streams.payloads(2, "ROWS") == [b"before", b"after"]
+
+
+async def test_tls_and_a_rotated_password(postgres, certificates, streams, connect, tmp_path):
+    await streams.add()
+    table, password = postgres.outbox(), tmp_path / "password"
+    postgres.execute(f"""CREATE USER secure PASSWORD '{PASSWORD}'; GRANT SELECT ON {table} TO secure;
+                         INSERT INTO {table} (payload) VALUES ('hello')""")
+    password.write_text("outdated")
+    url = postgres.url.replace("postgres@", "secure@") + "?sslmode=verify-full"
+
+    def connector(tls):
+        spec = outbox(postgres, table, url=url, password={"file": str(password)}, tls=tls)
+        return {"subject": "in.a", "postgres_outbox": spec}
+
+    untrusted = connector({**certificates.mutual, "ca_file": certificates.other_ca})
+    instance = connect({"connectors": {"c": connector(certificates.mutual), "untrusted": untrusted}})
+    await instance.reaches("failing", "password authentication failed")
+    await instance.reaches("failing", "UnknownIssuer", "untrusted")
+    password.write_text(PASSWORD)
+
+    assert await streams.payloads(1) == [b"hello"]
