@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, HashMap};
 
 use levee_protocol::api::{AccountLimits, ClusterInfo, StorageType, StreamInfo, StreamSourceInfo};
+use levee_raft::Group;
 use serde_json::Value;
 
 use super::samples::{ConsumerSample, Samples, StreamSample};
@@ -86,11 +87,13 @@ const CONSUMERS: &[Gauge<ConsumerSample>] = &[
 
 /// The series of a server without JetStream.
 pub(super) fn write_disabled(varz: &Value, out: &mut Exposition) {
-    write_server(varz, &server_labels(varz), None, out);
+    // The exporter reports any server without a meta group as its leader.
+    write_server(varz, &server_labels(varz, true), None, out);
 }
 
 pub(super) fn write(jetstream: &JetStream, varz: &Value, samples: &Samples, out: &mut Exposition) {
-    let server = server_labels(varz);
+    let meta_leader = jetstream.meta().group().and_then(Group::leader_seen);
+    let server = server_labels(varz, meta_leader == Some(jetstream.node()));
     write_server(varz, &server, Some(&samples.streams), out);
     write_accounts(jetstream, &server, &samples.streams, out);
 
@@ -185,16 +188,14 @@ fn write_origins(streams: &[(Labels, &StreamSample)], out: &mut Exposition) {
     out.gauges("nats_stream_source_lag", "Messages that the stream is behind a source", sources);
 }
 
-fn server_labels(varz: &Value) -> Labels {
-    let (name, meta_leader) = (text(varz, "/server_name"), text(varz, "/jetstream/meta/leader"));
-    let is_standalone = varz.pointer("/jetstream/meta").is_none();
+fn server_labels(varz: &Value, is_meta_leader: bool) -> Labels {
     Labels::new(&[
         ("server_id", text(varz, "/server_id")),
-        ("server_name", name),
+        ("server_name", text(varz, "/server_name")),
         ("cluster", text(varz, "/jetstream/meta/name")),
         ("domain", text(varz, "/jetstream/config/domain")),
-        ("meta_leader", meta_leader),
-        ("is_meta_leader", boolean(is_standalone || meta_leader == name)),
+        ("meta_leader", text(varz, "/jetstream/meta/leader")),
+        ("is_meta_leader", boolean(is_meta_leader)),
     ])
 }
 
