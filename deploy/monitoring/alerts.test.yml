@@ -322,9 +322,12 @@ tests:
         exp_samples:
           - {labels: '{alertname="LeveeMetricsOmitted", job="levee", instance="n1", kind="consumer"}', value: 1}
 
-  - name: a link is down when no server reaches the site
+  - name: a link is down when no server reaches a site that is still configured
     interval: 1m
     input_series:
+      - {series: 'levee_link_up{job="levee", instance="n1", site="removed"}', values: 0x10}
+      - {series: 'levee_link_configured{job="levee", instance="n1", site="west"}', values: 1x10}
+      - {series: 'levee_link_configured{job="levee", instance="n2", site="west"}', values: 1x10}
       - {series: 'levee_link_up{job="levee", instance="n1", site="west"}', values: 0x10}
       - {series: 'levee_link_up{job="levee", instance="n2", site="west"}', values: 1x4 0x5}
     promql_expr_test:

@@ -186,7 +186,7 @@ groups:
   - name: levee-sites-and-gateway
     rules:
       - alert: LeveeLinkDown
-        expr: max by (job, site) (levee_link_up) == 0
+        expr: max by (job, site) (levee_link_up and levee_link_configured) == 0
         for: 2m
         labels: {severity: critical}
         annotations:

@@ -61,6 +61,7 @@ impl Scraper {
         cluster::write_meta(jetstream, &config.config.levee, &mut out);
         cluster::write_storage(jetstream, &config.config, &mut out);
         streams::write(jetstream, &samples, &mut out);
+        replication::write_sites(jetstream, &mut out);
         replication::write(jetstream, &mut out);
         jsz::write(jetstream, varz, &samples, &mut out);
         out.into_text()

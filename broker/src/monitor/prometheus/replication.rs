@@ -1,4 +1,4 @@
-//! The lag of mirrors, sources and standbys, for the streams that this server leads.
+//! The configured sites, and the lag of mirrors, sources and standbys for the streams that this server leads.
 
 use levee_protocol::api::site::{InfoRequest, Lag};
 
@@ -17,6 +17,13 @@ const GAUGES: [Gauge<Lag>; 5] = [
     }),
     ("last_contact_seconds", "Time since the last contact", |lag| lag.last_contact.map(seconds)),
 ];
+
+/// The recorder keeps the `levee_link_*` series of a site that a reload has removed. This family does not.
+pub(super) fn write_sites(jetstream: &JetStream, out: &mut Exposition) {
+    let links = jetstream.links().status();
+    let sites = links.iter().map(|link| (Labels::new(&[("site", link.site.as_str())]), 1.0));
+    out.gauges("levee_link_configured", "1 for each site in the current configuration", sites);
+}
 
 /// Writes `levee_mirror_*` at a copy, and `levee_standby_*` at an origin.
 pub(super) fn write(jetstream: &JetStream, out: &mut Exposition) {
