@@ -1,11 +1,19 @@
 //! Requests and events that leave the system account, through imports and leaf nodes.
 
+use std::time::Duration;
+
 use anyhow::{Result, ensure};
-use levee_tests::cluster::Setup;
+use levee_tests::cluster::{Cluster, Setup};
+use levee_tests::ports::Port;
 use levee_tests::wait::{PATIENCE, wait_until};
+use levee_tests::{skip, tools};
 use serde_json::{Value, json};
+use tokio::time::timeout;
 
 use crate::fixture::{each, gather, login, start, with_accounts};
+
+/// How long one ping waits for a server whose link may not be up yet.
+const ATTEMPT: Duration = Duration::from_secs(2);
 
 const IMPORTS: &str = r#"
 accounts {
@@ -48,4 +56,32 @@ async fn an_importing_account_reaches_all_servers_and_stores_events_in_a_stream(
         Ok(Some(()))
     })
     .await
+}
+
+#[tokio::test]
+async fn a_ping_reaches_the_servers_on_both_sides_of_a_leaf_link_between_system_accounts() -> Result<()> {
+    let Some(reference) = tools::nats_server() else {
+        return skip::missing("system requests over a leaf link", "there is no nats-server");
+    };
+    let port = Port::take()?;
+    let address = format!("127.0.0.1:{}", port.number());
+    let single = vec![format!("leafnodes {{ listen: \"{address}\" }}")];
+    let hub =
+        Cluster::with(Setup { single, jetstream: "domain: hub".to_owned(), ..with_accounts(1) }).await?;
+    let remote = format!("{{ url: \"nats://ops:secret@{address}\", account: OPS }}");
+    let single = vec![format!("server_name: edge\nleafnodes {{ remotes [{remote}] }}")];
+    let jetstream = "domain: edge".to_owned();
+    let edge =
+        Cluster::with(Setup { single, jetstream, program: Some(reference), ..with_accounts(1) }).await?;
+
+    for side in [&hub, &edge] {
+        let linked = wait_until("both sides answer", PATIENCE, async || {
+            let mut ops = login(side.node(0), "ops").await?;
+            Ok(timeout(ATTEMPT, gather(&mut ops, "$SYS.REQ.SERVER.PING.LEAFZ", "", 2)).await?.ok())
+        });
+        let both = linked.await?;
+        assert_eq!(each(&both, "/server/name"), json!(["edge", "n1"]));
+        assert_eq!(each(&both, "/data/leafs/0/account"), json!(["OPS", "OPS"]));
+    }
+    Ok(())
 }
