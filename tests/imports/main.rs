@@ -3,5 +3,6 @@
 
 mod fixture;
 mod jetstream;
+mod leaves;
 mod messages;
 mod mirrors;
