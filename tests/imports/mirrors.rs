@@ -2,8 +2,8 @@
 
 use anyhow::{Context as _, Result, ensure};
 use async_nats::Client;
-use async_nats::jetstream::consumer::PullConsumer;
-use levee_tests::client::{api_ok, lead, read_all, take_within};
+use async_nats::jetstream::consumer::{AckPolicy, PullConsumer, pull};
+use levee_tests::client::{api_ok, lead, take_within};
 use levee_tests::wait::{PATIENCE, wait_until};
 use serde_json::{Value, json};
 
@@ -23,8 +23,12 @@ async fn has_consumers(client: &Client, stream: &str, count: usize) -> Result<()
 
 /// The numbers in a stream's messages.
 async fn numbers(client: &Client, stream: &str) -> Result<Vec<usize>> {
-    let stored = read_all(client, stream).await?;
-    stored.iter().map(|stored| Ok(stored.body.trim().parse()?)).collect()
+    let stream = async_nats::jetstream::new(client.clone()).get_stream(stream).await?;
+    let reader =
+        stream.create_consumer(pull::Config { ack_policy: AckPolicy::None, ..Default::default() }).await?;
+    let messages =
+        take_within(&reader, usize::try_from(stream.cached_info().state.messages)?, PATIENCE).await?;
+    messages.iter().map(|message| Ok(std::str::from_utf8(&message.payload)?.trim().parse()?)).collect()
 }
 
 #[tokio::test]
