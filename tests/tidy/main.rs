@@ -92,6 +92,7 @@ const NAMES: &[(&str, &[&str])] = &[
         &[
             "broker/src/jetstream/identity.rs",
             "broker/src/jetstream/api/",
+            "broker/src/monitor/groups.rs",
             "broker/src/monitor/mod.rs",
             "broker/src/jetstream/meta/membership.rs",
             "broker/src/jetstream/stream/members.rs",
