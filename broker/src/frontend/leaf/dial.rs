@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use super::connection::{Connection, HANDSHAKE_BYTES_MAX, READ_MIN};
 use super::decode::{Decoded, Op, decode};
 use super::documents::{self, Connect, Info, SubjectLists};
-use super::link::{Link, Terms};
+use super::link::{Ending, Link, Terms};
 use super::registry::{Counterpart, LeafLinks};
 use super::{credentials, websocket};
 use crate::auth::Identity;
@@ -25,6 +25,7 @@ use crate::frontend::settings::host_and_port;
 use crate::net::certificate::Certificate;
 use crate::net::tcp::{self, HANDSHAKE_TIMEOUT, TcpStream};
 use crate::net::tls;
+use crate::router::closing::CloseReason;
 use crate::router::leaf::Role;
 use crate::runtime::clock;
 use crate::runtime::rng::Rng;
@@ -33,6 +34,7 @@ use crate::runtime::rng::Rng;
 const MISCONFIGURED_PAUSE: Duration = Duration::from_secs(30);
 /// How often the log repeats that a remote can't be reached.
 const FAILURE_LOG_INTERVAL: Duration = Duration::from_secs(60);
+const NAME_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The most addresses that are taken from a hub.
 const DISCOVERED_MAX: usize = 256;
 
@@ -45,10 +47,11 @@ pub(super) async fn run(links: Arc<LeafLinks>, remote: LeafRemote) {
         let urls: Vec<&LeafUrl> = dialer.remote.urls.iter().chain(&dialer.discovered).collect();
         let url = urls[turn % urls.len()].clone();
         turn = turn % urls.len() + 1;
+        let cluster = dialer.links.own_cluster();
         let cause = match dialer.open(&url).await {
             Ok(mut link) => {
                 logged.clear();
-                let ending = link.run(std::future::pending()).await;
+                let ending = link.run(renamed(&dialer.links, &cluster)).await;
                 if let Some(info) = link.latest_info.take() {
                     dialer.discover(&url, &info);
                 }
@@ -70,6 +73,21 @@ pub(super) async fn run(links: Arc<LeafLinks>, remote: LeafRemote) {
             if is_misconfigured { MISCONFIGURED_PAUSE } else { dialer.links.settings().leaf.reconnect };
         // The leaves of a hub that restarts do not all return at the same moment.
         tokio::time::sleep(pause + pause.mul_f64(Rng::new().below(100) as f64 / 1000.0)).await;
+    }
+}
+
+/// Resolves when the nodes of a cluster without a configured name have agreed on another than `name`. A hub that knew
+/// them by different names would send each the messages of the others.
+async fn renamed(links: &LeafLinks, name: &str) -> Ending {
+    loop {
+        let (current, is_generated) = links.peers.cluster_name();
+        if current != name {
+            return Ending::silent(CloseReason::ClientClosed, "the cluster's name has changed".to_owned());
+        }
+        if !is_generated || !links.settings().is_clustered {
+            return std::future::pending().await;
+        }
+        tokio::time::sleep(NAME_POLL_INTERVAL).await;
     }
 }
 
