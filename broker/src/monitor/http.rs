@@ -2,7 +2,7 @@
 //!
 //! The node implements [`MonitoringSource`]; the submodules turn its data into documents with nats-server's
 //! field names. Fields that Levee has no value for are omitted rather than invented, so readers see a zero
-//! value, as with an older server.
+//! value, as with an older server. [`system`](super::system) serves the same documents over NATS.
 
 mod accountz;
 mod connz;

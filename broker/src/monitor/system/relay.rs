@@ -17,7 +17,7 @@ use crate::cluster::kinds::Forward;
 use crate::router::{ClientInfo, ConnectionKind, Inbound, Resolved, Services, Sink};
 use crate::runtime::tasks;
 
-/// A request on its way to a peer.
+/// A request as it is sent to a peer.
 #[derive(Message)]
 struct Relayed {
     #[prost(string, tag = "1")]
