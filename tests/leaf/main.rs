@@ -1,6 +1,8 @@
 //! Leaf links between Levee and nats-server, with either as the hub, alone and as a cluster.
 
+mod mirrors;
 mod operations;
+mod relay;
 mod scripted;
 mod security;
 mod side;
