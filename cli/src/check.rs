@@ -115,7 +115,8 @@ impl Check {
 fn open_files(config: &Config) -> Finding {
     const CHECK: &str = "open files";
     let files = tuning::apply(config);
-    match files.clamp_connections(&mut config.max_connections.clone()) {
+    let mut max_connections = config.max_connections;
+    match files.clamp_connections(&mut max_connections) {
         Some(warning) => Verdict::Warning.of(CHECK, warning),
         None => Verdict::Ok.of(CHECK, "the limit is enough for the store and max_connections"),
     }

@@ -15,7 +15,7 @@ pub(super) fn check(config: &Config) -> Vec<Finding> {
     let valid = config
         .file
         .as_ref()
-        .map_or("no file; the defaults apply".to_owned(), |file| format!("{} is valid", file.path));
+        .map_or_else(|| "no file; the defaults apply".to_owned(), |file| format!("{} is valid", file.path));
     let mut findings = vec![Verdict::Ok.of(CHECK, valid)];
     let remarks = config.warnings.iter().chain(&config.notes).cloned().chain(unmigrated_streams(config));
     findings.extend(remarks.map(|remark| Verdict::Warning.of(CHECK, remark)));
