@@ -83,7 +83,7 @@ fn config(issuer: &KeyPair, more: &str) -> String {
            APP {{}}
            OPS {{ users: [{{ user: ops, password: pw }}] }}
          }}
-         authorization {{ timeout: 4, auth_callout {{ issuer: {}, account: AUTH, auth_users: [auth], {more} }} }}",
+         authorization {{ timeout: 3, auth_callout {{ issuer: {}, account: AUTH, auth_users: [auth], {more} }} }}",
         issuer.public_key()
     )
 }
@@ -128,7 +128,7 @@ async fn a_service_on_another_server_places_clients_with_encrypted_requests() ->
         .await?;
     assert_eq!(whoami(&mut ann).await?, (json!("ann@example.com"), json!("APP")));
 
-    let short = json!({ "aud": "APP", "exp": now() + 4, "nats": { "pub": { "allow": ["a"] } } });
+    let short = json!({ "aud": "APP", "exp": now() + 6, "nats": { "pub": { "allow": ["a"] } } });
     let mut bob = service.login(node, json!({}), |request| accept(request, &issuer, &issuer, &short)).await?;
     assert_eq!(errors_of(&mut bob, "PUB b 0\r\n\r\n").await?, ["Permissions Violation for Publish to \"b\""]);
     login(node, json!({ "user": "ops", "pass": "pw" }), None)
@@ -191,7 +191,7 @@ async fn an_account_delegates_its_sentinel_to_a_service() -> Result<()> {
         operator.account(&app, &json!({})),
         operator.account(&other, &json!({})),
     ];
-    let settings = format!("{FULL}\ndefault_sentinel: {}\nauthorization {{ timeout: 4 }}", sentinel.jwt);
+    let settings = format!("{FULL}\ndefault_sentinel: {}\nauthorization {{ timeout: 3 }}", sentinel.jwt);
     let cluster = operator.start(1, &settings, &accounts).await?;
     let node = cluster.node(0);
     let creds = format!(

@@ -3,6 +3,7 @@
 mod bearer;
 mod callout;
 mod cli;
+mod config;
 mod issuer;
 mod login;
 mod nkey;

@@ -38,7 +38,7 @@ async fn a_private_import_lasts_as_long_as_its_activation() -> Result<()> {
         let issuer = if subject == "forged" { &stranger } else { &exporter };
         let holder = if subject == "borrowed" { &stranger } else { &importer };
         let claims = json!({
-            "exp": now() + if subject == "expiring" { 6 } else { 6000 },
+            "exp": now() + if subject == "expiring" { 8 } else { 6000 },
             "nats": { "kind": "stream", "subject": if subject == "narrow" { "other" } else { subject } },
         });
         let token = if subject == "missing" {

@@ -130,7 +130,7 @@ async fn expiry_disconnects_unless_the_account_was_renewed() -> Result<()> {
     let cluster = operator.start(1, FULL, &[]).await?;
     let node = cluster.node(0);
     let (ending, renewed, soon) =
-        (KeyPair::new_account(), KeyPair::new_account(), json!({ "exp": now() + 6 }));
+        (KeyPair::new_account(), KeyPair::new_account(), json!({ "exp": now() + 8 }));
     operator.push(node, &ending, &soon).await?;
     operator.push(node, &renewed, &soon).await?;
     let mut of_ending = User::new(&ending, &json!({})).login(node).await?;
