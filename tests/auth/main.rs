@@ -5,6 +5,7 @@ mod callout;
 mod cli;
 mod config;
 mod issuer;
+mod leaf;
 mod login;
 mod nkey;
 mod resolver;
