@@ -221,7 +221,7 @@ impl Applicant {
                 if self.connect.auth_token.is_empty() { format!(" - User {user:?}") } else { String::new() };
             violation().because(format!("authentication error{user}: {rejection}"))
         })?;
-        if self.settings.is_clustered && *cluster == self.links.own_cluster() {
+        if !cluster.is_empty() && *cluster == self.links.sessions.info().cluster {
             return refuse("remote leafnode has same cluster name");
         }
         if let Some(min) = self.settings.leaf.min_version.filter(|min| Version::parse(version) < Some(*min)) {

@@ -34,7 +34,6 @@ use crate::runtime::rng::Rng;
 const MISCONFIGURED_PAUSE: Duration = Duration::from_secs(30);
 /// How often the log repeats that a remote can't be reached.
 const FAILURE_LOG_INTERVAL: Duration = Duration::from_secs(60);
-const NAME_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The most addresses that are taken from a hub.
 const DISCOVERED_MAX: usize = 256;
 
@@ -79,16 +78,12 @@ pub(super) async fn run(links: Arc<LeafLinks>, remote: LeafRemote) {
 /// Resolves when the nodes of a cluster without a configured name have agreed on another than `name`. A hub that knew
 /// them by different names would send each the messages of the others.
 async fn renamed(links: &LeafLinks, name: &str) -> Ending {
-    loop {
-        let (current, is_generated) = links.peers.cluster_name();
-        if current != name {
-            return Ending::silent(CloseReason::ClientClosed, "the cluster's name has changed".to_owned());
-        }
-        if !is_generated || !links.settings().is_clustered {
-            return std::future::pending().await;
-        }
-        tokio::time::sleep(NAME_POLL_INTERVAL).await;
+    let mut events = links.peers.events();
+    while links.own_cluster() == name {
+        // The name changes when a peer connects or changes its identity. The sender outlives the links.
+        let _ = events.recv().await;
     }
+    Ending::silent(CloseReason::ClientClosed, "the cluster's name has changed".to_owned())
 }
 
 struct Dialer {

@@ -27,9 +27,6 @@ struct Report {
 
 /// Runs until dropped.
 pub(super) async fn run(links: Arc<LeafLinks>) {
-    if !links.settings().is_clustered {
-        return;
-    }
     let reports = Arc::new(Mutex::new(BTreeMap::<NodeId, Report>::new()));
     let received = Arc::clone(&reports);
     let receive = move |from: NodeId, frame: Bytes| match serde_json::from_slice(&frame) {

@@ -498,7 +498,8 @@ impl Terms {
         let (settings, account, cluster) =
             (links.settings(), &self.identity.account, &self.counterpart.cluster);
         let is_named_leaf = self.role == Role::Hub && !cluster.is_empty();
-        let shares_hub = self.role == Role::Leaf && settings.is_clustered;
+        // The hub may have other links with this node's cluster name.
+        let shares_hub = self.role == Role::Leaf && !links.sessions.info().cluster.is_empty();
         LeafEnd {
             role: self.role,
             origin: if is_named_leaf { Origin::named(account, cluster) } else { Origin::unique() },

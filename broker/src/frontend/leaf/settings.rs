@@ -20,8 +20,6 @@ pub(super) struct Settings {
     pub(super) leaf: LeafNodes,
     /// Set if this node accepts leaves.
     pub(super) port: Option<PortSettings>,
-    /// Whether other nodes may have links to the same hubs.
-    pub(super) is_clustered: bool,
     pub(super) write_deadline: Duration,
 }
 
@@ -83,7 +81,6 @@ impl Settings {
         Self {
             leaf: leaf.clone(),
             port,
-            is_clustered: config.cluster.is_some(),
             write_deadline: if leaf.keeps_slow_links { NEVER } else { write_deadline },
         }
     }
