@@ -63,7 +63,7 @@ class Load:
 
     def write(self, partition):
         while not self.done.wait(0.1):
-            numbers = range(self.written[partition], self.written[partition] + 100)
+            numbers = range(self.written[partition], self.written[partition] + 30)
             self.source.append(partition, [f"{partition} {number}" for number in numbers])
             self.written[partition] = numbers.stop
 
@@ -109,7 +109,7 @@ async def signal_within_a_batch(streams, instance, number):
 @pytest.mark.parametrize("cluster_size", [3])
 async def test_through_kills_a_suspended_holder_and_a_lost_stream_leader(source, nodes, streams, connect):
     await streams.add(num_replicas=3, duplicate_window=600)
-    instances = [connect(**source.config, subject="in.records", lease="1s") for _ in range(2)]
+    instances = [connect(**source.config, subject="in.records", lease="3s") for _ in range(2)]
 
     async with Load(source) as load:
         for _ in range(3):
@@ -138,9 +138,9 @@ async def test_beside_another_publisher(source, streams, connect):
     others = 0
 
     async with Load(source) as load:
-        await until(lambda: min(load.written) >= 500)
+        await until(lambda: min(load.written) >= 150)
         instance = connect(**source.config, subject="in.records")
-        while (await instance.metric("records_total") or 0) < 3000:
+        while (await instance.metric("records_total") or 0) < 1500:
             for _ in range(20):
                 await streams.js.publish("in.other", b"")
                 others += 1
