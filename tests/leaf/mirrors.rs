@@ -92,15 +92,14 @@ async fn relayed(hub: Kind, leaf: Kind) -> Result<(Side, Side, Relay)> {
     Ok((hub, leaf, relay))
 }
 
-/// Creates a copy, and cuts the link when it has a part of the origin's messages.
-async fn copy_until_cut(relay: &Relay, (from, to): (&Side, &Side), config: Value) -> Result<()> {
-    spread(&[from, to]).await?;
+/// Publishes [`COUNT`] messages, and cuts the link when a quarter of them has crossed to `COPY`.
+async fn publish_through_a_cut(relay: &Relay, (from, to): (&Side, &Side), subject: &str) -> Result<()> {
     relay.cut_after(COUNT * PAYLOAD_BYTES as u64 / 4);
-    create(to, config).await?;
-    wait_until("the link is cut during the copy", PATIENCE, async || {
-        Ok((relay.is_cut() && (1..COUNT / 2).contains(&count(to, "COPY").await?)).then_some(()))
-    })
-    .await
+    publish(from, subject, COUNT, PAYLOAD_BYTES).await?;
+    wait_until("the link is cut", PATIENCE, async || Ok(relay.is_cut().then_some(()))).await?;
+    ensure!(count(to, "COPY").await? < COUNT / 2, "the cut came too late");
+    relay.heal();
+    Ok(())
 }
 
 /// Each side mirrors a stream of the other.
@@ -108,18 +107,18 @@ async fn mirrors_survive_a_cut(hub: Kind, leaf: Kind) -> Result<()> {
     let (hub, leaf, relay) = relayed(hub, leaf).await?;
     for (from, to) in [(&hub, &leaf), (&leaf, &hub)] {
         create(from, json!({ "name": "ORIGIN", "subjects": [format!("{}.>", from.name)] })).await?;
-        publish(from, &format!("{}.before", from.name), COUNT, PAYLOAD_BYTES).await?;
+        publish(from, &format!("{}.before", from.name), 10, 100).await?;
         for seq in [1, 7] {
             api_ok(from.client(), "STREAM.MSG.DELETE.ORIGIN", &json!({ "seq": seq, "no_erase": true }))
                 .await?;
         }
+        spread(&[from, to]).await?;
+        create(to, json!({ "name": "COPY", "mirror": origin(from, "ORIGIN") })).await?;
+        has(to, "COPY", 8).await?;
 
-        copy_until_cut(&relay, (from, to), json!({ "name": "COPY", "mirror": origin(from, "ORIGIN") }))
-            .await?;
-        publish(from, &format!("{}.during", from.name), 20, 100).await?;
-        relay.heal();
+        publish_through_a_cut(&relay, (from, to), &format!("{}.during", from.name)).await?;
 
-        has(to, "COPY", COUNT - 2 + 20).await?;
+        has(to, "COPY", 8 + COUNT).await?;
         let info = api_ok(from.client(), "CONSUMER.NAMES.ORIGIN", &Value::Null).await?;
         ensure!(info["total"] == 0, "a mirror's consumer is not listed: {info}");
         let (original, copied) = tokio::try_join!(contents(from, "ORIGIN"), contents(to, "COPY"))?;
@@ -155,15 +154,16 @@ async fn sources_drain_work_queues_across_a_cut_and_lose_nothing() -> Result<()>
     for (from, to) in [(&hub, &leaf), (&leaf, &hub)] {
         let subject = format!("{}.job", from.name);
         create(from, json!({ "name": "JOBS", "subjects": [subject], "retention": "workqueue" })).await?;
-        publish(from, &subject, COUNT, PAYLOAD_BYTES).await?;
+        publish(from, &subject, 1, 8).await?;
+        spread(&[from, to]).await?;
+        create(to, json!({ "name": "COPY", "sources": [origin(from, "JOBS")] })).await?;
+        has(to, "COPY", 1).await?;
 
-        copy_until_cut(&relay, (from, to), json!({ "name": "COPY", "sources": [origin(from, "JOBS")] }))
-            .await?;
-        relay.heal();
+        publish_through_a_cut(&relay, (from, to), &subject).await?;
 
-        has(to, "COPY", COUNT).await?;
+        has(to, "COPY", 1 + COUNT).await?;
         has(from, "JOBS", 0).await?;
-        let copied = contents(to, "COPY").await?.into_iter().map(|stored| stored.payload);
+        let copied = contents(to, "COPY").await?.into_iter().skip(1).map(|stored| stored.payload);
         ensure!(copied.eq((0..COUNT).map(|number| payload(number, PAYLOAD_BYTES))), "at {}", to.name);
     }
     Ok(())
