@@ -106,7 +106,8 @@ impl LocalClient {
     }
 
     /// A client for the subscriptions that are made through [`Self::subscriber`].
-    pub(crate) fn without_subscription(router: &Arc<Router>, max_pending: usize) -> Self {
+    #[must_use]
+    pub fn without_subscription(router: &Arc<Router>, max_pending: usize) -> Self {
         let outbound = Arc::new(Outbound::without_socket(max_pending));
         let cid = next_cid();
         let nowhere = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0));
@@ -179,7 +180,8 @@ impl LocalClient {
     }
 
     /// A handle that adds subscriptions to this client.
-    pub(crate) fn subscriber(&self) -> SubscribeHandle {
+    #[must_use]
+    pub fn subscriber(&self) -> SubscribeHandle {
         self.subscriber.clone()
     }
 
@@ -212,14 +214,15 @@ impl Iterator for LocalClient {
 
 /// Adds subscriptions to a local client.
 #[derive(Clone)]
-pub(crate) struct SubscribeHandle {
+pub struct SubscribeHandle {
     router: Arc<Router>,
     owner: Arc<Subscriber>,
 }
 
 impl SubscribeHandle {
     /// `queue` may be empty. Messages carry `id` as their `sid`.
-    pub(crate) fn subscribe(
+    #[must_use]
+    pub fn subscribe(
         &self,
         account: &AccountName,
         subject: &[u8],
@@ -234,7 +237,7 @@ impl SubscribeHandle {
 }
 
 /// A subscription of a local client. It ends when it is dropped.
-pub(crate) struct LocalSubscription {
+pub struct LocalSubscription {
     router: Arc<Router>,
     subscription: Arc<Subscription>,
 }

@@ -119,6 +119,17 @@ impl Publisher {
         is_permitted
     }
 
+    /// The subject on which the next publish on this authorized route arrives, after the account's mappings. `None` if a
+    /// mapping drops it.
+    #[inline]
+    pub(crate) fn destination<'a>(&'a mut self, RouteId(at): RouteId, subject: &'a [u8]) -> Option<&'a [u8]> {
+        let route = self.routes.route(at);
+        if !route.is_mapped {
+            return Some(subject);
+        }
+        route.mapped(self.stage.next_roll()).map(|mapped| &mapped.subject[..])
+    }
+
     /// After [`Refusal::Subject`]: the subject that was denied, if a mapping chose it.
     pub(crate) fn take_refused_subject(&mut self) -> Option<Vec<u8>> {
         self.refused_as.take()

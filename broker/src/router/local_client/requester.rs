@@ -3,7 +3,9 @@
 //! One task owns the [`LocalClient`]. It publishes all queued requests as one batch, as a session does with a read
 //! chunk, and matches responses by the last token of their inbox.
 
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use foldhash::HashMap;
@@ -64,7 +66,15 @@ pub struct Response(oneshot::Receiver<Outcome>);
 impl Response {
     /// Waits for the response, without a timeout.
     pub async fn wait(self) -> Outcome {
-        self.0.await.unwrap_or(Err(RequestError::Closed))
+        self.await
+    }
+}
+
+impl Future for Response {
+    type Output = Outcome;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Outcome> {
+        Pin::new(&mut self.0).poll(context).map(|outcome| outcome.unwrap_or(Err(RequestError::Closed)))
     }
 }
 
@@ -82,7 +92,8 @@ impl Requester {
     }
 
     /// Like [`Self::start`], with reply subjects under `prefix`.
-    pub(crate) fn with_inbox(router: &Arc<Router>, user: LocalUser, prefix: &str) -> Self {
+    #[must_use]
+    pub fn with_inbox(router: &Arc<Router>, user: LocalUser, prefix: &str) -> Self {
         let inbox = format!("{prefix}.{}.", nuid::generate(22)).into_bytes();
         let mut client = LocalClient::connect(router, user, PENDING_BYTES_MAX);
         client.listen(&[&inbox[..], b"*"].concat());
