@@ -15,6 +15,7 @@ mod gateway;
 mod jetstream;
 mod links;
 mod listeners;
+mod mqtt;
 mod reload;
 mod store;
 
@@ -37,6 +38,7 @@ use crate::cluster::{Credentials, Peers, PeersConfig};
 use crate::config::{ActiveConfig, Addresses, Config, LEVEE_VERSION};
 use crate::frontend::leaf::{LeafFrontend, LeafLinks};
 use crate::frontend::listener::AcceptGate;
+use crate::frontend::mqtt::{MqttFactory, MqttPort};
 use crate::frontend::nats::Sessions;
 use crate::frontend::nats_ports::{NatsPorts, Port};
 use crate::frontend::{self, Frontend, settings};
@@ -74,6 +76,9 @@ pub enum StartError {
     /// The configuration has an event gateway, and the program that embeds the node has none.
     #[error("levee.event_gateway is set, but this program has no event gateway")]
     NoGateway,
+    /// The configuration has an `mqtt` block, and the program that embeds the node has no MQTT.
+    #[error("mqtt is set, but this program has no MQTT")]
+    NoMqtt,
     /// The exporter of spans can't be built, for example from its environment variables.
     #[error("levee.opentelemetry: {0}")]
     OpenTelemetry(String),
@@ -126,7 +131,19 @@ impl Node {
     }
 
     /// Like [`Self::start`], for a program that has an event gateway.
-    pub async fn start_with(mut config: Config, gateway: Option<GatewayFactory>) -> Result<Self, StartError> {
+    pub async fn start_with(config: Config, gateway: Option<GatewayFactory>) -> Result<Self, StartError> {
+        Self::start_with_mqtt(config, gateway, None).await
+    }
+
+    /// Like [`Self::start_with`], for a program that has MQTT.
+    pub async fn start_with_mqtt(
+        mut config: Config,
+        gateway: Option<GatewayFactory>,
+        mqtt: Option<MqttFactory>,
+    ) -> Result<Self, StartError> {
+        if config.mqtt.is_some() && mqtt.is_none() {
+            return Err(StartError::NoMqtt);
+        }
         crate::monitor::prometheus::install();
         let clock = Clock::system();
         let started = clock.now();
@@ -143,6 +160,8 @@ impl Node {
         let keyring = config.tls.as_ref().map(Keyring::open).transpose().map_err(StartError::Tls)?;
         let of_websocket = config.websocket.as_ref().and_then(|websocket| websocket.tls.as_ref());
         let websocket_keyring = of_websocket.map(Keyring::open).transpose().map_err(StartError::Tls)?;
+        let of_mqtt = config.mqtt.as_ref().and_then(|mqtt| mqtt.tls.as_ref());
+        let mqtt_keyring = of_mqtt.map(Keyring::open).transpose().map_err(StartError::Tls)?;
         let route_tls = cluster_port::open_tls(&active_config)?;
         let listeners = Listeners::open(&config)?;
         let gateway_port = gateway::open(&config, gateway)?;
@@ -301,7 +320,21 @@ impl Node {
         let websocket = listeners.websocket.map(|listener| Port { listener, keyring: websocket_keyring });
         let nats = NatsPorts::new(&config, &addresses, &sessions, &accept_gate, client, websocket);
         nats.accept_leaves(&leaves);
-        let mut frontends: Vec<Box<dyn Frontend>> = vec![Box::new(nats)];
+        let mut frontends: Vec<Box<dyn Frontend>> = Vec::new();
+        if let (Some(build), Some(listener), Some(settings)) = (mqtt, listeners.mqtt, &config.mqtt) {
+            let parts = mqtt::parts(settings, &sessions, &peers, jetstream.clone());
+            let port = MqttPort::new(
+                &config,
+                Port { listener, keyring: mqtt_keyring },
+                accept_gate.clone(),
+                parts,
+                build,
+            );
+            nats.serve_mqtt(&port.acceptor);
+            // First, because a reload of the NATS ports signals all sessions.
+            frontends.push(Box::new(port));
+        }
+        frontends.push(Box::new(nats));
         frontends.push(Box::new(LeafFrontend::new(leaves, listeners.leafnodes)));
         if let (Some(build), Some(port), Some(jetstream)) = (gateway, gateway_port, jetstream.clone()) {
             let (config, gate, sessions) = (Arc::clone(&config), accept_gate.clone(), Arc::clone(&sessions));
@@ -371,6 +404,8 @@ impl Node {
         tracing::info!("Initiating Shutdown...");
         self.system.announce_shutdown();
         self.accept_gate.close();
+        let saved = join_all(self.frontends.iter().map(|frontend| frontend.save()));
+        let _ = tokio::time::timeout(STOP_TIMEOUT, saved).await;
         if let Some(jetstream) = &self.jetstream {
             // A group that takes too long recovers from its log at the next start.
             let _ = tokio::time::timeout(STOP_TIMEOUT, jetstream.transfer_all_leadership()).await;

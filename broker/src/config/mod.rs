@@ -21,6 +21,7 @@ pub mod grammar;
 mod leafnodes;
 pub mod levee;
 mod log_format;
+mod mqtt;
 pub mod operator;
 mod options;
 pub(crate) mod permissions;
@@ -48,6 +49,7 @@ pub use self::grammar::{Problem, Source};
 pub use self::leafnodes::{LeafNodes, LeafRemote, LeafUrl, Version};
 use self::levee::Levee;
 pub use self::log_format::LogFormat;
+pub use self::mqtt::Mqtt;
 pub use self::reload::ActiveConfig;
 pub use self::resources::{disk_free, memory_total};
 pub use self::routes::Route;
@@ -98,6 +100,8 @@ pub struct Config {
     pub allow_non_tls: bool,
     /// The WebSocket listener. Default: none.
     pub websocket: Option<WebSocket>,
+    /// The MQTT listener. Default: none.
+    pub mqtt: Option<Mqtt>,
     /// Client authentication. Default: none.
     pub authorization: Authorization,
     /// Whether there is an `authorization` block, even one without users. Default: no.
@@ -197,6 +201,8 @@ pub struct Addresses {
     pub ws: Option<Listen>,
     /// For WebSocket clients over TLS; excludes `ws`.
     pub wss: Option<Listen>,
+    /// For MQTT clients.
+    pub mqtt: Option<Listen>,
     /// For other nodes.
     pub cluster: Option<Listen>,
     /// For leaf nodes.
@@ -406,6 +412,7 @@ impl Default for Config {
             tls: None,
             allow_non_tls: false,
             websocket: None,
+            mqtt: None,
             authorization: Authorization::Open,
             has_authorization: false,
             accounts: Vec::new(),
@@ -488,6 +495,8 @@ struct Draft {
     tls_at: Option<Position>,
     /// The position of `websocket.tls` in the file.
     websocket_tls_at: Option<Position>,
+    /// The position of `mqtt.tls` in the file.
+    mqtt_tls_at: Option<Position>,
 }
 
 #[derive(Default)]
@@ -557,6 +566,7 @@ impl Draft {
             http_host_follows: false,
             tls_at: None,
             websocket_tls_at: None,
+            mqtt_tls_at: None,
         }
     }
 
@@ -606,11 +616,17 @@ impl Config {
         }
         flags::apply(&mut draft, flags)?;
         std::mem::take(&mut draft.operator).finish(&mut draft.config, source)?;
-        let places = [draft.tls_at.take(), draft.websocket_tls_at.take(), draft.cluster.tls_at.take()];
+        let places = [
+            draft.tls_at.take(),
+            draft.websocket_tls_at.take(),
+            draft.cluster.tls_at.take(),
+            draft.mqtt_tls_at.take(),
+        ];
         let config = draft.finish()?;
         let of_websocket = config.websocket.as_ref().and_then(|websocket| websocket.tls.as_ref());
         let of_cluster = config.cluster.as_ref().and_then(|cluster| Some(&cluster.tls.as_ref()?.common));
-        for (tls, at) in [config.tls.as_ref(), of_websocket, of_cluster].into_iter().zip(places) {
+        let of_mqtt = config.mqtt.as_ref().and_then(|mqtt| mqtt.tls.as_ref());
+        for (tls, at) in [config.tls.as_ref(), of_websocket, of_cluster, of_mqtt].into_iter().zip(places) {
             let Some(tls) = tls else { continue };
             // Reports unusable certificates before anything starts, and with `-t`.
             tls.read(source).and_then(|files| tls.keys(&files)).map_err(|message| match at {
@@ -733,6 +749,7 @@ impl Config {
         {
             return refuse(format!("clients and WebSocket can not both listen on {}", self.listen));
         }
+        mqtt::validate(self).map_err(ConfigError::Invalid)?;
         let Some(cluster) = &self.cluster else { return Ok(()) };
         if let Some(name) = &cluster.name
             && name.contains(char::is_whitespace)

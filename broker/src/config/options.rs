@@ -31,7 +31,7 @@ const NO_EFFECT: &[(&str, &str)] = &[
 
 /// Known to nats-server at the top level, refused here.
 const UNSUPPORTED: &[&str] =
-    &["gateway", "mqtt", "ocsp", "ocsp_cache", "proxies", "proxy_protocol", "remote_syslog", "syslog"];
+    &["gateway", "ocsp", "ocsp_cache", "proxies", "proxy_protocol", "remote_syslog", "syslog"];
 
 /// Accepted inside `cluster` without effect.
 const CLUSTER_NO_EFFECT: &[(&str, &str)] = &[
@@ -101,6 +101,7 @@ fn top(draft: &mut Draft, entry: &Entry, key: &str) -> Result<(), Vec<Problem>> 
         }
         "default_js_domain" => return leafnodes::read_default_domains(&mut draft.config, entry),
         "levee" => return levee::read(&mut draft.config, entry),
+        "mqtt" => return super::mqtt::read(draft, entry),
         "websocket" | "ws" => return websocket::read(draft, entry),
         "tls" => {
             draft.config.tls = Some(tls::read(&mut draft.config, entry)?);

@@ -38,6 +38,7 @@ impl Config {
             tls,
             allow_non_tls,
             websocket,
+            mqtt,
             authorization: _,
             has_authorization: _,
             accounts: _,
@@ -81,6 +82,7 @@ impl Config {
         require_equal("TLSConfig", tls, &new.tls)?;
         require_same_text("AllowNonTLS", allow_non_tls, new.allow_non_tls)?;
         require_equal("Websocket", &without_users(websocket), &without_users(&new.websocket))?;
+        check_mqtt_reload(mqtt.as_ref(), new.mqtt.as_ref())?;
         require_same_text("SystemAccount", text(system_account), text(&new.system_account))?;
         let [old_operator, new_operator] =
             [operator, &new.operator].map(|mode| mode.as_ref().map(|mode| (&mode.trust, &mode.resolver)));
@@ -139,6 +141,7 @@ impl Config {
             ("auth_callout", self.auth_callout != new.auth_callout),
             ("accounts", self.accounts != new.accounts),
             ("mappings", self.mappings != new.mappings),
+            ("mqtt", self.mqtt != new.mqtt),
             ("cluster", self.cluster != new.cluster),
             ("leafnodes", self.leafnodes != new.leafnodes),
             ("levee.links", self.levee.links != new.levee.links),
@@ -191,6 +194,13 @@ fn check_jetstream_reload(old: Option<&JetStream>, new: Option<&JetStream>) -> R
     require_same_text("JetStreamUniqueTag", text(unique_tag), text(&new.unique_tag))?;
     require_equal("JetStreamLimits", limits, &new.limits)?;
     require_equal("JetStreamLimits", batches, &new.batches)
+}
+
+fn check_mqtt_reload(old: Option<&super::Mqtt>, new: Option<&super::Mqtt>) -> Result<(), ConfigError> {
+    require_same_text("MQTT", old.is_some(), new.is_some())?;
+    let Some((old, new)) = old.zip(new) else { return Ok(()) };
+    require_same_text("MQTT listen", &old.listen, &new.listen)?;
+    require_equal("MQTT TLSConfig", &old.tls, &new.tls)
 }
 
 fn check_gateway_reload(old: Option<&EventGateway>, new: Option<&EventGateway>) -> Result<(), ConfigError> {

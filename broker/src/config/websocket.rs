@@ -138,7 +138,11 @@ pub(super) fn read(draft: &mut Draft, entry: &Entry) -> Result<(), Vec<Problem>>
                     .map(|timeout| websocket.handshake_timeout = timeout)
             }
             "compression" | "compress" => boolean(entry).map(|on| websocket.compression = on),
-            "authorization" | "authentication" => return authorization(config, &mut websocket, entry),
+            "authorization" | "authentication" => {
+                (websocket.authorization, websocket.auth_timeout) =
+                    authorization(config, "websocket", entry)?;
+                Ok(())
+            }
             "no_auth_user" => optional(entry).map(|user| websocket.no_auth_user = user),
             "headers" => headers(entry).map(|headers| websocket.headers = headers),
             "user_cookie" => optional(entry).map(|cookie| websocket.user_cookie = cookie),
@@ -180,19 +184,24 @@ fn origins(entry: &Entry) -> Read<Vec<Origin>> {
     origins.map(|(element, text)| origin(text).map_err(|message| element.problem(message))).collect()
 }
 
-fn authorization(config: &mut Config, websocket: &mut WebSocket, entry: &Entry) -> Result<(), Vec<Problem>> {
-    let (mut user, mut password, mut token) = (None, None, None);
-    all_or_problems(each(block_of(entry, "websocket.authorization")?, |entry, key| {
+/// The `authorization` of a listener's block, and its timeout.
+pub(super) fn authorization(
+    config: &mut Config,
+    block: &str,
+    entry: &Entry,
+) -> Result<(Authorization, Option<Duration>), Vec<Problem>> {
+    let (mut user, mut password, mut token, mut auth_timeout) = (None, None, None, None);
+    all_or_problems(each(block_of(entry, &format!("{block}.authorization"))?, |entry, key| {
         let done = match key {
             "user" | "username" => credential(entry).map(|text| user = Some(text)),
             "pass" | "password" => credential(entry).map(|text| password = Some(text)),
             "token" => credential(entry).map(|text| token = Some(text)),
-            "timeout" => seconds(&mut config.warnings, entry).map(|timeout| websocket.auth_timeout = timeout),
-            _ => options::other(config, entry, key, &[], &[], "websocket.authorization."),
+            "timeout" => seconds(&mut config.warnings, entry).map(|timeout| auth_timeout = timeout),
+            _ => options::other(config, entry, key, &[], &[], &format!("{block}.authorization.")),
         };
         done.map_err(|problem| vec![problem])
     }))?;
-    websocket.authorization = match (user, password, token) {
+    let authorization = match (user, password, token) {
         (None, None, None) => Authorization::Open,
         (None, None, Some(token)) => Authorization::Token(token),
         (Some(user), password, None) => {
@@ -201,7 +210,7 @@ fn authorization(config: &mut Config, websocket: &mut WebSocket, entry: &Entry) 
         (None, Some(_), _) => return Err(vec![entry.problem("a password needs a user")]),
         (Some(_), _, Some(_)) => return Err(vec![entry.problem("Cannot have a user/pass and token")]),
     };
-    Ok(())
+    Ok((authorization, auth_timeout))
 }
 
 fn headers(entry: &Entry) -> Read<Vec<(String, String)>> {

@@ -5,6 +5,7 @@ pub mod encrypted;
 mod gossip;
 pub mod leaf;
 pub mod listener;
+pub mod mqtt;
 pub mod nats;
 pub(crate) mod nats_ports;
 pub mod settings;
@@ -30,6 +31,10 @@ pub trait Frontend: Send + Sync {
     /// Lame duck mode: waits for `grace`, then disconnects the clients over `spread`. The node's
     /// [`listener::AcceptGate`] is closed by then.
     async fn drain(&self, grace: Duration, spread: Duration);
+
+    /// Stores the state of its clients, and may disconnect them for that. Called before [`Self::stop`], while streams still
+    /// accept writes.
+    async fn save(&self) {}
 
     /// Disconnects all clients, and waits up to `timeout` for their output to be written.
     async fn stop(&self, timeout: Duration);

@@ -10,6 +10,7 @@ use crate::config::{Addresses, Config};
 use crate::frontend::encrypted::ClientTlsAcceptor;
 use crate::frontend::leaf::LeafLinks;
 use crate::frontend::listener::{AcceptGate, Handshake};
+use crate::frontend::mqtt::MqttAcceptor;
 use crate::frontend::nats::Sessions;
 use crate::frontend::websocket::Upgrades;
 use crate::frontend::{Frontend, settings};
@@ -66,6 +67,13 @@ impl NatsPorts {
     /// Lets leaf nodes connect to the WebSocket port.
     pub(crate) fn accept_leaves(&self, links: &Arc<LeafLinks>) {
         self.upgrades.iter().for_each(|upgrades| upgrades.accept_leaves(links));
+    }
+
+    /// Passes the WebSocket port's connections to `/mqtt` on.
+    pub(crate) fn serve_mqtt(&self, acceptor: &Arc<MqttAcceptor>) {
+        if let Some(upgrades) = &self.upgrades {
+            upgrades.mqtt.get_or_init(|| Arc::clone(acceptor));
+        }
     }
 }
 

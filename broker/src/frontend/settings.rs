@@ -145,10 +145,12 @@ fn needs_certificate(config: &Config, login: &Login) -> bool {
     let of_websocket = config.websocket.as_ref().and_then(|websocket| websocket.tls.as_ref());
     let types = login.connection_types;
     let of_gateway = config.levee.event_gateway.as_ref().and_then(|gateway| gateway.tls.as_ref());
+    let of_mqtt = config.mqtt.as_ref().and_then(|mqtt| mqtt.tls.as_ref());
     login.password.is_empty()
         && !login.is_nkey
         && (types.standard && (maps(config.tls.as_ref()) || maps(of_gateway))
-            || (types.websocket || types.leafnode_ws) && maps(of_websocket)
+            || types.mqtt && maps(of_mqtt)
+            || (types.websocket || types.leafnode_ws || types.mqtt_ws) && maps(of_websocket)
             || types.leafnode && maps(config.leafnodes.tls.as_ref()))
 }
 

@@ -16,6 +16,7 @@ use crate::config::{Origin, WebSocket};
 use crate::frontend::encrypted::{ClientTlsAcceptor, Halves};
 use crate::frontend::leaf::LeafLinks;
 use crate::frontend::listener::AcceptGate;
+use crate::frontend::mqtt::MqttAcceptor;
 use crate::frontend::nats::listener_config::{Cookies, WebSocketInfo};
 use crate::frontend::nats::{ListenerConfig, Sessions};
 use crate::net::tcp::{self, ReadHalf, TcpStream, WriteHalf};
@@ -41,6 +42,8 @@ pub struct Upgrades {
     handshakes: Arc<()>,
     /// Handshakes allowed beyond `max_connections`, so that a client over the limit gets an error message.
     handshakes_max: usize,
+    /// Set if the node serves MQTT.
+    pub(super) mqtt: OnceLock<Arc<MqttAcceptor>>,
 }
 
 /// The result of a valid upgrade request.
@@ -51,6 +54,8 @@ struct Upgrade {
     cookies: Cookies,
     /// The client address that a proxy reported.
     forwarded_for: Option<IpAddr>,
+    /// Set if the request is for MQTT.
+    mqtt: Option<Arc<MqttAcceptor>>,
 }
 
 /// A rejected upgrade request. The reason is logged.
@@ -77,6 +82,7 @@ impl Upgrades {
             leaves: OnceLock::new(),
             handshakes: Arc::default(),
             handshakes_max: tcp::handshakes_max(),
+            mqtt: OnceLock::new(),
         })
     }
 
@@ -132,16 +138,20 @@ impl Upgrades {
             return leaves.accept_websocket((reader, writer), remote, encryption);
         }
         let handle = sessions.new_handle(Some(writer), remote);
+        let handle = if upgrade.mqtt.is_some() { handle.into_mqtt() } else { handle };
         if let Some(encryption) = encryption {
             handle.set_encryption(encryption);
         }
-        let Upgrade { cookies, forwarded_for, .. } = upgrade;
+        let Upgrade { cookies, forwarded_for, mqtt, .. } = upgrade;
         handle.set_websocket(WebSocketInfo {
             listener: Arc::clone(&self.listener_config),
             cookies,
             forwarded_for,
         });
-        sessions.start_session(handle, reader);
+        match mqtt {
+            Some(mqtt) => mqtt.accept_websocket(handle, reader),
+            None => sessions.start_session(handle, reader),
+        }
     }
 
     /// Reads a request and responds. `None` if the upgrade fails.
@@ -202,8 +212,9 @@ impl Upgrades {
         }
         let path = request.path.unwrap_or_default();
         let path = path.split('?').next().unwrap_or_default();
+        let mqtt = self.mqtt.get().filter(|_| path.ends_with("/mqtt")).cloned();
         let is_leaf = path.ends_with("/leafnode");
-        if path.ends_with("/mqtt") || (is_leaf && self.leaves.get().is_none()) {
+        if (path.ends_with("/mqtt") && mqtt.is_none()) || (is_leaf && self.leaves.get().is_none()) {
             return refuse(StatusCode::NOT_FOUND, &format!("{path} is not for clients of NATS"));
         }
         let Some(host) = all("Host").next().filter(|host| !host.is_empty()) else {
@@ -234,8 +245,10 @@ impl Upgrades {
         let compression = if is_compressed { Compression::On } else { Compression::Off };
         let cookies = all("Cookie").flat_map(|value| value.split(';'));
         let forwarded_for = all("X-Forwarded-For").next().and_then(|address| address.trim().parse().ok());
+        let protocol = (mqtt.is_some() && has("Sec-WebSocket-Protocol", "mqtt")).then_some("mqtt");
         Ok(Some(Upgrade {
-            response: self.response(key, compression),
+            response: self.response(key, compression, protocol),
+            mqtt,
             is_leaf,
             compression,
             cookies: self.credentials(cookies),
@@ -280,7 +293,7 @@ impl Upgrades {
         found
     }
 
-    fn response(&self, key: &str, compression: Compression) -> String {
+    fn response(&self, key: &str, compression: Compression, protocol: Option<&str>) -> String {
         let accepted = accept_key(key);
         let mut answer = format!(
             "HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
@@ -289,6 +302,9 @@ impl Upgrades {
         if compression == Compression::On {
             answer += "Sec-WebSocket-Extensions: permessage-deflate; server_no_context_takeover; \
                        client_no_context_takeover\r\n";
+        }
+        if let Some(protocol) = protocol {
+            answer += &format!("Sec-WebSocket-Protocol: {protocol}\r\n");
         }
         for (name, value) in &self.settings.headers {
             answer += &format!("{name}: {value}\r\n");

@@ -10,6 +10,7 @@ use crate::net::tcp;
 pub(super) struct Listeners {
     pub(super) client: tcp::TcpListener,
     pub(super) websocket: Option<tcp::TcpListener>,
+    pub(super) mqtt: Option<tcp::TcpListener>,
     pub(super) cluster: Option<tcp::TcpListener>,
     pub(super) leafnodes: Option<tcp::TcpListener>,
     pub(super) monitoring: Option<tcp::TcpListener>,
@@ -23,6 +24,7 @@ impl Listeners {
         Ok(Self {
             client: listen(&config.listen, "clients")?,
             websocket: websocket.map(|at| listen(at, "clients by WebSocket")).transpose()?,
+            mqtt: config.mqtt.as_ref().map(|mqtt| listen(&mqtt.listen, "MQTT clients")).transpose()?,
             cluster: cluster.map(|at| listen(at, "other servers")).transpose()?,
             leafnodes: config.leafnodes.listen.as_ref().map(|at| listen(at, "leaf nodes")).transpose()?,
             monitoring: monitoring.map(|at| listen(at, "monitoring")).transpose()?,
@@ -31,8 +33,9 @@ impl Listeners {
 
     /// The addresses that they are bound to.
     pub(super) fn bound(&self) -> impl Iterator<Item = SocketAddr> {
-        let optional =
-            [&self.websocket, &self.cluster, &self.leafnodes, &self.monitoring].into_iter().flatten();
+        let optional = [&self.websocket, &self.mqtt, &self.cluster, &self.leafnodes, &self.monitoring]
+            .into_iter()
+            .flatten();
         optional.chain([&self.client]).filter_map(|listener| listener.local_addr().ok())
     }
 
@@ -54,6 +57,7 @@ impl Listeners {
             https: monitoring(&config.https),
             ws: websocket(false),
             wss: websocket(true),
+            mqtt: config.mqtt.as_ref().zip(self.mqtt.as_ref()).map(|(mqtt, port)| got(&mqtt.listen, port)),
             cluster: cluster.map(|(cluster, listener)| got(&cluster.listen, listener)),
             leafnodes: config
                 .leafnodes
@@ -121,6 +125,10 @@ pub(super) fn announce(
     }
     if let Some(leafnodes) = &addresses.leafnodes {
         tracing::info!("Listening for leafnode connections on {leafnodes}");
+    }
+    if let Some((mqtt, listen)) = config.mqtt.as_ref().zip(addresses.mqtt.as_ref()) {
+        let scheme = if mqtt.tls.is_some() { "tls" } else { "mqtt" };
+        tracing::info!("Listening for MQTT clients on {scheme}://{listen}");
     }
     if let Some(cluster) = &addresses.cluster {
         tracing::info!("Listening for route connections on {cluster}");

@@ -49,6 +49,10 @@ pub enum CloseReason {
     TlsHandshakeFailure,
     /// An operator closed it with a system request.
     Kicked,
+    /// Another MQTT connection has its client id.
+    DuplicateClientId,
+    /// The streams with its MQTT state failed.
+    StorageFailure,
 }
 
 impl CloseReason {
@@ -78,6 +82,8 @@ impl CloseReason {
             Self::NoRespondersRequiresHeaders => "No Responders Requires Headers",
             Self::TlsHandshakeFailure => "TLS Handshake Failure",
             Self::Kicked => "Kicked",
+            Self::DuplicateClientId => "Duplicate Client ID",
+            Self::StorageFailure => "Storage Failure",
         }
     }
 
@@ -93,6 +99,7 @@ impl CloseReason {
             | Self::AuthenticationExpired
             | Self::Revocation
             | Self::Kicked
+            | Self::DuplicateClientId
             | Self::SlowConsumerPendingBytes
             | Self::SlowConsumerWriteDeadline
             | Self::MaximumConnectionsExceeded
@@ -101,6 +108,7 @@ impl CloseReason {
             Self::MaximumPayloadExceeded => 1009,
             Self::MessageHeaderViolation
             | Self::NoRespondersRequiresHeaders
+            | Self::StorageFailure
             // There are no frames yet.
             | Self::TlsHandshakeFailure => 1011,
         }

@@ -4,6 +4,8 @@ use bytes::Bytes;
 use levee_protocol::wire::encode::{self, Message};
 use prost::encoding::{decode_varint, encode_varint};
 
+use crate::router::MessageRef;
+
 /// The format of a subscriber's messages.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Encoding {
@@ -53,6 +55,17 @@ fn put_structured(out: &mut Vec<u8>, message: &Message<'_>) {
     }
     for part in parts {
         out.extend_from_slice(part);
+    }
+}
+
+/// Visits the messages in a buffer of the structured encoding, each with its sid.
+#[inline]
+pub(crate) fn for_each_structured(mut buffer: &[u8], mut visit: impl FnMut(&[u8], MessageRef<'_>)) {
+    while !buffer.is_empty() {
+        let lengths = [(); 5].map(|()| decode_varint(&mut buffer).unwrap_or(0) as usize);
+        let [subject, sid, reply, header, payload] =
+            lengths.map(|length| buffer.split_off(..length).expect("the buffer has whole messages"));
+        visit(sid, MessageRef { subject, reply, header, payload });
     }
 }
 

@@ -169,6 +169,8 @@ pub enum ConnectionKind {
     WebSocket,
     /// The event gateway.
     Http,
+    /// MQTT, over any transport.
+    Mqtt,
 }
 
 impl ConnectionKind {
@@ -179,6 +181,7 @@ impl ConnectionKind {
             Self::Nats => "nats",
             Self::WebSocket => "websocket",
             Self::Http => "http",
+            Self::Mqtt => "mqtt",
         }
     }
 }
@@ -198,7 +201,7 @@ pub struct ClientInfo {
     pub user: String,
     /// That user's permissions; `None` if unrestricted, or if another server checks them.
     pub permissions: Option<Arc<Permissions>>,
-    /// The application's name for the connection.
+    /// The application's name for the connection, or its MQTT client id.
     pub name: String,
     /// The client library's language.
     pub lang: String,

@@ -44,6 +44,7 @@ pub struct SessionHandle {
     pub(crate) refused_user: OnceLock<String>,
     encryption: OnceLock<Arc<Encryption>>,
     websocket: OnceLock<WebSocketInfo>,
+    is_mqtt: bool,
     received: [AtomicU64; 2],
     stalls: AtomicU64,
 }
@@ -94,9 +95,20 @@ impl SessionHandle {
             refused_user: OnceLock::new(),
             encryption: OnceLock::new(),
             websocket: OnceLock::new(),
+            is_mqtt: false,
             received: [AtomicU64::new(0), AtomicU64::new(0)],
             stalls: AtomicU64::new(0),
         })
+    }
+
+    /// Turns a new handle into that of an MQTT connection, whose messages arrive in an inbox and not at its socket.
+    pub(crate) fn into_mqtt(self: Arc<Self>) -> Arc<Self> {
+        let handle = Arc::into_inner(self).expect("a new handle is not shared");
+        let inbox = Arc::new(Outbound::without_socket(handle.outbound.pending_limit()));
+        let client = ClientInfo::unnamed(handle.cid, handle.remote);
+        let subscriber = Subscriber::new(client, inbox, Encoding::Structured);
+        subscriber.headers.store(true, Ordering::Relaxed);
+        Arc::new(Self { subscriber, is_mqtt: true, ..handle })
     }
 
     /// The prefix of log lines about this connection.
@@ -127,6 +139,9 @@ impl SessionHandle {
     }
 
     pub(crate) fn kind(&self) -> ConnectionKind {
+        if self.is_mqtt {
+            return ConnectionKind::Mqtt;
+        }
         if self.websocket().is_some() { ConnectionKind::WebSocket } else { ConnectionKind::Nats }
     }
 

@@ -632,7 +632,9 @@ pub(super) fn until_first_ping(listener: &ListenerConfig) -> u64 {
 
 fn close_with(handle: &SessionHandle, reason: CloseReason, error: &str) {
     let mut final_error = Vec::new();
-    encode::err(&mut final_error, error);
+    if handle.kind() != crate::router::ConnectionKind::Mqtt {
+        encode::err(&mut final_error, error);
+    }
     handle.outbound.end(reason, &final_error);
 }
 

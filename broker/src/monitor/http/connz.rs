@@ -11,6 +11,7 @@ use serde_json::{Map, Value, json};
 use super::{ConnectionFacts, MonitoringSource, Parameters, boolean, count, subsz, uptime};
 use crate::config::format_duration;
 use crate::frontend::nats::SubscriptionView;
+use crate::router::ConnectionKind;
 
 /// Connections in one page unless the request says otherwise.
 const LIMIT_DEFAULT: usize = 1024;
@@ -44,6 +45,9 @@ pub(super) fn document(source: &dyn MonitoringSource, parameters: &Parameters) -
     }
     connections.retain(|connection| {
         one.is_none_or(|cid| connection.cid == cid)
+            && parameters
+                .get("mqtt_client")
+                .is_none_or(|id| connection.kind == ConnectionKind::Mqtt && connection.name == *id)
             && parameters.get("user").is_none_or(|user| connection.user == *user)
             && parameters.get("acc").is_none_or(|account| connection.account == *account)
     });
@@ -161,8 +165,9 @@ fn shown(connection: &ConnectionFacts, now: Timestamp, auth: bool) -> Map<String
         put("stalls", json!(connection.stalls));
     }
     put("subscriptions", json!(connection.subscriptions));
+    let name = if connection.kind == ConnectionKind::Mqtt { "mqtt_client" } else { "name" };
     for (name, text) in
-        [("name", &connection.name), ("lang", &connection.lang), ("version", &connection.version)]
+        [(name, &connection.name), ("lang", &connection.lang), ("version", &connection.version)]
     {
         if !text.is_empty() {
             put(name, json!(text));

@@ -65,9 +65,8 @@ pub(super) fn document(
     put("cluster", cluster(&server));
     let leaves = source.leaves(false);
     put("leaf", leaves.settings(&config.leafnodes));
-    for not_spoken in ["gateway", "mqtt"] {
-        put(not_spoken, json!({}));
-    }
+    put("gateway", json!({}));
+    put("mqtt", mqtt(&server));
     put("websocket", websocket(&server));
     put("jetstream", jetstream(source, &server).unwrap_or_else(|| json!({})));
     let tls_timeout = config.tls.as_ref().map_or_else(|| Tls::default().timeout, |tls| tls.timeout);
@@ -146,6 +145,23 @@ fn cluster(server: &ServerFacts) -> Value {
         out.insert("urls".to_owned(), json!(urls));
     }
     Value::Object(out)
+}
+
+fn mqtt(server: &ServerFacts) -> Value {
+    let (Some(mqtt), Some(listen)) = (&server.config.mqtt, &server.mqtt) else { return json!({}) };
+    let tls = mqtt.tls.as_ref();
+    let fields = [
+        ("host", json!(listen.host)),
+        ("port", json!(listen.port)),
+        ("no_auth_user", json!(mqtt.no_auth_user)),
+        ("auth_timeout", json!(mqtt.auth_timeout.map(|timeout| timeout.as_secs_f64()))),
+        ("tls_map", json!(tls.is_some_and(|tls| tls.verify_and_map).then_some(true))),
+        ("tls_timeout", json!(tls.map(|tls| tls.timeout.as_secs_f64()))),
+        ("js_domain", json!(mqtt.js_domain)),
+        ("ack_wait", json!(nanos(mqtt.ack_wait))),
+        ("max_ack_pending", json!(mqtt.max_ack_pending)),
+    ];
+    fields.into_iter().filter(|(_, value)| !value.is_null()).collect()
 }
 
 fn websocket(server: &ServerFacts) -> Value {

@@ -5,8 +5,17 @@ use levee_protocol::subject::{collides, has_wildcard, is_subset};
 
 use super::LOOP_PREFIX;
 
-/// Each side has a JetStream of its own, which the other side reaches only by its domain.
-const JETSTREAM_PREFIXES: [&[u8]; 3] = [b"$JS.API.", b"$KV.", b"$OBJ."];
+/// Each side has a JetStream of its own, which the other side reaches only by its domain. So it has MQTT sessions of
+/// its own too. Stored and retained MQTT messages cross, but only the publisher's side acknowledges them.
+const JETSTREAM_PREFIXES: [&[u8]; 7] = [
+    b"$JS.API.",
+    b"$KV.",
+    b"$OBJ.",
+    b"$MQTT.session.",
+    b"$MQTT.inbox.",
+    b"$MQTT.deliver.",
+    b"$JS.ACK.$MQTT_messages.",
+];
 
 /// The restrictions of one link.
 #[derive(Debug, Default)]

@@ -1,0 +1,154 @@
+//! Parses `mqtt {}`: the port for MQTT clients, and how their state is stored.
+
+use std::time::Duration;
+
+use super::grammar::{Entry, Problem};
+use super::options::{self, Read, all_or_problems, block_of, boolean, each, integer, optional};
+use super::tls::{self, Tls};
+use super::{Authorization, Config, Draft, Listen, websocket};
+
+/// Settings of the MQTT listener. They also apply to MQTT clients of the WebSocket port.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct Mqtt {
+    /// The listen address. Default host: `0.0.0.0`. Port 0 selects a free port.
+    pub listen: Listen,
+    /// TLS from the first byte. Default: none.
+    pub tls: Option<Tls>,
+    /// Authentication that overrides that of the client port. Default: no override.
+    pub authorization: Authorization,
+    /// Time allowed for CONNECT when authentication is required. Default: as on the client port.
+    pub auth_timeout: Option<Duration>,
+    /// The user for clients without credentials. Default: as on the client port.
+    pub no_auth_user: Option<String>,
+    /// Time until an unacknowledged message is sent again. Default: 30 s.
+    pub ack_wait: Duration,
+    /// Unacknowledged messages per session, and per shared subscription. Default: 1024.
+    pub max_ack_pending: u16,
+    /// Replicas of the streams when they are created. Default: up to 3, by the size of the cluster.
+    pub stream_replicas: Option<usize>,
+    /// Time after which the queue of an absent client is dropped. Default: never.
+    pub consumer_inactive_threshold: Option<Duration>,
+    /// The JetStream domain with the streams, which must be this server's. Default: none.
+    pub js_domain: Option<String>,
+    /// How long a request to the streams may take. Default: 5 s.
+    pub js_api_timeout: Duration,
+    /// Whether a QoS 2 publish closes its connection. Default: no.
+    pub reject_qos2_publish: bool,
+    /// Whether a subscription that asks for QoS 2 gets QoS 1. Default: no.
+    pub downgrade_qos2_subscribe: bool,
+}
+
+impl Default for Mqtt {
+    fn default() -> Self {
+        Self {
+            listen: Listen { host: "0.0.0.0".to_owned(), port: 0 },
+            tls: None,
+            authorization: Authorization::Open,
+            auth_timeout: None,
+            no_auth_user: None,
+            ack_wait: Duration::from_secs(30),
+            max_ack_pending: 1024,
+            stream_replicas: None,
+            consumer_inactive_threshold: None,
+            js_domain: None,
+            js_api_timeout: Duration::from_secs(5),
+            reject_qos2_publish: false,
+            downgrade_qos2_subscribe: false,
+        }
+    }
+}
+
+const NO_EFFECT: &[(&str, &str)] = &[
+    ("consumer_replicas", "consumers are replicated with their stream"),
+    ("consumer_memory_storage", "consumers are stored with their stream"),
+];
+
+const REPLICAS_MAX: usize = 5;
+
+/// Reads the block. As on nats-server, there is no port if none is named.
+pub(super) fn read(draft: &mut Draft, entry: &Entry) -> Result<(), Vec<Problem>> {
+    let (mut mqtt, mut port, mut tls_at, default) = (Mqtt::default(), None, None, Mqtt::default());
+    all_or_problems(each(block_of(entry, "mqtt")?, |entry, key| {
+        let config = &mut draft.config;
+        let done = match key {
+            "listen" => options::listen(entry, "0.0.0.0").map(|listen| (mqtt.listen.host, port) = listen),
+            "host" | "net" => options::host(entry).map(|host| mqtt.listen.host = host),
+            "port" => options::port(entry).map(|asked| port = asked),
+            "tls" => {
+                (mqtt.tls, tls_at) = (Some(tls::read(config, entry)?), Some(entry.at.clone()));
+                Ok(())
+            }
+            "authorization" | "authentication" => {
+                (mqtt.authorization, mqtt.auth_timeout) = websocket::authorization(config, "mqtt", entry)?;
+                Ok(())
+            }
+            "no_auth_user" => optional(entry).map(|user| mqtt.no_auth_user = user),
+            "ack_wait" | "ackwait" => {
+                options::duration_or(default.ack_wait, &mut config.warnings, entry, key)
+                    .map(|wait| mqtt.ack_wait = wait)
+            }
+            "max_ack_pending" | "max_pending" | "max_inflight" => up_to(entry, u16::MAX.into())
+                .map(|max| mqtt.max_ack_pending = max.map_or(default.max_ack_pending, |max| max as u16)),
+            "stream_replicas" => up_to(entry, REPLICAS_MAX).map(|replicas| mqtt.stream_replicas = replicas),
+            "consumer_inactive_threshold" | "consumer_auto_cleanup" => {
+                options::duration(&mut config.warnings, entry, key)
+                    .map(|idle| mqtt.consumer_inactive_threshold = Some(idle).filter(|idle| !idle.is_zero()))
+            }
+            "js_domain" => optional(entry).map(|domain| mqtt.js_domain = domain),
+            "js_api_timeout" | "api_timeout" => {
+                options::duration_or(default.js_api_timeout, &mut config.warnings, entry, key)
+                    .map(|timeout| mqtt.js_api_timeout = timeout)
+            }
+            "reject_qos2_publish" => boolean(entry).map(|on| mqtt.reject_qos2_publish = on),
+            "downgrade_qos2_subscribe" => boolean(entry).map(|on| mqtt.downgrade_qos2_subscribe = on),
+            _ => options::other(config, entry, key, NO_EFFECT, &[], "mqtt."),
+        };
+        done.map_err(|problem| vec![problem])
+    }))?;
+    let Some(port) = port else {
+        draft.config.notes.push(format!("{}: mqtt names no port, so there is none", entry.at));
+        return Ok(());
+    };
+    mqtt.listen.port = port;
+    (draft.config.mqtt, draft.mqtt_tls_at) = (Some(mqtt), tls_at);
+    Ok(())
+}
+
+/// A count; 0 selects the default.
+fn up_to(entry: &Entry, max: usize) -> Read<Option<usize>> {
+    let count = usize::try_from(integer(entry)?).ok().filter(|count| *count <= max);
+    let count = count.ok_or_else(|| entry.problem(format!("{} must be between 0 and {max}", entry.key)))?;
+    Ok(Some(count).filter(|count| *count > 0))
+}
+
+/// Checks the block against the rest of the configuration.
+pub(super) fn validate(config: &Config) -> Result<(), String> {
+    let Some(mqtt) = &config.mqtt else { return Ok(()) };
+    if config.cluster.is_none() && config.jetstream.is_none() {
+        return Err("mqtt requires JetStream to be enabled if running in standalone mode".to_owned());
+    }
+    if config.cluster.is_none() && mqtt.stream_replicas.is_some_and(|replicas| replicas > 1) {
+        return Err("mqtt.stream_replicas above 1 requires a cluster".to_owned());
+    }
+    if mqtt.listen.port != 0 && mqtt.listen == config.listen {
+        return Err(format!("clients and MQTT can not both listen on {}", config.listen));
+    }
+    if mqtt.js_domain.is_some()
+        && mqtt.js_domain != config.jetstream.as_ref().and_then(|own| own.domain.clone())
+    {
+        return Err(
+            "mqtt.js_domain is not supported yet, unless it names this server's jetstream.domain".to_owned()
+        );
+    }
+    let has_users =
+        config.logins().next().is_some() && !matches!(config.authorization, Authorization::User(_));
+    if mqtt.authorization != Authorization::Open && has_users {
+        return Err("mqtt authentication user or token not compatible with presence of users".to_owned());
+    }
+    match &mqtt.no_auth_user {
+        Some(guest) if config.logins().all(|(login, _)| login.user != *guest) => Err(format!(
+            "no_auth_user: \"{guest}\" not present as user or nkey in authorization block or account configuration"
+        )),
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,32 @@
+//! The node's side of MQTT, whose protocol is a crate of its own.
+
+use std::sync::Arc;
+
+use arc_swap::ArcSwap;
+
+use crate::cluster::Peers;
+use crate::config::Mqtt;
+use crate::frontend::mqtt::MqttParts;
+use crate::frontend::nats::Sessions;
+use crate::jetstream::JetStream;
+
+pub(super) fn parts(
+    settings: &Mqtt,
+    sessions: &Arc<Sessions>,
+    peers: &Arc<Peers>,
+    jetstream: Option<Arc<JetStream>>,
+) -> MqttParts {
+    let peers = Arc::clone(peers);
+    // A server that is down counts, and so does one that is still joining: the streams keep their replicas for good.
+    let jetstream_servers = Box::new(move || {
+        let registered =
+            jetstream.as_ref().map_or(0, |own| own.meta().read(|machine| machine.nodes().count()));
+        let connected = peers.peers().iter().filter(|peer| peer.jetstream).count();
+        registered.max(connected + usize::from(jetstream.is_some()))
+    });
+    MqttParts {
+        sessions: Arc::clone(sessions),
+        settings: Arc::new(ArcSwap::from_pointee(settings.clone())),
+        jetstream_servers,
+    }
+}
