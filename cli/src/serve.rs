@@ -159,7 +159,7 @@ async fn run_node(
     let lame_duck_duration = config.lame_duck_duration;
     let starting = systemd::Starting::watch();
     let node = tokio::select! {
-        started = Node::start_with(config, Some(levee_gateway::frontend)) => started?,
+        started = Node::start_with_mqtt(config, Some(levee_gateway::frontend), Some(levee_mqtt::protocol)) => started?,
         _ = interrupt.recv() => return Ok(()),
         _ = terminate.recv() => return Ok(()),
         // There are no clients to move yet.
@@ -326,6 +326,7 @@ fn ports_document(addresses: &Addresses) -> String {
     put("monitoring", "https", addresses.https.as_ref());
     put("cluster", "nats", addresses.cluster.as_ref());
     put("leafnodes", "nats", addresses.leafnodes.as_ref());
+    put("mqtt", "mqtt", addresses.mqtt.as_ref());
     put("websocket", "ws", addresses.ws.as_ref());
     put("websocket", "wss", addresses.wss.as_ref());
     serde_json::Value::Object(document).to_string()
@@ -466,6 +467,7 @@ mod tests {
         let listen = |host: &str, port| Listen { host: host.to_owned(), port };
         let addresses = Addresses {
             leafnodes: None,
+            mqtt: None,
             client: listen("0.0.0.0", 4222),
             http: Some(listen("::", 8222)),
             https: None,

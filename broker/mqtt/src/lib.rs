@@ -1,1 +1,57 @@
-//! The MQTT frontend.
+//! MQTT 3.1.1 and 5. The broker accepts and authenticates the connections; this crate speaks the protocol, and keeps its
+//! state in streams (decision 72).
+//!
+//! | module | contents |
+//! |---|---|
+//! | `packet`, `ending` | the wire format; why a connection ends |
+//! | `topic`, `headers` | topics as subjects; properties as headers |
+//! | `connection` | one client's task: handshake, publishes, subscriptions, deliveries |
+//! | `subscriptions`, `window` | a session's filters; its unacknowledged deliveries |
+//! | `store`, `message`, `writes` | the streams of an account; what a publish stores; writes in flight |
+//! | `consumer` | the consumers that queue QoS 1 and 2 messages |
+//! | `session` | the stored session: ownership, expiry and the will |
+//! | `account`, `sweep` | this server's connections of an account; sessions that have lost their server |
+#![cfg_attr(test, allow(clippy::unwrap_used))]
+
+mod account;
+mod connection;
+mod consumer;
+mod ending;
+mod headers;
+mod message;
+mod packet;
+mod session;
+mod store;
+mod subscriptions;
+mod sweep;
+mod topic;
+mod window;
+mod writes;
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use levee_broker::frontend::mqtt::{Client, MqttParts, MqttProtocol};
+use levee_broker::net::tcp::ReadHalf;
+use levee_broker::runtime::tasks;
+
+use self::account::Accounts;
+
+/// Builds the MQTT protocol of a node. Pass it to `Node::start_with`.
+#[must_use]
+pub fn protocol(parts: MqttParts) -> Arc<dyn MqttProtocol> {
+    Arc::new(Protocol(Arc::new(Accounts::new(parts))))
+}
+
+struct Protocol(Arc<Accounts>);
+
+#[async_trait]
+impl MqttProtocol for Protocol {
+    fn serve(&self, client: Client, reader: ReadHalf) {
+        tasks::spawn("MQTT connection", connection::serve(Arc::clone(&self.0), Box::new(client), reader));
+    }
+
+    async fn disconnect_all(&self) {
+        self.0.disconnect_all().await;
+    }
+}

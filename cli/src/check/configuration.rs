@@ -55,6 +55,7 @@ fn tls_blocks(config: &Config) -> impl Iterator<Item = (&'static str, &Tls)> {
     let blocks = [
         ("clients", config.tls.as_ref()),
         ("WebSocket", config.websocket.as_ref().and_then(|websocket| websocket.tls.as_ref())),
+        ("MQTT", config.mqtt.as_ref().and_then(|mqtt| mqtt.tls.as_ref())),
         ("routes", config.cluster.as_ref().and_then(|cluster| Some(&cluster.tls.as_ref()?.common))),
         ("leaf nodes", config.leafnodes.tls.as_ref()),
         ("links", config.levee.links.as_ref().map(|links| &links.tls)),

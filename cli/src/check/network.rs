@@ -35,6 +35,7 @@ fn tcp_ports(config: &Config) -> impl Iterator<Item = (&'static str, &Listen)> {
         ("other servers", config.cluster.as_ref().map(|cluster| &cluster.listen)),
         ("leaf nodes", config.leafnodes.listen.as_ref()),
         ("WebSocket", config.websocket.as_ref().map(|websocket| &websocket.listen)),
+        ("MQTT", config.mqtt.as_ref().map(|mqtt| &mqtt.listen)),
         ("the event gateway", config.levee.event_gateway.as_ref().map(|gateway| &gateway.listen)),
     ];
     ports.into_iter().filter_map(|(purpose, listen)| Some((purpose, listen?)))

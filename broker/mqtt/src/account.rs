@@ -1,0 +1,200 @@
+//! This server's MQTT connections, by account, and their eviction when a client connects again.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use levee_broker::frontend::mqtt::MqttParts;
+use levee_broker::router::MessageRef;
+use levee_broker::router::local_client::{LocalClient, Request};
+use levee_broker::runtime::{nuid, tasks};
+use levee_protocol::ids::AccountName;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+use crate::ending::Ending;
+use crate::store::{Store, StoreError};
+use crate::sweep;
+
+/// How long a new connection waits for its predecessor to save the session, before it fences it.
+const EVICTION_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The accounts that have had an MQTT client on this server.
+pub(crate) struct Accounts {
+    parts: Arc<MqttParts>,
+    /// Unique to this process.
+    server: String,
+    accounts: Mutex<BTreeMap<AccountName, Arc<Account>>>,
+    is_stopping: AtomicBool,
+    tasks: tasks::Scope,
+}
+
+impl Accounts {
+    pub(crate) fn new(parts: MqttParts) -> Self {
+        Self {
+            parts: Arc::new(parts),
+            server: nuid::generate(22),
+            accounts: Mutex::default(),
+            is_stopping: AtomicBool::new(false),
+            tasks: tasks::Scope::default(),
+        }
+    }
+
+    /// Registers a connection in an account, whose streams are created if they are missing.
+    pub(crate) async fn join(&self, name: &AccountName, connection: u64) -> Result<Membership, Ending> {
+        let account =
+            Arc::clone(self.accounts.lock().entry(name.clone()).or_insert_with(|| self.start(name)));
+        account.store.create_streams().await?;
+        if !account.is_swept.swap(true, Ordering::Relaxed) {
+            self.tasks.spawn("MQTT session sweep", sweep::run(Arc::clone(&account)));
+        }
+        let (evict, evicted) = watch::channel(None);
+        account.connections.lock().insert(connection, Member { evict, owns_session: false });
+        let membership = Membership { account, connection, evicted };
+        if self.is_stopping.load(Ordering::SeqCst) { Err(Ending::shutting_down()) } else { Ok(membership) }
+    }
+
+    fn start(&self, name: &AccountName) -> Arc<Account> {
+        let account = Arc::new(Account {
+            store: Store::new(Arc::clone(&self.parts), name.clone()),
+            server: self.server.clone(),
+            connections: Mutex::default(),
+            is_swept: AtomicBool::new(false),
+        });
+        let subject = eviction_subject(&self.server);
+        // Its task only spawns others, so it keeps up.
+        let requests = LocalClient::subscribe(account.store.router(), name, subject.as_bytes(), usize::MAX);
+        self.tasks.spawn("MQTT evictions", Arc::clone(&account).serve_evictions(requests));
+        account
+    }
+
+    /// Closes all connections, and waits until they have saved their sessions.
+    pub(crate) async fn disconnect_all(&self) {
+        self.is_stopping.store(true, Ordering::SeqCst);
+        self.tasks.stop();
+        let accounts: Vec<_> = self.accounts.lock().values().cloned().collect();
+        let mut ending = Vec::new();
+        for account in accounts {
+            ending.extend(
+                account.connections.lock().values().map(|member| member.close(Ending::shutting_down())),
+            );
+        }
+        futures::future::join_all(ending).await;
+    }
+}
+
+/// The MQTT state of an account on this server.
+pub(crate) struct Account {
+    pub(crate) store: Store,
+    /// This server, as session records name it.
+    pub(crate) server: String,
+    connections: Mutex<HashMap<u64, Member>>,
+    is_swept: AtomicBool,
+}
+
+struct Member {
+    /// Closed when the connection has saved its session.
+    evict: watch::Sender<Option<Ending>>,
+    owns_session: bool,
+}
+
+impl Member {
+    /// Ends the connection at once. The future resolves when it has saved its session.
+    fn close(&self, ending: Ending) -> impl Future<Output = ()> + use<> {
+        let evict = self.evict.clone();
+        evict.send_replace(Some(ending));
+        async move { evict.closed().await }
+    }
+}
+
+impl Account {
+    /// Whether a server process is running and reachable from here.
+    pub(crate) fn is_reachable(&self, server: &str) -> bool {
+        self.store.router().has_literal_interest(&self.store.account, eviction_subject(server).as_bytes())
+    }
+
+    /// Closes a connection on any server. Returns whether that server has confirmed its end.
+    pub(crate) async fn evict(&self, server: &str, connection: u64) -> bool {
+        let (subject, payload) = (eviction_subject(server).into(), connection.to_string().into());
+        let request = self.store.requester.request(Request { subject, payload, ..Request::default() });
+        self.is_reachable(server)
+            && matches!(tokio::time::timeout(EVICTION_TIMEOUT, request).await, Ok(Ok(_)))
+    }
+
+    /// Closes a connection on this server, and waits until it has saved its session.
+    pub(crate) fn evict_local(&self, connection: u64) -> impl Future<Output = Option<()>> + use<> {
+        let closing =
+            self.connections.lock().get(&connection).map(|member| member.close(Ending::taken_over()));
+        futures::future::OptionFuture::from(closing)
+    }
+
+    async fn serve_evictions(self: Arc<Self>, mut requests: LocalClient) {
+        loop {
+            requests.arrival().await;
+            for request in requests.by_ref() {
+                let Ok(connection) = String::from_utf8_lossy(&request.payload).parse() else { continue };
+                let (account, ended) = (Arc::clone(&self), self.evict_local(connection));
+                tasks::spawn("MQTT eviction", async move {
+                    ended.await;
+                    let response = MessageRef { subject: &request.reply, ..MessageRef::default() };
+                    account.store.router().send_one(&account.store.account, &request.reply, response);
+                });
+            }
+        }
+    }
+
+    pub(crate) fn has_connection(&self, connection: u64) -> bool {
+        self.connections.lock().contains_key(&connection)
+    }
+
+    /// The connections that have claimed their sessions.
+    pub(crate) fn owners<C: FromIterator<u64>>(&self) -> C {
+        let connections = self.connections.lock();
+        connections
+            .iter()
+            .filter(|(_, member)| member.owns_session)
+            .map(|(connection, _)| *connection)
+            .collect()
+    }
+
+    /// Notes the failure of a request.
+    pub(crate) fn failed(&self, error: StoreError) -> Ending {
+        if error != StoreError::Conflict {
+            self.store.distrust_streams();
+        }
+        error.into()
+    }
+}
+
+fn eviction_subject(server: &str) -> String {
+    format!("$MQTT.evict.{server}")
+}
+
+/// A connection's registration, which ends when it is dropped.
+pub(crate) struct Membership {
+    pub(crate) account: Arc<Account>,
+    connection: u64,
+    evicted: watch::Receiver<Option<Ending>>,
+}
+
+impl Membership {
+    /// From now on, a sweep closes the connection if no record names it.
+    pub(crate) fn set_owner(&self) {
+        if let Some(member) = self.account.connections.lock().get_mut(&self.connection) {
+            member.owns_session = true;
+        }
+    }
+
+    /// Resolves when the connection has to end. Cancel safe.
+    pub(crate) async fn evicted(&mut self) -> Ending {
+        let ending = self.evicted.wait_for(Option::is_some).await.ok().and_then(|ending| ending.clone());
+        ending.unwrap_or_else(Ending::shutting_down)
+    }
+}
+
+impl Drop for Membership {
+    fn drop(&mut self) {
+        self.account.connections.lock().remove(&self.connection);
+    }
+}

@@ -1,0 +1,293 @@
+//! Hot path: messages to the client. QoS 0 messages come straight from the router. Stored ones wait in a queue for a slot
+//! in the window.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use levee_broker::router::MessageRef;
+use levee_broker::router::local_client::Received;
+use levee_protocol::time::Timestamp;
+
+use super::Connection;
+use super::output::Delivery;
+use crate::ending::Ending;
+use crate::headers::{Flags, Source};
+use crate::packet::{Ack, Version, kind, reason};
+use crate::subscriptions::Subscription;
+use crate::window::{Arrival, Stage};
+
+/// Output after which the queue waits for a flush.
+const BATCH_BYTES_MAX: usize = 256 << 10;
+/// What a queued message costs besides its bytes.
+const ENTRY_BYTES: usize = 256;
+
+/// Stored messages that were not sent yet.
+#[derive(Default)]
+pub(super) struct Queue {
+    entries: VecDeque<Queued>,
+    bytes: usize,
+}
+
+pub(super) struct Queued {
+    pub(super) origin: Origin,
+    /// With the publisher's subject. Its reply subject acknowledges it, if it is from a consumer.
+    pub(super) message: Received,
+}
+
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(super) enum Origin {
+    /// The session's own consumer. A redelivery follows `ack_wait`.
+    Own { seq: u64, is_redelivery: bool },
+    /// No message: the session's own consumer has delivered all that it had.
+    CaughtUp,
+    /// The shared subscription with this number.
+    Shared(u64),
+    /// A retained message for the subscription with this number.
+    Retained(u64),
+}
+
+impl Queue {
+    pub(super) fn push(&mut self, origin: Origin, message: Received) {
+        self.bytes += size(&message);
+        self.entries.push_back(Queued { origin, message });
+    }
+
+    fn pop(&mut self) -> Option<Queued> {
+        self.entries.pop_front().inspect(|first| self.bytes -= size(&first.message))
+    }
+
+    fn put_back(&mut self, first: Queued) {
+        self.bytes += size(&first.message);
+        self.entries.push_front(first);
+    }
+
+    /// Removes the messages of these origins.
+    pub(super) fn remove(&mut self, is_removed: impl Fn(Origin) -> bool) -> VecDeque<Queued> {
+        let (removed, kept): (VecDeque<_>, _) =
+            self.entries.drain(..).partition(|one| is_removed(one.origin));
+        self.entries = kept;
+        self.bytes -= removed.iter().map(|one| size(&one.message)).sum::<usize>();
+        removed
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    pub(super) fn shrink(&mut self) {
+        self.entries.shrink_to_fit();
+    }
+}
+
+fn size(message: &Received) -> usize {
+    ENTRY_BYTES + message.subject.len() + message.header.len() + message.payload.len()
+}
+
+/// What the subscriptions that match a message have asked for.
+#[derive(Default)]
+struct Wanted {
+    /// `None` if no subscription matches.
+    qos: Option<u8>,
+    retain: bool,
+    identifiers: Vec<u32>,
+}
+
+impl Wanted {
+    fn add(&mut self, subscription: &Subscription, flags: &Flags<'_>) {
+        self.qos = self.qos.max(Some(subscription.granted().min(flags.qos)));
+        self.retain |= subscription.retain_as_published && flags.retain;
+        self.identifiers.extend(Some(subscription.identifier).filter(|identifier| *identifier > 0));
+    }
+}
+
+impl Connection {
+    /// Moves what has arrived to the output. Returns whether more could follow at once.
+    pub(super) async fn deliver(&mut self) -> Result<bool, Ending> {
+        self.take_deliveries();
+        if self.feed.as_ref().is_some_and(|feed| feed.needs_repair()) {
+            Box::pin(self.repair_feed()).await;
+        }
+        if self.wants_retained() {
+            Box::pin(self.read_retained()).await.map_err(|error| self.account.failed(error))?;
+        }
+        if self.client.is_congested() {
+            return Ok(false);
+        }
+        let now = self.account.store.now();
+        let has_more = self.send_queued(now);
+        // Retained messages come first, unless they wait for the client's acknowledgments.
+        if has_more || self.wants_retained() {
+            return Ok(true);
+        }
+        self.send_live(now);
+        Ok(false)
+    }
+
+    fn send_live(&mut self, now: Timestamp) {
+        let Self { client, subscriptions, output, session, .. } = self;
+        client.receive(|number, message| {
+            let Some(subscription) = subscriptions.get(number) else { return };
+            let flags = Flags::parse(message.header);
+            let is_own = !flags.origin.is_empty() && flags.origin == session.record.id.as_bytes();
+            let comes_from_consumer = flags.qos > 0 && (subscription.qos > 0 || subscription.is_shared());
+            if comes_from_consumer || subscription.excludes(message.subject, is_own) {
+                return;
+            }
+            let delivery = Delivery {
+                message,
+                flags,
+                source: Source::Live,
+                qos: 0,
+                id: 0,
+                is_duplicate: false,
+                retain: flags.retain && subscription.retain_as_published,
+                identifiers: &[subscription.identifier],
+            };
+            output.put(&delivery, now);
+        });
+    }
+
+    /// Returns whether it stopped for a flush.
+    fn send_queued(&mut self, now: Timestamp) -> bool {
+        while self.output.held_bytes() < BATCH_BYTES_MAX {
+            if self.output.ready_bytes() >= BATCH_BYTES_MAX {
+                return true;
+            }
+            let Some(queued) = self.queue.pop() else { break };
+            if !self.send_stored(&queued, now) {
+                self.queue.put_back(queued);
+                break;
+            }
+        }
+        false
+    }
+
+    /// Sends or drops a message. Returns false if it has to wait for a slot in the window.
+    fn send_stored(&mut self, Queued { origin, message }: &Queued, now: Timestamp) -> bool {
+        let (seq, arrival) = match *origin {
+            Origin::CaughtUp => {
+                self.drop_unsent_before(u64::MAX);
+                return true;
+            }
+            Origin::Own { seq, .. } => {
+                self.drop_unsent_before(seq);
+                (seq, self.window.classify(seq))
+            }
+            Origin::Shared(_) | Origin::Retained(_) => (0, Arrival::New),
+        };
+        let flags = Flags::parse(&message.header);
+        let wanted = self.wanted(*origin, &message.subject, &flags);
+        // Copied, because the window must not keep the whole buffer that it arrived in.
+        let ack = || Bytes::copy_from_slice(&message.reply);
+        let is_expired = flags.expires.is_some_and(|expires| expires <= now);
+        let (qos, id) = match (arrival, wanted.qos.filter(|_| !is_expired)) {
+            (Arrival::Done, _) | (Arrival::New, None) => {
+                self.window.skip(seq);
+                self.acknowledge(ack());
+                return true;
+            }
+            (Arrival::New, Some(0)) => (0, 0),
+            (Arrival::New, Some(_)) if !self.window.accepts_new() => return false,
+            (Arrival::New, Some(qos)) => (qos, self.window.insert(seq, qos, ack())),
+            (Arrival::Unsent { .. }, _) if !self.window.has_capacity() => return false,
+            (Arrival::Unsent { id, qos }, _) => {
+                self.window.resend(id, ack());
+                (qos, id)
+            }
+            (Arrival::Sent { id, qos }, _) => {
+                self.window.resend(id, ack());
+                // MQTT 5 forbids a repetition on the same connection.
+                if self.version == Version::V5 || *origin != (Origin::Own { seq, is_redelivery: true }) {
+                    return true;
+                }
+                (qos, id)
+            }
+        };
+        if qos == 2 && arrival == Arrival::New && self.is_persistent() {
+            self.output.require_save();
+        }
+        let Received { subject, header, payload, .. } = message;
+        let delivery = Delivery {
+            message: MessageRef { subject, reply: flags.reply, header, payload },
+            flags,
+            source: Source::Stored,
+            qos,
+            id,
+            is_duplicate: arrival != Arrival::New,
+            retain: wanted.retain,
+            identifiers: &wanted.identifiers,
+        };
+        let is_sent = self.may_receive(*origin, subject) && self.output.put(&delivery, now);
+        if qos == 0 || !is_sent {
+            self.window.remove(id);
+            self.window.skip(seq);
+            self.acknowledge(ack());
+        }
+        true
+    }
+
+    fn wanted(&self, origin: Origin, subject: &[u8], flags: &Flags<'_>) -> Wanted {
+        let mut wanted = Wanted::default();
+        let is_own = flags.origin == self.session.record.id.as_bytes();
+        let mut add = |subscription: &Subscription| {
+            if !subscription.excludes(subject, is_own) {
+                wanted.add(subscription, flags);
+            }
+        };
+        match origin {
+            Origin::Own { seq, .. } => self.subscriptions.for_each_queued(subject, seq, add),
+            Origin::Shared(number) | Origin::Retained(number) => {
+                self.subscriptions.get(number).into_iter().for_each(&mut add);
+            }
+            Origin::CaughtUp => {}
+        }
+        wanted.retain |= matches!(origin, Origin::Retained(_));
+        wanted
+    }
+
+    /// The router checks live messages. Stored ones reach the connection in the broker's own name.
+    fn may_receive(&self, origin: Origin, subject: &[u8]) -> bool {
+        let shared = if let Origin::Shared(number) = origin { self.subscriptions.get(number) } else { None };
+        self.client.may_subscribe(subject, shared.map_or(&[][..], |shared| shared.group.as_bytes()))
+    }
+
+    fn drop_unsent_before(&mut self, seq: u64) {
+        let released = self.window.drop_unsent_before(seq);
+        self.send_pubrels(released);
+    }
+
+    pub(super) fn send_pubrels(&mut self, ids: impl IntoIterator<Item = u16>) {
+        for id in ids {
+            if self.is_persistent() {
+                self.output.require_save();
+            }
+            Ack::success(kind::PUBREL, id).put(self.output.ordered(), self.version);
+        }
+    }
+
+    /// PUBACK, PUBREC or PUBCOMP. One for an unknown packet id may follow a repetition, and is no error.
+    pub(super) fn on_ack(&mut self, Ack { kind, id, code }: Ack) {
+        let ack = match kind {
+            kind::PUBACK => self.window.complete(id, Stage::Puback),
+            kind::PUBCOMP => self.window.complete(id, Stage::Pubcomp),
+            _ if code >= reason::UNSPECIFIED_ERROR => self.window.complete(id, Stage::Pubrec),
+            _ => {
+                let ack = self.window.release(id);
+                if ack.is_some() {
+                    self.send_pubrels([id]);
+                } else {
+                    let unknown = Ack { kind: kind::PUBREL, id, code: reason::PACKET_ID_NOT_FOUND };
+                    unknown.put(self.output.ordered(), self.version);
+                }
+                ack
+            }
+        };
+        self.acknowledge(ack.unwrap_or_default());
+    }
+
+    fn acknowledge(&mut self, subject: Bytes) {
+        if let Some(feed) = self.feed.as_mut().filter(|_| !subject.is_empty()) {
+            feed.acknowledge(subject);
+        }
+    }
+}

@@ -1,0 +1,304 @@
+//! The deliveries of a session's consumers, and the acks for them.
+//!
+//! The window relies on the session's own consumer to deliver without gaps. So its delivery numbers are checked, and after
+//! a gap, a repetition or a lost ack, all of which a leader change can cause, it is reset and repeats what is
+//! unacknowledged.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use levee_broker::router::local_client::{LocalClient, LocalSubscription, Received, Request, Requester};
+use levee_broker::runtime::clock;
+use levee_protocol::api::AckReply;
+use tokio::time::Instant;
+
+use super::Connection;
+use super::deliver::Origin;
+use crate::consumer::{self, DELIVER_GROUP};
+use crate::store::{MESSAGES, Store, StoreError};
+use crate::writes::Writes;
+
+/// The subscription number of the session's own consumer.
+const OWN: u64 = 0;
+/// An ack without a confirmation after this long counts as lost.
+const ACK_TIMEOUT: Duration = Duration::from_secs(3);
+/// The delay of a reset. Deliveries from before an earlier reset look like a gap, until its first delivery arrives.
+const RESET_DELAY: Duration = Duration::from_millis(200);
+/// How often the consumers of shared subscriptions are checked. They expire if their members are unreachable.
+const SHARED_CHECK_INTERVAL: Duration = Duration::from_secs(30);
+
+pub(super) struct Feed {
+    inbox: LocalClient,
+    /// By subscription number.
+    consumers: BTreeMap<u64, LocalSubscription>,
+    /// The filters of the session's own consumer.
+    subjects: Vec<String>,
+    /// The next delivery number of that consumer. 1 is always accepted, because it follows a reset.
+    expected: u64,
+    /// The highest sequence that was queued.
+    last_queued: u64,
+    reset_at: Option<Instant>,
+    check_shared_at: Option<Instant>,
+    acks: Vec<Request>,
+    /// The last ack of each flush.
+    confirmations: Writes<()>,
+}
+
+impl Feed {
+    fn new(store: &Store) -> Self {
+        Self {
+            // The consumers' limits on unacknowledged messages bound it.
+            inbox: LocalClient::without_subscription(store.router(), usize::MAX),
+            consumers: BTreeMap::new(),
+            subjects: Vec::new(),
+            expected: 1,
+            last_queued: 0,
+            reset_at: None,
+            check_shared_at: None,
+            acks: Vec::new(),
+            confirmations: Writes::new(),
+        }
+    }
+
+    fn listen(&mut self, store: &Store, number: u64, consumer: &str) {
+        let (subject, group) = (consumer::deliver_subject(consumer), DELIVER_GROUP.as_bytes());
+        let subscribe =
+            || self.inbox.subscriber().subscribe(&store.account, subject.as_bytes(), group, number);
+        self.consumers.entry(number).or_insert_with(subscribe);
+    }
+
+    /// Resolves when a delivery or a confirmation may have arrived. Cancel safe.
+    pub(super) async fn ready(&mut self) {
+        tokio::select! {
+            () = self.inbox.arrival() => {}
+            () = self.confirmations.done() => {}
+        }
+    }
+
+    pub(super) fn next_due(&self) -> Option<Instant> {
+        let ack_due = self.confirmations.oldest().map(|sent| sent + ACK_TIMEOUT);
+        [ack_due, self.reset_at, self.check_shared_at].into_iter().flatten().min()
+    }
+
+    pub(super) fn needs_repair(&self) -> bool {
+        is_past(self.reset_at) || is_past(self.check_shared_at)
+    }
+
+    pub(super) fn acknowledge(&mut self, subject: Bytes) {
+        self.acks.push(Request { subject, ..Request::default() });
+    }
+
+    pub(super) async fn send_acks(&mut self, requester: &Requester) {
+        let Some(last) = self.acks.pop() else { return };
+        for ack in self.acks.drain(..) {
+            requester.publish(ack).await;
+        }
+        self.confirmations.stage(Some(last), ());
+        self.confirmations.send(requester).await;
+    }
+
+    /// Lost acks would occupy the consumer's slots until `ack_wait` has passed.
+    fn check_confirmations(&mut self) {
+        let mut is_lost = false;
+        while let Some((outcome, ())) = self.confirmations.take_done() {
+            is_lost |= matches!(outcome, Some(Err(_)));
+        }
+        if is_lost || is_past(self.confirmations.oldest().map(|sent| sent + ACK_TIMEOUT)) {
+            self.confirmations = Writes::new();
+            self.request_reset();
+        }
+    }
+
+    fn request_reset(&mut self) {
+        if self.consumers.contains_key(&OWN) {
+            self.expected = 1;
+            self.reset_at.get_or_insert_with(|| clock::monotonic() + RESET_DELAY);
+        }
+    }
+}
+
+fn is_past(due: Option<Instant>) -> bool {
+    due.is_some_and(|due| due <= clock::monotonic())
+}
+
+impl Connection {
+    /// Queues what the consumers have delivered.
+    pub(super) fn take_deliveries(&mut self) {
+        let Some(feed) = &mut self.feed else { return };
+        feed.check_confirmations();
+        while let Some(mut message) = feed.inbox.next() {
+            let number = std::str::from_utf8(&message.sid).ok().and_then(|sid| sid.parse().ok());
+            let (Some(number), Some(ack)) = (number, AckReply::parse(&message.reply)) else { continue };
+            let (seq, delivery, attempt, pending) =
+                (ack.stream_seq.0, ack.consumer_seq, ack.attempt, ack.pending);
+            if !message.subject.starts_with(MESSAGES.prefix.as_bytes()) {
+                continue;
+            }
+            message.subject = message.subject.slice(MESSAGES.prefix.len()..);
+            let is_full = self.queue.bytes() > self.client.limits().max_pending;
+            if number != OWN {
+                // Otherwise it is redelivered after `ack_wait`, perhaps to another member.
+                if !is_full {
+                    self.queue.push(Origin::Shared(number), message);
+                }
+                continue;
+            }
+            if is_full || (delivery != feed.expected && delivery != 1) {
+                feed.request_reset();
+                continue;
+            }
+            if delivery == 1 {
+                feed.reset_at = None;
+            }
+            feed.expected = delivery + 1;
+            let is_queued = seq <= feed.last_queued && self.window.is_new(seq);
+            if !is_queued {
+                feed.last_queued = feed.last_queued.max(seq);
+                self.queue.push(Origin::Own { seq, is_redelivery: attempt > 1 }, message);
+            }
+            if pending == 0 && attempt == 1 && self.window.has_unsent() {
+                self.queue.push(Origin::CaughtUp, Received::default());
+            }
+        }
+    }
+
+    /// Resets the session's own consumer, or checks the shared ones. The connection survives a failure, and retries.
+    pub(super) async fn repair_feed(&mut self) {
+        let has_capacity = self.queue.bytes() <= self.client.limits().max_pending / 2;
+        let Some(feed) = &mut self.feed else { return };
+        let mut repaired = Ok(());
+        if is_past(feed.check_shared_at) {
+            repaired = self.update_shared(Check::All).await;
+        } else if has_capacity {
+            feed.reset_at = None;
+            repaired = self.reset_own().await;
+            if let Some(feed) = self.feed.as_mut().filter(|_| repaired.is_err()) {
+                feed.request_reset();
+            }
+        } else {
+            feed.reset_at = Some(clock::monotonic() + RESET_DELAY);
+        }
+        if let Err(error) = repaired {
+            tracing::debug!("{} - failed to repair an MQTT consumer: {error}", self.client.label());
+        }
+    }
+
+    async fn reset_own(&mut self) -> Result<(), StoreError> {
+        match consumer::reset_own(&self.account.store, &self.session.record.id).await {
+            Err(StoreError::Refused(error)) if error.code == 404 => {
+                self.provide_own(self.subscriptions.queued_subjects()).await?;
+            }
+            reset => reset?,
+        }
+        Ok(())
+    }
+
+    /// Whether the session's own consumer exists and is in use.
+    pub(super) fn has_own_consumer(&self) -> bool {
+        self.feed.as_ref().is_some_and(|feed| feed.consumers.contains_key(&OWN))
+    }
+
+    /// Makes the consumers match the subscriptions.
+    pub(super) async fn update_consumers(&mut self) -> Result<(), StoreError> {
+        let subjects = self.subscriptions.queued_subjects();
+        if subjects.is_empty() {
+            self.remove_own().await?;
+        } else if self.feed.as_ref().is_none_or(|feed| feed.subjects != subjects) {
+            self.provide_own(subjects).await?;
+        }
+        self.update_shared(Check::New).await
+    }
+
+    async fn remove_own(&mut self) -> Result<(), StoreError> {
+        if self.window.has_unsent() {
+            self.queue.push(Origin::CaughtUp, Received::default());
+        }
+        if let Some(feed) = &mut self.feed {
+            feed.consumers.remove(&OWN);
+            (feed.subjects, feed.reset_at) = (Vec::new(), None);
+        }
+        if self.session.record.consumer_created != 0 {
+            consumer::delete_own(&self.account.store, &self.session.record.id).await?;
+            self.session.record.consumer_created = 0;
+        }
+        Ok(())
+    }
+
+    async fn provide_own(&mut self, subjects: Vec<String>) -> Result<(), StoreError> {
+        self.session.record.has_state = true;
+        let info = consumer::provide_own(&self.account.store, &self.session.record, &subjects).await?;
+        let created = info.created.0;
+        if std::mem::replace(&mut self.session.record.consumer_created, created) != created {
+            self.subscriptions.clear_starts();
+            self.session.record.subscriptions.iter_mut().for_each(|stored| stored.after_seq = 0);
+        }
+        let replaced = self.window.set_consumer(created);
+        let is_replaced = replaced.is_some();
+        self.send_pubrels(replaced.unwrap_or_default());
+        let store = &self.account.store;
+        let feed = self.feed.get_or_insert_with(|| Box::new(Feed::new(store)));
+        if is_replaced {
+            feed.last_queued = 0;
+            self.queue.remove(|origin| matches!(origin, Origin::Own { .. }));
+        }
+        if !feed.consumers.contains_key(&OWN) {
+            feed.expected = info.delivered.consumer_seq + 1;
+            if info.num_ack_pending > 0 {
+                consumer::reset_own(store, &self.session.record.id).await?;
+                feed.expected = 1;
+            } else if info.num_pending == 0 && self.window.has_unsent() {
+                self.queue.push(Origin::CaughtUp, Received::default());
+            }
+            feed.listen(store, OWN, &consumer::own_name(&self.session.record.id));
+        }
+        feed.subjects = subjects;
+        Ok(())
+    }
+
+    async fn update_shared(&mut self, check: Check) -> Result<(), StoreError> {
+        let (store, subscriptions) = (&self.account.store, &self.subscriptions);
+        if let Some(feed) = &mut self.feed {
+            feed.consumers.retain(|number, _| *number == OWN || subscriptions.get(*number).is_some());
+            feed.check_shared_at = None;
+            let left = self
+                .queue
+                .remove(|origin| matches!(origin, Origin::Shared(n) if subscriptions.get(n).is_none()));
+            feed.acks.extend(left.into_iter().map(|queued| nak(queued.message.reply)));
+        }
+        let shared: Vec<_> = subscriptions.iter().filter(|(_, one)| one.is_shared()).collect();
+        for (number, subscription) in shared {
+            let feed = self.feed.get_or_insert_with(|| Box::new(Feed::new(store)));
+            feed.check_shared_at = Some(clock::monotonic() + SHARED_CHECK_INTERVAL);
+            if check == Check::All || !feed.consumers.contains_key(&number) {
+                consumer::provide_shared(store, &self.session.record, subscription).await?;
+                feed.listen(store, number, &consumer::shared_name(subscription));
+            }
+        }
+        Ok(())
+    }
+
+    /// Stops all deliveries, and returns the unacknowledged messages of shared subscriptions for other members.
+    pub(super) fn return_shared(&mut self) {
+        let Some(feed) = &mut self.feed else { return };
+        feed.consumers.clear();
+        self.take_deliveries();
+        let queued = self.queue.remove(|origin| matches!(origin, Origin::Shared(_)));
+        let subjects =
+            self.window.shared_acks().cloned().chain(queued.into_iter().map(|one| one.message.reply));
+        if let Some(feed) = &mut self.feed {
+            feed.acks.extend(subjects.map(nak));
+        }
+    }
+}
+
+/// Which shared subscriptions have their consumers checked.
+#[derive(Clone, Copy, Eq, PartialEq)]
+enum Check {
+    New,
+    All,
+}
+
+fn nak(subject: Bytes) -> Request {
+    Request { subject, header: Bytes::new(), payload: Bytes::from_static(b"-NAK") }
+}

@@ -1,0 +1,353 @@
+//! Hot path: one client's task. It handles a whole read chunk, then all that has arrived for the client, and flushes once.
+//! A QoS 0 message costs no allocation, lock or system call.
+//!
+//! | file | contents |
+//! |---|---|
+//! | this one | the loop, its timers, and the end of the connection |
+//! | [`handshake`] | CONNECT |
+//! | [`receive`] | the client's publishes |
+//! | [`subscribe`] | SUBSCRIBE, UNSUBSCRIBE and retained messages |
+//! | [`feed`] | the deliveries of consumers |
+//! | [`deliver`], [`output`] | the messages to the client, and their acknowledgments |
+
+mod deliver;
+mod feed;
+mod handshake;
+mod output;
+mod receive;
+mod subscribe;
+
+use std::collections::VecDeque;
+use std::convert::Infallible;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::{Buf, BytesMut};
+use futures::FutureExt;
+use futures::future::OptionFuture;
+use levee_broker::frontend::mqtt::{Client, Event};
+use levee_broker::net::tcp::ReadHalf;
+use levee_broker::router::closing::CloseReason;
+use levee_broker::runtime::clock;
+use prost::Message as _;
+use rmqtt_codec::v5;
+use tokio::time::{Instant, sleep_until, timeout_at};
+
+use self::deliver::Queue;
+use self::feed::Feed;
+use self::output::Output;
+use self::receive::Inbound;
+use self::subscribe::RetainedRead;
+use crate::account::{Account, Accounts, Membership};
+use crate::ending::Ending;
+use crate::packet::{Ack, Frame, Version, control, kind, reason};
+use crate::session::{Session, WINDOW};
+use crate::store::{self, StoreError};
+use crate::subscriptions::Subscriptions;
+use crate::sweep;
+use crate::window::Window;
+use crate::writes::Writes;
+
+const READ_MIN: usize = 512;
+const READ_MAX: usize = 256 << 10;
+/// The timer of a connection without deadlines.
+const IDLE: Duration = Duration::from_secs(24 * 3600);
+
+/// Serves a client until it disconnects.
+pub(crate) async fn serve(accounts: Arc<Accounts>, client: Box<Client>, mut reader: ReadHalf) {
+    let mut input = BytesMut::new();
+    // The rare steps are boxed, so that the task of an idle client stays small.
+    if let Some(mut connection) =
+        Box::pin(handshake::accept(&accounts, client, &mut reader, &mut input)).await
+    {
+        let Err(ending) = connection.run(&mut reader, input).await;
+        Box::pin(connection.finish(ending)).await;
+    }
+    reader.discard().await;
+}
+
+/// A connection that owns its session.
+struct Connection {
+    client: Box<Client>,
+    account: Arc<Account>,
+    membership: Membership,
+    session: Session,
+    version: Version,
+    /// How long the client may be silent, if there is a limit.
+    silence_max: Option<Duration>,
+    subscriptions: Subscriptions,
+    inbound: Inbound,
+    writes: Writes<Then>,
+    /// Only if the session has had a subscription with a consumer.
+    feed: Option<Box<Feed>>,
+    retained: VecDeque<RetainedRead>,
+    queue: Queue,
+    window: Window,
+    output: Output,
+}
+
+/// What follows a write.
+enum Then {
+    Nothing,
+    Send(Ack),
+    /// A released QoS 2 message is stored, and the session can drop it.
+    Complete(u16),
+    /// The window is saved, with the packet ids of the packets that wait for that.
+    SendHeld,
+}
+
+/// Why the handling of input stopped.
+enum Step {
+    NeedsInput,
+    /// Much is staged, or the time slice is used up.
+    Pause,
+    /// A packet whose handling may wait.
+    Control(Box<v5::Packet>),
+}
+
+impl Connection {
+    async fn run(&mut self, reader: &mut ReadHalf, mut input: BytesMut) -> Result<Infallible, Ending> {
+        let mut heard = clock::monotonic();
+        let mut timer = pin!(sleep_until(heard + IDLE));
+        let mut read_size = READ_MIN;
+        loop {
+            if self.client.needs_reauthorization() {
+                Box::pin(self.reauthorize()).await?;
+            }
+            let has_input = match self.handle_input(&mut input)? {
+                Step::NeedsInput => false,
+                Step::Pause => true,
+                Step::Control(packet) => {
+                    Box::pin(self.handle_control(*packet)).await?;
+                    !input.is_empty()
+                }
+            };
+            self.complete_writes().map_err(|error| self.account.failed(error))?;
+            let has_output = self.deliver().await?;
+            self.flush().await;
+
+            let is_reading = !has_input && !self.writes.is_full();
+            let has_work = has_output || (has_input && !self.writes.is_full());
+            if !is_reading {
+                heard = clock::monotonic();
+            } else if input.is_empty() && (read_size == READ_MIN && input.capacity() > 2 * READ_MIN) {
+                input = BytesMut::new();
+            }
+            input.reserve(read_size);
+            let silence_ends = self.silence_max.map(|silence| heard + silence);
+            let write_due = self.writes.oldest().map(|sent| sent + self.account.store.timeout());
+            let feed_due = self.feed.as_ref().and_then(|feed| feed.next_due());
+            // A later deadline does not move the timer: it fires early, once.
+            let due = [silence_ends, write_due, feed_due].into_iter().flatten().min().unwrap_or(heard + IDLE);
+            if due < timer.deadline() || timer.is_elapsed() {
+                timer.as_mut().reset(due.max(clock::monotonic()));
+            }
+
+            // Cancel safe: what was read is in the buffer, and the others only wait.
+            let read = tokio::select! {
+                read = reader.read(&mut input), if is_reading => read,
+                event = self.client.event() => match event {
+                    Event::Ready => continue,
+                    Event::Closed(CloseReason::ServerShutdown) => return Err(Ending::shutting_down()),
+                    Event::Closed(close) => return Err(Ending::silent(close)),
+                },
+                () = self.writes.done() => continue,
+                Some(()) = OptionFuture::from(self.feed.as_mut().map(|feed| feed.ready())) => continue,
+                () = tokio::task::yield_now(), if has_work => continue,
+                ending = self.membership.evicted() => return Err(ending),
+                () = &mut timer => {
+                    let is_past = |due: Option<Instant>| due.is_some_and(|due| due <= clock::monotonic());
+                    if is_past(write_due) && self.writes.done().now_or_never().is_none() {
+                        return Err(self.account.failed(StoreError::timed_out()));
+                    }
+                    if !is_past(silence_ends) {
+                        heard = if silence_ends.is_none() { clock::monotonic() } else { heard };
+                        continue;
+                    }
+                    // The client's packets may have waited while this task did.
+                    reader.read(&mut input).now_or_never().ok_or_else(keep_alive_timeout)?
+                }
+            };
+            match read {
+                Ok(0) => return Err(Ending::silent(CloseReason::ClientClosed)),
+                Ok(count) if count >= read_size => read_size = (2 * read_size).min(READ_MAX),
+                Ok(count) if count < read_size / 8 => read_size = (read_size / 8).max(READ_MIN),
+                Ok(_) => {}
+                Err(_) => return Err(Ending::silent(CloseReason::ReadError)),
+            }
+            heard = clock::monotonic();
+        }
+    }
+
+    fn handle_input(&mut self, input: &mut BytesMut) -> Result<Step, Ending> {
+        let (mut rest, bytes_max) = (&input[..], self.packet_bytes_max());
+        let step = loop {
+            let Some(frame) = Frame::first(rest, bytes_max)? else { break Step::NeedsInput };
+            if self.writes.is_full() || self.client.should_flush() {
+                break Step::Pause;
+            }
+            rest = &rest[frame.bytes.len()..];
+            match frame.kind() {
+                kind::PUBLISH..=kind::PUBLISH_LAST => self.on_publish(frame)?,
+                kind::PUBREL => self.on_pubrel(Ack::parse(frame, self.version)?.id),
+                kind::PUBACK | kind::PUBREC | kind::PUBCOMP => self.on_ack(Ack::parse(frame, self.version)?),
+                kind::PINGREQ if frame.body.is_empty() => self.on_ping(),
+                _ => break Step::Control(Box::new(control::decode(frame, self.version)?)),
+            }
+        };
+        let handled = input.len() - rest.len();
+        input.advance(handled);
+        Ok(step)
+    }
+
+    /// The limit on the part of a packet after its fixed header: a topic, a packet id and a message.
+    fn packet_bytes_max(&self) -> usize {
+        let limits = self.client.limits();
+        limits.max_payload + limits.max_subject + 8
+    }
+
+    /// A client pings when it is idle, so its buffers are freed.
+    fn on_ping(&mut self) {
+        self.client.release_buffers();
+        self.writes.shrink();
+        self.queue.shrink();
+        self.output.shrink();
+        self.output.ready().extend_from_slice(&[kind::PINGRESP, 0]);
+    }
+
+    async fn handle_control(&mut self, packet: v5::Packet) -> Result<(), Ending> {
+        match packet {
+            v5::Packet::Subscribe(subscribe) => self.on_subscribe(subscribe).await,
+            v5::Packet::Unsubscribe(unsubscribe) => self.on_unsubscribe(unsubscribe).await,
+            v5::Packet::Disconnect(disconnect) => {
+                let record = &mut self.session.record;
+                match disconnect.session_expiry_interval_secs {
+                    Some(1..) if record.expiry_secs == 0 => {
+                        return Err(Ending::protocol_error(
+                            "DISCONNECT gives an expiry to a session without one",
+                        ));
+                    }
+                    expiry => record.expiry_secs = expiry.unwrap_or(record.expiry_secs),
+                }
+                if disconnect.reason_code == v5::DisconnectReasonCode::NormalDisconnection {
+                    record.will = None;
+                }
+                Err(Ending::silent(CloseReason::ClientClosed))
+            }
+            v5::Packet::Connect(_) => Err(Ending::protocol_error("a second CONNECT")),
+            _ => Err(Ending::protocol_error("a packet that a client must not send")),
+        }
+    }
+
+    /// Whether the session outlives this connection, so that its state has to be stored.
+    fn is_persistent(&self) -> bool {
+        self.session.record.expiry_secs > 0
+    }
+
+    fn complete_writes(&mut self) -> Result<(), StoreError> {
+        while let Some((outcome, then)) = self.writes.take_done() {
+            if let Some(Err(error)) = outcome.map(store::stored_seq) {
+                // Nothing may follow a failed write. The client repeats what is not acknowledged.
+                self.writes = Writes::new();
+                return Err(error);
+            }
+            match then {
+                Then::Nothing => {}
+                Then::Send(ack) => ack.put(self.output.ready(), self.version),
+                Then::Complete(id) => self.complete_release(id),
+                Then::SendHeld => self.output.saved(),
+            }
+        }
+        Ok(())
+    }
+
+    fn stage_window(&mut self, then: Then) {
+        let write = self.session.state_write(WINDOW, self.window.saved().encode_to_vec());
+        self.writes.stage(Some(write), then);
+    }
+
+    /// Sends all that is staged: to other clients, to streams, and to the client. Waits under backpressure.
+    async fn flush(&mut self) {
+        let backpressure = self.client.flush();
+        if self.output.begin_save() {
+            self.stage_window(Then::SendHeld);
+        }
+        self.output.send(&self.client);
+        self.writes.send(&self.account.store.requester).await;
+        if let Some(feed) = &mut self.feed {
+            feed.send_acks(&self.account.store.requester).await;
+        }
+        OptionFuture::from(backpressure).await;
+    }
+
+    /// Waits for all writes. They are conditional on the session's record, so this precedes each change of that.
+    async fn settle(&mut self) -> Result<(), StoreError> {
+        loop {
+            self.flush().await;
+            let Some(sent) = self.writes.oldest() else { return Ok(()) };
+            let done = timeout_at(sent + self.account.store.timeout(), self.writes.done()).await;
+            done.map_err(|_| StoreError::timed_out())?;
+            self.complete_writes()?;
+        }
+    }
+
+    /// Closes the socket, saves the session and publishes the will.
+    async fn finish(mut self: Box<Self>, ending: Ending) {
+        drop(self.client.flush());
+        self.output.send(&self.client);
+        let mut last_words = Vec::new();
+        control::put_disconnect(&mut last_words, self.version, &ending, self.output.packet_bytes_max);
+        close(&mut self.client, &ending, &last_words);
+        if matches!(ending.close, CloseReason::AuthenticationFailure | CloseReason::Revocation) {
+            self.session.record.will = None;
+        }
+
+        self.return_shared();
+        if self.is_persistent() {
+            self.stage_window(Then::Nothing);
+        }
+        if let Err(error) = self.settle().await {
+            tracing::debug!("{} - failed to complete the last MQTT writes: {error}", self.client.label());
+        }
+        self.leave().await;
+    }
+
+    /// Gives up the session.
+    async fn leave(self: Box<Self>) {
+        let Self { account, membership, mut session, feed, .. } = *self;
+        drop(feed);
+        session.record.disconnect(account.store.now());
+        match session.advance(&account.store).await {
+            Ok(()) => sweep::schedule(&account, session),
+            Err(error) => {
+                tracing::debug!("failed to save the MQTT session of {:?}: {error}", session.record.client_id);
+                // After a conflict, the server that took the session has the will.
+                if let Some(will) = session.record.will.filter(|_| error != StoreError::Conflict) {
+                    will.publish(&account.store).await;
+                }
+            }
+        }
+        drop(membership);
+    }
+}
+
+fn keep_alive_timeout() -> Ending {
+    Ending::new(
+        CloseReason::StaleConnection,
+        reason::KEEP_ALIVE_TIMEOUT,
+        "no packet within the keep-alive interval",
+    )
+}
+
+/// Closes a client's socket, and logs the reason if the client or the streams are at fault.
+fn close(client: &mut Client, ending: &Ending, last_words: &[u8]) {
+    let is_fault = matches!(
+        ending.close,
+        CloseReason::ProtocolViolation | CloseReason::MaximumPayloadExceeded | CloseReason::StorageFailure
+    );
+    if is_fault {
+        tracing::warn!("{} - closing the MQTT connection: {}", client.label(), ending.text);
+    }
+    client.close(ending.close, last_words);
+}

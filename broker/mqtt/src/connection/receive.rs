@@ -1,0 +1,248 @@
+//! Hot path: the client's publishes. Each goes to the router at once, and is acknowledged when all of its writes are
+//! committed.
+//!
+//! With QoS 2, a session that outlives its connection stores the message under its packet id before PUBREC, publishes it at
+//! PUBREL, and deletes it before PUBCOMP. If a server dies between the last two, the next one publishes it again with the
+//! same message id, and the stream drops the duplicate. Any other session publishes at once, and only remembers the
+//! packet id.
+
+use std::collections::BTreeMap;
+use std::num::NonZeroU16;
+
+use levee_broker::frontend::mqtt::Client;
+use levee_broker::router::MessageRef;
+use levee_protocol::time::Nanos;
+use prost::Message as _;
+
+use super::{Connection, Then};
+use crate::ending::Ending;
+use crate::headers::{self, Flags};
+use crate::message::{self, Message};
+use crate::packet::publish::{Property, Publish};
+use crate::packet::{Ack, Frame, Version, kind, reason};
+use crate::topic;
+
+/// Unacknowledged publishes that an MQTT 5 client may have.
+pub(super) const RECEIVE_MAX: NonZeroU16 = NonZeroU16::new(1024).expect("it is not zero");
+pub(super) const TOPIC_ALIAS_MAX: u16 = 64;
+
+/// The state of the client's publishes.
+#[derive(Default)]
+pub(super) struct Inbound {
+    /// Subjects, by topic alias.
+    aliases: BTreeMap<u16, Vec<u8>>,
+    /// The QoS 2 exchanges before their PUBCOMP, by packet id.
+    exchanges: BTreeMap<u16, Exchange>,
+    /// The size of the unreleased messages.
+    unreleased_bytes: usize,
+    message_ids: u64,
+    buffers: Buffers,
+}
+
+enum Exchange {
+    /// Stored in the session, to be published at PUBREL.
+    Unreleased(Box<Message>),
+    /// Published at PUBREL, and not yet deleted from the session.
+    Releasing,
+    /// Published on arrival.
+    Published,
+}
+
+/// The parts of the current message.
+#[derive(Default)]
+struct Buffers {
+    subject: Vec<u8>,
+    reply: Vec<u8>,
+    header: Vec<u8>,
+}
+
+impl Inbound {
+    pub(super) fn with_unreleased(messages: BTreeMap<u16, Message>) -> Self {
+        Self {
+            unreleased_bytes: messages.values().map(Message::encoded_len).sum(),
+            exchanges: messages
+                .into_iter()
+                .map(|(id, one)| (id, Exchange::Unreleased(Box::new(one))))
+                .collect(),
+            ..Self::default()
+        }
+    }
+}
+
+impl Connection {
+    #[inline]
+    pub(super) fn on_publish(&mut self, frame: Frame<'_>) -> Result<(), Ending> {
+        let publish = Publish::parse(frame, self.version)?;
+        check_qos(&self.client, publish.qos)?;
+        let mut buffers = std::mem::take(&mut self.inbound.buffers);
+        self.translate(&publish, &mut buffers)?;
+        let Buffers { subject, reply, header } = &buffers;
+        let message = MessageRef { subject, reply, header, payload: publish.payload };
+        check_size(&self.client, header.len() + publish.payload.len())?;
+        let flags = Flags { qos: publish.qos, retain: publish.retain, ..Flags::default() };
+        if publish.qos == 2 {
+            self.on_qos2(publish.id, message, &flags)?;
+        } else {
+            let code = self.route(message, &flags, None);
+            if publish.qos == 1 {
+                self.writes.stage(None, Then::Send(Ack { kind: kind::PUBACK, id: publish.id, code }));
+            }
+        }
+        self.inbound.buffers = buffers;
+        Ok(())
+    }
+
+    /// Fills `buffers` with the NATS form of a publish.
+    #[inline]
+    fn translate(&mut self, publish: &Publish<'_>, buffers: &mut Buffers) -> Result<(), Ending> {
+        let (mut alias, mut expires) = (None, None);
+        buffers.reply.clear();
+        for property in Property::all(publish.properties) {
+            match property {
+                Property::TopicAlias(number) => alias = Some(number),
+                Property::ResponseTopic(topic) => set_subject(&mut buffers.reply, topic, &self.client)?,
+                Property::ExpirySecs(secs) => {
+                    expires = Some(self.account.store.now().plus(Nanos::from_secs(secs.into())));
+                }
+                _ => {}
+            }
+        }
+        match alias {
+            None => set_subject(&mut buffers.subject, publish.topic, &self.client)?,
+            Some(alias) if !(1..=TOPIC_ALIAS_MAX).contains(&alias) => {
+                let text = format!("topic alias {alias} is not between 1 and {TOPIC_ALIAS_MAX}");
+                return Err(Ending::violation(reason::TOPIC_ALIAS_INVALID, text));
+            }
+            Some(alias) if publish.topic.is_empty() => {
+                let known = self.inbound.aliases.get(&alias);
+                buffers
+                    .subject
+                    .clone_from(known.ok_or_else(|| Ending::protocol_error("unknown topic alias"))?);
+            }
+            Some(alias) => {
+                set_subject(&mut buffers.subject, publish.topic, &self.client)?;
+                self.inbound.aliases.entry(alias).or_default().clone_from(&buffers.subject);
+            }
+        }
+        let origin = if self.subscriptions.has_no_local() { self.session.record.id.as_bytes() } else { &[] };
+        let flags = Flags { qos: publish.qos, retain: publish.retain, origin, expires, reply: &[] };
+        headers::set_header(&mut buffers.header, &flags, publish.properties);
+        Ok(())
+    }
+
+    /// Publishes a message, and stages its writes. Returns the reason code of its acknowledgment.
+    #[inline]
+    fn route(&mut self, message: MessageRef<'_>, flags: &Flags<'_>, id: Option<&str>) -> u8 {
+        if is_internal(message.subject, message.reply) || !self.client.publish(message) {
+            return reason::NOT_AUTHORIZED;
+        }
+        if message::is_stored(self.client.destination(), flags) {
+            let id = id.map_or_else(|| self.next_message_id(), str::to_owned);
+            let message = MessageRef { subject: self.client.destination(), ..message };
+            for write in message::writes(message, &id, self.account.store.now()) {
+                self.writes.stage(Some(write), Then::Nothing);
+            }
+        }
+        reason::SUCCESS
+    }
+
+    /// With an id, a write that is in flight when its stream's leader dies is sent again, and stored once.
+    fn next_message_id(&mut self) -> String {
+        self.inbound.message_ids += 1;
+        format!("{}.{}.{}", self.account.server, self.session.record.connection, self.inbound.message_ids)
+    }
+
+    fn on_qos2(&mut self, id: u16, message: MessageRef<'_>, flags: &Flags<'_>) -> Result<(), Ending> {
+        let pubrec = |code| Then::Send(Ack { kind: kind::PUBREC, id, code });
+        if self.inbound.exchanges.contains_key(&id) {
+            self.writes.stage(None, pubrec(reason::SUCCESS));
+            return Ok(());
+        }
+        if self.version == Version::V5 && self.inbound.exchanges.len() >= usize::from(RECEIVE_MAX.get()) {
+            let text = format!("more than {RECEIVE_MAX} QoS 2 messages are in flight");
+            return Err(Ending::violation(reason::RECEIVE_MAXIMUM_EXCEEDED, text));
+        }
+        if !self.is_persistent() {
+            let code = self.route(message, flags, None);
+            if code == reason::SUCCESS {
+                self.inbound.exchanges.insert(id, Exchange::Published);
+            }
+            self.writes.stage(None, pubrec(code));
+            return Ok(());
+        }
+        if !may_publish(&mut self.client, message.subject, message.reply) {
+            self.writes.stage(None, pubrec(reason::NOT_AUTHORIZED));
+            return Ok(());
+        }
+        if self.inbound.unreleased_bytes > self.client.limits().max_pending {
+            return Err(Ending::violation(
+                reason::QUOTA_EXCEEDED,
+                "QoS 2 messages without PUBREL exceed max_pending",
+            ));
+        }
+        let message = Box::new(Message::new(self.next_message_id(), message));
+        let write = self.session.state_write(&id.to_string(), message.encode_to_vec());
+        self.inbound.unreleased_bytes += write.payload.len();
+        self.inbound.exchanges.insert(id, Exchange::Unreleased(message));
+        self.writes.stage(Some(write), pubrec(reason::SUCCESS));
+        Ok(())
+    }
+
+    pub(super) fn on_pubrel(&mut self, id: u16) {
+        let pubcomp = |code| Then::Send(Ack { kind: kind::PUBCOMP, id, code });
+        match self.inbound.exchanges.remove(&id) {
+            None => self.writes.stage(None, pubcomp(reason::PACKET_ID_NOT_FOUND)),
+            Some(Exchange::Published) => self.writes.stage(None, pubcomp(reason::SUCCESS)),
+            Some(Exchange::Releasing) => drop(self.inbound.exchanges.insert(id, Exchange::Releasing)),
+            Some(Exchange::Unreleased(message)) => {
+                self.inbound.unreleased_bytes -= message.encoded_len();
+                self.inbound.exchanges.insert(id, Exchange::Releasing);
+                self.route(message.borrowed(), &Flags::parse(&message.header), Some(&message.id));
+                self.writes.stage(None, Then::Complete(id));
+            }
+        }
+    }
+
+    pub(super) fn complete_release(&mut self, id: u16) {
+        self.inbound.exchanges.remove(&id);
+        let deletion = self.session.state_write(&id.to_string(), Vec::new());
+        self.writes.stage(Some(deletion), Then::Send(Ack::success(kind::PUBCOMP, id)));
+    }
+}
+
+/// Replaces `subject` with that of a topic that a client publishes to.
+#[inline]
+pub(super) fn set_subject(subject: &mut Vec<u8>, topic: &[u8], client: &Client) -> Result<(), Ending> {
+    subject.clear();
+    let checked = topic::put_subject(subject, topic).and_then(|()| {
+        if subject.len() > client.limits().max_subject { Err("it exceeds max_control_line") } else { Ok(()) }
+    });
+    checked.map_err(|cause| {
+        let shown = topic[..topic.len().min(100)].escape_ascii();
+        Ending::violation(reason::TOPIC_INVALID, format!("invalid topic \"{shown}\": {cause}"))
+    })
+}
+
+#[inline]
+pub(super) fn check_qos(client: &Client, qos: u8) -> Result<(), Ending> {
+    if qos == 2 && client.settings().reject_qos2_publish {
+        return Err(Ending::violation(reason::QOS_NOT_SUPPORTED, "QoS 2 is refused by reject_qos2_publish"));
+    }
+    Ok(())
+}
+
+#[inline]
+pub(super) fn check_size(client: &Client, bytes: usize) -> Result<(), Ending> {
+    let max = client.limits().max_payload;
+    if bytes > max { Err(Ending::too_large(bytes, max)) } else { Ok(()) }
+}
+
+/// Checks a message that is published later.
+pub(super) fn may_publish(client: &mut Client, subject: &[u8], reply: &[u8]) -> bool {
+    !is_internal(subject, reply) && client.may_publish(subject, reply)
+}
+
+#[inline]
+fn is_internal(subject: &[u8], reply: &[u8]) -> bool {
+    topic::is_internal(subject) || topic::is_internal(reply)
+}

@@ -1,0 +1,114 @@
+//! Does for sessions what no connection is left to do: publishes delayed wills, deletes expired sessions, and disconnects
+//! the sessions of servers that are gone. Every server with clients of an account sweeps it; conditional writes let one
+//! of them act.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt;
+use levee_broker::runtime::{clock, tasks};
+
+use crate::account::Account;
+use crate::session::{Owner, Session};
+use crate::store::{SESSIONS, StoreError};
+
+const INTERVAL: Duration = Duration::from_secs(5);
+/// With many sessions, the pause after a sweep is this many times as long as its reads.
+const IDLE_FACTOR: u32 = 50;
+const INTERVAL_MAX: Duration = Duration::from_secs(300);
+/// What is due sooner than this gets a timer of its own, which is more punctual.
+const TIMER_MAX: Duration = Duration::from_secs(60);
+const CONCURRENCY: usize = 64;
+
+/// Advances a session that was just disconnected, if something is due soon.
+pub(crate) fn schedule(account: &Arc<Account>, mut session: Session) {
+    let account = Arc::clone(account);
+    let wait = |account: &Account, session: &Session| {
+        Some(session.record.next_due()?.since(account.store.now()).to_std()).filter(|wait| *wait < TIMER_MAX)
+    };
+    if wait(&account, &session).is_none() {
+        return;
+    }
+    tasks::spawn("MQTT session timer", async move {
+        while let Some(wait) = wait(&account, &session) {
+            tokio::time::sleep(wait).await;
+            // The client has returned, or else a sweep retries.
+            if session.advance(&account.store).await.is_err() {
+                return;
+            }
+        }
+    });
+}
+
+pub(crate) async fn run(account: Arc<Account>) {
+    let mut sweep =
+        Sweep { account, unreachable: HashSet::new(), unconfirmed: HashSet::new(), reading: Duration::ZERO };
+    loop {
+        if let Err(error) = sweep.once().await {
+            tracing::debug!("failed to sweep the MQTT sessions of {}: {error}", sweep.account.store.account);
+        }
+        tokio::time::sleep((IDLE_FACTOR * sweep.reading).clamp(INTERVAL, INTERVAL_MAX)).await;
+    }
+}
+
+struct Sweep {
+    account: Arc<Account>,
+    /// The servers that the previous sweep could not reach. One is lost if the next can not either.
+    unreachable: HashSet<String>,
+    /// The local connections that no record of the previous sweep named. A sweep can miss a record that is being replaced.
+    unconfirmed: HashSet<u64>,
+    /// The cost of the previous sweep, estimated from its fastest read so that a failover does not count.
+    reading: Duration,
+}
+
+impl Sweep {
+    async fn once(&mut self) -> Result<(), StoreError> {
+        let account = &*self.account;
+        let unreachable_before = std::mem::take(&mut self.unreachable);
+        let mut unconfirmed: HashSet<u64> = account.owners();
+        let (filter, mut next) = (Session::filter(), Some(1));
+        let (mut pages, mut fastest) = (0, Duration::MAX);
+        while let Some(from) = next {
+            let started = clock::monotonic();
+            let page = account.store.page(&SESSIONS, &filter, from).await?;
+            (next, pages, fastest) = (page.next, pages + 1, fastest.min(clock::monotonic() - started));
+            let (now, mut due) = (account.store.now(), Vec::new());
+            for mut session in page.messages.into_iter().filter_map(|stored| Session::decode(stored).ok()) {
+                let record = &session.record;
+                if !record.is_connected() {
+                    if record.next_due().is_none_or(|due| due > now) {
+                        continue;
+                    }
+                } else if record.server == account.server {
+                    unconfirmed.remove(&record.connection);
+                    if account.has_connection(record.connection) {
+                        continue;
+                    }
+                    session.abandon(now, Owner::Ended);
+                } else if account.is_reachable(&record.server) {
+                    continue;
+                } else {
+                    self.unreachable.insert(record.server.clone());
+                    if !unreachable_before.contains(&record.server) {
+                        continue;
+                    }
+                    session.abandon(now, Owner::Lost);
+                }
+                due.push(session);
+            }
+            let advance = |mut session: Session| async move {
+                // The next sweep retries.
+                let _ = session.advance(&account.store).await;
+            };
+            futures::stream::iter(due).for_each_concurrent(CONCURRENCY, advance).await;
+        }
+        // Another server took these sessions while it could not reach this one.
+        for connection in unconfirmed.intersection(&self.unconfirmed) {
+            drop(account.evict_local(*connection));
+        }
+        self.unconfirmed = unconfirmed;
+        self.reading = fastest * (pages - 1);
+        Ok(())
+    }
+}

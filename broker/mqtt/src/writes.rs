@@ -1,0 +1,100 @@
+//! A connection's requests in flight. They are pipelined, and their results are taken in order, so that acknowledgments
+//! keep the order of their publishes.
+
+use std::collections::VecDeque;
+use std::future::poll_fn;
+use std::task::{Context, Poll, Waker, ready};
+
+use futures::FutureExt;
+use levee_broker::router::local_client::{Received, Request, RequestError, Requester, Response};
+use levee_broker::runtime::clock;
+use tokio::time::Instant;
+
+/// With this many entries, or this many bytes, the client's socket is not read.
+const ENTRIES_MAX: usize = 4096;
+const BYTES_MAX: usize = 8 << 20;
+
+/// The response to a request; `None` for an entry without one.
+pub(crate) type Outcome = Option<Result<Received, RequestError>>;
+
+/// Requests, each with what to do after its response.
+pub(crate) struct Writes<T> {
+    staged: Vec<(Option<Request>, T)>,
+    sent: VecDeque<Sent<T>>,
+    bytes: usize,
+}
+
+struct Sent<T> {
+    response: Option<Response>,
+    outcome: Outcome,
+    bytes: usize,
+    at: Instant,
+    then: T,
+}
+
+impl<T> Writes<T> {
+    pub(crate) fn new() -> Self {
+        Self { staged: Vec::new(), sent: VecDeque::new(), bytes: 0 }
+    }
+
+    /// Adds a request, or an entry that only waits for the earlier ones.
+    pub(crate) fn stage(&mut self, request: Option<Request>, then: T) {
+        self.bytes += request.as_ref().map_or(0, size);
+        self.staged.push((request, then));
+    }
+
+    /// Sends what is staged. Waits while the streams exert backpressure.
+    pub(crate) async fn send(&mut self, requester: &Requester) {
+        for (request, then) in self.staged.drain(..) {
+            let bytes = request.as_ref().map_or(0, size);
+            let response = match request {
+                Some(request) => Some(requester.send(Vec::new(), request).await),
+                None => None,
+            };
+            self.sent.push_back(Sent { response, outcome: None, bytes, at: clock::monotonic(), then });
+        }
+    }
+
+    /// Resolves when [`Self::take_done`] has an entry. Cancel safe.
+    pub(crate) async fn done(&mut self) {
+        poll_fn(|context| self.poll_first(context)).await;
+    }
+
+    /// Removes the oldest entry, if it is complete.
+    pub(crate) fn take_done(&mut self) -> Option<(Outcome, T)> {
+        if self.poll_first(&mut Context::from_waker(Waker::noop())).is_pending() {
+            return None;
+        }
+        let first = self.sent.pop_front()?;
+        self.bytes -= first.bytes;
+        Some((first.outcome, first.then))
+    }
+
+    fn poll_first(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        let Some(first) = self.sent.front_mut() else { return Poll::Pending };
+        if let Some(response) = &mut first.response {
+            first.outcome = Some(ready!(response.poll_unpin(context)));
+            first.response = None;
+        }
+        Poll::Ready(())
+    }
+
+    /// When the oldest entry was sent.
+    pub(crate) fn oldest(&self) -> Option<Instant> {
+        self.sent.front().map(|first| first.at)
+    }
+
+    pub(crate) fn is_full(&self) -> bool {
+        self.staged.len() + self.sent.len() >= ENTRIES_MAX || self.bytes >= BYTES_MAX
+    }
+
+    /// Frees the memory of a busy period.
+    pub(crate) fn shrink(&mut self) {
+        self.staged.shrink_to_fit();
+        self.sent.shrink_to_fit();
+    }
+}
+
+fn size(request: &Request) -> usize {
+    request.subject.len() + request.header.len() + request.payload.len()
+}
