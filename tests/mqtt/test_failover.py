@@ -1,0 +1,121 @@
+"""Three servers, of which one fails."""
+
+import signal
+import threading
+
+import paho.mqtt.client as mqtt
+import pytest
+from brokers import until
+from clients import V3, V5, Raw, properties
+from harness import TIMEOUT
+from paho.mqtt.packettypes import PacketTypes
+
+MESSAGES = 800
+
+
+def leader(nodes, stream):
+    name = until(lambda: nodes[0].stream(stream)["cluster"].get("leader"))
+    return next(node for node in nodes if node.name == name)
+
+
+class Roaming:
+    """A paho client with a persistent session, which moves to the next server when its connection ends."""
+
+    def __init__(self, nodes, id, version):
+        self.received, self.completed, self.sessions, self.subscribed = [], [], [], threading.Event()
+        clean = {"clean_session": False} if version == V3 else {}
+        self.client = client = mqtt.Client(mqtt.CallbackAPIVersion.VERSION2, id, protocol=version, **clean)
+        client.on_message = lambda _c, _u, message: self.received.append(int(message.payload))
+        client.on_publish = lambda _c, _u, id, *_: self.completed.append(id)
+        client.on_connect = self.on_connect
+        client.on_subscribe = lambda *_: self.subscribed.set()
+        self.ports, self.options, self.is_stopped = [node.mqtt for node in nodes], {}, False
+        if version == V5:
+            expiry = properties(PacketTypes.CONNECT, SessionExpiryInterval=600)
+            self.options = {"clean_start": False, "properties": expiry}
+        self.thread = threading.Thread(target=self.run, daemon=True)
+        self.thread.start()
+        until(lambda: self.sessions)
+
+    def on_connect(self, _client, _userdata, flags, code, _properties):
+        if not code.is_failure:
+            self.sessions.append(flags.session_present)
+
+    def run(self):
+        while not self.is_stopped:
+            try:
+                self.client.connect("127.0.0.1", self.ports[0], **self.options)
+                while not self.is_stopped and self.client.loop(0.02) == mqtt.MQTT_ERR_SUCCESS:
+                    pass
+            except OSError:
+                pass
+            self.ports.append(self.ports.pop(0))
+
+    def stop(self):
+        self.is_stopped = True
+        self.thread.join()
+
+
+@pytest.mark.parametrize(("version", "stream"), [(V3, "$MQTT_messages"), (V5, "$MQTT_sessions")])
+def test_qos_2_is_delivered_exactly_once_through_a_leader_kill(start, version, stream):
+    nodes = start(3)
+    Raw.connected(nodes[0].mqtt, "creates the streams")
+    victim = leader(nodes, stream)
+    others = [node for node in nodes if node is not victim]
+    # Of each kind, one client loses its server and one only loses the leader.
+    routes = {"moves": [victim, *others], "stays": others}
+    subscribers = [Roaming(route, f"subscriber-{name}", version) for name, route in routes.items()]
+    publishers = [Roaming(route, f"publisher-{name}", version) for name, route in routes.items()]
+    try:
+        for subscriber in subscribers:
+            subscriber.client.subscribe("numbers", 2)
+            assert subscriber.subscribed.wait(TIMEOUT)
+        for number in range(MESSAGES):
+            publishers[number % 2].client.publish("numbers", str(number), 2)
+
+        until(lambda: all(len(subscriber.received) > 100 for subscriber in subscribers))
+        victim.kill()
+
+        assert len(subscribers[0].received) < MESSAGES
+        until(lambda: sum(len(publisher.completed) for publisher in publishers) == MESSAGES)
+        publishers[1].client.publish("numbers", str(MESSAGES), 2)
+        until(lambda: all(MESSAGES in subscriber.received for subscriber in subscribers))
+        for subscriber in subscribers:
+            assert sorted(subscriber.received) == list(range(MESSAGES + 1))
+        assert subscribers[0].sessions[:2] == publishers[0].sessions[:2] == [False, True]
+        # The acknowledged messages are removed.
+        until(lambda: others[0].stream("$MQTT_messages")["state"]["messages"] == 0)
+    finally:
+        for client in subscribers + publishers:
+            client.stop()
+
+
+def test_a_lost_server_has_its_wills_published_and_no_puback_comes_without_a_quorum(start, paho):
+    nodes = start(3)
+    watcher = paho(nodes[0].mqtt, V5)
+    watcher.subscribe("will", 1)
+    paho(nodes[1].mqtt, V3, prepare=lambda client: client.will_set("will", "server lost", 1))
+
+    nodes[1].kill()
+
+    assert watcher.payloads(1) == ["server lost"]
+    publisher = Raw.connected(nodes[0].mqtt, "publisher")
+    nodes[2].kill()
+    publisher.publish("will", b"not committed", 1)
+    assert publisher.read() is None
+
+
+def test_a_connection_on_a_frozen_server_loses_its_session(start, paho):
+    nodes = start(3)
+    Raw.connected(nodes[0].mqtt, "creates the streams")
+    frozen, other = [node for node in nodes if node is not leader(nodes, "$MQTT_sessions")]
+    old = paho(frozen.mqtt, V5, "device", expiry=600)
+    old.subscribe("a", 1)
+
+    frozen.process.send_signal(signal.SIGSTOP)
+    new = until(lambda: (client := paho(other.mqtt, V5, "device", expiry=600)).code == 0 and client)
+    frozen.process.send_signal(signal.SIGCONT)
+
+    assert old.closed.get(timeout=TIMEOUT) == 0x8E
+    new.publish("a", "x")
+    assert (new.session_present, new.payloads(1)) == (True, ["x"])
