@@ -17,6 +17,7 @@
 //! | [`sweeps`] | the rows of the charts |
 //! | [`sites`] | replication between two sites, for the `sites` binary |
 //! | [`gateway`] | the event gateway, for the `gateway` binary |
+//! | [`mqtt`] | MQTT, for the `mqtt` binary |
 //! | [`results`] | runs as lines of JSON |
 //! | [`micro`] | individual components, for timing and for counting instructions |
 //! | [`report`] | medians, ratios, tables, charts, the results page |
@@ -28,6 +29,7 @@ pub mod gateway;
 pub mod load;
 pub mod messages;
 pub mod micro;
+pub mod mqtt;
 pub mod pace;
 pub mod process;
 pub mod report;
