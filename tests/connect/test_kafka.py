@@ -268,3 +268,27 @@ async def test_both_report_an_outage_of_kafka_and_continue_after_it(kafka, strea
         kafka.start()
 
     assert await streams.payloads(2) == [b"before", b"during"]
+
+
+async def test_a_header_that_is_not_utf8_stops_the_sink_visibly(kafka, nodes, streams, connect):
+    await streams.add()
+    topic, header = kafka.topic(), b"NATS/1.0\r\nk: \xff\r\n\r\n"
+    await streams.js.publish("in.a", b"before")
+    _, socket = await asyncio.open_connection("127.0.0.1", nodes[0].port)
+    socket.write(
+        b'CONNECT {"headers":true}\r\nHPUB in.a %d %d\r\n%s\r\n' % (len(header), len(header), header)
+    )
+
+    async def is_stored():
+        return await streams.count() == 2
+
+    await until(is_stored)
+    await streams.js.publish("in.a", b"after")
+
+    instance = connect(kafka_sink=sink(kafka, topic))
+    await instance.reaches("failing", "not UTF-8")
+    await streams.js.delete_msg("IN", 2)
+
+    records = await asyncio.to_thread(kafka.consume, topic, lambda records: len(records) >= 2)
+    assert [record.value() for record in records] == [b"before", b"after"]
+    socket.close()
