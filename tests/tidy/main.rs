@@ -74,7 +74,10 @@ const NOT_IN_PURE_CRATES: &[&str] = &["tokio", "rand", "rocksdb", "openraft", "t
 const NAMES: &[(&str, &[&str])] = &[
     ("rocksdb", &["storage/src/"]),
     ("openraft", &["raft/src/"]),
-    ("tonic", &["raft/src/transport/", "broker/src/cluster/", "broker/src/node.rs"]),
+    (
+        "tonic",
+        &["raft/src/transport/", "broker/src/cluster/", "broker/src/node.rs", "broker/src/monitor/otlp.rs"],
+    ),
     ("quinn", &["broker/src/site/"]),
     (
         "tokio::net",
