@@ -68,12 +68,12 @@ class Levee(Process):
         super().__init__(directory, name)
         self.port, self.route, self.monitoring, self.websocket = (free_port() for _ in range(4))
 
-    def configure(self, nodes, top="", mqtt=""):
+    def configure(self, nodes, top="", mqtt="", jetstream=""):
         routes = json.dumps([f"nats://127.0.0.1:{node.route}" for node in nodes])
         cluster = f"cluster {{ name: C, listen: '127.0.0.1:{self.route}', routes: {routes} }}"
         self.config.write_text(f"""
             server_name: {self.name}, listen: '127.0.0.1:{self.port}', http: '127.0.0.1:{self.monitoring}'
-            jetstream {{ store_dir: '{self.store}' }}
+            jetstream {{ store_dir: '{self.store}', {jetstream} }}
             websocket {{ listen: '127.0.0.1:{self.websocket}', no_tls: true }}
             mqtt {{
               listen: '127.0.0.1:{self.mqtt}'

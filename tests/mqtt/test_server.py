@@ -145,6 +145,14 @@ def test_thousands_of_retained_messages_and_a_large_backlog_arrive(node, paho, n
     assert [resumed.next().payload[0] for _ in range(80)] == list(range(80))
 
 
+@pytest.mark.parametrize(("limit", "granted"), [("", [1, 1, 1]), ("max_consumers: 2", [1, 1, 0x97])])
+def test_only_the_account_limits_the_sessions_with_queues(start, paho, limit, granted):
+    accounts = f"accounts {{ A {{ jetstream {{ {limit} }}, users: [{{user: a}}] }} }}, no_auth_user: a"
+    (node,) = start(top=accounts, jetstream="limits { default_max_consumers: 1 }")
+
+    assert [paho(node.mqtt, V5).subscribe("a", 1) for _ in granted] == granted
+
+
 def test_a_member_that_leaves_returns_its_shared_messages(node, paho, name):
     leaving, staying = Raw.connected(node.mqtt, name, V5), paho(node.mqtt, V5)
     assert leaving.subscribe(f"$share/g/{name}", 2) == 1

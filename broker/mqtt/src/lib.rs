@@ -48,7 +48,9 @@ struct Protocol(Arc<Accounts>);
 #[async_trait]
 impl MqttProtocol for Protocol {
     fn serve(&self, client: Client, reader: ReadHalf) {
-        tasks::spawn("MQTT connection", connection::serve(Arc::clone(&self.0), Box::new(client), reader));
+        // Boxed, because the task would hold the future twice.
+        let serve = Box::pin(connection::serve(Arc::clone(&self.0), Box::new(client), reader));
+        tasks::spawn("MQTT connection", serve);
     }
 
     async fn disconnect_all(&self) {

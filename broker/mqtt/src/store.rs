@@ -31,6 +31,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 const PAGE_MESSAGES_MAX: usize = 256;
 const PAGE_BYTES_MAX: usize = 1 << 20;
 const REPLICAS_DEFAULT: usize = 3;
+const CONSUMERS_DEFAULT: u64 = 1_000_000;
 
 /// One of the streams.
 pub(crate) struct Stream {
@@ -170,6 +171,7 @@ impl Store {
             config["retention"] = "interest".into();
             // A full stream refuses publishes, and does not drop acknowledged ones.
             config["discard"] = "new".into();
+            config["max_consumers"] = self.consumers_max().await?.into();
         } else {
             config["max_msgs_per_subject"] = 1.into();
             config["allow_direct"] = true.into();
@@ -178,6 +180,14 @@ impl Store {
             Err(StoreError::Refused(error)) if error == ApiError::stream_name_exists() => Ok(()),
             created => created.map(drop),
         }
+    }
+
+    /// Each session has a consumer, so the server's default limit for a stream is too low. The account's limit still applies.
+    async fn consumers_max(&self) -> Result<u64, StoreError> {
+        let account = self.api("INFO", &Value::Null).await?;
+        let tiers = account["tiers"].as_object().into_iter().flat_map(|tiers| tiers.values());
+        let limits = tiers.chain([&account]).filter_map(|tier| tier["limits"]["max_consumers"].as_u64());
+        Ok(limits.filter(|max| *max > 0).min().unwrap_or(CONSUMERS_DEFAULT))
     }
 
     /// Calls the JetStream API, and retries while it is unavailable. The request must be idempotent.
