@@ -130,24 +130,22 @@ impl Record {
 
 impl Will {
     pub(crate) async fn publish(self, store: &Store) {
+        if self.destination.is_empty() {
+            return;
+        }
         let now = store.now();
         let expires = self.expiry_secs.map(|secs| now.plus(Nanos::from_secs(secs.into())));
         let flags = Flags { qos: self.qos.min(2) as u8, retain: self.retain, expires, ..Flags::default() };
         let mut header = Vec::new();
         headers::set_header(&mut header, &flags, &self.properties);
         let will = MessageRef {
-            subject: &self.subject,
+            subject: &self.destination,
             reply: &self.reply,
             header: &header,
             payload: &self.payload,
         };
         store.router().publish_one(&store.account, will);
-        if !message::is_stored(&self.destination, &flags) {
-            return;
-        }
-        for write in
-            message::writes(MessageRef { subject: &self.destination, ..will }, &nuid::generate(22), now)
-        {
+        for write in message::writes(will, &nuid::generate(22), now) {
             if let Err(error) = store.write(write).await {
                 tracing::warn!("failed to store an MQTT will on {}: {error}", self.subject.escape_ascii());
             }
