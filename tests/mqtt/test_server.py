@@ -367,7 +367,10 @@ def test_sessions_and_retained_messages_survive_a_restart(start, paho, how):
     node.ready()
 
     assert how == signal.SIGKILL or transient.closed.get(timeout=TIMEOUT) == 0x8B
-    assert Raw.connected(node.mqtt, "s", flags=0).message() == (DUP | 4, id, b"kept")
+    resumed = Raw.connected(node.mqtt, "s", flags=0)
+    # Sooner than ack_wait.
+    resumed.socket.settimeout(20)
+    assert resumed.message() == (DUP | 4, id, b"kept")
     late = paho(node.mqtt, V3)
     late.subscribe("a")
     assert late.payloads(1) == ["kept"]

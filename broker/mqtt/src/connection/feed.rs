@@ -244,10 +244,11 @@ impl Connection {
         }
         if !feed.consumers.contains_key(&OWN) {
             feed.expected = info.delivered.consumer_seq + 1;
-            if info.num_ack_pending > 0 {
+            // Just after a leader change, a young consumer reports its unacknowledged messages as pending.
+            if info.num_ack_pending > 0 || info.num_pending > 0 {
                 consumer::reset_own(store, &self.session.record.id).await?;
                 feed.expected = 1;
-            } else if info.num_pending == 0 && self.window.has_unsent() {
+            } else if self.window.has_unsent() {
                 self.queue.push(Origin::CaughtUp, Received::default());
             }
             feed.listen(store, OWN, &consumer::own_name(&self.session.record.id));
