@@ -155,7 +155,8 @@ async fn refusals_forgeries_replays_and_silence_admit_no_client() -> Result<()> 
     };
     service.login(node, json!({ "user": "ann" }), record).await?;
 
-    let cases: [(&dyn Fn(&Value) -> String, &str); 7] = [
+    type Responder<'a> = &'a dyn Fn(&Value) -> String;
+    let cases: [(Responder<'_>, &str); 7] = [
         (&|request| respond(request, &issuer, &json!({ "error": "no\nway" })), r#"refused: "no\\nway""#),
         (&|_| recorded.clone(), "for another request"),
         (&|request| accept(request, &issuer, &forger, &app), "must be signed by `issuer`"),

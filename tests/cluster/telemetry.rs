@@ -1,6 +1,6 @@
 //! JSON logs, and OpenTelemetry spans as an OTLP collector receives them.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use anyhow::{Context as _, Result, ensure};
 use async_nats::HeaderMap;
@@ -20,6 +20,7 @@ use opentelemetry_proto::tonic::collector::trace::v1::{
 use opentelemetry_proto::tonic::common::v1::any_value::Value as Attribute;
 use opentelemetry_proto::tonic::trace::v1::Span;
 use serde_json::{Value, json};
+use tokio::sync::Mutex;
 use tonic::transport::server::TcpIncoming;
 
 const TRACE: u128 = 0x4bf9_2f35_77b3_4da6_a3ce_929d_0e0e_4736;
@@ -36,7 +37,7 @@ impl TraceService for Collector {
     ) -> Result<tonic::Response<ExportTraceServiceResponse>, tonic::Status> {
         let scopes =
             request.into_inner().resource_spans.into_iter().flat_map(|resource| resource.scope_spans);
-        self.0.lock().unwrap().extend(scopes.flat_map(|scope| scope.spans));
+        self.0.lock().await.extend(scopes.flat_map(|scope| scope.spans));
         Ok(tonic::Response::new(ExportTraceServiceResponse::default()))
     }
 }
@@ -58,7 +59,7 @@ impl Collector {
     async fn spans(&self, name: &str, count: usize) -> Result<Vec<Span>> {
         wait_until(name, PATIENCE, async || {
             let spans: Vec<_> =
-                self.0.lock().unwrap().iter().filter(|span| span.name == name).cloned().collect();
+                self.0.lock().await.iter().filter(|span| span.name == name).cloned().collect();
             Ok((spans.len() >= count).then_some(spans))
         })
         .await

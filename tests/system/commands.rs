@@ -147,7 +147,8 @@ async fn run_on_both(list: &str, nodes: usize) -> Result<()> {
         run_list(reference, cli.clone(), list, nodes),
         run_list(Program::subject()?, cli, list, nodes)
     );
-    on_subject.context("on the server under test").and(on_reference.context("on nats-server"))
+    on_subject.context("on the server under test")?;
+    on_reference.context("on nats-server")
 }
 
 #[tokio::test]

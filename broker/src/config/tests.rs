@@ -959,6 +959,7 @@ fn a_websocket_block_with_every_option_is_read() {
         user_cookie: Some("u".into()),
         pass_cookie: Some("p".into()),
         token_cookie: Some("t".into()),
+        jwt_cookie: None,
         ping_interval: Some(Duration::from_secs(20)),
     };
     assert_eq!(config.websocket, Some(expected));

@@ -149,7 +149,9 @@ impl Replication {
                 let token = store.trust.verify(&jwt).map_err(|error| format!("account {key}: {error}"));
                 let entry =
                     token.map(|token| Entry { is_deleted, ..Entry::new(Arc::new(token), accepted_at) });
-                outcome = outcome.and(entry.and_then(|entry| store.merge(entry)));
+                // One bad token does not keep the others out.
+                let merged = entry.and_then(|entry| store.merge(entry));
+                outcome = outcome.and(merged);
             }
             outcome
         };

@@ -39,7 +39,8 @@ impl Announcer {
     /// Replaces the imports between tracked accounts, and announces the difference.
     pub(in crate::router) fn set_imports(&self, all: &StreamImports) {
         let mut accounts = self.accounts.lock();
-        for account in accounts.keys().cloned().collect::<Vec<_>>() {
+        let names: Vec<_> = accounts.keys().cloned().collect();
+        for account in names {
             let wanted = all.get(&account).into_iter().flatten();
             let wanted: Arc<[Import]> =
                 wanted.filter(|(exporter, _)| accounts.contains_key(exporter)).cloned().collect();
