@@ -361,7 +361,8 @@ fn configuration(
     text
 }
 
-pub(crate) fn free_ports(count: usize) -> anyhow::Result<Vec<u16>> {
+/// Ports on loopback that no server of the benchmarks uses.
+pub fn free_ports(count: usize) -> anyhow::Result<Vec<u16>> {
     // Connections from the previous run may still be closing, so start at a different port each time.
     static NEXT: AtomicUsize = AtomicUsize::new(0);
     let begin = std::process::id() as usize * 101 + NEXT.fetch_add(count, Ordering::Relaxed);

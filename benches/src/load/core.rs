@@ -22,13 +22,19 @@ pub struct Shape {
 
 /// Measures maximum throughput, in deliveries per second.
 pub fn throughput(servers: &Servers, shape: Shape, messages: u64) -> anyhow::Result<Outcome> {
-    let address = servers.address(0);
+    let receivers = subscribe(servers.address(0), shape.subscribers)?;
+    let meter = Meter::start(servers)?;
+    let deliveries = deliver(servers.address(0), receivers, shape, messages)?;
+    meter.finish(servers, deliveries)
+}
+
+/// Publishes to `address` until all `receivers`, which have subscribed to `bench` with sid 1, have every message. Returns
+/// the number of deliveries.
+pub fn deliver(address: &str, receivers: Vec<Client>, shape: Shape, messages: u64) -> anyhow::Result<u64> {
     let each = (messages / shape.publishers).max(1);
     let total = each * shape.publishers;
     let head = format!("MSG bench 1 {}\r\n", shape.payload_bytes);
     let frame_bytes = head.len() + shape.payload_bytes + 2;
-    let receivers = subscribe(address, shape.subscribers)?;
-    let meter = Meter::start(servers)?;
     std::thread::scope(|scope| {
         let mut threads = Vec::new();
         for mut client in receivers {
@@ -59,7 +65,7 @@ pub fn throughput(servers: &Servers, shape: Shape, messages: u64) -> anyhow::Res
         }
         join(threads)
     })?;
-    meter.finish(servers, total * shape.subscribers)
+    Ok(total * shape.subscribers)
 }
 
 /// Measures latency from due time to delivery, at a total of `offered` messages per second.
