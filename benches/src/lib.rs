@@ -30,6 +30,7 @@ pub mod load;
 pub mod messages;
 pub mod micro;
 pub mod mqtt;
+pub mod options;
 pub mod pace;
 pub mod process;
 pub mod report;

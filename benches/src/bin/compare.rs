@@ -9,6 +9,7 @@ use clap::Parser;
 use levee_benches::disk;
 use levee_benches::figures::{Figure, Outcome};
 use levee_benches::load::{self, Effort};
+use levee_benches::options::ServerOptions;
 use levee_benches::process;
 use levee_benches::report::table::{LATENCY, OTHER, SPENDING, THROUGHPUT};
 use levee_benches::report::{number, page};
@@ -22,12 +23,8 @@ use levee_benches::sweeps;
 /// Without --quick or --tiny every row runs at full size, which takes hours. `--list` lists the rows.
 #[derive(Debug, Parser)]
 struct Options {
-    /// The levee binary. Default: the one that cargo builds, next to this program.
-    #[arg(long)]
-    levee: Option<PathBuf>,
-    /// The nats-server binary. Default: the environment's LEVEE_NATS_SERVER, then the PATH.
-    #[arg(long)]
-    nats_server: Option<PathBuf>,
+    #[command(flatten)]
+    servers: ServerOptions,
     /// Runs per side; tables show medians and ranges. 0 measures nothing.
     #[arg(long, default_value_t = 3)]
     runs: usize,
@@ -45,9 +42,6 @@ struct Options {
     /// Lists the rows and exits.
     #[arg(long)]
     list: bool,
-    /// Where the servers keep their data while they run. Should be on the disk that is to be measured.
-    #[arg(long, default_value = ".")]
-    scratch: PathBuf,
     /// Appends every run to this file, as a line of JSON.
     #[arg(long)]
     save: Option<PathBuf>,
@@ -114,7 +108,7 @@ fn print_line(text: &str) {
 }
 
 fn measure(options: &Options, rows: &[Row], results: &mut Results) -> anyhow::Result<()> {
-    let binaries = Binaries::find(options.levee.clone(), options.nats_server.clone())?;
+    let binaries = options.servers.binaries()?;
     results.add_setting(options.setting(&binaries)?)?;
     let wanted: Vec<&Row> = rows.iter().filter(|row| options.wants(row)).collect();
     ensure!(!wanted.is_empty(), "no row is called that; --list names them");
@@ -145,7 +139,7 @@ fn measure(options: &Options, rows: &[Row], results: &mut Results) -> anyhow::Re
 }
 
 fn once(binaries: &Binaries, side: Side, row: &Row, options: &Options) -> anyhow::Result<Outcome> {
-    let mut servers = Servers::start(binaries, side, row.nodes, &options.scratch)?;
+    let mut servers = Servers::start(binaries, side, row.nodes, &options.servers.scratch)?;
     load::run(row, &mut servers, &options.effort()).inspect_err(|_| eprintln!("\n{}", servers.logs()))
 }
 
@@ -201,9 +195,9 @@ impl Options {
         Ok(Setting {
             command: command.join(" "),
             machine: process::machine(),
-            file_system: process::file_system(&self.scratch),
-            disk: disk::synced_writes(&self.scratch)?,
-            pauses: disk::pauses(&self.scratch)?,
+            file_system: process::file_system(&self.servers.scratch),
+            disk: disk::synced_writes(&self.servers.scratch)?,
+            pauses: disk::pauses(&self.servers.scratch)?,
             levee: binaries.version(Side::Levee)?,
             nats: binaries.version(Side::Nats)?,
         })

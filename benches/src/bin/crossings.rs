@@ -1,11 +1,12 @@
 //! Core NATS through an import and over a leaf link, beside nats-server, as a table in Markdown.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use clap::Parser;
 use levee_benches::client::Client;
 use levee_benches::load::core::{Shape, deliver};
+use levee_benches::options::ServerOptions;
 use levee_benches::process;
 use levee_benches::servers::{self, Binaries, Servers, Side, Site};
 use levee_benches::sites::table::{Aim, Table};
@@ -20,23 +21,16 @@ accounts {
 /// Measures one publisher and one subscriber that are in different accounts, or on the two ends of a leaf link.
 #[derive(Debug, Parser)]
 struct Options {
-    /// The levee binary. Default: what cargo builds, beside this program.
-    #[arg(long)]
-    levee: Option<PathBuf>,
-    /// The nats-server binary. Default: the environment's LEVEE_NATS_SERVER, then the PATH.
-    #[arg(long)]
-    nats_server: Option<PathBuf>,
-    /// Where the servers keep their data while they run.
-    #[arg(long, default_value = ".")]
-    scratch: PathBuf,
+    #[command(flatten)]
+    servers: ServerOptions,
     /// The messages of each measurement.
     #[arg(long, default_value_t = 5_000_000)]
     messages: u64,
 }
 
 fn main() -> anyhow::Result<()> {
-    let Options { levee, nats_server, scratch, messages } = Options::parse();
-    let binaries = Binaries::find(levee, nats_server)?;
+    let Options { servers, messages } = Options::parse();
+    let (binaries, scratch) = (servers.binaries()?, servers.scratch);
     println!("- {}\n- {}", binaries.version(Side::Levee)?, binaries.version(Side::Nats)?);
     println!("- {}, {messages} messages of {} bytes\n", process::machine(), SHAPE.payload_bytes);
 

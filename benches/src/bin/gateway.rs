@@ -1,6 +1,5 @@
 //! The event gateway's speed, beside an HTTP handler in front of nats-server, as a table in Markdown.
 
-use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
@@ -8,6 +7,7 @@ use clap::{Parser, ValueEnum, value_parser};
 use levee_benches::gateway::ingest::{self, BATCH_EVENTS, CONNECTIONS};
 use levee_benches::gateway::testbed::Testbed;
 use levee_benches::gateway::{baseline, block_on, sse, triggers};
+use levee_benches::options::ServerOptions;
 use levee_benches::pace::Lasting;
 use levee_benches::process;
 use levee_benches::servers::{Binaries, Side};
@@ -22,15 +22,8 @@ const FULL_SIZE: u32 = 1000;
 /// Measures the event gateway: ingest over HTTP, triggers and Server-Sent Events.
 #[derive(Debug, Parser)]
 struct Options {
-    /// The levee binary. Default: what cargo builds, beside this program.
-    #[arg(long)]
-    levee: Option<PathBuf>,
-    /// The nats-server binary. Default: the environment's LEVEE_NATS_SERVER, then the PATH.
-    #[arg(long)]
-    nats_server: Option<PathBuf>,
-    /// Where the servers keep their data while they run.
-    #[arg(long, default_value = ".")]
-    scratch: PathBuf,
+    #[command(flatten)]
+    servers: ServerOptions,
     /// Only these measurements. Default: all.
     #[arg(long, value_delimiter = ',')]
     only: Vec<Measurement>,
@@ -67,11 +60,11 @@ fn main() -> anyhow::Result<()> {
     if let Some(nats_address) = &options.serve_baseline {
         return baseline::serve(nats_address);
     }
-    let binaries = Binaries::find(options.levee.clone(), options.nats_server.clone())?;
+    let binaries = options.servers.binaries()?;
     // The usual soft limit of 1,024 files is too low for the SSE clients.
     let files = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files })?;
-    std::fs::create_dir_all(&options.scratch)?;
+    std::fs::create_dir_all(&options.servers.scratch)?;
     print_setting(&options, &binaries)?;
 
     let mut bench = Bench { options: &options, binaries, table: Table::default(), failures: Vec::new() };
@@ -105,7 +98,7 @@ fn print_setting(options: &Options, binaries: &Binaries) -> anyhow::Result<()> {
     if options.wants(Measurement::Ingest) {
         println!("- {}, behind a minimal axum handler", binaries.version(Side::Nats)?);
     }
-    println!("- {}, {}", process::machine(), process::file_system(&options.scratch));
+    println!("- {}, {}", process::machine(), process::file_system(&options.servers.scratch));
     println!("- 1 KiB events, ingest over {CONNECTIONS} connections, {} s per row\n", options.seconds);
     Ok(())
 }
@@ -192,10 +185,11 @@ impl Bench<'_> {
         let name = format!("{name}, {}", side.name());
         eprint!("{name}");
         let begin = Instant::now();
-        let result = Testbed::start(&self.binaries, side, nodes, &self.options.scratch).and_then(|testbed| {
-            block_on(measure(&testbed))
-                .map_err(|error| anyhow::anyhow!("{error:#}\n{}", testbed.servers.logs()))
-        });
+        let result =
+            Testbed::start(&self.binaries, side, nodes, &self.options.servers.scratch).and_then(|testbed| {
+                block_on(measure(&testbed))
+                    .map_err(|error| anyhow::anyhow!("{error:#}\n{}", testbed.servers.logs()))
+            });
         eprintln!("  {:.1} s", begin.elapsed().as_secs_f64());
         if let Err(error) = &result {
             eprintln!("failed: {error:#}");

@@ -1,14 +1,14 @@
 //! MQTT's speed and memory beside nats-server's, as a table in Markdown.
 
-use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Parser, ValueEnum, value_parser};
 use levee_benches::gateway::block_on;
 use levee_benches::mqtt::{PAYLOAD_BYTES, Testbed};
+use levee_benches::options::ServerOptions;
 use levee_benches::pace::Lasting;
 use levee_benches::process;
-use levee_benches::servers::{Binaries, Side};
+use levee_benches::servers::Side;
 use levee_benches::sites::table::{Aim, Table};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
@@ -20,15 +20,8 @@ const IDLE_CLIENTS: usize = 10_000;
 /// Measures MQTT: QoS 0, QoS 1 with 100 clients, and the memory of idle clients.
 #[derive(Debug, Parser)]
 struct Options {
-    /// The levee binary. Default: what cargo builds, beside this program.
-    #[arg(long)]
-    levee: Option<PathBuf>,
-    /// The nats-server binary. Default: the environment's LEVEE_NATS_SERVER, then the PATH.
-    #[arg(long)]
-    nats_server: Option<PathBuf>,
-    /// Where the servers keep their data while they run.
-    #[arg(long, default_value = ".")]
-    scratch: PathBuf,
+    #[command(flatten)]
+    servers: ServerOptions,
     /// Only these measurements. Default: all.
     #[arg(long, value_delimiter = ',')]
     only: Vec<Measurement>,
@@ -52,7 +45,7 @@ enum Measurement {
 
 fn main() -> anyhow::Result<()> {
     let options = Options::parse();
-    let binaries = Binaries::find(options.levee.clone(), options.nats_server.clone())?;
+    let binaries = options.servers.binaries()?;
     let files = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files })?;
     println!("- {}\n- {}", binaries.version(Side::Levee)?, binaries.version(Side::Nats)?);
@@ -63,7 +56,7 @@ fn main() -> anyhow::Result<()> {
     let mut row = |name: String, nodes, aim, measure: &dyn Fn(&Testbed) -> anyhow::Result<f64>| {
         for side in [Side::Levee, Side::Nats] {
             eprintln!("{name}: {}", side.name());
-            match Testbed::start(&binaries, side, nodes, &options.scratch)
+            match Testbed::start(&binaries, side, nodes, &options.servers.scratch)
                 .and_then(|testbed| measure(&testbed))
             {
                 Ok(value) => table.set(name.clone(), side, value, None, aim),

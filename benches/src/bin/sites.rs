@@ -1,10 +1,10 @@
 //! Replication between two sites, Levee beside nats-server, as a table in Markdown.
 
-use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 use clap::{Parser, ValueEnum, value_parser};
+use levee_benches::options::ServerOptions;
 use levee_benches::pace::Lasting;
 use levee_benches::process;
 use levee_benches::report::number;
@@ -24,15 +24,8 @@ const CEILING_CONNECTIONS: usize = 12;
 /// Runs in a network namespace of its own, and needs /dev/net/tun, `unshare` and `ip`.
 #[derive(Debug, Parser)]
 struct Options {
-    /// The levee binary. Default: what cargo builds, beside this program.
-    #[arg(long)]
-    levee: Option<PathBuf>,
-    /// The nats-server binary. Default: the environment's LEVEE_NATS_SERVER, then the PATH.
-    #[arg(long)]
-    nats_server: Option<PathBuf>,
-    /// Where the servers keep their data while they run.
-    #[arg(long, default_value = ".")]
-    scratch: PathBuf,
+    #[command(flatten)]
+    servers: ServerOptions,
     /// Only these measurements. Default: all.
     #[arg(long, value_delimiter = ',')]
     only: Vec<Measurement>,
@@ -99,16 +92,16 @@ fn percentage(text: &str) -> Result<f64, &'static str> {
 
 fn main() -> anyhow::Result<()> {
     let options = Options::parse();
-    let binaries = Binaries::find(options.levee.clone(), options.nats_server.clone())?;
+    let binaries = options.servers.binaries()?;
     line::isolate()?;
-    std::fs::create_dir_all(&options.scratch)?;
+    std::fs::create_dir_all(&options.servers.scratch)?;
     print_setting(&options, &binaries)?;
     let line = Line::start(Duration::from_millis(options.round_trip_ms), &options.tcp_congestion)?;
     if options.wants(Measurement::Line) {
         print_ceiling(&line, &options.loss)?;
     }
 
-    let testbed = Testbed::new(line, binaries, options.nodes.into(), &options.scratch)?;
+    let testbed = Testbed::new(line, binaries, options.nodes.into(), &options.servers.scratch)?;
     let mut bench =
         Bench { options: &options, testbed: &testbed, table: Table::default(), failures: Vec::new() };
     bench.catch_ups();
@@ -154,7 +147,7 @@ fn print_setting(options: &Options, binaries: &Binaries) -> anyhow::Result<()> {
     for side in options.sides() {
         println!("- {}", binaries.version(*side)?);
     }
-    println!("- {}, {}", process::machine(), process::file_system(&options.scratch));
+    println!("- {}, {}", process::machine(), process::file_system(&options.servers.scratch));
     let buffers = std::fs::read_to_string("/proc/sys/net/ipv4/tcp_wmem")?;
     let buffer_max = buffers.split_whitespace().last().unwrap_or_default();
     println!("- TCP with {} and send buffers up to {buffer_max} bytes", options.tcp_congestion);
