@@ -67,7 +67,8 @@ impl Cli {
         match step.command.strip_prefix("tty ") {
             Some(line) => {
                 command = Command::new("script");
-                let line = format!("stty rows 60 cols 200; exec \"$NATS\" {line}");
+                // `nats top` ignores the hangup of its terminal.
+                let line = format!("stty rows 60 cols 200; exec setpriv --pdeathsig KILL \"$NATS\" {line}");
                 command.args(["-qfec", &line, "/dev/null"]).env("NATS", &self.program).stdin(Stdio::piped())
             }
             None => command.args(step.command.split_whitespace()).stdin(Stdio::null()),
