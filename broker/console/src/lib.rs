@@ -1,0 +1,1 @@
+//! The web console: its pages, and the HTTP API that they call.
