@@ -1,0 +1,170 @@
+//! The client of an S3-compatible store, from the settings and the standard environment variables.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
+use object_store::prefix::PrefixStore;
+use object_store::{BackoffConfig, Certificate, ClientOptions, ObjectStore, RetryConfig};
+
+use crate::settings::parse_endpoint;
+use crate::{AccessKey, Credentials, InvalidSettings, Settings};
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// The variables through which Kubernetes and ECS give a role to a process.
+const ROLE_VARIABLES: [(&str, AmazonS3ConfigKey); 6] = [
+    ("AWS_WEB_IDENTITY_TOKEN_FILE", AmazonS3ConfigKey::WebIdentityTokenFile),
+    ("AWS_ROLE_ARN", AmazonS3ConfigKey::RoleArn),
+    ("AWS_ROLE_SESSION_NAME", AmazonS3ConfigKey::RoleSessionName),
+    ("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI", AmazonS3ConfigKey::ContainerCredentialsRelativeUri),
+    ("AWS_CONTAINER_CREDENTIALS_FULL_URI", AmazonS3ConfigKey::ContainerCredentialsFullUri),
+    ("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE", AmazonS3ConfigKey::ContainerAuthorizationTokenFile),
+];
+
+type Environment<'a> = &'a dyn Fn(&str) -> Option<String>;
+
+pub(super) fn client(
+    bucket: &str,
+    prefix: &str,
+    settings: &Settings,
+    environment: Environment<'_>,
+) -> Result<Arc<dyn ObjectStore>, InvalidSettings> {
+    // reqwest uses the process's provider. An error says that there is one already.
+    let _ = rustls::crypto::ring::default_provider().install_default();
+    let store = builder(settings, environment)?.with_bucket_name(bucket).build();
+    let store = store.map_err(|error| InvalidSettings(error.to_string()))?;
+    Ok(Arc::new(PrefixStore::new(store, prefix)))
+}
+
+fn builder(settings: &Settings, environment: Environment<'_>) -> Result<AmazonS3Builder, InvalidSettings> {
+    let variable = |name: &str| environment(name).filter(|value| !value.is_empty());
+    let setting =
+        |own: &Option<String>, names: [&str; 2]| own.clone().or_else(|| names.into_iter().find_map(variable));
+    // Callers retry for as long as it makes sense to them.
+    let retry =
+        RetryConfig { backoff: BackoffConfig::default(), max_retries: 2, retry_timeout: CONNECT_TIMEOUT };
+    // Not every compatible store has bulk deletes.
+    let mut builder = AmazonS3Builder::new().with_retry(retry).with_disable_bulk_delete(true);
+    let mut options = ClientOptions::new().with_timeout_disabled().with_connect_timeout(CONNECT_TIMEOUT);
+
+    if let Some(region) = setting(&settings.region, ["AWS_REGION", "AWS_DEFAULT_REGION"]) {
+        check_token("region", &region)?;
+        builder = builder.with_region(region);
+    }
+    if let Some(endpoint) = setting(&settings.endpoint, ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"]) {
+        let endpoint = parse_endpoint(&endpoint)?;
+        let is_plain = endpoint.scheme() == "http";
+        // Loading the system's authorities fails on a system that has none.
+        let uses_no_tls = is_plain && settings.credentials != Credentials::Instance;
+        options = options.with_allow_http(is_plain).with_no_system_certificates(uses_no_tls);
+        builder = builder.with_endpoint(endpoint);
+    }
+    if let Some(path) = settings.ca_file.clone().or_else(|| variable("AWS_CA_BUNDLE").map(PathBuf::from)) {
+        options = authorities(&path)?.into_iter().fold(options, ClientOptions::with_root_certificate);
+    }
+    builder = builder.with_client_options(options);
+
+    let key = match &settings.credentials {
+        Credentials::Key(key) => key.clone(),
+        Credentials::Environment => key_from(&variable)?,
+        Credentials::Instance => {
+            let set = ROLE_VARIABLES.into_iter().filter_map(|(name, key)| Some((key, variable(name)?)));
+            return Ok(set.fold(builder, |builder, (key, value)| builder.with_config(key, value)));
+        }
+    };
+    check_token("access key id", &key.id)?;
+    if let Some(token) = key.session_token {
+        check_token("session token", &token)?;
+        builder = builder.with_token(token);
+    }
+    Ok(builder.with_access_key_id(key.id).with_secret_access_key(key.secret))
+}
+
+/// Without a key, `object_store` would turn to the instance metadata service.
+fn key_from(variable: Environment<'_>) -> Result<AccessKey, InvalidSettings> {
+    let (Some(id), Some(secret)) = (variable("AWS_ACCESS_KEY_ID"), variable("AWS_SECRET_ACCESS_KEY")) else {
+        return Err(InvalidSettings(
+            "no credentials: set access_key_id and secret_access_key, or the variables AWS_ACCESS_KEY_ID and \
+             AWS_SECRET_ACCESS_KEY, or `instance_credentials: true` for the role of this machine or pod"
+                .to_owned(),
+        ));
+    };
+    Ok(AccessKey { id, secret, session_token: variable("AWS_SESSION_TOKEN") })
+}
+
+/// These values become headers, and `object_store` panics on an invalid one.
+fn check_token(what: &str, value: &str) -> Result<(), InvalidSettings> {
+    if value.bytes().all(|byte| byte.is_ascii_graphic()) {
+        return Ok(());
+    }
+    Err(InvalidSettings(format!("the {what} has a space, a line break or a character outside ASCII")))
+}
+
+fn authorities(path: &std::path::Path) -> Result<Vec<Certificate>, InvalidSettings> {
+    let invalid =
+        |reason: &dyn std::fmt::Display| InvalidSettings(format!("CA file {}: {reason}", path.display()));
+    let pem = std::fs::read(path).map_err(|error| invalid(&error))?;
+    let found = Certificate::from_pem_bundle(&pem).map_err(|error| invalid(&error))?;
+    if found.is_empty() { Err(invalid(&"it has no certificate")) } else { Ok(found) }
+}
+
+/// Replaces an XML error document in `text` by its code. The rest of it may quote the request's session token.
+pub(super) fn without_response_body(text: &str) -> String {
+    let Some((before, body)) = text.split_once('<') else { return text.to_owned() };
+    let code = body.split_once("<Code>").and_then(|(_, rest)| rest.split_once('<'));
+    format!("{before}{}", code.map_or("", |(code, _)| code))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn build(settings: &Settings, variables: &[(&str, &str)]) -> Result<AmazonS3Builder, InvalidSettings> {
+        builder(settings, &|name| variables.iter().find(|set| set.0 == name).map(|set| set.1.to_owned()))
+    }
+
+    fn settings() -> Settings {
+        Settings::new("s3://b/p".parse().unwrap())
+    }
+
+    #[test]
+    fn the_environment_fills_in_what_the_settings_leave_out() {
+        let variables = [
+            ("AWS_ACCESS_KEY_ID", "id"),
+            ("AWS_SECRET_ACCESS_KEY", "secret"),
+            ("AWS_REGION", "from-environment"),
+            ("AWS_ENDPOINT_URL", "http://127.0.0.1:1"),
+        ];
+
+        let built = build(&Settings { region: Some("own".into()), ..settings() }, &variables).unwrap();
+
+        let keys = [AmazonS3ConfigKey::AccessKeyId, AmazonS3ConfigKey::Region, AmazonS3ConfigKey::Endpoint];
+        assert_eq!(
+            keys.map(|key| built.get_config_value(&key).unwrap()),
+            ["id", "own", "http://127.0.0.1:1/"]
+        );
+    }
+
+    #[test]
+    fn missing_or_malformed_credentials_are_refused() {
+        let refusal = |variables| build(&settings(), variables).unwrap_err().to_string();
+
+        assert!(refusal(&[]).starts_with("no credentials"));
+        assert!(
+            refusal(&[("AWS_ACCESS_KEY_ID", "id"), ("AWS_SECRET_ACCESS_KEY", "")])
+                .starts_with("no credentials")
+        );
+        assert!(
+            refusal(&[("AWS_ACCESS_KEY_ID", "id\n"), ("AWS_SECRET_ACCESS_KEY", "s")]).contains("line break")
+        );
+    }
+
+    #[test]
+    fn only_the_code_of_an_error_document_is_kept() {
+        let text =
+            "403 Forbidden: <?xml?><Error><Code>SignatureDoesNotMatch</Code><Request>token</Request></Error>";
+
+        assert_eq!(without_response_body(text), "403 Forbidden: SignatureDoesNotMatch");
+    }
+}

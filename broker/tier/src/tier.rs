@@ -1,0 +1,361 @@
+//! A node's handle on the object store.
+//!
+//! Requests run on a small runtime of their own. Encryption, TLS, request signing and a hung mount therefore never occupy a
+//! thread that serves clients, and synchronous code can start a fetch.
+
+use std::future::Future;
+use std::sync::Arc;
+use std::time::Duration;
+
+use ::metrics::{Counter, counter};
+use futures::{StreamExt, TryStreamExt};
+use levee_protocol::record::{Block, BlockBuilder};
+use levee_protocol::time::Timestamp;
+use tokio::runtime::{Builder, Handle, Runtime};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::Instant;
+
+use crate::backend::Backend;
+use crate::cache::{Cache, Slot};
+use crate::format::{Blocks, random};
+use crate::metrics::{self, Operation};
+use crate::{
+    Error, Fetch, Hit, InvalidSettings, Listed, Location, Object, ObjectBuilder, ObjectLayout, Settings,
+};
+
+const WORKERS_MAX: usize = 4;
+/// Concurrent reads. Further ones wait, and the wait counts towards their timeout.
+const READS_MAX: usize = 64;
+/// How many of those may be read-ahead. Further read-ahead is dropped.
+const READS_AHEAD_MAX: usize = 32;
+/// Concurrent uploads, deletions and listings. Further ones wait.
+const WRITES_MAX: usize = 8;
+/// A request may take this long, plus the time for its bytes at the slowest rate.
+const TIMEOUT: Duration = Duration::from_secs(10);
+const BYTES_PER_SECOND_MIN: u64 = 256 << 10;
+const LIST_TIMEOUT: Duration = Duration::from_secs(600);
+/// Readers get the error of a failed fetch for this long, so that they do not flood a store that is recovering.
+const FAILURE_LIFETIME: Duration = Duration::from_millis(500);
+
+/// The object store, and the cache in front of it.
+pub struct Tier {
+    shared: Arc<Shared>,
+    location: Location,
+    handle: Handle,
+    /// `None` only while it is dropped.
+    runtime: Option<Runtime>,
+    reads_ahead: Arc<Semaphore>,
+    hits: Counter,
+}
+
+struct Shared {
+    backend: Backend,
+    cache: Cache,
+    reads: Semaphore,
+    writes: Semaphore,
+}
+
+impl Tier {
+    /// Checks the settings and starts the threads. It sends no request, so it succeeds while the store is down.
+    pub fn open(settings: &Settings) -> Result<Self, InvalidSettings> {
+        let shared = Arc::new(Shared {
+            backend: Backend::new(settings)?,
+            cache: Cache::new(settings.cache_bytes),
+            reads: Semaphore::new(READS_MAX),
+            writes: Semaphore::new(WRITES_MAX),
+        });
+        let runtime = Builder::new_multi_thread()
+            .worker_threads(std::thread::available_parallelism().map_or(1, usize::from).min(WORKERS_MAX))
+            .max_blocking_threads(READS_MAX + WRITES_MAX)
+            .thread_name("levee-tier")
+            .enable_all()
+            .build()
+            .map_err(|error| InvalidSettings(format!("can not start threads: {error}")))?;
+        metrics::register();
+        Ok(Self {
+            shared,
+            location: settings.location.clone(),
+            handle: runtime.handle().clone(),
+            runtime: Some(runtime),
+            reads_ahead: Arc::new(Semaphore::new(READS_AHEAD_MAX)),
+            hits: counter!("levee_tier_cache_hits_total"),
+        })
+    }
+
+    /// The bucket or directory.
+    #[must_use]
+    pub fn location(&self) -> &Location {
+        &self.location
+    }
+
+    /// Encrypts and uploads an object. It is durable when this returns. After an error, or if the future is dropped, the
+    /// object may still appear. A name must never be used twice.
+    pub async fn put(&self, name: &str, object: ObjectBuilder) -> Result<ObjectLayout, Error> {
+        let (shared, name) = (Arc::clone(&self.shared), name.to_owned());
+        self.run(async move {
+            let _permit = shared.writes.acquire().await;
+            let limit = timeout(object.bytes());
+            request(Operation::Put, limit, async {
+                let sealed = tokio::task::spawn_blocking(|| object.seal()).await;
+                let (layout, parts) = sealed.map_err(|error| Error::Unavailable(error.to_string()))?;
+                shared.backend.put(&name, parts).await?;
+                metrics::uploaded(layout.bytes());
+                Ok(layout)
+            })
+            .await
+        })
+        .await
+    }
+
+    /// Deletes an object and its cached frames. A missing object is no error.
+    pub async fn delete(&self, name: &str) -> Result<(), Error> {
+        let (shared, name) = (Arc::clone(&self.shared), name.to_owned());
+        self.run(async move {
+            shared.cache.remove_object(&name);
+            let _permit = shared.writes.acquire().await;
+            request(Operation::Delete, TIMEOUT, shared.backend.delete(&name)).await
+        })
+        .await
+    }
+
+    /// Deletes objects, several at a time. Stops at the first error.
+    pub async fn delete_all(&self, names: impl IntoIterator<Item = String>) -> Result<(), Error> {
+        let names = futures::stream::iter(Vec::from_iter(names)).map(Ok);
+        names.try_for_each_concurrent(WRITES_MAX / 2, |name| async move { self.delete(&name).await }).await
+    }
+
+    /// Lists the last path segments of the directories right below one.
+    pub async fn list_directories(&self, prefix: &str) -> Result<Vec<String>, Error> {
+        let (shared, prefix) = (Arc::clone(&self.shared), prefix.to_owned());
+        self.run(async move {
+            let _permit = shared.writes.acquire().await;
+            request(Operation::List, LIST_TIMEOUT, shared.backend.list_directories(&prefix)).await
+        })
+        .await
+    }
+
+    /// Lists the objects below a directory, at any depth and in no order. The prefix `a/b` does not match `a/bc`.
+    pub async fn list(&self, prefix: &str) -> Result<Vec<Listed>, Error> {
+        let (shared, prefix) = (Arc::clone(&self.shared), prefix.to_owned());
+        self.run(async move {
+            let _permit = shared.writes.acquire().await;
+            request(Operation::List, LIST_TIMEOUT, shared.backend.list(&prefix)).await
+        })
+        .await
+    }
+
+    /// Returns the first block with at least this id, if its frame is cached. Otherwise starts or joins the frame's fetch.
+    /// Never blocks.
+    pub fn lookup(&self, object: &Object, id: u64) -> Result<Hit, Fetch> {
+        let frame = object.frame_of(id).map_err(Fetch::failed)?;
+        let (slot, is_new) = self.shared.cache.slot(object, frame);
+        let is_fetched = matches!(slot.fetched.get(), Some(Ok(_)));
+        if is_fetched {
+            self.hits.increment(1);
+            return slot.hit(id).ok_or_else(|| Fetch::failed(object.no_block(id)));
+        }
+        if is_new {
+            counter!("levee_tier_cache_misses_total").increment(1);
+            self.fill(Arc::clone(&slot), object.clone(), frame, None);
+        }
+        Err(Fetch(slot))
+    }
+
+    /// Reads the first block with at least this id, through the cache. Returns it with its id.
+    pub async fn block(&self, object: &Object, id: u64) -> Result<(u64, Block), Error> {
+        match self.lookup(object, id) {
+            Ok(hit) => Ok((hit.id, hit.block)),
+            Err(fetch) => {
+                fetch.wait().await?;
+                fetch.0.hit(id).map(|hit| (hit.id, hit.block)).ok_or_else(|| object.no_block(id))
+            }
+        }
+    }
+
+    /// Fetches the frames after that of block `id` in the background, if they are being read in order. `previous` and
+    /// `following` are the object's neighbors in its stream.
+    pub fn read_ahead(
+        &self,
+        previous: Option<&Object>,
+        (object, id): (&Object, u64),
+        following: impl Iterator<Item = Object>,
+    ) {
+        let Ok(frame) = object.frame_of(id) else { return };
+        for (object, frame) in
+            crate::read_ahead::window(&self.shared.cache, previous, (object, frame), following)
+        {
+            let Ok(permit) = Arc::clone(&self.reads_ahead).try_acquire_owned() else { return };
+            if let (slot, true) = self.shared.cache.slot(&object, frame) {
+                self.fill(slot, object, frame, Some(permit));
+            }
+        }
+    }
+
+    /// Reads all blocks of an object with their ids, past the cache.
+    pub async fn read_all(&self, object: &Object) -> Result<Vec<(u64, Block)>, Error> {
+        let (shared, object) = (Arc::clone(&self.shared), object.clone());
+        self.run(async move {
+            let mut blocks = Vec::new();
+            for frame in 0..object.frame_count() {
+                blocks.extend(shared.read(&object, frame).await?);
+            }
+            Ok(blocks)
+        })
+        .await
+    }
+
+    /// Writes, reads, lists and deletes a small object. The error names the step that failed.
+    pub async fn probe(&self) -> Result<(), (&'static str, Error)> {
+        let directory = format!("probe-{:016x}", u64::from_le_bytes(random()));
+        let name = format!("{directory}/object");
+        let (mut builder, mut block) = (ObjectBuilder::new(), BlockBuilder::default());
+        block.push(b"probe", b"", b"");
+        builder.push(0, block.finish(Timestamp(0)));
+        let layout = self.put(&name, builder).await.map_err(|error| ("write", error))?;
+        let read = self.read_all(&Object::new(name.as_str(), layout)).await;
+        let listed = self.list(&directory).await;
+        let deleted = self.delete(&name).await;
+        read.map_err(|error| ("read", error))?;
+        if !listed.map_err(|error| ("list", error))?.iter().any(|listed| listed.name == name) {
+            return Err(("list", Error::Missing(name)));
+        }
+        deleted.map_err(|error| ("delete", error))
+    }
+
+    fn fill(&self, slot: Arc<Slot>, object: Object, frame: usize, permit: Option<OwnedSemaphorePermit>) {
+        let shared = Arc::clone(&self.shared);
+        self.handle.spawn(async move {
+            let fetched = shared.read(&object, frame).await;
+            drop(permit);
+            let has_failed = fetched.is_err();
+            // Only this task sets it.
+            let _ = slot.fetched.set(fetched);
+            if has_failed {
+                tokio::time::sleep(FAILURE_LIFETIME).await;
+                shared.cache.remove(&object, frame);
+            }
+        });
+    }
+
+    async fn run<T: Send + 'static>(
+        &self,
+        work: impl Future<Output = Result<T, Error>> + Send + 'static,
+    ) -> Result<T, Error> {
+        self.handle.spawn(work).await.map_err(|error| Error::Unavailable(error.to_string()))?
+    }
+}
+
+impl Drop for Tier {
+    fn drop(&mut self) {
+        // A plain drop would wait for requests, and panics inside another runtime.
+        if let Some(runtime) = self.runtime.take() {
+            runtime.shutdown_background();
+        }
+    }
+}
+
+impl Shared {
+    async fn read(&self, object: &Object, frame: usize) -> Result<Blocks, Error> {
+        let range = object.range(frame);
+        request(Operation::Get, timeout(range.end - range.start), async {
+            let _permit = self.reads.acquire().await;
+            let bytes = self.backend.read(object, range.clone()).await?;
+            metrics::downloaded(bytes.len() as u64);
+            object.open(frame, bytes)
+        })
+        .await
+    }
+}
+
+/// Runs a request with a time limit, and counts it.
+async fn request<T>(
+    operation: Operation,
+    limit: Duration,
+    work: impl Future<Output = Result<T, Error>>,
+) -> Result<T, Error> {
+    let started = Instant::now();
+    let timed_out = |_| Error::Unavailable(format!("no response within {} s", limit.as_secs()));
+    let result = tokio::time::timeout(limit, work).await.map_err(timed_out).flatten();
+    metrics::request_ended(operation, started.elapsed(), result.as_ref().err());
+    result
+}
+
+fn timeout(bytes: u64) -> Duration {
+    TIMEOUT + Duration::from_secs(bytes / BYTES_PER_SECOND_MIN)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::path::Path;
+
+    use super::*;
+    use crate::format::tests::{block, builder};
+
+    fn open(root: &Path) -> Tier {
+        Tier::open(&Settings::new(Location::Directory(root.to_owned()))).unwrap()
+    }
+
+    #[tokio::test]
+    async fn an_object_is_stored_read_listed_and_deleted() {
+        let root = tempfile::tempdir().unwrap();
+        let tier = open(root.path());
+
+        let layout = tier.put("a/b/1", builder(0..5)).await.unwrap();
+        let (bytes, object) = (layout.bytes(), Object::new("a/b/1", layout));
+
+        assert!(tier.block(&object, 3).await.unwrap() == (3, block(3)));
+        assert!(tier.lookup(&object, 2).is_ok_and(|hit| hit.block == block(2) && !hit.is_first_use));
+        assert!(tier.read_all(&object).await.unwrap().into_iter().eq((0..5).map(|id| (id, block(id)))));
+        let listed = tier.list("a").await.unwrap();
+        assert_eq!(
+            listed.iter().map(|found| (&*found.name, found.bytes)).collect::<Vec<_>>(),
+            [("a/b/1", bytes)]
+        );
+        assert_eq!(tier.list_directories("a").await.unwrap(), ["b"]);
+        assert_eq!(tier.probe().await, Ok(()));
+
+        tier.delete_all(["a/b/1".to_owned()]).await.unwrap();
+        tier.delete("a/b/1").await.unwrap();
+
+        assert_eq!(tier.block(&object, 3).await.err(), Some(Error::Missing("a/b/1".into())));
+        assert_eq!(fs::read_dir(root.path()).unwrap().count(), 0);
+    }
+
+    #[tokio::test]
+    async fn every_frame_after_the_cut_of_a_truncated_object_is_corrupt() {
+        let root = tempfile::tempdir().unwrap();
+        let tier = open(root.path());
+        let object = Object::new("1", tier.put("1", builder(0..6)).await.unwrap());
+
+        let file = fs::File::options().write(true).open(root.path().join("1")).unwrap();
+        file.set_len(object.range(1).start + 10).unwrap();
+
+        assert!(tier.block(&object, 0).await.is_ok());
+        for id in [2, 4] {
+            assert!(matches!(tier.block(&object, id).await, Err(Error::Corrupt { .. })));
+        }
+    }
+
+    #[tokio::test]
+    async fn an_absent_directory_is_unavailable_until_it_returns_and_is_not_created() {
+        let parent = tempfile::tempdir().unwrap();
+        let (root, away) = (parent.path().join("tier"), parent.path().join("away"));
+        fs::create_dir(&root).unwrap();
+        let tier = open(&root);
+        let object = Object::new("1", tier.put("1", builder(0..1)).await.unwrap());
+
+        fs::rename(&root, &away).unwrap();
+
+        assert!(matches!(tier.block(&object, 0).await, Err(Error::Unavailable(_))));
+        assert!(matches!(tier.put("2", builder(1..2)).await, Err(Error::Unavailable(_))));
+        assert!(!root.exists());
+        fs::rename(&away, &root).unwrap();
+        let recovered = async {
+            while tier.block(&object, 0).await.is_err() {
+                tokio::time::sleep(FAILURE_LIFETIME / 10).await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(60), recovered).await.unwrap();
+    }
+}
