@@ -82,6 +82,9 @@ pub enum StartError {
     /// The exporter of spans can't be built, for example from its environment variables.
     #[error("levee.opentelemetry: {0}")]
     OpenTelemetry(String),
+    /// The settings of the object store can't be used.
+    #[error("levee.tiering: {0}")]
+    Tiering(#[from] levee_tier::InvalidSettings),
     /// The account resolver can't be opened.
     #[error("resolver: {0}")]
     Resolver(String),
@@ -174,6 +177,7 @@ impl Node {
             let started = crate::monitor::otlp::start(export, &name, &tasks);
             started.map_err(|error| StartError::OpenTelemetry(error.to_string()))?;
         }
+        let tier = config.levee.tiering.as_ref().map(levee_tier::Tier::open).transpose()?.map(Arc::new);
         // Last, because it writes: a start that is refused above leaves the store unchanged.
         let storage = store::open(verified).await?;
         let node = node_id(storage.as_deref(), &config)?;
@@ -234,6 +238,7 @@ impl Node {
                     &config,
                     &clock,
                     storage,
+                    tier,
                     &router,
                     &peers,
                     jetstream::identity(

@@ -6,6 +6,7 @@ mod metrics;
 mod opentelemetry;
 mod rate_limits;
 mod scrub;
+mod tiering;
 
 use std::time::Duration;
 
@@ -39,6 +40,8 @@ pub struct Levee {
     pub opentelemetry: Option<OpenTelemetry>,
     /// Limits on the publishes of accounts and users. Default: none.
     pub rate_limits: Vec<RateLimit>,
+    /// The object store of tiered streams. Default: none.
+    pub tiering: Option<levee_tier::Settings>,
 }
 
 impl Default for Levee {
@@ -52,6 +55,7 @@ impl Default for Levee {
             event_gateway: None,
             opentelemetry: None,
             rate_limits: Vec::new(),
+            tiering: None,
         }
     }
 }
@@ -61,6 +65,9 @@ impl Levee {
     pub(super) fn validate(&self, config: &Config) -> Result<(), String> {
         if self.event_gateway.is_some() && config.jetstream.is_none() {
             return Err("levee.event_gateway needs JetStream on this server: add `jetstream {}`".to_owned());
+        }
+        if self.tiering.is_some() && config.jetstream.is_none() {
+            return Err("levee.tiering needs JetStream on this server: add `jetstream {}`".to_owned());
         }
         self.links.iter().try_for_each(|links| links.validate(config))?;
         self.rate_limits.iter().try_for_each(|limit| limit.validate(config))
@@ -97,6 +104,7 @@ pub(super) fn read(config: &mut Config, entry: &Entry) -> Result<(), Vec<Problem
                 return opentelemetry::read(config, entry).map(|read| levee.opentelemetry = Some(read));
             }
             "rate_limits" => return rate_limits::read(config, entry).map(|read| levee.rate_limits = read),
+            "tiering" => return tiering::read(config, entry).map(|read| levee.tiering = Some(read)),
             _ => other(config, entry, key, &[], &[], "levee."),
         };
         done.map_err(|problem| vec![problem])

@@ -96,6 +96,7 @@ impl Config {
         require_same_text("levee.failure_timeout", old_timeout, new_timeout)?;
         check_gateway_reload(levee.event_gateway.as_ref(), new.levee.event_gateway.as_ref())?;
         require_equal("levee.opentelemetry", &levee.opentelemetry, &new.levee.opentelemetry)?;
+        require_equal("levee.tiering", &levee.tiering, &new.levee.tiering)?;
         require_same_text("PidFile", path(pid_file), path(&new.pid_file))?;
         require_same_text("PortsFileDir", path(ports_file_dir), path(&new.ports_file_dir))
     }

@@ -44,6 +44,7 @@ use arc_swap::{ArcSwap, Guard};
 use levee_protocol::ids::{GroupId, NodeId};
 use levee_raft::Groups;
 use levee_storage::Storage;
+use levee_tier::Tier;
 
 use crate::account::Accounts;
 use crate::cluster::Peers;
@@ -79,6 +80,7 @@ pub struct JetStream {
     clock: Clock,
     storage: Arc<Storage>,
     groups: OnceLock<Arc<Groups>>,
+    tier: OnceLock<Arc<Tier>>,
     router: Arc<Router>,
     links: Arc<Links>,
     directory: Arc<Directory>,
@@ -134,6 +136,7 @@ impl JetStream {
             clock,
             storage,
             groups: OnceLock::new(),
+            tier: OnceLock::new(),
             router,
             accounts: ArcSwap::from_pointee(accounts),
             quota,
@@ -157,6 +160,17 @@ impl JetStream {
     /// The Raft groups exist once the node belongs to a cluster.
     pub fn attach_groups(&self, groups: Arc<Groups>) {
         assert!(self.groups.set(groups).is_ok(), "groups are attached once");
+    }
+
+    /// Sets the object store, before any replica is opened.
+    pub(crate) fn attach_tier(&self, tier: Arc<Tier>) {
+        assert!(self.tier.set(tier).is_ok(), "the tier is attached once");
+    }
+
+    /// The object store of tiered streams, if one is configured.
+    #[must_use]
+    pub fn tier(&self) -> Option<&Arc<Tier>> {
+        self.tier.get()
     }
 
     /// The node's fixed settings.

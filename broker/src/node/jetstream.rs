@@ -56,6 +56,7 @@ pub(super) async fn start(
     config: &Arc<Config>,
     clock: &Clock,
     storage: Arc<Storage>,
+    tier: Option<Arc<levee_tier::Tier>>,
     router: &Arc<Router>,
     peers: &Arc<Peers>,
     identity: Identity,
@@ -85,6 +86,10 @@ pub(super) async fn start(
         quota,
         Limits::of(config),
     );
+    if let Some(tier) = tier {
+        tracing::info!("tiered streams keep their older messages in {}", tier.location());
+        jetstream.attach_tier(tier);
+    }
     router.attach_services(StreamServices::new(Arc::clone(&jetstream)));
     rpcs::register(&jetstream, &bootstrap);
     replication::start(&jetstream);

@@ -47,6 +47,25 @@ fn the_scrub_has_a_schedule_unless_its_interval_is_zero() {
 }
 
 #[test]
+fn tiering_needs_a_url_and_consistent_credentials_and_hides_them() {
+    let with = |text: &str| load(&format!("jetstream {{}}\nlevee {{ tiering {{ {text} }} }}"));
+    let s3 = |text: &str| with(&format!("url: \"s3://b/p\", {text}"));
+    let keyed = s3("access_key_id: id, secret_access_key: hunter2, cache_size: 32MB").unwrap();
+
+    assert_eq!(keyed.levee.tiering.as_ref().unwrap().cache_bytes, 32 << 20);
+    let refusal = keyed.may_become(&s3("region: other").unwrap()).unwrap_err().to_string();
+    assert!(refusal.contains("levee.tiering") && !refusal.contains("hunter2"), "{refusal}");
+    check_refused(with(""), "needs a url");
+    check_refused(with("url: \"gs://b\""), "s3://bucket/prefix");
+    check_refused(with("url: \"file:///t\", region: r"), "settings for S3");
+    check_refused(s3("access_key_id: id"), "needs both");
+    check_refused(s3("access_key_id: id, secret_access_key: s, instance_credentials: true"), "has both");
+    check_refused(s3("endpoint: \"localhost:9000\""), "http:// or https://");
+    check_refused(s3("cache_size: 1MB"), "at least 16MB");
+    check_refused(load("levee { tiering { url: \"s3://b\" } }"), "needs JetStream");
+}
+
+#[test]
 fn the_caps_on_metrics_reload_and_are_not_negative() {
     let with = |text: &str| load(&format!("levee {{ metrics {{ {text} }} }}"));
     let (default, off) = (with("").unwrap(), with("max_consumers: 0").unwrap());
