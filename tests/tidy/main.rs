@@ -29,7 +29,7 @@ const TOP_LEVEL: &[&str] = &[
 ];
 
 /// Made by building and running; listed in `.gitignore`.
-const GENERATED: &[&str] = &["target", "levee-data", "__pycache__"];
+const GENERATED: &[&str] = &["target", "levee-data", "__pycache__", "node_modules"];
 
 /// The crates of the product and which of each other they may name in their manifest.
 const DIRECTIONS: &[(&str, &[&str])] = &[
