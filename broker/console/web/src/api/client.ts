@@ -1,0 +1,51 @@
+/** Typed requests. The types state what the server documents; they are not checked at run time. */
+
+import type { Params } from "../lib/router";
+import { decode } from "./http";
+import { sendInSession } from "./session";
+
+export interface List<Item> {
+  total: number;
+  items: Item[];
+}
+
+/** The most that one request for a list returns. */
+export const LIST_LIMIT_MAX = 200;
+
+export async function get<T>(route: string, params: Params, signal?: AbortSignal): Promise<T> {
+  return decode(await sendInSession("GET", route, { params, signal })) as T;
+}
+
+export async function post<T>(route: string, body: unknown, signal?: AbortSignal): Promise<T> {
+  return decode(await sendInSession("POST", route, { body, signal })) as T;
+}
+
+/** Sends a request to `$JS.API.<endpoint>` as the user. */
+export function jetstream<T>(endpoint: string, body?: unknown, signal?: AbortSignal): Promise<T> {
+  return post<T>("jetstream", { endpoint, body }, signal);
+}
+
+/** Finds one item of a list. A search also matches longer names, which can fill several pages. */
+export async function find<Item>(
+  route: string,
+  params: Params,
+  isWanted: (item: Item) => boolean,
+  signal?: AbortSignal,
+): Promise<Item | null> {
+  for (let offset = 0; ; offset += LIST_LIMIT_MAX) {
+    const { total, items } = await get<List<Item>>(
+      route,
+      { ...params, offset, limit: LIST_LIMIT_MAX },
+      signal,
+    );
+    const found = items.find(isWanted);
+    if (found || offset + LIST_LIMIT_MAX >= total) return found ?? null;
+  }
+}
+
+/** Checks a name that becomes a token of an API subject, where a dot or wildcard would address something else. */
+export function checkName(kind: string, name: string): string {
+  if (!/^[^\s.*>/\\]+$/.test(name))
+    throw new Error(`A ${kind} name must not be empty, or contain spaces, dots, *, >, / or \\.`);
+  return name;
+}

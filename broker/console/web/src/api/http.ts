@@ -1,0 +1,80 @@
+/** Requests to the console's HTTP API, which deploy/docs/console.md describes. */
+
+import { isObject, parseJson, toJson } from "../lib/json";
+import { type Params, queryString } from "../lib/router";
+import { Store } from "../lib/store";
+import { token } from "./token";
+
+const TIMEOUT_MS = 30_000;
+
+/** A refusal by the server. */
+export class ApiError extends Error {
+  constructor(
+    readonly status: number,
+    message: string,
+  ) {
+    super(message);
+  }
+}
+
+/** No response came. */
+export class NetworkError extends Error {}
+
+export function hasStatus(error: unknown, status: number): boolean {
+  return error instanceof ApiError && error.status === status;
+}
+
+export const isConnected = new Store(true);
+
+export interface Options {
+  params?: Params;
+  /** A `Blob` is sent as it is, and anything else as JSON. */
+  body?: unknown;
+  signal?: AbortSignal;
+  timeoutMs?: number;
+}
+
+type Method = "GET" | "POST" | "PUT" | "DELETE";
+
+/** Sends one request with the current token, and returns the body of its response. */
+export async function send(
+  method: Method,
+  route: string,
+  { params = {}, body, signal, timeoutMs = TIMEOUT_MS }: Options = {},
+): Promise<ArrayBuffer> {
+  const headers = new Headers({ "Levee-Console": "1" });
+  if (token.value) headers.set("Levee-Session", token.value);
+  if (body !== undefined)
+    headers.set("Content-Type", body instanceof Blob ? "application/octet-stream" : "application/json");
+  const timeout = AbortSignal.timeout(timeoutMs);
+  const request = new Request(`api/${route}${queryString(params)}`, {
+    method,
+    headers,
+    body: body === undefined || body instanceof Blob ? body : toJson(body),
+    signal: signal ? AbortSignal.any([signal, timeout]) : timeout,
+    cache: "no-store",
+  });
+  let response, content;
+  try {
+    response = await fetch(request);
+    content = await response.arrayBuffer();
+  } catch (error) {
+    if (signal?.aborted) throw error;
+    const cause = timeout.aborted
+      ? `The server did not respond within ${timeoutMs / 1000} s.`
+      : "The server cannot be reached.";
+    throw new NetworkError(method === "GET" ? cause : `${cause} It may have received the request.`);
+  }
+  if (!response.ok) throw new ApiError(response.status, detail(response, content));
+  return content;
+}
+
+export function decode(content: ArrayBuffer): unknown {
+  return content.byteLength ? parseJson(new TextDecoder().decode(content)) : undefined;
+}
+
+function detail(response: Response, content: ArrayBuffer): string {
+  const problem = response.headers.get("Content-Type")?.includes("json") ? decode(content) : undefined;
+  if (isObject(problem) && typeof problem.detail === "string") return problem.detail;
+  return `The server responded with ${response.status} ${response.statusText}.`;
+}

@@ -1,0 +1,72 @@
+/** Reading and publishing the messages of streams. */
+
+import { type Bytes, fromBase64, fromText, toBase64 } from "../lib/bytes";
+import type { Int } from "../lib/json";
+import { get, post } from "./client";
+
+export type Header = [name: string, value: string];
+
+export interface Message {
+  seq: Int;
+  time: string;
+  subject: string;
+  headers: Header[];
+  size: number;
+  truncated: boolean;
+  data?: string;
+  data_base64?: string;
+  event?: Record<string, unknown>;
+}
+
+export interface MessagePage {
+  messages: Message[];
+  next: Int;
+  first_seq: Int;
+  last_seq: Int;
+}
+
+export interface Scan {
+  stream: string;
+  subject?: string;
+  /** `all`, a sequence or a time. By default a backward scan starts at the end. */
+  from?: string | Int;
+  direction: "forward" | "backward";
+  limit: number;
+}
+
+/** How long a scan keeps asking for more while a filter matches little. */
+const SCAN_MS = 3_000;
+
+export function hasMore({ next, first_seq, last_seq }: MessagePage): boolean {
+  return next > 0 && next >= first_seq && next <= last_seq;
+}
+
+/** Fills a page. The server bounds the work of one request, so a rare subject takes several. */
+export async function scan(request: Scan, signal?: AbortSignal): Promise<MessagePage> {
+  const deadline = performance.now() + SCAN_MS;
+  let page = await get<MessagePage>("messages", { ...request }, signal);
+  while (page.messages.length < request.limit && hasMore(page) && performance.now() < deadline) {
+    const rest = { ...request, from: page.next, limit: request.limit - page.messages.length };
+    const more = await get<MessagePage>("messages", rest, signal);
+    page = { ...page, next: more.next, messages: [...page.messages, ...more.messages] };
+  }
+  return page;
+}
+
+export function payload(message: Message): Bytes {
+  return message.data_base64 === undefined ? fromText(message.data ?? "") : fromBase64(message.data_base64);
+}
+
+export function header(message: Message, name: string): string | undefined {
+  return message.headers.find(([other]) => other.toLowerCase() === name.toLowerCase())?.[1];
+}
+
+export interface PubAck {
+  stream: string;
+  seq: Int;
+  duplicate?: boolean;
+}
+
+export function publish(subject: string, headers: Header[], data: Bytes): Promise<PubAck> {
+  return post<PubAck>("publish", { subject, headers, data_base64: toBase64(data) });
+}

@@ -1,0 +1,119 @@
+/** The login, and the heartbeat that notices a restart of the server. */
+
+import { asError, refresh } from "../lib/query";
+import { Store, useStore } from "../lib/store";
+import { ApiError, decode, hasStatus, isConnected, send } from "./http";
+import { token } from "./token";
+
+export interface Session {
+  mode: "read_only" | "read_write";
+  access: "anonymous" | "local" | "user";
+  user: string | null;
+  account: string | null;
+  operator: boolean;
+  may_disconnect: boolean;
+  login: boolean;
+  notice: string | null;
+  server: string;
+  cluster: string | null;
+  version: string;
+  client_port: number;
+  gateway: { port: number; tls: boolean } | null;
+}
+
+export type Credentials = { user: string; password: string } | { token: string };
+
+const HEARTBEAT_MS = 2_000;
+const HEARTBEAT_TIMEOUT_MS = 8_000;
+
+export const session = new Store<Session | undefined>(undefined);
+/** Why the last heartbeat failed. */
+export const heartbeatError = new Store<Error | undefined>(undefined);
+/** Whether the server ended the session, and it could not be renewed. */
+export const hasExpired = new Store(false);
+
+/** Kept in memory only, to log in again after a restart of the server. */
+let remembered: Credentials | undefined;
+let renewal: Promise<void> | undefined;
+
+/** Only for components below `App`, which waits for the session. */
+export function useSession(): Session {
+  const current = useStore(session);
+  if (!current) throw new Error("the session is not loaded");
+  return current;
+}
+
+export async function logIn(credentials: Credentials): Promise<void> {
+  const { token: issued, ...document } = decode(
+    await send("POST", "session", { body: credentials }),
+  ) as Session & { token: string };
+  remembered = credentials;
+  token.set(issued);
+  hasExpired.set(false);
+  session.set(document);
+}
+
+export async function logOut(): Promise<void> {
+  remembered = undefined;
+  // The token is dropped even if the server cannot be reached.
+  await send("DELETE", "session", { timeoutMs: HEARTBEAT_TIMEOUT_MS }).catch(() => undefined);
+  token.set(null);
+  await beat();
+}
+
+/** Like `send`, but renews a session that has ended. A request that got 401 had no effect, so it is safe to repeat. */
+export async function sendInSession(...request: Parameters<typeof send>): Promise<ArrayBuffer> {
+  const used = token.value;
+  try {
+    return await send(...request);
+  } catch (error) {
+    if (!hasStatus(error, 401) || used === null) throw error;
+    if (token.value === used || renewal) await (renewal ??= renew().finally(() => (renewal = undefined)));
+    // Another tab's login may be another user's, in whose name a write must not be repeated.
+    else if (request[0] !== "GET") throw error;
+    return send(...request);
+  }
+}
+
+async function renew(): Promise<void> {
+  try {
+    if (remembered) {
+      await logIn(remembered);
+      return;
+    }
+  } catch (error) {
+    if (!hasStatus(error, 401) && !hasStatus(error, 403)) throw error;
+  }
+  remembered = undefined;
+  token.set(null);
+  hasExpired.set(true);
+}
+
+export function startHeartbeat(): void {
+  // A login or logout in another tab applies to this one too.
+  addEventListener("storage", () => void beat());
+  const loop = async () => {
+    if (!document.hidden || !session.value) await beat();
+    setTimeout(() => void loop(), HEARTBEAT_MS);
+  };
+  void loop();
+}
+
+async function beat(): Promise<void> {
+  const used = token.value;
+  try {
+    const document = decode(
+      await sendInSession("GET", "session", { timeoutMs: HEARTBEAT_TIMEOUT_MS }),
+    ) as Session;
+    // A login or logout since the request has made its response obsolete.
+    if (token.value !== used && session.value) return;
+    if (document.user !== session.value?.user) remembered = undefined;
+    if (JSON.stringify(document) !== JSON.stringify(session.value)) session.set(document);
+    heartbeatError.set(undefined);
+    if (!isConnected.value) refresh();
+    isConnected.set(true);
+  } catch (error) {
+    heartbeatError.set(asError(error));
+    isConnected.set(error instanceof ApiError && error.status < 500);
+  }
+}

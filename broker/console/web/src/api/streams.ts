@@ -1,0 +1,93 @@
+/** Streams and consumers, as the reports and the JetStream API describe them. */
+
+import type { Int } from "../lib/json";
+import { href } from "../lib/router";
+import { accountParam } from "./access";
+import type { Session } from "./session";
+
+export interface StreamConfig {
+  name: string;
+  description?: string;
+  subjects?: string[];
+  retention?: string;
+  storage?: string;
+  discard?: string;
+  num_replicas?: number;
+  max_age?: Int;
+  max_bytes?: Int;
+  max_msgs?: Int;
+  max_msgs_per_subject?: Int;
+  duplicate_window?: Int;
+  sealed?: boolean;
+  deny_purge?: boolean;
+  mirror?: { name: string };
+  [other: string]: unknown;
+}
+
+export interface Replica {
+  name: string;
+  current: boolean;
+  offline?: boolean;
+  /** Nanoseconds since the leader last heard from it. */
+  active: Int;
+  lag?: Int;
+}
+
+export interface Source {
+  name: string;
+  lag: Int;
+  active: Int;
+  error?: { description: string };
+}
+
+export interface Stream {
+  account: string;
+  name: string;
+  created: string;
+  config: StreamConfig;
+  state: {
+    messages: Int;
+    bytes: Int;
+    first_seq: Int;
+    first_ts: string;
+    last_seq: Int;
+    last_ts: string;
+    num_subjects?: Int;
+    consumer_count: number;
+  } | null;
+  cluster: { leader?: string; replicas?: Replica[] } | null;
+  mirror: Source | null;
+  sources: Source[];
+  rate: number | null;
+  problems: string[];
+}
+
+export interface Consumer {
+  account: string;
+  stream_name: string;
+  name: string;
+  created: string;
+  config: {
+    durable_name?: string;
+    deliver_subject?: string;
+    filter_subject?: string;
+    filter_subjects?: string[];
+    ack_policy: string;
+    max_ack_pending?: Int;
+    pause_until?: string;
+  };
+  delivered: { stream_seq: Int; last_active?: string };
+  ack_floor: { stream_seq: Int; last_active?: string };
+  num_pending?: Int;
+  num_ack_pending: Int;
+  num_redelivered: Int;
+  num_waiting: Int;
+  paused?: boolean;
+  lag: Int;
+  lag_seconds: number | null;
+  oldest_unacked: { seq: Int; time: string | null } | null;
+}
+
+export function streamLink(session: Session, account: string, name: string): string {
+  return href(["streams", name], { account: accountParam(session, account) });
+}

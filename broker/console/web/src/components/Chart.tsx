@@ -1,0 +1,119 @@
+/** A live line chart. Its legend shows the latest values, or those under the pointer. */
+
+import { useLayoutEffect, useRef, useState } from "preact/hooks";
+import uPlot from "uplot";
+
+import { localTime, NONE } from "../lib/format";
+import { useStore } from "../lib/store";
+import { theme } from "../lib/theme";
+
+const HEIGHT = 140;
+const SPAN_SECONDS_MIN = 60;
+
+interface ChartProps {
+  title: string;
+  /** Seconds since 1970. */
+  times: number[];
+  /** The labels must not change while the chart is mounted. `null` is a gap. */
+  series: { label: string; values: (number | null)[] }[];
+  format: (value: number) => string;
+}
+
+export function Chart({ title, times, series, format }: ChartProps) {
+  const figure = useRef<HTMLElement>(null);
+  const canvas = useRef<HTMLDivElement>(null);
+  const plot = useRef<uPlot | undefined>(undefined);
+  const [pointed, setPointed] = useState<number>();
+  const currentTheme = useStore(theme);
+
+  useLayoutEffect(() => {
+    const [root, target] = [figure.current, canvas.current];
+    if (!root || !target) return undefined;
+    const chart = new uPlot(options(root, target.clientWidth, format, setPointed), undefined, target);
+    const observer = new ResizeObserver(() => chart.setSize({ width: target.clientWidth, height: HEIGHT }));
+    observer.observe(target);
+    plot.current = chart;
+    return () => {
+      observer.disconnect();
+      chart.destroy();
+    };
+  }, [format, currentTheme]);
+
+  useLayoutEffect(() => plot.current?.setData([times, ...series.map(({ values }) => values)]));
+
+  return (
+    <figure class="card chart" ref={figure} aria-label={title}>
+      <figcaption>
+        <h2>{title}</h2>
+        {series.map(({ label, values }, at) => {
+          const value = values.at(pointed ?? -1);
+          return (
+            <span key={label}>
+              <i class={`swatch series-${at}`} /> {label}{" "}
+              <b>{typeof value === "number" ? format(value) : NONE}</b>
+            </span>
+          );
+        })}
+      </figcaption>
+      <div ref={canvas} aria-hidden="true" />
+    </figure>
+  );
+}
+
+/** A canvas cannot use CSS variables, so the colors are read from the figure and its legend. */
+function options(
+  figure: HTMLElement,
+  width: number,
+  format: (value: number) => string,
+  onPoint: (index: number | undefined) => void,
+): uPlot.Options {
+  const style = getComputedStyle(figure);
+  const colors = Array.from(
+    figure.querySelectorAll(".swatch"),
+    (swatch) => getComputedStyle(swatch).backgroundColor,
+  );
+  const axis = { stroke: style.color, font: `11px ${style.fontFamily}`, ticks: { show: false } };
+  return {
+    width,
+    height: HEIGHT,
+    padding: [8, 24, 0, 0],
+    legend: { show: false },
+    cursor: { y: false, drag: { x: false, y: false } },
+    hooks: { setCursor: [(chart) => onPoint(chart.cursor.idx ?? undefined)] },
+    scales: {
+      x: {
+        range: (_, first: number | null, last: number | null) => {
+          const end = last ?? Date.now() / 1000;
+          return [Math.min(first ?? end, end - SPAN_SECONDS_MIN), end];
+        },
+      },
+      y: { range: (_chart, _min, max: number | null) => [0, max ? max * 1.15 : 1] },
+    },
+    axes: [
+      {
+        ...axis,
+        size: 24,
+        space: 80,
+        grid: { show: false },
+        values: (_, ticks) => ticks.map((tick) => localTime(tick * 1000).slice(11, 19)),
+      },
+      {
+        ...axis,
+        size: 72,
+        space: 28,
+        grid: { stroke: style.borderTopColor, width: 1 },
+        values: (_, ticks) => ticks.map(format),
+      },
+    ],
+    series: [
+      {},
+      ...colors.map((stroke, at) => ({
+        stroke,
+        width: 1.5,
+        dash: at ? [5, 3] : undefined,
+        fill: at ? undefined : stroke.replace(")", ", 0.08)"),
+        points: { show: false },
+      })),
+    ],
+  };
+}

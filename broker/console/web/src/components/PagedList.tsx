@@ -1,0 +1,45 @@
+/** A table that the server searches, sorts and pages, by the URL's `q`, `sort` and `offset`. */
+
+import type { ComponentChildren } from "preact";
+
+import { get, type List } from "../api/client";
+import { useQuery } from "../lib/query";
+import { type Params, queryString, useRoute } from "../lib/router";
+import { Empty, Loaded } from "./States";
+import { type Column, PAGE_ROWS, Pager, Table, useOffset } from "./Table";
+
+interface PagedListProps<Row> {
+  label: string;
+  route: string;
+  params?: Params;
+  defaultSort?: string;
+  columns: Column<Row>[];
+  rowKey: (row: Row) => string;
+  isSelected?: (row: Row) => boolean;
+  /** Shown if the list is empty without a search. */
+  empty: ComponentChildren;
+}
+
+export function PagedList<Row>({ route, params, defaultSort, empty, ...table }: PagedListProps<Row>) {
+  const { q: search, sort = defaultSort } = useRoute().params;
+  const request = { ...params, search, sort, offset: useOffset(), limit: PAGE_ROWS };
+  const query = useQuery([route, queryString(request)], (signal) => get<List<Row>>(route, request, signal), {
+    group: route + queryString(params ?? {}),
+  });
+  return (
+    <Loaded query={query}>
+      {({ total, items }) =>
+        total > 0 ? (
+          <>
+            <Table {...table} rows={items} sortedBy={sort} />
+            <Pager total={total} />
+          </>
+        ) : search ? (
+          <Empty title={`Nothing matches “${search}”`} />
+        ) : (
+          empty
+        )
+      }
+    </Loaded>
+  );
+}

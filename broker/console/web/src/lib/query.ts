@@ -1,0 +1,81 @@
+/** Loading data for a view, and keeping it current. */
+
+import { useEffect, useRef, useState } from "preact/hooks";
+
+import { Store } from "./store";
+
+export interface Query<T> {
+  /** The last result for the current key. It stays while a refresh fails. */
+  data?: T;
+  error?: Error;
+}
+
+interface QueryOptions {
+  everyMs?: number | "once";
+  /** Keys of one group are pages of one list. The old page stays until the new one arrives, and so does the focus. */
+  group?: string;
+}
+
+const POLL_MS = 2_000;
+const refreshes = new Store(0);
+
+/** Reloads everything on the page, after an action or a reconnection. */
+export function refresh(): void {
+  refreshes.set(refreshes.value + 1);
+}
+
+export function asError(thrown: unknown): Error {
+  return thrown instanceof Error ? thrown : new Error(String(thrown));
+}
+
+/**
+ * Loads when the key changes, and again `everyMs` after each response, so a slow server never has two requests from one
+ * query. `load` gets the previous result for the same key. A hidden tab does not poll.
+ */
+export function useQuery<T>(
+  key: unknown[],
+  load: (signal: AbortSignal, previous?: T) => Promise<T>,
+  { everyMs = POLL_MS, group }: QueryOptions = {},
+): Query<T> {
+  const id = JSON.stringify(key.map(String));
+  const [state, setState] = useState<Query<T> & { id?: string; group?: string }>({});
+  const latest = useRef(load);
+  latest.current = load;
+
+  useEffect(() => {
+    let controller = new AbortController();
+    let timer: number | undefined;
+    let data: T | undefined;
+    const stop = () => {
+      controller.abort();
+      clearTimeout(timer);
+    };
+    const later = (delayMs: number) => {
+      timer = setTimeout(() => (document.hidden ? later(500) : void run()), delayMs);
+    };
+    const run = async () => {
+      stop();
+      const { signal } = (controller = new AbortController());
+      try {
+        const loaded = await latest.current(signal, data);
+        if (signal.aborted) return;
+        data = loaded;
+        setState({ id, group, data });
+        if (everyMs !== "once") later(everyMs);
+      } catch (thrown) {
+        if (signal.aborted) return;
+        setState({ id, group, data, error: asError(thrown) });
+        later(POLL_MS);
+      }
+    };
+    void run();
+    const unsubscribe = refreshes.subscribe(() => void run());
+    return () => {
+      unsubscribe();
+      stop();
+    };
+  }, [id, group, everyMs]);
+
+  if (state.id === id) return state;
+  return group !== undefined && state.group === group ? { data: state.data } : {};
+}
