@@ -1,0 +1,35 @@
+/** The sections of the console, in the order of the navigation. */
+
+import type { ComponentType } from "preact";
+
+import type { IconName } from "../components/Icon";
+import { Buckets } from "../pages/buckets/Buckets";
+import { Clients } from "../pages/Clients";
+import { Consumers } from "../pages/consumers/Consumers";
+import { Events } from "../pages/events/Events";
+import { Messages } from "../pages/messages/Messages";
+import { Overview } from "../pages/overview/Overview";
+import { Sites } from "../pages/Sites";
+import { Streams } from "../pages/streams/Streams";
+
+export interface Section {
+  /** The first segment of its paths, and its icon. */
+  name: IconName;
+  title: string;
+  /** The key that leads here after `g`. */
+  key: string;
+  /** Gets the rest of the path. */
+  page: ComponentType<{ path: string[] }>;
+  needsLogin?: boolean;
+}
+
+export const SECTIONS: Section[] = [
+  { name: "overview", title: "Overview", key: "o", page: Overview },
+  { name: "streams", title: "Streams", key: "s", page: Streams },
+  { name: "messages", title: "Messages", key: "m", page: Messages, needsLogin: true },
+  { name: "consumers", title: "Consumers", key: "c", page: Consumers },
+  { name: "buckets", title: "Buckets", key: "b", page: Buckets, needsLogin: true },
+  { name: "events", title: "Events", key: "e", page: Events, needsLogin: true },
+  { name: "sites", title: "Sites", key: "i", page: Sites, needsLogin: true },
+  { name: "clients", title: "Clients", key: "l", page: Clients },
+];

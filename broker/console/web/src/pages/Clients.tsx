@@ -1,0 +1,133 @@
+/** Client connections, the slow ones first. */
+
+import { post } from "../api/client";
+import { useSession } from "../api/session";
+import { accountColumn } from "../components/accountColumn";
+import { Action } from "../components/Action";
+import { FormDialog } from "../components/Dialog";
+import { Search } from "../components/Field";
+import { Badge, Page } from "../components/Page";
+import { PagedList } from "../components/PagedList";
+import { Empty } from "../components/States";
+import type { Column } from "../components/Table";
+import { Clipped, Text } from "../components/Text";
+import { bytes, count, NONE } from "../lib/format";
+import type { Int } from "../lib/json";
+
+interface Client {
+  server: string;
+  server_id: string;
+  cid: Int;
+  slow: boolean;
+  name?: string;
+  lang?: string;
+  version?: string;
+  ip?: string;
+  port?: number;
+  account?: string;
+  authorized_user?: string;
+  rtt?: string;
+  uptime: string;
+  pending_bytes: Int;
+  subscriptions: number;
+  in_msgs: Int;
+  out_msgs: Int;
+}
+
+const nameOf = ({ name, cid }: Client) => name ?? `client ${cid}`;
+const addressOf = ({ ip, port }: Client) => (ip ? `${ip.includes(":") ? `[${ip}]` : ip}:${port ?? 0}` : NONE);
+
+export function Clients() {
+  const session = useSession();
+  const refusal = !session.may_disconnect && "This needs a user of the system account.";
+  const columns: Column<Client>[] = [
+    {
+      title: "Client",
+      kind: "fill",
+      cell: (client) => (
+        <>
+          <span class="inline">
+            <b class="clipped">
+              <Text value={nameOf(client)} />
+            </b>
+            {client.slow && (
+              <Badge tone="warn" title="It reads more slowly than the server sends.">
+                Slow
+              </Badge>
+            )}
+          </span>
+          <small>
+            <Clipped value={[addressOf(client), client.lang, client.version].filter(Boolean).join(" ")} />
+          </small>
+        </>
+      ),
+    },
+    { title: "Server", optional: true, cell: ({ server }) => <Clipped value={server} /> },
+    ...accountColumn<Client>(session),
+    {
+      title: "User",
+      optional: true,
+      cell: ({ authorized_user }) => <Clipped value={authorized_user ?? NONE} />,
+    },
+    { title: "Pending", kind: "number", cell: ({ pending_bytes }) => bytes(pending_bytes) },
+    { title: "RTT", kind: "number", optional: true, cell: ({ rtt }) => rtt ?? NONE },
+    {
+      title: "Subscriptions",
+      kind: "number",
+      optional: true,
+      cell: ({ subscriptions }) => count(subscriptions),
+    },
+    { title: "Published", kind: "number", optional: true, cell: ({ in_msgs }) => count(in_msgs) },
+    { title: "Received", kind: "number", optional: true, cell: ({ out_msgs }) => count(out_msgs) },
+    { title: "Uptime", kind: "number", optional: true, cell: ({ uptime }) => uptime },
+    {
+      title: "Actions",
+      kind: "actions",
+      cell: (client) => (
+        <Action
+          kind="small"
+          label={`Disconnect ${nameOf(client)}`}
+          refusal={refusal}
+          dialog={<DisconnectDialog client={client} />}
+        >
+          Disconnect
+        </Action>
+      ),
+    },
+  ];
+  return (
+    <Page title="Clients">
+      <div class="card">
+        <header>
+          <Search label="Search names, users and addresses" />
+        </header>
+        <PagedList
+          label="Clients"
+          route="clients"
+          columns={columns}
+          rowKey={({ server_id, cid }) => `${server_id} ${cid}`}
+          empty={<Empty title="No clients are connected" />}
+        />
+      </div>
+    </Page>
+  );
+}
+
+function DisconnectDialog({ client }: { client: Client }) {
+  const name = nameOf(client);
+  const disconnect = async () => {
+    await post("disconnect", { server_id: client.server_id, cid: client.cid });
+    return `Disconnected ${name}.`;
+  };
+  return (
+    <FormDialog title={`Disconnect ${name}`} submit="Disconnect" confirm={name} action={disconnect}>
+      <p>
+        This closes the connection from <code>{addressOf(client)}</code> to{" "}
+        <b>
+          <Text value={client.server} />
+        </b>
+        , and drops the data that waits for it. Most clients reconnect by themselves.
+      </p>
+    </FormDialog>
+  );
+}

@@ -1,0 +1,71 @@
+import type { Stream } from "../../api/streams";
+import { Segments } from "../../components/Field";
+import { Page } from "../../components/Page";
+import { Empty } from "../../components/States";
+import { StreamPicker } from "../../components/StreamPicker";
+import type { Column } from "../../components/Table";
+import { Clipped } from "../../components/Text";
+import { count, nanos, NONE } from "../../lib/format";
+import { href, replaceParams, useRoute } from "../../lib/router";
+import { Keys } from "./Keys";
+import { Objects } from "./Objects";
+
+const DESCRIPTION: Column<Stream> = {
+  title: "Description",
+  kind: "fill",
+  optional: true,
+  cell: ({ config }) => <Clipped value={config.description ?? ""} />,
+};
+const TTL: Column<Stream> = {
+  title: "TTL",
+  kind: "number",
+  optional: true,
+  cell: ({ config }) => (config.max_age ? nanos(config.max_age) : NONE),
+};
+const KV_COLUMNS: Column<Stream>[] = [
+  DESCRIPTION,
+  {
+    title: "Keys",
+    kind: "number",
+    cell: ({ state }) => count(state ? (state.num_subjects ?? 0) : undefined),
+  },
+  {
+    title: "History",
+    kind: "number",
+    optional: true,
+    cell: ({ config }) => count(config.max_msgs_per_subject),
+  },
+  TTL,
+];
+
+export function Buckets({ path: [kind, bucket] }: { path: string[] }) {
+  if (bucket === undefined) return <BucketList />;
+  return kind === "object" ? <Objects bucket={bucket} /> : <Keys bucket={bucket} />;
+}
+
+function BucketList() {
+  const kind = useRoute().params.kind === "object" ? "object" : "kv";
+  return (
+    <Page title="Buckets">
+      <StreamPicker
+        label="Buckets"
+        kind={kind}
+        link={(name) => href(["buckets", kind, name])}
+        details={kind === "kv" ? KV_COLUMNS : [DESCRIPTION, TTL]}
+        tabs={
+          <Segments
+            label="Kind"
+            value={kind}
+            options={{ kv: "Key-value", object: "Objects" }}
+            onChange={(kind) => replaceParams({ kind, offset: undefined })}
+          />
+        }
+        empty={
+          <Empty title={kind === "kv" ? "No key-value buckets" : "No object stores"}>
+            Create one with <code>nats {kind} add NAME</code>.
+          </Empty>
+        }
+      />
+    </Page>
+  );
+}

@@ -1,0 +1,150 @@
+/** The keys of a key-value bucket, and the history of the selected one. */
+
+import { header, type Message, scan } from "../../api/messages";
+import { Action } from "../../components/Action";
+import { Search } from "../../components/Field";
+import { Badge, Page } from "../../components/Page";
+import { PagedList } from "../../components/PagedList";
+import { Panel } from "../../components/Panel";
+import { Empty, Loaded } from "../../components/States";
+import { type Column, Table } from "../../components/Table";
+import { Clipped, Time } from "../../components/Text";
+import { count } from "../../lib/format";
+import { useQuery } from "../../lib/query";
+import { href, hrefWith, useRoute } from "../../lib/router";
+import { useMessage } from "../messages/MessagePanel";
+import { Payload, Preview } from "../messages/Payload";
+import { DeleteKeyDialog, keySubject, PutKeyDialog } from "./keyDialogs";
+
+/** The most revisions that a bucket keeps of a key. */
+const HISTORY_MAX = 64;
+
+interface Key {
+  key: string;
+  revisions: number;
+  message: Message;
+}
+
+const KEY_COLUMNS: Column<Key>[] = [
+  {
+    title: "Key",
+    cell: ({ key }) => <Clipped mono value={key} href={hrefWith({ key, revision: undefined })} />,
+  },
+  { title: "Value", kind: "fill", cell: ({ message }) => <Value message={message} /> },
+  { title: "Revisions", kind: "number", optional: true, cell: ({ revisions }) => count(revisions) },
+  { title: "Updated", kind: "number", cell: ({ message }) => <Time relative value={message.time} /> },
+];
+
+const HISTORY_COLUMNS: Column<Message>[] = [
+  { title: "Revision", cell: ({ seq }) => <a href={hrefWith({ revision: seq })}>{String(seq)}</a> },
+  { title: "Value", kind: "fill", cell: (message) => <Value message={message} /> },
+  { title: "Time", kind: "number", cell: ({ time }) => <Time value={time} /> },
+];
+
+export function Keys({ bucket }: { bucket: string }) {
+  const selected = useRoute().params.key;
+  return (
+    <Page
+      title={bucket}
+      parent={{ title: "Buckets", href: href(["buckets"]) }}
+      actions={
+        <Action kind="primary" dialog={<PutKeyDialog bucket={bucket} />}>
+          Put key
+        </Action>
+      }
+    >
+      <div class="split">
+        <div class="card">
+          <header>
+            <Search label="Search keys" />
+          </header>
+          <PagedList
+            label="Keys"
+            route="keys"
+            params={{ bucket }}
+            columns={KEY_COLUMNS}
+            rowKey={({ key }) => key}
+            isSelected={({ key }) => key === selected}
+            empty={<Empty title="The bucket has no keys" />}
+          />
+        </div>
+        {selected !== undefined && <KeyPanel bucket={bucket} name={selected} />}
+      </div>
+    </Page>
+  );
+}
+
+/** How a revision removed its key, if it did. */
+function removal(message: Message): string | undefined {
+  const operation = header(message, "KV-Operation");
+  if (operation === "DEL") return "Deleted";
+  if (operation === "PURGE") return "Purged";
+  const marker = header(message, "Nats-Marker-Reason");
+  return marker && (marker === "MaxAge" ? "Expired" : "Deleted");
+}
+
+function Value({ message }: { message: Message }) {
+  const removed = removal(message);
+  return removed ? <Badge>{removed}</Badge> : <Preview message={message} />;
+}
+
+function KeyPanel({ bucket, name }: { bucket: string; name: string }) {
+  const { revision } = useRoute().params;
+  const stream = `KV_${bucket}`;
+  const query = useQuery([stream, name], (signal) =>
+    scan({ stream, subject: keySubject(bucket, name), direction: "backward", limit: HISTORY_MAX }, signal),
+  );
+  const history = query.data?.messages ?? [];
+  const [latest] = history;
+  const shown = history.find(({ seq }) => String(seq) === revision) ?? latest;
+  const actions = latest && (
+    <>
+      <Action
+        kind="small"
+        dialog={<PutKeyDialog bucket={bucket} name={name} latest={latest} />}
+        refusal={latest.truncated && "The value is too large to edit here. “Put key” replaces it."}
+      >
+        Edit
+      </Action>
+      <Action
+        kind="small"
+        dialog={<DeleteKeyDialog bucket={bucket} name={name} />}
+        refusal={removal(latest) !== undefined && "The key is already deleted."}
+      >
+        Delete
+      </Action>
+    </>
+  );
+  return (
+    <Panel title={name} close={{ key: undefined, revision: undefined }} actions={actions}>
+      <Loaded query={query}>
+        {() =>
+          shown ? (
+            <>
+              {!removal(shown) && <Revision stream={stream} seq={String(shown.seq)} name={name} />}
+              <Table
+                label="History"
+                columns={HISTORY_COLUMNS}
+                rows={history}
+                rowKey={({ seq }) => String(seq)}
+                isSelected={(message) => message === shown}
+              />
+            </>
+          ) : (
+            <Empty title="The bucket has no such key" />
+          )
+        }
+      </Loaded>
+    </Panel>
+  );
+}
+
+function Revision({ stream, seq, name }: { stream: string; seq: string; name: string }) {
+  return (
+    <div class="card-body">
+      <Loaded query={useMessage(stream, seq)}>
+        {(message) => <Payload message={message} fileName={name} />}
+      </Loaded>
+    </div>
+  );
+}

@@ -1,0 +1,134 @@
+import { find } from "../../api/client";
+import { useSession } from "../../api/session";
+import { type Consumer, streamLink } from "../../api/streams";
+import { Action } from "../../components/Action";
+import { CopyButton, Json } from "../../components/Code";
+import { Card, Facts, Figures, Page } from "../../components/Page";
+import { Empty, Loaded } from "../../components/States";
+import { Text, Time } from "../../components/Text";
+import { count, isTime, NONE, seconds } from "../../lib/format";
+import { toJson } from "../../lib/json";
+import { useQuery } from "../../lib/query";
+import { href, useRoute } from "../../lib/router";
+import { DeleteDialog, PauseDialog, ResetDialog, ResumeDialog } from "./dialogs";
+import { ConsumerStatus, OldestUnacked } from "./status";
+
+export function ConsumerDetail({ stream, name }: { stream: string; name: string }) {
+  const { account } = useRoute().params;
+  const query = useQuery([stream, name, account], (signal) =>
+    find<Consumer>(
+      "consumers",
+      { stream, account, search: name, sort: "name" },
+      (other) => other.name === name,
+      signal,
+    ),
+  );
+  const consumer = query.data;
+  return (
+    <Page
+      title={name}
+      parent={{ title: "Consumers", href: href(["consumers"]) }}
+      badges={consumer && <ConsumerStatus consumer={consumer} />}
+      actions={consumer && <Actions consumer={consumer} />}
+    >
+      <Loaded query={query}>
+        {(consumer) =>
+          consumer ? (
+            <Details consumer={consumer} />
+          ) : (
+            <Empty title="Not found">The stream has no such consumer, or it has no leader.</Empty>
+          )
+        }
+      </Loaded>
+    </Page>
+  );
+}
+
+function Actions({ consumer }: { consumer: Consumer }) {
+  const { account, paused } = consumer;
+  return (
+    <>
+      <Action
+        account={account}
+        dialog={paused ? <ResumeDialog consumer={consumer} /> : <PauseDialog consumer={consumer} />}
+      >
+        {paused ? "Resume" : "Pause"}
+      </Action>
+      <Action account={account} dialog={<ResetDialog consumer={consumer} />}>
+        Reset
+      </Action>
+      <Action account={account} dialog={<DeleteDialog consumer={consumer} />}>
+        Delete
+      </Action>
+    </>
+  );
+}
+
+function Details({ consumer }: { consumer: Consumer }) {
+  const session = useSession();
+  const { config, stream_name } = consumer;
+  const filters = config.filter_subjects ?? (config.filter_subject ? [config.filter_subject] : []);
+  const position = ({ stream_seq, last_active }: Consumer["delivered"]) =>
+    stream_seq > 0 ? (
+      <>
+        #{String(stream_seq)}{" "}
+        {isTime(last_active) && (
+          <small>
+            <Time relative value={last_active} />
+          </small>
+        )}
+      </>
+    ) : (
+      NONE
+    );
+  return (
+    <>
+      <Figures
+        entries={[
+          ["Lag", count(consumer.lag)],
+          ["Lag in time", seconds(consumer.lag_seconds ?? undefined)],
+          ["Undelivered", count(consumer.num_pending)],
+          ["Unacknowledged", count(consumer.num_ack_pending)],
+          ["Redelivered", count(consumer.num_redelivered)],
+        ]}
+      />
+      <div class="columns">
+        <Card title="Summary">
+          <Facts
+            entries={[
+              [
+                "Stream",
+                <a key="stream" href={streamLink(session, consumer.account, stream_name)}>
+                  <Text value={stream_name} />
+                </a>,
+              ],
+              [
+                "Kind",
+                `${config.durable_name ? "durable" : "ephemeral"}, ${config.deliver_subject ? "push" : "pull"}`,
+              ],
+              [
+                "Subjects",
+                filters.length ? (
+                  <code key="filters">
+                    <Text value={filters.join(", ")} />
+                  </code>
+                ) : (
+                  "all"
+                ),
+              ],
+              ["Oldest unacknowledged", <OldestUnacked key="oldest" consumer={consumer} />],
+              ["Delivered up to", position(consumer.delivered)],
+              ["Acknowledged up to", position(consumer.ack_floor)],
+              !config.deliver_subject && ["Waiting pull requests", count(consumer.num_waiting)],
+              consumer.paused && ["Paused until", <Time key="until" value={config.pause_until} />],
+              ["Created", <Time key="created" value={consumer.created} />],
+            ]}
+          />
+        </Card>
+        <Card title="Configuration" actions={<CopyButton text={toJson(config, 2)} />}>
+          <Json label="Configuration as JSON" text={toJson(config)} />
+        </Card>
+      </div>
+    </>
+  );
+}

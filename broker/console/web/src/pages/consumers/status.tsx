@@ -1,0 +1,55 @@
+/** What the list and the details both show of a consumer. */
+
+import { accountParam } from "../../api/access";
+import { useSession } from "../../api/session";
+import type { Consumer } from "../../api/streams";
+import { Badge } from "../../components/Page";
+import { Time } from "../../components/Text";
+import { NONE } from "../../lib/format";
+import { href } from "../../lib/router";
+
+/** A consumer counts as behind once its oldest unfinished message is this old. */
+const BEHIND_SECONDS = 60;
+
+export function ConsumerStatus({
+  consumer: { paused, lag, lag_seconds, num_ack_pending, config },
+}: {
+  consumer: Consumer;
+}) {
+  const ackLimit = config.max_ack_pending ?? 0;
+  if (paused) return <Badge tone="info">Paused</Badge>;
+  if (ackLimit > 0 && num_ack_pending >= ackLimit && lag > num_ack_pending) {
+    return (
+      <Badge
+        tone="warn"
+        title="It has reached max_ack_pending, and delivers more only after an acknowledgment."
+      >
+        At ack limit
+      </Badge>
+    );
+  }
+  if ((lag_seconds ?? 0) >= BEHIND_SECONDS) return <Badge tone="warn">Behind</Badge>;
+  return lag > 0 ? <Badge>Pending</Badge> : <Badge tone="good">Caught up</Badge>;
+}
+
+export function OldestUnacked({
+  consumer: { oldest_unacked, account, stream_name },
+}: {
+  consumer: Consumer;
+}) {
+  const session = useSession();
+  if (!oldest_unacked) return <>{NONE}</>;
+  const { seq, time } = oldest_unacked;
+  return (
+    <>
+      <a href={href(["messages", stream_name], { from: seq, seq, account: accountParam(session, account) })}>
+        #{String(seq)}
+      </a>{" "}
+      {time && (
+        <small>
+          <Time relative value={time} />
+        </small>
+      )}
+    </>
+  );
+}

@@ -1,0 +1,173 @@
+/** The gateway's triggers with their last errors, and its buses. */
+
+import { type Bus, filtersOf, listBuses, type Trigger, withStatus } from "../../api/gateway";
+import { useSession } from "../../api/session";
+import { Search } from "../../components/Field";
+import { Badge, Card } from "../../components/Page";
+import { Empty, Loaded } from "../../components/States";
+import { type Column, PAGE_ROWS, Pager, Table, useOffset } from "../../components/Table";
+import { Clipped, Text, Time } from "../../components/Text";
+import { count, NONE } from "../../lib/format";
+import { toJson } from "../../lib/json";
+import { useQuery } from "../../lib/query";
+import { href, useRoute } from "../../lib/router";
+
+const POLL_MS = 5_000;
+/** A trigger counts as failing for this long after an error. */
+const RECENT_MS = 60_000;
+
+const TRIGGER_COLUMNS: Column<Trigger>[] = [
+  {
+    title: "Trigger",
+    cell: ({ bus, name }) => (
+      <b>
+        <Clipped value={`${bus} / ${name}`} />
+      </b>
+    ),
+  },
+  { title: "Status", cell: (trigger) => <TriggerStatus trigger={trigger} /> },
+  { title: "Sink", optional: true, cell: ({ sink }) => <Clipped mono value={sink} /> },
+  { title: "Lag", kind: "number", optional: true, cell: ({ status }) => count(status?.lag) },
+  { title: "In flight", kind: "number", optional: true, cell: ({ status }) => count(status?.in_flight) },
+  {
+    title: "Last error",
+    kind: "fill",
+    cell: ({ status }) =>
+      status?.last_error ? (
+        <div class="wrapped">
+          <Text value={status.last_error.error} />{" "}
+          <small>
+            <Time relative value={status.last_error.time} />
+          </small>
+        </div>
+      ) : (
+        NONE
+      ),
+  },
+  {
+    title: "Links",
+    kind: "actions",
+    optional: true,
+    cell: (trigger) => (
+      <a href={href(["events", "tester"], { filters: toJson(filtersOf(trigger), 2), bus: trigger.bus })}>
+        Test filters
+      </a>
+    ),
+  },
+];
+
+const BUS_COLUMNS: Column<Bus>[] = [
+  {
+    title: "Bus",
+    cell: ({ name }) => (
+      <b>
+        <Clipped value={name} />
+      </b>
+    ),
+  },
+  {
+    title: "Stream",
+    optional: true,
+    cell: ({ stream }) => <Clipped value={stream} href={href(["streams", stream])} />,
+  },
+  { title: "Subject", kind: "fill", cell: ({ subject }) => <Clipped mono value={subject} /> },
+  { title: "Schemas", optional: true, cell: ({ schema_mode }) => schema_mode ?? "off" },
+  { title: "Triggers", kind: "number", optional: true, cell: ({ triggers }) => count(triggers.length) },
+  {
+    title: "Links",
+    kind: "actions",
+    cell: ({ stream }) => <a href={href(["messages", stream])}>Browse events</a>,
+  },
+];
+
+export function Buses() {
+  if (useSession().gateway) return <Gateway />;
+  return (
+    <div class="card">
+      <Empty title="The event gateway is off on this server">
+        Turn it on with <code>{"levee { event_gateway { listen: … } }"}</code> in the configuration.
+      </Empty>
+    </div>
+  );
+}
+
+function Gateway() {
+  const search = useRoute().params.q?.toLowerCase() ?? "";
+  const offset = useOffset();
+  const load = async (signal: AbortSignal) => {
+    const buses = await listBuses(signal);
+    const matching = buses
+      .flatMap(({ triggers }) => triggers)
+      .filter(({ bus, name }) => `${bus} / ${name}`.toLowerCase().includes(search));
+    const page = await withStatus(matching.slice(offset, offset + PAGE_ROWS), signal);
+    return {
+      buses,
+      total: matching.length,
+      triggers: page.toSorted((a, b) => Number(isTroubled(b)) - Number(isTroubled(a))),
+    };
+  };
+  return (
+    <Loaded query={useQuery([search, offset], load, { everyMs: POLL_MS, group: "buses" })}>
+      {({ buses, triggers, total }) =>
+        buses.length === 0 ? (
+          <div class="card">
+            <Empty title="No buses">
+              Create one with <code>PUT /v1/buses/NAME</code> on the gateway, or with <code>levee apply</code>
+              .
+            </Empty>
+          </div>
+        ) : (
+          <>
+            <Card title="Triggers" actions={<Search label="Search triggers" />}>
+              {total > 0 ? (
+                <Table
+                  label="Triggers"
+                  columns={TRIGGER_COLUMNS}
+                  rows={triggers}
+                  rowKey={({ bus, name }) => `${bus} ${name}`}
+                />
+              ) : (
+                <Empty title={search ? "No matching triggers" : "No triggers"} />
+              )}
+              <Pager total={total} />
+            </Card>
+            <Card title="Buses">
+              <Table label="Buses" columns={BUS_COLUMNS} rows={buses} rowKey={({ name }) => name} />
+            </Card>
+          </>
+        )
+      }
+    </Loaded>
+  );
+}
+
+function isTroubled({ status }: Trigger): boolean {
+  if (!status) return false;
+  return (
+    status.state !== "running" ||
+    (!!status.last_error && Date.now() - Date.parse(status.last_error.time) < RECENT_MS)
+  );
+}
+
+function TriggerStatus({ trigger }: { trigger: Trigger }) {
+  switch (trigger.status?.state) {
+    case "running":
+      return isTroubled(trigger) ? (
+        <Badge tone="bad" title="It had an error within the last minute.">
+          Failing
+        </Badge>
+      ) : (
+        <Badge tone="good">Running</Badge>
+      );
+    case "paused":
+      return <Badge tone="warn">Paused</Badge>;
+    case "waiting":
+      return (
+        <Badge tone="warn" title="No server dispatches it at present.">
+          Waiting
+        </Badge>
+      );
+    default:
+      return <Badge>Unknown</Badge>;
+  }
+}

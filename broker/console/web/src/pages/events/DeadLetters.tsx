@@ -1,0 +1,146 @@
+/** The dead letters of triggers and consumers, and redriving them. */
+
+import { post } from "../../api/client";
+import { header, type Message } from "../../api/messages";
+import { Action } from "../../components/Action";
+import { FormDialog } from "../../components/Dialog";
+import { Card } from "../../components/Page";
+import { Empty, Loaded } from "../../components/States";
+import { StreamPicker } from "../../components/StreamPicker";
+import { type Column, Table } from "../../components/Table";
+import { Clipped, Time } from "../../components/Text";
+import { NONE, plural } from "../../lib/format";
+import type { Int } from "../../lib/json";
+import { refresh } from "../../lib/query";
+import { href, hrefWith, useRoute } from "../../lib/router";
+import { MessagePanel } from "../messages/MessagePanel";
+import { SlicePager, useSlice } from "../messages/paging";
+
+const POLL_MS = 5_000;
+
+interface Outcome {
+  seq: Int;
+  outcome: "redriven" | "duplicate" | "skipped";
+  reason?: string | null;
+}
+
+export function DeadLetters({ stream }: { stream: string | undefined }) {
+  if (stream !== undefined) return <Letters stream={stream} />;
+  return (
+    <StreamPicker
+      label="Dead-letter streams"
+      kind="dead"
+      link={(name) => href(["events", "dead", name])}
+      empty={
+        <Empty title="No dead-letter streams">
+          Triggers store the events that they cannot deliver in one, and so do consumers with{" "}
+          <code>levee.dead_letter</code>.
+        </Empty>
+      }
+    />
+  );
+}
+
+function Letters({ stream }: { stream: string }) {
+  const selected = useRoute().params.seq;
+  const query = useSlice(stream, undefined, POLL_MS);
+  const seqs = query.data?.messages.map(({ seq }) => seq) ?? [];
+  const columns: Column<Message>[] = [
+    { title: "Sequence", cell: ({ seq }) => <a href={hrefWith({ seq })}>{String(seq)}</a> },
+    { title: "Failed", optional: true, cell: ({ time }) => <Time relative value={time} /> },
+    {
+      title: "Original subject",
+      optional: true,
+      cell: (letter) => <Clipped mono value={header(letter, "Levee-Dead-Subject") ?? NONE} />,
+    },
+    {
+      title: "Consumer",
+      optional: true,
+      cell: (letter) => <Clipped value={header(letter, "Levee-Dead-Consumer") ?? NONE} />,
+    },
+    { title: "Reason", kind: "fill", cell: (letter) => <Clipped value={reason(letter)} /> },
+    {
+      title: "Deliveries",
+      kind: "number",
+      optional: true,
+      cell: (letter) => <Clipped value={header(letter, "Levee-Dead-Deliveries") ?? NONE} />,
+    },
+    {
+      title: "Actions",
+      kind: "actions",
+      cell: ({ seq }) => (
+        <Action kind="small" label={`Redrive ${seq}`} dialog={<RedriveDialog stream={stream} seqs={[seq]} />}>
+          Redrive
+        </Action>
+      ),
+    },
+  ];
+  return (
+    <div class="split">
+      <Card
+        title={stream}
+        actions={
+          seqs.length > 1 && (
+            <Action
+              kind="small"
+              dialog={<RedriveDialog stream={stream} seqs={seqs} />}
+            >{`Redrive these ${seqs.length}`}</Action>
+          )
+        }
+      >
+        <Loaded query={query}>
+          {(slice) => (
+            <>
+              {slice.messages.length > 0 ? (
+                <Table
+                  label="Dead letters"
+                  columns={columns}
+                  rows={slice.messages}
+                  rowKey={({ seq }) => String(seq)}
+                  isSelected={({ seq }) => String(seq) === selected}
+                />
+              ) : (
+                <Empty title="No dead letters" />
+              )}
+              <SlicePager slice={slice} />
+            </>
+          )}
+        </Loaded>
+      </Card>
+      {selected !== undefined && <MessagePanel stream={stream} seq={selected} />}
+    </div>
+  );
+}
+
+function reason(letter: Message): string {
+  const status = header(letter, "ce-knativeerrorcode");
+  const parts = [
+    header(letter, "Levee-Dead-Reason"),
+    header(letter, "Levee-Dead-Detail"),
+    status && `status ${status}`,
+  ];
+  return parts.filter(Boolean).join(", ") || NONE;
+}
+
+function RedriveDialog({ stream, seqs }: { stream: string; seqs: Int[] }) {
+  const redrive = async () => {
+    // The oldest first, which keeps their order.
+    const request = { stream, seqs: seqs.toSorted((a, b) => (a < b ? -1 : 1)) };
+    const { results } = await post<{ results: Outcome[] }>("redrive", request);
+    const skipped = results.filter(({ outcome }) => outcome === "skipped");
+    const done = `Redrove ${plural(results.length - skipped.length, "dead letter")}.`;
+    if (!skipped[0]) return done;
+    refresh();
+    throw new Error(
+      `${done} Skipped ${skipped.length}, such as ${skipped[0].seq}: ${skipped[0].reason ?? "no reason given"}`,
+    );
+  };
+  return (
+    <FormDialog title={`Redrive ${plural(seqs.length, "dead letter")}`} submit="Redrive" action={redrive}>
+      <p>
+        Each is published to its original subject again, and then deleted here. If it fails again, it returns
+        as a new dead letter.
+      </p>
+    </FormDialog>
+  );
+}

@@ -1,0 +1,126 @@
+/** The table of messages: a page of them, or the newest as they arrive. */
+
+import { get } from "../../api/client";
+import { hasMore, type Message, type MessagePage, scan } from "../../api/messages";
+import { Badge } from "../../components/Page";
+import { Empty, Loaded } from "../../components/States";
+import { type Column, PAGE_ROWS, Table } from "../../components/Table";
+import { Clipped, Time } from "../../components/Text";
+import { bytes } from "../../lib/format";
+import { useQuery } from "../../lib/query";
+import { hrefWith, useRoute } from "../../lib/router";
+import { SlicePager, useSlice } from "./paging";
+import { Preview } from "./Payload";
+
+const LIVE_PAUSE_MS = 400;
+
+const COLUMNS: Column<Message>[] = [
+  { title: "Sequence", cell: ({ seq }) => <a href={hrefWith({ seq })}>{String(seq)}</a> },
+  {
+    title: "Time",
+    optional: true,
+    cell: ({ time }) => (
+      <span class="muted">
+        <Time value={time} />
+      </span>
+    ),
+  },
+  { title: "Subject", cell: ({ subject }) => <Clipped mono value={subject} /> },
+  {
+    title: "Payload",
+    kind: "fill",
+    cell: (message) => <Preview message={message} href={hrefWith({ seq: message.seq })} />,
+  },
+  { title: "Size", kind: "number", optional: true, cell: ({ size }) => bytes(size) },
+];
+
+function MessageTable({ messages }: { messages: Message[] }) {
+  const selected = useRoute().params.seq;
+  return (
+    <Table
+      label="Messages"
+      columns={COLUMNS}
+      rows={messages}
+      rowKey={({ seq }) => String(seq)}
+      isSelected={({ seq }) => String(seq) === selected}
+    />
+  );
+}
+
+export function MessageList({ stream }: { stream: string }) {
+  const { subject, from, before } = useRoute().params;
+  const isFiltered = (subject ?? from ?? before) !== undefined;
+  return (
+    <Loaded query={useSlice(stream, subject, "once")}>
+      {(slice) => (
+        <>
+          {slice.messages.length > 0 ? (
+            <MessageTable messages={slice.messages} />
+          ) : (
+            <Empty title={isFiltered ? "No matching messages in this range" : "The stream has no messages"} />
+          )}
+          <SlicePager slice={slice} />
+        </>
+      )}
+    </Loaded>
+  );
+}
+
+export function LiveList({ stream }: { stream: string }) {
+  const { subject } = useRoute().params;
+  const query = useQuery<Tail>([stream, subject], (signal, tail) => follow(stream, subject, tail, signal), {
+    everyMs: LIVE_PAUSE_MS,
+  });
+  return (
+    <Loaded query={query}>
+      {({ messages }) => (
+        <>
+          <header>
+            <Badge tone={query.error ? "warn" : "good"}>{query.error ? "Interrupted" : "Live"}</Badge>
+            <small>The newest {PAGE_ROWS} messages.</small>
+          </header>
+          {messages.length > 0 ? (
+            <MessageTable messages={messages} />
+          ) : (
+            <Empty title="Waiting for messages" />
+          )}
+        </>
+      )}
+    </Loaded>
+  );
+}
+
+interface Tail {
+  /** The newest first. */
+  messages: Message[];
+  next: bigint;
+}
+
+/** Waits for messages after the tail. If more than a page has arrived it skips to the end, so it never falls behind. */
+async function follow(
+  stream: string,
+  subject: string | undefined,
+  tail: Tail | undefined,
+  signal: AbortSignal,
+): Promise<Tail> {
+  if (tail) {
+    const page = await get<MessagePage>(
+      "messages",
+      { stream, subject, from: tail.next, limit: PAGE_ROWS, wait: "true" },
+      signal,
+    );
+    const wasRecreated = BigInt(page.last_seq) + 1n < tail.next;
+    if (!wasRecreated && !hasMore(page)) {
+      const kept = tail.messages.filter(({ seq }) => seq >= page.first_seq);
+      return {
+        messages: [...page.messages.toReversed(), ...kept].slice(0, PAGE_ROWS),
+        next: BigInt(page.next),
+      };
+    }
+  }
+  const { messages, last_seq } = await scan(
+    { stream, subject, direction: "backward", limit: PAGE_ROWS },
+    signal,
+  );
+  return { messages, next: BigInt(last_seq) + 1n };
+}

@@ -1,0 +1,122 @@
+/** Browsing a stream. The URL has the start, the filter, the selected message and its view. */
+
+import { useState } from "preact/hooks";
+
+import { readRefusal } from "../../api/access";
+import { useSession } from "../../api/session";
+import { Action } from "../../components/Action";
+import { Input, Select } from "../../components/Field";
+import { Page } from "../../components/Page";
+import { Empty } from "../../components/States";
+import { StreamPicker } from "../../components/StreamPicker";
+import { localTime } from "../../lib/format";
+import { refresh } from "../../lib/query";
+import { href, hrefWith, navigate, type Route, useRoute } from "../../lib/router";
+import { LiveList, MessageList } from "./MessageList";
+import { MessagePanel } from "./MessagePanel";
+import { PublishDialog } from "./PublishDialog";
+
+const STARTS = { newest: "Newest", oldest: "Oldest", sequence: "Sequence", time: "Time" };
+type Start = keyof typeof STARTS;
+
+export function Messages({ path: [stream] }: { path: string[] }) {
+  if (stream !== undefined) return <Browser stream={stream} />;
+  return (
+    <Page title="Messages">
+      <StreamPicker
+        label="Streams"
+        kind="all"
+        link={(name) => href(["messages", name])}
+        empty={
+          <Empty title="No streams">
+            Create one on the <a href={href(["streams"])}>Streams</a> page.
+          </Empty>
+        }
+      />
+    </Page>
+  );
+}
+
+function Browser({ stream }: { stream: string }) {
+  const { params } = useRoute();
+  const refusal = readRefusal(useSession(), params.account);
+  const parent = { title: "Messages", href: href(["messages"]) };
+  if (refusal)
+    return (
+      <Page title={stream} parent={parent}>
+        <Empty title="Not permitted">{refusal}</Empty>
+      </Page>
+    );
+  const isLive = params.live !== undefined;
+  const toggleLive = () =>
+    navigate(hrefWith({ live: isLive ? undefined : 1, from: undefined, before: undefined }));
+  const actions = (
+    <>
+      <a class="button" href={href(["streams", stream])}>
+        Stream details
+      </a>
+      <button aria-pressed={isLive} onClick={toggleLive}>
+        Follow live
+      </button>
+      <Action kind="primary" dialog={<PublishDialog stream={stream} />}>
+        Publish
+      </Action>
+    </>
+  );
+  return (
+    <Page title={stream} parent={parent} actions={actions}>
+      <Filters key={JSON.stringify([params.from, params.subject])} params={params} />
+      <div class="split">
+        <div class="card">{isLive ? <LiveList stream={stream} /> : <MessageList stream={stream} />}</div>
+        {params.seq !== undefined && <MessagePanel stream={stream} seq={params.seq} />}
+      </div>
+    </Page>
+  );
+}
+
+function startOf(from: string | undefined): Start {
+  if (from === undefined) return "newest";
+  if (from === "all") return "oldest";
+  return /^\d+$/.test(from) ? "sequence" : "time";
+}
+
+function Filters({ params: { from, subject: applied = "", live } }: { params: Route["params"] }) {
+  const [subject, setSubject] = useState(applied);
+  const [start, setStart] = useState(startOf(from));
+  const [seq, setSeq] = useState(start === "sequence" ? (from ?? "") : "");
+  const [time, setTime] = useState(
+    localTime(start === "time" && from ? from : Date.now())
+      .slice(0, 19)
+      .replace(" ", "T"),
+  );
+  const apply = (event: Event) => {
+    event.preventDefault();
+    const starts = { newest: undefined, oldest: "all", sequence: seq.trim(), time: new Date(time).toJSON() };
+    const link = hrefWith({
+      subject: subject.trim(),
+      from: starts[start],
+      before: undefined,
+      live: start === "newest" ? live : undefined,
+    });
+    if (link === location.hash) refresh();
+    else navigate(link);
+  };
+  return (
+    <form class="toolbar" aria-label="Filter" onSubmit={apply}>
+      <Input
+        label="Subject"
+        placeholder="all subjects; * and > allowed"
+        value={subject}
+        onChange={setSubject}
+      />
+      <Select label="Start at" options={STARTS} value={start} onChange={setStart} />
+      {start === "sequence" && (
+        <Input label="Sequence" required pattern="\s*\d{1,20}\s*" value={seq} onChange={setSeq} />
+      )}
+      {start === "time" && (
+        <Input label="Local time" type="datetime-local" required value={time} onChange={setTime} />
+      )}
+      <button type="submit">Show</button>
+    </form>
+  );
+}

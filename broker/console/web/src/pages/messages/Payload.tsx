@@ -1,0 +1,96 @@
+/** A payload as JSON, text, hex or a CloudEvent. */
+
+import { useMemo } from "preact/hooks";
+
+import { type Message, payload } from "../../api/messages";
+import { Code, CopyButton, Json } from "../../components/Code";
+import { Segments } from "../../components/Field";
+import { Facts } from "../../components/Page";
+import { Clipped, Text } from "../../components/Text";
+import { download, fromBase64, hexDump, toHex } from "../../lib/bytes";
+import { bytes } from "../../lib/format";
+import { isJson, toJson } from "../../lib/json";
+import { replaceParams, useRoute } from "../../lib/router";
+
+const TEXT_BYTES_MAX = 256 * 1024;
+const HEX_BYTES_MAX = 16 * 1024;
+
+type View = "event" | "json" | "text" | "hex";
+
+/** The start of a payload, on one line. */
+export function Preview({ message: { data, data_base64, size }, href }: { message: Message; href?: string }) {
+  if (size === 0) return <span class="muted">empty</span>;
+  const text =
+    data_base64 === undefined
+      ? (data ?? "").slice(0, 300).replace(/[ \t\r\n]+/g, " ")
+      : toHex(fromBase64(data_base64.slice(0, 64)));
+  return (
+    <span class="preview">
+      <Clipped mono value={text} href={href} />
+    </span>
+  );
+}
+
+export function Payload({ message, fileName }: { message: Message; fileName: string }) {
+  const data = useMemo(() => payload(message), [message]);
+  const views = useMemo(() => viewsOf(message), [message]);
+  const wanted = useRoute().params.view;
+  const names = Object.keys(views) as View[];
+  const view =
+    names.find((name) => name === wanted) ??
+    (message.data === undefined && !message.event ? "hex" : (names[0] ?? "hex"));
+  const shownBytes = Math.min(data.length, view === "hex" ? HEX_BYTES_MAX : TEXT_BYTES_MAX);
+  const text = () => new TextDecoder("utf-8", { ignoreBOM: true }).decode(data.subarray(0, shownBytes));
+  return (
+    <>
+      <div class="toolbar">
+        <Segments label="View" value={view} options={views} onChange={(view) => replaceParams({ view })} />
+        {!message.truncated && (
+          <div class="actions">
+            {message.data !== undefined && <CopyButton text={message.data} />}
+            <button class="small" onClick={() => download(fileName, data)}>
+              Download
+            </button>
+          </div>
+        )}
+      </div>
+      {view === "event" && message.event && <Attributes event={message.event} />}
+      {view === "hex" || (view === "event" && message.data === undefined) ? (
+        <Code label="Payload" wrap={false}>
+          {hexDump(data.subarray(0, Math.min(shownBytes, HEX_BYTES_MAX)))}
+        </Code>
+      ) : view !== "text" && views.json ? (
+        <Json label="Payload" text={text()} />
+      ) : (
+        <Code label="Payload">
+          <Text multiline value={text()} />
+        </Code>
+      )}
+      {shownBytes < message.size && (
+        <small>
+          Showing the first {bytes(shownBytes)} of {bytes(message.size)}.
+        </small>
+      )}
+    </>
+  );
+}
+
+/** The views that suit a message, the best first. */
+function viewsOf({ event, data, size }: Message): Partial<Record<View, string>> {
+  const json = data !== undefined && size <= TEXT_BYTES_MAX && isJson(data);
+  return { ...(event && { event: "CloudEvent" }), ...(json && { json: "JSON" }), text: "Text", hex: "Hex" };
+}
+
+function Attributes({ event }: { event: Record<string, unknown> }) {
+  const attributes = Object.entries(event).filter(([name]) => name !== "data" && name !== "data_base64");
+  return (
+    <Facts
+      entries={attributes.map(([name, value]) => [
+        name,
+        <code key={name}>
+          <Text value={typeof value === "string" ? value : toJson(value)} />
+        </code>,
+      ])}
+    />
+  );
+}

@@ -1,0 +1,131 @@
+import { useState } from "preact/hooks";
+
+import { get } from "../../api/client";
+import type { OverviewReport } from "../../api/overview";
+import { session, useSession } from "../../api/session";
+import { streamLink } from "../../api/streams";
+import { Chart } from "../../components/Chart";
+import { Icon } from "../../components/Icon";
+import { Badge, Card, Figures, Page } from "../../components/Page";
+import { Loaded, Notice } from "../../components/States";
+import { Text } from "../../components/Text";
+import { bytes, count, NONE, rate, seconds } from "../../lib/format";
+import { useQuery } from "../../lib/query";
+import { type History, type Metric, record } from "./history";
+import { Servers } from "./Servers";
+
+const PROBLEMS_SHOWN = 5;
+
+/** Outlives the page, so the charts continue after a visit to another. Another user may see other servers. */
+let history: History = { reports: [], points: [] };
+session.subscribe(() => (history = { ...history, reports: [] }));
+
+async function load(signal: AbortSignal) {
+  const report = await get<OverviewReport>("overview", {}, signal);
+  history = record(history, report.servers, Date.now() / 1000);
+  return { report, points: history.points };
+}
+
+export function Overview() {
+  const query = useQuery([], load);
+  const cluster = query.data?.report.cluster;
+  return (
+    <Page
+      title="Overview"
+      badges={
+        cluster && (
+          <Badge title="The cluster's name">
+            <Text value={cluster} />
+          </Badge>
+        )
+      }
+    >
+      <Loaded query={query}>
+        {({ report, points }) => (
+          <>
+            <Problems report={report} />
+            <Totals report={report} />
+            <Charts points={points} />
+            <Servers report={report} />
+          </>
+        )}
+      </Loaded>
+    </Page>
+  );
+}
+
+function Problems({ report: { problems, problems_total, scope } }: { report: OverviewReport }) {
+  const current = useSession();
+  const [showsAll, setShowsAll] = useState(false);
+  if (problems_total === 0)
+    return (
+      <Notice tone="good">{scope === "server" ? "This server reports no problems." : "No problems."}</Notice>
+    );
+  const toggle = problems.length > PROBLEMS_SHOWN && (
+    <button class="small" onClick={() => setShowsAll(!showsAll)}>
+      {showsAll ? "Show fewer" : `Show ${problems.length} of ${count(problems_total)}`}
+    </button>
+  );
+  return (
+    <Card title="Problems" actions={toggle}>
+      <ul class="problems">
+        {problems
+          .slice(0, showsAll ? undefined : PROBLEMS_SHOWN)
+          .map(({ severity, text, account, stream }, at) => (
+            <li key={at} class={severity === "error" ? "bad" : "warn"}>
+              <Icon name="alert" />
+              <span class="visually-hidden">{severity}: </span>
+              <Text value={text} />
+              {account && stream && <a href={streamLink(current, account, stream)}>View stream</a>}
+            </li>
+          ))}
+      </ul>
+    </Card>
+  );
+}
+
+function Totals({ report: { servers, meta_leader, scope } }: { report: OverviewReport }) {
+  const reports = servers.flatMap(({ report }) => report ?? []);
+  const sum = (values: number[]) => values.reduce((sum, value) => sum + value, 0);
+  const here = scope === "server" ? " here" : "";
+  return (
+    <Figures
+      entries={[
+        ["Servers online", `${servers.filter(({ online }) => online).length} of ${servers.length}`],
+        ["Meta leader", <Text key="leader" value={meta_leader ?? NONE} />],
+        [`Stream leaders${here}`, count(sum(reports.map(({ leaders }) => leaders)))],
+        [`Clients${here}`, count(sum(reports.map(({ connections }) => connections)))],
+        [`Stored${here}`, bytes(sum(reports.map(({ disk }) => disk?.used ?? 0)))],
+      ]}
+    />
+  );
+}
+
+const byteRate = (value: number) => `${bytes(value)}/s`;
+
+function Charts({ points }: { points: History["points"] }) {
+  const times = points.map(({ time }) => time);
+  const line = (label: string, metric: Metric) => ({ label, values: points.map((point) => point[metric]) });
+  return (
+    <div class="columns">
+      <Chart
+        title="Message rate"
+        times={times}
+        format={rate}
+        series={[line("in", "in_msgs"), line("out", "out_msgs")]}
+      />
+      <Chart
+        title="Throughput"
+        times={times}
+        format={byteRate}
+        series={[line("in", "in_bytes"), line("out", "out_bytes")]}
+      />
+      <Chart
+        title="Commit latency"
+        times={times}
+        format={seconds}
+        series={[line("p50", "p50"), line("p99", "p99")]}
+      />
+    </div>
+  );
+}

@@ -1,0 +1,169 @@
+import { accountParam, readRefusal } from "../../api/access";
+import { get } from "../../api/client";
+import { useSession } from "../../api/session";
+import type { Source, Stream } from "../../api/streams";
+import { Action } from "../../components/Action";
+import { CopyButton, Json } from "../../components/Code";
+import { Badge, Card, Facts, Figures, Page } from "../../components/Page";
+import { Loaded, Notice } from "../../components/States";
+import { type Column, Table } from "../../components/Table";
+import { Clipped, Text, Time } from "../../components/Text";
+import { bytes, count, nanos, NONE, rate } from "../../lib/format";
+import { type Int, toJson } from "../../lib/json";
+import { useQuery } from "../../lib/query";
+import { href, useRoute } from "../../lib/router";
+import { DeleteDialog, PurgeDialog, StepDownDialog } from "./dialogs";
+import { ReplicaTable } from "./Replicas";
+import { StreamForm } from "./StreamForm";
+
+export function StreamDetail({ name }: { name: string }) {
+  const { account } = useRoute().params;
+  const query = useQuery([name, account], (signal) => get<Stream>("stream", { name, account }, signal));
+  return (
+    <Page
+      title={name}
+      parent={{ title: "Streams", href: href(["streams"]) }}
+      badges={
+        account && (
+          <Badge title="Account">
+            <Text value={account} />
+          </Badge>
+        )
+      }
+      actions={query.data && <Actions stream={query.data} />}
+    >
+      <Loaded query={query}>{(stream) => <Details stream={stream} />}</Loaded>
+    </Page>
+  );
+}
+
+function Actions({ stream: { name, account, config, cluster } }: { stream: Stream }) {
+  const session = useSession();
+  const mayRead = session.access === "anonymous" || readRefusal(session, account) === undefined;
+  return (
+    <>
+      {mayRead && (
+        <a class="button" href={href(["messages", name], { account: accountParam(session, account) })}>
+          Browse messages
+        </a>
+      )}
+      <Action account={account} dialog={<StreamForm current={config} />}>
+        Edit
+      </Action>
+      <Action
+        account={account}
+        refusal={!cluster?.replicas?.length && "The stream has no other replica."}
+        dialog={<StepDownDialog name={name} />}
+      >
+        Step down
+      </Action>
+      <Action
+        account={account}
+        refusal={config.deny_purge && "The stream's configuration denies purges."}
+        dialog={<PurgeDialog name={name} />}
+      >
+        Purge
+      </Action>
+      <Action account={account} dialog={<DeleteDialog name={name} />}>
+        Delete
+      </Action>
+    </>
+  );
+}
+
+const SOURCE_COLUMNS: Column<Source>[] = [
+  { title: "Stream", cell: ({ name }) => <Clipped value={name} /> },
+  { title: "Error", kind: "fill", cell: ({ error }) => <Clipped value={error?.description ?? NONE} /> },
+  { title: "Lag", kind: "number", cell: ({ lag }) => count(lag) },
+  {
+    title: "Last contact",
+    kind: "number",
+    cell: ({ active }) => (active < 0 ? "never" : `${nanos(active)} ago`),
+  },
+];
+
+function Details({ stream }: { stream: Stream }) {
+  const session = useSession();
+  const { state, config } = stream;
+  const sources = stream.mirror ? [stream.mirror] : stream.sources;
+  const consumers = href(["consumers", stream.name], { account: accountParam(session, stream.account) });
+  const limit = (value: Int | undefined, format: (value: Int) => string) =>
+    value !== undefined && value > 0 ? format(value) : "unlimited";
+  const position = (seq: Int | undefined, time: string | undefined) =>
+    state?.messages ? (
+      <>
+        #{String(seq)}{" "}
+        <span class="muted">
+          at <Time value={time} />
+        </span>
+      </>
+    ) : (
+      NONE
+    );
+  return (
+    <>
+      {stream.problems.map((problem) => (
+        <Notice key={problem} tone="warn">
+          {problem}
+        </Notice>
+      ))}
+      <Figures
+        entries={[
+          ["Messages", count(state?.messages)],
+          ["Size", bytes(state?.bytes)],
+          ["Rate", rate(stream.rate ?? undefined)],
+          ["Distinct subjects", count(state ? (state.num_subjects ?? 0) : undefined)],
+          [
+            "Consumers",
+            <a key="link" href={consumers} aria-label={`${count(state?.consumer_count)} consumers`}>
+              {count(state?.consumer_count)}
+            </a>,
+          ],
+        ]}
+      />
+      <div class="columns">
+        <div class="stack">
+          <Card title="Replicas">
+            <ReplicaTable stream={stream} />
+          </Card>
+          {sources.length > 0 && (
+            <Card title={stream.mirror ? "Mirror" : "Sources"}>
+              <Table
+                label="Sources"
+                columns={SOURCE_COLUMNS}
+                rows={sources}
+                rowKey={(source) => String(sources.indexOf(source))}
+              />
+            </Card>
+          )}
+          <Card title="Summary">
+            <Facts
+              entries={[
+                !!config.description && ["Description", <Text key="text" value={config.description} />],
+                [
+                  "Subjects",
+                  config.subjects?.map((subject) => (
+                    <div key={subject} class="mono">
+                      <Text value={subject} />
+                    </div>
+                  )) ?? NONE,
+                ],
+                ["First message", position(state?.first_seq, state?.first_ts)],
+                ["Last message", position(state?.last_seq, state?.last_ts)],
+                ["Retention", config.retention],
+                ["Storage", config.storage],
+                ["Maximum age", limit(config.max_age, nanos)],
+                ["Maximum size", limit(config.max_bytes, bytes)],
+                ["Maximum messages", limit(config.max_msgs, count)],
+                ["Created", <Time key="time" value={stream.created} />],
+              ]}
+            />
+          </Card>
+        </div>
+        <Card title="Configuration" actions={<CopyButton text={toJson(config, 2)} />}>
+          <Json label="Configuration as JSON" text={toJson(config)} />
+        </Card>
+      </div>
+    </>
+  );
+}

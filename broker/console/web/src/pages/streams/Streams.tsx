@@ -1,0 +1,108 @@
+import { useSession } from "../../api/session";
+import { type Stream, streamLink } from "../../api/streams";
+import { accountColumn } from "../../components/accountColumn";
+import { Action } from "../../components/Action";
+import { Search, Segments } from "../../components/Field";
+import { Badge, Page } from "../../components/Page";
+import { PagedList } from "../../components/PagedList";
+import { Empty } from "../../components/States";
+import type { Column } from "../../components/Table";
+import { Clipped } from "../../components/Text";
+import { bytes, count, rate } from "../../lib/format";
+import { replaceParams, useRoute } from "../../lib/router";
+import { ReplicaBadges } from "./Replicas";
+import { StreamDetail } from "./StreamDetail";
+import { StreamForm } from "./StreamForm";
+
+const KINDS = { all: "All", stream: "Streams", kv: "Key-value", object: "Objects" };
+
+export function Streams({ path: [name] }: { path: string[] }) {
+  return name === undefined ? <StreamList /> : <StreamDetail name={name} />;
+}
+
+function StreamList() {
+  const session = useSession();
+  const { kind = "all" } = useRoute().params;
+  const columns: Column<Stream>[] = [
+    {
+      title: "Name",
+      sort: "name",
+      cell: ({ account, name }) => <Clipped value={name} href={streamLink(session, account, name)} />,
+    },
+    ...accountColumn<Stream>(session),
+    { title: "Status", cell: (stream) => <StreamStatus stream={stream} /> },
+    {
+      title: "Subjects",
+      kind: "fill",
+      optional: true,
+      cell: ({ config }) => (
+        <Clipped
+          mono
+          value={config.mirror ? `mirror of ${config.mirror.name}` : (config.subjects ?? []).join(", ")}
+        />
+      ),
+    },
+    { title: "Messages", kind: "number", sort: "-messages", cell: ({ state }) => count(state?.messages) },
+    { title: "Size", kind: "number", sort: "-bytes", cell: ({ state }) => bytes(state?.bytes) },
+    {
+      title: "Rate",
+      kind: "number",
+      sort: "-rate",
+      optional: true,
+      cell: (stream) => rate(stream.rate ?? undefined),
+    },
+    {
+      title: "Consumers",
+      kind: "number",
+      sort: "-consumers",
+      optional: true,
+      cell: ({ state }) => count(state?.consumer_count),
+    },
+    { title: "Replicas", optional: true, cell: (stream) => <ReplicaBadges stream={stream} /> },
+  ];
+  return (
+    <Page
+      title="Streams"
+      actions={
+        <Action kind="primary" dialog={<StreamForm />}>
+          Create stream
+        </Action>
+      }
+    >
+      <div class="card">
+        <header>
+          <Search label="Search names and subjects" />
+          <div class="actions">
+            <Segments<string>
+              label="Kind"
+              value={kind}
+              options={KINDS}
+              onChange={(kind) => replaceParams({ kind, offset: undefined })}
+            />
+          </div>
+        </header>
+        <PagedList
+          label="Streams"
+          route="streams"
+          params={{ kind }}
+          columns={columns}
+          rowKey={({ account, name }) => `${account} ${name}`}
+          empty={
+            <Empty title="No streams">
+              A stream stores the messages that clients publish to its subjects.
+            </Empty>
+          }
+        />
+      </div>
+    </Page>
+  );
+}
+
+function StreamStatus({ stream: { problems, cluster } }: { stream: Stream }) {
+  if (problems.length === 0) return <Badge tone="good">Healthy</Badge>;
+  return (
+    <Badge tone={cluster?.leader ? "warn" : "bad"} title={problems.join("\n")}>
+      {cluster?.leader ? "Degraded" : "No leader"}
+    </Badge>
+  );
+}
