@@ -4,6 +4,7 @@ mod clock;
 mod configuration;
 mod disk;
 mod network;
+mod tiering;
 
 use std::process::ExitCode;
 
@@ -13,7 +14,7 @@ use serde::Serialize;
 use crate::table::{self, print};
 use crate::{EXIT_PROBLEMS, tuning};
 
-/// Test a configuration, its ports, the file limit, the clock and the disk before the first start.
+/// Test a configuration, its ports, the file limit, the clock, the disk and the object store before the first start.
 ///
 /// Run it as the server's user. Exits with 3 if a check fails; warnings do not change the exit code.
 #[derive(Debug, clap::Args)]
@@ -71,11 +72,11 @@ impl Verdict {
 
 impl Check {
     pub(crate) fn run(self) -> ExitCode {
-        crate::run_with_exit_code("check", async { self.report() })
+        crate::run_with_exit_code("check", async { self.report().await })
     }
 
-    fn report(&self) -> anyhow::Result<ExitCode> {
-        let checks = self.findings();
+    async fn report(&self) -> anyhow::Result<ExitCode> {
+        let checks = self.findings().await;
         let result = checks.iter().map(|finding| finding.result).max().unwrap_or(Verdict::Ok);
         if self.json {
             print(&format!("{}\n", serde_json::to_string_pretty(&Document { result, checks })?));
@@ -88,7 +89,7 @@ impl Check {
         Ok(if result == Verdict::Failed { EXIT_PROBLEMS.into() } else { ExitCode::SUCCESS })
     }
 
-    fn findings(&self) -> Vec<Finding> {
+    async fn findings(&self) -> Vec<Finding> {
         let file = self.config.iter().map(|path| format!("--config={path}"));
         let flags = Flags::parse(file.chain(self.flags.iter().cloned()));
         let config = match flags.and_then(|flags| Config::load(Config::levee_defaults(), &flags, &Disk)) {
@@ -107,6 +108,9 @@ impl Check {
         findings.push(open_files(&config));
         findings.push(clock::check(&config));
         findings.extend(config.jetstream.iter().flat_map(disk::check));
+        if let Some(settings) = &config.levee.tiering {
+            findings.push(tiering::check(settings).await);
+        }
         findings
     }
 }

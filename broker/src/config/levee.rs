@@ -10,6 +10,8 @@ mod tiering;
 
 use std::time::Duration;
 
+pub use levee_tier::Settings as Tiering;
+
 pub use self::event_gateway::EventGateway;
 pub use self::links::{Links, Remote};
 pub use self::metrics::Metrics;
@@ -41,7 +43,7 @@ pub struct Levee {
     /// Limits on the publishes of accounts and users. Default: none.
     pub rate_limits: Vec<RateLimit>,
     /// The object store of tiered streams. Default: none.
-    pub tiering: Option<levee_tier::Settings>,
+    pub tiering: Option<Tiering>,
 }
 
 impl Default for Levee {

@@ -6,7 +6,7 @@ use std::str::FromStr;
 
 use reqwest::Url;
 
-use crate::InvalidSettings;
+use crate::{InvalidSettings, Tier};
 
 /// The settings of a [`crate::Tier`]. What is unset here comes from the `AWS_*` environment variables.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -31,6 +31,12 @@ impl Settings {
     pub fn new(location: Location) -> Self {
         let credentials = Credentials::Environment;
         Self { location, endpoint: None, region: None, credentials, ca_file: None, cache_bytes: 256 << 20 }
+    }
+
+    /// Writes, reads, lists and deletes a small object. The error names the step that failed.
+    pub async fn probe(&self) -> Result<(), String> {
+        let tier = Tier::open(self).map_err(|error| error.to_string())?;
+        tier.probe().await.map_err(|(step, error)| format!("can not {step} an object: {error}"))
     }
 
     /// Checks a value for [`Self::endpoint`]. The error does not quote it.

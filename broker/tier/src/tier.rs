@@ -204,8 +204,8 @@ impl Tier {
         .await
     }
 
-    /// Writes, reads, lists and deletes a small object. The error names the step that failed.
-    pub async fn probe(&self) -> Result<(), (&'static str, Error)> {
+    /// See [`Settings::probe`].
+    pub(crate) async fn probe(&self) -> Result<(), (&'static str, Error)> {
         let directory = format!("probe-{:016x}", u64::from_le_bytes(random()));
         let name = format!("{directory}/object");
         let (mut builder, mut block) = (ObjectBuilder::new(), BlockBuilder::default());
