@@ -24,6 +24,7 @@ pub mod secured;
 pub mod sites;
 pub mod skip;
 pub mod spawn;
+pub mod tier;
 pub mod tools;
 pub mod turns;
 pub mod upgrade;

@@ -37,6 +37,12 @@ pub fn promtool() -> Option<PathBuf> {
     find("LEVEE_PROMTOOL", "promtool")
 }
 
+/// SeaweedFS, an S3 server.
+#[must_use]
+pub fn seaweedfs() -> Option<PathBuf> {
+    find("LEVEE_SEAWEEDFS", "weed")
+}
+
 /// A Python with nats-py.
 #[must_use]
 pub fn python() -> Option<PathBuf> {

@@ -1,0 +1,194 @@
+//! An object store for one test: a prefix on a real S3 server, or a directory. The test can take it down and change its objects.
+
+mod proxy;
+mod seaweedfs;
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use anyhow::{Context as _, Result};
+
+use self::proxy::{Mode, Proxy};
+use self::seaweedfs::SeaweedFs;
+pub use self::seaweedfs::{ACCESS_KEY_ID, SECRET_ACCESS_KEY};
+use crate::place::Dir;
+use crate::{skip, tools};
+
+/// One test's object store.
+#[derive(Debug)]
+pub struct ObjectStore(Kind);
+
+#[derive(Debug)]
+enum Kind {
+    S3 { server: &'static SeaweedFs, prefix: String, proxy: Proxy },
+    Directory(Dir),
+}
+
+impl ObjectStore {
+    /// A new prefix on the S3 server that the tests of this process share. `None`, after reporting that `test` is skipped, if
+    /// SeaweedFS is not installed.
+    ///
+    /// # Errors
+    /// When the server does not start.
+    pub fn s3(test: &str) -> Result<Option<Self>> {
+        static COUNT: AtomicU64 = AtomicU64::new(0);
+        let Some(program) = tools::seaweedfs() else {
+            return skip::missing(test, "SeaweedFS is not installed").map(|()| None);
+        };
+        let server = SeaweedFs::shared(&program)?;
+        let prefix = format!("test-{}", COUNT.fetch_add(1, Ordering::Relaxed));
+        Ok(Some(Self(Kind::S3 { server, prefix, proxy: Proxy::to(server.address())? })))
+    }
+
+    /// A new, empty directory.
+    ///
+    /// # Errors
+    /// When it can not be created.
+    pub fn directory() -> Result<Self> {
+        let dir = Dir::new("tier")?;
+        fs::create_dir(mounted(&dir))?;
+        Ok(Self(Kind::Directory(dir)))
+    }
+
+    /// The contents of the `levee.tiering` block that uses this store.
+    #[must_use]
+    pub fn settings(&self) -> String {
+        match &self.0 {
+            Kind::S3 { prefix, proxy, .. } => format!(
+                "url: \"s3://{}/{prefix}\", endpoint: \"http://{}\", access_key_id: {ACCESS_KEY_ID}, \
+                 secret_access_key: {SECRET_ACCESS_KEY}",
+                seaweedfs::BUCKET,
+                proxy.address()
+            ),
+            Kind::Directory(dir) => format!("url: \"file://{}\"", mounted(dir).display()),
+        }
+    }
+
+    /// A `levee` block that uses this store, for [`crate::cluster::Setup::extra`].
+    #[must_use]
+    pub fn config(&self) -> String {
+        format!("levee {{ tiering {{ {} }} }}", self.settings())
+    }
+
+    /// Makes every request of the servers fail at once.
+    ///
+    /// # Errors
+    /// When the directory can not be moved away.
+    pub fn stop(&self) -> Result<()> {
+        self.set(Mode::Refusing)
+    }
+
+    /// Makes every request of the servers hang. For a directory, the same as [`Self::stop`].
+    ///
+    /// # Errors
+    /// When the directory can not be moved away.
+    pub fn stall(&self) -> Result<()> {
+        self.set(Mode::Stalled)
+    }
+
+    /// Ends [`Self::stop`] or [`Self::stall`].
+    ///
+    /// # Errors
+    /// When the directory can not be moved back.
+    pub fn resume(&self) -> Result<()> {
+        self.set(Mode::Forwarding)
+    }
+
+    fn set(&self, mode: Mode) -> Result<()> {
+        match &self.0 {
+            Kind::S3 { proxy, .. } => proxy.set(mode),
+            Kind::Directory(dir) if mode == Mode::Forwarding => fs::rename(root(dir), mounted(dir))?,
+            Kind::Directory(dir) => fs::rename(root(dir), unmounted(dir))?,
+        }
+        Ok(())
+    }
+
+    /// The names and sizes of the objects. Like the methods below, this also works while the store is stopped.
+    ///
+    /// # Errors
+    /// When they can not be listed.
+    pub fn objects(&self) -> Result<BTreeMap<String, u64>> {
+        match &self.0 {
+            Kind::S3 { server, prefix, .. } => server.list(prefix),
+            Kind::Directory(dir) => Ok(files_below(&root(dir))),
+        }
+    }
+
+    /// The bytes of an object.
+    ///
+    /// # Errors
+    /// When there is none of this name.
+    pub fn read(&self, name: &str) -> Result<Vec<u8>> {
+        match &self.0 {
+            Kind::S3 { server, prefix, .. } => server.request("GET", &format!("/{prefix}/{name}"), None),
+            Kind::Directory(dir) => fs::read(root(dir).join(name)).with_context(|| format!("read {name}")),
+        }
+    }
+
+    /// Creates or replaces an object.
+    ///
+    /// # Errors
+    /// When the store refuses.
+    pub fn write(&self, name: &str, bytes: &[u8]) -> Result<()> {
+        match &self.0 {
+            Kind::S3 { server, prefix, .. } => {
+                server.request("PUT", &format!("/{prefix}/{name}"), Some(bytes)).map(drop)
+            }
+            Kind::Directory(dir) => {
+                let path = root(dir).join(name);
+                fs::create_dir_all(path.parent().context("no parent")?)?;
+                fs::write(path, bytes).with_context(|| format!("write {name}"))
+            }
+        }
+    }
+
+    /// Deletes an object.
+    ///
+    /// # Errors
+    /// When the store refuses.
+    pub fn delete(&self, name: &str) -> Result<()> {
+        match &self.0 {
+            Kind::S3 { server, prefix, .. } => {
+                server.request("DELETE", &format!("/{prefix}/{name}"), None).map(drop)
+            }
+            Kind::Directory(dir) => {
+                fs::remove_file(root(dir).join(name)).with_context(|| format!("delete {name}"))
+            }
+        }
+    }
+}
+
+fn mounted(dir: &Dir) -> PathBuf {
+    dir.path().join("objects")
+}
+
+fn unmounted(dir: &Dir) -> PathBuf {
+    dir.path().join("unmounted")
+}
+
+fn root(dir: &Dir) -> PathBuf {
+    Some(unmounted(dir)).filter(|path| path.exists()).unwrap_or_else(|| mounted(dir))
+}
+
+/// The relative paths and sizes of the files below a directory. Files that vanish meanwhile are left out.
+#[must_use]
+pub fn files_below(directory: &Path) -> BTreeMap<String, u64> {
+    let mut files = BTreeMap::new();
+    for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
+        let name = entry.file_name().to_string_lossy().into_owned();
+        match entry.metadata() {
+            Ok(found) if found.is_dir() => {
+                files.extend(
+                    files_below(&entry.path())
+                        .into_iter()
+                        .map(|(rest, size)| (format!("{name}/{rest}"), size)),
+                );
+            }
+            Ok(found) => drop(files.insert(name, found.len())),
+            Err(_) => {}
+        }
+    }
+    files
+}
