@@ -3,7 +3,7 @@
 import { isObject, parseJson, toJson } from "../lib/json";
 import { type Params, queryString } from "../lib/router";
 import { Store } from "../lib/store";
-import { token } from "./token";
+import { login } from "./login";
 
 const TIMEOUT_MS = 30_000;
 
@@ -43,7 +43,7 @@ export async function send(
   { params = {}, body, signal, timeoutMs = TIMEOUT_MS }: Options = {},
 ): Promise<ArrayBuffer> {
   const headers = new Headers({ "Levee-Console": "1" });
-  if (token.value) headers.set("Levee-Session", token.value);
+  if (login.value) headers.set("Levee-Session", login.value.token);
   if (body !== undefined)
     headers.set("Content-Type", body instanceof Blob ? "application/octet-stream" : "application/json");
   const timeout = AbortSignal.timeout(timeoutMs);

@@ -3,7 +3,7 @@
 import { asError, refresh } from "../lib/query";
 import { Store, useStore } from "../lib/store";
 import { ApiError, decode, hasStatus, isConnected, send } from "./http";
-import { token } from "./token";
+import { login, storeLogin } from "./login";
 
 export interface Session {
   mode: "read_only" | "read_write";
@@ -44,11 +44,11 @@ export function useSession(): Session {
 }
 
 export async function logIn(credentials: Credentials): Promise<void> {
-  const { token: issued, ...document } = decode(
-    await send("POST", "session", { body: credentials }),
-  ) as Session & { token: string };
+  const { token, ...document } = decode(await send("POST", "session", { body: credentials })) as Session & {
+    token: string;
+  };
   remembered = credentials;
-  token.set(issued);
+  storeLogin({ token, method: "token" in credentials ? "token" : "password" });
   hasExpired.set(false);
   session.set(document);
 }
@@ -57,18 +57,19 @@ export async function logOut(): Promise<void> {
   remembered = undefined;
   // The token is dropped even if the server cannot be reached.
   await send("DELETE", "session", { timeoutMs: HEARTBEAT_TIMEOUT_MS }).catch(() => undefined);
-  token.set(null);
-  await beat();
+  storeLogin("logged out");
+  session.set(undefined);
+  hasExpired.set(false);
 }
 
 /** Like `send`, but renews a session that has ended. A request that got 401 had no effect, so it is safe to repeat. */
 export async function sendInSession(...request: Parameters<typeof send>): Promise<ArrayBuffer> {
-  const used = token.value;
+  const used = login.value;
   try {
     return await send(...request);
   } catch (error) {
     if (!hasStatus(error, 401) || used === null) throw error;
-    if (token.value === used || renewal) await (renewal ??= renew().finally(() => (renewal = undefined)));
+    if (login.value === used || renewal) await (renewal ??= renew().finally(() => (renewal = undefined)));
     // Another tab's login may be another user's, in whose name a write must not be repeated.
     else if (request[0] !== "GET") throw error;
     return send(...request);
@@ -85,13 +86,13 @@ async function renew(): Promise<void> {
     if (!hasStatus(error, 401) && !hasStatus(error, 403)) throw error;
   }
   remembered = undefined;
-  token.set(null);
+  storeLogin("expired");
   hasExpired.set(true);
 }
 
 export function startHeartbeat(): void {
-  // A login or logout in another tab applies to this one too.
-  addEventListener("storage", () => void beat());
+  // Without this, the page would show the old user until the next heartbeat.
+  login.subscribe(() => void beat());
   const loop = async () => {
     if (!document.hidden || !session.value) await beat();
     setTimeout(() => void loop(), HEARTBEAT_MS);
@@ -100,13 +101,13 @@ export function startHeartbeat(): void {
 }
 
 async function beat(): Promise<void> {
-  const used = token.value;
+  const used = login.value;
   try {
     const document = decode(
       await sendInSession("GET", "session", { timeoutMs: HEARTBEAT_TIMEOUT_MS }),
     ) as Session;
     // A login or logout since the request has made its response obsolete.
-    if (token.value !== used && session.value) return;
+    if (login.value !== used) return;
     if (document.user !== session.value?.user) remembered = undefined;
     if (JSON.stringify(document) !== JSON.stringify(session.value)) session.set(document);
     heartbeatError.set(undefined);

@@ -47,7 +47,8 @@ export function Input({
       {rows ? (
         <textarea rows={rows} {...props} />
       ) : (
-        <input type={type} step={type === "datetime-local" ? 1 : undefined} {...props} />
+        // Preact types each kind of input apart, and does not accept their union.
+        <input type={type as "password"} step={type === "datetime-local" ? 1 : undefined} {...props} />
       )}
     </Labelled>
   );

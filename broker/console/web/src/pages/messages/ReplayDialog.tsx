@@ -4,6 +4,7 @@ import { useState } from "preact/hooks";
 
 import { writeRefusal } from "../../api/access";
 import { checkName, jetstream } from "../../api/client";
+import { login } from "../../api/login";
 import { type Session, useSession } from "../../api/session";
 import { Command } from "../../components/Code";
 import { FormDialog } from "../../components/Dialog";
@@ -58,7 +59,7 @@ export function ReplayDialog({ stream, seq, subject: filter = "" }: Replay) {
       )}
       {session.access === "user" && (
         <small>
-          {session.user
+          {passwordUser(session)
             ? "nats reads the password from NATS_PASSWORD, and curl prompts for it."
             : "Both read the token from NATS_TOKEN."}{" "}
           Add your TLS flags, if any.
@@ -68,11 +69,16 @@ export function ReplayDialog({ stream, seq, subject: filter = "" }: Replay) {
   );
 }
 
-function natsCommand({ client_port, access, user }: Session, { stream, seq, subject }: Replay): string {
+function passwordUser({ access, user }: Session): string | null {
+  return access === "user" && login.value?.method === "password" ? user : null;
+}
+
+function natsCommand(session: Session, { stream, seq, subject }: Replay): string {
+  const user = passwordUser(session);
   return commandLine([
     "nats",
-    `--server=nats://${location.hostname}:${client_port}`,
-    ...(access === "user" && user ? [`--user=${user}`] : []),
+    `--server=nats://${location.hostname}:${session.client_port}`,
+    ...(user ? [`--user=${user}`] : []),
     "subscribe",
     `--stream=${stream}`,
     `--start-sequence=${seq}`,
@@ -80,10 +86,9 @@ function natsCommand({ client_port, access, user }: Session, { stream, seq, subj
   ]);
 }
 
-function curlCommand(
-  { gateway, access, user }: Session,
-  { stream, seq, subject }: Replay,
-): string | undefined {
+function curlCommand(session: Session, { stream, seq, subject }: Replay): string | undefined {
+  const { gateway, access } = session;
+  const user = passwordUser(session);
   if (!gateway) {
     const page = new URL(`api/messages${queryString({ stream, from: seq, subject })}`, location.href);
     return access === "local" ? commandLine(["curl", "-H", "Levee-Console: 1", page.href]) : undefined;
