@@ -16,7 +16,7 @@ use levee_protocol::record::BlockBuilder;
 use levee_protocol::time::Timestamp;
 use levee_raft::{Error, Group, JoinMode, ProposeError};
 use levee_storage::kind::{BLOCK, INLINE};
-use levee_storage::{MemoryDisk, Sync};
+use levee_storage::{MemoryDisk, SpaceClass, Sync};
 use support::{Cluster, ListMachine, ids, payload, put, put_somewhere, quick, until};
 
 const GROUP: GroupId = GroupId(20);
@@ -215,12 +215,14 @@ async fn one_left_behind() -> (Cluster, u64, usize) {
     cluster.network.isolate(NodeId(behind));
     let group = cluster.nodes[&leader].group(GROUP);
     let mut count = 1;
-    until("the leader to purge", || {
+    // Both, because either may lead after the partition.
+    until("the others to purge", || {
         for _ in 0..20 {
             drop(group.propose(INLINE, payload(format!("{count:0100}"))));
         }
         count += 20;
-        group.status().purged.filter(|purged| *purged > 50)
+        let mut others = cluster.nodes.iter().filter(|(number, _)| **number != behind);
+        others.all(|(_, node)| node.group(GROUP).status().purged > Some(50)).then_some(())
     })
     .await;
     until("all to be applied", || (cluster.nodes[&leader].payloads(GROUP).len() == count).then_some(()))
@@ -245,7 +247,7 @@ async fn a_follower_behind_the_purge_floor_gets_a_snapshot() {
 async fn a_follower_without_space_for_a_snapshot_stays_behind_and_healthy_until_it_has_some() {
     let (cluster, behind, count) = one_left_behind().await;
     let follower = &cluster.nodes[&behind];
-    follower.disk.set_free(Some(10 << 20));
+    set_free(&cluster, &[behind], Some(10 << 20));
 
     cluster.network.heal();
     tokio::time::sleep(Duration::from_secs(2)).await;
@@ -1085,7 +1087,7 @@ async fn settled(count: u64) -> Cluster {
 fn set_free(cluster: &Cluster, numbers: &[u64], free: Option<u64>) {
     for node in numbers.iter().map(|number| &cluster.nodes[number]) {
         node.disk.set_free(free);
-        while node.storage.has_space(levee_storage::SpaceClass::Messages) != free.is_none() {
+        while node.storage.has_space(SpaceClass::Messages) != free.is_none() {
             std::thread::sleep(Duration::from_millis(5));
         }
     }
