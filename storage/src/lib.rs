@@ -46,5 +46,6 @@ pub use storage::{RowVisitor, Storage};
 pub use verified::VerifiedStore;
 pub use version::{FORMAT_INITIAL, FORMAT_NEWEST};
 pub use write::batch::Batch;
+pub use write::caller::WriteClaim;
 pub use write::space::SpaceClass;
 pub use write::writer::Done;

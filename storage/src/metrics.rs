@@ -24,6 +24,10 @@ pub(crate) fn write_finished(started: Instant, bytes: usize, durability: Durabil
     }
 }
 
+pub(crate) fn written_by_caller() {
+    counter!("levee_storage_caller_writes_total").increment(1);
+}
+
 pub(crate) fn failed() {
     gauge!("levee_storage_failed").set(1.0);
 }

@@ -1,5 +1,7 @@
 //! Memory and disk limits of a node's storage.
 
+use std::time::Duration;
+
 /// Memory and disk bounds of one node's storage. The defaults let three nodes run on one small machine:
 /// together about 200 MiB each under full load.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -26,6 +28,10 @@ pub struct Options {
     pub queue_bytes: usize,
     /// Maximum size of one write. Default 8 MiB; larger delays the first callback, smaller syncs more often.
     pub batch_bytes: usize,
+    /// The longest write that counts as quick. Only a series of quick writes lets a caller
+    /// [write itself](crate::Storage::claim_write). Default 0.5 ms; beyond that, the two wake-ups that it saves hardly
+    /// matter.
+    pub quick_write: Duration,
     /// Where message blocks are stored. Default [`Payloads::ValueLog`].
     pub payloads: Payloads,
     /// Maximum size of a value log segment. A segment is full at an eighth of the log's size, but at no less
@@ -68,6 +74,7 @@ impl Default for Options {
             offset_cache_bytes: 16 << 20,
             queue_bytes: 32 << 20,
             batch_bytes: 8 << 20,
+            quick_write: Duration::from_micros(500),
             payloads: Payloads::default(),
             value_segment_bytes: 128 << 20,
             prepared_log_bytes: 16 << 20,

@@ -70,7 +70,7 @@ pub struct Storage {
 /// The thread that runs the writer.
 enum WriterMode {
     /// A dedicated thread.
-    Thread(Option<JoinHandle<()>>),
+    Thread { thread: Option<JoinHandle<()>>, writer: Arc<Mutex<Writer>> },
     /// The thread that queues a job, so that a single-threaded simulation is deterministic.
     Inline { writer: Mutex<Writer>, disk: MemoryDisk },
 }
@@ -104,7 +104,7 @@ impl Storage {
         let format = version::establish(engine.as_ref(), lock.as_ref().map(DirectoryLock::dir))?;
         discard_imports(engine.as_ref())?;
         let reserve_bytes = options.reserve_bytes.max(RESERVE_BYTES_MIN);
-        let queue = Arc::new(Queue::new(options.queue_bytes));
+        let queue = Arc::new(Queue::new(options.queue_bytes, options.quick_write));
         let written_bytes = Arc::new(AtomicU64::new(0));
         let writer = Writer::new(
             Arc::clone(&engine),
@@ -117,8 +117,11 @@ impl Storage {
         let (pump, reclaimer, flusher, read_ahead) = match inline {
             Some(disk) => (WriterMode::Inline { writer: Mutex::new(writer), disk }, None, None, None),
             None => {
-                let spawned =
-                    std::thread::Builder::new().name("storage-writer".into()).spawn(|| writer.run());
+                let writer = Arc::new(Mutex::new(writer));
+                let shared = Arc::clone(&writer);
+                let spawned = std::thread::Builder::new()
+                    .name("storage-writer".into())
+                    .spawn(move || Writer::run(&shared));
                 let thread = spawned.map_err(|error| Error::Engine(format!("writer thread: {error}")))?;
                 let reclaimer = Reclaimer::start(
                     Arc::clone(&engine),
@@ -128,7 +131,8 @@ impl Storage {
                     reserve_bytes,
                 )?;
                 let flusher = Flusher::start(Arc::clone(&engine), Arc::clone(&queue))?;
-                (WriterMode::Thread(Some(thread)), Some(reclaimer), Some(flusher), Some(ReadAhead::start()?))
+                let mode = WriterMode::Thread { thread: Some(thread), writer };
+                (mode, Some(reclaimer), Some(flusher), Some(ReadAhead::start()?))
             }
         };
         let watch = |lock: &DirectoryLock| Watchdog::start(lock.probe()?, Arc::clone(&queue));
@@ -387,8 +391,16 @@ impl Storage {
     /// none.
     pub fn step(&self) -> bool {
         match &self.writer_mode {
-            WriterMode::Thread(_) => false,
+            WriterMode::Thread { .. } => false,
             WriterMode::Inline { writer, .. } => writer.lock().step(),
+        }
+    }
+
+    /// The writer, if it has a thread.
+    pub(crate) fn threaded_writer(&self) -> Option<&Mutex<Writer>> {
+        match &self.writer_mode {
+            WriterMode::Thread { writer, .. } => Some(writer),
+            WriterMode::Inline { .. } => None,
         }
     }
 
@@ -481,7 +493,7 @@ impl Storage {
     /// caller may be the one to resume it.
     pub(crate) fn caught_up(&self) -> Result<(), Error> {
         match self.writer_mode {
-            WriterMode::Thread(_) => self.run(None, Work::Barrier, 0),
+            WriterMode::Thread { .. } => self.run(None, Work::Barrier, 0),
             WriterMode::Inline { .. } => Ok(()),
         }
     }
@@ -555,7 +567,7 @@ impl Drop for Storage {
             if hangs { read_ahead.detach() } else { drop(read_ahead) }
         }
         let writer = match &self.writer_mode {
-            WriterMode::Thread(Some(thread)) => Some(thread.thread().id()),
+            WriterMode::Thread { thread: Some(thread), .. } => Some(thread.thread().id()),
             _ => None,
         };
         // A callback may drop the last handle on the writer's own thread. The other threads may be waiting
@@ -568,7 +580,7 @@ impl Drop for Storage {
             if waits_for_none { flusher.detach() } else { drop(flusher) }
         }
         match &mut self.writer_mode {
-            WriterMode::Thread(thread) => {
+            WriterMode::Thread { thread, .. } => {
                 if let Some(thread) = thread.take()
                     && !waits_for_none
                     && thread.join().is_err()

@@ -425,7 +425,7 @@ mod tests {
     }
 
     fn nothing_dead() -> DeadRanges {
-        DeadRanges::new(Arc::new(Queue::new(0)), Arc::default(), 40 * MIB)
+        DeadRanges::new(Arc::new(Queue::new(0, Duration::ZERO)), Arc::default(), 40 * MIB)
     }
 
     /// Blocks of one message each.

@@ -1,6 +1,7 @@
 //! The write path: batches, group commit, and the guards against a full or hung disk.
 
 pub(crate) mod batch;
+pub(crate) mod caller;
 pub(crate) mod flusher;
 pub(crate) mod space;
 pub(crate) mod watchdog;

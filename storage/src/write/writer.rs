@@ -12,12 +12,13 @@
 //! batch.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::sync_channel;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use levee_protocol::ids::GroupId;
-use parking_lot::{Condvar, Mutex, RwLock};
+use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 
 use crate::checksummed::append_checksum;
 use crate::engine::keys::{self, HardItem, Scope, Table};
@@ -30,9 +31,11 @@ use crate::log::group::{Group, GroupEntry, LogEntry, LogId, LostSuffix, Sync, en
 use crate::metrics;
 use crate::snapshot;
 use crate::write::batch::Batch;
+use crate::write::caller::{self, StallHook, Turns};
+use crate::write::space::now;
 use crate::write::watchdog::Rounds;
 
-/// Called once with the outcome. Runs on the writer's thread: it must not block and must not write to the
+/// Called once with the outcome. Runs on the thread that wrote: it must not block and must not write to the
 /// storage synchronously.
 pub type Done = Box<dyn FnOnce(Result<(), Error>) + Send>;
 
@@ -122,6 +125,8 @@ pub(crate) struct Queue {
     capacity_freed: Condvar,
     bytes_max: usize,
     pub(crate) health: Health,
+    /// Set if callers may write. See [`caller`].
+    pub(crate) on_stall: OnceLock<StallHook>,
     /// The write rounds of the writer and flusher threads, for the watchdog.
     pub(crate) writing: Rounds,
     pub(crate) flushing: Rounds,
@@ -136,6 +141,7 @@ struct QueueState {
     next_ticket: u64,
     served: u64,
     closed: bool,
+    turns: Turns,
 }
 
 impl QueueState {
@@ -147,13 +153,14 @@ impl QueueState {
 }
 
 impl Queue {
-    pub(crate) fn new(bytes_max: usize) -> Self {
+    pub(crate) fn new(bytes_max: usize, quick_write: Duration) -> Self {
         Self {
-            state: Mutex::default(),
+            state: Mutex::new(QueueState { turns: Turns::new(quick_write), ..QueueState::default() }),
             work: Condvar::new(),
             capacity_freed: Condvar::new(),
             bytes_max,
             health: Health::default(),
+            on_stall: OnceLock::new(),
             writing: Rounds::default(),
             flushing: Rounds::default(),
             groups: RwLock::default(),
@@ -216,8 +223,11 @@ impl Queue {
             return;
         }
         state.jobs.push_back(job);
+        let is_claimed = state.turns.is_claimed();
         drop(state);
-        self.work.notify_one();
+        if !is_claimed {
+            self.work.notify_one();
+        }
     }
 
     /// Queues a job like [`push`](Self::push), and returns a closure that blocks until it is done.
@@ -265,16 +275,82 @@ impl Queue {
         Self::take_from(&mut self.state.lock(), bytes_max)
     }
 
-    /// Like `take`, but waits for a job. Returns `None` once the queue is closed and empty.
-    fn wait(&self, bytes_max: usize) -> Option<Vec<Job>> {
+    /// Ends the writer thread's round if it has one, and waits for the jobs of its next. Returns `None` once
+    /// the queue is closed and empty.
+    fn wait(&self, bytes_max: usize, has_round: bool) -> Option<Vec<Job>> {
         let mut state = self.state.lock();
-        while state.jobs.is_empty() {
-            if state.closed {
-                return None;
-            }
-            self.work.wait(&mut state);
+        if has_round {
+            state.turns.end_round(now());
         }
-        Some(Self::take_from(&mut state, bytes_max))
+        // A claim only postpones jobs until the next poll, so a caller that blocks can not deadlock the store.
+        let mut has_polled = false;
+        loop {
+            if !state.turns.is_writing() {
+                if state.jobs.is_empty() && state.closed {
+                    return None;
+                }
+                if !state.jobs.is_empty() && (has_polled || !state.turns.is_claimed()) {
+                    let jobs = Self::take_from(&mut state, bytes_max);
+                    state.turns.begin_round(&jobs, now());
+                    return Some(jobs);
+                }
+            }
+            if state.turns.keeps_polling() {
+                has_polled = self.work.wait_for(&mut state, caller::POLL_INTERVAL).timed_out();
+            } else {
+                has_polled = false;
+                self.work.wait(&mut state);
+            }
+            if state.turns.take_stall(now())
+                && let Some(on_stall) = self.on_stall.get()
+            {
+                MutexGuard::unlocked(&mut state, on_stall);
+            }
+        }
+    }
+
+    /// Whether [`claim`](Self::claim) would succeed now.
+    pub(crate) fn may_claim(&self, group: GroupId) -> bool {
+        self.on_stall.get().is_some() && self.state.lock().turns.may_claim(group, now())
+    }
+
+    /// Keeps new jobs from waking the writer thread, if the caller may write this group's next appends.
+    pub(crate) fn claim(&self, group: GroupId) -> bool {
+        let mut state = self.state.lock();
+        if self.on_stall.get().is_none() || !state.turns.may_claim(group, now()) {
+            return false;
+        }
+        let is_polling = state.turns.claim();
+        drop(state);
+        if !is_polling {
+            self.work.notify_one();
+        }
+        true
+    }
+
+    /// Begins the claimant's round, if no other is in progress and all queued jobs are small appends of `group`.
+    pub(crate) fn take_claimed(&self, group: GroupId) -> Option<Vec<Job>> {
+        let mut state = self.state.lock();
+        if state.turns.is_writing() || caller::sole_appender(&state.jobs) != Some(group) {
+            return None;
+        }
+        let jobs = Vec::from_iter(state.jobs.drain(..));
+        state.turns.begin_round(&jobs, now());
+        Some(jobs)
+    }
+
+    /// Ends a claim, and the claimant's round if it has one. The writer thread gets the remaining jobs.
+    pub(crate) fn end_claim(&self, has_round: bool) {
+        let mut state = self.state.lock();
+        if has_round {
+            state.turns.end_round(now());
+        }
+        state.turns.end_claim();
+        let has_work = !state.jobs.is_empty() || state.closed;
+        drop(state);
+        if has_work {
+            self.work.notify_one();
+        }
     }
 
     fn take_from(state: &mut QueueState, bytes_max: usize) -> Vec<Job> {
@@ -328,7 +404,7 @@ impl Health {
     }
 }
 
-/// The writer. It runs on its own thread in production, and inline in simulation.
+/// The writer. It runs on its own thread or on a [`caller`]'s in production, and inline in simulation.
 pub(crate) struct Writer {
     engine: Arc<dyn Engine>,
     queue: Arc<Queue>,
@@ -361,10 +437,15 @@ impl Writer {
     }
 
     /// Writes until the queue is closed.
-    pub(crate) fn run(mut self) {
-        let queue = Arc::clone(&self.queue);
-        while let Some(jobs) = queue.wait(self.batch_bytes) {
-            queue.writing.during(|| self.write(jobs));
+    pub(crate) fn run(writer: &Mutex<Self>) {
+        let (queue, batch_bytes) = {
+            let writer = writer.lock();
+            (Arc::clone(&writer.queue), writer.batch_bytes)
+        };
+        let mut jobs = queue.wait(batch_bytes, false);
+        while let Some(round) = jobs {
+            queue.writing.during(|| writer.lock().write(round));
+            jobs = queue.wait(batch_bytes, true);
         }
     }
 
@@ -376,7 +457,7 @@ impl Writer {
         any
     }
 
-    fn write(&mut self, jobs: Vec<Job>) {
+    pub(crate) fn write(&mut self, jobs: Vec<Job>) {
         let mut batch = Assembled::default();
         for job in jobs {
             // These jobs depend on the effects of earlier ones, which must be written first.
@@ -690,7 +771,7 @@ mod tests {
 
     #[test]
     fn a_job_larger_than_the_queue_is_not_overtaken_by_small_ones() {
-        let (queue, served) = (Queue::new(100), Mutex::new(Vec::new()));
+        let (queue, served) = (Queue::new(100, Duration::ZERO), Mutex::new(Vec::new()));
         queue.reserve(60);
 
         std::thread::scope(|threads| {
@@ -713,7 +794,7 @@ mod tests {
 
     #[test]
     fn try_reserve_does_not_overtake_a_waiting_producer() {
-        let queue = Queue::new(100);
+        let queue = Queue::new(100, Duration::ZERO);
         assert!(queue.try_reserve(60));
         assert!(!queue.try_reserve(50), "it is not there");
 
