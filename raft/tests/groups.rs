@@ -2,6 +2,7 @@
 //! in-memory disks.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
+mod fast_path;
 mod rebuild;
 mod support;
 

@@ -1,5 +1,6 @@
 //! The handle to one group on this node: proposals, reads, leadership and membership changes.
 
+mod fast_path;
 pub(crate) mod force;
 pub(crate) mod health;
 pub(crate) mod outbox;

@@ -27,7 +27,7 @@ use crate::rebuild::{Rebuilds, read_loss};
 use crate::repair::Repairs;
 use crate::replication::codec;
 use crate::replication::network::{Network, SnapshotPermits};
-use crate::runtime::tasks::{run_blocking, spawn};
+use crate::runtime::tasks::{run_blocking, spawn, worker_waker};
 use crate::store::checkpoints::{self, DirtyGroups};
 use crate::store::state_machine::{self, Applied, Parts, StateMachine};
 use crate::transport::{Receiver, Transport};
@@ -86,6 +86,9 @@ impl Groups {
         network: Arc<dyn Transport>,
         config: Config,
     ) -> Arc<Self> {
+        if let Some(wake_worker) = worker_waker() {
+            storage.allow_caller_writes(Box::new(wake_worker));
+        }
         let groups = Arc::new_cyclic(|this| Self {
             node,
             storage,

@@ -1,7 +1,8 @@
-//! The async runtime for openraft: tokio, with channels that hold no memory while empty, and without timers
-//! for very short sleeps.
+//! The async runtime for openraft: tokio, with channels that hold no memory while empty, without timers for
+//! very short sleeps, and with tasks that their waker's thread can run.
 
 pub(crate) mod channel;
+pub(crate) mod local;
 pub(crate) mod tasks;
 
 use std::future::Future;
@@ -19,7 +20,7 @@ use crate::runtime::channel::Channels;
 /// that they commit would wait that millisecond.
 const TIMER_MIN: Duration = Duration::from_micros(10);
 
-/// Delegates to tokio, except for channels and very short sleeps.
+/// Delegates to tokio, except for tasks, channels and very short sleeps.
 #[derive(Debug)]
 pub(crate) struct Runtime(TokioRuntime);
 
@@ -41,7 +42,7 @@ impl AsyncRuntime for Runtime {
         T: Future + OptionalSend + 'static,
         T::Output: OptionalSend + 'static,
     {
-        TokioRuntime::spawn(future)
+        TokioRuntime::spawn(local::Hosted::new(future))
     }
 
     fn sleep(duration: Duration) -> Self::Sleep {

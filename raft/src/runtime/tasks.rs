@@ -6,6 +6,8 @@ use futures::FutureExt as _;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::JoinHandle;
 
+use crate::runtime::local;
+
 /// Spawns a task, which must end by itself when its owner is dropped. `name` is for the log.
 #[allow(clippy::disallowed_methods, reason = "this crate sits below the broker's task registry")]
 pub(crate) fn spawn<F>(name: &'static str, future: F) -> JoinHandle<()>
@@ -28,10 +30,18 @@ pub(crate) fn poll_once<T>(sending: impl Future<Output = T>) -> Option<T> {
 /// Runs blocking disk work. On a multi-threaded runtime, this thread's other tasks move to another thread
 /// meanwhile.
 pub(crate) fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
+    local::release();
     match Handle::current().runtime_flavor() {
         RuntimeFlavor::MultiThread => tokio::task::block_in_place(work),
         _ => work(),
     }
+}
+
+/// Returns a closure that wakes an idle worker thread, or `None` if the runtime has only one. That worker takes
+/// over the sockets, timers and queued tasks of a blocked one.
+pub(crate) fn worker_waker() -> Option<impl Fn() + Send + Sync + 'static> {
+    let runtime = Handle::current();
+    (runtime.metrics().num_workers() > 1).then_some(move || drop(runtime.spawn(async {})))
 }
 
 /// Whether another task can run while the caller blocks, possibly on the only worker thread.
