@@ -191,7 +191,7 @@ impl Forwarder {
             self.wake.notify_one();
         }
         let leader_has_room = match route {
-            Some(Route::Local(ingest)) => ingest.proceed(by_node),
+            Some(Route::Local(ingest)) => ingest.proceed(Some(from.cid).filter(|_| !by_node)),
             Some(Route::Tracked(node) | Route::Untracked(node)) => self.peers.wait_for_drain([node]),
             None => None,
         };
@@ -263,7 +263,7 @@ impl Forwarder {
         stream.room.notify_waiters();
         if let Some(Route::Local(ingest)) = route.filter(|_| was_holding) {
             // Publishers wait for `pending`, which counts the same batches.
-            drop(ingest.proceed(false));
+            drop(ingest.proceed(None));
         }
         is_holding || former.is_some()
     }

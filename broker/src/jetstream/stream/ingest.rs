@@ -3,7 +3,8 @@
 //!
 //! Everything queued when a proposal can start becomes one block, so batches grow with load. A lone publish
 //! is neither delayed nor passed to a task: its session proposes it and the apply path acks it. The ingest
-//! task does both under load, and always for streams that transform messages. A few proposals are in flight
+//! task does both under load, and always for streams that transform messages. For a lone publisher on a single
+//! replica, it also writes and applies the block, so that no other thread wakes (decision 77). A few proposals are in flight
 //! at once, so the leader's fsync overlaps replication. A full queue stops reads from the publisher's socket
 //! (decision 9); nothing is dropped. Proposing also pauses while too many stored messages await their acks or
 //! a republish destination is full, so backpressure bounds that work too.
@@ -349,11 +350,17 @@ impl Ingest {
         if waits || !queue.may_propose() {
             return false;
         }
+        let is_lone = queue.has_lone_publisher();
         let Some(batches) = self.take(&mut queue) else { return false };
         drop(queue);
-        match composition {
+        let propose = || match composition {
             Some(composition) => self.propose_composed(&replica, &composition, composer, batches),
             None => self.propose(&replica, batches),
+        };
+        if is_lone {
+            replica.group().run_to_completion(propose)
+        } else {
+            propose()
         }
         true
     }

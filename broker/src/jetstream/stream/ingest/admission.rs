@@ -113,12 +113,27 @@ impl Ingest {
     }
 
     /// Proposes what this node has queued. A future comes back when the queue is full: the publisher's socket is not read
-    /// until it completes. `by_node` says that the node itself publishes, for another stream.
-    pub(crate) fn proceed(self: &Arc<Self>, by_node: bool) -> Option<BoxFuture<'static, ()>> {
-        let queue = self.queue.lock();
+    /// until it completes. `client` is the publisher's connection, or `None` if the node itself publishes.
+    pub(crate) fn proceed(self: &Arc<Self>, client: Option<u64>) -> Option<BoxFuture<'static, ()>> {
+        let mut queue = self.queue.lock();
         let full = queue.is_full();
-        self.propose_or_wake(queue);
-        full.then(|| self.wait_for_capacity(by_node))
+        if queue.note_publisher(client) {
+            drop(queue);
+            self.propose_for_lone_publisher();
+        } else {
+            self.propose_or_wake(queue);
+        }
+        full.then(|| self.wait_for_capacity(client.is_none()))
+    }
+
+    /// Leaves the batch to the ingest task if that can take the fast path. The task runs next on this thread, and
+    /// a slow write there does not block the publisher's session.
+    fn propose_for_lone_publisher(self: &Arc<Self>) {
+        if self.replica.upgrade().is_some_and(|replica| replica.group().has_fast_path()) {
+            self.ready.notify_one();
+        } else {
+            self.propose_or_wake(self.queue.lock());
+        }
     }
 
     /// Queues a batch of a peer that expects no receipt. Returns the batch if the leader is gone.

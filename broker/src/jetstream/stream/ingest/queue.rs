@@ -21,6 +21,8 @@ const SMALL_IN_FLIGHT_MAX: usize = 2;
 /// A block of this size is no longer small.
 const SMALL_MESSAGES: usize = 256;
 const SMALL_BYTES: usize = 128 * 1024;
+/// A larger chunk is from a pipelining publisher, whose next chunk should be read while this one is written.
+const LONE_BYTES_MAX: usize = 8 * 1024;
 /// A block is closed when it holds this many messages or bytes.
 const BLOCK_MESSAGES_MAX: usize = 2048;
 const BLOCK_BYTES_MAX: usize = 1024 * 1024;
@@ -45,6 +47,9 @@ pub(crate) struct Queue {
     in_flight: VecDeque<(usize, usize)>,
     /// A publisher's task is building a block, which nothing may overtake.
     pub(crate) proposing: bool,
+    /// The connection of the last local publisher, and whether it also sent the chunk before.
+    last_publisher: Option<u64>,
+    is_same_publisher: bool,
     /// The leader is gone.
     closed: bool,
     /// Handovers in progress. During one, only what was put back is proposed.
@@ -122,6 +127,19 @@ impl Queue {
             at: spans::now(),
             arrival,
         });
+    }
+
+    /// Records which client sent the last chunk. Returns [`Self::has_lone_publisher`].
+    pub(crate) fn note_publisher(&mut self, client: Option<u64>) -> bool {
+        self.is_same_publisher = client.is_some() && client == self.last_publisher;
+        self.last_publisher = client;
+        self.has_lone_publisher()
+    }
+
+    /// Whether the only work is one small chunk from the client that also sent the previous one. Waiting for other
+    /// publishers would then not make a larger block.
+    pub(crate) fn has_lone_publisher(&self) -> bool {
+        self.is_same_publisher && self.is_idle() && self.waiting.len() == 1 && self.bytes <= LONE_BYTES_MAX
     }
 
     /// Requeues a batch at the front. It is answered a second time, and pending barriers wait for that too.
@@ -257,6 +275,28 @@ impl Queue {
 mod tests {
     use super::*;
     use crate::router::InboundItem;
+
+    #[test]
+    fn a_publisher_is_alone_if_it_also_sent_the_previous_chunk_and_nothing_else_is_pending() {
+        let mut queue = Queue::default();
+        let mut publish = |client, bytes, is_finished| {
+            let batch = Inbound { chunk: vec![0; bytes].into(), items: vec![InboundItem::default()] };
+            queue.push(&AccountName::parse("A").unwrap(), batch, Arrival::Client, Origin::Untracked);
+            let is_alone = queue.note_publisher(client);
+            queue.take();
+            if is_finished {
+                queue.finish_proposal();
+            }
+            is_alone
+        };
+
+        assert!(!publish(Some(1), 100, true));
+        assert!(publish(Some(1), 100, true));
+        assert!(!publish(Some(1), 2 * LONE_BYTES_MAX, true));
+        assert!(!publish(None, 100, true) && !publish(None, 100, true));
+        assert!(!publish(Some(2), 100, false));
+        assert!(!publish(Some(2), 100, true), "the previous chunk is in flight");
+    }
 
     fn arrived() -> (AccountName, Inbound) {
         let items = vec![InboundItem::default()];
