@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use async_nats::{Client, Subscriber};
 use futures::StreamExt as _;
 use levee_tests::client::{api, api_ok, read_replica, replicas_current};
-use levee_tests::cluster::{Cluster, Node, Setup};
+use levee_tests::cluster::{Cluster, Setup};
 use levee_tests::program::Program;
 use levee_tests::skip;
 use levee_tests::wait::{PATIENCE, wait_until};
@@ -89,12 +89,6 @@ async fn status(client: &Client) -> Result<Value> {
     Ok(api_ok(client, "LEVEE.SCRUB.STATUS", &json!({})).await?["servers"].take())
 }
 
-async fn metric(node: &Node, name: &str) -> Result<f64> {
-    let metrics = node.metrics().await?;
-    let value = metrics.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-    Ok(value.with_context(|| format!("no metric {name}"))?.parse()?)
-}
-
 async fn advisory_with(advisories: &mut Subscriber, field: &str, value: &str) -> Result<Value> {
     while let Some(message) = tokio::time::timeout(PATIENCE, advisories.next()).await? {
         let advisory: Value = serde_json::from_slice(&message.payload)?;
@@ -132,7 +126,7 @@ async fn a_single_server_reports_corruption_without_a_good_copy_everywhere() -> 
     expect(&cluster, &[], 0, &["No corruption found."]).await?;
     let completion = advisory_with(&mut completions, "state", "completed").await?;
     ensure!(completion["replicas_verified"] == 2 && completion["problems"] == 0, "{completion}");
-    ensure!(metric(node, "levee_scrub_verified_bytes_total").await? > 1_200_000.0);
+    ensure!(node.metric("levee_scrub_verified_bytes_total").await? > 1_200_000.0);
 
     ensure!(alter(node.store(), "ORDERS", 7, BIT_FLIP)?);
     let (code, output) = scrub(&cluster, &["--json"]).await?;
@@ -155,7 +149,7 @@ async fn a_single_server_reports_corruption_without_a_good_copy_everywhere() -> 
     for probe in ["js-enabled-only=true", "js-server-only=true", "account=$G&stream=OTHER"] {
         assert_eq!(node.monitoring(&format!("/healthz?{probe}")).await?["status"], "ok", "{probe}");
     }
-    ensure!(metric(node, "levee_corruption_unresolved").await? > 0.5);
+    ensure!(node.metric("levee_corruption_unresolved").await? > 0.5);
     expect(&cluster, &["--status"], 4, &["sequence 7: no good copy"]).await?;
     expect(&cluster, &["OTHER"], 0, &[]).await?;
     expect(&cluster, &["NONE"], 1, &["stream not found"]).await?;
@@ -237,7 +231,7 @@ async fn corrupt_and_silently_altered_replicas_are_repaired_from_the_quorum() ->
     expect(&cluster, &[], 3, &repairs).await?;
     wait_until_healthy(&cluster).await?;
     expect(&cluster, &[], 0, &[]).await?;
-    ensure!(metric(cluster.node(2), "levee_scrub_mismatches_total").await? > 0.5);
+    ensure!(cluster.node(2).metric("levee_scrub_mismatches_total").await? > 0.5);
     let messages = read_replica(&client, "EVENTS", altered).await?;
     ensure!(messages.len() == 25 && messages[22].body == payload("EVENTS", 23));
 
@@ -300,7 +294,7 @@ async fn scheduled_passes_raise_no_alarm_while_messages_come_and_go() -> Result<
     tokio::time::timeout(2 * PATIENCE, all).await??;
 
     for node in cluster.nodes() {
-        ensure!(metric(node, "levee_scrub_mismatches_total").await? < 0.5, "on {}", node.name());
+        ensure!(node.metric("levee_scrub_mismatches_total").await? < 0.5, "on {}", node.name());
         ensure!(!node.log().contains("corrupt"), "on {}", node.name());
     }
     Ok(())

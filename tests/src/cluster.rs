@@ -616,6 +616,16 @@ impl Node {
         client::http_text(&self.http, "/metrics").await
     }
 
+    /// The value of a series without labels.
+    ///
+    /// # Errors
+    /// When `/metrics` does not have it.
+    pub async fn metric(&self, name: &str) -> Result<f64> {
+        let metrics = self.metrics().await?;
+        let value = metrics.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+        Ok(value.with_context(|| format!("no metric {name}"))?.parse()?)
+    }
+
     /// The `/connz` entry of a client.
     ///
     /// # Errors
