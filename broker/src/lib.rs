@@ -16,3 +16,5 @@ mod resolver;
 pub mod router;
 pub mod runtime;
 pub mod site;
+
+pub use levee_raft::is_debug_only_target;

@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use anyhow::Context as _;
 use levee_broker::config::{Log, LogFormat};
+use levee_broker::is_debug_only_target;
 use serde_json::{Map, Value, json};
 use time::format_description::well_known::Rfc3339;
 use time::macros::format_description;
@@ -100,7 +101,8 @@ impl Output {
     fn wants(&self, metadata: &Metadata<'_>) -> bool {
         let (level, debug) = (*metadata.level(), self.config.debug);
         if !metadata.target().starts_with("levee") {
-            return level <= if debug { Level::WARN } else { Level::ERROR };
+            let is_error = level == Level::ERROR && !is_debug_only_target(metadata.target());
+            return is_error || (debug && level <= Level::WARN);
         }
         // `-V` without `-D` shows TRC lines and no DBG lines.
         level <= self.max_level() && (debug || level != Level::DEBUG)
