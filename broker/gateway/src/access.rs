@@ -34,6 +34,8 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
 /// What a dead letter may have beyond `max_payload`, so that the largest event can still become one.
 const ANNOTATION_BYTES_MAX: usize = 32 << 10;
 
+const CLIENT_NAME: &str = "event gateway";
+
 /// The cache of clients starts over at this size, because JWTs and callouts admit any number of users.
 const CLIENTS_MAX: usize = 10_000;
 
@@ -133,19 +135,28 @@ fn unauthorized(detail: &str) -> Problem {
 }
 
 /// A user's connection to the broker.
-pub(crate) struct Client {
-    pub(crate) identity: Identity,
-    pub(crate) requester: Requester,
-    pub(crate) throttle: Throttle,
+pub struct Client {
+    /// The user.
+    pub identity: Identity,
+    /// Publishes with the user's permissions.
+    pub requester: Requester,
+    /// The rate limits of the user and its account.
+    pub throttle: Throttle,
     /// The limit on the headers and payload of a message.
-    pub(crate) max_payload: usize,
+    pub max_payload: usize,
 }
 
 impl Client {
     pub(crate) fn new(sessions: &Sessions, identity: Identity) -> Arc<Self> {
+        Self::named(sessions, identity, CLIENT_NAME)
+    }
+
+    /// Starts a client with this name in advisories.
+    pub fn named(sessions: &Sessions, identity: Identity, name: &str) -> Arc<Self> {
         let limit = sessions.limits().of(&identity.account).within(identity.limits).max_payload;
         let max_payload = limit.and_then(|max| usize::try_from(max).ok()).unwrap_or(1 << 20);
-        let user = local_user(sessions, &identity, max_payload + ANNOTATION_BYTES_MAX);
+        let mut user = local_user(sessions, &identity, max_payload + ANNOTATION_BYTES_MAX);
+        name.clone_into(&mut user.client.name);
         let throttle = sessions.rate_limits().of(&identity.account, &identity.user);
         Arc::new(Self {
             requester: Requester::start(sessions.router(), user),
@@ -155,11 +166,13 @@ impl Client {
         })
     }
 
-    pub(crate) fn account(&self) -> &AccountName {
+    /// The user's account.
+    pub fn account(&self) -> &AccountName {
         &self.identity.account
     }
 
-    pub(crate) fn may_publish(&self, subject: &str) -> bool {
+    /// Whether the user may publish to this subject.
+    pub fn may_publish(&self, subject: &str) -> bool {
         self.identity
             .permissions
             .as_ref()
@@ -167,7 +180,7 @@ impl Client {
     }
 
     /// Whether the user's subscribe permissions deny messages of this subject.
-    pub(crate) fn is_denied(&self, subject: &[u8]) -> bool {
+    pub fn is_denied(&self, subject: &[u8]) -> bool {
         self.identity
             .permissions
             .as_ref()
@@ -175,7 +188,7 @@ impl Client {
     }
 
     /// Fails unless the user may publish to this subject.
-    pub(crate) fn require(&self, subject: &str) -> Result<(), Problem> {
+    pub fn require(&self, subject: &str) -> Result<(), Problem> {
         if self.may_publish(subject) {
             return Ok(());
         }
@@ -200,7 +213,7 @@ impl Client {
     }
 
     /// Sends a request to `$JS.API.<endpoint>`. A body of `null` is none.
-    pub(crate) async fn api(&self, endpoint: &str, body: &Value) -> Result<Value, Problem> {
+    pub async fn api(&self, endpoint: &str, body: &Value) -> Result<Value, Problem> {
         let payload = if body.is_null() { String::new() } else { body.to_string() };
         let request = Request {
             subject: format!("$JS.API.{endpoint}").into(),
@@ -219,7 +232,7 @@ impl Client {
     }
 
     /// Like [`Self::api`] without a body, for a stream or consumer that may not exist.
-    pub(crate) async fn api_if_exists(&self, endpoint: &str) -> Result<Option<Value>, Problem> {
+    pub async fn api_if_exists(&self, endpoint: &str) -> Result<Option<Value>, Problem> {
         match self.api(endpoint, &Value::Null).await {
             Err(problem) if problem.is(StatusCode::NOT_FOUND) => Ok(None),
             other => other.map(Some),
@@ -234,7 +247,7 @@ pub(crate) fn local_user(sessions: &Sessions, identity: &Identity, max_payload: 
         kind: ConnectionKind::Http,
         user: identity.user.clone(),
         permissions: identity.permissions.clone(),
-        name: "event gateway".to_owned(),
+        name: CLIENT_NAME.to_owned(),
         ..ClientInfo::unnamed(0, SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)))
     };
     LocalUser { client, domain_prefix: sessions.domain_prefix().map(Into::into), max_payload }

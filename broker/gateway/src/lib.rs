@@ -10,6 +10,8 @@
 //! | `ingest` | from a request to a stored event |
 //! | `read` | Server-Sent Events, WebSocket and pages |
 //! | `trigger` | delivery to sinks, on the leader of a bus's stream |
+//!
+//! The web console shares [`Client`], [`Problem`] and [`Source`].
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod access;
@@ -35,8 +37,11 @@ use levee_broker::frontend::Frontend;
 use levee_broker::node::{GatewayParts, GatewayPort};
 use levee_broker::runtime::tasks;
 
+pub use self::access::Client;
 use self::gateway::Gateway;
 pub use self::manage::over_nats;
+pub use self::problem::Problem;
+pub use self::read::page::{Entry, Page, Source};
 use self::server::Server;
 
 /// Builds the gateway of a node. Pass it to `Node::start_with`.

@@ -17,26 +17,28 @@ pub(crate) const MEDIA_TYPE: &str = "application/problem+json";
 
 /// Why a request failed.
 #[derive(Clone, Debug, Serialize, ToSchema)]
-pub(crate) struct Problem {
+pub struct Problem {
     /// The name of the status.
     title: &'static str,
     /// The HTTP status.
-    pub(crate) status: u16,
+    pub status: u16,
     /// The cause.
-    pub(crate) detail: String,
+    pub detail: String,
     /// The fields that are wrong.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schema(required = false)]
     errors: Vec<Invalid>,
     /// JetStream's error code, if that is the cause.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) err_code: Option<u16>,
+    pub err_code: Option<u16>,
+    /// The `Retry-After` of the response.
     #[serde(skip)]
-    pub(crate) retry_after: Option<Duration>,
+    pub retry_after: Option<Duration>,
 }
 
 impl Problem {
-    pub(crate) fn new(status: StatusCode, detail: impl Display) -> Self {
+    /// A problem with this status.
+    pub fn new(status: StatusCode, detail: impl Display) -> Self {
         let is_temporary = matches!(status, StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS);
         Self {
             title: status.canonical_reason().unwrap_or_default(),
@@ -55,15 +57,18 @@ impl Problem {
         Self { errors, ..problem }
     }
 
-    pub(crate) fn bad_request(detail: impl Display) -> Self {
+    /// 400.
+    pub fn bad_request(detail: impl Display) -> Self {
         Self::new(StatusCode::BAD_REQUEST, detail)
     }
 
-    pub(crate) fn not_found(kind: &str, name: &str) -> Self {
+    /// 404, for a named thing.
+    pub fn not_found(kind: &str, name: &str) -> Self {
         Self::new(StatusCode::NOT_FOUND, format_args!("there is no {kind} {name:?}"))
     }
 
-    pub(crate) fn unavailable(detail: impl Display) -> Self {
+    /// 503: the request may be sent again.
+    pub fn unavailable(detail: impl Display) -> Self {
         Self::new(StatusCode::SERVICE_UNAVAILABLE, detail)
     }
 
@@ -71,7 +76,8 @@ impl Problem {
         Self::of_fields(StatusCode::CONFLICT, vec![invalid])
     }
 
-    pub(crate) fn is(&self, status: StatusCode) -> bool {
+    /// Whether it has this status.
+    pub fn is(&self, status: StatusCode) -> bool {
         self.status == status.as_u16()
     }
 }

@@ -24,27 +24,34 @@ pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A stream of this cluster.
 #[derive(Clone)]
-pub(crate) struct Source {
-    pub(crate) jetstream: Arc<JetStream>,
-    pub(crate) account: AccountName,
-    pub(crate) stream: String,
+pub struct Source {
+    /// This server's JetStream.
+    pub jetstream: Arc<JetStream>,
+    /// The stream's account.
+    pub account: AccountName,
+    /// The stream's name.
+    pub stream: String,
 }
 
 /// The messages from `from` to `through`.
-pub(crate) struct Page {
+pub struct Page {
     /// Distinguishes the stream from an earlier one of its name.
     pub(crate) identity: String,
     pub(crate) from: u64,
-    pub(crate) through: u64,
-    /// The stream's first and last sequence.
-    pub(crate) first_seq: u64,
-    pub(crate) last_seq: u64,
-    pub(crate) entries: Vec<Entry>,
+    /// The last sequence that was searched.
+    pub through: u64,
+    /// The stream's first sequence.
+    pub first_seq: u64,
+    /// The stream's last sequence.
+    pub last_seq: u64,
+    /// The messages, in order.
+    pub entries: Vec<Entry>,
 }
 
 /// A message. Readers share its event and JSON, which are computed once.
-pub(crate) struct Entry {
-    pub(crate) record: Record,
+pub struct Entry {
+    /// The message as it is stored.
+    pub record: Record,
     event: OnceLock<Event>,
     json: OnceLock<Bytes>,
 }
@@ -81,8 +88,8 @@ impl Source {
         self.fetch(FetchRequest { from, wait_ms: wait.as_millis() as u64, ..FetchRequest::default() }).await
     }
 
-    /// Like [`Self::fetch`], but waits for an election.
-    pub(crate) async fn fetch_patiently(&self, request: FetchRequest) -> Result<Page, Problem> {
+    /// Sends one request to the leader, and waits for an election if there is none.
+    pub async fn fetch_patiently(&self, request: FetchRequest) -> Result<Page, Problem> {
         let attempts = async {
             loop {
                 match self.fetch(request.clone()).await {
@@ -97,7 +104,7 @@ impl Source {
     }
 
     /// The sequence at which reading starts.
-    pub(crate) async fn resolve(&self, start: Start) -> Result<u64, Problem> {
+    pub async fn resolve(&self, start: Start) -> Result<u64, Problem> {
         let start_time = if let Start::Time(time) = start { Some(time.0) } else { None };
         let page = self
             .fetch_patiently(FetchRequest { start_time, bytes_max: 1, ..FetchRequest::default() })
@@ -138,7 +145,7 @@ impl Source {
     }
 
     /// Whether this server's meta state has the stream.
-    pub(crate) fn exists(&self) -> bool {
+    pub fn exists(&self) -> bool {
         let Ok(name) = levee_protocol::ids::StreamName::parse(&self.stream) else { return false };
         let is_served = self.jetstream.accounts().may_have_streams(&self.account);
         is_served && self.jetstream.meta().read(|meta| meta.stream(&self.account, &name).is_some())
