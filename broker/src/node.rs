@@ -11,6 +11,7 @@
 
 mod accounts;
 mod cluster_port;
+mod extensions;
 mod gateway;
 mod jetstream;
 mod links;
@@ -29,6 +30,7 @@ use levee_raft::GrpcTransport;
 use levee_storage::Storage;
 
 use self::accounts::AccountUpdates;
+pub use self::extensions::{ConsoleFactory, Extensions};
 pub use self::gateway::{GatewayFactory, GatewayParts, GatewayPort};
 use self::listeners::Listeners;
 pub use self::reload::Reload;
@@ -140,10 +142,19 @@ impl Node {
 
     /// Like [`Self::start_with`], for a program that has MQTT.
     pub async fn start_with_mqtt(
-        mut config: Config,
+        config: Config,
         gateway: Option<GatewayFactory>,
         mqtt: Option<MqttFactory>,
     ) -> Result<Self, StartError> {
+        Self::start_with_extensions(config, Extensions { gateway, mqtt, console: None }).await
+    }
+
+    /// Like [`Self::start`], with the optional parts that the program has.
+    pub async fn start_with_extensions(
+        mut config: Config,
+        extensions: Extensions,
+    ) -> Result<Self, StartError> {
+        let Extensions { gateway, mqtt, console } = extensions;
         if config.mqtt.is_some() && mqtt.is_none() {
             return Err(StartError::NoMqtt);
         }
@@ -295,7 +306,8 @@ impl Node {
             jetstream: jetstream.clone(),
             scraper: crate::monitor::prometheus::Scraper::default(),
         });
-        let reports = http::Monitoring::new(Arc::<Monitor>::clone(&monitor));
+        let console = console.map(|build| build(Arc::clone(&monitor))).unwrap_or_default();
+        let reports = http::Monitoring::with_console(Arc::<Monitor>::clone(&monitor), console);
         let system = System::start(monitor, Arc::clone(&reports), &tasks);
         if let Some(listener) = listeners.monitoring {
             let (stopped, keyring) = (stop.clone(), keyring.clone().filter(|_| config.https.is_some()));

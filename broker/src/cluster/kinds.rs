@@ -114,6 +114,8 @@ pub enum Call {
     PushAccounts = 140,
     /// The account JWTs of which the peer has a later version than the caller. Feature level 2.
     PullAccounts = 141,
+    /// A monitoring report for the web console of the caller. Feature level 2.
+    ConsoleReport = 160,
     /// Answered at once, to measure the round trip. Feature level 2.
     Echo = 90,
 }

@@ -1,5 +1,6 @@
 //! The `levee` block: options that nats-server does not have.
 
+mod console;
 mod event_gateway;
 mod links;
 mod metrics;
@@ -12,6 +13,7 @@ use std::time::Duration;
 
 pub use levee_tier::Settings as Tiering;
 
+pub use self::console::ConsoleMode;
 pub use self::event_gateway::EventGateway;
 pub use self::links::{Links, Remote};
 pub use self::metrics::Metrics;
@@ -36,6 +38,8 @@ pub struct Levee {
     pub scrub: Scrub,
     /// Caps on the series in `/metrics`.
     pub metrics: Metrics,
+    /// The web console. Default: read only.
+    pub console: ConsoleMode,
     /// The event gateway. Default: none.
     pub event_gateway: Option<EventGateway>,
     /// The export of spans. Default: none.
@@ -54,6 +58,7 @@ impl Default for Levee {
             links: None,
             scrub: Scrub::default(),
             metrics: Metrics::default(),
+            console: ConsoleMode::default(),
             event_gateway: None,
             opentelemetry: None,
             rate_limits: Vec::new(),
@@ -90,6 +95,7 @@ pub(super) fn read(config: &mut Config, entry: &Entry) -> Result<(), Vec<Problem
     all_or_problems(each(block_of(entry, "levee")?, |entry, key| {
         let done = match key {
             "balance_leaders" => boolean(entry).map(|on| levee.balance_leaders = on),
+            "console" => console::read(entry).map(|mode| levee.console = mode),
             "failure_timeout" => {
                 failure_timeout(config, entry).map(|timeout| levee.failure_timeout = timeout)
             }

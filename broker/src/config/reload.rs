@@ -123,6 +123,7 @@ impl Config {
                 ("lame_duck_duration", format_duration(config.lame_duck_duration)),
                 ("lame_duck_grace_period", format_duration(config.lame_duck_grace_period)),
                 ("levee.balance_leaders", config.levee.balance_leaders.to_string()),
+                ("levee.console", config.levee.console.name().to_owned()),
                 ("levee.log_format", config.log.format.to_string()),
                 ("levee.scrub.interval", format_duration(config.levee.scrub.interval.unwrap_or_default())),
                 ("levee.scrub.rate", config.levee.scrub.rate.to_string()),

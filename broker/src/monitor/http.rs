@@ -39,9 +39,11 @@ use levee_protocol::time::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+pub use self::connz::connection_document;
 pub use self::leafz::LeafFacts;
 pub(crate) use self::report::{Report, ReportError};
 use crate::auth::keyring::Keyring;
+use crate::config::levee::ConsoleMode;
 use crate::config::{Config, Listen};
 use crate::frontend::nats::{Encryption, SubscriptionView, Totals};
 use crate::jetstream::ApiCalls;
@@ -369,15 +371,23 @@ pub struct Monitoring {
     process: process::Process,
     /// Requests by path, as `/varz` shows them.
     requests: BTreeMap<&'static str, AtomicU64>,
+    /// The routes of the web console; none if the program has no console.
+    console: Router,
 }
 
 impl Monitoring {
     /// Reports on `source`.
     #[must_use]
     pub fn new(source: Arc<dyn MonitoringSource>) -> Arc<Self> {
+        Self::with_console(source, Router::new())
+    }
+
+    /// Like [`Self::new`], with the routes of the web console.
+    #[must_use]
+    pub fn with_console(source: Arc<dyn MonitoringSource>, console: Router) -> Arc<Self> {
         let paths = PATHS.iter().map(|(path, _)| *path).chain(["/"]);
         let requests = paths.map(|path| (path, AtomicU64::new(0))).collect();
-        Arc::new(Self { source, process: process::Process::default(), requests })
+        Arc::new(Self { source, process: process::Process::default(), requests, console })
     }
 
     fn count(&self, path: &str) {
@@ -406,6 +416,7 @@ const PATHS: &[(&str, &str)] = &[
 
 /// All monitoring routes below `base_path`, for the caller to serve.
 pub fn router(monitoring: Arc<Monitoring>, base_path: &str) -> Router {
+    let console = monitoring.console.clone();
     let routes = Router::new()
         .route("/", get(index))
         .route("/varz", report_route("/varz", Report::Varz))
@@ -422,7 +433,8 @@ pub fn router(monitoring: Arc<Monitoring>, base_path: &str) -> Router {
         .route("/ipqueuesz", report_route("/ipqueuesz", Report::Ipqueuesz))
         .route("/healthz", get(healthz))
         .route("/metrics", get(metrics))
-        .with_state(monitoring);
+        .with_state(monitoring)
+        .merge(console);
     let base = base_of(base_path);
     let all: Router = if base.is_empty() { routes } else { Router::new().nest(&base, routes) };
     all.fallback(redirect_repeated_slashes)
@@ -492,6 +504,9 @@ async fn index(State(monitoring): State<Arc<Monitoring>>) -> Response {
         crate::config::LEVEE_VERSION,
         crate::config::NATS_VERSION,
     );
+    if monitoring.console.has_routes() && server.config.levee.console != ConsoleMode::Off {
+        page.push_str(&format!("<li><a href=\"{base}/console/\">Console</a></li>"));
+    }
     for (path, title) in PATHS {
         page.push_str(&format!("<li><a href=\"{base}{path}\">{title}</a></li>"));
     }

@@ -30,7 +30,7 @@ use parking_lot::Mutex;
 use serde_json::Value;
 
 use self::backlog_age::BacklogAges;
-pub use self::recorder::{install, run_upkeep};
+pub use self::recorder::{install, render as render_recorded, run_upkeep};
 use self::samples::Samples;
 use self::text::Exposition;
 use super::Monitor;
@@ -81,7 +81,9 @@ pub(super) fn response(request: &HeaderMap, text: String) -> Response {
     (headers, text).into_response()
 }
 
-fn accepts_gzip(request: &HeaderMap) -> bool {
+/// Whether a request accepts a response with gzip.
+#[must_use]
+pub fn accepts_gzip(request: &HeaderMap) -> bool {
     let lists = request.get_all(header::ACCEPT_ENCODING).iter().filter_map(|list| list.to_str().ok());
     lists.flat_map(|list| list.split(',')).any(|entry| {
         let (coding, weight) = entry.split_once(';').unwrap_or((entry, ""));

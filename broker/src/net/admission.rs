@@ -80,7 +80,7 @@ impl CappedListener {
         self.next_id += 1;
         let (phase, changes) = watch::channel(Phase::Handshake);
         self.slots.taken.lock().insert(id, Occupant { phase, idle_since: now, requests: 0 });
-        let slot = Slot { slots: Arc::clone(&self.slots), id };
+        let slot = Slot { slots: Arc::clone(&self.slots), id, remote };
         let state = State::Watched(Box::pin(must_close(changes, now, deadline)));
         (CappedStream { stream, slot, state }, remote)
     }
@@ -117,9 +117,16 @@ async fn must_close(mut changes: watch::Receiver<Phase>, accepted: Instant, dead
 pub struct Slot {
     slots: Arc<Slots>,
     id: u64,
+    remote: SocketAddr,
 }
 
 impl Slot {
+    /// The address of the connection's peer.
+    #[must_use]
+    pub fn remote(&self) -> SocketAddr {
+        self.remote
+    }
+
     /// Ends the handshake and frees the slot: the connection is trusted and may stay for any time.
     pub fn release(&self) {
         if let Some(occupant) = self.slots.taken.lock().remove(&self.id) {

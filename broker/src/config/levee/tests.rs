@@ -33,6 +33,17 @@ fn check_refused(loaded: Result<Config, String>, expected: &str) {
 }
 
 #[test]
+fn the_console_has_three_modes() {
+    let mode = |value: &str| load(&format!("levee {{ {value} }}")).map(|config| config.levee.console.name());
+
+    assert_eq!(mode(""), Ok("read_only"));
+    assert_eq!(mode("console: off"), Ok("off"));
+    assert_eq!(mode("console: 'off'"), Ok("off"));
+    assert_eq!(mode("console: read_write"), Ok("read_write"));
+    check_refused(load("levee { console: on }"), "levee.console must be off, read_only or read_write");
+}
+
+#[test]
 fn the_scrub_has_a_schedule_unless_its_interval_is_zero() {
     let scrub = |text: &str| load(&format!("levee {{ scrub {{ {text} }} }}"));
     let (default, off) = (scrub("").unwrap(), scrub("interval: \"0\", rate: 2MB").unwrap());

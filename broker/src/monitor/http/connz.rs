@@ -134,6 +134,12 @@ fn until(connection: &ConnectionFacts, now: Timestamp) -> Timestamp {
     connection.stop.map_or(now, |(at, _)| at)
 }
 
+/// A connection as `/connz?auth=true` shows it.
+#[must_use]
+pub fn connection_document(connection: &ConnectionFacts, now: Timestamp) -> Map<String, Value> {
+    shown(connection, now, true)
+}
+
 fn shown(connection: &ConnectionFacts, now: Timestamp, auth: bool) -> Map<String, Value> {
     let until = until(connection, now);
     let mut out = Map::new();

@@ -175,7 +175,8 @@ pub async fn run_upkeep() {
 }
 
 /// All metrics in the Prometheus text format; empty before [`install`].
-pub(super) fn render() -> String {
+#[must_use]
+pub fn render() -> String {
     RECORDER.get().and_then(Option::as_ref).map(PrometheusHandle::render).unwrap_or_default()
 }
 
