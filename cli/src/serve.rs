@@ -9,7 +9,7 @@ use anyhow::{Context as _, bail};
 use levee_broker::config::{
     Addresses, Config, ConfigError, Disk, Flags, LEVEE_VERSION, Listen, NATS_VERSION, Signal, SignalTarget,
 };
-use levee_broker::node::{Node, Stopped, unmigrated_streams};
+use levee_broker::node::{Extensions, Node, Stopped, unmigrated_streams};
 use rustix::process::{Pid, kill_process};
 use serde_json::json;
 use tokio::signal::unix::{self, SignalKind, signal};
@@ -17,6 +17,12 @@ use tokio::signal::unix::{self, SignalKind, signal};
 use crate::logging::{FATAL, Logging};
 use crate::systemd;
 use crate::tuning::{self, Files};
+
+const EXTENSIONS: Extensions = Extensions {
+    gateway: Some(levee_gateway::frontend),
+    mqtt: Some(levee_mqtt::protocol),
+    console: Some(levee_console::routes),
+};
 
 /// The name the program was started under, which selects its defaults and how it identifies itself.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -159,7 +165,7 @@ async fn run_node(
     let lame_duck_duration = config.lame_duck_duration;
     let starting = systemd::Starting::watch();
     let node = tokio::select! {
-        started = Node::start_with_mqtt(config, Some(levee_gateway::frontend), Some(levee_mqtt::protocol)) => started?,
+        started = Node::start_with_extensions(config, EXTENSIONS) => started?,
         _ = interrupt.recv() => return Ok(()),
         _ = terminate.recv() => return Ok(()),
         // There are no clients to move yet.

@@ -1,1 +1,35 @@
-//! The web console: its pages, and the HTTP API that they call.
+//! The web console: its pages, and the HTTP API that they call. The monitoring port serves both (decision 74).
+//!
+//! | module | contents |
+//! |---|---|
+//! | `routes`, `assets` | the routes and the checks that all of them share; the pages that `web/` builds into `dist/` |
+//! | `access` | logins, and who a request is from |
+//! | `input` | queries and bodies, with their limits |
+//! | `reports` | servers, streams, consumers and clients, from monitoring data |
+//! | `content` | messages, keys and objects, read and written as the user |
+//! | `bridge` | requests to the JetStream API, the gateway and the system account, sent as the user |
+//! | `filter` | the tester of trigger filters |
+#![cfg_attr(test, allow(clippy::unwrap_used))]
+
+mod access;
+mod assets;
+mod bridge;
+mod console;
+mod content;
+mod filter;
+mod input;
+mod reports;
+mod routes;
+
+use std::sync::Arc;
+
+use levee_broker::monitor::Monitor;
+
+use self::console::Console;
+
+/// Builds the console of a node. Pass it to `Node::start_with_extensions`.
+pub fn routes(monitor: Arc<Monitor>) -> axum::Router {
+    let console = Console::new(monitor);
+    reports::register_rpc(&console);
+    routes::router(console)
+}

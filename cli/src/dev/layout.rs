@@ -10,6 +10,7 @@ use crate::certs::{DEFAULT_DAYS, Directory, Existing, Subject, quoted, tls_block
 
 pub(super) const SITES: [&str; 2] = ["east", "west"];
 const NODES_PER_CLUSTER: u16 = 3;
+const CONSOLE: &str = "console: read_write";
 
 /// One node.
 #[derive(Clone, Debug)]
@@ -43,7 +44,10 @@ pub(super) fn one_cluster(dir: &Path, first_port: u16) -> anyhow::Result<Vec<Nod
         let file = home.join("levee.conf");
         std::fs::write(
             &file,
-            format!("# `levee dev` writes this file anew at each start.\nlevee {{ {} }}\n", gateway(&ports)),
+            format!(
+                "# `levee dev` writes this file anew at each start.\nlevee {{\n  {CONSOLE}\n  {}\n}}\n",
+                gateway(&ports)
+            ),
         )
         .with_context(|| format!("can not write {}", file.display()))?;
         let paths = [["--store_dir".into(), home.into_os_string()], ["-c".into(), file.into_os_string()]];
@@ -115,6 +119,7 @@ cluster {{
 {route_tls}
 }}
 levee {{
+  {CONSOLE}
   {gateway}
   links {{
     listen: "127.0.0.1:{link}"

@@ -57,4 +57,7 @@ fn list(nodes: &[NodeStatus]) {
     for node in nodes {
         println!("  {node}");
     }
+    if let Some(node) = nodes.first() {
+        println!("\nConsole: http://127.0.0.1:{}/console", node.ports.http);
+    }
 }

@@ -1,0 +1,84 @@
+//! Who a request is from. The monitoring port has no password, so a request is anonymous unless it has the token of a login,
+//! or is local and the server accepts clients without credentials.
+
+mod attempts;
+mod local;
+pub(crate) mod login;
+mod policy;
+mod sessions;
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use axum::extract::{ConnectInfo, FromRequestParts};
+use http::StatusCode;
+use http::request::Parts;
+use levee_broker::net::admission::Slot;
+use levee_gateway::{Client, Problem};
+
+pub(crate) use self::attempts::Attempts;
+pub(crate) use self::policy::Policy;
+pub(crate) use self::sessions::Sessions;
+use crate::console::Console;
+
+const SESSION_HEADER: &str = "levee-session";
+
+/// The sender of a request.
+pub(crate) enum Viewer {
+    /// It sees only what the monitoring port shows. Has the reason why it gets no local access, if others do.
+    Anonymous(Option<&'static str>),
+    /// A browser on this machine, with the rights of a NATS client that has no credentials.
+    Local(Arc<Client>),
+    LoggedIn(Arc<Client>),
+}
+
+impl Viewer {
+    pub(crate) fn client(&self) -> Option<&Arc<Client>> {
+        match self {
+            Self::Anonymous(_) => None,
+            Self::Local(client) | Self::LoggedIn(client) => Some(client),
+        }
+    }
+}
+
+impl FromRequestParts<Arc<Console>> for Viewer {
+    type Rejection = Problem;
+
+    async fn from_request_parts(request: &mut Parts, console: &Arc<Console>) -> Result<Self, Problem> {
+        let policy = console.policy();
+        if let Some(token) = request.headers.get(SESSION_HEADER) {
+            return console.sessions.client(token.as_bytes(), &policy).await.map(Self::LoggedIn);
+        }
+        if !policy.has_guest() {
+            return Ok(Self::Anonymous(None));
+        }
+        Ok(match local::check(peer(request), &request.headers) {
+            Ok(()) => policy.guest().map_or(Self::Anonymous(None), Self::Local),
+            Err(reason) => Self::Anonymous(Some(reason)),
+        })
+    }
+}
+
+/// The client of a request that is not anonymous.
+pub(crate) struct User(pub(crate) Arc<Client>);
+
+impl FromRequestParts<Arc<Console>> for User {
+    type Rejection = Problem;
+
+    async fn from_request_parts(request: &mut Parts, console: &Arc<Console>) -> Result<Self, Problem> {
+        match Viewer::from_request_parts(request, console).await? {
+            Viewer::Local(client) | Viewer::LoggedIn(client) => Ok(Self(client)),
+            Viewer::Anonymous(reason) => {
+                Err(unauthorized(console.policy().notice(reason).unwrap_or("this needs a login")))
+            }
+        }
+    }
+}
+
+fn peer(request: &Parts) -> Option<IpAddr> {
+    request.extensions.get::<ConnectInfo<Slot>>().map(|slot| slot.0.remote().ip().to_canonical())
+}
+
+fn unauthorized(detail: &str) -> Problem {
+    Problem::new(StatusCode::UNAUTHORIZED, detail)
+}

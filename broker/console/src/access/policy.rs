@@ -1,0 +1,157 @@
+//! The access rules of one configuration: who can log in, and which users operate the cluster.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::FutureExt as _;
+use levee_broker::account::Accounts;
+use levee_broker::auth::users::{Credentials, Identity};
+use levee_broker::auth::{Authenticator, ClientDetails, Rejection};
+use levee_broker::config::Config;
+use levee_broker::frontend::nats::Sessions;
+use levee_broker::frontend::settings;
+use levee_gateway::{Client, Problem};
+use levee_protocol::ids::AccountName;
+use parking_lot::Mutex;
+
+/// How long a login may wait for password hashing, a resolver or an auth callout.
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// The requests whose contents the reports show to a user of the system account.
+const OPERATOR_SUBJECTS: [&str; 4] = [
+    "$SYS.REQ.SERVER.PING.VARZ",
+    "$SYS.REQ.SERVER.PING.JSZ",
+    "$SYS.REQ.SERVER.PING.CONNZ",
+    "$SYS.REQ.SERVER.PING.HEALTHZ",
+];
+
+pub(crate) struct Policy {
+    pub(crate) config: Arc<Config>,
+    pub(crate) accounts: Accounts,
+    sessions: Arc<Sessions>,
+    authenticator: Authenticator,
+    /// The client that local requests share.
+    guest: Mutex<Option<Arc<Client>>>,
+}
+
+/// What a user logs in with. The secret is never empty, because NATS would then accept `no_auth_user`, or a user whose only
+/// credential is its certificate.
+pub(super) enum Login {
+    Password { user: String, password: String },
+    Token(String),
+}
+
+impl Policy {
+    pub(crate) fn new(config: Arc<Config>, sessions: &Arc<Sessions>) -> Self {
+        Self {
+            authenticator: sessions.authenticator(settings::auth(&config, None, |types| types.standard)),
+            accounts: Accounts::of(&config),
+            config,
+            sessions: Arc::clone(sessions),
+            guest: Mutex::default(),
+        }
+    }
+
+    /// The monitoring port verifies no client certificates, so the console would be a way around them.
+    fn requires_certificates(&self) -> bool {
+        self.config.tls.as_ref().is_some_and(|tls| tls.verify || tls.verify_and_map)
+    }
+
+    pub(crate) fn has_users(&self) -> bool {
+        self.authenticator.config().is_required()
+    }
+
+    pub(super) fn has_logins(&self) -> bool {
+        self.has_users() && !self.requires_certificates()
+    }
+
+    pub(super) fn has_guest(&self) -> bool {
+        !self.requires_certificates() && self.authenticator.config().anonymous().is_some()
+    }
+
+    /// Why an anonymous viewer cannot simply log in or use local access.
+    pub(super) fn notice(&self, not_local: Option<&'static str>) -> Option<&'static str> {
+        if self.requires_certificates() {
+            return Some("this server requires client certificates, which the console cannot verify");
+        }
+        not_local
+    }
+
+    /// The client of a NATS client without credentials, if the server accepts those.
+    pub(super) fn guest(&self) -> Option<Arc<Client>> {
+        let identity = self.authenticator.config().anonymous()?;
+        let mut guest = self.guest.lock();
+        guest.take_if(|client| client.requester.is_closed());
+        Some(Arc::clone(guest.get_or_insert_with(|| self.connect(identity))))
+    }
+
+    pub(crate) fn connect(&self, identity: Identity) -> Arc<Client> {
+        Client::named(&self.sessions, identity, "web console")
+    }
+
+    /// Checks a login, or checks it again after a reload if it had the identity `before`.
+    pub(super) async fn authenticate(
+        &self,
+        login: &Login,
+        address: Option<IpAddr>,
+        before: Option<&Identity>,
+    ) -> Result<Result<Identity, Rejection>, Problem> {
+        // Without users, the authenticator accepts any name.
+        if !self.has_logins() {
+            return Ok(Err(Rejection::Other("the server has no logins".to_owned())));
+        }
+        let client = ClientDetails { address, name: "web console", ..ClientDetails::default() };
+        let given = match login {
+            Login::Password { user, password } => {
+                Credentials { user, password, client, ..Credentials::default() }
+            }
+            Login::Token(token) => Credentials { token, client, ..Credentials::default() },
+        };
+        let outcome = async {
+            match before {
+                Some(before) => self.authenticator.reauthenticate(before, given, None).await,
+                None => self.authenticator.authenticate(given, None).await,
+            }
+        };
+        let outcome = tokio::time::timeout(LOGIN_TIMEOUT, outcome).await;
+        let outcome = outcome.map_err(|_| Problem::unavailable("the login could not be checked in time"))?;
+        Ok(outcome.and_then(|identity| {
+            if self.is_default_sentinel(&identity, given.token) {
+                Err(Rejection::Credentials)
+            } else {
+                Ok(identity)
+            }
+        }))
+    }
+
+    /// Whether the identity is the one that operator mode gives to any client without a JWT.
+    fn is_default_sentinel(&self, identity: &Identity, token: &str) -> bool {
+        let has_sentinel = self.config.operator.as_ref().is_some_and(|mode| mode.default_sentinel.is_some());
+        has_sentinel
+            && !levee_broker::jwt::has_nats_header(token)
+            && identity.issued.as_ref().is_some_and(|issued| !issued.is_from_callout)
+    }
+
+    /// Whether a user's JWT has expired or was revoked.
+    pub(super) fn is_revoked(&self, identity: &Identity) -> bool {
+        self.authenticator.revoked(identity).now_or_never().is_some()
+    }
+
+    /// Whether a user gets the reports of all servers and accounts over NATS.
+    pub(crate) fn is_operator(&self, client: &Client) -> bool {
+        if self.is_system(client.account()) {
+            return OPERATOR_SUBJECTS.iter().all(|subject| client.may_publish(subject));
+        }
+        *client.account() == self.accounts.operator() && client.identity.permissions.is_none()
+    }
+
+    /// Whether a user may close the connections of clients. NATS allows that only in the system account. A server without
+    /// users has no login for that account, so there the local operator may.
+    pub(crate) fn may_disconnect(&self, client: &Client) -> bool {
+        self.is_system(client.account()) || (!self.has_users() && self.is_operator(client))
+    }
+
+    pub(crate) fn is_system(&self, account: &AccountName) -> bool {
+        account == self.accounts.system()
+    }
+}

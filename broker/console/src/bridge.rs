@@ -1,0 +1,153 @@
+//! Requests that the pages send to the broker's own APIs. They are published as the user, so its account and permissions
+//! apply as they do to any NATS client.
+
+use std::sync::Arc;
+
+use axum::Json;
+use axum::body::Body;
+use axum::extract::State;
+use http::{StatusCode, Uri};
+use levee_broker::auth::users::Identity;
+use levee_broker::router::local_client::Request;
+use levee_gateway::{Client, Problem, over_nats};
+use levee_protocol::api::Endpoint;
+use levee_protocol::api::endpoint::Caller;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use crate::access::User;
+use crate::console::{Console, forbidden};
+use crate::content::request;
+use crate::input;
+
+const BODY_BYTES_MAX: usize = 256 << 10;
+
+/// The endpoints that change nothing. None returns messages, because those are checked against subscribe permissions.
+const READS: &[Endpoint] = &[
+    Endpoint::AccountInfo,
+    Endpoint::StreamInfo,
+    Endpoint::StreamNames,
+    Endpoint::StreamList,
+    Endpoint::ConsumerInfo,
+    Endpoint::ConsumerNames,
+    Endpoint::ConsumerList,
+    Endpoint::SiteStatus,
+    Endpoint::SiteInfo,
+    Endpoint::RebalanceStatus,
+];
+
+/// The endpoints that `read_write` adds.
+const WRITES: &[Endpoint] = &[
+    Endpoint::StreamCreate,
+    Endpoint::StreamUpdate,
+    Endpoint::StreamDelete,
+    Endpoint::StreamPurge,
+    Endpoint::StreamStepDown,
+    Endpoint::MessageDelete,
+    Endpoint::ConsumerCreate,
+    Endpoint::ConsumerDelete,
+    Endpoint::ConsumerPause,
+    Endpoint::ConsumerReset,
+    Endpoint::ServerEvacuate,
+];
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct ApiCall {
+    endpoint: String,
+    #[serde(default)]
+    body: Value,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Connection {
+    server_id: String,
+    cid: u64,
+}
+
+pub(crate) async fn jetstream(
+    State(console): State<Arc<Console>>,
+    User(client): User,
+    body: Body,
+) -> Result<Json<Value>, Problem> {
+    let call: ApiCall = input::json(body, BODY_BYTES_MAX).await?;
+    let subject = format!("$JS.API.{}", call.endpoint);
+    let endpoint = Endpoint::parse(&subject, None).map(|request| request.endpoint);
+    let endpoint = endpoint.filter(|endpoint| READS.contains(endpoint) || WRITES.contains(endpoint));
+    let endpoint = endpoint.ok_or_else(|| forbidden("the console does not use this endpoint"))?;
+    let is_write = WRITES.contains(&endpoint);
+    if is_write {
+        console.require_read_write()?;
+    }
+    // JetStream would ignore the request.
+    if endpoint.caller() == Caller::System && *client.account() != console.policy().accounts.operator() {
+        return Err(needs_system_account());
+    }
+    client.require(&subject)?;
+    let response = client.api(&call.endpoint, &call.body).await;
+    if is_write {
+        console.inventories.invalidate();
+    }
+    response.map(Json)
+}
+
+pub(crate) async fn gateway(
+    State(console): State<Arc<Console>>,
+    User(client): User,
+    uri: Uri,
+) -> Result<Json<Value>, Problem> {
+    if console.config().levee.event_gateway.is_none() {
+        return Err(Problem::new(StatusCode::NOT_FOUND, "this server has no event gateway"));
+    }
+    let path = uri.path().strip_prefix("/gateway").unwrap_or_default().to_owned();
+    let get = over_nats::Request { method: "GET".to_owned(), path, body: Value::Null };
+    let response = call(&client, over_nats::SUBJECT.to_owned(), &json!(get)).await?;
+    let over_nats::Response { status, body } =
+        serde_json::from_value(response).map_err(Problem::unavailable)?;
+    match StatusCode::from_u16(status).map_err(Problem::unavailable)? {
+        status if status.is_success() => Ok(Json(body)),
+        status => Err(Problem::new(status, body["detail"].as_str().unwrap_or_default())),
+    }
+}
+
+pub(crate) async fn disconnect(
+    State(console): State<Arc<Console>>,
+    User(mut client): User,
+    body: Body,
+) -> Result<StatusCode, Problem> {
+    let Connection { server_id, cid } = input::json(body, BODY_BYTES_MAX).await?;
+    let (policy, monitor) = (console.policy(), &console.monitor);
+    if !policy.may_disconnect(&client) {
+        return Err(needs_system_account());
+    }
+    let peers = &monitor.peers;
+    if server_id != monitor.id && !peers.peers().iter().any(|peer| peers.server_id(peer.node) == server_id) {
+        return Err(Problem::not_found("server", &server_id));
+    }
+    if !policy.is_system(client.account()) {
+        client = policy.connect(Identity::unrestricted(policy.accounts.system().clone(), ""));
+    }
+    let response = call(&client, format!("$SYS.REQ.SERVER.{server_id}.KICK"), &json!({ "cid": cid })).await?;
+    match &response["error"] {
+        Value::Null => Ok(StatusCode::NO_CONTENT),
+        error => {
+            // Apart from a server that is too busy, the only cause is a client that is gone.
+            let status =
+                if error["code"] == 429 { StatusCode::TOO_MANY_REQUESTS } else { StatusCode::NOT_FOUND };
+            Err(Problem::new(status, error["description"].as_str().unwrap_or_default()))
+        }
+    }
+}
+
+async fn call(client: &Client, subject: String, body: &Value) -> Result<Value, Problem> {
+    client.require(&subject)?;
+    let message = Request { subject: subject.into(), payload: body.to_string().into(), ..Request::default() };
+    let response = request(client, message).await?;
+    let response = response.ok_or_else(|| Problem::unavailable("the server is starting or stopping"))?;
+    serde_json::from_slice(&response).map_err(Problem::unavailable)
+}
+
+fn needs_system_account() -> Problem {
+    forbidden("this needs a user of the system account")
+}

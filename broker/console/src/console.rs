@@ -1,0 +1,82 @@
+//! The state that the console's routes share.
+
+use std::sync::Arc;
+
+use levee_broker::config::Config;
+use levee_broker::config::levee::ConsoleMode;
+use levee_broker::monitor::Monitor;
+use levee_broker::net::tcp;
+use levee_gateway::Problem;
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+
+use crate::access::{Attempts, Policy, Sessions};
+use crate::reports::Inventories;
+
+pub(crate) struct Console {
+    pub(crate) monitor: Arc<Monitor>,
+    pub(crate) sessions: Sessions,
+    pub(crate) attempts: Attempts,
+    pub(crate) inventories: Inventories,
+    /// API requests in progress. They may take half of the port's connections, so health checks and scrapes always get one.
+    pub(crate) requests: Semaphore,
+    /// The requests among them that wait for a message.
+    pub(crate) followers: Semaphore,
+    /// Built at the first request after a reload.
+    policy: Mutex<Option<Arc<Policy>>>,
+}
+
+impl Console {
+    pub(crate) fn new(monitor: Arc<Monitor>) -> Arc<Self> {
+        let connections_max = tcp::handshakes_max();
+        Arc::new(Self {
+            monitor,
+            sessions: Sessions::default(),
+            attempts: Attempts::default(),
+            inventories: Inventories::default(),
+            requests: Semaphore::new(connections_max / 2),
+            followers: Semaphore::new(connections_max / 4),
+            policy: Mutex::default(),
+        })
+    }
+
+    pub(crate) fn config(&self) -> Arc<Config> {
+        Arc::clone(&self.monitor.active_config.load().config)
+    }
+
+    pub(crate) fn mode(&self) -> ConsoleMode {
+        self.config().levee.console
+    }
+
+    /// `None` for a server on its own.
+    pub(crate) fn cluster_name(&self) -> Option<String> {
+        self.config().cluster.as_ref().map(|_| self.monitor.peers.cluster_name().0)
+    }
+
+    /// The access rules of the active configuration.
+    pub(crate) fn policy(&self) -> Arc<Policy> {
+        let mut policy = self.policy.lock();
+        let config = self.config();
+        policy.take_if(|policy| !Arc::ptr_eq(&policy.config, &config));
+        Arc::clone(policy.get_or_insert_with(|| Arc::new(Policy::new(config, &self.monitor.sessions))))
+    }
+
+    /// Fails unless the console may change anything.
+    pub(crate) fn require_read_write(&self) -> Result<(), Problem> {
+        if self.mode() == ConsoleMode::ReadWrite {
+            return Ok(());
+        }
+        Err(forbidden("the console is read-only; set levee { console: read_write } to allow changes"))
+    }
+}
+
+pub(crate) fn forbidden(detail: &str) -> Problem {
+    Problem::new(http::StatusCode::FORBIDDEN, detail)
+}
+
+/// Runs slow work on a blocking thread.
+pub(crate) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, Problem> {
+    tokio::task::spawn_blocking(work).await.map_err(Problem::unavailable)
+}

@@ -1,0 +1,87 @@
+//! A stored message as JSON.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use levee_events::codec::{stored, structured};
+use levee_protocol::record::Record;
+use levee_protocol::time::Timestamp;
+use levee_protocol::wire::headers::HeaderBlock;
+use serde::Serialize;
+use serde_json::value::RawValue;
+
+/// The part of each payload that a list has.
+pub(super) const PREVIEW_BYTES: usize = 16 << 10;
+
+#[derive(Serialize)]
+pub(crate) struct Message {
+    pub(super) seq: u64,
+    time: Timestamp,
+    subject: String,
+    headers: Vec<(String, String)>,
+    /// Of the whole payload.
+    size: usize,
+    truncated: bool,
+    #[serde(flatten)]
+    payload: Payload,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    event: Option<Box<RawValue>>,
+}
+
+#[derive(Debug, PartialEq, Serialize)]
+#[serde(rename_all = "snake_case")]
+enum Payload {
+    Data(String),
+    DataBase64(String),
+}
+
+impl Message {
+    /// The message with up to `bytes_max` of its payload.
+    pub(super) fn of(record: &Record, bytes_max: usize) -> Self {
+        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+        let truncated = record.payload.len() > bytes_max;
+        Self {
+            seq: record.seq.0,
+            time: record.timestamp,
+            subject: text(&record.subject),
+            headers: HeaderBlock(&record.header)
+                .iter()
+                .map(|(name, value)| (text(name), text(value)))
+                .collect(),
+            size: record.payload.len(),
+            truncated,
+            payload: Payload::of(&record.payload, bytes_max),
+            event: if truncated { None } else { event(record) },
+        }
+    }
+}
+
+impl Payload {
+    fn of(whole: &[u8], bytes_max: usize) -> Self {
+        let part = &whole[..whole.len().min(bytes_max)];
+        match str::from_utf8(part) {
+            Ok(text) => Self::Data(text.to_owned()),
+            // The cut has split a character.
+            Err(error) if error.error_len().is_none() && part.len() < whole.len() => {
+                Self::Data(String::from_utf8_lossy(&part[..error.valid_up_to()]).into_owned())
+            }
+            Err(_) => Self::DataBase64(STANDARD.encode(part)),
+        }
+    }
+}
+
+fn event(record: &Record) -> Option<Box<RawValue>> {
+    let mut json = Vec::new();
+    structured::encode(&stored::decode(&record.header, &record.payload)?, &mut json);
+    serde_json::from_slice(&json).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn text_that_is_cut_within_a_character_stays_text() {
+        assert_eq!(Payload::of("a\u{e9}".as_bytes(), 2), Payload::Data("a".to_owned()));
+        assert_eq!(Payload::of(b"a\xc3", 2), Payload::DataBase64("YcM=".to_owned()));
+    }
+}

@@ -1,0 +1,108 @@
+//! `/publish`: stores one message in the stream that captures its subject.
+
+use axum::Json;
+use axum::body::Body;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use http::StatusCode;
+use levee_broker::router::local_client::Request;
+use levee_gateway::{Client, Problem};
+use levee_protocol::api::ApiError;
+use levee_protocol::subject::Subject;
+use levee_protocol::wire::headers::HeaderBuilder;
+use serde::{Deserialize, Serialize};
+
+use super::request;
+use crate::access::User;
+use crate::console::forbidden;
+use crate::input;
+
+const HEADERS_MAX: usize = 100;
+/// Requests to these would get around the list of endpoints that the console uses.
+const API_PREFIXES: [&str; 3] = ["$JS.", "$SYS.", "$LEVEE."];
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Draft {
+    subject: String,
+    #[serde(default)]
+    headers: Vec<(String, String)>,
+    data: Option<String>,
+    data_base64: Option<String>,
+}
+
+/// A stream's acknowledgment. Nothing else of a response is passed on.
+#[derive(Default, Deserialize, Serialize)]
+#[serde(default)]
+pub(crate) struct PubAck {
+    stream: String,
+    seq: u64,
+    pub(super) duplicate: bool,
+    #[serde(skip_serializing)]
+    error: Option<ApiError>,
+}
+
+pub(crate) async fn post(User(client): User, body: Body) -> Result<Json<PubAck>, Problem> {
+    // Base64 and JSON's escapes make the body larger than the message.
+    let draft: Draft =
+        input::json(body, client.max_payload.saturating_mul(2).saturating_add(64 << 10)).await?;
+    let payload = match (draft.data, draft.data_base64) {
+        (text, None) => text.unwrap_or_default().into_bytes(),
+        (None, Some(encoded)) => STANDARD
+            .decode(encoded)
+            .map_err(|error| Problem::bad_request(format_args!("data_base64: {error}")))?,
+        (Some(_), Some(_)) => {
+            return Err(Problem::bad_request("a message has data or data_base64, not both"));
+        }
+    };
+    let header = header_block(&draft.headers)?.into();
+    store(&client, Request { subject: draft.subject.into(), header, payload: payload.into() }).await.map(Json)
+}
+
+fn header_block(headers: &[(String, String)]) -> Result<Vec<u8>, Problem> {
+    if headers.is_empty() {
+        return Ok(Vec::new());
+    }
+    if headers.len() > HEADERS_MAX {
+        return Err(Problem::bad_request(format_args!("a message has at most {HEADERS_MAX} headers")));
+    }
+    let mut block = HeaderBuilder::new();
+    for (name, value) in headers {
+        if name.is_empty() || !name.bytes().all(|byte| byte.is_ascii_graphic() && byte != b':') {
+            return Err(Problem::bad_request(format_args!("{name:?} is not a valid header name")));
+        }
+        if value.contains(['\r', '\n']) {
+            return Err(Problem::bad_request(format_args!(
+                "the value of the header {name} has a line break"
+            )));
+        }
+        block.push(name, value);
+    }
+    Ok(block.finish())
+}
+
+/// Publishes a message as the user, and waits until a stream has stored it. Fails with 404 if no stream responds.
+pub(super) async fn store(client: &Client, message: Request) -> Result<PubAck, Problem> {
+    let subject = Subject::parse(&message.subject[..])
+        .map_err(|error| Problem::bad_request(format_args!("subject: {error}")))?;
+    let subject = subject.as_str();
+    if API_PREFIXES.iter().any(|prefix| subject.starts_with(prefix)) {
+        return Err(forbidden("the console does not publish to the server's APIs"));
+    }
+    client.require(subject)?;
+    let size = message.header.len() + message.payload.len();
+    if size > client.max_payload {
+        return Err(input::too_large("the message", client.max_payload));
+    }
+    client.throttle.try_take(1, size as u64)?;
+    let response = request(client, message).await?.ok_or_else(|| {
+        Problem::new(StatusCode::NOT_FOUND, format_args!("no stream with a leader captures {subject:?}"))
+    })?;
+    match serde_json::from_slice(&response) {
+        Ok(PubAck { error: Some(error), .. }) => Err(error.into()),
+        Ok(ack) if !ack.stream.is_empty() => Ok(ack),
+        Ok(_) | Err(_) => {
+            Err(Problem::new(StatusCode::BAD_GATEWAY, "a subscriber responded, and not a stream"))
+        }
+    }
+}

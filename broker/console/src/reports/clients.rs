@@ -1,0 +1,89 @@
+//! `/clients`: connections, slow ones first. Each server sends its first ones, and the page is cut from all of those.
+
+use std::cmp::Reverse;
+use std::sync::Arc;
+
+use axum::Json;
+use axum::extract::State;
+use levee_broker::monitor::Monitor;
+use levee_broker::monitor::http::{MonitoringSource as _, connection_document};
+use levee_gateway::Problem;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::{Query, Report, Scope, ask_peers};
+use crate::console::{Console, blocking};
+use crate::input::{Listing, Paging, Params, Search};
+
+const OFFSET_MAX: usize = 10_000;
+/// A client is slow if this much waits to be sent to it, or half of `max_pending` if that is less.
+const SLOW_BYTES: u64 = 1 << 20;
+
+/// Which of its connections a server reports.
+#[derive(Clone, Deserialize, Serialize)]
+pub(super) struct Selection {
+    account: Option<String>,
+    search: String,
+    count: usize,
+}
+
+/// One server's part.
+#[derive(Deserialize, Serialize)]
+pub(super) struct Clients {
+    total: usize,
+    first: Vec<Value>,
+}
+
+pub(crate) async fn list(
+    State(console): State<Arc<Console>>,
+    scope: Scope,
+    Params(paging): Params<Paging>,
+) -> Result<Json<Report<Value>>, Problem> {
+    if paging.offset > OFFSET_MAX {
+        return Err(Problem::bad_request(format_args!(
+            "offset: expected at most {OFFSET_MAX}; use a search"
+        )));
+    }
+    let account = match &scope {
+        Scope::Server | Scope::Cluster(_) => None,
+        Scope::Account(client) => {
+            client.require("$SYS.REQ.ACCOUNT.PING.CONNZ")?;
+            Some(client.account().to_string())
+        }
+    };
+    let selection =
+        Selection { account, search: paging.search.clone(), count: paging.offset + paging.limit.0 };
+    let (query, monitor) = (Query::Clients(selection.clone()), Arc::clone(&console.monitor));
+    let (own, mut parts) = tokio::join!(
+        blocking(move || local_clients(&monitor, &selection)),
+        ask_peers::<Clients>(&console, scope.reach(), query),
+    );
+    parts.push(own?);
+
+    let total = parts.iter().map(|part| part.total).sum();
+    let mut clients: Vec<Value> = parts.into_iter().flat_map(|part| part.first).collect();
+    clients.sort_by_cached_key(|client| {
+        (Reverse(client["pending_bytes"].as_u64()), client["cid"].as_u64(), client["server"].to_string())
+    });
+    Ok(Json(Report { scope: scope.reach(), listing: Listing { total, ..paging.page(clients) } }))
+}
+
+pub(super) fn local_clients(monitor: &Monitor, selection: &Selection) -> Clients {
+    let (mut connections, search) = (monitor.connections(), Search::new(&selection.search));
+    connections.retain(|one| {
+        selection.account.as_ref().is_none_or(|account| one.account == *account)
+            && [&one.name, &one.user, &one.ip].into_iter().any(|text| search.matches(text))
+    });
+    connections.sort_by_key(|one| (Reverse(one.pending_bytes), one.cid));
+    let (now, slow_bytes) =
+        (monitor.clock.now(), SLOW_BYTES.min(monitor.active_config.load().config.max_pending / 2));
+    let first = connections.iter().take(selection.count).map(|one| {
+        let mut document = Value::Object(connection_document(one, now));
+        document["account"] = json!(one.account);
+        document["server"] = json!(monitor.name);
+        document["server_id"] = json!(monitor.id);
+        document["slow"] = json!(one.pending_bytes > slow_bytes);
+        document
+    });
+    Clients { total: connections.len(), first: first.collect() }
+}

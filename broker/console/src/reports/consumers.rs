@@ -1,0 +1,130 @@
+//! `/consumers`: consumers with their lag. Its age takes a read of the stream, so it is found only for the requested page.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Json;
+use axum::extract::State;
+use futures::future::join_all;
+use levee_gateway::{Problem, Source};
+use levee_protocol::api::ConsumerInfo;
+use levee_protocol::ids::AccountName;
+use levee_protocol::mirror::FetchRequest;
+use levee_protocol::time::Timestamp;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::inventory::{self, Detail, Stream};
+use super::{Report, Scope};
+use crate::console::Console;
+use crate::input::{Listing, Paging, Params};
+
+/// How long a page searches for the oldest messages of its consumers.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(1);
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Options {
+    stream: String,
+    account: String,
+    sort: String,
+}
+
+pub(crate) async fn list(
+    State(console): State<Arc<Console>>,
+    scope: Scope,
+    Params(options): Params<Options>,
+    Params(paging): Params<Paging>,
+) -> Result<Json<Report<Value>>, Problem> {
+    let sort = if options.sort.is_empty() { "-lag" } else { &options.sort };
+    let key: fn(&ConsumerInfo) -> u64 = match sort.trim_start_matches('-') {
+        "lag" => lag,
+        "name" => |_| 0,
+        "redelivered" => |consumer| consumer.num_redelivered,
+        _ => return Err(Problem::bad_request("sort: expected lag, name or redelivered")),
+    };
+    let (inventory, search) =
+        (inventory::get(&console, scope.reach(), Detail::Consumers).await?, paging.search());
+    let mut consumers: Vec<(&Stream, &ConsumerInfo)> = Vec::new();
+    for stream in inventory.values().filter(|stream| options.includes(stream)) {
+        let is_wanted = |consumer: &&ConsumerInfo| {
+            // Direct consumers serve mirrors and sources, and the API does not list them.
+            !consumer.config.as_ref().is_some_and(|config| config.direct)
+                && scope.shows_consumer(&stream.account, &stream.name, &consumer.name)
+                && (search.matches(&consumer.name)
+                    || (options.stream.is_empty() && search.matches(&stream.name)))
+        };
+        consumers.extend(stream.consumers.iter().filter(is_wanted).map(|consumer| (stream, consumer)));
+    }
+    consumers.sort_by(|(_, one), (_, other)| one.name.cmp(&other.name));
+    match sort {
+        "-name" => consumers.reverse(),
+        _ if sort.starts_with('-') => consumers.sort_by_key(|(_, consumer)| std::cmp::Reverse(key(consumer))),
+        _ => consumers.sort_by_key(|(_, consumer)| key(consumer)),
+    }
+    let Listing { total, items } = paging.page(consumers);
+    let mut documents = Vec::new();
+    for (stream, consumer) in items {
+        documents.push(document(&console, &scope, stream, consumer));
+    }
+    let items = join_all(documents).await;
+    Ok(Json(Report { scope: scope.reach(), listing: Listing { total, items } }))
+}
+
+impl Options {
+    fn includes(&self, stream: &Stream) -> bool {
+        (self.stream.is_empty() || self.stream == stream.name)
+            && (self.account.is_empty() || self.account == stream.account)
+    }
+}
+
+fn lag(consumer: &ConsumerInfo) -> u64 {
+    consumer.num_pending + consumer.num_ack_pending
+}
+
+async fn document(console: &Console, scope: &Scope, stream: &Stream, consumer: &ConsumerInfo) -> Value {
+    // `/metrics` shows the age only for the streams that this server leads.
+    let oldest = if lag(consumer) > 0 && (stream.is_leader || !matches!(scope, Scope::Server)) {
+        tokio::time::timeout(SEARCH_TIMEOUT, oldest_message(console, stream, consumer)).await.ok().flatten()
+    } else {
+        None
+    };
+    let age = oldest.map(|(_, time)| consumer.ts.since(time).to_std().as_secs_f64());
+    let unacked = oldest.filter(|_| consumer.num_ack_pending > 0);
+    let mut document = json!(consumer);
+    document["account"] = json!(stream.account);
+    document["lag"] = json!(lag(consumer));
+    document["lag_seconds"] = json!(if lag(consumer) == 0 { Some(0.0) } else { age });
+    document["oldest_unacked"] = json!(unacked.map(|(seq, time)| json!({ "seq": seq, "time": time })));
+    document
+}
+
+/// The sequence and time of the first message that is unacknowledged, or else undelivered.
+async fn oldest_message(
+    console: &Console,
+    stream: &Stream,
+    consumer: &ConsumerInfo,
+) -> Option<(u64, Timestamp)> {
+    let source = Source {
+        jetstream: Arc::clone(console.monitor.jetstream.as_ref()?),
+        account: AccountName::parse(&stream.account).ok()?,
+        stream: stream.name.clone(),
+    };
+    let filters: Vec<String> = consumer.config.as_ref()?.filters().map(str::to_owned).collect();
+    let done = if consumer.num_ack_pending > 0 { &consumer.ack_floor } else { &consumer.delivered };
+    let mut from = done.stream_seq.0 + 1;
+    loop {
+        let request =
+            FetchRequest { from, filters: filters.clone(), bytes_max: 1, ..FetchRequest::default() };
+        let page = source.fetch_patiently(request).await.ok()?;
+        if let Some(entry) = page.entries.first() {
+            return Some((entry.record.seq.0, entry.record.timestamp));
+        }
+        if page.through >= page.last_seq {
+            return None;
+        }
+        from = page.through + 1;
+        // A local fetch never waits, and the timeout needs a chance to end the search.
+        tokio::task::yield_now().await;
+    }
+}

@@ -1,0 +1,265 @@
+//! All streams of this server or of the cluster, from `/jsz`'s data. All viewers share an inventory for a moment, so the cost
+//! does not grow with their number.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use levee_broker::jetstream::stream::health::HealthQuery;
+use levee_broker::monitor::Monitor;
+use levee_broker::monitor::http::{MonitoringSource as _, StreamDetail, StreamFacts};
+use levee_broker::runtime::clock;
+use levee_gateway::Problem;
+use levee_protocol::api::{ClusterInfo, ConsumerInfo, StreamState};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use tokio::sync::Mutex;
+use tokio::time::Instant;
+
+use super::{Query, Reach, ask_peers};
+use crate::console::{Console, blocking};
+
+/// An inventory is reused for this multiple of the time that it took, within these bounds.
+const REUSE_FACTOR: u32 = 5;
+const REUSE_MIN: Duration = Duration::from_millis(500);
+const REUSE_MAX: Duration = Duration::from_secs(5);
+/// A rate is taken over at least a second, and not across a time without viewers.
+const RATE_SPAN: std::ops::Range<Duration> = Duration::from_secs(1)..Duration::from_secs(30);
+
+/// The streams by account and name.
+pub(super) type Inventory = BTreeMap<(String, String), Stream>;
+
+/// The inventories by reach and detail.
+#[derive(Default)]
+pub(crate) struct Inventories {
+    cached: [[Mutex<Option<Cached>>; 2]; 2],
+    /// Counts the changes made through this console.
+    generation: AtomicU64,
+}
+
+struct Cached {
+    inventory: Arc<Inventory>,
+    generation: u64,
+    expires: Instant,
+}
+
+#[derive(Clone, Copy, Deserialize, PartialEq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Detail {
+    Streams,
+    Consumers,
+}
+
+/// Which of its replicas a server reports.
+#[derive(Clone, Copy, Deserialize, Serialize)]
+pub(super) struct Selection {
+    detail: Detail,
+    /// Omits followers that are healthy and have a leader, because the leader reports the stream.
+    is_for_peer: bool,
+}
+
+/// A stream as one replica sees it.
+#[derive(Default, Deserialize, Serialize)]
+#[serde(default)]
+pub(super) struct Stream {
+    pub(super) account: String,
+    pub(super) name: String,
+    created: String,
+    pub(super) config: Value,
+    /// `None` if no replica has reported.
+    pub(super) state: Option<StreamState>,
+    pub(super) cluster: ClusterInfo,
+    mirror: Value,
+    sources: Vec<Value>,
+    pub(super) is_leader: bool,
+    pub(super) consumers: Vec<ConsumerInfo>,
+    /// The failures of its replicas' health checks.
+    failures: Vec<String>,
+    /// Messages a second.
+    #[serde(skip)]
+    pub(super) rate: Option<f64>,
+    /// The last sequence at the time from which the next rate is taken.
+    #[serde(skip)]
+    sample: Option<(u64, Instant)>,
+}
+
+impl Inventories {
+    /// Makes the next request see a change that has just been made.
+    pub(crate) fn invalidate(&self) {
+        self.generation.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+pub(super) async fn get(console: &Console, reach: Reach, detail: Detail) -> Result<Arc<Inventory>, Problem> {
+    let inventories = &console.inventories;
+    let mut cached = inventories.cached[reach as usize][detail as usize].lock().await;
+    let (generation, began) = (inventories.generation.load(Ordering::Relaxed), clock::monotonic());
+    if let Some(cached) =
+        cached.as_ref().filter(|cached| cached.generation == generation && began < cached.expires)
+    {
+        return Ok(Arc::clone(&cached.inventory));
+    }
+
+    let monitor = Arc::clone(&console.monitor);
+    let (own, of_peers) = tokio::join!(
+        blocking(move || local_streams(&monitor, Selection { detail, is_for_peer: false })),
+        ask_peers::<Vec<Stream>>(console, reach, Query::Streams(Selection { detail, is_for_peer: true })),
+    );
+    let mut inventory = merge(own?.into_iter().chain(of_peers.into_iter().flatten()));
+    if reach == Reach::Cluster {
+        add_unreported(&console.monitor, &mut inventory);
+    }
+    for (key, stream) in &mut inventory {
+        stream.measure_rate(cached.as_ref().and_then(|cached| cached.inventory.get(key)), began);
+    }
+
+    let (inventory, now) = (Arc::new(inventory), clock::monotonic());
+    let expires = now + ((now - began) * REUSE_FACTOR).clamp(REUSE_MIN, REUSE_MAX);
+    *cached = Some(Cached { inventory: Arc::clone(&inventory), generation, expires });
+    Ok(inventory)
+}
+
+/// This server's part. May block on the disk.
+pub(super) fn local_streams(monitor: &Monitor, Selection { detail, is_for_peer }: Selection) -> Vec<Stream> {
+    let facts = monitor.jetstream(match detail {
+        Detail::Streams => StreamDetail::Stream,
+        Detail::Consumers => StreamDetail::Consumers,
+    });
+    let facts = facts.unwrap_or_default();
+    let offline = facts.offline_streams.into_iter();
+    let offline =
+        offline.map(|stream| Stream { account: stream.account, name: stream.name, ..Stream::default() });
+    let mut streams = merge(facts.streams.into_iter().map(Stream::of).chain(offline));
+    for failure in monitor.health(&HealthQuery::default()) {
+        let Some(key) = failure.account.zip(failure.stream) else { continue };
+        let named = format!("JetStream stream '{} > {}' ", key.0, key.1);
+        let reason = failure.error.strip_prefix(&named).unwrap_or(&failure.error);
+        if let Some(stream) = streams.get_mut(&key) {
+            stream.failures.push(format!("{} {reason}", monitor.name));
+        }
+    }
+    let is_needed = |stream: &Stream| {
+        !is_for_peer || stream.is_leader || stream.cluster.leader.is_empty() || !stream.failures.is_empty()
+    };
+    streams.into_values().filter(is_needed).collect()
+}
+
+/// Keeps the best report of each stream, which is its leader's, with the failures of all.
+fn merge(reports: impl Iterator<Item = Stream>) -> Inventory {
+    let mut inventory = Inventory::new();
+    for mut report in reports {
+        let key = (report.account.clone(), report.name.clone());
+        if let Some(mut known) = inventory.remove(&key) {
+            let rank =
+                |stream: &Stream| (stream.is_leader, stream.state.as_ref().map(|state| state.last_seq));
+            if rank(&known) >= rank(&report) {
+                std::mem::swap(&mut known, &mut report);
+            }
+            report.failures.append(&mut known.failures);
+        }
+        inventory.insert(key, report);
+    }
+    inventory
+}
+
+/// Completes the streams of the meta state that no replica has reported.
+fn add_unreported(monitor: &Monitor, inventory: &mut Inventory) {
+    let Some(jetstream) = &monitor.jetstream else { return };
+    jetstream.meta().read(|meta| {
+        for assignment in meta.all_streams() {
+            let (account, name) = (assignment.account.to_string(), assignment.config.name.clone());
+            let stream = inventory.entry((account.clone(), name.clone())).or_default();
+            if stream.config.is_null() {
+                let (config, created) = (json!(assignment.config), assignment.created.to_string());
+                *stream = Stream { account, name, config, created, ..Stream::default() };
+            }
+        }
+    });
+}
+
+impl Stream {
+    fn of(facts: StreamFacts) -> Self {
+        let consumers = facts.consumers.into_iter().filter_map(|info| serde_json::from_value(info).ok());
+        Self {
+            account: facts.account,
+            name: facts.name,
+            created: facts.created,
+            config: facts.config,
+            state: serde_json::from_value(facts.state).ok(),
+            cluster: serde_json::from_value(facts.cluster).unwrap_or_default(),
+            mirror: facts.mirror,
+            sources: facts.sources,
+            is_leader: facts.leading,
+            consumers: consumers.collect(),
+            ..Self::default()
+        }
+    }
+
+    fn measure_rate(&mut self, before: Option<&Self>, now: Instant) {
+        let Some(last_seq) = self.state.as_ref().map(|state| state.last_seq.0) else { return };
+        self.sample = Some((last_seq, now));
+        let Some((before, (seq, at))) = before.and_then(|before| Some((before, before.sample?))) else {
+            return;
+        };
+        if now - at < RATE_SPAN.start {
+            (self.rate, self.sample) = (before.rate, before.sample);
+        } else if now - at < RATE_SPAN.end {
+            self.rate = Some(last_seq.saturating_sub(seq) as f64 / (now - at).as_secs_f64());
+        }
+    }
+
+    /// Why the stream cannot be used, if it cannot.
+    pub(super) fn outage(&self) -> Option<&'static str> {
+        match &self.state {
+            None => Some("no replica responds"),
+            Some(_) if self.cluster.leader.is_empty() => Some("no leader"),
+            Some(_) => None,
+        }
+    }
+
+    /// Its problems, apart from an outage and offline replicas.
+    pub(super) fn warnings(&self) -> Vec<String> {
+        if self.outage().is_some() {
+            return Vec::new();
+        }
+        let mut warnings = self.failures.clone();
+        let (actual, wanted) = (self.cluster.replicas.len() as u64 + 1, self.config["num_replicas"].as_u64());
+        if let Some(wanted) = wanted.filter(|wanted| self.is_leader && actual < *wanted) {
+            warnings.push(format!("has {actual} of {wanted} replicas"));
+        }
+        for origin in self.sources.iter().chain([&self.mirror]) {
+            if let (Some(name), Some(error)) =
+                (origin["name"].as_str(), origin["error"]["description"].as_str())
+            {
+                warnings.push(format!("cannot copy from {name}: {error}"));
+            }
+        }
+        warnings
+    }
+
+    pub(super) fn offline_replicas(&self) -> impl Iterator<Item = &str> {
+        self.cluster.replicas.iter().filter(|replica| replica.offline).map(|replica| replica.name.as_str())
+    }
+
+    pub(super) fn problems(&self) -> Vec<String> {
+        let offline = self.offline_replicas().map(|server| format!("{server} is offline"));
+        self.outage().map(str::to_owned).into_iter().chain(offline).chain(self.warnings()).collect()
+    }
+
+    /// The stream as the API shows it.
+    pub(super) fn document(&self) -> Value {
+        json!({
+            "account": self.account,
+            "name": self.name,
+            "created": self.created,
+            "config": self.config,
+            "state": self.state,
+            "cluster": self.cluster,
+            "mirror": self.mirror,
+            "sources": self.sources,
+            "rate": self.rate,
+            "problems": self.problems(),
+        })
+    }
+}

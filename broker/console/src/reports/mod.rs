@@ -1,0 +1,162 @@
+//! Servers, streams, consumers and clients. Each server builds its part from the data of its monitoring endpoints, so a
+//! report resumes no quiesced group. The viewer's [`Scope`] decides which servers are asked and which accounts are shown.
+
+pub(crate) mod clients;
+pub(crate) mod consumers;
+mod inventory;
+pub(crate) mod overview;
+mod server;
+pub(crate) mod streams;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::extract::FromRequestParts;
+use bytes::Bytes;
+use futures::future::join_all;
+use http::request::Parts;
+use levee_broker::cluster::kinds::Call;
+use levee_broker::cluster::rpc::{Json, Rpc};
+use levee_broker::monitor::Monitor;
+use levee_gateway::{Client, Problem};
+use levee_protocol::feature_level::FeatureLevel;
+use levee_protocol::ids::NodeId;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+pub(crate) use self::inventory::Inventories;
+use crate::access::Viewer;
+use crate::console::{Console, blocking};
+use crate::input::Listing;
+
+/// Longer than a server may spend counting its consumers' pending messages.
+const PEER_TIMEOUT: Duration = Duration::from_secs(4);
+/// A peer that has been silent this long is not asked, so that a hung server does not delay every page.
+const SILENCE_MAX: Duration = Duration::from_secs(2);
+
+/// What a viewer's reports cover.
+pub(crate) enum Scope {
+    /// All accounts on this server, as the monitoring port shows them.
+    Server,
+    /// All accounts on all servers, as the system account sees them.
+    Cluster(Arc<Client>),
+    /// The user's account on all servers, as far as its permissions allow.
+    Account(Arc<Client>),
+}
+
+impl FromRequestParts<Arc<Console>> for Scope {
+    type Rejection = Problem;
+
+    async fn from_request_parts(request: &mut Parts, console: &Arc<Console>) -> Result<Self, Problem> {
+        Ok(match Viewer::from_request_parts(request, console).await?.client() {
+            None => Self::Server,
+            Some(client) if console.policy().is_operator(client) => Self::Cluster(Arc::clone(client)),
+            Some(client) => Self::Account(Arc::clone(client)),
+        })
+    }
+}
+
+impl Scope {
+    fn reach(&self) -> Reach {
+        match self {
+            Self::Server => Reach::Server,
+            Self::Cluster(_) | Self::Account(_) => Reach::Cluster,
+        }
+    }
+
+    /// Whether the viewer sees something in `account` that any of these JetStream endpoints would show it.
+    fn shows(&self, account: &str, endpoints: &[std::fmt::Arguments<'_>]) -> bool {
+        let Self::Account(client) = self else { return true };
+        client.account().as_str() == account
+            && endpoints.iter().any(|endpoint| client.may_publish(&format!("$JS.API.{endpoint}")))
+    }
+
+    fn shows_stream(&self, account: &str, stream: &str) -> bool {
+        self.shows(account, &[format_args!("STREAM.LIST"), format_args!("STREAM.INFO.{stream}")])
+    }
+
+    fn shows_consumer(&self, account: &str, stream: &str, consumer: &str) -> bool {
+        self.shows(
+            account,
+            &[format_args!("CONSUMER.LIST.{stream}"), format_args!("CONSUMER.INFO.{stream}.{consumer}")],
+        )
+    }
+}
+
+/// The servers that a report is from.
+#[derive(Clone, Copy, PartialEq, Serialize)]
+#[serde(rename_all = "snake_case")]
+enum Reach {
+    Server,
+    Cluster,
+}
+
+/// A page of a report.
+#[derive(Serialize)]
+pub(crate) struct Report<T> {
+    scope: Reach,
+    #[serde(flatten)]
+    listing: Listing<T>,
+}
+
+/// What a server is asked for. These names, and the fields of the responses, are part of the protocol between servers.
+#[derive(Clone, Deserialize, Serialize)]
+#[serde(rename_all = "snake_case")]
+enum Query {
+    Server,
+    Streams(inventory::Selection),
+    Clients(clients::Selection),
+}
+
+/// The response is the JSON of the query's part, or empty if the server failed.
+struct ReportRpc;
+
+impl Rpc for ReportRpc {
+    const KIND: Call = Call::ConsoleReport;
+    type Request = Json<Query>;
+    type Response = Bytes;
+}
+
+pub(crate) fn register_rpc(console: &Arc<Console>) {
+    // Holds the monitor, and not the console, which exists only while the server has a monitoring port.
+    let monitor = Arc::downgrade(&console.monitor);
+    console.monitor.peers.on_call(ReportRpc, move |_, Json(query): Json<Query>| {
+        let monitor = monitor.upgrade();
+        async move {
+            let Some(monitor) = monitor else { return Bytes::new() };
+            blocking(move || respond(&monitor, &query)).await.unwrap_or_default()
+        }
+    });
+}
+
+fn respond(monitor: &Monitor, query: &Query) -> Bytes {
+    let json = match query {
+        Query::Server => serde_json::to_vec(&server::ServerReport::of(monitor)),
+        Query::Streams(selection) => serde_json::to_vec(&inventory::local_streams(monitor, *selection)),
+        Query::Clients(selection) => serde_json::to_vec(&clients::local_clients(monitor, selection)),
+    };
+    json.unwrap_or_default().into()
+}
+
+/// The parts of the peers within reach that respond in time.
+async fn ask_peers<T: DeserializeOwned + Send + 'static>(
+    console: &Console,
+    reach: Reach,
+    query: Query,
+) -> Vec<T> {
+    let peers = &console.monitor.peers;
+    let can_respond = |node: &NodeId| {
+        reach == Reach::Cluster
+            && peers.supports(*node, FeatureLevel::V2)
+            && peers.silent_for(*node) < SILENCE_MAX
+    };
+    let nodes: Vec<NodeId> = peers.peers().iter().map(|peer| peer.node).filter(can_respond).collect();
+    let calls = nodes.into_iter().map(|node| {
+        let query = Json(query.clone());
+        async move {
+            let json = peers.call(node, ReportRpc, query, PEER_TIMEOUT).await.ok()?;
+            blocking(move || serde_json::from_slice(&json).ok()).await.ok()?
+        }
+    });
+    join_all(calls).await.into_iter().flatten().collect()
+}

@@ -1,0 +1,134 @@
+//! `/streams` and `/stream`.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use axum::Json;
+use axum::extract::State;
+use levee_gateway::Problem;
+use levee_protocol::api::StreamState;
+use levee_protocol::ids::AccountName;
+use levee_protocol::subject;
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::inventory::{self, Detail, Inventory, Stream};
+use super::{Report, Scope};
+use crate::console::Console;
+use crate::input::{Listing, Paging, Params};
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Options {
+    kind: Kind,
+    sort: String,
+}
+
+#[derive(Clone, Copy, Default, Deserialize, PartialEq)]
+#[serde(rename_all = "snake_case")]
+enum Kind {
+    #[default]
+    All,
+    /// Neither kind of bucket.
+    Stream,
+    Kv,
+    Object,
+    Dead,
+}
+
+#[derive(Deserialize)]
+pub(crate) struct Name {
+    name: String,
+    #[serde(default)]
+    account: String,
+}
+
+pub(crate) async fn list(
+    State(console): State<Arc<Console>>,
+    scope: Scope,
+    Params(Options { kind, sort }): Params<Options>,
+    Params(paging): Params<Paging>,
+) -> Result<Json<Report<Value>>, Problem> {
+    let key: fn(&Stream) -> f64 = match sort.trim_start_matches('-') {
+        "" => {
+            |stream| if stream.outage().is_some() { -2.0 } else { -f64::from(!stream.problems().is_empty()) }
+        }
+        "name" => |_| 0.0,
+        "messages" => |stream| of_state(stream, |state| state.messages),
+        "bytes" => |stream| of_state(stream, |state| state.bytes),
+        "consumers" => |stream| of_state(stream, |state| state.consumer_count),
+        "rate" => |stream| stream.rate.unwrap_or(0.0),
+        _ => return Err(Problem::bad_request("sort: expected name, messages, bytes, consumers or rate")),
+    };
+    let detail = if kind == Kind::Dead { Detail::Consumers } else { Detail::Streams };
+    let inventory = inventory::get(&console, scope.reach(), detail).await?;
+    let (search, dead_letters) = (paging.search(), dead_letter_subjects(&inventory));
+    let is_wanted = |stream: &&Stream| {
+        scope.shows_stream(&stream.account, &stream.name)
+            && kind.includes(stream, &dead_letters)
+            && (search.matches(&stream.name) || subjects(stream).any(|subject| search.matches(subject)))
+    };
+    let mut streams: Vec<_> =
+        inventory.values().filter(is_wanted).map(|stream| (key(stream), stream)).collect();
+    streams.sort_by(|one, other| one.0.total_cmp(&other.0).then_with(|| one.1.name.cmp(&other.1.name)));
+    if sort.starts_with('-') {
+        streams.reverse();
+    }
+    let Listing { total, items } = paging.page(streams);
+    let items = items.into_iter().map(|(_, stream)| stream.document()).collect();
+    Ok(Json(Report { scope: scope.reach(), listing: Listing { total, items } }))
+}
+
+pub(crate) async fn get(
+    State(console): State<Arc<Console>>,
+    scope: Scope,
+    Params(Name { name, account }): Params<Name>,
+) -> Result<Json<Value>, Problem> {
+    let account = match &scope {
+        _ if !account.is_empty() => account,
+        Scope::Server => AccountName::global().to_string(),
+        Scope::Cluster(client) | Scope::Account(client) => client.account().to_string(),
+    };
+    let inventory = inventory::get(&console, scope.reach(), Detail::Streams).await?;
+    let stream = inventory.get(&(account, name.clone()));
+    let stream = stream.filter(|stream| scope.shows_stream(&stream.account, &stream.name));
+    stream.map(|stream| Json(stream.document())).ok_or_else(|| Problem::not_found("stream", &name))
+}
+
+impl Kind {
+    fn includes(self, stream: &Stream, dead_letters: &BTreeSet<(&str, &str)>) -> bool {
+        let (is_kv, is_object) = (stream.name.starts_with("KV_"), stream.name.starts_with("OBJ_"));
+        match self {
+            Self::All => true,
+            Self::Stream => !is_kv && !is_object,
+            Self::Kv => is_kv,
+            Self::Object => is_object,
+            Self::Dead => {
+                let mut targets = dead_letters.iter().filter(|(account, _)| *account == stream.account);
+                let captures = |target: &str| {
+                    subjects(stream).any(|own| subject::matches(own.as_bytes(), target.as_bytes()))
+                };
+                stream.name.starts_with("DEAD_") || targets.any(|(_, target)| captures(target))
+            }
+        }
+    }
+}
+
+fn of_state(stream: &Stream, field: fn(&StreamState) -> u64) -> f64 {
+    stream.state.as_ref().map_or(0, field) as f64
+}
+
+fn subjects(stream: &Stream) -> impl Iterator<Item = &str> {
+    stream.config["subjects"].as_array().into_iter().flatten().filter_map(Value::as_str)
+}
+
+/// The subjects to which consumers send dead letters, with their accounts.
+fn dead_letter_subjects(inventory: &Inventory) -> BTreeSet<(&str, &str)> {
+    let targets = inventory.values().flat_map(|stream| {
+        let configs = stream.consumers.iter().filter_map(|consumer| consumer.config.as_ref());
+        configs.filter_map(|config| {
+            Some((stream.account.as_str(), config.metadata.get("levee.dead_letter")?.as_str()))
+        })
+    });
+    targets.collect()
+}
