@@ -1,10 +1,11 @@
-//! Bearer tokens: in CONNECT, in a WebSocket cookie, and in the event gateway's `Authorization` header.
+//! Bearer tokens: in CONNECT, in a WebSocket cookie, in the event gateway's `Authorization` header, and as a console login.
 
 use anyhow::{Context as _, Result, ensure};
+use levee_tests::cluster::Node;
 use levee_tests::ports::Port;
 use levee_tests::wait::PATIENCE;
 use nkeys::KeyPair;
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
@@ -98,5 +99,47 @@ async fn the_event_gateway_takes_a_bearer_token_and_ends_its_stream_on_revocatio
     operator.push(node, &account, &claims).await?;
     first_of(&mut events, &["revoked"]).await?.context("the reason")?;
     assert_eq!(follow(&user.jwt).await?.0, "401 Unauthorized");
+    Ok(())
+}
+
+/// Sends a request to the console's API, and returns the status and the body of its response.
+async fn console(node: &Node, request: &str, session: &str, body: &Value) -> Result<(u16, Value)> {
+    let (method, route) = request.split_once(' ').context("a method and a route")?;
+    let body = body.to_string();
+    let session = if session.is_empty() { String::new() } else { format!("Levee-Session: {session}\r\n") };
+    let request = format!(
+        "{method} /console/api/{route} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\nLevee-Console: 1\r\n\
+         {session}Content-Length: {}\r\n\r\n{body}",
+        body.len()
+    );
+    let (mut stream, mut response) = (TcpStream::connect(node.monitoring_address()).await?, String::new());
+    stream.write_all(request.as_bytes()).await?;
+    tokio::time::timeout(PATIENCE, stream.read_to_string(&mut response)).await??;
+    let (head, body) = response.split_once("\r\n\r\n").context("a response")?;
+    Ok((head.split(' ').nth(1).context("a status")?.parse()?, serde_json::from_str(body)?))
+}
+
+#[tokio::test]
+async fn a_console_session_needs_a_bearer_token_of_its_own_and_ends_on_revocation() -> Result<()> {
+    let (operator, account) = (Operator::new(), KeyPair::new_account());
+    let (user, signing) = (bearer(&account), User::new(&account, &json!({})));
+    let settings = format!("{FULL}\ndefault_sentinel: {}", bearer(&account).jwt);
+    let cluster = operator.start(1, &settings, &[operator.account(&account, &json!({}))]).await?;
+    let node = cluster.node(0);
+    let log_in = async |form: Value| console(node, "POST session", "", &form).await;
+
+    assert_eq!(log_in(json!({ "token": signing.jwt })).await?.0, 401);
+    assert_eq!(log_in(json!({ "token": "any" })).await?.0, 401);
+    assert_eq!(log_in(json!({ "user": "any", "password": "any" })).await?.0, 401);
+    let (_, session) = log_in(json!({ "token": user.jwt })).await?;
+    assert_eq!(session["account"], json!(account.public_key()));
+    let token = session["token"].as_str().context("a token")?;
+    let status = async || anyhow::Ok(console(node, "GET session", token, &Value::Null).await?.0);
+    operator.push(node, &account, &json!({ "name": "renamed" })).await?;
+    assert_eq!(status().await?, 200);
+
+    let revoked = json!({ "nats": { "revocations": { user.key.public_key(): now() } } });
+    operator.push(node, &account, &revoked).await?;
+    assert_eq!(status().await?, 401);
     Ok(())
 }
