@@ -26,6 +26,15 @@ pub enum Error {
         /// The error from the OS or RocksDB.
         reason: String,
     },
+    /// The store is encrypted, and no key was given. Nothing was changed.
+    #[error("store directory {0} is encrypted, and no key is configured; set `key` in the `jetstream` block")]
+    KeyMissing(PathBuf),
+    /// The store is encrypted with another key. Nothing was changed.
+    #[error(
+        "store directory {0} is encrypted with another key; to change the key, set `prev_key` to the one that it had \
+         at its last start"
+    )]
+    KeyWrong(PathBuf),
     /// The directory was written by a newer release.
     #[error("store has format version {found}, this release knows up to {known}; use a newer release")]
     Format {

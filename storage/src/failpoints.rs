@@ -14,6 +14,14 @@ const VARIABLE: &str = "LEVEE_CRASH_AT";
 /// The failpoints, in the order in which they are reached.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Failpoint {
+    /// A part of the encrypted copy of a plain store is written.
+    EncryptionCopying,
+    /// The copy is complete, but not committed.
+    EncryptionWritten,
+    /// The copy is committed, and one of its files is about to replace that of the plain store.
+    EncryptionMoving,
+    /// One of the key files is written, for a new store or a new key.
+    KeyFileWritten,
     /// A value log segment was created and holds only its header.
     SegmentCreated,
     /// Large values are on disk (volatile ones in the page cache), but their pointers are not.
@@ -68,7 +76,11 @@ pub(crate) enum Failpoint {
 }
 
 impl Failpoint {
-    const ALL: [Self; 25] = [
+    const ALL: [Self; 29] = [
+        Self::EncryptionCopying,
+        Self::EncryptionWritten,
+        Self::EncryptionMoving,
+        Self::KeyFileWritten,
         Self::SegmentCreated,
         Self::ValuesAppended,
         Self::AppendSynced,
@@ -98,6 +110,10 @@ impl Failpoint {
 
     const fn name(self) -> &'static str {
         match self {
+            Self::EncryptionCopying => "encryption-copying",
+            Self::EncryptionWritten => "encryption-written",
+            Self::EncryptionMoving => "encryption-moving",
+            Self::KeyFileWritten => "key-file-written",
             Self::SegmentCreated => "segment-begun",
             Self::ValuesAppended => "values-appended",
             Self::AppendSynced => "append-synced",
@@ -129,7 +145,7 @@ impl Failpoint {
 
 /// The set of failpoints that writing a batch reaches, which depends on its content.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct FailpointSet(u32);
+pub(crate) struct FailpointSet(u64);
 
 impl FailpointSet {
     pub(crate) const fn add(&mut self, moment: Failpoint) {

@@ -4,6 +4,7 @@
 mod background;
 mod blocks;
 mod checksummed;
+mod encryption;
 mod engine;
 mod error;
 mod failpoints;
@@ -25,6 +26,7 @@ mod write;
 
 pub use blocks::buffer_pool::BufferPool;
 pub use blocks::messages::MessageStore;
+pub use encryption::{Cipher, Encryption, KeyMatch, match_key};
 pub use engine::keys::Table;
 pub use engine::memory::MemoryDisk;
 pub use engine::{DiskUsage, Durability};

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use crate::encryption::Encryption;
+
 /// Memory and disk bounds of one node's storage. The defaults let three nodes run on one small machine:
 /// together about 200 MiB each under full load.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -46,6 +48,9 @@ pub struct Options {
     /// Whether other servers can refill this store. If so, a store that cannot be opened or has lost synced
     /// writes is set aside and replaced. Default false, which refuses such a store.
     pub has_peers: bool,
+    /// The key of an encrypted store. A store that is not encrypted yet is converted when it is opened. Default:
+    /// none, which refuses an encrypted store. In-memory disks ignore it.
+    pub encryption: Option<Encryption>,
 }
 
 /// Where message blocks are stored. A store can be opened with any variant, whichever it was written with.
@@ -80,6 +85,7 @@ impl Default for Options {
             prepared_log_bytes: 16 << 20,
             reserve_bytes: 256 << 20,
             has_peers: false,
+            encryption: None,
         }
     }
 }

@@ -12,10 +12,11 @@ use std::sync::Arc;
 use levee_protocol::ids::{GroupId, Seq};
 
 use crate::blocks::messages::MessageStore;
+use crate::encryption::{Encryption, StoreKey, conversion, marker};
 use crate::engine::keys::{self, KeyRange, Table};
 use crate::engine::memory::MemoryDisk;
-use crate::engine::rocks;
-use crate::engine::{Scan, Value};
+use crate::engine::rocks::{self, SET_ASIDE_DIR};
+use crate::engine::{Engine, Scan, Value};
 use crate::error::Error;
 use crate::format::streams_of_nats_server;
 use crate::log::entry_row::{EntryRow, kind};
@@ -28,7 +29,6 @@ use crate::version;
 const LOCK_FILE: &str = "LEVEE";
 const DATABASE_DIR: &str = "db";
 const VALUES_DIR: &str = "values";
-const SET_ASIDE_DIR: &str = "set-aside";
 /// Messages are read once and in order, so a large cache would only take memory.
 const READ_CACHE_BYTES: usize = 16 << 20;
 
@@ -76,9 +76,14 @@ pub struct BlockCheck {
 }
 
 impl ReadOnlyStore {
-    /// Opens whatever is readable of the store in `dir`. Refuses a directory that holds none, one that a server is using, and
-    /// one of a newer release. Checks all table files: `progress` receives the bytes done, and their total.
-    pub fn open(dir: &Path, progress: &mut dyn FnMut(u64, u64)) -> Result<Self, Error> {
+    /// Opens whatever is readable of the store in `dir`. Refuses a directory that holds none, one that a server is using, one
+    /// of a newer release, and an encrypted one without its key. Checks all table files: `progress` receives the bytes done, and
+    /// their total.
+    pub fn open(
+        dir: &Path,
+        encryption: Option<&Encryption>,
+        progress: &mut dyn FnMut(u64, u64),
+    ) -> Result<Self, Error> {
         check_is_store(dir)?;
         let lock = lock_shared(dir)?;
         let mut damaged_files = Vec::new();
@@ -90,6 +95,11 @@ impl ReadOnlyStore {
             }
             checked => checked?,
         }
+        if conversion::committed(dir).is_some() {
+            let reason = "its encryption was interrupted; start the server once to finish it".into();
+            return Err(Error::Open { dir: dir.to_path_buf(), reason });
+        }
+        let key = StoreKey::unlock(dir, encryption)?;
         let options = Options { read_cache_bytes: READ_CACHE_BYTES, ..Options::default() };
         let (engine, found) = rocks::open_best_effort(dir, &options, progress)?;
         damaged_files.extend(found.into_iter().map(|file| DamagedFile {
@@ -103,9 +113,13 @@ impl ReadOnlyStore {
                 reason: "the file's header is corrupt; no message depends on it".into(),
             }
         }));
+        marker::check(dir, &engine, key.as_ref())?;
+        let (mut engine, memory): (Arc<dyn Engine>, _) = (Arc::new(engine), Arc::default());
+        if let Some(key) = key {
+            engine = key.wrap_engine(engine, &memory);
+        }
         // The in-memory disk only selects the inline writer, which needs no thread.
-        let storage =
-            Storage::start(Arc::new(engine), &options, Arc::default(), None, Some(MemoryDisk::new()))?;
+        let storage = Storage::start(engine, &options, memory, None, Some(MemoryDisk::new()))?;
         let groups = stored_groups(&storage)?;
         let lost = storage.lost_groups()?.into_iter().collect();
         Ok(Self { storage, dir: dir.to_path_buf(), groups, lost, damaged_files, _lock: lock })
@@ -243,7 +257,9 @@ impl ReadOnlyStore {
             let key = self.block_key(group, index).ok()?;
             let is_of_block = matches!(error, Error::Corruption { table: Table::Blocks, .. });
             match self.storage.engine().open_value(Table::Blocks, &key) {
-                Ok(Some(Value::InSegment(_, place))) if is_of_block => Some(self.segment_file(place.segment)),
+                Ok(Some(Value::InSegment(_, place) | Value::Encrypted(_, place, _))) if is_of_block => {
+                    Some(self.segment_file(place.segment))
+                }
                 _ => None,
             }
         })

@@ -234,7 +234,7 @@ impl Storage {
     /// Visits the rows of a group's state machine as of the last checkpoint: kind, key, value, in order.
     pub fn state_rows(&self, group: GroupId, visit: &mut RowVisitor<'_>) -> Result<(), Error> {
         let space = self.group(group)?.space();
-        let mut cursor = self.engine.scan(Table::State, &space.range(), Scan::Bulk);
+        let mut cursor = self.engine.sorted_state(space)?;
         while let Some((key, value)) = cursor.next()? {
             let damaged = |why| Error::corruption(group, Table::State, "a row", why);
             let (kind, key) =

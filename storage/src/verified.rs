@@ -6,6 +6,7 @@ use std::sync::Arc;
 use levee_protocol::ids::GroupId;
 
 use crate::blocks::buffer_pool::BufferPool;
+use crate::encryption::{Encryption, StoreKey, conversion, marker};
 use crate::engine::Engine;
 use crate::engine::memory::MemoryDisk;
 use crate::engine::rocks::{self, Damage, Gap, RocksEngine, Verdict};
@@ -23,14 +24,15 @@ pub struct VerifiedStore {
     options: Options,
     /// `None` if the directory has no lock file yet.
     lock: Option<DirectoryLock>,
-    gap: Option<Gap>,
-    damage: Option<Damage>,
+    /// `None` if the store is not encrypted yet.
+    key: Option<StoreKey>,
+    repairs: Repairs,
 }
 
 impl VerifiedStore {
     /// Checks the store in `dir` without changing anything. Refuses a directory that a running process holds,
-    /// one of a newer release, and one that cannot be opened or has lost synced writes, unless
-    /// [`Options::has_peers`] allows setting it aside.
+    /// one of a newer release, one that the configured keys do not open, and one that cannot be opened or has lost
+    /// synced writes, unless [`Options::has_peers`] allows setting it aside.
     ///
     /// `inspect` adds the caller's own checks, on a store that discards writes and must not be kept. It is
     /// not called for an empty store, for one that has lost the meta group, nor for one whose state is known
@@ -42,32 +44,104 @@ impl VerifiedStore {
     ) -> Result<Self, E> {
         let lock = DirectoryLock::existing(dir)?;
         version::check_file(dir)?;
-        let (gap, damage) = match rocks::verify(dir, &options)? {
-            Verdict::Empty => (None, None),
-            Verdict::Torn(gap) => (Some(gap), None),
-            Verdict::Damaged(damage, gap) => (gap, Some(damage)),
-            Verdict::Intact(engine) => (None, try_out(dir, Arc::new(*engine), &options, inspect)?),
-        };
-        Ok(Self { dir: dir.to_path_buf(), options, lock, gap, damage })
+        let mut key = StoreKey::unlock(dir, options.encryption.as_ref())?;
+        let mut repairs = Repairs::default();
+        // Otherwise the store is spread over two directories, and `open` verifies it after joining them.
+        if conversion::committed(dir).is_none() {
+            let verdict = rocks::verify(dir, &options)?;
+            if let Some(encryption) = options.encryption.as_ref().filter(|_| key.is_none()) {
+                key = plan_encryption(dir, &verdict, &options, encryption)?;
+            }
+            repairs = Repairs::find(dir, verdict, &options, key.as_ref(), inspect)?;
+        }
+        Ok(Self { dir: dir.to_path_buf(), options, lock, key, repairs })
     }
 
-    /// Recovers, salvages, replaces or creates the store.
+    /// Recovers, salvages, replaces, encrypts or creates the store.
     pub fn open(self) -> Result<Arc<Storage>, Error> {
-        let Self { dir, options, lock, gap, damage } = self;
+        let Self { dir, options, lock, mut key, mut repairs } = self;
         let lock = match lock {
             Some(lock) => lock.claim(),
             None => DirectoryLock::acquire(&dir),
         }?;
-        if let Some(gap) = gap {
+        if conversion::resume(&dir)? {
+            let verdict = rocks::verify(&dir, &options)?;
+            repairs = Repairs::find(&dir, verdict, &options, key.as_ref(), |_| Ok::<(), Error>(()))?;
+        }
+        if let Some(gap) = repairs.gap {
             rocks::close_gap(&dir, &gap)?;
         }
-        if let Some(damage) = damage {
+        if let Some(damage) = repairs.damage {
             rocks::mend(&dir, damage, &options)?;
+        }
+        match (&key, &options.encryption) {
+            (Some(key), _) => key.save(&dir)?,
+            (None, Some(encryption)) => key = Some(conversion::convert(&dir, &options, encryption)?),
+            (None, None) => {}
         }
         let memory = Arc::<BufferPool>::default();
         let engine = Arc::new(RocksEngine::open(&dir, &options, &memory)?);
-        Storage::start(engine, &options, memory, Some(lock), None)
+        Storage::start(with_key(&dir, engine, key.as_ref(), &memory)?, &options, memory, Some(lock), None)
     }
+}
+
+/// What must be done before a store can be opened.
+#[derive(Debug, Default)]
+struct Repairs {
+    gap: Option<Gap>,
+    damage: Option<Damage>,
+}
+
+impl Repairs {
+    fn find<E: From<Error>>(
+        dir: &Path,
+        verdict: Verdict,
+        options: &Options,
+        key: Option<&StoreKey>,
+        inspect: impl FnOnce(&Arc<Storage>) -> Result<(), E>,
+    ) -> Result<Self, E> {
+        let (gap, damage) = match verdict {
+            Verdict::Empty => (None, None),
+            Verdict::Torn(gap) => (Some(gap), None),
+            Verdict::Damaged(damage, gap) => (gap, Some(damage)),
+            Verdict::Intact(engine) => (None, try_out(dir, Arc::new(*engine), options, key, inspect)?),
+        };
+        if damage.is_some() && key.is_none() && options.encryption.is_some() {
+            return Err(conversion::damaged(dir).into());
+        }
+        Ok(Self { gap, damage })
+    }
+}
+
+/// For a store that has no key file yet: returns the key of an empty one, and checks that any other can be converted.
+fn plan_encryption(
+    dir: &Path,
+    verdict: &Verdict,
+    options: &Options,
+    encryption: &Encryption,
+) -> Result<Option<StoreKey>, Error> {
+    if let Verdict::Intact(engine) = verdict
+        && let Some(plain) = engine.rocks()
+    {
+        marker::check(dir, plain, None)?;
+        conversion::check_store(dir, plain, options)?;
+    }
+    conversion::check_directory(dir)?;
+    matches!(verdict, Verdict::Empty).then(|| StoreKey::generate(encryption)).transpose()
+}
+
+/// Checks that `key` is that of the database, and returns the engine to read it with.
+fn with_key(
+    dir: &Path,
+    engine: Arc<dyn Engine>,
+    key: Option<&StoreKey>,
+    memory: &Arc<BufferPool>,
+) -> Result<Arc<dyn Engine>, Error> {
+    marker::establish(dir, &*engine, key)?;
+    Ok(match key {
+        Some(key) => key.wrap_engine(engine, memory),
+        None => engine,
+    })
 }
 
 /// Runs the caller's checks. They read rows that nothing has read before, so they may reveal damage.
@@ -75,10 +149,12 @@ fn try_out<E: From<Error>>(
     dir: &Path,
     engine: Arc<dyn Engine>,
     options: &Options,
+    key: Option<&StoreKey>,
     inspect: impl FnOnce(&Arc<Storage>) -> Result<(), E>,
 ) -> Result<Option<Damage>, E> {
     // The in-memory disk only selects the inline writer, which needs no thread.
-    let started = Storage::start(Arc::clone(&engine), options, Arc::default(), None, Some(MemoryDisk::new()));
+    let started = with_key(dir, Arc::clone(&engine), key, &Arc::default())
+        .and_then(|engine| Storage::start(engine, options, Arc::default(), None, Some(MemoryDisk::new())));
     let inspected =
         started.map_err(E::from).and_then(|storage| match storage.check_not_lost(GroupId::META) {
             Ok(()) => inspect(&storage),

@@ -7,7 +7,7 @@
 //! | version | has |
 //! |---|---|
 //! | 2 | stream rows that cover many removed messages at once |
-//! | 3 | log commands and rows of feature level 2; small blocks in the value log; lost groups |
+//! | 3 | log commands and rows of feature level 2; small blocks in the value log; lost groups; encryption |
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -30,6 +30,8 @@ pub const FORMAT_NEWEST: u32 = 3;
 pub(crate) const FORMAT_SMALL_VALUES: u32 = 3;
 /// The first format version that marks lost groups.
 pub(crate) const FORMAT_WITH_LOSSES: u32 = 3;
+/// The first format version that may be encrypted.
+pub(crate) const FORMAT_ENCRYPTED: u32 = 3;
 
 pub(crate) const ROW_KEY: &[u8] = b"\0format";
 pub(crate) const FILE: &str = "format";
@@ -72,6 +74,13 @@ pub(crate) fn establish(engine: &dyn Engine, dir: Option<&Path>) -> Result<u32, 
         // A full disk must not prevent the start, and the row still protects the store.
         tracing::warn!("{error}");
     }
+    Ok(version)
+}
+
+/// Adds the row that raises the database of `view` to at least `version`, and returns the resulting version.
+pub(crate) fn raise_in(set: &mut WriteSet, view: &dyn View, version: u32) -> Result<u32, Error> {
+    let version = check_row(view)?.unwrap_or(0).max(version);
+    set.put(Table::Node, ROW_KEY, append_checksum(version.to_le_bytes().to_vec()));
     Ok(version)
 }
 

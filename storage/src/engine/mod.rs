@@ -1,7 +1,7 @@
 //! The storage engine interface: ordered tables, atomic batches and consistent read views.
 //!
 //! There are two implementations: `rocks/` in production, and `memory.rs` in tests and simulation. All code
-//! above this trait is shared.
+//! above this trait is shared. `encryption/engine.rs` wraps an engine, and must forward every method.
 
 pub(crate) mod keys;
 pub(crate) mod memory;
@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use crate::encryption::Frames;
 use crate::engine::keys::{KeyRange, Keyspace, Table};
 use crate::error::Error;
 use crate::values::{Segment, ValuePin, ValuePointer};
@@ -28,6 +29,9 @@ pub(crate) trait View: Send + Sync {
     }
 
     /// Iterates over the rows of the range in order. A cursor shows the state at its creation.
+    ///
+    /// In an encrypted store, the rows of one kind in `state` have an arbitrary but fixed order. A range may still
+    /// start at the key of a row.
     fn scan<'a>(&'a self, table: Table, range: &KeyRange, how: Scan) -> Box<dyn Cursor + 'a>;
 
     /// Declares that only blocks of this keyspace will be read from now on, so that a snapshot need not pin
@@ -56,6 +60,11 @@ pub(crate) trait Engine: View + 'static {
 
     /// Calls `read` with a view that does not change during the call.
     fn with_snapshot(&self, read: &mut dyn FnMut(&dyn View));
+
+    /// The rows of a keyspace in `state`, in key order even if the store is encrypted.
+    fn sorted_state(&self, space: Keyspace) -> Result<Box<dyn Cursor + '_>, Error> {
+        Ok(self.scan(Table::State, &space.range(), Scan::Bulk))
+    }
 
     /// Reclaims the space of all deleted rows of a table. May be slow and need temporary disk space.
     fn compact(&self, table: Table);
@@ -157,6 +166,8 @@ pub(crate) enum Value {
     Whole(Bytes),
     /// A value in a segment, which stays readable while this is held.
     InSegment(Arc<Segment>, ValuePointer),
+    /// Likewise, and encrypted.
+    Encrypted(Arc<Segment>, ValuePointer, Arc<Frames>),
 }
 
 impl Value {
@@ -164,26 +175,38 @@ impl Value {
         match self {
             Self::Whole(value) => value.len(),
             Self::InSegment(_, place) => place.len as usize,
+            Self::Encrypted(_, _, frames) => frames.len(),
         }
     }
 
-    /// Reads a part of the value. Returns `None` if the range is out of bounds.
+    /// Reads a part of the value. Returns `None` if the range is out of bounds, or fails authentication.
     pub(crate) fn part(&self, from: usize, len: usize) -> Result<Option<Bytes>, Error> {
         match self {
             Self::Whole(value) => {
                 let end = from.checked_add(len).filter(|end| *end <= value.len());
                 Ok(end.map(|end| value.slice(from..end)))
             }
-            Self::InSegment(segment, place) => match place.part(from, len) {
-                Some(part) => match segment.read(part) {
-                    Ok(bytes) => Ok(Some(bytes)),
-                    // The file is truncated: treat the value as ending there.
-                    Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(None),
-                    Err(error) => Err(Error::Engine(format!("value segment {}: {error}", place.segment))),
-                },
-                None => Ok(None),
-            },
+            Self::InSegment(segment, place) => read_part(segment, *place, from, len),
+            Self::Encrypted(segment, place, frames) => {
+                let part = frames.part(from, len, |from, len| read_part(segment, *place, from, len))?;
+                Ok(part.map(Bytes::from))
+            }
         }
+    }
+}
+
+fn read_part(
+    segment: &Segment,
+    place: ValuePointer,
+    from: usize,
+    len: usize,
+) -> Result<Option<Bytes>, Error> {
+    let Some(part) = place.part(from, len) else { return Ok(None) };
+    match segment.read(part) {
+        Ok(bytes) => Ok(Some(bytes)),
+        // The file is truncated: treat the value as ending there.
+        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(None),
+        Err(error) => Err(Error::Engine(format!("value segment {}: {error}", place.segment))),
     }
 }
 

@@ -29,6 +29,8 @@ pub mod kind {
 }
 
 const VERSION: u8 = 1;
+/// The length of the start of a row that [`EntryRow::id`] reads.
+pub(crate) const ID_END: usize = 18;
 const HEAD_BYTES: usize = 26;
 const BLOCK_CHECKSUM_BYTES: usize = 4;
 

@@ -103,7 +103,8 @@ fn verify_tables(
         };
         let mut rows = stored.engine.scan(table, &range, Scan::Bulk);
         while let Some((key, value)) = rows.next()? {
-            if step.bytes >= bytes_max.max(1) {
+            // The real key of a corrupt row of an encrypted store is unknown, so no step can start there.
+            if step.bytes >= bytes_max.max(1) && (table != Table::State || strip_checksum(value).is_some()) {
                 return Ok(Some(VerifyPosition { table: from.table, suffix: key[prefix_bytes..].to_vec() }));
             }
             step.bytes += (key.len() + value.len()) as u64;

@@ -5,8 +5,10 @@ use std::collections::BTreeSet;
 use super::{POINTERS, RocksEngine, value_log};
 use crate::engine::keys::KeyRange;
 use crate::error::Error;
-use crate::log::entry_row::has_valid_checksum;
 use crate::values::{ValuePointer, WriteMode};
+
+/// Verifies a block, given its key and its stored value.
+type ValueCheck<'a> = dyn Fn(&[u8], &[u8]) -> bool + 'a;
 
 impl RocksEngine {
     /// Finds the segments that pointers reach beyond, and keeps new values out of them: a dangling pointer must
@@ -36,7 +38,11 @@ impl RocksEngine {
         }
     }
 
-    pub(super) fn visit_lost_values(&self, visit: &mut dyn FnMut(&[u8])) -> Result<(), Error> {
+    pub(crate) fn visit_lost_values(
+        &self,
+        check: &ValueCheck<'_>,
+        visit: &mut dyn FnMut(&[u8]),
+    ) -> Result<(), Error> {
         let harmed = self.values.retire_harmed().map_err(value_log)?;
         let mut suspects = std::mem::take(&mut *self.suspect_segments.lock());
         suspects.extend(harmed);
@@ -48,15 +54,15 @@ impl RocksEngine {
         self.each_decodable_pointer(&mut |key, place| {
             // Cleaning may have moved the value since the cursor was created.
             let is_current = || Self::pointer(&self.db(), key).is_ok_and(|now| now == Some(place));
-            if suspects.contains(&place.segment) && !self.is_intact(place) && is_current() {
+            if suspects.contains(&place.segment) && !self.is_intact(key, place, check) && is_current() {
                 visit(key);
             }
         })
     }
 
-    fn is_intact(&self, place: ValuePointer) -> bool {
+    fn is_intact(&self, key: &[u8], place: ValuePointer, check: &ValueCheck<'_>) -> bool {
         self.values.segment(place).is_some_and(|segment| {
-            !segment.is_deleted() && segment.read(place).is_ok_and(|value| has_valid_checksum(&value))
+            !segment.is_deleted() && segment.read(place).is_ok_and(|value| check(key, &value))
         })
     }
 

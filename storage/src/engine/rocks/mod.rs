@@ -33,6 +33,8 @@ use rocksdb::{LiveFile, Snapshot, WriteBatch};
 use self::cursor::{BlocksCursor, RocksCursor, ValueReader, read_options};
 use self::database::Database;
 use self::inline::{InlineBlocks, InlineChange};
+pub(crate) use self::salvage::directories;
+pub(crate) use self::salvage::set_aside::{DIR as SET_ASIDE_DIR, bytes_below};
 pub(crate) use self::salvage::start::{Damage, mend, only_copy};
 use self::salvage::{Salvages, start};
 pub(crate) use self::salvage::{ScrubPosition, open_best_effort};
@@ -49,12 +51,17 @@ use crate::engine::{
 };
 use crate::error::Error;
 use crate::failpoints::{self, Failpoint};
+use crate::log::entry_row::has_valid_checksum;
 use crate::options::{Options, Payloads, RESERVE_BYTES_MIN};
 use crate::values::{Census, ValueLog, ValuePin, ValuePointer};
 
 const DATABASE_DIR: &str = "db";
 const VALUES_DIR: &str = "values";
 const MARK_FILE: &str = "synced";
+/// The directories that hold a store's data.
+pub(crate) const STORE_DIRS: [&str; 2] = [DATABASE_DIR, VALUES_DIR];
+/// The files beside them that describe the database.
+pub(crate) const STORE_FILES: [&str; 3] = [MARK_FILE, state_file::FILE, crate::version::FILE];
 /// The column family of pointers into the value log, with the keys of `blocks`.
 const POINTERS: &str = "places";
 /// A write with fewer bytes of synced values stays entirely in RocksDB: the value log costs a second fsync.
@@ -408,6 +415,7 @@ impl View for RocksEngine {
                 map_read_error(key, place, segment.read(place).map(Some))
             }
             Some(Value::Whole(value)) => Ok(Some(value)),
+            Some(Value::Encrypted(..)) => unreachable!("only the wrapper of this engine decrypts"),
             None => Ok(None),
         }
     }
@@ -580,7 +588,7 @@ impl Engine for RocksEngine {
     }
 
     fn find_lost_values(&self, visit: &mut dyn FnMut(&[u8])) -> Result<(), Error> {
-        self.visit_lost_values(visit)
+        self.visit_lost_values(&|_, value| has_valid_checksum(value), visit)
     }
 
     fn sync_values(&self) -> Result<(), Error> {
@@ -768,7 +776,7 @@ fn lost_value_error(key: &[u8], place: ValuePointer, reason: &str) -> Error {
     block_error(key, format!("it is stored in value segment {}: {reason}", place.segment))
 }
 
-fn block_error(key: &[u8], reason: String) -> Error {
+pub(crate) fn block_error(key: &[u8], reason: String) -> Error {
     let group = GroupId(keys::leading_number(key).unwrap_or(0));
     let index = keys::trailing_number(key).unwrap_or(0);
     Error::corruption(group, Table::Blocks, format!("block {index}"), reason)

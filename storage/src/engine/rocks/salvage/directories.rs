@@ -50,7 +50,7 @@ pub(super) fn remove_replaced(path: &Path) {
 }
 
 /// Gives the database the name `db`, and removes what salvages and scrubs have left. Nothing may be open.
-pub(super) fn settle(dir: &Path) -> io::Result<()> {
+pub(crate) fn settle(dir: &Path) -> io::Result<()> {
     let mut replacements = replacements(dir)?;
     if let Some((_, newest)) = replacements.pop() {
         replacements.iter().try_for_each(|(_, path)| remove(path))?;
@@ -91,14 +91,14 @@ pub(super) fn numbered(dir: &Path, digits: fn(&str) -> Option<&str>) -> io::Resu
 }
 
 /// Removes a directory with its content, or a link to one, if it exists.
-pub(super) fn remove(path: &Path) -> io::Result<()> {
+pub(crate) fn remove(path: &Path) -> io::Result<()> {
     match fs::remove_dir_all(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         removed => removed,
     }
 }
 
-pub(super) fn sync(path: &Path) -> io::Result<()> {
+pub(crate) fn sync(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
 }
 

@@ -6,7 +6,7 @@
 //! is set aside instead.
 
 mod best_effort;
-pub(super) mod directories;
+pub(crate) mod directories;
 mod logs;
 pub(super) mod manifest;
 mod readable;
@@ -144,6 +144,10 @@ impl RocksEngine {
 
     pub(crate) fn check_not_lost(&self, group: GroupId) -> Result<(), Error> {
         self.db().check_group(group)
+    }
+
+    pub(crate) fn has_lost_groups(&self) -> bool {
+        self.db().has_lost()
     }
 
     pub(crate) fn last_appended(&self, group: GroupId) -> Result<Option<LogId>, Error> {

@@ -24,7 +24,7 @@ use crate::loss::{LostRow, REPLACED_ROW, Replaced};
 use crate::options::Options;
 use crate::{metrics, version};
 
-const DIR: &str = "set-aside";
+pub(crate) const DIR: &str = "set-aside";
 const MOVING: &str = "set-aside/moving";
 const TABLES: &str = "set-aside/tables";
 /// The file that says why a store was set aside. It is written once all of the store has moved.
@@ -177,7 +177,7 @@ pub(super) fn report(dir: &Path) {
     metrics::set_aside(bytes_below(&dir.join(DIR)));
 }
 
-fn bytes_below(dir: &Path) -> u64 {
+pub(crate) fn bytes_below(dir: &Path) -> u64 {
     let bytes = |entry: fs::DirEntry| match entry.metadata() {
         Ok(metadata) if metadata.is_dir() => bytes_below(&entry.path()),
         metadata => metadata.map_or(0, |metadata| metadata.len()),
