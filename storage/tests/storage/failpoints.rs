@@ -12,7 +12,7 @@ use levee_protocol::record::Block;
 use levee_storage::{Batch, Durability, Options, Storage, kind};
 
 use crate::stream::{GROUP, Stream, append, block, block_entry};
-use crate::worker::{die_at, dir, say};
+use crate::worker::{die_at, dir, say, worker_in};
 
 /// The stream keeps this many of its newest messages and every eighth older one, so that segments neither
 /// stay full nor become empty by themselves.
@@ -26,7 +26,7 @@ fn options() -> Options {
         value_segment_bytes: 1 << 20,
         tail_bytes: 1 << 20,
         read_cache_bytes: 1 << 20,
-        ..Options::default()
+        ..super::defaults()
     }
 }
 
@@ -135,7 +135,7 @@ fn works_until_it_dies() {
 
 /// Runs a worker until it dies at the failpoint. Returns its last acknowledged sequence, or 0.
 fn last_acknowledged(moment: &str, dir: &Path) -> u64 {
-    let said = die_at("failpoints::works_until_it_dies", moment, dir);
+    let said = die_at(&worker_in(module_path!(), "works_until_it_dies"), moment, dir);
     said.iter().filter_map(|line| line.strip_prefix("acknowledged ")?.parse().ok()).next_back().unwrap_or(0)
 }
 

@@ -6,13 +6,13 @@ use std::path::Path;
 use levee_storage::{Error, Options, Storage};
 
 use crate::stream::{GROUP, Stream, id, vote, written};
-use crate::worker::{die_at, dir, say};
+use crate::worker::{die_at, dir, say, worker_in};
 
 /// The last log entry that the snapshot covers.
 const APPLIED: u64 = 59;
 
 fn options() -> Options {
-    Options { value_segment_bytes: 1 << 20, tail_bytes: 0, read_cache_bytes: 0, ..Options::default() }
+    Options { value_segment_bytes: 1 << 20, tail_bytes: 0, read_cache_bytes: 0, ..super::defaults() }
 }
 
 /// Every third message is large and alone in its block, so that it goes to the value log.
@@ -60,7 +60,7 @@ fn imports_until_it_dies() {
 fn after(moment: &str) -> (Vec<String>, Option<Vec<(u64, String)>>) {
     let dir = tempfile::tempdir().unwrap();
     drop(fill(&dir.path().join("target"), "old", 20));
-    let said = die_at("import_failpoints::imports_until_it_dies", moment, dir.path());
+    let said = die_at(&worker_in(module_path!(), "imports_until_it_dies"), moment, dir.path());
 
     let storage = Storage::open(&dir.path().join("target"), options()).unwrap();
     if storage.groups().unwrap().is_empty() {

@@ -9,7 +9,7 @@ use levee_protocol::ids::NodeId;
 use levee_storage::{LogEntry, LogId, Options, Storage, Sync};
 
 use crate::stream::{GROUP, append, block, block_entry, inline, vote};
-use crate::worker::{die_at, dir, say};
+use crate::worker::{die_at, dir, say, worker_in};
 
 /// Entries of one append. Every other is a block that is large enough for the value log.
 const ENTRIES: u64 = 4;
@@ -17,7 +17,7 @@ const KEPT: u64 = 20;
 
 fn options() -> Options {
     // No tail, so that reads come from the disk.
-    Options { tail_bytes: 0, value_segment_bytes: 1 << 20, ..Options::default() }
+    Options { tail_bytes: 0, value_segment_bytes: 1 << 20, ..super::defaults() }
 }
 
 fn text(index: u64, raft_term: u64) -> String {
@@ -108,7 +108,7 @@ fn survives(moments: &[&str]) {
     let dir = tempfile::tempdir().unwrap();
     let mut told = Told::default();
     for moment in moments {
-        for line in die_at("log_failpoints::writes_a_log_until_it_dies", moment, dir.path()) {
+        for line in die_at(&worker_in(module_path!(), "writes_a_log_until_it_dies"), moment, dir.path()) {
             told.hear(&line);
         }
 

@@ -4,6 +4,8 @@
 mod corruption;
 mod crash;
 mod disk_full;
+mod encrypted;
+mod encryption;
 mod erasure;
 mod failpoints;
 mod files;
@@ -26,3 +28,8 @@ mod volatile;
 mod wal_gaps;
 mod worker;
 mod writer;
+
+/// The base options of the modules that `encrypted.rs` runs again.
+fn defaults() -> levee_storage::Options {
+    levee_storage::Options::default()
+}

@@ -26,7 +26,7 @@ fn open(dir: &Path) -> Arc<Storage> {
         prepared_log_bytes: 0,
         read_cache_bytes: 0,
         tail_bytes: 0,
-        ..Options::default()
+        ..super::defaults()
     };
     Storage::open(dir, options).unwrap()
 }
@@ -203,7 +203,7 @@ fn a_failed_read_names_its_sequences_and_leads_to_the_other_corrupt_blocks_of_th
 fn one_with_a_block_and_one_with_its_record() -> [(Stream, MemoryDisk); 2] {
     [false, true].map(|is_cleaned| {
         let disk = MemoryDisk::new();
-        let options = Options { read_cache_bytes: 0, tail_bytes: 0, ..Options::default() };
+        let options = Options { read_cache_bytes: 0, tail_bytes: 0, ..super::defaults() };
         let mut stream = Stream::open(&Storage::open_memory(disk.clone(), options).unwrap());
         stream.publish(&["stays", "goes", "goes"], 1);
         stream.remove(2, 3);
@@ -265,7 +265,7 @@ fn a_peer_offers_neither_a_corrupt_block_nor_another_one_of_the_same_index() {
 #[test]
 fn a_copy_that_arrives_after_its_entry_was_replaced_is_not_written() {
     let disk = MemoryDisk::new();
-    let options = Options { tail_bytes: 0, ..Options::default() };
+    let options = Options { tail_bytes: 0, ..super::defaults() };
     let Stream { storage, log, .. } = Stream::open(&Storage::open_memory(disk.clone(), options).unwrap());
     let [old, new] = ["old", "new"].map(|text| block_entry(0, &block(&[text], 1)));
     append(&log, vec![old.clone()]).unwrap();

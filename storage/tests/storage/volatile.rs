@@ -23,7 +23,7 @@ fn open(storage: &Arc<Storage>) -> Stream {
 
 /// Opens the stream with no tail and no cache, so that everything is read from the disk.
 fn opened(dir: &Path) -> Stream {
-    let options = Options { tail_bytes: 0, read_cache_bytes: 0, ..Options::default() };
+    let options = Options { tail_bytes: 0, read_cache_bytes: 0, ..super::defaults() };
     open(&Storage::open(dir, options).unwrap())
 }
 
@@ -46,18 +46,18 @@ fn volatile_file(dir: &Path) -> PathBuf {
     files.filter(|path| path.extension().is_some_and(|ending| ending == "volatile")).min().unwrap()
 }
 
-/// The file offset of a message's block. Blocks follow the header and all have the same length.
-fn offset(number: u64) -> u64 {
-    4096 + (number - 1) * block(&[&text(number)], 1).as_bytes().len() as u64
+/// The file offset of one of the twenty blocks. Blocks follow the header and all have the same length.
+fn offset(dir: &Path, number: u64) -> u64 {
+    4096 + (number - 1) * ((volatile_file(dir).metadata().unwrap().len() - 4096) / 20)
 }
 
 fn zero(dir: &Path, number: u64) {
     let file = File::options().write(true).open(volatile_file(dir)).unwrap();
-    file.write_all_at(&[0; 4096], offset(number) + 9000).unwrap();
+    file.write_all_at(&[0; 4096], offset(dir, number) + 9000).unwrap();
 }
 
 fn cut(dir: &Path, number: u64) {
-    File::options().write(true).open(volatile_file(dir)).unwrap().set_len(offset(number) + 100).unwrap();
+    File::options().write(true).open(volatile_file(dir)).unwrap().set_len(offset(dir, number) + 100).unwrap();
 }
 
 /// Checks that the log has exactly `last` entries and accepts new appends.
@@ -140,7 +140,7 @@ fn a_lost_block_that_a_checkpoint_covers_stays_in_the_log_as_a_finding() {
 
     zero(dir.path(), 10);
 
-    let storage = Storage::open(dir.path(), Options::default()).unwrap();
+    let storage = Storage::open(dir.path(), super::defaults()).unwrap();
     assert_whole_but_for_one_block(&storage, Sync::Never);
 }
 
@@ -151,7 +151,7 @@ fn a_lost_block_of_a_synced_log_stays_in_it_as_a_finding() {
 
     zero(dir.path(), 15);
 
-    let storage = Storage::open(dir.path(), Options::default()).unwrap();
+    let storage = Storage::open(dir.path(), super::defaults()).unwrap();
     assert_whole_but_for_one_block(&storage, Sync::Always);
 }
 
@@ -186,7 +186,7 @@ proptest! {
     #[test]
     fn a_power_cut_loses_only_a_suffix_that_no_checkpoint_covers(steps in prop::collection::vec(step(), 1..60)) {
         let disk = MemoryDisk::new();
-        let without_tail = || Options { tail_bytes: 0, ..Options::default() };
+        let without_tail = || Options { tail_bytes: 0, ..super::defaults() };
         let mut stream = open(&Storage::open_memory(disk.clone(), without_tail()).unwrap());
         // The entries that the test appended.
         let mut wanted: Vec<LogEntry> = Vec::new();

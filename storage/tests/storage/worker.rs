@@ -23,6 +23,11 @@ pub(crate) fn die_at(worker: &str, moment: &str, dir: &Path) -> Vec<String> {
     said.lines().map(str::to_owned).collect()
 }
 
+/// The name of a worker in a module that `encrypted.rs` includes a second time.
+pub(crate) fn worker_in(module_path: &str, worker: &str) -> String {
+    format!("{}::{worker}", module_path.split_once("::").unwrap().1)
+}
+
 /// The worker's store directory.
 pub(crate) fn dir() -> PathBuf {
     std::env::var_os(DIR).unwrap().into()

@@ -1,0 +1,19 @@
+//! The tests of crashes, corruption and repair, once more on an encrypted store.
+#![allow(clippy::duplicate_mod, dead_code, reason = "the same tests with other options")]
+
+#[path = "failpoints.rs"]
+mod failpoints;
+#[path = "import_failpoints.rs"]
+mod import_failpoints;
+#[path = "log_failpoints.rs"]
+mod log_failpoints;
+#[path = "repair.rs"]
+mod repair;
+#[path = "volatile.rs"]
+mod volatile;
+
+use levee_storage::Options;
+
+fn defaults() -> Options {
+    Options { encryption: Some(crate::encryption::key("the key")), ..Options::default() }
+}
