@@ -3,6 +3,7 @@
 mod clock;
 mod configuration;
 mod disk;
+mod encryption;
 mod network;
 mod tiering;
 
@@ -111,6 +112,7 @@ impl Check {
         if let Some(settings) = &config.levee.tiering {
             findings.push(tiering::check(settings).await);
         }
+        findings.extend(config.jetstream.iter().flat_map(encryption::check));
         findings
     }
 }

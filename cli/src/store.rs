@@ -1,6 +1,7 @@
 //! `levee store`: inspects, verifies and exports the store of a stopped server. The reading is in
 //! [`levee_broker::offline`].
 
+mod key;
 mod report;
 
 use std::path::PathBuf;
@@ -9,6 +10,7 @@ use std::process::ExitCode;
 use clap::{Args, Subcommand};
 use levee_broker::offline::{self, Export, Selection, Task};
 
+use self::key::KeySource;
 use crate::progress::{Progress, Unit, Visibility};
 use crate::table;
 
@@ -54,6 +56,8 @@ pub(crate) struct Source {
     /// Print the report as JSON, and no progress.
     #[arg(long)]
     json: bool,
+    #[command(flatten)]
+    key: KeySource,
 }
 
 impl Store {
@@ -78,9 +82,10 @@ impl Store {
 
 impl Source {
     fn read(self, task: &Task, label: &str) -> anyhow::Result<offline::Report> {
+        let encryption = self.key.read()?;
         let progress = Progress::new(label, Unit::Bytes, 0, Visibility::silent_if(self.json));
         let selection = Selection { accounts: self.account, streams: self.stream };
-        let result = offline::run(&self.dir, task, &selection, &mut |position| {
+        let result = offline::run(&self.dir, encryption.as_ref(), task, &selection, &mut |position| {
             progress.set_detail(table::printable(position.what));
             progress.set(position.done, position.total);
         });

@@ -16,6 +16,7 @@ mod callout;
 pub mod connection_limits;
 mod digest;
 mod duration;
+mod encryption;
 pub mod flags;
 pub mod grammar;
 mod leafnodes;
@@ -39,6 +40,7 @@ use std::time::Duration;
 use crate::config::stream_limits::BatchLimits;
 use levee_protocol::api::ServerLimits;
 use levee_protocol::ids::AccountName;
+pub use levee_storage::{Cipher, Encryption, KeyMatch, match_key};
 
 pub use self::accounts::{Account, ConnectionTypes, Login};
 pub use self::callout::AuthCallout;
@@ -282,6 +284,8 @@ pub struct JetStream {
     /// unlimited if -1). Default: none. Set them equally on all nodes, or results depend on which node
     /// handles the request.
     pub limits: ServerLimits,
+    /// Encryption of this node's store: `key`, `prev_key` and `cipher`. Default: none.
+    pub encryption: Option<Encryption>,
 }
 
 /// See [`JetStream::sync_interval`].

@@ -10,6 +10,7 @@ use std::time::Duration;
 use levee_protocol::api::ServerLimits;
 use levee_protocol::time::Nanos;
 
+use super::encryption::EncryptionDraft;
 use super::grammar::{Block, Element, Entry, Problem, Value};
 use super::{
     Authorization, Config, Draft, JetStream, Listen, Login, SyncInterval, accounts, format_duration,
@@ -61,8 +62,7 @@ const JETSTREAM_NO_EFFECT: &[(&str, &str)] = &[
     ("max_concurrent_io", "there is one writer per server"),
 ];
 
-const JETSTREAM_UNSUPPORTED: &[&str] =
-    &["cipher", "ek", "encryption_key", "key", "prev_encryption_key", "prev_ek", "prev_key", "tpm"];
+const JETSTREAM_UNSUPPORTED: &[&str] = &["tpm"];
 
 const LIMITS_UNSUPPORTED: &[&str] = &["max_ha_assets"];
 
@@ -285,8 +285,10 @@ fn jetstream(draft: &mut Draft, entry: &Entry) -> Result<(), Vec<Problem>> {
     };
     let mut jetstream = JetStream::default();
     let mut enabled = true;
+    let mut encryption = EncryptionDraft::default();
     let problems = each(block, |entry, key| {
         let done = match key {
+            _ if EncryptionDraft::takes(key) => encryption.read(entry, key),
             "enabled" | "enable" => boolean(entry).map(|on| enabled = on),
             "store_dir" | "storedir" | "store" => text(entry).map(|dir| draft.store_in(&dir)),
             "max_memory_store" | "max_mem_store" | "max_mem" => {
@@ -321,8 +323,9 @@ fn jetstream(draft: &mut Draft, entry: &Entry) -> Result<(), Vec<Problem>> {
         };
         done.map_err(one)
     });
+    let encrypted = encryption.finish().map(|encryption| jetstream.encryption = encryption);
     draft.config.jetstream = enabled.then_some(jetstream);
-    all_or_problems(problems)
+    all_or_problems(problems).and(encrypted.map_err(one))
 }
 
 /// `jetstream { limits {} }`

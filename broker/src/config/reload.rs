@@ -9,7 +9,8 @@ use levee_protocol::time::Timestamp;
 
 use super::levee::{EventGateway, Links};
 use super::{
-    Authorization, Cluster, Config, ConfigError, JetStream, Listen, Log, WebSocket, format_duration,
+    Authorization, Cluster, Config, ConfigError, Encryption, JetStream, Listen, Log, WebSocket,
+    format_duration,
 };
 
 /// The active configuration of a node.
@@ -188,14 +189,25 @@ fn check_jetstream_reload(old: Option<&JetStream>, new: Option<&JetStream>) -> R
         sync_interval: _,
         batches,
         limits,
+        encryption,
     } = old;
     require_same_text("StoreDir", old.data_dir().display(), new.data_dir().display())?;
     require_same_text("JetStreamMaxMemory", text(max_memory), text(&new.max_memory))?;
     require_same_text("JetStreamMaxStore", text(max_storage), text(&new.max_storage))?;
     require_same_text("JetStreamDomain", text(domain), text(&new.domain))?;
     require_same_text("JetStreamUniqueTag", text(unique_tag), text(&new.unique_tag))?;
+    check_encryption_reload(encryption.as_ref(), new.encryption.as_ref())?;
     require_equal("JetStreamLimits", limits, &new.limits)?;
     require_equal("JetStreamLimits", batches, &new.batches)
+}
+
+/// `prev_key` matters only at the start, so a reload may remove it.
+fn check_encryption_reload(old: Option<&Encryption>, new: Option<&Encryption>) -> Result<(), ConfigError> {
+    if old.map(|old| &old.key) != new.map(|new| &new.key) {
+        let masked = |encryption: Option<&Encryption>| encryption.map_or("", |_| "[masked]");
+        return Err(refused("JetStreamKey", masked(old), masked(new)));
+    }
+    old.zip(new).map_or(Ok(()), |(old, new)| require_same_text("JetStreamCipher", old.cipher, new.cipher))
 }
 
 fn check_mqtt_reload(old: Option<&super::Mqtt>, new: Option<&super::Mqtt>) -> Result<(), ConfigError> {

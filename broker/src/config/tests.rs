@@ -131,8 +131,7 @@ fn known_options_that_are_missing_here_are_refused_with_a_sentence() {
         "cluster { tls: {} }",
         "c.conf:1:10: cluster.tls needs `cert_file` and `key_file`; `levee certs` writes these files",
     );
-    refuses("jetstream { key: x }", "c.conf:1:12: \"jetstream.key\" is not supported yet");
-    refuses("jetstream { key: \"\" }", "c.conf:1:12: \"jetstream.key\" is not supported yet");
+    refuses("jetstream { tpm: {} }", "c.conf:1:12: \"jetstream.tpm\" is not supported yet");
     refuses("syslog: true", "c.conf:1:0: \"syslog\" is not supported yet");
     refuses(
         "authorization { users: [{ user: a, allowed_connection_types: [IN_PROCESS] }] }",

@@ -106,6 +106,9 @@ pub(super) fn announce(
         tracing::info!("  Max Memory:      {} bytes", jetstream.max_memory_bytes());
         tracing::info!("  Max Storage:     {max_storage} bytes");
         tracing::info!("  Store Directory: {:?}", jetstream.data_dir());
+        if let Some(encryption) = &jetstream.encryption {
+            tracing::info!("  Encryption:      {}", encryption.cipher);
+        }
         tracing::info!("  API Level:       {}", levee_protocol::api::level::API_LEVEL);
     }
     for (scheme, listen) in [("http", &addresses.http), ("https", &addresses.https)] {

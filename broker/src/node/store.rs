@@ -17,7 +17,8 @@ use crate::jetstream::meta::bootstrap::Membership;
 pub(super) async fn verify(config: &Arc<Config>) -> Result<Option<VerifiedStore>, StartError> {
     let Some(dir) = data_dir(config) else { return Ok(None) };
     let config = Arc::clone(config);
-    let options = Options { has_peers: config.cluster.is_some(), ..Options::default() };
+    let encryption = config.jetstream.as_ref().and_then(|jetstream| jetstream.encryption.clone());
+    let options = Options { has_peers: config.cluster.is_some(), encryption, ..Options::default() };
     let verify = move || VerifiedStore::verify(&dir, options, |storage| dry_run(storage, &config));
     blocking(verify).await.map(Some)
 }

@@ -23,7 +23,7 @@ mod stream;
 use std::path::{Path, PathBuf};
 
 use levee_protocol::ids::GroupId;
-use levee_storage::{DamagedFile, ReadOnlyStore};
+use levee_storage::{DamagedFile, Encryption, ReadOnlyStore};
 
 use self::archive::Output;
 use self::catalog::{Catalog, Listed};
@@ -83,6 +83,12 @@ pub enum Error {
     /// The directory is not a store, is in use, or cannot be read at all.
     #[error(transparent)]
     Store(#[from] levee_storage::Error),
+    /// The store is encrypted, and no key was given.
+    #[error("{0} is encrypted; give its key with --config, --key-file or LEVEE_STORE_KEY")]
+    KeyMissing(PathBuf),
+    /// The given key does not open the store.
+    #[error("{0} is encrypted with another key")]
+    KeyWrong(PathBuf),
     /// The selection names an account or a stream that the store does not have.
     #[error("the store has no {0}; `levee store inspect` lists what it has")]
     NotFound(String),
@@ -105,6 +111,7 @@ pub enum Error {
 /// Runs a task on the store in `dir` or `dir/jetstream`. Blocks until it is done. No server can start on the store meanwhile.
 pub fn run(
     dir: &Path,
+    encryption: Option<&Encryption>,
     task: &Task,
     selection: &Selection,
     progress: &mut dyn FnMut(Position<'_>),
@@ -114,8 +121,12 @@ pub fn run(
     if let Task::Export(export) = task {
         Output::check(export, dir)?;
     }
-    let store =
-        ReadOnlyStore::open(dir, &mut |done, total| progress(Position { what: "table files", done, total }))?;
+    let mut checked = |done, total| progress(Position { what: "table files", done, total });
+    let store = ReadOnlyStore::open(dir, encryption, &mut checked).map_err(|error| match error {
+        levee_storage::Error::KeyMissing(dir) => Error::KeyMissing(dir),
+        levee_storage::Error::KeyWrong(dir) => Error::KeyWrong(dir),
+        error => error.into(),
+    })?;
     let options = LogOptions {
         checks_all: matches!(task, Task::Verify),
         committed_only: matches!(task, Task::Export(export) if export.committed_only),
