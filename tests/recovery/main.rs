@@ -2,6 +2,7 @@
 
 mod corrupt_table;
 mod damage;
+mod encryption;
 mod facts;
 mod file_limit;
 mod full_disk;

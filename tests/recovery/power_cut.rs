@@ -91,16 +91,16 @@ fn cuts(otherwise: usize) -> Result<usize> {
     std::env::var("LEVEE_POWER_CUTS").map_or(Ok(otherwise), |cuts| cuts.parse().context("LEVEE_POWER_CUTS"))
 }
 
-async fn survives(name: &str, nodes: usize, rounds: usize) -> Result<()> {
+async fn survives(name: &str, setup: Setup, rounds: usize) -> Result<()> {
     if !Program::subject()?.is_levee() {
         skip::not_claimed(name, "nats-server acknowledges before it syncs, unless told otherwise");
         return Ok(());
     }
-    let disks = match disks(nodes) {
+    let disks = match disks(setup.nodes) {
         Ok(disks) => disks,
         Err(error) => return skip::missing(name, &format!("{error:#}")),
     };
-    let mut site = Site::new(Setup { nodes, ..Setup::default() }, disks).await?;
+    let mut site = Site::new(setup, disks).await?;
     site.create().await?;
     for round in 1..=cuts(rounds)? {
         println!("---- cut {round}");
@@ -111,12 +111,19 @@ async fn survives(name: &str, nodes: usize, rounds: usize) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_node_that_loses_power_has_what_it_acknowledged() -> Result<()> {
-    survives("one_node_that_loses_power_has_what_it_acknowledged", 1, 6).await
+    survives("one_node_that_loses_power_has_what_it_acknowledged", Setup::default(), 6).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn three_nodes_that_lose_power_at_once_have_what_they_acknowledged() -> Result<()> {
-    survives("three_nodes_that_lose_power_at_once_have_what_they_acknowledged", 3, 4).await
+    let setup = Setup { nodes: 3, ..Setup::default() };
+    survives("three_nodes_that_lose_power_at_once_have_what_they_acknowledged", setup, 4).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_encrypted_node_that_loses_power_has_what_it_acknowledged() -> Result<()> {
+    let setup = Setup { jetstream: "key: \"correct-horse-battery\"".into(), ..Setup::default() };
+    survives("an_encrypted_node_that_loses_power_has_what_it_acknowledged", setup, 3).await
 }
 
 /// Publishes to a stream until a power cut. Returns how many messages were acknowledged before it, and how

@@ -49,7 +49,7 @@ fn hashes(dir: &Path) -> Result<BTreeMap<PathBuf, u64>> {
     files(dir)?.into_iter().map(hash).collect()
 }
 
-async fn assert_refused_unchanged(cluster: &mut Cluster, reason: &str) -> Result<()> {
+pub(crate) async fn assert_refused_unchanged(cluster: &mut Cluster, reason: &str) -> Result<()> {
     let before = hashes(cluster.node(0).store())?;
     cluster.start(0)?;
     ensure!(!cluster.ended(0).await?.success());
