@@ -53,6 +53,8 @@ pub struct Binaries {
     pub levee: PathBuf,
     /// Theirs.
     pub nats: PathBuf,
+    /// The cipher with which both encrypt their stores, if they do.
+    pub cipher: Option<String>,
 }
 
 impl Binaries {
@@ -63,6 +65,7 @@ impl Binaries {
         Ok(Self {
             levee: levee.map_or_else(build_levee, Ok)?,
             nats: nats.unwrap_or_else(|| PathBuf::from("nats-server")),
+            cipher: None,
         })
     }
 
@@ -153,7 +156,8 @@ impl Servers {
             _dir: dir,
         };
         for node in 0..nodes {
-            let config = configuration(side, node, clients, routes, &servers.root, site);
+            let config =
+                configuration(side, binaries.cipher.as_deref(), node, clients, routes, &servers.root, site);
             std::fs::write(servers.config(node), config)?;
         }
         servers.spawn()?;
@@ -333,6 +337,7 @@ impl Drop for Servers {
 
 fn configuration(
     side: Side,
+    cipher: Option<&str>,
     node: usize,
     clients: &[u16],
     routes: &[u16],
@@ -340,11 +345,12 @@ fn configuration(
     site: Option<Site<'_>>,
 ) -> String {
     let sync = if side == Side::NatsSynced { ", sync_interval: always" } else { "" };
+    let key = cipher.map(|cipher| format!(", key: benchmark, cipher: {cipher}")).unwrap_or_default();
     let (prefix, domain, options) = site.map_or_else(Default::default, |Site { name, options }| {
         (format!("{name}-"), format!(", domain: {name}"), options(node))
     });
     let mut text = format!(
-        "server_name: {prefix}n{node}\nlisten: \"127.0.0.1:{}\"\njetstream {{ store_dir: \"{}/n{node}\"{sync}{domain} }}\n{options}\n",
+        "server_name: {prefix}n{node}\nlisten: \"127.0.0.1:{}\"\njetstream {{ store_dir: \"{}/n{node}\"{sync}{key}{domain} }}\n{options}\n",
         clients[node],
         root.display(),
     );

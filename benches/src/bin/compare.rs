@@ -52,6 +52,9 @@ struct Options {
     /// results. Default: benches.
     #[arg(long, num_args = 0..=1, default_missing_value = env!("CARGO_MANIFEST_DIR"), value_name = "DIR")]
     write: Option<PathBuf>,
+    /// Makes both servers encrypt their stores. Compare the figures with those of a run without it.
+    #[arg(long, value_name = "CIPHER", value_parser = ["aes", "chachapoly"], conflicts_with = "write")]
+    encrypt: Option<String>,
     #[command(flatten)]
     sizes: Sizes,
 }
@@ -108,7 +111,7 @@ fn print_line(text: &str) {
 }
 
 fn measure(options: &Options, rows: &[Row], results: &mut Results) -> anyhow::Result<()> {
-    let binaries = options.servers.binaries()?;
+    let binaries = Binaries { cipher: options.encrypt.clone(), ..options.servers.binaries()? };
     results.add_setting(options.setting(&binaries)?)?;
     let wanted: Vec<&Row> = rows.iter().filter(|row| options.wants(row)).collect();
     ensure!(!wanted.is_empty(), "no row is called that; --list names them");
