@@ -80,6 +80,9 @@ pub enum Error {
     /// [`Storage::loss`](crate::Storage::loss).
     #[error("group {0} has lost rows to a corrupt file of the store")]
     Lost(GroupId),
+    /// The contents of the message with this sequence, if there is one, are in the object store.
+    #[error("message {0} is in the object store")]
+    Tiered(Seq),
     /// A row that a caller stored does not decode, although its checksum matches.
     #[error("{0}; the store may be from a newer release")]
     Undecodable(String),

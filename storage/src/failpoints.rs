@@ -13,7 +13,8 @@ const VARIABLE: &str = "LEVEE_CRASH_AT";
 
 /// The failpoints, in the order in which they are reached.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(crate) enum Failpoint {
+#[non_exhaustive]
+pub enum Failpoint {
     /// A part of the encrypted copy of a plain store is written.
     EncryptionCopying,
     /// The copy is complete, but not committed.
@@ -73,10 +74,24 @@ pub(crate) enum Failpoint {
     LogsWiped,
     /// It has compacted the tables, but is not recorded as complete.
     TablesWiped,
+    /// A leader's tier epoch is committed, and nothing is uploaded in it.
+    TierBegun,
+    /// An object is durable in the tier, but not proposed.
+    TierUploaded,
+    /// The entry that commits an object is applied in memory.
+    TierApplied,
+    /// The checkpoint that covers it is written but not synced, and its blocks are still on disk.
+    TierCheckpointed,
+    /// The deletion of those blocks is written but not synced.
+    TierFreed,
+    /// The removal of some objects is committed, but they are still in the tier.
+    TierDeleting,
+    /// Those objects are deleted.
+    TierDeleted,
 }
 
 impl Failpoint {
-    const ALL: [Self; 29] = [
+    const ALL: [Self; 36] = [
         Self::EncryptionCopying,
         Self::EncryptionWritten,
         Self::EncryptionMoving,
@@ -106,7 +121,19 @@ impl Failpoint {
         Self::SegmentsWiped,
         Self::LogsWiped,
         Self::TablesWiped,
+        Self::TierBegun,
+        Self::TierUploaded,
+        Self::TierApplied,
+        Self::TierCheckpointed,
+        Self::TierFreed,
+        Self::TierDeleting,
+        Self::TierDeleted,
     ];
+
+    /// Kills the process if this failpoint is armed. For the steps that happen outside the store.
+    pub fn reached(self) {
+        reached(self);
+    }
 
     const fn name(self) -> &'static str {
         match self {
@@ -139,6 +166,13 @@ impl Failpoint {
             Self::SegmentsWiped => "segments-wiped",
             Self::LogsWiped => "logs-wiped",
             Self::TablesWiped => "tables-wiped",
+            Self::TierBegun => "tier-begun",
+            Self::TierUploaded => "tier-uploaded",
+            Self::TierApplied => "tier-applied",
+            Self::TierCheckpointed => "tier-checkpointed",
+            Self::TierFreed => "tier-freed",
+            Self::TierDeleting => "tier-deleting",
+            Self::TierDeleted => "tier-deleted",
         }
     }
 }

@@ -31,6 +31,7 @@ pub use engine::keys::Table;
 pub use engine::memory::MemoryDisk;
 pub use engine::{DiskUsage, Durability};
 pub use error::Error;
+pub use failpoints::Failpoint;
 pub use file_scrub::{FileProgress, FileScrub};
 pub use format::streams_of_nats_server;
 pub use gc::cleaning::CleanReport;

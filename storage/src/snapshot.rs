@@ -1,5 +1,5 @@
 //! Snapshot export and import of a group's data: state rows, block index, relocated records, and the blocks
-//! that hold live records.
+//! that hold live records. Of tiered messages it carries only the summaries and the manifest.
 //!
 //! ```text
 //! stream := row* end
@@ -21,7 +21,9 @@ use bytes::{Buf, Bytes, BytesMut};
 use levee_protocol::ids::Seq;
 use levee_protocol::record::Block;
 
-use crate::blocks::block_index::{TAG_CANDIDATE, TAG_DEAD, TAG_ERASURE, TAG_META, TAG_ROW, decode_row};
+use crate::blocks::block_index::{
+    TAG_CANDIDATE, TAG_DEAD, TAG_ERASURE, TAG_META, TAG_ROW, TAG_SUMMARY, decode_row,
+};
 use crate::checksummed::{Fields, append_checksum, strip_checksum};
 use crate::engine::keys::{self, HardItem, KeyRange, Keyspace, Scope, Table};
 use crate::engine::{Engine, Scan, View, WriteSet};
@@ -478,7 +480,7 @@ fn is_intact(table: Table, suffix: &[u8], value: &[u8]) -> bool {
         Table::Blocks => Block::parse(Bytes::copy_from_slice(value)).is_ok() && suffix.len() == 8,
         Table::BlockIndex => match suffix.first() {
             Some(&TAG_CANDIDATE) => value.is_empty(),
-            Some(&(TAG_META | TAG_ROW | TAG_ERASURE)) => strip_checksum(value).is_some(),
+            Some(&(TAG_META | TAG_ROW | TAG_ERASURE | TAG_SUMMARY)) => strip_checksum(value).is_some(),
             _ => false,
         },
         Table::Kept | Table::State => strip_checksum(value).is_some(),

@@ -224,6 +224,7 @@ impl Model {
             }
             StreamCommand::PauseConsumer { .. } | StreamCommand::RaiseLevel { .. } => Ok(Expected::Anything),
             StreamCommand::Site { .. } => Err("a site command in a cluster without links".to_owned()),
+            StreamCommand::Tier { .. } => Err("a tier command in a cluster without a tier".to_owned()),
             StreamCommand::SkipLost { .. } => Err("a skip that no operator requested".to_owned()),
             // No simulated client restores a stream.
             StreamCommand::RestoreBegin { .. }

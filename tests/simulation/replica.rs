@@ -238,6 +238,7 @@ impl Machine {
                 Change::Removed { first, last } => {
                     messages.removed(*first, *last)?;
                 }
+                Change::Tiered { first, last, summary } => messages.tiered(*first, *last, summary.clone())?,
             }
         }
         let is_stored = outcome.changes.iter().any(|change| matches!(change, Change::Stored { .. }));

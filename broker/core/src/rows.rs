@@ -52,11 +52,15 @@ pub enum RowKind {
     ParkedConsumer = 34,
     /// Meta: one resource. Key: its account and path. Feature level 2.
     MetaResource = 40,
+    /// Stream: the epoch and totals of its manifest. One row, empty key. Feature level 2.
+    Tier = 48,
+    /// Stream: one object of its manifest. Key: its last sequence, big endian. Feature level 2.
+    TierObject = 49,
 }
 
 impl RowKind {
     /// Every kind, in order of their numbers.
-    pub const ALL: [Self; 18] = [
+    pub const ALL: [Self; 20] = [
         Self::State,
         Self::Subject,
         Self::Consumer,
@@ -75,6 +79,8 @@ impl RowKind {
         Self::Site,
         Self::ParkedConsumer,
         Self::MetaResource,
+        Self::Tier,
+        Self::TierObject,
     ];
 
     /// The kind with this number.
@@ -195,7 +201,7 @@ mod tests {
     fn row_kinds_are_pinned_and_unique() {
         let numbers: Vec<u8> = RowKind::ALL.into_iter().map(|kind| kind as u8).collect();
 
-        assert_eq!(numbers, [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 16, 17, 18, 32, 33, 34, 40]);
+        assert_eq!(numbers, [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 16, 17, 18, 32, 33, 34, 40, 48, 49]);
         assert_eq!(numbers.iter().collect::<BTreeSet<_>>().len(), numbers.len());
         for kind in RowKind::ALL {
             assert_eq!(RowKind::from_number(kind as u8), Ok(kind));

@@ -19,6 +19,7 @@ use levee_protocol::api::{ConsumerConfig, PurgeRequest, StreamConfig};
 use levee_protocol::command::progress::{DeliveredRun, SettledRun, Settlement};
 use levee_protocol::command::{ConsumerProgress, Progress, StreamCommand, Undecodable};
 use levee_protocol::ids::{ConsumerName, Seq};
+use levee_protocol::record::summary::RecordSummary;
 use levee_protocol::record::{Block, BlockBuilder, Record, RecordFlags, RecordRef};
 use levee_protocol::subject::{Filter, Filters};
 use levee_protocol::time::Timestamp;
@@ -32,6 +33,8 @@ use crate::stream::{Change, Loading, MessageView, Outcome, PublishReply, ReadFai
 #[derive(Clone, Debug, Default)]
 pub struct MemoryView {
     records: BTreeMap<Seq, Record>,
+    /// Of messages below this sequence only outlines are readable.
+    first_local: Seq,
     /// Removed messages stay readable, as they do in a block that other messages keep alive.
     pub keeps_removed: bool,
     /// The number of messages read.
@@ -58,6 +61,7 @@ impl MemoryView {
                     }
                 }
                 Change::Removed { .. } => {}
+                Change::Tiered { last, .. } => self.first_local = self.first_local.max(last.next()),
             }
         }
     }
@@ -66,10 +70,22 @@ impl MemoryView {
     pub fn records(&self) -> impl Iterator<Item = &Record> {
         self.records.values()
     }
+
+    fn visit_from(&self, from: Seq, visit: &mut dyn FnMut(Seq, RecordRef<'_>) -> ControlFlow<()>) {
+        for (seq, record) in self.records.range(from..) {
+            self.reads.update(|reads| reads + 1);
+            if visit(*seq, record.borrowed()).is_break() {
+                break;
+            }
+        }
+    }
 }
 
 impl MessageView for MemoryView {
     fn record(&self, seq: Seq) -> Result<Option<Record>, ReadFailed> {
+        if seq < self.first_local {
+            return Err(ReadFailed::Tiered(seq));
+        }
         self.reads.update(|reads| reads + 1);
         Ok(self.records.get(&seq).cloned())
     }
@@ -79,12 +95,19 @@ impl MessageView for MemoryView {
         from: Seq,
         visit: &mut dyn FnMut(Seq, RecordRef<'_>) -> ControlFlow<()>,
     ) -> Result<(), ReadFailed> {
-        for (seq, record) in self.records.range(from..) {
-            self.reads.update(|reads| reads + 1);
-            if visit(*seq, record.borrowed()).is_break() {
-                break;
-            }
+        if from < self.first_local {
+            return Err(ReadFailed::Tiered(from));
         }
+        self.visit_from(from, visit);
+        Ok(())
+    }
+
+    fn outlines(
+        &self,
+        from: Seq,
+        visit: &mut dyn FnMut(Seq, RecordSummary<'_>) -> ControlFlow<()>,
+    ) -> Result<(), ReadFailed> {
+        self.visit_from(from, &mut |seq, record| visit(seq, record.into()));
         Ok(())
     }
 
@@ -395,6 +418,7 @@ impl Runner {
                     writeln!(out, "stored from {first_seq} without {holes:?}")
                 }
                 Change::Removed { first, last } => writeln!(out, "removed {first}..{last}"),
+                Change::Tiered { first, last, .. } => writeln!(out, "tiered {first}..{last}"),
             };
         }
         self.bench.checkpoint();
@@ -437,6 +461,7 @@ fn write_reply(reply: &Reply, out: &mut String) {
         Reply::Paused { until } => writeln!(out, "paused until {until}"),
         Reply::Reset { seq } => writeln!(out, "reset to {}", seq.0),
         Reply::Configured => writeln!(out, "configured"),
+        Reply::TierEpoch(epoch) => writeln!(out, "tier epoch {epoch}"),
         Reply::Rejected(error) => {
             writeln!(out, "refused {}/{} {}", error.code, error.err_code, error.description)
         }

@@ -18,6 +18,11 @@ pub(crate) fn next_uid<'a>(uids: impl Iterator<Item = &'a str>, survivors: &BTre
     format!("{first}-r{}-{hash:016x}", recoveries.saturating_add(1))
 }
 
+/// The uid that a cluster had before any recovery.
+pub(crate) fn first_uid(uid: &str) -> &str {
+    parse(uid).0
+}
+
 /// The cluster's first uid, and the number of recoveries since.
 fn parse(uid: &str) -> (&str, u32) {
     let Some((first, rest)) = uid.split_once("-r") else { return (uid, 0) };

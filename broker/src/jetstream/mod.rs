@@ -36,6 +36,7 @@ pub mod services;
 mod shutdown;
 mod spans;
 pub mod stream;
+pub(crate) mod tiering;
 pub mod upgrade;
 
 use std::sync::{Arc, OnceLock};

@@ -25,6 +25,8 @@ pub(crate) struct Permits {
     pub(crate) reservations: Semaphore,
     /// Removals of deleted streams.
     pub(crate) removals: Semaphore,
+    /// Objects that are being packed or uploaded to the tier. Each takes up to 32 MiB.
+    pub(crate) tier_uploads: Semaphore,
     /// Readers that long-poll an origin stream; the others poll once a second. Each is an RPC in flight, and a
     /// peer accepts a bounded number of those.
     pub(crate) waiting_readers: Arc<Semaphore>,
@@ -45,6 +47,7 @@ impl Default for Permits {
             long_reads: Arc::new(Semaphore::new(8)),
             reservations: Semaphore::new(1),
             removals: Semaphore::new(4),
+            tier_uploads: Semaphore::new(6),
             waiting_readers: Arc::new(Semaphore::new(256)),
             open_batches: Arc::default(),
             open_fast_batches: Arc::default(),

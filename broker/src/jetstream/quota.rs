@@ -438,9 +438,10 @@ fn sample(jetstream: &JetStream) -> UsageByStream {
     let (mut here, mut led) = (Used::default(), UsageByStream::new());
     for replica in jetstream.replicas().all() {
         // As of the last command: a stream may be locked for long, and sampling must not block.
-        let bytes = replica.bytes.load(Ordering::Acquire);
+        let bytes = replica.total_bytes.load(Ordering::Acquire);
         let assignment = replica.assignment();
-        here.add(assignment.config.storage, bytes);
+        // An account's limit counts tiered messages, and a node's does not.
+        here.add(assignment.config.storage, replica.bytes());
         if allowance_of(&landed.accounts, &assignment).is_some() {
             let leadership = *replica.group().leadership().borrow();
             if leadership.leading {

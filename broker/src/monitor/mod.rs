@@ -217,10 +217,11 @@ impl MonitoringSource for Monitor {
         for replica in jetstream.replicas().all() {
             let stream = stream_facts(jetstream, &replica, detail, started);
             let assignment = replica.assignment();
-            let reserved = u64::try_from(assignment.config.max_bytes).unwrap_or(0);
+            let reserved = assignment.config.reserved_local_bytes();
             match assignment.config.storage {
                 StorageType::File => {
-                    facts.storage += stream.bytes;
+                    // Tiered messages take no space on this server.
+                    facts.storage += replica.bytes();
                     facts.reserved_storage += reserved;
                 }
                 StorageType::Memory => {

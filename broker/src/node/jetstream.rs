@@ -19,6 +19,7 @@ use crate::jetstream::meta::{Meta, reconcile};
 use crate::jetstream::mirror::orphans;
 use crate::jetstream::quota::{self, Quota};
 use crate::jetstream::services::StreamServices;
+use crate::jetstream::tiering::directories;
 use crate::jetstream::{Identity, JetStream, balance, rebuild, recovery, replication, rpcs, scrub, upgrade};
 use crate::router::Router;
 use crate::runtime::clock::Clock;
@@ -143,9 +144,9 @@ async fn join(
     let timing = levee_raft::Config::with_failure_timeout(config.levee.failure_timeout);
     let groups = Groups::new(jetstream.node(), storage, transport, timing);
     jetstream.attach_groups(Arc::clone(&groups));
-    // Ends with this task.
-    let scrub_task = tasks::Scope::default();
-    scrub_task.spawn("scrub", scrub::start(Arc::clone(&jetstream)));
+    // They end with this task.
+    let background = tasks::Scope::default();
+    background.spawn("scrub", scrub::start(Arc::clone(&jetstream)));
 
     let join_mode = match origin {
         Origin::Founded { founders } => JoinMode::Bootstrap(founders),
@@ -156,6 +157,10 @@ async fn join(
     tasks::spawn("meta membership", membership::run(Arc::clone(&jetstream)));
     tasks::spawn("limits of the streams", quota::watch(Arc::clone(&jetstream)));
     tasks::spawn("remove orphaned consumers", orphans::run(Arc::downgrade(&jetstream)));
+    if let Some(tier) = jetstream.tier() {
+        let deleting = directories::delete_abandoned(Arc::downgrade(&jetstream), Arc::clone(tier));
+        background.spawn("delete the objects of deleted streams", deleting);
+    }
     tasks::spawn("reconcile streams", reconcile::run(Arc::clone(&jetstream)));
     let announce = async {
         loop {

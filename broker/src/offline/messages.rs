@@ -37,14 +37,14 @@ pub(super) struct Walked {
     pub(super) problems: Vec<Problem>,
 }
 
-/// Visits the stream's messages. Fails only if the visitor does. `progress` receives bytes done and in all.
+/// Visits the stream's local messages. Fails only if the visitor does. `progress` receives bytes done and in all.
 pub(super) fn walk(
     stream: &StoredStream<'_>,
     progress: &mut dyn FnMut(u64, u64),
     visit: &mut Visitor<'_>,
 ) -> Result<Walked, Error> {
-    let mut walk =
-        Walk { stream, progress, visit, next: 1, follows_problem: false, walked: Walked::default() };
+    let next = stream.messages.last_tiered().0 + 1;
+    let mut walk = Walk { stream, progress, visit, next, follows_problem: false, walked: Walked::default() };
     while !walk.scan()? {
         while !walk.read_block()? {}
     }
@@ -138,7 +138,7 @@ impl Walk<'_, '_> {
         walked.first.get_or_insert((seq, record.timestamp));
         walked.last_time = record.timestamp;
         if walked.bytes / PROGRESS_BYTES > before / PROGRESS_BYTES {
-            (self.progress)(walked.bytes, self.stream.machine.bytes().max(walked.bytes));
+            (self.progress)(walked.bytes, self.stream.machine.local_bytes().max(walked.bytes));
         }
         (self.visit)(seq, record)
     }

@@ -44,6 +44,9 @@ impl<'a> StoredStream<'a> {
         let machine = &stream.machine;
         report.storage = machine.config().map(|config| config.storage).or(report.storage);
         report.state = stream.has_state.then(|| machine.state());
+        if let Some(Sequences { first, last, messages }) = stream.tiered() {
+            report.notes.push(format!("{messages} messages, {first} to {last}, are in the object store"));
+        }
         report.consumers = stream.consumers().map(|ledger| consumer_report(ledger, machine)).collect();
         Some(stream)
     }
@@ -180,6 +183,9 @@ impl<'a> StoredStream<'a> {
                 Change::Removed { first, last } => {
                     self.messages.removed(first, last).map_err(|error| reason(&error))?;
                 }
+                Change::Tiered { first, last, summary } => {
+                    self.messages.tiered(first, last, summary).map_err(|error| reason(&error))?;
+                }
             }
         }
         Ok(())
@@ -188,6 +194,13 @@ impl<'a> StoredStream<'a> {
     /// The last sequence that was assigned.
     pub(super) fn last_seq(&self) -> Seq {
         if self.has_state { self.machine.last_seq() } else { self.store.last_indexed(&self.messages) }
+    }
+
+    /// The live messages that are in the object store. `None` if there are none.
+    pub(super) fn tiered(&self) -> Option<Sequences> {
+        let (first, last) = self.machine.live_within((Seq::NONE, self.messages.last_tiered()))?;
+        let messages = self.machine.messages_from(first) - self.machine.messages_from(last.next());
+        Some(Sequences { first, last, messages })
     }
 
     /// The configuration in its own log, or else in the cluster metadata.

@@ -28,6 +28,7 @@
 //! | [`rebalance`] | plans and moves that even out the servers' replicas |
 //! | [`recovery`] | recovery from a lost quorum |
 //! | [`scrub`] | passes that verify stored data, and the corruption that they find |
+//! | [`tiering`] | which messages of a stream stay on local disks, and where its messages are |
 //! | [`upgrade`] | the status and result of a rolling upgrade |
 
 pub mod account_info;
@@ -62,6 +63,7 @@ pub mod stream_config;
 pub mod stream_info;
 pub mod stream_request;
 pub mod stream_source;
+pub mod tiering;
 pub mod upgrade;
 
 pub use account_info::{AccountInfo, AccountLimits, ApiStats};

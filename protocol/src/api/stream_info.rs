@@ -8,6 +8,7 @@ use crate::api::error::ApiError;
 use crate::api::stream_config::{
     ExternalStream, Placement, RetentionPolicy, StreamConfig, SubjectTransform, is_false, is_zero,
 };
+use crate::api::tiering::TierInfo;
 use crate::ids::Seq;
 use crate::time::Timestamp;
 
@@ -36,6 +37,9 @@ pub struct StreamInfo {
     /// Mirrors that may be read instead.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub alternates: Vec<StreamAlternate>,
+    /// Where its messages are, if it is tiered. An extension of Levee.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tier: Option<TierInfo>,
     /// When this information was collected.
     pub ts: Timestamp,
 }

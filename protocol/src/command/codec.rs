@@ -19,6 +19,7 @@ use crate::command::progress::{
 };
 use crate::command::site::SiteBody;
 use crate::command::stream::StreamCommand;
+use crate::command::tier::TierBody;
 use crate::feature_level::FeatureLevel;
 use crate::ids::{ConsumerName, Seq};
 use crate::record::Block;
@@ -45,6 +46,7 @@ mod number {
     pub(super) const SITE: u8 = 65;
     pub(super) const ERASE_MESSAGE: u8 = 70;
     pub(super) const SKIP_LOST: u8 = 71;
+    pub(super) const TIER: u8 = 75;
 }
 
 /// An encoded command, and how the log should keep it.
@@ -143,6 +145,7 @@ impl StreamCommand {
             Self::Site { now, command } => {
                 framed(number::SITE, &SiteBody { now: now.0, command: Some(command.clone()) })
             }
+            Self::Tier { now, command } => framed(number::TIER, &TierBody::new(now.0, command)),
         };
         Encoded::Inline(bytes)
     }
@@ -247,6 +250,10 @@ impl StreamCommand {
                 let SiteBody { now, command } = message(body)?;
                 let unknown = || Undecodable("unknown site command; it may come from a newer release".into());
                 Ok(Self::Site { now: Timestamp(now), command: command.ok_or_else(unknown)? })
+            }
+            number::TIER => {
+                let body: TierBody = message(body)?;
+                Ok(Self::Tier { now: Timestamp(body.now), command: body.into_command()? })
             }
             unknown => Err(Undecodable(format!(
                 "unknown stream command {unknown}; it may come from a newer release"

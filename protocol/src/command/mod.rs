@@ -8,6 +8,7 @@ pub mod site;
 #[cfg(test)]
 mod stored_names;
 pub mod stream;
+pub mod tier;
 
 pub use codec::{Encoded, Undecodable};
 pub use meta::MetaCommand;

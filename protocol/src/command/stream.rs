@@ -5,6 +5,7 @@ use crate::api::{ConsumerConfig, ConsumerCreateAction, PurgeRequest, StreamConfi
 use crate::archive::consumer::ArchivedConsumer;
 use crate::command::progress::Progress;
 use crate::command::site::SiteCommand;
+use crate::command::tier::TierCommand;
 use crate::feature_level::FeatureLevel;
 use crate::ids::{ConsumerName, Seq};
 use crate::record::Block;
@@ -141,6 +142,13 @@ pub enum StreamCommand {
         /// The operation.
         command: SiteCommand,
     },
+    /// Changes the manifest of tiered messages. Feature level 2.
+    Tier {
+        /// The leader's time.
+        now: Timestamp,
+        /// The operation.
+        command: TierCommand,
+    },
 }
 
 impl StreamCommand {
@@ -164,6 +172,7 @@ impl StreamCommand {
             | Self::RestoreConsumer { now, .. }
             | Self::RestoreEnd { now, .. }
             | Self::Site { now, .. }
+            | Self::Tier { now, .. }
             | Self::ResetConsumer { now, .. } => *now,
         }
     }

@@ -12,6 +12,8 @@
 //! subject, header and payload. If its time differs from the block's, the zigzag-encoded difference follows.
 //! Every 128th entry is a full entry (a restart point), and the table at the end holds their offsets.
 
+pub mod page;
+
 use bytes::Bytes;
 use prost::encoding::{decode_varint, encode_varint};
 
@@ -56,19 +58,10 @@ pub(super) fn write<'a>(
             subject = b"";
         }
         outline.push(0);
-        let mut what = 0;
-        if !record.header.is_empty() {
-            what |= HAS_HEADER;
-            if is_delete_marker(record.header) {
-                what |= IS_MARKER;
-            }
-        }
+        let mut what = header_flags(record.header);
         if is_full || record.subject != subject {
             what |= HAS_SUBJECT;
-            let shared = subject.iter().zip(record.subject).take_while(|(one, other)| one == other).count();
-            encode_varint(shared as u64, &mut outline);
-            encode_varint((record.subject.len() - shared) as u64, &mut outline);
-            outline.extend_from_slice(&record.subject[shared..]);
+            write_subject(subject, record.subject, &mut outline);
             subject = record.subject;
         }
         if is_full || record.text_bytes() != text_bytes {
@@ -78,8 +71,7 @@ pub(super) fn write<'a>(
         }
         if record.timestamp != block_time {
             what |= HAS_TIME;
-            let later = record.timestamp.0.wrapping_sub(block_time.0);
-            encode_varint(((later << 1) ^ (later >> 63)).cast_unsigned(), &mut outline);
+            encode_varint(zigzag(record.timestamp.0.wrapping_sub(block_time.0)), &mut outline);
         }
         outline[at] = what;
         if outline.len() > records_bytes / SHARE_MAX {
@@ -90,6 +82,44 @@ pub(super) fn write<'a>(
     let checksum = crc32c::crc32c(&outline);
     outline.extend_from_slice(&checksum.to_le_bytes());
     Some(outline)
+}
+
+#[inline]
+fn header_flags(header: &[u8]) -> u8 {
+    match header {
+        [] => 0,
+        _ if is_delete_marker(header) => HAS_HEADER | IS_MARKER,
+        _ => HAS_HEADER,
+    }
+}
+
+/// Writes a subject without the prefix that it shares with the previous one.
+#[inline]
+fn write_subject(previous: &[u8], subject: &[u8], out: &mut Vec<u8>) {
+    let shared = previous.iter().zip(subject).take_while(|(one, other)| one == other).count();
+    encode_varint(shared as u64, out);
+    encode_varint((subject.len() - shared) as u64, out);
+    out.extend_from_slice(&subject[shared..]);
+}
+
+/// Turns the previous subject into the one that `write_subject` wrote.
+#[inline]
+fn read_subject(subject: &mut Vec<u8>, rest: &mut &[u8]) -> Option<()> {
+    let mut number = || usize::try_from(decode_varint(rest).ok()?).ok();
+    let (shared, len) = (number()?, number()?);
+    let (text, after) = rest.split_at_checked(len).filter(|_| shared <= subject.len())?;
+    subject.truncate(shared);
+    subject.extend_from_slice(text);
+    *rest = after;
+    Some(())
+}
+
+const fn zigzag(number: i64) -> u64 {
+    ((number << 1) ^ (number >> 63)).cast_unsigned()
+}
+
+const fn unzigzag(number: u64) -> i64 {
+    (number >> 1).cast_signed() ^ -(number & 1).cast_signed()
 }
 
 /// The summary of one block. Cloning shares the bytes.
@@ -189,24 +219,15 @@ impl SummaryReader<'_> {
         let what;
         (what, rest) = rest.split_first()?;
         self.what = *what;
-        let mut number = || usize::try_from(decode_varint(&mut rest).ok()?).ok();
         if what & HAS_SUBJECT != 0 {
-            let (shared, len) = (number()?, number()?);
-            let text = rest.get(..len)?;
-            if shared > self.subject.len() {
-                return None;
-            }
-            self.subject.truncate(shared);
-            self.subject.extend_from_slice(text);
-            rest = &rest[len..];
+            read_subject(&mut self.subject, &mut rest)?;
         }
         if what & HAS_SIZE != 0 {
             self.text_bytes = usize::try_from(decode_varint(&mut rest).ok()?).ok()?;
         }
         self.timestamp = self.block_time;
         if what & HAS_TIME != 0 {
-            let zigzag = decode_varint(&mut rest).ok()?;
-            let later = (zigzag >> 1).cast_signed() ^ -(zigzag & 1).cast_signed();
+            let later = unzigzag(decode_varint(&mut rest).ok()?);
             self.timestamp = Timestamp(self.block_time.0.wrapping_add(later));
         }
         self.at = self.entries.len() - rest.len();

@@ -12,6 +12,7 @@
 //!              | 2 from_index -> Dead                          blocks to be dropped once the log is purged
 //!              | 3 first_seq  -> (empty)                       a block worth cleaning
 //!              | 0 2, 4 seq   -> see `erasures.rs`             secure deletes
+//!              | 0 3, 5 seq   -> see `tiered.rs`               summaries of tiered messages
 //! ```
 //!
 //! Seeks never begin at the start of a deleted range: scans start at `Meta::floor`, below which no row is
@@ -31,6 +32,7 @@ use crate::blocks::index_records::{DeadBlocks, Meta, RelocatedBounds};
 use crate::blocks::known_gaps::KnownGaps;
 use crate::blocks::numbers::{Numbers, Runs};
 use crate::blocks::row_cache::RowCache;
+use crate::blocks::tiered::Tiered;
 use crate::engine::keys::{self, KeyRange, Keyspace, Table};
 use crate::engine::{Scan, View};
 use crate::error::Error;
@@ -42,6 +44,7 @@ pub(crate) const TAG_ROW: u8 = 1;
 pub(crate) const TAG_DEAD: u8 = 2;
 pub(crate) const TAG_CANDIDATE: u8 = 3;
 pub(crate) const TAG_ERASURE: u8 = 4;
+pub(crate) const TAG_SUMMARY: u8 = 5;
 
 const META: u64 = 0;
 pub(crate) const RELOCATED_BOUNDS: u64 = 1;
@@ -82,6 +85,7 @@ pub(crate) struct Index {
     /// Mostly dead blocks, which are worth cleaning.
     pub(crate) candidates: BTreeSet<u64>,
     pub(crate) erasures: Erasures,
+    pub(crate) tiered: Tiered,
 }
 
 struct Slot {
@@ -167,6 +171,7 @@ impl Index {
             droppable,
             candidates,
             erasures: Erasures::load(view, space)?,
+            tiered: Tiered::load(view, space)?,
         })
     }
 
@@ -222,6 +227,11 @@ impl Index {
 
     /// Marks these sequences as removed. Unknown or already removed ones are ignored.
     pub(crate) fn removed(&mut self, view: &dyn View, first: u64, last: u64) -> Result<(), Error> {
+        // Tiered messages have left the index already.
+        let first = first.max(self.tiered.end);
+        if first > last {
+            return Ok(());
+        }
         let mut at = first;
         if let Some(row) = self.containing(view, first)? {
             self.remove_within(&row, first, last.min(row.last_seq()));
@@ -381,6 +391,7 @@ impl Index {
             batch.put(group, table, &suffix(TAG_META, META), &self.meta.encode());
         }
         self.erasures.checkpoint(batch, self.space, self.epoch);
+        self.tiered.checkpoint(batch, self.space, self.epoch);
         self.in_flight.push(InFlight {
             epoch: self.epoch,
             rows,
@@ -408,6 +419,7 @@ impl Index {
             }
         }
         self.erasures.checkpoint_written(epoch);
+        self.tiered.checkpoint_written(epoch);
         self.evict_old_rows();
     }
 
@@ -438,6 +450,13 @@ impl Index {
             &suffix(TAG_META, RELOCATED_BOUNDS),
             &self.relocated.encode(),
         );
+    }
+
+    /// The last log index of the dead blocks that held `seq` and are not dropped yet.
+    pub(crate) fn dead_blocks_of(&self, seq: u64) -> Option<u64> {
+        let flying = self.in_flight.iter().flat_map(|part| part.newly_dead.values());
+        let dead = self.droppable.values().chain(flying).chain(self.newly_dead.values());
+        dead.filter(|dead| (dead.first_seq..dead.next_seq).contains(&seq)).map(|dead| dead.to_index).max()
     }
 
     /// Whether a relocated record was removed, and the next checkpoint deletes its row.

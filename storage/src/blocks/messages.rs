@@ -94,6 +94,7 @@ impl MessageStore {
     }
 
     /// Reads the message with this sequence. May return a removed one; the state machine is authoritative.
+    /// Fails with [`Error::Tiered`] for a sequence in the tiered range.
     pub fn record(&self, seq: Seq) -> Result<Option<Record>, Error> {
         self.find_record(seq).inspect_err(|error| self.storage.report(error))
     }
@@ -103,6 +104,7 @@ impl MessageStore {
         for _ in 0..READ_ATTEMPTS {
             let (row, space, kept) = {
                 let index = self.index.read();
+                index.tiered.require_local(seq.0)?;
                 (index.containing(self.storage.engine(), seq.0)?, index.space, index.relocated)
             };
             let Some(row) = row else { return self.read_relocated(space, kept, seq) };

@@ -13,3 +13,4 @@ pub(crate) mod numbers;
 pub(crate) mod read_ahead;
 pub(crate) mod row_cache;
 pub(crate) mod scan;
+pub(crate) mod tiered;

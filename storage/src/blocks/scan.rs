@@ -32,7 +32,7 @@ const STEPS_MAX: u64 = 64;
 /// Visitor that receives a message and returns whether to continue.
 type RecordVisitor<'a> = dyn FnMut(Seq, RecordRef<'_>) -> ControlFlow<()> + 'a;
 /// Visitor that receives a message's metadata, without its payload, and returns whether to continue.
-type SummaryVisitor<'a> = dyn FnMut(Seq, RecordSummary<'_>) -> ControlFlow<()> + 'a;
+pub(super) type SummaryVisitor<'a> = dyn FnMut(Seq, RecordSummary<'_>) -> ControlFlow<()> + 'a;
 
 /// The part of a scan that reads each block and calls the visitor.
 trait BlockScanner {
@@ -52,7 +52,7 @@ trait BlockScanner {
 
 impl MessageStore {
     /// Visits messages from a sequence on, in order, until the visitor breaks. May still visit ones that were
-    /// removed.
+    /// removed. Fails with [`Error::Tiered`] at a sequence in the tiered range.
     pub fn scan(&self, from: Seq, visit: &mut RecordVisitor<'_>) -> Result<(), Error> {
         self.scan_with(from, &mut RecordScanner { blocks: BlockReader::new(self), visited: 0, visit })
     }
@@ -62,9 +62,21 @@ impl MessageStore {
         self.scan_with(from, &mut UncachedScanner { blocks: BlockReader::new(self), visit })
     }
 
-    /// Like `scan`, but visits only the metadata of messages, which reads little from disk.
+    /// Like `scan`, but visits only the metadata of messages, which reads little from disk. It includes
+    /// the tiered messages.
     pub fn summaries(&self, from: Seq, visit: &mut SummaryVisitor<'_>) -> Result<(), Error> {
-        self.scan_with(from, &mut SummaryScanner { blocks: BlockReader::new(self), visit })
+        let mut from = from;
+        loop {
+            let scanned = self.scan_with(from, &mut SummaryScanner { blocks: BlockReader::new(self), visit });
+            let tiered = match scanned {
+                Err(Error::Tiered(seq)) => self.tiered_summaries(seq, visit),
+                scanned => return scanned,
+            };
+            match tiered.inspect_err(|error| self.storage.report(error))? {
+                ControlFlow::Continue(local) => from = local,
+                ControlFlow::Break(()) => return Ok(()),
+            }
+        }
     }
 
     fn scan_with(&self, from: Seq, look: &mut dyn BlockScanner) -> Result<(), Error> {
@@ -78,6 +90,7 @@ impl MessageStore {
         loop {
             let (rows, space, kept) = {
                 let index = self.index.read();
+                index.tiered.require_local(at)?;
                 (index.rows_from(self.storage.engine(), at, limit)?, index.space, index.relocated)
             };
             limit = ROWS_PER_FETCH;

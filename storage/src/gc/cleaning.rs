@@ -84,7 +84,7 @@ impl MessageStore {
     }
 
     fn drop_dead(&self, purged_index: u64, report: &mut CleanReport) -> Result<(), Error> {
-        let (space, dropped, rest) = {
+        let (space, dropped, rest, tiered_end) = {
             let mut index = self.index.write();
             let dead: Vec<DeadBlocks> =
                 index.droppable.range(..=purged_index).map(|(_, dead)| *dead).collect();
@@ -99,7 +99,7 @@ impl MessageStore {
             if let Some(rest) = rest {
                 index.droppable.insert(rest.from_index, rest);
             }
-            (index.space, dead, rest)
+            (index.space, dead, rest, index.tiered.end)
         };
         if dropped.is_empty() {
             return Ok(());
@@ -124,6 +124,9 @@ impl MessageStore {
                 batch.delete_range(group, Table::Blocks, &from.to_be_bytes(), &(to + 1).to_be_bytes());
                 ranges.push(DeadRange::of_blocks(space, run));
             }
+        }
+        if dropped[0].first_seq < tiered_end {
+            batch.on_written(|| failpoints::reached(Failpoint::TierFreed));
         }
         let storage = Arc::downgrade(&self.storage);
         batch.on_written(move || {

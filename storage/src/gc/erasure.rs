@@ -30,18 +30,26 @@ impl MessageStore {
     pub fn erased(&self, seq: Seq) -> Result<(), Error> {
         let engine = self.storage.engine();
         let mut index = self.index.write();
-        let block = index.containing(engine, seq.0)?.map(|row| row.log_index);
+        let mut block = index.containing(engine, seq.0)?.map(|row| row.log_index);
+        if block.is_none() && seq.0 < index.tiered.end {
+            // The block of a message that was just tiered is dead, but may still be on disk.
+            block = index.dead_blocks_of(seq.0);
+        }
         index.removed(engine, seq.0, seq.0)?;
         index.erasures.add(Erasure { seq: seq.0, block });
         self.group.has_erased.store(true, Ordering::Release);
         Ok(())
     }
 
-    /// The index up to which the log must be purged before `clean` can finish the secure deletes. `None` if
-    /// none is waiting for `clean`.
+    /// The index up to which the log must be purged before `clean` can finish the secure deletes, and drop the blocks
+    /// of tiered messages. `None` if neither is waiting for `clean`.
     #[must_use]
     pub fn purge_wanted(&self) -> Option<u64> {
-        self.index.read().erasures.pending().map(|erasure| erasure.block.unwrap_or(0)).max()
+        let index = self.index.read();
+        let erased = index.erasures.pending().map(|erasure| erasure.block.unwrap_or(0));
+        // For a follower that lacks these entries, a snapshot is smaller than the log.
+        let tiered = index.droppable.values().take_while(|dead| dead.first_seq < index.tiered.end);
+        erased.chain(tiered.map(|dead| dead.to_index)).max()
     }
 
     /// Drops the purged blocks that hold erased messages, and requests the wipe for each message that is no

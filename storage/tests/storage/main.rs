@@ -21,6 +21,7 @@ mod small_blocks;
 mod snapshots;
 mod stream;
 mod summaries;
+mod tiered;
 mod torn;
 mod values;
 mod version;

@@ -144,7 +144,7 @@ impl<'a> Layout<'a> {
                 replicas: Vec::new(),
                 leader: measured.leaders.get(group).copied(),
                 leader_tags: LeaderTags::of(config),
-                usage: Usage { stored, reserved: config.max_bytes.max(0).into() },
+                usage: Usage { stored, reserved: config.reserved_local_bytes().into() },
             };
             layout.streams.insert(*group, stream);
             replicas.iter().for_each(|node| layout.add_replica(*group, *node));

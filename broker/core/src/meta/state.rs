@@ -181,6 +181,12 @@ impl MetaMachine {
         self.next_group
     }
 
+    /// How many streams were ever deleted.
+    #[must_use]
+    pub fn deleted_streams(&self) -> u64 {
+        (self.next_group.0 - GroupId::FIRST_STREAM.0).saturating_sub(self.groups.len() as u64)
+    }
+
     /// Streams that changed since this was last called.
     pub fn take_touched(&mut self) -> Touched {
         std::mem::replace(&mut self.touched, Touched::Groups(BTreeSet::new()))
@@ -331,6 +337,8 @@ impl MetaMachine {
                 | RowKind::Source
                 | RowKind::Site
                 | RowKind::ParkedConsumer
+                | RowKind::Tier
+                | RowKind::TierObject
                 | RowKind::SubjectPage => {
                     return Err(Undecodable(format!("{:?} row in the meta group", row.kind)));
                 }

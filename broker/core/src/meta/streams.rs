@@ -238,7 +238,7 @@ impl MetaMachine {
             let is_same = stream.account == *account && stream.config.name == name;
             !is_same && stream.config.storage == storage && stream.replicas.contains(&node)
         });
-        others.map(|stream| u64::try_from(stream.config.max_bytes).unwrap_or(0)).fold(0, u64::saturating_add)
+        others.map(|stream| stream.config.reserved_local_bytes()).fold(0, u64::saturating_add)
     }
 
     /// Whether the node matches these placement tags.

@@ -21,6 +21,7 @@ use crate::rows::RowKind;
 use crate::stream::index::deleted::DeletedSet;
 use crate::stream::index::subjects::{AfterRemoval, IndexedMessage, SubjectIndex};
 use crate::stream::reads::bloom::{SPAN, SubjectBloomFilters};
+use crate::stream::tier::Manifest;
 
 /// The live messages and their totals.
 #[derive(Debug)]
@@ -35,6 +36,8 @@ pub(crate) struct Messages {
     pub(crate) last_time: Timestamp,
     pub(crate) deleted: DeletedSet,
     pub(crate) subjects: SubjectIndex,
+    /// The oldest messages, whose contents are in the object store.
+    pub(crate) tier: Manifest,
     /// Bloom filters of the subjects in ranges that searches have scanned.
     pub(crate) bloom_filters: SubjectBloomFilters,
     /// The subjects of individually removed messages.
@@ -74,6 +77,7 @@ impl Default for Messages {
             last_time: Timestamp::ZERO,
             deleted: DeletedSet::default(),
             subjects: SubjectIndex::default(),
+            tier: Manifest::default(),
             bloom_filters: SubjectBloomFilters::default(),
             departures: RemovedSubjects::default(),
             purged: BTreeMap::new(),
@@ -236,9 +240,12 @@ impl Messages {
         reads: &Reads<'_>,
         removals: &mut Removals,
     ) -> Result<(), ReadFailed> {
-        let record = reads.record(seq)?;
-        self.remove_record(seq, &record.borrowed().into(), removals);
-        Ok(())
+        reads.outline(seq, self.tier.last(), |record| self.remove_record(seq, record, removals))
+    }
+
+    /// The timestamp and the stored bytes of a live message.
+    pub(crate) fn time_and_bytes(&self, seq: u64, reads: &Reads<'_>) -> Result<(Timestamp, u64), ReadFailed> {
+        reads.outline(seq, self.tier.last(), |record| (record.timestamp, record.stored_bytes(self.storage)))
     }
 
     /// Removes a live message, given the position of its subject's entry.
@@ -260,10 +267,11 @@ impl Messages {
         if run.0 == run.1 {
             // Individual acks are the common case: use a point lookup instead of a scan.
             if from == Some(run.0) {
-                let record = reads.record(run.0)?;
-                if unwanted(run.0, &record.subject) {
-                    self.remove_record(run.0, &record.borrowed().into(), removals);
-                }
+                reads.outline(run.0, self.tier.last(), |record| {
+                    if unwanted(run.0, record.subject) {
+                        self.remove_record(run.0, record, removals);
+                    }
+                })?;
             }
             return Ok(());
         }
@@ -468,6 +476,7 @@ impl Messages {
         self.last_unknown.clear();
         self.count = 0;
         self.bytes = 0;
+        self.tier.state.message_bytes = 0;
         self.first_time = Timestamp::ZERO;
         self.first_time_unknown = false;
         let mut next = self.first;
@@ -504,6 +513,9 @@ impl Messages {
             let bytes = record.stored_bytes(self.storage);
             self.count += 1;
             self.bytes += bytes;
+            if seq <= self.tier.state.last {
+                self.tier.state.message_bytes += bytes;
+            }
             self.subjects.stored(
                 record.subject,
                 IndexedMessage { seq, bytes: indexed_bytes(bytes) },
@@ -639,7 +651,7 @@ impl Messages {
             return Ok(held);
         }
         if entry.first_is_exact() {
-            let bytes = reads.record(entry.first)?.borrowed().stored_bytes(self.storage);
+            let (_, bytes) = self.time_and_bytes(entry.first, reads)?;
             return Ok(IndexedMessage { seq: entry.first, bytes: indexed_bytes(bytes) });
         }
         let from = entry.first.max(self.first);
@@ -712,7 +724,7 @@ impl Messages {
 
     fn read_first_time(&mut self, reads: &Reads<'_>) -> Result<(), ReadFailed> {
         if self.first_time_unknown {
-            self.first_time = reads.record(self.first)?.timestamp;
+            (self.first_time, _) = self.time_and_bytes(self.first, reads)?;
             self.first_time_unknown = false;
         }
         Ok(())
@@ -729,6 +741,9 @@ impl Messages {
         removals.push(seq, seq);
         removals.bytes += bytes;
         self.bytes -= bytes;
+        if seq <= self.tier.state.last {
+            self.tier.state.message_bytes -= bytes;
+        }
         self.count -= 1;
         if let AfterRemoval::LastUnknown(subject) = after {
             self.last_unknown.push(subject);

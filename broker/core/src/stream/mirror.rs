@@ -246,7 +246,8 @@ impl StreamMachine {
         if self.messages.count == 0 || !(expire || schedule || !sources.is_empty()) {
             return Ok(());
         }
-        view.scan(Seq(first), &mut |seq, record| {
+        // The headers of tiered messages are out of reach. The API refuses the updates that would miss them.
+        view.scan(Seq(first).max(self.tier().last().next()), &mut |seq, record| {
             if seq.0 > last {
                 return ControlFlow::Break(());
             }

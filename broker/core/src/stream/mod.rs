@@ -16,6 +16,7 @@
 //! | `retention/` | limits, work-queue and interest retention, TTLs, delete markers, purges and lost messages |
 //! | [`mirror`] | messages copied from mirrored and sourced streams |
 //! | `site` | its role between sites: origin, standby or fenced |
+//! | [`tier`] | the manifest of messages in the object store, and when to upload |
 //! | [`restore`] | restore from an archive |
 //! | [`update`] | which configuration fields may change |
 //! | `query` | read-only queries |
@@ -56,6 +57,7 @@ pub mod restore;
 pub(crate) mod retention;
 pub(crate) mod site;
 mod state;
+pub mod tier;
 pub mod update;
 pub mod view;
 
@@ -130,7 +132,8 @@ impl StreamMachine {
         command: &StreamCommand,
         view: &dyn MessageView,
     ) -> Result<Outcome, ReadFailed> {
-        let outcome = self.apply_rules(log_index, command, view)?;
+        let mut outcome = self.apply_rules(log_index, command, view)?;
+        self.update_manifest(command, &mut outcome);
         self.record_in_journal(command, &outcome);
         Ok(outcome)
     }
@@ -163,6 +166,7 @@ impl StreamMachine {
                 self.change_role(config);
                 return self.configure(log_index, *created, config, view);
             }
+            (StreamCommand::Tier { command, .. }, Some(_)) => return Ok(self.apply_tier(log_index, command)),
             (_, Some(settings)) => Arc::clone(settings),
             (StreamCommand::Publish(block), None) => {
                 let refused = PublishReply::Rejected(ApiError::stream_not_found());
@@ -188,7 +192,9 @@ impl StreamMachine {
             {
                 Ok(Outcome::reply(Reply::Rejected(self.frozen_error())))
             }
-            StreamCommand::Configure { .. } | StreamCommand::RaiseLevel { .. } => {
+            StreamCommand::Configure { .. }
+            | StreamCommand::RaiseLevel { .. }
+            | StreamCommand::Tier { .. } => {
                 unreachable!("handled above")
             }
             StreamCommand::Purge { request, .. } => self.purge(&settings, request, view),
@@ -322,7 +328,7 @@ impl StreamMachine {
         view: &dyn MessageView,
     ) -> Result<(), ReadFailed> {
         let since = self.clock.plus(Nanos(-settings.duplicate_window.0));
-        let from = self.first_since(since, view)?;
+        let from = self.first_since(since, view)?.max(self.tier().last().next());
         view.scan(from, &mut |seq, record| {
             let id = PublishIntent::parse(record.header).ok().and_then(|intent| intent.msg_id);
             if let Some(id) = id.filter(|_| self.messages.is_live(seq.0)) {

@@ -1,7 +1,9 @@
 //! The result of a command: message store changes, a reply, and events for the leader.
 
 use levee_protocol::api::{ApiError, ConsumerConfig};
+use levee_protocol::command::tier::ObjectId;
 use levee_protocol::ids::{ConsumerName, Seq};
+use levee_protocol::record::summary::page::SummaryPage;
 use levee_protocol::time::Timestamp;
 
 use super::messages::Removals;
@@ -88,6 +90,15 @@ pub enum Change {
         /// Last sequence.
         last: Seq,
     },
+    /// The messages of this inclusive range are in the tier, and the store keeps only this summary of them.
+    Tiered {
+        /// First sequence.
+        first: Seq,
+        /// Last sequence.
+        last: Seq,
+        /// Replaces the range's earlier summary. Empty if no message is left.
+        summary: Vec<SummaryPage>,
+    },
 }
 
 /// The reply to a command.
@@ -117,6 +128,8 @@ pub enum Reply {
     },
     /// The configuration was adopted.
     Configured,
+    /// The tier's epoch that has begun.
+    TierEpoch(u64),
     /// The command was rejected; nothing changed.
     Rejected(ApiError),
 }
@@ -190,4 +203,6 @@ pub enum Event {
     },
     /// The stream's configuration changed.
     Configured,
+    /// An object left the manifest, and may be deleted from the tier.
+    ObjectDropped(ObjectId),
 }

@@ -195,14 +195,24 @@ impl StreamMachine {
     /// All replicas must get the same result, so the binary search reads only live messages. Stores differ in
     /// which removed messages they still hold.
     pub fn first_since(&self, at: Timestamp, view: &dyn MessageView) -> Result<Seq, ReadFailed> {
+        self.first_since_from(Seq(self.messages.first), at, view)
+    }
+
+    /// Like `first_since`, among the messages from `from` on.
+    pub(super) fn first_since_from(
+        &self,
+        from: Seq,
+        at: Timestamp,
+        view: &dyn MessageView,
+    ) -> Result<Seq, ReadFailed> {
         let reads = Reads::stored_only(view);
         let next = self.messages.last + 1;
-        let (mut low, mut high, mut found) = (self.messages.first, next, next);
+        let (mut low, mut high, mut found) = (from.0, next, next);
         while low < high {
             let middle = low + (high - low) / 2;
             match self.messages.next_live(middle) {
                 None => high = middle,
-                Some(seq) if reads.record(seq)?.timestamp < at => low = seq + 1,
+                Some(seq) if self.messages.time_and_bytes(seq, &reads)?.0 < at => low = seq + 1,
                 Some(seq) => (found, high) = (seq, middle),
             }
         }

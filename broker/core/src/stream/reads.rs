@@ -65,6 +65,24 @@ impl<'a> Reads<'a> {
         self.view.record(Seq(seq))?.ok_or_else(|| ReadFailed::missing(Seq(seq)))
     }
 
+    /// Looks at the outline of a live message. The contents of those up to `last_tiered` are not read.
+    pub(crate) fn outline<T>(
+        &self,
+        seq: u64,
+        last_tiered: Seq,
+        mut look: impl FnMut(&RecordSummary<'_>) -> T,
+    ) -> Result<T, ReadFailed> {
+        if seq > last_tiered.0 {
+            return Ok(look(&self.record(seq)?.borrowed().into()));
+        }
+        let mut found = None;
+        self.view.outlines(Seq(seq), &mut |at, record| {
+            found = (at.0 == seq).then(|| look(&record));
+            ControlFlow::Break(())
+        })?;
+        found.ok_or_else(|| ReadFailed::missing(Seq(seq)))
+    }
+
     /// Visits message outlines from `from` on, possibly including removed ones, until the visitor breaks.
     /// Message contents are not read.
     pub(crate) fn scan(

@@ -61,7 +61,7 @@ impl StreamMachine {
             StreamCommand::RestoreEnd { last, last_time, .. } => {
                 self.restore_end(settings, (*last, *last_time), view)
             }
-            // Configurations and levels are applied before this point. Everything else is rejected until the
+            // Configurations, levels and uploads are applied before this point. Everything else is rejected until the
             // end.
             StreamCommand::Configure { .. }
             | StreamCommand::RaiseLevel { .. }
@@ -77,12 +77,14 @@ impl StreamMachine {
             | StreamCommand::PauseConsumer { .. }
             | StreamCommand::ResetConsumer { .. }
             | StreamCommand::Site { .. }
+            | StreamCommand::Tier { .. }
             | StreamCommand::RestoreBegin { .. } => Ok(refused("the stream is being restored")),
         }
     }
 
     pub(super) fn restore_begin(&mut self, first: Seq) -> Outcome {
-        let untouched = self.messages.count == 0 && self.consumers.is_empty();
+        let untouched =
+            self.messages.count == 0 && self.consumers.is_empty() && self.tier().last() == Seq::NONE;
         if !untouched || first.0 > SEQ_MAX {
             return refused("the stream is not empty");
         }

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use levee_protocol::api::tiering::LocalRetention;
 use levee_protocol::api::{StreamConfig, StreamSource};
 use levee_protocol::command::Undecodable;
 use levee_protocol::feature_level::FeatureLevel;
@@ -41,6 +42,7 @@ pub(crate) struct Settings {
     pub(crate) duplicate_window: Nanos,
     /// The stream is a standby or fenced.
     pub(crate) is_frozen: bool,
+    pub(crate) local_retention: Option<LocalRetention>,
 }
 
 impl Settings {
@@ -57,6 +59,7 @@ impl Settings {
             composition: None,
             duplicate_window: config.duplicate_window,
             is_frozen: false,
+            local_retention: LocalRetention::of(config),
         };
         let composition = Composition::of(config, settings.ttl_min(), limits);
         settings.composition = composition.map(Arc::new);
@@ -162,6 +165,7 @@ impl StreamMachine {
         let mut rows = Vec::new();
         if std::mem::take(&mut self.dirty) {
             rows.extend(self.state_row());
+            rows.extend(self.messages.tier.state_row());
         }
         if std::mem::take(&mut self.dirty_level) {
             rows.extend(level_row(self.level));
@@ -181,6 +185,7 @@ impl StreamMachine {
         self.schedules.dirty_rows(&mut rows);
         self.sources.dirty_rows(&mut rows);
         self.site.dirty_rows(&mut rows);
+        self.messages.tier.dirty_rows(&mut rows);
         rows
     }
 
@@ -206,6 +211,7 @@ impl StreamMachine {
         self.schedules.all_rows(&mut rows);
         self.sources.all_rows(&mut rows);
         self.site.all_rows(&mut rows);
+        self.messages.tier.all_rows(&mut rows);
         rows.sort_unstable();
         rows
     }
@@ -327,6 +333,8 @@ impl Loading {
             RowKind::Source => machine.sources.load_row(key, value)?,
             RowKind::Site => machine.site.load_state(value)?,
             RowKind::ParkedConsumer => machine.site.load_parked(key, value)?,
+            RowKind::Tier => machine.messages.tier.load_state(value)?,
+            RowKind::TierObject => machine.messages.tier.load_object(value)?,
             RowKind::Dedup => {
                 self.window.insert(key.to_vec(), value.to_vec());
             }

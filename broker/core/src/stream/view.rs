@@ -53,6 +53,9 @@ pub enum ReadFailed {
     /// The replica has lost rows of its store, and is about to be rebuilt.
     #[error("this replica is being rebuilt")]
     Rebuilding,
+    /// The contents of the message with this sequence are in the object store. Apply rules read only its outline.
+    #[error("message {0} is in the object store")]
+    Tiered(Seq),
     /// Any other failure.
     #[error("reading stored messages failed: {0}")]
     Other(String),

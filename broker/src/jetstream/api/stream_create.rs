@@ -13,11 +13,11 @@ use levee_protocol::ids::{NodeId, StreamName};
 use levee_protocol::subject;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-use crate::jetstream::advisory;
 use crate::jetstream::api::context::{ApiResult, Context};
 use crate::jetstream::meta::membership;
 use crate::jetstream::quota::Quota;
 use crate::jetstream::stream::remote_info;
+use crate::jetstream::{advisory, tiering};
 
 /// The error code of [`ApiError::no_suitable_peers`].
 const NO_SUITABLE_PEERS: u16 = 10005;
@@ -53,6 +53,7 @@ pub(super) fn checked_config(
     // An archive can not be corrected before it is restored.
     if cx.request.endpoint != Endpoint::StreamRestore {
         LeaderTags::check(&config)?;
+        tiering::check_config(cx.jetstream, cx.account, &config)?;
     }
     super::tiers::limits(cx, &config)?.check_stream(&config)?;
     cx.jetstream.meta().read(|machine| machine.check_wildcards(cx.account, &config))?;
@@ -156,7 +157,7 @@ fn is_bounded(quota: &Quota, config: &StreamConfig) -> bool {
 /// The nodes with capacity to reserve the stream's `max_bytes` or, without that, those that allow its storage
 /// type. Runs on the meta leader, which assumes that all nodes have its own limits.
 fn nodes_with_capacity(cx: &Context<'_>, config: &StreamConfig, nodes: &[NodeId]) -> Vec<NodeId> {
-    let wanted = u64::try_from(config.max_bytes).unwrap_or(0);
+    let wanted = config.reserved_local_bytes();
     let quota = cx.jetstream.quota();
     if !is_bounded(quota, config) {
         return nodes.to_vec();

@@ -49,7 +49,8 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
 
 /// Whether the update reserves more bytes. Other updates are allowed even if the limits are exceeded.
 fn reserves_more(cx: &Context<'_>, config: &StreamConfig) -> bool {
-    current(cx, config, |current| current.config.max_bytes).is_none_or(|current| config.max_bytes > current)
+    let reserved = current(cx, config, |current| current.config.reserved_local_bytes());
+    reserved.is_none_or(|reserved| config.reserved_local_bytes() > reserved)
 }
 
 /// Reads from the stream's current assignment, if it exists.

@@ -170,7 +170,10 @@ impl<H: Host> Consumers<H> {
                     }
                 }
                 Event::ConsumerDeleted { name, .. } => self.remove(name),
-                Event::Configured | Event::Appended { .. } | Event::Removed { .. } => {}
+                Event::Configured
+                | Event::Appended { .. }
+                | Event::Removed { .. }
+                | Event::ObjectDropped(_) => {}
             }
         }
         for (driver, first) in self.listeners.take_notifications() {

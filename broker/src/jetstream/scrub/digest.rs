@@ -2,6 +2,7 @@
 //!
 //! A digest lists the messages that were live at one exact position in the log. The disk is read first, without the
 //! stream's lock. Messages never change and removals are final, so whatever is live afterwards was there to be read.
+//! Tiered messages count as removed: all replicas share their one copy.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -135,7 +136,7 @@ fn compute(replica: &Replica, request: &DigestRequest) -> Result<Digest, &'stati
     let (mut digest, stored) =
         read_range(replica, request).map_err(|_| "its replica has unreadable messages")?;
     let applied_next = replica.read(|machine, _| {
-        let mut next = machine.next_live(Seq(request.first));
+        let mut next = machine.next_live(Seq(request.first).max(machine.tier().last().next()));
         while let Some(Seq(seq)) = next.filter(|seq| seq.0 <= digest.covered) {
             let found = stored.binary_search_by_key(&seq, |message| message.seq);
             digest.messages.push(MessageHash { seq, hash: found.map_or(MISSING, |at| stored[at].hash) });
@@ -170,7 +171,7 @@ fn read_range(
     if request.first > request.last {
         return Ok((digest, stored));
     }
-    replica.stored_messages().scan_uncached(Seq(request.first), &mut |Seq(seq), record| {
+    let mut visit = |Seq(seq), record: RecordRef<'_>| {
         if seq > request.last {
             return ControlFlow::Break(());
         }
@@ -181,7 +182,14 @@ fn read_range(
         }
         digest.covered = seq;
         ControlFlow::Break(())
-    })?;
+    };
+    let (messages, mut from) = (replica.stored_messages(), Seq(request.first));
+    loop {
+        match messages.scan_uncached(from, &mut visit) {
+            Err(levee_storage::Error::Tiered(seq)) => from = seq.max(messages.last_tiered()).next(),
+            scanned => break scanned?,
+        }
+    }
     Ok((digest, stored))
 }
 

@@ -30,6 +30,7 @@ use crate::jetstream::mirror::Receivers;
 use crate::jetstream::replication::Duties;
 use crate::jetstream::stream::ingest::{Ingest, PubAckStream};
 use crate::jetstream::stream::{Replica, adoption, announce, ticker};
+use crate::jetstream::tiering::TierTasks;
 use crate::runtime::clock::Clock;
 use crate::runtime::tasks;
 
@@ -65,6 +66,8 @@ pub struct Leader {
     receivers: Receivers,
     /// The tasks of the stream's role between sites.
     duties: Duties,
+    /// The tasks that upload and delete the stream's objects.
+    pub(crate) tier_tasks: TierTasks,
     /// Notifies this stream's readers of a stored message or the end of leadership.
     moved: Notify,
     tick_changed: Arc<Notify>,
@@ -166,6 +169,7 @@ impl Leader {
                 claimed: Mutex::default(),
                 receivers: Receivers::default(),
                 duties: Duties::default(),
+                tier_tasks: TierTasks::default(),
                 moved: Notify::new(),
                 tick_changed: Arc::new(Notify::new()),
                 assignment_changed: Arc::new(Notify::new()),
@@ -236,6 +240,7 @@ impl Leader {
             self.configure_receivers();
         }
         self.consumers.on_events(events);
+        self.tier_tasks.on_events(events);
         self.tick_changed.notify_one();
         self.moved.notify_waiters();
     }
@@ -244,6 +249,7 @@ impl Leader {
         if let (Some(jetstream), Some(replica)) = (self.jetstream.upgrade(), self.replica.upgrade()) {
             self.receivers.configure(&jetstream, &replica);
             self.duties.configure(&jetstream, &replica, self);
+            self.tier_tasks.configure(&jetstream, &replica);
         }
     }
 
@@ -339,6 +345,7 @@ impl Leader {
         self.ingest.close();
         self.receivers.stop();
         self.duties.stop();
+        self.tier_tasks.stop();
         self.moved.notify_waiters();
         self.consumers.stop_tasks();
         self.tasks.stop();

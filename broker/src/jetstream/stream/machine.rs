@@ -197,6 +197,7 @@ fn apply(replica: &Replica, log_index: u64, command: &StreamCommand) -> Result<R
                     _ => replica.messages.removed(first, last)?,
                 }
             }
+            Change::Tiered { first, last, summary } => replica.messages.tiered(first, last, summary)?,
         }
     }
     if !is_stored && matches!(command, StreamCommand::Publish(_) | StreamCommand::Restore(_)) {

@@ -56,8 +56,10 @@ pub struct Replica {
     group: OnceLock<Group>,
     assignment: ArcSwap<StreamAssignment>,
     machine: RwLock<StreamMachine>,
-    /// The bytes of its messages, readable without the lock.
+    /// The bytes of its local messages, readable without the lock.
     pub(super) bytes: AtomicU64,
+    /// Like `bytes`, including the tiered messages.
+    pub(super) total_bytes: AtomicU64,
     /// The newest timestamp of any command, readable without the lock.
     clock: AtomicI64,
     /// Whether it has standbys in other sites, readable without the lock.
@@ -88,7 +90,8 @@ impl Replica {
             group_id,
             group: OnceLock::new(),
             assignment: ArcSwap::from_pointee(assignment),
-            bytes: AtomicU64::new(loaded.bytes()),
+            bytes: AtomicU64::new(loaded.local_bytes()),
+            total_bytes: AtomicU64::new(loaded.bytes()),
             clock: AtomicI64::new(loaded.clock().0),
             has_standbys: AtomicBool::new(!loaded.standbys().is_empty()),
             machine: RwLock::new(loaded),
@@ -125,7 +128,7 @@ impl Replica {
         self.assignment.load_full()
     }
 
-    /// The bytes of its messages as of the last command, without waiting for the stream.
+    /// The bytes of its local messages as of the last command, without waiting for the stream.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes.load(Ordering::Acquire)
     }
@@ -175,7 +178,8 @@ impl Replica {
 
     /// Updates the values that are readable without the lock.
     fn update_cached(&self, machine: &StreamMachine) {
-        self.bytes.store(machine.bytes(), Ordering::Release);
+        self.bytes.store(machine.local_bytes(), Ordering::Release);
+        self.total_bytes.store(machine.bytes(), Ordering::Release);
         self.clock.store(machine.clock().0, Ordering::Release);
         self.has_standbys.store(!machine.standbys().is_empty(), Ordering::Relaxed);
     }
@@ -204,6 +208,11 @@ impl Replica {
     /// Registers an archive's cursor to be notified before each removal, until it is dropped.
     pub(crate) fn register_cursor(&self, reading: &Arc<ArchiveCursor>) {
         self.archive_cursors.lock().push(Arc::downgrade(reading));
+    }
+
+    /// Whether an archive of the stream is in progress.
+    pub(crate) fn has_backups(&self) -> bool {
+        !self.archive_cursors().is_empty()
     }
 
     fn archive_cursors(&self) -> Vec<Arc<ArchiveCursor>> {
@@ -267,5 +276,8 @@ impl MessageView for StoredMessages<'_> {
 }
 
 fn read_failed(error: levee_storage::Error) -> ReadFailed {
-    ReadFailed::Other(error.to_string())
+    match error {
+        levee_storage::Error::Tiered(seq) => ReadFailed::Tiered(seq),
+        other => ReadFailed::Other(other.to_string()),
+    }
 }

@@ -2,7 +2,7 @@
 //! (decision 46). Corrupt blocks and records are left to the repair, which marks the replica itself.
 //!
 //! The first failed read marks the replica and is then retried in the background. The mark is cleared when
-//! that read succeeds: the fault was transient, the message was removed, or a snapshot replaced it.
+//! that read succeeds: the fault was transient, the message was removed or tiered, or a snapshot replaced it.
 
 use std::ops::ControlFlow;
 use std::sync::{Arc, Weak};
@@ -102,10 +102,11 @@ async fn retry(read: FailedRead, messages: Weak<MessageStore>, group: Group, str
 
 impl FailedRead {
     fn succeeds(self, messages: &Arc<MessageStore>) -> bool {
-        match self {
-            Self::Record(seq) => messages.record(seq).is_ok(),
-            Self::Scan(from) => messages.scan(from, &mut |_, _| ControlFlow::Break(())).is_ok(),
-            Self::Outlines(from) => messages.summaries(from, &mut |_, _| ControlFlow::Break(())).is_ok(),
-        }
+        let read = match self {
+            Self::Record(seq) => messages.record(seq).map(drop),
+            Self::Scan(from) => messages.scan(from, &mut |_, _| ControlFlow::Break(())),
+            Self::Outlines(from) => messages.summaries(from, &mut |_, _| ControlFlow::Break(())),
+        };
+        matches!(read, Ok(()) | Err(levee_storage::Error::Tiered(_)))
     }
 }

@@ -39,14 +39,16 @@ const DELETED: u64 = u64::MAX;
 #[must_use]
 pub fn of(jetstream: &JetStream, replica: &Replica) -> StreamInfo {
     let assignment = replica.assignment();
-    let (config, created, state) = replica.read(|machine, _| {
+    let now = replica.now(jetstream.clock());
+    let (config, created, state, tier) = replica.read(|machine, view| {
         let config = machine.config().unwrap_or(&assignment.config).clone();
-        (config, assignment.created, machine.state())
+        (config, assignment.created, machine.state(), machine.tier_info(now, view))
     });
     let mut info = StreamInfo {
         config,
         created,
         state,
+        tier,
         domain: jetstream.domain().to_owned(),
         cluster: cluster_info(jetstream, replica),
         ts: jetstream.clock().now(),
@@ -55,6 +57,9 @@ pub fn of(jetstream: &JetStream, replica: &Replica) -> StreamInfo {
     if let Some(leader) = replica.leader() {
         leader.receivers().describe(&mut info);
         leader.duties().describe(jetstream, &mut info);
+        if let Some(tier) = &mut info.tier {
+            tier.error = leader.tier_tasks.error();
+        }
     }
     info
 }

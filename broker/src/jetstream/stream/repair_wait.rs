@@ -63,6 +63,7 @@ impl RepairedMessages<'_> {
             let error = match read() {
                 Ok(found) => return Ok(found),
                 Err(Error::Lost(_)) => return Err(ReadFailed::Rebuilding),
+                Err(Error::Tiered(seq)) => return Err(ReadFailed::Tiered(seq)),
                 Err(error) => error,
             };
             let corrupt = error.finding().and_then(|finding| Some((finding.item, finding.sequences?)));

@@ -69,6 +69,8 @@ impl StreamMachine {
         };
         let before = match (pending.get(subject), self.messages.subjects.get(subject)) {
             (Some(sum), _) => Integer::parse(sum),
+            // A counter is never tiered, but a stream may become the standby of one.
+            (None, Some(entry)) if entry.last <= self.tier().last().0 => None,
             (None, Some(entry)) => sum_of(&reads.record(entry.last)?.payload),
             (None, None) => Some(Integer::default()),
         };

@@ -577,7 +577,7 @@ refused 400/10071 wrong last sequence: 2
             let changes = bench.apply(&StreamCommand::Publish(block.finish(now))).changes;
             let removed = changes.into_iter().filter_map(|change| match change {
                 Change::Removed { first, last } => Some((first.0, last.0)),
-                Change::Stored { .. } => None,
+                Change::Stored { .. } | Change::Tiered { .. } => None,
             });
             (removed.collect::<Vec<_>>(), bench.view.reads.get())
         };

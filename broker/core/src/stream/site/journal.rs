@@ -86,7 +86,7 @@ impl StreamMachine {
                 Event::ConsumerCreated { name }
                 | Event::ConsumerUpdated { name }
                 | Event::ConsumerDeleted { name, .. } => self.record_consumer(name),
-                Event::Appended { .. } | Event::Removed { .. } => {}
+                Event::Appended { .. } | Event::Removed { .. } | Event::ObjectDropped(_) => {}
             }
             if matches!(event, Event::ConsumerDeleted { config, .. } if config.is_durable()) {
                 self.site.journal.names_version = self.site.journal.version;
