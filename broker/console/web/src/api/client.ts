@@ -7,6 +7,8 @@ import { sendInSession } from "./session";
 export interface List<Item> {
   total: number;
   items: Item[];
+  /** The server left out the items beyond its limit. */
+  partial?: boolean;
 }
 
 /** The most that one request for a list returns. */

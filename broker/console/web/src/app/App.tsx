@@ -3,7 +3,7 @@
 import { useErrorBoundary, useLayoutEffect, useRef } from "preact/hooks";
 
 import { heartbeatError, session } from "../api/session";
-import { DialogHost } from "../components/Dialog";
+import { closeDialog, DialogHost } from "../components/Dialog";
 import { Icon } from "../components/Icon";
 import { Page } from "../components/Page";
 import { Empty, Loaded, Notice } from "../components/States";
@@ -31,6 +31,12 @@ export function App() {
     main.current?.focus({ preventScroll: true });
     scrollTo(0, 0);
   }, [view]);
+
+  // After a login in another tab, an open dialog would act on the same name in another account.
+  const account = current?.account;
+  useLayoutEffect(() => {
+    if (account) closeDialog();
+  }, [account]);
 
   return (
     <div class="shell">

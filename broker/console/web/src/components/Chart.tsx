@@ -17,9 +17,11 @@ interface ChartProps {
   /** The labels must not change while the chart is mounted. `null` is a gap. */
   series: { label: string; values: (number | null)[] }[];
   format: (value: number) => string;
+  /** The distances that ticks may have, if not decimal ones. */
+  steps?: number[];
 }
 
-export function Chart({ title, times, series, format }: ChartProps) {
+export function Chart({ title, times, series, format, steps }: ChartProps) {
   const figure = useRef<HTMLElement>(null);
   const canvas = useRef<HTMLDivElement>(null);
   const plot = useRef<uPlot | undefined>(undefined);
@@ -29,7 +31,7 @@ export function Chart({ title, times, series, format }: ChartProps) {
   useLayoutEffect(() => {
     const [root, target] = [figure.current, canvas.current];
     if (!root || !target) return undefined;
-    const chart = new uPlot(options(root, target.clientWidth, format, setPointed), undefined, target);
+    const chart = new uPlot(options(root, target.clientWidth, format, steps, setPointed), undefined, target);
     const observer = new ResizeObserver(() => chart.setSize({ width: target.clientWidth, height: HEIGHT }));
     observer.observe(target);
     plot.current = chart;
@@ -37,7 +39,7 @@ export function Chart({ title, times, series, format }: ChartProps) {
       observer.disconnect();
       chart.destroy();
     };
-  }, [format, currentTheme]);
+  }, [format, steps, currentTheme]);
 
   useLayoutEffect(() => plot.current?.setData([times, ...series.map(({ values }) => values)]));
 
@@ -65,6 +67,7 @@ function options(
   figure: HTMLElement,
   width: number,
   format: (value: number) => string,
+  steps: number[] | undefined,
   onPoint: (index: number | undefined) => void,
 ): uPlot.Options {
   const style = getComputedStyle(figure);
@@ -99,7 +102,8 @@ function options(
       },
       {
         ...axis,
-        size: 72,
+        ...(steps && { incrs: steps }),
+        size: 66,
         space: 28,
         grid: { stroke: style.borderTopColor, width: 1 },
         values: (_, ticks) => ticks.map(format),

@@ -33,7 +33,10 @@ export function Dialog({ title, children }: { title: string; children: Component
   useLayoutEffect(() => {
     const dialog = element.current;
     dialog?.showModal();
-    dialog?.querySelector<HTMLElement>(":is(input, select, textarea):enabled")?.focus();
+    const field =
+      dialog?.querySelector<HTMLElement>(".confirm input") ??
+      dialog?.querySelector<HTMLElement>(":is(input, select, textarea):enabled");
+    field?.focus();
     // Closing returns the focus to the control that opened the dialog.
     return () => dialog?.close();
   }, []);
@@ -96,20 +99,22 @@ export function FormDialog({ title, submit, action, confirm, refusal, children }
         <div class="dialog-body">
           {children}
           {confirm !== undefined && (
-            <Input
-              label="Name to confirm"
-              hint={
-                <>
-                  Type{" "}
-                  <code>
-                    <Text value={confirm} />
-                  </code>{" "}
-                  to continue.
-                </>
-              }
-              value={typed}
-              onChange={setTyped}
-            />
+            <div class="confirm">
+              <Input
+                label="Name to confirm"
+                hint={
+                  <>
+                    Type{" "}
+                    <code>
+                      <Text value={confirm} />
+                    </code>{" "}
+                    to continue.
+                  </>
+                }
+                value={typed}
+                onChange={setTyped}
+              />
+            </div>
           )}
         </div>
         {error && <Notice tone="bad">{error.message}</Notice>}

@@ -47,7 +47,7 @@ export function Input({
       {rows ? (
         <textarea rows={rows} {...props} />
       ) : (
-        // Preact types each kind of input apart, and does not accept their union.
+        // eslint-disable-next-line @typescript-eslint/no-unnecessary-type-assertion -- Preact rejects a union of types
         <input type={type as "password"} step={type === "datetime-local" ? 1 : undefined} {...props} />
       )}
     </Labelled>

@@ -109,6 +109,6 @@ function Definitions({ kind, entries }: { kind: string; entries: Entries }) {
 
 export function Meter({ label, used, total }: { label: string; used: number; total: number }) {
   return (
-    <meter aria-label={label} value={used} max={total} low={total * 0.8} high={total * 0.9} optimum={0} />
+    <meter aria-label={label} value={used} max={total} low={total * 0.9} high={total * 0.95} optimum={0} />
   );
 }

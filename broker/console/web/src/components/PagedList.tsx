@@ -5,7 +5,7 @@ import type { ComponentChildren } from "preact";
 import { get, type List } from "../api/client";
 import { useQuery } from "../lib/query";
 import { type Params, queryString, useRoute } from "../lib/router";
-import { Empty, Loaded } from "./States";
+import { Empty, Loaded, Notice } from "./States";
 import { type Column, PAGE_ROWS, Pager, Table, useOffset } from "./Table";
 
 interface PagedListProps<Row> {
@@ -18,28 +18,42 @@ interface PagedListProps<Row> {
   isSelected?: (row: Row) => boolean;
   /** Shown if the list is empty without a search. */
   empty: ComponentChildren;
+  partialNote?: string;
+  everyMs?: number;
 }
 
-export function PagedList<Row>({ route, params, defaultSort, empty, ...table }: PagedListProps<Row>) {
+export function PagedList<Row>({
+  route,
+  params,
+  defaultSort,
+  empty,
+  partialNote,
+  everyMs,
+  ...table
+}: PagedListProps<Row>) {
   const { q: search, sort = defaultSort } = useRoute().params;
   const request = { ...params, search, sort, offset: useOffset(), limit: PAGE_ROWS };
   const query = useQuery([route, queryString(request)], (signal) => get<List<Row>>(route, request, signal), {
+    everyMs,
     group: route + queryString(params ?? {}),
   });
   return (
-    <Loaded query={query}>
-      {({ total, items }) =>
-        total > 0 ? (
-          <>
-            <Table {...table} rows={items} sortedBy={sort} />
-            <Pager total={total} />
-          </>
-        ) : search ? (
-          <Empty title={`Nothing matches “${search}”`} />
-        ) : (
-          empty
-        )
-      }
-    </Loaded>
+    <>
+      {query.data?.partial && <Notice tone="info">{partialNote}</Notice>}
+      <Loaded query={query}>
+        {({ total, items }) =>
+          total > 0 ? (
+            <>
+              <Table {...table} rows={items} sortedBy={sort} />
+              <Pager total={total} />
+            </>
+          ) : search ? (
+            <Empty title={`Nothing matches “${search}”`} />
+          ) : (
+            empty
+          )
+        }
+      </Loaded>
+    </>
   );
 }

@@ -30,7 +30,7 @@ export function Empty({ title, children }: { title: string; children?: Component
 
 /** Renders a query's data once it has some. Data that a refresh could not replace stays, below a warning. */
 export function Loaded<T>({
-  query: { data, error },
+  query: { data, error, isStale },
   children,
 }: {
   query: Query<T>;
@@ -61,6 +61,7 @@ export function Loaded<T>({
     <>
       {error && <Notice tone="warn">{`Showing earlier data. ${error.message}`}</Notice>}
       {children(data)}
+      {isStale && <div class="progress" role="progressbar" aria-label="Loading" />}
     </>
   );
 }

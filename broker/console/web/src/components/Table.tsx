@@ -1,7 +1,7 @@
 import type { ComponentChildren } from "preact";
 
 import { count } from "../lib/format";
-import { hrefWith, navigate, useRoute } from "../lib/router";
+import { hrefWith, navigate, type Params, useRoute } from "../lib/router";
 
 export interface Column<Row> {
   title: string;
@@ -79,10 +79,16 @@ export function useOffset(): number {
   return Number.isSafeInteger(offset) && offset > 0 ? offset : 0;
 }
 
+/** Goes to the top of another page of a list. The pager keeps the focus. */
+export function turnPage(params: Params): void {
+  navigate(hrefWith(params));
+  scrollTo(0, 0);
+}
+
 export function Pager({ total }: { total: number }) {
   const offset = useOffset();
   if (offset === 0 && total <= PAGE_ROWS) return null;
-  const go = (to: number) => navigate(hrefWith({ offset: to > 0 ? to : undefined }));
+  const go = (to: number) => turnPage({ offset: to > 0 ? to : undefined });
   return (
     <nav class="pager" aria-label="Pages">
       <span>

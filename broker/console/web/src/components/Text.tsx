@@ -45,7 +45,7 @@ export function Time({ value, relative = false }: { value: string | undefined; r
   if (!isTime(value)) return <>{NONE}</>;
   return (
     <time dateTime={value} title={value}>
-      {relative ? ago(value) : localTime(value)}
+      {relative ? ago((Date.now() - Date.parse(value)) / 1000) : localTime(value)}
     </time>
   );
 }

@@ -14,15 +14,9 @@ export function fromText(text: string): Bytes {
   return new TextEncoder().encode(text);
 }
 
-/** The text, or nothing if the bytes are not UTF-8. A prefix of a payload may end inside a character. */
-export function toText(data: Bytes, extent: "whole" | "prefix" = "whole"): string | undefined {
-  try {
-    return new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(data, {
-      stream: extent === "prefix",
-    });
-  } catch {
-    return undefined;
-  }
+/** Bytes that are not UTF-8 become replacement characters. */
+export function toText(data: Bytes): string {
+  return new TextDecoder("utf-8", { ignoreBOM: true }).decode(data);
 }
 
 export function toHex(data: Bytes): string {

@@ -65,7 +65,6 @@ export function localTime(time: string | number): string {
   return shifted.toISOString().replace("T", " ").slice(0, -1);
 }
 
-export function ago(time: string): string {
-  const elapsed = Math.floor((Date.now() - Date.parse(time)) / 1000);
-  return elapsed < 1 ? "just now" : `${seconds(elapsed)} ago`;
+export function ago(elapsedSeconds: number): string {
+  return elapsedSeconds < 1 ? "just now" : `${seconds(Math.floor(elapsedSeconds))} ago`;
 }

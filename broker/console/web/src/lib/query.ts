@@ -8,6 +8,8 @@ export interface Query<T> {
   /** The last result for the current key. It stays while a refresh fails. */
   data?: T;
   error?: Error;
+  /** The data is that of the previous page. */
+  isStale?: boolean;
 }
 
 interface QueryOptions {
@@ -17,6 +19,8 @@ interface QueryOptions {
 }
 
 const POLL_MS = 2_000;
+const RETRY_MS_MIN = 500;
+const RETRY_MS_MAX = 8_000;
 const refreshes = new Store(0);
 
 /** Reloads everything on the page, after an action or a reconnection. */
@@ -46,6 +50,7 @@ export function useQuery<T>(
     let controller = new AbortController();
     let timer: number | undefined;
     let data: T | undefined;
+    let retryMs = RETRY_MS_MIN;
     const stop = () => {
       controller.abort();
       clearTimeout(timer);
@@ -60,16 +65,21 @@ export function useQuery<T>(
         const loaded = await latest.current(signal, data);
         if (signal.aborted) return;
         data = loaded;
+        retryMs = RETRY_MS_MIN;
         setState({ id, group, data });
         if (everyMs !== "once") later(everyMs);
       } catch (thrown) {
         if (signal.aborted) return;
         setState({ id, group, data, error: asError(thrown) });
-        later(POLL_MS);
+        later(retryMs);
+        retryMs = Math.min(2 * retryMs, RETRY_MS_MAX);
       }
     };
     void run();
-    const unsubscribe = refreshes.subscribe(() => void run());
+    const unsubscribe = refreshes.subscribe(() => {
+      retryMs = RETRY_MS_MIN;
+      void run();
+    });
     return () => {
       unsubscribe();
       stop();
@@ -77,5 +87,5 @@ export function useQuery<T>(
   }, [id, group, everyMs]);
 
   if (state.id === id) return state;
-  return group !== undefined && state.group === group ? { data: state.data } : {};
+  return group !== undefined && state.group === group ? { data: state.data, isStale: true } : {};
 }

@@ -10,7 +10,7 @@ import { Badge, Page } from "../components/Page";
 import { PagedList } from "../components/PagedList";
 import { Empty } from "../components/States";
 import type { Column } from "../components/Table";
-import { Clipped, Text } from "../components/Text";
+import { Clipped, Text, Time } from "../components/Text";
 import { bytes, count, NONE } from "../lib/format";
 import type { Int } from "../lib/json";
 
@@ -27,7 +27,7 @@ interface Client {
   account?: string;
   authorized_user?: string;
   rtt?: string;
-  uptime: string;
+  start: string;
   pending_bytes: Int;
   subscriptions: number;
   in_msgs: Int;
@@ -70,7 +70,12 @@ export function Clients() {
       cell: ({ authorized_user }) => <Clipped value={authorized_user ?? NONE} />,
     },
     { title: "Pending", kind: "number", cell: ({ pending_bytes }) => bytes(pending_bytes) },
-    { title: "RTT", kind: "number", optional: true, cell: ({ rtt }) => rtt ?? NONE },
+    {
+      title: "RTT",
+      kind: "number",
+      optional: true,
+      cell: ({ rtt }) => rtt?.replace(/(\.\d)\d*/, "$1").replace(/[^\d.]+$/, " $&") ?? NONE,
+    },
     {
       title: "Subscriptions",
       kind: "number",
@@ -79,7 +84,12 @@ export function Clients() {
     },
     { title: "Published", kind: "number", optional: true, cell: ({ in_msgs }) => count(in_msgs) },
     { title: "Received", kind: "number", optional: true, cell: ({ out_msgs }) => count(out_msgs) },
-    { title: "Uptime", kind: "number", optional: true, cell: ({ uptime }) => uptime },
+    {
+      title: "Connected",
+      kind: "number",
+      optional: true,
+      cell: ({ start }) => <Time relative value={start} />,
+    },
     {
       title: "Actions",
       kind: "actions",

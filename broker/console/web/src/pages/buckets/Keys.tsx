@@ -1,6 +1,6 @@
 /** The keys of a key-value bucket, and the history of the selected one. */
 
-import { header, type Message, scan } from "../../api/messages";
+import { hasMore, header, type Message, scan } from "../../api/messages";
 import { Action } from "../../components/Action";
 import { Search } from "../../components/Field";
 import { Badge, Page } from "../../components/Page";
@@ -16,6 +16,7 @@ import { useMessage } from "../messages/MessagePanel";
 import { Payload, Preview } from "../messages/Payload";
 import { DeleteKeyDialog, keySubject, PutKeyDialog } from "./keyDialogs";
 
+const POLL_MS = 5_000;
 /** The most revisions that a bucket keeps of a key. */
 const HISTORY_MAX = 64;
 
@@ -61,6 +62,8 @@ export function Keys({ bucket }: { bucket: string }) {
           <PagedList
             label="Keys"
             route="keys"
+            everyMs={POLL_MS}
+            partialNote="The bucket has more keys than can be listed. Search with a wildcard, as in users.42.>, to reach the others."
             params={{ bucket }}
             columns={KEY_COLUMNS}
             rowKey={({ key }) => key}
@@ -88,13 +91,23 @@ function Value({ message }: { message: Message }) {
   return removed ? <Badge>{removed}</Badge> : <Preview message={message} />;
 }
 
+/** The newest first. */
+async function loadHistory(bucket: string, key: string, signal: AbortSignal): Promise<Message[]> {
+  const read = (subject: string) =>
+    scan({ stream: `KV_${bucket}`, subject, direction: "forward", limit: HISTORY_MAX }, signal);
+  let page = await read(keySubject(bucket, key));
+  // A mirror keeps the subjects of its origin's bucket.
+  if (page.messages.length === 0) page = await read(keySubject("*", key));
+  if (page.messages.length < HISTORY_MAX && hasMore(page))
+    throw new Error("The key's history could not be read in time.");
+  return page.messages.toReversed();
+}
+
 function KeyPanel({ bucket, name }: { bucket: string; name: string }) {
   const { revision } = useRoute().params;
   const stream = `KV_${bucket}`;
-  const query = useQuery([stream, name], (signal) =>
-    scan({ stream, subject: keySubject(bucket, name), direction: "backward", limit: HISTORY_MAX }, signal),
-  );
-  const history = query.data?.messages ?? [];
+  const query = useQuery([stream, name], (signal) => loadHistory(bucket, name, signal), { everyMs: POLL_MS });
+  const history = query.data ?? [];
   const [latest] = history;
   const shown = history.find(({ seq }) => String(seq) === revision) ?? latest;
   const actions = latest && (

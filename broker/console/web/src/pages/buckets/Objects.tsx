@@ -11,12 +11,13 @@ import { Badge, Page } from "../../components/Page";
 import { PagedList } from "../../components/PagedList";
 import { Empty, Notice } from "../../components/States";
 import type { Column } from "../../components/Table";
-import { Clipped, Time } from "../../components/Text";
+import { Clipped, Text, Time } from "../../components/Text";
 import { download } from "../../lib/bytes";
 import { bytes } from "../../lib/format";
 import { asError } from "../../lib/query";
 import { href } from "../../lib/router";
 
+const POLL_MS = 10_000;
 const TRANSFER_TIMEOUT_MS = 600_000;
 
 interface ObjectInfo {
@@ -34,7 +35,15 @@ interface Target {
 
 export function Objects({ bucket }: { bucket: string }) {
   const columns: Column<ObjectInfo>[] = [
-    { title: "Name", kind: "fill", cell: ({ name }) => <Clipped value={name} /> },
+    {
+      title: "Name",
+      kind: "fill",
+      cell: ({ name }) => (
+        <div class="wrapped">
+          <Text value={name} />
+        </div>
+      ),
+    },
     {
       title: "Digest",
       optional: true,
@@ -88,6 +97,8 @@ export function Objects({ bucket }: { bucket: string }) {
         <PagedList
           label="Objects"
           route="objects"
+          everyMs={POLL_MS}
+          partialNote="The store has more objects than can be listed and searched here."
           params={{ bucket }}
           columns={columns}
           rowKey={({ name }) => name}

@@ -74,7 +74,7 @@ function Details({ consumer }: { consumer: Consumer }) {
         #{String(stream_seq)}{" "}
         {isTime(last_active) && (
           <small>
-            <Time relative value={last_active} />
+            · <Time relative value={last_active} />
           </small>
         )}
       </>

@@ -47,7 +47,7 @@ export function OldestUnacked({
       </a>{" "}
       {time && (
         <small>
-          <Time relative value={time} />
+          · <Time relative value={time} />
         </small>
       )}
     </>

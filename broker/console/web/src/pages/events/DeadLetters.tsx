@@ -9,6 +9,7 @@ import { Empty, Loaded } from "../../components/States";
 import { StreamPicker } from "../../components/StreamPicker";
 import { type Column, Table } from "../../components/Table";
 import { Clipped, Time } from "../../components/Text";
+import { fromBase64, toText } from "../../lib/bytes";
 import { NONE, plural } from "../../lib/format";
 import type { Int } from "../../lib/json";
 import { refresh } from "../../lib/query";
@@ -20,7 +21,7 @@ const POLL_MS = 5_000;
 
 interface Outcome {
   seq: Int;
-  outcome: "redriven" | "duplicate" | "skipped";
+  outcome: "redriven" | "duplicate" | "skipped" | "failed";
   reason?: string | null;
 }
 
@@ -113,13 +114,20 @@ function Letters({ stream }: { stream: string }) {
 }
 
 function reason(letter: Message): string {
-  const status = header(letter, "ce-knativeerrorcode");
-  const parts = [
-    header(letter, "Levee-Dead-Reason"),
-    header(letter, "Levee-Dead-Detail"),
-    status && `status ${status}`,
-  ];
+  const code = header(letter, "ce-knativeerrorcode");
+  const status = sinkError(letter) ?? (code && `status ${code}`);
+  const parts = [header(letter, "Levee-Dead-Reason"), header(letter, "Levee-Dead-Detail"), status];
   return parts.filter(Boolean).join(", ") || NONE;
+}
+
+/** A trigger records its error, or the sink's response, in Base64. */
+function sinkError({ event }: Message): string | undefined {
+  if (typeof event?.knativeerrordata !== "string") return undefined;
+  try {
+    return toText(fromBase64(event.knativeerrordata));
+  } catch {
+    return undefined;
+  }
 }
 
 function RedriveDialog({ stream, seqs }: { stream: string; seqs: Int[] }) {
@@ -127,12 +135,13 @@ function RedriveDialog({ stream, seqs }: { stream: string; seqs: Int[] }) {
     // The oldest first, which keeps their order.
     const request = { stream, seqs: seqs.toSorted((a, b) => (a < b ? -1 : 1)) };
     const { results } = await post<{ results: Outcome[] }>("redrive", request);
-    const skipped = results.filter(({ outcome }) => outcome === "skipped");
-    const done = `Redrove ${plural(results.length - skipped.length, "dead letter")}.`;
-    if (!skipped[0]) return done;
+    const [left] = results.filter(({ outcome }) => outcome === "skipped" || outcome === "failed");
+    const moved = results.filter(({ outcome }) => outcome === "redriven" || outcome === "duplicate").length;
+    const done = `Redrove ${plural(moved, "dead letter")}.`;
+    if (!left) return done;
     refresh();
     throw new Error(
-      `${done} Skipped ${skipped.length}, such as ${skipped[0].seq}: ${skipped[0].reason ?? "no reason given"}`,
+      `${done} Not redriven: ${seqs.length - moved}. Letter ${left.seq}: ${left.reason ?? "no reason given"}`,
     );
   };
   return (

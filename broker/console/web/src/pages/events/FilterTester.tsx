@@ -18,10 +18,10 @@ import { href, replaceParams, useRoute } from "../../lib/router";
 import { Preview } from "../messages/Payload";
 
 const RECENT_EVENTS = 20;
-const SAMPLE_FILTERS = toJson(
-  [{ prefix: { type: "order." } }, { data: { total: [{ numeric: [">", 100] }] } }],
-  2,
-);
+const SAMPLE_FILTERS = `[
+  {"prefix": {"type": "order."}},
+  {"data": {"total": [{"numeric": [">", 100]}]}}
+]`;
 const SAMPLE_EVENT = toJson(
   { specversion: "1.0", id: "1", source: "/shop", type: "order.created", data: { total: 250 } },
   2,
@@ -97,7 +97,7 @@ export function FilterTester() {
         <div class="columns">
           <Input
             label="Filters"
-            rows={19}
+            rows={11}
             hint="All must match. Dialects: exact, prefix, suffix, all, any, not, cesql, subject and data."
             value={filters}
             onChange={edit(setFilters)}
@@ -111,7 +111,7 @@ export function FilterTester() {
             />
             {!busName && (
               <>
-                <Input label="Event" rows={11} value={event} onChange={edit(setEvent)} />
+                <Input label="Event" rows={9} value={event} onChange={edit(setEvent)} />
                 <Input
                   label="Subject"
                   placeholder="only for subject filters"

@@ -103,12 +103,7 @@ function Filters({ params: { from, subject: applied = "", live } }: { params: Ro
   };
   return (
     <form class="toolbar" aria-label="Filter" onSubmit={apply}>
-      <Input
-        label="Subject"
-        placeholder="all subjects; * and > allowed"
-        value={subject}
-        onChange={setSubject}
-      />
+      <Input label="Subject" placeholder="all, or as orders.*" value={subject} onChange={setSubject} />
       <Select label="Start at" options={STARTS} value={start} onChange={setStart} />
       {start === "sequence" && (
         <Input label="Sequence" required pattern="\s*\d{1,20}\s*" value={seq} onChange={setSeq} />

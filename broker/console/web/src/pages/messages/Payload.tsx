@@ -7,7 +7,7 @@ import { Code, CopyButton, Json } from "../../components/Code";
 import { Segments } from "../../components/Field";
 import { Facts } from "../../components/Page";
 import { Clipped, Text } from "../../components/Text";
-import { download, fromBase64, hexDump, toHex } from "../../lib/bytes";
+import { download, fromBase64, hexDump, toHex, toText } from "../../lib/bytes";
 import { bytes } from "../../lib/format";
 import { isJson, toJson } from "../../lib/json";
 import { replaceParams, useRoute } from "../../lib/router";
@@ -39,8 +39,9 @@ export function Payload({ message, fileName }: { message: Message; fileName: str
   const view =
     names.find((name) => name === wanted) ??
     (message.data === undefined && !message.event ? "hex" : (names[0] ?? "hex"));
-  const shownBytes = Math.min(data.length, view === "hex" ? HEX_BYTES_MAX : TEXT_BYTES_MAX);
-  const text = () => new TextDecoder("utf-8", { ignoreBOM: true }).decode(data.subarray(0, shownBytes));
+  const isHex = view === "hex" || (view === "event" && message.data === undefined);
+  const shownBytes = Math.min(data.length, isHex ? HEX_BYTES_MAX : TEXT_BYTES_MAX);
+  const text = () => toText(data.subarray(0, shownBytes));
   return (
     <>
       <div class="toolbar">
@@ -55,9 +56,9 @@ export function Payload({ message, fileName }: { message: Message; fileName: str
         )}
       </div>
       {view === "event" && message.event && <Attributes event={message.event} />}
-      {view === "hex" || (view === "event" && message.data === undefined) ? (
+      {isHex ? (
         <Code label="Payload" wrap={false}>
-          {hexDump(data.subarray(0, Math.min(shownBytes, HEX_BYTES_MAX)))}
+          {hexDump(data.subarray(0, shownBytes))}
         </Code>
       ) : view !== "text" && views.json ? (
         <Json label="Payload" text={text()} />

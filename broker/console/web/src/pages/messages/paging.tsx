@@ -1,11 +1,11 @@
 /** Paging through a stream by sequence. The URL's `from` reads forward, and `before` backward; neither is the newest page. */
 
 import { hasMore, type Message, type MessagePage, scan } from "../../api/messages";
-import { PAGE_ROWS } from "../../components/Table";
+import { PAGE_ROWS, turnPage } from "../../components/Table";
 import { count } from "../../lib/format";
 import type { Int } from "../../lib/json";
 import { type Query, useQuery } from "../../lib/query";
-import { hrefWith, navigate, useRoute } from "../../lib/router";
+import { useRoute } from "../../lib/router";
 import { readSequence } from "../../lib/units";
 
 export interface Slice {
@@ -83,16 +83,10 @@ export function SlicePager({ slice: { first, last, older, newer, stoppedAt } }: 
           ? `The stream has sequences ${count(first)} to ${count(last)}.`
           : `Searched as far as sequence ${count(stoppedAt)}.`}
       </span>
-      <button
-        disabled={older === undefined}
-        onClick={() => navigate(hrefWith({ before: older, from: undefined }))}
-      >
+      <button disabled={older === undefined} onClick={() => turnPage({ before: older, from: undefined })}>
         Older
       </button>
-      <button
-        disabled={newer === undefined}
-        onClick={() => navigate(hrefWith({ from: newer, before: undefined }))}
-      >
+      <button disabled={newer === undefined} onClick={() => turnPage({ from: newer, before: undefined })}>
         Newer
       </button>
     </nav>

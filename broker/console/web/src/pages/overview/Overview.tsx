@@ -2,7 +2,7 @@ import { useState } from "preact/hooks";
 
 import { get } from "../../api/client";
 import type { OverviewReport } from "../../api/overview";
-import { session, useSession } from "../../api/session";
+import { useSession } from "../../api/session";
 import { streamLink } from "../../api/streams";
 import { Chart } from "../../components/Chart";
 import { Icon } from "../../components/Icon";
@@ -15,19 +15,23 @@ import { type History, type Metric, record } from "./history";
 import { Servers } from "./Servers";
 
 const PROBLEMS_SHOWN = 5;
+const EMPTY: History = { reports: [], points: [] };
 
 /** Outlives the page, so the charts continue after a visit to another. Another user may see other servers. */
-let history: History = { reports: [], points: [] };
-session.subscribe(() => (history = { ...history, reports: [] }));
+let history = EMPTY;
+let viewer = "";
 
-async function load(signal: AbortSignal) {
+async function load(currentViewer: string, signal: AbortSignal) {
   const report = await get<OverviewReport>("overview", {}, signal);
+  if (viewer !== currentViewer) history = EMPTY;
+  viewer = currentViewer;
   history = record(history, report.servers, Date.now() / 1000);
   return { report, points: history.points };
 }
 
 export function Overview() {
-  const query = useQuery([], load);
+  const { access, user } = useSession();
+  const query = useQuery([], (signal) => load(JSON.stringify([access, user]), signal));
   const cluster = query.data?.report.cluster;
   return (
     <Page
@@ -101,6 +105,9 @@ function Totals({ report: { servers, meta_leader, scope } }: { report: OverviewR
   );
 }
 
+const BYTE_STEPS = [0, 1, 2, 3, 4].flatMap((power) =>
+  [1, 2, 5, 10, 20, 50, 100, 256, 512].map((step) => step * 1024 ** power),
+);
 const byteRate = (value: number) => `${bytes(value)}/s`;
 
 function Charts({ points }: { points: History["points"] }) {
@@ -118,6 +125,7 @@ function Charts({ points }: { points: History["points"] }) {
         title="Throughput"
         times={times}
         format={byteRate}
+        steps={BYTE_STEPS}
         series={[line("in", "in_bytes"), line("out", "out_bytes")]}
       />
       <Chart

@@ -5,7 +5,7 @@ import { Badge, type Tone } from "../../components/Page";
 import { Empty } from "../../components/States";
 import { type Column, Table } from "../../components/Table";
 import { Clipped } from "../../components/Text";
-import { count, nanos, NONE } from "../../lib/format";
+import { ago, count, NONE } from "../../lib/format";
 
 type Row = Partial<Replica> & { name: string; role: string; tone: Tone };
 
@@ -43,7 +43,11 @@ const COLUMNS: Column<Row>[] = [
     kind: "number",
     cell: ({ role, lag }) => (role === "Leader" ? NONE : count(lag ?? 0)),
   },
-  { title: "Last contact", kind: "number", cell: ({ active }) => (active ? `${nanos(active)} ago` : NONE) },
+  {
+    title: "Last contact",
+    kind: "number",
+    cell: ({ active }) => (active ? ago(Number(active) / 1e9) : NONE),
+  },
 ];
 
 export function ReplicaTable({ stream }: { stream: Stream }) {

@@ -8,7 +8,7 @@ import { Badge, Card, Facts, Figures, Page } from "../../components/Page";
 import { Loaded, Notice } from "../../components/States";
 import { type Column, Table } from "../../components/Table";
 import { Clipped, Text, Time } from "../../components/Text";
-import { bytes, count, nanos, NONE, rate } from "../../lib/format";
+import { ago, bytes, count, nanos, NONE, rate } from "../../lib/format";
 import { type Int, toJson } from "../../lib/json";
 import { useQuery } from "../../lib/query";
 import { href, useRoute } from "../../lib/router";
@@ -78,7 +78,7 @@ const SOURCE_COLUMNS: Column<Source>[] = [
   {
     title: "Last contact",
     kind: "number",
-    cell: ({ active }) => (active < 0 ? "never" : `${nanos(active)} ago`),
+    cell: ({ active }) => (active < 0 ? "never" : ago(Number(active) / 1e9)),
   },
 ];
 

@@ -49,7 +49,7 @@ export const OTHER_FIELDS: ConfigField[] = [
   limit("Maximum size", "max_bytes", SIZE, -1),
   limit("Maximum messages", "max_msgs", COUNT, -1),
   limit("Maximum per subject", "max_msgs_per_subject", COUNT, -1),
-  choice("At a limit", "discard", { old: "Discard old messages", new: "Refuse new messages" }),
+  choice("At a limit", "discard", { old: "Discard old", new: "Refuse new" }),
   { ...limit("Duplicate window", "duplicate_window", DURATION, 0), placeholder: "2m" },
 ];
 
