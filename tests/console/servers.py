@@ -25,11 +25,11 @@ ACCOUNTS = """
 class Node(harness.Node):
     """`console` is the URL of its pages, and `api` a client without a login."""
 
-    def configure(self, nodes, top="", mode="read_write", base="", scheme="http"):
+    def configure(self, nodes, top="", mode="read_write", base="", scheme="http", levee=""):
         self.console = f"{scheme}://127.0.0.1:{self.monitoring}{base}/console/"
         self.api = Api(self)
         top += f"\nserver_tags: ['az:{self.name[-1]}']\nhttp_base_path: '{base}'"
-        super().configure(nodes, top=top, levee=f"console: {mode}" if mode else "")
+        super().configure(nodes, top=top, levee=f"{levee}\nconsole: {mode}" if mode else levee)
         self.config.write_text(self.config.read_text().replace(" http: ", f" {scheme}: "))
 
     async def restart(self, **settings):

@@ -167,7 +167,7 @@ async def test_sites_show_links_roles_and_lag(node, page, tmp_path):
                 tls {{ cert_file: '{pem}.pem', key_file: '{pem}.key', ca_file: '{certs}/ca.pem' }}
                 remotes: [{{ site: {other}, urls: ['quic://127.0.0.1:{ports[other]}'], accounts: ['$G'] }}]
             }}"""
-            server.configure([server], mode=f"read_write\n{links}")
+            server.configure([server], levee=links)
             server.config.write_text(
                 server.config.read_text().replace("jetstream {", f"jetstream {{ domain: {site},")
             )

@@ -49,7 +49,8 @@ async def test_create_publish_find_replay_and_lose_the_leader(start, page, nats)
 
 
 async def test_a_dead_letter_of_a_trigger_is_redriven(start, page, sink):
-    nodes = await start(3)
+    # A trigger forgets its last error when its leader moves.
+    nodes = await start(3, levee="balance_leaders: false")
     sink.respond = lambda delivery: 400
     await nodes[0].create("/v1/buses/orders")
     trigger = {"sink": sink.url, "filters": [{"exact": {"type": "order.created"}}]}
