@@ -72,7 +72,8 @@ async def test_the_token_of_the_server_is_a_login(start):
     await node.api.post("session", {"token": "wrong"}, expect=401)
     session = await node.api.post("session", {"token": "s3cret"})
 
-    assert (session["account"], session["operator"], session["may_disconnect"]) == ("$G", True, False)
+    assert (session["user"], session["account"]) == (None, "$G")
+    assert (session["operator"], session["may_disconnect"]) == (True, False)
     await fill(node.api.with_headers({"levee-session": session["token"]}))
 
 
@@ -108,6 +109,11 @@ async def test_a_reload_applies_to_sessions(secured):
     await clerk.publish("orders.public", expect=403)
     await bob.get("streams", expect=401)
     await ops.get("streams", expect=401)
+
+    await secured.reload(top=ACCOUNTS.replace("jetstream: enabled,", ""))
+
+    await until(lambda: has_names(secured.api, "streams"))
+    await ann.get("messages", stream="ORDERS", expect=404)
 
 
 async def test_a_session_does_not_outlive_the_last_user(start):
@@ -226,7 +232,8 @@ async def test_requests_of_other_sites_are_refused(node, page, sink):
     outcomes = await page.evaluate(
         """url => Promise.allSettled([
             fetch(url + 'publish', {method: 'POST', mode: 'no-cors', body: '{"subject": "orders.1"}'}),
-            fetch(url + 'publish', {method: 'POST', headers: {'Levee-Console': '1'}, body: '{"subject": "orders.1"}'}),
+            fetch(url + 'publish', {method: 'POST', headers: {'Levee-Console': '1'},
+                body: '{"subject": "orders.1"}'}),
             fetch(url + 'messages?stream=ORDERS', {headers: {'Levee-Console': '1'}}),
         ]).then(all => all.map(one => one.status))""",
         node.console + "api/",
@@ -323,7 +330,8 @@ async def test_inputs_have_limits(node):
 
 
 async def test_unfinished_requests_leave_the_port_to_health_checks(node):
-    head = "POST /console/api/session HTTP/1.1\r\nHost: localhost\r\nLevee-Console: 1\r\nContent-Length: 9\r\n\r\n"
+    head = "POST /console/api/session HTTP/1.1\r\nHost: localhost\r\nLevee-Console: 1\r\n"
+    head += "Content-Length: 9\r\n\r\n"
     connections = [await asyncio.open_connection("127.0.0.1", node.monitoring) for _ in range(65)]
     for _, writer in connections:
         writer.write(head.encode())

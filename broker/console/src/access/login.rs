@@ -85,7 +85,7 @@ fn document(console: &Console, viewer: &Viewer) -> Value {
     json!({
         "mode": policy.config.levee.console,
         "access": access,
-        "user": client.map(|client| &client.identity.user),
+        "user": client.and_then(|client| policy.user_name(client)),
         "account": client.map(|client| client.account()),
         "operator": client.is_some_and(|client| policy.is_operator(client)),
         "may_disconnect": client.is_some_and(|client| policy.may_disconnect(client)),

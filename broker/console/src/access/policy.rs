@@ -137,6 +137,13 @@ impl Policy {
         self.authenticator.revoked(identity).now_or_never().is_some()
     }
 
+    /// The name with which a user's NATS clients log in. A token or a JWT has none.
+    pub(super) fn user_name<'a>(&self, client: &'a Client) -> Option<&'a str> {
+        let auth = self.authenticator.config();
+        Some(client.identity.user.as_str())
+            .filter(|name| !name.is_empty() && auth.token.is_none() && auth.operator.is_none())
+    }
+
     /// Whether a user gets the reports of all servers and accounts over NATS.
     pub(crate) fn is_operator(&self, client: &Client) -> bool {
         if self.is_system(client.account()) {

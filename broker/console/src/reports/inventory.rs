@@ -12,6 +12,7 @@ use levee_broker::monitor::http::{MonitoringSource as _, StreamDetail, StreamFac
 use levee_broker::runtime::clock;
 use levee_gateway::Problem;
 use levee_protocol::api::{ClusterInfo, ConsumerInfo, StreamState};
+use levee_protocol::ids::AccountName;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::sync::Mutex;
@@ -110,6 +111,11 @@ pub(super) async fn get(console: &Console, reach: Reach, detail: Detail) -> Resu
     if reach == Reach::Cluster {
         add_unreported(&console.monitor, &mut inventory);
     }
+    // An account that has lost JetStream keeps its streams on disk, and `/jsz` does not show them.
+    let policy = console.policy();
+    inventory.retain(|(account, _), _| {
+        AccountName::parse(account).is_ok_and(|account| policy.accounts.may_have_streams(&account))
+    });
     for (key, stream) in &mut inventory {
         stream.measure_rate(cached.as_ref().and_then(|cached| cached.inventory.get(key)), began);
     }

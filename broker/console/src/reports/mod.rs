@@ -150,8 +150,8 @@ async fn ask_peers<T: DeserializeOwned + Send + 'static>(
             && peers.supports(*node, FeatureLevel::V2)
             && peers.silent_for(*node) < SILENCE_MAX
     };
-    let nodes: Vec<NodeId> = peers.peers().iter().map(|peer| peer.node).filter(can_respond).collect();
-    let calls = nodes.into_iter().map(|node| {
+    let nodes = peers.peers().into_iter().map(|peer| peer.node).filter(can_respond);
+    let calls = nodes.map(|node| {
         let query = Json(query.clone());
         async move {
             let json = peers.call(node, ReportRpc, query, PEER_TIMEOUT).await.ok()?;
