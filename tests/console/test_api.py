@@ -218,7 +218,8 @@ async def test_the_filter_tester_names_what_is_wrong(node):
     assert refused["errors"][0]["pointer"] == "/filters/0/cesql"
 
 
-async def test_a_slow_client_comes_first_and_can_be_disconnected(node, nats):
+async def test_a_slow_client_comes_first_and_can_be_disconnected(start, nats):
+    node = await start(top="write_deadline: 10m")
     publisher = await nats(node, name="fast")
     reader, writer = await asyncio.open_connection("127.0.0.1", node.port)
     writer.write(b'CONNECT {"name": "stuck", "verbose": false}\r\nSUB a 1\r\nPING\r\n')
@@ -268,17 +269,14 @@ async def test_the_overview_follows_a_cluster_without_resuming_its_streams(start
     nodes[2].kill()
 
     async def has_problems():
-        return [problem["text"] for problem in (await api.get("overview"))["problems"]] == [
-            "server n3 is offline",
-            "stream ALONE: no replica responds",
-            "1 stream lacks its replica on n3",
-        ]
+        overview, streams = await api.get("overview"), await api.get("streams")
+        assert [server["name"] for server in overview["servers"]] == ["n1", "n2", "n3"]
+        of_streams = [stream["problems"] for stream in streams["items"]]
+        return of_streams == [["no replica responds"], ["n3 is offline"]] and [
+            problem["text"] for problem in overview["problems"]
+        ] == ["server n3 is offline", "stream ALONE: no replica responds", "1 stream lacks its replica on n3"]
 
     await until(has_problems)
-    assert [stream["problems"] for stream in (await api.get("streams"))["items"]] == [
-        ["no replica responds"],
-        ["n3 is offline"],
-    ]
 
 
 async def test_a_server_is_drained(start):

@@ -88,6 +88,7 @@ async fn two_linked_sites_survive_killing_and_starting_one() -> Result<()> {
     );
     ensure!(dev.output().matches("TLS required for route connections").count() == 6);
     ensure!(!dev.output().contains("max_connections"));
+    ensure!(dev.output().contains("Console: http://127.0.0.1:"));
     let config = json!({ "name": "S", "subjects": ["s"], "num_replicas": 3 });
     wait_until("east has three servers", PATIENCE, async || {
         api_ok(&east, "STREAM.CREATE.S", &config).await.map(Some)
