@@ -15,6 +15,9 @@ use tokio::sync::SetOnce;
 use crate::format::Blocks;
 use crate::{Error, Object, metrics};
 
+/// The approximate memory of an entry besides its frame.
+const ENTRY_BYTES: u64 = 512;
+
 /// An object's name and a frame's index.
 type Key = (Arc<str>, usize);
 
@@ -69,12 +72,6 @@ impl Fetch {
         self.0.fetched.wait().await.as_ref().map(drop).map_err(Clone::clone)
     }
 
-    /// Whether [`Self::wait`] would return at once.
-    #[must_use]
-    pub fn has_ended(&self) -> bool {
-        self.0.fetched.initialized()
-    }
-
     pub(crate) fn failed(error: Error) -> Self {
         Self(Arc::new(Slot { fetched: SetOnce::new_with(Some(Err(error))), ..Slot::default() }))
     }
@@ -110,7 +107,8 @@ impl Cache {
             return (Arc::clone(&entry.slot), false);
         }
         let (slot, range) = (Arc::<Slot>::default(), object.range(frame));
-        let entry = Entry { slot: Arc::clone(&slot), bytes: range.end - range.start, used_at: state.time };
+        let bytes = ENTRY_BYTES + range.end - range.start;
+        let entry = Entry { slot: Arc::clone(&slot), bytes, used_at: state.time };
         state.bytes += entry.bytes;
         state.order.insert(state.time, key.clone());
         state.entries.insert(key, entry);
@@ -165,7 +163,7 @@ mod tests {
     fn the_least_recently_used_frame_that_no_reader_holds_is_evicted() {
         let frames = (1..=5).map(|n| Frame { last_id: n, end: n * 100 }).collect();
         let object = Object::new("o", ObjectLayout { key: [0; 32], frames });
-        let cache = Cache::new(300);
+        let cache = Cache::new(3 * (ENTRY_BYTES + 100));
 
         let _held = cache.slot(&object, 0);
         for frame in [1, 2, 1, 3] {

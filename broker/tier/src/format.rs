@@ -217,6 +217,9 @@ impl Object {
             let block = Block::parse_compared(rest.split_to(length));
             blocks.push((id, block.map_err(|error| corrupt(&format_args!("is malformed: {error}")))?));
         }
+        if blocks.last().map(|(id, _)| *id) != Some(self.layout.frames[index].last_id) {
+            return Err(corrupt(&"does not end with the block that the manifest names"));
+        }
         Ok(blocks)
     }
 }

@@ -75,6 +75,7 @@ mod tests {
     fn the_window_is_limited_to_a_share_of_the_cache() {
         let (cache, objects) = (Cache::new(100 * CACHE_SHARE), [object("a")]);
 
+        let _held = cache.slot(&objects[0], 0);
         read(&cache, &objects, 0, 0);
 
         assert_eq!(read(&cache, &objects, 0, 1), "a2");

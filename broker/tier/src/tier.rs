@@ -147,18 +147,25 @@ impl Tier {
     /// Returns the first block with at least this id, if its frame is cached. Otherwise starts or joins the frame's fetch.
     /// Never blocks.
     pub fn lookup(&self, object: &Object, id: u64) -> Result<Hit, Fetch> {
-        let frame = object.frame_of(id).map_err(Fetch::failed)?;
+        let fetch = self.fetch(object, id);
+        let hit = fetch.0.hit(id).ok_or(fetch)?;
+        self.hits.increment(1);
+        Ok(hit)
+    }
+
+    /// Starts or joins the fetch of the frame that [`Self::lookup`] needs. It has ended if the frame is cached.
+    #[must_use]
+    pub fn fetch(&self, object: &Object, id: u64) -> Fetch {
+        let frame = match object.frame_of(id) {
+            Ok(frame) => frame,
+            Err(error) => return Fetch::failed(error),
+        };
         let (slot, is_new) = self.shared.cache.slot(object, frame);
-        let is_fetched = matches!(slot.fetched.get(), Some(Ok(_)));
-        if is_fetched {
-            self.hits.increment(1);
-            return slot.hit(id).ok_or_else(|| Fetch::failed(object.no_block(id)));
-        }
         if is_new {
             counter!("levee_tier_cache_misses_total").increment(1);
             self.fill(Arc::clone(&slot), object.clone(), frame, None);
         }
-        Err(Fetch(slot))
+        Fetch(slot)
     }
 
     /// Reads the first block with at least this id, through the cache. Returns it with its id.
