@@ -21,6 +21,11 @@ pub(crate) struct Permits {
     pub(crate) gets_in_flight: Semaphore,
     /// Potentially long gets that run on blocking threads. The excess runs inline, which slows its sender.
     pub(crate) long_reads: Arc<Semaphore>,
+    /// Message gets waiting for the object store. They hold an execution permit of the API, of which most must stay free. The
+    /// excess fails at once.
+    pub(crate) tiered_gets: Arc<Semaphore>,
+    /// Direct gets waiting for the object store. The excess fails at once.
+    pub(crate) tiered_direct_gets: Arc<Semaphore>,
     /// Serializes reservations against node storage limits, so that each sees the previous one.
     pub(crate) reservations: Semaphore,
     /// Removals of deleted streams.
@@ -45,6 +50,8 @@ impl Default for Permits {
             waiting_gets: Arc::new(Semaphore::new(2048)),
             gets_in_flight: Semaphore::new(128),
             long_reads: Arc::new(Semaphore::new(8)),
+            tiered_gets: Arc::new(Semaphore::new(256)),
+            tiered_direct_gets: Arc::new(Semaphore::new(2048)),
             reservations: Semaphore::new(1),
             removals: Semaphore::new(4),
             tier_uploads: Semaphore::new(6),

@@ -109,7 +109,7 @@ impl Feed {
                     self.transferred += update.answer.seqs.len() as u64;
                     self.updates.send(update.encode_to_vec(), step, faults, rng);
                 }
-                Ok(Next::Continue | Next::Wait(_)) => {}
+                Ok(Next::Continue | Next::Wait(_) | Next::Fetch(_)) => {}
                 Err(_) => return false,
             }
         }

@@ -502,7 +502,14 @@ fn is_counted(seq: Seq, reading: ReadContext<'_>, marks: &AckState) -> Result<bo
     Ok(match &marks.selection {
         Some(chosen) if seq <= chosen.resume => chosen.seqs.binary_search(&seq).is_ok(),
         _ if reading.filters.is_empty() => true,
-        _ => reading.view.record(seq)?.is_some_and(|record| reading.matches(&record.subject)),
+        _ => {
+            let mut matches = false;
+            reading.view.outlines(seq, &mut |found, record| {
+                matches = found == seq && reading.matches(record.subject);
+                ControlFlow::Break(())
+            })?;
+            matches
+        }
     })
 }
 

@@ -80,7 +80,13 @@ impl Seeded {
             if self.contains(seq) {
                 listed.push((seq, seq));
             } else {
-                let record = view.record(Seq(seq))?.ok_or_else(|| ReadFailed::missing(Seq(seq)))?;
+                let record = match view.record(Seq(seq)) {
+                    Err(ReadFailed::Tiered(_)) if count > 0 => {
+                        answer.through = seq - 1;
+                        break;
+                    }
+                    record => record?.ok_or_else(|| ReadFailed::missing(Seq(seq)))?,
+                };
                 push(&mut answer, &mut block, seq, &record.borrowed());
             }
         }
@@ -106,7 +112,7 @@ pub fn resolve(
     let mut sent = sent_seqs.zip(sent_records).skip_while(|(seq, _)| *seq < from).peekable();
     let mut listed = update.seeded.iter().flat_map(|(first, last)| first.max(from)..=last).peekable();
     if let Some(first) = listed.peek().copied() {
-        view.scan(Seq(first), &mut |seq, record| {
+        let scanned = view.scan(Seq(first), &mut |seq, record| {
             match listed.peek() {
                 Some(wanted) if seq.0 < *wanted => return ControlFlow::Continue(()),
                 Some(wanted) if seq.0 == *wanted && seed.is_live(seq) => listed.next(),
@@ -117,7 +123,12 @@ pub fn resolve(
             }
             push(&mut answer, &mut block, seq.0, &record);
             if is_full(&answer, &block) { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-        })?;
+        });
+        match scanned {
+            // The part ends before a message that has to be fetched.
+            Err(ReadFailed::Tiered(_)) if !answer.seqs.is_empty() => {}
+            scanned => scanned?,
+        }
     }
     match (listed.next(), answer.seqs.last()) {
         (Some(missing), None) => return Err(ReadFailed::missing(Seq(missing))),

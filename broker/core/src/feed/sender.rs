@@ -44,6 +44,8 @@ pub enum Next {
     Continue,
     /// Poll again when the stream has changed, the reader has reported progress, or this time has passed.
     Wait(Nanos),
+    /// Poll again when this message has been fetched from the object store.
+    Fetch(Seq),
 }
 
 impl FeedSender {
@@ -98,10 +100,14 @@ impl FeedSender {
         self.request.count = self.counted_at.plus(HEARTBEAT) <= now;
         self.request.bytes_max = self.window_bytes.clamp(1, BYTES_MAX);
         let mut update = Update { number: self.number, ..Update::default() };
+        // Before the tracker advances, so that a poll that ends here can be repeated.
+        match self.read(&mut update, machine, view, now) {
+            Err(ReadFailed::Tiered(seq)) => return Ok(Next::Fetch(seq)),
+            read => read.map_err(ApiError::stream_general)?,
+        }
         if let Some((tracker, _)) = &mut self.standby {
             update.changes = tracker.next(machine, self.request.from, now)?;
         }
-        self.read(&mut update, machine, view, now).map_err(ApiError::stream_general)?;
         let answer = &mut update.answer;
         self.request.from = (answer.through + 1).max(answer.from);
         self.request.identity.clone_from(&answer.identity);

@@ -172,7 +172,7 @@ fn fill(
 ) -> Result<(), ReadFailed> {
     let mut block = BlockBuilder::timed(0);
     let (mut stepped_over, mut stepped_over_bytes) = (0, 0);
-    view.scan(first, &mut |seq, record| {
+    let scanned = view.scan(first, &mut |seq, record| {
         if seq > last {
             return ControlFlow::Break(());
         }
@@ -193,7 +193,15 @@ fn fill(
             return ControlFlow::Break(());
         }
         ControlFlow::Continue(())
-    })?;
+    });
+    match scanned {
+        Err(ReadFailed::Tiered(seq)) if seq > last => {}
+        // The messages before one that has to be fetched are sent first.
+        Err(ReadFailed::Tiered(seq)) if !answer.seqs.is_empty() || stepped_over > 0 => {
+            answer.through = seq.0 - 1
+        }
+        scanned => scanned?,
+    }
     if !answer.seqs.is_empty() {
         answer.block = block.finish(machine.clock()).as_bytes().clone();
     } else if filters.is_empty() && stepped_over == 0 {

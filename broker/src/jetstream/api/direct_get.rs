@@ -22,6 +22,7 @@ use tokio::sync::Semaphore;
 
 use crate::jetstream::JetStream;
 use crate::jetstream::api::read_queue::{self, Full, Load};
+use crate::jetstream::api::tiered_get::{Collected, TierWait, WaitFailed};
 use crate::jetstream::api::{no_responders, parse, waiting_get};
 use crate::jetstream::stream::members::has_quorum;
 use crate::jetstream::stream::reads::{Lookup, LookupFailed, filters, find, replace_expired};
@@ -134,12 +135,12 @@ pub(super) fn serve(
         // Responses to earlier gets are not to be overtaken.
         route.flush();
         tasks::spawn_blocking("answer a long direct get", move || {
-            answer(&jetstream, &replica, &mut jetstream.router().batch(), wanted, &to);
+            answer_or_wait(&jetstream, &replica, &mut jetstream.router().batch(), wanted, &to);
             drop(turn);
         });
         true
     } else {
-        answer(jetstream, replica, route, wanted, to)
+        answer_or_wait(jetstream, replica, route, wanted, to)
     }
 }
 
@@ -149,14 +150,71 @@ fn may_take_long(wanted: &GetRequest) -> bool {
     looks_back || usize::try_from(wanted.batch).is_ok_and(|batch| batch > READ_MAX)
 }
 
-/// Returns false, having sent nothing, if a get of a single message must wait for a repair.
-fn answer(
-    jetstream: &JetStream,
-    replica: &Replica,
+/// Answers a get, on a task of its own from the first message that has to be fetched from the object store. Returns false,
+/// having sent nothing, if a get of a single message must wait for a repair.
+fn answer_or_wait(
+    jetstream: &Arc<JetStream>,
+    replica: &Arc<Replica>,
     route: &mut RouteBatch,
     wanted: Result<GetRequest, DirectStatus>,
     to: &[u8],
 ) -> bool {
+    let mut progress = Progress::default();
+    let mut missed = match answer(jetstream, replica, route, (&wanted, &mut progress), to) {
+        Ok(()) => return true,
+        Err(ReadFailed::Tiered(seq)) => seq,
+        Err(_) => return false,
+    };
+    let wait = TierWait::begin(&jetstream.permits().tiered_direct_gets);
+    let (jetstream, replica, to) = (Arc::clone(jetstream), Arc::clone(replica), to.to_vec());
+    // The task's messages must follow those of this attempt.
+    route.flush();
+    tasks::spawn("direct get of tiered messages", async move {
+        let failure: Result<_, WaitFailed> = async {
+            let mut wait = wait?;
+            loop {
+                wait.fetch(&replica, missed).await?;
+                let mut attempt = || {
+                    answer(
+                        &jetstream,
+                        &replica,
+                        &mut jetstream.router().batch(),
+                        (&wanted, &mut progress),
+                        &to,
+                    )
+                };
+                match if wanted.as_ref().is_ok_and(may_take_long) { run_blocking(attempt) } else { attempt() }
+                {
+                    Err(ReadFailed::Tiered(seq)) => missed = seq,
+                    answered => return Ok(answered.err().map(|error| error.to_string())),
+                }
+            }
+        }
+        .await;
+        if let Some(why) = failure.unwrap_or_else(|error| Some(error.to_string())) {
+            let header = HeaderBuilder::status(500, &why).finish();
+            let message = MessageRef { subject: &to, header: &header, ..MessageRef::default() };
+            jetstream.router().batch().send(&replica.assignment().account, &to, message);
+        }
+    });
+    true
+}
+
+/// What a get has done before it had to wait for the object store.
+#[derive(Default)]
+struct Progress {
+    batch: Option<Batch>,
+    collected: Collected,
+}
+
+/// One attempt. Fails without a final response if the get must wait: for the object store, or a single message for a repair.
+fn answer(
+    jetstream: &JetStream,
+    replica: &Replica,
+    route: &mut RouteBatch,
+    (wanted, progress): (&Result<GetRequest, DirectStatus>, &mut Progress),
+    to: &[u8],
+) -> Result<(), ReadFailed> {
     let assignment = replica.assignment();
     let (account, stream) = (&assignment.account, &assignment.config.name);
     // Other output may be pending for the client, too.
@@ -165,15 +223,18 @@ fn answer(
     let permits = &jetstream.permits().long_reads;
     let mut answer = GetResponder { permits, route, account, to, stream, now, sent_bytes_max };
     let mut is_single = false;
-    let outcome = wanted.map_err(Refused::Status).and_then(|wanted| {
+    let outcome = wanted.as_ref().map_err(|status| Refused::Status(*status)).and_then(|wanted| {
         let resolved = wanted.resolve()?;
         is_single = matches!(resolved, DirectGet::One(_));
-        answer.send(replica, &resolved, wanted.no_hdr)
+        answer.send(replica, &resolved, progress, wanted.no_hdr)
     });
     match outcome {
         Ok(()) => {}
         Err(Refused::Status(status)) => answer.status(status),
-        Err(Refused::Read(ReadFailed::Repairing(..) | ReadFailed::Rebuilding)) if is_single => return false,
+        Err(Refused::Read(error @ ReadFailed::Tiered(_))) => return Err(error),
+        Err(Refused::Read(error @ (ReadFailed::Repairing(..) | ReadFailed::Rebuilding))) if is_single => {
+            return Err(error);
+        }
         Err(Refused::Read(error)) => {
             if let ReadFailed::Other(_) = error {
                 tracing::error!("stream '{stream}': {error}");
@@ -181,7 +242,7 @@ fn answer(
             answer.header(HeaderBuilder::status(500, &error.to_string()));
         }
     }
-    true
+    Ok(())
 }
 
 /// Why there is no message to send.
@@ -231,7 +292,13 @@ struct GetResponder<'a> {
 }
 
 impl GetResponder<'_> {
-    fn send(&mut self, replica: &Replica, wanted: &DirectGet<'_>, no_header: bool) -> Result<(), Refused> {
+    fn send(
+        &mut self,
+        replica: &Replica,
+        wanted: &DirectGet<'_>,
+        progress: &mut Progress,
+        no_header: bool,
+    ) -> Result<(), Refused> {
         match wanted {
             DirectGet::One(selector) => {
                 let record =
@@ -244,48 +311,44 @@ impl GetResponder<'_> {
                 Ok(())
             }
             DirectGet::Batch { from, batch, max_bytes } => {
+                if let Some(begun) = &mut progress.batch {
+                    return self.run(replica, begun, no_header);
+                }
                 let filters = Filters::from_iter(filters(from)?);
                 let bounds = Bounds::new(*batch, *max_bytes, self.sent_bytes_max);
                 let first =
                     look_up(self.permits, replica, from, self.now)?.ok_or(DirectStatus::NotFound)?.seq;
                 let (pending, last) = count(self.permits, replica, &filters, first)?;
-                let batch = Batch::new(&filters, bounds, first..=last, self.now);
-                self.run(replica, batch, pending, no_header)
+                let batch = Batch { pending, ..Batch::new(filters, bounds, first..=last, self.now) };
+                self.run(replica, progress.batch.insert(batch), no_header)
             }
             DirectGet::MultiLast { filters, from, up_to, batch, max_bytes } => {
                 let filters: Vec<Filter> = filters.iter().map(Filter::parse).collect::<Result<_, _>>()?;
                 let bounds = Bounds::new(*batch, *max_bytes, self.sent_bytes_max);
-                self.multi_last(replica, &filters, (*from, *up_to), bounds)
+                self.multi_last(replica, &filters, (*from, *up_to), bounds, &progress.collected)
             }
         }
     }
 
-    fn run(
-        &mut self,
-        replica: &Replica,
-        mut batch: Batch<'_>,
-        mut pending: u64,
-        no_header: bool,
-    ) -> Result<(), Refused> {
-        let mut last = Seq::NONE;
+    fn run(&mut self, replica: &Replica, batch: &mut Batch, no_header: bool) -> Result<(), Refused> {
         while batch.next.is_some() {
             let records = batch.read(self.permits, replica)?;
-            pending = pending.saturating_sub(std::mem::take(&mut batch.expired));
+            batch.pending = batch.pending.saturating_sub(std::mem::take(&mut batch.expired));
             for record in records {
                 let is_heard = if no_header {
                     // As in nats-server, a message without a pending header does not decrement the count.
                     self.deliver(&[], &record.payload)
                 } else {
-                    pending = pending.saturating_sub(1);
-                    self.message(&record, Some((pending, last)))
+                    batch.pending = batch.pending.saturating_sub(1);
+                    self.message(&record, Some((batch.pending, batch.last_sent)))
                 };
                 if !is_heard {
                     return Ok(());
                 }
-                last = record.seq;
+                batch.last_sent = record.seq;
             }
         }
-        self.end(pending, last, None);
+        self.end(batch.pending, batch.last_sent, None);
         Ok(())
     }
 
@@ -298,6 +361,7 @@ impl GetResponder<'_> {
         filters: &[Filter],
         (from, up_to): (Seq, UpTo),
         bounds: Bounds,
+        collected: &Collected,
     ) -> Result<(), Refused> {
         let is_now = up_to == UpTo::Now;
         let (mut up_to, mut search) = replica.read(|machine, view| -> Result<_, Refused> {
@@ -319,16 +383,21 @@ impl GetResponder<'_> {
         seqs.retain(|seq| *seq >= from);
         let (now, needs_second_read) = (self.now, Cell::new(false));
         let read = |seq| {
-            replica.read(|machine, view| {
+            collected.read(replica, |machine, view| {
                 let record = find(machine, view, &MessageSelector::Seq(seq))?;
                 let is_expired = |record: &Record| machine.is_expired(seq, &record.borrowed(), now);
                 needs_second_read.update(|needs| needs || record.as_ref().map_or(is_now, is_expired));
                 Ok(record)
             })
         };
-        let mut records = bounds.read(&seqs, read)?;
+        let mut records = bounds.read(&seqs, read).inspect_err(|error| {
+            if let LookupFailed::Read(ReadFailed::Tiered(missed)) = error {
+                collected
+                    .prefetch(replica, seqs.iter().copied().take(bounds.messages).filter(|seq| seq > missed));
+            }
+        })?;
         if needs_second_read.get() {
-            records = replica.read(|machine, view| -> Result<_, Refused> {
+            records = collected.read(replica, |machine, view| -> Result<_, Refused> {
                 if is_now {
                     (up_to, seqs) = (machine.last_seq(), machine.last_per_subject(filters));
                 }
@@ -453,8 +522,8 @@ fn run_in_steps<T>(permits: &Semaphore, mut portion: impl FnMut() -> ControlFlow
 }
 
 /// The cursor of a batch get.
-struct Batch<'a> {
-    filters: &'a Filters,
+struct Batch {
+    filters: Filters,
     bounds: Bounds,
     /// The next sequence to read; `None` at the end.
     next: Option<Seq>,
@@ -466,12 +535,26 @@ struct Batch<'a> {
     now: Timestamp,
     /// Messages that were skipped because they had expired at `now`, and that still count as pending.
     expired: u64,
+    /// The matching messages that were not sent yet.
+    pending: u64,
+    last_sent: Seq,
 }
 
-impl<'a> Batch<'a> {
-    fn new(filters: &'a Filters, bounds: Bounds, seqs: RangeInclusive<Seq>, now: Timestamp) -> Self {
+impl Batch {
+    fn new(filters: Filters, bounds: Bounds, seqs: RangeInclusive<Seq>, now: Timestamp) -> Self {
         let (first, last) = seqs.into_inner();
-        Self { filters, bounds, next: Some(first), last, messages: 0, bytes: 0, now, expired: 0 }
+        Self {
+            filters,
+            bounds,
+            next: Some(first),
+            last,
+            messages: 0,
+            bytes: 0,
+            now,
+            expired: 0,
+            pending: 0,
+            last_sent: Seq::NONE,
+        }
     }
 
     /// The next messages; empty at the end of the batch.
@@ -494,12 +577,20 @@ impl<'a> Batch<'a> {
             && self.bytes < bytes_max
             && let Some(from) = self.next.take()
         {
-            let found = machine.next_match(self.filters, from, &portion);
+            let found = machine.next_match(&self.filters, from, &portion);
             if let Some(next) = portion.resume_at() {
                 self.next = Some(next);
                 break;
             }
-            let Some(record) = found?.filter(|record| record.seq <= self.last) else { break };
+            let found = match found {
+                Err(ReadFailed::Tiered(seq)) if seq > self.last => break,
+                Err(ReadFailed::Tiered(seq)) => {
+                    self.next = Some(seq);
+                    return if records.is_empty() { Err(ReadFailed::Tiered(seq)) } else { Ok(records) };
+                }
+                found => found?,
+            };
+            let Some(record) = found.filter(|record| record.seq <= self.last) else { break };
             if machine.is_expired(record.seq, &record.borrowed(), self.now) {
                 skipped += 1;
                 self.expired += 1;
@@ -674,7 +765,7 @@ mod tests {
         assert_eq!(count(&permits, replica, &filters, Seq(35_000)), Ok((2, Seq(70_003))));
 
         let bounds = Bounds::new(10, 0, SENT_BYTES_MAX);
-        let mut batch = Batch::new(&filters, bounds, Seq(1)..=Seq(70_002), Timestamp(2));
+        let mut batch = Batch::new(filters, bounds, Seq(1)..=Seq(70_002), Timestamp(2));
         let mut seqs = Vec::new();
         while batch.next.is_some() {
             seqs.extend(batch.read(&permits, replica).unwrap().iter().map(|record| record.seq.0));

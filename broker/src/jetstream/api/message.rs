@@ -10,6 +10,7 @@ use levee_protocol::ids::Seq;
 use crate::jetstream::api::context::{ApiResult, Context, removal_failed};
 use crate::jetstream::api::direct_get::look_up;
 use crate::jetstream::api::read_queue;
+use crate::jetstream::api::tiered_get::TierWait;
 use crate::jetstream::stream::reads::LookupFailed;
 use crate::jetstream::stream::run_blocking;
 
@@ -24,7 +25,17 @@ pub(super) async fn get(cx: &Context<'_>) -> ApiResult {
         return Err(ApiError::not_available());
     }
     let permits = &cx.jetstream.permits().long_reads;
-    let record = look_up(permits, &led.replica, &selector, led.replica.now(cx.jetstream.clock()))
+    let look = || look_up(permits, &led.replica, &selector, led.replica.now(cx.jetstream.clock()));
+    let mut found = look();
+    if let Err(LookupFailed::Read(ReadFailed::Tiered(_))) = found {
+        let mut wait =
+            TierWait::begin(&cx.jetstream.permits().tiered_gets).map_err(ApiError::stream_general)?;
+        while let Err(LookupFailed::Read(ReadFailed::Tiered(seq))) = found {
+            wait.fetch(&led.replica, seq).await.map_err(ApiError::stream_general)?;
+            found = look();
+        }
+    }
+    let record = found
         .map_err(|error| match error {
             // An invalid filter matches no subject.
             LookupFailed::Filter(_) => ApiError::no_message_found(),

@@ -41,6 +41,7 @@ mod stream_purge;
 mod stream_restore;
 mod stream_snapshot;
 mod stream_update;
+mod tiered_get;
 mod tiers;
 mod upgrade;
 mod waiting_get;

@@ -14,9 +14,12 @@ use levee_protocol::api::StreamState;
 use levee_protocol::archive::Writer;
 use levee_protocol::ids::Seq;
 use levee_protocol::record::{Record, RecordRef};
+use levee_tier::Fetch;
 use parking_lot::Mutex;
 
+use crate::jetstream::backup::tiered::TieredPart;
 use crate::jetstream::stream::Replica;
+use crate::jetstream::tiering::reads::FetchFailed;
 
 /// Bytes of messages that are read at once.
 const SLICE_BYTES: usize = 256 << 10;
@@ -38,6 +41,9 @@ struct CursorState {
     /// Messages that were removed before they were read.
     copies: BTreeMap<Seq, Record>,
     copied_bytes: usize,
+    tiered: TieredPart,
+    /// The tiered message before which the last slice ended, because it was not cached.
+    missed: Option<Seq>,
     /// Why the archive was aborted.
     aborted: Option<String>,
 }
@@ -58,15 +64,41 @@ impl ArchiveCursor {
             last: state.last_seq,
             copies: BTreeMap::new(),
             copied_bytes: 0,
+            tiered: TieredPart::default(),
+            missed: None,
             aborted: None,
         })));
         replica.register_cursor(&reading);
         reading
     }
 
+    /// Takes note of the stream's objects. Called at the start, and after each command.
+    pub(crate) fn follow_manifest(&self, machine: &StreamMachine) {
+        self.0.lock().tiered.follow(machine);
+    }
+
+    /// Waits for the message that the next slice begins with, if it is tiered. It stays cached while the result is held.
+    pub(crate) async fn fetch(&self, replica: &Replica) -> Result<Option<Fetch>, FetchFailed> {
+        let (seq, begun) = {
+            let state = self.0.lock();
+            let Some(seq) = state.missed else { return Ok(None) };
+            (seq, replica.tier_reader.begin_fetch(state.tiered.objects(), seq))
+        };
+        replica.finish_fetch(seq, begun).await
+    }
+
     /// Adds the next slice of messages to the archive. True if there are more.
     pub(crate) fn slice(&self, replica: &Replica, writer: &mut Writer) -> Result<bool, String> {
-        replica.read(|machine, view| self.0.lock().slice(machine, view, writer))
+        replica.read(|machine, view| {
+            let mut state = self.0.lock();
+            let mut tiered = std::mem::take(&mut state.tiered);
+            let next_wanted = |from| tiered.next_wanted(machine, from);
+            let view = replica.tier_reader.messages(tiered.objects(), view, &next_wanted);
+            let more = state.slice(&|seq| machine.is_live(seq) || tiered.was_removed(seq), &view, writer);
+            tiered.advance(state.next);
+            state.tiered = tiered;
+            more
+        })
     }
 
     /// Copies the unread messages of an inclusive range that is still in the store and about to be removed.
@@ -90,7 +122,7 @@ impl ArchiveCursor {
 impl CursorState {
     fn slice(
         &mut self,
-        machine: &StreamMachine,
+        is_wanted: &dyn Fn(Seq) -> bool,
         view: &dyn MessageView,
         writer: &mut Writer,
     ) -> Result<bool, String> {
@@ -105,12 +137,17 @@ impl CursorState {
             }
             self.add_copies(seq, &mut slice)?;
             slice.make_room(seq, record)?;
-            if machine.is_live(seq) {
+            if is_wanted(seq) {
                 slice.add(seq, record);
             }
             ControlFlow::Continue(())
         });
-        read.map_err(|error| error.to_string())?;
+        self.missed = None;
+        match read {
+            Err(ReadFailed::Tiered(seq)) if seq > last => {}
+            Err(ReadFailed::Tiered(seq)) => (self.missed, slice.next) = (Some(seq), Some(seq)),
+            read => read.map_err(|error| error.to_string())?,
+        }
         let is_last = slice.next.is_none() && self.add_copies(end, &mut slice).is_continue();
         self.next = slice.next.unwrap_or(end);
         Ok(!is_last)
@@ -128,7 +165,18 @@ impl CursorState {
         ControlFlow::Continue(())
     }
 
-    fn copy(&mut self, first: Seq, last: Seq, view: &dyn MessageView) -> Result<(), String> {
+    fn copy(&mut self, mut first: Seq, last: Seq, view: &dyn MessageView) -> Result<(), String> {
+        let last_tiered = self.tiered.objects().last;
+        if first <= last_tiered {
+            if self.tiered.removed_ranges() >= COPIES_BYTES_MAX / COPY_BYTES {
+                return Err(TOO_MUCH_REMOVED.to_owned());
+            }
+            self.tiered.on_removed(first, last.min(last_tiered));
+            first = last_tiered.next();
+        }
+        if first > last {
+            return Ok(());
+        }
         let room = COPIES_BYTES_MAX.saturating_sub(self.copied_bytes);
         let count = usize::try_from(last.0 - first.0 + 1).unwrap_or(usize::MAX);
         // Fail without reading if the overhead alone exceeds the limit.

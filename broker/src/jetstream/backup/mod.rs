@@ -17,6 +17,7 @@ mod packing;
 mod permits;
 pub mod restore;
 pub mod snapshot;
+mod tiered;
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;

@@ -13,6 +13,7 @@ use levee_protocol::api::{ApiError, SnapshotRequest, StreamConfig, StreamState};
 use levee_protocol::archive::{self, Writer, consumer::ArchivedConsumer};
 use levee_protocol::ids::AccountName;
 use levee_protocol::wire::headers::HeaderBuilder;
+use levee_tier::Fetch;
 
 use crate::jetstream::JetStream;
 use crate::jetstream::advisory::publish_one;
@@ -20,13 +21,18 @@ use crate::jetstream::backup::cursor::ArchiveCursor;
 use crate::jetstream::backup::permits::{TransferPermit, WaitBudget};
 use crate::jetstream::backup::{ENTRY_BYTES_MAX, TransferRegistration};
 use crate::jetstream::stream::Replica;
+use crate::jetstream::tiering::reads::FetchFailed;
 use crate::router::{MessageRef, RouteBatch, Router};
+use crate::runtime::clock;
 
 /// How long the client may take to subscribe to the deliver subject.
 const INTEREST_TIMEOUT: Duration = Duration::from_secs(2);
 const INTEREST_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Delay before the first chunk, so that the API response arrives first.
 const HEAD_START: Duration = Duration::from_millis(10);
+/// How long an archive waits for an unavailable object store.
+const OUTAGE_MAX: Duration = Duration::from_secs(10);
+const OUTAGE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A stream at the moment at which its archive begins.
 pub struct Snapshot {
@@ -78,15 +84,30 @@ impl Snapshot {
                 })
                 .collect();
             state.consumer_count = consumers.len() as u64;
+            let cursor = ArchiveCursor::begin(replica, &state);
+            cursor.follow_manifest(machine);
             Self {
                 config: machine.config().cloned().unwrap_or_default(),
-                cursor: ArchiveCursor::begin(replica, &state),
+                cursor,
                 state,
                 consumers,
                 created: jetstream.clock().now().0,
                 _permit: place,
             }
         }))
+    }
+
+    /// Waits for the next message if it is tiered. A short outage of the object store does not abort the archive.
+    async fn fetch(&self, replica: &Replica) -> Result<Option<Fetch>, FetchFailed> {
+        let begun = clock::monotonic();
+        loop {
+            match self.cursor.fetch(replica).await {
+                Err(FetchFailed::Unavailable(_)) if begun.elapsed() < OUTAGE_MAX => {
+                    tokio::time::sleep(OUTAGE_POLL_INTERVAL).await;
+                }
+                fetched => return fetched,
+            }
+        }
     }
 
     fn head(&self) -> Result<Writer, SnapshotAborted> {
@@ -181,6 +202,8 @@ impl Sending {
         let mut writer = snapshot.head()?;
         loop {
             self.chunks(&mut writer).await?;
+            let _fetch =
+                snapshot.fetch(replica).await.map_err(|error| SnapshotAborted::Failed(error.to_string()))?;
             let (replica, reading) = (Arc::clone(replica), Arc::clone(&snapshot.cursor));
             let read = tokio::task::spawn_blocking(move || {
                 let more = reading.slice(&replica, &mut writer);

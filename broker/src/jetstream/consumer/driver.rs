@@ -8,6 +8,7 @@ mod deliver_subject;
 mod events;
 mod info;
 mod overload;
+mod read_errors;
 #[cfg(test)]
 mod tests;
 
@@ -31,6 +32,7 @@ use tokio::sync::Notify;
 
 use self::clients::interest;
 use self::info::info_or_scan;
+use self::read_errors::TierWait;
 use crate::jetstream::consumer::dead_letters::{DeadLetterPublisher, Outcome};
 use crate::jetstream::consumer::host::{Dispatcher, Host, StreamReplica};
 use crate::jetstream::consumer::progress::{AckTicket, Collector, haste};
@@ -49,8 +51,6 @@ use crate::runtime::nuid;
 const STEPS_PER_FLUSH: usize = 512;
 /// Bytes between two flushes, for large messages; one message may exceed it.
 const BYTES_PER_FLUSH: usize = 1 << 20;
-/// The retry delay after a read error.
-const READ_RETRY: Duration = Duration::from_secs(1);
 
 /// After this idle time, a consumer's task exits until the consumer is used again or a timer expires.
 const LINGER: Duration = Duration::from_secs(2);
@@ -434,6 +434,7 @@ impl<H: Host> Driver<H> {
         let mut used_at = None;
         // Holds the scan of pending messages while one is running.
         let mut counts = FuturesUnordered::new();
+        let mut tier = TierWait::default();
         loop {
             while let Some(outcome) = letters.next_now() {
                 self.on_dead_letter_outcome(&replica, &mut letters, &outcome);
@@ -454,6 +455,7 @@ impl<H: Host> Driver<H> {
             let is_counting = !counts.is_empty();
             let turn = self.turn(&replica, &progress, &mut route, &mut scratch, is_counting);
             let turn = caught_up.and(turn);
+            tier.after_turn(turn.as_ref().err());
             // The turn may have withheld its progress report, whatever it returned.
             let is_held_back = progress.is_full() || matches!(turn, Ok(Turn::Throttled(_)));
             route.flush();
@@ -503,16 +505,10 @@ impl<H: Host> Driver<H> {
                 }
                 outcome = letters.next() => self.on_dead_letter_outcome(&replica, &mut letters, &outcome),
                 Some(()) = counts.next() => {}
+                () = tier.fetched(&*replica) => {}
                 () = progress.wait_for_capacity(), if is_held_back => {}
             }
         }
-    }
-
-    /// Logs a read error, and returns the retry delay.
-    fn on_read_error(&self, replica: &H::Replica, error: &ReadFailed) -> Option<Duration> {
-        let stream = replica.stream_name();
-        tracing::error!("consumer '{}' of stream '{stream}' failed to read: {error}", self.name);
-        Some(READ_RETRY)
     }
 
     /// Sends the output that waited for a commit: deliveries of a keyed consumer, and dead letters.

@@ -11,9 +11,10 @@ use bytes::Bytes;
 use levee_broker_core::consumer::{AckOutcome, Advisory, DeadLetter, Delivery, Dispatch, Ledger, Step};
 use levee_broker_core::stream::{MessageView, ReadFailed, StreamMachine};
 use levee_protocol::api::{AckKind, AckReply};
-use levee_protocol::ids::ConsumerName;
+use levee_protocol::ids::{ConsumerName, Seq};
 use levee_protocol::time::Timestamp;
 use levee_raft::Group;
+use levee_tier::Fetch;
 
 pub use crate::jetstream::stream::ingest::internal_publish::Published;
 use crate::router::RouteBatch;
@@ -74,6 +75,12 @@ pub trait StreamReplica: Send + Sync + 'static {
 
     /// Runs `look` on the state machine and the stored messages. No entry is applied meanwhile.
     fn read<T>(&self, look: impl FnOnce(&StreamMachine, &dyn MessageView) -> T) -> T;
+
+    /// Resolves when a read that failed with [`ReadFailed::Tiered`] is worth repeating, and never if the fetch fails. The
+    /// message stays cached while the result is held. Cancel safe.
+    fn fetched(&self, _seq: Seq) -> impl Future<Output = Option<Fetch>> + Send {
+        std::future::pending()
+    }
 }
 
 /// Holds a consumer's [`Dispatch`]. A driver makes the calls that start or settle deliveries through this

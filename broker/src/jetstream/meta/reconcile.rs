@@ -491,6 +491,9 @@ async fn open(jetstream: &Arc<JetStream>, assignment: StreamAssignment) -> Resul
     let group =
         jetstream.groups().open(group_id, sync, Box::new(Machine::new(Arc::clone(&replica))), birth).await?;
     replica.attach(group);
+    if let Some(tier) = jetstream.tier() {
+        replica.tier_reader.attach(tier);
+    }
     jetstream.replicas().insert(Arc::clone(&replica));
     rebuild::stream::follow_progress(jetstream, &replica);
     leader::watch(jetstream, replica);

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use levee_broker_core::mirror::{readers, server};
-use levee_broker_core::stream::Reply;
+use levee_broker_core::stream::{ReadFailed, Reply};
 use levee_protocol::api::ApiError;
 use levee_protocol::command::StreamCommand;
 use levee_protocol::ids::{AccountName, Seq};
@@ -48,6 +48,8 @@ pub(super) async fn respond(jetstream: &Arc<JetStream>, mut request: FetchReques
     }
     let until = clock::monotonic() + Duration::from_millis(request.wait_ms).min(WAIT_MAX);
     let mut began = None;
+    // Keeps a fetched message cached until it is read.
+    let mut _fetch;
     loop {
         let Some(group) = jetstream.directory().group(&account, &request.stream) else {
             return FetchAnswer::refused(&ApiError::stream_not_found());
@@ -69,6 +71,13 @@ pub(super) async fn respond(jetstream: &Arc<JetStream>, mut request: FetchReques
         let mut answer = match replica.read(|machine, view| server::respond_at(machine, view, &request, now))
         {
             Ok(answer) => answer,
+            Err(ReadFailed::Tiered(seq)) => match replica.fetch_tiered(seq).await {
+                Ok(fetch) => {
+                    _fetch = fetch;
+                    continue;
+                }
+                Err(error) => return FetchAnswer::refused(&ApiError::stream_general(error)),
+            },
             Err(error) => {
                 tracing::error!("stream '{}' can't be read: {error}", request.stream);
                 return FetchAnswer::refused(&ApiError::stream_general(error));

@@ -211,6 +211,8 @@ async fn send_updates(
     ends: &Ends,
 ) -> Ended {
     let mut progress = ends.progress.clone();
+    // Keeps a fetched message cached until it is read.
+    let mut _fetch;
     loop {
         let moved = led.leader.moved();
         tokio::pin!(moved);
@@ -234,6 +236,10 @@ async fn send_updates(
                 }
             }
             Ok(Next::Continue) => tokio::task::yield_now().await,
+            Ok(Next::Fetch(seq)) => match led.replica.fetch_tiered(seq).await {
+                Ok(fetch) => _fetch = fetch,
+                Err(error) => return ApiError::stream_general(error).into(),
+            },
             // All are cancel safe.
             Ok(Next::Wait(span)) => tokio::select! {
                 () = moved, if sender.has_credit() => {}

@@ -1,13 +1,14 @@
 //! What the leader of an origin knows of its standbys: which are connected, and what each has committed.
 
 use std::collections::BTreeMap;
+use std::ops::ControlFlow;
 use std::time::Duration;
 
 use levee_broker_core::stream::{MessageView, StreamMachine};
 use levee_protocol::api::site::Lag;
 use levee_protocol::command::site::RemoteStream;
 use levee_protocol::ids::Seq;
-use levee_protocol::time::Nanos;
+use levee_protocol::time::{Nanos, Timestamp};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -82,13 +83,12 @@ impl Standbys {
             let Some((feeds, stored_seq, last_contact)) = known else { return lag };
             let next = stored_seq.saturating_add(1);
             let messages = machine.messages_from(Seq(next));
-            let oldest =
-                machine.live_runs(next, u64::MAX).next().and_then(|(seq, _)| view.record(Seq(seq)).ok()?);
+            let oldest = machine.next_live(Seq(next)).and_then(|seq| time_of(seq, view));
             Lag {
                 connected: feeds > 0,
                 messages,
                 bytes: messages.saturating_mul(machine.average_bytes()),
-                time: oldest.map_or(Nanos::ZERO, |oldest| machine.last_time().since(oldest.timestamp)),
+                time: oldest.map_or(Nanos::ZERO, |oldest| machine.last_time().since(oldest)),
                 last_contact: Some(Nanos(
                     i64::try_from(last_contact.elapsed().as_nanos()).unwrap_or(i64::MAX),
                 )),
@@ -97,6 +97,16 @@ impl Standbys {
         };
         machine.standbys().iter().map(lag).collect()
     }
+}
+
+/// When a live message was stored. Its outline is local even if the message is tiered.
+fn time_of(seq: Seq, view: &dyn MessageView) -> Option<Timestamp> {
+    let mut time = None;
+    let read = view.outlines(seq, &mut |_, record| {
+        time = Some(record.timestamp);
+        ControlFlow::Break(())
+    });
+    read.ok().and(time)
 }
 
 impl State {

@@ -1,7 +1,9 @@
 //! Proposes an update to a standby's log.
 
+use std::fmt::Display;
+
 use levee_broker_core::feed::{seed, standby};
-use levee_broker_core::stream::{PublishReply, Reply};
+use levee_broker_core::stream::{PublishReply, ReadFailed, Reply};
 use levee_protocol::api::ApiError;
 use levee_protocol::command::StreamCommand;
 use levee_protocol::command::site::SiteCommand;
@@ -34,15 +36,22 @@ pub(super) async fn store(
     let seed = replica.assignment().seed.and_then(|seed| jetstream.replica(seed.group));
     // The next subscription lists only what the seed still has.
     let seed = seed.ok_or_else(ApiError::not_available)?;
+    let unreadable = |error: &dyn Display| {
+        ApiError::stream_general(format_args!("stream '{}': {error}", seed.assignment().config.name))
+    };
+    // Keeps a fetched message cached until it is read.
+    let mut _fetch;
     while let last = replica.read(|machine, _| machine.last_seq().0)
         && last < update.answer.through
     {
         let from = update.answer.from.max(last + 1);
         let part =
             seed.read(|machine, view| seed::resolve(&update, messages.as_ref(), from, (machine, view)));
-        let part = part.map_err(|error| {
-            ApiError::stream_general(format_args!("stream '{}': {error}", seed.assignment().config.name))
-        })?;
+        if let Err(ReadFailed::Tiered(seq)) = part {
+            _fetch = seed.fetch_tiered(seq).await.map_err(|error| unreadable(&error))?;
+            continue;
+        }
+        let part = part.map_err(|error| unreadable(&error))?;
         let messages = part.answer.messages().map_err(ApiError::stream_general)?;
         store_messages(jetstream, replica, &part, messages.as_ref()).await?;
     }

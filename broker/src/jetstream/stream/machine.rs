@@ -175,6 +175,7 @@ fn apply(replica: &Replica, log_index: u64, command: &StreamCommand) -> Result<R
         },
     )?;
     let readings = replica.archive_cursors();
+    readings.iter().for_each(|reading| reading.follow_manifest(&machine));
     let mut is_stored = false;
     for change in outcome.changes {
         match change {

@@ -40,6 +40,7 @@ use parking_lot::{Mutex, MutexGuard, RwLock};
 use tokio::runtime::{Handle, RuntimeFlavor};
 
 use crate::jetstream::backup::cursor::ArchiveCursor;
+use crate::jetstream::tiering::reads::{Objects, TierReader};
 use crate::runtime::clock::Clock;
 
 pub use leader::Leader;
@@ -74,6 +75,7 @@ pub struct Replica {
     events: Mutex<Vec<Event>>,
     /// The cursors of archives in progress.
     archive_cursors: Mutex<Vec<Weak<ArchiveCursor>>>,
+    pub(crate) tier_reader: TierReader,
     leader: ArcSwapOption<Leader>,
 }
 
@@ -101,6 +103,7 @@ impl Replica {
             skips: skips::SkipsBeforeEntries::load(storage, group_id)?,
             events: Mutex::new(Vec::new()),
             archive_cursors: Mutex::default(),
+            tier_reader: TierReader::default(),
             leader: ArcSwapOption::empty(),
         }))
     }
@@ -225,7 +228,12 @@ impl Replica {
     pub fn read<T>(&self, look: impl FnOnce(&StreamMachine, &dyn MessageView) -> T) -> T {
         let machine =
             self.machine.try_read_for(SHORT_WAIT).unwrap_or_else(|| run_blocking(|| self.machine.read()));
-        look(&machine, &read_failures::MonitoredMessages(self))
+        let local = read_failures::MonitoredMessages(self);
+        if machine.tier().last() == Seq::NONE {
+            return look(&machine, &local);
+        }
+        let next_wanted = |from| machine.next_live(from);
+        look(&machine, &self.tier_reader.messages(Objects::of(&machine), &local, &next_wanted))
     }
 }
 

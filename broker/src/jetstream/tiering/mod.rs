@@ -6,10 +6,12 @@
 //! | `packer` | messages to the blocks and the summary of one object |
 //! | `sweeper` | the leader's task that deletes dropped objects and orphans |
 //! | `directories` | the names of streams' directories, and the deletion of those of deleted streams |
+//! | `reads` | tiered messages for readers, from the cache or after a fetch |
 //! | `retry` | backoff, and the failures that stream info shows |
 
 pub(crate) mod directories;
 mod packer;
+pub(crate) mod reads;
 mod retry;
 mod sweeper;
 mod uploader;

@@ -5,9 +5,10 @@ use std::sync::{Arc, Weak};
 use levee_broker_core::consumer::{Advisory, DeadLetter, Dispatch, Ledger};
 use levee_broker_core::stream::{MessageView, StreamMachine};
 use levee_protocol::api::advisory::Action;
-use levee_protocol::ids::{AccountName, ConsumerName, GroupId};
+use levee_protocol::ids::{AccountName, ConsumerName, GroupId, Seq};
 use levee_protocol::time::Timestamp;
 use levee_raft::Group;
+use levee_tier::Fetch;
 
 use crate::jetstream::consumer::host::{Host, PlainDispatcher, Published, StreamReplica};
 use crate::jetstream::consumer::{Consumers, Context};
@@ -117,5 +118,13 @@ impl StreamReplica for Replica {
 
     fn read<T>(&self, look: impl FnOnce(&StreamMachine, &dyn MessageView) -> T) -> T {
         Self::read(self, look)
+    }
+
+    async fn fetched(&self, seq: Seq) -> Option<Fetch> {
+        match self.fetch_tiered(seq).await {
+            Ok(fetch) => fetch,
+            // It is logged, and the driver retries on its timer.
+            Err(_) => std::future::pending().await,
+        }
     }
 }
