@@ -275,6 +275,37 @@ tests:
           - {labels: '{alertname="LeveeCorruptionUnresolved", job="levee", instance="n1"}', value: 1}
           - {labels: '{alertname="LeveeCorruptionUnresolved", job="levee", instance="n2"}', value: 1}
 
+  - name: uploads alert if they fail or are far behind, and not for the next object of a busy stream
+    interval: 1m
+    input_series:
+      - {series: 'levee_tier_upload_lag_bytes{job="levee", instance="n1"}', values: 1000x20}
+      - {series: 'levee_tier_request_errors_total{job="levee", instance="n1", operation="put", kind="unavailable"}', values: 0+4x20}
+      - {series: 'levee_tier_upload_lag_bytes{job="levee", instance="n2"}', values: 2000000000x20}
+      - {series: 'levee_tier_upload_lag_bytes{job="levee", instance="n3"}', values: 16000000x20}
+      - {series: 'levee_tier_request_errors_total{job="levee", instance="n3", operation="put", kind="unavailable"}', values: 0 1x19}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 14m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 17m
+        exp_samples:
+          - {labels: '{alertname="LeveeTierUploadsLagging", job="levee", instance="n1"}', value: 1}
+          - {labels: '{alertname="LeveeTierUploadsLagging", job="levee", instance="n2"}', value: 1}
+
+  - name: a damaged object alerts at once, and failed reads only if they continue
+    interval: 1m
+    input_series:
+      - {series: 'levee_tier_request_errors_total{job="levee", instance="n1", operation="get", kind="corrupt"}', values: 0 1x10}
+      - {series: 'levee_tier_request_errors_total{job="levee", instance="n2", operation="get", kind="unavailable"}', values: 0+5x10}
+      - {series: 'levee_tier_request_errors_total{job="levee", instance="n3", operation="get", kind="unavailable"}', values: 0 5x10}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 7m
+        exp_samples:
+          - {labels: '{alertname="LeveeTierObjectDamaged", job="levee", instance="n1", operation="get", kind="corrupt"}', value: 1}
+          - {labels: '{alertname="LeveeTierReadsFailing", job="levee", instance="n2", operation="get", kind="unavailable"}', value: 1}
+
   - name: a lagging consumer alerts across a leader change, unless it is paused
     interval: 1m
     input_series:

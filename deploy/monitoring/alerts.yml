@@ -157,6 +157,32 @@ groups:
           summary: "Server {{ $labels.instance }} has corrupt replicas that it cannot repair by itself."
           runbook_url: file:///usr/share/doc/levee/runbooks.md#leveecorruptionunresolved
 
+      - alert: LeveeTierUploadsLagging
+        expr: |
+          levee_tier_upload_lag_bytes > 2^30
+          or levee_tier_upload_lag_bytes > 0
+            and on (job, instance) increase(levee_tier_request_errors_total{operation="put"}[5m]) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Server {{ $labels.instance }} has {{ $value | humanize1024 }}B that should be in the object store."
+          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveetieruploadslagging
+
+      - alert: LeveeTierReadsFailing
+        expr: increase(levee_tier_request_errors_total{operation="get", kind="unavailable"}[2m]) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Server {{ $labels.instance }} cannot read from the object store."
+          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveetierreadsfailing
+
+      - alert: LeveeTierObjectDamaged
+        expr: increase(levee_tier_request_errors_total{operation="get", kind=~"missing|corrupt"}[1h]) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "Server {{ $labels.instance }} has found a {{ $labels.kind }} object in the object store."
+          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveetierobjectdamaged
+
   - name: levee-clients
     rules:
       - alert: LeveeConsumerLagging

@@ -6,6 +6,7 @@ use anyhow::{Context as _, Result, ensure};
 use async_nats::Client;
 use levee_tests::ports::Port;
 use levee_tests::sites::{Plan, Sites};
+use levee_tests::tier::ObjectStore;
 use levee_tests::wait::{PATIENCE, wait_until};
 use levee_tests::{skip, tools};
 use regex::Regex;
@@ -25,7 +26,8 @@ const DASHBOARDS: [&str; 4] = ["overview", "streams", "raft", "sites"];
 async fn every_dashboard_query_returns_data_and_a_killed_server_fires_its_alert() -> Result<()> {
     let Some(program) = tools::prometheus() else { return skip::missing("dashboards", "no prometheus") };
     let gateways = [Port::take()?, Port::take()?, Port::take()?];
-    let mut sites = start(&gateways).await?;
+    let tier = ObjectStore::directory()?;
+    let mut sites = start(&gateways, &tier).await?;
     let client = sites.east.client().await?;
     create_streams(&client, &sites.west.client().await?).await?;
     use_gateway(&gateways[0]).await?;
@@ -73,10 +75,11 @@ async fn every_dashboard_query_returns_data_and_a_killed_server_fires_its_alert(
     Ok(())
 }
 
-/// Three servers with an event gateway each, linked to a site of one.
-async fn start(gateways: &[Port]) -> Result<Sites> {
+/// Three servers with an event gateway each and an object store, linked to a site of one.
+async fn start(gateways: &[Port], tier: &ObjectStore) -> Result<Sites> {
     let mut plan = Plan::new(3, 1);
-    plan.site("east").levee = "event_gateway { listen: \"127.0.0.1:GATEWAY\" }".to_owned();
+    plan.site("east").levee =
+        format!("event_gateway {{ listen: \"127.0.0.1:GATEWAY\" }}, tiering {{ {} }}", tier.settings());
     plan.site("east").started = false;
     let mut sites = Sites::with(plan).await?;
     for (index, port) in gateways.iter().enumerate() {

@@ -18,6 +18,7 @@ mod replication;
 mod samples;
 mod streams;
 mod text;
+mod tiering;
 mod varz;
 
 use std::io::Write as _;
@@ -61,6 +62,7 @@ impl Scraper {
         cluster::write_meta(jetstream, &config.config.levee, &mut out);
         cluster::write_storage(jetstream, &config.config, &mut out);
         streams::write(jetstream, &samples, &mut out);
+        tiering::write(jetstream, &samples, &mut out);
         replication::write_sites(jetstream, &mut out);
         replication::write(jetstream, &mut out);
         jsz::write(jetstream, varz, &samples, &mut out);

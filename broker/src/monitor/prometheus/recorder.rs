@@ -38,6 +38,8 @@ enum Kind {
     /// A gauge that is absent until it is set.
     OptionalGauge,
     Histogram,
+    /// A histogram that is absent until it records.
+    OptionalHistogram,
     Summary,
 }
 
@@ -100,6 +102,15 @@ const FAMILIES: &[(&str, Kind, &str)] = &[
     ("levee_storage_set_aside_bytes", Kind::OptionalGauge, "Size of the corrupt files in set-aside/ at the start"),
     (DISK_FULL, Kind::Counter, "Writes refused for lack of disk space"),
     (STORAGE_FAILED, Kind::Gauge, "Whether a write or sync has failed"),
+
+    ("levee_tier_requests_total", Kind::OptionalCounter, "Requests to the object store, by operation"),
+    ("levee_tier_request_errors_total", Kind::OptionalCounter, "Failed requests to the object store, by operation and kind"),
+    ("levee_tier_request_seconds", Kind::OptionalHistogram, "Duration of requests to the object store"),
+    ("levee_tier_uploaded_bytes_total", Kind::OptionalCounter, "Bytes uploaded to the object store"),
+    ("levee_tier_downloaded_bytes_total", Kind::OptionalCounter, "Bytes downloaded from the object store"),
+    ("levee_tier_cache_hits_total", Kind::OptionalCounter, "Reads of tiered blocks that the cache served"),
+    ("levee_tier_cache_misses_total", Kind::OptionalCounter, "Downloads that a reader had to start and wait for"),
+    ("levee_tier_cache_bytes", Kind::OptionalGauge, "Memory of the cache of tiered messages"),
 ];
 
 static RECORDER: OnceLock<Option<PrometheusHandle>> = OnceLock::new();
@@ -110,7 +121,9 @@ pub fn install() {
     RECORDER.get_or_init(|| {
         let mut builder = PrometheusBuilder::new();
         // Without buckets, the recorder exports a summary.
-        for (name, ..) in FAMILIES.iter().filter(|(_, kind, _)| matches!(kind, Kind::Histogram)) {
+        for (name, ..) in
+            FAMILIES.iter().filter(|(_, kind, _)| matches!(kind, Kind::Histogram | Kind::OptionalHistogram))
+        {
             builder =
                 builder.set_buckets_for_metric(Matcher::Full((*name).to_owned()), LATENCY_BUCKETS).ok()?;
         }
@@ -129,13 +142,13 @@ fn declare(name: &'static str, kind: Kind, help: &'static str) {
     match kind {
         Kind::Counter | Kind::OptionalCounter => describe_counter!(name, help),
         Kind::Gauge | Kind::OptionalGauge => describe_gauge!(name, help),
-        Kind::Histogram | Kind::Summary => describe_histogram!(name, help),
+        Kind::Histogram | Kind::OptionalHistogram | Kind::Summary => describe_histogram!(name, help),
     }
     match kind {
         Kind::Counter => counter!(name).increment(0),
         Kind::Gauge => gauge!(name).set(0.0),
         Kind::Histogram => drop(histogram!(name)),
-        Kind::OptionalCounter | Kind::OptionalGauge | Kind::Summary => {}
+        Kind::OptionalCounter | Kind::OptionalGauge | Kind::OptionalHistogram | Kind::Summary => {}
     }
 }
 
