@@ -18,6 +18,7 @@
 //! | [`sites`] | replication between two sites, for the `sites` binary |
 //! | [`gateway`] | the event gateway, for the `gateway` binary |
 //! | [`mqtt`] | MQTT, for the `mqtt` binary |
+//! | [`tiering`] | tiered streams, for the `tiering` binary |
 //! | [`results`] | runs as lines of JSON |
 //! | [`micro`] | individual components, for timing and for counting instructions |
 //! | [`report`] | medians, ratios, tables, charts, the results page |
@@ -41,3 +42,4 @@ pub mod servers;
 pub mod setup;
 pub mod sites;
 pub mod sweeps;
+pub mod tiering;

@@ -44,8 +44,15 @@ pub fn run(servers: &mut Servers, messages: u64, payload_bytes: usize) -> anyhow
     }
     first_ms.sort_by(f64::total_cmp);
 
-    let from = total / 2;
-    let mut client = Client::connect(address)?;
+    let mut outcome = read(servers, total / 2, total)?;
+    outcome.set(Figure::FirstMessageMs, first_ms[first_ms.len() / 2]);
+    outcome.set(Figure::FirstMessageMaxMs, first_ms[first_ms.len() - 1]);
+    Ok(outcome)
+}
+
+/// Measures reading from a sequence to the stream's last, `total`.
+pub fn read(servers: &Servers, from: u64, total: u64) -> anyhow::Result<Outcome> {
+    let mut client = Client::connect(setup::leader(servers, STREAM)?)?;
     begin(&mut client, "R", from)?;
     let messages = total + 1 - from;
     let meter = Meter::start(servers)?;
@@ -60,10 +67,7 @@ pub fn run(servers: &mut Servers, messages: u64, payload_bytes: usize) -> anyhow
         let sequence = deliver(&mut client)?;
         ensure!(sequence == from + n, "sequence {sequence} instead of {}", from + n);
     }
-    let mut outcome = meter.finish(servers, messages)?;
-    outcome.set(Figure::FirstMessageMs, first_ms[first_ms.len() / 2]);
-    outcome.set(Figure::FirstMessageMaxMs, first_ms[first_ms.len() - 1]);
-    Ok(outcome)
+    meter.finish(servers, messages)
 }
 
 fn begin(client: &mut Client, name: &str, sequence: u64) -> anyhow::Result<()> {
