@@ -6,18 +6,19 @@
 use std::net::IpAddr;
 
 use http::uri::Authority;
-use http::{HeaderMap, Uri, header};
+use http::{HeaderMap, Uri, Version, header};
 
 const PROXY_HEADERS: [&str; 6] =
     ["forwarded", "via", "x-forwarded-for", "x-forwarded-host", "x-forwarded-proto", "x-real-ip"];
 
 /// Fails with the reason why the request is not local.
-pub(super) fn check(peer: Option<IpAddr>, headers: &HeaderMap) -> Result<(), &'static str> {
+pub(super) fn check(peer: Option<IpAddr>, version: Version, headers: &HeaderMap) -> Result<(), &'static str> {
     const PROXIED: &str = "access without a login is not available through a proxy";
     if !peer.is_some_and(|peer| peer.is_loopback()) {
         return Err("access without a login is available only from the server's own machine");
     }
-    if PROXY_HEADERS.iter().any(|name| headers.contains_key(*name)) {
+    // No browser sends HTTP/1.0, but nginx long did by default, and without any of these headers.
+    if version < Version::HTTP_11 || PROXY_HEADERS.iter().any(|name| headers.contains_key(*name)) {
         return Err(PROXIED);
     }
     let host = headers.get(header::HOST).and_then(|host| Authority::try_from(host.as_bytes()).ok());
@@ -43,7 +44,7 @@ mod tests {
 
     fn is_local(peer: &str, headers: &[(&'static str, &'static str)]) -> bool {
         let headers = headers.iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()));
-        check(peer.parse().ok(), &headers.collect()).is_ok()
+        check(peer.parse().ok(), Version::HTTP_11, &headers.collect()).is_ok()
     }
 
     #[test]
@@ -66,6 +67,8 @@ mod tests {
         assert!(with(("referer", "http://localhost:8222/console/")));
         assert!(!with(("x-forwarded-for", "192.0.2.1")));
         assert!(!with(("origin", "null")));
+        let host = HeaderMap::from_iter([(header::HOST, "localhost".parse().unwrap())]);
+        assert!(check("::1".parse().ok(), Version::HTTP_10, &host).is_err());
         assert!(!with(("origin", "http://localhost:3000")));
         assert!(!with(("referer", "https://ops.example.com/console/")));
     }

@@ -52,7 +52,7 @@ impl FromRequestParts<Arc<Console>> for Viewer {
         if !policy.has_guest() {
             return Ok(Self::Anonymous(None));
         }
-        Ok(match local::check(peer(request), &request.headers) {
+        Ok(match local::check(peer(request), request.version, &request.headers) {
             Ok(()) => policy.guest().map_or(Self::Anonymous(None), Self::Local),
             Err(reason) => Self::Anonymous(Some(reason)),
         })
