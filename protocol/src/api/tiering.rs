@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::api::duration_text::parse_duration;
-use crate::api::{ApiError, PersistMode, StorageType, StreamConfig};
+use crate::api::{ApiError, StorageType, StreamConfig};
 use crate::ids::Seq;
 use crate::time::Nanos;
 
@@ -90,10 +90,6 @@ fn unit_bytes(unit: &str) -> Option<u64> {
 pub fn conflict(config: &StreamConfig) -> Option<&'static str> {
     if config.storage == StorageType::Memory {
         Some("needs file storage")
-    } else if config.persist_mode == PersistMode::Async {
-        Some(
-            "can not be used with async persist mode, in which a power failure could undo a change of the manifest",
-        )
     } else if config.allow_msg_counter {
         Some("can not be used with counters, because each increment reads a stored message")
     } else if config.allow_msg_schedules {
