@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
-use levee_broker::offline::{self, Export, Selection, Task};
+use levee_broker::offline::{self, Access, Export, Selection, Task};
 
 use self::key::KeySource;
 use crate::progress::{Progress, Unit, Visibility};
@@ -82,10 +82,11 @@ impl Store {
 
 impl Source {
     fn read(self, task: &Task, label: &str) -> anyhow::Result<offline::Report> {
-        let encryption = self.key.read()?;
+        let (encryption, tiering) = self.key.read()?;
+        let access = Access { encryption: encryption.as_ref(), tiering: tiering.as_ref() };
         let progress = Progress::new(label, Unit::Bytes, 0, Visibility::silent_if(self.json));
         let selection = Selection { accounts: self.account, streams: self.stream };
-        let result = offline::run(&self.dir, encryption.as_ref(), task, &selection, &mut |position| {
+        let result = offline::run(&self.dir, access, task, &selection, &mut |position| {
             progress.set_detail(table::printable(position.what));
             progress.set(position.done, position.total);
         });

@@ -98,9 +98,8 @@ impl<'a> Output<'a> {
             state = readable_state(stream, &walked, state.consumer_count);
             (_, archive_bytes) = write_archive(&path, stream, &state, &consumers, progress)?;
         }
-        if let Some(tiered) = stream.tiered() {
-            let reason =
-                "they are in the object store, which an export does not read; use `nats stream backup`";
+        if let Some(tiered) = stream.tiered().filter(|_| stream.tier.is_none()) {
+            let reason = "they are in the object store; give the server's configuration with --config";
             report.problems.push(Problem { sequences: Some(tiered), ..Problem::new(reason.to_owned()) });
         }
         report.problems.extend(walked.problems);

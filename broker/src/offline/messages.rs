@@ -6,15 +6,18 @@
 use std::ops::ControlFlow;
 use std::path::PathBuf;
 
+use futures::executor::block_on;
 use levee_protocol::api::StorageType;
 use levee_protocol::ids::Seq;
 use levee_protocol::record::RecordRef;
 use levee_protocol::record::summary::RecordSummary;
 use levee_protocol::time::Timestamp;
+use levee_tier::Tier;
 
 use super::report::{Problem, Sequences};
 use super::stream::StoredStream;
 use super::{Error, reason};
+use crate::jetstream::tiering::packer::Unpacked;
 
 /// Limit on the ranges that are listed for one stream. The last one covers all further unreadable messages.
 const PROBLEMS_MAX: usize = 1000;
@@ -37,14 +40,18 @@ pub(super) struct Walked {
     pub(super) problems: Vec<Problem>,
 }
 
-/// Visits the stream's local messages. Fails only if the visitor does. `progress` receives bytes done and in all.
+/// Visits the stream's messages, the tiered ones only if it has its tier. Fails only if the visitor does. `progress` receives bytes done and in all.
 pub(super) fn walk(
     stream: &StoredStream<'_>,
     progress: &mut dyn FnMut(u64, u64),
     visit: &mut Visitor<'_>,
 ) -> Result<Walked, Error> {
-    let next = stream.messages.last_tiered().0 + 1;
-    let mut walk = Walk { stream, progress, visit, next, follows_problem: false, walked: Walked::default() };
+    let mut walk =
+        Walk { stream, progress, visit, next: 1, follows_problem: false, walked: Walked::default() };
+    if let Some(tier) = stream.tier {
+        walk.read_objects(tier)?;
+    }
+    walk.next = walk.next.max(stream.messages.last_tiered().0 + 1);
     while !walk.scan()? {
         while !walk.read_block()? {}
     }
@@ -63,6 +70,34 @@ struct Walk<'a, 'v> {
 }
 
 impl Walk<'_, '_> {
+    /// Visits the tiered messages, object by object.
+    fn read_objects(&mut self, tier: &Tier) -> Result<(), Error> {
+        let machine = &self.stream.machine;
+        // Each further request would only wait for its timeout.
+        let mut outage: Option<levee_tier::Error> = None;
+        for object in machine.tier().objects_from(Seq::NONE) {
+            let name = machine.tier().path(object);
+            let read =
+                outage.clone().map_or_else(|| block_on(Unpacked::read(tier, name.clone(), object)), Err);
+            match read {
+                Ok(unpacked) => {
+                    for (seq, record) in unpacked.messages() {
+                        self.report_absent_before(seq.0);
+                        self.found(seq, record)?;
+                    }
+                }
+                Err(error) => {
+                    for (first, last) in machine.live_runs(object.first.0, object.last.0) {
+                        self.report(first, last, Some(PathBuf::from(&name)), error.to_string());
+                    }
+                    self.next = object.last.0 + 1;
+                    outage = matches!(error, levee_tier::Error::Unavailable(_)).then_some(error);
+                }
+            }
+        }
+        Ok(())
+    }
+
     /// Scans from `next` on. True at the end of the stream, false after a read error.
     fn scan(&mut self) -> Result<bool, Error> {
         let (stream, last) = (self.stream, self.stream.last_seq());
@@ -138,7 +173,9 @@ impl Walk<'_, '_> {
         walked.first.get_or_insert((seq, record.timestamp));
         walked.last_time = record.timestamp;
         if walked.bytes / PROGRESS_BYTES > before / PROGRESS_BYTES {
-            (self.progress)(walked.bytes, self.stream.machine.local_bytes().max(walked.bytes));
+            let machine = &self.stream.machine;
+            let total = if self.stream.tier.is_some() { machine.bytes() } else { machine.local_bytes() };
+            (self.progress)(walked.bytes, total.max(walked.bytes));
         }
         (self.visit)(seq, record)
     }

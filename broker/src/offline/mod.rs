@@ -24,6 +24,7 @@ use std::path::{Path, PathBuf};
 
 use levee_protocol::ids::GroupId;
 use levee_storage::{DamagedFile, Encryption, ReadOnlyStore};
+use levee_tier::Tier;
 
 use self::archive::Output;
 use self::catalog::{Catalog, Listed};
@@ -55,6 +56,15 @@ pub struct Export {
     pub committed_only: bool,
     /// Whether to leave the consumers out.
     pub no_consumers: bool,
+}
+
+/// The server's settings that reading its data needs.
+#[derive(Clone, Copy, Default)]
+pub struct Access<'a> {
+    /// The key of an encrypted store.
+    pub encryption: Option<&'a Encryption>,
+    /// The object store of tiered streams. Without it, their tiered messages are not read.
+    pub tiering: Option<&'a levee_tier::Settings>,
 }
 
 /// The streams to look at. An empty list selects all.
@@ -89,6 +99,9 @@ pub enum Error {
     /// The given key does not open the store.
     #[error("{0} is encrypted with another key")]
     KeyWrong(PathBuf),
+    /// The settings of the object store can't be used.
+    #[error("levee.tiering: {0}")]
+    Tiering(#[from] levee_tier::InvalidSettings),
     /// The selection names an account or a stream that the store does not have.
     #[error("the store has no {0}; `levee store inspect` lists what it has")]
     NotFound(String),
@@ -111,7 +124,7 @@ pub enum Error {
 /// Runs a task on the store in `dir` or `dir/jetstream`. Blocks until it is done. No server can start on the store meanwhile.
 pub fn run(
     dir: &Path,
-    encryption: Option<&Encryption>,
+    access: Access<'_>,
     task: &Task,
     selection: &Selection,
     progress: &mut dyn FnMut(Position<'_>),
@@ -122,7 +135,7 @@ pub fn run(
         Output::check(export, dir)?;
     }
     let mut checked = |done, total| progress(Position { what: "table files", done, total });
-    let store = ReadOnlyStore::open(dir, encryption, &mut checked).map_err(|error| match error {
+    let store = ReadOnlyStore::open(dir, access.encryption, &mut checked).map_err(|error| match error {
         levee_storage::Error::KeyMissing(dir) => Error::KeyMissing(dir),
         levee_storage::Error::KeyWrong(dir) => Error::KeyWrong(dir),
         error => error.into(),
@@ -134,6 +147,7 @@ pub fn run(
     let mut problems: Vec<Problem> = store.damaged_files().iter().map(file_problem).collect();
     let catalog = Catalog::load(&store, options, &mut problems);
     let selected = catalog.select(&store, selection)?;
+    let tier = access.tiering.filter(|_| !matches!(task, Task::Inspect)).map(Tier::open).transpose()?;
     let output = match task {
         Task::Export(export) => Some(Output::create(export)?),
         Task::Inspect | Task::Verify => None,
@@ -144,7 +158,7 @@ pub fn run(
         let what = format!("{} ({} of {})", listed.name, number + 1, selected.len());
         let mut progress = |done, total| progress(Position { what: &what, done, total });
         progress(0, 0);
-        streams.push(read_stream(&store, listed, options, output.as_ref(), &mut progress)?);
+        streams.push(read_stream(&store, tier.as_ref(), listed, options, output.as_ref(), &mut progress)?);
     }
     let report = Report::new(catalog.server(&store), streams, problems);
     if let Some(output) = output {
@@ -155,6 +169,7 @@ pub fn run(
 
 fn read_stream(
     store: &ReadOnlyStore,
+    tier: Option<&Tier>,
     listed: &Listed,
     options: LogOptions,
     output: Option<&Output<'_>>,
@@ -168,6 +183,11 @@ fn read_stream(
         report.problems.push(Problem::new(LACKS_ROWS.to_owned()));
     }
     let Some(stream) = StoredStream::load(store, listed, options, &mut report) else { return Ok(report) };
+    let stream = StoredStream { tier, ..stream };
+    if let Some(Sequences { first, last, messages }) = stream.tiered().filter(|_| tier.is_none()) {
+        let unread = if options.checks_all { ", and are verified only with --config" } else { "" };
+        report.notes.push(format!("{messages} messages, {first} to {last}, are in the object store{unread}"));
+    }
     if let Some(output) = output {
         output.export(&stream, listed, &mut report, progress)?;
     } else if options.checks_all {

@@ -10,6 +10,7 @@ use levee_protocol::api::{StorageType, StreamConfig};
 use levee_protocol::command::StreamCommand;
 use levee_protocol::ids::{GroupId, Seq};
 use levee_storage::{MessageStore, ReadOnlyStore};
+use levee_tier::Tier;
 
 use super::catalog::Listed;
 use super::log::{LogOptions, StoredLog};
@@ -20,6 +21,8 @@ use crate::jetstream::stream::{StoredMessages, machine};
 /// A stream whose messages can be read.
 pub(super) struct StoredStream<'a> {
     pub(super) store: &'a ReadOnlyStore,
+    /// Where its tiered messages are read from, if they are.
+    pub(super) tier: Option<&'a Tier>,
     pub(super) messages: Arc<MessageStore>,
     pub(super) machine: StreamMachine,
     /// False if the checkpoint is lost. `machine` is then outdated or empty, and the block index alone says which messages
@@ -44,9 +47,6 @@ impl<'a> StoredStream<'a> {
         let machine = &stream.machine;
         report.storage = machine.config().map(|config| config.storage).or(report.storage);
         report.state = stream.has_state.then(|| machine.state());
-        if let Some(Sequences { first, last, messages }) = stream.tiered() {
-            report.notes.push(format!("{messages} messages, {first} to {last}, are in the object store"));
-        }
         report.consumers = stream.consumers().map(|ledger| consumer_report(ledger, machine)).collect();
         Some(stream)
     }
@@ -63,7 +63,7 @@ impl<'a> StoredStream<'a> {
             log.confirm_all();
         }
         let messages = store.storage().messages(listed.group).ok()?;
-        let mut stream = Self { store, messages, machine: StreamMachine::new(), has_state: true };
+        let mut stream = Self { store, tier: None, messages, machine: StreamMachine::new(), has_state: true };
         stream.apply_all(&log, log.to_apply(options), report).ok()?;
         report.log = Some(log.report());
         Some(stream)
@@ -133,13 +133,17 @@ impl<'a> StoredStream<'a> {
             Ok(machine) => (machine, after_checkpoint(store, group)),
             Err(why) => (StreamMachine::new(), Err(why)),
         };
-        Ok((Self { store, messages, machine, has_state: true }, unapplied))
+        Ok((Self { store, tier: None, messages, machine, has_state: true }, unapplied))
     }
 
     fn lose_state(&mut self, why: &str) -> Problem {
         self.has_state = false;
+        let tiered = match self.messages.last_tiered() {
+            Seq::NONE => String::new(),
+            last => format!(", as may be the tiered ones up to {last}"),
+        };
         Problem::new(format!(
-            "its state is unreadable, so its consumers are lost or outdated, and any messages after {} are lost: {why}",
+            "its state is unreadable, so its consumers are lost or outdated, and any messages after {} are lost{tiered}: {why}",
             self.last_seq()
         ))
     }

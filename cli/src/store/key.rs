@@ -5,6 +5,7 @@ use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, ensure};
+use levee_broker::config::levee::Tiering;
 use levee_broker::config::{Config, Disk, Encryption, Flags};
 
 const VARIABLE: &str = "LEVEE_STORE_KEY";
@@ -13,7 +14,7 @@ const FILE_BYTES_MAX: usize = 64 << 10;
 /// Where the key comes from.
 #[derive(Debug, clap::Args)]
 pub(super) struct KeySource {
-    /// The server's configuration file, for the key of an encrypted store.
+    /// The server's configuration file, for the key of an encrypted store and the object store of tiered streams.
     #[arg(short, long, value_name = "FILE", conflicts_with = "key_file")]
     config: Option<String>,
     /// A file that holds the key of an encrypted store. Default: the environment variable LEVEE_STORE_KEY.
@@ -22,17 +23,18 @@ pub(super) struct KeySource {
 }
 
 impl KeySource {
-    pub(super) fn read(&self) -> anyhow::Result<Option<Encryption>> {
+    /// Also returns the settings of the object store, if they come with the key.
+    pub(super) fn read(&self) -> anyhow::Result<(Option<Encryption>, Option<Tiering>)> {
         if let Some(path) = &self.config {
             let flags = Flags::parse([format!("--config={path}")])?;
             let config = Config::load(Config::levee_defaults(), &flags, &Disk)?;
-            return Ok(config.jetstream.and_then(|jetstream| jetstream.encryption));
+            return Ok((config.jetstream.and_then(|jetstream| jetstream.encryption), config.levee.tiering));
         }
         let key = match &self.key_file {
             Some(path) => Some(read_file(path).with_context(|| format!("key file {}", path.display()))?),
             None => std::env::var(VARIABLE).ok().filter(|key| !key.is_empty()),
         };
-        Ok(key.map(Encryption::new))
+        Ok((key.map(Encryption::new), None))
     }
 }
 

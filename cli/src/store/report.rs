@@ -77,7 +77,9 @@ pub(super) fn verified(report: &Report) -> String {
         let messages = held().filter_map(|stream| stream.state.as_ref()).map(|state| state.messages).sum();
         format!("Verified {streams} with {}. No damage found.", count(messages, "message"))
     };
-    sections([problems(report), summary])
+    let notes =
+        held().flat_map(|stream| stream.notes.iter().map(move |note| format!("{}: {note}", name(stream))));
+    sections([lines(notes), problems(report), summary])
 }
 
 pub(super) fn exported(report: &Report, export: &Export) -> String {

@@ -10,7 +10,7 @@
 //! | `retry` | backoff, and the failures that stream info shows |
 
 pub(crate) mod directories;
-mod packer;
+pub(crate) mod packer;
 pub(crate) mod reads;
 mod retry;
 mod sweeper;

@@ -6,16 +6,41 @@
 use levee_broker_core::stream::StreamMachine;
 use levee_broker_core::stream::tier::OBJECT_BYTES;
 use levee_protocol::api::StorageType;
+use levee_protocol::command::tier::TierObject;
 use levee_protocol::ids::Seq;
 use levee_protocol::record::summary::page::{SummaryPage, SummaryPages};
-use levee_protocol::record::{BlockBuilder, RecordFlags, RecordRef};
+use levee_protocol::record::{Block, BlockBuilder, RecordFlags, RecordRef};
 use levee_protocol::time::Timestamp;
-use levee_tier::ObjectBuilder;
+use levee_tier::{Error, Object, ObjectBuilder, ObjectLayout, Tier};
 
 const BLOCK_BYTES: usize = 256 << 10;
 /// These two bound the log entry that commits an object, and the time to apply it.
 const MESSAGES_MAX: u32 = 128 << 10;
 const SUMMARY_BYTES_MAX: usize = 512 << 10;
+
+/// All messages of a downloaded object, including those that were removed since.
+pub(crate) struct Unpacked(Vec<(u64, Block)>);
+
+impl Unpacked {
+    /// Downloads an object, past the cache.
+    pub(crate) async fn read(tier: &Tier, name: String, object: &TierObject) -> Result<Self, Error> {
+        let Some(layout) = ObjectLayout::decode(&object.layout) else {
+            return Err(Error::Corrupt {
+                name,
+                reason: "its layout in the manifest does not decode".to_owned(),
+            });
+        };
+        tier.read_all(&Object::new(name, layout)).await.map(Self)
+    }
+
+    /// The messages in order.
+    pub(crate) fn messages(&self) -> impl Iterator<Item = (Seq, RecordRef<'_>)> {
+        self.0.iter().flat_map(|(last, block)| {
+            let first = (last + 1).saturating_sub(u64::from(block.count()));
+            (0..block.count()).map(move |at| (Seq(first + u64::from(at)), block.record(at)))
+        })
+    }
+}
 
 /// Collects the messages that were live at one position in the log.
 pub(super) struct Packer {

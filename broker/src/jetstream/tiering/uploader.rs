@@ -15,10 +15,10 @@ use levee_protocol::command::StreamCommand;
 use levee_protocol::command::tier::{ObjectId, TierCommand, TierObject, UploadedObject};
 use levee_protocol::ids::Seq;
 use levee_storage::Failpoint;
-use levee_tier::{Object, ObjectLayout, Tier};
+use levee_tier::Tier;
 use tokio::time::Instant;
 
-use super::packer::{Packed, Packer};
+use super::packer::{Packed, Packer, Unpacked};
 use super::retry::{Retry, Work};
 use super::{Shared, directories};
 use crate::jetstream::JetStream;
@@ -170,18 +170,10 @@ impl Uploader {
         let epoch = self.epoch().await?;
         let jetstream = Arc::clone(&self.jetstream);
         let permit = jetstream.permits().tier_uploads.acquire().await;
-        let layout =
-            ObjectLayout::decode(&old.layout).ok_or_else(|| format!("{old:?} has an unknown layout"))?;
-        let blocks =
-            self.tier.read_all(&Object::new(path, layout)).await.map_err(|error| error.to_string())?;
+        let unpacked = Unpacked::read(&self.tier, path, &old).await.map_err(|error| error.to_string())?;
         let packed = run_blocking(|| {
             let mut packer = self.replica.read(|machine, _| Packer::new(machine, old.first, old.last));
-            for (last, block) in blocks {
-                let first = (last + 1).saturating_sub(u64::from(block.count()));
-                (first..)
-                    .zip(0..block.count())
-                    .for_each(|(seq, at)| packer.offer(Seq(seq), &block.record(at)));
-            }
+            unpacked.messages().for_each(|(seq, record)| packer.offer(seq, &record));
             packer.finish()
         });
         let Some(packed) = packed else {
