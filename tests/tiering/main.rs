@@ -1,8 +1,12 @@
 //! Tiered streams, with a real S3 server (SeaweedFS) and with a directory. nats-server has no tiering.
 
+mod crashes;
 mod encryption;
 mod faults;
 mod fixture;
 mod lifecycle;
+mod manifest;
 mod readers;
+mod replicas;
 mod settings;
+mod upkeep;
