@@ -114,11 +114,32 @@ async fn damage(tiered: &Tiered) -> Result<()> {
     before.iter().zip(2..).try_for_each(|(message, seq)| check(message, seq))?;
     let logs: String = tiered.cluster.nodes().iter().map(|node| node.log()).collect();
     ensure!(logs.contains(&format!("object {name} in the object store is corrupt")), "{logs}");
+    ensure!(logs.contains("stream 'S' can not read its tiered messages 1 to "), "{logs}");
 
     store.write(&name, &good)?;
 
     check_pulled(&consumer, before.len() as u64 + 2..=COUNT).await?;
     check_no_repair(tiered).await
+}
+
+#[tokio::test]
+async fn a_waiting_consumer_resumes_when_the_messages_of_a_lost_object_are_purged() -> Result<()> {
+    let tiered = Tiered::start(ObjectStore::directory()?, 1).await?;
+    let stream = tiered.filled("S").await?;
+    let first_local = stream.tier().await?["last_seq"].as_u64().context("no last_seq")? + 1;
+    tiered.settled_objects(stream).await?.iter().try_for_each(|name| tiered.store.delete(name))?;
+    let consumer = stream.pull_consumer("c", json!({ "ack_policy": "none" })).await?;
+
+    let purge = async {
+        tiered
+            .cluster
+            .node(0)
+            .logs("the consumer's read fails", PATIENCE, "is missing from the object store")
+            .await?;
+        stream.api("PURGE", json!({ "seq": first_local })).await
+    };
+
+    tokio::try_join!(check_pulled(&consumer, first_local..=COUNT), purge).map(drop)
 }
 
 /// Checks that a new request for a message of stream `S` fails in this way. The server repeats an earlier failure for a moment.

@@ -122,6 +122,15 @@ impl TierReader {
         }
     }
 
+    fn may_log(&self) -> bool {
+        let (now, mut logged_at) = (clock::monotonic(), self.logged_at.lock());
+        let is_due = logged_at.is_none_or(|at| now - at >= LOG_INTERVAL);
+        if is_due {
+            *logged_at = Some(now);
+        }
+        is_due
+    }
+
     /// Starts or joins the fetch of a message. `None` if no object holds it any more.
     pub(crate) fn begin_fetch(&self, objects: Objects<'_>, seq: Seq) -> Result<Option<Fetch>, FetchFailed> {
         let Some(object) = objects.holding(seq) else { return Ok(None) };
@@ -210,7 +219,7 @@ impl Replica {
         match wait(seq, begun).await {
             // The object was rewritten or dropped meanwhile, and then deleted.
             Err(_) if self.read(|machine, _| object_id(machine)) != id => Ok(None),
-            fetched => fetched.map_err(|failure| self.report(failure)),
+            fetched => fetched.map_err(|failure| self.report(seq, failure)),
         }
     }
 
@@ -220,16 +229,17 @@ impl Replica {
         seq: Seq,
         begun: Result<Option<Fetch>, FetchFailed>,
     ) -> Result<Option<Fetch>, FetchFailed> {
-        wait(seq, begun).await.map_err(|failure| self.report(failure))
+        wait(seq, begun).await.map_err(|failure| self.report(seq, failure))
     }
 
-    fn report(&self, (failed, cause): Failure) -> FetchFailed {
-        let now = clock::monotonic();
-        let mut logged_at = self.tier_reader.logged_at.lock();
-        if logged_at.is_none_or(|at| now - at >= LOG_INTERVAL) {
-            *logged_at = Some(now);
-            let cause = cause.map(|cause| format!(" ({cause})")).unwrap_or_default();
-            tracing::error!("stream '{}': {failed}{cause}", self.assignment().config.name);
+    fn report(&self, seq: Seq, (failed, cause): Failure) -> FetchFailed {
+        if self.tier_reader.may_log() {
+            let range =
+                self.read(|machine, _| Objects::of(machine).holding(seq).map(|it| (it.first, it.last)));
+            let (first, last) = range.unwrap_or((seq, seq));
+            let cause = cause.map_or_else(|| failed.to_string(), |cause| cause.to_string());
+            let stream = &self.assignment().config.name;
+            tracing::error!("stream '{stream}' can not read its tiered messages {first} to {last}: {cause}");
         }
         failed
     }
