@@ -8,7 +8,9 @@ use levee_tests::place::Dir;
 use levee_tests::ports::Port;
 use levee_tests::program::Program;
 use levee_tests::tier::{ACCESS_KEY_ID, ObjectStore, SECRET_ACCESS_KEY};
+use levee_tests::tools;
 use serde_json::Value;
+use tokio::process::Command;
 
 /// Runs `levee VERB -c FILE ARGUMENTS` with these tiering settings, and with no `AWS_*` variables but the given ones.
 async fn levee(verb: &[&str], settings: &str, variables: &[(&str, &str)]) -> Result<Output> {
@@ -17,7 +19,7 @@ async fn levee(verb: &[&str], settings: &str, variables: &[(&str, &str)]) -> Res
     let (store, port) = (dir.path().join("store"), port.number());
     let text = format!("listen: \"127.0.0.1:{port}\"\nhttp_port: 0\njetstream {{ store_dir: {store:?} }}\n");
     std::fs::write(&config, format!("{text}levee {{ tiering {{ {settings} }} }}"))?;
-    let mut command = tokio::process::Command::new(Program::subject()?.path());
+    let mut command = Command::new(Program::subject()?.path());
     for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("AWS_")) {
         command.env_remove(name);
     }
@@ -83,9 +85,15 @@ async fn a_server_starts_while_its_store_is_down_and_shows_no_secret() -> Result
 
     let cluster = Cluster::with(Setup { extra: store.config(), ..Setup::default() }).await?;
     let node = cluster.node(0);
+    let bundle = cluster.dir().join("support.tar.gz");
+    let mut support = Command::new(cluster.program().path());
+    support.args(["support", "--server", &node.url(), "--config"]).arg(cluster.dir().join("n1.conf"));
+    tools::output(support.arg("--output").arg(&bundle)).await?;
+    let bundled = tools::output(Command::new("tar").arg("-xzOf").arg(&bundle)).await?;
+    ensure!(bundled.contains("secret_access_key"), "{bundled}");
     cluster.reload(0, &[(SECRET_ACCESS_KEY, "another-secret")], "levee.tiering").await?;
 
-    for shown in [node.monitoring("/varz").await?.to_string(), node.metrics().await?, node.log()] {
+    for shown in [node.monitoring("/varz").await?.to_string(), node.metrics().await?, node.log(), bundled] {
         ensure!(!shown.contains(SECRET_ACCESS_KEY) && !shown.contains("another-secret"), "{shown}");
     }
     Ok(())
