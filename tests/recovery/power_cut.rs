@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use async_nats::Client;
 use async_nats::jetstream::stream::{Config, StorageType};
-use levee_tests::client::{leader, read_all, read_left, read_replica, replicas_current};
+use levee_tests::client::{api_ok, leader, read_all, read_left, read_replica, replicas_current};
 use levee_tests::cluster::Setup;
 use levee_tests::disk::files;
 use levee_tests::power::{Disk, Loss};
@@ -22,7 +22,9 @@ use levee_tests::skip;
 use levee_tests::tools;
 use levee_tests::wait::{PATIENCE, wait_until};
 use rand::Rng as _;
+use serde_json::Value;
 
+use crate::encryption::readable;
 use crate::load::{Story, Work, body, patient};
 use crate::site::{LARGE, MIDDLE, SMALL, Site, config};
 
@@ -74,6 +76,19 @@ impl Site {
             let loss = Loss::any(&mut self.chance);
             self.cut(loss, None).await?;
         }
+        self.recover().await
+    }
+
+    async fn rounds(&mut self, default: usize) -> Result<()> {
+        for round in 1..=cuts(default)? {
+            println!("---- cut {round}");
+            self.round().await.with_context(|| format!("cut {round}"))?;
+        }
+        Ok(())
+    }
+
+    /// Waits for the restarted nodes, and checks what they have.
+    async fn recover(&mut self) -> Result<()> {
         let start = Instant::now();
         self.cluster.ready().await?;
         println!("ready after {:?}", start.elapsed());
@@ -91,39 +106,70 @@ fn cuts(otherwise: usize) -> Result<usize> {
     std::env::var("LEVEE_POWER_CUTS").map_or(Ok(otherwise), |cuts| cuts.parse().context("LEVEE_POWER_CUTS"))
 }
 
-async fn survives(name: &str, setup: Setup, rounds: usize) -> Result<()> {
+/// The disks of a test of Levee's durability; `None` if the test is skipped.
+fn disks_for(name: &str, nodes: usize) -> Result<Option<Vec<Disk>>> {
     if !Program::subject()?.is_levee() {
         skip::not_claimed(name, "nats-server acknowledges before it syncs, unless told otherwise");
-        return Ok(());
+        return Ok(None);
     }
-    let disks = match disks(setup.nodes) {
-        Ok(disks) => disks,
-        Err(error) => return skip::missing(name, &format!("{error:#}")),
-    };
-    let mut site = Site::new(setup, disks).await?;
+    disks(nodes).map(Some).or_else(|error| skip::missing(name, &format!("{error:#}")).map(|()| None))
+}
+
+async fn survives(name: &str, nodes: usize, rounds: usize) -> Result<()> {
+    let Some(disks) = disks_for(name, nodes)? else { return Ok(()) };
+    let mut site = Site::new(Setup { nodes, ..Setup::default() }, disks).await?;
     site.create().await?;
-    for round in 1..=cuts(rounds)? {
-        println!("---- cut {round}");
-        site.round().await.with_context(|| format!("cut {round}"))?;
+    site.rounds(rounds).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_node_that_loses_power_has_what_it_acknowledged() -> Result<()> {
+    survives("one_node_that_loses_power_has_what_it_acknowledged", 1, 6).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn three_nodes_that_lose_power_at_once_have_what_they_acknowledged() -> Result<()> {
+    survives("three_nodes_that_lose_power_at_once_have_what_they_acknowledged", 3, 4).await
+}
+
+/// Every store is encrypted, and every stream tiered to a directory on the first node's disk, which loses power too.
+async fn survives_encrypted_and_tiered(name: &str, nodes: usize, rounds: usize) -> Result<()> {
+    let Some(disks) = disks_for(name, nodes)? else { return Ok(()) };
+    let tier = disks[0].path().join("tier");
+    std::fs::create_dir(&tier)?;
+    let jetstream = "key: correct-horse-battery".to_owned();
+    let extra = format!("levee {{ tiering {{ url: \"file://{}\" }} }}", tier.display());
+    let mut site = Site::new(Setup { nodes, jetstream, extra, ..Setup::default() }, disks).await?;
+    site.create_with(&[("levee.local_retention", "256KB")]).await?;
+    // So that even the first cut finds tiered messages.
+    let (work, client) = (site.load().await?, site.client(0).await?);
+    wait_until("messages are tiered", PATIENCE, async || {
+        let info = api_ok(&client, "STREAM.INFO.LOGS", &Value::Null).await?;
+        Ok((info["tier"]["remote_bytes"].as_u64() > Some(0)).then_some(()))
+    })
+    .await?;
+    site.cut(Loss::Everything, Some(work)).await?;
+    site.recover().await?;
+
+    site.rounds(rounds).await?;
+
+    site.cluster.kill_all(|| {})?;
+    for disk in &site.disks {
+        // The subjects are also in every payload and message id.
+        assert_eq!(readable(&disk.path(), &["LOGS.3", "KEYS.1", "WORK.2", "Nats-Msg-Id"])?, BTreeSet::new());
     }
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_node_that_loses_power_has_what_it_acknowledged() -> Result<()> {
-    survives("one_node_that_loses_power_has_what_it_acknowledged", Setup::default(), 6).await
+async fn one_node_with_encryption_and_tiering_has_what_it_acknowledged() -> Result<()> {
+    survives_encrypted_and_tiered("one_node_with_encryption_and_tiering_has_what_it_acknowledged", 1, 2).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn three_nodes_that_lose_power_at_once_have_what_they_acknowledged() -> Result<()> {
-    let setup = Setup { nodes: 3, ..Setup::default() };
-    survives("three_nodes_that_lose_power_at_once_have_what_they_acknowledged", setup, 4).await
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_encrypted_node_that_loses_power_has_what_it_acknowledged() -> Result<()> {
-    let setup = Setup { jetstream: "key: \"correct-horse-battery\"".into(), ..Setup::default() };
-    survives("an_encrypted_node_that_loses_power_has_what_it_acknowledged", setup, 3).await
+async fn three_nodes_with_encryption_and_tiering_have_what_they_acknowledged() -> Result<()> {
+    survives_encrypted_and_tiered("three_nodes_with_encryption_and_tiering_have_what_they_acknowledged", 3, 1)
+        .await
 }
 
 /// Publishes to a stream until a power cut. Returns how many messages were acknowledged before it, and how

@@ -85,9 +85,15 @@ impl Site {
 
     /// Creates the streams and consumers.
     pub(crate) async fn create(&self) -> Result<()> {
+        self.create_with(&[]).await
+    }
+
+    /// Like `create`, and gives each stream this metadata.
+    pub(crate) async fn create_with(&self, metadata: &[(&str, &str)]) -> Result<()> {
         let js = patient(self.cluster.client(0).await?);
         for (name, _) in STREAMS {
-            js.create_stream(config(name, self.nodes())).await?;
+            let metadata = metadata.iter().map(|&(key, value)| (key.into(), value.into())).collect();
+            js.create_stream(Config { metadata, ..config(name, self.nodes()) }).await?;
         }
         for name in ["WORK", "ACKS"] {
             consumer(&js, name, self.nodes()).await?;
