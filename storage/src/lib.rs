@@ -50,5 +50,5 @@ pub use verified::VerifiedStore;
 pub use version::{FORMAT_INITIAL, FORMAT_NEWEST};
 pub use write::batch::Batch;
 pub use write::caller::WriteClaim;
+pub use write::job::Done;
 pub use write::space::SpaceClass;
-pub use write::writer::Done;

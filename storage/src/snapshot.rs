@@ -33,8 +33,8 @@ use crate::gc::reclaim::DeadRange;
 use crate::log::entry_row::EntryRow;
 use crate::log::group::{Group, LogId, encode_log_id};
 use crate::storage::{Storage, read_state_row};
+use crate::write::job::{Done, Work};
 use crate::write::space::SpaceClass;
-use crate::write::writer::{Done, Work};
 
 /// Payload of a chunk: well under the message limits of transports.
 const CHUNK_BYTES: usize = 512 << 10;

@@ -35,9 +35,11 @@ use crate::verified::VerifiedStore;
 use crate::version::{self, FORMAT_NEWEST};
 use crate::write::batch::Batch;
 use crate::write::flusher::{Checkpoint, Flusher};
+use crate::write::job::{Done, Job, Work};
+use crate::write::queue::{Queue, closed};
 use crate::write::space::{SpaceClass, SpaceGate};
 use crate::write::watchdog::Watchdog;
-use crate::write::writer::{Done, Job, Queue, Work, Writer, closed};
+use crate::write::writer::Writer;
 
 /// Visitor that receives a checkpointed row: kind, key, value.
 pub type RowVisitor<'a> = dyn FnMut(u8, &[u8], &[u8]) + 'a;

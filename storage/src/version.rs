@@ -19,7 +19,7 @@ use crate::checksummed::{Fields, append_checksum, strip_checksum};
 use crate::engine::keys::Table;
 use crate::engine::{Durability, Engine, View, WriteSet};
 use crate::error::Error;
-use crate::write::writer::Work;
+use crate::write::job::Work;
 
 /// The format version of a new store. Only [`Storage::require_format`](crate::Storage::require_format) raises
 /// it, so a node can be rolled back until then.

@@ -22,7 +22,7 @@ use crate::gc::cleaning::{BYTES_PER_CALL, CleanReport, Relocation};
 use crate::gc::wipe_requests;
 use crate::log::group::Group;
 use crate::write::batch::Batch;
-use crate::write::writer::Work;
+use crate::write::job::Work;
 
 impl MessageStore {
     /// Marks a live message as removed, and has its bytes overwritten in the background. That needs a

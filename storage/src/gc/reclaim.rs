@@ -21,8 +21,9 @@ use crate::engine::keys::{KeyRange, Keyspace, Table};
 use crate::engine::{Engine, WriteSet};
 use crate::error::Error;
 use crate::gc::value_upkeep::ValueUpkeep;
+use crate::write::job::Work;
+use crate::write::queue::Queue;
 use crate::write::space::now;
-use crate::write::writer::{Queue, Work};
 
 /// The garbage that is left to RocksDB's automatic compaction.
 const GARBAGE_THRESHOLD: GarbageThreshold = GarbageThreshold { bytes: 64 << 20, part: 2 };

@@ -13,8 +13,9 @@ use crate::gc::reclaim::{CLEANING_SHARE, INTERVAL, WriteRate};
 use crate::gc::wipe_requests::WipeRequests;
 use crate::metrics;
 use crate::version::{self, FORMAT_SMALL_VALUES};
+use crate::write::job::Work;
+use crate::write::queue::{Queue, closed};
 use crate::write::space::now;
-use crate::write::writer::{Queue, Work, closed};
 
 /// The pause between two steps of freeing space or of moving a backlog, which leaves the disk to other I/O.
 const STEP_PAUSE: Duration = Duration::from_millis(5);

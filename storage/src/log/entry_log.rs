@@ -17,8 +17,8 @@ use crate::log::entry_row::{EntryRow, LoggedBlocks, has_valid_checksum, kind};
 use crate::log::group::{Group, LogEntry, LogId, Sync};
 use crate::metrics;
 use crate::storage::Storage;
+use crate::write::job::{Done, Job, Work};
 use crate::write::space::SpaceClass;
-use crate::write::writer::{Done, Job, Work};
 
 /// Handle to the log of one group. Clones refer to the same log. Appends, truncations and purges must come
 /// from one caller at a time, as they do in Raft. Reads may be concurrent.

@@ -16,8 +16,8 @@ use crate::repair::findings::Source;
 use crate::repair::stored::StoredGroup;
 use crate::repair::{Finding, Item, RepairState, Wanted};
 use crate::storage::Storage;
+use crate::write::job::{Done, Work};
 use crate::write::space::SpaceClass;
-use crate::write::writer::{Done, Work};
 
 /// The result of reading a finding's item from the disk again.
 #[derive(Clone, Debug, Eq, PartialEq)]

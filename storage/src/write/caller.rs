@@ -10,7 +10,7 @@ use levee_protocol::ids::GroupId;
 
 use crate::metrics;
 use crate::storage::Storage;
-use crate::write::writer::{Job, Work};
+use crate::write::job::{Job, Work};
 
 /// How often the writer thread checks on callers.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(2);
@@ -115,7 +115,7 @@ enum RoundKind {
     SmallAppends(GroupId),
     OtherAppends,
     /// Checkpoints, purges and the like, which accompany any load.
-    NoAppends,
+    Upkeep,
 }
 
 /// Consecutive quick rounds of one group's small appends.
@@ -143,7 +143,7 @@ impl Turns {
         let kind = match sole_appender(jobs) {
             Some(group) => RoundKind::SmallAppends(group),
             None if jobs.iter().any(is_append) => RoundKind::OtherAppends,
-            None => RoundKind::NoAppends,
+            None => RoundKind::Upkeep,
         };
         self.begin(kind, now);
     }
@@ -162,7 +162,7 @@ impl Turns {
                 Some(Streak { group, rounds, last_ended: now })
             }
             RoundKind::OtherAppends => None,
-            RoundKind::NoAppends => self.streak,
+            RoundKind::Upkeep => self.streak,
         };
     }
 

@@ -7,7 +7,8 @@ use crate::background::Background;
 use crate::engine::{Durability, Engine};
 use crate::error::Error;
 use crate::write::batch::Batch;
-use crate::write::writer::{Done, Queue, Work, closed};
+use crate::write::job::{Done, Work};
+use crate::write::queue::{Queue, closed};
 
 /// Each group has at most one checkpoint pending, so this is reached only with thousands of active groups.
 const REQUESTS_MAX: usize = 1024;

@@ -3,6 +3,9 @@
 pub(crate) mod batch;
 pub(crate) mod caller;
 pub(crate) mod flusher;
+pub(crate) mod health;
+pub(crate) mod job;
+pub(crate) mod queue;
 pub(crate) mod space;
 pub(crate) mod watchdog;
 pub(crate) mod writer;

@@ -18,7 +18,7 @@ use std::time::Duration;
 use crate::background::Background;
 use crate::error::Error;
 use crate::format::Probe;
-use crate::write::writer::Queue;
+use crate::write::queue::Queue;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// The number of polls for which a probe write may be outstanding.

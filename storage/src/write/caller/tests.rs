@@ -51,8 +51,8 @@ fn other_appends_and_slow_rounds_end_a_streak_but_quick_checkpoints_do_not() {
         turns.may_claim(GROUP, at)
     };
 
-    assert!(continues(RoundKind::NoAppends, QUICK));
-    assert!(!continues(RoundKind::NoAppends, 2 * QUICK));
+    assert!(continues(RoundKind::Upkeep, QUICK));
+    assert!(!continues(RoundKind::Upkeep, 2 * QUICK));
     assert!(!continues(RoundKind::SmallAppends(GROUP), 2 * QUICK));
     assert!(!continues(RoundKind::SmallAppends(OTHER), QUICK));
     assert!(!continues(RoundKind::OtherAppends, QUICK));

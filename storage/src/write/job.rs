@@ -1,0 +1,94 @@
+//! The writes that can be queued.
+
+use std::sync::Arc;
+
+use levee_protocol::ids::GroupId;
+
+use crate::engine::keys::HardItem;
+use crate::engine::{Durability, Engine, WriteSet};
+use crate::error::Error;
+use crate::log::group::{Group, LogEntry, LogId, LostSuffix};
+use crate::write::batch::Batch;
+
+/// Called once with the outcome. Runs on the thread that wrote: it must not block and must not write to the
+/// storage synchronously.
+pub type Done = Box<dyn FnOnce(Result<(), Error>) + Send>;
+
+/// One queued write.
+pub(crate) struct Job {
+    pub(crate) group: Option<Arc<Group>>,
+    pub(crate) work: Work,
+    pub(crate) bytes: usize,
+    pub(crate) done: Option<Done>,
+}
+
+pub(crate) enum Work {
+    Append {
+        entries: Vec<LogEntry>,
+        epoch: u64,
+        committed: Option<LogId>,
+        mark: Option<Mark>,
+    },
+    Vote {
+        vote: Vec<u8>,
+        mark: Option<Mark>,
+    },
+    /// Deletes the entries in `from..=to` from the end of the log.
+    Truncate {
+        from: u64,
+        to: u64,
+    },
+    /// Deletes the suffix of the log that a power failure lost.
+    DropLostSuffix(LostSuffix),
+    /// Deletes the entries from `from` through `id` from the front of the log.
+    Purge {
+        from: u64,
+        id: LogId,
+    },
+    Rows {
+        batch: Batch,
+        durability: Durability,
+        committed: Vec<(GroupId, LogId)>,
+    },
+    NodeRow {
+        key: Vec<u8>,
+        value: Vec<u8>,
+    },
+    /// Writes a `hard_state` row for a new group or the start of an import.
+    HardRow {
+        item: HardItem,
+        value: Vec<u8>,
+    },
+    /// Writes the raw rows of an import, or discards them.
+    Raw(WriteSet),
+    /// Writes the changes of cleaning: updated value pointers, a repeated range tombstone, or wipe requests.
+    Moves(WriteSet),
+    /// Replaces corrupt values with good copies.
+    Rewrite(Replacements),
+    /// A barrier, which completes when all earlier jobs are written.
+    Barrier,
+    /// Syncs the volatile values queued earlier. Used when there is no flusher thread.
+    SyncValues,
+    /// The import of `generation` becomes the group's data.
+    Install {
+        generation: u32,
+        applied: LogId,
+        mark: Option<Mark>,
+    },
+    /// Deletes all data of the group, and optionally a node row that refers to it.
+    Remove {
+        node_row: Option<Vec<u8>>,
+    },
+    /// Deletes all data of the group but its vote, and records that in a node row.
+    Reset {
+        vote: Vec<u8>,
+        generation: u32,
+        mark: Mark,
+    },
+}
+
+/// Builds the changes of a rewrite from the state that all earlier jobs have left.
+pub(crate) type Replacements = Box<dyn FnOnce(&dyn Engine) -> Result<WriteSet, Error> + Send>;
+
+/// The key and value of a node row that must be written atomically with another change.
+pub(crate) type Mark = (Vec<u8>, Vec<u8>);
