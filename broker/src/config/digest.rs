@@ -64,7 +64,7 @@ impl Serialize for Sorted<'_> {
             };
             (entry.key.as_str(), member)
         });
-        out.collect_map(members.collect::<BTreeMap<_, _>>())
+        members.collect::<BTreeMap<_, _>>().serialize(out)
     }
 }
 

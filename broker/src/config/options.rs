@@ -325,7 +325,8 @@ fn jetstream(draft: &mut Draft, entry: &Entry) -> Result<(), Vec<Problem>> {
     });
     let encrypted = encryption.finish().map(|encryption| jetstream.encryption = encryption);
     draft.config.jetstream = enabled.then_some(jetstream);
-    all_or_problems(problems).and(encrypted.map_err(one))
+    all_or_problems(problems)?;
+    encrypted.map_err(one)
 }
 
 /// `jetstream { limits {} }`

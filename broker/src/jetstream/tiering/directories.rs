@@ -38,7 +38,8 @@ fn of_cluster(jetstream: &JetStream) -> Option<String> {
 
 fn group_of(directory: &str) -> Option<GroupId> {
     let (group, created) = directory.split_once('-')?;
-    created.parse::<i64>().ok().and(group.parse().ok()).map(GroupId)
+    created.parse::<i64>().ok()?;
+    group.parse().ok().map(GroupId)
 }
 
 /// Runs for as long as the node does.

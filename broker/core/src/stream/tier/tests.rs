@@ -211,7 +211,7 @@ proptest! {
             if kind >= 19 {
                 let next = manifest.last().0 + 1;
                 let stale = manifest.stale_from(Seq::NONE).next().filter(|_| kind == 19);
-                let (first, last) = stale.map_or((next, next + u64::from(number % 8)), |old| (old.first.0, old.last.0));
+                let (first, last) = stale.map_or_else(|| (next, next + u64::from(number % 8)), |old| (old.first.0, old.last.0));
                 if let Some(uploaded) = upload(&tiered, first, last) {
                     prop_assert_eq!(commit(&mut tiered, Some(uploaded)).reply, Reply::None);
                 }
