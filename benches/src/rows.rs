@@ -216,13 +216,18 @@ impl Row {
         self.name.contains(" file,") && self.against == Side::Nats
     }
 
-    /// This row with memory storage, which must not be slower.
+    /// This row with memory storage, which must not be slower. Waiting publishers on one replica must match
+    /// nats-server, because neither server waits for a disk or a peer there.
     fn in_memory(&self) -> Self {
+        let target = match (self.load, self.nodes) {
+            (Load::OneAtATime { .. }, 1) => Target::AtLeast(Figure::Rate, 1.0),
+            _ => Target::NotBelow(Figure::Rate, self.name.clone()),
+        };
         Self {
             name: self.name.replacen(" file,", " memory,", 1),
             group: Group::Long,
             storage: Storage::Memory,
-            targets: vec![Target::NotBelow(Figure::Rate, self.name.clone())],
+            targets: vec![target],
             ..self.clone()
         }
     }
