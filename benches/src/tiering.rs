@@ -34,9 +34,11 @@ pub struct Shape {
 struct Figures {
     replay: Duration,
     new_replica: Duration,
+    /// The size of all stores before the third replica is added.
+    disk_bytes: u64,
 }
 
-/// Prints both figures for both kinds of stream, and their ratios.
+/// Prints the figures for both kinds of stream, and their ratios.
 pub fn run(binaries: &Binaries, scratch: &Path, shape: &Shape) -> anyhow::Result<()> {
     let local = measure(binaries, scratch, shape, json!({}))?;
     let tiered =
@@ -51,6 +53,13 @@ pub fn run(binaries: &Binaries, scratch: &Path, shape: &Shape) -> anyhow::Result
         seconds[0],
         seconds[1],
         seconds[0] / seconds[1]
+    );
+    let disks = [&local, &tiered].map(|figures| figures.disk_bytes as f64 / 1e6);
+    println!(
+        "| stores of two replicas, MB | {:.0} | {:.0} | {:.3} | |",
+        disks[0],
+        disks[1],
+        disks[1] / disks[0]
     );
     Ok(())
 }
@@ -73,6 +82,7 @@ fn measure(binaries: &Binaries, scratch: &Path, shape: &Shape, metadata: Value) 
     let info = wait_for(&servers, |info| info["tier"]["upload_lag_bytes"].as_u64().unwrap_or(0) == 0)?;
     eprintln!("tier: {}", info["tier"]);
     std::thread::sleep(REST);
+    let disk_bytes = servers.disk_bytes()?;
 
     // A restart empties the servers' caches. The operating system's cache is left as it is.
     servers.restart(Stop::Gracefully)?;
@@ -93,7 +103,7 @@ fn measure(binaries: &Binaries, scratch: &Path, shape: &Shape, metadata: Value) 
 
     setup::api(&mut client, &format!("STREAM.PURGE.{STREAM}"), &Value::Null).context("remove the objects")?;
     std::thread::sleep(if shape.settings.is_some() { REST } else { Duration::ZERO });
-    Ok(Figures { replay, new_replica })
+    Ok(Figures { replay, new_replica, disk_bytes })
 }
 
 fn has_current_followers(info: &Value, count: usize) -> bool {
