@@ -23,6 +23,12 @@ pub(super) enum Harm {
     Delete,
 }
 
+/// The write-ahead log file with the highest number. Each flush begins a new one.
+pub(super) fn newest_log(store: &Path) -> Option<PathBuf> {
+    let paths = std::fs::read_dir(store.join("jetstream/db")).ok()?.flatten().map(|entry| entry.path());
+    paths.filter(|path| path.extension().is_some_and(|extension| extension == "log")).max()
+}
+
 impl FileKind {
     /// Damages every file of this kind that holds `marker`, at the marker. The MANIFEST is damaged in its
     /// middle. Fails if there is no such file.

@@ -12,7 +12,7 @@ use levee_tests::client::{api, api_ok, lead};
 use levee_tests::wait::{PATIENCE, wait_until};
 use serde_json::{Value, json};
 
-use self::files::{FileKind, Harm};
+use self::files::{FileKind, Harm, newest_log};
 use self::rig::{Rig, STREAM};
 
 #[derive(Clone, Copy, Debug)]
@@ -27,6 +27,14 @@ enum State {
     Stopped,
 }
 
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+enum Outcome {
+    Repaired,
+    /// The server flushed the message from its write-ahead log, which leaves nothing to detect there. It does that within
+    /// seconds of a rebuild, to reclaim the old rows.
+    Flushed,
+}
+
 async fn matrix(kind: FileKind) -> Result<()> {
     let Some(mut rig) = Rig::start(&format!("damage to {kind:?}")).await? else { return Ok(()) };
     let mut victim = 0;
@@ -35,7 +43,13 @@ async fn matrix(kind: FileKind) -> Result<()> {
             for role in [Role::Leader, Role::Follower] {
                 let name = format!("{harm:?} of {kind:?} on a {state:?} {role:?}");
                 let begun = std::time::Instant::now();
-                case(&mut rig, victim, kind, harm, role, state).await.with_context(|| name.clone())?;
+                while case(&mut rig, victim, kind, harm, role, state).await.with_context(|| name.clone())?
+                    == Outcome::Flushed
+                {
+                    println!("{name}: repeated after a flush");
+                    ensure!(begun.elapsed() < PATIENCE, "{name}: the server keeps flushing");
+                    rig.healthy().await?;
+                }
                 let rebuilds = rig.cluster.node(victim).log().matches("was rebuilt").count();
                 println!("{name}: {:.1?}, {rebuilds} rebuilds on that server so far", begun.elapsed());
                 victim = (victim + 1) % 3;
@@ -52,8 +66,11 @@ async fn case(
     harm: Harm,
     role: Role,
     state: State,
-) -> Result<()> {
+) -> Result<Outcome> {
     let intact = (victim + 1) % 3;
+    let store = rig.cluster.node(victim).store().to_owned();
+    let log = newest_log(&store);
+    let is_flushed = || kind == FileKind::WriteAheadLog && newest_log(&store) > log;
     let marker = rig.publish_into(kind, &[victim]).await?;
     let leader = match role {
         Role::Leader => victim,
@@ -65,9 +82,15 @@ async fn case(
     if state == State::Stopped {
         rig.cluster.kill(victim)?;
     }
-    kind.damage(rig.cluster.node(victim).store(), &marker, harm)?;
+    let is_too_late = is_flushed();
+    if !is_too_late {
+        kind.damage(&store, &marker, harm)?;
+    }
     if state == State::Stopped {
         rig.cluster.start(victim)?;
+    }
+    if is_too_late {
+        return Ok(Outcome::Flushed);
     }
 
     let repaired = kind.repaired(state == State::Running);
@@ -75,6 +98,10 @@ async fn case(
         // Readers see a pause at most.
         let (client, begun) = (rig.client(intact).await?, std::time::Instant::now());
         while !rig.has_logged(victim, logged, repaired) && begun.elapsed() < PATIENCE {
+            // A salvage flushes too, after it has logged the damage.
+            if is_flushed() && !rig.has_logged(victim, logged, "salvaging") {
+                return Ok(Outcome::Flushed);
+            }
             rig.check_messages(&client).await.context("during the repair")?;
             tokio::time::sleep(std::time::Duration::from_millis(100)).await;
         }
@@ -91,9 +118,10 @@ async fn case(
             !rig.has_logged(victim, logged, "found corruption|is corrupt|is damaged|lost data|salvaged"),
             "damage was left in the files"
         );
-        return Ok(());
+    } else {
+        rig.each_replica_serves().await?;
     }
-    rig.each_replica_serves().await
+    Ok(Outcome::Repaired)
 }
 
 #[tokio::test]
