@@ -95,7 +95,8 @@ function options(
     axes: [
       {
         ...axis,
-        size: 24,
+        size: 28,
+        gap: 9,
         space: 80,
         grid: { show: false },
         values: (_, ticks) => ticks.map((tick) => localTime(tick * 1000).slice(11, 19)),

@@ -99,7 +99,7 @@ function Totals({ report: { servers, meta_leader, scope } }: { report: OverviewR
         ["Meta leader", <Text key="leader" value={meta_leader ?? NONE} />],
         [`Stream leaders${here}`, count(sum(reports.map(({ leaders }) => leaders)))],
         [`Clients${here}`, count(sum(reports.map(({ connections }) => connections)))],
-        [`Stored${here}`, bytes(sum(reports.map(({ disk }) => disk?.used ?? 0)))],
+        [`Disk used${here}`, bytes(sum(reports.map(({ disk }) => disk?.used ?? 0)))],
       ]}
     />
   );
