@@ -91,7 +91,8 @@ fn main() -> anyhow::Result<()> {
     if let Some(dir) = &options.write {
         results.write_to(&dir.join("runs.jsonl"))?;
         let path = dir.join("RESULTS.md");
-        std::fs::write(&path, page::text(&rows, &results))
+        let previous = if path.exists() { std::fs::read_to_string(&path)? } else { String::new() };
+        std::fs::write(&path, page::updated(&previous, &rows, &results))
             .with_context(|| format!("can not write {}", path.display()))?;
         std::fs::create_dir_all(dir.join("charts"))?;
         for (file, chart) in sweeps::charts(&results) {

@@ -10,6 +10,18 @@ use crate::rows::{Group, Row};
 use crate::sweeps;
 
 const TEMPLATE: &str = include_str!("page.template");
+/// The sections after this line have the results of other commands, and are edited by hand.
+const KEPT_FROM: &str = "<!-- cargo compare --write keeps the rest of this file. -->";
+
+/// The page, followed by the sections of the `previous` one that are not generated.
+#[must_use]
+pub fn updated(previous: &str, rows: &[Row], results: &Results) -> String {
+    let page = text(rows, results);
+    match previous.find(KEPT_FROM) {
+        Some(start) => format!("{}\n\n{}", page.trim_end(), &previous[start..]),
+        None => page,
+    }
+}
 
 /// The page.
 #[must_use]
@@ -115,5 +127,18 @@ mod tests {
 
         assert!(!empty.contains("{{"), "{empty}");
         assert!(!TEMPLATE.contains("msg/s") && !TEMPLATE.contains('%'), "figures belong to the tables");
+    }
+
+    #[test]
+    fn an_update_replaces_the_generated_part_and_keeps_the_rest() {
+        let kept = format!("{KEPT_FROM}\n\n## Tiered storage\n");
+
+        let page = updated(&format!("outdated\n{kept}"), &[], &Results::default());
+
+        assert!(
+            page.starts_with("# Measured") && page.ends_with(&kept) && !page.contains("outdated"),
+            "{page}"
+        );
+        assert_eq!(updated(&page, &[], &Results::default()), page);
     }
 }
