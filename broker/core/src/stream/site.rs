@@ -15,9 +15,11 @@
 //! | file | is |
 //! |---|---|
 //! | `roles` | the transitions |
+//! | `consumers` | which consumers a standby gets, and how a promotion restores them |
 //! | `follow` | how a standby applies its origin's changes |
 //! | `journal` | recent changes of an origin, for its feeds |
 
+mod consumers;
 mod follow;
 mod journal;
 mod roles;
@@ -26,7 +28,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use levee_protocol::api::site::{InfoRequest, Replication, Role};
 use levee_protocol::api::{ApiError, StreamConfig};
-use levee_protocol::archive::consumer::ArchivedConsumer;
 use levee_protocol::command::Undecodable;
 use levee_protocol::command::site::RemoteStream;
 use levee_protocol::feature_level::FeatureLevel;
@@ -43,7 +44,7 @@ use crate::rows::{RowKind, StateRow};
 #[derive(Debug, Default)]
 pub(crate) struct Site {
     state: SiteState,
-    /// [`ArchivedConsumer`]s as JSON.
+    /// Archived consumers, as JSON.
     parked: BTreeMap<ConsumerName, ConsumerState>,
     is_dirty: bool,
     dirty_parked: BTreeSet<ConsumerName>,
@@ -226,30 +227,6 @@ impl StreamMachine {
                 ApiError::stream_is_standby(self.config().and_then(StreamConfig::standby_of).unwrap_or(""))
             }
         }
-    }
-
-    /// Whether a frozen stream may get this consumer. A standby may have readers of its own, as long as they remove nothing
-    /// and a promotion would not replace them.
-    pub(super) fn may_consume_frozen(&self, name: &ConsumerName) -> bool {
-        self.role() == Role::Standby && !self.acks_remove() && !self.site.parked.contains_key(name)
-    }
-
-    /// The consumers that a standby of this stream gets.
-    pub(crate) fn replicated_consumers(&self) -> impl Iterator<Item = &ConsumerName> {
-        let is_frozen = self.is_frozen();
-        let own = self.consumers.iter().filter(move |(_, ledger)| !is_frozen && ledger.config().is_durable());
-        own.map(|(name, _)| name).chain(self.site.parked.keys())
-    }
-
-    /// The state of one of them.
-    pub(crate) fn replicated_consumer(&self, name: &ConsumerName) -> Option<ConsumerState> {
-        if self.is_frozen() {
-            return self.site.parked.get(name).cloned();
-        }
-        let ledger = self.consumers.get(name).filter(|ledger| ledger.config().is_durable())?;
-        let archived =
-            ArchivedConsumer { config: ledger.config().clone(), state: ledger.archived(self.last_seq()) };
-        Some(ConsumerState::new(name.as_str(), &archived))
     }
 
     /// Whether the stream is a standby or fenced.

@@ -1,15 +1,12 @@
 //! How a stream changes its role: promotion, fencing, and rejoining as a standby.
 
+use levee_protocol::api::StreamConfig;
 use levee_protocol::api::site::{IMPORT_SITE, Role};
-use levee_protocol::api::{DeliverPolicy, StreamConfig};
-use levee_protocol::archive::consumer::ArchivedConsumer;
 use levee_protocol::command::site::{Fence, RemoteStream, SiteCommand};
 use levee_protocol::feed::Promotion;
-use levee_protocol::ids::{ConsumerName, Seq};
 
 use super::{FencedBy, SiteState};
-use crate::stream::state::Settings;
-use crate::stream::{Event, MessageView, Outcome, ReadFailed, Reply, StreamMachine};
+use crate::stream::{MessageView, Outcome, ReadFailed, Reply, StreamMachine};
 
 impl StreamMachine {
     pub(in crate::stream) fn apply_site(
@@ -47,14 +44,7 @@ impl StreamMachine {
         if self.role() == Role::Standby || fence.identity != lineage.identity || !is_newer || is_known {
             return Ok(Outcome::reply(Reply::None));
         }
-        let mut deleted = Vec::new();
-        let names: Vec<ConsumerName> = self.consumers.keys().cloned().collect();
-        for name in names {
-            if let Some(state) = self.replicated_consumer(&name) {
-                self.site.park(name.clone(), state);
-            }
-            deleted.extend(self.drop_consumer(&name));
-        }
+        let deleted = self.park_consumers();
         let state = self.site.edit();
         state.fenced_by = Some(FencedBy { site: fence.site.clone(), epoch: fence.epoch });
         let mut outcome = self.reconfigure(log_index, view)?;
@@ -138,65 +128,5 @@ impl StreamMachine {
     fn set_aside(&mut self) {
         self.forget_origin();
         self.schedules.clear();
-    }
-
-    /// Makes consumers of the parked ones, in place of local ones of the same names.
-    pub(in crate::stream) fn unpark_consumers(
-        &mut self,
-        settings: &Settings,
-        log_index: u64,
-        view: &dyn MessageView,
-    ) -> Result<Vec<Event>, ReadFailed> {
-        let mut events = Vec::new();
-        let parked = self.site.take_parked();
-        let has_queue_rules = self.acks_remove() && !parked.is_empty();
-        // In a work queue, any local consumer could overlap with one of the origin's.
-        let local = self.consumers.keys().filter(|name| has_queue_rules || parked.contains_key(*name));
-        let replaced: Vec<ConsumerName> = local.cloned().collect();
-        for name in &replaced {
-            events.extend(self.drop_consumer(name));
-        }
-        for (name, state) in parked {
-            let Ok(mut consumer) = serde_json::from_slice(&state.document) else { continue };
-            self.fit_to_messages(&mut consumer);
-            self.restore_consumer(settings, log_index, (&name, &consumer), view)?;
-            if self.consumers.contains_key(&name) {
-                events.push(Event::ConsumerCreated { name });
-            }
-        }
-        Ok(events)
-    }
-
-    /// The origin's consumers may be ahead of what was replicated. New messages will get those sequences, and must not be
-    /// taken for delivered.
-    fn fit_to_messages(&self, consumer: &mut ArchivedConsumer) {
-        let (state, last) = (&mut consumer.state, self.last_seq());
-        let waits_for_its_start = state.delivered.consumer_seq == 0
-            && consumer.config.deliver_policy == DeliverPolicy::ByStartSequence;
-        if waits_for_its_start {
-            return;
-        }
-        state.delivered.stream_seq = state.delivered.stream_seq.min(last);
-        state.ack_floor.stream_seq = state.ack_floor.stream_seq.min(last);
-        if let Some(redelivered) = &mut state.redelivered {
-            redelivered.retain(|seq, _| self.is_live(Seq(*seq)));
-        }
-        if let Some(pending) = &mut state.pending {
-            pending.retain(|seq, _| self.is_live(Seq(*seq)));
-            if pending.is_empty() {
-                state.ack_floor = state.delivered;
-            }
-        }
-        if let Some(chosen) = &mut state.chosen {
-            chosen.seqs.retain(|seq| *seq <= last);
-            chosen.resume = chosen.resume.min(last);
-        }
-    }
-
-    /// Removes a consumer without releasing the messages that it holds.
-    fn drop_consumer(&mut self, name: &ConsumerName) -> Option<Event> {
-        let ledger = self.consumers.remove(name)?;
-        self.dirty_consumers.insert(name.clone());
-        Some(Event::ConsumerDeleted { name: name.clone(), config: Box::new(ledger.config().clone()) })
     }
 }
