@@ -16,10 +16,12 @@ pub struct FeatureLevel(pub u32);
 impl FeatureLevel {
     /// The first release (store format 2, peer format 7). A log that records no level is at this one.
     pub const V1: Self = Self(1);
-    /// Everything added since the first release.
+    /// The second release (store format 3).
     pub const V2: Self = Self(2);
+    /// Everything added since the second release (store format 4).
+    pub const V3: Self = Self(3);
     /// The level at which this build starts a new cluster.
-    pub const LATEST: Self = Self::V2;
+    pub const LATEST: Self = Self::V3;
 
     /// Whether this is the level that stored data leaves unrecorded, so that the first release can read it.
     #[must_use]

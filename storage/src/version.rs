@@ -25,7 +25,7 @@ use crate::write::job::Work;
 /// it, so a node can be rolled back until then.
 pub const FORMAT_INITIAL: u32 = 2;
 /// The newest format version that this release opens.
-pub const FORMAT_NEWEST: u32 = 3;
+pub const FORMAT_NEWEST: u32 = 4;
 /// The first format version in which small blocks are moved to the value log.
 pub(crate) const FORMAT_SMALL_VALUES: u32 = 3;
 /// The first format version that marks lost groups.

@@ -32,7 +32,11 @@ pub(crate) fn require_store_format(
     storage: &Storage,
     level: FeatureLevel,
 ) -> Result<(), levee_storage::Error> {
-    if level.is_v1() { Ok(()) } else { storage.require_format(3) }
+    match level {
+        FeatureLevel::V1 => Ok(()),
+        FeatureLevel::V2 => storage.require_format(3),
+        _ => storage.require_format(4),
+    }
 }
 
 /// Sets the level of a cluster that has just been bootstrapped. Runs on the meta leader before it registers the first node, so
