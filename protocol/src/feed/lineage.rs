@@ -35,7 +35,20 @@ pub struct Promotion {
     /// When, in nanoseconds since the epoch. Tells promotions in different sites apart.
     #[prost(sint64, tag = "4")]
     pub at: i64,
+    /// The stream did not change sites. It went back to an earlier state, as in a recovery or restore. Feature level 3.
+    #[prost(bool, tag = "5")]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_rollback: bool,
 }
+
+impl Promotion {
+    /// A standby below feature level 3 forgets `is_rollback`.
+    fn is_same(&self, other: &Self) -> bool {
+        *self == Self { is_rollback: self.is_rollback, ..*other }
+    }
+}
+
+type Rank = (u64, i64, u64, u64);
 
 impl Lineage {
     /// The lineage of a stream that was created under this name at this time.
@@ -51,12 +64,41 @@ impl Lineage {
         self.promotions.last().map_or(1, |promotion| promotion.epoch)
     }
 
+    /// The epoch that the last change of sites began; 1 if there was none.
+    #[must_use]
+    pub fn promoted_epoch(&self) -> u64 {
+        self.rank().0.0
+    }
+
+    /// Whether a copy with this lineage stays writable when it meets `other`. Of two different lineages exactly one does.
+    #[must_use]
+    pub fn outranks(&self, other: &Self) -> bool {
+        self.rank() > other.rank()
+    }
+
+    /// Changes of sites count first, so that a recovered site never displaces the one that took over from it. Of two
+    /// promotions to one epoch, the later wins.
+    fn rank(&self) -> (Rank, Rank) {
+        let of = |promotion: Option<&Promotion>| {
+            promotion.map_or((1, 0, 0, 0), |new| (new.epoch, new.at, new.after_seq, new.messages))
+        };
+        (of(self.promotions.iter().rfind(|promotion| !promotion.is_rollback)), of(self.promotions.last()))
+    }
+
+    /// The promotion at which a copy with these messages left this history. `None` if the copy is a prefix of it.
+    #[must_use]
+    pub fn left_by(&self, copy: &Self, last_seq: u64, messages: u64) -> Option<Promotion> {
+        // A rollback brings back the messages that were removed after the last one was stored.
+        let has_lost = |at: &Promotion| at.is_rollback && at.after_seq == last_seq && messages < at.messages;
+        self.divergence(copy).filter(|at| at.after_seq < last_seq || has_lost(at))
+    }
+
     /// The promotion after which two copies of one stream may hold different messages under the same sequences. `None` if
     /// they have seen the same promotions.
     #[must_use]
     pub fn divergence(&self, other: &Self) -> Option<Promotion> {
         let pairs = self.promotions.iter().zip(&other.promotions);
-        let common = pairs.take_while(|(own, other)| own == other).count();
+        let common = pairs.take_while(|(own, other)| own.is_same(other)).count();
         // Not the first of them: a standby that lags far enough is promoted below the promotion before.
         let unshared = self.promotions[common..].iter().chain(&other.promotions[common..]);
         unshared.min_by_key(|promotion| promotion.after_seq).copied()
@@ -88,5 +130,18 @@ mod tests {
         check(&[(2, 10)], &[(2, 10), (3, 50)], Some(50));
         check(&[], &[(2, 10), (3, 4)], Some(4));
         check(&[(2, 10)], &[(3, 12)], Some(10));
+    }
+
+    #[test]
+    fn of_two_lineages_exactly_one_outranks_the_other_and_a_promotion_outranks_rollbacks() {
+        let (promoted, mut later, mut recovered) =
+            (lineage(&[(2, 10)]), lineage(&[(2, 10)]), lineage(&[(2, 10), (3, 12)]));
+        later.promotions[0].at = 1;
+        recovered.promotions.iter_mut().for_each(|promotion| promotion.is_rollback = true);
+        let ascending = [lineage(&[]), recovered, promoted, later, lineage(&[(3, 5)])];
+
+        for (one, other) in (0..5).flat_map(|one| (0..5).map(move |other| (one, other))) {
+            assert_eq!(ascending[one].outranks(&ascending[other]), one > other, "{one} and {other}");
+        }
     }
 }

@@ -113,7 +113,13 @@ impl StreamMachine {
     fn begin_epoch(&mut self, epoch: u64) {
         let mut lineage = self.lineage();
         let (after_seq, messages) = (self.messages.last, self.messages.count);
-        lineage.promotions.push(Promotion { epoch, after_seq, messages, at: self.clock.0 });
+        lineage.promotions.push(Promotion {
+            epoch,
+            after_seq,
+            messages,
+            at: self.clock.0,
+            is_rollback: false,
+        });
         self.site.edit().lineage = Some(lineage);
     }
 
