@@ -180,6 +180,13 @@ impl Links {
         self.remotes.read().contains_key(site)
     }
 
+    /// The remote sites that list this account.
+    #[must_use]
+    pub fn sites_of(&self, account: &AccountName) -> Vec<String> {
+        let remotes: Vec<_> = self.remotes.read().values().cloned().collect();
+        remotes.iter().filter(|remote| remote.allows(account)).map(|remote| remote.site.clone()).collect()
+    }
+
     /// Opens a channel, to the remote server `prefer` if this server or a cluster peer has a connection to it.
     ///
     /// Fails at once when there is no connection. Does not wait for a round trip: a refusal by the other site is the error of

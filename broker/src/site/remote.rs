@@ -100,6 +100,10 @@ impl Remote {
         state.dialers.clear();
     }
 
+    pub(super) fn allows(&self, account: &AccountName) -> bool {
+        self.state.lock().accounts.contains_key(account)
+    }
+
     /// The permission for a channel of this account. Records a refusal if there is none.
     pub(super) fn grant(self: &Arc<Self>, account: &AccountName) -> Result<Grant, LinkError> {
         let revoked = self.state.lock().accounts.get(account).cloned();

@@ -200,6 +200,12 @@ endpoints! {
     SiteStatus "LEVEE.SITE.STATUS" Nothing Meta Json Anyone "levee_site_status_response" "";
     /// Give a standby to every stream that another site creates.
     SiteProtect "LEVEE.SITE.PROTECT" Nothing Meta Json Anyone "levee_site_protect_response" "";
+    /// Whether promotions and rejoins would work. Local, because the meta leader may run a release without this endpoint.
+    SiteCheck "LEVEE.SITE.CHECK" Nothing Local Json Anyone "levee_site_check_response" "";
+    /// The accounts, and the sites that each is linked with.
+    SiteAccounts "LEVEE.SITE.ACCOUNTS" Nothing Local Json System "levee_site_accounts_response" "";
+    /// Make a request of a site command in another account.
+    SiteAccount "LEVEE.SITE.ACCOUNT" Account Local Special System "levee_site_account_response" "";
     /// The replication state of one stream.
     SiteInfo "LEVEE.SITE.INFO" Stream Stream Json Anyone "levee_site_info_response" "";
     /// Stop writes at an origin.
@@ -213,7 +219,7 @@ endpoints! {
     /// Make a former origin a standby.
     SiteRejoin "LEVEE.SITE.REJOIN" Stream Meta Json Anyone "levee_site_rejoin_response" "";
     /// Align a standby's configuration with its origin's.
-    SiteRefresh "LEVEE.SITE.REFRESH" Stream Meta Empty Anyone "levee_site_refresh_response" "";
+    SiteRefresh "LEVEE.SITE.REFRESH" Stream Meta Json Anyone "levee_site_refresh_response" "";
     /// Fill the target of a migration.
     SiteImport "LEVEE.SITE.IMPORT" Stream Stream Special Anyone "levee_site_import_response" "";
 }

@@ -19,7 +19,8 @@ use crate::api::rebalance::ReplicaMove;
 use crate::api::recovery::{RecoveryRequest, RescueRequest};
 use crate::api::scrub::ScrubRequest;
 use crate::api::site::{
-    FenceRequest, InfoRequest, LeaderNotice, PromoteRequest, ProtectRule, RejoinRequest, StatusRequest,
+    CheckRequest, FenceRequest, InfoRequest, LeaderNotice, PromoteRequest, ProtectRule, RefreshRequest,
+    RejoinRequest, StatusRequest,
 };
 use crate::api::stream_config::StreamConfig;
 use crate::api::stream_request::{
@@ -176,11 +177,13 @@ macro_rules! plain_bodies {
     )*};
 }
 plain_bodies!(
+    CheckRequest,
     FenceRequest,
     InfoRequest,
     LeaderNotice,
     PromoteRequest,
     ProtectRule,
+    RefreshRequest,
     RejoinRequest,
     StatusRequest,
     ConsumerCreateRequest,

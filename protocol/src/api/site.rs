@@ -8,10 +8,13 @@
 //! | `STATUS` | [`StatusRequest`] | [`SiteStatus`] |
 //! | `INFO.<stream>` | [`InfoRequest`] | [`Replication`], also for a stream that is not replicated |
 //! | `PROTECT` | [`ProtectRule`] | the same |
+//! | `CHECK` | [`CheckRequest`] | [`Checked`] |
 //! | `FENCE.<stream>` | [`FenceRequest`] | [`Replication`] |
 //! | `PROMOTE.<stream>` | [`PromoteRequest`] | [`Promoted`] |
 //! | `REJOIN.<stream>` | [`RejoinRequest`] | [`Rejoined`] |
 //! | `IMPORT.<stream>` | [`ImportPart`](crate::feed::ImportPart), protobuf | [`ImportResponse`] |
+//! | `ACCOUNTS`, for the system account | [`StatusRequest`] | [`AccountList`] |
+//! | `ACCOUNT.<account>`, for the system account | [`AccountRequest`] | that of the enclosed request |
 //!
 //! Servers send `REFRESH.<stream>` to make a standby follow its origin's configuration, `RECLAIM.<stream>` to promote a fenced
 //! stream, and `LEADER.<stream>` with a [`LeaderNotice`].
@@ -20,20 +23,27 @@
 //!
 //! - **protect:** list east's streams; for each that [`may_protect`] allows, create [`standby_config`] here with
 //!   `STREAM.CREATE`. With `--all`, send `PROTECT` too, for streams that east creates later.
-//! - **promote:** `PROMOTE` each standby of east. The promoted stream fences the old origin by itself.
-//! - **switchover:** `FENCE` in east with `planned`; poll `INFO` here until [`Replication::is_drained`]; `PROMOTE` here with
-//!   `planned`; `REJOIN` in east. A stream that is already an origin here only needs the last step. To call a switchover off,
-//!   promote the fenced stream in east.
+//! - **promote:** `CHECK`; `PROMOTE` each standby of east, downstream first. The promoted stream fences the old origin by itself.
+//! - **switchover:** `CHECK` in both sites; `FENCE` all streams in east with `planned`, upstream first; poll `INFO` here until
+//!   [`Replication::is_drained`]; `PROMOTE` all here with `planned`, downstream first; `REJOIN` all in east. A stream that is
+//!   already an origin here only needs the last step. To call a switchover off, promote the fenced streams in east.
 //! - **rejoin:** `REJOIN` each stream; poll `INFO` until it is no longer `seeding` and has caught up. Protect the streams that
 //!   only the other site has.
 
+mod accounts;
+mod check;
 mod config;
 
 use serde::{Deserialize, Serialize};
 
+pub use self::accounts::{ACCOUNTS_PAGE, AccountLinks, AccountList, AccountRequest};
+pub use self::check::{
+    CHECK_STREAMS_MAX, CheckRequest, Checked, Conflict, ConflictKind, ConsumerSurvey, OriginLoss,
+    SURVEY_ITEMS_MAX,
+};
 pub use self::config::{
-    DIVERGED_FROM_KEY, IMPORT_SITE, STANDBY_KEY, SYNC_SITE_KEY, check_replication, diverged_config,
-    may_protect, promoted_config, refreshed_config, standby_config,
+    DIVERGED_FROM_KEY, IMPORT_SITE, ORIGIN_LOSS_KEY, STANDBY_KEY, SYNC_SITE_KEY, check_replication,
+    diverged_config, may_protect, promoted_config, refreshed_config, standby_config,
 };
 use crate::api::StreamConfig;
 use crate::feed::Lineage;
@@ -66,6 +76,22 @@ pub struct SiteStatus {
     pub total: usize,
     /// Up to [`STATUS_PAGE`] of them, replicated or not.
     pub streams: Vec<Replication>,
+    /// Streams of the sites in `protects` that could not be given a standby here. On the first page only, and at most
+    /// [`STATUS_PAGE`] for each site.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub unprotected: Vec<Unprotected>,
+}
+
+/// A stream of another site that should have a standby here, and has none.
+#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
+#[serde(default)]
+pub struct Unprotected {
+    /// The site that has the stream.
+    pub site: String,
+    /// Its name.
+    pub stream: String,
+    /// Why it has no standby.
+    pub reason: String,
 }
 
 /// The link to one remote site.
@@ -116,6 +142,9 @@ pub struct InfoRequest {
     pub after_seq: u64,
     /// Include [`Replication::origin_config`].
     pub config: bool,
+    /// Include [`Replication::survey`].
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub survey: bool,
 }
 
 /// The replication state of one stream.
@@ -159,6 +188,12 @@ pub struct Replication {
     /// The configuration of the origin, if it was requested.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub origin_config: Option<Box<StreamConfig>>,
+    /// The consumers that a promotion brings along, if they were requested and the server knows the request.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub survey: Option<Box<ConsumerSurvey>>,
+    /// What a standby has learned about the end of its origin.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub origin_loss: Option<OriginLoss>,
     /// In a status: why the stream's leader did not report. Only the name, role and site are known then.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub error: String,
@@ -176,6 +211,8 @@ pub struct Lag {
     pub connected: bool,
     /// Messages that the copy lacks.
     pub messages: u64,
+    /// Whether the copy may lack more. It knows only of what its origin had stored when it sent the last update that arrived.
+    pub is_lower_bound: bool,
     /// Their size, estimated from the origin's average.
     pub bytes: u64,
     /// The time between the newest message of the origin and that of the copy.
@@ -222,6 +259,16 @@ pub struct FenceRequest {
 pub struct LeaderNotice {
     /// The leader's server name.
     pub server: String,
+}
+
+/// Parameters of `REFRESH`.
+#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
+#[serde(default)]
+pub struct RefreshRequest {
+    /// If present, the request only records `origin_loss`, and only for the standby that is this Raft group.
+    pub group: Option<u64>,
+    /// Absent if the standby has found its origin again.
+    pub origin_loss: Option<OriginLoss>,
 }
 
 /// Makes a standby, or a fenced origin, accept writes.

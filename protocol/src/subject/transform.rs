@@ -102,6 +102,40 @@ impl Transform {
         Ok(Self { source: filter, destination: parts })
     }
 
+    /// A filter that matches whatever the subjects that match `filter` become, and possibly more. `None` if the source matches
+    /// none of them.
+    #[must_use]
+    pub fn image(&self, filter: &str) -> Option<String> {
+        if !super::collides(self.source.as_bytes(), filter.as_bytes()) {
+            return None;
+        }
+        let tokens: Vec<&str> = filter.split('.').collect();
+        let rest = tokens.get(self.source.tokens().count() - 1..).filter(|rest| !rest.is_empty());
+        let mut image: Vec<&str> = Vec::new();
+        for part in &self.destination {
+            match part {
+                Part::Literal(token) => image.push(token),
+                Part::Rest => image.extend(rest.unwrap_or(&[">"])),
+                Part::Wildcard(at) => {
+                    image.push(tokens.get(*at).copied().filter(|token| *token != ">").unwrap_or("*"));
+                }
+                Part::Partition { .. } | Part::Random { .. } | Part::Left { .. } | Part::Right { .. } => {
+                    image.push("*")
+                }
+                // These make any number of tokens.
+                Part::Split { .. }
+                | Part::SplitFromLeft { .. }
+                | Part::SplitFromRight { .. }
+                | Part::SliceFromLeft { .. }
+                | Part::SliceFromRight { .. } => {
+                    image.push(">");
+                    break;
+                }
+            }
+        }
+        Some(image.join("."))
+    }
+
     /// Transforms a subject. `None` if the source does not match it or the result would be too long. `draw`
     /// supplies random buckets.
     pub fn apply(&self, subject: &[u8], draw: &mut dyn FnMut() -> u64) -> Option<Vec<u8>> {
@@ -304,6 +338,24 @@ mod tests {
     fn apply(source: &str, destination: &str, subject: &str) -> Option<String> {
         let transform = Transform::parse(source, destination).unwrap();
         transform.apply(subject.as_bytes(), &mut || 7).map(|subject| String::from_utf8(subject).unwrap())
+    }
+
+    #[test]
+    fn the_image_of_a_filter_covers_its_subjects() {
+        for (source, destination, filter, expected) in [
+            ("", "copy.>", "orders.*", Some("copy.orders.*")),
+            ("a.*.>", "b.$1.>", "a.>", Some("b.*.>")),
+            ("a.*.>", "b.$1.>", "a.x.y.z", Some("b.x.y.z")),
+            ("a.*", "b.{{partition(3,1)}}.c", ">", Some("b.*.c")),
+            ("a.*", "b.{{split(1,-)}}.c", "a.*", Some("b.>")),
+            ("a.*", "b.$1", "c.*", None),
+        ] {
+            assert_eq!(
+                Transform::parse(source, destination).unwrap().image(filter).as_deref(),
+                expected,
+                "{filter}"
+            );
+        }
     }
 
     #[test]

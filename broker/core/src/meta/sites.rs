@@ -25,16 +25,38 @@ impl MetaMachine {
         MetaReply::RuleSet
     }
 
-    /// Gives a stream a configuration that an ordinary update could not.
-    pub(super) fn change_role(
-        &mut self,
-        now: Timestamp,
+    /// A machine that has only the streams of this account. Commands can be tried on it, one after the other.
+    #[must_use]
+    pub fn copy_of_account(&self, account: &AccountName) -> Self {
+        let mut copy = Self::new();
+        (copy.level, copy.clock, copy.next_group) = (self.level, self.clock, self.next_group);
+        for (name, stream) in self.streams_of(account) {
+            copy.put_stream(stream.clone(), name);
+        }
+        copy
+    }
+
+    /// Another stream of the account that captures one of the subjects of `config`.
+    #[must_use]
+    pub fn overlapping_stream(&self, account: &AccountName, config: &StreamConfig) -> Option<StreamName> {
+        let (subjects, mut found) = (config.subjects.iter().map(String::as_bytes), None);
+        let is_other = |other: &StreamName| {
+            found = Some(other.clone());
+            other.as_str() != config.name
+        };
+        let overlaps = self.captures.get(account)?.has_collision_with(subjects, is_other);
+        found.filter(|_| overlaps)
+    }
+
+    /// Why a change of role would be refused.
+    pub fn check_role_change(
+        &self,
         (account, limits): (&AccountName, &AccountLimits),
         (config, revision): (&StreamConfig, u64),
         change: &RoleChange,
-    ) -> Result<MetaReply, ApiError> {
+    ) -> Result<(), ApiError> {
         let name = parse_name(config)?;
-        let existing = self.visible_stream(account, &name)?.clone();
+        let existing = self.visible_stream(account, &name)?;
         if existing.revision != revision {
             // The configuration was derived from an older one. The request is retried.
             return Err(ApiError::not_available());
@@ -44,6 +66,28 @@ impl MetaMachine {
         if reserved_bytes(config) > reserved_bytes(&existing.config) {
             self.check_reserved(account, &name, config, limits)?;
         }
+        let RoleChange::Rebuild { diverged, .. } = change else { return Ok(()) };
+        check_not_moving(existing)?;
+        let diverged_name = parse_name(diverged)?;
+        if self.stream(account, &diverged_name).is_some() {
+            return Err(ApiError::replication_refused(format_args!(
+                "the stream {diverged_name} of an earlier rejoin still exists; delete it first"
+            )));
+        }
+        limits.check_count(self.streams_of(account).count())
+    }
+
+    /// Gives a stream a configuration that an ordinary update could not.
+    pub(super) fn change_role(
+        &mut self,
+        now: Timestamp,
+        (account, limits): (&AccountName, &AccountLimits),
+        (config, revision): (&StreamConfig, u64),
+        change: &RoleChange,
+    ) -> Result<MetaReply, ApiError> {
+        self.check_role_change((account, limits), (config, revision), change)?;
+        let name = parse_name(config)?;
+        let existing = self.visible_stream(account, &name)?.clone();
         let (diverged, common_seq) = match change {
             RoleChange::InPlace { keeps_seed } => {
                 let seed = existing.seed.filter(|_| *keeps_seed);
@@ -52,14 +96,7 @@ impl MetaMachine {
             }
             RoleChange::Rebuild { diverged, common_seq } => (diverged, *common_seq),
         };
-        check_not_moving(&existing)?;
         let diverged_name = parse_name(diverged)?;
-        if self.stream(account, &diverged_name).is_some() {
-            return Err(ApiError::replication_refused(format_args!(
-                "the stream {diverged_name} of an earlier rejoin still exists; delete it first"
-            )));
-        }
-        limits.check_count(self.streams_of(account).count())?;
         let (group, created) = (self.allocate_group(), self.stamp(now));
         let replicas = existing.replicas.clone();
         let founded = StreamAssignment::founded(account.clone(), group, config.clone(), created, replicas);

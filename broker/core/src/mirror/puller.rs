@@ -29,6 +29,8 @@ pub struct Puller {
     counted: Option<Timestamp>,
     /// The number of messages at the origin after the last response.
     lag: u64,
+    /// The origin's last sequence in the last response.
+    origin_seq: u64,
     /// The number of messages in the last response that are not stored yet.
     unstored: u64,
     error: Option<ApiError>,
@@ -81,6 +83,7 @@ impl Puller {
             last_response: None,
             counted: None,
             lag: 0,
+            origin_seq: 0,
             unstored: 0,
             error: None,
             full: None,
@@ -122,8 +125,13 @@ impl Puller {
         } else if answer.through >= answer.last_seq {
             self.lag = 0;
         } else {
-            self.lag = self.lag.saturating_sub(answer.seqs.len() as u64).max(1);
+            // Between two counts, each new sequence is a message, unless a filter may exclude it.
+            let stored =
+                if self.filters.is_empty() { answer.last_seq.saturating_sub(self.origin_seq) } else { 0 };
+            let left = self.lag.saturating_add(stored).saturating_sub(answer.seqs.len() as u64);
+            self.lag = left.clamp(1, answer.last_seq - answer.through);
         }
+        self.origin_seq = answer.last_seq;
     }
 
     /// Records that the last response is stored, or was empty.
@@ -174,5 +182,31 @@ impl Puller {
         if self.tracks_identity {
             self.identity.clone_from(&has.identity);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_lag_includes_what_the_origin_has_stored_since_the_last_count() {
+        let mut puller = Puller::of_mirror(&StreamSource::default(), 10);
+        let counted =
+            FetchAnswer { from: 11, through: 10, last_seq: 10, pending: Some(0), ..FetchAnswer::default() };
+        let burst = FetchAnswer {
+            from: 11,
+            through: 12,
+            last_seq: 328,
+            seqs: vec![11, 12],
+            ..FetchAnswer::default()
+        };
+
+        for answer in [counted, burst] {
+            puller.on_response(&answer, Timestamp::ZERO);
+            puller.on_stored();
+        }
+
+        assert_eq!(puller.status(Timestamp::ZERO).lag, 316);
     }
 }

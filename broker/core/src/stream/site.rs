@@ -16,6 +16,7 @@
 //! |---|---|
 //! | `roles` | the transitions |
 //! | `consumers` | which consumers a standby gets, and how a promotion restores them |
+//! | `survey` | those consumers, as the site commands see them |
 //! | `follow` | how a standby applies its origin's changes |
 //! | `journal` | recent changes of an origin, for its feeds |
 
@@ -23,6 +24,7 @@ mod consumers;
 mod follow;
 mod journal;
 mod roles;
+mod survey;
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -31,13 +31,25 @@ pub(crate) fn request<'a, T: DeserializeOwned>(
     let body = serde_json::to_vec(body).ok().filter(|body| body != b"null").unwrap_or_default();
     Box::pin(async move {
         let client = ClientInfo { acc: account.as_str().to_owned(), ..ClientInfo::default() };
-        let (caller, turns) = (Caller { account, client: &client }, Arc::new(Semaphore::new(1)));
-        let response = answer(jetstream, &turns, caller, clock::monotonic(), subject.as_bytes(), &body).await;
-        let response = response.ok_or_else(ApiError::bad_request)?;
+        let response = exchange(jetstream, (account, &client), &subject, &body).await?;
         if envelope::is_failure(&response) {
             let failure = serde_json::from_slice::<Failure>(&response);
             return Err(failure.map_or_else(ApiError::stream_general, |failure| failure.error));
         }
         serde_json::from_slice(&response).map_err(ApiError::stream_general)
+    })
+}
+
+/// Sends a request in the name of `client`, and returns the response as it is, even if that is an error.
+pub(super) fn exchange<'a>(
+    jetstream: &'a Arc<JetStream>,
+    (account, client): (&'a AccountName, &'a ClientInfo),
+    subject: &'a str,
+    body: &'a [u8],
+) -> BoxFuture<'a, Result<Vec<u8>, ApiError>> {
+    Box::pin(async move {
+        let (caller, turns) = (Caller { account, client }, Arc::new(Semaphore::new(1)));
+        let response = answer(jetstream, &turns, caller, clock::monotonic(), subject.as_bytes(), body).await;
+        response.ok_or_else(ApiError::bad_request)
     })
 }

@@ -495,6 +495,9 @@ async fn handle(cx: &Context<'_>) -> ApiResult {
         Endpoint::ScrubStatus => scrub::status(cx).await,
         Endpoint::SiteStatus
         | Endpoint::SiteProtect
+        | Endpoint::SiteCheck
+        | Endpoint::SiteAccounts
+        | Endpoint::SiteAccount
         | Endpoint::SiteInfo
         | Endpoint::SiteFence
         | Endpoint::SiteReclaim

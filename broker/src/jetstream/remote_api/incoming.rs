@@ -183,6 +183,13 @@ impl Requests {
 
     /// The reason why an endpoint is not served to another site.
     fn refusal(&self, endpoint: Endpoint, subject: &[u8]) -> Option<String> {
+        // It would reach accounts that the link does not list, and a second link.
+        if endpoint == Endpoint::SiteAccount {
+            return Some(
+                "requests for other accounts do not cross a link; connect to a server of that site"
+                    .to_owned(),
+            );
+        }
         // Unlike local clients, those of another site do not operate this cluster when it has no accounts configured.
         let is_allowed = match endpoint.caller() {
             Caller::Anyone => true,

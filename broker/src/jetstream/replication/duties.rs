@@ -117,7 +117,10 @@ impl Running {
         self.follower = source.and_then(|source| {
             let follower = Arc::new(Follower::new(jetstream, replica, source.site()?, source));
             let run = Arc::clone(&follower).run(Arc::clone(jetstream), Arc::clone(replica));
-            Some((follower, spawned("follow an origin", run)))
+            let record = follower.origin_loss.record(Arc::clone(jetstream), Arc::clone(replica));
+            let tasks = spawned("follow an origin", run);
+            tasks.spawn("record the loss of an origin", record);
+            Some((follower, tasks))
         });
     }
 }

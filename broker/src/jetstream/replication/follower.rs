@@ -16,6 +16,7 @@ use tokio::sync::Notify;
 use crate::jetstream::JetStream;
 use crate::jetstream::replicas::Replicas;
 use crate::jetstream::replication::feed::{Failed, Feed, RemoteOrigin};
+use crate::jetstream::replication::origin_loss::LossRecorder;
 use crate::jetstream::replication::store::store;
 use crate::jetstream::stream::{Replica, run_blocking};
 use crate::runtime::tasks;
@@ -34,6 +35,7 @@ pub(super) struct Follower {
     puller: Mutex<Puller>,
     /// The origin has another leader, or the old one has started over.
     leader_changed: Notify,
+    pub(super) origin_loss: LossRecorder,
 }
 
 impl Follower {
@@ -51,6 +53,7 @@ impl Follower {
             origin: RemoteOrigin::new(site, &assignment.account, source),
             puller: Mutex::new(Puller::of_mirror(source, 0)),
             leader_changed: Notify::new(),
+            origin_loss: LossRecorder::default(),
         }
     }
 
@@ -65,6 +68,7 @@ impl Follower {
             connected.mark_unchanged();
             let error =
                 self.follow(&jetstream, &replica).await.filter(|error| *error != ApiError::not_available());
+            self.origin_loss.on_failure(error.as_ref());
             let pause = {
                 let mut puller = self.puller.lock();
                 if let Some(error) = error.as_ref().filter(|error| puller.is_new_error(error)) {
@@ -90,7 +94,7 @@ impl Follower {
                 subscribed = self.origin.subscribe(jetstream, self.request(false), Some(position)) => subscribed,
                 () = self.leader_changed.notified() => continue,
             };
-            let stored = match subscribed {
+            let stored = match subscribed.inspect(|_| self.origin_loss.on_subscribed()) {
                 Ok(feed) => self.store_updates(jetstream, replica, feed).await,
                 Err(failed) => Err(failed),
             };

@@ -8,6 +8,7 @@
 //! | `feed` | a reader's leader | subscribes, and receives updates |
 //! | `loops` | a reader's leader | refuses mirrors and sources that lead back to the stream |
 //! | `follower`, `store` | a standby's leader | follows the origin; proposes an update |
+//! | `origin_loss` | a standby's leader | records that the origin was deleted or created again |
 //! | `import` | a standby's leader | takes updates from a client instead |
 //! | `duties` | every leader | starts the tasks that the stream's role needs |
 //! | `fencing` | every leader | fences an old origin; checks for a promotion after a restart |
@@ -22,6 +23,7 @@ mod follower;
 pub(crate) mod import;
 mod loops;
 mod origin;
+mod origin_loss;
 mod protect;
 mod standbys;
 mod store;
@@ -47,7 +49,7 @@ use crate::runtime::{clock, tasks};
 use crate::site::Service;
 
 /// Clients wait five seconds, and the other site answers within four if a stream has no leader.
-const REQUEST_TIMEOUT: Duration = Duration::from_millis(4500);
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_millis(4500);
 /// The code of the error that a stream does not exist.
 const STREAM_NOT_FOUND: u16 = 10059;
 
@@ -58,6 +60,7 @@ pub struct Shared {
     busy_feeds: Arc<AtomicU64>,
     tunnels: tunnel::Tunnels,
     imports: import::Imports,
+    pub(crate) unprotected: protect::UnprotectedStreams,
 }
 
 impl Default for Shared {
@@ -67,6 +70,7 @@ impl Default for Shared {
             busy_feeds: Arc::default(),
             tunnels: tunnel::Tunnels::default(),
             imports: import::Imports::default(),
+            unprotected: protect::UnprotectedStreams::default(),
         }
     }
 }

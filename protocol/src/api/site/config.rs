@@ -1,5 +1,6 @@
 //! How a stream's configuration changes with its role: from an origin's to its standby's, and back.
 
+use crate::api::site::OriginLoss;
 use crate::api::{ApiError, ExternalStream, PersistMode, RetentionPolicy, StreamConfig, StreamSource};
 use crate::subject;
 use crate::time::Nanos;
@@ -10,6 +11,8 @@ pub const STANDBY_KEY: &str = "levee.standby";
 pub const SYNC_SITE_KEY: &str = "levee.sync_site";
 /// Metadata of a stream that a rejoin set aside: the name that it had.
 pub const DIVERGED_FROM_KEY: &str = "levee.diverged_from";
+/// Metadata of a standby, which the server maintains: an [`OriginLoss`].
+pub const ORIGIN_LOSS_KEY: &str = "levee.origin_loss";
 /// The site of a standby that a client fills through `IMPORT`. No link has this name.
 pub const IMPORT_SITE: &str = "$IMPORT";
 
@@ -31,6 +34,19 @@ impl StreamConfig {
     pub fn standby_of(&self) -> Option<&str> {
         let site = self.mirror.as_ref()?.site()?;
         (self.metadata.get(STANDBY_KEY).and_then(|value| parse_flag(value))?).then_some(site)
+    }
+
+    /// What a standby has learned about the end of its origin.
+    #[must_use]
+    pub fn origin_loss(&self) -> Option<OriginLoss> {
+        let value = self.metadata.get(ORIGIN_LOSS_KEY).filter(|_| self.standby_of().is_some())?;
+        [OriginLoss::Deleted, OriginLoss::Recreated].into_iter().find(|loss| loss.as_str() == value)
+    }
+
+    /// Records that, or forgets it.
+    pub fn set_origin_loss(&mut self, loss: Option<OriginLoss>) {
+        self.metadata.remove(ORIGIN_LOSS_KEY);
+        self.metadata.extend(loss.map(|loss| (ORIGIN_LOSS_KEY.to_owned(), loss.as_str().to_owned())));
     }
 
     /// The site that must confirm each publish, in zero-loss mode.
@@ -112,6 +128,7 @@ pub fn standby_config(origin: &StreamConfig, site: &str, replicas: i32) -> Strea
     };
     config.metadata.remove(LEADER_TAGS_KEY);
     config.metadata.insert(STANDBY_KEY.to_owned(), "true".to_owned());
+    config.set_origin_loss(None);
     config.store_metadata();
     config
 }
@@ -119,7 +136,9 @@ pub fn standby_config(origin: &StreamConfig, site: &str, replicas: i32) -> Strea
 /// The configuration of a standby of `origin` in `site` that keeps what `local` says about its place in this site.
 #[must_use]
 pub fn refreshed_config(local: &StreamConfig, origin: &StreamConfig, site: &str) -> StreamConfig {
-    localized(standby_config(origin, site, local.num_replicas), local)
+    let mut config = localized(standby_config(origin, site, local.num_replicas), local);
+    config.set_origin_loss(local.origin_loss());
+    config
 }
 
 /// The configuration with which `standby` takes over from `origin`. `sync_site` continues zero-loss mode.

@@ -1,5 +1,7 @@
 //! `$JS.API.LEVEE.SITE.*`. The requests and responses are documented in [`levee_protocol::api::site`].
 
+mod accounts;
+mod check;
 mod promote;
 mod refresh;
 mod rejoin;
@@ -22,12 +24,18 @@ use crate::jetstream::stream::remote_info;
 
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     let endpoint = cx.request.endpoint;
-    if !matches!(endpoint, Endpoint::SiteStatus | Endpoint::SiteInfo) {
+    if !matches!(
+        endpoint,
+        Endpoint::SiteStatus | Endpoint::SiteInfo | Endpoint::SiteAccounts | Endpoint::SiteAccount
+    ) {
         require_level(cx)?;
     }
     match endpoint {
         Endpoint::SiteStatus => status::status(cx).await,
         Endpoint::SiteProtect => status::protect(cx).await,
+        Endpoint::SiteCheck => check::handle(cx).await,
+        Endpoint::SiteAccounts => accounts::list(cx),
+        Endpoint::SiteAccount => accounts::request(cx).await,
         Endpoint::SitePromote => promote::handle(cx).await,
         Endpoint::SiteRejoin => rejoin::handle(cx).await,
         Endpoint::SiteRefresh => refresh::handle(cx).await,
@@ -46,6 +54,10 @@ pub(super) fn check_config(cx: &Context<'_>, config: &mut StreamConfig) -> Resul
     if config.mirror.is_none() && current.as_ref().is_some_and(|current| current.standby_of().is_some()) {
         // A promotion by an update that only removes `mirror`.
         config.metadata.remove(STANDBY_KEY);
+    }
+    if let Some(current) = current.as_ref().filter(|current| current.standby_of().is_some()) {
+        // Only the standby's leader changes this, and it ends with the role.
+        config.set_origin_loss(current.origin_loss().filter(|_| config.standby_of().is_some()));
     }
     check_replication(config, cx.jetstream.domain())?;
     if config.standby_of().is_some() || config.sync_site().is_some() {
@@ -93,10 +105,7 @@ async fn change_role(
     mut config: StreamConfig,
     change: RoleChange,
 ) -> Result<(), ApiError> {
-    // This site's bound on the duplicate window must not keep a standby from taking over.
-    stream_check::validate_restored(&mut config, &stream_check::ServerLimits::default())?;
-    cx.jetstream.meta().read(|meta| meta.check_wildcards(cx.account, &config))?;
-    config.store_metadata();
+    validate(cx, &mut config)?;
     if config == current.config && change == (RoleChange::InPlace { keeps_seed: true }) {
         return Ok(());
     }
@@ -116,4 +125,13 @@ async fn change_role(
     };
     advisory::stream_action(cx.jetstream, cx.account, cx.request.stream, Action::Modify);
     remote_info::decided(cx.jetstream, &assignment).await.map(drop)
+}
+
+/// The checks of a change of role that come before meta's.
+fn validate(cx: &Context<'_>, config: &mut StreamConfig) -> Result<(), ApiError> {
+    // This site's bound on the duplicate window must not keep a standby from taking over.
+    stream_check::validate_restored(config, &stream_check::ServerLimits::default())?;
+    cx.jetstream.meta().read(|meta| meta.check_wildcards(cx.account, config))?;
+    config.store_metadata();
+    Ok(())
 }

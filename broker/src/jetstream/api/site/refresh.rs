@@ -1,6 +1,7 @@
-//! `LEVEE.SITE.REFRESH.*`, from the meta leader: a standby takes its origin's limits and settings, and releases its seed.
+//! `LEVEE.SITE.REFRESH.*`, from the meta leader: a standby takes its origin's limits and settings, and releases its seed. Or
+//! it records that its origin is gone.
 
-use levee_protocol::api::site::{InfoRequest, Replication, refreshed_config};
+use levee_protocol::api::site::{InfoRequest, RefreshRequest, Replication, refreshed_config};
 use levee_protocol::api::{ApiError, Endpoint, PurgeRequest};
 use levee_protocol::command::meta::{RoleChange, Seed};
 use serde::de::IgnoredAny;
@@ -8,10 +9,18 @@ use serde_json::json;
 
 use crate::jetstream::api::context::{ApiResult, Context};
 use crate::jetstream::api::internal::request;
-use crate::jetstream::api::site::{assignment, change_role, replication};
+use crate::jetstream::api::site::{assignment, body, change_role, replication};
 
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
-    let current = assignment(cx)?;
+    let (RefreshRequest { group, origin_loss }, current) = (body(cx)?, assignment(cx)?);
+    if let Some(group) = group {
+        if group == current.group.0 && current.config.standby_of().is_some() {
+            let mut config = current.config.clone();
+            config.set_origin_loss(origin_loss);
+            change_role(cx, &current, config, RoleChange::InPlace { keeps_seed: true }).await?;
+        }
+        return Ok(cx.request.endpoint.success(&json!({})));
+    }
     let standby = replication(cx, InfoRequest { config: true, ..InfoRequest::default() }).await?;
     if let Some(site) = current.config.standby_of() {
         let copied = current.seed.filter(|seed| standby.last_seq >= seed.through);
@@ -31,7 +40,7 @@ async fn release(cx: &Context<'_>, seed: Seed) -> Result<(), ApiError> {
     let name = cx.jetstream.meta().read(|meta| Some(meta.stream_of_group(seed.group)?.config.name.clone()));
     let Some(name) = name else { return Ok(()) };
     let (jetstream, account) = (cx.jetstream, cx.account);
-    let after = InfoRequest { after_seq: seed.through, config: false };
+    let after = InfoRequest { after_seq: seed.through, ..InfoRequest::default() };
     let left: Replication = request(jetstream, account, (Endpoint::SiteInfo, &name), &after).await?;
     if left.stream != name {
         // Its log has not taken the new name yet, and refuses a purge.

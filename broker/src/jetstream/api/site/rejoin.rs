@@ -8,8 +8,8 @@ use levee_protocol::api::{ApiError, Endpoint};
 use levee_protocol::command::meta::RoleChange;
 
 use crate::jetstream::api::context::{ApiResult, Context};
-use crate::jetstream::api::internal;
-use crate::jetstream::api::site::{assignment, body, change_role, replication, require_link};
+use crate::jetstream::api::site::{assignment, body, change_role, replication, require_link, validate};
+use crate::jetstream::api::{internal, tiers};
 use crate::jetstream::replication::request_at;
 
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
@@ -31,7 +31,9 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     let diverged_messages = match rejoin {
         Rejoin::Done | Rejoin::InPlace => 0,
         Rejoin::Rebuild => {
-            replication(cx, InfoRequest { after_seq: common_seq, config: false }).await?.messages_after
+            replication(cx, InfoRequest { after_seq: common_seq, ..InfoRequest::default() })
+                .await?
+                .messages_after
         }
     };
     let diverged_name = format!("{name}_DIVERGED_{}", local.epoch);
@@ -45,10 +47,19 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     };
     let diverged_stream = if diverged_messages > 0 { diverged_name } else { String::new() };
     let rejoined = Rejoined { changed: change.is_some(), common_seq, diverged_messages, diverged_stream };
-    if let Some(change) = change.filter(|_| !dry_run) {
+    if let Some(change) = change {
         let config = origin.origin_config.ok_or_else(ApiError::not_available)?;
-        change_role(cx, &current, refreshed_config(&current.config, &config, &from), change).await?;
-        log(name, &from, &rejoined);
+        let mut config = refreshed_config(&current.config, &config, &from);
+        if dry_run {
+            validate(cx, &mut config)?;
+            let limits = tiers::meta_limits(cx, &config)?;
+            cx.jetstream.meta().read(|meta| {
+                meta.check_role_change((cx.account, &limits), (&config, current.revision), &change)
+            })?;
+        } else {
+            change_role(cx, &current, config, change).await?;
+            log(name, &from, &rejoined);
+        }
     }
     Ok(cx.request.endpoint.success(&rejoined))
 }

@@ -31,7 +31,9 @@ pub(super) async fn status(cx: &Context<'_>) -> ApiResult {
     });
     let streams = join_all(page.into_iter().map(|stream| reported(cx, stream)));
     let (links, streams) = join(cx.jetstream.links().cluster_status(), streams).await;
-    Ok(cx.request.endpoint.success(&SiteStatus { links, streams, ..status }))
+    let unprotected =
+        if offset == 0 { cx.jetstream.replication().unprotected.of(cx.account) } else { Vec::new() };
+    Ok(cx.request.endpoint.success(&SiteStatus { links, streams, unprotected, ..status }))
 }
 
 /// What a stream's configuration says of its role.
@@ -42,13 +44,19 @@ fn configured(config: &StreamConfig) -> Replication {
         None => Role::Origin,
     };
     let site = config.mirror.as_ref().and_then(|mirror| mirror.site()).unwrap_or_default().to_owned();
-    Replication { stream: config.name.clone(), role, site, ..Replication::default() }
+    Replication {
+        stream: config.name.clone(),
+        role,
+        site,
+        origin_loss: config.origin_loss(),
+        ..Replication::default()
+    }
 }
 
 async fn reported(cx: &Context<'_>, configured: Replication) -> Replication {
     let info = internal::request(cx.jetstream, cx.account, (Endpoint::SiteInfo, &configured.stream), &());
     match tokio::time::timeout(STREAM_TIMEOUT, info).await {
-        Ok(Ok(replication)) => replication,
+        Ok(Ok(replication)) => Replication { origin_loss: configured.origin_loss, ..replication },
         Ok(Err(error)) => Replication { error: error.description, ..configured },
         Err(_) => Replication { error: "the stream has no leader".to_owned(), ..configured },
     }

@@ -8,7 +8,7 @@ use levee_protocol::command::site::SiteCommand;
 use crate::jetstream::api::context::{ApiResult, Context};
 use crate::jetstream::api::site::{body, require_link};
 use crate::jetstream::replication::{self, fencing, import};
-use crate::jetstream::stream::LeaderHandle;
+use crate::jetstream::stream::{LeaderHandle, run_blocking};
 
 pub(super) fn info(cx: &Context<'_>) -> ApiResult {
     respond(cx, &cx.local_leader()?, &body(cx)?)
@@ -44,10 +44,18 @@ pub(super) async fn import(cx: &Context<'_>) -> ApiResult {
 }
 
 fn respond(cx: &Context<'_>, led: &LeaderHandle, request: &InfoRequest) -> ApiResult {
-    let replication = replication::describe(cx.jetstream, led, request);
+    let mut replication = replication::describe(cx.jetstream, led, request);
     // A new stream has a leader a moment before it has a configuration.
     if replication.stream.is_empty() {
         return Err(ApiError::not_available());
+    }
+    replication.origin_loss = led.replica.assignment().config.origin_loss();
+    for lag in &mut replication.origins {
+        lag.is_lower_bound = !replication.is_drained;
+    }
+    if request.survey {
+        let survey = run_blocking(|| led.replica.read(|machine, _| machine.survey_consumers()));
+        replication.survey = Some(Box::new(survey));
     }
     Ok(cx.request.endpoint.success(&replication))
 }
