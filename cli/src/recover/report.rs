@@ -36,7 +36,9 @@ pub(super) fn plan(plan: &RecoveryPlan) -> String {
         text.push_str("Lost servers can never return. If one can still be started, start it instead.\n");
     }
     if plan.finalizes_upgrade {
-        text.push_str("The upgrade is finalized: no server can be rolled back afterwards.\n");
+        text.push_str(
+            "The feature level rises to 2: no server can be rolled back to version 0.1.0 afterwards.\n",
+        );
     }
     if plan.resumes {
         text.push_str("An earlier recovery was interrupted. This one completes it.\n");
