@@ -3,7 +3,7 @@
 use levee_protocol::api::site::ProtectRule;
 use levee_protocol::api::{AccountLimits, ApiError, StreamConfig};
 use levee_protocol::command::meta::{RoleChange, Seed, StreamAssignment};
-use levee_protocol::ids::AccountName;
+use levee_protocol::ids::{AccountName, StreamName};
 use levee_protocol::time::Timestamp;
 
 use super::moves::check_not_moving;
