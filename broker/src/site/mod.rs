@@ -174,6 +174,12 @@ impl Links {
         &self.site
     }
 
+    /// Whether any site is listed under `remotes` now.
+    #[must_use]
+    pub fn has_remotes(&self) -> bool {
+        !self.remotes.read().is_empty()
+    }
+
     /// Whether a site is listed under `remotes` now.
     #[must_use]
     pub fn is_remote(&self, site: &str) -> bool {

@@ -33,6 +33,7 @@
 mod accounts;
 mod check;
 mod config;
+pub mod resources;
 
 use serde::{Deserialize, Serialize};
 
