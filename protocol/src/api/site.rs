@@ -177,6 +177,9 @@ pub struct Replication {
     pub sync_site: String,
     /// The streams of other sites that it mirrors or sources, and how far it is behind each.
     pub origins: Vec<Lag>,
+    /// Whether it may lack more than `origins` says. A copy knows only of what its origin had stored when it sent the last
+    /// update that arrived.
+    pub is_lag_lower_bound: bool,
     /// Its standbys in other sites, and how far each is behind.
     pub standbys: Vec<Lag>,
     /// A standby whose origin is fenced and has sent everything: promoting it loses nothing.
@@ -212,8 +215,6 @@ pub struct Lag {
     pub connected: bool,
     /// Messages that the copy lacks.
     pub messages: u64,
-    /// Whether the copy may lack more. It knows only of what its origin had stored when it sent the last update that arrived.
-    pub is_lower_bound: bool,
     /// Their size, estimated from the origin's average.
     pub bytes: u64,
     /// The time between the newest message of the origin and that of the copy.

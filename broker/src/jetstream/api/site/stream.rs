@@ -50,9 +50,7 @@ fn respond(cx: &Context<'_>, led: &LeaderHandle, request: &InfoRequest) -> ApiRe
         return Err(ApiError::not_available());
     }
     replication.origin_loss = led.replica.assignment().config.origin_loss();
-    for lag in &mut replication.origins {
-        lag.is_lower_bound = !replication.is_drained;
-    }
+    replication.is_lag_lower_bound = !(replication.origins.is_empty() || replication.is_drained);
     if request.survey {
         let survey = run_blocking(|| led.replica.read(|machine, _| machine.survey_consumers()));
         replication.survey = Some(Box::new(survey));
