@@ -11,6 +11,7 @@ use prost::Message;
 
 use crate::api::ApiError;
 use crate::command::Undecodable;
+use crate::feed::Lineage;
 use crate::record::Block;
 
 /// A reader's request to an origin.
@@ -58,6 +59,9 @@ pub struct FetchRequest {
     /// The last sequence that is wanted; 0 is no bound.
     #[prost(uint64, tag = "13")]
     pub until: u64,
+    /// The reader follows the origin's promotions, and wants [`FetchAnswer::lineage`].
+    #[prost(bool, tag = "14")]
+    pub follows_epochs: bool,
 }
 
 /// The stream that fetches, as a consumer of an origin that has work-queue or interest retention.
@@ -78,7 +82,7 @@ pub struct Reader {
     /// The reader has stopped, so the consumer is no longer needed.
     #[prost(bool, tag = "5")]
     pub leaves: bool,
-    /// The incarnation of the origin that `stored` is about.
+    /// The incarnation of the origin that `stored` is about. A reader that has been told a lineage appends `/<epoch>`.
     #[prost(string, tag = "6")]
     pub identity: String,
     /// The number of the stream's group, which distinguishes it from one that had its name before.
@@ -132,6 +136,9 @@ pub struct FetchAnswer {
     /// The stream exists and is led by another node, or by none.
     #[prost(bool, tag = "10")]
     pub elsewhere: bool,
+    /// The origin's promotions, if they were asked for.
+    #[prost(message, optional, tag = "14")]
+    pub lineage: Option<Lineage>,
 }
 
 impl FetchAnswer {

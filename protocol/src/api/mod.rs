@@ -24,6 +24,7 @@
 //! | [`fast_batch`] | reply subjects of fast batches, and what is said on them |
 //! | [`advisory`] | events |
 //! | [`site`] | standbys, promotion and rejoin between sites |
+//! | [`consumer_conflict`] | consumers that a promotion can not keep as they are |
 //! | [`leader_tags`] | a stream's preference for the servers that lead it |
 //! | [`rebalance`] | plans and moves that even out the servers' replicas |
 //! | [`recovery`] | recovery from a lost quorum |
@@ -36,6 +37,7 @@ pub mod ack;
 pub mod advisory;
 pub mod consumer_check;
 pub mod consumer_config;
+pub mod consumer_conflict;
 pub mod consumer_extension;
 pub mod consumer_info;
 pub mod consumer_request;
@@ -69,6 +71,7 @@ pub mod upgrade;
 pub use account_info::{AccountInfo, AccountLimits, ApiStats};
 pub use ack::{AckKind, AckReply};
 pub use consumer_config::{AckPolicy, ConsumerConfig, DeliverPolicy, PriorityPolicy, ReplayPolicy};
+pub use consumer_conflict::{ConflictEffect, ConsumerConflict};
 pub use consumer_extension::{Extensions, KeySource};
 pub use consumer_info::{ConsumerInfo, PriorityGroupState, SequenceInfo};
 pub use consumer_request::{

@@ -25,6 +25,17 @@ pub enum Schedule {
     Cron(Box<Cron>),
 }
 
+/// How far an origin has fired its schedules. Its standby can not tell from the messages, which may have been removed.
+#[derive(Clone, Copy, Eq, PartialEq, prost::Message)]
+pub struct ScheduleMark {
+    /// The earliest occurrence that has not fired, in nanoseconds since the epoch. Absent if no schedule is active.
+    #[prost(sint64, optional, tag = "1")]
+    pub due: Option<i64>,
+    /// The origin's last sequence. The mark says nothing of later schedules.
+    #[prost(uint64, tag = "2")]
+    pub as_of_seq: u64,
+}
+
 impl Schedule {
     /// Reads a pattern; `zone` is an IANA name and only for patterns that follow a clock.
     pub fn parse(pattern: &str, zone: Option<&str>) -> Result<Self, ApiError> {
@@ -78,6 +89,17 @@ impl Schedule {
                 Some(if next > now { next } else { whole_second(now).plus(*span) })
             }
             Self::Cron(cron) => cron.next(now),
+        }
+    }
+
+    /// The earliest occurrence at or after `from`, of a schedule that is first due at `first`. `None` is never.
+    #[must_use]
+    pub fn first_from(&self, first: Timestamp, from: Timestamp) -> Option<Timestamp> {
+        match self {
+            _ if first >= from => Some(first),
+            Self::At(_) => None,
+            Self::Every(span) => Some(from.plus(Nanos(first.since(from).0.rem_euclid(span.0)))),
+            Self::Cron(cron) => cron.next(from.plus(Nanos(-1))),
         }
     }
 }

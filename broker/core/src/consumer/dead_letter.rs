@@ -143,18 +143,26 @@ pub(crate) fn compose(
     if !death.detail.is_empty() {
         header.push("Levee-Dead-Detail", &death.detail);
     }
-    // The creation time distinguishes a stream or consumer that was recreated under the same name.
-    let id = format!(
-        "levee.dead.{stream}.{}.{}.{}.{}",
-        ledger.name, ledger.created.0, ledger.incarnation, record.seq
-    );
-    header.push("Nats-Msg-Id", id);
+    header.push("Nats-Msg-Id", message_id(stream, ledger, &record));
     DeadLetter {
         seq: record.seq,
         incarnation: ledger.incarnation,
         subject: Bytes::copy_from_slice(subject.as_bytes()),
         header: header.finish().into(),
         payload: record.payload,
+    }
+}
+
+/// The same for every leader, in any site. The creation time distinguishes a stream or consumer that was recreated under the same
+/// name.
+fn message_id(stream: &str, ledger: &Ledger, record: &Record) -> String {
+    let inherited = ledger.ack_state.inherited_ids;
+    let incarnation = inherited.map_or(ledger.incarnation, |ids| ids.incarnation);
+    let id = format!("levee.dead.{stream}.{}.{}.{incarnation}.{}", ledger.name, ledger.created.0, record.seq);
+    if inherited.is_some_and(|ids| record.seq > ids.through) {
+        format!("{id}.{}", record.timestamp.0)
+    } else {
+        id
     }
 }
 

@@ -20,6 +20,7 @@
 //! | [`settle`] | the ack state that both halves keep: delivered, unacked, settled, and their transitions |
 //! | [`start`] | the start position of each deliver policy |
 //! | `archived` | ack state in an archive |
+//! | `carried` | a consumer as it travels to another site |
 //! | [`update`] | create or update: what may change, and the rules between consumers of one stream |
 //! | [`dispatch`] | the leader's half: the next delivery, or when to wake |
 //! | [`backlog`] | undelivered messages: the exact count, and the read-ahead buffer |
@@ -40,6 +41,7 @@
 mod archived;
 mod backlog;
 mod backoff;
+pub(crate) mod carried;
 mod dead_letter;
 pub mod dispatch;
 mod keyed;

@@ -74,6 +74,15 @@ pub struct DeadLetterReason {
     pub detail: String,
 }
 
+/// What keeps the ids of a consumer's dead letters the same in every site, although log indexes differ between them.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) struct InheritedIds {
+    /// The incarnation that the consumer had before its first promotion.
+    pub(crate) incarnation: u64,
+    /// A later sequence may have belonged to another message before a promotion.
+    pub(crate) through: Seq,
+}
+
 /// The messages selected at creation by `last_per_subject`. Up to `resume`, only these are delivered.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) struct InitialSelection {
@@ -102,6 +111,8 @@ pub struct AckState {
     /// committing it.
     pub(crate) settled_early: BTreeSet<Seq>,
     pub(crate) selection: Option<InitialSelection>,
+    /// Set by a promotion at feature level 3. A reset clears it, because messages may then become dead letters again.
+    pub(crate) inherited_ids: Option<InheritedIds>,
     /// The number of messages in `unacked` that were redelivered.
     redelivered: u64,
 }

@@ -56,7 +56,10 @@ pub fn create_or_update(
     view: &dyn MessageView,
 ) -> Result<Creation, ReadFailed> {
     let existing = consumers.get(request.name);
-    let config = match check(request, existing, consumers, stream) {
+    let Some(stream_config) = stream.config() else {
+        return Ok(Creation::Rejected(ApiError::stream_not_found()));
+    };
+    let config = match check(request, consumers, stream_config, stream.level()) {
         Ok(config) => config,
         Err(error) => return Ok(Creation::Rejected(error)),
     };
@@ -77,13 +80,14 @@ pub fn create_or_update(
     })))
 }
 
-fn check(
+/// The configuration to store, with its defaults, if the request is valid in such a stream.
+pub(crate) fn check(
     request: CreateRequest<'_>,
-    existing: Option<&Ledger>,
     consumers: &BTreeMap<ConsumerName, Ledger>,
-    stream: &StreamMachine,
+    stream_config: &StreamConfig,
+    level: FeatureLevel,
 ) -> Result<ConsumerConfig, ApiError> {
-    let stream_config = stream.config().ok_or_else(ApiError::stream_not_found)?;
+    let existing = consumers.get(request.name);
     let mut config = request.config.clone();
     if let Some(existing) = existing.filter(|_| request.action != ConsumerCreateAction::Create)
         && !config.is_durable()
@@ -119,7 +123,6 @@ fn check(
         (None, ConsumerCreateAction::Update) => return Err(ApiError::consumer_does_not_exist()),
         (None, _) => check_consumer_limit(&config, consumers, stream_config, request.default_max)?,
     }
-    let level = stream.level();
     if stream_config.retention == RetentionPolicy::WorkQueue && !only_copies(&config, level) {
         check_work_queue(request.name, &config, consumers, level)?;
     }

@@ -192,10 +192,11 @@ impl Copier {
         let mut sums = AggregatedSums::default();
         let mut records = Vec::with_capacity(seqs.len());
         let (mut refused, mut bytes) = (None, 0);
+        let (identity, _) = super::epochs::split(copied.identity);
         for (position, seq) in (0..copied.block.count()).zip(copied.seqs).skip(first) {
             let record = copied.block.record(position);
             let subject = self.subject(machine.composition(), record.subject, draw);
-            let header = self.header(&record, *seq, copied.identity);
+            let header = self.header(&record, *seq, identity);
             let header = match machine.composition() {
                 Some(composition) => composition.header(header, &intent_of(&record)),
                 None => header,
@@ -241,7 +242,7 @@ impl Copier {
             born: copied.born,
             skipped_to: 0,
             restored_to: copied.restored_to,
-            removed_ids: Vec::new(),
+            ..OriginClaim::default()
         };
         let mut block = BlockBuilder::with_capacity(copied.block.as_bytes().len());
         block.push_flagged(ORIGIN_CLAIM, b"", b"", &claim.encode());

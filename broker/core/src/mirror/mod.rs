@@ -9,6 +9,7 @@
 
 mod attachment;
 pub(crate) mod copier;
+mod epochs;
 mod puller;
 pub mod readers;
 pub mod server;
@@ -18,4 +19,5 @@ mod tests;
 
 pub use attachment::{Attachment, AttachmentBroken, Delivered, FlowReply};
 pub use copier::{Copied, Copier};
+pub use epochs::OriginEpochs;
 pub use puller::{FetchMode, MirrorStatus, Puller};

@@ -17,7 +17,7 @@ use levee_protocol::ids::{ConsumerName, Seq};
 use levee_protocol::mirror::{FetchRequest, Reader};
 use levee_protocol::time::{Nanos, Timestamp};
 
-use super::{FetchMode, Puller, server};
+use super::{FetchMode, Puller, epochs, server};
 use crate::consumer::Ledger;
 use crate::stream::{MessageView, ReadFailed, StreamMachine};
 
@@ -62,9 +62,8 @@ pub fn tracking_command(
         return Ok(None);
     }
     let identity = server::identity(machine);
-    // A restored origin shares the previous incarnation's messages up to the end of the archive.
     let restored_to = machine.restored_to();
-    let has = if reader.identity == identity { reader.stored } else { reader.stored.min(restored_to) };
+    let has = epochs::stored_at_origin(machine, request, reader);
     let stored = Seq(has).min(machine.last_seq());
     if reader.leaves {
         let Some(known) = known.filter(|known| group_of(known) <= reader.group) else { return Ok(None) };
@@ -183,7 +182,8 @@ fn from_its_start(request: &FetchRequest) -> FetchRequest {
 
 /// Handles a consumer whose reader stream was deleted and recreated under the same name. A work queue keeps
 /// its messages when the consumer is deleted, so the new stream gets a new consumer. Under interest retention
-/// they would be removed, so the new stream takes over the existing one.
+/// they would be removed, so the new stream takes over the existing one. So does the first reader of a consumer that came
+/// from another site, which holds the messages that the reader has not copied yet.
 fn replace_reader(
     retention: RetentionPolicy,
     known: &Ledger,
@@ -191,7 +191,7 @@ fn replace_reader(
     name: ConsumerName,
     now: Timestamp,
 ) -> StreamCommand {
-    if retention == RetentionPolicy::WorkQueue {
+    if retention == RetentionPolicy::WorkQueue && known.config().metadata.contains_key(GROUP) {
         return StreamCommand::DeleteConsumer { now, name, incarnation: None };
     }
     let mut config = Box::new(known.config().clone());
@@ -213,8 +213,18 @@ pub(crate) fn restored(archived: &ConsumerConfig, retention: RetentionPolicy) ->
         return None;
     }
     let mut config = archived.clone();
-    config.metadata.remove(GROUP);
+    forget_group(&mut config);
     Some(config)
+}
+
+/// Frees a reader's consumer for the stream of the same name in another cluster.
+pub(crate) fn forget_group(config: &mut ConsumerConfig) {
+    config.metadata.remove(GROUP);
+}
+
+/// The site of the reader that a consumer represents, if it is another one than the origin's.
+pub(crate) fn remote_site(config: &ConsumerConfig) -> Option<&str> {
+    config.metadata.get(SITE).filter(|_| config.sourcing).map(String::as_str)
 }
 
 /// Whether a consumer represents a reader that no longer exists. `find` looks up streams in the origin's
@@ -231,6 +241,10 @@ pub fn is_orphan<'a>(
     let metadata = ["_nats.mirror.stream", "_nats.src.stream"];
     let Some(reader) = metadata.iter().find_map(|key| consumer.metadata.get(*key)) else { return false };
     let Some(stream) = find(reader).filter(|_| consumer.sourcing) else { return consumer.sourcing };
+    if stream.standby_of().is_some() {
+        // It gets its sources when it is promoted, and then needs the messages that it has not copied.
+        return false;
+    }
     let is_it = |source: &StreamSource, key: &str| {
         source.name == origin && consumer_name(reader, key) == consumer.durable_name
     };

@@ -34,6 +34,7 @@ pub fn respond_at(
     let mut answer = empty_response(machine, 0);
     let from = first_wanted(machine, view, request, &answer.identity)?;
     answer.from = from.0;
+    answer.lineage = request.follows_epochs.then(|| machine.lineage());
     if request.until > 0 {
         answer.through = answer.through.min(request.until);
     }

@@ -30,6 +30,7 @@ impl StreamMachine {
             Creation::Created(ledger) => {
                 created = true;
                 self.consumers.insert(name.clone(), *ledger);
+                self.give_up_stranded(settings, &name, &reads, &mut removals)?;
             }
             Creation::Updated(config) => {
                 if let Some(before) = self.consumers.update(&name, *config) {
@@ -65,14 +66,21 @@ impl StreamMachine {
         (name, incarnation): (&ConsumerName, Option<u64>),
         view: &dyn MessageView,
     ) -> Result<Outcome, ReadFailed> {
+        let reads = Reads::stored_only(view);
+        let mut removals = Removals::default();
+        if incarnation.is_none() && self.give_up_stranded(settings, name, &reads, &mut removals)? {
+            let config =
+                Box::new(ConsumerConfig { durable_name: name.to_string(), ..ConsumerConfig::default() });
+            let mut outcome = Outcome::removed(removals, Reply::ConsumerDeleted);
+            outcome.events.insert(0, Event::ConsumerDeleted { name: name.clone(), config });
+            return Ok(outcome);
+        }
         let is_meant = |ledger: &Ledger| incarnation.is_none_or(|meant| meant == ledger.incarnation());
         if !self.consumers.get(name).is_some_and(is_meant) {
             return Ok(Outcome::reply(Reply::Rejected(ApiError::consumer_not_found())));
         }
         let ledger = self.consumers.remove(name).expect("the consumer was looked up above");
         self.dirty_consumers.insert(name.clone());
-        let reads = Reads::stored_only(view);
-        let mut removals = Removals::default();
         let store = (&mut self.messages, &reads, &mut removals);
         retention::released((settings.config.retention, self.level), &self.consumers, &ledger, store)?;
         self.messages.resolve_bounds(&reads)?;

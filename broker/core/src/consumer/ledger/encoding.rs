@@ -6,6 +6,7 @@
 //!           | unacked* | exhausted* | early* | chosen
 //!           | dead* | passed*                             since version 2
 //!           | began                                       since version 3
+//!           | inherited incarnation | through             since version 5
 //!
 //! exhausted := seq | attempts                           before version 4
 //!            | attempts | run*                          since version 4
@@ -14,7 +15,7 @@
 //!
 //! The version byte is persisted: a new layout gets a new number, and old ones stay readable. A consumer
 //! without exhausted messages is written as version 3, or as version 2 if it was never reset, so that `began`
-//! equals `created`.
+//! equals `created`. Only a consumer that was promoted at feature level 3 is written as version 5.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -26,8 +27,12 @@ use levee_protocol::time::Timestamp;
 use prost::encoding::{decode_varint, encode_varint};
 
 use crate::consumer::ledger::{Ledger, parse_filters};
-use crate::consumer::settle::{AckState, DeadLetterReason, InitialSelection, Position, Run, Unacked};
+use crate::consumer::settle::{
+    AckState, DeadLetterReason, InheritedIds, InitialSelection, Position, Run, Unacked,
+};
 
+/// The version with inherited dead-letter ids.
+const VERSION_PROMOTED: u8 = 5;
 const VERSION: u8 = 4;
 /// The version with one entry per exhausted message.
 const VERSION_SINGLE: u8 = 3;
@@ -42,6 +47,7 @@ const RUN_MAX: u64 = 4096;
 pub(super) fn encode(ledger: &Ledger) -> Vec<u8> {
     let marks = &ledger.ack_state;
     let version = match (marks.exhausted.is_empty(), ledger.began == ledger.created) {
+        _ if marks.inherited_ids.is_some() => VERSION_PROMOTED,
         (false, _) => VERSION,
         (true, false) => VERSION_SINGLE,
         (true, true) => VERSION_NOT_RESET,
@@ -87,6 +93,10 @@ pub(super) fn encode(ledger: &Ledger) -> Vec<u8> {
     if version >= VERSION_SINGLE {
         put_time(&mut out, ledger.began);
     }
+    if let Some(InheritedIds { incarnation, through }) = marks.inherited_ids {
+        encode_varint(incarnation, &mut out);
+        encode_varint(through.0, &mut out);
+    }
     out
 }
 
@@ -94,7 +104,7 @@ pub(super) fn decode(bytes: &[u8]) -> Result<Ledger, Undecodable> {
     let mut reader = Reader { rest: bytes };
     let version = reader.byte()?;
     match version {
-        VERSION_PLAIN | VERSION_NOT_RESET | VERSION_SINGLE | VERSION => {}
+        VERSION_PLAIN | VERSION_NOT_RESET | VERSION_SINGLE | VERSION | VERSION_PROMOTED => {}
         version => {
             return Err(Undecodable(format!(
                 "consumer has unknown version {version}; it may come from a newer release"
@@ -142,6 +152,10 @@ pub(super) fn decode(bytes: &[u8]) -> Result<Ledger, Undecodable> {
         marks.deferred = reader.ascending::<BTreeSet<Seq>>()?;
     }
     let began = if version >= VERSION_SINGLE { reader.time()? } else { created };
+    if version >= VERSION_PROMOTED {
+        marks.inherited_ids =
+            Some(InheritedIds { incarnation: reader.number()?, through: Seq(reader.number()?) });
+    }
     if !reader.rest.is_empty() {
         return Err(corrupt());
     }

@@ -9,6 +9,7 @@ pub(crate) mod compose;
 pub mod counter;
 pub(crate) mod dedup;
 pub mod fast;
+mod promoted_schedules;
 pub(crate) mod schedules;
 
 use std::collections::BTreeSet;

@@ -8,13 +8,14 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
-use levee_protocol::api::schedule::Schedule;
+use levee_protocol::api::schedule::{Schedule, ScheduleMark};
 use levee_protocol::api::{ApiError, PublishIntent, RareIntent, Rollup, Ttl};
 use levee_protocol::command::Undecodable;
 use levee_protocol::record::{Block, BlockBuilder, RecordFlags, RecordRef};
 use levee_protocol::subject::Subject;
 use levee_protocol::time::Timestamp;
 use levee_protocol::wire::headers::{HeaderBlock, HeaderBuilder};
+use prost::Message;
 
 use crate::rows::{RowKind, RowReader, StateRow};
 use crate::stream::StreamMachine;
@@ -49,6 +50,8 @@ pub(crate) struct Schedules {
     /// clock.
     by_clock: BTreeSet<(Timestamp, Box<[u8]>)>,
     dirty: BTreeSet<Box<[u8]>>,
+    /// Of a standby. Stored in the row of the empty subject.
+    pub(in crate::stream) origin_mark: Option<ScheduleMark>,
 }
 
 /// An active schedule and its next occurrence.
@@ -122,6 +125,18 @@ impl Schedules {
     /// Deactivates all schedules.
     pub(crate) fn clear(&mut self) {
         self.remove_all(self.subjects.keys().cloned().collect());
+        self.set_origin_mark(None);
+    }
+
+    pub(in crate::stream) fn set_origin_mark(&mut self, mark: Option<ScheduleMark>) {
+        if std::mem::replace(&mut self.origin_mark, mark) != mark {
+            self.dirty.insert(Box::default());
+        }
+    }
+
+    /// The sequence of the subject's schedule, if that is active and recurs.
+    pub(in crate::stream) fn recurring(&self, subject: &[u8]) -> Option<u64> {
+        self.subjects.get(subject).filter(|pending| !pending.is_absolute).map(|pending| pending.seq)
     }
 
     fn remove_all(&mut self, subjects: Vec<Box<[u8]>>) {
@@ -159,12 +174,16 @@ impl Schedules {
 
     pub(crate) fn dirty_rows(&mut self, rows: &mut Vec<StateRow>) {
         for subject in std::mem::take(&mut self.dirty) {
-            let value = self.subjects.get(&subject).map(Pending::encode);
+            let value = match subject.is_empty() {
+                true => self.origin_mark.map(|mark| mark.encode_to_vec()),
+                false => self.subjects.get(&subject).map(Pending::encode),
+            };
             rows.push(StateRow { kind: RowKind::Schedule, key: subject.into_vec(), value });
         }
     }
 
     pub(crate) fn all_rows(&self, rows: &mut Vec<StateRow>) {
+        rows.extend(self.origin_mark.map(|mark| StateRow::put(RowKind::Schedule, &[], mark.encode_to_vec())));
         rows.extend(
             self.subjects
                 .iter()
@@ -174,6 +193,10 @@ impl Schedules {
 
     pub(crate) fn load_row(&mut self, key: &[u8], value: &[u8]) -> Result<(), Undecodable> {
         let mut reader = RowReader::new(RowKind::Schedule, value);
+        if key.is_empty() {
+            self.origin_mark = Some(ScheduleMark::decode(value).map_err(|_| reader.corrupt())?);
+            return Ok(());
+        }
         let seq = u64::from_le_bytes(reader.bytes()?);
         let claimed = Timestamp(i64::from_le_bytes(reader.bytes()?));
         let claimed = (claimed != Timestamp::ZERO).then_some(claimed);

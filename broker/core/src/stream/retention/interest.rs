@@ -25,6 +25,8 @@ pub(crate) struct Consumers {
     filters: usize,
     /// Built on the first interest lookup. Streams with limits retention never build it.
     by_filter: OnceLock<Box<ByFilter>>,
+    /// A promotion could not restore some consumer, which counts as needing every message.
+    pub(crate) has_stranded: bool,
 }
 
 #[derive(Debug, Default)]
@@ -70,6 +72,9 @@ impl Consumers {
 
     /// Whether any consumer selected by `counts` needs the message; see [`Ledger::needs`].
     pub(crate) fn need(&self, seq: Seq, subject: &[u8], counts: impl Fn(&Ledger) -> bool) -> bool {
+        if self.has_stranded {
+            return true;
+        }
         if self.filters <= FILTERS_FEW {
             return self.ledgers.values().any(|ledger| counts(ledger) && ledger.needs(seq, subject));
         }

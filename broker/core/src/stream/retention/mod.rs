@@ -36,7 +36,9 @@ pub(crate) fn may_hold(policy: RetentionPolicy, consumers: &Consumers, level: Fe
     match policy {
         RetentionPolicy::Limits => false,
         RetentionPolicy::Interest => true,
-        RetentionPolicy::WorkQueue => consumers.values().any(|ledger| only_copies(&ledger.config, level)),
+        RetentionPolicy::WorkQueue => {
+            consumers.has_stranded || consumers.values().any(|ledger| only_copies(&ledger.config, level))
+        }
     }
 }
 
@@ -96,6 +98,25 @@ pub(crate) fn released(
         return Ok(());
     }
     messages.remove_run((first, last), &mut unwanted, reads, removals)
+}
+
+/// Removes the messages that were retained only for consumers that a promotion could not restore. A work queue keeps those that
+/// no worker has settled.
+pub(crate) fn stranded_released(
+    (policy, level): (RetentionPolicy, FeatureLevel),
+    consumers: &Consumers,
+    (messages, reads, removals): (&mut Messages, &Reads<'_>, &mut Removals),
+) -> Result<(), ReadFailed> {
+    if policy == RetentionPolicy::Limits || consumers.has_stranded {
+        return Ok(());
+    }
+    let workers: Vec<&Ledger> =
+        consumers.values().filter(|ledger| !only_copies(&ledger.config, level)).collect();
+    let mut unwanted = |seq, subject: &[u8]| {
+        !is_wanted(consumers, Seq(seq), subject)
+            && (policy == RetentionPolicy::Interest || workers.iter().any(|worker| worker.wants(subject)))
+    };
+    messages.remove_run((messages.first, messages.last), &mut unwanted, reads, removals)
 }
 
 /// Removes all messages that no consumer needs, when the stream switches to interest retention.

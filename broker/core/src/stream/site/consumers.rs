@@ -1,13 +1,35 @@
 //! Consumers at a change of role: which ones a standby gets, and how they are parked and restored.
+//!
+//! From feature level 3 on, a promotion loses no consumer. One that it can not restore is *stranded*: it stays parked and counts
+//! as needing every message, until a client creates or deletes a consumer of its name.
 
-use levee_protocol::api::DeliverPolicy;
+use std::collections::BTreeMap;
+
 use levee_protocol::api::site::Role;
+use levee_protocol::api::{
+    ConflictEffect, ConsumerConfig, ConsumerConflict, ConsumerCreateAction, ConsumerLimits, DeliverPolicy,
+    RetentionPolicy, StreamConfig,
+};
 use levee_protocol::archive::consumer::ArchivedConsumer;
+use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::feed::ConsumerState;
 use levee_protocol::ids::{ConsumerName, Seq};
 
+use crate::consumer::carried::{self, Identity};
+use crate::consumer::ledger::parse_filters;
+use crate::consumer::{CreateRequest, Ledger, restored_ack_state, update};
+use crate::mirror::readers;
+use crate::stream::messages::Removals;
+use crate::stream::reads::Reads;
 use crate::stream::state::Settings;
-use crate::stream::{Event, MessageView, ReadFailed, StreamMachine};
+use crate::stream::{Event, MessageView, ReadFailed, StreamMachine, retention};
+
+/// A consumer as a promotion creates it.
+struct Restored {
+    ledger: Ledger,
+    /// How it differs from the origin's.
+    adaptation: Option<String>,
+}
 
 impl StreamMachine {
     /// Whether a frozen stream may get this consumer. A standby may have readers of its own, as long as they remove nothing
@@ -25,21 +47,76 @@ impl StreamMachine {
 
     /// The state of one of them.
     pub(crate) fn replicated_consumer(&self, name: &ConsumerName) -> Option<ConsumerState> {
-        if self.is_frozen() {
-            return self.site.parked.get(name).cloned();
+        match self.consumers.get(name).filter(|ledger| !self.is_frozen() && ledger.config().is_durable()) {
+            Some(ledger) => Some(self.document(ledger, Some(Identity::of(ledger)))),
+            None => self.site.parked.get(name).cloned(),
         }
-        let ledger = self.consumers.get(name).filter(|ledger| ledger.config().is_durable())?;
-        let archived =
-            ArchivedConsumer { config: ledger.config().clone(), state: ledger.archived(self.last_seq()) };
-        Some(ConsumerState::new(name.as_str(), &archived))
+    }
+
+    /// The consumers that a promotion could not restore.
+    pub fn stranded_consumers(&self) -> impl Iterator<Item = &ConsumerName> {
+        self.site.parked.keys().filter(|_| !self.is_frozen())
+    }
+
+    /// The consumers that would not continue unchanged if this stream, or a standby of it, were promoted with this
+    /// configuration. Reads the whole state of each consumer.
+    #[must_use]
+    pub fn consumer_conflicts(&self, promoted: &StreamConfig) -> Vec<ConsumerConflict> {
+        let conflict = |name: &ConsumerName, effect, reason| ConsumerConflict {
+            consumer: name.to_string(),
+            effect,
+            reason,
+        };
+        let (mut conflicts, mut others) = (Vec::new(), BTreeMap::new());
+        for (name, ledger) in self.consumers.iter().filter(|_| self.is_frozen()) {
+            if !self.is_replaced(name, promoted) {
+                others.insert(name.clone(), ledger.clone());
+            } else if ledger.config().is_durable() {
+                let reason =
+                    "it was created on the standby, and the origin's consumers take its place; delete it"
+                        .to_owned();
+                conflicts.push(conflict(name, ConflictEffect::Replaced, reason));
+            }
+        }
+        let rules = self.rules_for_restoring(promoted);
+        for name in self.replicated_consumers() {
+            let Some(state) = self.replicated_consumer(name) else { continue };
+            let is_stranded = !self.is_frozen() && self.site.parked.contains_key(name);
+            match self.restored((name, &state), &others, &rules, 0) {
+                restored if is_stranded => {
+                    let why = restored.err().map(|why| format!(" ({why})")).unwrap_or_default();
+                    let reason = format!(
+                        "the last promotion could not restore it{why}; the stream keeps its messages until a consumer of this name is created or deleted"
+                    );
+                    conflicts.push(conflict(name, ConflictEffect::Blocked, reason));
+                }
+                Ok(Restored { ledger, adaptation }) => {
+                    conflicts
+                        .extend(adaptation.map(|reason| conflict(name, ConflictEffect::Adapted, reason)));
+                    others.insert(name.clone(), ledger);
+                }
+                Err(why) => {
+                    let fate = if self.level >= FeatureLevel::V3 {
+                        "a promotion leaves it parked"
+                    } else {
+                        "a promotion drops it until `levee upgrade finalize` has raised the feature level to 3"
+                    };
+                    conflicts.push(conflict(name, ConflictEffect::Blocked, format!("{why}; {fate}")));
+                }
+            }
+        }
+        conflicts
     }
 
     /// Parks the consumers that a standby gets, and drops the others.
     pub(super) fn park_consumers(&mut self) -> Vec<Event> {
         let mut deleted = Vec::new();
         let names: Vec<ConsumerName> = self.consumers.keys().cloned().collect();
+        self.consumers.has_stranded = false;
         for name in names {
-            if let Some(state) = self.replicated_consumer(&name) {
+            if let Some(ledger) = self.consumers.get(&name).filter(|ledger| ledger.config().is_durable()) {
+                let state =
+                    self.document(ledger, (self.level >= FeatureLevel::V3).then(|| Identity::of(ledger)));
                 self.site.park(name.clone(), state);
             }
             deleted.extend(self.drop_consumer(&name));
@@ -54,24 +131,128 @@ impl StreamMachine {
         log_index: u64,
         view: &dyn MessageView,
     ) -> Result<Vec<Event>, ReadFailed> {
-        let mut events = Vec::new();
-        let parked = self.site.take_parked();
-        let has_queue_rules = self.acks_remove() && !parked.is_empty();
-        // In a work queue, any local consumer could overlap with one of the origin's.
-        let local = self.consumers.keys().filter(|name| has_queue_rules || parked.contains_key(*name));
+        let local = self.consumers.keys().filter(|name| self.is_replaced(name, &settings.config));
         let replaced: Vec<ConsumerName> = local.cloned().collect();
-        for name in &replaced {
-            events.extend(self.drop_consumer(name));
-        }
-        for (name, state) in parked {
-            let Ok(mut consumer) = serde_json::from_slice(&state.document) else { continue };
-            self.fit_to_messages(&mut consumer);
-            self.restore_consumer(settings, log_index, (&name, &consumer), view)?;
+        let mut events: Vec<Event> = replaced.iter().filter_map(|name| self.drop_consumer(name)).collect();
+        let rules = self.rules_for_restoring(&settings.config);
+        for (name, state) in self.site.take_parked() {
+            if self.level >= FeatureLevel::V3 {
+                match self.restored((&name, &state), &self.consumers, &rules, log_index) {
+                    Ok(Restored { ledger, .. }) => {
+                        self.consumers.insert(name.clone(), ledger);
+                        self.dirty_consumers.insert(name.clone());
+                    }
+                    // `consumer_conflicts` finds the reason again.
+                    Err(_) => self.site.park(name.clone(), state),
+                }
+            } else if let Ok(mut consumer) = serde_json::from_slice(&state.document) {
+                self.fit_to_messages(&mut consumer);
+                self.restore_consumer(settings, log_index, (&name, &consumer), view)?;
+            }
             if self.consumers.contains_key(&name) {
                 events.push(Event::ConsumerCreated { name });
             }
         }
+        self.note_stranded();
         Ok(events)
+    }
+
+    /// Forgets a stranded consumer. False if there is none of this name.
+    pub(in crate::stream) fn give_up_stranded(
+        &mut self,
+        settings: &Settings,
+        name: &ConsumerName,
+        reads: &Reads<'_>,
+        removals: &mut Removals,
+    ) -> Result<bool, ReadFailed> {
+        if settings.is_frozen || self.site.parked.remove(name).is_none() {
+            return Ok(false);
+        }
+        self.site.dirty_parked.insert(name.clone());
+        self.note_stranded();
+        let store = (&mut self.messages, reads, removals);
+        retention::stranded_released((settings.config.retention, self.level), &self.consumers, store)?;
+        self.messages.resolve_bounds(reads)?;
+        Ok(true)
+    }
+
+    /// Tells retention whether there are stranded consumers.
+    pub(in crate::stream) fn note_stranded(&mut self) {
+        let has_stranded = self.stranded_consumers().next().is_some();
+        self.consumers.has_stranded = has_stranded;
+    }
+
+    fn document(&self, ledger: &Ledger, identity: Option<Identity>) -> ConsumerState {
+        let archived =
+            ArchivedConsumer { config: ledger.config().clone(), state: ledger.archived(self.last_seq()) };
+        ConsumerState {
+            name: ledger.name().to_string(),
+            document: carried::encode(archived, identity).into(),
+        }
+    }
+
+    /// Whether a promotion drops this consumer of the standby. In a work queue, any could overlap with one of the origin's.
+    fn is_replaced(&self, name: &ConsumerName, promoted: &StreamConfig) -> bool {
+        let parked = &self.site.parked;
+        parked.contains_key(name) || (promoted.retention != RetentionPolicy::Limits && !parked.is_empty())
+    }
+
+    /// The configuration that parked consumers are validated against. Limits and subjects bind a consumer only when it is
+    /// created, and the origin's may have changed since.
+    fn rules_for_restoring(&self, promoted: &StreamConfig) -> StreamConfig {
+        if self.level < FeatureLevel::V3 {
+            return promoted.clone();
+        }
+        let consumer_limits = ConsumerLimits::default();
+        StreamConfig { subjects: Vec::new(), max_consumers: -1, consumer_limits, ..promoted.clone() }
+    }
+
+    /// The consumer that a promotion makes of a document, or why it can not. Below level 3 this only predicts the result.
+    fn restored(
+        &self,
+        (name, state): (&ConsumerName, &ConsumerState),
+        others: &BTreeMap<ConsumerName, Ledger>,
+        rules: &StreamConfig,
+        log_index: u64,
+    ) -> Result<Restored, String> {
+        let (mut consumer, identity) = carried::decode(&state.document)
+            .map_err(|error| format!("this release can not read it: {error}"))?;
+        self.fit_to_messages(&mut consumer);
+        let ArchivedConsumer { mut config, state } = consumer;
+        let mut adaptation = readers::remote_site(&config).map(|site| {
+            format!(
+                "it keeps messages for a stream in site {site}, which must then read from the promoted stream"
+            )
+        });
+        if self.level >= FeatureLevel::V3 {
+            readers::forget_group(&mut config);
+            adaptation = fit_replicas(&mut config, rules).or(adaptation);
+        } else if readers::restored(&config, rules.retention).is_none() {
+            if rules.retention == RetentionPolicy::WorkQueue {
+                return Err("it keeps messages for a mirror or source".to_owned());
+            }
+            adaptation = None;
+        }
+        let ack_state = restored_ack_state(&config, &state)?;
+        let (action, now) = (ConsumerCreateAction::Create, self.clock);
+        let request = CreateRequest { name, config: &config, action, default_max: -1, log_index, now };
+        let checked = update::check(request, others, rules, self.level).map_err(|error| error.description)?;
+        let mut ledger = Ledger {
+            name: name.clone(),
+            filters: parse_filters(&checked),
+            config: checked,
+            created: now,
+            began: now,
+            incarnation: log_index,
+            ack_state,
+        };
+        if let Some(until) = config.pause_until {
+            ledger.pause(until, now);
+        }
+        if let Some(identity) = identity {
+            identity.restore(&mut ledger, self.last_seq());
+        }
+        Ok(Restored { ledger, adaptation })
     }
 
     /// The origin's consumers may be ahead of what was replicated. New messages will get those sequences, and must not be
@@ -80,9 +261,12 @@ impl StreamMachine {
         let (state, last) = (&mut consumer.state, self.last_seq());
         let waits_for_its_start = state.delivered.consumer_seq == 0
             && consumer.config.deliver_policy == DeliverPolicy::ByStartSequence;
-        if waits_for_its_start {
-            return;
-        }
+        let last = match waits_for_its_start {
+            false => last,
+            true if self.level < FeatureLevel::V3 => return,
+            // A reader's consumer advances without deliveries.
+            true => last.max(Seq(consumer.config.opt_start_seq.saturating_sub(1))),
+        };
         state.delivered.stream_seq = state.delivered.stream_seq.min(last);
         state.ack_floor.stream_seq = state.ack_floor.stream_seq.min(last);
         if let Some(redelivered) = &mut state.redelivered {
@@ -107,3 +291,17 @@ impl StreamMachine {
         Some(Event::ConsumerDeleted { name: name.clone(), config: Box::new(ledger.config().clone()) })
     }
 }
+
+/// Consumers share their stream's replicas, so a number that does not fit the stream can go. Returns what has changed.
+fn fit_replicas(config: &mut ConsumerConfig, stream: &StreamConfig) -> Option<String> {
+    let (asked, has) = (config.num_replicas, stream.num_replicas);
+    let fits = asked == 0 || asked == has || (asked < has && stream.retention == RetentionPolicy::Limits);
+    if fits {
+        return None;
+    }
+    config.num_replicas = 0;
+    Some(format!("it asks for {asked} replicas, and gets the {has} of the promoted stream"))
+}
+
+#[cfg(test)]
+mod tests;

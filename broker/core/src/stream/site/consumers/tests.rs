@@ -1,0 +1,1 @@
+//! Consumers across a promotion.
